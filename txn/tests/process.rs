@@ -250,6 +250,7 @@ fn everybody(disk: &'static str, protocol: &'static str) {
 }
 
 #[test]
+#[ignore = "half a minute: .ci/run has it, optimised"]
 fn two_phase_killed_at_each_step_loses_and_mixes_nothing() {
     everybody("plain", "two-phase");
 }
@@ -260,16 +261,19 @@ fn two_phase_killed_at_each_step_on_a_disk_that_forgets_what_was_not_synced() {
 }
 
 #[test]
+#[ignore = "half a minute: .ci/run has it, optimised"]
 fn presumed_commit_killed_at_each_step_on_a_disk_that_forgets() {
     everybody("lossy", "presumed-commit");
 }
 
 #[test]
+#[ignore = "half a minute: .ci/run has it, optimised"]
 fn three_phase_killed_at_each_step_loses_and_mixes_nothing() {
     everybody("plain", "three-phase");
 }
 
 #[test]
+#[ignore = "half a minute: .ci/run has it, optimised"]
 fn three_phase_killed_at_each_step_on_a_disk_that_forgets() {
     everybody("lossy", "three-phase");
 }
@@ -280,21 +284,25 @@ fn e3pc_killed_at_each_step_loses_and_mixes_nothing() {
 }
 
 #[test]
+#[ignore = "half a minute: .ci/run has it, optimised"]
 fn e3pc_killed_at_each_step_on_a_disk_that_forgets() {
     everybody("lossy", "e3pc");
 }
 
 #[test]
+#[ignore = "half a minute: .ci/run has it, optimised"]
 fn paxos_commit_killed_at_each_step_loses_and_mixes_nothing() {
     everybody("plain", "paxos-commit");
 }
 
 #[test]
+#[ignore = "half a minute: .ci/run has it, optimised"]
 fn paxos_commit_killed_at_each_step_on_a_disk_that_forgets() {
     everybody("lossy", "paxos-commit");
 }
 
 #[test]
+#[ignore = "half a minute: .ci/run has it, optimised"]
 fn faster_paxos_commit_killed_at_each_step_on_a_disk_that_forgets() {
     everybody("lossy", "paxos-commit-faster");
 }

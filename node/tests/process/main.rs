@@ -1,7 +1,7 @@
 //! Three real processes under `kill -9`, SIGSTOP and the death of all at once, while 32 clients write: nothing that
 //! was acknowledged is lost, and what everybody saw fits into one order.
 //!
-//! The short form runs in every `cargo test`; `TRIUNE_FULL=1` runs 55,000 requests and 20 faults. With
+//! Raft's short form runs in every `cargo test`, all of it in `.ci/run`; `TRIUNE_FULL=1` runs 55,000 requests and 20 faults. With
 //! `TRIUNE_PROCESS_SERVER=etcd` the same runs against Debian's etcd, which proves the test on a server known to be
 //! good. `TRIUNE_SEED` repeats the choice of requests and faults; what the machine interleaves it does not repeat.
 
@@ -35,28 +35,32 @@ use workload::{Random, Shared};
 
 /// What holds whichever protocol replicates the log.
 macro_rules! on_each_protocol {
-    ($($protocol:ident),*) => {$(
+    ($($(#[$when:meta])? $protocol:ident),*) => {$(
         mod $protocol {
             use super::{Server, alone, membership, run};
 
             const PROTOCOL: &str = stringify!($protocol);
 
             #[test]
+            $(#[$when])?
             fn acknowledged_writes_survive_kills_and_pauses() {
                 run(Server::Triune { disk: "real" }, PROTOCOL).unwrap_or_else(|violation| panic!("{violation}"));
             }
 
             #[test]
+            $(#[$when])?
             fn acknowledged_writes_survive_the_loss_of_all_unsynced_bytes() {
                 run(Server::Triune { disk: "lossy" }, PROTOCOL).unwrap_or_else(|violation| panic!("{violation}"));
             }
 
             #[test]
+            $(#[$when])?
             fn the_cluster_grows_shrinks_heals_and_restarts_under_load() {
                 alone(PROTOCOL, membership::grow_shrink_heal_upgrade);
             }
 
             #[test]
+            $(#[$when])?
             fn a_follower_that_survives_the_leader_and_the_majority_has_all_that_was_acknowledged() {
                 alone(PROTOCOL, membership::majority_lost_with_the_leader);
             }
@@ -64,7 +68,13 @@ macro_rules! on_each_protocol {
     )*};
 }
 
-on_each_protocol!(raft, paxos, zab);
+on_each_protocol!(
+    raft,
+    #[ignore = "minutes: .ci/run has it, optimised"]
+    paxos,
+    #[ignore = "minutes: .ci/run has it, optimised"]
+    zab
+);
 
 #[test]
 fn the_survivor_of_a_lost_majority_becomes_a_new_cluster_that_grows() {
@@ -72,6 +82,7 @@ fn the_survivor_of_a_lost_majority_becomes_a_new_cluster_that_grows() {
 }
 
 #[test]
+#[ignore = "a minute: .ci/run has it, optimised"]
 fn two_hundred_groups_rest_wake_elect_and_outlive_their_majority() {
     alone("raft", groups::rest_wake_elect_recover);
 }

@@ -41,7 +41,7 @@ mod wal_log;
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use triune_transport::{Nanos, Transport};
@@ -57,6 +57,9 @@ pub use stats::DriverStats;
 
 /// Reads a monotonic clock.
 pub type ClockFn = Arc<dyn Fn() -> Nanos + Send + Sync>;
+
+/// Receives the duration of one append and sync of the log.
+pub type SyncObserver = Arc<dyn Fn(Duration) + Send + Sync>;
 
 /// Limits and habits of one driver.
 #[derive(Clone)]
@@ -83,6 +86,8 @@ pub struct DriverConfig {
     pub drain_max: Nanos,
     /// The machine's clock. Default: time since this configuration was made, by [`Instant`].
     pub clock: ClockFn,
+    /// Called on the log thread after each sync, for a latency histogram. It must not block. Default: does nothing.
+    pub on_sync: SyncObserver,
 }
 
 impl Default for DriverConfig {
@@ -99,6 +104,7 @@ impl Default for DriverConfig {
             space_retry: Nanos::from_millis(250),
             drain_max: Nanos::from_secs(10),
             clock: Arc::new(move || Nanos::from(origin.elapsed())),
+            on_sync: Arc::new(|_| {}),
         }
     }
 }

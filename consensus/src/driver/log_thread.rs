@@ -69,6 +69,7 @@ impl LogThread {
             deliver,
             stats,
             aborted,
+            on_sync: Arc::clone(&config.on_sync),
             space: Space::Ordinary,
             space_retry: config.space_retry.into(),
         };
@@ -188,6 +189,7 @@ struct Worker {
     deliver: Deliver,
     stats: Arc<Counters>,
     aborted: Arc<AtomicBool>,
+    on_sync: super::SyncObserver,
     space: Space,
     space_retry: Duration,
 }
@@ -259,6 +261,7 @@ impl Worker {
         let bytes = batches.iter().map(batch_bytes).sum::<usize>();
         let nanos = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
         self.stats.sync(batches.len() as u64, bytes as u64, nanos);
+        (self.on_sync)(Duration::from_nanos(nanos));
         let mut durable = BTreeMap::<StreamId, IoSeq>::new();
         for batch in batches {
             let seq = durable.entry(batch.stream).or_default();

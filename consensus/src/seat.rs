@@ -39,6 +39,8 @@ pub struct Seat<P: Protocol> {
     effects: Effects<P::Msg>,
     released: Vec<Effect<P::Msg>>,
     buf: BytesMut,
+    /// Names the replica in everything it logs. Disabled unless `debug` was on when the seat was created.
+    span: tracing::Span,
 }
 
 impl<P: Protocol> Seat<P> {
@@ -48,18 +50,21 @@ impl<P: Protocol> Seat<P> {
     /// As [`Protocol::recover`].
     pub fn recover(cfg: Config, now: Nanos, from: Recovered) -> Result<Self, RecoverError> {
         let (group, durable) = (cfg.group, from.last_seq);
+        let span = tracing::debug_span!(parent: None, "replica", node = %cfg.node, %group);
         Ok(Self {
             group,
-            replica: P::recover(cfg, now, from)?,
+            replica: span.in_scope(|| P::recover(cfg, now, from))?,
             gate: Gate::new(durable),
             effects: Effects::default(),
             released: Vec::new(),
             buf: BytesMut::new(),
+            span,
         })
     }
 
     /// Steps the replica; appends to `out` what may be executed *now*, in order. Sends carry whole frames.
     pub fn step(&mut self, now: Nanos, input: Input<P::Msg>, out: &mut Vec<Effect<Bytes>>) {
+        let _entered = self.span.enter();
         if let Input::Persisted(seq) = input {
             self.gate.persisted(seq, &mut self.released);
         }

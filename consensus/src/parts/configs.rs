@@ -56,6 +56,7 @@ impl ConfigStack {
 
     pub(crate) fn push(&mut self, index: Index, config: Configuration) {
         assert!(index > self.latest().0, "configurations stand in the order of the log");
+        tracing::debug!(?index, ?config, "configuration change appended");
         self.0.push((index, config));
     }
 
@@ -64,7 +65,11 @@ impl ConfigStack {
         let before = self.0.len();
         self.0.retain(|(at, _)| *at < index);
         assert!(!self.0.is_empty(), "a truncation took the configuration at the base");
-        self.0.len() != before
+        let discarded = self.0.len() != before;
+        if discarded {
+            tracing::debug!(?index, config = ?self.latest().1, "uncommitted configuration change discarded");
+        }
+        discarded
     }
 
     /// Forgets what no truncation can bring back: all older than the one in force at `base`.

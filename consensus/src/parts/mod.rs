@@ -18,12 +18,15 @@
 //! | `force` | nothing: what makes a stopped replica a cluster of its own |
 //! | `transfer`, `timer` | a leadership on its way; when to campaign |
 //! | `voice` | with what a replica speaks in one step |
+//! | `explain` | nothing: the wording of the election logs |
 //! | `wire`, `hash` | the layout of messages; what an exhaustive search must know |
 
 #[cfg(any(feature = "raft", feature = "paxos"))]
 mod answer;
 mod apply;
 mod configs;
+#[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
+pub(crate) mod explain;
 mod force;
 mod hash;
 mod io;

@@ -30,7 +30,7 @@ impl Voice<'_> {
 /// Says the part played now, if it is not the one last said.
 pub(crate) fn say_role<M>(cfg: &Config, said: &mut RoleChange, change: RoleChange, out: &mut Effects<M>) {
     if change != *said {
-        tracing::debug!(node = %cfg.node, group = %cfg.group, ?change, "role");
+        tracing::debug!(node = %cfg.node, group = %cfg.group, from = ?said.role, ?change, "role changed");
         said.clone_from(&change);
         out.push(Effect::Role(change));
     }

@@ -29,7 +29,7 @@ use triune_storage::{Epoch, IoSeq};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Paxos, ballot, wire::PaxosMsg};
-use crate::parts::{RoundId, StateHash};
+use crate::parts::{RoundId, StateHash, explain};
 use crate::{Effects, Role};
 
 /// Rounds in one shortest election timeout.
@@ -214,6 +214,7 @@ impl Paxos {
         let connected = self.may_stand() && self.is_quorum(|node| node == me || answered(node).is_some());
         self.connectivity.connected = connected;
         if !connected {
+            self.log_disconnected();
             self.lose_quorum(out);
             return;
         }
@@ -222,6 +223,25 @@ impl Paxos {
             Role::Candidate => self.repeat_prepare(out),
             _ => self.elect(out),
         }
+    }
+
+    fn log_disconnected(&self) {
+        // A learner is never quorum-connected. That matters only while it has no leader.
+        if !tracing::enabled!(tracing::Level::DEBUG) || (self.role == Role::Follower && self.is_led()) {
+            return;
+        }
+        let silent = explain::voters(self.config(), |node| node != self.cfg.node && !self.hears(node));
+        if !self.may_stand() {
+            tracing::debug!(reason = self.log_problem().unwrap_or(explain::NOT_A_VOTER), "not campaigning");
+        } else if self.role == Role::Follower {
+            tracing::debug!(?silent, "no quorum: too few voters answer to start a campaign");
+        } else {
+            tracing::debug!(?silent, "stepping down: no quorum answered within the election timeout");
+        }
+    }
+
+    pub(super) fn log_problem(&self) -> Option<&'static str> {
+        explain::log_problem(self.amnesia, self.mend.is_some(), self.receiver.is_installing())
     }
 
     /// Not connected to a quorum: it leads nobody, and forgets whom it no longer hears.
@@ -243,6 +263,11 @@ impl Paxos {
         self.leader = None;
         let answered = |node: NodeId| self.connectivity.answered(node, now, patience);
         if !self.config().is_election_quorum(|node| node == me || answered(node).is_some_and(|heard| !heard.led)) {
+            tracing::debug!(
+                voters = ?explain::voters(self.config(), |node| answered(node).is_some_and(|heard| heard.led)),
+                reason = "other voters heard from a leader, or restarted, within the election timeout",
+                "not campaigning"
+            );
             self.connectivity.wait_again();
             return;
         }
@@ -255,6 +280,7 @@ impl Paxos {
             if own && self.defers() {
                 return;
             }
+            tracing::debug!(ballot = ?best, own, "the highest quorum-connected ballot may campaign");
             self.connectivity.note_elected(best, now);
             if own {
                 self.become_candidate(false, false, out);
@@ -282,6 +308,7 @@ impl Paxos {
         let above = self.promised.max(self.connectivity.elected).max(self.connectivity.ballot);
         match ballot::next(self.config(), self.config_number(), self.cfg.node, above) {
             Some(ballot) => {
+                tracing::debug!(?ballot, "new ballot chosen");
                 self.connectivity.ballot = ballot;
                 true
             }

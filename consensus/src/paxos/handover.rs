@@ -58,6 +58,7 @@ impl Paxos {
             return false;
         }
         if self.role != Role::Follower {
+            tracing::debug!(peer = %from, ?stopped, "stepping down: a peer knows a newer configuration");
             self.become_follower(self.promised, None, out);
         }
         if self.log.matches(stopped) {

@@ -500,6 +500,9 @@ impl Paxos {
 
     /// Follows: the ballot promised is at least ours. What a leader or candidate was about is over.
     fn become_follower(&mut self, promised: Epoch, leader: Option<NodeId>, out: &mut Effects<PaxosMsg>) {
+        if promised > self.promised && self.role != Role::Follower {
+            tracing::debug!(role = ?self.role, ballot = ?promised, ?leader, "stepping down: a peer has a higher ballot");
+        }
         self.promise(promised);
         if self.role != Role::Follower {
             self.role = Role::Follower;

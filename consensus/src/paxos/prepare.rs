@@ -26,7 +26,7 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Bug, Paxos, ballot, wire::PaxosMsg};
-use crate::parts::StateHash;
+use crate::parts::{StateHash, explain};
 use crate::{Effect, Effects, FetchId, Role};
 
 /// What only a candidate has.
@@ -111,6 +111,7 @@ impl Paxos {
         let urged = transfer || renewing;
         assert!(urged || self.connectivity.is_connected(), "P7: who hears no quorum stands of itself");
         self.promise(ballot.max(self.promised));
+        tracing::debug!(?ballot, last = ?self.log.last(), transfer, renewing, "campaigning: requesting promises");
         self.role = Role::Candidate;
         self.leader = None;
         // What was promised is over, or its leader lifted it; while this replica stands or leads it promises nothing.
@@ -138,6 +139,13 @@ impl Paxos {
 
     /// A round passed: what got lost is said again, and a log whose owner is gone is taken over from another.
     pub(super) fn repeat_prepare(&mut self, out: &mut Effects<PaxosMsg>) {
+        if let Some(prepare) = &self.prepare {
+            tracing::debug!(
+                silent = ?explain::voters(self.config(), |node| !prepare.promises.contains_key(&node)),
+                copying_from = ?prepare.source,
+                "still campaigning: waiting for promises or for the newest log"
+            );
+        }
         self.ask_for_promises(out);
         let Some((node, _)) = self.prepare.as_ref().and_then(|prepare| prepare.source) else {
             return;
@@ -275,6 +283,7 @@ impl Paxos {
         if self.role == Role::Leader && !led && self.draw() {
             self.renew(out);
         } else if self.role != Role::Follower {
+            tracing::debug!(peer = %from, ballot = ?promised, "stepping down: a peer promised a higher ballot");
             self.become_follower(self.promised, None, out);
         }
     }
@@ -292,20 +301,26 @@ impl Paxos {
 // The acceptor.
 impl Paxos {
     pub(super) fn on_prepare(&mut self, from: NodeId, ballot: Epoch, transfer: bool, out: &mut Effects<PaxosMsg>) {
+        let promised = self.promised;
+        let log_refusal = |reason: &str| tracing::debug!(candidate = %from, ?ballot, ?promised, reason, "vote refused");
         if self.amnesia || self.receiver.is_installing() {
+            tracing::debug!(candidate = %from, ?ballot, reason = self.log_problem(), "vote refused");
             return;
         }
         if ballot < self.promised {
+            log_refusal("this replica already promised a higher ballot");
             self.connectivity.wait_again();
             self.refuse_ballot(from, out);
             return;
         }
         if self.mend.is_some() && !self.has(Bug::HolePromises) {
+            tracing::debug!(candidate = %from, ?ballot, reason = self.log_problem(), "vote refused");
             // Where nobody can lead without this one, what is decided may make it whole.
             self.ask_for_missing(from, out);
             return;
         }
         if ballot::config_of(ballot) > self.config_number() {
+            log_refusal("the ballot belongs to a configuration that this replica has not learned yet");
             // Bound by a configuration that it does not know it could help nobody of its own into office, and would wait for
             // ever if those who know are lost. What is decided comes first.
             self.ask_for_missing(from, out);
@@ -314,6 +329,7 @@ impl Paxos {
         // The leader's own wish to renew its ballot breaks no promise to it.
         let renews = self.role == Role::Follower && self.leader_heard.is_some_and(|(leader, _)| leader == from);
         if ballot > self.promised && self.is_led() && !transfer && !renews {
+            log_refusal(explain::LEADER_ACTIVE);
             return;
         }
         if ballot > self.promised {
@@ -326,6 +342,7 @@ impl Paxos {
         if self.has(Bug::PromiseBeforeDurable) {
             after = IoSeq::NONE;
         }
+        tracing::debug!(candidate = %from, ?ballot, "vote granted");
         self.send(from, Channel::Vote, PaxosMsg::Promise { ballot, accepted, last }, after, out);
     }
 

@@ -136,6 +136,7 @@ impl Paxos {
         }
         if self.role == Role::Candidate {
             // It named the log it has. It stands again with the one that the snapshot stands for.
+            tracing::debug!("campaign abandoned: installing a snapshot first");
             self.become_follower(self.promised, None, out);
         }
         self.apply.forget_fetch();
@@ -158,6 +159,7 @@ impl Paxos {
         let position = mark.position;
         self.log.reset(position);
         self.io.reset(position.index);
+        tracing::debug!(index = ?mark.config_index, config = ?mark.config, "configuration restored from a snapshot");
         self.configs = ConfigStack::new(mark.config_index, mark.config.clone());
         (self.decided, self.apply) = (position.index, Applying::new(position.index));
         assert!(self.batch.entries.is_empty(), "a step resets the log before it appends");

@@ -125,6 +125,7 @@ impl Paxos {
 
     /// A stop-sign is decided: the next configuration begins here.
     pub(super) fn on_stop_sign_decided(&mut self, out: &mut Effects<PaxosMsg>) {
+        tracing::debug!(config = ?self.config(), "configuration change decided");
         match self.role {
             Role::Leader => self.tell_everybody(out),
             // Its ballot belongs to the configuration that ended. It stands again in this one.
@@ -164,6 +165,7 @@ impl Paxos {
         if let Some(node) = self.best_follower() {
             self.send(node, Channel::Vote, PaxosMsg::Lead { ballot }, self.after_hard(), out);
         }
+        tracing::debug!("stepping down: this replica is no longer a voter");
         self.become_follower(ballot, None, out);
     }
 }

@@ -15,6 +15,7 @@ use triune_storage::{Entry, Epoch, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Leader, Raft, wire::RaftMsg};
+use crate::parts::explain;
 use crate::{Effects, EntryKind, Role};
 
 impl Raft {
@@ -49,6 +50,7 @@ impl Raft {
             self.election.set(promised);
             return;
         }
+        self.log_election_timeout();
         self.restart_election_timer();
         if self.may_campaign() {
             self.become_pre_candidate(out);
@@ -62,9 +64,43 @@ impl Raft {
         }
     }
 
+    fn log_election_timeout(&self) {
+        if self.role == Role::Follower {
+            tracing::debug!(term = ?self.term, last_leader = ?self.leader, "election timeout: no message from a leader");
+        } else {
+            tracing::debug!(
+                role = ?self.role,
+                silent = ?explain::voters(self.config(), |node| !self.votes.contains_key(&node)),
+                refused = ?self.refusers(),
+                "no quorum: the campaign timed out"
+            );
+        }
+        if tracing::enabled!(tracing::Level::DEBUG) && !self.may_campaign() {
+            let problem = explain::log_problem(self.amnesia, self.mend.is_some(), self.receiver.is_installing());
+            tracing::debug!(reason = problem.unwrap_or(explain::NOT_A_VOTER), "not campaigning");
+        }
+    }
+
+    fn refusers(&self) -> Vec<NodeId> {
+        explain::voters(self.config(), |node| self.votes.get(&node) == Some(&false))
+    }
+
+    /// Why a candidate whose log ends at `last` was refused. For the log only.
+    fn refusal_reason(&self, stale_term: bool, sticky: bool, last: Position) -> &'static str {
+        match explain::log_problem(self.amnesia, self.mend.is_some(), false) {
+            Some(problem) => problem,
+            None if stale_term => "the candidate's term is out of date",
+            None if sticky => explain::LEADER_ACTIVE,
+            None if last < self.log.last() => "the candidate's log is behind this replica's",
+            None if self.leader.is_some() => "this term already has a leader",
+            None => "this replica already voted for another candidate in this term",
+        }
+    }
+
     fn become_pre_candidate(&mut self, out: &mut Effects<RaftMsg>) {
         assert_ne!(self.role, Role::Leader, "a leader does not campaign");
         self.asleep = false;
+        tracing::debug!(term = ?self.term.next(), last = ?self.log.last(), "campaigning: requesting pre-votes");
         self.role = Role::PreCandidate;
         self.leader = None;
         self.votes.clear();
@@ -84,6 +120,7 @@ impl Raft {
         self.role = Role::Candidate;
         self.leader = None;
         self.term = self.term.next();
+        tracing::debug!(term = ?self.term, last = ?self.log.last(), transfer, "campaigning: requesting votes");
         self.vote = Some(self.cfg.node);
         self.batch.state = true;
         self.votes.clear();
@@ -133,7 +170,10 @@ impl Raft {
         match self.role {
             Role::PreCandidate if self.won() => self.become_candidate(false, out),
             Role::Candidate if self.won() => self.become_leader(out),
-            Role::PreCandidate | Role::Candidate if self.lost() => self.become_follower(self.term, None, out),
+            Role::PreCandidate | Role::Candidate if self.lost() => {
+                tracing::debug!(role = ?self.role, refused = ?self.refusers(), "no quorum: too many voters refused");
+                self.become_follower(self.term, None, out);
+            }
             _ => {}
         }
     }
@@ -160,6 +200,9 @@ impl Raft {
     /// Steps down or follows. `term` is at least ours.
     pub(super) fn become_follower(&mut self, term: Epoch, leader: Option<NodeId>, out: &mut Effects<RaftMsg>) {
         assert!(term >= self.term, "terms never go back");
+        if term > self.term && self.role != Role::Follower {
+            tracing::debug!(role = ?self.role, ?term, ?leader, "stepping down: a newer term has begun");
+        }
         if term > self.term || self.role != Role::Follower {
             self.wake();
         }
@@ -211,7 +254,10 @@ impl Raft {
         };
         match msg {
             RaftMsg::PreVote { .. } | RaftMsg::PreVoteReply { granted: true, .. } => true,
-            RaftMsg::Vote { transfer: false, .. } if self.is_sticky() => false,
+            RaftMsg::Vote { transfer: false, .. } if self.is_sticky() => {
+                tracing::debug!(candidate = %from, ?term, reason = explain::LEADER_ACTIVE, "vote refused");
+                false
+            }
             RaftMsg::Append { .. } | RaftMsg::Heartbeat { .. } | RaftMsg::Offer { .. } | RaftMsg::Chunk { .. } => {
                 self.become_follower(term, Some(from), out);
                 true
@@ -226,6 +272,15 @@ impl Raft {
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Epoch, last: Position, out: &mut Effects<RaftMsg>) {
         let whole = self.holds_its_log() || self.mutant_hole_votes();
         let granted = term > self.term && !self.is_sticky() && last >= self.log.last() && whole;
+        if granted {
+            tracing::debug!(candidate = %from, ?term, "pre-vote granted");
+        } else {
+            tracing::debug!(
+                candidate = %from, ?term, ?last, own_term = ?self.term, own_last = ?self.log.last(),
+                reason = self.refusal_reason(term <= self.term, self.is_sticky(), last),
+                "pre-vote refused"
+            );
+        }
         let term = if granted { term } else { self.term };
         self.send(from, Channel::Vote, RaftMsg::PreVoteReply { term, granted }, self.after_hard(), out);
         self.hand_to_candidate(from, last, out);
@@ -257,6 +312,13 @@ impl Raft {
                 self.batch.state = true;
             }
             self.restart_election_timer();
+            tracing::debug!(candidate = %from, ?term, "vote granted");
+        } else {
+            tracing::debug!(
+                candidate = %from, ?term, ?last, own_term = ?self.term, own_last = ?self.log.last(),
+                reason = self.refusal_reason(term < self.term, promised, last),
+                "vote refused"
+            );
         }
         let after = if self.mutant_vote_before_durable() { IoSeq::NONE } else { self.after_hard() };
         self.send(from, Channel::Vote, RaftMsg::VoteReply { term: self.term, granted }, after, out);

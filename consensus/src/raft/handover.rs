@@ -176,6 +176,7 @@ impl Raft {
         let new = self.log.known(&entries);
         let cuts = entries.get(new).is_some_and(|entry| entry.position.index <= self.log.last().index);
         let term = if cuts { self.term.next() } else { self.term };
+        tracing::debug!(peer = %from, ?last, "copying a newer log from a peer before campaigning");
         self.become_follower(term, None, out);
         if !self.take_entries(entries) {
             return;

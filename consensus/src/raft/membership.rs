@@ -154,6 +154,7 @@ impl Raft {
         if let Some(node) = successor {
             self.send(node, Channel::Vote, RaftMsg::TimeoutNow { term }, IoSeq::NONE, out);
         }
+        tracing::debug!("stepping down: this replica is no longer a voter");
         self.become_follower(term, None, out);
     }
 }

@@ -56,7 +56,7 @@ pub use self::wire::RaftMsg;
 pub use crate::parts::{AppendOutcome, RoundId, StateHash};
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Fetches, Intact, Io, Log, Mend, Progress, Reads, Receiver, Rounds,
-    Snapshots, State, Transfer, Uncommitted, Voice, intact, refuse_stopped, say_role,
+    Snapshots, State, Transfer, Uncommitted, Voice, explain, intact, refuse_stopped, say_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -444,6 +444,10 @@ impl Raft {
                 self.broadcast_heartbeat(out);
             }
         } else {
+            tracing::debug!(
+                silent = ?explain::voters(self.config(), |node| !heard(node)),
+                "stepping down: no quorum answered within the election timeout"
+            );
             self.become_follower(self.term, None, out);
         }
     }

@@ -130,6 +130,7 @@ impl Raft {
         let position = mark.position;
         self.log.reset(position);
         self.io.reset(position.index);
+        tracing::debug!(index = ?mark.config_index, config = ?mark.config, "configuration restored from a snapshot");
         self.configs = ConfigStack::new(mark.config_index, mark.config.clone());
         (self.commit, self.apply) = (position.index, Applying::new(position.index));
         assert!(self.batch.entries.is_empty(), "a step resets the log before it appends");

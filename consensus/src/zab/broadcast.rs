@@ -478,6 +478,9 @@ impl Zab {
 
     /// Begins to follow a leader that a quorum promised its epoch.
     fn follow_elected(&mut self, from: NodeId, epoch: Epoch, standing: Standing, out: &mut Effects<ZabMsg>) {
+        if self.lead.is_some() {
+            tracing::debug!(leader = %from, ?epoch, "stepping down: another replica was elected");
+        }
         self.leave_office(out);
         self.role = Role::Follower;
         self.look = None;

@@ -43,7 +43,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 
 use super::wire::{CLAIM_RUNS_MAX, Claim, Standing, SyncId, ZabMsg};
 use super::{Following, Leader, Phase, Stage, Zab, zxid::last_common};
-use crate::parts::Mend;
+use crate::parts::{Mend, explain};
 use crate::{Configuration, Effect, Effects, FetchId, Role, RoundId};
 
 /// What a follower said with its ACK-E.
@@ -80,6 +80,7 @@ impl Zab {
     pub(super) fn become_prospective(&mut self, epoch: Epoch, lifted: bool, out: &mut Effects<ZabMsg>) {
         assert!(epoch > self.accepted, "Z2: an epoch is promised once");
         self.leave_office(out);
+        tracing::debug!(?epoch, last = ?self.log.last(), "campaigning: requesting promises");
         self.role = Role::Candidate;
         self.look = None;
         self.stop_following(out);
@@ -143,6 +144,7 @@ impl Zab {
         } else {
             // It promised a leader that came to nothing, and cannot follow in this epoch any more: a new one for all. An
             // observer too: it voted when it promised, and would otherwise never hear that it does not any more.
+            tracing::debug!(peer = %from, epoch = ?accepted, "stepping down: a peer promised a newer epoch");
             self.become_prospective(accepted.next(), false, out);
         }
     }
@@ -150,6 +152,7 @@ impl Zab {
     /// A later epoch was promised by `from`, to somebody it does not say.
     pub(super) fn on_outdated(&mut self, accepted: Epoch, out: &mut Effects<ZabMsg>) {
         if self.lead.as_ref().is_some_and(|lead| accepted > lead.epoch) {
+            tracing::debug!(epoch = ?accepted, "stepping down: a peer promised a newer epoch");
             self.become_follower_of_none(out);
         }
     }
@@ -167,7 +170,10 @@ impl Zab {
         match lead.phase {
             Phase::Discovery => self.choose(out),
             // The best history is damaged where it lies: whoever stands next counts without it.
-            Phase::Pulling(Pulling { source, .. }) if source == from && mends => self.become_follower_of_none(out),
+            Phase::Pulling(Pulling { source, .. }) if source == from && mends => {
+                tracing::debug!(peer = %from, "campaign abandoned: the newest history is damaged");
+                self.become_follower_of_none(out);
+            }
             Phase::Pulling(_) => {}
             Phase::Synchronization | Phase::Broadcast => self.synchronise_with(from, out),
         }
@@ -191,6 +197,7 @@ impl Zab {
         let history = best.map_or(&own, |(_, claim)| claim);
         let needed = configs_needed(promised.values().copied().chain([&own]), history);
         if !needed.iter().any(|(_, config)| config.is_voter(me)) {
+            tracing::debug!("campaign abandoned: this replica is not a voter in a newer configuration");
             // A configuration it did not know of took its vote away. It does not wait for those who have it now: while it
             // waits it follows nobody, and they follow another.
             self.become_follower_of_none(out);
@@ -234,6 +241,7 @@ impl Zab {
 
     /// Takes over the history of `source`: cuts what it does not have, asks for what is missing.
     fn pull(&mut self, source: NodeId, claim: &Claim, out: &mut Effects<ZabMsg>) {
+        tracing::debug!(peer = %source, last = ?claim.last, "copying the newest history before leading");
         let common = last_common(&self.log, self.known_common(claim), &claim.runs);
         if common < self.log.last() {
             self.truncate_from(common.index.next());
@@ -314,17 +322,24 @@ fn configs_needed<'a>(claims: impl Iterator<Item = &'a Claim>, history: &Claim) 
 impl Zab {
     /// f.1.2: promises the epoch, if it is later than any promised before and no other leader is heard.
     pub(super) fn on_new_epoch(&mut self, from: NodeId, epoch: Epoch, lifted: bool, out: &mut Effects<ZabMsg>) {
+        let accepted = self.accepted;
+        let log_refusal = |reason: &str| tracing::debug!(candidate = %from, ?epoch, ?accepted, reason, "vote refused");
         if self.amnesia || self.receiver.is_installing() {
+            tracing::debug!(candidate = %from, ?epoch, reason = self.log_problem(), "vote refused");
             return;
         }
         if epoch < self.accepted {
+            log_refusal("this replica already promised a newer epoch");
             self.send(from, Channel::Vote, ZabMsg::Outdated { accepted: self.accepted }, self.after_hard(), out);
             return;
         }
         if epoch > self.accepted {
             if lifted || !self.is_loyal_against(from) {
+                tracing::debug!(candidate = %from, ?epoch, "vote granted");
                 self.accept_epoch(epoch, from);
                 self.become_follower(from, epoch, out);
+            } else {
+                log_refusal(explain::LEADER_ACTIVE);
             }
             return;
         }
@@ -339,7 +354,7 @@ impl Zab {
             None if lifted || self.promised == Some(from) || self.mutant_promise_twice() => {
                 self.become_follower(from, epoch, out);
             }
-            None => {}
+            None => log_refusal("this replica already promised this epoch to another candidate"),
         }
     }
 
@@ -357,6 +372,9 @@ impl Zab {
     pub(super) fn become_follower(&mut self, leader: NodeId, epoch: Epoch, out: &mut Effects<ZabMsg>) {
         assert_eq!(epoch, self.accepted, "only the epoch promised is followed");
         assert_ne!(leader, self.cfg.node, "a replica does not follow itself");
+        if self.lead.is_some() {
+            tracing::debug!(%leader, ?epoch, "stepping down: following another candidate");
+        }
         self.leave_office(out);
         self.role = Role::Follower;
         self.look = None;

@@ -30,6 +30,7 @@ use triune_storage::{Epoch, Index};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Zab, wire::ZabMsg};
+use crate::parts::explain;
 use crate::{Configuration, Effects, Role, RoundId};
 
 /// A question who would follow.
@@ -52,13 +53,38 @@ impl Zab {
             self.timer.set(self.silent_until());
             return;
         }
+        self.log_election_timeout();
         self.timer.restart(self.now, &self.cfg);
         if self.may_lead() {
             self.become_looker(false, out);
         } else {
+            tracing::debug!(reason = self.log_problem().unwrap_or(explain::NOT_A_VOTER), "not campaigning");
             // An observer, or a replica in no configuration: it only forgets whom it no longer hears.
             self.become_follower_of_none(out);
         }
+    }
+
+    fn log_election_timeout(&self) {
+        if let Some(look) = &self.look {
+            tracing::debug!(
+                silent = ?explain::voters(&look.newest.1, |node| !look.answers.contains_key(&node)),
+                "no quorum: the campaign timed out"
+            );
+        } else if let Some(lead) = &self.lead {
+            let promised = |node| node == self.cfg.node || lead.claims.get(&node).is_some_and(|claim| claim.promised);
+            let damaged = |node| lead.claims.get(&node).is_some_and(|claim| claim.mends > Index::ZERO);
+            tracing::debug!(
+                silent = ?explain::voters(self.config(), |node| !promised(node)),
+                damaged = ?explain::voters(self.config(), damaged),
+                "no quorum: discovery timed out"
+            );
+        } else {
+            tracing::debug!(epoch = ?self.accepted, "election timeout: no message from a leader");
+        }
+    }
+
+    pub(super) fn log_problem(&self) -> Option<&'static str> {
+        explain::log_problem(self.amnesia, self.mend.is_some(), self.receiver.is_installing())
     }
 
     /// Until when this replica helps no new leader into office, as far as it promised.
@@ -82,6 +108,7 @@ impl Zab {
     pub(super) fn become_looker(&mut self, transfer: bool, out: &mut Effects<ZabMsg>) {
         assert!(!self.is_elected(), "a leader looks for none");
         self.leave_office(out);
+        tracing::debug!(epoch = ?self.accepted, last = ?self.log.last(), transfer, "campaigning: requesting pre-votes");
         self.role = Role::PreCandidate;
         self.stop_following(out);
         let round = self.next_round();
@@ -98,14 +125,22 @@ impl Zab {
 
     pub(super) fn on_look(&mut self, from: NodeId, round: RoundId, transfer: bool, out: &mut Effects<ZabMsg>) {
         if self.is_elected() && !transfer {
+            tracing::debug!(candidate = %from, reason = "this replica is the leader", "pre-vote refused");
             self.ping_one(from, out);
             return;
         }
         let loyal = self.is_loyal_against(from) && !transfer;
         let discovering = self.lead.is_some() && !self.is_elected();
         if loyal || discovering || self.amnesia || self.receiver.is_installing() {
+            let reason = || match (loyal, discovering) {
+                (true, _) => Some(explain::LEADER_ACTIVE),
+                (_, true) => Some("this replica is a candidate itself"),
+                _ => self.log_problem(),
+            };
+            tracing::debug!(candidate = %from, reason = reason(), "pre-vote refused");
             return;
         }
+        tracing::debug!(candidate = %from, "pre-vote granted");
         // Its own timer runs on: it may be the only one that reaches a quorum, among many that ask.
         self.send(from, Channel::Vote, self.cepoch(round), self.after_hard(), out);
     }

@@ -78,7 +78,7 @@ pub use self::wire::{Claim, Standing, SyncId, ZabMsg};
 pub use self::zxid::Zxid;
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Fetches, Intact, Io, Log, Mend, Reads, Receiver, Rounds, Snapshots,
-    State, StateHash, Transfer, Uncommitted, Voice, intact, refuse_stopped, release, say_role,
+    State, StateHash, Transfer, Uncommitted, Voice, explain, intact, refuse_stopped, release, say_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -560,7 +560,17 @@ impl Zab {
                 self.broadcast_ping(out);
                 self.hand_over_if_removed(out);
             }
-            _ => self.become_follower_of_none(out),
+            Phase::Pulling(Pulling { source, .. }) if !heard(source) => {
+                tracing::debug!(peer = %source, "campaign abandoned: the peer with the newest history does not answer");
+                self.become_follower_of_none(out);
+            }
+            _ => {
+                tracing::debug!(
+                    silent = ?explain::voters(self.config(), |node| !heard(node)),
+                    "stepping down: no quorum answered within the election timeout"
+                );
+                self.become_follower_of_none(out);
+            }
         }
     }
 

@@ -130,6 +130,7 @@ impl Zab {
 
     /// The commit passed a configuration, or a leader began: tells who is gone, answers, hands over where it is gone itself.
     pub(super) fn on_configs_committed(&mut self, out: &mut Effects<ZabMsg>) {
+        tracing::debug!(config = ?self.config(), "configuration in force");
         if self.lead.is_some() {
             self.withhold_removal();
         }
@@ -189,6 +190,7 @@ impl Zab {
         if let Some(node) = self.best_follower() {
             self.send(node, Channel::Vote, ZabMsg::Lead { epoch: self.accepted }, IoSeq::NONE, out);
         }
+        tracing::debug!("stepping down: this replica is no longer a voter");
         self.become_follower_of_none(out);
     }
 }

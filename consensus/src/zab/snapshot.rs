@@ -239,6 +239,7 @@ impl Zab {
         let position = mark.position;
         self.log.reset(position);
         self.io.reset(position.index);
+        tracing::debug!(index = ?mark.config_index, config = ?mark.config, "configuration restored from a snapshot");
         self.configs = ConfigStack::new(mark.config_index, mark.config.clone());
         self.commit = position.index;
         self.applying = Applying::new(position.index);

@@ -53,6 +53,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
+use tracing::Instrument as _;
 
 use self::inbound::{Claims, Silent, accept_all};
 use self::inbox::Inbox;
@@ -129,6 +130,8 @@ pub struct PeerStatus {
     pub connected: bool,
     /// Why the last dial failed; `None` since one succeeded.
     pub last_error: Option<Arc<DialError>>,
+    /// Frames for this peer that were rejected because it was not connected or its queue was full.
+    pub sends_failed: u64,
 }
 
 /// What the tasks of one transport have in common.
@@ -226,13 +229,15 @@ impl TcpTransport {
             bulk: queue(Lane::Bulk),
             met: Mutex::default(),
             last_error: Mutex::default(),
+            sends_failed: AtomicU64::new(0),
         });
         peers.insert(peer, Arc::clone(&made));
         let mut tasks = self.tasks();
         tasks.retain(|task| !task.is_finished());
         for lane in [Lane::Main, Lane::Bulk] {
             let task = LaneTask::new(Arc::clone(&self.shared), Arc::clone(&made), lane);
-            tasks.push(self.runtime.spawn(task.run()));
+            let span = tracing::debug_span!(parent: None, "peer_connection", to = %peer, ?lane);
+            tasks.push(self.runtime.spawn(task.run().instrument(span)));
         }
     }
 
@@ -263,9 +268,23 @@ impl TcpTransport {
             peer: peer.id,
             addr: peer.orders.borrow().addr.clone(),
             connected: peer.main.is_open(),
+            sends_failed: peer.sends_failed.load(Ordering::Relaxed),
             last_error: peer.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         };
         peers.values().map(status).collect()
+    }
+
+    /// Measures one round trip to `peer`: an [`exchange`] with an empty payload on a connection of its own. The time
+    /// to connect is not included. `within` limits connecting and the round trip separately.
+    ///
+    /// # Errors
+    /// See [`DialError`].
+    pub async fn round_trip(&self, peer: &PeerStatus, within: Duration) -> Result<Duration, DialError> {
+        let hello = Hello { payload: Bytes::new(), ..self.shared.hello(peer.peer) };
+        let mut stream = dial::connect(&peer.addr, within).await?;
+        let began = Instant::now();
+        let answer = timeout_at(began + within, dial::introduce(&mut stream, &hello, hello::Open::Exchange)).await;
+        answer.unwrap_or(Err(DialError::Timeout)).map(|_| began.elapsed())
     }
 
     /// What `peer` last said of itself: when it opened a link to us that still stands, else in answer to ours.
@@ -319,6 +338,7 @@ impl Transport for TcpTransport {
         let Some(peer) = peers.get(&to) else { return Err(SendError::Unknown(frame)) };
         // The bulk lane dials when it is wanted; whether that has a chance the main lane tells.
         if channel.lane() == Lane::Bulk && !peer.main.is_open() {
+            peer.sends_failed.fetch_add(1, Ordering::Relaxed);
             return Err(SendError::NotConnected(frame));
         }
         match peer.queue(channel.lane()).push(channel, frame) {
@@ -331,6 +351,7 @@ impl Transport for TcpTransport {
                 Ok(())
             }
             Err(refused) => {
+                peer.sends_failed.fetch_add(1, Ordering::Relaxed);
                 if let SendError::Full(_) = refused {
                     shared.stats.sends_full.add(1);
                 }

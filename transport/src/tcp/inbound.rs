@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, info, warn};
+use tracing::{Instrument as _, debug, info, warn};
 
 use super::Shared;
 use super::dial::{answer, read_hello};
@@ -89,29 +89,30 @@ pub(super) async fn accept_all(
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
-            () = stopped(&mut stop) => break,
-            Some(_) = connections.join_next(), if !connections.is_empty() => {}
-            accepted = listener.accept() => match accepted {
-                Ok((stream, from)) => {
-                    let free = Arc::clone(&places).try_acquire_owned().ok();
-                    let Some(place) = free.or_else(|| shared.silent.evict_oldest()) else {
-                        shared.stats.inbound_faults.add("too_many_connections");
-                        warn!(%from, limit = shared.config.inbound_max, "connection closed: too many");
-                        continue;
-                    };
-                    accepted_count += 1;
-                    let entry = (accepted_count, shared.silent.enter(accepted_count, place));
-                    let (shared, exchanges) = (Arc::clone(&shared), exchanges.clone());
-                    connections.spawn(async move { serve(&shared, stream, from, entry, &exchanges).await });
+                    () = stopped(&mut stop) => break,
+                    Some(_) = connections.join_next(), if !connections.is_empty() => {}
+                    accepted = listener.accept() => match accepted {
+                        Ok((stream, from)) => {
+                            let free = Arc::clone(&places).try_acquire_owned().ok();
+                            let Some(place) = free.or_else(|| shared.silent.evict_oldest()) else {
+                                shared.stats.inbound_faults.add("too_many_connections");
+                                warn!(%from, limit = shared.config.inbound_max, "connection closed: too many");
+                                continue;
+                            };
+                            accepted_count += 1;
+                            let entry = (accepted_count, shared.silent.enter(accepted_count, place));
+                            let (shared, exchanges) = (Arc::clone(&shared), exchanges.clone());
+                            let serving = async move { serve(&shared, stream, from, entry, &exchanges).await };
+        connections.spawn(serving.instrument(tracing::debug_span!("peer_connection", %from)));
+                        }
+                        Err(error) => {
+                            // Mostly no file descriptors left; accepting again at once would spin.
+                            shared.stats.inbound_faults.add("accept");
+                            warn!(%error, "cannot accept connections");
+                            sleep(Duration::from_millis(50)).await;
+                        }
+                    },
                 }
-                Err(error) => {
-                    // Mostly no file descriptors left; accepting again at once would spin.
-                    shared.stats.inbound_faults.add("accept");
-                    warn!(%error, "cannot accept connections");
-                    sleep(Duration::from_millis(50)).await;
-                }
-            },
-        }
     }
     drop(listener);
     connections.shutdown().await;

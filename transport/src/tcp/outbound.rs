@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::io::{self, IoSlice};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -43,6 +44,7 @@ pub(super) struct Peer {
     pub(super) bulk: LaneQueue,
     pub(super) met: Mutex<Option<Hello>>,
     pub(super) last_error: Mutex<Option<Arc<DialError>>>,
+    pub(super) sends_failed: AtomicU64,
 }
 
 /// What a peer's two lanes are told.

@@ -70,7 +70,7 @@ pub use ids::{Epoch, Index, IoSeq, Position, StreamId};
 pub use lossy::{DiskMode, DiskModeError, LossyDisk};
 pub use mem::{Fate, MemDisk, SECTOR};
 #[cfg(feature = "redb")]
-pub use redb_store::{RedbConfig, RedbStore};
+pub use redb_store::{Defragmentation, RedbConfig, RedbStore};
 pub use store::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 pub use store_mem::MemStore;
 pub use wal::{

@@ -8,17 +8,22 @@
 //! 2. Reads see the last commit that returned `Ok`, or one that failed after it was durable.
 //! 3. A view goes on over an engine opened again, whose last commit is the same.
 
+mod defrag;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::Bytes;
 use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, StorageBackend, TableDefinition, TableError};
 
+use self::defrag::Journal;
 use crate::{Disk, DiskError, DiskFile, KeyRange, OpenMode, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+
+pub use self::defrag::Defragmentation;
 
 /// How a [`RedbStore`] runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +40,11 @@ impl Default for RedbConfig {
 
 /// An ordered store in one file.
 pub struct RedbStore {
-    engine: Arc<Engine>,
+    /// Replaced at the end of a [`Defragmentation`].
+    engine: RwLock<Arc<Engine>>,
+    path: String,
+    /// `Some` during a defragmentation. Each commit and each of its steps holds the lock throughout.
+    journal: Mutex<Option<Journal>>,
     poisoned: AtomicBool,
 }
 
@@ -59,17 +68,10 @@ impl RedbStore {
             file.sync()?;
             disk.rename(&making, path)?;
         }
-        let file = disk.open(path, OpenMode::Create)?;
-        let engine = open_engine(&file, &config)?;
-        disk.sync_dir(path.rsplit_once('/').map_or("", |(dir, _)| dir))?;
-        let engine = Engine {
-            file,
-            config,
-            database: RwLock::new(Some(engine)),
-            writer: Mutex::new(()),
-            commits: AtomicU64::new(0),
-        };
-        Ok(Self { engine: Arc::new(engine), poisoned: AtomicBool::new(false) })
+        defrag::remove_copy(disk, path)?;
+        let engine = RwLock::new(Arc::new(Engine::open(disk.open(path, OpenMode::Create)?, config)?));
+        disk.sync_dir(parent(path))?;
+        Ok(Self { engine, path: path.to_owned(), journal: Mutex::new(None), poisoned: AtomicBool::new(false) })
     }
 
     /// Bytes of the file.
@@ -77,19 +79,29 @@ impl RedbStore {
     /// # Errors
     /// The disk's.
     pub fn bytes(&self) -> Result<u64, StoreError> {
-        Ok(self.engine.file.len()?)
+        Ok(self.engine().file.len()?)
     }
 
     fn begin_read(&self) -> Result<RedbView, StoreError> {
-        let snapshot = match self.engine.snapshot() {
-            Err(StoreError::Engine(_)) => self.engine.snapshot_after_commit()?,
+        let engine = self.engine();
+        let snapshot = match engine.snapshot() {
+            Err(StoreError::Engine(_)) => engine.snapshot_after_commit()?,
             done => done?,
         };
-        Ok(RedbView { engine: Arc::clone(&self.engine), snapshot: RefCell::new(snapshot) })
+        Ok(RedbView { snapshot: RefCell::new(snapshot), engine })
+    }
+
+    fn engine(&self) -> Arc<Engine> {
+        Arc::clone(&self.engine.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn lock_journal(&self) -> MutexGuard<'_, Option<Journal>> {
+        self.journal.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What a store and its views share.
+/// One open file, shared by the store and its views.
+#[derive(Debug)]
 struct Engine {
     file: Arc<dyn DiskFile>,
     config: RedbConfig,
@@ -102,6 +114,11 @@ struct Engine {
 }
 
 impl Engine {
+    fn open(file: Arc<dyn DiskFile>, config: RedbConfig) -> Result<Self, StoreError> {
+        let database = RwLock::new(Some(open_engine(&file, &config)?));
+        Ok(Self { file, config, database, writer: Mutex::new(()), commits: AtomicU64::new(0) })
+    }
+
     /// Works with the database, and opens it before if a full disk closed it.
     fn with<T>(&self, work: impl FnOnce(&Database) -> Result<T, StoreError>) -> Result<T, StoreError> {
         loop {
@@ -172,17 +189,22 @@ impl OrderedStore for RedbStore {
     }
 
     fn commit(&self, batch: StoreBatch) -> Result<(), StoreError> {
-        let _writer = self.engine.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut journal = self.lock_journal();
+        let engine = self.engine();
+        let _writer = engine.writer.lock().unwrap_or_else(PoisonError::into_inner);
         if self.poisoned.load(Ordering::Acquire) {
             return Err(StoreError::Poisoned);
         }
-        let done = self.engine.commit(&batch);
+        let done = engine.commit(&batch);
+        if let Some(journal) = &mut *journal {
+            journal.record(batch, &done);
+        }
         match &done {
             Ok(()) => {}
             Err(StoreError::Disk(DiskError::NoSpace { .. })) => {
-                self.engine.close();
+                engine.close();
                 // Now, so that no read waits for it; the next one tries again if it fails.
-                if let Err(error) = self.engine.with(|_| Ok(())) {
+                if let Err(error) = engine.with(|_| Ok(())) {
                     tracing::warn!(%error, "store not open after a full disk");
                 }
             }
@@ -202,7 +224,7 @@ impl OrderedStore for RedbStore {
 impl fmt::Debug for RedbStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RedbStore")
-            .field("file", &self.engine.file)
+            .field("file", &self.engine().file)
             .field("poisoned", &self.poisoned)
             .finish_non_exhaustive()
     }
@@ -219,8 +241,9 @@ struct Snapshot {
 }
 
 struct RedbView {
-    engine: Arc<Engine>,
     snapshot: RefCell<Snapshot>,
+    /// Dropped after the snapshot, so that a defragmentation that waits for it is the last user of the old file.
+    engine: Arc<Engine>,
 }
 
 impl RedbView {
@@ -354,6 +377,10 @@ fn checked<'v>(table: Table, key: &[u8], stored: &'v [u8]) -> Result<&'v [u8], S
 
 fn checksum(table: Table, key: &[u8], value: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&[table.0]), key), value)
+}
+
+fn parent(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(dir, _)| dir)
 }
 
 fn name(table: Table) -> String {

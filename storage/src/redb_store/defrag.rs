@@ -1,0 +1,398 @@
+//! Online defragmentation: rewrites a [`RedbStore`] into a smaller file while it is read and written.
+//!
+//! redb compacts a database in place only while no transaction is open, which would stop all readers. So the rows are
+//! copied in key order to `<path>.defrag`, one slice per step. The copy is compacted and renamed over the original.
+//!
+//! ```text
+//! Copying ── last slice: compact, rename, switch readers ──▶ Retiring ── last old view dropped ──▶ Ended
+//!    ╰────── an error, or the copy is not smaller: remove the copy ──────────────────────────────────╯
+//! ```
+//! 1. After each step the copy equals the store up to the cursor. Commits between steps are journaled, and the next
+//!    step replays those at or below the cursor. Later slices find the others.
+//! 2. A slice grows by the bytes committed above the cursor, so writers cannot keep the copy from finishing.
+//! 3. No commit runs during a step. At the rename both files hold the same state, so a crash may leave either.
+//! 4. Readers wait only for a pointer swap. Open views keep the old file, and a step closes it, not the last reader.
+
+use std::ops::Bound;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use redb::Database;
+
+use super::{Engine, RedbConfig, RedbStore, engine_error, open_engine, parent, write};
+use crate::{Disk, DiskError, DiskFile, OpenMode, StoreBatch, StoreError, StoreView, Table};
+
+/// A defragmentation in progress. Dropping it abandons the work and removes the copy.
+#[derive(Debug)]
+pub struct Defragmentation {
+    store: Arc<RedbStore>,
+    disk: Arc<dyn Disk>,
+    phase: Phase,
+    slice_bytes: usize,
+}
+
+impl Defragmentation {
+    /// Starts to defragment `store`, which must have been opened on `disk`.
+    ///
+    /// # Errors
+    /// When the store is already being defragmented, and as [`Defragmentation::step`].
+    pub fn begin(store: Arc<RedbStore>, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
+        match &mut *store.lock_journal() {
+            Some(_) => return Err(StoreError::Engine("a defragmentation is already running".to_owned())),
+            journal => *journal = Some(Journal::default()),
+        }
+        let mut this = Self { store, disk, phase: Phase::Ended, slice_bytes: SLICE_BYTES };
+        let file = this.disk.open(&copy_path(&this.store.path), OpenMode::Create)?;
+        file.set_len(0)?;
+        let database = open_engine(&this.limited(&file), &RedbConfig { cache_bytes: COPY_CACHE_BYTES })?;
+        this.phase = Phase::Copying(Target { file, database, cursor: None });
+        Ok(this)
+    }
+
+    /// Does the next piece of work, and returns whether any is left. Commits wait while it runs; reads do not.
+    ///
+    /// A step copies about 4 MiB, except the last one, which also visits every page of the copy. Work is left for as
+    /// long as a view of the old file is open.
+    ///
+    /// # Errors
+    /// [`DiskError::NoSpace`] when the copy does not fit beside the store. Any error ends the defragmentation and leaves
+    /// the store's contents unchanged. If it is unknown which file a restart would find, the store is also poisoned.
+    pub fn step(&mut self) -> Result<bool, StoreError> {
+        self.phase = match std::mem::replace(&mut self.phase, Phase::Ended) {
+            Phase::Copying(target) => self.copy(target)?,
+            Phase::Retiring(old) => Arc::try_unwrap(old).err().map_or(Phase::Ended, |old| {
+                std::thread::sleep(RETIRE_PAUSE);
+                Phase::Retiring(old)
+            }),
+            Phase::Ended => Phase::Ended,
+        };
+        Ok(!matches!(self.phase, Phase::Ended))
+    }
+
+    fn copy(&self, mut target: Target) -> Result<Phase, StoreError> {
+        let mut journal = self.store.lock_journal();
+        let Journal { mut writes, failure } = journal.replace(Journal::default()).unwrap_or_default();
+        if let Some(error) = failure {
+            return Err(error);
+        }
+        if self.store.poisoned.load(Ordering::Acquire) {
+            return Err(StoreError::Poisoned);
+        }
+        let ahead = writes.ops.extract_if(.., |(table, key, _)| !target.has_passed(*table, key));
+        let ahead_bytes: usize = ahead.map(|(_, key, value)| key.len() + value.map_or(0, |value| value.len())).sum();
+        let more = target.read_slice(&self.store.begin_read()?, self.slice_bytes + ahead_bytes, &mut writes)?;
+        write(&target.database, &writes)?;
+        if more { Ok(Phase::Copying(target)) } else { self.switch(target) }
+    }
+
+    /// Replaces the store's file with the complete copy. The caller holds the journal's lock.
+    fn switch(&self, Target { file, mut database, .. }: Target) -> Result<Phase, StoreError> {
+        database.compact().map_err(|e| engine_error(e.into()))?;
+        database.close().map_err(|e| engine_error(e.into()))?;
+        // redb doubles a file that has no free page. Without spare pages the next commit would undo much of the gain.
+        let used = file.len()?;
+        let bytes = used + (used / 8).next_multiple_of(SPARE_UNIT_BYTES);
+        let old = self.store.engine();
+        if bytes >= old.file.len()? {
+            return Ok(Phase::Ended);
+        }
+        self.limited(&file).allocate(bytes)?;
+        file.sync()?;
+        let new = Arc::new(Engine::open(file, old.config.clone())?);
+        let path = &self.store.path;
+        if let Err(error) = self.disk.rename(&copy_path(path), path).and_then(|()| self.disk.sync_dir(parent(path))) {
+            // A later commit could go to the file that does not survive a crash.
+            self.store.poisoned.store(true, Ordering::Release);
+            return Err(error.into());
+        }
+        *self.store.engine.write().unwrap_or_else(PoisonError::into_inner) = new;
+        Ok(Phase::Retiring(old))
+    }
+
+    fn limited(&self, file: &Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
+        let (file, disk) = (Arc::clone(file), Arc::clone(&self.disk));
+        Arc::new(LimitedFile { file, disk, path: copy_path(&self.store.path) })
+    }
+}
+
+impl Drop for Defragmentation {
+    fn drop(&mut self) {
+        self.phase = Phase::Ended;
+        if let Err(error) = remove_copy(&*self.disk, &self.store.path) {
+            tracing::warn!(%error, "cannot remove an unfinished copy of the store; the next start removes it");
+        }
+        *self.store.lock_journal() = None;
+    }
+}
+
+/// The commits since the last step.
+#[derive(Debug, Default)]
+pub(super) struct Journal {
+    writes: StoreBatch,
+    /// A failed commit ends the defragmentation. If the disk was full, that frees the space of the copy.
+    failure: Option<StoreError>,
+}
+
+impl Journal {
+    pub(super) fn record(&mut self, batch: StoreBatch, outcome: &Result<(), StoreError>) {
+        match outcome {
+            Ok(()) => self.writes.ops.extend(batch.ops),
+            Err(error) => self.failure = Some(error.clone()),
+        }
+    }
+}
+
+#[derive(Debug)]
+enum Phase {
+    Copying(Target),
+    Retiring(Arc<Engine>),
+    Ended,
+}
+
+/// The copy while it is filled.
+#[derive(Debug)]
+struct Target {
+    file: Arc<dyn DiskFile>,
+    database: Database,
+    /// The last row copied.
+    cursor: Option<(Table, Bytes)>,
+}
+
+impl Target {
+    fn has_passed(&self, table: Table, key: &Bytes) -> bool {
+        self.cursor.as_ref().is_some_and(|(at, last)| (table, key) <= (*at, last))
+    }
+
+    /// Appends about `bytes` of the rows after the cursor to `batch`. Returns `false` if it reached the end.
+    fn read_slice(
+        &mut self,
+        view: &dyn StoreView,
+        mut bytes: usize,
+        batch: &mut StoreBatch,
+    ) -> Result<bool, StoreError> {
+        let (first, mut after) = self.cursor.take().map_or((0, None), |(table, key)| (table.0, Some(key)));
+        for table in (first..=u8::MAX).map(Table) {
+            let after = after.take();
+            let range = (after.as_deref().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+            view.scan(table, range, false, &mut |key, value| {
+                batch.ops.push((table, Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(value))));
+                bytes = bytes.saturating_sub(key.len() + value.len());
+                bytes > 0
+            })?;
+            if bytes == 0 {
+                self.cursor = batch.ops.last().map(|(table, key, _)| (*table, key.clone()));
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// A file that does not grow into the last free bytes of its disk: the log and the live store need them.
+#[derive(Debug)]
+struct LimitedFile {
+    file: Arc<dyn DiskFile>,
+    disk: Arc<dyn Disk>,
+    path: String,
+}
+
+impl DiskFile for LimitedFile {
+    fn allocate(&self, len: u64) -> Result<(), DiskError> {
+        let growth = len.saturating_sub(self.file.len()?);
+        if self.disk.space()?.is_some_and(|space| space.free < growth + RESERVE_BYTES_MAX.min(space.total / 8)) {
+            return Err(DiskError::NoSpace { path: self.path.clone() });
+        }
+        self.file.allocate(len)
+    }
+
+    fn len(&self) -> Result<u64, DiskError> {
+        self.file.len()
+    }
+
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<usize, DiskError> {
+        self.file.read_at(offset, buf)
+    }
+
+    fn write_at(&self, offset: u64, data: &[u8]) -> Result<(), DiskError> {
+        self.file.write_at(offset, data)
+    }
+
+    fn set_len(&self, len: u64) -> Result<(), DiskError> {
+        self.file.set_len(len)
+    }
+
+    fn sync(&self) -> Result<(), DiskError> {
+        self.file.sync()
+    }
+}
+
+/// Removes the unfinished copy of the store at `path`, if there is one.
+pub(super) fn remove_copy(disk: &dyn Disk, path: &str) -> Result<(), DiskError> {
+    match disk.remove(&copy_path(path)) {
+        Err(DiskError::NotFound { .. }) => Ok(()),
+        removed => removed,
+    }
+}
+
+fn copy_path(path: &str) -> String {
+    format!("{path}.defrag")
+}
+
+/// Bytes of keys and values copied in one step.
+const SLICE_BYTES: usize = 4 << 20;
+const COPY_CACHE_BYTES: usize = 16 << 20;
+/// Spare space is a multiple of this. redb accepts a file that was extended by whole pages.
+const SPARE_UNIT_BYTES: u64 = 256 << 10;
+/// The copy leaves this much of the disk free, or an eighth of a small disk.
+const RESERVE_BYTES_MAX: u64 = 64 << 20;
+/// How long a step waits for the views of the old file.
+const RETIRE_PAUSE: Duration = Duration::from_millis(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Fate, MemDisk, MemStore, OrderedStore};
+
+    const TABLES: [Table; 3] = [Table(0), Table(7), Table(255)];
+
+    fn open(disk: &MemDisk) -> Arc<RedbStore> {
+        Arc::new(RedbStore::open(disk, "state", RedbConfig { cache_bytes: 0 }).unwrap())
+    }
+
+    /// Sets these keys in every table to 100 bytes of `fill`, or deletes them.
+    fn batch(keys: impl IntoIterator<Item = u32>, fill: Option<u8>) -> StoreBatch {
+        let op = |table, key: u32| (table, key.to_be_bytes().to_vec().into(), fill.map(|fill| vec![fill; 100].into()));
+        StoreBatch { ops: keys.into_iter().flat_map(|key| TABLES.map(|table| op(table, key))).collect() }
+    }
+
+    fn rows(view: &dyn StoreView) -> Vec<(Table, Vec<u8>, Vec<u8>)> {
+        let mut rows = Vec::new();
+        for table in TABLES {
+            let mut visit = |key: &[u8], value: &[u8]| {
+                rows.push((table, key.to_vec(), value.to_vec()));
+                true
+            };
+            view.scan(table, (Bound::Unbounded, Bound::Unbounded), false, &mut visit).unwrap();
+        }
+        rows
+    }
+
+    /// A store of 60 rows in a file that is mostly free.
+    fn fragmented(disk: &MemDisk) -> Arc<RedbStore> {
+        let store = open(disk);
+        let large = |value| StoreBatch { ops: vec![(Table(1), Bytes::from_static(b"large"), value)] };
+        store.commit(large(Some(vec![0; 400 << 10].into()))).unwrap();
+        store.commit(batch(0..20, Some(1)).followed_by(large(None))).unwrap();
+        store
+    }
+
+    fn begin(store: &Arc<RedbStore>, disk: &MemDisk) -> Result<Defragmentation, StoreError> {
+        let mut defragmentation = Defragmentation::begin(Arc::clone(store), Arc::new(disk.clone()))?;
+        defragmentation.slice_bytes = 4_000;
+        Ok(defragmentation)
+    }
+
+    fn defragment(store: &Arc<RedbStore>, disk: &MemDisk) -> Result<(), StoreError> {
+        let mut defragmentation = begin(store, disk)?;
+        while defragmentation.step()? {}
+        Ok(())
+    }
+
+    #[test]
+    fn commits_between_steps_are_kept_and_cannot_outrun_the_copy() {
+        let (disk, model) = (MemDisk::new(), MemStore::new());
+        let store = open(&disk);
+        let commit = |batch: StoreBatch| {
+            model.commit(batch.clone()).unwrap();
+            store.commit(batch).unwrap();
+        };
+        commit(batch(0..5_000, Some(1)));
+        commit(batch(0..4_500, None));
+        let before = store.bytes().unwrap();
+        let mut defragmentation = begin(&store, &disk).unwrap();
+        let mut round = 0;
+        while defragmentation.step().unwrap() {
+            // Appends more than a slice to each table, and changes rows below, at and above the cursor.
+            commit(batch(5_000 + round * 50..5_050 + round * 50, Some(2)));
+            commit(batch([4_500 + round, 4_999 - round], None));
+            if let Phase::Copying(Target { cursor: Some((table, key)), .. }) = &defragmentation.phase {
+                commit(StoreBatch { ops: vec![(*table, key.clone(), Some(Bytes::from_static(b"changed")))] });
+            }
+            round += 1;
+            assert!(round < 50, "the copy does not catch up");
+        }
+        assert!(round > 10 && store.bytes().unwrap() < before, "{round} rounds, {before} to {:?}", store.bytes());
+        let restarted = open(&disk.power_loss(&mut |_| Fate::Lost));
+        assert!(rows(&*restarted.view().unwrap()) == rows(&*model.view().unwrap()));
+    }
+
+    #[test]
+    fn the_next_commits_do_not_take_the_space_again() {
+        let disk = MemDisk::new();
+        let store = open(&disk);
+        store.commit(batch(0..8_000, Some(1))).unwrap();
+        store.commit(batch(0..4_000, None)).unwrap();
+        defragment(&store, &disk).unwrap();
+        for key in 0..10 {
+            store.commit(batch([key], Some(2))).unwrap();
+        }
+        let row_bytes = 4_000 * 3 * 104;
+        assert!(store.bytes().unwrap() < row_bytes * 3 / 2, "{:?}", store.bytes());
+    }
+
+    #[test]
+    fn a_view_of_the_old_file_stays_readable() {
+        let disk = MemDisk::new();
+        let store = fragmented(&disk);
+        let view = store.view().unwrap();
+        store.commit(batch(0..10, None)).unwrap();
+        let mut defragmentation = begin(&store, &disk).unwrap();
+        assert!(begin(&store, &disk).is_err(), "one at a time");
+        assert!((0..5).all(|_| defragmentation.step().unwrap()));
+        assert_eq!((rows(&*view).len(), rows(&*store.view().unwrap()).len()), (60, 30));
+        drop(view);
+        assert_eq!(defragmentation.step(), Ok(false));
+    }
+
+    #[test]
+    fn a_full_disk_ends_it_and_leaves_the_store_writable() {
+        let disk = MemDisk::new();
+        let store = fragmented(&disk);
+        // The copy would fit, but only by taking the reserve.
+        disk.open("other", OpenMode::Create).unwrap().allocate(24 << 20).unwrap();
+        disk.set_capacity(Some(disk.used() + (3 << 20)));
+        assert!(matches!(defragment(&store, &disk), Err(StoreError::Disk(DiskError::NoSpace { .. }))));
+        assert_eq!(disk.list("").unwrap(), ["other", "state"]);
+        store.commit(batch([0], None)).unwrap();
+        disk.set_capacity(None);
+        defragment(&store, &disk).unwrap();
+    }
+
+    #[test]
+    fn no_commit_is_lost_whichever_disk_operation_fails() {
+        for (power_cut, fate) in [(true, Fate::Torn), (false, Fate::Lost), (false, Fate::Kept)] {
+            let completed = (0..1_000).any(|operation| {
+                let disk = MemDisk::new();
+                let store = fragmented(&disk);
+                let before = store.bytes().unwrap();
+                if power_cut {
+                    disk.cut_power_after(operation)
+                } else {
+                    disk.fail_op(operation)
+                }
+                let completed = defragment(&store, &disk).is_ok();
+                assert!(!completed || store.bytes().unwrap_or(0) < before);
+                let acknowledged = store.commit(batch([20], Some(1))).is_ok();
+                let disk = disk.power_loss(&mut |_| fate);
+                let found = rows(&*open(&disk).view().unwrap()).len();
+                assert!(found == 63 || (found == 60 && !acknowledged), "operation {operation}, {fate:?}: {found} rows");
+                assert_eq!(disk.list("").unwrap(), ["state"]);
+                // The fault has moved past the defragmentation into the commit after it.
+                completed && !acknowledged
+            });
+            assert!(completed);
+        }
+    }
+}

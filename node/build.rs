@@ -2,6 +2,22 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");
     let descriptors = protox::compile(["proto/rpc.proto", "proto/health.proto"], ["proto"])?;
+    // The table of methods for the gRPC metrics.
+    let mut methods = Vec::new();
+    for file in &descriptors.file {
+        for service in &file.service {
+            for method in &service.method {
+                let kind = match (method.client_streaming(), method.server_streaming()) {
+                    (false, false) => "unary",
+                    (true, false) => "client_stream",
+                    (false, true) => "server_stream",
+                    (true, true) => "bidi_stream",
+                };
+                methods.push((format!("/{}.{}/{}", file.package(), service.name(), method.name()), kind));
+            }
+        }
+    }
+    std::fs::write(std::env::var("OUT_DIR")? + "/grpc_methods.rs", format!("{methods:?}"))?;
     // These are the store's own types, with etcd's field numbers: what a client sends goes into the log as it is.
     tonic_prost_build::configure()
         .bytes(".")

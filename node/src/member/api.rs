@@ -162,7 +162,7 @@ pub enum Call {
     },
     /// A linearizable read of nothing: whether the cluster serves.
     Health,
-    /// Nothing to give back here; answered at once.
+    /// Return the free space in this member's store file to the file system. See [`Output::Defragment`].
     Defragment,
     /// Every group, as this member's replicas know it.
     Groups,
@@ -240,6 +240,19 @@ pub enum AlarmKind {
     /// The state is damaged.
     Corrupt,
 }
+
+impl AlarmKind {
+    /// The name that etcd uses for it.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::NoSpace => "NOSPACE",
+            Self::Corrupt => "CORRUPT",
+        }
+    }
+}
+
+/// Calls that may wait for one defragmentation. Further ones get [`Refusal::Busy`].
+pub const DEFRAGMENT_CALLS_MAX: usize = 64;
 
 /// What goes with every answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -323,7 +336,7 @@ pub enum Reply {
     },
     /// The cluster serves.
     Health,
-    /// Nothing to do.
+    /// The store file is defragmented.
     Defragment,
     /// Every group with a replica here, ascending.
     Groups(Vec<GroupStatus>),
@@ -372,10 +385,12 @@ pub struct Status {
     pub applied: u64,
     /// The leader is known, and everything it had committed by then is applied here.
     pub caught_up: bool,
-    /// Bytes the state takes, with history.
+    /// The size of the store's file. The member does not know it: the shell fills it in.
     pub db_bytes: u64,
-    /// Bytes of it in use.
+    /// Bytes of the rows of keys, uncompacted history, leases and members.
     pub db_bytes_in_use: u64,
+    /// Bytes of keys, history and leases at which writes are rejected.
+    pub quota_bytes: u64,
     /// Keys now.
     pub keys: u64,
     /// Watchers here.
@@ -508,6 +523,13 @@ pub enum Output {
     },
     /// The member must end, and why.
     Fatal(Fatal),
+    /// The rows of compacted revisions are removed: defragment the store, then answer this [`Call::Defragment`].
+    Defragment {
+        /// The call to answer.
+        id: RequestId,
+        /// The header for the answer.
+        header: Header,
+    },
     /// After [`Request::Drain`]: nothing here leads any more.
     Drained,
 }
@@ -587,6 +609,9 @@ pub enum Refusal {
     /// Too many requests wait here; this one was never proposed. Try again later.
     #[error("too many requests")]
     Busy,
+    /// The store was not defragmented, for this reason. No data is lost; remove the cause and retry.
+    #[error("cannot defragment: {0}")]
+    Defragment(Box<str>),
     /// The quota or the disk is full.
     #[error("no space")]
     NoSpace,

@@ -443,7 +443,7 @@ impl Edge {
             Call::MemberList { linearizable } => self.read(id, deadline, ReadWhat::MemberList, linearizable, queues),
             Call::Health => self.read(id, deadline, ReadWhat::Health, true, queues),
             Call::Defragment => {
-                self.reply(id, self.state.header, Ok(Reply::Defragment), out);
+                queues.state.push_back(ToState::Defragment(id));
                 Ok(())
             }
             Call::Groups => {

@@ -21,6 +21,7 @@
 //! 4. Keep the transport's addresses as [`api::Output::Members`] says ([`system::MemberRecord::peers`]).
 //! 5. End the member on [`api::Output::Fatal`]; let what is on its way leave first when that is [`api::Fatal::Removed`].
 //! 6. Keep a peer of [`api::Output::Farewell`] reachable for some seconds.
+//! 7. Execute and answer [`api::Output::Defragment`], and fill in [`api::Status::db_bytes`].
 
 pub mod api;
 mod apply;
@@ -35,6 +36,7 @@ mod forward;
 mod group_tests;
 mod groups;
 mod light;
+mod maintenance;
 mod order;
 mod protocols;
 mod queues;

@@ -157,6 +157,8 @@ pub(super) enum ToState {
         index: Index,
         reads: Vec<Read>,
     },
+    /// Ask the shell to defragment the store once the rows of compacted revisions are removed.
+    Defragment(RequestId),
     /// Answer once the removal behind the compaction in force is durable.
     AwaitRemoval {
         id: RequestId,

@@ -29,6 +29,7 @@ use super::config::MemberLimits;
 use super::edge::check_key;
 use super::forward::{Forward, LeaseAnswer, LeaseAsk, encode};
 use super::light::Light;
+use super::maintenance::Maintenance;
 use super::order::Effects;
 use super::queues::{Asker, Progress, Queues, Read, ReadWhat, RoleNow, ToEdge, ToOrder, ToState};
 use super::reconcile::goal_of_groups;
@@ -149,6 +150,7 @@ pub(super) struct State {
     pub(super) flushes: Flushes,
     /// What found the disk full.
     pub(super) full: Full,
+    pub(super) maintenance: Maintenance,
     progress_at: Nanos,
     /// When reads whose time is up are looked for next.
     sweep_at: Option<Nanos>,
@@ -237,6 +239,7 @@ impl State {
             poll_again: false,
             flushes: Flushes { durable, ..Flushes::default() },
             full: Full::default(),
+            maintenance: Maintenance::default(),
             progress_at: now.after(limits.progress_every),
             sweep_at: None,
             members: Arc::default(),
@@ -314,6 +317,7 @@ impl State {
             ToState::SnapshotFailed => self.flushes.installing = false,
             ToState::Flushed(mark) => self.on_flushed(now, mark, queues, out),
             ToState::FlushRefused { mark, batch } => self.on_flush_refused(now, mark, batch, queues),
+            ToState::Defragment(id) => self.on_defragment(now, id, out),
             ToState::LogSpace { full } => self.on_space(|is| is.log = full, queues),
             ToState::AwaitRemoval { id, deadline } => {
                 self.removals.push((id, deadline));
@@ -353,6 +357,7 @@ impl State {
         self.hash_on(out);
         self.flush(now, out);
         self.light.idle(now, out);
+        self.maintain(out);
         if self.members_changed {
             self.tell_members(queues, out);
         }
@@ -532,7 +537,7 @@ impl State {
             ToState::Read { reads, .. } => self.refuse_reads(reads, out),
             // The compaction itself took effect.
             ToState::AwaitRemoval { id, .. } => self.reply(id, Err(Refusal::Ended), out),
-            ToState::Status { id, .. } => self.reply(id, Err(Refusal::Stopped), out),
+            ToState::Status { id, .. } | ToState::Defragment(id) => self.reply(id, Err(Refusal::Stopped), out),
             ToState::Watch { stream, event: WatchRequest::Open { .. } } => {
                 out.push(MachineEffect::Output(Output::WatchEnd { stream, refusal: Refusal::Stopped }));
             }
@@ -875,8 +880,8 @@ impl State {
         status.leader = self.role.leader.and_then(|node| self.system.by_disk(node)).map_or(0, |r| r.member_id);
         status.applied = applied;
         status.caught_up = self.role.leader.is_some() && applied >= status.commit;
-        status.db_bytes = self.store.approx_bytes();
-        status.db_bytes_in_use = self.store.approx_bytes();
+        status.quota_bytes = self.limits.quota_bytes;
+        status.db_bytes_in_use = self.bytes_in_use();
         status.keys = self.store.keys_len() as u64;
         status.watchers = self.hub.watch_counts().0 as u64;
         status.leases = self.store.leases().len() as u64;

@@ -324,7 +324,7 @@ impl Cluster {
                     inputs.push(MachineInput::Request(Request::Snapshot { group: GroupId(0), event, state }));
                 }
             }
-            Output::Role { .. } | Output::Members(_) | Output::Farewell { .. } => {}
+            Output::Role { .. } | Output::Members(_) | Output::Farewell { .. } | Output::Defragment { .. } => {}
             Output::Fatal(fatal) => node.fatal = Some(fatal),
             Output::Drained => node.drained = true,
         }

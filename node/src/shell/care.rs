@@ -1,7 +1,5 @@
-//! What a serving member looks at now and then: alarms, so that the log says when one is raised or cleared; and how much
-//! history is kept, for which `member::compactor` says what to compact.
+//! Automatic compaction: samples the revision every second and compacts when `member::compactor` says so.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +10,7 @@ use triune_txn::mvcc::CompactOp;
 
 use crate::config::AutoCompaction;
 use crate::doors::Bridge;
-use crate::member::api::{AlarmKind, Call, Header, KvError, Refusal, Reply, Status};
+use crate::member::api::{Call, Header, KvError, Refusal, Reply, Status};
 use crate::member::compactor::{Compactor, Keep};
 
 /// How often it looks.
@@ -20,23 +18,20 @@ const EVERY: Duration = Duration::from_secs(1);
 /// How long an answer may take.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Looks after the member until it is dropped.
+/// Compacts the history until it is dropped. Returns at once if auto-compaction is off.
 pub(super) async fn attend(bridge: Arc<Bridge>, history: AutoCompaction, clock: impl Fn() -> Nanos + Send) {
     let keep = match history {
-        AutoCompaction::Off => None,
-        AutoCompaction::Periodic(time) => Some(Keep::Time(time.into())),
-        AutoCompaction::Revision(count) => Some(Keep::Revisions(count)),
+        AutoCompaction::Off => return,
+        AutoCompaction::Periodic(time) => Keep::Time(time.into()),
+        AutoCompaction::Revision(count) => Keep::Revisions(count),
     };
-    let mut compactor = keep.map(|keep| Compactor::new(keep, clock()));
-    let mut alarms = BTreeSet::new();
+    let mut compactor = Compactor::new(keep, clock());
     let mut ticks = interval(EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let Some((header, status)) = ask(&bridge).await else { continue };
-        tell_alarms(&mut alarms, status.alarms.iter().copied().collect());
         let leads = status.role == Role::Leader;
-        let Some(compactor) = compactor.as_mut() else { continue };
         if let Some(revision) = compactor.step(clock(), header.revision, leads)
             && compact(&bridge, revision).await
         {
@@ -68,19 +63,4 @@ async fn compact(bridge: &Bridge, revision: i64) -> bool {
             done
         }
     }
-}
-
-fn tell_alarms(known: &mut BTreeSet<(u64, AlarmKind)>, now: BTreeSet<(u64, AlarmKind)>) {
-    let name = |kind| match kind {
-        AlarmKind::NoSpace => "NOSPACE",
-        AlarmKind::Corrupt => "CORRUPT",
-    };
-    for (member, kind) in now.difference(known) {
-        let (member, alarm) = (format!("{member:016x}"), name(*kind));
-        tracing::error!(member, alarm, "alarm raised: see to its cause, then clear it with `etcdctl alarm disarm`");
-    }
-    for (member, kind) in known.difference(&now) {
-        tracing::info!(member = format!("{member:016x}"), alarm = name(*kind), "alarm cleared");
-    }
-    *known = now;
 }

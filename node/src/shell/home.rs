@@ -29,7 +29,7 @@ pub(super) const GROUP: GroupId = GroupId(0);
 pub(super) struct Stored {
     pub(super) wal: Wal,
     pub(super) recovered: Recovered,
-    pub(super) store: Arc<dyn OrderedStore>,
+    pub(super) store: Arc<RedbStore>,
     pub(super) light: LightRecovered,
     pub(super) members: Vec<MemberRecord>,
 }
@@ -258,7 +258,7 @@ pub(super) fn open(disk: &Arc<dyn Disk>, identity: &Identity, config: &Resolved)
     // A cluster of one group has no such file.
     let count = config.node.groups;
     let light = (count > 1).then(|| open_store(disk, layout::LIGHT_STATE)).transpose().map_err(store_failed)?;
-    let light = LightRecovered { count, streams, store: light };
+    let light = LightRecovered { count, streams, store: light.map(|store| store as Arc<dyn OrderedStore>) };
     let recovered = Recovered { applied: mark, ..Recovered::from_log(stream) };
     Ok(Stored { wal, recovered, store, light, members })
 }
@@ -267,7 +267,7 @@ pub(super) fn open(disk: &Arc<dyn Disk>, identity: &Identity, config: &Resolved)
 ///
 /// # Errors
 /// The store's.
-pub(super) fn open_store(disk: &Arc<dyn Disk>, path: &str) -> Result<Arc<dyn OrderedStore>, StoreError> {
+pub(super) fn open_store(disk: &Arc<dyn Disk>, path: &str) -> Result<Arc<RedbStore>, StoreError> {
     Ok(Arc::new(RedbStore::open(&**disk, path, RedbConfig::default())?))
 }
 

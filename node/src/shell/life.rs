@@ -27,18 +27,20 @@ use triune_transport::{ClusterId, Event, Nanos, NodeId, Transport};
 use crate::config::{Door, Resolved};
 use crate::doors::etcd::{EtcdConfig, EtcdDoor};
 use crate::doors::{Bridge, Port as _};
-use crate::member::api::{Fatal, Output, Request};
+use crate::member::api::{Fatal, Output, Reply, Request};
 use crate::member::system::MemberRecord;
 use crate::member::{FormedMember, GroupRecovered, LightRecovered, Member, MemberConfig, MemberError, MemberLimits};
 
-use super::admin::{Admin, Figure};
+use super::admin::Admin;
 use super::care;
+use super::defrag::Caller;
 use super::home::{self, GROUP, Stored};
 use super::listen;
 use super::meet::{Formed, Host, Meeting};
+use super::metrics::{Exporter, Measured, Metrics};
 use super::pages;
 use super::port::MemberPort;
-use super::store_thread::{Job, Jobs, StoreThread};
+use super::store_thread::{Job, Jobs, StoreThread, Stores};
 
 /// How long leaderships may take to move, and requests to end, in a stop.
 const DRAIN_WITHIN: Duration = Duration::from_secs(10);
@@ -115,6 +117,7 @@ struct Life {
     transport: Arc<TcpTransport>,
     doors: JoinSet<()>,
     tasks: JoinSet<()>,
+    metrics: Arc<Metrics>,
     port: MemberPort,
     signals: Signals,
     driver: Option<DriverHandle<Request>>,
@@ -140,7 +143,10 @@ impl Life {
         let identity = home::identity(&*disk, config)?;
         let bridge = Arc::new(Bridge::new());
         let port = MemberPort::connect(&bridge);
-        let driver = Driver::<Member>::new(driver_config(config));
+        let metrics = Arc::new(Metrics::default());
+        let wal_sync = metrics.wal_sync.clone();
+        let on_sync = Arc::new(move |took: Duration| wal_sync.observe(took.as_secs_f64()));
+        let driver = Driver::<Member>::new(DriverConfig { on_sync, ..driver_config(config) });
         let transport = bind_peers(config, &identity, driver.event_sink()).await.map_err(End::Refused)?;
         let room = Arc::downgrade(&transport);
         driver.on_room(move || {
@@ -158,6 +164,7 @@ impl Life {
             transport,
             doors: JoinSet::new(),
             tasks: JoinSet::new(),
+            metrics,
             port,
             signals: Signals { fatal: watch::Sender::new(None), drained: watch::Sender::new(false) },
             driver: None,
@@ -213,11 +220,17 @@ impl Life {
     /// Binds and serves what clients connect to. They hear "no leader" until there is one.
     async fn open_doors(&mut self, config: &Resolved) -> anyhow::Result<Arc<Admin>> {
         let doors = &config.node.doors;
+        let exporter = Exporter {
+            metrics: Arc::clone(&self.metrics),
+            bridge: Arc::clone(&self.bridge),
+            port: self.port.clone(),
+            transport: Arc::downgrade(&self.transport),
+        };
         if doors.contains(&Door::Etcd) {
             let listener = listen::bind("etcd", config.etcd.addr).await?;
             let door = EtcdConfig { request_bytes_max: config.etcd.request_bytes_max };
             let routes = EtcdDoor::new(Arc::clone(&self.bridge), door).routes();
-            let routes = pages::beside(routes, Arc::clone(&self.bridge));
+            let routes = Measured::new(pages::beside(routes, &exporter).prepare(), Arc::clone(&self.metrics));
             let (connections_max, closing) = (config.etcd.connections_max, self.closing.subscribe());
             self.doors.spawn(async move {
                 if let Err(error) = listen::serve_grpc(listener, routes, connections_max, closing).await {
@@ -225,15 +238,12 @@ impl Life {
                 }
             });
         }
-        let (open, figures) = (Arc::clone(&self.open), self.figures());
-        let admin = Arc::new(Admin {
-            bridge: Arc::clone(&self.bridge),
-            figures: Box::new(figures),
-            open: Box::new(move || open.load(Ordering::Acquire)),
-        });
+        let open = Arc::clone(&self.open);
+        let admin =
+            Arc::new(Admin { bridge: Arc::clone(&self.bridge), open: Box::new(move || open.load(Ordering::Acquire)) });
         if doors.contains(&Door::Admin) {
             let listener = listen::bind("admin", config.admin.addr).await?;
-            let routes = Arc::clone(&admin).routes();
+            let routes = Arc::clone(&admin).routes().merge(exporter.routes());
             self.doors.spawn(listen::serve_http(listener, routes, self.closing.subscribe()));
         }
         self.open.store(true, Ordering::Release);
@@ -261,23 +271,21 @@ impl Life {
         let store = Arc::clone(&stored.store);
         let boot = home::random_id().map_err(End::Refused)?;
         let light = stored.light.store.clone();
-        let mut member_config =
-            member_config(config, &identity, boot, stored.recovered, Arc::clone(&store), stored.light);
+        let mut member_config = member_config(config, &identity, boot, stored.recovered, store.clone(), stored.light);
         for group in &mut member_config.groups {
             group.replica.keep_bytes = home::log_share(&*self.disk, config).keep_bytes;
         }
         let member = Member::recover(member_config, clock()).map_err(|error| member_failed(&error, self.alone))?;
 
-        let disk = Arc::clone(&self.disk);
-        let open = Arc::new(move |path: &str| home::open_store(&disk, path));
-        let stores = std::iter::once((GROUP, store)).collect();
-        let port = Arc::new(self.port.clone());
-        let store = StoreThread::spawn(&config.node.name, Arc::clone(&self.disk), open, stores, light, port);
+        let stores = Stores { disk: Arc::clone(&self.disk), main: store, light };
+        let store =
+            StoreThread::spawn(&config.node.name, stores, Arc::new(self.port.clone()), Arc::clone(&self.metrics));
         let store = self.store.insert(store.map_err(End::Refused)?);
 
         let outputs = Outputs {
             bridge: Arc::clone(&self.bridge),
             jobs: store.jobs(),
+            metrics: Arc::clone(&self.metrics),
             peers: Arc::clone(&peers),
             signals: self.signals.clone(),
         };
@@ -289,6 +297,8 @@ impl Life {
         self.port.set(driver.clone());
         self.driver = Some(driver);
         self.tasks.spawn(tell_wall_clock(self.port.clone(), peers));
+        let (metrics, transport) = (Arc::clone(&self.metrics), Arc::clone(&self.transport));
+        self.tasks.spawn(async move { metrics.peers.probe(&transport).await });
         self.tasks.spawn(care::attend(Arc::clone(&self.bridge), config.etcd.auto_compaction, boot_time));
         Ok(())
     }
@@ -386,47 +396,24 @@ impl Life {
         self.tasks.shutdown().await;
         exit
     }
-
-    /// What the shell knows for `/metrics`.
-    fn figures(&self) -> impl Fn() -> Vec<Figure> + Send + Sync + 'static {
-        let (transport, port) = (Arc::downgrade(&self.transport), self.port.clone());
-        move || {
-            let mut figures = Vec::new();
-            if let Some(stats) = port.stats() {
-                figures.extend([
-                    counter("triune_log_syncs", "Syncs of the log.", stats.syncs),
-                    counter("triune_log_writes", "Writes covered by them.", stats.writes),
-                    counter("triune_log_written_bytes", "Payload bytes written to the log.", stats.write_bytes),
-                    seconds("triune_log_sync_seconds", "Time spent in append and sync.", stats.sync_nanos),
-                    counter("triune_machine_turns", "Turns of the member's machine.", stats.turns),
-                    counter("triune_machine_inputs", "Inputs taken in them.", stats.inputs),
-                ]);
-            }
-            if let Some(transport) = transport.upgrade() {
-                let stats = transport.stats();
-                figures.extend([
-                    counter("triune_peer_frames_sent", "Frames sent to peers.", stats.frames_sent),
-                    counter("triune_peer_sent_bytes", "Bytes sent to peers.", stats.bytes_sent),
-                    counter("triune_peer_frames_received", "Frames received from peers.", stats.frames_received),
-                    counter("triune_peer_received_bytes", "Bytes received from peers.", stats.bytes_received),
-                    counter("triune_peer_connects", "Connections made to peers.", stats.connects),
-                ]);
-            }
-            figures
-        }
-    }
 }
 
 /// Takes the member's outputs, in its turns.
 struct Outputs {
     bridge: Arc<Bridge>,
     jobs: Jobs,
+    metrics: Arc<Metrics>,
     peers: Arc<Peers>,
     signals: Signals,
 }
 
 impl OutputSink<Output> for Outputs {
-    fn output(&mut self, output: Output) {
+    fn output(&mut self, mut output: Output) {
+        if let Output::Reply { result: Ok(Reply::Status(status)), .. } = &mut output {
+            status.db_bytes = self.metrics.store_bytes.load(Ordering::Relaxed);
+            // Rows count from when they are applied, up to one flush before the file grows for them.
+            status.db_bytes_in_use = status.db_bytes_in_use.min(status.db_bytes);
+        }
         match self.bridge.deliver(output) {
             None => {}
             Some(Output::Flush { group, batch, mark }) => self.jobs.push(Job::Flush { group, batch, mark }),
@@ -438,7 +425,14 @@ impl OutputSink<Output> for Outputs {
             Some(Output::Role { group, role, leader, epoch }) => {
                 tracing::info!(%group, ?role, ?leader, epoch, "role");
             }
-            Some(Output::Members(members)) => self.peers.now(&members),
+            Some(Output::Members(members)) => {
+                tracing::info!(members = ?members.iter().map(|m| (&m.name, NodeId(m.disk))).collect::<Vec<_>>(), "member table updated");
+                self.metrics.peers.set_members(&members);
+                self.peers.now(&members);
+            }
+            Some(Output::Defragment { id, header }) => {
+                self.jobs.push(Job::Defragment(Caller { bridge: Arc::clone(&self.bridge), id, header }));
+            }
             Some(Output::Farewell { node, addr }) => self.peers.farewell(node, &addr),
             Some(Output::Fatal(fatal)) => {
                 self.signals.fatal.send_replace(Some(fatal));
@@ -697,14 +691,4 @@ async fn watch_ready(admin: Arc<Admin>, transport: Arc<TcpTransport>, ready: imp
             }
         }
     }
-}
-
-#[allow(clippy::cast_precision_loss, reason = "metrics are floating point by their format")]
-const fn counter(name: &'static str, help: &'static str, value: u64) -> Figure {
-    Figure { name, help, counter: true, labels: String::new(), value: value as f64 }
-}
-
-#[allow(clippy::cast_precision_loss, reason = "metrics are floating point by their format")]
-const fn seconds(name: &'static str, help: &'static str, nanos: u64) -> Figure {
-    Figure { name, help, counter: true, labels: String::new(), value: nanos as f64 / 1e9 }
 }

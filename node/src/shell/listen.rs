@@ -26,6 +26,7 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
 use super::authority::Mender;
+use super::metrics::Measured;
 
 /// How long a new connection may take to say what every connection begins with.
 const FIRST_WORDS: Duration = Duration::from_secs(10);
@@ -58,7 +59,7 @@ pub(super) async fn bind(door: &str, addr: SocketAddr) -> anyhow::Result<TcpList
 /// When serving fails as a whole, which no client can cause.
 pub(super) async fn serve_grpc(
     listener: TcpListener,
-    routes: Routes,
+    routes: Measured<Routes>,
     connections_max: usize,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), tonic::transport::Error> {
@@ -69,8 +70,7 @@ pub(super) async fn serve_grpc(
         .accept_http1(true)
         .http2_keepalive_interval(Some(KEEPALIVE))
         .http2_keepalive_timeout(Some(KEEPALIVE_WITHIN))
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(incoming(listener, connections_max), stopped)
+        .serve_with_incoming_shutdown(routes, incoming(listener, connections_max), stopped)
         .await
 }
 

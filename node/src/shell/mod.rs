@@ -7,19 +7,24 @@
 //! | [`recover`] | a stopped directory, made a cluster of its own |
 //! | `home` | its directory: identity, log, store |
 //! | `meet` | words by address: forming the cluster, joining it, coming back |
-//! | `care` | alarms to the log, auto-compaction |
+//! | `care` | auto-compaction |
+//! | `defrag` | defragmentation, on the store thread |
+//! | `health`, `metrics` | health checks and metrics under the names that etcd uses |
 //! | `port`, `store_thread` | the ways into and out of the driver |
 //! | `listen`, [`admin`], `pages` | connections, the admin pages, etcd's pages |
 
 pub mod admin;
 mod authority;
 mod care;
+mod defrag;
 pub mod dev;
+mod health;
 mod home;
 mod life;
 mod listen;
 mod logs;
 mod meet;
+mod metrics;
 mod pages;
 mod port;
 pub mod recover;

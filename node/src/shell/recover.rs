@@ -19,8 +19,8 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use triune_consensus::{Configuration, Forced, RecoverError, Recovered};
 use triune_storage::{
-    Disk, DiskError, DiskMode, FileDisk, Forcing, Identity, OpenError, RecoveredStream, StreamId, Wal, WalConfig,
-    layout,
+    Disk, DiskError, DiskMode, FileDisk, Forcing, Identity, OpenError, OrderedStore as _, RecoveredStream, StreamId,
+    Wal, WalConfig, layout,
 };
 use triune_transport::{ClusterId, GroupId, NodeId};
 

@@ -7,25 +7,31 @@
 //! ```text
 //! groups/<id>/state              the store
 //! groups/<id>/state.new          a snapshot being installed; renamed over `state` when whole
+//! groups/<id>/state.defrag       the copy that a defragmentation makes; renamed over `state` when complete
 //! groups/<id>/snap/<e>-<i>       a snapshot that can be sent
 //! groups/<id>/snap/incoming      one that is being received
 //! groups/light                   the store of the groups beside 0
 //! ```
 //! 1. `state` is replaced by rename only, when the new one is complete, checked and synced.
 //! 2. Nothing in `snap/` survives a start: all of it can be made or asked for again.
+//! 3. An install ends a running defragmentation first. Otherwise the copy of the old state could replace the new one.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use bytes::Bytes;
 use triune_consensus::{Position, SnapshotEvent, SnapshotMeta, SnapshotOp};
-use triune_storage::{Disk, DiskError, DiskFile, OpenMode, OrderedStore, StoreBatch, StoreError, layout};
+use triune_storage::{Disk, DiskError, DiskFile, OpenMode, OrderedStore, RedbStore, StoreBatch, StoreError, layout};
 use triune_transport::GroupId;
 
+use super::defrag::{Caller, Defragmenter};
+use super::home::{GROUP, open_store};
+use super::metrics::Metrics;
 use crate::doors::Port;
 use crate::member::api::Request;
 use crate::member::{StoredState, snapshot};
@@ -36,8 +42,15 @@ const JOBS_MAX: usize = 4_096;
 const INSTALL_BATCH_BYTES: usize = 4 << 20;
 /// Bytes of a snapshot read at once while it is installed.
 const READ_BYTES: usize = 256 << 10;
-/// Opens a group's store at a path.
-pub(super) type OpenStore = dyn Fn(&str) -> Result<Arc<dyn OrderedStore>, StoreError> + Send + Sync;
+
+/// The open stores of a member, and the disk they are on.
+pub(super) struct Stores {
+    pub(super) disk: Arc<dyn Disk>,
+    /// The store of group 0.
+    pub(super) main: Arc<RedbStore>,
+    /// The store that the other groups share.
+    pub(super) light: Option<Arc<dyn OrderedStore>>,
+}
 
 /// Something to do.
 #[derive(Debug)]
@@ -48,6 +61,8 @@ pub(super) enum Job {
     FlushLight { batch: StoreBatch, turn: u64 },
     /// Do something with snapshots.
     Snapshot { group: GroupId, op: SnapshotOp },
+    /// Defragment the store of group 0.
+    Defragment(Caller),
 }
 
 /// The thread, and the way to it.
@@ -80,29 +95,27 @@ impl Jobs {
 }
 
 impl StoreThread {
-    /// Starts it for these groups' open stores. Answers go to `port`.
+    /// Starts the thread. Its answers go to `port`.
     ///
     /// # Errors
-    /// When the system gives no thread, or the disk fails.
+    /// When the thread cannot be spawned, or the disk fails.
     pub(super) fn spawn(
         name: &str,
-        disk: Arc<dyn Disk>,
-        open: Arc<OpenStore>,
-        stores: BTreeMap<GroupId, Arc<dyn OrderedStore>>,
-        light: Option<Arc<dyn OrderedStore>>,
+        stores: Stores,
         port: Arc<dyn Port>,
+        metrics: Arc<Metrics>,
     ) -> anyhow::Result<Self> {
-        let mut groups = BTreeMap::new();
-        for (group, store) in stores {
-            groups.insert(group, Group::new(group, Arc::clone(&disk), store)?);
-        }
+        let Stores { disk, main, light } = stores;
+        metrics.store_bytes.store(main.bytes()?, Ordering::Relaxed);
+        let groups = BTreeMap::from([(GROUP, Group::new(GROUP, disk, main)?)]);
         let (jobs, inbox) = channel();
         let waiting = Arc::new(AtomicUsize::new(0));
         let abandon = Arc::new(AtomicBool::new(false));
         let worker = Worker {
             groups,
             light,
-            open,
+            defragmenter: Defragmenter::default(),
+            metrics,
             port: Arc::clone(&port),
             abandon: Arc::clone(&abandon),
             waiting: Arc::clone(&waiting),
@@ -140,7 +153,8 @@ struct Worker {
     groups: BTreeMap<GroupId, Group>,
     /// The states of the groups beside 0.
     light: Option<Arc<dyn OrderedStore>>,
-    open: Arc<OpenStore>,
+    defragmenter: Defragmenter,
+    metrics: Arc<Metrics>,
     port: Arc<dyn Port>,
     abandon: Arc<AtomicBool>,
     waiting: Arc<AtomicUsize>,
@@ -148,50 +162,86 @@ struct Worker {
 
 impl Worker {
     fn run(mut self, jobs: &Receiver<Job>) {
-        while let Ok(job) = jobs.recv() {
-            self.waiting.fetch_sub(1, Ordering::Relaxed);
+        loop {
+            // While a defragmentation runs, its steps alternate with the jobs.
+            let job = if self.defragmenter.is_running() { jobs.try_recv() } else { jobs.recv().map_err(Into::into) };
             if self.abandon.load(Ordering::Acquire) {
                 return;
             }
-            let answer = match job {
-                Job::Flush { group, batch, mark } => {
-                    let Some(state) = self.groups.get(&group) else { continue };
-                    Some(match state.store.commit(batch.clone()) {
-                        Ok(()) => Request::Flushed { group, mark },
-                        Err(StoreError::Disk(DiskError::NoSpace { .. })) => {
-                            Request::FlushRefused { group, mark, batch }
-                        }
-                        Err(error) => failed(group, &error),
-                    })
+            match job {
+                Ok(job) => {
+                    self.waiting.fetch_sub(1, Ordering::Relaxed);
+                    let answer = self.execute(job);
+                    self.publish_size();
+                    if let Some(answer) = answer {
+                        self.answer(answer);
+                    }
                 }
-                Job::FlushLight { batch, turn } => {
-                    let Some(store) = &self.light else { continue };
-                    Some(match store.commit(batch) {
-                        Ok(()) => Request::LightFlushed { turn },
-                        Err(StoreError::Disk(DiskError::NoSpace { .. })) => Request::LightRefused { turn },
-                        Err(error) => failed(GroupId(1), &error),
-                    })
-                }
-                Job::Snapshot { group, op } => {
-                    let Some(state) = self.groups.get_mut(&group) else { continue };
-                    let installing = matches!(op, SnapshotOp::Install { .. });
-                    state.snapshot(op, &*self.open).map(|event| {
-                        if !installing || !matches!(event, SnapshotEvent::Installed(_)) {
-                            return Request::Snapshot { group, event, state: None };
-                        }
-                        match StoredState::read(Arc::clone(&state.store)) {
-                            Ok(read) => Request::Snapshot { group, event, state: Some(Box::new(read)) },
-                            Err(error) => {
-                                tracing::error!(%group, %error, "an installed snapshot cannot be read");
-                                Request::StoreFailed { group, corrupt: true }
-                            }
-                        }
-                    })
-                }
-            };
-            if let Some(answer) = answer {
-                self.answer(answer);
+                Err(TryRecvError::Empty) => {}
+                Err(TryRecvError::Disconnected) => return,
             }
+            if self.defragmenter.is_running() {
+                self.defragmenter.step(&self.metrics.defragmentation);
+                self.publish_size();
+            }
+        }
+    }
+
+    fn execute(&mut self, job: Job) -> Option<Request> {
+        match job {
+            Job::Flush { group, batch, mark } => {
+                Some(match self.commit(&self.groups.get(&group)?.store, batch.clone()) {
+                    Ok(()) => Request::Flushed { group, mark },
+                    Err(StoreError::Disk(DiskError::NoSpace { .. })) => Request::FlushRefused { group, mark, batch },
+                    Err(error) => failed(group, &error),
+                })
+            }
+            Job::FlushLight { batch, turn } => Some(match self.commit(self.light.as_ref()?, batch) {
+                Ok(()) => Request::LightFlushed { turn },
+                Err(StoreError::Disk(DiskError::NoSpace { .. })) => Request::LightRefused { turn },
+                Err(error) => failed(GroupId(1), &error),
+            }),
+            Job::Snapshot { group, op } => self.snapshot(group, op),
+            Job::Defragment(caller) => {
+                let state = self.groups.get(&GROUP)?;
+                self.defragmenter.request(caller, &state.store, &state.disk);
+                None
+            }
+        }
+    }
+
+    fn commit(&self, store: &dyn OrderedStore, batch: StoreBatch) -> Result<(), StoreError> {
+        let began = Instant::now();
+        store.commit(batch)?;
+        self.metrics.store_commit.observe(began.elapsed().as_secs_f64());
+        Ok(())
+    }
+
+    fn snapshot(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
+        let state = self.groups.get_mut(&group)?;
+        if let SnapshotOp::Install { .. } = op {
+            self.defragmenter.fail("the store is being replaced by a snapshot from the leader");
+        }
+        let began = Instant::now();
+        let event = state.snapshot(op)?;
+        if let SnapshotEvent::Taken(Some(_)) = event {
+            self.metrics.snapshot.observe(began.elapsed().as_secs_f64());
+        }
+        if !matches!(event, SnapshotEvent::Installed(_)) {
+            return Some(Request::Snapshot { group, event, state: None });
+        }
+        Some(match StoredState::read(state.store.clone()) {
+            Ok(read) => Request::Snapshot { group, event, state: Some(Box::new(read)) },
+            Err(error) => {
+                tracing::error!(%group, %error, "an installed snapshot cannot be read");
+                Request::StoreFailed { group, corrupt: true }
+            }
+        })
+    }
+
+    fn publish_size(&self) {
+        if let Some(Ok(bytes)) = self.groups.get(&GROUP).map(|state| state.store.bytes()) {
+            self.metrics.store_bytes.store(bytes, Ordering::Relaxed);
         }
     }
 
@@ -220,20 +270,20 @@ struct Group {
     disk: Arc<dyn Disk>,
     state: String,
     dir: String,
-    store: Arc<dyn OrderedStore>,
+    store: Arc<RedbStore>,
     taken: BTreeMap<Position, Arc<dyn DiskFile>>,
     incoming: Option<Incoming>,
 }
 
 impl Group {
-    fn new(group: GroupId, disk: Arc<dyn Disk>, store: Arc<dyn OrderedStore>) -> Result<Self, DiskError> {
+    fn new(group: GroupId, disk: Arc<dyn Disk>, store: Arc<RedbStore>) -> Result<Self, DiskError> {
         let dir = layout::group_snapshots(group.0);
         disk.remove_dir_all(&dir)?;
         disk.create_dir_all(&dir)?;
         Ok(Self { disk, state: layout::group_state(group.0), dir, store, taken: BTreeMap::new(), incoming: None })
     }
 
-    fn snapshot(&mut self, op: SnapshotOp, open: &OpenStore) -> Option<SnapshotEvent> {
+    fn snapshot(&mut self, op: SnapshotOp) -> Option<SnapshotEvent> {
         match op {
             SnapshotOp::Take { at_least } => Some(SnapshotEvent::Taken(match self.take() {
                 Ok(meta) => (meta.mark.position.index >= at_least).then_some(meta),
@@ -258,7 +308,7 @@ impl Group {
             }
             SnapshotOp::Install { meta } => {
                 let position = meta.mark.position;
-                Some(match self.install(&meta, open) {
+                Some(match self.install(&meta) {
                     Ok(store) => {
                         self.store = store;
                         SnapshotEvent::Installed(meta.mark)
@@ -337,7 +387,7 @@ impl Group {
     }
 
     /// Checks the received bytes into a new store, and puts it in the old one's place.
-    fn install(&mut self, meta: &SnapshotMeta, open: &OpenStore) -> anyhow::Result<Arc<dyn OrderedStore>> {
+    fn install(&mut self, meta: &SnapshotMeta) -> anyhow::Result<Arc<RedbStore>> {
         let incoming = self.incoming.take().filter(|i| i.meta == *meta && i.upto == meta.bytes);
         let incoming = incoming.ok_or_else(|| anyhow::anyhow!("its bytes are not all here"))?;
         let making = format!("{}.new", self.state);
@@ -346,14 +396,14 @@ impl Group {
             Err(error) => return Err(error.into()),
         }
         {
-            let store = open(&making)?;
+            let store = open_store(&self.disk, &making)?;
             import(&*incoming.file, meta, &*store)?;
             anyhow::ensure!(snapshot::is_whole(&*store.view()?, &meta.mark)?, "it is not what its name says");
         }
         self.disk.rename(&making, &self.state)?;
         self.disk.sync_dir(parent(&self.state))?;
         let _ = self.disk.remove(&format!("{}/incoming", self.dir));
-        Ok(open(&self.state)?)
+        Ok(open_store(&self.disk, &self.state)?)
     }
 }
 

@@ -8,7 +8,7 @@ use triune_node::pb::etcdserverpb::kv_client::KvClient;
 use super::cluster::{Cluster, Server};
 use super::{channel, put, runtime, serving, until};
 
-async fn http_get(endpoint: &str, path: &str) -> String {
+pub async fn http_get(endpoint: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(endpoint).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: {endpoint}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();

@@ -16,6 +16,8 @@ mod care;
 #[allow(dead_code, reason = "shared with the process tests, which use more of it")]
 mod cluster;
 mod disks;
+mod election_logs;
+mod monitoring;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -29,7 +29,8 @@ pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, _full:
         eprintln!("m{at} at rest for {REST:?}: one group {one:?}, {GROUPS} groups {many:?}");
         assert!(many.cpu <= CPU_MAX, "m{at}: {:.2} % of a core for {GROUPS} idle groups", many.cpu * 100.0);
         assert!(many.threads <= one.threads, "m{at}: a thread for groups: {many:?}, {one:?}");
-        assert!(many.sockets <= one.sockets + 1, "m{at}: sockets for groups: {many:?}, {one:?}");
+        // A round-trip probe of each of the three members may be open.
+        assert!(many.sockets <= one.sockets + 1 + 3, "m{at}: sockets for groups: {many:?}, {one:?}");
         assert!(many.files <= one.files + 1, "m{at}: files for groups, beside one store: {many:?}, {one:?}");
         assert_eq!(many.syncs, 0, "m{at}: groups at rest write nothing");
         // Group 0 says something to each peer every 100 ms, or a beat of eight bytes does, for all that sleep; at most both.

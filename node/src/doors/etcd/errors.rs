@@ -10,6 +10,9 @@ pub fn status_of(refusal: &Refusal) -> Status {
     if let Refusal::Reserved { .. } | Refusal::NoSuchGroup { .. } = refusal {
         return Status::invalid_argument(format!("etcdserver: {refusal}"));
     }
+    if let Refusal::Defragment(_) = refusal {
+        return Status::failed_precondition(format!("etcdserver: {refusal}"));
+    }
     let (code, text) = entry(refusal);
     Status::new(code, text)
 }

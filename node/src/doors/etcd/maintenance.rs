@@ -1,13 +1,17 @@
-//! The Maintenance service: alarms, status, hashes, moving the leader.
+//! The Maintenance service: alarms, status, defragmentation, hashes, moving the leader.
 
 use std::pin::Pin;
 
 use futures_util::Stream;
 use tonic::{Request, Response, Status};
+use triune_transport::Nanos;
 
 use super::{ETCD_VERSION, EtcdDoor, Wish, header, mismatch};
 use crate::member::api::{AlarmAction, AlarmKind, Call, Reply};
 use crate::pb::etcdserverpb as pb;
+
+/// How long a defragmentation waits for this member to catch up with the leader.
+const CATCH_UP_WITHIN: Nanos = Nanos::from_secs(1);
 
 #[tonic::async_trait]
 impl pb::maintenance_server::Maintenance for EtcdDoor {
@@ -58,6 +62,9 @@ impl pb::maintenance_server::Maintenance for EtcdDoor {
             errors,
             db_size_in_use: i64::try_from(status.db_bytes_in_use).unwrap_or(i64::MAX),
             is_learner: status.role == triune_consensus::Role::Learner,
+            storage_version: minor_version(),
+            db_size_quota: i64::try_from(status.quota_bytes).unwrap_or(i64::MAX),
+            downgrade_info: Some(pb::DowngradeInfo::default()),
         }))
     }
 
@@ -65,6 +72,9 @@ impl pb::maintenance_server::Maintenance for EtcdDoor {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
+        // A follower first applies any compaction that another member has just acknowledged. Defragmentation is local, so
+        // it goes ahead without a quorum.
+        let _no_quorum = self.bridge.call(Call::Health, Some(CATCH_UP_WITHIN), true).await;
         match self.ask(&Wish::of(&request), Call::Defragment).await? {
             (h, Reply::Defragment) => Ok(Response::new(pb::DefragmentResponse { header: header(h) })),
             _ => Err(mismatch()),
@@ -108,6 +118,11 @@ impl pb::maintenance_server::Maintenance for EtcdDoor {
     async fn downgrade(&self, _: Request<pb::DowngradeRequest>) -> Result<Response<pb::DowngradeResponse>, Status> {
         Err(Status::unimplemented("etcdserver: downgrades are not built"))
     }
+}
+
+/// [`ETCD_VERSION`] with the patch level 0, which is how etcd reports its cluster and storage versions.
+pub(crate) fn minor_version() -> String {
+    format!("{}.0", ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor))
 }
 
 fn alarm_member(member_id: u64, kind: AlarmKind) -> pb::AlarmMember {

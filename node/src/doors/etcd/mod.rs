@@ -20,6 +20,7 @@ use crate::member::api::{Call, Header, Reply};
 use crate::pb::etcdserverpb as pb;
 
 pub use errors::status_of;
+pub(crate) use maintenance::minor_version;
 
 /// What `Status.version` says: clients switch features on by it.
 pub const ETCD_VERSION: &str = "3.5.21";

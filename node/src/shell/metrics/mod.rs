@@ -1,0 +1,179 @@
+//! `/metrics`, in the OpenMetrics text format, on the client port and on the admin port.
+//!
+//! Where etcd has a metric of the same meaning, ours has etcd's name, so that its dashboards and alerts work unchanged.
+//! The others start with `triune_`. Latencies and gRPC calls are recorded in [`Metrics`] as they happen; everything
+//! else is read at the scrape. Nothing is global, because `triune dev` runs several members in one process.
+
+mod grpc;
+mod page;
+mod peers;
+mod process;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use triune_consensus::Role;
+use triune_consensus::driver::DriverStats;
+use triune_transport::tcp::TcpTransport;
+
+use self::page::Page;
+use super::port::MemberPort;
+use crate::doors::Bridge;
+use crate::doors::etcd::{ETCD_VERSION, minor_version};
+use crate::member::api::{AlarmKind, Call, Header, Reply, Status};
+
+pub(super) use self::grpc::Measured;
+
+/// What the shell of one member records between scrapes. Histograms are in seconds.
+#[derive(Debug)]
+pub(super) struct Metrics {
+    pub(super) wal_sync: Histogram,
+    pub(super) store_commit: Histogram,
+    pub(super) snapshot: Histogram,
+    pub(super) defragmentation: Histogram,
+    /// The size of the store's file, kept current by the store thread.
+    pub(super) store_bytes: AtomicU64,
+    pub(super) grpc: grpc::GrpcMetrics,
+    pub(super) peers: peers::PeerMetrics,
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        // The buckets are etcd's: queries may name a bound.
+        let histogram = |first, count| Histogram::new(exponential_buckets(first, 2.0, count));
+        Self {
+            wal_sync: histogram(0.001, 14),
+            store_commit: histogram(0.001, 14),
+            snapshot: histogram(0.01, 17),
+            defragmentation: histogram(0.1, 13),
+            store_bytes: AtomicU64::new(0),
+            grpc: grpc::GrpcMetrics::default(),
+            peers: peers::PeerMetrics::default(),
+        }
+    }
+}
+
+/// Everything that a scrape reads.
+#[derive(Clone)]
+pub(super) struct Exporter {
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) bridge: Arc<Bridge>,
+    pub(super) port: MemberPort,
+    pub(super) transport: Weak<TcpTransport>,
+}
+
+impl Exporter {
+    pub(super) fn routes(&self) -> Router {
+        Router::new().route("/metrics", get(scrape)).with_state(self.clone())
+    }
+
+    fn render(&self, member: Option<&(Header, Box<Status>)>) -> String {
+        let mut page = Page::default();
+        // Always present: the alert for a missing leader must also fire while a cluster fails to form.
+        let has_leader = member.is_some_and(|(_, status)| status.leader != 0);
+        page.gauge("etcd_server_has_leader", "Whether this member knows a leader", u64::from(has_leader));
+        page.constant("etcd_server_version", "The etcd version reported to clients", "server_version", ETCD_VERSION);
+        let cluster_version = minor_version();
+        let cluster_version = cluster_version.strip_suffix(".0").unwrap_or(&cluster_version);
+        page.constant(
+            "etcd_cluster_version",
+            "The cluster version reported to clients",
+            "cluster_version",
+            cluster_version,
+        );
+        if let Some((header, status)) = member {
+            export_consensus(&mut page, header, status);
+            export_store(&mut page, header, status);
+        }
+        if let Some(stats) = self.port.stats() {
+            export_driver(&mut page, &stats);
+        }
+        if let Some(transport) = self.transport.upgrade() {
+            self.metrics.peers.export(&mut page, &transport);
+        }
+        export_disk(&mut page, &self.metrics);
+        self.metrics.grpc.export(&mut page);
+        process::export(&mut page);
+        page.encode()
+    }
+}
+
+async fn scrape(State(exporter): State<Exporter>) -> Response {
+    let status = exporter.bridge.call(Call::Status, Some(STATUS_WITHIN.into()), false);
+    let member = match tokio::time::timeout(STATUS_WITHIN, status).await {
+        Ok(Ok((header, Reply::Status(status)))) => Some((header, status)),
+        _ => None,
+    };
+    // Rendering reads `/proc`, and the member shares this runtime.
+    match tokio::task::spawn_blocking(move || exporter.render(member.as_ref())).await {
+        Ok(text) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    }
+}
+
+fn export_consensus(page: &mut Page, header: &Header, status: &Status) {
+    let has_role = |role| u64::from(status.role == role);
+    page.constant("etcd_server_id", "This member's id", "server_id", &format!("{:x}", header.member_id));
+    page.gauge("etcd_server_is_leader", "Whether this member is the leader", has_role(Role::Leader));
+    page.gauge("etcd_server_is_learner", "Whether this member is a learner", has_role(Role::Learner));
+    page.counter("etcd_server_leader_changes_seen", "Leader changes seen since the start", status.leader_changes);
+    // These two are gauges in etcd, despite their suffix.
+    page.gauge("etcd_server_proposals_committed_total", "The last index known to be committed", status.commit);
+    page.gauge("etcd_server_proposals_applied_total", "The last index applied", status.applied);
+    page.gauge("etcd_server_proposals_pending", "Requests that wait for the leader or a quorum", status.pending);
+    page.counter("etcd_server_proposals_failed", "Proposals that failed or timed out", status.proposals.1);
+    page.counter("triune_proposals", "Proposals made at this member", status.proposals.0);
+    page.gauge("triune_caught_up", "Whether all committed entries are applied", u64::from(status.caught_up));
+    page.gauge("triune_groups", "Groups with a replica here", status.groups);
+    page.gauge("triune_groups_led", "Groups that this member leads", status.groups_led);
+    page.gauge("triune_groups_leaderless", "Groups without a known leader", status.groups_leaderless);
+    page.gauge("triune_groups_asleep", "Idle groups whose replica here is asleep", status.groups_asleep);
+}
+
+fn export_store(page: &mut Page, header: &Header, status: &Status) {
+    page.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of live rows and history", status.db_bytes_in_use);
+    // As a float: the encoder rejects integers above `i64::MAX`, which a quota may be.
+    page.gauge(
+        "etcd_server_quota_backend_bytes",
+        "Bytes in use at which writes are rejected",
+        status.quota_bytes as f64,
+    );
+    page.gauge("etcd_debugging_mvcc_keys_total", "Keys, including deleted ones until compaction", status.keys);
+    page.gauge("etcd_debugging_mvcc_current_revision", "The current revision", header.revision);
+    page.gauge("etcd_debugging_mvcc_watcher_total", "Watchers at this member", status.watchers);
+    page.gauge("triune_leases", "Leases in the store", status.leases);
+    let alarms = [AlarmKind::NoSpace, AlarmKind::Corrupt].map(|kind| {
+        let count = status.alarms.iter().filter(|(_, active)| *active == kind).count();
+        ([("kind", kind.name().to_lowercase())], ConstGauge::new(count))
+    });
+    page.family("triune_alarms", "Active alarms", alarms);
+}
+
+fn export_driver(page: &mut Page, stats: &DriverStats) {
+    page.counter("etcd_disk_wal_write_bytes", "Payload bytes written to the log", stats.write_bytes);
+    page.counter("triune_log_syncs", "Syncs of the log", stats.syncs);
+    page.counter("triune_log_writes", "Writes covered by syncs of the log", stats.writes);
+    page.counter("triune_machine_turns", "Turns of the member's state machine", stats.turns);
+    page.counter("triune_machine_inputs", "Inputs processed by the member's state machine", stats.inputs);
+}
+
+fn export_disk(page: &mut Page, metrics: &Metrics) {
+    let Metrics { wal_sync, store_commit, snapshot, defragmentation, store_bytes, .. } = metrics;
+    page.gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the store's file", store_bytes.load(Ordering::Relaxed));
+    page.histogram("etcd_disk_wal_fsync_duration_seconds", "Time to append to the log and sync it", wal_sync);
+    page.histogram("etcd_disk_backend_commit_duration_seconds", "Time to commit a batch to the store", store_commit);
+    page.histogram("etcd_disk_backend_snapshot_duration_seconds", "Time to write a snapshot for a peer", snapshot);
+    page.histogram("etcd_disk_backend_defrag_duration_seconds", "Time to defragment the store", defragmentation);
+}
+
+/// How long a scrape waits for the member before it answers without the member's values.
+const STATUS_WITHIN: Duration = Duration::from_secs(2);
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -1,0 +1,81 @@
+//! Metrics of the network between members, and the probe that measures round trips.
+//!
+//! The transport identifies a peer by its disk id. As in etcd, the label `To` holds the member id.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use triune_transport::NodeId;
+use triune_transport::tcp::{DialError, TcpTransport};
+
+use super::page::Page;
+use crate::member::system::MemberRecord;
+
+/// The members by their current disk id.
+#[derive(Debug, Default)]
+pub(in crate::shell) struct PeerMetrics(Mutex<BTreeMap<NodeId, Peer>>);
+
+#[derive(Clone, Debug)]
+struct Peer {
+    member_id: u64,
+    round_trip: Histogram,
+}
+
+impl PeerMetrics {
+    /// Follows the member table. The series of a removed member disappear.
+    pub(in crate::shell) fn set_members(&self, members: &[MemberRecord]) {
+        let mut peers = self.0.lock();
+        peers.retain(|disk, _| members.iter().any(|member| member.disk == disk.0));
+        for member in members {
+            peers.entry(NodeId(member.disk)).or_insert_with(|| Peer {
+                member_id: member.member_id,
+                round_trip: Histogram::new(exponential_buckets(0.0001, 2.0, 16)),
+            });
+        }
+    }
+
+    /// Measures the round trip to each connected peer periodically, until it is dropped.
+    pub(in crate::shell) async fn probe(&self, transport: &TcpTransport) {
+        loop {
+            tokio::time::sleep(PROBE_EVERY).await;
+            for status in transport.peers() {
+                let Some(peer) = self.peer(status.peer).filter(|_| status.connected) else { continue };
+                match transport.round_trip(&status, PROBE_WITHIN).await {
+                    Ok(took) => peer.round_trip.observe(took.as_secs_f64()),
+                    Err(DialError::Timeout) => peer.round_trip.observe(PROBE_WITHIN.as_secs_f64()),
+                    Err(error) => tracing::debug!(peer = %status.peer, %error, "round-trip probe failed"),
+                }
+            }
+        }
+    }
+
+    pub(super) fn export(&self, page: &mut Page, transport: &TcpTransport) {
+        let stats = transport.stats();
+        page.counter("etcd_network_peer_sent_bytes", "Bytes sent to all peers", stats.bytes_sent);
+        page.counter("etcd_network_peer_received_bytes", "Bytes received from all peers", stats.bytes_received);
+        page.counter("triune_peer_frames_sent", "Frames sent to peers", stats.frames_sent);
+        page.counter("triune_peer_frames_received", "Frames received from peers", stats.frames_received);
+        page.counter("triune_peer_connects", "Connections established to peers", stats.connects);
+
+        let (mut failures, mut round_trips) = (Vec::new(), Vec::new());
+        for status in transport.peers() {
+            let Some(peer) = self.peer(status.peer) else { continue };
+            let to = [("To", format!("{:x}", peer.member_id))];
+            failures.push((to.clone(), ConstCounter::new(status.sends_failed)));
+            round_trips.push((to, peer.round_trip));
+        }
+        page.family("etcd_network_peer_sent_failures", "Frames not sent to a disconnected or congested peer", failures);
+        page.family("etcd_network_peer_round_trip_time_seconds", "Round-trip time to a peer", round_trips);
+    }
+
+    fn peer(&self, disk: NodeId) -> Option<Peer> {
+        self.0.lock().get(&disk).cloned()
+    }
+}
+
+const PROBE_EVERY: Duration = Duration::from_secs(5);
+/// A peer that does not answer in time is recorded with this value, which is above the last bucket.
+const PROBE_WITHIN: Duration = Duration::from_secs(4);

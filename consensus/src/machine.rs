@@ -125,6 +125,12 @@ pub trait Machine: Send {
         let _ = (group, entries);
     }
 
+    /// Whether the machine has paused long work that [`Machine::idle`] continues. Its deadline must then be in the past.
+    /// The driver lets other tasks and the sockets run, and makes the next turn without waiting for a timer.
+    fn has_backlog(&self) -> bool {
+        false
+    }
+
     /// When to step with [`MachineInput::Timeout`] next.
     fn next_deadline(&self) -> Option<Nanos>;
 }

@@ -120,6 +120,10 @@ impl<M: Machine + 'static> Shared<M> {
         for _ in 0..TURNS_MAX {
             let rang = match core.turn(self, cx.waker(), &mut pause) {
                 Went::On => Poll::Ready(()),
+                Went::Asleep if core.has_backlog() => {
+                    core.run(Phase::Open);
+                    Poll::Ready(())
+                }
                 Went::Asleep => core.poll_alarm(cx),
                 Went::Look(patience) if self.inbox.poll_completion(cx).is_pending() => core.alarm.poll_in(cx, patience),
                 Went::Look(_) | Went::Ended => Poll::Ready(()),
@@ -132,6 +136,11 @@ impl<M: Machine + 'static> Shared<M> {
                 return Poll::Pending;
             }
             neighbours.help();
+            if core.has_backlog() {
+                // Unlike a plain wake-up, this one comes after the runtime has polled its sockets.
+                let _pending = std::pin::pin!(tokio::task::yield_now()).poll(cx);
+                return Poll::Pending;
+            }
         }
         cx.waker().wake_by_ref();
         Poll::Pending
@@ -186,6 +195,10 @@ impl<M: Machine + 'static> Core<M> {
                 Poll::Ready(())
             }
         }
+    }
+
+    fn has_backlog(&self) -> bool {
+        self.running.as_ref().is_some_and(|(runner, _)| runner.machine.has_backlog())
     }
 
     /// Whether the deadline has moved before the alarm, which only the task can set.

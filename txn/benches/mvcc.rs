@@ -138,7 +138,7 @@ fn watches(c: &mut Criterion) {
             let wish = WatchCreate { key: format!("other/{n:08}").into(), range_end, ..WatchCreate::default() };
             hub.create(elsewhere, &world.store, &wish);
         }
-        hub.poll(elsewhere, &world.store, usize::MAX).unwrap();
+        hub.poll(elsewhere, &world.store, usize::MAX);
         group.bench_function(format!("notify and poll {watches} of one key"), |b| {
             b.iter_custom(|iterations| {
                 let mut spent = Duration::ZERO;
@@ -150,7 +150,7 @@ fn watches(c: &mut Criterion) {
                     let started = Instant::now();
                     hub.notify(&world.store, &events).unwrap();
                     for stream in &streams {
-                        black_box(hub.poll(*stream, &world.store, 1 << 16).unwrap());
+                        black_box(hub.poll(*stream, &world.store, 1 << 16));
                     }
                     spent += started.elapsed();
                 }

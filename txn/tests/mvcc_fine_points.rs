@@ -12,11 +12,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_storage::{Index, MemStore, OrderedStore, Table};
 use triune_txn::mvcc::{
-    Applied, ApplyError, CancelReason, CompactError, CompactOp, Compare, CompareOperand, CompareResult, CompareTarget,
-    DeleteRangeOp, Event, EventKind, LeaseCheckpoint, LeaseCheckpointOp, LeaseGrantOp, LeaseRevokeError, LeaseRevokeOp,
-    OpResult, PutError, PutOp, PutResult, RangeError, RangeOp, RangeResult, Request, SortOrder, SortTarget, Store,
-    StoreLimits, StreamKey, Tables, TxnError, TxnOp, TxnResult, WATCH_ID_NONE, WatchCreate, WatchLimits, WatchResponse,
-    WatcherHub,
+    Applied, ApplyError, Budget, CancelReason, CompactError, CompactOp, Compare, CompareOperand, CompareResult,
+    CompareTarget, DeleteRangeOp, Event, EventKind, LeaseCheckpoint, LeaseCheckpointOp, LeaseGrantOp, LeaseRevokeError,
+    LeaseRevokeOp, OpResult, PutError, PutOp, PutResult, RangeError, RangeOp, RangeResult, Request, SortOrder,
+    SortTarget, Store, StoreLimits, StreamKey, Tables, TxnError, TxnOp, TxnResult, WATCH_ID_NONE, WatchCreate,
+    WatchLimits, WatchResponse, WatcherHub,
 };
 
 const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
@@ -130,8 +130,9 @@ impl World {
 
     fn poll(&mut self, stream: StreamKey) -> Vec<WatchResponse> {
         let mut all = Vec::new();
-        while self.hub.is_ready(stream) {
-            all.extend(self.hub.poll(stream, &self.store, 1 << 20).unwrap());
+        while self.hub.is_ready(stream) || self.hub.is_catching_up() {
+            self.hub.catch_up(&self.store, &mut Budget::unlimited()).unwrap();
+            all.extend(self.hub.poll(stream, &self.store, 1 << 20));
             self.hub.check_invariants();
         }
         all
@@ -598,7 +599,7 @@ fn a_hash_in_slices_is_the_hash_at_its_beginning() {
     let mut walk = world.store.hash_begin(0).unwrap();
     let mut slices = 1;
     let found = loop {
-        match world.store.hash_on(&mut walk, 3).unwrap() {
+        match world.store.hash_on(&mut walk, &mut Budget::new(64)).unwrap() {
             Some(found) => break found,
             None => slices += 1,
         }
@@ -612,21 +613,25 @@ fn a_hash_in_slices_is_the_hash_at_its_beginning() {
 
     let mut walk = world.store.hash_begin(0).unwrap();
     let revision = world.store.revision();
-    assert_eq!(world.store.hash_on(&mut walk, 3).unwrap(), None);
+    assert_eq!(world.store.hash_on(&mut walk, &mut Budget::new(64)).unwrap(), None);
     world.compact(12).unwrap();
     world.flush();
     let found = loop {
-        if let Some(found) = world.store.hash_on(&mut walk, 3).unwrap() {
+        if let Some(found) = world.store.hash_on(&mut walk, &mut Budget::new(64)).unwrap() {
             break found;
         }
     };
     assert_eq!(found, world.store.hash_kv(revision).unwrap(), "it began again");
 
     let mut walk = world.store.hash_begin(0).unwrap();
-    assert_eq!(world.store.hash_on(&mut walk, 3).unwrap(), None);
+    assert_eq!(world.store.hash_on(&mut walk, &mut Budget::new(64)).unwrap(), None);
     world.put("k1", "newest");
     world.compact(revision + 1).unwrap();
-    assert_eq!(world.store.hash_on(&mut walk, 3), Err(RangeError::Compacted { compacted: revision + 1 }));
+    world.flush();
+    assert_eq!(
+        world.store.hash_on(&mut walk, &mut Budget::new(64)),
+        Err(RangeError::Compacted { compacted: revision + 1 })
+    );
 }
 
 // Leases.

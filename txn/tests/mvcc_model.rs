@@ -20,8 +20,9 @@ use bytes::Bytes;
 use common::{Answer, Model, Op, Rng};
 use triune_storage::{Index, MemStore, OrderedStore, StoreBatch, Table};
 use triune_txn::mvcc::{
-    Applied, ApplyError, ApplyResult, CompactOp, Event, FlushBatch, OpenError, PutOp, RangeError, RequestLimits, Store,
-    StoreLimits, Tables, check_txn,
+    Applied, ApplyError, ApplyResult, Budget, CompactOp, DeleteWrite, Event, FlushBatch, HistoryPin, KeyValue,
+    OpenError, PutOp, RangeError, RangeResult, RangeScan, RangeStep, RequestLimits, RevokeWrite, Store, StoreLimits,
+    Tables, TxnScan, TxnWrite, WriteStep, check_txn,
 };
 
 const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
@@ -60,6 +61,68 @@ fn apply(store: &mut Store, index: u64, op: &Op) -> (Answer, Vec<Event>) {
             store.skip(index);
             (Answer::Other(0), Vec::new())
         }
+    }
+}
+
+/// Applies an entry in the smallest slices. The digest shows whether the events are the same.
+fn apply_in_slices(store: &mut Store, index: u64, op: &Op) -> Answer {
+    fn finish<T, E: std::error::Error>(mut step: impl FnMut(&mut Budget) -> WriteStep<T, E>) -> ApplyResult<T, E> {
+        loop {
+            if let Some(result) = step(&mut Budget::new(1))? {
+                return Ok(Applied { result, events: Default::default() });
+            }
+        }
+    }
+    match op.clone() {
+        Op::Delete(op) => {
+            let mut write = DeleteWrite::new(store, Index(index), op);
+            settle(finish(|budget| write.step(store, budget)), Answer::Delete).0
+        }
+        Op::Txn(op) => {
+            let read = TxnScan::new(store, op.clone()).map(|mut scan| finish(|budget| scan.step(store, budget)));
+            let mut write = TxnWrite::new(store, Index(index), op);
+            let answer = settle(finish(|budget| write.step(store, budget)), Answer::Txn).0;
+            assert!(read.is_none_or(|read| settle(read, Answer::Txn).0 == answer));
+            answer
+        }
+        Op::Revoke(op) => {
+            let mut write = RevokeWrite::new(store, Index(index), op);
+            settle(finish(|budget| write.step(store, budget)), |result| Answer::Other(result.deleted)).0
+        }
+        _ => apply(store, index, op).0,
+    }
+}
+
+/// A range that is read a slice at a time while the store changes.
+struct SlowRead {
+    scan: RangeScan,
+    pin: Option<HistoryPin>,
+    kvs: Vec<KeyValue>,
+    expected: RangeResult,
+    /// A pin does not outlive its store.
+    crashes_before: u64,
+}
+
+impl SlowRead {
+    /// Returns whether the read goes on.
+    fn step(&mut self, store: &Store, units: usize, seed: u64, seen: &mut Seen) -> bool {
+        match self.scan.step(store, &mut Budget::new(units)) {
+            Ok(RangeStep::Paused) => {}
+            Ok(RangeStep::Chunk(kvs)) => self.kvs.extend(kvs),
+            Ok(RangeStep::Done(mut result)) => {
+                result.kvs.splice(..0, self.kvs.drain(..));
+                assert_eq!(result, self.expected, "seed {seed}");
+                seen.reads_across_compactions += u64::from(store.compacted() > result.revision);
+                return false;
+            }
+            Err(error) => {
+                assert!(matches!(error, RangeError::Compacted { .. }), "seed {seed}: {error}");
+                assert!(self.pin.is_none() || seen.crashes > self.crashes_before, "seed {seed}: the pin did not hold");
+                seen.reads_lost_to_the_sweep += 1;
+                return false;
+            }
+        }
+        true
     }
 }
 
@@ -117,6 +180,8 @@ struct Seen {
     refused: u64,
     reads: u64,
     compacted_reads: u64,
+    reads_across_compactions: u64,
+    reads_lost_to_the_sweep: u64,
     crashes: u64,
     replayed: u64,
     flushes: u64,
@@ -139,6 +204,7 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
     let mut held = StoreBatch::default();
     let flush_percent = *rng.pick(&[5, 40, 90]);
     let mut durable = 0;
+    let mut slow_reads: Vec<SlowRead> = Vec::new();
     for step in 0..steps {
         let op = loop {
             let op = common::op(&mut rng, &model);
@@ -151,7 +217,7 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
         let index = log.len() as u64;
         let expected = model.apply(&op);
         assert_eq!(apply(&mut store, index, &op), expected, "seed {seed} step {step} {op:?}");
-        assert_eq!(apply(&mut twin, index, &op), expected, "seed {seed} step {step} twin {op:?}");
+        assert_eq!(apply_in_slices(&mut twin, index, &op), expected.0, "seed {seed} step {step} twin {op:?}");
         if matches!(expected.0, Answer::Refused(_)) {
             seen.refused += 1
         } else {
@@ -168,7 +234,16 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
             seen.reads += 1;
             seen.compacted_reads += u64::from(found == Err("Compacted"));
             assert_eq!(found, model.range(&range, model.revision), "seed {seed} step {step} {range:?}");
+            if let Ok(expected) = found
+                && rng.chance(30)
+            {
+                let mut scan = store.range_begin(range, *rng.pick(&[1, 100, usize::MAX])).unwrap();
+                scan.set_read_ahead(*rng.pick(&[0, 200, usize::MAX]));
+                let pin = rng.chance(50).then(|| store.pin());
+                slow_reads.push(SlowRead { scan, pin, kvs: Vec::new(), expected, crashes_before: seen.crashes });
+            }
         }
+        slow_reads.retain_mut(|read| rng.chance(90) || read.step(&store, *rng.pick(&[1, 1, 20, 300]), seed, seen));
         if out.is_none() && rng.chance(flush_percent) {
             out = store.take_flush();
             if let Some(flush) = &mut out {
@@ -252,6 +327,8 @@ fn every_answer_equals_the_models_over_flushes_crashes_and_compactions() {
     );
     for counter in [
         seen.snapshots,
+        seen.reads_across_compactions,
+        seen.reads_lost_to_the_sweep,
         seen.refused,
         seen.compacted_reads,
         seen.flushes,

@@ -20,7 +20,7 @@ use common::{Model, Op, Rng};
 use triune_storage::{Index, MemStore, OrderedStore, Table};
 use triune_txn::mvcc::check::{History, Known, Recorded};
 use triune_txn::mvcc::{
-    CancelReason, Events, RequestLimits, Store, StoreLimits, StreamKey, Tables, WATCH_ID_NONE, WatchCreate,
+    Budget, CancelReason, Events, RequestLimits, Store, StoreLimits, StreamKey, Tables, WATCH_ID_NONE, WatchCreate,
     WatchLimits, WatchResponse, WatcherHub, check_txn,
 };
 
@@ -67,6 +67,7 @@ struct Seen {
     progress: u64,
     stream_progress: u64,
     resyncs: u64,
+    publish_paused: u64,
     refused: u64,
     checked: u64,
 }
@@ -157,6 +158,7 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
         })
         .collect();
     let mut index = 0;
+    let slice = *rng.pick(&[1, 200, 100_000]);
     for step in 0..steps {
         let op = loop {
             let op = common::op(&mut rng, &model);
@@ -180,6 +182,10 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
             store = open();
             hub.resync(&store);
             seen.resyncs += 1;
+        } else if rng.chance(50) {
+            while !hub.publish(&store, &mut Budget::new(slice)).unwrap() {
+                seen.publish_paused += 1;
+            }
         } else {
             hub.notify(&store, &events).unwrap();
         }
@@ -210,11 +216,14 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
             3 if rng.chance(20) => hub.tick_progress(&store),
             _ => {}
         }
+        for _ in 0..rng.below(4) {
+            hub.catch_up(&store, &mut Budget::new(slice)).unwrap();
+        }
         hub.check_invariants();
         seen.fell_behind += hub.watch_counts().1 as u64;
         for client in &mut clients {
             if hub.is_ready(client.stream) && rng.chance(client.poll_percent) {
-                let responses = hub.poll(client.stream, &store, client.budget).unwrap();
+                let responses = hub.poll(client.stream, &store, client.budget);
                 client.take(responses, seen);
                 hub.check_invariants();
             }
@@ -222,8 +231,9 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
     }
     for client in &mut clients {
         let mut polls = 0;
-        while hub.is_ready(client.stream) {
-            client.take(hub.poll(client.stream, &store, client.budget).unwrap(), seen);
+        while hub.is_ready(client.stream) || hub.is_catching_up() {
+            hub.catch_up(&store, &mut Budget::new(slice)).unwrap();
+            client.take(hub.poll(client.stream, &store, client.budget), seen);
             polls += 1;
             assert!(polls < 100_000, "seed {seed}: a stream that is never done");
         }
@@ -255,6 +265,7 @@ fn every_client_sees_the_nine_guarantees_kept() {
         seen.progress,
         seen.stream_progress,
         seen.resyncs,
+        seen.publish_paused,
         seen.refused,
     ] {
         assert!(counter > 0, "a case was never met: {seen:?}");

@@ -110,6 +110,8 @@ pub enum Call {
         /// From the local state, without asking anybody.
         serializable: bool,
     },
+    /// Continues a range after a [`Reply::RangeChunk`] from this member.
+    RangeRest(Box<RangeRest>),
     /// A put.
     Put(mvcc::PutOp),
     /// A delete.
@@ -221,6 +223,22 @@ pub enum Call {
     },
 }
 
+/// The unread part of a large range. While it exists, compactions do not remove the rows that it needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RangeRest {
+    pub(super) scan: mvcc::RangeScan,
+    pub(super) pin: Option<mvcc::HistoryPin>,
+}
+
+impl RangeRest {
+    /// Prepares for a client that may take any time to ask for more. The read then holds at most 32 MiB of rows and
+    /// does not delay compactions. As in etcd, it fails if its revision is removed meanwhile.
+    pub fn pace_by_client(&mut self) {
+        self.scan.set_read_ahead(32 << 20);
+        self.pin = None;
+    }
+}
+
 /// What to do with alarms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AlarmAction {
@@ -271,8 +289,15 @@ pub struct Header {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Reply {
-    /// A range.
+    /// A whole range, or the last chunk of a large one.
     Range(mvcc::RangeResult),
+    /// A chunk of a large range.
+    RangeChunk {
+        /// The next pairs of the answer.
+        kvs: Vec<mvcc::KeyValue>,
+        /// Pass this to [`Call::RangeRest`] for more, or drop it.
+        rest: Box<RangeRest>,
+    },
     /// A put.
     Put(mvcc::PutResult),
     /// A delete.

@@ -11,9 +11,11 @@
 //! 2. Every entry moves the state's index by one, whatever becomes of it.
 //! 3. An operation this version does not know ends the member; nothing is skipped in hope.
 
+use std::ops::ControlFlow::{self, Break, Continue};
+
 use prost::Message as _;
 use triune_consensus::session::{Seq, SessionId, SessionTag, Verdict};
-use triune_consensus::{ConfigEntry, Entry, EntryKind, Index};
+use triune_consensus::{ConfigEntry, Entry, EntryKind, Index, Position};
 use triune_transport::{GroupId, Nanos};
 use triune_txn::mvcc;
 
@@ -21,12 +23,36 @@ use super::api::{AlarmKind, Fatal, KvError, Refusal, Reply};
 use super::command::{CommandError, ConfigContext, Envelope, Head, MemberWish, Op, Wish};
 use super::queues::{Queues, ToEdge};
 use super::state::{State, fatal_of};
+use super::writes::{Sliced, SlicedWrite};
 
 /// What an operation gave, or why the member ends.
 type Carried = Result<Result<Reply, Refusal>, Fatal>;
 
+/// An entry that is half applied.
+#[derive(Debug)]
+pub(super) struct PausedEntry {
+    pub(super) position: Position,
+    tag: SessionTag,
+    write: SlicedWrite,
+}
+
 impl State {
-    /// Applies the entry behind the last one.
+    /// Applies a slice of an entry, and keeps the entry in `paused` if that was not the last slice.
+    pub(super) fn apply_slice(&mut self, entry: PausedEntry, queues: &mut Queues) -> Result<(), Fatal> {
+        let PausedEntry { position, tag, write } = entry;
+        let sliced = write.step(&mut self.store, &mut self.hub, &mut self.leases, &mut self.write_budget);
+        match sliced.map_err(|error| fatal_of(&error, GROUP))? {
+            Sliced::Paused(write) => self.paused = Some(PausedEntry { position, tag, write }),
+            Sliced::Done(result) if self.my_session == Some(tag.session) => {
+                let (session, seq, header) = (tag.session, tag.seq.0, self.header());
+                queues.edge.push_back(ToEdge::Applied { session, seq, header, result });
+            }
+            Sliced::Done(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Applies the next entry, or its first slice.
     pub(super) fn apply(&mut self, now: Nanos, entry: Entry, queues: &mut Queues) -> Result<(), Fatal> {
         let index = entry.position.index;
         match EntryKind::from_u8(entry.kind) {
@@ -74,7 +100,15 @@ impl State {
         }
         let op = Head::op(&head).map_err(fatal)?;
         let wish = if let Op::MemberWish(wish) = &op { Some(*wish) } else { None };
-        let result = self.carry_out(now, index, envelope.seed, op, queues)?;
+        let result = if let Some(refusal) = self.alarmed(&op) {
+            self.system_op(index, EFFECT_ALARMED);
+            Err(refusal)
+        } else {
+            match self.begin_sliced(index, op) {
+                Break(write) => return self.apply_slice(PausedEntry { position: entry.position, tag, write }, queues),
+                Continue(op) => self.carry_out(now, index, envelope.seed, op, queues)?,
+            }
+        };
         if self.my_session == Some(session) {
             match wish {
                 Some(wish) if result.is_ok() => {
@@ -157,26 +191,25 @@ impl State {
         Reply::MemberList(self.system.members.values().cloned().collect())
     }
 
+    /// Begins an operation that is applied in slices, and hands back any other.
+    fn begin_sliced(&self, index: Index, op: Op) -> ControlFlow<SlicedWrite, Op> {
+        Break(match op {
+            Op::DeleteRange(op) => SlicedWrite::Delete(mvcc::DeleteWrite::new(&self.store, index, op)),
+            Op::Txn(op) => SlicedWrite::Txn(mvcc::TxnWrite::new(&self.store, index, op)),
+            Op::LeaseRevoke(op) => SlicedWrite::Revoke(mvcc::RevokeWrite::new(&self.store, index, op), op.id),
+            op => return Continue(op),
+        })
+    }
+
     fn carry_out(&mut self, now: Nanos, index: Index, seed: u64, op: Op, queues: &mut Queues) -> Carried {
-        if let Some(refusal) = self.alarmed(&op) {
-            self.system.chain(index, EFFECT_ALARMED);
-            self.store.skip(index);
-            return Ok(Err(refusal));
-        }
         match op {
             Op::Put(op) => {
                 let applied = self.store.apply_put(index, &op);
                 self.kv(applied, Reply::Put)
             }
-            Op::DeleteRange(op) => {
-                let applied = self.store.apply_delete_range(index, &op);
-                self.kv(applied, Reply::DeleteRange)
-            }
-            Op::Txn(op) => {
-                let applied = self.store.apply_txn(index, &op);
-                self.kv(applied, Reply::Txn)
-            }
+            Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseRevoke(_) => unreachable!("applied in slices"),
             Op::Compact(op) => {
+                self.scans.before_compaction(&self.store, op.revision);
                 let applied = self.store.apply_compact(index, &op);
                 self.kv(applied, |_| Reply::Compact)
             }
@@ -186,13 +219,6 @@ impl State {
                     self.leases.granted(now, op.id, op.ttl_s);
                 }
                 self.kv(applied, |lease| Reply::LeaseGrant { id: lease.id, ttl: lease.ttl_s })
-            }
-            Op::LeaseRevoke(op) => {
-                let applied = self.store.apply_lease_revoke(index, &op);
-                if applied.is_ok() {
-                    self.leases.revoked(op.id);
-                }
-                self.kv(applied, |_| Reply::LeaseRevoke)
             }
             Op::LeaseCheckpoint(op) => {
                 let applied = self.store.apply_lease_checkpoint(index, &op);

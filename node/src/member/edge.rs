@@ -34,6 +34,7 @@ use super::config::MemberLimits;
 use super::forward::{Forward, LeaseAnswer, LeaseAsk, Refused, encode, put_command};
 use super::order::{Effects, TRANSFER_ANY};
 use super::queues::{Asker, EdgeFrame, Progress, Queues, Read, ReadWhat, RoleNow, ToEdge, ToOrder, ToState};
+use super::reads::Query;
 use super::rng::{Rng, mix};
 use super::state::lease_reply;
 use super::system::{MemberRecord, alarm_number};
@@ -357,7 +358,7 @@ impl Edge {
         queues: &mut Queues,
         out: &mut Effects,
     ) {
-        let refusal = if self.draining && !matches!(call, Call::Status) {
+        let refusal = if self.draining && !matches!(call, Call::Status | Call::RangeRest(_)) {
             Some(Refusal::Stopped)
         } else {
             (needs_leader && self.role.leader.is_none()).then_some(Refusal::NoLeader)
@@ -384,13 +385,14 @@ impl Edge {
             Call::Range { op, serializable } => {
                 mvcc::check_range(&op).map_err(KvError::from)?;
                 check_key(&op.key)?;
-                self.read(id, deadline, ReadWhat::Range(op), !serializable, queues)
+                self.read(id, deadline, ReadWhat::Kv(Query::Range(op)), !serializable, queues)
             }
+            Call::RangeRest(rest) => self.read(id, deadline, ReadWhat::Kv(Query::RangeRest(rest)), false, queues),
             Call::Txn { op, serializable } => {
                 mvcc::check_txn(&op, &self.request_limits).map_err(KvError::from)?;
                 check_txn_keys(&op)?;
                 if op.is_read_only() {
-                    return self.read(id, deadline, ReadWhat::Txn(op), !serializable, queues);
+                    return self.read(id, deadline, ReadWhat::Kv(Query::Txn(op)), !serializable, queues);
                 }
                 let grows = holds_put(&op);
                 self.propose(id, deadline, Op::Txn(op), grows)
@@ -437,7 +439,7 @@ impl Edge {
                 queues.order.push_back(ToOrder::Status { id, status });
                 Ok(())
             }
-            Call::HashKv(revision) => self.read(id, deadline, ReadWhat::HashKv(revision), false, queues),
+            Call::HashKv(revision) => self.read(id, deadline, ReadWhat::Kv(Query::HashKv(revision)), false, queues),
             Call::Hash => self.read(id, deadline, ReadWhat::Hash, false, queues),
             Call::MoveLeader(target) => self.move_leader(now, id, target, queues, out),
             Call::MemberList { linearizable } => self.read(id, deadline, ReadWhat::MemberList, linearizable, queues),
@@ -505,7 +507,7 @@ impl Edge {
         linearizable: bool,
         queues: &mut Queues,
     ) -> Result<(), Refusal> {
-        let kv = matches!(what, ReadWhat::Range(_) | ReadWhat::Txn(_));
+        let kv = matches!(what, ReadWhat::Kv(Query::Range(_) | Query::RangeRest(_) | Query::Txn(_)));
         if kv && self.state.corrupt {
             return Err(Refusal::Corrupt);
         }

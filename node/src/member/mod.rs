@@ -40,8 +40,11 @@ mod maintenance;
 mod order;
 mod protocols;
 mod queues;
+mod reads;
 mod reconcile;
 mod rng;
+#[cfg(test)]
+mod slice_tests;
 pub mod snapshot;
 mod space;
 mod state;
@@ -53,6 +56,7 @@ mod testkit;
 #[cfg(test)]
 mod tests;
 mod window;
+mod writes;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -289,7 +293,10 @@ impl Member {
             MachineInput::Link { .. } => {}
             MachineInput::Timeout => {
                 queues.order.push_back(ToOrder::Timeout);
-                queues.state.push_back(ToState::Timeout);
+                // Every turn of a large write brings a timeout, and the inbox is not emptied meanwhile.
+                if !matches!(queues.state.back(), Some(ToState::Timeout)) {
+                    queues.state.push_back(ToState::Timeout);
+                }
                 queues.edge.push_back(ToEdge::Timeout);
             }
             MachineInput::Persisted { group, seq } => queues.order.push_back(ToOrder::Persisted { group, seq }),
@@ -372,6 +379,7 @@ impl Member {
         let queues = &mut self.queues;
         let ran = match part {
             Part::Order => queues.order.pop_front().map(|input| self.order.step(now, input, queues, out)).is_some(),
+            Part::State if self.state.is_mid_entry() => false,
             Part::State => queues.state.pop_front().map(|input| self.state.step(now, input, queues, out)).is_some(),
             Part::Edge => queues.edge.pop_front().map(|input| self.edge.step(now, input, queues, out)).is_some(),
         };
@@ -403,6 +411,11 @@ impl Member {
     /// The digest of the state: equal at equal position on every member.
     pub fn digest(&self) -> u64 {
         self.state.digest()
+    }
+
+    /// Whether a large entry is half applied. The digest and the store belong to no position until it is done.
+    pub const fn is_mid_entry(&self) -> bool {
+        self.state.is_mid_entry()
     }
 
     /// The key-value store, for checks.
@@ -445,13 +458,18 @@ impl Member {
         self.dead
     }
 
-    /// Runs all machines until no inbox holds anything.
+    /// Runs all machines until none can take another message.
     fn run(&mut self, now: Nanos, out: &mut Vec<MachineEffect<Output>>) {
-        while !self.dead && !self.queues.is_empty() {
+        while !self.dead && self.can_run() {
             for part in [Part::Order, Part::State, Part::Edge] {
                 while self.run_part(part, now, out) {}
             }
         }
+    }
+
+    fn can_run(&self) -> bool {
+        let Queues { order, state, edge } = &self.queues;
+        !(order.is_empty() && edge.is_empty() && (state.is_empty() || self.state.is_mid_entry()))
     }
 
     /// Whether the state found that the member must end.
@@ -511,6 +529,10 @@ impl Machine for Member {
                 self.run(now, out);
             }
         }
+    }
+
+    fn has_backlog(&self) -> bool {
+        !self.dead && self.state.has_backlog()
     }
 
     fn next_deadline(&self) -> Option<Nanos> {

@@ -22,6 +22,7 @@ use super::api::{AlarmKind, Call, GroupStatus, Header, Refusal, Reply, RequestId
 use super::command::Command;
 use super::forward::{LeaseAnswer, LeaseAsk, Refused};
 use super::light::LightEvent;
+use super::reads::Query;
 use super::state::StoredState;
 use super::system::MemberRecord;
 
@@ -31,12 +32,6 @@ pub(super) struct Queues {
     pub(super) order: VecDeque<ToOrder>,
     pub(super) state: VecDeque<ToState>,
     pub(super) edge: VecDeque<ToEdge>,
-}
-
-impl Queues {
-    pub(super) fn is_empty(&self) -> bool {
-        self.order.is_empty() && self.state.is_empty() && self.edge.is_empty()
-    }
 }
 
 /// What enters the order machine.
@@ -303,14 +298,12 @@ pub(super) enum Asker {
 /// What is read.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum ReadWhat {
-    Range(mvcc::RangeOp),
-    Txn(mvcc::TxnOp),
+    Kv(Query),
     Lease(LeaseAsk),
     Leases,
     Alarms { member: u64, alarm: Option<AlarmKind> },
     MemberList,
     Health,
-    HashKv(i64),
     Hash,
 }
 

@@ -8,8 +8,9 @@
 //! 2. One flush is out at a time; each carries the state after exactly one index, its mark, and the sessions there.
 //! 3. Between a snapshot's install being asked and its end no flush leaves: it would write over the new state.
 //! 4. The clock over leases runs only while this member leads and has applied all that its log held when it began to.
+//! 5. Long work runs in slices at the end of a turn: see `reads` and `writes`.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -21,9 +22,10 @@ use triune_transport::{Channel, GroupId, Nanos, NodeId};
 use triune_txn::mvcc;
 
 use super::api::{
-    AlarmKind, Fatal, GroupStatus, Header, KvError, Output, Refusal, Reply, RequestId, Status, StreamId,
-    WATCH_CREDIT_BYTES, WatchRequest,
+    AlarmKind, Fatal, GroupStatus, Header, Output, Refusal, Reply, RequestId, Status, StreamId, WATCH_CREDIT_BYTES,
+    WatchRequest,
 };
+use super::apply::PausedEntry;
 use super::command::MemberWish;
 use super::config::MemberLimits;
 use super::edge::check_key;
@@ -32,6 +34,7 @@ use super::light::Light;
 use super::maintenance::Maintenance;
 use super::order::Effects;
 use super::queues::{Asker, Progress, Queues, Read, ReadWhat, RoleNow, ToEdge, ToOrder, ToState};
+use super::reads::{ReadError, Reads};
 use super::reconcile::goal_of_groups;
 use super::rng::mix;
 use super::space::Full;
@@ -140,13 +143,18 @@ pub(super) struct State {
     reads: BTreeMap<Index, Vec<Read>>,
     /// Who waits for a compaction's removal.
     removals: Vec<(RequestId, Nanos)>,
-    /// Hashes under way, a slice of the first one a turn: a million rows take half a second.
-    hashes: VecDeque<(RequestId, Nanos, mvcc::HashWalk)>,
+    /// Reads that have begun.
+    pub(super) scans: Reads,
+    pub(super) paused: Option<PausedEntry>,
+    /// What entries may still do in this turn.
+    pub(super) write_budget: mvcc::Budget,
     streams: BTreeMap<StreamId, Stream>,
     by_key: BTreeMap<mvcc::StreamKey, StreamId>,
     ready: Vec<mvcc::StreamKey>,
-    /// A watch has more to say although nothing happened.
-    poll_again: bool,
+    /// The first stream that the last turn had no time for.
+    feed_from: mvcc::StreamKey,
+    /// The last turn left work for the next one.
+    turn_again: bool,
     pub(super) flushes: Flushes,
     /// What found the disk full.
     pub(super) full: Full,
@@ -232,11 +240,14 @@ impl State {
             leaderless_since: Some(now),
             reads: BTreeMap::new(),
             removals: Vec::new(),
-            hashes: VecDeque::new(),
+            scans: Reads::new(limits.clone()),
+            paused: None,
+            write_budget: write_budget(&limits),
             streams: BTreeMap::new(),
             by_key: BTreeMap::new(),
             ready: Vec::new(),
-            poll_again: false,
+            feed_from: mvcc::StreamKey(0),
+            turn_again: false,
             flushes: Flushes { durable, ..Flushes::default() },
             full: Full::default(),
             maintenance: Maintenance::default(),
@@ -286,6 +297,16 @@ impl State {
         self.dead
     }
 
+    pub(super) const fn is_mid_entry(&self) -> bool {
+        self.paused.is_some()
+    }
+
+    /// Whether the next turn should come at once. Watches that catch up are left out: they get a slice in every turn
+    /// and at every tick of the timer, which leaves the processor to writers.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.turn_again || self.is_mid_entry() || self.scans.has_work()
+    }
+
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         let flush = self.flushes.due.filter(|_| self.flushes.out.is_none() && !self.flushes.installing);
         let flush = flush.map(|due| due.max(self.flushes.not_before));
@@ -297,7 +318,7 @@ impl State {
             (!self.streams.is_empty()).then_some(self.progress_at),
             self.sweep_at,
             streams.map(|since| since.after(self.me.election_max)),
-            (self.poll_again || !self.hashes.is_empty()).then_some(Nanos::ZERO),
+            (self.has_backlog() || self.hub.is_catching_up()).then_some(Nanos::ZERO),
         ]
         .into_iter()
         .flatten()
@@ -346,15 +367,21 @@ impl State {
         }
     }
 
-    /// The end of a turn: what watches can take, and a flush if it is time.
+    /// The end of a turn: a slice of each kind of long work, responses to watches, and a flush if one is due.
     pub(super) fn idle(&mut self, now: Nanos, queues: &mut Queues, out: &mut Effects) {
         if self.dead || self.left.is_some() {
             return;
         }
-        if let Err(error) = self.feed_watches(out) {
+        self.write_budget = write_budget(&self.limits);
+        // What waited in the inbox for a large entry is taken after this turn's end, and needs a turn's end too.
+        self.turn_again = self.is_mid_entry();
+        self.resume_entry(now, queues, out);
+        if self.dead || self.left.is_some() || self.is_mid_entry() {
+            return;
+        }
+        if let Err(error) = self.feed_watches(out).and_then(|()| self.continue_scans(out)) {
             return self.end(fatal_of(&error, self.group), out);
         }
-        self.hash_on(out);
         self.flush(now, out);
         self.light.idle(now, out);
         self.maintain(out);
@@ -384,7 +411,8 @@ impl State {
     }
 
     fn on_apply(&mut self, now: Nanos, entries: Vec<Entry>, queues: &mut Queues, out: &mut Effects) {
-        for entry in entries {
+        let mut entries = entries.into_iter();
+        while let Some(entry) = entries.next() {
             let position = entry.position;
             if position.index <= self.system.position.index {
                 continue;
@@ -394,9 +422,32 @@ impl State {
             if let Err(fatal) = self.apply(now, entry, queues) {
                 return self.end(fatal, out);
             }
+            if self.is_mid_entry() {
+                if entries.len() > 0 {
+                    queues.state.push_front(ToState::Apply(entries.collect()));
+                }
+                return;
+            }
             self.system.position = position;
             self.prove(now);
         }
+        self.report_applied(now, queues, out);
+    }
+
+    fn resume_entry(&mut self, now: Nanos, queues: &mut Queues, out: &mut Effects) {
+        let Some(entry) = self.paused.take() else { return };
+        let position = entry.position;
+        if let Err(fatal) = self.apply_slice(entry, queues) {
+            return self.end(fatal, out);
+        }
+        if !self.is_mid_entry() {
+            self.system.position = position;
+            self.prove(now);
+            self.report_applied(now, queues, out);
+        }
+    }
+
+    fn report_applied(&mut self, now: Nanos, queues: &mut Queues, out: &mut Effects) {
         self.flushes.due.get_or_insert(now.after(self.limits.flush_every));
         self.applied_more(now, queues, out);
         // The placement that follows from it must be there first: see `Order::may_change`.
@@ -550,6 +601,9 @@ impl State {
         for (_, reads) in std::mem::take(&mut self.reads) {
             self.refuse_reads(reads, out);
         }
+        for id in self.scans.cancel_all() {
+            self.reply(id, Err(Refusal::Stopped), out);
+        }
         for (id, _) in std::mem::take(&mut self.removals) {
             self.reply(id, Err(Refusal::Ended), out);
         }
@@ -573,7 +627,6 @@ impl State {
     }
 
     fn on_timeout(&mut self, now: Nanos, queues: &mut Queues, out: &mut Effects) {
-        self.poll_again = false;
         if let Lead::Proven(epoch) = self.lead
             && self.leases.next_deadline().is_some_and(|due| due <= now)
         {
@@ -617,15 +670,13 @@ impl State {
             late.extend(reads.extract_if(.., |read| read.deadline <= now).map(|read| read.asker));
         }
         self.reads.retain(|_, reads| !reads.is_empty());
-        late.extend(self.hashes.iter().filter(|(_, at, _)| *at <= now).map(|(id, ..)| Asker::Door(*id)));
-        self.hashes.retain(|(_, at, _)| *at > now);
         late.extend(self.removals.extract_if(.., |(_, at)| *at <= now).map(|(id, _)| Asker::Door(id)));
         for asker in late {
             if let Asker::Door(id) = asker {
                 self.reply(id, Err(Refusal::TimedOut), out);
             }
         }
-        let waits = !self.reads.is_empty() || !self.removals.is_empty() || !self.hashes.is_empty();
+        let waits = !self.reads.is_empty() || !self.removals.is_empty();
         self.sweep_at = waits.then(|| now.after(SWEEP_EVERY));
     }
 
@@ -634,7 +685,7 @@ impl State {
             reads.retain(|read| read.asker != Asker::Door(id));
         }
         self.removals.retain(|(waiting, _)| *waiting != id);
-        self.hashes.retain(|(waiting, ..)| *waiting != id);
+        self.scans.cancel(id);
     }
 }
 
@@ -727,6 +778,7 @@ impl State {
         self.sessions = sessions;
         self.changes.clear();
         self.hub.resync(&self.store);
+        self.scans.on_installed();
         self.begin_to_lead(now);
         self.flushes = Flushes { durable: mark.position.index, ..Flushes::default() };
         let mine = self.sessions.of_member(self.me.node.0).filter(|(_, boot)| *boot == self.me.boot);
@@ -763,15 +815,18 @@ impl State {
         if self.dead {
             return;
         }
-        let result = match &read.what {
-            ReadWhat::Lease(ask) => return self.answer_lease(now, *ask, read, queues, out),
-            ReadWhat::HashKv(revision) => return self.begin_hash(now, *revision, &read, out),
-            ReadWhat::Range(op) => self.store.range(op).map(Reply::Range).map_err(StateRefusal::from),
-            ReadWhat::Txn(op) => match self.store.txn_read(op) {
-                Ok(Some(result)) => Ok(Reply::Txn(result)),
-                // Only read-only transactions come here.
-                Ok(None) => Err(StateRefusal::Refused(Refusal::Unknown)),
-                Err(error) => Err(error.into()),
+        if let ReadWhat::Lease(ask) = read.what {
+            return self.answer_lease(now, ask, read, queues, out);
+        }
+        // Peers ask about leases only.
+        let Asker::Door(id) = read.asker else { return };
+        let result = match read.what {
+            ReadWhat::Lease(_) => unreachable!("answered above"),
+            ReadWhat::Kv(query) => match self.scans.read(&self.store, id, query) {
+                Ok(Some(reply)) => Ok(reply),
+                Ok(None) => return,
+                Err(ReadError::Refused(refusal)) => Err(refusal),
+                Err(ReadError::Store(error)) => return self.end(fatal_of(&error, self.group), out),
             },
             ReadWhat::Hash => Ok(Reply::Hash {
                 hash: u32::try_from(self.digest() & u64::from(u32::MAX)).unwrap_or(0),
@@ -779,54 +834,22 @@ impl State {
                 hash_revision: self.store.revision(),
             }),
             ReadWhat::Leases => Ok(Reply::Leases(self.store.leases().iter().map(|lease| lease.id).collect())),
-            ReadWhat::Alarms { member, alarm } => Ok(Reply::Alarms(self.system.alarms_of(*member, *alarm))),
+            ReadWhat::Alarms { member, alarm } => Ok(Reply::Alarms(self.system.alarms_of(member, alarm))),
             // A cluster of nobody: its leader has not yet written the first table.
-            ReadWhat::MemberList if self.system.members.is_empty() => Err(StateRefusal::Refused(Refusal::Unhealthy)),
+            ReadWhat::MemberList if self.system.members.is_empty() => Err(Refusal::Unhealthy),
             ReadWhat::MemberList => Ok(Reply::MemberList(self.system.members.values().cloned().collect())),
             ReadWhat::Health => Ok(Reply::Health),
         };
-        match (result, read.asker) {
-            (Ok(reply), Asker::Door(id)) => self.reply(id, Ok(reply), out),
-            (Err(StateRefusal::Refused(refusal)), Asker::Door(id)) => self.reply(id, Err(refusal), out),
-            (Err(StateRefusal::Store(error)), _) => self.end(fatal_of(&error, self.group), out),
-            // Peers ask about leases only.
-            (_, Asker::Peer { .. }) => {}
-        }
+        self.reply(id, result, out);
     }
 
-    fn begin_hash(&mut self, now: Nanos, revision: mvcc::Revision, read: &Read, out: &mut Effects) {
-        // Peers ask about leases only.
-        let Asker::Door(id) = read.asker else { return };
-        if self.hashes.len() >= HASHES_MAX {
-            return self.reply(id, Err(Refusal::Busy), out);
+    fn continue_scans(&mut self, out: &mut Effects) -> Result<(), StoreError> {
+        let mut answers = Vec::new();
+        self.scans.turn(&self.store, &mut answers)?;
+        for (id, result) in answers {
+            self.reply(id, result, out);
         }
-        match self.store.hash_begin(revision) {
-            Ok(walk) => {
-                self.hashes.push_back((id, read.deadline, walk));
-                self.sweep_at.get_or_insert(now.after(SWEEP_EVERY));
-            }
-            Err(error) => self.end_hash(id, Err(error), out),
-        }
-    }
-
-    /// Takes the first hash a slice further.
-    fn hash_on(&mut self, out: &mut Effects) {
-        let Some((id, _, walk)) = self.hashes.front_mut() else { return };
-        let id = *id;
-        if let Some(ended) = self.store.hash_on(walk, HASH_ROWS).transpose() {
-            self.hashes.pop_front();
-            self.end_hash(id, ended, out);
-        }
-    }
-
-    fn end_hash(&mut self, id: RequestId, ended: Result<mvcc::HashKv, mvcc::RangeError>, out: &mut Effects) {
-        match ended.map_err(StateRefusal::from) {
-            Ok(mvcc::HashKv { hash, compact_revision, hash_revision, .. }) => {
-                self.reply(id, Ok(Reply::Hash { hash, compact_revision, hash_revision }), out);
-            }
-            Err(StateRefusal::Refused(refusal)) => self.reply(id, Err(refusal), out),
-            Err(StateRefusal::Store(error)) => self.end(fatal_of(&error, self.group), out),
-        }
+        Ok(())
     }
 
     fn answer_lease(&mut self, now: Nanos, ask: LeaseAsk, read: Read, queues: &mut Queues, out: &mut Effects) {
@@ -946,19 +969,28 @@ impl State {
     }
 
     fn feed_watches(&mut self, out: &mut Effects) -> Result<(), StoreError> {
+        self.hub.catch_up(&self.store, &mut mvcc::Budget::new(self.limits.slice_work.div_ceil(CATCH_UP_DIVISOR)))?;
         let mut ready = std::mem::take(&mut self.ready);
         ready.extend(self.hub.ready());
+        let first = ready.partition_point(|key| *key < self.feed_from);
+        ready.rotate_left(first);
+        let mut fed_bytes = 0;
         let header = self.header();
         for key in ready.drain(..) {
+            if fed_bytes >= FEED_BYTES_MAX {
+                (self.feed_from, self.turn_again) = (key, true);
+                break;
+            }
             let Some(id) = self.by_key.get(&key).copied() else { continue };
             let Some(stream) = self.streams.get_mut(&id) else { continue };
             if stream.on_way >= WATCH_CREDIT_BYTES {
                 continue;
             }
-            let responses = self.hub.poll(key, &self.store, WATCH_CREDIT_BYTES - stream.on_way)?;
+            let responses = self.hub.poll(key, &self.store, WATCH_CREDIT_BYTES - stream.on_way);
             let bytes = responses.iter().map(response_bytes).sum();
             stream.on_way += bytes;
-            self.poll_again |= self.hub.is_ready(key) && stream.on_way < WATCH_CREDIT_BYTES;
+            fed_bytes += bytes;
+            self.turn_again |= self.hub.is_ready(key) && stream.on_way < WATCH_CREDIT_BYTES;
             if !responses.is_empty() {
                 out.push(MachineEffect::Output(Output::Watch { stream: id, header, responses, bytes }));
             }
@@ -968,30 +1000,9 @@ impl State {
     }
 }
 
-/// A read's refusal, or the end of the member.
-enum StateRefusal {
-    Refused(Refusal),
-    Store(StoreError),
-}
-
-impl From<mvcc::RangeError> for StateRefusal {
-    fn from(error: mvcc::RangeError) -> Self {
-        match error {
-            mvcc::RangeError::Store(error) => Self::Store(error),
-            mvcc::RangeError::Compacted { compacted } => Self::Refused(Refusal::Kv(KvError::Compacted { compacted })),
-            mvcc::RangeError::FutureRev { current } => Self::Refused(Refusal::Kv(KvError::FutureRev { current })),
-            _ => Self::Refused(Refusal::Kv(KvError::Unnamed)),
-        }
-    }
-}
-
-impl From<mvcc::ApplyError<mvcc::TxnError>> for StateRefusal {
-    fn from(error: mvcc::ApplyError<mvcc::TxnError>) -> Self {
-        match error {
-            mvcc::ApplyError::Refused(error) => Self::Refused(Refusal::Kv(error.into())),
-            mvcc::ApplyError::Store(error) => Self::Store(error),
-        }
-    }
+/// Entries get more of a turn than reads, because every later write waits for them.
+const fn write_budget(limits: &MemberLimits) -> mvcc::Budget {
+    mvcc::Budget::new(limits.slice_work.saturating_mul(4))
 }
 
 /// The answer to a door's question about a lease.
@@ -1028,9 +1039,9 @@ const EVENT_BYTES: usize = 64;
 const CONTROL_MAX: usize = 10_000;
 /// How often reads whose time is up are looked for.
 const SWEEP_EVERY: Nanos = Nanos::from_millis(100);
-/// Rows hashed in one turn: some two milliseconds.
-const HASH_ROWS: usize = 4_096;
-/// Hashes that may wait for their turn.
-const HASHES_MAX: usize = 64;
+/// Watches that catch up get this much less of a turn than reads. A put takes several turns and pays for each slice.
+const CATCH_UP_DIVISOR: usize = 4;
+/// Responses to watches in one turn, over all streams.
+const FEED_BYTES_MAX: usize = 8 << 20;
 /// Leases ended or recorded in one go.
 const LEASES_AT_ONCE: usize = 1_000;

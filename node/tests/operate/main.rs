@@ -18,6 +18,7 @@ mod cluster;
 mod disks;
 mod election_logs;
 mod monitoring;
+mod ranges;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -23,6 +23,8 @@ pub struct Open {
     pub at: Nanos,
     pub node: usize,
     pub asked: Asked,
+    /// The pairs of a range that have arrived before its last chunk.
+    pub chunks: Vec<mvcc::KeyValue>,
 }
 
 /// What was asked, as the judges see it. `None`: it changes no key.

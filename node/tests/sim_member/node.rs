@@ -167,7 +167,11 @@ impl Node {
         if boot.is_multiple_of(4) {
             replica.election_min = Nanos::from_millis(600);
         }
-        let limits = MemberLimits { waiting_max: 64, flush_bytes: 4 << 10, ..MemberLimits::default() };
+        let mut limits = MemberLimits { waiting_max: 64, flush_bytes: 4 << 10, ..MemberLimits::default() };
+        if boot % 5 < 2 {
+            // With these, a handful of keys makes a long read or a large write.
+            (limits.slice_work, limits.chunk_bytes) = (16, 150);
+        }
         let wall_ms = u64::try_from(self.clock.wall_ms_at(now)).unwrap_or(0);
         let config = MemberConfig {
             cluster: ClusterId(7),

@@ -28,7 +28,9 @@ use crate::node::{Job, Node, protocols};
 use crate::operator::{self, Errand, Licence, Operator, RestartStep, Sight, Went};
 
 /// What many seeds together must have seen.
-pub const SOMETIMES: [&str; 30] = [
+pub const SOMETIMES: [&str; 32] = [
+    "entry half applied",
+    "range in chunks",
     "leader of another group",
     "group probed",
     "disk replaced",
@@ -915,6 +917,10 @@ impl World {
         if was != now {
             self.counters.hit(if was < now { "group fell asleep" } else { "group woken" });
         }
+        if member.is_mid_entry() {
+            self.counters.hit("entry half applied");
+            return Ok(());
+        }
         let position = member.position();
         if position == node.last_position {
             return Ok(());
@@ -1024,8 +1030,19 @@ impl World {
                     self.probed.insert(group);
                 }
             }
-            Output::Reply { id, header, result } => {
-                let Some((client, open)) = self.open.remove(&id) else { return Ok(()) };
+            Output::Reply { id, result: Ok(Reply::RangeChunk { kvs, rest }), .. } => {
+                let Some((_, open)) = self.open.get_mut(&id) else { return Ok(()) };
+                open.chunks.extend(kvs);
+                self.counters.hit("range in chunks");
+                let at = self.now.after(self.rng.exponential(Nanos::from_millis(5)));
+                let call = Request::Call { id, within: None, needs_leader: false, call: Call::RangeRest(rest) };
+                self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input: MachineInput::Request(call) });
+            }
+            Output::Reply { id, header, mut result } => {
+                let Some((client, mut open)) = self.open.remove(&id) else { return Ok(()) };
+                if let Ok(Reply::Range(range)) = &mut result {
+                    range.kvs.splice(..0, open.chunks.drain(..));
+                }
                 self.trace.event(self.now, self.nodes[n].id, "reply", &(id.0, header.revision, result.is_ok()));
                 match &result {
                     Ok(_) if open.asked.kind == Kind::Kv => self.nodes[n].answered_at = Some(self.now),
@@ -1238,7 +1255,7 @@ impl World {
         };
         self.next_request += 1;
         let id = RequestId(self.next_request);
-        let open = Open { at: self.now, node: n, asked };
+        let open = Open { at: self.now, node: n, asked, chunks: Vec::new() };
         self.open.insert(id, (client, open));
         self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
     }

@@ -3,17 +3,15 @@
 
 use triune_storage::{Index, StoreError};
 
-use super::error::{
-    ApplyError, CompactError, LeaseGrantError, LeaseRevokeError, NoRefusal, PutError, RangeError, TxnError,
-};
-use super::index::Span;
-use super::op::{CompactOp, DeleteRangeOp, LeaseCheckpointOp, LeaseGrantOp, LeaseRevokeOp, PutOp, TxnOp};
+use super::budget::Budget;
+use super::error::{ApplyError, CompactError, LeaseGrantError, LeaseRevokeError, NoRefusal, PutError, TxnError};
+use super::op::{CompactOp, DeleteRangeOp, LeaseCheckpointOp, LeaseGrantOp, LeaseId, LeaseRevokeOp, PutOp, TxnOp};
 use super::outcome::{
     Applied, CompactResult, DeleteRangeResult, Events, LeaseCheckpointResult, LeaseGrantResult, LeaseRevokeResult,
     PutResult, TxnResult,
 };
 use super::store::{Store, Write};
-use super::txn::Plan;
+use super::write::{DeleteWrite, RevokeWrite, TxnWrite, WriteStep};
 
 /// What an apply answers.
 pub type ApplyResult<T, E> = Result<Applied<T>, ApplyError<E>>;
@@ -28,13 +26,13 @@ impl Store {
             self.refuse(index);
             return Err(ApplyError::Refused(refusal));
         }
-        let mut write = self.begin();
+        let mut write = self.begin(index);
         let result = self.put_in(&mut write, op)?;
-        let events = self.end(index, write);
-        Ok(Applied { result, events })
+        self.end(&write);
+        Ok(Applied { result, events: self.last_events() })
     }
 
-    /// Deletes a range.
+    /// Deletes a range in one call. [`DeleteWrite`] does it in slices.
     ///
     /// # Errors
     /// When the store under it fails.
@@ -43,30 +41,17 @@ impl Store {
         index: Index,
         op: &DeleteRangeOp,
     ) -> ApplyResult<DeleteRangeResult, NoRefusal> {
-        let mut write = self.begin();
-        let result = self.delete_range_in(&mut write, op)?;
-        let events = self.end(index, write);
-        Ok(Applied { result, events })
+        let mut write = DeleteWrite::new(self, index, op.clone());
+        self.apply_whole(|store, budget| write.step(store, budget))
     }
 
-    /// Runs a transaction.
+    /// Runs a transaction in one call. [`TxnWrite`] does it in slices.
     ///
     /// # Errors
     /// [`TxnError`], and when the store under it fails.
     pub fn apply_txn(&mut self, index: Index, op: &TxnOp) -> ApplyResult<TxnResult, TxnError> {
-        let plan = match self.plan_txn(op) {
-            Ok(plan) => plan,
-            Err(ApplyError::Refused(refusal)) => {
-                self.refuse(index);
-                return Err(ApplyError::Refused(refusal));
-            }
-            Err(error) => return Err(error),
-        };
-        let mut write = self.begin();
-        let mut result = self.run_plan(&mut write, &plan).map_err(unplanned)?;
-        let events = self.end(index, write);
-        result.revision = self.revision;
-        Ok(Applied { result, events })
+        let mut write = TxnWrite::new(self, index, op.clone());
+        self.apply_whole(|store, budget| write.step(store, budget))
     }
 
     /// Puts a compaction in force, at once; the removal follows with the flushes.
@@ -108,7 +93,7 @@ impl Store {
         Ok(Applied { result, events: Events::default() })
     }
 
-    /// Ends a lease and deletes its keys, by key, in one revision.
+    /// Ends a lease and deletes its keys in one revision. [`RevokeWrite`] does it in slices.
     ///
     /// # Errors
     /// [`LeaseRevokeError`].
@@ -117,20 +102,8 @@ impl Store {
         index: Index,
         op: &LeaseRevokeOp,
     ) -> ApplyResult<LeaseRevokeResult, LeaseRevokeError> {
-        let Some(lease) = self.leases.get(op.id).filter(|lease| lease.is_of(op.granted)) else {
-            self.refuse(index);
-            return Err(ApplyError::Refused(LeaseRevokeError::LeaseNotFound));
-        };
-        let keys: Vec<_> = lease.keys.iter().cloned().collect();
-        let mut write = self.begin();
-        for key in &keys {
-            self.write_delete(&mut write, key.clone());
-        }
-        self.leases.remove(op.id);
-        self.seal(index, &[TAG_REVOKE, op.id]);
-        let events = self.end(index, write);
-        let result = LeaseRevokeResult { revision: self.revision, deleted: count_of(keys.len()) };
-        Ok(Applied { result, events })
+        let mut write = RevokeWrite::new(self, index, *op);
+        self.apply_whole(|store, budget| write.step(store, budget))
     }
 
     /// Records the time leases have left; unknown ones are skipped, for a revoke may have come first.
@@ -190,64 +163,19 @@ impl Store {
         Ok(PutResult { revision: write.main(), prev_kv: previous.filter(|_| op.prev_kv) })
     }
 
-    pub(super) fn delete_range_in(
+    /// Removes a lease that has no keys left.
+    pub(super) fn remove_lease(&mut self, index: Index, id: LeaseId) {
+        self.leases.remove(id);
+        self.seal(index, &[TAG_REVOKE, id]);
+    }
+
+    fn apply_whole<T, E: std::error::Error>(
         &mut self,
-        write: &mut Write,
-        op: &DeleteRangeOp,
-    ) -> Result<DeleteRangeResult, StoreError> {
-        let mut reader = self.reader();
-        let mut keys = Vec::new();
-        let mut prev_kvs = Vec::new();
-        for (key, point) in self.live(Span::new(&op.key, &op.range_end), write.current()) {
-            keys.push(bytes::Bytes::copy_from_slice(key));
-            if op.prev_kv {
-                prev_kvs.push(reader.pair(point)?);
-            }
-        }
-        drop(reader);
-        let deleted = count_of(keys.len());
-        for key in keys {
-            self.write_delete(write, key);
-        }
-        Ok(DeleteRangeResult { revision: write.current(), deleted, prev_kvs })
+        step: impl FnOnce(&mut Self, &mut Budget) -> WriteStep<T, E>,
+    ) -> ApplyResult<T, E> {
+        let result = step(self, &mut Budget::unlimited())?.expect("an unlimited budget is never spent");
+        Ok(Applied { result, events: self.last_events() })
     }
-
-    fn run_plan(&mut self, write: &mut Write, plan: &Plan<'_>) -> Result<TxnResult, RangeError> {
-        let mut responses = Vec::with_capacity(plan.steps.len());
-        for step in &plan.steps {
-            responses.push(self.run_step(write, step)?);
-        }
-        Ok(TxnResult { revision: 0, succeeded: plan.succeeded, responses })
-    }
-
-    fn run_step(
-        &mut self,
-        write: &mut Write,
-        step: &super::txn::Step<'_>,
-    ) -> Result<super::outcome::OpResult, RangeError> {
-        use super::outcome::OpResult;
-        use super::txn::Step;
-        Ok(match step {
-            Step::Range(op) => OpResult::Range(self.range_seen_at(op, write.current())?),
-            Step::Put(op) => OpResult::Put(self.put_in(write, op)?),
-            Step::DeleteRange(op) => OpResult::DeleteRange(self.delete_range_in(write, op)?),
-            Step::Txn(plan) => OpResult::Txn(self.run_plan(write, plan)?),
-        })
-    }
-}
-
-/// A range that was planned as readable is: nothing but the disk can fail.
-fn unplanned(error: RangeError) -> ApplyError<TxnError> {
-    match error {
-        RangeError::Store(error) => ApplyError::Store(error),
-        RangeError::Compacted { .. } | RangeError::FutureRev { .. } => {
-            unreachable!("checked before the first write, and a transaction only raises the current revision")
-        }
-    }
-}
-
-fn count_of(count: usize) -> i64 {
-    i64::try_from(count).unwrap_or(i64::MAX)
 }
 
 const TAG_COMPACT: i64 = 1;

@@ -3,7 +3,8 @@
 
 use triune_storage::Index;
 
-use super::outcome::{Event, EventKind};
+use super::outcome::EventKind;
+use super::tail::Change;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Digest(u64);
@@ -17,7 +18,7 @@ impl Digest {
         self.0
     }
 
-    pub(crate) fn events(&mut self, index: Index, events: &[Event]) {
+    pub(crate) fn events<'a>(&mut self, index: Index, events: impl ExactSizeIterator<Item = &'a Change>) {
         self.mix(index.0);
         self.mix(events.len() as u64);
         for event in events {

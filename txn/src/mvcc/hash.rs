@@ -1,12 +1,14 @@
-//! `HashKV`: one number over all history above the compaction, equal on every member, flushed or not, swept or not.
+//! `HashKV`: a checksum of the history above the compaction. It does not depend on flushes or on the sweep.
 //!
-//! It reads every row. A store that serves meanwhile walks in slices: entries may be applied and flushed between two of
-//! them, since none changes what a read at the hashed revision finds; a compaction does, and the walk begins again.
+//! The hash reads every row, so it runs in slices. Entries applied between two slices do not change it. If the sweep
+//! of a later compaction begins, the hash starts again; a [`HistoryPin`](super::HistoryPin) prevents that.
 
+use super::budget::{Budget, cost};
 use super::error::RangeError;
 use super::index::Span;
 use super::op::Revision;
 use super::outcome::HashKv;
+use super::revision::Rev;
 use super::store::{Change, Store, row_key, row_value};
 
 /// A hash under way, see [`Store::hash_begin`].
@@ -17,8 +19,8 @@ pub struct HashWalk {
     compacted: Revision,
     /// Of the rows at or below the compaction those count that a read here finds.
     keep_at: Revision,
-    /// The first transaction that was not looked at.
-    next: Revision,
+    /// The first row not visited yet.
+    next: Rev,
     hash: u32,
 }
 
@@ -31,7 +33,7 @@ impl Store {
     pub fn hash_kv(&self, revision: Revision) -> Result<HashKv, RangeError> {
         let mut walk = self.hash_begin(revision)?;
         loop {
-            if let Some(hash) = self.hash_on(&mut walk, usize::MAX)? {
+            if let Some(hash) = self.hash_on(&mut walk, &mut Budget::unlimited())? {
                 return Ok(hash);
             }
         }
@@ -42,39 +44,42 @@ impl Store {
     /// # Errors
     /// As a range at that revision.
     pub fn hash_begin(&self, revision: Revision) -> Result<HashWalk, RangeError> {
-        let hash_revision = self.readable(revision, self.revision)?;
+        let hash_revision = self.readable(revision)?;
         // etcd's rule: of the rows at or below the compaction those count that a read at the hashed revision finds; if
         // there is none, those that the compaction leaves.
-        let empty = self.live(Span::From(b""), hash_revision).next().is_none();
+        let empty = self.index.range(Span::From(b"")).all(|(_, versions)| versions.live_at(hash_revision).is_none());
         let keep_at = if empty { self.compacted } else { hash_revision };
-        Ok(HashWalk { hash_revision, compacted: self.compacted, keep_at, next: 0, hash: crc32c::crc32c(b"key") })
+        Ok(HashWalk {
+            hash_revision,
+            compacted: self.compacted,
+            keep_at,
+            next: Rev::new(0, 0),
+            hash: crc32c::crc32c(b"key"),
+        })
     }
 
-    /// Takes some `rows_max` rows more, the last transaction's all; `None` when there are others.
+    /// Runs the next slice of a hash. `None`: the budget is spent; call again.
     ///
     /// # Errors
     /// As a range at that revision, which a compaction may make unreadable meanwhile, and when the store under it fails.
-    pub fn hash_on(&self, walk: &mut HashWalk, rows_max: usize) -> Result<Option<HashKv>, RangeError> {
-        if walk.compacted != self.compacted {
+    pub fn hash_on(&self, walk: &mut HashWalk, budget: &mut Budget) -> Result<Option<HashKv>, RangeError> {
+        if walk.compacted < self.intact_from() {
             *walk = self.hash_begin(walk.hash_revision)?;
         }
-        let mut rows = 0;
-        let mut last = None;
         let mut over = true;
         self.reader().scan(walk.next, &mut |change| {
             if change.rev.main > walk.hash_revision {
                 return false;
             }
-            if rows >= rows_max && last != Some(change.rev.main) {
+            if budget.is_spent() {
                 over = false;
-                walk.next = change.rev.main;
+                walk.next = change.rev;
                 return false;
             }
-            rows += 1;
-            last = Some(change.rev.main);
-            if change.rev.main > walk.compacted || self.finds(&change, walk.keep_at) {
-                walk.hash = crc32c::crc32c_append(walk.hash, &row_key(&change));
-                walk.hash = crc32c::crc32c_append(walk.hash, &row_value(&change));
+            budget.spend(2 * cost::row(change.bytes()) + cost::TREE);
+            if change.rev.main > walk.compacted || self.finds(change, walk.keep_at) {
+                walk.hash = crc32c::crc32c_append(walk.hash, &row_key(change));
+                walk.hash = crc32c::crc32c_append(walk.hash, &row_value(change));
             }
             true
         })?;

@@ -15,22 +15,26 @@
 //!           store.apply_lease_grant | _revoke | _checkpoint      -> … Lease…Result, Lease…Error
 //!           store.skip(Index)                                    an entry that is not for this store
 //!           hub.notify(&store, &applied.events)                  after each apply
-//! read      store.range(&RangeOp) -> Result<RangeResult, RangeError>; store.txn_read(&TxnOp); store.hash_kv(revision),
-//!           or store.hash_begin(revision), hash_on(&mut walk, rows) while others are served
+//!           in slices: DeleteWrite, TxnWrite or RevokeWrite, then hub.publish(&store, &mut Budget)
+//! read      store.range(&RangeOp) -> Result<RangeResult, RangeError>; store.hash_kv(revision)
+//!           in slices: store.pin(), then store.range_begin, TxnScan::new or store.hash_begin
 //!           store.revision(), compacted(), digest(), approx_bytes(), leases()
 //! flush     store.wants_flush(); store.take_flush() -> Option<FlushBatch{batch: StoreBatch, mark: FlushMark}>; commit; store.flushed(mark)
 //!           or, where the disk has no room, store.flush_refused(mark): its rows go with the next batch
 //! watch     hub.open_stream() -> StreamKey; hub.create(stream, &store, &WatchCreate); hub.cancel(stream, &store, id);
 //!           hub.request_progress(stream); hub.tick_progress(&store); hub.ready() -> streams with something to send;
-//!           hub.poll(stream, &store, budget_bytes) -> Result<Vec<WatchResponse>, StoreError>; hub.close_stream(stream)
+//!           hub.poll(stream, &store, budget_bytes) -> Vec<WatchResponse>; hub.close_stream(stream)
+//!           hub.catch_up(&store, &mut Budget)                    while hub.is_catching_up()
 //! lease     clock.promote(now, store.leases(), extend); demote(); granted(now, &lease); revoked(id);
 //!           renew(now, id) -> Renewal; remaining(now, id); expired(now, max) -> ids to revoke; next_deadline()
 //! ```
 
 mod apply;
+mod budget;
 #[cfg(feature = "check")]
 pub mod check;
 mod check_request;
+mod cursor;
 mod digest;
 mod error;
 mod hash;
@@ -39,13 +43,16 @@ mod lease;
 mod op;
 mod outcome;
 mod range;
+mod reader;
 mod revision;
 mod store;
 mod tail;
 mod txn;
 mod watch;
+mod write;
 
 pub use apply::ApplyResult;
+pub use budget::Budget;
 pub use check_request::{RequestLimits, check_delete_range, check_put, check_range, check_txn, floor_ttl};
 
 pub use error::{
@@ -66,5 +73,8 @@ pub use outcome::{
     Applied, CompactResult, DeleteRangeResult, Event, EventKind, Events, HashKv, LeaseCheckpointResult,
     LeaseGrantResult, LeaseRevokeResult, OpResult, PutResult, RangeResult, TxnResult,
 };
-pub use store::{FlushBatch, FlushMark, Store, StoreLimits, Tables};
+pub use range::{RangeScan, RangeStep};
+pub use store::{FlushBatch, FlushMark, HistoryPin, Store, StoreLimits, Tables};
+pub use txn::TxnScan;
 pub use watch::{CancelReason, StreamKey, WATCH_ID_NONE, WatchCreate, WatchId, WatchLimits, WatchResponse, WatcherHub};
+pub use write::{DeleteWrite, RevokeWrite, TxnWrite, WriteStep};

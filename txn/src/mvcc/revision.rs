@@ -1,9 +1,9 @@
-//! The name of a row: which transaction made it, and as its how-manieth change. etcd's row keys, byte for byte.
+//! The key of a row: its revision and its position in that revision. These are etcd's row keys, byte for byte.
 
 use super::op::Revision;
 
 /// A change's place in history.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rev {
     /// The transaction.
     pub(crate) main: Revision,

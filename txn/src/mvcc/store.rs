@@ -5,18 +5,19 @@
 //! 2. What is on disk is the state after exactly one index, named in its mark row.
 //! 3. A read at a revision ≥ the compaction answers the same before, during and after the sweep.
 //! 4. `approx_bytes` counts the rows that are still readable, not those that the sweep has not reached yet.
+//! 5. The sweep of a compaction does not begin while a [`HistoryPin`] from before that compaction exists.
 
 use std::collections::VecDeque;
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use prost::Message;
-use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+use triune_storage::{Index, OrderedStore, StoreBatch, StoreView, Table};
 
 use super::digest::Digest;
 use super::error::OpenError;
-use super::index::{KeyIndex, Point, Span};
+use super::index::{KeyIndex, Point};
 use super::lease::{Lease, LeaseTable};
 use super::op::{KeyValue, LeaseId, Revision};
 use super::outcome::{EventKind, Events};
@@ -70,6 +71,12 @@ pub struct FlushMark {
     swept: Revision,
 }
 
+/// Keeps the history that was readable at [`Store::pin`] from being removed, until the pin and its clones are dropped.
+///
+/// Later compactions still take effect for new reads. Only the removal of their rows waits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HistoryPin(Arc<Revision>);
+
 /// The multi-version store. One owner; see the [module](super) for the order of calls.
 #[derive(Debug)]
 pub struct Store {
@@ -83,6 +90,8 @@ pub struct Store {
     pub(super) compacted: Revision,
     pub(super) applied: Index,
     pub(super) digest: Digest,
+    /// The number of changes that the last write made.
+    pub(super) last_changes: usize,
     bytes: u64,
     /// (revision, bytes): what a compaction at or above `revision` frees. Ascending, all above `compacted`.
     freeable: VecDeque<(Revision, u64)>,
@@ -102,6 +111,12 @@ struct Sweep {
     done: Revision,
     /// The compaction being swept and the last key looked at.
     at: Option<(Revision, Option<Box<[u8]>>)>,
+    /// The newest compaction whose removal may have begun.
+    begun: Revision,
+    /// The pin for the compaction in force.
+    pin: HistoryPin,
+    /// The pins for earlier compactions that may still be held, each with its compaction.
+    old_pins: Vec<(Revision, Weak<Revision>)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -139,14 +154,16 @@ struct LeaseRow {
 /// The writes of one transaction, all under one revision.
 #[derive(Debug)]
 pub(super) struct Write {
+    pub(super) index: Index,
     main: Revision,
-    pub(super) events: Vec<super::outcome::Event>,
+    /// The number of changes so far. They are the newest in the tail.
+    pub(super) changes: u32,
 }
 
 impl Write {
     /// The revision a read inside the transaction sees as current.
     pub(super) fn current(&self) -> Revision {
-        if self.events.is_empty() { self.main - 1 } else { self.main }
+        if self.changes == 0 { self.main - 1 } else { self.main }
     }
 
     /// The revision a put of the transaction answers with.
@@ -182,9 +199,16 @@ impl Store {
             compacted: mark.compacted,
             applied,
             digest: Digest::new(mark.digest),
+            last_changes: 0,
             bytes: 0,
             freeable: VecDeque::new(),
-            sweep: Sweep { done: mark.swept, at: pending },
+            sweep: Sweep {
+                done: mark.swept,
+                at: pending,
+                begun: mark.compacted,
+                pin: HistoryPin(Arc::new(mark.compacted)),
+                old_pins: Vec::new(),
+            },
             flush_seq: 0,
             in_flight: None,
             refused: false,
@@ -244,6 +268,19 @@ impl Store {
         [self.tables.revisions, self.tables.leases, self.tables.mark]
     }
 
+    /// Protects a read that runs in slices from later compactions. Take the pin before the next entry is applied.
+    #[must_use]
+    pub fn pin(&self) -> HistoryPin {
+        self.sweep.pin.clone()
+    }
+
+    /// Whether the history that `pin` protects is here. Always true for this store's own pins; a store opened from a
+    /// snapshot may lack it.
+    #[must_use]
+    pub fn retains(&self, pin: &HistoryPin) -> bool {
+        *pin.0 >= self.intact_from()
+    }
+
     /// Passes an entry that does not concern this store.
     pub fn skip(&mut self, index: Index) {
         assert!(index >= self.applied, "entries are applied in order");
@@ -269,7 +306,11 @@ impl Store {
 
     /// What a flusher has to commit, or `None` if there is nothing, or a batch is out. Ask between entries, never
     /// between two operations of one, at most every 100 ms or so. Each batch also sweeps a slice of the compaction.
+    ///
+    /// # Panics
+    /// If an entry is half applied.
     pub fn take_flush(&mut self) -> Option<FlushBatch> {
+        assert!(self.tail.last().is_none_or(|last| last.main <= self.revision), "a flush holds whole entries");
         if !self.wants_flush() {
             return None;
         }
@@ -335,20 +376,29 @@ impl Store {
         self.durable.applied
     }
 
-    /// Starts the writes of a transaction.
-    pub(super) const fn begin(&self) -> Write {
-        Write { main: self.revision + 1, events: Vec::new() }
+    /// The oldest revision that the sweep has left complete. At most the compaction in force.
+    pub(super) const fn intact_from(&self) -> Revision {
+        self.sweep.begun
     }
 
-    /// Ends them: the revision moves if something changed.
-    pub(super) fn end(&mut self, index: Index, write: Write) -> Events {
-        assert!(index >= self.applied, "entries are applied in order");
-        self.applied = index;
-        self.digest.events(index, &write.events);
-        if !write.events.is_empty() {
-            self.revision = write.main;
-        }
-        write.events.into()
+    /// Starts the writes of the entry at `index`.
+    pub(super) const fn begin(&self, index: Index) -> Write {
+        Write { index, main: self.revision + 1, changes: 0 }
+    }
+
+    /// Ends the writes of an entry. The revision advances if something changed.
+    pub(super) fn end(&mut self, write: &Write) {
+        assert!(write.index >= self.applied, "entries are applied in order");
+        assert_eq!(write.main, self.revision + 1, "one entry is applied at a time");
+        self.applied = write.index;
+        self.last_changes = write.changes as usize;
+        self.digest.events(write.index, self.tail.newest(self.last_changes));
+        self.revision = write.current();
+    }
+
+    /// The events of the write that has just ended.
+    pub(super) fn last_events(&self) -> Events {
+        self.tail.newest(self.last_changes).map(Change::event).collect()
     }
 
     /// Records that an entry was refused: members must refuse alike.
@@ -381,10 +431,9 @@ impl Store {
     }
 
     fn write_change(&mut self, write: &mut Write, kind: EventKind, kv: KeyValue) {
-        let sub = u32::try_from(write.events.len()).unwrap_or(u32::MAX);
-        let change = Change { rev: Rev::new(write.main, sub), kind, kv };
+        let change = Change { rev: Rev::new(write.main, write.changes), kind, kv };
         self.index_change(&change, row_bytes(&change));
-        write.events.push(change.event());
+        write.changes += 1;
         self.tail.push(change);
     }
 
@@ -424,6 +473,8 @@ impl Store {
     pub(super) fn set_compacted(&mut self, at: Revision) {
         assert!(at > self.compacted, "compactions ascend");
         assert!(at <= self.revision, "history is compacted, not the future");
+        let old_pin = std::mem::replace(&mut self.sweep.pin, HistoryPin(Arc::new(at)));
+        self.sweep.old_pins.push((self.compacted, Arc::downgrade(&old_pin.0)));
         self.compacted = at;
         while let Some((revision, bytes)) = self.freeable.front().copied()
             && revision <= at
@@ -441,7 +492,10 @@ impl Store {
     fn sweep_slice(&mut self, doomed: &mut Vec<Point>) -> Revision {
         // On a full disk a little at a time: each row removed may take another page before it frees one.
         let keys_max = if self.refused { SWEEP_KEYS_FULL } else { usize::MAX }.min(self.limits.sweep_keys_max);
-        if let Some((at, from)) = self.sweep.at.take() {
+        self.sweep.old_pins.retain(|(_, pin)| pin.strong_count() > 0);
+        let pinned = self.sweep.old_pins.first().map_or(Revision::MAX, |(compacted, _)| *compacted);
+        if let Some((at, from)) = self.sweep.at.take_if(|(at, _)| *at <= pinned) {
+            self.sweep.begun = at;
             match self.index.sweep(from.as_deref(), at, keys_max, doomed) {
                 Some(last) => self.sweep.at = Some((at, Some(last))),
                 None => {
@@ -482,94 +536,6 @@ impl Store {
     }
 }
 
-/// Reads of changes, from memory where they are there.
-pub(super) struct Reader<'a> {
-    store: &'a Store,
-    view: Option<Box<dyn StoreView>>,
-}
-
-impl Store {
-    pub(super) const fn reader(&self) -> Reader<'_> {
-        Reader { store: self, view: None }
-    }
-
-    /// The keys of `span` that live at `revision`.
-    pub(super) fn live<'a>(
-        &'a self,
-        span: Span<'_>,
-        revision: Revision,
-    ) -> impl Iterator<Item = (&'a [u8], Point)> + use<'a> {
-        self.index.range(span).filter_map(move |(key, versions)| Some((key, versions.live_at(revision)?)))
-    }
-}
-
-impl Reader<'_> {
-    fn view(&mut self) -> Result<&dyn StoreView, StoreError> {
-        if self.view.is_none() {
-            self.view = Some(self.store.disk.view()?);
-        }
-        // Just filled.
-        self.view.as_deref().map_or(Err(StoreError::Poisoned), |view| Ok(view as &dyn StoreView))
-    }
-
-    /// The change at `point`, which the index says exists.
-    pub(super) fn change(&mut self, point: Point) -> Result<Change, StoreError> {
-        if let Some(change) = self.store.tail.get(point.rev()) {
-            return Ok(change.clone());
-        }
-        let table = self.store.tables.revisions;
-        let key = point.row_key();
-        let row = self.view()?.get(table, &key)?.ok_or(StoreError::Corrupt { table: table.0 })?;
-        decode_change_shared(&key, row).ok_or(StoreError::Corrupt { table: table.0 })
-    }
-
-    pub(super) fn pair(&mut self, point: Point) -> Result<KeyValue, StoreError> {
-        debug_assert!(!point.is_tombstone());
-        Ok(self.change(point)?.kv)
-    }
-
-    /// The pair of `key` at `revision`.
-    pub(super) fn get(&mut self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, StoreError> {
-        match self.store.index.get(key).and_then(|versions| versions.live_at(revision)) {
-            Some(point) => self.pair(point).map(Some),
-            None => Ok(None),
-        }
-    }
-
-    /// Visits the changes with `main ≥ revision`, ascending, until `visit` says no. What the sweep has not reached
-    /// yet is among them where it is below the compaction.
-    pub(super) fn scan(&mut self, revision: Revision, visit: &mut dyn FnMut(Change) -> bool) -> Result<(), StoreError> {
-        let store = self.store;
-        let mut on = true;
-        let split = store.tail.first();
-        if split.is_none_or(|first| first.main >= revision) {
-            let table = store.tables.revisions;
-            let from = Rev::new(revision.max(0), 0);
-            let to = split.map(|first| first.row_key(false));
-            let to = to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            let from = from.row_key(false);
-            let mut corrupt = false;
-            self.view()?.scan(table, (Bound::Included(&from), to), false, &mut |key, row| {
-                match decode_change(key, row) {
-                    Some(change) => on = visit(change),
-                    None => corrupt = true,
-                }
-                on && !corrupt
-            })?;
-            if corrupt {
-                return Err(StoreError::Corrupt { table: table.0 });
-            }
-        }
-        for change in store.tail.since(revision) {
-            if !on {
-                break;
-            }
-            on = visit(change.clone());
-        }
-        Ok(())
-    }
-}
-
 /// The key of a change's row.
 pub(super) fn row_key(change: &Change) -> Bytes {
     change.rev.row_key(change.kind == EventKind::Delete).into()
@@ -583,11 +549,11 @@ pub(super) fn row_value(change: &Change) -> Bytes {
     }
 }
 
-fn decode_change(key: &[u8], row: &[u8]) -> Option<Change> {
+pub(super) fn decode_change(key: &[u8], row: &[u8]) -> Option<Change> {
     decode_change_shared(key, Bytes::copy_from_slice(row))
 }
 
-fn decode_change_shared(key: &[u8], row: Bytes) -> Option<Change> {
+pub(super) fn decode_change_shared(key: &[u8], row: Bytes) -> Option<Change> {
     let (rev, tombstone) = Rev::parse(key)?;
     let mut kv = KeyValue::decode(row).ok()?;
     if tombstone == (kv.version > 0) || kv.key.is_empty() {

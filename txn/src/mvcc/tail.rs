@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 
-use super::op::{KeyValue, Revision};
+use super::op::KeyValue;
 use super::outcome::{Event, EventKind};
 use super::revision::Rev;
 
@@ -28,8 +28,13 @@ impl Change {
         Event { kind: self.kind, kv: self.kv.clone(), prev_kv: None }
     }
 
+    /// The size of the key and the value.
+    pub(crate) fn bytes(&self) -> usize {
+        self.kv.key.len() + self.kv.value.len()
+    }
+
     fn cost(&self) -> usize {
-        size_of::<Self>() + self.kv.key.len() + self.kv.value.len()
+        size_of::<Self>() + self.bytes()
     }
 }
 
@@ -49,14 +54,25 @@ impl Tail {
     }
 
     pub(crate) fn get(&self, rev: Rev) -> Option<&Change> {
+        if rev < self.first()? {
+            return None;
+        }
         let at = self.changes.binary_search_by_key(&rev, |change| change.rev).ok()?;
         self.changes.get(at)
     }
 
-    /// The changes with `main ≥ revision`, ascending.
-    pub(crate) fn since(&self, revision: Revision) -> impl Iterator<Item = &Change> {
-        let at = self.changes.partition_point(|change| change.rev.main < revision);
-        self.changes.range(at..)
+    /// The changes at or after `from`, in ascending order.
+    pub(crate) fn since(&self, from: Rev) -> impl Iterator<Item = &Change> {
+        self.changes.range(self.changes.partition_point(|change| change.rev < from)..)
+    }
+
+    /// The newest `count` changes, in ascending order. They must not be flushed yet.
+    pub(crate) fn newest(&self, count: usize) -> impl ExactSizeIterator<Item = &Change> {
+        self.changes.range(self.changes.len() - count..)
+    }
+
+    pub(crate) fn last(&self) -> Option<Rev> {
+        self.changes.back().map(|change| change.rev)
     }
 
     /// The oldest change here: everything before it is on disk alone.

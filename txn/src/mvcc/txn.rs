@@ -1,144 +1,248 @@
-//! Transactions: which branch, whether it may run, and the read-only way that needs no log.
+//! Transactions: choosing the path, checking it, and running its reads. `write` runs the writes.
 //!
-//! All compares, those of nested transactions included, see the state before the outermost one. The path is fixed
-//! and every step of it checked before the first write, so that a refused transaction has done nothing, and every
-//! member refuses it alike.
+//! All compares, including those of nested transactions, see the state before the outermost transaction. The whole
+//! path is chosen and checked before the first write. So a rejected transaction has changed nothing, and every member
+//! rejects it in the same way.
+//!
+//! Nesting is kept in explicit stacks instead of recursion, so that the work can pause anywhere.
 
 use std::cmp::Ordering;
+use std::collections::VecDeque;
+use std::mem::take;
 
 use triune_storage::StoreError;
 
-use super::error::{ApplyError, PutError, RangeError, TxnError};
-use super::index::Span;
+use super::budget::Budget;
+use super::cursor::KeyCursor;
+use super::error::{ApplyError, PutError, TxnError};
 use super::op::{
-    Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, KeyValue, PutOp, RangeOp, Request, TxnOp,
+    Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, KeyValue, PutOp, RangeOp, Request, RequestOp,
+    Revision, TxnOp,
 };
 use super::outcome::{OpResult, TxnResult};
+use super::range::{RangeScan, RangeStep};
 use super::store::Store;
 
-/// The path a transaction takes.
+/// A read-only transaction that runs in slices. It sees the revision at which it began.
 #[derive(Debug)]
-pub(super) struct Plan<'a> {
-    pub(super) succeeded: bool,
-    pub(super) steps: Vec<Step<'a>>,
+pub struct TxnScan(TxnRun);
+
+/// A transaction in progress.
+#[derive(Debug)]
+pub(super) struct TxnRun {
+    /// The store's revision and compaction when the transaction began.
+    revision: Revision,
+    compacted: Revision,
+    /// The transaction whose compares are being evaluated. `None` once the path is complete.
+    choice: Option<Choice>,
+    /// The rest of each chosen branch that is not in `path` yet, outermost first.
+    branches: Vec<std::vec::IntoIter<RequestOp>>,
+    path: VecDeque<Step>,
+    scan: Option<Box<RangeScan>>,
+    /// The answers of the transactions that have begun and not ended, outermost first.
+    open: Vec<TxnResult>,
+}
+
+/// Why [`TxnRun::advance`] returned. The caller carries out a write and passes its result to [`TxnRun::record`].
+pub(super) enum Next {
+    Paused,
+    Put(PutOp),
+    DeleteRange(DeleteRangeOp),
+    Done(TxnResult),
 }
 
 #[derive(Debug)]
-pub(super) enum Step<'a> {
-    Range(&'a RangeOp),
-    Put(&'a PutOp),
-    DeleteRange(&'a DeleteRangeOp),
-    Txn(Plan<'a>),
+enum Step {
+    Begin { succeeded: bool, steps: usize },
+    Range(RangeOp),
+    Put(PutOp),
+    DeleteRange(DeleteRangeOp),
+    End,
 }
 
-impl Store {
-    /// Runs a transaction that holds no write, at the current revision. `None`: its path holds one; propose it.
+/// Evaluates the compares of one transaction.
+#[derive(Debug)]
+struct Choice {
+    op: TxnOp,
+    /// The number of compares that are known to hold.
+    held: usize,
+    /// The position in the next compare's range, and whether that range had a key so far.
+    cursor: Option<(KeyCursor, bool)>,
+}
+
+impl TxnScan {
+    /// Begins the transaction. Returns `None` if any of its branches writes.
+    #[must_use]
+    pub fn new(store: &Store, op: TxnOp) -> Option<Self> {
+        op.is_read_only().then(|| Self(TxnRun::new(store, op)))
+    }
+
+    /// Runs the next slice. `None`: the budget is spent; call again.
     ///
     /// # Errors
-    /// [`TxnError`], and when the store under it fails.
-    pub fn txn_read(&self, op: &TxnOp) -> Result<Option<TxnResult>, ApplyError<TxnError>> {
-        let plan = self.plan_txn(op)?;
-        let result = self.read_plan(&plan).map_err(|error| match error {
-            RangeError::Store(error) => ApplyError::Store(error),
-            RangeError::Compacted { compacted } => ApplyError::Refused(TxnError::Compacted { compacted }),
-            RangeError::FutureRev { current } => ApplyError::Refused(TxnError::FutureRev { current }),
-        })?;
-        Ok(result.map(|result| TxnResult { revision: self.revision, ..result }))
-    }
-
-    fn read_plan(&self, plan: &Plan<'_>) -> Result<Option<TxnResult>, RangeError> {
-        let mut responses = Vec::with_capacity(plan.steps.len());
-        for step in &plan.steps {
-            responses.push(match step {
-                Step::Range(op) => OpResult::Range(self.range(op)?),
-                Step::Txn(plan) => match self.read_plan(plan)? {
-                    Some(result) => OpResult::Txn(result),
-                    None => return Ok(None),
-                },
-                Step::Put(_) | Step::DeleteRange(_) => return Ok(None),
-            });
+    /// [`TxnError`], or a failure of the disk. Without a [`HistoryPin`](super::HistoryPin), a compaction between two
+    /// slices can end the transaction with [`TxnError::Compacted`].
+    pub fn step(&mut self, store: &Store, budget: &mut Budget) -> Result<Option<TxnResult>, ApplyError<TxnError>> {
+        if self.0.compacted < store.intact_from() {
+            return Err(ApplyError::Refused(TxnError::Compacted { compacted: store.compacted }));
         }
-        Ok(Some(TxnResult { revision: 0, succeeded: plan.succeeded, responses }))
+        match self.0.advance(store, self.0.revision, budget)? {
+            Next::Paused => Ok(None),
+            Next::Done(result) => Ok(Some(result)),
+            Next::Put(_) | Next::DeleteRange(_) => unreachable!("the transaction is read-only"),
+        }
+    }
+}
+
+impl TxnRun {
+    pub(super) const fn new(store: &Store, op: TxnOp) -> Self {
+        Self {
+            revision: store.revision,
+            compacted: store.compacted,
+            choice: Some(Choice::new(op)),
+            branches: Vec::new(),
+            path: VecDeque::new(),
+            scan: None,
+            open: Vec::new(),
+        }
     }
 
-    /// Chooses the path, then checks it as etcd does: all puts first, then all ranges.
-    pub(super) fn plan_txn<'a>(&self, op: &'a TxnOp) -> Result<Plan<'a>, ApplyError<TxnError>> {
-        let plan = self.choose(op)?;
-        self.check_puts(&plan).map_err(ApplyError::Refused)?;
-        self.check_ranges(&plan).map_err(ApplyError::Refused)?;
-        Ok(plan)
-    }
-
-    fn choose<'a>(&self, op: &'a TxnOp) -> Result<Plan<'a>, StoreError> {
-        let mut succeeded = true;
-        for compare in &op.compares {
-            if !self.holds(compare)? {
-                succeeded = false;
-                break;
+    /// Runs up to the next write or the end. `current` is the revision that includes the writes so far.
+    pub(super) fn advance(
+        &mut self,
+        store: &Store,
+        current: Revision,
+        budget: &mut Budget,
+    ) -> Result<Next, ApplyError<TxnError>> {
+        while let Some(choice) = &mut self.choice {
+            let Some(succeeded) = choice.decide(store, self.revision, budget)? else { return Ok(Next::Paused) };
+            let branch = take(if succeeded { &mut choice.op.success } else { &mut choice.op.failure });
+            self.path.push_back(Step::Begin { succeeded, steps: branch.len() });
+            self.branches.push(branch.into_iter());
+            self.choice = self.extend_path();
+            if self.choice.is_none() {
+                // etcd checks all puts first, then all ranges.
+                self.check_puts(store).and_then(|()| self.check_ranges()).map_err(ApplyError::Refused)?;
             }
         }
-        let branch = if succeeded { &op.success } else { &op.failure };
-        let mut steps = Vec::with_capacity(branch.len());
-        for step in branch {
-            match &step.request {
-                Some(Request::Range(op)) => steps.push(Step::Range(op)),
-                Some(Request::Put(op)) => steps.push(Step::Put(op)),
-                Some(Request::DeleteRange(op)) => steps.push(Step::DeleteRange(op)),
-                Some(Request::Txn(op)) => steps.push(Step::Txn(self.choose(op)?)),
-                // Refused before it was proposed.
-                None => {}
-            }
-        }
-        Ok(Plan { succeeded, steps })
+        Ok(self.follow_path(store, current, budget)?)
     }
 
-    fn check_puts(&self, plan: &Plan<'_>) -> Result<(), TxnError> {
-        for step in &plan.steps {
-            match step {
-                // In a transaction etcd looks for the key first.
-                Step::Put(op) if (op.ignore_value || op.ignore_lease) && !self.exists(&op.key) => {
-                    return Err(TxnError::KeyNotFound);
+    pub(super) fn record(&mut self, result: OpResult) {
+        self.open.last_mut().expect("a step is inside a transaction").responses.push(result);
+    }
+
+    /// Adds steps to the path up to the next nested transaction, and returns that one.
+    fn extend_path(&mut self) -> Option<Choice> {
+        while let Some(branch) = self.branches.last_mut() {
+            // A step without a request is rejected before it is proposed.
+            let step = match branch.find_map(|step| step.request) {
+                Some(Request::Txn(op)) => return Some(Choice::new(op)),
+                Some(Request::Range(op)) => Step::Range(op),
+                Some(Request::Put(op)) => Step::Put(op),
+                Some(Request::DeleteRange(op)) => Step::DeleteRange(op),
+                None => {
+                    self.branches.pop();
+                    Step::End
                 }
-                Step::Put(op) => self.check_put_state(op).map_err(|error| match error {
-                    PutError::LeaseNotFound => TxnError::LeaseNotFound,
-                    PutError::KeyNotFound => TxnError::KeyNotFound,
-                })?,
-                Step::Txn(plan) => self.check_puts(plan)?,
-                Step::Range(_) | Step::DeleteRange(_) => {}
+            };
+            self.path.push_back(step);
+        }
+        None
+    }
+
+    fn check_puts(&self, store: &Store) -> Result<(), TxnError> {
+        for step in &self.path {
+            let Step::Put(op) = step else { continue };
+            // In a transaction, etcd looks for the key before the lease.
+            if (op.ignore_value || op.ignore_lease) && !store.exists(&op.key) {
+                return Err(TxnError::KeyNotFound);
+            }
+            store.check_put_state(op).map_err(|error| match error {
+                PutError::LeaseNotFound => TxnError::LeaseNotFound,
+                PutError::KeyNotFound => TxnError::KeyNotFound,
+            })?;
+        }
+        Ok(())
+    }
+
+    fn check_ranges(&self) -> Result<(), TxnError> {
+        for step in &self.path {
+            let Step::Range(op) = step else { continue };
+            if op.revision > self.revision {
+                return Err(TxnError::FutureRev { current: self.revision });
+            }
+            // Unlike in a range alone, a negative revision counts as compacted here.
+            if op.revision != 0 && op.revision < self.compacted {
+                return Err(TxnError::Compacted { compacted: self.compacted });
             }
         }
         Ok(())
     }
 
-    fn check_ranges(&self, plan: &Plan<'_>) -> Result<(), TxnError> {
-        for step in &plan.steps {
-            match step {
-                Step::Range(op) if op.revision > self.revision => {
-                    return Err(TxnError::FutureRev { current: self.revision });
+    fn follow_path(&mut self, store: &Store, current: Revision, budget: &mut Budget) -> Result<Next, StoreError> {
+        loop {
+            if let Some(scan) = &mut self.scan {
+                let RangeStep::Done(result) = scan.advance(store, budget)? else { return Ok(Next::Paused) };
+                self.scan = None;
+                self.record(OpResult::Range(result));
+            }
+            if budget.is_spent() && !matches!(self.path.front(), Some(Step::End)) {
+                return Ok(Next::Paused);
+            }
+            match self.path.pop_front().expect("a finished transaction is not run again") {
+                Step::Begin { succeeded, steps } => {
+                    self.open.push(TxnResult { revision: 0, succeeded, responses: Vec::with_capacity(steps) });
                 }
-                // Unlike a range alone, a negative revision is below the compaction here.
-                Step::Range(op) if op.revision != 0 && op.revision < self.compacted => {
-                    return Err(TxnError::Compacted { compacted: self.compacted });
+                Step::Range(op) => self.scan = Some(Box::new(RangeScan::new(op, current, usize::MAX))),
+                Step::Put(op) => return Ok(Next::Put(op)),
+                Step::DeleteRange(op) => return Ok(Next::DeleteRange(op)),
+                Step::End => {
+                    let result = self.open.pop().expect("every end has a beginning");
+                    if self.open.is_empty() {
+                        return Ok(Next::Done(TxnResult { revision: current, ..result }));
+                    }
+                    self.record(OpResult::Txn(result));
                 }
-                Step::Txn(plan) => self.check_ranges(plan)?,
-                Step::Range(_) | Step::Put(_) | Step::DeleteRange(_) => {}
             }
         }
-        Ok(())
+    }
+}
+
+impl Choice {
+    const fn new(op: TxnOp) -> Self {
+        Self { op, held: 0, cursor: None }
     }
 
-    fn holds(&self, compare: &Compare) -> Result<bool, StoreError> {
-        let mut reader = self.reader();
-        let mut any = false;
-        for (_, point) in self.live(Span::new(&compare.key, &compare.range_end), self.revision) {
-            any = true;
-            if !relates(compare, &reader.pair(point)?) {
-                return Ok(false);
+    /// Returns whether all compares hold, or `None` if the budget ran out first.
+    fn decide(&mut self, store: &Store, revision: Revision, budget: &mut Budget) -> Result<Option<bool>, StoreError> {
+        let mut reader = store.reader();
+        while let Some(compare) = self.op.compares.get_mut(self.held) {
+            let begin = || (KeyCursor::new(take(&mut compare.key), take(&mut compare.range_end), revision), false);
+            let (cursor, any_key) = self.cursor.get_or_insert_with(begin);
+            let needs_row = matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease);
+            let mut holds = true;
+            cursor.walk(store, budget, |found, budget| {
+                let kv = match needs_row {
+                    true => reader.charged(found.point, budget)?.kv,
+                    false => found.numbers(&mut reader, budget)?,
+                };
+                (*any_key, holds) = (true, relates(compare, &kv));
+                Ok(holds)
+            })?;
+            if holds && !cursor.is_done() {
+                return Ok(None);
             }
+            if !*any_key {
+                // An empty value and a missing one look the same on the wire, so a value compare needs a key.
+                holds = compare.target() != CompareTarget::Value && relates(compare, &KeyValue::default());
+            }
+            if !holds {
+                return Ok(Some(false));
+            }
+            (self.held, self.cursor) = (self.held + 1, None);
         }
-        // On the wire an empty value and none are the same: on a missing key a value compare never holds.
-        let missing_holds = || compare.target != CompareTarget::Value as i32 && relates(compare, &KeyValue::default());
-        Ok(any || missing_holds())
+        Ok(Some(true))
     }
 }
 

@@ -1,21 +1,53 @@
 //! The KV service.
 
-use tonic::{Request, Response, Status};
+use std::pin::Pin;
 
+use futures_util::Stream;
+use tonic::{Request, Response, Status};
+use triune_txn::mvcc::{KeyValue, OpResult, TxnResult};
+
+use super::large::{self, Encoded};
 use super::{EtcdDoor, Wish, convert, header, mismatch};
-use crate::member::api::{Call, Reply};
+use crate::member::api::{Call, RangeRest, Reply};
 use crate::pb::etcdserverpb as pb;
 
 #[tonic::async_trait]
 impl pb::kv_server::Kv for EtcdDoor {
     async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
         let wish = Wish::of(&request);
-        let op = request.into_inner();
-        let serializable = op.serializable;
-        match self.ask(&wish, Call::Range { op, serializable }).await? {
-            (h, Reply::Range(result)) => Ok(Response::new(convert::range(Some(h), result))),
-            _ => Err(mismatch()),
+        let (first, mut rest) = self.range_chunk(&wish, range_call(request.into_inner())).await?;
+        if rest.is_none() {
+            return Ok(Response::new(first));
         }
+        let mut encoded = Encoded::default();
+        encoded.push(&first)?;
+        while let Some(unread) = rest {
+            let (chunk, more) = self.range_chunk(&Wish::default(), Call::RangeRest(unread)).await?;
+            encoded.push(&chunk)?;
+            rest = more;
+        }
+        Ok(encoded.into_response())
+    }
+
+    type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
+
+    /// Unlike etcd 3.7, this also serves sorted and filtered ranges.
+    async fn range_stream(
+        &self,
+        request: Request<pb::RangeRequest>,
+    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+        let start = (self.clone(), Wish::of(&request), Some(range_call(request.into_inner())));
+        // A chunk is read only when HTTP/2 flow control asks for it.
+        let chunks = futures_util::stream::try_unfold(start, |(door, wish, call)| async move {
+            let Some(call) = call else { return Ok(None) };
+            let (chunk, mut rest) = door.range_chunk(&wish, call).await?;
+            if let Some(rest) = &mut rest {
+                rest.pace_by_client();
+            }
+            let response = pb::RangeStreamResponse { range_response: Some(chunk) };
+            Ok(Some((response, (door, Wish::default(), rest.map(Call::RangeRest)))))
+        });
+        Ok(Response::new(Box::pin(chunks)))
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
@@ -32,7 +64,10 @@ impl pb::kv_server::Kv for EtcdDoor {
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
         let wish = Wish::of(&request);
         match self.ask(&wish, Call::DeleteRange(request.into_inner())).await? {
-            (h, Reply::DeleteRange(result)) => Ok(Response::new(convert::delete(Some(h), result))),
+            (h, Reply::DeleteRange(result)) => {
+                let is_large = weight(&result.prev_kvs) >= LARGE_BYTES;
+                large::respond(convert::delete(Some(h), result), is_large).await
+            }
             _ => Err(mismatch()),
         }
     }
@@ -42,7 +77,10 @@ impl pb::kv_server::Kv for EtcdDoor {
         let op = convert::txn(request.into_inner());
         let serializable = convert::all_serializable(&op);
         match self.ask(&wish, Call::Txn { op, serializable }).await? {
-            (h, Reply::Txn(result)) => Ok(Response::new(convert::txn_response(Some(h), result))),
+            (h, Reply::Txn(result)) => {
+                let is_large = txn_weight(&result) >= LARGE_BYTES;
+                large::respond(convert::txn_response(Some(h), result), is_large).await
+            }
             _ => Err(mismatch()),
         }
     }
@@ -60,3 +98,41 @@ impl pb::kv_server::Kv for EtcdDoor {
         }
     }
 }
+
+impl EtcdDoor {
+    /// Returns a chunk of a range, and the rest if there is any. Only the last chunk has a header, `more` and `count`.
+    async fn range_chunk(
+        &self,
+        wish: &Wish,
+        call: Call,
+    ) -> Result<(pb::RangeResponse, Option<Box<RangeRest>>), Status> {
+        match self.ask(wish, call).await? {
+            (h, Reply::Range(result)) => Ok((convert::range(Some(h), result), None)),
+            (_, Reply::RangeChunk { kvs, rest }) => Ok((pb::RangeResponse { kvs, ..Default::default() }, Some(rest))),
+            _ => Err(mismatch()),
+        }
+    }
+}
+
+const fn range_call(op: pb::RangeRequest) -> Call {
+    Call::Range { serializable: op.serializable, op }
+}
+
+/// Estimates the work of encoding pairs, in bytes copied. Stops counting once the answer is sure to be large.
+fn weight(kvs: &[KeyValue]) -> usize {
+    kvs.iter().take(LARGE_BYTES / PAIR_WEIGHT).map(|kv| PAIR_WEIGHT + kv.key.len() + kv.value.len()).sum()
+}
+
+fn txn_weight(result: &TxnResult) -> usize {
+    let step_weight = |step: &OpResult| match step {
+        OpResult::Range(range) => weight(&range.kvs),
+        OpResult::Put(put) => weight(put.prev_kv.as_slice()),
+        OpResult::DeleteRange(deletion) => weight(&deletion.prev_kvs),
+        OpResult::Txn(nested) => txn_weight(nested),
+    };
+    result.responses.iter().map(step_weight).sum()
+}
+
+/// About half a millisecond of encoding.
+const LARGE_BYTES: usize = 2 << 20;
+const PAIR_WEIGHT: usize = 256;

@@ -91,8 +91,8 @@ impl pb::maintenance_server::Maintenance for EtcdDoor {
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
         let wish = Wish::of(&request);
         match self.ask(&wish, Call::HashKv(request.into_inner().revision)).await? {
-            (h, Reply::Hash { hash, compact_revision, .. }) => {
-                Ok(Response::new(pb::HashKvResponse { header: header(h), hash, compact_revision }))
+            (h, Reply::Hash { hash, compact_revision, hash_revision }) => {
+                Ok(Response::new(pb::HashKvResponse { header: header(h), hash, compact_revision, hash_revision }))
             }
             _ => Err(mismatch()),
         }

@@ -5,6 +5,7 @@ mod convert;
 mod errors;
 mod health;
 mod kv;
+mod large;
 mod lease;
 mod maintenance;
 mod watch;
@@ -65,9 +66,9 @@ impl EtcdDoor {
         let encode = usize::MAX;
         let mut routes = Routes::builder();
         routes
-            .add_service(
+            .add_service(large::LargeAnswers(
                 KvServer::new(self.clone()).max_decoding_message_size(decode).max_encoding_message_size(encode),
-            )
+            ))
             .add_service(
                 WatchServer::new(self.clone()).max_decoding_message_size(decode).max_encoding_message_size(encode),
             )

@@ -1,7 +1,6 @@
 //! The hub: hands every event to the watches it concerns, and lets each stream take them at its own pace.
 //!
-//! A watch is live, its events pushed into its queue as they are made, or behind, reading history from the store
-//! when its stream is polled:
+//! A live watch receives events as they are applied. A watch that is behind receives them from history (`catch_up`):
 //!
 //! ```text
 //!  create, start > revision ──▶ live ◀── reached the current revision ── behind ◀── create, start ≤ revision
@@ -16,18 +15,25 @@
 //! 1. A stream's `heads` holds (seq of the first queued item, watch) of exactly its watches with a non-empty queue.
 //! 2. A live watch has, in its queue or delivered, every event ≥ its start and ≤ `seen`.
 //! 3. A progress message of a stream leaves only while all its watches are live, after all they had queued.
+//! 4. A watch that is behind either has one batch in its queue or is known to `catch_up`, never both.
+
+mod catch_up;
+mod gather;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_storage::StoreError;
 
 use super::interval::{KeySpan, SpanIndex};
 use super::message::{CancelReason, StreamKey, WATCH_ID_NONE, WatchCreate, WatchId, WatchLimits, WatchResponse};
-use crate::mvcc::op::{KeyValue, Revision};
+use crate::mvcc::budget::{Budget, cost};
+use crate::mvcc::op::Revision;
 use crate::mvcc::outcome::{Event, EventKind, Events};
-use crate::mvcc::store::{Change, Reader, Store};
+use crate::mvcc::revision::Rev;
+use crate::mvcc::store::Store;
+use catch_up::CatchUp;
+use gather::{Batch, Cuts, Gathering};
 
 /// A watch's number in the hub, never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,6 +46,9 @@ pub struct WatcherHub {
     streams: BTreeMap<StreamKey, Stream>,
     watchers: BTreeMap<WatcherKey, Watcher>,
     spans: SpanIndex,
+    catch_up: CatchUp,
+    /// A large revision that [`WatcherHub::publish`] has not finished.
+    publishing: Option<Gathering>,
     ready: BTreeSet<StreamKey>,
     /// Streams whose progress waits for a watch that has not started.
     waiting: BTreeSet<StreamKey>,
@@ -57,8 +66,8 @@ struct Stream {
     /// Answers to requests, and periodic progress.
     control: VecDeque<(u64, WatchResponse)>,
     heads: BTreeSet<(u64, WatcherKey)>,
-    /// Taking turns.
-    behind: VecDeque<WatcherKey>,
+    /// The number of its watches that are not live.
+    behind: usize,
     /// The client asked for progress.
     progress_wanted: bool,
     /// The answer to that, on its way.
@@ -69,8 +78,6 @@ struct Stream {
 struct Watcher {
     stream: StreamKey,
     id: WatchId,
-    /// The seq of the message that tells of its creation, which comes before all others.
-    announced: u64,
     span: KeySpan,
     prev_kv: bool,
     no_put: bool,
@@ -88,13 +95,13 @@ struct Watcher {
     queued_bytes: usize,
 }
 
-/// One revision's events for one watch.
+/// One response for one watch.
 #[derive(Debug)]
 struct Item {
     seq: u64,
+    /// With this item, the watch has every event up to this revision.
     revision: Revision,
-    events: Events,
-    bytes: usize,
+    batch: Batch,
 }
 
 impl WatcherHub {
@@ -120,6 +127,7 @@ impl WatcherHub {
         for watcher in closed.watches.values() {
             if let Some(watcher_state) = self.watchers.remove(watcher) {
                 self.spans.remove(&watcher_state.span, *watcher);
+                self.catch_up.forget(*watcher, &watcher_state);
             }
         }
     }
@@ -164,6 +172,7 @@ impl WatcherHub {
         let Some(revision) = events.first().map(|event| event.kv.mod_revision) else { return Ok(()) };
         debug_assert_eq!(revision, store.revision(), "events are handed in after each apply");
         self.seen = revision;
+        self.catch_up.keep_pace(events);
         let mut cuts = Cuts::new(store, events);
         if let [event] = &**events {
             // The common case, kept free of allocations beside the queues'.
@@ -183,6 +192,36 @@ impl WatcherHub {
         }
         self.ready.extend(&self.waiting);
         Ok(())
+    }
+
+    /// Does what [`WatcherHub::notify`] does for the write that has just ended, in slices. Returns whether it is done.
+    /// Until then, do not use the hub or the store for anything else.
+    ///
+    /// # Errors
+    /// A failure of the disk.
+    pub fn publish(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
+        let (revision, changes) = (store.revision(), store.last_changes);
+        if self.watchers.is_empty() || revision <= self.seen {
+            self.seen = revision;
+            return Ok(true);
+        }
+        if self.publishing.is_none() && (changes == 1 || budget.covers(changes * cost::SEEK)) {
+            budget.spend(changes * cost::SEEK);
+            return self.notify(store, &store.last_events()).map(|()| true);
+        }
+        let mut gathering = self.publishing.take().unwrap_or_else(|| Gathering::new(Rev::new(revision, 0)));
+        let receiver = |key| self.watchers.get(&key).filter(|watcher| watcher.live && watcher.next <= revision);
+        gathering.read(store, (&self.spans, receiver), revision + 1, &self.limits, budget)?;
+        if gathering.next.main <= revision {
+            self.publishing = Some(gathering);
+            return Ok(false);
+        }
+        self.seen = revision;
+        for (key, batch) in gathering.into_batches() {
+            self.enqueue(key, revision, batch);
+        }
+        self.ready.extend(&self.waiting);
+        Ok(true)
     }
 
     /// The client asks how far the stream is. It is told once, with [`WATCH_ID_NONE`], as soon as all its watches
@@ -246,47 +285,23 @@ impl WatcherHub {
     /// All watches, and how many of them are behind.
     #[must_use]
     pub fn watch_counts(&self) -> (usize, usize) {
-        (self.watchers.len(), self.streams.values().map(|stream| stream.behind.len()).sum())
+        (self.watchers.len(), self.streams.values().map(|stream| stream.behind).sum())
     }
 
-    /// Takes what a stream can send now, about `budget_bytes` of it: call when the client can take it. At least one
-    /// response comes if there is one, and a revision is never left half taken. May answer nothing although the
-    /// stream stays [ready](WatcherHub::is_ready), when history held nothing for it so far: poll again.
-    ///
-    /// # Errors
-    /// When the store fails.
-    pub fn poll(
-        &mut self,
-        stream: StreamKey,
-        store: &Store,
-        budget_bytes: usize,
-    ) -> Result<Vec<WatchResponse>, StoreError> {
+    /// Takes about `budget_bytes` of what a stream has to send. Call it when the client has room. Returns at least one
+    /// response if there is one, and never a part of a revision.
+    pub fn poll(&mut self, stream: StreamKey, store: &Store, budget_bytes: usize) -> Vec<WatchResponse> {
+        self.answer_progress(stream, store);
         let mut out = Vec::new();
-        let Some(state) = self.streams.get(&stream) else { return Ok(out) };
-        // Live watches must not starve those that catch up, nor the other way round.
-        let live_budget = if state.behind.is_empty() { budget_bytes } else { budget_bytes / 2 };
-        let turns = state.behind.len();
         let mut spent = 0;
         while let Some(bytes) = self.take_next(stream, &mut out) {
             spent += bytes;
-            if spent >= live_budget {
-                break;
-            }
-        }
-        for _ in 0..turns {
-            spent += self.catch_up_next(stream, store, &mut out)?;
             if spent >= budget_bytes {
                 break;
             }
         }
-        self.answer_progress(stream, store);
-        while spent < live_budget
-            && let Some(bytes) = self.take_next(stream, &mut out)
-        {
-            spent += bytes;
-        }
         self.refresh_ready(stream);
-        Ok(out)
+        out
     }
 
     fn admit(&mut self, stream: StreamKey, store: &Store, wish: &WatchCreate) -> Result<WatchId, CancelReason> {
@@ -313,13 +328,13 @@ impl WatcherHub {
         let key = WatcherKey(self.watchers_made);
         state.watches.insert(id, key);
         if !live {
-            state.fall_behind(key);
+            state.fall_behind();
+            self.catch_up.add(key);
         }
         self.spans.insert(&span, key);
         let watcher = Watcher {
             stream,
             id,
-            announced: self.seq + 1,
             span,
             prev_kv: wish.prev_kv,
             no_put: wish.no_put,
@@ -345,7 +360,8 @@ impl WatcherHub {
             state.heads.remove(&(head.seq, key));
         }
         if !watcher.live {
-            state.behind.retain(|behind| *behind != key);
+            state.behind -= 1;
+            self.catch_up.forget(key, &watcher);
         }
         state.control.retain(|(_, response)| response.watch_id != watch_id || !response.is_progress());
         if state.watches.is_empty() {
@@ -377,20 +393,26 @@ impl WatcherHub {
         if !watcher.live || revision < watcher.next {
             return Ok(());
         }
-        let Some((events, bytes)) = cuts.cut(watcher, which)? else { return Ok(()) };
-        let Some(state) = self.streams.get_mut(&watcher.stream) else { return Ok(()) };
+        if let Some(batch) = cuts.cut(watcher, which)? {
+            self.enqueue(key, revision, batch);
+        }
+        Ok(())
+    }
+
+    fn enqueue(&mut self, key: WatcherKey, revision: Revision, batch: Batch) {
+        let Some(watcher) = self.watchers.get_mut(&key) else { return };
+        let Some(state) = self.streams.get_mut(&watcher.stream) else { return };
         self.seq += 1;
         if watcher.queue.is_empty() {
             state.heads.insert((self.seq, key));
         }
-        watcher.queue.push_back(Item { seq: self.seq, revision, events, bytes });
-        watcher.queued_bytes += bytes;
+        watcher.queued_bytes += batch.bytes;
+        watcher.queue.push_back(Item { seq: self.seq, revision, batch });
         self.ready.insert(watcher.stream);
         // A single revision is kept whatever its size: it is shared, and the store would only give it again.
         if watcher.queued_bytes > self.limits.queue_bytes_max && watcher.queue.len() > 1 {
             self.fall_behind(key);
         }
-        Ok(())
     }
 
     /// Drops a live watch's queue; the store has it.
@@ -400,12 +422,13 @@ impl WatcherHub {
         assert!(watcher.live, "only a live watch has something to drop");
         watcher.live = false;
         if let Some(head) = watcher.queue.front() {
-            watcher.next = head.revision;
+            watcher.next = head.batch.first_revision();
             state.heads.remove(&(head.seq, key));
         }
         watcher.queue = VecDeque::new();
         watcher.queued_bytes = 0;
-        state.fall_behind(key);
+        state.fall_behind();
+        self.catch_up.add(key);
         self.ready.insert(watcher.stream);
     }
 
@@ -430,57 +453,23 @@ impl WatcherHub {
         state.heads.pop_first();
         let watcher = self.watchers.get_mut(&key)?;
         let item = watcher.queue.pop_front()?;
-        watcher.queued_bytes -= item.bytes;
+        let bytes = item.batch.bytes;
+        watcher.queued_bytes -= bytes;
         watcher.quiet = false;
         watcher.next = item.revision + 1;
         if let Some(head) = watcher.queue.front() {
             state.heads.insert((head.seq, key));
         }
-        respond(watcher, item.revision, item.events, self.limits.fragment_bytes, out);
-        Some(item.bytes)
-    }
-
-    /// Gives the watch whose turn it is a slice of history. Answers the bytes it took.
-    fn catch_up_next(
-        &mut self,
-        stream: StreamKey,
-        store: &Store,
-        out: &mut Vec<WatchResponse>,
-    ) -> Result<usize, StoreError> {
-        let Some(state) = self.streams.get_mut(&stream) else { return Ok(0) };
-        let Some(key) = state.behind.pop_front() else { return Ok(0) };
-        let Some(watcher) = self.watchers.get_mut(&key) else { return Ok(0) };
-        if state.control.front().is_some_and(|(seq, _)| *seq <= watcher.announced) {
-            state.behind.push_back(key);
-            return Ok(0);
-        }
-        if watcher.next < store.compacted() {
-            let id = watcher.id;
-            let compact_revision = store.compacted();
-            let canceled = Some(CancelReason::Compacted);
-            state.behind.push_back(key);
-            self.drop_watch(stream, id);
-            out.push(WatchResponse { canceled, compact_revision, ..quiet(id, store.revision()) });
-            return Ok(CONTROL_BYTES);
-        }
-        let slice = read_slice(watcher, store, &self.limits)?;
-        watcher.next = slice.next;
-        watcher.live = slice.next > store.revision();
         if !watcher.live {
-            state.behind.push_back(key);
+            self.catch_up.add(key);
         }
-        if !slice.events.is_empty() {
-            watcher.quiet = false;
-            // A header may be taken for a bookmark: it names no revision that is still to come.
-            let revision = if watcher.live { store.revision() } else { slice.next - 1 };
-            respond(watcher, revision, slice.events.into(), self.limits.fragment_bytes, out);
-        }
-        Ok(slice.bytes)
+        respond(watcher, item.revision, item.batch.into_events(), self.limits.fragment_bytes, out);
+        Some(bytes)
     }
 
     fn answer_progress(&mut self, stream: StreamKey, store: &Store) {
         let Some(state) = self.streams.get_mut(&stream) else { return };
-        if !state.progress_wanted || !state.behind.is_empty() {
+        if !state.progress_wanted || state.behind > 0 {
             return;
         }
         let started = |key: &WatcherKey| self.watchers.get(key).is_some_and(|w| w.start <= store.revision());
@@ -492,9 +481,10 @@ impl WatcherHub {
     }
 
     fn refresh_ready(&mut self, stream: StreamKey) {
-        let idle = self.streams.get(&stream).is_none_or(|state| {
-            state.control.is_empty() && state.heads.is_empty() && state.behind.is_empty() && state.progress.is_none()
-        });
+        let idle = self
+            .streams
+            .get(&stream)
+            .is_none_or(|state| state.control.is_empty() && state.heads.is_empty() && state.progress.is_none());
         if idle {
             self.ready.remove(&stream);
         } else {
@@ -517,25 +507,26 @@ impl WatcherHub {
             for (id, key) in &stream.watches {
                 let watcher = self.watchers.get(key);
                 assert!(watcher.is_some_and(|w| w.stream == *stream_key && w.id == *id), "a watch is in its stream");
-                let behind = stream.behind.iter().filter(|behind| *behind == key).count();
-                assert_eq!(behind, usize::from(watcher.is_some_and(|w| !w.live)), "who is not live waits for a turn");
             }
+            let behind = stream.watches.values().filter(|key| self.watchers.get(key).is_some_and(|w| !w.live));
+            assert_eq!(behind.count(), stream.behind);
             if stream.progress.is_some() {
-                assert!(stream.behind.is_empty(), "progress is promised by live watches");
+                assert_eq!(stream.behind, 0, "progress is promised by live watches");
             }
         }
-        for watcher in self.watchers.values() {
-            assert_eq!(watcher.queued_bytes, watcher.queue.iter().map(|item| item.bytes).sum::<usize>());
+        for (key, watcher) in &self.watchers {
+            assert_eq!(watcher.queued_bytes, watcher.queue.iter().map(|item| item.batch.bytes).sum::<usize>());
             assert!(watcher.queue.len() <= 1 || watcher.queued_bytes <= self.limits.queue_bytes_max);
-            assert!(watcher.live || watcher.queue.is_empty());
+            let places = self.catch_up.places_of(*key, watcher);
+            assert!(if watcher.live { places == 0 } else { places + watcher.queue.len() == 1 }, "invariant 4");
         }
     }
 }
 
 impl Stream {
-    /// Gives a watch turns at the store. A progress message under way would promise what it has not read.
-    fn fall_behind(&mut self, key: WatcherKey) {
-        self.behind.push_back(key);
+    /// Counts one more watch as behind. A queued progress message would promise events that the watch lacks.
+    fn fall_behind(&mut self) {
+        self.behind += 1;
         self.progress_wanted |= self.progress.take().is_some();
     }
 
@@ -554,130 +545,6 @@ impl Watcher {
             EventKind::Put => !self.no_put,
             EventKind::Delete => !self.no_delete,
         }
-    }
-}
-
-/// The parts of one revision that watches want, each made once and shared.
-struct Cuts<'a> {
-    store: &'a Store,
-    events: &'a Events,
-    /// With the pairs as they were; made for the first watch that asks.
-    with_prev: Option<Events>,
-    /// Parts made so far, by (which, with pairs as they were).
-    parts: BTreeMap<(Vec<u32>, bool), (Events, usize)>,
-    whole: [Option<(Events, usize)>; 2],
-}
-
-impl<'a> Cuts<'a> {
-    const fn new(store: &'a Store, events: &'a Events) -> Self {
-        Self { store, events, with_prev: None, parts: BTreeMap::new(), whole: [None, None] }
-    }
-
-    fn cut(&mut self, watcher: &Watcher, which: &[u32]) -> Result<Option<(Events, usize)>, StoreError> {
-        let all = self.source(watcher.prev_kv)?;
-        let event = |at: &u32| usize::try_from(*at).ok().and_then(|at| all.get(at));
-        let wanted = |at: &&u32| event(at).is_some_and(|event| watcher.wants(event.kind));
-        let count = which.iter().filter(wanted).count();
-        if count == 0 {
-            return Ok(None);
-        }
-        if count == all.len() {
-            let [plain, prev] = &mut self.whole;
-            let whole = if watcher.prev_kv { prev } else { plain };
-            return Ok(Some(whole.get_or_insert_with(|| (Arc::clone(&all), bytes_of(&all))).clone()));
-        }
-        let part: Vec<u32> = which.iter().filter(wanted).copied().collect();
-        let cut = self.parts.entry((part, watcher.prev_kv)).or_insert_with_key(|(part, _)| {
-            let events: Events = part.iter().filter_map(event).cloned().collect();
-            let bytes = bytes_of(&events);
-            (events, bytes)
-        });
-        Ok(Some(cut.clone()))
-    }
-
-    fn source(&mut self, prev_kv: bool) -> Result<Events, StoreError> {
-        if !prev_kv {
-            return Ok(Arc::clone(self.events));
-        }
-        if let Some(events) = &self.with_prev {
-            return Ok(Arc::clone(events));
-        }
-        let mut events = Vec::with_capacity(self.events.len());
-        let mut reader = self.store.reader();
-        for event in self.events.iter() {
-            events.push(Event { prev_kv: prev_of(self.store, &mut reader, event)?, ..event.clone() });
-        }
-        let events: Events = events.into();
-        self.with_prev = Some(Arc::clone(&events));
-        Ok(events)
-    }
-}
-
-/// The pair an event replaced, where the compaction left it.
-fn prev_of(store: &Store, reader: &mut Reader<'_>, event: &Event) -> Result<Option<KeyValue>, StoreError> {
-    let before = event.kv.mod_revision - 1;
-    if event.is_create() || before < store.compacted() {
-        return Ok(None);
-    }
-    reader.get(&event.kv.key, before)
-}
-
-/// A piece of history for one watch.
-struct Slice {
-    events: Vec<Event>,
-    /// The first revision not read.
-    next: Revision,
-    bytes: usize,
-}
-
-/// Reads whole revisions from the watch's next one on, until the limits say stop or the present is reached.
-fn read_slice(watcher: &Watcher, store: &Store, limits: &WatchLimits) -> Result<Slice, StoreError> {
-    let mut slice = Slice { events: Vec::new(), next: store.revision() + 1, bytes: CONTROL_BYTES };
-    let mut revisions = 0;
-    let mut last = 0;
-    store.changes_since(&watcher.span, watcher.next, &mut |change: Change| {
-        if change.rev.main != last {
-            if revisions == limits.catch_up_revisions || slice.bytes >= limits.queue_bytes_max {
-                slice.next = change.rev.main;
-                return false;
-            }
-            revisions += 1;
-            last = change.rev.main;
-        }
-        if watcher.span.contains(&change.kv.key) && watcher.wants(change.kind) {
-            let event = change.event();
-            slice.bytes += event.bytes() + EVENT_BYTES;
-            slice.events.push(event);
-        }
-        true
-    })?;
-    if watcher.prev_kv {
-        let mut reader = store.reader();
-        for event in &mut slice.events {
-            event.prev_kv = prev_of(store, &mut reader, event)?;
-        }
-    }
-    Ok(slice)
-}
-
-impl Store {
-    /// Visits the changes from `revision` on: of one key by its index, of a range by the history as a whole, whose
-    /// other keys come along.
-    fn changes_since(
-        &self,
-        span: &KeySpan,
-        revision: Revision,
-        visit: &mut dyn FnMut(Change) -> bool,
-    ) -> Result<(), StoreError> {
-        let mut reader = self.reader();
-        let KeySpan::Point(key) = span else { return reader.scan(revision, visit) };
-        let Some(versions) = self.index.get(key) else { return Ok(()) };
-        for point in versions.since(revision) {
-            if !visit(reader.change(point)?) {
-                break;
-            }
-        }
-        Ok(())
     }
 }
 

@@ -47,7 +47,8 @@ impl KeySpan {
         }
     }
 
-    pub(super) fn contains(&self, key: &[u8]) -> bool {
+    #[cfg(test)]
+    fn contains(&self, key: &[u8]) -> bool {
         match self {
             Self::Point(point) => &**point == key,
             Self::Range(from, to) => &**from <= key && to.is_above(key),

@@ -99,7 +99,7 @@ pub struct WatchLimits {
     pub fragment_bytes: usize,
     /// Watches in one stream. Default 100,000.
     pub stream_watches_max: usize,
-    /// Revisions read from the store for one catching-up watch before the next one's turn. Default 1,000, as etcd.
+    /// Revisions in one response to a watch that is catching up. Default 1,000, as in etcd.
     pub catch_up_revisions: usize,
 }
 

@@ -1,0 +1,66 @@
+//! A log entry that can change any number of keys, applied in slices.
+//!
+//! ```text
+//! change the keys ─▶ hand the events to the watches ─▶ answer
+//! ```
+//!
+//! While such an entry is half applied, the state machine takes nothing from its inbox, so nobody sees a part of it.
+//! The other two machines go on: heartbeats, votes and replication do not wait.
+
+use triune_storage::StoreError;
+use triune_txn::mvcc::{self, Budget, Store, WatcherHub};
+
+use super::api::{KvError, Refusal, Reply};
+
+#[derive(Debug)]
+pub(super) enum SlicedWrite {
+    Delete(mvcc::DeleteWrite),
+    Txn(mvcc::TxnWrite),
+    Revoke(mvcc::RevokeWrite, mvcc::LeaseId),
+    /// The store is up to date and the watches are not.
+    Publishing(Result<Reply, Refusal>),
+}
+
+/// The outcome of one slice.
+pub(super) enum Sliced {
+    Done(Result<Reply, Refusal>),
+    Paused(SlicedWrite),
+}
+
+impl SlicedWrite {
+    pub(super) fn step(
+        mut self,
+        store: &mut Store,
+        hub: &mut WatcherHub,
+        leases: &mut mvcc::LeaseClock,
+        budget: &mut Budget,
+    ) -> Result<Sliced, StoreError> {
+        let result = match self {
+            Self::Delete(ref mut write) => result_of(write.step(store, budget), Reply::DeleteRange)?,
+            Self::Txn(ref mut write) => result_of(write.step(store, budget), Reply::Txn)?,
+            Self::Revoke(ref mut write, id) => result_of(write.step(store, budget), |_| {
+                leases.revoked(id);
+                Reply::LeaseRevoke
+            })?,
+            Self::Publishing(result) => {
+                let done = hub.publish(store, budget)?;
+                return Ok(if done { Sliced::Done(result) } else { Sliced::Paused(Self::Publishing(result)) });
+            }
+        };
+        match result {
+            Some(result) => Self::Publishing(result).step(store, hub, leases, budget),
+            None => Ok(Sliced::Paused(self)),
+        }
+    }
+}
+
+fn result_of<T, E: std::error::Error + Into<KvError>>(
+    step: mvcc::WriteStep<T, E>,
+    reply: impl FnOnce(T) -> Reply,
+) -> Result<Option<Result<Reply, Refusal>>, StoreError> {
+    match step {
+        Ok(result) => Ok(result.map(reply).map(Ok)),
+        Err(mvcc::ApplyError::Refused(error)) => Ok(Some(Err(Refusal::Kv(error.into())))),
+        Err(mvcc::ApplyError::Store(error)) => Err(error),
+    }
+}

@@ -1,0 +1,137 @@
+//! Decides which versions a range returns, and in which order.
+//!
+//! The index answers almost everything. A row is read here only to sort by value, or for the creation revision or the
+//! version number of a key that has changed since the scan's revision.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::mem::take;
+
+use triune_storage::StoreError;
+
+use crate::mvcc::budget::{Budget, cost};
+use crate::mvcc::cursor::{Found, KeyCursor};
+use crate::mvcc::index::Point;
+use crate::mvcc::op::{RangeOp, Revision, SortOrder, SortTarget};
+use crate::mvcc::reader::Reader;
+use crate::mvcc::store::Store;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Selection {
+    cursor: KeyCursor,
+    /// The request, without its keys.
+    op: RangeOp,
+    /// Keys visited.
+    count: i64,
+    /// Keys that passed the filters.
+    matched: i64,
+    /// The best `limit` matches so far, when the answer is not in key order. Ties keep key order.
+    sorted: BTreeMap<(Rank, i64), Point>,
+}
+
+/// A match's place in the answer. All matches of one scan use the same variant.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Number(i64),
+    Value(bytes::Bytes),
+    ValueDescending(Reverse<bytes::Bytes>),
+}
+
+impl Selection {
+    pub(super) fn new(mut op: RangeOp, current: Revision) -> Self {
+        let revision = if op.revision <= 0 { current } else { op.revision };
+        let cursor = KeyCursor::new(take(&mut op.key), take(&mut op.range_end), revision);
+        if op.limit <= 0 {
+            op.limit = i64::MAX;
+        }
+        Self { cursor, op, count: 0, matched: 0, sorted: BTreeMap::new() }
+    }
+
+    pub(super) const fn revision(&self) -> Revision {
+        self.cursor.revision()
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.cursor.is_done() && self.sorted.is_empty()
+    }
+
+    pub(super) const fn count(&self) -> i64 {
+        self.count
+    }
+
+    pub(super) const fn has_more(&self) -> bool {
+        self.matched > self.op.limit
+    }
+
+    /// Passes versions to `emit` in the order of the answer, until it returns false or the budget is spent.
+    pub(super) fn step(
+        &mut self,
+        store: &Store,
+        budget: &mut Budget,
+        mut emit: impl FnMut(Point, &mut Budget) -> Result<bool, StoreError>,
+    ) -> Result<(), StoreError> {
+        let Self { cursor, op, count, matched, sorted } = self;
+        let in_key_order = op.sort_target() == SortTarget::Key && op.sort_order() != SortOrder::Descend;
+        // With a sort target but no order and no filter, etcd sorts only the first `limit + 1` keys.
+        let stops_at_limit = in_key_order || (op.sort_order() == SortOrder::None && !has_filter(op));
+        let mut reader = store.reader();
+        cursor.walk(store, budget, |found, budget| {
+            *count += 1;
+            let only_counting = op.count_only || (stops_at_limit && *matched > op.limit);
+            if only_counting || !passes(op, found, &mut reader, budget)? {
+                return Ok(true);
+            }
+            *matched += 1;
+            if in_key_order {
+                return if *matched > op.limit { Ok(true) } else { emit(found.point, budget) };
+            }
+            budget.spend(cost::TREE);
+            sorted.insert((rank(op, found, *matched, &mut reader, budget)?, *matched), found.point);
+            if *matched > op.limit {
+                sorted.pop_last();
+            }
+            Ok(true)
+        })?;
+        while cursor.is_done()
+            && !budget.is_spent()
+            && let Some((_, point)) = sorted.pop_first()
+            && emit(point, budget)?
+        {}
+        Ok(())
+    }
+}
+
+fn has_filter(op: &RangeOp) -> bool {
+    [op.min_mod_revision, op.max_mod_revision, op.min_create_revision, op.max_create_revision] != [0; 4]
+}
+
+fn passes(op: &RangeOp, found: Found<'_>, reader: &mut Reader<'_>, budget: &mut Budget) -> Result<bool, StoreError> {
+    let within = |revision, min, max| (min == 0 || revision >= min) && (max == 0 || revision <= max);
+    if !within(found.point.rev().main, op.min_mod_revision, op.max_mod_revision) {
+        return Ok(false);
+    }
+    let (min, max) = (op.min_create_revision, op.max_create_revision);
+    Ok((min, max) == (0, 0) || within(found.numbers(reader, budget)?.create_revision, min, max))
+}
+
+/// `position` counts the matches in key order.
+fn rank(
+    op: &RangeOp,
+    found: Found<'_>,
+    position: i64,
+    reader: &mut Reader<'_>,
+    budget: &mut Budget,
+) -> Result<Rank, StoreError> {
+    let descending = op.sort_order() == SortOrder::Descend;
+    let number = match op.sort_target() {
+        SortTarget::Key => position,
+        SortTarget::Mod => found.point.rev().main,
+        SortTarget::Create => found.numbers(reader, budget)?.create_revision,
+        SortTarget::Version => found.numbers(reader, budget)?.version,
+        SortTarget::Value => {
+            let value = reader.charged(found.point, budget)?.kv.value;
+            return Ok(if descending { Rank::ValueDescending(Reverse(value)) } else { Rank::Value(value) });
+        }
+    };
+    Ok(Rank::Number(if descending { number.saturating_neg() } else { number }))
+}

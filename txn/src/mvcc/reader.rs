@@ -1,0 +1,91 @@
+//! Reads changes by their place in history: from the tail if they are still in memory, otherwise from the disk.
+
+use std::ops::Bound;
+
+use triune_storage::{StoreError, StoreView};
+
+use super::budget::{Budget, cost};
+use super::index::Point;
+use super::op::{KeyValue, Revision};
+use super::revision::Rev;
+use super::store::{Change, Store, decode_change, decode_change_shared};
+
+/// Opens a view of the disk when the first read needs one.
+pub(super) struct Reader<'a> {
+    store: &'a Store,
+    view: Option<Box<dyn StoreView>>,
+}
+
+impl Store {
+    pub(super) const fn reader(&self) -> Reader<'_> {
+        Reader { store: self, view: None }
+    }
+}
+
+impl Reader<'_> {
+    pub(super) fn view(&mut self) -> Result<&dyn StoreView, StoreError> {
+        if self.view.is_none() {
+            self.view = Some(self.store.disk.view()?);
+        }
+        // Just filled.
+        self.view.as_deref().map_or(Err(StoreError::Poisoned), |view| Ok(view as &dyn StoreView))
+    }
+
+    /// The change at `point`, which the index says exists.
+    pub(super) fn change(&mut self, point: Point) -> Result<Change, StoreError> {
+        if let Some(change) = self.store.tail.get(point.rev()) {
+            return Ok(change.clone());
+        }
+        let table = self.store.tables.revisions;
+        let key = point.row_key();
+        let row = self.view()?.get(table, &key)?.ok_or(StoreError::Corrupt { table: table.0 })?;
+        decode_change_shared(&key, row).ok_or(StoreError::Corrupt { table: table.0 })
+    }
+
+    /// Like [`Reader::change`], and charges the read to `budget`.
+    pub(super) fn charged(&mut self, point: Point, budget: &mut Budget) -> Result<Change, StoreError> {
+        let in_memory = self.store.tail.first().is_some_and(|first| first <= point.rev());
+        budget.spend(cost::row(point.bytes() as usize) + if in_memory { cost::TREE } else { cost::SEEK });
+        self.change(point)
+    }
+
+    /// The pair of `key` at `revision`.
+    pub(super) fn get(&mut self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, StoreError> {
+        match self.store.index.get(key).and_then(|versions| versions.live_at(revision)) {
+            Some(point) => Ok(Some(self.change(point)?.kv)),
+            None => Ok(None),
+        }
+    }
+
+    /// Visits the changes at or after `start` in ascending order, until `visit` returns false. Below the compaction,
+    /// this includes rows that the sweep has not removed yet.
+    pub(super) fn scan(&mut self, start: Rev, visit: &mut dyn FnMut(&Change) -> bool) -> Result<(), StoreError> {
+        let store = self.store;
+        let mut on = true;
+        let split = store.tail.first();
+        if split.is_none_or(|first| first > start) {
+            let table = store.tables.revisions;
+            let to = split.map(|first| first.row_key(false));
+            let to = to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+            let from = start.row_key(false);
+            let mut corrupt = false;
+            self.view()?.scan(table, (Bound::Included(&from), to), false, &mut |key, row| {
+                match decode_change(key, row) {
+                    Some(change) => on = visit(&change),
+                    None => corrupt = true,
+                }
+                on && !corrupt
+            })?;
+            if corrupt {
+                return Err(StoreError::Corrupt { table: table.0 });
+            }
+        }
+        for change in store.tail.since(start) {
+            if !on {
+                break;
+            }
+            on = visit(change);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,202 @@
+//! Brings watches that are behind up to date. One pass over history serves all of them.
+//!
+//! The pass moves towards the present. A watch joins when the pass reaches its next revision. A watch that arrives
+//! behind the pass waits for the next one, so newcomers never hold back a watch that is further ahead (the circular
+//! scan of disk schedulers).
+//!
+//! ```text
+//!            ┌─ one key with few changes: read through the index ─────────┐
+//! arrived ───┴─▶ waiting ──▶ reading ──▶ the pass reaches the present ────┴─▶ live
+//!    ▲                          │ enough for one response
+//!    └─── the client takes it ──┘
+//! ```
+//!
+//! 1. A watch leaves the pass with whole revisions only.
+//! 2. A watch holds at most one response of history, so a slow client neither delays the pass nor grows memory.
+//! 3. Nothing below the compaction is read. A watch that needs it is cancelled.
+
+use std::collections::BTreeSet;
+
+use triune_storage::StoreError;
+
+use super::gather::{Batch, Gathering, change_cost};
+use super::{Watcher, WatcherHub, WatcherKey, quiet};
+use crate::mvcc::budget::{Budget, cost};
+use crate::mvcc::index::Point;
+use crate::mvcc::op::Revision;
+use crate::mvcc::outcome::Event;
+use crate::mvcc::revision::Rev;
+use crate::mvcc::store::Store;
+use crate::mvcc::watch::interval::{KeySpan, SpanIndex};
+use crate::mvcc::watch::{CancelReason, WatchResponse};
+
+#[derive(Debug, Default)]
+pub(super) struct CatchUp {
+    arrived: BTreeSet<WatcherKey>,
+    /// By the first revision that each one needs.
+    waiting: BTreeSet<(Revision, WatcherKey)>,
+    reading: BTreeSet<WatcherKey>,
+    /// The key ranges of the watches in `reading`.
+    spans: SpanIndex,
+    pass: Gathering,
+    /// Extra budget for the changes applied since the last slice. Without it, writers could outrun the pass.
+    allowance: usize,
+}
+
+impl CatchUp {
+    pub(super) fn add(&mut self, key: WatcherKey) {
+        self.arrived.insert(key);
+    }
+
+    pub(super) fn forget(&mut self, key: WatcherKey, watcher: &Watcher) {
+        self.arrived.remove(&key);
+        self.waiting.remove(&(watcher.next, key));
+        if self.reading.remove(&key) {
+            self.spans.remove(&watcher.span, key);
+            self.pass.take(key);
+        }
+    }
+
+    pub(super) fn keep_pace(&mut self, events: &[Event]) {
+        if !self.is_empty() {
+            self.allowance += events.iter().map(|event| change_cost(event.bytes()) + 2 * cost::SEEK).sum::<usize>();
+        }
+    }
+
+    pub(super) fn places_of(&self, key: WatcherKey, watcher: &Watcher) -> usize {
+        usize::from(self.arrived.contains(&key))
+            + usize::from(self.waiting.contains(&(watcher.next, key)))
+            + usize::from(self.reading.contains(&key))
+    }
+
+    fn is_empty(&self) -> bool {
+        self.arrived.is_empty() && self.waiting.is_empty() && self.reading.is_empty()
+    }
+
+    /// The first waiting watch that this pass can still serve.
+    fn ahead(&self) -> Option<(Revision, WatcherKey)> {
+        let from = self.pass.next.main + Revision::from(self.pass.next.sub > 0);
+        self.waiting.range((from, WatcherKey(0))..).next().copied()
+    }
+}
+
+impl WatcherHub {
+    /// Whether [`WatcherHub::catch_up`] has work. Creating a watch, an apply or a poll can make this true.
+    #[must_use]
+    pub fn is_catching_up(&self) -> bool {
+        !self.catch_up.is_empty()
+    }
+
+    /// Reads a slice of history for the watches that are behind, and queues their responses.
+    ///
+    /// # Errors
+    /// A failure of the disk.
+    pub fn catch_up(&mut self, store: &Store, budget: &mut Budget) -> Result<(), StoreError> {
+        budget.grant(std::mem::take(&mut self.catch_up.allowance));
+        while self.is_catching_up() && !budget.is_spent() {
+            match self.catch_up.arrived.pop_first() {
+                Some(key) => self.receive(key, store, budget)?,
+                None => self.advance_pass(store, budget)?,
+            }
+            budget.spend(WATCH_COST);
+        }
+        Ok(())
+    }
+
+    /// Cancels a watch that has arrived, serves it through the index, or lets it wait for the pass.
+    fn receive(&mut self, key: WatcherKey, store: &Store, budget: &mut Budget) -> Result<(), StoreError> {
+        let Some(watcher) = self.watchers.get(&key) else { return Ok(()) };
+        if watcher.next < store.compacted() {
+            let (stream, id) = (watcher.stream, watcher.id);
+            let (canceled, compact_revision) = (Some(CancelReason::Compacted), store.compacted());
+            self.drop_watch(stream, id);
+            self.say(stream, WatchResponse { canceled, compact_revision, ..quiet(id, store.revision()) });
+        } else if let Some(points) = self.few_changes(watcher, store) {
+            let mut reader = store.reader();
+            let changes: Result<Vec<_>, _> = points.into_iter().map(|point| reader.charged(point, budget)).collect();
+            let batch = Batch::of_changes(store, watcher, &changes?, budget)?;
+            self.deliver(key, batch, store.revision(), store);
+        } else {
+            self.catch_up.waiting.insert((watcher.next, key));
+        }
+        Ok(())
+    }
+
+    /// All changes that a watch of one key has missed, if they make one small response.
+    fn few_changes(&self, watcher: &Watcher, store: &Store) -> Option<Vec<Point>> {
+        let KeySpan::Point(key) = &watcher.span else { return None };
+        let count_max = INDEXED_CHANGES_MAX.min(self.limits.catch_up_revisions);
+        let missed = store.index.get(key).into_iter().flat_map(|versions| versions.since(watcher.next));
+        let points: Vec<Point> = missed.take(count_max + 1).collect();
+        let bytes: u64 = points.iter().map(|point| point.bytes()).sum();
+        (points.len() <= count_max && bytes <= INDEXED_BYTES_MAX).then_some(points)
+    }
+
+    /// Does one thing: a watch leaves the pass, a watch joins it, or the pass reads on.
+    fn advance_pass(&mut self, store: &Store, budget: &mut Budget) -> Result<(), StoreError> {
+        let state = &mut self.catch_up;
+        let at = state.pass.next;
+        let Some(first) = state.reading.first().copied() else {
+            // Skip what no watch needs, or begin the next pass.
+            if let Some((next, key)) = state.ahead().or_else(|| state.waiting.first().copied()) {
+                state.pass = Gathering::new(Rev::new(next, 0));
+                self.join_pass(key);
+            }
+            return Ok(());
+        };
+        if at.main > store.revision() || at.main < store.compacted() {
+            self.leave_pass(first, store, budget);
+        } else if let Some(key) = state.pass.full.pop_if(|_| at.sub == 0) {
+            self.leave_pass(key, store, budget);
+        } else if let Some((_, key)) = state.ahead().filter(|(next, _)| *next == at.main) {
+            self.join_pass(key);
+        } else {
+            let end = state.ahead().map_or(store.revision() + 1, |(next, _)| next);
+            state.pass.read(store, (&state.spans, |key| self.watchers.get(&key)), end, &self.limits, budget)?;
+        }
+        Ok(())
+    }
+
+    fn join_pass(&mut self, key: WatcherKey) {
+        let watcher = self.watchers.get(&key).expect("a dropped watch does not wait");
+        self.catch_up.waiting.remove(&(watcher.next, key));
+        self.catch_up.reading.insert(key);
+        self.catch_up.spans.insert(&watcher.span, key);
+    }
+
+    fn leave_pass(&mut self, key: WatcherKey, store: &Store, budget: &mut Budget) {
+        // `full` may still name a watch that has left for another reason.
+        let Some(watcher) = self.watchers.get(&key).filter(|_| self.catch_up.reading.contains(&key)) else { return };
+        let batch = self.catch_up.pass.take(key);
+        // The response is built and encoded next. Charging for that now spreads many responses over many slices.
+        budget.spend(batch.as_ref().map_or(0, |batch| batch.bytes / RESPONSE_BYTES_PER_UNIT));
+        self.catch_up.forget(key, watcher);
+        self.deliver(key, batch, self.catch_up.pass.next.main - 1, store);
+    }
+
+    /// Gives a watch that is behind its events up to revision `upto`.
+    fn deliver(&mut self, key: WatcherKey, batch: Option<Batch>, upto: Revision, store: &Store) {
+        let Some(watcher) = self.watchers.get_mut(&key) else { return };
+        let Some(stream) = self.streams.get_mut(&watcher.stream) else { return };
+        watcher.next = upto + 1;
+        // A live watch with a full queue would drop it at the next event and read the same history again.
+        let has_room = batch.as_ref().is_none_or(|batch| batch.bytes < self.limits.queue_bytes_max);
+        watcher.live = upto >= store.revision() && has_room;
+        if watcher.live {
+            stream.behind -= 1;
+            self.ready.extend(stream.progress_wanted.then_some(watcher.stream));
+        }
+        match batch {
+            Some(batch) => self.enqueue(key, upto, batch),
+            None if watcher.live => {}
+            None => self.catch_up.add(key),
+        }
+    }
+}
+
+/// Moving a watch from one state to the next.
+const WATCH_COST: usize = 4 * cost::TREE;
+const RESPONSE_BYTES_PER_UNIT: usize = 16;
+/// Up to these limits a watch of one key reads its own rows. Above them it shares the rows of the pass.
+const INDEXED_CHANGES_MAX: usize = 64;
+const INDEXED_BYTES_MAX: u64 = 64 << 10;

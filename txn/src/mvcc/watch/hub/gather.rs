@@ -1,0 +1,249 @@
+//! Sorts changes into one batch for each watch. An event that several watches want is stored once.
+//!
+//! [`Cuts`] handles one small revision in one call. [`Gathering`] handles any stretch of history in slices.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use triune_storage::StoreError;
+
+use super::{EVENT_BYTES, Watcher, WatcherKey, bytes_of};
+use crate::mvcc::budget::{Budget, cost};
+use crate::mvcc::op::{KeyValue, Revision};
+use crate::mvcc::outcome::{Event, Events};
+use crate::mvcc::reader::Reader;
+use crate::mvcc::revision::Rev;
+use crate::mvcc::store::{Change, Store};
+use crate::mvcc::watch::WatchLimits;
+use crate::mvcc::watch::interval::SpanIndex;
+
+/// The events of one response. Never empty.
+#[derive(Clone, Debug)]
+pub(super) struct Batch {
+    events: Sharing,
+    pub(super) bytes: usize,
+}
+
+#[derive(Clone, Debug)]
+enum Sharing {
+    WholeList(Events),
+    EachEvent(Vec<Arc<Event>>),
+}
+
+/// One pass over history on behalf of many watches.
+#[derive(Debug, Default)]
+pub(super) struct Gathering {
+    /// The first change not read yet.
+    pub(super) next: Rev,
+    gathered: BTreeMap<WatcherKey, Gathered>,
+    /// Watches that have enough for one response. The pass does not begin another revision while there are any.
+    pub(super) full: Vec<WatcherKey>,
+}
+
+#[derive(Debug, Default)]
+struct Gathered {
+    events: Vec<Arc<Event>>,
+    bytes: usize,
+    revisions: usize,
+    last_revision: Revision,
+}
+
+impl Batch {
+    fn new(events: Events) -> Self {
+        Self { bytes: bytes_of(&events), events: Sharing::WholeList(events) }
+    }
+
+    /// Makes a batch of those `changes` that the watch wants, if there are any.
+    pub(super) fn of_changes(
+        store: &Store,
+        watcher: &Watcher,
+        changes: &[Change],
+        budget: &mut Budget,
+    ) -> Result<Option<Self>, StoreError> {
+        let mut reader = store.reader();
+        let wanted = changes.iter().filter(|change| watcher.wants(change.kind));
+        let events = wanted.map(|change| event_of(store, &mut reader, change, watcher.prev_kv, budget));
+        let events = events.collect::<Result<Events, _>>()?;
+        Ok((!events.is_empty()).then(|| Self::new(events)))
+    }
+
+    pub(super) fn first_revision(&self) -> Revision {
+        let first = match &self.events {
+            Sharing::WholeList(events) => events.first(),
+            Sharing::EachEvent(events) => events.first().map(Arc::as_ref),
+        };
+        first.expect("a batch has an event").kv.mod_revision
+    }
+
+    pub(super) fn into_events(self) -> Events {
+        match self.events {
+            Sharing::WholeList(events) => events,
+            Sharing::EachEvent(events) => events.into_iter().map(Arc::unwrap_or_clone).collect(),
+        }
+    }
+}
+
+impl Gathering {
+    pub(super) fn new(next: Rev) -> Self {
+        Self { next, ..Self::default() }
+    }
+
+    /// Reads changes below revision `end` for the watches in `spans` that `receiver` accepts. Stops early when the
+    /// budget is spent, or at the end of the revision in which a watch became full.
+    pub(super) fn read<'a>(
+        &mut self,
+        store: &Store,
+        (spans, receiver): (&SpanIndex, impl Fn(WatcherKey) -> Option<&'a Watcher>),
+        end: Revision,
+        limits: &WatchLimits,
+        budget: &mut Budget,
+    ) -> Result<(), StoreError> {
+        let start = std::mem::replace(&mut self.next, Rev::new(end, 0));
+        let mut reader = store.reader();
+        let mut receivers = Vec::new();
+        let mut outcome = Ok(());
+        store.reader().scan(start, &mut |change| {
+            if change.rev.main >= end || budget.is_spent() || (change.rev.sub == 0 && !self.full.is_empty()) {
+                self.next = self.next.min(change.rev);
+                return false;
+            }
+            budget.spend(change_cost(change.bytes()));
+            spans.stab(&change.kv.key, &mut |key| {
+                budget.spend(cost::TREE);
+                let watcher = receiver(key).filter(|watcher| watcher.wants(change.kind));
+                receivers.extend(watcher.map(|watcher| (key, watcher.prev_kv)));
+            });
+            let (mut plain, mut with_prev) = (None, None);
+            outcome = receivers.drain(..).try_for_each(|(key, prev_kv)| {
+                let event = match if prev_kv { &mut with_prev } else { &mut plain } {
+                    Some(event) => event,
+                    none => none.insert(Arc::new(event_of(store, &mut reader, change, prev_kv, budget)?)),
+                };
+                self.add(key, Arc::clone(event), limits);
+                Ok(())
+            });
+            outcome.is_ok()
+        })?;
+        budget.spend(cost::SEEK);
+        outcome
+    }
+
+    /// Takes a watch's events. Those of a revision that is only partly read are dropped.
+    pub(super) fn take(&mut self, key: WatcherKey) -> Option<Batch> {
+        let mut gathered = self.gathered.remove(&key)?;
+        while let Some(event) = gathered.events.pop_if(|event| event.kv.mod_revision >= self.next.main) {
+            gathered.bytes -= event.bytes() + EVENT_BYTES;
+        }
+        (!gathered.events.is_empty()).then(|| gathered.into_batch())
+    }
+
+    pub(super) fn into_batches(self) -> impl Iterator<Item = (WatcherKey, Batch)> {
+        self.gathered.into_iter().map(|(key, gathered)| (key, gathered.into_batch()))
+    }
+
+    fn add(&mut self, key: WatcherKey, event: Arc<Event>, limits: &WatchLimits) {
+        let gathered = self.gathered.entry(key).or_default();
+        let was_full = gathered.is_full(limits);
+        gathered.revisions += usize::from(gathered.last_revision != event.kv.mod_revision);
+        gathered.last_revision = event.kv.mod_revision;
+        gathered.bytes += event.bytes() + EVENT_BYTES;
+        gathered.events.push(event);
+        if !was_full && gathered.is_full(limits) {
+            self.full.push(key);
+        }
+    }
+}
+
+impl Gathered {
+    const fn is_full(&self, limits: &WatchLimits) -> bool {
+        !self.events.is_empty() && (self.revisions >= limits.catch_up_revisions || self.bytes >= limits.queue_bytes_max)
+    }
+
+    fn into_batch(self) -> Batch {
+        Batch { events: Sharing::EachEvent(self.events), bytes: self.bytes }
+    }
+}
+
+/// The parts of one revision that watches want, each made once and shared.
+pub(super) struct Cuts<'a> {
+    store: &'a Store,
+    events: &'a Events,
+    /// With the pairs as they were; made for the first watch that asks.
+    with_prev: Option<Events>,
+    /// Parts made so far, by (which, with pairs as they were).
+    parts: BTreeMap<(Vec<u32>, bool), Batch>,
+    whole: [Option<Batch>; 2],
+}
+
+impl<'a> Cuts<'a> {
+    pub(super) const fn new(store: &'a Store, events: &'a Events) -> Self {
+        Self { store, events, with_prev: None, parts: BTreeMap::new(), whole: [None, None] }
+    }
+
+    pub(super) fn cut(&mut self, watcher: &Watcher, which: &[u32]) -> Result<Option<Batch>, StoreError> {
+        let all = self.source(watcher.prev_kv)?;
+        let event = |at: &u32| usize::try_from(*at).ok().and_then(|at| all.get(at));
+        let wanted = |at: &&u32| event(at).is_some_and(|event| watcher.wants(event.kind));
+        let count = which.iter().filter(wanted).count();
+        if count == 0 {
+            return Ok(None);
+        }
+        if count == all.len() {
+            let [plain, prev] = &mut self.whole;
+            let whole = if watcher.prev_kv { prev } else { plain };
+            return Ok(Some(whole.get_or_insert_with(|| Batch::new(Arc::clone(&all))).clone()));
+        }
+        let part: Vec<u32> = which.iter().filter(wanted).copied().collect();
+        let cut = self
+            .parts
+            .entry((part, watcher.prev_kv))
+            .or_insert_with_key(|(part, _)| Batch::new(part.iter().filter_map(event).cloned().collect()));
+        Ok(Some(cut.clone()))
+    }
+
+    fn source(&mut self, prev_kv: bool) -> Result<Events, StoreError> {
+        if !prev_kv {
+            return Ok(Arc::clone(self.events));
+        }
+        if let Some(events) = &self.with_prev {
+            return Ok(Arc::clone(events));
+        }
+        let mut events = Vec::with_capacity(self.events.len());
+        let mut reader = self.store.reader();
+        for event in self.events.iter() {
+            events.push(Event { prev_kv: prev_of(self.store, &mut reader, event)?, ..event.clone() });
+        }
+        let events: Events = events.into();
+        self.with_prev = Some(Arc::clone(&events));
+        Ok(events)
+    }
+}
+
+/// The pair an event replaced, where the compaction left it.
+fn prev_of(store: &Store, reader: &mut Reader<'_>, event: &Event) -> Result<Option<KeyValue>, StoreError> {
+    let before = event.kv.mod_revision - 1;
+    if event.is_create() || before < store.compacted() {
+        return Ok(None);
+    }
+    reader.get(&event.kv.key, before)
+}
+
+fn event_of(
+    store: &Store,
+    reader: &mut Reader<'_>,
+    change: &Change,
+    prev_kv: bool,
+    budget: &mut Budget,
+) -> Result<Event, StoreError> {
+    let mut event = change.event();
+    if prev_kv {
+        event.prev_kv = prev_of(store, reader, &event)?;
+        budget.spend(cost::SEEK + cost::row(event.bytes()));
+    }
+    Ok(event)
+}
+
+/// The cost of reading a change and looking for its watches.
+pub(super) const fn change_cost(bytes: usize) -> usize {
+    cost::row(bytes) + cost::TREE
+}

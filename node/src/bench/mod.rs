@@ -11,6 +11,7 @@
 mod drive;
 mod process;
 mod report;
+mod resume;
 mod watch;
 mod wire;
 mod workload;
@@ -25,7 +26,7 @@ pub use workload::Workload;
 /// What to send, how fast, and to whom.
 #[derive(Debug, Clone, Args)]
 pub struct Options {
-    /// Addresses to spread the connections over, by commas
+    /// Addresses to spread the connections over, comma-separated
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
     /// What to send
@@ -61,10 +62,10 @@ pub struct Options {
     /// Of the load workload, puts in one transaction; 1: plain puts
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=128))]
     txn_ops: u32,
-    /// Of the watch workload, the number of watchers; each sees every put
+    /// Number of watches, for the watch and resume workloads
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     watchers: u32,
-    /// Process ids of all servers, by commas, to measure their CPU and memory
+    /// Process ids of all servers, comma-separated, to measure their CPU and memory
     #[arg(long, value_name = "PIDS", value_delimiter = ',')]
     pids: Vec<u32>,
     /// Seed of the choice of keys

@@ -19,7 +19,7 @@ use super::{
     Options,
     drive::{histogram, micros},
     wire::{CallError, Connection, Frames, frame},
-    workload::PREFIX,
+    workload::{PREFIX, PREFIX_END, WATCH},
 };
 use crate::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion};
 
@@ -107,12 +107,10 @@ pub(super) fn stamped(epoch: Instant, start: Instant, bytes: u32) -> Bytes {
 }
 
 fn create() -> WatchRequest {
-    let range_end = Bytes::from_static(b"bench0"); // '0' follows '/'
-    debug_assert!(PREFIX.as_bytes() < &range_end[..], "the range holds the prefix");
-    let create = WatchCreateRequest { key: PREFIX.into(), range_end, ..WatchCreateRequest::default() };
+    let create =
+        WatchCreateRequest { key: PREFIX.into(), range_end: PREFIX_END.into(), ..WatchCreateRequest::default() };
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
-const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const DRAIN_MAX: Duration = Duration::from_secs(10);
 const DRAIN_POLL: Duration = Duration::from_millis(5);

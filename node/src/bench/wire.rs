@@ -203,7 +203,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const WINDOW_BYTES: u32 = 8 << 20;
 /// A flag for compression and the length.
 const HEAD_BYTES: usize = 5;
-const MESSAGE_BYTES_MAX: usize = 64 << 20;
+const MESSAGE_BYTES_MAX: usize = 2 << 30;
 
 #[cfg(test)]
 mod tests {

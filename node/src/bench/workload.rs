@@ -28,6 +28,11 @@ pub enum Workload {
     Load,
     /// Puts that many watchers see; latency is from the put to each watcher
     Watch,
+    /// Reads of all keys in one request; run the load workload first
+    List,
+    /// Watches that divide the keys among them and start --keys revisions back; latency is the time to catch up; run
+    /// the load workload first
+    Resume,
 }
 
 impl Workload {
@@ -48,6 +53,7 @@ pub(super) struct Source {
     keys: u32,
     read_percent: u32,
     txn_ops: u32,
+    watchers: u32,
     value: Bytes,
     random: Random,
 }
@@ -57,13 +63,22 @@ pub(super) enum Call {
     Range(Bytes),
     Put(Bytes),
     Txn(Bytes),
+    List { keys: u32 },
+    Resume { watchers: u32, keys: u32 },
+}
+
+/// The count of a `RangeResponse`. Decoding a million pairs would take the processor from the servers.
+#[derive(prost::Message)]
+struct RangeCount {
+    #[prost(int64, tag = "4")]
+    count: i64,
 }
 
 impl Source {
     /// For one client; `seed` is its own.
     pub(super) fn new(options: &Options, value: Bytes, seed: u64) -> Self {
-        let &Options { workload, keys, read_percent, txn_ops, .. } = options;
-        Self { workload, keys, read_percent, txn_ops, value, random: Random::new(seed) }
+        let &Options { workload, keys, read_percent, txn_ops, watchers, .. } = options;
+        Self { workload, keys, read_percent, txn_ops, watchers, value, random: Random::new(seed) }
     }
 
     /// The request of this number in the whole phase.
@@ -72,6 +87,8 @@ impl Source {
         match self.workload {
             Workload::Load => self.load(number),
             Workload::Put | Workload::Watch => self.put(key),
+            Workload::List => Call::List { keys: self.keys },
+            Workload::Resume => Call::Resume { watchers: self.watchers, keys: self.keys },
             Workload::Get => range(key, false),
             Workload::GetSerializable => range(key, true),
             Workload::Txn => self.txn(key),
@@ -120,6 +137,14 @@ impl Call {
                 1 => Ok(()),
                 _ => Err(CallError::Malformed("the key that was filled is not there")),
             },
+            Self::List { keys } => {
+                let all = RangeRequest { key: PREFIX.into(), range_end: PREFIX_END.into(), ..RangeRequest::default() };
+                match connection.unary::<RangeCount>(RANGE, frame(&all)).await?.count >= keys.into() {
+                    true => Ok(()),
+                    false => Err(CallError::Malformed("keys are missing; run the load workload first")),
+                }
+            }
+            Self::Resume { watchers, keys } => Box::pin(super::resume::resume(connection, watchers, keys)).await,
             Self::Txn(bytes) => match connection.unary::<TxnResponse>(TXN, bytes).await?.succeeded {
                 true => Ok(()),
                 false => Err(CallError::Malformed("a compare that always holds failed")),
@@ -176,8 +201,11 @@ impl Random {
 
 /// In front of every key this tool writes.
 pub(super) const PREFIX: &str = "bench/";
+/// The first key after all that start with [`PREFIX`].
+pub(super) const PREFIX_END: &str = "bench0";
+pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const PUT: &str = "/etcdserverpb.KV/Put";
-const RANGE: &str = "/etcdserverpb.KV/Range";
+pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
 #[cfg(test)]

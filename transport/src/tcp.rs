@@ -53,7 +53,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
-use tracing::Instrument as _;
+use tracing::{Instrument as _, warn};
 
 use self::inbound::{Claims, Silent, accept_all};
 use self::inbox::Inbox;
@@ -329,6 +329,7 @@ impl Transport for TcpTransport {
     fn send(&self, to: NodeId, channel: Channel, frame: Bytes) -> Result<(), SendError> {
         let shared = &self.shared;
         if frame.len() > shared.config.frame_bytes_max {
+            shared.report_too_large(to, channel, frame.len());
             return Err(SendError::TooLarge(frame));
         }
         if shared.closing.load(Ordering::Acquire) {
@@ -353,7 +354,7 @@ impl Transport for TcpTransport {
             Err(refused) => {
                 peer.sends_failed.fetch_add(1, Ordering::Relaxed);
                 if let SendError::Full(_) = refused {
-                    shared.stats.sends_full.add(1);
+                    shared.report_full(to, channel);
                 }
                 Err(refused)
             }
@@ -415,6 +416,22 @@ impl Shared {
 
     fn hello(&self, expect: NodeId) -> Hello {
         self.config.hello(self.cluster(), expect, self.bound)
+    }
+
+    #[cold]
+    fn report_too_large(&self, peer: NodeId, channel: Channel, bytes: usize) {
+        self.stats.sends_too_large.add(1);
+        let bytes_max = self.config.frame_bytes_max;
+        warn!(%peer, ?channel, bytes, bytes_max, "message not sent: it exceeds the size limit between members");
+    }
+
+    /// A slow peer can cause thousands of these a second, so only the 1st, 2nd, 4th, 8th … is logged.
+    #[cold]
+    fn report_full(&self, peer: NodeId, channel: Channel) {
+        let total = self.stats.sends_full.increment();
+        if total.is_power_of_two() {
+            warn!(%peer, ?channel, total, "message not sent: the queue for this peer is full");
+        }
     }
 
     fn peer(&self, peer: NodeId) -> Option<Arc<Peer>> {

@@ -476,3 +476,14 @@ async fn frames_written_by_their_sender_keep_their_place_among_the_others() {
     let stats = sender.stats();
     assert_eq!((stats.frames_sent, stats.frames_dropped), (u64::from(FRAMES), 0));
 }
+
+#[tokio::test]
+async fn an_oversized_frame_is_counted_and_the_next_frame_arrives() {
+    let (sender, receiver) = (bind(LOCAL, |config| config.frame_bytes_max = 16).await, bind(PEER, |_| ()).await);
+    sender.set_peer(PEER, addr(&receiver));
+    send_until_taken(&sender, PEER, b"before").await;
+    assert!(matches!(sender.send(PEER, Channel::Log, vec![0; 17].into()), Err(SendError::TooLarge(_))));
+    send_until_taken(&sender, PEER, b"after").await;
+    assert_eq!([next_frame(&receiver).await, next_frame(&receiver).await], ["before", "after"]);
+    assert_eq!(sender.stats().sends_too_large, 1);
+}

@@ -22,6 +22,8 @@ pub struct TcpStats {
     pub frames_dropped: u64,
     /// Sends refused because a queue was full.
     pub sends_full: u64,
+    /// Sends refused because the frame exceeded [`frame_bytes_max`](super::TcpConfig::frame_bytes_max).
+    pub sends_too_large: u64,
     /// Outbound connections established; all but the first of each peer's lane are reconnects.
     pub connects: u64,
     /// Times a reader stopped because its receiver had no room.
@@ -41,6 +43,7 @@ pub(super) struct Counters {
     pub(super) bytes_received: Counter,
     pub(super) frames_dropped: Counter,
     pub(super) sends_full: Counter,
+    pub(super) sends_too_large: Counter,
     pub(super) connects: Counter,
     pub(super) inbox_stalls: Counter,
     pub(super) dial_failures: Reasons,
@@ -64,6 +67,7 @@ impl Counters {
             bytes_received: self.bytes_received.read(),
             frames_dropped: self.frames_dropped.read(),
             sends_full: self.sends_full.read(),
+            sends_too_large: self.sends_too_large.read(),
             connects: self.connects.read(),
             inbox_stalls: self.inbox_stalls.read(),
             dial_failures: self.dial_failures.read(),
@@ -75,6 +79,11 @@ impl Counters {
 impl Counter {
     pub(super) fn add(&self, n: usize) {
         self.0.fetch_add(n as u64, Ordering::Relaxed);
+    }
+
+    /// Adds one and returns the new count.
+    pub(super) fn increment(&self) -> u64 {
+        self.0.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     fn read(&self) -> u64 {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, str::FromStr};
 
 use triune_consensus::ReadMode;
 
-use crate::member::Protocols;
+use crate::member::{Protocols, sizes::REQUEST_BYTES_CEILING};
 
 use super::{
     AutoCompaction, ConfigError, DiskMode, Door, HostPort, InitialMember, LogFormat,
@@ -530,7 +530,7 @@ impl From<std::convert::Infallible> for Expected {
 const ETCD_PORT: u32 = 2379;
 const PEER_PORT: u32 = 2380;
 const ADMIN_PORT: u32 = 8379;
-const REQUEST_BYTES_LIMIT: u64 = 64 << 20;
+const REQUEST_BYTES_LIMIT: u64 = REQUEST_BYTES_CEILING as u64;
 const SEGMENT_BYTES_LEAST: u64 = 1 << 20;
 const SEGMENT_BYTES_MOST: u64 = 1 << 30;
 /// Two clocks, each off by the bound, take twice of it from a lease: beyond a half nothing is left.

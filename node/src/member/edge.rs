@@ -953,7 +953,7 @@ impl Edge {
         // The own replica loses nothing while it leads; frames to another may be lost.
         let remote = !self.role.leads();
         let again = |pending: &Pending| {
-            let late = remote && pending.tries > 0 && now >= pending.sent_at.after(resend_after(pending.tries));
+            let late = remote && pending.tries > 0 && now >= pending.sent_at.after(resend_after(pending));
             !pending.parked && (pending.again || late)
         };
         let again = self.window.find(again);
@@ -1097,9 +1097,11 @@ fn asked_a_tick_short(now: Nanos) -> Nanos {
     Nanos(now.after(TICK).0.saturating_sub(RESEND_FIRST.0))
 }
 
-/// How long a command that was sent so often may stay without word before it is sent again.
-fn resend_after(tries: u32) -> Nanos {
-    Nanos(RESEND_FIRST.0 << tries.saturating_sub(1).min(3))
+/// How long to wait for a forwarded command before sending it again. A large one gets more time: the leader appends
+/// every copy to its log, which delays all other writes.
+fn resend_after(pending: &Pending) -> Nanos {
+    let first = RESEND_FIRST.0 * (1 + pending.head.len() / RESEND_STEP_BYTES) as u64;
+    Nanos(first << pending.tries.saturating_sub(1).min(3))
 }
 
 /// Refuses what cannot be where peers reach a member.
@@ -1141,6 +1143,8 @@ const OWN_LIMIT: Nanos = Nanos::from_secs(5);
 const TICK: Nanos = Nanos::from_millis(50);
 /// A command without word is sent again after this, then after twice, four and eight times as long.
 const RESEND_FIRST: Nanos = Nanos::from_millis(500);
+/// A command waits another [`RESEND_FIRST`] for every so many bytes of its size.
+const RESEND_STEP_BYTES: usize = 4 << 20;
 /// Bytes of commands in one frame; a larger single command travels alone.
 const FRAME_BYTES: usize = 1 << 20;
 /// Numbers the window may span. Far below what the session table keeps apart.

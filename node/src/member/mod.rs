@@ -43,6 +43,7 @@ mod queues;
 mod reads;
 mod reconcile;
 mod rng;
+pub(crate) mod sizes;
 #[cfg(test)]
 mod slice_tests;
 pub mod snapshot;

@@ -18,8 +18,8 @@ use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 
 use super::system::{STATE_TABLES, SystemError, applied_mark};
 
-/// A key or value longer than this is damage: a request's limit is far below.
-pub const ROW_BYTES_MAX: usize = 64 << 20;
+/// A longer key or value means that the snapshot is corrupt: no request can create one.
+pub const ROW_BYTES_MAX: usize = super::sizes::MESSAGE_BYTES_MAX;
 
 /// Bytes after which the writer hands a piece on.
 const PIECE_BYTES: usize = 256 << 10;
@@ -223,6 +223,19 @@ mod tests {
     use triune_storage::{MemStore, OrderedStore};
 
     use super::*;
+
+    #[test]
+    fn a_row_may_hold_the_largest_request_and_its_revisions() {
+        let read_row_header = |value_bytes: usize| {
+            let mut piece = MAGIC.to_vec();
+            piece.put_u8(STATE_TABLES[0].0);
+            piece.put_u32_le(16);
+            piece.put_u32_le(u32::try_from(value_bytes).unwrap());
+            Reader::new().push(&piece, &mut StoreBatch::default())
+        };
+        assert!(read_row_header(crate::member::sizes::REQUEST_BYTES_CEILING + 64).is_ok());
+        assert!(matches!(read_row_header(ROW_BYTES_MAX + 1), Err(ReadError::Row)));
+    }
     use crate::member::system::{SYSTEM_TABLE, System};
 
     fn sample(rows: usize) -> MemStore {

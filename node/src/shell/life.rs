@@ -28,6 +28,7 @@ use crate::config::{Door, Resolved};
 use crate::doors::etcd::{EtcdConfig, EtcdDoor};
 use crate::doors::{Bridge, Port as _};
 use crate::member::api::{Fatal, Output, Reply, Request};
+use crate::member::sizes::{MESSAGE_BYTES_MAX, backlog_bytes_max};
 use crate::member::system::MemberRecord;
 use crate::member::{FormedMember, GroupRecovered, LightRecovered, Member, MemberConfig, MemberError, MemberLimits};
 
@@ -535,6 +536,8 @@ async fn bind_peers(config: &Resolved, identity: &Identity, sink: EventSink) -> 
     tcp.name.clone_from(&identity.name);
     tcp.listen = config.peer.addr;
     tcp.advertise = config.peer.advertise.to_string();
+    tcp.frame_bytes_max = MESSAGE_BYTES_MAX;
+    tcp.queue_bytes_max += MESSAGE_BYTES_MAX;
     tcp.seed = home::random_id()?;
     tcp.sink = Some(Arc::new(IntoDriver(sink)));
     Ok(Arc::new(TcpTransport::bind(tcp).await?))
@@ -576,6 +579,7 @@ fn member_config(
 ) -> MemberConfig {
     let node = NodeId(identity.disk);
     let consensus = &config.consensus;
+    let defaults = Config::new(GROUP, node, boot);
     let replica = Config {
         heartbeat: Nanos::from_millis(consensus.heartbeat_ms.into()),
         election_min: Nanos::from_millis(consensus.election_ms_min.into()),
@@ -585,12 +589,14 @@ fn member_config(
         snapshot_bytes_per_s: consensus.snapshot_bytes_per_s,
         read: consensus.read,
         drift_ppm: consensus.drift_ppm,
-        ..Config::new(GROUP, node, boot)
+        uncommitted_bytes_max: backlog_bytes_max(defaults.uncommitted_bytes_max, config.etcd.request_bytes_max),
+        ..defaults
     };
     let formed = formed_members(identity, config);
     let voters = (!formed.is_empty()).then(|| Configuration::of(formed.iter().map(|member| member.disk)));
     let limits = MemberLimits {
         request_bytes_max: config.etcd.request_bytes_max,
+        waiting_bytes_max: backlog_bytes_max(MemberLimits::default().waiting_bytes_max, config.etcd.request_bytes_max),
         txn_ops_max: config.etcd.txn_ops_max,
         quota_bytes: config.etcd.quota_bytes,
         progress_every: Nanos::from_secs(config.etcd.watch_progress_s.into()),

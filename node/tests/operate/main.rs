@@ -17,6 +17,7 @@ mod care;
 mod cluster;
 mod disks;
 mod election_logs;
+mod large_requests;
 mod monitoring;
 mod ranges;
 

@@ -5,9 +5,13 @@
 
 use std::fs::File;
 use std::io::Read as _;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 use triune_consensus::{Recovered, SnapshotMark};
 use triune_storage::{
     Disk, DiskError, DiskMode, FileDisk, Identity, IdentityError, LockError, OpenError, OrderedStore, RecoveredStream,
@@ -34,21 +38,47 @@ pub(super) struct Stored {
     pub(super) members: Vec<MemberRecord>,
 }
 
-/// Locks the directory.
+/// Locks the member's directory without waiting.
 ///
 /// # Errors
-/// When another process has it, or it cannot be made.
-pub(super) fn open_disk(config: &Resolved) -> anyhow::Result<Arc<dyn Disk>> {
+/// If another process holds the lock, or the directory cannot be created.
+fn open_disk(config: &Resolved) -> anyhow::Result<Arc<dyn Disk>> {
     let dir = &config.node.data_dir;
-    let disk = FileDisk::open(dir).map_err(|error| {
-        let words = match error {
-            LockError::InUse { .. } => "stop who uses it, or choose another --data-dir",
-            _ => "cannot be made or opened; choose another --data-dir",
-        };
-        anyhow::Error::new(error).context(format!("data directory {}: {words}", dir.display()))
-    })?;
+    Ok(with_disk_mode(FileDisk::open(dir).map_err(|error| lock_failed(dir, error))?, config))
+}
+
+/// Locks `dir`, waiting up to [`LOCK_WAIT`] for another process to release it. `stop` ends the wait.
+pub(super) async fn lock(dir: &Path, stop: &watch::Receiver<bool>) -> Result<FileDisk, End> {
+    let deadline = Instant::now() + LOCK_WAIT;
+    let mut logged = false;
+    while !*stop.borrow() {
+        match FileDisk::open(dir) {
+            Err(LockError::InUse { .. }) if Instant::now() < deadline => {}
+            result => return result.map_err(|error| End::Refused(lock_failed(dir, error))),
+        }
+        if !std::mem::replace(&mut logged, true) {
+            let (dir, seconds_max) = (dir.display(), LOCK_WAIT.as_secs());
+            tracing::warn!(%dir, seconds_max, "the data directory is in use by another process; waiting for its lock");
+        }
+        sleep(LOCK_RETRY).await;
+    }
+    Err(End::Stopped)
+}
+
+/// Applies the fault injection selected by `--disk`.
+pub(super) fn with_disk_mode(disk: FileDisk, config: &Resolved) -> Arc<dyn Disk> {
     let crate::config::DiskMode { lossy, nosync, fail_sync } = config.storage.disk;
-    Ok(DiskMode { lossy, nosync, fail_sync }.wrap(Arc::new(disk)))
+    DiskMode { lossy, nosync, fail_sync }.wrap(Arc::new(disk))
+}
+
+fn lock_failed(dir: &Path, error: LockError) -> anyhow::Error {
+    let dir = dir.display();
+    match error {
+        LockError::InUse { .. } => {
+            anyhow::anyhow!("data directory {dir} is in use by another process; stop it, or choose another --data-dir")
+        }
+        error => anyhow::Error::new(error).context(format!("cannot open data directory {dir}; check --data-dir")),
+    }
 }
 
 /// Empties the directory, but for its lock.
@@ -313,6 +343,10 @@ pub(super) fn random_id() -> anyhow::Result<u64> {
     }
 }
 
+/// A restart may overlap the previous process, which needs up to 12 s for a graceful shutdown.
+const LOCK_WAIT: Duration = Duration::from_secs(15);
+const LOCK_RETRY: Duration = Duration::from_millis(50);
+
 /// What [`layout::retire`] calls the directories it makes.
 const RETIRED: &str = "retired-";
 
@@ -361,15 +395,29 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_directory_in_use_is_refused_until_it_is_let_go() {
+    #[tokio::test(start_paused = true)]
+    async fn waiting_for_the_lock_ends_with_a_timeout_a_stop_or_the_lock() {
         let dir = Dir::new("lock");
-        let config = dir.config("m0", LIST);
-        let held = open_disk(&config).unwrap();
-        let words = format!("{:#}", open_disk(&config).unwrap_err());
-        assert!(words.contains("in use") && words.contains("--data-dir"), "{words}");
-        drop(held);
-        open_disk(&config).unwrap();
+        let held = FileDisk::open(&dir.0).unwrap();
+        let (signal, stop) = watch::channel(false);
+
+        let began = Instant::now();
+        let message = refusal(lock(&dir.0, &stop).await.unwrap_err());
+        assert!(message.contains("in use") && message.contains("--data-dir"), "{message}");
+        assert_eq!(began.elapsed().as_secs(), 15);
+
+        let (stopped, _) = tokio::join!(lock(&dir.0, &stop), async {
+            sleep(Duration::from_secs(1)).await;
+            signal.send_replace(true)
+        });
+        assert!(matches!(stopped, Err(End::Stopped)));
+
+        signal.send_replace(false);
+        let (locked, ()) = tokio::join!(lock(&dir.0, &stop), async {
+            sleep(Duration::from_secs(14)).await;
+            drop(held);
+        });
+        assert!(locked.is_ok());
     }
 
     #[test]

@@ -140,7 +140,7 @@ impl Life {
         stop: watch::Receiver<bool>,
         ready: impl FnOnce(ClusterId) + Send + 'static,
     ) -> Result<Self, End> {
-        let disk = home::open_disk(config).map_err(End::Refused)?;
+        let disk = home::with_disk_mode(home::lock(&config.node.data_dir, &stop).await?, config);
         let identity = home::identity(&*disk, config)?;
         let bridge = Arc::new(Bridge::new());
         let port = MemberPort::connect(&bridge);

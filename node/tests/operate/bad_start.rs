@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use super::cluster::{Cluster, Server};
-use super::{channel, runtime, serving};
+use super::{channel, runtime, serving, until};
 
 fn triune(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_triune")).args(args).stdin(Stdio::null()).output().unwrap()
@@ -82,7 +82,20 @@ fn a_port_in_use_is_named() {
 }
 
 #[test]
-fn a_directory_in_use_of_another_member_or_of_another_format_is_refused() {
+fn a_member_waits_for_the_lock_of_its_directory() {
+    runtime().block_on(async {
+        let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
+        let held = triune_storage::FileDisk::open(cluster.data(0)).unwrap();
+        cluster.start_by(0, &[]);
+        cluster.launch(0);
+        until("it finds the lock held", || async { cluster.log_text(0).contains("in use").then_some(()) }).await;
+        drop(held);
+        serving(&channel(&cluster.endpoints()[0])).await;
+    });
+}
+
+#[test]
+fn a_directory_of_another_member_or_of_another_format_is_refused() {
     runtime().block_on(async {
         let cluster = Cluster::start(Server::Triune { disk: "real" });
         for endpoint in cluster.endpoints() {
@@ -96,8 +109,6 @@ fn a_directory_in_use_of_another_member_or_of_another_format_is_refused() {
             triune(&[&args[..], &["--peer-addr", &peer, "--etcd-addr", &etcd]].concat())
         };
         let words = |output: &Output| String::from_utf8_lossy(&output.stderr).into_owned();
-        let in_use = start("m0");
-        assert!(!in_use.status.success() && words(&in_use).contains("in use"), "{}", words(&in_use));
         drop_but_keep(cluster, |cluster| {
             let other = start("elsewhere");
             assert!(!other.status.success() && words(&other).contains("m0"), "{}", words(&other));

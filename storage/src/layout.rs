@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! LOCK                  who has the directory open; never moved
+//! CREATED-BY-DEV        only in directories of `triune dev`; never moved
 //! identity              who it is (see `identity`)
 //! wal/                  the log of all groups
 //! groups/<id>/state     a group's store
@@ -15,6 +16,8 @@ use crate::{Disk, DiskError};
 
 /// The lock file.
 pub const LOCK: &str = "LOCK";
+/// Marks a directory that `triune dev` created and may empty.
+pub const DEV_MARK: &str = "CREATED-BY-DEV";
 /// The identity file.
 pub const IDENTITY: &str = "identity";
 /// The identity file while it is written.
@@ -46,9 +49,9 @@ pub fn group_snapshots(id: u32) -> String {
     format!("{GROUPS}/{id}/snap")
 }
 
-/// Sets all data aside, so that the member can come back with a new disk id: everything but `LOCK` and what was
-/// retired before goes into `retired-<disk id>/`. `identity` goes first: interrupted, the directory is blank or whole,
-/// never an identity without its log. Call again after an interruption; close every open file before.
+/// Sets all data aside, so that the member can come back with a new disk id: everything but `LOCK`, [`DEV_MARK`]
+/// and what was retired before goes into `retired-<disk id>/`. `identity` moves first, so an interruption never leaves
+/// an identity without its log. Close all files before the call, and call again after an interruption.
 ///
 /// # Errors
 /// The disk's; call again.
@@ -58,7 +61,7 @@ pub fn retire(disk: &dyn Disk, disk_id: u64) -> Result<String, DiskError> {
     disk.sync_dir("")?;
     let mut names = disk.list("")?;
     names.sort_by_key(|name| name != IDENTITY);
-    for name in names.iter().filter(|name| *name != LOCK && !name.starts_with("retired-")) {
+    for name in names.iter().filter(|name| *name != LOCK && *name != DEV_MARK && !name.starts_with("retired-")) {
         disk.rename(name, &format!("{target}/{name}"))?;
         disk.sync_dir(&target)?;
         disk.sync_dir("")?;

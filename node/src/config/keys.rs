@@ -128,7 +128,7 @@ pub const KEYS: &[Key] = &[
         path: "node.data_dir",
         flag: "data-dir",
         default: None,
-        help: "Where this member keeps all it must not lose [default: ./triune-data/<name>; dev: ./triune-data]",
+        help: "Where this member keeps all it must not lose [default: ./triune-data/<name>; dev: ./triune-dev]",
         scope: Scope::Both,
     },
     start("node.doors", "doors", Some("etcd,admin"), "Doors to open, by name"),

@@ -222,20 +222,23 @@ impl Resolved {
 }
 
 impl Dev {
+    /// All members of `dev` vote, and a cluster has at most five voters.
+    pub const MEMBERS_MAX: u16 = 5;
+
     /// Resolves `count` members on loopback: member n adds 100·(n-1) to the ports of etcd, peers and admin, and all
     /// add `port_offset`.
     ///
     /// # Errors
     /// [`ConfigError`] for the first setting that does not hold.
     pub fn resolve(layers: &Layers, fresh: bool, count: u16, port_offset: u16) -> Result<Self, ConfigError> {
-        if !(1..=5).contains(&count) {
+        if !(1..=Self::MEMBERS_MAX).contains(&count) {
             return Err(InitialClusterProblem::Count(count.into()).into());
         }
         if let Some(key) = layers.keys().find(|key| key.scope == Scope::Start) {
             let origin = layers.find(key.path).map_or(Origin::Default, |written| written.origin.clone());
             return Err(ConfigError::NotInDev { key: key.path, origin });
         }
-        let root = layers.find("node.data_dir").map_or("./triune-data", |written| &written.text);
+        let root = layers.find("node.data_dir").map_or("./triune-dev", |written| &written.text);
         let address = |member: u16, base: u32| {
             let port = base + 100 * u32::from(member - 1) + u32::from(port_offset);
             let port = u16::try_from(port).map_err(|_| ConfigError::PortTooHigh { member, port })?;

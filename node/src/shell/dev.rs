@@ -16,7 +16,7 @@ use crate::config::{Dev, Door, Resolved};
 
 use super::life::{End, live};
 use super::start::{on_signals, refuse};
-use super::{home, logs};
+use super::{dev_dirs, home, logs};
 
 /// The first pause before a member is started again; doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -44,10 +44,6 @@ pub fn run(dev: Dev) -> ExitCode {
     if let Err(error) = logs::init(&first.node) {
         return refuse(&error);
     }
-    let emptied = if dev.fresh { empty_all(&dev, first) } else { Ok(()) };
-    if let Err(error) = emptied.and_then(|()| keep_to_the_same(&dev, first)) {
-        return refuse(&error);
-    }
     let signals =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name("signals").enable_all().build();
     let signals = match signals {
@@ -58,6 +54,11 @@ pub fn run(dev: Dev) -> ExitCode {
         Ok(signalled) => signalled,
         Err(error) => return refuse(&error.into()),
     };
+    match signals.block_on(dev_dirs::prepare(&dev, &signalled)) {
+        Ok(()) => {}
+        Err(End::Stopped) => return ExitCode::SUCCESS,
+        Err(end) => return refuse(&anyhow::anyhow!("{end}")),
+    }
     let (end, stop) = watch::channel(false);
     let end_on_signal = end.clone();
     let mut heard = signalled;
@@ -85,43 +86,6 @@ pub fn run(dev: Dev) -> ExitCode {
         let _panicked = thread.join();
     }
     code
-}
-
-/// Empties every member's directory, also of members that an earlier `dev` had and this one has not: left over, they
-/// would belong to another cluster the next time.
-fn empty_all(dev: &Dev, first: &Resolved) -> anyhow::Result<()> {
-    dev.members.iter().try_for_each(home::empty)?;
-    let Some(parent) = first.node.data_dir.parent() else { return Ok(()) };
-    for entry in std::fs::read_dir(parent)? {
-        let data_dir = entry?.path();
-        let name = data_dir.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let number = name.strip_prefix('m').is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()));
-        let known = dev.members.iter().any(|member| member.node.data_dir == data_dir);
-        if number && !known && data_dir.join(triune_storage::layout::IDENTITY).is_file() {
-            let mut member = first.clone();
-            member.node.data_dir = data_dir;
-            home::empty(&member)?;
-        }
-    }
-    Ok(())
-}
-
-/// Notes who the members are, beside their directories, and refuses others there: they would look for each other in vain.
-fn keep_to_the_same(dev: &Dev, first: &Resolved) -> anyhow::Result<()> {
-    let Some(parent) = first.node.data_dir.parent() else { return Ok(()) };
-    let note = parent.join("dev");
-    let each = dev.members.iter().map(|member| format!("{} {}", member.node.name, member.peer.advertise));
-    let (members, before) = (each.collect::<Vec<_>>().join(", "), std::fs::read_to_string(&note).unwrap_or_default());
-    let is_used = parent.join("m1").join(triune_storage::layout::IDENTITY).is_file();
-    if is_used && !before.is_empty() && before != members {
-        anyhow::bail!(
-            "the data in {} is of other members ({before}): give the same --members and --port-offset as when it was made, \
-             another --data-dir, or --fresh to begin anew",
-            parent.display()
-        );
-    }
-    std::fs::create_dir_all(parent)?;
-    Ok(std::fs::write(note, members)?)
 }
 
 /// Listens to the members until all have ended.

@@ -81,27 +81,6 @@ fn lock_failed(dir: &Path, error: LockError) -> anyhow::Error {
     }
 }
 
-/// Empties the directory, but for its lock.
-///
-/// # Errors
-/// As [`open_disk`], or the disk's; and when what is in it is no member's.
-pub(super) fn empty(config: &Resolved) -> anyhow::Result<()> {
-    let dir = &config.node.data_dir;
-    let is_empty = std::fs::read_dir(dir).map_or(true, |mut names| names.next().is_none());
-    if !is_empty && !dir.join(layout::LOCK).is_file() {
-        anyhow::bail!("{} holds files that no member made: move them, or choose another --data-dir", dir.display());
-    }
-    let disk = open_disk(config)?;
-    for name in disk.list("")?.iter().filter(|name| *name != layout::LOCK) {
-        match disk.remove(name) {
-            Ok(()) => {}
-            Err(DiskError::NotFound { .. } | DiskError::Io { .. }) => disk.remove_dir_all(name)?,
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(disk.sync_dir("")?)
-}
-
 /// Who this directory is; draws a disk id for a blank one.
 pub(super) fn identity(disk: &dyn Disk, config: &Resolved) -> Result<Identity, End> {
     let initial_cluster = list_hash(&initial_list(config));
@@ -434,20 +413,6 @@ mod tests {
     }
 
     #[test]
-    fn what_no_member_made_is_not_emptied() {
-        let dir = Dir::new("empty");
-        let config = dir.config("m0", LIST);
-        std::fs::create_dir_all(&dir.0).unwrap();
-        std::fs::write(dir.0.join("mine"), "text").unwrap();
-        let words = empty(&config).unwrap_err().to_string();
-        assert!(words.contains("no member made") && dir.0.join("mine").is_file(), "{words}");
-        std::fs::remove_file(dir.0.join("mine")).unwrap();
-        assert!(identity(&*open_disk(&config).unwrap(), &config).is_ok());
-        empty(&config).unwrap();
-        assert!(!dir.0.join(layout::IDENTITY).exists());
-    }
-
-    #[test]
     fn a_log_that_was_taken_away_is_not_made_anew() {
         let dir = Dir::new("gone");
         let config = dir.config("m0", "m0=127.0.0.1:7001");
@@ -535,8 +500,5 @@ mod tests {
             names.contains(&format!("retired-{old:016x}")) && !names.contains(&layout::WAL.to_owned()),
             "{names:?}"
         );
-        drop(disk);
-        empty(&config).unwrap();
-        assert_eq!(open_disk(&config).unwrap().list("").unwrap(), [layout::LOCK]);
     }
 }

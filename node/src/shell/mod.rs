@@ -3,6 +3,7 @@
 //! | module | runs |
 //! |---|---|
 //! | [`start`], [`dev`] | one member until a signal; several, each dropped and started again on its own |
+//! | `dev_dirs` | the directories that `dev` may use and empty |
 //! | `life` | one life of one member, from lock to unlock |
 //! | [`recover`] | a stopped directory, made a cluster of its own |
 //! | `home` | its directory: identity, log, store |
@@ -18,6 +19,7 @@ mod authority;
 mod care;
 mod defrag;
 pub mod dev;
+mod dev_dirs;
 mod health;
 mod home;
 mod life;

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use crate::config::Resolved;
 
 use super::life::{End, live};
-use super::{home, logs};
+use super::{dev_dirs, home, logs};
 
 /// A bug of ours: `EX_SOFTWARE` of sysexits.
 pub(super) const EXIT_PANICKED: u8 = 70;
@@ -22,7 +22,7 @@ const EXIT_INTERRUPTED: i32 = 130;
 /// Runs the member; returns when it has ended, with the code to exit with.
 #[must_use]
 pub fn run(config: Resolved) -> ExitCode {
-    if let Err(error) = logs::init(&config.node) {
+    if let Err(error) = logs::init(&config.node).and_then(|()| dev_dirs::reject_marked(&config.node.data_dir)) {
         return refuse(&error);
     }
     let mut builder = tokio::runtime::Builder::new_multi_thread();

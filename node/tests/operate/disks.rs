@@ -299,6 +299,29 @@ fn dev_says_how_to_talk_to_it_once_all_are_ready() {
 }
 
 #[test]
+fn dev_and_start_leave_each_others_data_alone() {
+    runtime().block_on(async {
+        let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
+        let member = channel(&cluster.endpoints()[1]);
+        cluster.start_by(1, &[]);
+        cluster.launch(1);
+        until("a put succeeds", || async { put(&member, "kept", b"1").await.ok() }).await;
+        cluster.kill(1);
+
+        let (dev, _) = Dev::start_in(cluster.dir().to_owned(), super::cluster::free_ports_offset(), &["--fresh"]);
+        assert!(dev.log().contains("m1 was not created by `triune dev`"), "{}", dev.log());
+        cluster.launch(1);
+        assert_eq!(until("a get succeeds", || async { get(&member, "kept", false).await.ok() }).await.unwrap(), b"1");
+
+        cluster.kill(1);
+        std::fs::write(cluster.data(1).join(triune_storage::layout::DEV_MARK), "").unwrap();
+        cluster.launch(1);
+        until("start exits", || std::future::ready(cluster.exited(1))).await;
+        assert!(cluster.log_text(1).contains("belongs to `triune dev`"), "{}", cluster.log_tail(1));
+    });
+}
+
+#[test]
 fn dev_refuses_members_of_different_clusters() {
     runtime().block_on(async {
         let (mut dev, _) = Dev::start(&[]);

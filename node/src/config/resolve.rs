@@ -348,18 +348,19 @@ impl Reader<'_> {
         Ok(doors.into_iter().collect())
     }
 
-    /// A bound address and the one to connect to.
+    /// Reads the address to listen on and the address to advertise. The second defaults to the first as written, so
+    /// a host name stays a name and peers resolve it each time they connect.
     fn addresses(
         &mut self,
         addr_key: &'static str,
         advertise_key: &'static str,
         flag: &'static str,
     ) -> Result<(SocketAddr, HostPort), ConfigError> {
-        let addr = self.value(addr_key, "", parse_bind)?;
+        let (addr, written) = self.value(addr_key, "", |text| Ok((parse_bind(text)?, text.to_owned())))?;
         if addr.ip().is_unspecified() && self.layers.find(advertise_key).is_none() {
             return Err(ConfigError::AdvertiseNeeded { key: addr_key, addr, flag });
         }
-        let advertise = self.value(advertise_key, &addr.to_string(), HostPort::from_str)?;
+        let advertise = self.value(advertise_key, &written, HostPort::from_str)?;
         Ok((addr, advertise))
     }
 
@@ -641,6 +642,12 @@ mod tests {
         let joins = start(&[("node.join", "b:2,a:1,b:2")]).expect("holds").node.join;
         assert_eq!(joins.iter().map(HostPort::as_str).collect::<Vec<_>>(), ["a:1", "b:2"]);
         assert!(start(&[]).expect("holds").node.join.is_empty());
+    }
+
+    #[test]
+    fn a_host_name_is_resolved_for_listening_and_advertised_as_a_name() {
+        let peer = start(&[("peer.addr", "localhost:7"), ("node.initial_cluster", "here=localhost:7")]).unwrap().peer;
+        assert_eq!((peer.addr.to_string().as_str(), peer.advertise.as_str()), ("127.0.0.1:7", "localhost:7"));
     }
 
     #[test]

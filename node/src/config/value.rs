@@ -1,6 +1,11 @@
 //! The types of single settings, and how they are read from text. A value that parses is a value that can be used.
 
-use std::{fmt, net::SocketAddr, str::FromStr, time::Duration};
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr, ToSocketAddrs as _},
+    str::FromStr,
+    time::Duration,
+};
 
 /// A front end that clients connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,6 +36,36 @@ impl HostPort {
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+
+    /// The part before the port. An IPv6 address keeps its brackets.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        self.0.rsplit_once(':').map_or("", |(host, _)| host)
+    }
+
+    /// The part after the last colon.
+    #[must_use]
+    pub fn port(&self) -> u16 {
+        self.0.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or_default()
+    }
+
+    /// The host as an IP address; `None` for a name.
+    #[must_use]
+    pub fn ip(&self) -> Option<IpAddr> {
+        self.0.parse().ok().map(|addr: SocketAddr| addr.ip())
+    }
+
+    /// Whether the host is `localhost` or a loopback address. Does not resolve names.
+    #[must_use]
+    pub fn is_loopback(&self) -> bool {
+        self.host() == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
+    }
+
+    /// Another port on the same host.
+    #[must_use]
+    pub fn with_port(&self, port: u16) -> Self {
+        Self(format!("{}:{port}", self.host()))
     }
 }
 
@@ -191,13 +226,20 @@ pub fn parse_bytes(text: &str) -> Result<u64, &'static str> {
     u64::try_from(bytes).map_err(|_| EXPECTED)
 }
 
-/// Reads an address to bind. `localhost` means 127.0.0.1.
+/// Parses an address to listen on. A host name is resolved now, which can block; `localhost` always means 127.0.0.1.
+///
+/// Of several addresses, one that other machines can reach is preferred, then IPv4. Peers try all of them.
 ///
 /// # Errors
 /// What was expected.
 pub fn parse_bind(text: &str) -> Result<SocketAddr, &'static str> {
     let numeric = text.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
-    numeric.as_deref().unwrap_or(text).parse().map_err(|_| "ip:port, such as 127.0.0.1:2379")
+    if let Ok(addr) = numeric.as_deref().unwrap_or(text).parse() {
+        return Ok(addr);
+    }
+    let addrs = text.parse::<HostPort>()?.as_str().to_socket_addrs().into_iter().flatten();
+    let best = addrs.min_by_key(|addr| (addr.ip().is_loopback(), addr.is_ipv6()));
+    best.ok_or("an IP address or a host name that resolves on this machine")
 }
 
 /// Whether a name can stand in a path, a list and a log line.
@@ -246,7 +288,9 @@ mod tests {
             assert!(text.parse::<HostPort>().is_err(), "{text}");
         }
         assert_eq!(parse_bind("localhost:80"), Ok(SocketAddr::from(([127, 0, 0, 1], 80))));
-        assert!(parse_bind("example.org:80").is_err());
+        // In capitals the name goes through the system's resolver.
+        assert_eq!(parse_bind("LOCALHOST:80"), Ok(SocketAddr::from(([127, 0, 0, 1], 80))));
+        assert_eq!(parse_bind("http://host:80"), Err("host:port"));
     }
 
     #[test]

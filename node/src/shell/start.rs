@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::config::Resolved;
+use crate::config::{Peer, Resolved};
 
 use super::life::{End, live};
 use super::{dev_dirs, home, logs};
@@ -25,6 +25,7 @@ pub fn run(config: Resolved) -> ExitCode {
     if let Err(error) = logs::init(&config.node).and_then(|()| dev_dirs::reject_marked(&config.node.data_dir)) {
         return refuse(&error);
     }
+    warn_if_unreachable(&config.peer);
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = match builder.worker_threads(workers()).thread_name("triune").enable_all().build() {
         Ok(runtime) => runtime,
@@ -63,6 +64,16 @@ pub fn run(config: Resolved) -> ExitCode {
             tracing::error!("{end}");
             ExitCode::from(EXIT_PANICKED)
         }
+    }
+}
+
+/// Debian and Ubuntu map a machine's own name to 127.0.1.1, which would otherwise look like a network failure.
+fn warn_if_unreachable(Peer { addr, advertise }: &Peer) {
+    if addr.ip().is_loopback() && !advertise.is_loopback() {
+        tracing::warn!(
+            %addr, %advertise,
+            "listening for peers on loopback, where other machines cannot connect; check --peer-addr and /etc/hosts"
+        );
     }
 }
 

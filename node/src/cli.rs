@@ -7,6 +7,7 @@
 mod client;
 mod member;
 mod sim;
+mod start_command;
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -322,6 +323,9 @@ mod tests {
         }
         let refused = parse("triune member add m3 --peer-addr nonsense").expect_err("no address").to_string();
         assert!(refused.contains("expected host:port"), "{refused}");
+        // `start` would reject these, after the member had been added.
+        assert!(parse("triune member add m3 --peer-addr 0.0.0.0:2380").is_err());
+        assert!(parse("triune member add a/b --peer-addr h:1").is_err());
     }
 
     #[test]

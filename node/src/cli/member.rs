@@ -1,7 +1,6 @@
 //! `triune member …`: the members of a running cluster, through the etcd door of any of them. Works with any
 //! etcd-compatible server, and decides nothing: what may be changed, and when, the cluster says.
 
-use std::fmt::Write as _;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
@@ -12,6 +11,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::config::HostPort;
+use crate::doors::etcd::SETTING_HEADER;
 use crate::pb::etcdserverpb::cluster_client::ClusterClient;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::pb::etcdserverpb::{
@@ -20,6 +20,7 @@ use crate::pb::etcdserverpb::{
 };
 
 use super::client::{Table, Target, connect, print_line, refused};
+use super::start_command::{NewMember, StartCommand};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum MemberFace {
@@ -47,11 +48,8 @@ pub(super) struct Reading {
 
 #[derive(Debug, Args)]
 pub(super) struct Add {
-    /// The new member's name
-    name: String,
-    /// host:port at which the others will reach it
-    #[arg(long, value_name = "HOST:PORT", value_parser = peer_addr)]
-    peer_addr: HostPort,
+    #[command(flatten)]
+    new: NewMember,
     /// It learns until `member promote`; else it votes as soon as it has caught up
     #[arg(long)]
     learner: bool,
@@ -72,7 +70,7 @@ pub(super) struct Update {
     #[command(flatten)]
     change: Change,
     /// host:port at which the others reach it
-    #[arg(long, value_name = "HOST:PORT", value_parser = peer_addr)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     peer_addr: HostPort,
 }
 
@@ -112,27 +110,35 @@ async fn list(reading: Reading) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn add(Add { name, peer_addr, learner, reading }: Add) -> anyhow::Result<()> {
+async fn add(Add { new, learner, reading }: Add) -> anyhow::Result<()> {
+    let NewMember { name, peer_addr, .. } = &new;
     let asked = reading.target.first().await?;
     let (_, before) = asked.members().await?;
-    if before.iter().any(|member| member.name == name) {
+    if before.iter().any(|member| member.name == *name) {
         bail!(
             "the cluster has a member {name} already. To bring it back with an empty disk, start it as before with an \
              empty --data-dir; for another member choose another name"
         );
     }
     let request = MemberAddRequest { peer_ur_ls: vec![format!("http://{peer_addr}")], is_learner: learner };
-    let answer = asked.client().member_add(request).await.map_err(|status| asked.refused(&status))?.into_inner();
+    let response = asked.client().member_add(request).await.map_err(|status| asked.refused(&status))?;
+    let settings: Vec<_> =
+        response.metadata().get_all(SETTING_HEADER).iter().filter_map(|value| value.to_str().ok()).collect();
+    let start = StartCommand::new(&new, &before, &settings);
+    let answer = response.into_inner();
     let member = answer.member.unwrap_or_default();
-    let peers = before.iter().flat_map(|member| &member.peer_ur_ls).map(|url| host_port(url)).collect::<Vec<_>>();
-    let start = start_line(&name, peer_addr.as_str(), &peers);
     if reading.json {
         let member = of_member(&member, None);
-        return print_json(answer.header.unwrap_or_default(), &json!({ "member": member, "start": start }));
+        return print_json(answer.header.unwrap_or_default(), &json!({ "member": member, "start": start.to_string() }));
     }
-    let place =
-        if learner { "learner, until `triune member promote`" } else { "learner, and voter once it has caught up" };
-    print_line(&format!("member {} added: {place}. Start it with:\n\n  {start}\n", id_text(member.id)));
+    let when = if learner { "after `triune member promote`" } else { "once it has caught up" };
+    print_line(&format!(
+        "member {} added; it becomes a voter {when}. Start it with:\n\n  {start}\n",
+        id_text(member.id)
+    ));
+    if start.insecure {
+        print_line("With --insecure, anyone who can reach these addresses can read and write all data.");
+    }
     Ok(())
 }
 
@@ -170,8 +176,13 @@ async fn update(Update { change: Change { member, reading }, peer_addr }: Update
     reading.report(answer.header, &answer.members, &words)
 }
 
-fn peer_addr(text: &str) -> Result<HostPort, String> {
-    text.parse().map_err(|expected| format!("expected {expected}"))
+/// Parses an address that others connect to, which rules out 0.0.0.0 and its IPv6 equivalent.
+pub(super) fn connectable(text: &str) -> Result<HostPort, String> {
+    let addr: HostPort = text.parse().map_err(|expected| format!("expected {expected}"))?;
+    if addr.ip().is_some_and(|ip| ip.is_unspecified()) {
+        return Err("expected the machine's host name or IP address, not a wildcard address".to_owned());
+    }
+    Ok(addr)
 }
 
 impl Reading {
@@ -333,13 +344,6 @@ fn print_json(header: ResponseHeader, body: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The command that starts an added member, ready to be pasted.
-fn start_line(name: &str, peer_addr: &str, join: &[String]) -> String {
-    let mut line = format!("triune start --name {name} --data-dir ./triune-data/{name} --peer-addr {peer_addr}");
-    let _infallible = write!(line, " --join {}", join.join(","));
-    line
-}
-
 /// Ids as everywhere in the logs: 16 hex digits.
 fn id_text(id: u64) -> String {
     format!("{id:016x}")
@@ -353,7 +357,7 @@ fn bare(urls: &[String]) -> String {
     urls.iter().map(|url| host_port(url)).collect::<Vec<_>>().join(",")
 }
 
-fn host_port(url: &str) -> String {
+pub(super) fn host_port(url: &str) -> String {
     url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/').to_owned()
 }
 
@@ -381,16 +385,6 @@ mod tests {
         let words = pick(&members, "m9").unwrap_err().to_string();
         assert!(words.contains("m9") && words.contains("00000000000000ab m1"), "{words}");
         assert!(words.ends_with("00000000000000ef (unstarted)"), "{words}");
-    }
-
-    #[test]
-    fn the_line_that_starts_an_added_member_can_be_pasted() {
-        let line = start_line("m3", "10.0.0.3:2380", &["10.0.0.1:2380".to_owned(), "10.0.0.2:2380".to_owned()]);
-        assert_eq!(
-            line,
-            "triune start --name m3 --data-dir ./triune-data/m3 --peer-addr 10.0.0.3:2380 --join \
-             10.0.0.1:2380,10.0.0.2:2380"
-        );
     }
 
     #[test]

@@ -109,6 +109,23 @@ fn distance(a: &str, b: &str) -> usize {
 /// Sections of parts that are not built yet: any key in them is refused, with the section's name.
 pub const SECTIONS_NOT_BUILT: &[&str] = &["redis", "kafka", "cache", "mq", "tls", "auth"];
 
+/// Settings that a new member copies from its cluster. The first two must be equal on all members. The others should
+/// be, so that clients see the same behaviour everywhere.
+pub const SHARED: &[&str] = &[
+    "node.groups",
+    "consensus.protocol",
+    "consensus.heartbeat_ms",
+    "consensus.election_ms_min",
+    "consensus.election_ms_max",
+    "etcd.request_bytes_max",
+    "etcd.txn_ops_max",
+    "etcd.quota_bytes",
+    "etcd.lease_ttl_s_min",
+    "etcd.watch_progress_s",
+    "etcd.auto_compaction_mode",
+    "etcd.auto_compaction_retention",
+];
+
 const fn both(path: &'static str, flag: &'static str, default: &'static str, help: &'static str) -> Key {
     Key { path, flag, default: Some(default), help, scope: Scope::Both }
 }

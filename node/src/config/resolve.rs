@@ -178,6 +178,13 @@ impl Resolved {
         &self.settings
     }
 
+    /// The [shared](keys::SHARED) settings that were set explicitly, each as `key=value`.
+    #[must_use]
+    pub fn shared_settings(&self) -> Vec<String> {
+        let is_shared = |setting: &&Setting| setting.origin != Origin::Default && keys::SHARED.contains(&setting.key);
+        self.settings.iter().filter(is_shared).map(|setting| format!("{}={}", setting.key, setting.value)).collect()
+    }
+
     /// Settings `chosen` by the program stand in for defaults, never for what was written.
     fn of_member(layers: &Layers, machine: &Machine, chosen: &[(&'static str, String)]) -> Result<Self, ConfigError> {
         let mut read = Reader { layers, chosen, settings: Vec::new() };

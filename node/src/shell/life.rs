@@ -229,7 +229,10 @@ impl Life {
         };
         if doors.contains(&Door::Etcd) {
             let listener = listen::bind("etcd", config.etcd.addr).await?;
-            let door = EtcdConfig { request_bytes_max: config.etcd.request_bytes_max };
+            let door = EtcdConfig {
+                request_bytes_max: config.etcd.request_bytes_max,
+                shared_settings: config.shared_settings().into(),
+            };
             let routes = EtcdDoor::new(Arc::clone(&self.bridge), door).routes();
             let routes = Measured::new(pages::beside(routes, &exporter).prepare(), Arc::clone(&self.metrics));
             let (connections_max, closing) = (config.etcd.connections_max, self.closing.subscribe());

@@ -18,6 +18,7 @@ mod cluster;
 mod disks;
 mod election_logs;
 mod large_requests;
+mod member_add;
 mod monitoring;
 mod ranges;
 

@@ -6,7 +6,7 @@
 use tonic::{Request, Response, Status};
 
 use super::errors::status_of;
-use super::{EtcdDoor, Wish, header, mismatch};
+use super::{EtcdDoor, SETTING_HEADER, Wish, header, mismatch};
 use crate::member::api::{Call, Header, Refusal, Reply};
 use crate::member::system::MemberRecord;
 use crate::pb::etcdserverpb as pb;
@@ -21,14 +21,18 @@ impl pb::cluster_server::Cluster for EtcdDoor {
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let peer_addr = peer_addr(&peer_ur_ls)?;
         let call = Call::MemberAdd { peer_addr, name: String::new(), learner: is_learner };
-        match self.ask(&wish, call).await? {
-            (h, Reply::MemberAdd { member: added, members }) => Ok(Response::new(pb::MemberAddResponse {
-                header: bare(h),
-                member: Some(member(added)),
-                members: list(members),
-            })),
-            _ => Err(mismatch()),
+        let (h, Reply::MemberAdd { member: added, members }) = self.ask(&wish, call).await? else {
+            return Err(mismatch());
+        };
+        let mut response = Response::new(pb::MemberAddResponse {
+            header: bare(h),
+            member: Some(member(added)),
+            members: list(members),
+        });
+        for setting in self.config.shared_settings.iter().filter_map(|setting| setting.parse().ok()) {
+            response.metadata_mut().append(SETTING_HEADER, setting);
         }
+        Ok(response)
     }
 
     async fn member_remove(

@@ -26,17 +26,22 @@ pub(crate) use maintenance::minor_version;
 /// What `Status.version` says: clients switch features on by it.
 pub const ETCD_VERSION: &str = "3.5.21";
 
+/// Metadata of a `MemberAdd` response, one entry for each shared setting. etcd's messages have no field for them.
+pub const SETTING_HEADER: &str = "triune-setting";
+
 /// How the door behaves.
 #[derive(Clone, Debug)]
 pub struct EtcdConfig {
     /// Largest request, in bytes of its encoding. Default 1.5 MiB, as etcd; a little more is read so that the refusal
     /// can be etcd's own.
     pub request_bytes_max: usize,
+    /// Settings that a new member should copy, each as `key=value`. Sent in [`SETTING_HEADER`].
+    pub shared_settings: Arc<[String]>,
 }
 
 impl Default for EtcdConfig {
     fn default() -> Self {
-        Self { request_bytes_max: 3 << 19 }
+        Self { request_bytes_max: 3 << 19, shared_settings: Arc::default() }
     }
 }
 

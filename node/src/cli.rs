@@ -90,7 +90,7 @@ fn chain(error: &dyn std::error::Error) -> String {
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
-/// Says on stderr which settings hold, and where each comes from.
+/// Prints the effective settings and their origins to stderr.
 fn print_settings(resolved: &Resolved) {
     eprintln!("# {}: settings", resolved.node.name);
     for setting in resolved.settings() {
@@ -107,42 +107,42 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Face {
-    /// Run a whole cluster in this process, on loopback, to try things out
+    /// Run a local cluster in one process, for development and testing
     Dev(DevOptions),
     /// Run one member of a cluster
     Start(Settings),
     /// Show each member's version, role, log position and store size
     Status(client::Target),
-    /// Look at the members of the cluster, and change them
+    /// List, add, remove or change the members of a cluster
     #[command(subcommand)]
     Member(member::MemberFace),
-    /// Make a stopped member a cluster of its own, when the majority of its cluster is lost for good
+    /// Create a one-member cluster from a stopped member's data, after the majority is permanently lost
     Recover(RecoverOptions),
     /// Measure a server under load
     #[command(subcommand)]
     Bench(BenchFace),
-    /// Run a protocol in a seeded world where everything fails, and check every promise at every step
+    /// Run a protocol in a deterministic simulation with faults, and check its invariants at every step
     Sim(sim::Options),
 }
 
 #[derive(Debug, Subcommand)]
 enum BenchFace {
-    /// Load any server that speaks the etcd v3 API
+    /// Benchmark any server that implements the etcd v3 API
     Etcd(bench::Options),
 }
 
 #[derive(Debug, Args)]
 struct RecoverOptions {
-    /// Say so: the old cluster must never run again beside the new one
+    /// Confirm that the old cluster will never be started again
     #[arg(long, required = true)]
     force_new_cluster: bool,
     /// The stopped member's data directory
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Refuse a directory that is not this member's
+    /// Fail unless the directory belongs to this member
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Tell what would be done, and write nothing
+    /// Show what would be done without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -157,10 +157,10 @@ impl RecoverOptions {
 
 #[derive(Debug, Args)]
 struct DevOptions {
-    /// Empty the data directories first
+    /// Delete the data of earlier `triune dev` runs first
     #[arg(long)]
     fresh: bool,
-    /// Add this to every port
+    /// Add K to every port number
     #[arg(long, value_name = "K", default_value_t = 0)]
     port_offset: u16,
     /// Number of members, 1 to 5
@@ -197,11 +197,9 @@ impl Settings {
 
     fn augment(mut command: Command, listed: fn(Scope) -> bool) -> Command {
         command = command.arg(
-            Arg::new("config")
-                .long("config")
-                .value_name("FILE")
-                .value_parser(clap::value_parser!(PathBuf))
-                .help("Settings in TOML; TRIUNE_* variables lie over it, flags over both [env: TRIUNE_CONFIG]"),
+            Arg::new("config").long("config").value_name("FILE").value_parser(clap::value_parser!(PathBuf)).help(
+                "TOML configuration file; TRIUNE_* variables override it, flags override both [env: TRIUNE_CONFIG]",
+            ),
         );
         for key in KEYS {
             let help = match key.default {

@@ -8,13 +8,13 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::pb::etcdserverpb::{StatusRequest, StatusResponse, maintenance_client::MaintenanceClient};
 
-/// Whom to ask.
+/// The servers that a command connects to.
 #[derive(Debug, Args)]
 pub(super) struct Target {
-    /// Addresses of the etcd doors, by commas
+    /// Comma-separated client addresses (host:port) of the members
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
-    /// Seconds to wait for each answer
+    /// Seconds to wait for each response
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]
     timeout: u64,
 }
@@ -68,18 +68,18 @@ async fn ask_status(endpoint: &str, timeout_s: u64) -> anyhow::Result<StatusResp
 pub(super) async fn connect(endpoint: &str, timeout_s: u64) -> anyhow::Result<Channel> {
     let bare = endpoint.strip_prefix("http://").unwrap_or(endpoint);
     let timeout = Duration::from_secs(timeout_s.max(1));
-    let built =
-        Endpoint::from_shared(format!("http://{bare}")).with_context(|| format!("{endpoint} is no host:port"))?;
+    let built = Endpoint::from_shared(format!("http://{bare}"))
+        .with_context(|| format!("{endpoint} is not a valid host:port"))?;
     let built = built.connect_timeout(timeout).timeout(timeout);
     let connected = built.connect().await.map_err(anyhow::Error::new);
-    // What lies between says "transport error" and the like.
+    // Only the root cause is informative; the outer errors say "transport error".
     connected.map_err(|error| {
-        anyhow::anyhow!("nobody answers at {endpoint}; is a member running there?: {}", error.root_cause())
+        anyhow::anyhow!("cannot connect to {endpoint}: {}; check that a member is running there", error.root_cause())
     })
 }
 
 pub(super) fn refused(endpoint: &str, status: &tonic::Status) -> anyhow::Error {
-    anyhow::anyhow!("{endpoint} answered {:?}: {}", status.code(), status.message())
+    anyhow::anyhow!("{endpoint} returned {:?}: {}", status.code(), status.message())
 }
 
 fn status_row(endpoint: &str, status: &StatusResponse) -> Vec<String> {

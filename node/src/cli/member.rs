@@ -24,19 +24,19 @@ use super::start_command::{NewMember, StartCommand};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum MemberFace {
-    /// List the members: who they are, whether they vote, how far behind they are
+    /// List the members with their roles, replication lag and addresses
     List(Reading),
-    /// Add a member, and say with which command it is to be started
+    /// Add a member and print the command that starts it
     Add(Add),
-    /// Remove a member for good: it ends, and its data directory does not start again
+    /// Remove a member permanently; its process exits and its data directory cannot be reused
     Remove(Change),
-    /// Make a learner a voter
+    /// Promote a learner to a voter
     Promote(Change),
-    /// Tell the cluster at which address a member is reached by the others
+    /// Change the peer address of a member
     Update(Update),
 }
 
-/// Whom to ask, and in which form to answer.
+/// Options that all `member` commands share.
 #[derive(Debug, Args)]
 pub(super) struct Reading {
     #[command(flatten)]
@@ -50,7 +50,7 @@ pub(super) struct Reading {
 pub(super) struct Add {
     #[command(flatten)]
     new: NewMember,
-    /// It learns until `member promote`; else it votes as soon as it has caught up
+    /// Keep it a learner until `member promote`; by default it becomes a voter once it has caught up
     #[arg(long)]
     learner: bool,
     #[command(flatten)]
@@ -59,7 +59,7 @@ pub(super) struct Add {
 
 #[derive(Debug, Args)]
 pub(super) struct Change {
-    /// Its id in hex, or its name
+    /// Name or hexadecimal ID of the member
     member: String,
     #[command(flatten)]
     reading: Reading,
@@ -69,7 +69,7 @@ pub(super) struct Change {
 pub(super) struct Update {
     #[command(flatten)]
     change: Change,
-    /// host:port at which the others reach it
+    /// New address at which the other members reach it
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     peer_addr: HostPort,
 }
@@ -116,8 +116,8 @@ async fn add(Add { new, learner, reading }: Add) -> anyhow::Result<()> {
     let (_, before) = asked.members().await?;
     if before.iter().any(|member| member.name == *name) {
         bail!(
-            "the cluster has a member {name} already. To bring it back with an empty disk, start it as before with an \
-             empty --data-dir; for another member choose another name"
+            "the cluster already has a member named {name}; choose another name. If {name} lost its disk, start it \
+             with its usual command and an empty --data-dir"
         );
     }
     let request = MemberAddRequest { peer_ur_ls: vec![format!("http://{peer_addr}")], is_learner: learner };
@@ -148,7 +148,7 @@ async fn remove(Change { member, reading }: Change) -> anyhow::Result<()> {
     let request = MemberRemoveRequest { id: member.id };
     let answer = asked.client().member_remove(request).await.map_err(|status| asked.refused(&status))?.into_inner();
     let words = format!(
-        "member {} {}removed; its process ends, and its data directory can be deleted",
+        "member {} {}removed; its process exits, and its data directory can be deleted",
         id_text(member.id),
         named(&member)
     );
@@ -163,7 +163,7 @@ async fn promote(Change { member, reading }: Change) -> anyhow::Result<()> {
     reading.report(
         answer.header,
         &answer.members,
-        &format!("member {} {}votes now", id_text(member.id), named(&member)),
+        &format!("member {} {}is now a voter", id_text(member.id), named(&member)),
     )
 }
 
@@ -172,7 +172,7 @@ async fn update(Update { change: Change { member, reading }, peer_addr }: Update
     let member = asked.find(&member).await?;
     let request = MemberUpdateRequest { id: member.id, peer_ur_ls: vec![format!("http://{peer_addr}")] };
     let answer = asked.client().member_update(request).await.map_err(|status| asked.refused(&status))?.into_inner();
-    let words = format!("member {} {}is reached at {peer_addr}", id_text(member.id), named(&member));
+    let words = format!("member {} {}now has the peer address {peer_addr}", id_text(member.id), named(&member));
     reading.report(answer.header, &answer.members, &words)
 }
 
@@ -223,13 +223,13 @@ impl Asked {
     fn refused(&self, status: &tonic::Status) -> anyhow::Error {
         let advice = match status.code() {
             Code::Unavailable if status.message().contains("unhealthy") => {
-                ": too few of the voters that would be left are alive. Remove those that are down first, or start them"
+                "; too few voters would be running after this change. Start or remove the stopped members first"
             }
             Code::Unavailable | Code::DeadlineExceeded => {
-                ": look with `triune member list` what became of it, then try again"
+                "; check with `triune member list` whether the change took effect before you retry"
             }
             // This side gave up, not the member.
-            Code::Cancelled => ": it may have no leader; `triune status` tells, and --timeout waits longer",
+            Code::Cancelled => "; the cluster may have no leader. Check `triune status`, or increase --timeout",
             _ => "",
         };
         anyhow::anyhow!("{:#}{advice}", refused(&self.endpoint, status))
@@ -258,11 +258,11 @@ fn pick<'a>(members: &'a [Member], wanted: &str) -> anyhow::Result<&'a Member> {
             let name = if member.name.is_empty() { "(unstarted)" } else { &member.name };
             format!("{} {name}", id_text(member.id))
         });
-        format!("the cluster has no member {wanted}; it has {}", known.collect::<Vec<_>>().join(", "))
+        format!("the cluster has no member {wanted}; its members are {}", known.collect::<Vec<_>>().join(", "))
     })
 }
 
-/// How a member stands, as it says itself.
+/// The status that a member reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Place {
     /// Whether it leads; `None`: it does not answer.
@@ -275,14 +275,14 @@ impl Place {
     fn role(self, member: &Member) -> &'static str {
         match (member.is_learner, self.leads) {
             (true, _) => "learner",
-            (false, Some(true)) => "voter, leads",
+            (false, Some(true)) => "voter, leader",
             (false, Some(false)) => "voter",
-            (false, None) => "voter, silent",
+            (false, None) => "voter, unreachable",
         }
     }
 }
 
-/// Asks every member where it stands, all at a time.
+/// Requests the status of all members concurrently.
 async fn places(members: &[Member], timeout_s: u64) -> Vec<Place> {
     let mut asked = JoinSet::new();
     for (at, member) in members.iter().enumerate() {

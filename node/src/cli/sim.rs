@@ -26,25 +26,25 @@ const TOLD_EVERY: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct Options {
-    /// The protocol
+    /// Protocol to simulate
     #[arg(long, value_name = "NAME", value_parser = PROTOCOLS)]
     protocol: String,
-    /// The first seed
+    /// First seed
     #[arg(long, value_name = "S", default_value_t = 1)]
     seed: u64,
-    /// How many seeds; one tells its conversation, many are counted
+    /// Number of seeds; a single seed prints a trace, several print a summary
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
-    /// Steps of each seed before its faults end
+    /// Number of steps per seed during which faults are injected
     #[arg(long, value_name = "N", default_value_t = 5_000)]
     steps: u64,
-    /// Draw only these faults, of all that the world has: `kill,partition`; `none` for a calm world
+    /// Inject only these faults, for example `kill,partition`; `none` disables faults
     #[arg(long, value_name = "CLASS", value_delimiter = ',', value_parser = fault)]
     faults: Option<Vec<Option<FaultClass>>>,
-    /// Threads for many seeds; what they find does not depend on it
+    /// Number of threads; does not affect the results
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: u16,
-    /// One JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
     /// Run every replica with this known bug
@@ -150,13 +150,13 @@ fn fault(name: &str) -> Result<Option<FaultClass>, String> {
     let classes = world::FAULTS;
     let found = classes.into_iter().find(|class| name_of(*class) == name);
     let known = || classes.map(name_of).join(", ");
-    found.map(Some).ok_or_else(|| format!("no such fault; there are {}, and {NONE}", known()))
+    found.map(Some).ok_or_else(|| format!("unknown fault; expected one of {}, or {NONE}", known()))
 }
 
 #[cfg(feature = "mutants")]
 fn mutant(name: &str) -> Result<Mutant, String> {
     let known = || Mutant::ALL.iter().map(|mutant| mutant.name()).collect::<Vec<_>>().join(", ");
-    Mutant::named(name).ok_or_else(|| format!("no such bug; there are {}", known()))
+    Mutant::named(name).ok_or_else(|| format!("unknown mutant; expected one of {}", known()))
 }
 
 fn print(text: &str) {

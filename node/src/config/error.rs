@@ -1,4 +1,4 @@
-//! What can be wrong with a configuration. Each message says what was written, where, and what would do.
+//! What can be wrong with a configuration. Each message says what was written, where, and how to fix it.
 
 use std::path::PathBuf;
 
@@ -16,16 +16,16 @@ pub enum ConfigError {
         /// What the system said.
         source: std::io::Error,
     },
-    /// Mend the file where the source points.
-    #[error("{} is not TOML", path.display())]
+    /// Fix the syntax error that the source describes.
+    #[error("{} is not valid TOML", path.display())]
     FileMalformed {
         /// The file.
         path: PathBuf,
         /// Where and why.
         source: Box<toml::de::Error>,
     },
-    /// Mend the spelling.
-    #[error("there is no setting {key} ({origin}){}", nearest.map(|n| format!("; did you mean {n}?")).unwrap_or_default())]
+    /// Fix the spelling.
+    #[error("unknown setting {key} ({origin}){}", nearest.map(|n| format!("; did you mean {n}?")).unwrap_or_default())]
     UnknownKey {
         /// As written.
         key: String,
@@ -34,16 +34,16 @@ pub enum ConfigError {
         /// The setting that is spelled most like it.
         nearest: Option<&'static str>,
     },
-    /// Leave it out: no part of this build would heed it.
-    #[error("{key} ({origin}) belongs to a part of triune that is not built yet; leave it out")]
+    /// Remove the setting: it would have no effect.
+    #[error("{key} ({origin}) belongs to a feature that is not implemented yet; remove it")]
     NotBuilt {
         /// The key, section or door.
         key: String,
         /// Where.
         origin: Origin,
     },
-    /// Write a text, a whole number, true or false, or a list of texts.
-    #[error("{key} ({origin}) must be a text, a whole number, true or false, or a list of texts")]
+    /// Write a string, an integer, a boolean or a list of strings.
+    #[error("{key} ({origin}) must be a string, an integer, a boolean or a list of strings")]
     BadForm {
         /// The key.
         key: String,
@@ -59,18 +59,18 @@ pub enum ConfigError {
         value: String,
         /// Where.
         origin: Origin,
-        /// What would do.
+        /// A description of the valid values.
         expected: &'static str,
     },
     /// Leave it out, or use `start`: `dev` chooses it for each of its members.
-    #[error("{key} ({origin}) is for `triune start`; `triune dev` chooses it for each of its members")]
+    #[error("{key} ({origin}) applies only to `triune start`; `triune dev` sets it for each member")]
     NotInDev {
         /// The key.
         key: &'static str,
         /// Where.
         origin: Origin,
     },
-    /// Two settings that cannot both hold.
+    /// Change one of the two conflicting settings.
     #[error("{left} must be {relation} {right}")]
     Contradiction {
         /// One key with its value.
@@ -82,8 +82,8 @@ pub enum ConfigError {
     },
     /// Bind loopback, or say that the network is trusted.
     #[error(
-        "{key} = {addr} can be reached from other machines, without TLS or auth; bind 127.0.0.1, or add --insecure if \
-         all who can reach it may read and write everything"
+        "{key} = {addr} is reachable from other machines without TLS or authentication; listen on 127.0.0.1, or add \
+         --insecure to give everyone who can reach it full access"
     )]
     Exposed {
         /// The key.
@@ -91,8 +91,8 @@ pub enum ConfigError {
         /// The address.
         addr: std::net::SocketAddr,
     },
-    /// Say by which name others reach a wildcard address.
-    #[error("{key} = {addr} is no address to connect to; give --{flag} host:port as well")]
+    /// Set the advertised address: others cannot connect to a wildcard address.
+    #[error("{key} = {addr} is a wildcard address; set --{flag} to the host:port that others connect to")]
     AdvertiseNeeded {
         /// The key.
         key: &'static str,
@@ -109,8 +109,8 @@ pub enum ConfigError {
     },
     /// Keep `--join` for a member that was added, `--initial-cluster` for one that forms the cluster with the others.
     #[error(
-        "--join ({join}) and --initial-cluster ({initial}) cannot both hold: a member either joins a cluster that runs, \
-         or forms a new one; leave one of them out"
+        "--join ({join}) and --initial-cluster ({initial}) cannot be used together; use --join for an existing \
+         cluster and --initial-cluster for a new one"
     )]
     JoinAndForm {
         /// Where the one was written.
@@ -119,13 +119,13 @@ pub enum ConfigError {
         initial: Origin,
     },
     /// A member cannot join itself.
-    #[error("--join names {own}, which is this member's own --peer-addr: name members that run already")]
+    #[error("--join lists {own}, which is this member's own peer address; list only running members")]
     JoinSelf {
         /// The address.
         own: String,
     },
     /// Choose a smaller `--port-offset` or fewer members.
-    #[error("member {member} would need port {port}, and ports end at 65535; choose a smaller --port-offset")]
+    #[error("member {member} would need port {port}, which is above 65535; choose a smaller --port-offset")]
     PortTooHigh {
         /// The member, from 1.
         member: u16,
@@ -138,17 +138,17 @@ pub enum ConfigError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InitialClusterProblem {
-    /// A name stands twice.
-    #[error("names {0} twice")]
+    /// A name appears twice.
+    #[error("lists the name {0} twice")]
     NameTwice(String),
-    /// An address stands twice.
+    /// An address appears twice.
     #[error("gives the address {0} to two members")]
     AddressTwice(String),
     /// This member is not in it.
     #[error("does not list this member, {0}; add {0}=host:port, or set --name")]
     SelfMissing(String),
     /// This member is listed under another address than the one it has.
-    #[error("lists this member at {listed}, but --peer-advertise (default: --peer-addr) says {own}")]
+    #[error("lists this member at {listed}, but --peer-advertise (default: --peer-addr) is {own}")]
     SelfElsewhere {
         /// The address in the list.
         listed: String,
@@ -156,6 +156,6 @@ pub enum InitialClusterProblem {
         own: String,
     },
     /// More than five voters.
-    #[error("lists {0} members; 1 to 5 can vote")]
+    #[error("lists {0} members; a cluster has 1 to 5 voters")]
     Count(usize),
 }

@@ -203,7 +203,7 @@ mod tests {
     fn an_unknown_key_names_the_nearest() {
         assert!(refused("near", "[etcd]\nadr = 'x'\n").contains("did you mean etcd.addr?"));
         assert!(refused("section", "[etdc]\naddr = 'x'\n").contains("did you mean etcd.addr?"));
-        assert!(refused("top", "name = 'x'\n").contains("there is no setting name"));
+        assert!(refused("top", "name = 'x'\n").contains("unknown setting name"));
     }
 
     #[test]
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn a_file_that_is_no_configuration_says_so() {
-        assert!(refused("syntax", "[node\n").contains("is not TOML"));
+        assert!(refused("syntax", "[node\n").contains("is not valid TOML"));
         assert!(refused("form", "[node]\nname = 1.5\n").contains("node.name"));
         let missing = Layers::read(Some(PathBuf::from("/nonexistent/x.toml")), environment(&[]), []);
         assert!(matches!(missing, Err(ConfigError::FileUnreadable { .. })));

@@ -49,7 +49,7 @@ pub struct Setting {
 pub struct Node {
     /// Unique in the cluster.
     pub name: String,
-    /// Where it keeps all it must not lose.
+    /// Directory for persistent data.
     pub data_dir: PathBuf,
     /// Doors to open, in order, each once.
     pub doors: Vec<Door>,
@@ -126,7 +126,7 @@ pub struct Consensus {
     pub election_ms_min: u32,
     /// Longest election timeout drawn, in ms; more than the shortest.
     pub election_ms_max: u32,
-    /// How much it is wished that this member leads; 255: as much as any.
+    /// Election priority: members with a lower value wait longer before starting an election.
     pub priority: u8,
     /// Log entries kept for members that lag; from 1.
     pub snapshot_entries: u64,
@@ -196,7 +196,7 @@ impl Resolved {
         let doors = read.doors()?;
         let groups = read.value("node.groups", "", |text| {
             let count = text.parse().ok().filter(|count| (1..=GROUPS_MAX).contains(count));
-            count.ok_or("a whole number from 1 to 1024")
+            count.ok_or("an integer from 1 to 1024")
         })?;
         let insecure = read.flag("node.insecure")?;
         let log = read.parsed("node.log")?;
@@ -319,11 +319,11 @@ impl Reader<'_> {
     }
 
     fn number<T: TryFrom<u64>>(&mut self, path: &'static str, least: u64) -> Result<T, ConfigError> {
-        const EXPECTED: [&str; 2] = ["a whole number from 0 on that fits", "a whole number from 1 on that fits"];
+        const EXPECTED: [&str; 2] = ["a non-negative integer", "a positive integer"];
         let expected = if least == 0 { EXPECTED[0] } else { EXPECTED[1] };
         self.value(path, "", |text| {
             let number: u64 = text.parse().map_err(|_| expected)?;
-            if number < least { Err(expected) } else { T::try_from(number).map_err(|_| expected) }
+            if number < least { Err(expected) } else { T::try_from(number).map_err(|_| "a smaller number") }
         })
     }
 
@@ -347,7 +347,7 @@ impl Reader<'_> {
                     return Err(ConfigError::NotBuilt { key: format!("door {name}"), origin });
                 }
                 _ => {
-                    let (key, value, expected) = ("node.doors", names, "doors by commas: etcd, admin");
+                    let (key, value, expected) = ("node.doors", names, "a comma-separated list of: etcd, admin");
                     return Err(ConfigError::BadValue { key, value, origin, expected });
                 }
             });
@@ -378,7 +378,10 @@ impl Reader<'_> {
 
     fn initial_cluster(&mut self, name: &str, own: &HostPort) -> Result<Vec<InitialMember>, ConfigError> {
         let mut members = self.value("node.initial_cluster", &format!("{name}={own}"), |text| {
-            text.split(',').map(parse_member).collect::<Option<Vec<_>>>().ok_or("name=host:port, by commas")
+            text.split(',')
+                .map(parse_member)
+                .collect::<Option<Vec<_>>>()
+                .ok_or("a comma-separated list of name=host:port")
         })?;
         members.sort();
         check_members(&members, name, own)?;
@@ -392,7 +395,7 @@ impl Reader<'_> {
         }
         let mut peers = self.value("node.join", "", |text| {
             let peers = text.split(',').filter(|peer| !peer.is_empty()).map(str::parse);
-            peers.collect::<Result<Vec<HostPort>, _>>().map_err(|_| "host:port of members' peer addresses, by commas")
+            peers.collect::<Result<Vec<HostPort>, _>>().map_err(|_| "a comma-separated list of host:port")
         })?;
         if peers.contains(own) {
             return Err(ConfigError::JoinSelf { own: own.to_string() });
@@ -413,7 +416,7 @@ impl Reader<'_> {
     fn etcd(&mut self) -> Result<Etcd, ConfigError> {
         let (addr, advertise) = self.addresses("etcd.addr", "etcd.advertise", "etcd-advertise")?;
         let request_bytes_max = self.value("etcd.request_bytes_max", "", |text| match parse_bytes(text)? {
-            bytes @ 1024..=REQUEST_BYTES_LIMIT => usize::try_from(bytes).map_err(|_| "a size this machine can hold"),
+            bytes @ 1024..=REQUEST_BYTES_LIMIT => usize::try_from(bytes).map_err(|_| "a smaller size"),
             _ => Err("a size from 1KiB to 64MiB"),
         })?;
         Ok(Etcd {
@@ -458,7 +461,7 @@ impl Reader<'_> {
         })?;
         let drift_ppm = self.value("consensus.drift_ppm", "", |text| match text.parse() {
             Ok(ppm @ 0..=DRIFT_PPM_MOST) => Ok(ppm),
-            _ => Err("a whole number of millionths, at most 400000"),
+            _ => Err("an integer from 0 to 400000"),
         })?;
         let heartbeat_ms: u32 = self.number("consensus.heartbeat_ms", 1)?;
         let election_ms_min: u32 = self.number("consensus.election_ms_min", 1)?;
@@ -482,7 +485,7 @@ impl Reader<'_> {
             election_ms_min,
             election_ms_max,
             priority: self
-                .value("consensus.priority", "", |text| text.parse().map_err(|_| "a whole number from 0 to 255"))?,
+                .value("consensus.priority", "", |text| text.parse().map_err(|_| "an integer from 0 to 255"))?,
             snapshot_entries: self.number("consensus.snapshot_entries", 1)?,
             log_bytes_max: self.value("consensus.log_bytes_max", "", parse_bytes)?,
             snapshot_bytes_per_s: self.value("consensus.snapshot_bytes_per_s", "", parse_bytes)?,
@@ -609,19 +612,19 @@ mod tests {
         refused(&[("node.initial_cluster", "here")], "initial_cluster", "name=host:port");
         refused(&[("consensus.election_ms_min", "200")], "election_ms_min = 200", "more than twice");
         refused(&[("consensus.election_ms_max", "1000")], "election_ms_max = 1000", "more than");
-        refused(&[("node.doors", "etcd,kafka")], "kafka", "not built");
+        refused(&[("node.doors", "etcd,kafka")], "kafka", "not implemented");
         refused(&[("node.doors", "etcd,http")], "http", "etcd, admin");
-        refused(&[("redis.addr", "127.0.0.1:6379")], "redis.addr", "not built");
+        refused(&[("redis.addr", "127.0.0.1:6379")], "redis.addr", "not implemented");
         refused(&[("storage.fsync", "interval")], "storage.fsync", "always");
-        refused(&[("etcd.txn_ops_max", "0")], "txn_ops_max", "from 1");
+        refused(&[("etcd.txn_ops_max", "0")], "txn_ops_max", "positive");
         refused(&[("node.groups", "0")], "node.groups", "1 to 1024");
         refused(&[("node.groups", "1025")], "node.groups", "1 to 1024");
         refused(&[("consensus.protocol", "zap")], "consensus.protocol", "raft, paxos or zab");
         refused(&[("consensus.protocol", "raft,1=zab")], "group 1 of consensus.protocol", "node.groups = 1");
         refused(&[("node.insecure", "yes")], "node.insecure", "true or false");
         let both = [("node.join", "127.0.0.1:1"), ("node.initial_cluster", "here=127.0.0.1:2380")];
-        refused(&both, "--join", "leave one");
-        refused(&[("node.join", "127.0.0.1:1,127.0.0.1:2380")], "127.0.0.1:2380", "run already");
+        refused(&both, "--join", "cannot be used together");
+        refused(&[("node.join", "127.0.0.1:1,127.0.0.1:2380")], "127.0.0.1:2380", "running members");
         refused(&[("node.join", "127.0.0.1")], "node.join", "host:port");
         refused(&[("consensus.read", "index")], "consensus.read", "read-index or lease");
         refused(&[("consensus.drift_ppm", "500000")], "drift_ppm", "400000");

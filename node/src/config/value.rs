@@ -121,7 +121,7 @@ impl AutoCompaction {
     /// Reads mode and retention, as etcd does: a bare number is hours, or with mode revision a number of revisions.
     pub(super) fn parse(mode: &str, retention: &str) -> Result<Self, &'static str> {
         const TIME: &str = "0, a number of hours, or a time such as 30m, 72h or 90s";
-        const COUNT: &str = "with auto-compaction-mode revision: a number of revisions";
+        const COUNT: &str = "a number of revisions, because --auto-compaction-mode is revision";
         let bare = retention.parse::<u64>();
         match (mode, bare) {
             (_, Ok(0)) => Ok(Self::Off),
@@ -161,7 +161,7 @@ impl FromStr for DiskMode {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const EXPECTED: &str = "real, or by commas: lossy, fail-sync=N with N from 1";
+        const EXPECTED: &str = "real, or a comma-separated list of lossy and fail-sync=N (N at least 1)";
         let mut mode = Self::default();
         if text == "real" {
             return Ok(mode);
@@ -170,7 +170,9 @@ impl FromStr for DiskMode {
             match word.split_once('=') {
                 None if word == "lossy" => mode.lossy = true,
                 None if word == "nosync" && cfg!(feature = "mutants") => mode.nosync = true,
-                None if word == "nosync" => return Err("no nosync: it needs a build with the feature `mutants`"),
+                None if word == "nosync" => {
+                    return Err("another mode: nosync requires a build with the feature `mutants`");
+                }
                 Some(("fail-sync", n)) => match n.parse() {
                     Ok(n @ 1..) => mode.fail_sync = Some(n),
                     _ => return Err(EXPECTED),
@@ -242,7 +244,7 @@ pub fn parse_bind(text: &str) -> Result<SocketAddr, &'static str> {
     best.ok_or("an IP address or a host name that resolves on this machine")
 }
 
-/// Whether a name can stand in a path, a list and a log line.
+/// Checks that a member name is safe to use in a path, a list and a log line.
 ///
 /// # Errors
 /// What was expected.
@@ -250,7 +252,7 @@ pub fn parse_name(text: &str) -> Result<String, &'static str> {
     let fits = (1..=64).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
         && !text.starts_with('.');
-    if fits { Ok(text.to_owned()) } else { Err("1 to 64 of a-z, A-Z, 0-9, '.', '_' and '-', not beginning with '.'") }
+    if fits { Ok(text.to_owned()) } else { Err("1 to 64 letters, digits, '.', '_' or '-', not starting with '.'") }
 }
 
 /// Parses the level of the log: a level, or `target=level` pairs by commas, as `tracing_subscriber`'s targets. What it
@@ -261,7 +263,7 @@ pub(super) fn parse_log_level(text: &str) -> Result<String, &'static str> {
     if parts.into_iter().all(known) {
         Ok(text.to_owned())
     } else {
-        Err("error, warn, info, debug, trace or off, or target=level pairs by commas")
+        Err("error, warn, info, debug, trace or off, or comma-separated target=level pairs")
     }
 }
 

@@ -133,7 +133,7 @@ impl FromStr for Protocols {
     }
 }
 
-const EXPECTED: &str = "raft, paxos or zab; then by commas N=PROTOCOL for each group N that differs";
+const EXPECTED: &str = "raft, paxos or zab, optionally followed by exceptions for groups, as in raft,3=zab";
 
 #[cfg(test)]
 mod tests {

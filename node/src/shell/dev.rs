@@ -22,13 +22,13 @@ use super::{dev_dirs, home, logs};
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The longest.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// A life so long pays off earlier failures.
+/// A member that ran this long restarts with the shortest pause again.
 const LONG_LIFE: Duration = Duration::from_secs(60);
 /// How long a dead member's tasks may take to be dropped.
 const DROP_WITHIN: Duration = Duration::from_secs(2);
 
-/// What a member tells.
-enum Word {
+/// What a member's thread reports.
+enum Report {
     /// It serves, in this cluster.
     Ready(usize, ClusterId),
     /// It cannot start.
@@ -66,7 +66,7 @@ pub fn run(dev: Dev) -> ExitCode {
         let _ever = heard.wait_for(|stop| *stop).await;
         end_on_signal.send_replace(true);
     });
-    let (tell, words) = mpsc::channel();
+    let (tell, reports) = mpsc::channel();
     let mut threads = Vec::new();
     for (at, member) in dev.members.iter().enumerate() {
         let member = one_of(&dev, at, member);
@@ -81,7 +81,7 @@ pub fn run(dev: Dev) -> ExitCode {
         }
     }
     drop(tell);
-    let code = attend(&dev, &words, &end);
+    let code = attend(&dev, &reports, &end);
     for thread in threads {
         let _panicked = thread.join();
     }
@@ -89,13 +89,13 @@ pub fn run(dev: Dev) -> ExitCode {
 }
 
 /// Listens to the members until all have ended.
-fn attend(dev: &Dev, words: &mpsc::Receiver<Word>, end: &watch::Sender<bool>) -> ExitCode {
+fn attend(dev: &Dev, reports: &mpsc::Receiver<Report>, end: &watch::Sender<bool>) -> ExitCode {
     let mut ready = vec![None; dev.members.len()];
     let mut shown = false;
     let mut code = ExitCode::SUCCESS;
-    while let Ok(word) = words.recv() {
-        match word {
-            Word::Ready(at, cluster) => {
+    while let Ok(report) = reports.recv() {
+        match report {
+            Report::Ready(at, cluster) => {
                 if let Some(ready) = ready.get_mut(at) {
                     *ready = Some(cluster);
                 }
@@ -111,11 +111,11 @@ fn attend(dev: &Dev, words: &mpsc::Receiver<Word>, end: &watch::Sender<bool>) ->
                     show(dev);
                 }
             }
-            Word::Refused(name, error) => {
+            Report::Refused(name, error) => {
                 code = refuse(&error.context(format!("member {name}")));
                 end.send_replace(true);
             }
-            Word::Ended => {}
+            Report::Ended => {}
         }
     }
     code
@@ -126,8 +126,8 @@ fn mixed(dev: &Dev, clusters: &[ClusterId]) -> anyhow::Error {
     let each = dev.members.iter().zip(clusters).map(|(member, cluster)| format!("{} of {cluster}", member.node.name));
     let each = each.collect::<Vec<_>>().join(", ");
     anyhow::anyhow!(
-        "the data directories belong to different clusters: {each}. Give each cluster a --data-dir of its own with the \
-         same --members as when it was made, or begin anew with --fresh"
+        "the data directories belong to different clusters: {each}. Choose another --data-dir, or delete the data \
+         with --fresh"
     )
 }
 
@@ -140,8 +140,8 @@ fn one_of(dev: &Dev, at: usize, member: &Resolved) -> Resolved {
     member
 }
 
-/// One member's thread: life after life.
-fn lives(at: usize, mut member: Resolved, stop: &watch::Receiver<bool>, tell: &mpsc::Sender<Word>) {
+/// Runs one member and restarts it after each failure.
+fn lives(at: usize, mut member: Resolved, stop: &watch::Receiver<bool>, tell: &mpsc::Sender<Report>) {
     let mut pause = PAUSE_MIN;
     let mut first = true;
     while !*stop.borrow() {
@@ -150,17 +150,17 @@ fn lives(at: usize, mut member: Resolved, stop: &watch::Receiver<bool>, tell: &m
         match end {
             End::Stopped => break,
             End::Removed => {
-                tracing::warn!(member = member.node.name, "removed from the cluster: it has ended, the others go on");
+                tracing::warn!(member = member.node.name, "member stopped because it was removed from the cluster");
                 break;
             }
             End::Refused(error) if first => {
-                let _gone = tell.send(Word::Refused(member.node.name.clone(), error));
+                let _gone = tell.send(Report::Refused(member.node.name.clone(), error));
                 break;
             }
             End::Damaged(_) => {
                 tracing::error!("{end}");
                 if let Err(error) = home::retire(&member) {
-                    tracing::error!(error = %format!("{error:#}"), "the damaged data cannot be set aside");
+                    tracing::error!(error = %format!("{error:#}"), "cannot move the damaged data aside");
                 }
             }
             End::Poisoned(_) | End::Panicked(_) | End::Refused(_) => tracing::error!("{end}"),
@@ -170,29 +170,29 @@ fn lives(at: usize, mut member: Resolved, stop: &watch::Receiver<bool>, tell: &m
         if began.elapsed() >= LONG_LIFE {
             pause = PAUSE_MIN;
         }
-        tracing::warn!(seconds = pause.as_secs(), "this member starts again from its disk after a pause");
+        tracing::warn!(seconds = pause.as_secs(), "restarting this member after a delay");
         if wait(stop, pause) {
             break;
         }
         pause = (pause * 2).min(PAUSE_MAX);
     }
-    let _gone = tell.send(Word::Ended);
+    let _gone = tell.send(Report::Ended);
 }
 
-/// One life on a runtime of its own. `None`: there is no runtime to be had.
-fn one_life(at: usize, member: &Resolved, stop: &watch::Receiver<bool>, tell: &mpsc::Sender<Word>) -> Option<End> {
+/// Runs the member once on a new runtime. Returns `None` if the runtime cannot be created.
+fn one_life(at: usize, member: &Resolved, stop: &watch::Receiver<bool>, tell: &mpsc::Sender<Report>) -> Option<End> {
     let name = format!("{}-io", member.node.name);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).thread_name(name).enable_all().build();
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => {
-            let _gone = tell.send(Word::Refused(member.node.name.clone(), error.into()));
+            let _gone = tell.send(Report::Refused(member.node.name.clone(), error.into()));
             return None;
         }
     };
     let tell = tell.clone();
     let ready = move |cluster| {
-        let _gone = tell.send(Word::Ready(at, cluster));
+        let _gone = tell.send(Report::Ready(at, cluster));
     };
     let end = runtime.block_on(live(member, stop.clone(), ready));
     runtime.shutdown_timeout(DROP_WITHIN);

@@ -122,8 +122,8 @@ fn a_directory_of_another_member_or_of_another_format_is_refused() {
 #[test]
 fn a_member_that_nobody_added_is_told_so() {
     let both = ["start", "--join", "127.0.0.1:1", "--initial-cluster", "m0=127.0.0.1:2380"];
-    refused(&both, &["--join", "--initial-cluster", "leave one of them out"]);
-    refused(&["start", "--peer-addr", "127.0.0.1:7", "--join", "127.0.0.1:7"], &["127.0.0.1:7", "run already"]);
+    refused(&both, &["--join", "--initial-cluster", "cannot be used together"]);
+    refused(&["start", "--peer-addr", "127.0.0.1:7", "--join", "127.0.0.1:7"], &["127.0.0.1:7", "running members"]);
     runtime().block_on(async {
         let cluster = Cluster::start(Server::Triune { disk: "real" });
         for endpoint in cluster.endpoints() {

@@ -59,6 +59,8 @@ impl PeerMetrics {
         page.counter("triune_peer_frames_sent", "Frames sent to peers", stats.frames_sent);
         page.counter("triune_peer_frames_received", "Frames received from peers", stats.frames_received);
         page.counter("triune_peer_connects", "Connections established to peers", stats.connects);
+        page.counter("triune_peer_sends_too_large", "Frames not sent because of their size", stats.sends_too_large);
+        page.counter("triune_peer_sends_queue_full", "Frames not sent because a queue was full", stats.sends_full);
 
         let (mut failures, mut round_trips) = (Vec::new(), Vec::new());
         for status in transport.peers() {

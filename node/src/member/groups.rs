@@ -7,10 +7,9 @@
 //!   (`reconcile`): learners come after group 0 has them, voters change before group 0 changes them.
 //! - **Spread**: a member that leads two more groups than another hands some over; a member that shuts down hands over
 //!   all. Nobody is told to: each looks at what it knows, and what all know is nearly equal.
-//!
-//! - **Fence**: before group 0 lets go of a disk, its leader sends a probe through every other group's log, which names
-//!   the index of group 0 at which the disk is to go ([`super::command::ProbeOp::table_index_min`]). A leader that has applied less of
-//!   group 0 changes nothing from there on, so none can count the disk as a voter again.
+//! - **Fence**: before group 0 removes a disk, its leader writes its applied index into every other group's log
+//!   ([`super::command::ProbeOp::table_index_min`]). A leader that has applied less of group 0 does not change the
+//!   configuration, so an outdated member table cannot make that disk a voter again.
 //!
 //! 1. Looked at only after something changed, and again every [`TEND_EVERY`] while something is left to do: a cluster
 //!    at rest has no timer here.

@@ -35,6 +35,8 @@ mod forward;
 #[cfg(test)]
 mod group_tests;
 mod groups;
+#[cfg(test)]
+mod leave_tests;
 mod light;
 mod maintenance;
 mod order;

@@ -79,6 +79,7 @@ pub(super) struct Cluster {
     pub(super) keep_entries: u64,
     /// How many groups members started from here on are told of.
     pub(super) groups: u32,
+    protocols: Protocols,
     next_request: u64,
     boots: u64,
 }
@@ -93,6 +94,16 @@ impl Cluster {
     }
 
     pub(super) fn with_groups(count: u64, groups: u32, limits: MemberLimits, keep_entries: u64) -> Self {
+        Self::with_protocols(count, groups, limits, keep_entries, Protocols::default())
+    }
+
+    pub(super) fn with_protocols(
+        count: u64,
+        groups: u32,
+        limits: MemberLimits,
+        keep_entries: u64,
+        protocols: Protocols,
+    ) -> Self {
         let formed: Vec<FormedMember> = (1..=count)
             .map(|n| FormedMember { name: format!("m{n}"), disk: NodeId(n * 10), peer_addr: format!("m{n}:2380") })
             .collect();
@@ -124,6 +135,7 @@ impl Cluster {
             limits,
             keep_entries,
             groups,
+            protocols,
             next_request: 0,
             boots: 0,
         };
@@ -201,7 +213,7 @@ impl Cluster {
             version: "0.1.0".into(),
             wall_ms: 1_700_000_000_000,
             limits: self.limits.clone(),
-            protocols: Protocols::default(),
+            protocols: self.protocols.clone(),
             groups: vec![GroupRecovered { replica, recovered, store: node.disk.store.clone() }],
             light: LightRecovered { count: self.groups, streams, store: light },
         };
@@ -234,11 +246,16 @@ impl Cluster {
     }
 
     fn link(&mut self, at: NodeId, peer: NodeId, up: bool) {
-        let session = LinkSession(self.boots);
+        let session = self.session(at, peer);
         let lane = triune_transport::Lane::Main;
         if let Some(n) = self.index_of(at) {
             self.step(n, MachineInput::Link { peer, lane, session, up });
         }
+    }
+
+    /// A link gets a new session whenever one of its ends starts.
+    fn session(&self, a: NodeId, b: NodeId) -> LinkSession {
+        LinkSession(self.nodes.iter().filter(|node| [a, b].contains(&node.id)).map(|node| node.boot).max().unwrap())
     }
 
     fn index_of(&self, id: NodeId) -> Option<usize> {
@@ -343,7 +360,7 @@ impl Cluster {
                     return true;
                 }
                 if let Some(n) = self.index_of(to) {
-                    self.step(n, MachineInput::Frame { from, session: LinkSession(1), channel, frame });
+                    self.step(n, MachineInput::Frame { from, session: self.session(from, to), channel, frame });
                 }
                 true
             }

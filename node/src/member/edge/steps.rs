@@ -1,22 +1,23 @@
-//! Steps of group 0's configuration, which its leader asks for until it is what the member table says.
+//! The leader of group 0 changes its configuration, one step at a time, until it matches the member table.
 //!
-//! A step that changes a voter waits until the other groups have changed accordingly:
+//! A step that changes a voter waits until a *survey* confirms that every other group has made the same change:
 //!
 //! ```text
-//! the groups seem to have changed ──▶ a probe through each group's log, twice ──▶ each says that it has ──▶ the step
-//!                                      ╰── the table or group 0's configuration changed meanwhile: again
+//! the local replicas show the change ──▶ probe each group's log, twice ──▶ all answers show the change ──▶ the step
+//!                                         ╰── starts over if the table or group 0's configuration changes
 //! ```
-//! 1. The configurations applied here may be old. That of a probe's answer is the one in force at the probe.
-//! 2. Behind the first probe no leader of the group acts on a member table older than the one the step follows from
-//!    (`ProbeOp::table_index_min`), so what the probes found stays so.
-//! 3. The second is proposed after the first was committed, thus after the change was: once it is committed too, a quorum
-//!    of the group's voters has the change on disk, and the disk that it left out can go.
+//! 1. The local replicas may lag. A probe returns the configuration in force at its own position in the log.
+//! 2. After the first probe, no leader of the group acts on a member table older than the one that requires the step
+//!    (`ProbeOp::table_index_min`), so the change is not reverted.
+//! 3. The first probe shows that the change is committed, and the second is proposed only after that. Once the second is
+//!    committed, a quorum of the new voters has the change on disk and no longer needs the disk that it left out.
+//! 4. A promotion or removal that needs unreachable members is withdrawn, so that its client gets an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost::Message as _;
-use triune_consensus::{AdminError, AdminOp, Configuration};
+use triune_consensus::{AdminError, AdminOp, ConfigChange, Configuration};
 use triune_transport::{GroupId, Nanos};
 
 use super::super::command::{MemberWithdraw, Op, Wish};
@@ -42,12 +43,12 @@ pub(super) struct Steps {
 /// The configurations of the other groups, asked for through their logs.
 #[derive(Debug)]
 struct Survey {
-    /// The member table and group 0's configuration at its begin.
+    /// The member table and group 0's configuration when the survey began.
     members: Arc<Vec<MemberRecord>>,
     config: Arc<Configuration>,
     /// Probes that were not answered yet.
     open: BTreeSet<u64>,
-    /// The answers of this pass.
+    /// The answers of both passes.
     found: Vec<Configuration>,
     is_second: bool,
 }
@@ -94,8 +95,8 @@ impl Edge {
         }
         let seems_done = |step: &Step| step.is_done_in(self.state.others.iter());
         let (mut steps, waiting): (Vec<_>, Vec<_>) = self.missing_steps().into_iter().partition(seems_done);
-        self.withdraw_refused(now, &steps);
-        // What is being withdrawn must not come to pass after that.
+        self.withdraw_refused(now, &steps, &waiting);
+        // A request that is being withdrawn must not take effect afterwards.
         let withdraws = self.owes(Duty::Withdraw);
         steps.retain(|step| !(withdraws && step.wish.is_some()));
         let changes_voters = steps.iter().any(Step::changes_voters);
@@ -112,13 +113,15 @@ impl Edge {
         }
         steps.retain(|step| surveyed || !step.changes_voters());
         if let Some(survey) = self.steps.survey.as_ref().filter(|_| surveyed) {
+            let count = steps.len();
             steps.retain(|step| step.is_done_in(survey.found.iter()));
-        }
-        if steps.is_empty() {
-            if surveyed {
-                // They had not changed after all, or not yet.
+            if steps.len() < count {
+                // The survey came too early for some step. Repeat it even if other steps remain: the replica may keep
+                // refusing those.
                 self.end_survey();
             }
+        }
+        if steps.is_empty() {
             return;
         }
         // One that is refused gives way to the next.
@@ -127,9 +130,17 @@ impl Edge {
         self.ask_admin(AdminWait::Reconcile { wish, at: now }, op, queues);
     }
 
-    /// Gives up what somebody waits for and the replica has refused for long.
-    fn withdraw_refused(&mut self, now: Nanos, steps: &[Step]) {
-        self.steps.refused_since.retain(|wish, _| steps.iter().any(|step| step.wish == Some(*wish)));
+    /// Withdraws a client's request that has been impossible for too long. `ready` steps go to the replica of group 0;
+    /// `waiting` steps are not yet done in the other groups.
+    fn withdraw_refused(&mut self, now: Nanos, ready: &[Step], waiting: &[Step]) {
+        // The leaders of the other groups do not report their refusals, so they are inferred from this member's links.
+        let blocked: Vec<_> =
+            waiting.iter().filter(|step| self.lacks_members(step)).filter_map(|step| step.wish).collect();
+        let refused_since = &mut self.steps.refused_since;
+        refused_since.retain(|wish, _| blocked.contains(wish) || ready.iter().any(|step| step.wish == Some(*wish)));
+        for wish in blocked {
+            refused_since.entry(wish).or_insert(now);
+        }
         let given_up = |(member, wish): (u64, Wish), since: Nanos| {
             let patience = if wish == Wish::Promote { PROMOTE_PATIENCE } else { self.config.election_max };
             (now >= since.after(patience)).then_some(MemberWithdraw { member, wish: wish.into() })
@@ -141,17 +152,31 @@ impl Edge {
         }
     }
 
-    /// Asks the other groups for their configurations; whether they have answered twice.
+    /// Whether the step promotes an unreachable learner, or leaves too few reachable voters for a quorum.
+    fn lacks_members(&self, step: &Step) -> bool {
+        let is_reachable = |node| node == self.config.node || self.links.contains(&node);
+        match step.change {
+            ConfigChange::Promote(node) => !is_reachable(node),
+            ConfigChange::Remove(node) => {
+                let mut rest = Configuration::clone(&self.state.config);
+                rest.voters.remove(&node)
+                    && !(rest.is_commit_quorum(is_reachable) && rest.is_election_quorum(is_reachable))
+            }
+            _ => false,
+        }
+    }
+
+    /// Starts or continues the survey. Returns whether every other group has answered twice.
     fn survey(&mut self, now: Nanos, queues: &mut Queues) -> bool {
         let is_current = |survey: &Survey| {
             Arc::ptr_eq(&survey.members, &self.state.members) && Arc::ptr_eq(&survey.config, &self.state.config)
         };
-        let is_second = match &self.steps.survey {
-            Some(survey) if !is_current(survey) => false,
+        let (is_second, found) = match &mut self.steps.survey {
+            Some(survey) if !is_current(survey) => (false, Vec::new()),
             Some(survey) if !survey.open.is_empty() => return false,
             Some(survey) if survey.is_second => return true,
-            Some(_) => true,
-            None => false,
+            Some(survey) => (true, std::mem::take(&mut survey.found)),
+            None => (false, Vec::new()),
         };
         self.end_survey();
         let (deadline, table_index_min) = (Nanos(u64::MAX), self.state.index);
@@ -163,7 +188,7 @@ impl Edge {
         }
         let (members, config) = (Arc::clone(&self.state.members), Arc::clone(&self.state.config));
         let done = open.is_empty();
-        self.steps.survey = Some(Survey { members, config, open, found: Vec::new(), is_second: is_second || done });
+        self.steps.survey = Some(Survey { members, config, open, found, is_second: is_second || done });
         done
     }
 
@@ -179,3 +204,76 @@ const BEHIND_PATIENCE: Nanos = Nanos::from_secs(10);
 /// How long a learner that is to be promoted by hand may be refused before the client that asked is told: long enough
 /// for a new leader to hear of it, short enough to be at once.
 const PROMOTE_PATIENCE: Nanos = Nanos::from_millis(200);
+
+#[cfg(test)]
+mod tests {
+    use triune_consensus::{Index, Role};
+    use triune_transport::NodeId;
+
+    use super::super::{EdgeConfig, MemberLimits, MemberUpdate, ToEdge, ToOrder};
+    use super::*;
+
+    fn voters(disks: &[u64]) -> Configuration {
+        Configuration::of(disks.iter().copied().map(NodeId))
+    }
+
+    /// The leader of five members with two groups. Its replica of group 1 already lacks the disks that are `leaving`.
+    fn leader(leaving: &[u64]) -> Edge {
+        let mut edge = Edge::new(EdgeConfig {
+            node: NodeId(1),
+            boot: 1,
+            first: Vec::new(),
+            groups: 2,
+            protocols: String::new(),
+            announce: MemberUpdate::default(),
+            limits: MemberLimits::default(),
+            election_min: Nanos::from_secs(1),
+            election_max: Nanos::from_secs(2),
+            seed: 1,
+        });
+        let record = |disk| {
+            let wish = if leaving.contains(&disk) { Wish::Remove } else { Wish::None };
+            MemberRecord { disk, member_id: disk, wish: wish.into(), ..MemberRecord::default() }
+        };
+        (edge.role.role, edge.state.proven) = (Role::Leader, true);
+        edge.state.members = Arc::new((1..=5).map(record).collect());
+        edge.state.config = Arc::new(voters(&[1, 2, 3, 4, 5]));
+        edge.state.others =
+            Arc::new([Configuration::of((1..=5).filter(|disk| !leaving.contains(disk)).map(NodeId))].into());
+        edge
+    }
+
+    /// One tick, in which group 1 answers probes with these voters and group 0 refuses any change. Returns the disk that
+    /// the leader tried to remove.
+    fn tick(edge: &mut Edge, group_1: &[u64]) -> Option<u64> {
+        let (now, mut queues, mut out) = (Nanos::ZERO, Queues::default(), Vec::new());
+        edge.reconcile(now, &mut queues);
+        for id in edge.probes.keys().copied().collect::<Vec<_>>() {
+            edge.step(now, ToEdge::Probed { id, index: Index(1), config: voters(group_1) }, &mut queues, &mut out);
+        }
+        let Some(ToOrder::Admin { id, op: AdminOp::Change { change: ConfigChange::Remove(disk), .. } }) =
+            queues.order.pop_back()
+        else {
+            return None;
+        };
+        edge.on_admin(id, &Err(AdminError::NoQuorum), &mut out);
+        Some(disk.0)
+    }
+
+    #[test]
+    fn a_voter_is_removed_only_if_both_probes_show_it_removed() {
+        let (old, new): (&[u64], &[u64]) = (&[1, 2, 3, 4, 5], &[1, 2, 3, 4]);
+        for (first, second, removed) in [(old, old, None), (new, old, None), (old, new, None), (new, new, Some(5))] {
+            let mut edge = leader(&[5]);
+            let ticks = [first, second, new].map(|answer| tick(&mut edge, answer));
+            assert_eq!(ticks, [None, None, removed], "{first:?}, then {second:?}");
+        }
+    }
+
+    #[test]
+    fn a_refused_step_does_not_block_one_that_the_survey_missed() {
+        let mut edge = leader(&[4, 5]);
+        assert_eq!([(); 3].map(|()| tick(&mut edge, &[1, 2, 3, 4])), [None, None, Some(5)]);
+        assert!((0..10).any(|_| tick(&mut edge, &[1, 2, 3]) == Some(4)));
+    }
+}

@@ -868,6 +868,7 @@ impl World {
         let mut left = rounds;
         let mut dry = 0;
         let mut idled = 0;
+        let now = self.nodes[n].local(self.now);
         while left > 0 && dry < 6 {
             left -= 1;
             let part = *self.rng.pick(&Part::ALL).expect("three");
@@ -875,7 +876,6 @@ impl World {
             if self.nodes[n].paused {
                 break;
             }
-            let now = self.nodes[n].local(self.now);
             let Some(member) = self.nodes[n].member.as_mut() else { return Ok(()) };
             let mut out = Vec::new();
             if idle {
@@ -892,7 +892,10 @@ impl World {
                 idled += 1;
                 dry = 0;
             }
-            self.execute(n, out)?;
+            // Most rounds have no effect, and this is the hottest loop of a search.
+            if !out.is_empty() {
+                self.execute(n, out)?;
+            }
         }
         self.check(n)?;
         if !to_the_end && !self.nodes[n].turn_planned {

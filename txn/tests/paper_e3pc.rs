@@ -486,3 +486,36 @@ fn chaos_never_mixes_and_always_ends() {
 fn seeds() -> u64 {
     std::env::var("SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(300)
 }
+
+/// The checkpoint code under test is shared by 3PC, E3PC and Paxos Commit.
+#[test]
+fn a_forgotten_heuristic_outcome_is_redone_after_a_checkpoint_and_a_crash() {
+    let mut world = World::<E3pc>::new([c(), p(1), p(2), p(3)], |at| {
+        let mut config = Config::new(at);
+        (config.limits.request_bytes_max, config.limits.held_bytes_max) = (32, 32);
+        config
+    });
+    (world.is_atomic, world.holds_flushes) = (false, true);
+    // Two transactions start a flush, which does not cover the third.
+    for seq in 1..=2 {
+        world.commit(request(txn(seq), 3));
+        world.run();
+    }
+    let txn = txn(3);
+    world.commit(request(txn, 3));
+    world.sync_all();
+    world.deliver(c(), p(1));
+    world.answer(p(1));
+    world.input(p(1), Input::Settle { txn, outcome: Outcome::Abort, by: "anna".into() });
+    world.run();
+    assert_eq!((world.outcome(p(1), txn), world.told(1, txn)), (Some(Outcome::Commit), Some(Outcome::Abort)));
+    world.input(p(1), Input::Forget { txn });
+    let records = world.records(p(1));
+    world.input(p(1), Input::Resource(ResourceAnswer::Flushed { is_done: true }));
+    world.sync(p(1));
+    assert!(world.records(p(1)) < records, "a checkpoint replaced the log");
+    world.crash(p(1));
+    world.ends.clear();
+    world.start(p(1));
+    assert_eq!(world.told(1, txn), Some(Outcome::Abort));
+}

@@ -59,6 +59,8 @@ pub(crate) struct World<P: Protocol> {
     pub(crate) crashed: BTreeSet<Address>,
     /// Whether a mixed outcome is an error.
     pub(crate) is_atomic: bool,
+    /// Resources do not answer a flush; the test does.
+    pub(crate) holds_flushes: bool,
     pub(crate) steps: usize,
 }
 
@@ -108,6 +110,7 @@ impl<P: Protocol> World<P> {
             cuts: BTreeSet::new(),
             crashed: BTreeSet::new(),
             is_atomic: true,
+            holds_flushes: false,
             steps: 0,
         };
         for address in addresses {
@@ -409,6 +412,7 @@ impl<P: Protocol> World<P> {
                 self.ends.entry((txn, at.node)).or_default().insert(outcome);
                 ResourceAnswer::Finished { txn, is_done: true }
             }
+            ResourceOp::Flush if self.holds_flushes => return,
             ResourceOp::Flush => ResourceAnswer::Flushed { is_done: true },
             op => panic!("unknown question {op:?}"),
         };

@@ -111,7 +111,7 @@ impl Model<Raft> for RaftModel {
 
     fn installed(&mut self, node: NodeId, mark: &SnapshotMark) -> Result<(), String> {
         let server = self.servers.entry(node).or_default();
-        // What is damaged stands on the disk until the next write, whatever that is for.
+        // A snapshot does not remove damaged entries from the log. The next write does, as the action `Mend`.
         if !server.mends() && mark.position.index > server.intact.index {
             server.intact = mark.position;
         }
@@ -284,4 +284,27 @@ impl RaftModel {
 /// The epoch of a log's entry at `index`.
 fn at(log: &[Epoch], index: Index) -> Option<Epoch> {
     usize::try_from(index.0).ok()?.checked_sub(1).and_then(|place| log.get(place)).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A follower had 8 entries, of which `intact` can be read. Its state machine installs a snapshot. Before the replica
+    /// learns of that, it truncates its log from `first`, in a term without a leader.
+    fn truncate_after_a_snapshot(intact: u64, first: u64) -> Result<Position, String> {
+        let (node, last, mut model) = (NodeId(1), Position::new(1, intact), RaftModel::default());
+        model.history.insert(Epoch(1), vec![Epoch(1); 10]);
+        model.servers.insert(node, Server { last, intact: last, durable: Position::new(1, 8), ..Server::default() });
+        model.installed(node, &SnapshotMark { position: Position::new(1, 10), ..SnapshotMark::default() })?;
+        let write = StreamBatch { truncate_from: Some(Index(first)), ..StreamBatch::default() };
+        model.append_entries(Epoch(2), &model.servers[&node], &[write])
+    }
+
+    #[test]
+    fn without_a_leader_only_damaged_entries_may_be_truncated_after_a_snapshot() {
+        assert_eq!(truncate_after_a_snapshot(4, 5), Ok(Position::new(1, 4)));
+        assert!(truncate_after_a_snapshot(4, 4).is_err(), "entry 4 is intact");
+        assert!(truncate_after_a_snapshot(8, 5).is_err(), "nothing is damaged");
+    }
 }

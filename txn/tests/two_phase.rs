@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
+mod hand;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -477,6 +479,36 @@ fn an_outcome_by_hand_is_carried_out_again_after_a_checkpoint() {
     world.step(me, Input::Resource(ResourceAnswer::Flushed { is_done: true }));
     world.restart(me);
     assert_eq!(world.at(1).done.get(&txn), Some(&Outcome::Abort));
+}
+
+/// An inquiry cancels work that has no vote yet. A crash may lose that refusal, and a late `Prepare` may then start the
+/// work again. This is safe because nobody learns of the refusal before it is durable.
+#[test]
+fn cancelled_work_is_prepared_again_only_if_its_refusal_was_never_sent() {
+    let (coordinator, me, txn) = (hand::c(), hand::p(1), hand::txn(1));
+    for is_synced in [false, true] {
+        let mut world = hand::World::<TwoPhase>::new([coordinator, me], Config::new);
+        world.commit(hand::request(txn, 1));
+        world.sync_all();
+        let prepare = world.wire.pop().unwrap();
+        world.arrive(prepare.clone());
+        world.input(
+            me,
+            Input::Message { from: coordinator, msg: Msg::Inquire { txn, presumption: Presumption::Abort } },
+        );
+        while world.answer(me) {}
+        assert_eq!(world.told(1, txn), Some(Outcome::Abort));
+        if is_synced {
+            world.sync(me);
+        }
+        assert_eq!(world.take(|letter| letter.from == me).len(), usize::from(is_synced));
+        world.crash(me);
+        world.ends.clear();
+        world.start(me);
+        world.arrive(prepare);
+        world.run();
+        assert_eq!(world.replies[&txn], [Ok(if is_synced { Outcome::Abort } else { Outcome::Commit })]);
+    }
 }
 
 #[test]

@@ -12,8 +12,8 @@ use super::op::{DeleteRangeOp, LeaseGrantOp, PutOp, RangeOp, Request, RequestOp,
 pub struct RequestLimits {
     /// Steps in one branch, and compares, of a transaction; nested ones have what the outer left. Default 128.
     pub txn_ops_max: usize,
-    /// Transactions in transactions. Each costs two levels of nesting in the log's encoding, which allows 100.
-    /// Default 32.
+    /// Levels of a nested transaction, the outermost included. Default 48. Do not raise it: each level is two nested
+    /// messages in the log, and the decoder bounds its stack by rejecting more than 100.
     pub txn_depth_max: usize,
     /// Shortest lease in seconds: 1.5 × the election timeout, rounded up, so that a lease outlives an election.
     /// Default 2.
@@ -22,7 +22,7 @@ pub struct RequestLimits {
 
 impl Default for RequestLimits {
     fn default() -> Self {
-        Self { txn_ops_max: 128, txn_depth_max: 32, lease_ttl_min_s: 2 }
+        Self { txn_ops_max: 128, txn_depth_max: 48, lease_ttl_min_s: 2 }
     }
 }
 
@@ -231,9 +231,9 @@ mod tests {
     #[test]
     fn nesting_is_bounded_below_what_the_encoding_carries() {
         let deep = |n: usize| (1..n).fold(txn(&[], &[]), |inner, _| txn(&[Request::Txn(inner).into()], &[]));
-        check(&deep(32), Ok(()));
-        check(&deep(33), Err(RequestError::TooManyOps { max: 96 }));
-        let encoded = prost::Message::encode_to_vec(&deep(32));
+        check(&deep(48), Ok(()));
+        check(&deep(49), Err(RequestError::TooManyOps { max: 80 }));
+        let encoded = prost::Message::encode_to_vec(&deep(48));
         assert!(<TxnOp as prost::Message>::decode(encoded.as_slice()).is_ok());
     }
 

@@ -122,6 +122,8 @@ pub(super) struct Edge {
     reads: BTreeMap<ReadId, Vec<Read>>,
     /// Reads that were not let through, to be asked for again.
     read_again: Vec<Read>,
+    /// Calls cancelled in this turn.
+    cancelled: BTreeSet<RequestId>,
     reads_waiting: usize,
 
     /// Begins elsewhere at each start: a late answer to a question of an earlier boot must name none of this one's.
@@ -176,6 +178,7 @@ impl Edge {
             read_batch: Vec::new(),
             reads: BTreeMap::new(),
             read_again: Vec::new(),
+            cancelled: BTreeSet::new(),
             reads_waiting: 0,
             next_ask: mix(config.seed) >> 1,
             leases: BTreeMap::new(),
@@ -258,7 +261,9 @@ impl Edge {
                 None => {}
             },
             ToEdge::GroupsLed(led) => self.groups_led = led,
-            ToEdge::Cancel(id) => self.on_cancel(id, queues),
+            ToEdge::Cancel(id) => {
+                self.cancelled.insert(id);
+            }
             ToEdge::Drain => {
                 self.draining = true;
                 queues.state.push_back(ToState::Drain);
@@ -269,6 +274,7 @@ impl Edge {
 
     /// The end of a turn: duties, then everything gathered goes out together.
     pub(super) fn idle(&mut self, now: Nanos, queues: &mut Queues, out: &mut Effects) {
+        self.drop_cancelled(queues);
         self.do_duties(now, queues, out);
         self.say_lonely(now, out);
         self.bid_farewell(now, out);
@@ -656,21 +662,25 @@ impl Edge {
         }
     }
 
-    fn on_cancel(&mut self, id: RequestId, queues: &mut Queues) {
-        for seq in self.window.find(|pending| pending.who == Who::Door(id)) {
+    /// Drops all calls cancelled in this turn in one pass. A client that disconnects may cancel thousands at once.
+    fn drop_cancelled(&mut self, queues: &mut Queues) {
+        if self.cancelled.is_empty() {
+            return;
+        }
+        let cancelled = std::mem::take(&mut self.cancelled);
+        for seq in self.window.find(|pending| matches!(pending.who, Who::Door(id) if cancelled.contains(&id))) {
             self.window.take(seq);
         }
-        let asker = Asker::Door(id);
         let mut gone = 0;
         for reads in self.reads.values_mut().chain([&mut self.read_batch, &mut self.read_again]) {
             let before = reads.len();
-            reads.retain(|read| read.asker != asker);
+            reads.retain(|read| !matches!(read.asker, Asker::Door(id) if cancelled.contains(&id)));
             gone += before - reads.len();
         }
         self.reads_waiting -= gone;
-        self.leases.retain(|_, wait| wait.id != id);
-        self.probes.retain(|_, wait| wait.id != Some(id));
-        queues.state.push_back(ToState::Cancel(id));
+        self.leases.retain(|_, wait| !cancelled.contains(&wait.id));
+        self.probes.retain(|_, wait| wait.id.is_none_or(|id| !cancelled.contains(&id)));
+        queues.state.extend(cancelled.into_iter().map(ToState::Cancel));
     }
 }
 

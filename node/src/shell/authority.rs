@@ -1,15 +1,17 @@
-//! Mends one habit of Go's etcd clients: given an endpoint with its scheme, they send `http://host:port` as HTTP/2's
-//! `:authority` (etcdctl 3.4 does for every URL of a member list). gRPC in Go takes it; the HTTP/2 of this process
-//! refuses the request as malformed, as RFC 9113 8.3.1 allows. So the value is replaced on its way in.
+//! Replaces an invalid HTTP/2 `:authority` before the HTTP/2 library sees it.
+//!
+//! etcd ignores the value, and its clients rely on that: etcdctl 3.4 sends `http://host:port`, and clientv3 3.5.0 sends
+//! `#initially=[host:port;…]`. The library rejects such requests as malformed, as RFC 9113 8.3.1 allows.
 //!
 //! Pure: bytes in, bytes out. A connection whose first request is well formed is never looked at again.
 //!
 //! 1. Nothing but the value of a literal `:authority` (HPACK static index 1) ever changes.
-//! 2. The replacement is shorter, so this end's header table never evicts an entry sooner than the client believes
+//! 2. The replacement is never longer, so this end's header table never evicts an entry sooner than the client believes
 //!    (RFC 7541 4.4), and an index into it names what the client means.
 //! 3. At most one HEADERS frame is held back; what cannot be understood passes unchanged, for HTTP/2 to judge.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use hyper::http::uri::Authority;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
@@ -19,7 +21,7 @@ const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 /// A larger HEADERS frame passes unseen. HTTP/2's default limit of a frame.
 const HEADERS_BYTES_MAX: usize = 16 << 10;
-/// What is put in the place of a URL.
+/// Replaces an invalid value of at least this length.
 const REPLACEMENT: &[u8] = b"localhost";
 
 /// The state of one connection.
@@ -157,7 +159,7 @@ fn bad_authority(block: &[u8]) -> Option<(usize, usize)> {
             at += string(block.get(at..)?)?.0;
         }
         let (taken, value, huffman) = string(block.get(at..)?)?;
-        if name == 1 && is_url(value, huffman) {
+        if name == 1 && needs_replacement(value, huffman) {
             return Some((at, taken));
         }
         at += taken;
@@ -188,28 +190,50 @@ fn string(bytes: &[u8]) -> Option<(usize, &[u8], bool)> {
     Some((taken + len, bytes.get(taken..taken.checked_add(len)?)?, huffman))
 }
 
-/// Whether the value begins with a scheme, as no authority does.
-fn is_url(value: &[u8], huffman: bool) -> bool {
-    if !huffman {
-        return value.starts_with(b"http://") || value.starts_with(b"https://");
-    }
-    let mut first = [0; 8];
-    let len = value.len().min(8);
-    if let (Some(to), Some(from)) = (first.get_mut(..len), value.get(..len)) {
-        to.copy_from_slice(from);
-    }
-    let bits = u64::from_be_bytes(first);
-    [(HTTP, HTTP_BITS), (HTTPS, HTTPS_BITS)].iter().any(|(code, len)| bits >> (64 - len) == *code)
+/// Whether the library's own parser rejects the value, and replacing it keeps invariant 2.
+fn needs_replacement(value: &[u8], huffman: bool) -> bool {
+    let text = if huffman { decode_huffman(value) } else { Some(value.to_vec()) };
+    text.is_some_and(|text| text.len() >= REPLACEMENT.len() && Authority::try_from(text).is_err())
 }
 
-/// `http://` in the code of RFC 7541 appendix B: h 100111, t 01001, t 01001, p 101011, : 1011100, / 011000, / 011000.
-#[expect(clippy::unusual_byte_groupings, reason = "one group a letter of the code")]
-const HTTP: u64 = 0b100111_01001_01001_101011_1011100_011000_011000;
-const HTTP_BITS: u32 = 41;
-/// `https://`: the same with s 01000 before the colon.
-#[expect(clippy::unusual_byte_groupings, reason = "one group a letter of the code")]
-const HTTPS: u64 = 0b100111_01001_01001_101011_01000_1011100_011000_011000;
-const HTTPS_BITS: u32 = 46;
+/// Decodes a string, or returns `None` if it has a symbol outside [`SYMBOLS_BY_CODE_BITS`].
+///
+/// The code is canonical: codes of one length are consecutive numbers, and longer codes follow them.
+fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
+    let mut text = Vec::new();
+    let (mut bits, mut rank) = (0, 0);
+    for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| (byte >> shift) & 1)) {
+        (bits, rank) = (bits + 1, rank * 2 + usize::from(bit));
+        let symbols = SYMBOLS_BY_CODE_BITS.get(bits)?;
+        if let Some(symbol) = symbols.get(rank) {
+            text.push(*symbol);
+            (bits, rank) = (0, 0);
+        } else {
+            rank -= symbols.len();
+        }
+    }
+    Some(text)
+}
+
+/// The symbols of RFC 7541 appendix B whose codes have at most 15 bits: all printable ASCII except the backslash.
+const SYMBOLS_BY_CODE_BITS: [&[u8]; 16] = [
+    b"",
+    b"",
+    b"",
+    b"",
+    b"",
+    b"012aceiost",
+    b" %-./3456789=A_bdfghlmnpru",
+    b":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz",
+    b"&*,;XZ",
+    b"",
+    b"!\"()?",
+    b"'+|",
+    b"#>",
+    b"\0$@[]~",
+    b"^}",
+    b"<`{",
+];
 
 #[cfg(test)]
 mod tests {
@@ -262,6 +286,23 @@ mod tests {
             assert_eq!(mended, conversation(&literal_raw("localhost")));
             assert!(!off, "the next request may say it again");
         }
+    }
+
+    #[test]
+    fn a_list_of_endpoints_is_replaced() {
+        for list in ["#initially=[127.0.0.1:2379;127.0.0.1:2479]", "10.0.0.1:2379,10.0.0.2:2379", "a:2379%2Cb:2379"] {
+            assert_eq!(mend(&conversation(&literal_raw(list))).0, conversation(&literal_raw("localhost")), "{list}");
+        }
+    }
+
+    #[test]
+    fn huffman_strings_decode_as_in_rfc_7541() {
+        let example = [0xf1, 0xe3, 0xc2, 0xe5, 0xf2, 0x3a, 0x6b, 0xa0, 0xab, 0x90, 0xf4, 0xff];
+        assert_eq!(decode_huffman(&example).unwrap(), b"www.example.com");
+        for (code, symbol) in [([0xff, 0xaf], b"#"), ([0xff, 0xdf], b"["), ([0xff, 0xfd], b"{")] {
+            assert_eq!(decode_huffman(&code).unwrap(), symbol);
+        }
+        assert_eq!(decode_huffman(&[0xff, 0xfe, 0x1f]), None, "a backslash");
     }
 
     #[test]

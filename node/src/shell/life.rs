@@ -236,11 +236,7 @@ impl Life {
             let routes = EtcdDoor::new(Arc::clone(&self.bridge), door).routes();
             let routes = Measured::new(pages::beside(routes, &exporter).prepare(), Arc::clone(&self.metrics));
             let (connections_max, closing) = (config.etcd.connections_max, self.closing.subscribe());
-            self.doors.spawn(async move {
-                if let Err(error) = listen::serve_grpc(listener, routes, connections_max, closing).await {
-                    tracing::error!(%error, "the etcd door failed");
-                }
-            });
+            self.doors.spawn(listen::serve_grpc(listener, routes, connections_max, closing));
         }
         let open = Arc::clone(&self.open);
         let admin =

@@ -1,8 +1,8 @@
-//! Accepting connections for the doors: a limit on their number, a time limit on their first words, an orderly end.
+//! Accepts connections for the doors, limits their number and shuts them down gracefully.
 //!
-//! 1. Beyond its limit a door closes a new connection at once; the others notice nothing.
-//! 2. A connection that has not said its first words within [`FIRST_WORDS`] is closed.
-//! 3. After the stop no connection is accepted; what is under way may end, for as long as the owner waits.
+//! 1. A connection beyond the limit is closed at once. Existing connections are not affected.
+//! 2. A connection that does not complete its handshake within [`HANDSHAKE_TIMEOUT`] is closed.
+//! 3. After the stop signal no connection is accepted. Running requests may finish until the owner drops the task.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::BytesMut;
-use futures_util::stream::{self, Stream};
+use futures_util::stream::{self, Stream, StreamExt as _};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -22,24 +22,20 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tonic::service::Routes;
-use tonic::transport::Server;
-use tonic::transport::server::Connected;
+use tracing::Instrument as _;
 
 use super::authority::Mender;
+use super::connection;
 use super::metrics::Measured;
 
-/// How long a new connection may take to say what every connection begins with.
-const FIRST_WORDS: Duration = Duration::from_secs(10);
+/// How long a new connection may take to send the HTTP/2 preface or the start of an HTTP/1 request.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// HTTP/2's preface and the header of the settings that follow it.
 const FIRST_BYTES: usize = 24 + 9;
 /// Bytes read at once while a connection's first request is looked at.
 const PIECE_BYTES: usize = 4 << 10;
 /// Pause after the system could give no connection (no file descriptors left), so that it is not asked in a loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// A silent client is asked whether it lives, as often as this.
-const KEEPALIVE: Duration = Duration::from_secs(30);
-/// And is dropped after so long without an answer.
-const KEEPALIVE_WITHIN: Duration = Duration::from_secs(20);
 /// Connections of the admin port; a scraper needs one.
 const ADMIN_CONNECTIONS_MAX: usize = 64;
 
@@ -54,24 +50,26 @@ pub(super) async fn bind(door: &str, addr: SocketAddr) -> anyhow::Result<TcpList
 }
 
 /// Serves gRPC, and HTTP/1 where the routes have pages, until `stop`, then until the last request has ended.
-///
-/// # Errors
-/// When serving fails as a whole, which no client can cause.
 pub(super) async fn serve_grpc(
     listener: TcpListener,
     routes: Measured<Routes>,
     connections_max: usize,
     mut stop: watch::Receiver<bool>,
-) -> Result<(), tonic::transport::Error> {
-    let stopped = async move {
-        let _owner_gone = stop.wait_for(|stop| *stop).await;
-    };
-    Server::builder()
-        .accept_http1(true)
-        .http2_keepalive_interval(Some(KEEPALIVE))
-        .http2_keepalive_timeout(Some(KEEPALIVE_WITHIN))
-        .serve_with_incoming_shutdown(routes, incoming(listener, connections_max), stopped)
-        .await
+) {
+    let mut incoming = Box::pin(incoming(listener, connections_max));
+    let mut connections = JoinSet::new();
+    loop {
+        let socket = tokio::select! {
+            _ = stop.wait_for(|stop| *stop) => break,
+            Some(_ended) = connections.join_next() => continue,
+            Some(socket) = incoming.next() => socket,
+        };
+        let span = tracing::debug_span!("client", addr = socket.stream.peer_addr().ok().map(tracing::field::display));
+        connections.spawn(connection::serve(socket, routes.clone(), stop.clone()).instrument(span));
+    }
+    // Close the port first, so that new clients are refused and try another member.
+    drop(incoming);
+    while connections.join_next().await.is_some() {}
 }
 
 /// Serves HTTP/1 until `stop`, then until the last answer is written.
@@ -89,7 +87,7 @@ pub(super) async fn serve_http(listener: TcpListener, router: axum::Router, mut 
         let mut stop = stop.clone();
         connections.spawn(async move {
             let mut http = hyper::server::conn::http1::Builder::new();
-            http.timer(TokioTimer::new()).header_read_timeout(FIRST_WORDS);
+            http.timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
             let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
             let mut stopping = false;
             loop {
@@ -124,26 +122,23 @@ async fn accept(listener: &TcpListener) -> TcpStream {
     }
 }
 
-fn incoming(
-    listener: TcpListener,
-    connections_max: usize,
-) -> impl Stream<Item = Result<DoorStream, io::Error>> + Send + 'static {
+fn incoming(listener: TcpListener, connections_max: usize) -> impl Stream<Item = DoorStream> + Send + 'static {
     let places = Arc::new(Semaphore::new(connections_max));
     stream::unfold((listener, places), async |(listener, places)| {
         loop {
             let stream = accept(&listener).await;
             match Arc::clone(&places).try_acquire_owned() {
-                Ok(place) => return Some((Ok(DoorStream::new(stream, place)), (listener, places))),
+                Ok(place) => return Some((DoorStream::new(stream, place), (listener, places))),
                 Err(_) => tracing::warn!("too many connections, one is closed"),
             }
         }
     })
 }
 
-/// A connection that must speak soon.
+/// A client's socket, with the handshake timeout and the repair of `:authority`.
 struct DoorStream {
     stream: TcpStream,
-    /// Bytes still to come before [`FIRST_WORDS`] is over; then 0.
+    /// Bytes still to come before [`HANDSHAKE_TIMEOUT`] is over; then 0.
     owed: usize,
     until: Pin<Box<Sleep>>,
     mender: Mender,
@@ -154,7 +149,7 @@ struct DoorStream {
 
 impl DoorStream {
     fn new(stream: TcpStream, place: OwnedSemaphorePermit) -> Self {
-        let until = Box::pin(sleep_until(Instant::now() + FIRST_WORDS));
+        let until = Box::pin(sleep_until(Instant::now() + HANDSHAKE_TIMEOUT));
         Self { stream, owed: FIRST_BYTES, until, mender: Mender::default(), ahead: BytesMut::new(), _place: place }
     }
 
@@ -173,12 +168,6 @@ impl DoorStream {
         buf.put_slice(&self.ahead.split_to(taken));
         Poll::Ready(Ok(()))
     }
-}
-
-impl Connected for DoorStream {
-    type ConnectInfo = ();
-
-    fn connect_info(&self) {}
 }
 
 impl AsyncRead for DoorStream {
@@ -249,7 +238,7 @@ mod tests {
             client.write_all(words).await.unwrap();
             // One byte more than was sent; what is held back to be mended counts as not begun.
             let mut heard = vec![0; words.len() + 1];
-            let more = tokio::time::timeout(FIRST_WORDS * 3, door.read_exact(&mut heard)).await;
+            let more = tokio::time::timeout(HANDSHAKE_TIMEOUT * 3, door.read_exact(&mut heard)).await;
             assert_eq!(more.is_ok_and(|read| read.is_err()), ended, "{} bytes", words.len());
         }
     }
@@ -260,16 +249,16 @@ mod tests {
         let addr = listener.local_addr().unwrap();
         let mut incoming = Box::pin(incoming(listener, 1));
         let _first = TcpStream::connect(addr).await.unwrap();
-        let taken = futures_util::StreamExt::next(&mut incoming).await.unwrap().unwrap();
+        let taken = incoming.next().await.unwrap();
         let mut second = TcpStream::connect(addr).await.unwrap();
         let closed = async { second.read(&mut [0; 1]).await };
         tokio::select! {
             read = closed => assert!(read.is_ok_and(|read| read == 0), "closed at once"),
-            _ = futures_util::StreamExt::next(&mut incoming) => panic!("there is no place for a second"),
+            _ = incoming.next() => panic!("there is no place for a second"),
         }
         drop(taken);
         let _third = TcpStream::connect(addr).await.unwrap();
-        assert!(futures_util::StreamExt::next(&mut incoming).await.unwrap().is_ok());
+        assert!(incoming.next().await.is_some());
     }
 
     #[tokio::test]

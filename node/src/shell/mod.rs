@@ -17,6 +17,7 @@
 pub mod admin;
 mod authority;
 mod care;
+mod connection;
 mod defrag;
 pub mod dev;
 mod dev_dirs;
@@ -27,6 +28,7 @@ mod listen;
 mod logs;
 mod meet;
 mod metrics;
+mod pacing;
 mod pages;
 mod port;
 pub mod recover;

@@ -1,0 +1,163 @@
+//! Serves one connection of the etcd port: gRPC over HTTP/2, and pages over HTTP/1.
+//!
+//! The HTTP/2 library closes a connection, with all its watches, when one of three counters passes a limit. Ordinary
+//! etcd clients reach the default limits. Each limit is therefore placed behind a bound that slows the client down:
+//!
+//! | the library counts                        | reached by                  | kept in bounds by                     |
+//! |-------------------------------------------|-----------------------------|---------------------------------------|
+//! | small messages that no call has read      | a burst of lease renewals   | flow control: [`STREAM_WINDOW_BYTES`] |
+//! | calls cancelled before they started       | many calls with one timeout | the [`Pacer`]'s slices                |
+//! | messages for calls that the server ended  | any long-lived connection   | the [`Pacer`]'s check of the output   |
+//!
+//! Deadlines (`grpc-timeout`) are enforced by the member, not here.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::service::{Service as _, service_fn};
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use hyper_util::service::TowerToHyperService;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+use tonic::body::Body;
+use tonic::codegen::{Service, StdError};
+
+use super::pacing::{Pacer, SLICE_BYTES};
+
+/// Serves until the client disconnects. After `stop` it accepts no new call and ends with the last running one.
+pub(super) async fn serve<T, S, B>(socket: T, routes: S, mut stop: watch::Receiver<bool>)
+where
+    T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    S: Service<Request<Body>, Response = Response<B>, Error: Into<StdError>, Future: Send> + Clone + Send + 'static,
+    B: hyper::body::Body<Data: Send, Error: Into<StdError>> + Send + 'static,
+{
+    let pacer = Arc::new(Pacer::default());
+    let (routes, calls) = (TowerToHyperService::new(routes), Arc::clone(&pacer));
+    let service = service_fn(move |request: Request<hyper::body::Incoming>| {
+        // An HTTP/1 request runs inside the connection's task, which must not wait for it.
+        let unstarted = (request.version() == hyper::Version::HTTP_2).then(|| calls.admit());
+        let response = routes.call(request.map(Body::new));
+        async move {
+            drop(unstarted);
+            response.await
+        }
+    });
+    let settings = settings();
+    let mut connection = pin!(settings.serve_connection(TokioIo::new(pacer.socket(socket)), service));
+    let serving = async {
+        tokio::select! {
+            result = connection.as_mut() => return result,
+            _ = stop.wait_for(|stop| *stop) => {}
+        }
+        connection.as_mut().graceful_shutdown();
+        connection.await
+    };
+    match pacer.drive(serving).await {
+        Ok(()) => tracing::debug!("client connection closed"),
+        Err(error) => tracing::debug!(?error, "client connection failed"),
+    }
+}
+
+fn settings() -> Builder<TokioExecutor> {
+    let mut builder = Builder::new(TokioExecutor::new());
+    // The timer enables the default time limit for reading request headers.
+    builder.http1().timer(TokioTimer::new());
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
+        .max_concurrent_streams(CALLS_MAX)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_pending_accept_reset_streams(EARLY_CANCELS_MAX)
+        // This counter never decreases, so any limit would eventually close a healthy connection.
+        .max_local_error_reset_streams(None);
+    builder
+}
+
+/// How long a client may be silent before it is pinged.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// Open calls of a connection. It exceeds the member's own limits, which give the client a clearer error.
+const CALLS_MAX: u32 = 1 << 17;
+/// Bytes that a client may send on one call ahead of the reader.
+const STREAM_WINDOW_BYTES: u32 = 512 << 10;
+/// Unread small messages of a connection. The smallest gRPC message has 5 bytes, so one call cannot reach this limit.
+const UNREAD_MESSAGES_MAX: u32 = STREAM_WINDOW_BYTES / 4;
+/// `h2` charges up to 256 bytes for an unread message against half of this window. `hyper` has no separate setting.
+const CONNECTION_WINDOW_BYTES: u32 = UNREAD_MESSAGES_MAX * 256 * 2;
+/// As many 13-byte `RST_STREAM` frames as fit into one slice and the unparsed rest of the previous one.
+const EARLY_CANCELS_MAX: usize = 2 * SLICE_BYTES / 13;
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use axum::routing::post;
+    use bytes::Bytes;
+    use h2::client::{ResponseFuture, SendRequest};
+    use tokio::io::{DuplexStream, duplex};
+    use tonic::service::Routes;
+
+    use super::*;
+
+    /// Returns a client and the server's end of its connection, which buffers everything the client sends.
+    async fn connect() -> (SendRequest<Bytes>, DuplexStream) {
+        let (near, far) = duplex(16 << 20);
+        let mut builder = h2::client::Builder::new();
+        let (client, connection) = builder.max_local_error_reset_streams(None).handshake(near).await.unwrap();
+        tokio::spawn(connection);
+        (client, far)
+    }
+
+    fn begin(client: &SendRequest<Bytes>, path: &str) -> ResponseFuture {
+        let request = Request::post(format!("http://localhost{path}")).body(()).unwrap();
+        client.clone().send_request(request, true).unwrap().0
+    }
+
+    /// The clock is virtual, so this returns when all other tasks are idle.
+    async fn settle() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+
+    async fn count(response: ResponseFuture) -> usize {
+        let body = response.await.unwrap().into_body().data().await.unwrap().unwrap();
+        str::from_utf8(&body).unwrap().parse().unwrap()
+    }
+
+    /// Delay is measured in calls served first, and memory in live tasks. Neither depends on the machine.
+    #[tokio::test(start_paused = true)]
+    async fn a_backlog_of_cancelled_calls_neither_accumulates_nor_delays_another_connection() {
+        const CALLS: usize = 20_000;
+        static STARTED: AtomicUsize = AtomicUsize::new(0);
+        static TASKS_MAX: AtomicUsize = AtomicUsize::new(0);
+        let wait = || async {
+            STARTED.fetch_add(1, Ordering::Relaxed);
+            TASKS_MAX.fetch_max(tokio::runtime::Handle::current().metrics().num_alive_tasks(), Ordering::Relaxed);
+            std::future::pending::<()>().await;
+        };
+        let started = || async { STARTED.load(Ordering::Relaxed).to_string() };
+        let routes = Routes::from(axum::Router::new().route("/wait", post(wait)).route("/started", post(started)));
+
+        let ((busy, busy_socket), (other, other_socket)) = (connect().await, connect().await);
+        for _ in 0..CALLS / 100 {
+            let _cancelled_on_drop: Vec<_> = (0..100).map(|_| begin(&busy, "/wait")).collect();
+            settle().await;
+        }
+        let bystander = begin(&other, "/started");
+        settle().await;
+        let (_running, stop) = watch::channel(false);
+        tokio::spawn(serve(busy_socket, routes.clone(), stop.clone()));
+        tokio::spawn(serve(other_socket, routes, stop));
+
+        let served_first = count(bystander).await;
+        assert!(served_first < CALLS / 8, "the other connection waited for {served_first} calls");
+        settle().await;
+        assert_eq!(count(begin(&busy, "/started")).await, CALLS);
+        assert!(TASKS_MAX.load(Ordering::Relaxed) < CALLS / 8, "{TASKS_MAX:?} tasks were alive at once");
+    }
+}

@@ -1035,8 +1035,9 @@ fn response_bytes(response: &mvcc::WatchResponse) -> usize {
 const RESPONSE_BYTES: usize = 64;
 /// What an event costs beside its keys and values.
 const EVENT_BYTES: usize = 64;
-/// Answers a stream may leave lying before it is ended: its client asks and does not listen.
-const CONTROL_MAX: usize = 10_000;
+/// Unsent control responses at which a stream is ended. The door stops reading from a client that does not read, so
+/// this is a last resort. It has room for a progress notice and a cancellation for each of a stream's 100,000 watches.
+const CONTROL_MAX: usize = 250_000;
 /// How often reads whose time is up are looked for.
 const SWEEP_EVERY: Nanos = Nanos::from_millis(100);
 /// Watches that catch up get this much less of a turn than reads. A put takes several turns and pays for each slice.

@@ -1,9 +1,11 @@
-//! The gRPC health service: serving while a linearizable read of nothing gets through.
+//! The gRPC health service. The member is serving while a linearizable read succeeds.
+//!
+//! As in etcd, the only known service name is the empty one, which means the whole server.
 
 use std::pin::Pin;
 use std::time::Duration;
 
-use futures_util::Stream;
+use futures_util::{Stream, StreamExt as _, stream};
 use tonic::{Request, Response, Status};
 use triune_transport::Nanos;
 
@@ -13,10 +15,10 @@ use crate::pb::health::health_check_response::ServingStatus;
 use crate::pb::health::health_server::Health;
 use crate::pb::health::{HealthCheckRequest, HealthCheckResponse};
 
-/// How long a check waits for the cluster before it says no.
+/// How long a check waits for the cluster before it reports `NOT_SERVING`.
 const CHECK_WITHIN: Nanos = Nanos::from_secs(2);
 
-/// How often a watcher of the health is looked after.
+/// How often the health is checked for a watcher.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 
 impl EtcdDoor {
@@ -31,22 +33,25 @@ impl EtcdDoor {
 #[tonic::async_trait]
 impl Health for EtcdDoor {
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
-        match request.into_inner().service.as_str() {
-            "" | "etcdserverpb.Health" | "etcdserverpb.KV" => {
-                Ok(Response::new(HealthCheckResponse { status: self.serving().await.into() }))
-            }
-            _ => Err(Status::not_found("unknown service")),
+        if !request.get_ref().service.is_empty() {
+            return Err(Status::not_found("unknown service"));
         }
+        Ok(Response::new(HealthCheckResponse { status: self.serving().await.into() }))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
 
-    async fn watch(&self, _: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        if !request.get_ref().service.is_empty() {
+            // The health protocol requires the call to stay open.
+            let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
+            return Ok(Response::new(Box::pin(stream::iter([Ok(unknown)]).chain(stream::pending()))));
+        }
         let state = (self.clone(), None);
-        let changes = futures_util::stream::unfold(state, |(door, told)| async move {
+        let changes = stream::unfold(state, |(door, reported)| async move {
             loop {
                 let now = door.serving().await;
-                if told != Some(now) {
+                if reported != Some(now) {
                     return Some((Ok(HealthCheckResponse { status: now.into() }), (door, Some(now))));
                 }
                 tokio::time::sleep(WATCH_EVERY).await;

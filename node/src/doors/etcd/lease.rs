@@ -1,12 +1,12 @@
 //! The Lease service.
 
-use std::pin::Pin;
-
-use futures_util::Stream;
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, TryFutureExt as _};
 use tonic::{Request, Response, Status, Streaming};
 use triune_txn::mvcc::{LeaseGrantOp, LeaseRevokeOp};
 
-use super::{EtcdDoor, Wish, header, mismatch};
+use super::streams::{self, Responder, Responses, retry_busy};
+use super::{EtcdDoor, Wish, decoding, header, mismatch};
 use crate::member::api::{Call, Reply};
 use crate::pb::etcdserverpb as pb;
 
@@ -38,26 +38,14 @@ impl pb::lease_server::Lease for EtcdDoor {
         }
     }
 
-    type LeaseKeepAliveStream = Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;
+    type LeaseKeepAliveStream = Responses<pb::LeaseKeepAliveResponse>;
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let wish = Wish { within: None, ..Wish::of(&request) };
-        let state = (self.clone(), request.into_inner());
-        // One renewal at a time, in order: the answers of a stream answer its requests.
-        let answers = futures_util::stream::try_unfold(state, move |(door, mut requests)| async move {
-            let Some(pb::LeaseKeepAliveRequest { id }) = requests.message().await? else { return Ok(None) };
-            match door.ask(&wish, Call::LeaseKeepAlive(id)).await? {
-                (h, Reply::LeaseKeepAlive { id, ttl }) => {
-                    let answer = pb::LeaseKeepAliveResponse { header: header(h), id, ttl };
-                    Ok(Some((answer, (door, requests))))
-                }
-                _ => Err(mismatch()),
-            }
-        });
-        Ok(Response::new(Box::pin(answers)))
+        let (door, needs_leader) = (self.clone(), Wish::of(&request).needs_leader);
+        Ok(Response::new(streams::spawn(BATCH_MAX, |out| door.keep_alive(request.into_inner(), needs_leader, out))))
     }
 
     async fn lease_time_to_live(
@@ -91,3 +79,45 @@ impl pb::lease_server::Lease for EtcdDoor {
         }
     }
 }
+
+impl EtcdDoor {
+    /// Answers renewals in order. Those that have already arrived go to the member together and share a round trip.
+    async fn keep_alive(
+        self,
+        requests: Streaming<pb::LeaseKeepAliveRequest>,
+        needs_leader: bool,
+        out: Responder<pb::LeaseKeepAliveResponse>,
+    ) -> Result<(), Status> {
+        let mut batches = requests.ready_chunks(BATCH_MAX);
+        while let Some(batch) = batches.next().await {
+            // The first renewal needs no permit, so a client with one lease never waits behind another client's burst.
+            let ahead = u32::try_from(batch.len() - 1).expect("a batch is small");
+            let permits = self.renewals_ahead.acquire_many(ahead).await.expect("the semaphore is never closed");
+            let responses = join_all(batch.into_iter().map(|request| self.renew(request, needs_leader))).await;
+            // A client that does not read must not hold permits.
+            drop(permits);
+            for response in responses {
+                out.send(response?).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn renew(
+        &self,
+        request: Result<pb::LeaseKeepAliveRequest, Status>,
+        needs_leader: bool,
+    ) -> Result<pb::LeaseKeepAliveResponse, Status> {
+        let id = request.map_err(decoding::translate)?.id;
+        let attempt = || self.bridge.call(Call::LeaseKeepAlive(id), None, needs_leader).map_err(|error| error.refusal);
+        match retry_busy(attempt).await? {
+            (h, Reply::LeaseKeepAlive { id, ttl }) => Ok(pb::LeaseKeepAliveResponse { header: header(h), id, ttl }),
+            _ => Err(mismatch()),
+        }
+    }
+}
+
+/// Renewals of one stream that wait in the member at the same time.
+const BATCH_MAX: usize = 256;
+/// Renewals read ahead on all streams. Those of five members fill half of the leader's 10,000 places for waiting calls.
+pub(super) const READ_AHEAD_MAX: usize = 4 * BATCH_MAX;

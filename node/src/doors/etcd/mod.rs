@@ -2,22 +2,27 @@
 
 mod cluster;
 mod convert;
+mod decoding;
 mod errors;
 mod health;
 mod kv;
 mod large;
 mod lease;
 mod maintenance;
+mod streams;
 mod watch;
 
 use std::sync::Arc;
+use std::time::Instant;
 
+use tokio::sync::Semaphore;
 use tonic::Request;
+use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use triune_transport::Nanos;
 
 use crate::doors::Bridge;
-use crate::member::api::{Call, Header, Reply};
+use crate::member::api::{Call, Header, Refusal, Reply};
 use crate::pb::etcdserverpb as pb;
 
 pub use errors::status_of;
@@ -50,12 +55,14 @@ impl Default for EtcdConfig {
 pub struct EtcdDoor {
     bridge: Arc<Bridge>,
     config: EtcdConfig,
+    /// One permit for each lease renewal that is read ahead, shared by all streams.
+    renewals_ahead: Arc<Semaphore>,
 }
 
 impl EtcdDoor {
     /// A door to the member behind `bridge`.
-    pub const fn new(bridge: Arc<Bridge>, config: EtcdConfig) -> Self {
-        Self { bridge, config }
+    pub fn new(bridge: Arc<Bridge>, config: EtcdConfig) -> Self {
+        Self { bridge, config, renewals_ahead: Arc::new(Semaphore::new(lease::READ_AHEAD_MAX)) }
     }
 
     /// All its services.
@@ -66,27 +73,67 @@ impl EtcdDoor {
         use pb::lease_server::LeaseServer;
         use pb::maintenance_server::MaintenanceServer;
         use pb::watch_server::WatchServer;
-        // As etcd: what is read may exceed the limit by the slack of its envelope; the member refuses beyond the limit.
-        let decode = self.config.request_bytes_max + (512 << 10);
-        let encode = usize::MAX;
-        let mut routes = Routes::builder();
-        routes
-            .add_service(large::LargeAnswers(
-                KvServer::new(self.clone()).max_decoding_message_size(decode).max_encoding_message_size(encode),
-            ))
-            .add_service(
-                WatchServer::new(self.clone()).max_decoding_message_size(decode).max_encoding_message_size(encode),
-            )
-            .add_service(LeaseServer::new(self.clone()))
-            .add_service(ClusterServer::new(self.clone()))
-            .add_service(MaintenanceServer::new(self.clone()))
-            .add_service(HealthServer::new(self.clone()));
-        routes.routes()
+        // As in etcd, gRPC accepts 512 KiB more than the limit, and the member rejects what lies in between.
+        let message_bytes_max = self.config.request_bytes_max + (512 << 10);
+        // The generated servers have the same methods but no common trait.
+        macro_rules! service {
+            ($server:ident) => {
+                decoding::Translated(
+                    $server::new(self.clone())
+                        .accept_compressed(CompressionEncoding::Gzip)
+                        .max_decoding_message_size(message_bytes_max),
+                )
+            };
+        }
+        Routes::new(large::LargeAnswers(service!(KvServer)))
+            .add_service(service!(WatchServer))
+            .add_service(service!(LeaseServer))
+            .add_service(service!(ClusterServer))
+            .add_service(service!(MaintenanceServer))
+            .add_service(service!(HealthServer))
     }
 
-    /// Asks the member, with what the request's metadata say about waiting.
+    /// Calls the member with the deadline and the leader requirement from the request's metadata.
+    ///
+    /// A timeout is `DEADLINE_EXCEEDED` if the client's own deadline has passed, or if a write found no leader. Other
+    /// timeouts are `UNAVAILABLE`. The outcome of a write is unknown in both cases.
     async fn ask(&self, wish: &Wish, call: Call) -> Result<(Header, Reply), tonic::Status> {
-        self.bridge.call(call, wish.within, wish.needs_leader).await.map_err(|e| status_of(&e.refusal))
+        let (writes, limit) = (is_write(&call), wish.within.map(|within| (Instant::now(), within)));
+        let refusal = match self.bridge.call(call, wish.within, wish.needs_leader).await {
+            Ok(answer) => return Ok(answer),
+            Err(error) => error.refusal,
+        };
+        if refusal == Refusal::TimedOut {
+            let expired = limit.is_some_and(|(start, within)| Nanos::from(start.elapsed()) >= within);
+            if expired || (writes && Box::pin(self.ping(true)).await == Err(Refusal::NoLeader)) {
+                return Err(tonic::Status::deadline_exceeded("context deadline exceeded"));
+            }
+        }
+        Err(status_of(&refusal))
+    }
+
+    /// Makes a cheap call that the member answers locally, after it has taken all earlier requests from its inbox.
+    async fn ping(&self, needs_leader: bool) -> Result<(), Refusal> {
+        let call = Call::MemberList { linearizable: false };
+        self.bridge.call(call, None, needs_leader).await.map(drop).map_err(|error| error.refusal)
+    }
+}
+
+/// Whether etcd sends this call through its log.
+fn is_write(call: &Call) -> bool {
+    match call {
+        Call::Txn { op, .. } => !op.is_read_only(),
+        Call::Put(_)
+        | Call::DeleteRange(_)
+        | Call::Compact(_)
+        | Call::LeaseGrant(_)
+        | Call::LeaseRevoke(_)
+        | Call::Alarm { .. }
+        | Call::MemberAdd { .. }
+        | Call::MemberRemove { .. }
+        | Call::MemberPromote { .. }
+        | Call::MemberUpdate { .. } => true,
+        _ => false,
     }
 }
 

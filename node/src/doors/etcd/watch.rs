@@ -1,92 +1,85 @@
-//! The Watch service: one task a stream, between the client's requests and the member's responses.
+//! The Watch service: one task for each stream relays the client's requests and the member's responses.
 //!
-//! The task holds no queue of its own: what the member sends is bounded by its credit, which the task gives back when
-//! the gRPC stream has taken the response, so a slow client slows nobody else.
+//! 1. The member sends responses against a credit, which the task returns when gRPC has taken them. A slow client
+//!    therefore delays only itself.
+//! 2. At most [`REQUESTS_AHEAD`] of a client's requests on one stream wait in the member's inbox.
+//! 3. Watches continue after the client closes its sending side, until the call is cancelled.
 
-use std::pin::Pin;
+use std::future::ready;
 
-use futures_util::Stream;
-use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
 use triune_txn::mvcc;
 
 use super::errors::status_of;
-use super::{EtcdDoor, Wish, convert, header};
+use super::streams::{self, Responder, Responses, retry_busy};
+use super::{EtcdDoor, Wish, convert, decoding, header};
 use crate::doors::{WatchItem, WatchStream};
 use crate::member::api::{Header, Refusal, WatchRequest};
 use crate::pb::etcdserverpb as pb;
 
 /// Responses handed to the gRPC stream and not yet taken by it.
 const RESPONSES_AHEAD: usize = 8;
-
-type Responses = Pin<Box<dyn Stream<Item = Result<pb::WatchResponse, Status>> + Send>>;
+/// Requests after which a stream waits for the member to catch up. The member takes this many in one turn.
+const REQUESTS_AHEAD: u64 = 1_024;
 
 #[tonic::async_trait]
 impl pb::watch_server::Watch for EtcdDoor {
-    type WatchStream = Responses;
+    type WatchStream = Responses<pb::WatchResponse>;
 
-    async fn watch(&self, request: Request<Streaming<pb::WatchRequest>>) -> Result<Response<Responses>, Status> {
-        let wish = Wish::of(&request);
-        let stream = self.bridge.watch(wish.needs_leader).map_err(|r| status_of(&r))?;
-        let (out, responses) = mpsc::channel(RESPONSES_AHEAD);
-        tokio::spawn(run(stream, request.into_inner(), out));
-        let responses = futures_util::stream::unfold(responses, |mut responses| async move {
-            responses.recv().await.map(|response| (response, responses))
-        });
-        Ok(Response::new(Box::pin(responses)))
+    async fn watch(
+        &self,
+        request: Request<Streaming<pb::WatchRequest>>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let needs_leader = Wish::of(&request).needs_leader;
+        let stream = retry_busy(|| ready(self.bridge.watch(needs_leader))).await?;
+        Ok(Response::new(streams::spawn(RESPONSES_AHEAD, |out| run(self.clone(), stream, request.into_inner(), out))))
     }
 }
 
-/// Runs one stream until either side ends it. Owned by the connection: it ends when the receiver of `out` is dropped.
+/// Relays in both directions until the stream fails.
 async fn run(
+    door: EtcdDoor,
     mut stream: WatchStream,
     mut requests: Streaming<pb::WatchRequest>,
-    out: mpsc::Sender<Result<pb::WatchResponse, Status>>,
-) {
+    out: Responder<pb::WatchResponse>,
+) -> Result<(), Status> {
+    let (mut half_closed, mut forwarded) = (false, 0_u64);
     loop {
         // Both branches are cancel safe: a message is taken whole or not at all.
         tokio::select! {
-            () = out.closed() => return,
-            request = requests.message() => match request {
-                Ok(Some(request)) => {
-                    if let Err(refusal) = say(&stream, request) {
-                        let _ = out.send(Err(status_of(&refusal))).await;
-                        return;
-                    }
+            request = requests.message(), if !half_closed => {
+                let request = request.map_err(decoding::translate)?;
+                half_closed = request.is_none();
+                let Some(request) = request.and_then(decode) else { continue };
+                retry_busy(|| ready(stream.say(request.clone()))).await?;
+                forwarded += 1;
+                // Counting responses would not work, because some requests have none.
+                if forwarded.is_multiple_of(REQUESTS_AHEAD) {
+                    // Any answer will do. A member that stops ends the stream itself.
+                    let _caught_up = retry_busy(|| door.ping(false)).await;
                 }
-                // The client has said all it will, or is gone; a closed half still gets its events, as in etcd the
-                // whole stream ends.
-                Ok(None) | Err(_) => return,
-            },
-            item = stream.next() => match item {
-                Some(WatchItem::Responses { header: h, responses, bytes }) => {
+            }
+            item = stream.next() => match item.unwrap_or(WatchItem::End(Refusal::Stopped)) {
+                WatchItem::Responses { header: h, responses, bytes } => {
                     for response in responses {
-                        if out.send(Ok(encode(h, response))).await.is_err() {
-                            return;
-                        }
+                        out.send(encode(h, response)).await?;
                     }
                     stream.taken(bytes).await;
                 }
-                Some(WatchItem::End(refusal)) => {
-                    let _ = out.send(Err(status_of(&refusal))).await;
-                    return;
-                }
-                None => {
-                    let _ = out.send(Err(status_of(&Refusal::Stopped))).await;
-                    return;
-                }
+                WatchItem::End(refusal) => return Err(status_of(&refusal)),
             },
         }
     }
 }
 
-fn say(stream: &WatchStream, request: pb::WatchRequest) -> Result<(), Refusal> {
+/// Returns `None` for an unknown kind of request, which etcd ignores too.
+fn decode(request: pb::WatchRequest) -> Option<WatchRequest> {
     use pb::watch_create_request::FilterType;
     use pb::watch_request::RequestUnion;
     match request.request_union {
         Some(RequestUnion::CreateRequest(r)) => {
             let filtered = |kind: FilterType| r.filters.contains(&i32::from(kind));
-            stream.say(WatchRequest::Create(mvcc::WatchCreate {
+            Some(WatchRequest::Create(mvcc::WatchCreate {
                 no_put: filtered(FilterType::Noput),
                 no_delete: filtered(FilterType::Nodelete),
                 key: r.key,
@@ -98,9 +91,9 @@ fn say(stream: &WatchStream, request: pb::WatchRequest) -> Result<(), Refusal> {
                 watch_id: r.watch_id,
             }))
         }
-        Some(RequestUnion::CancelRequest(r)) => stream.say(WatchRequest::Cancel { watch_id: r.watch_id }),
-        Some(RequestUnion::ProgressRequest(_)) => stream.say(WatchRequest::Progress),
-        None => Ok(()),
+        Some(RequestUnion::CancelRequest(r)) => Some(WatchRequest::Cancel { watch_id: r.watch_id }),
+        Some(RequestUnion::ProgressRequest(_)) => Some(WatchRequest::Progress),
+        None => None,
     }
 }
 

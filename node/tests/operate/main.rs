@@ -15,12 +15,14 @@ mod care;
 #[path = "../process/cluster.rs"]
 #[allow(dead_code, reason = "shared with the process tests, which use more of it")]
 mod cluster;
+mod connections;
 mod disks;
 mod election_logs;
 mod large_requests;
 mod member_add;
 mod monitoring;
 mod ranges;
+mod requests;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

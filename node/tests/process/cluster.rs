@@ -29,6 +29,7 @@ pub enum Server {
 /// Three members, each with a directory and two ports.
 pub struct Cluster {
     server: Server,
+    etcd_binary: PathBuf,
     extra: Vec<&'static str>,
     dir: PathBuf,
     members: Vec<Member>,
@@ -65,11 +66,21 @@ impl Cluster {
         cluster
     }
 
+    /// Starts three members of the etcd release that `.ci/install-etcd` builds.
+    #[allow(dead_code, reason = "shared with the client tests")]
+    pub fn start_current_etcd() -> Self {
+        let dir = std::env::var_os("TRIUNE_ETCD_DIR").expect("set TRIUNE_ETCD_DIR to the output of .ci/install-etcd");
+        let mut cluster = Self::prepare(Server::Etcd);
+        cluster.etcd_binary = Path::new(&dir).join("etcd");
+        (0..MEMBERS).for_each(|at| cluster.launch(at));
+        cluster
+    }
+
     /// Three members that do not run yet.
     pub fn prepare(server: Server) -> Self {
         let dir = scratch();
         let members = (0..MEMBERS).map(|_| Member::new()).collect();
-        Self { server, extra: Vec::new(), dir, members }
+        Self { server, etcd_binary: "etcd".into(), extra: Vec::new(), dir, members }
     }
 
     /// One more flag, or value of one, for every member started from now on.
@@ -241,7 +252,7 @@ impl Cluster {
                 (Command::new(env!("CARGO_BIN_EXE_triune")), flags)
             }
             Server::Etcd => (
-                Command::new("etcd"),
+                Command::new(&self.etcd_binary),
                 vec![
                     ("--listen-client-urls", format!("http://127.0.0.1:{client_port}")),
                     ("--advertise-client-urls", format!("http://127.0.0.1:{client_port}")),

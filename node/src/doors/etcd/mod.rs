@@ -187,7 +187,47 @@ pub(crate) const fn header(h: Header) -> Option<pb::ResponseHeader> {
 
 #[cfg(test)]
 mod tests {
+    use tonic::Code;
+
     use super::*;
+    use crate::doors::{Port, PortError};
+    use crate::member::api::{self, Output};
+
+    /// A member in which every call times out.
+    struct Stalled {
+        bridge: std::sync::Weak<Bridge>,
+        has_leader: bool,
+    }
+
+    impl Port for Stalled {
+        fn request(&self, request: api::Request) -> Result<(), PortError> {
+            if let api::Request::Call { id, needs_leader, .. } = request {
+                let result = Err(if needs_leader && !self.has_leader { Refusal::NoLeader } else { Refusal::TimedOut });
+                self.bridge.upgrade().unwrap().deliver(Output::Reply { id, header: Header::default(), result });
+            }
+            Ok(())
+        }
+
+        fn request_wait(&self, request: api::Request) -> Result<(), PortError> {
+            self.request(request)
+        }
+    }
+
+    #[tokio::test]
+    async fn a_timeout_is_deadline_exceeded_for_a_write_without_a_leader_and_at_the_clients_deadline() {
+        let put = || Call::Put(pb::PutRequest::default());
+        for (call, has_leader, within, code) in [
+            (put(), false, None, Code::DeadlineExceeded),
+            (put(), true, Some(Nanos::MAX), Code::Unavailable),
+            (Call::Leases, false, None, Code::Unavailable),
+            (Call::Leases, true, Some(Nanos::ZERO), Code::DeadlineExceeded),
+        ] {
+            let bridge = Arc::new(Bridge::new());
+            bridge.connect(Box::new(Stalled { bridge: Arc::downgrade(&bridge), has_leader }));
+            let door = EtcdDoor::new(bridge, EtcdConfig::default());
+            assert_eq!(door.ask(&Wish { within, needs_leader: false }, call).await.unwrap_err().code(), code);
+        }
+    }
 
     #[test]
     fn a_grpc_timeout_is_read_in_every_unit_and_nothing_else() {

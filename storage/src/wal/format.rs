@@ -73,6 +73,9 @@ pub(super) const FLAG_CHECKPOINT: u16 = 2;
 pub(super) const FLAG_CLEAN: u16 = 4;
 pub(super) const FLAG_DOUBT: u16 = 8;
 
+/// The largest index, batch number or boot number. A larger one is damage, so arithmetic on them cannot overflow.
+pub(super) const COUNTER_MAX: u64 = u64::MAX / 2;
+
 const SEGMENT_MAGIC: &[u8; 8] = b"TRIUNEWL";
 const BATCH_MAGIC: &[u8; 4] = b"TWB1";
 const COMMIT_MAGIC: &[u8; 4] = b"TWC1";
@@ -160,8 +163,8 @@ impl SegmentHeader {
         Some(Ok(Self {
             seq: u64_at(b, 16)?,
             salt: u64_at(b, 24)?,
-            size: u64_at(b, 32)?,
-            first_batch: u64_at(b, 40)?,
+            size: u64_at(b, 32).filter(|size| *size <= super::SEGMENT_BYTES_MAX)?,
+            first_batch: counter_at(b, 40)?,
             chain: u32_at(b, 48)?,
         }))
     }
@@ -206,9 +209,9 @@ impl BatchHeader {
         }
         let header = Self {
             flags: u16_at(b, 4)?,
-            seq: u64_at(b, 8)?,
-            watermark: u64_at(b, 16)?,
-            boot: u64_at(b, 24)?,
+            seq: counter_at(b, 8)?,
+            watermark: counter_at(b, 16)?,
+            boot: counter_at(b, 24)?,
             boot_first: u64_at(b, 32)?,
             first_segment: u64_at(b, 40)?,
             directory: u32_at(b, 48)?,
@@ -245,7 +248,8 @@ impl CommitFrame {
         if b.get(..4)? != COMMIT_MAGIC || salt.crc(b.get(..28)?) != u32_at(b, 28)? {
             return None;
         }
-        let frame = Self { crc: u32_at(b, 4)?, seq: u64_at(b, 8)?, watermark: u64_at(b, 16)?, total: u32_at(b, 24)? };
+        let frame =
+            Self { crc: u32_at(b, 4)?, seq: counter_at(b, 8)?, watermark: counter_at(b, 16)?, total: u32_at(b, 24)? };
         (frame.total as usize).is_multiple_of(BLOCK).then_some(frame)
     }
 }
@@ -364,7 +368,7 @@ impl WriteRecord {
             epoch: Epoch(u64_at(b, 24)?),
             reset: if flags & 1 == 0 { None } else { Some(position_at(b, 32)?) },
             truncate_from: if flags & 2 == 0 { None } else { Some(Index(u64_at(b, 48)?)) },
-            first: Index(u64_at(b, 56)?),
+            first: Index(counter_at(b, 56)?),
             entries: u32_at(b, 64)?,
             state: if flags & 4 == 0 { None } else { Some(piece_at(b, 72)?) },
             count: u32_at(b, 84)?,
@@ -379,7 +383,7 @@ impl<'a> EntryRecord<'a> {
             return None;
         }
         Some(Self {
-            index: Index(u64_at(b, 16)?),
+            index: Index(counter_at(b, 16)?),
             epoch: Epoch(u64_at(b, 24)?),
             data: u32_at(b, 32)?,
             head_len: u32_at(b, 36)?,
@@ -542,8 +546,12 @@ fn u64_at(b: &[u8], at: usize) -> Option<u64> {
     array_at(b, at).map(u64::from_le_bytes)
 }
 
+fn counter_at(b: &[u8], at: usize) -> Option<u64> {
+    u64_at(b, at).filter(|counter| *counter <= COUNTER_MAX)
+}
+
 fn position_at(b: &[u8], at: usize) -> Option<Position> {
-    Some(Position::new(u64_at(b, at)?, u64_at(b, at + 8)?))
+    Some(Position::new(u64_at(b, at)?, counter_at(b, at + 8)?))
 }
 
 fn piece_at(b: &[u8], at: usize) -> Option<Piece> {

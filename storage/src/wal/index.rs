@@ -3,13 +3,13 @@
 //! ```text
 //! base                                           last
 //!  ├──────────────┼──────────────────────────────┤
-//!  released       slots[0] … slots[n-1]            n = last - base
+//!  released       slots and holes
 //! ```
 //!
-//! 1. `slots[i]` is entry `base + 1 + i`.
-//! 2. Segments never fall along `slots` (holes aside), so the first one tells
-//!    which segments a stream still needs.
-//! 3. `runs` covers exactly the slots that are no holes.
+//! 1. Each index in `base + 1 ..= last` has a slot or lies in a hole. Both are in index order.
+//! 2. Segments never decrease along `slots`, so the first slot names the oldest segment that the stream needs.
+//! 3. `runs` covers exactly the indexes that have a slot.
+//! 4. Holes are stored as ranges that do not touch. Their length comes from the disk, so it must not cost memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -38,24 +38,19 @@ pub(super) struct Slot {
     pub(super) sections: u16,
 }
 
-impl Slot {
-    pub(super) const HOLE: Self = Self { segment: u32::MAX, record: 0, data: 0, len: 0, sections: 0 };
-
-    pub(super) fn is_hole(&self) -> bool {
-        self.segment == u32::MAX
-    }
-}
-
 #[derive(Clone, Debug, Default)]
 pub(super) struct StreamLog {
     pub(super) base: Position,
     slots: VecDeque<Slot>,
     runs: VecDeque<Run>,
+    holes: Vec<Hole>,
+    /// The number of indexes in `holes`.
+    hole_count: u64,
 }
 
 impl StreamLog {
     pub(super) fn last_index(&self) -> Index {
-        Index(self.base.index.0 + self.slots.len() as u64)
+        Index(self.base.index.0 + self.slots.len() as u64 + self.hole_count)
     }
 
     /// The last entry's position; its epoch is the last known one if it is a hole.
@@ -64,21 +59,35 @@ impl StreamLog {
         Position { epoch, index: self.last_index() }
     }
 
+    /// The slot of an intact entry.
     pub(super) fn slot(&self, index: Index) -> Option<&Slot> {
-        let i = index.0.checked_sub(self.base.index.0 + 1)?;
-        self.slots.get(usize::try_from(i).ok()?)
+        self.slots_from(index).next().filter(|_| index > self.base.index)
     }
 
+    /// The slots from `index` up to the next hole.
     pub(super) fn slots_from(&self, index: Index) -> impl Iterator<Item = &Slot> {
-        let skip = index.0.saturating_sub(self.base.index.0 + 1);
-        self.slots.iter().skip(usize::try_from(skip).unwrap_or(usize::MAX))
+        let next_hole = self.holes.iter().find(|hole| hole.last >= index);
+        let end = next_hole.map_or(self.slots.len(), |hole| self.slots_upto(hole.first));
+        self.slots.range(self.slots_upto(index.prev())..end)
+    }
+
+    /// The number of slots at or below `index`.
+    fn slots_upto(&self, index: Index) -> usize {
+        let index = index.clamp(self.base.index, self.last_index());
+        (index.0 - self.base.index.0 - self.lost_upto(index)) as usize
+    }
+
+    /// The number of indexes at or below `index` that lie in holes.
+    fn lost_upto(&self, index: Index) -> u64 {
+        let begun = self.holes.iter().take_while(|hole| hole.first <= index);
+        begun.map(|hole| hole.last.min(index).0 - hole.first.0 + 1).sum()
     }
 
     pub(super) fn runs(&self) -> impl Iterator<Item = Run> + '_ {
         self.runs.iter().copied()
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn intact_count(&self) -> usize {
         self.slots.len()
     }
 
@@ -93,13 +102,27 @@ impl StreamLog {
 
     /// Marks everything behind the last entry up to `upto` as existing and lost.
     pub(super) fn push_holes(&mut self, upto: Index) {
-        let n = upto.0.saturating_sub(self.last_index().0);
-        self.slots.extend((0..n).map(|_| Slot::HOLE));
+        let last = self.last_index();
+        if upto <= last {
+            return;
+        }
+        self.hole_count += upto.0 - last.0;
+        match self.holes.last_mut() {
+            Some(hole) if hole.last == last => hole.last = upto,
+            _ => self.holes.push(Hole { first: last.next(), last: upto }),
+        }
     }
 
     pub(super) fn truncate_from(&mut self, index: Index) {
-        let keep = index.0.saturating_sub(self.base.index.0 + 1);
-        self.slots.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
+        if index > self.last_index() {
+            return;
+        }
+        self.slots.truncate(self.slots_upto(index.prev()));
+        self.hole_count = self.lost_upto(index.prev());
+        self.holes.retain(|hole| hole.first < index);
+        if let Some(hole) = self.holes.last_mut() {
+            hole.last = hole.last.min(index.prev());
+        }
         while let Some(run) = self.runs.back_mut() {
             if run.last < index {
                 break;
@@ -113,9 +136,7 @@ impl StreamLog {
     }
 
     pub(super) fn reset(&mut self, base: Position) {
-        self.base = base;
-        self.slots.clear();
-        self.runs.clear();
+        *self = Self { base, ..Self::default() };
     }
 
     /// Moves the base up; all up to it is forgotten.
@@ -123,9 +144,12 @@ impl StreamLog {
         if base.index <= self.base.index {
             return;
         }
-        let gone = base.index.0 - self.base.index.0;
-        let gone = usize::try_from(gone).unwrap_or(usize::MAX).min(self.slots.len());
-        self.slots.drain(..gone);
+        self.slots.drain(..self.slots_upto(base.index));
+        self.hole_count -= self.lost_upto(base.index);
+        self.holes.retain(|hole| hole.last > base.index);
+        if let Some(hole) = self.holes.first_mut() {
+            hole.first = hole.first.max(base.index.next());
+        }
         self.base = base;
         while let Some(run) = self.runs.front_mut() {
             if run.first > base.index {
@@ -146,24 +170,16 @@ impl StreamLog {
     }
 
     pub(super) fn holes(&self) -> Vec<Hole> {
-        let mut holes: Vec<Hole> = Vec::new();
-        for (i, _) in self.slots.iter().enumerate().filter(|(_, slot)| slot.is_hole()) {
-            let index = Index(self.base.index.0 + 1 + i as u64);
-            match holes.last_mut() {
-                Some(hole) if hole.last.next() == index => hole.last = index,
-                _ => holes.push(Hole { first: index, last: index }),
-            }
-        }
-        holes
+        self.holes.clone()
     }
 
     pub(super) fn hole_count(&self) -> u64 {
-        self.slots.iter().filter(|slot| slot.is_hole()).count() as u64
+        self.hole_count
     }
 
     /// The oldest segment that holds a live entry.
     pub(super) fn first_segment(&self) -> Option<u64> {
-        self.slots.iter().find(|slot| !slot.is_hole()).map(|slot| u64::from(slot.segment))
+        self.slots.front().map(|slot| u64::from(slot.segment))
     }
 }
 
@@ -203,5 +219,39 @@ mod tests {
         assert_eq!(log.last(), Position::new(5, 8));
         log.truncate_from(Index(1));
         assert_eq!((log.last(), log.runs().count()), (Position::new(1, 2), 0));
+    }
+
+    #[test]
+    fn holes_agree_with_one_element_per_index_after_any_five_operations() {
+        for script in 0..7_u32.pow(5) {
+            let (mut log, mut model, mut base) = (StreamLog::default(), Vec::new(), 0);
+            for step in 0..5 {
+                let last = base + model.len() as u64;
+                match u64::from(script / 7_u32.pow(step) % 7) {
+                    0 => {
+                        log.push(Epoch(1), slot(step));
+                        model.push(Some(slot(step)));
+                    }
+                    n @ (1 | 2) => {
+                        log.push_holes(Index(last + n));
+                        model.extend((0..n).map(|_| None));
+                    }
+                    op @ (3 | 4) => {
+                        log.truncate_from(Index((last + 1).saturating_sub(op - 2)));
+                        model.truncate(model.len().saturating_sub(op as usize - 2));
+                    }
+                    op => {
+                        base += op - 4;
+                        log.release(Position::new(1, base));
+                        model.drain(..model.len().min(op as usize - 4));
+                    }
+                }
+            }
+            assert_eq!(log.last_index(), Index(base + model.len() as u64), "script {script}");
+            for at in 0..=model.len() {
+                let intact = model[at..].iter().map_while(Option::as_ref);
+                assert!(log.slots_from(Index(base + 1 + at as u64)).eq(intact), "script {script}");
+            }
+        }
     }
 }

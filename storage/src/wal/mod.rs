@@ -382,6 +382,9 @@ impl Wal {
                 }
                 last = got;
             }
+            if last.0 > format::COUNTER_MAX {
+                return Err(WalError::IndexTooLarge { stream, index: last });
+            }
             self.places.insert(stream, (base, last));
         }
         Ok(())

@@ -122,7 +122,7 @@ impl WalReader {
         for slot in log.slots_from(index) {
             bytes += slot.len as usize;
             let full = bytes > bytes_max && index != *range.start();
-            if index > *range.end() || slot.is_hole() || full {
+            if index > *range.end() || full {
                 break;
             }
             match spans.last_mut() {
@@ -178,7 +178,11 @@ impl Span {
         let (Some(first), Some(last)) = (self.slots.first(), self.slots.last()) else { return Ok(()) };
         let records_len = (last.record - first.record) as usize + entry_record_len(last.sections.into());
         let payload_len = (last.data - first.data) as usize + last.len as usize;
-        let between = (first.data - first.record) as usize;
+        let between = first.data.saturating_sub(first.record) as usize;
+        if between < records_len {
+            // The writer puts a batch's payload after its records.
+            return Err(ReadError::Faulty { stream, index: self.first });
+        }
         let (records, payload) = if between <= records_len + GAP_BYTES_MAX {
             let all = read_exact(&self.segment, first.record, between + payload_len, stream, self.first)?;
             (all.slice(..records_len), all.slice(between..))
@@ -202,8 +206,10 @@ fn live_slot(shared: &LogIndex, stream: StreamId, index: Index) -> Result<&Slot,
         return Err(ReadError::Released { stream, base: log.base });
     }
     let last = StreamLog::last_index(log);
-    let slot = log.slot(index).ok_or(ReadError::Absent { stream, index, last })?;
-    if slot.is_hole() { Err(ReadError::Faulty { stream, index }) } else { Ok(slot) }
+    if index > last {
+        return Err(ReadError::Absent { stream, index, last });
+    }
+    log.slot(index).ok_or(ReadError::Faulty { stream, index })
 }
 
 fn segment_of(shared: &LogIndex, stream: StreamId, index: Index, slot: &Slot) -> Result<Arc<Segment>, ReadError> {

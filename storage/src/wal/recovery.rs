@@ -279,7 +279,7 @@ impl Replay {
     /// A proven batch with an intact header and damage elsewhere: what is intact alone is kept.
     fn salvage_batch(&mut self, segment: &Segment, bytes: &[u8], at: usize, header: &BatchHeader) -> usize {
         let end = at + header.total as usize;
-        *self.faulty_in.entry(segment.seq).or_default() += 1;
+        self.count_faulty(segment.seq, 1);
         self.note(header);
         self.clean = false;
         let directory = at + BATCH_HEADER..at + BATCH_HEADER + header.directory as usize;
@@ -296,9 +296,14 @@ impl Replay {
     /// Batches existed and are lost, and nobody knows whose writes they held.
     fn lose(&mut self, segment: u64, batches: u64) {
         tracing::warn!(segment, batches, "log batches are faulty");
-        *self.faulty_in.entry(segment).or_default() += batches;
+        self.count_faulty(segment, batches);
         self.clean = false;
         self.suspect_all();
+    }
+
+    fn count_faulty(&mut self, segment: u64, batches: u64) {
+        let count = self.faulty_in.entry(segment).or_default();
+        *count = count.saturating_add(batches);
     }
 
     fn suspect_all(&mut self) {
@@ -331,9 +336,11 @@ impl Replay {
     fn apply(&mut self, segment: &Segment, bytes: &[u8], range: Range<usize>, tags: &Range<u64>) -> bool {
         let mut at = range.start;
         let mut whole = true;
-        while at < range.end {
+        // The range can come from a header that claims more bytes than the file has.
+        while at < range.end.min(bytes.len()) {
             let record = bytes.get(at..range.end).and_then(|b| Record::decode(b, segment.salt));
-            let ours = record.filter(|r| u64::from(r.tag.wrapping_sub(tags.start as u32 + 1)) < tags.end - tags.start);
+            let ours =
+                record.filter(|r| u64::from(r.tag.wrapping_sub((tags.start + 1) as u32)) < tags.end - tags.start);
             if let Some(record) = ours {
                 self.on_record(segment, bytes, at, &record);
                 at += record.len;
@@ -380,13 +387,13 @@ impl Replay {
     /// What to tell the embedder.
     pub(super) fn recovered(&self) -> Recovered {
         let mut verdicts = self.verdicts;
-        verdicts.batches_faulty = self.faulty_in.range(self.first_segment..).map(|(_, n)| n).sum();
+        verdicts.batches_faulty =
+            self.faulty_in.range(self.first_segment..).fold(0, |sum, (_, n)| n.saturating_add(sum));
         let streams: BTreeMap<StreamId, RecoveredStream> =
             self.streams.iter().map(|(id, stream)| (*id, stream.recovered())).collect();
         for stream in self.streams.values() {
-            let lost = stream.log.hole_count();
-            verdicts.entries_faulty += lost;
-            verdicts.entries_ok += stream.log.len() as u64 - lost;
+            verdicts.entries_faulty = verdicts.entries_faulty.saturating_add(stream.log.hole_count());
+            verdicts.entries_ok += stream.log.intact_count() as u64;
         }
         let clean = self.clean && verdicts.batches_faulty == 0;
         Recovered { streams, doubt: self.doubt, verdicts, clean, boot: self.boot + 1 }

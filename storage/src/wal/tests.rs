@@ -695,3 +695,15 @@ fn garbage_in_place_of_a_segment_is_faulty_not_fatal() {
         assert_eq!(again.is_faulty(), recovered.is_faulty(), "seed {seed}");
     }
 }
+
+#[test]
+fn the_writer_accepts_exactly_the_indexes_that_recovery_accepts() {
+    let disk = Arc::new(MemDisk::new());
+    let open = || Wal::open(disk.clone(), "wal", WalConfig { segment_bytes: 8 << 10, ..WalConfig::default() }).unwrap();
+    let reset = |index| [StreamBatch { reset: Some(Position::new(1, index)), ..StreamBatch::default() }];
+    let (mut wal, _) = open();
+    wal.append(&reset(format::COUNTER_MAX)).unwrap();
+    assert!(matches!(wal.append(&reset(format::COUNTER_MAX + 1)), Err(WalError::IndexTooLarge { .. })));
+    wal.close().unwrap();
+    assert_eq!(open().1.streams[&StreamId(0)].base.index, Index(format::COUNTER_MAX));
+}

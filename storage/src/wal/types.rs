@@ -173,6 +173,14 @@ pub enum WalError {
         /// The limit.
         bytes_max: u64,
     },
+    /// The batch ends at an index of 2^63 or more, which recovery treats as damage. Nothing was written; do not retry.
+    #[error("wal: {stream:?}: index {index:?} is too large")]
+    IndexTooLarge {
+        /// The stream that the batch was for.
+        stream: StreamId,
+        /// The batch's last index.
+        index: Index,
+    },
     /// Entries do not follow what the stream holds. Nothing was written: the caller has lost its place.
     #[error("wal: {stream:?}: expected entry {expected:?}, got {got:?}")]
     Gap {

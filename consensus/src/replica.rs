@@ -835,7 +835,8 @@ fn decode_saved(mut saved: Bytes) -> Option<(SnapshotMark, Bytes)> {
         return None;
     }
     let config: Configuration = ConfigEntry::decode(saved.split_to(config_len)).ok()?.config;
-    let intact = crc32c::crc32c(&saved) == crc;
+    // The same bound as on the wire, so that counting on from the position cannot overflow.
+    let intact = crc32c::crc32c(&saved) == crc && position.epoch.0.max(position.index.0) <= u64::MAX / 2;
     intact.then_some((SnapshotMark { position, config, config_index }, saved))
 }
 

@@ -105,6 +105,9 @@ impl Configuration {
             if n == 0 {
                 counted = count & QUORUMS_FOLLOW != 0;
                 count &= !QUORUMS_FOLLOW;
+            } else if count & QUORUMS_FOLLOW != 0 {
+                // `put` could not encode so many members again.
+                return Err(WireError::Malformed { field: "configuration" });
             }
             let count = usize::from(count);
             if bytes.len() < count * 8 {

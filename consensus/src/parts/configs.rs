@@ -72,6 +72,15 @@ impl ConfigStack {
         discarded
     }
 
+    /// [`Self::truncate_from`] for recovery: the stack comes from the disk, so a contradiction is an error.
+    pub(crate) fn truncate_damaged(&mut self, first: Index) -> Result<(), RecoverError> {
+        if self.oldest().0 >= first {
+            return Err(RecoverError::Inconsistent("no configuration precedes the damaged entries"));
+        }
+        self.truncate_from(first);
+        Ok(())
+    }
+
     /// Forgets what no truncation can bring back: all older than the one in force at `base`.
     pub(crate) fn release(&mut self, base: Index) {
         let keep = self.0.partition_point(|(at, _)| *at <= base).saturating_sub(1);

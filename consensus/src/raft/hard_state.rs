@@ -59,7 +59,7 @@ impl HardState {
         if ![1, VERSION, VERSION_MENDING].contains(&version) {
             return Err(WireError::Malformed { field: "hard state version" });
         }
-        let term = Epoch(cursor.u64()?);
+        let term = cursor.epoch()?;
         let vote = Some(NodeId(cursor.u64()?)).filter(|node| node.0 != 0);
         let commit = Index(cursor.u64()?);
         let silence = if version == 1 { Nanos::MAX } else { Nanos(cursor.u64()?) };

@@ -260,7 +260,7 @@ impl Protocol for Raft {
                 return Err(RecoverError::Faulty { first, last });
             }
             // Those at and behind the damage come again with what replaces it.
-            configs.truncate_from(first);
+            configs.truncate_damaged(first)?;
         }
         if configs.latest().0 > log.last().index {
             return Err(RecoverError::Inconsistent("a configuration beyond the log"));

@@ -65,9 +65,9 @@ impl HardState {
         if ![VERSION, VERSION_MENDING].contains(&version) {
             return Err(WireError::Malformed { field: "hard state version" });
         }
-        let accepted = Epoch(cursor.u64()?);
+        let accepted = cursor.epoch()?;
         let promised = Some(NodeId(cursor.u64()?)).filter(|node| node.0 != 0);
-        let current = Epoch(cursor.u64()?);
+        let current = cursor.epoch()?;
         if current > accepted {
             return Err(WireError::Malformed { field: "current epoch" });
         }

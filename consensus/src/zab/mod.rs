@@ -363,7 +363,7 @@ impl Protocol for Zab {
                 return Err(RecoverError::Faulty { first, last });
             }
             // Those at and behind the damage come again with what replaces it.
-            configs.truncate_from(first);
+            configs.truncate_damaged(first)?;
         }
         let mend = Mend::found(lost, state.mend, log.last().index);
         // A mark that says no more than what is there would, once the history is cut, say that something is missing.

@@ -167,7 +167,12 @@ impl Cursor {
         if count * bytes_min.max(1) > self.0.len() {
             return Err(WireError::Truncated);
         }
-        (0..count).map(|_| element(self)).collect()
+        // The input's length bounds the count. Growing by doubling could take twice the memory.
+        let mut list = Vec::with_capacity(count);
+        for _ in 0..count {
+            list.push(element(self)?);
+        }
+        Ok(list)
     }
 
     /// A list of nodes.

@@ -186,6 +186,9 @@ impl Store {
         if mark.format > FORMAT {
             return Err(OpenError::Newer { found: mark.format, known: FORMAT });
         }
+        if !(1..=Revision::MAX / 2).contains(&mark.revision) {
+            return Err(OpenError::Corrupt { table: tables.mark.0 });
+        }
         let applied = Index(mark.applied);
         let pending = (mark.swept < mark.compacted).then_some((mark.compacted, None));
         let mut store = Self {
@@ -522,9 +525,12 @@ impl Store {
 
     fn restore_revisions(&mut self, view: &dyn StoreView) -> Result<(), OpenError> {
         let mut bad = false;
+        // Row order alone does not make revisions ascend: a row can be negative, or both a put and a deletion.
+        let mut previous = Rev::new(0, 0);
         view.scan(self.tables.revisions, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, row| {
             match decode_change(key, row) {
-                Some(change) if change.rev.main <= self.revision => {
+                Some(change) if change.rev > previous && change.rev.main <= self.revision => {
+                    previous = change.rev;
                     let bytes = row_bytes_of(key.len(), row.len());
                     self.index_change(&change, bytes);
                 }
@@ -556,7 +562,7 @@ pub(super) fn decode_change(key: &[u8], row: &[u8]) -> Option<Change> {
 pub(super) fn decode_change_shared(key: &[u8], row: Bytes) -> Option<Change> {
     let (rev, tombstone) = Rev::parse(key)?;
     let mut kv = KeyValue::decode(row).ok()?;
-    if tombstone == (kv.version > 0) || kv.key.is_empty() {
+    if tombstone == (kv.version > 0) || kv.version < 0 || kv.key.is_empty() {
         return None;
     }
     kv.mod_revision = rev.main;

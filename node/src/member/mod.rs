@@ -32,6 +32,7 @@ mod config;
 mod edge;
 pub mod formation;
 mod forward;
+pub mod fuzz;
 #[cfg(test)]
 mod group_tests;
 mod groups;

@@ -21,6 +21,7 @@ mod connection;
 mod defrag;
 pub mod dev;
 mod dev_dirs;
+pub mod fuzz;
 mod health;
 mod home;
 mod life;

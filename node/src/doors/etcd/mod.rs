@@ -4,6 +4,7 @@ mod cluster;
 mod convert;
 mod decoding;
 mod errors;
+pub mod fuzz;
 mod health;
 mod kv;
 mod large;

@@ -1,0 +1,131 @@
+//! What members exchange besides consensus: forwarded frames, commands, formation messages, snapshots and their rows.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use triune_consensus::session::{Seq, SessionTable, SessionTag};
+use triune_node::member::formation::{self, Answer, Ask, Formation, Members, Question, Told};
+use triune_node::member::snapshot::{self, ReadError};
+use triune_node::member::system::{KV_TABLES, MemberRecord, SESSION_TABLE, SYSTEM_TABLE};
+use triune_node::member::{StoredState, forced_context, fuzz, light_marks};
+use triune_storage::{Identity, Index, MemStore, OrderedStore as _, StoreBatch};
+use triune_transport::NodeId;
+use triune_txn::mvcc::{DeleteRangeOp, LeaseGrantOp, PutOp, Store, StoreLimits};
+
+use super::cap::Cap;
+use super::consensus::weighted;
+use super::etcd::{field, txn};
+use super::{PAYLOAD, crc_of, seal, select, with_selector, zero_filled};
+
+pub(super) fn message(input: &[u8]) -> bool {
+    let len = input.len();
+    match select(input) {
+        (0, body) => Cap::BINARY.check(len, || fuzz::forward(body)),
+        (1, body) => Cap::REPEATED.check(len, || fuzz::command(body)),
+        (2, body) => Cap::BINARY.check(len, || fuzz::config_context(body)),
+        (3, body) => Cap::REPEATED.check(len, || question(body)),
+        (4, body) => Cap::REPEATED.check(len, || Answer::decode(body).is_ok()),
+        (_, body) => group_row(body),
+    }
+}
+
+fn question(body: Bytes) -> bool {
+    let Ok(question) = Question::decode(body) else { return false };
+    let Some(Ask::Formation(said)) = question.ask else { return true };
+    let mut formation = Formation::new(Identity::blank("a", 1), ["a", "b"].map(String::from));
+    formation.hear(said).map(|()| formation.step()).is_ok()
+}
+
+/// A group other than group 0 has one row, which is also its snapshot.
+fn group_row(row: Bytes) -> bool {
+    let len = row.len();
+    let store = store_of(StoreBatch { ops: vec![(fuzz::GROUP_TABLE, "group/\0\0\0\x01".into(), Some(row))] });
+    Cap::RECOVERY.check(len, || light_marks(&*store.view().unwrap())).is_ok()
+}
+
+pub(super) fn message_seeds() -> Vec<Vec<u8>> {
+    let command = |op, body: &[u8]| with_selector(1, [vec![0; 48], field(op, body)].concat());
+    let ask = Some(Ask::Formation(formation::say(&Identity::blank("b", 2))));
+    let told = Some(Told::Members(Members { members: vec![record()], cluster: 1 }));
+    let mut seeds = vec![
+        with_selector(0, [&[1, 0, 1][..], &[0; 61]].concat()), // A proposal of one empty command.
+        command(17, &field(1, record().encode_to_vec())),
+        command(34, &txn()),
+        with_selector(2, forced_context(PAYLOAD, NodeId(1))),
+        with_selector(3, Question { ask }.encode_to_vec()),
+        with_selector(4, Answer { told }.encode_to_vec()),
+        with_selector(4, field(2, field(1, "").repeat(1025))), // The largest repeated element.
+        with_selector(5, [field(4, [1; 8]), field(11, weighted().quorums.encode())].concat()),
+    ];
+    seeds.extend((0..16).filter_map(|kind| zero_filled(&[0, 1, 0, kind], message)));
+    seeds.extend((16..64).map(|op| command(op, &[])).filter(|seed| message(seed)));
+    seeds
+}
+
+/// The first byte sets the size of each chunk. The rows are loaded even if the stream is rejected later on, because
+/// the same decoders read the local store at startup.
+pub(super) fn snapshot(input: &[u8]) -> bool {
+    let (chunk_bytes, body) = select(input);
+    let (mut stream, crc_at) = (body.to_vec(), body.len().saturating_sub(4));
+    seal(&mut stream, crc_at, crc_of(&[&body[..crc_at]]));
+    let (rows, result) = Cap::RECOVERY.check(input.len(), || read_stream(&stream, usize::from(chunk_bytes) + 1));
+    assert_eq!(read_stream(&stream, usize::MAX), (rows.clone(), result), "chunk boundaries changed the result");
+    let store = store_of(rows);
+    Cap::RECOVERY.check(input.len(), || StoredState::read(store)).is_ok() && result.is_ok()
+}
+
+fn read_stream(stream: &[u8], chunk_bytes: usize) -> (StoreBatch, Result<(), ReadError>) {
+    let (mut reader, mut rows) = (snapshot::Reader::new(), StoreBatch::default());
+    let pushed = stream.chunks(chunk_bytes).try_for_each(|chunk| reader.push(chunk, &mut rows));
+    (rows, pushed.and_then(|()| reader.finish()))
+}
+
+pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
+    let mut rows = kv_rows();
+    let system = [
+        ("mark", [field(4, [1; 8]), field(10, weighted().quorums.encode())].concat()),
+        ("member/\0\0\0\x01", record().encode_to_vec()),
+        ("alarm/\0\0\0\0\0\0\0\x01\x01", vec![]),
+        ("gone/\0\0\0\0\0\0\0\x01", field(2, [1; 8])),
+        ("ordinal", vec![0, 0, 0, 1]),
+        ("groups", [2_u32.encode_to_vec(), field(2, "raft")].concat()),
+    ];
+    rows.ops.extend(system.map(|(key, row)| (SYSTEM_TABLE, key.into(), Some(row.into()))));
+    let mut sessions = SessionTable::new();
+    let session = sessions.open(Index(1), 1, 1).session;
+    sessions.check(Index(2), SessionTag { session, seq: Seq(3), acked_below: Seq(1) });
+    rows.ops.extend(sessions.rows().map(|(key, row)| (SESSION_TABLE, key, Some(row))));
+
+    let mut stream = Vec::new();
+    let sink = |piece: Bytes| {
+        stream.extend(piece);
+        Ok::<_, Infallible>(())
+    };
+    snapshot::write(&*store_of(rows).view().unwrap(), sink).unwrap();
+    vec![with_selector(99, stream)]
+}
+
+/// A lease, two versions of a key, and its deletion.
+fn kv_rows() -> StoreBatch {
+    let mut kv = Store::open(Arc::new(MemStore::new()), KV_TABLES, StoreLimits::default()).unwrap();
+    let put = PutOp { key: "k".into(), value: PAYLOAD.into(), lease: 1, ..PutOp::default() };
+    kv.apply_lease_grant(Index::ZERO, &LeaseGrantOp { ttl_s: 5, id: 1 }).unwrap();
+    kv.apply_put(Index::ZERO, &put).unwrap();
+    kv.apply_put(Index::ZERO, &put).unwrap();
+    kv.apply_delete_range(Index::ZERO, &DeleteRangeOp { key: put.key, ..DeleteRangeOp::default() }).unwrap();
+    kv.take_flush().unwrap().batch
+}
+
+fn store_of(rows: StoreBatch) -> Arc<MemStore> {
+    let store = MemStore::new();
+    store.commit(rows).unwrap();
+    Arc::new(store)
+}
+
+fn record() -> MemberRecord {
+    let mut record = MemberRecord::default();
+    (record.name, record.disk, record.client_urls) = ("a".into(), 1, vec![PAYLOAD.into()]);
+    record
+}

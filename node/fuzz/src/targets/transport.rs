@@ -1,0 +1,64 @@
+//! A peer connection: a hello, then frames.
+
+use triune_transport::tcp::Hello;
+use triune_transport::tcp::codec::{
+    FRAME_HEADER_BYTES, FrameDecoder, FrameError, HELLO_HEADER_BYTES, HelloHeader, Open, Said, encode_header,
+};
+use triune_transport::{Channel, Lane};
+
+use super::cap::Cap;
+use super::{PAYLOAD, crc_of, len_at, seal, select, with_selector};
+
+/// The first byte sets the size of each read from the socket.
+pub(super) fn connection(input: &[u8]) -> bool {
+    let (read_bytes, wire) = select(input);
+    let mut wire = wire.to_vec();
+    seal_connection(&mut wire);
+    let Some((said, hello, frames)) = Cap::BINARY.check(wire.len(), || read_hello(&wire)) else { return false };
+    assert_eq!(read_hello(&hello.encode(said)), Some((said, hello, &[][..])));
+    let Said::Open(Open::Link(lane)) = said else { return true };
+    Cap::BUFFERED.check(frames.len(), || read_frames(frames, lane, usize::from(read_bytes) + 1)).is_ok()
+}
+
+fn read_hello(wire: &[u8]) -> Option<(Said, Hello, &[u8])> {
+    let (header, rest) = wire.split_first_chunk()?;
+    let header = HelloHeader::decode(header).ok()?;
+    let (body, rest) = rest.split_at_checked(header.body_bytes())?;
+    let (said, hello) = header.decode_body(body).ok()?;
+    Some((said, hello, rest))
+}
+
+fn read_frames(wire: &[u8], lane: Lane, read_bytes: usize) -> Result<(), FrameError> {
+    let mut decoder = FrameDecoder::new(lane, 64 << 20);
+    let mut unread = wire;
+    for piece in wire.chunks(read_bytes) {
+        decoder.space().extend_from_slice(piece);
+        while let Some((channel, payload)) = decoder.next_frame()? {
+            unread = unread.strip_prefix(&frame(channel, &payload)[..]).expect("a frame encodes to its input");
+        }
+    }
+    decoder.finish()
+}
+
+fn frame(channel: Channel, payload: &[u8]) -> Vec<u8> {
+    [&encode_header(channel, payload), payload].concat()
+}
+
+/// Both headers end with the checksum of their other bytes and of the body.
+fn seal_connection(mut wire: &mut [u8]) -> Option<()> {
+    let (mut header, mut length_at) = (HELLO_HEADER_BYTES, 12);
+    loop {
+        let (message, rest) = wire.split_at_mut_checked(header + len_at(wire, length_at)?)?;
+        seal(message, header - 4, crc_of(&[&message[..header - 4], &message[header..]]));
+        (wire, header, length_at) = (rest, FRAME_HEADER_BYTES, 0);
+    }
+}
+
+pub(super) fn seeds() -> Vec<Vec<u8>> {
+    let hello = Hello { name: "m1".into(), peer_addr: "m1:2380".into(), payload: PAYLOAD.into(), ..Hello::default() };
+    let link = |channel: Channel| {
+        let hello = hello.encode(Said::Open(Open::Link(channel.lane())));
+        with_selector(4, [hello, frame(channel, PAYLOAD.as_bytes()), frame(channel, &[])].concat())
+    };
+    Channel::ALL.map(link).into()
+}

@@ -1,0 +1,14 @@
+//! Gives the fuzz targets in `node/fuzz` access to the shell's private decoders.
+
+use bytes::BytesMut;
+
+use super::authority::Mender;
+
+/// Returns what the HTTP/2 server receives after these reads from a new connection.
+pub fn rewrite_authority<'a>(reads: impl IntoIterator<Item = &'a [u8]>) -> BytesMut {
+    let (mut rewriter, mut out) = (Mender::default(), BytesMut::new());
+    for read in reads {
+        rewriter.push(read, &mut out);
+    }
+    out
+}

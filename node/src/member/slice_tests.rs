@@ -170,3 +170,14 @@ fn the_hash_at_a_revision_is_the_same_after_compacting_there() {
         assert_eq!(c.call(0, Call::HashKv(revision)), Ok(before));
     }
 }
+
+#[test]
+fn a_lease_survives_a_large_entry_that_delays_its_renewal() {
+    let mut c = filled(1);
+    c.call(0, Call::LeaseGrant(mvcc::LeaseGrantOp { ttl_s: 2, id: 8 })).unwrap();
+    c.ask(0, Call::DeleteRange(delete_all()));
+    let renewal = c.ask(0, Call::LeaseKeepAlive(8));
+    assert!(c.member(0).is_mid_entry());
+    c.now = c.now.after(Nanos::from_secs(3));
+    assert_eq!(c.answer(0, renewal).1, Ok(Reply::LeaseKeepAlive { id: 8, ttl: 2 }));
+}

@@ -146,6 +146,8 @@ pub(super) struct State {
     /// Reads that have begun.
     pub(super) scans: Reads,
     pub(super) paused: Option<PausedEntry>,
+    /// Since when large entries have kept everything else in the inbox waiting.
+    blocked_since: Option<Nanos>,
     /// What entries may still do in this turn.
     pub(super) write_budget: mvcc::Budget,
     streams: BTreeMap<StreamId, Stream>,
@@ -242,6 +244,7 @@ impl State {
             removals: Vec::new(),
             scans: Reads::new(limits.clone()),
             paused: None,
+            blocked_since: None,
             write_budget: write_budget(&limits),
             streams: BTreeMap::new(),
             by_key: BTreeMap::new(),
@@ -328,6 +331,9 @@ impl State {
     pub(super) fn step(&mut self, now: Nanos, input: ToState, queues: &mut Queues, out: &mut Effects) {
         if self.dead || self.left.is_some() {
             return self.end_input(input, out);
+        }
+        if !matches!(input, ToState::Apply(_)) {
+            self.unblock(now);
         }
         match input {
             ToState::Apply(entries) => self.on_apply(now, entries, queues, out),
@@ -423,6 +429,7 @@ impl State {
                 return self.end(fatal, out);
             }
             if self.is_mid_entry() {
+                self.blocked_since.get_or_insert(now);
                 if entries.len() > 0 {
                     queues.state.push_front(ToState::Apply(entries.collect()));
                 }
@@ -444,6 +451,15 @@ impl State {
             self.system.position = position;
             self.prove(now);
             self.report_applied(now, queues, out);
+        }
+    }
+
+    /// Renewals wait in the inbox during a large entry. That time must not count against their leases.
+    fn unblock(&mut self, now: Nanos) {
+        if let Some(waited) = self.blocked_since.take().map(|since| now.since(since))
+            && waited >= BLOCKED_MIN
+        {
+            self.leases.extend_all(waited);
         }
     }
 
@@ -1044,5 +1060,7 @@ const SWEEP_EVERY: Nanos = Nanos::from_millis(100);
 const CATCH_UP_DIVISOR: usize = 4;
 /// Responses to watches in one turn, over all streams.
 const FEED_BYTES_MAX: usize = 8 << 20;
+/// A shorter wait endangers no lease: clients renew with two thirds of the time left.
+const BLOCKED_MIN: Nanos = Nanos::from_millis(500);
 /// Leases ended or recorded in one go.
 const LEASES_AT_ONCE: usize = 1_000;

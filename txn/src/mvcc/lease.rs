@@ -229,6 +229,14 @@ impl LeaseClock {
         self.leading
     }
 
+    /// Moves every deadline by `span`, a time in which this member could not take renewals. Costs O(leases).
+    pub fn extend_all(&mut self, span: Nanos) {
+        for timer in self.timers.values_mut().filter(|timer| !timer.expired) {
+            (timer.deadline, timer.due) = (timer.deadline.after(span), timer.due.after(span));
+        }
+        self.queue = self.timers.iter().map(|(id, timer)| (timer.due, *id)).collect();
+    }
+
     /// A grant applied.
     pub fn granted(&mut self, now: Nanos, id: LeaseId, ttl_s: i64) {
         if self.leading {

@@ -231,10 +231,9 @@ pub struct RangeRest {
 }
 
 impl RangeRest {
-    /// Prepares for a client that may take any time to ask for more. The read then holds at most 32 MiB of rows and
+    /// Prepares for a client that may take any time to ask for more. The range then reads only a few MiB ahead and
     /// does not delay compactions. As in etcd, it fails if its revision is removed meanwhile.
     pub fn pace_by_client(&mut self) {
-        self.scan.set_read_ahead(32 << 20);
         self.pin = None;
     }
 }

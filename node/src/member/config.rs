@@ -105,7 +105,7 @@ pub struct MemberLimits {
     /// Least time to live of a lease in seconds. Default 2: 1.5 × the shortest election timeout, rounded up.
     pub lease_ttl_s_min: i64,
     /// The work that long reads may do in one turn, in units of [`triune_txn::mvcc::Budget`]; at least 1. Large writes
-    /// and watches that catch up get fixed multiples of it. Default 32,768: less than a millisecond.
+    /// and watches that catch up get fixed multiples of it. Default 8,192: up to half a millisecond.
     pub slice_work: usize,
     /// A range with more than this is answered in chunks. Default 256 KiB.
     pub chunk_bytes: usize,
@@ -124,7 +124,7 @@ impl Default for MemberLimits {
             flush_bytes: 16 << 20,
             progress_every: Nanos::from_secs(600),
             lease_ttl_s_min: 2,
-            slice_work: 32_768,
+            slice_work: 8_192,
             chunk_bytes: 256 << 10,
         }
     }

@@ -680,7 +680,7 @@ impl Edge {
         self.reads_waiting -= gone;
         self.leases.retain(|_, wait| !cancelled.contains(&wait.id));
         self.probes.retain(|_, wait| wait.id.is_none_or(|id| !cancelled.contains(&id)));
-        queues.state.extend(cancelled.into_iter().map(ToState::Cancel));
+        queues.state.push_back(ToState::Cancel(cancelled));
     }
 }
 

@@ -168,7 +168,7 @@ pub(super) enum ToState {
         status: Box<Status>,
     },
     Timeout,
-    Cancel(RequestId),
+    Cancel(BTreeSet<RequestId>),
     /// The member shuts down: streams end.
     Drain,
 }

@@ -12,7 +12,7 @@
 //!
 //! A read that has begun has no deadline. It ends with its answer or when its client cancels it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use triune_storage::StoreError;
 use triune_txn::mvcc::{self, Budget, HistoryPin, Store};
@@ -114,8 +114,8 @@ impl Reads {
         !self.queue.is_empty() || matches!(self.compactions.back(), Some((_, CompactionHash::Running(..))))
     }
 
-    pub(super) fn cancel(&mut self, id: RequestId) {
-        self.queue.retain(|(queued, ..)| *queued != id);
+    pub(super) fn cancel(&mut self, ids: &BTreeSet<RequestId>) {
+        self.queue.retain(|(queued, ..)| !ids.contains(queued));
     }
 
     /// Drops all reads and returns their ids.
@@ -142,7 +142,11 @@ impl Reads {
 
     /// Runs one slice of a read, and queues the read if that gives no answer.
     fn step(&mut self, store: &Store, read: (RequestId, Scan, Option<HistoryPin>), budget: &mut Budget) -> Outcome {
-        let (id, scan, pin) = read;
+        let (id, mut scan, pin) = read;
+        if let Scan::Range(scan) = &mut scan {
+            let share = READ_AHEAD_BYTES / (self.queue.len() + 1);
+            scan.set_read_ahead(if pin.is_some() { share } else { share.min(STREAM_READ_AHEAD_BYTES) });
+        }
         if pin.as_ref().is_some_and(|pin| !store.retains(pin)) {
             // Only after a snapshot. The client did nothing wrong, so it gets an error that makes it retry.
             return Err(ReadError::Refused(Refusal::Unknown));
@@ -209,6 +213,10 @@ const fn hash_reply(mvcc::HashKv { hash, compact_revision, hash_revision, .. }: 
 }
 
 /// A read's first slice is this much shorter than a turn's, because many reads can begin in one turn.
-const FIRST_SLICE_DIVISOR: usize = 32;
+const FIRST_SLICE_DIVISOR: usize = 8;
+/// Shared by the ranges in progress.
+const READ_AHEAD_BYTES: usize = 256 << 20;
+/// For a range without a pin: its client may stop reading at any time.
+const STREAM_READ_AHEAD_BYTES: usize = 4 << 20;
 /// As in etcd.
 const COMPACTION_HASHES_MAX: usize = 10;

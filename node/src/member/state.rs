@@ -148,6 +148,7 @@ pub(super) struct State {
     pub(super) paused: Option<PausedEntry>,
     /// Since when large entries have kept everything else in the inbox waiting.
     blocked_since: Option<Nanos>,
+    last_applied_at: Nanos,
     /// What entries may still do in this turn.
     pub(super) write_budget: mvcc::Budget,
     streams: BTreeMap<StreamId, Stream>,
@@ -244,6 +245,7 @@ impl State {
             removals: Vec::new(),
             scans: Reads::new(limits.clone()),
             paused: None,
+            last_applied_at: Nanos::ZERO,
             blocked_since: None,
             write_budget: write_budget(&limits),
             streams: BTreeMap::new(),
@@ -304,8 +306,7 @@ impl State {
         self.paused.is_some()
     }
 
-    /// Whether the next turn should come at once. Watches that catch up are left out: they get a slice in every turn
-    /// and at every tick of the timer, which leaves the processor to writers.
+    /// Whether the next turn should come at once.
     pub(super) fn has_backlog(&self) -> bool {
         self.turn_again || self.is_mid_entry() || self.scans.has_work()
     }
@@ -368,7 +369,7 @@ impl State {
             ToState::Watch { stream, event } => self.on_watch(stream, event, out),
             ToState::Status { id, status } => self.on_status(id, status, out),
             ToState::Timeout => self.on_timeout(now, queues, out),
-            ToState::Cancel(id) => self.on_cancel(id),
+            ToState::Cancel(ids) => self.on_cancel(&ids),
             ToState::Drain => self.end_streams(|_| true, &Refusal::Stopped, out),
         }
     }
@@ -388,6 +389,8 @@ impl State {
         if let Err(error) = self.feed_watches(out).and_then(|()| self.continue_scans(out)) {
             return self.end(fatal_of(&error, self.group), out);
         }
+        // Beside writers, watches catch up by one slice a turn or timer tick. Without writers they get the processor.
+        self.turn_again |= self.hub.is_catching_up() && now.since(self.last_applied_at) >= WRITERS_GONE;
         self.flush(now, out);
         self.light.idle(now, out);
         self.maintain(out);
@@ -465,6 +468,7 @@ impl State {
 
     fn report_applied(&mut self, now: Nanos, queues: &mut Queues, out: &mut Effects) {
         self.flushes.due.get_or_insert(now.after(self.limits.flush_every));
+        self.last_applied_at = now;
         self.applied_more(now, queues, out);
         // The placement that follows from it must be there first: see `Order::may_change`.
         let upto = self.system.position.index;
@@ -696,12 +700,12 @@ impl State {
         self.sweep_at = waits.then(|| now.after(SWEEP_EVERY));
     }
 
-    fn on_cancel(&mut self, id: RequestId) {
+    fn on_cancel(&mut self, ids: &BTreeSet<RequestId>) {
         for reads in self.reads.values_mut() {
-            reads.retain(|read| read.asker != Asker::Door(id));
+            reads.retain(|read| !matches!(read.asker, Asker::Door(id) if ids.contains(&id)));
         }
-        self.removals.retain(|(waiting, _)| *waiting != id);
-        self.scans.cancel(id);
+        self.removals.retain(|(waiting, _)| !ids.contains(waiting));
+        self.scans.cancel(ids);
     }
 }
 
@@ -741,7 +745,10 @@ impl State {
         self.on_space(|full| full.store = false, queues);
         self.offer_log(queues);
         if !self.store.compaction_done() {
-            self.flushes.due.get_or_insert(now.after(self.limits.flush_every));
+            // Each flush removes a slice. Flush more often while a client waits for the removal.
+            let every = self.limits.flush_every;
+            let due = now.after(if self.removals.is_empty() { every } else { Nanos(every.0 / 10) });
+            self.flushes.due = Some(self.flushes.due.map_or(due, |planned| planned.min(due)));
         }
         self.answer_removals(out);
         self.take_snapshot(out);
@@ -1018,7 +1025,7 @@ impl State {
 
 /// Entries get more of a turn than reads, because every later write waits for them.
 const fn write_budget(limits: &MemberLimits) -> mvcc::Budget {
-    mvcc::Budget::new(limits.slice_work.saturating_mul(4))
+    mvcc::Budget::new(limits.slice_work.saturating_mul(8))
 }
 
 /// The answer to a door's question about a lease.
@@ -1058,6 +1065,7 @@ const CONTROL_MAX: usize = 250_000;
 const SWEEP_EVERY: Nanos = Nanos::from_millis(100);
 /// Watches that catch up get this much less of a turn than reads. A put takes several turns and pays for each slice.
 const CATCH_UP_DIVISOR: usize = 4;
+const WRITERS_GONE: Nanos = Nanos::from_millis(3);
 /// Responses to watches in one turn, over all streams.
 const FEED_BYTES_MAX: usize = 8 << 20;
 /// A shorter wait endangers no lease: clients renew with two thirds of the time left.

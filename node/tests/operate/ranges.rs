@@ -23,7 +23,7 @@ fn a_range_stream_merges_to_the_answer_of_range() {
             (all.clone(), 30),
             (RangeRequest { limit: 12, ..all.clone() }, 12),
             (RangeRequest { revision: 11, ..all.clone() }, 10),
-            (RangeRequest { sort_order: 2, sort_target: 3, min_mod_revision: 12, ..all.clone() }, 20),
+            (RangeRequest { sort_order: 1, min_mod_revision: 12, ..all.clone() }, 20),
             (RangeRequest { count_only: true, ..all.clone() }, 0),
             (RangeRequest { key: "missing".into(), ..RangeRequest::default() }, 0),
         ] {

@@ -170,7 +170,7 @@ impl Node {
         let mut limits = MemberLimits { waiting_max: 64, flush_bytes: 4 << 10, ..MemberLimits::default() };
         if boot % 5 < 2 {
             // With these, a handful of keys makes a long read or a large write.
-            (limits.slice_work, limits.chunk_bytes) = (16, 150);
+            (limits.slice_work, limits.chunk_bytes) = (8, 150);
         }
         let wall_ms = u64::try_from(self.clock.wall_ms_at(now)).unwrap_or(0);
         let config = MemberConfig {

@@ -4,7 +4,7 @@ use std::pin::Pin;
 
 use futures_util::Stream;
 use tonic::{Request, Response, Status};
-use triune_txn::mvcc::{KeyValue, OpResult, TxnResult};
+use triune_txn::mvcc::{KeyValue, OpResult, SortOrder, SortTarget, TxnResult};
 
 use super::large::{self, Encoded};
 use super::{EtcdDoor, Wish, convert, header, mismatch};
@@ -31,11 +31,14 @@ impl pb::kv_server::Kv for EtcdDoor {
 
     type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
 
-    /// Unlike etcd 3.7, this also serves sorted and filtered ranges.
     async fn range_stream(
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
+        // As in etcd. A sorted range would stay in memory, whole, for as long as the client takes to read it.
+        if request.get_ref().sort_target() != SortTarget::Key || request.get_ref().sort_order() == SortOrder::Descend {
+            return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
+        }
         let start = (self.clone(), Wish::of(&request), Some(range_call(request.into_inner())));
         // A chunk is read only when HTTP/2 flow control asks for it.
         let chunks = futures_util::stream::try_unfold(start, |(door, wish, call)| async move {
@@ -106,6 +109,10 @@ impl EtcdDoor {
         wish: &Wish,
         call: Call,
     ) -> Result<(pb::RangeResponse, Option<Box<RangeRest>>), Status> {
+        if matches!(call, Call::RangeRest(_)) {
+            // Otherwise this task and the member wake each other in turn, and the runtime rarely polls its sockets.
+            tokio::task::yield_now().await;
+        }
         match self.ask(wish, call).await? {
             (h, Reply::Range(result)) => Ok((convert::range(Some(h), result), None)),
             (_, Reply::RangeChunk { kvs, rest }) => Ok((pb::RangeResponse { kvs, ..Default::default() }, Some(rest))),

@@ -103,8 +103,8 @@ impl RangeScan {
         Ok(self.advance(store, budget)?)
     }
 
-    /// Limits the bytes of rows that are read before their chunk is due. More is faster. The default, 256 MiB, suits a
-    /// caller that keeps the whole answer in memory anyway. The first chunk reads ahead by at most its own size.
+    /// Limits the bytes of rows that are read before their chunk is due. More is faster. Default 16 MiB.
+    /// The first chunk reads ahead by at most its own size.
     pub const fn set_read_ahead(&mut self, bytes: usize) {
         self.read_ahead_bytes = bytes;
     }
@@ -185,6 +185,6 @@ impl Chunk {
 }
 
 const DIRECT_PAIRS: usize = 2;
-const READ_AHEAD_BYTES: usize = 256 << 20;
+const READ_AHEAD_BYTES: usize = 16 << 20;
 /// About what the numbers and tags of a pair take on the wire.
 const PAIR_BYTES: usize = 32;

@@ -181,3 +181,20 @@ fn a_lease_survives_a_large_entry_that_delays_its_renewal() {
     c.now = c.now.after(Nanos::from_secs(3));
     assert_eq!(c.answer(0, renewal).1, Ok(Reply::LeaseKeepAlive { id: 8, ttl: 2 }));
 }
+
+#[test]
+fn a_watch_near_the_present_does_not_wait_for_one_that_resumes_far_back() {
+    let mut c = filled(1);
+    for _ in 0..1_100 {
+        c.call(0, put("other", "v")).unwrap();
+    }
+    c.call(0, put("z", "v")).unwrap();
+    for (stream, start_revision) in [(1, 1), (2, c.member(0).store().revision())] {
+        let create = mvcc::WatchCreate { key: "z".into(), range_end: "zz".into(), start_revision, ..<_>::default() };
+        watch(&mut c, 0, stream, create);
+    }
+    for _ in 0..20 {
+        c.step(0, MachineInput::Timeout);
+    }
+    assert_eq!(c.nodes[0].watched.values().map(Vec::len).collect::<Vec<_>>(), [1, 2]);
+}

@@ -19,6 +19,7 @@
 
 mod catch_up;
 mod gather;
+mod publish;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -27,13 +28,12 @@ use triune_storage::StoreError;
 
 use super::interval::{KeySpan, SpanIndex};
 use super::message::{CancelReason, StreamKey, WATCH_ID_NONE, WatchCreate, WatchId, WatchLimits, WatchResponse};
-use crate::mvcc::budget::{Budget, cost};
 use crate::mvcc::op::Revision;
 use crate::mvcc::outcome::{Event, EventKind, Events};
-use crate::mvcc::revision::Rev;
 use crate::mvcc::store::Store;
 use catch_up::CatchUp;
-use gather::{Batch, Cuts, Gathering};
+use gather::{Batch, Cuts};
+use publish::Publishing;
 
 /// A watch's number in the hub, never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +48,7 @@ pub struct WatcherHub {
     spans: SpanIndex,
     catch_up: CatchUp,
     /// A large revision that [`WatcherHub::publish`] has not finished.
-    publishing: Option<Gathering>,
+    publishing: Option<Publishing>,
     ready: BTreeSet<StreamKey>,
     /// Streams whose progress waits for a watch that has not started.
     waiting: BTreeSet<StreamKey>,
@@ -87,6 +87,8 @@ struct Watcher {
     /// No event since the last tick.
     quiet: bool,
     live: bool,
+    /// It has filled a response from history, so it probably fills the next one soon.
+    dense: bool,
     /// What the client asked for: before it there is no progress to tell.
     start: Revision,
     /// The first revision the client has not been given nor has queued, if nothing above `seen` is meant.
@@ -172,7 +174,7 @@ impl WatcherHub {
         let Some(revision) = events.first().map(|event| event.kv.mod_revision) else { return Ok(()) };
         debug_assert_eq!(revision, store.revision(), "events are handed in after each apply");
         self.seen = revision;
-        self.catch_up.keep_pace(events);
+        self.catch_up.keep_pace(events.len(), bytes_of(events));
         let mut cuts = Cuts::new(store, events);
         if let [event] = &**events {
             // The common case, kept free of allocations beside the queues'.
@@ -192,36 +194,6 @@ impl WatcherHub {
         }
         self.ready.extend(&self.waiting);
         Ok(())
-    }
-
-    /// Does what [`WatcherHub::notify`] does for the write that has just ended, in slices. Returns whether it is done.
-    /// Until then, do not use the hub or the store for anything else.
-    ///
-    /// # Errors
-    /// A failure of the disk.
-    pub fn publish(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
-        let (revision, changes) = (store.revision(), store.last_changes);
-        if self.watchers.is_empty() || revision <= self.seen {
-            self.seen = revision;
-            return Ok(true);
-        }
-        if self.publishing.is_none() && (changes == 1 || budget.covers(changes * cost::SEEK)) {
-            budget.spend(changes * cost::SEEK);
-            return self.notify(store, &store.last_events()).map(|()| true);
-        }
-        let mut gathering = self.publishing.take().unwrap_or_else(|| Gathering::new(Rev::new(revision, 0)));
-        let receiver = |key| self.watchers.get(&key).filter(|watcher| watcher.live && watcher.next <= revision);
-        gathering.read(store, (&self.spans, receiver), revision + 1, &self.limits, budget)?;
-        if gathering.next.main <= revision {
-            self.publishing = Some(gathering);
-            return Ok(false);
-        }
-        self.seen = revision;
-        for (key, batch) in gathering.into_batches() {
-            self.enqueue(key, revision, batch);
-        }
-        self.ready.extend(&self.waiting);
-        Ok(true)
     }
 
     /// The client asks how far the stream is. It is told once, with [`WATCH_ID_NONE`], as soon as all its watches
@@ -343,6 +315,7 @@ impl WatcherHub {
             progress_notify: wish.progress_notify,
             quiet: true,
             live,
+            dense: false,
             start: wish.start_revision,
             next,
             queue: VecDeque::new(),
@@ -390,7 +363,11 @@ impl WatcherHub {
         cuts: &mut Cuts<'_>,
     ) -> Result<(), StoreError> {
         let Some(watcher) = self.watchers.get_mut(&key) else { return Ok(()) };
-        if !watcher.live || revision < watcher.next {
+        if !watcher.live {
+            self.catch_up.keep_pace(which.len(), 0);
+            return Ok(());
+        }
+        if revision < watcher.next {
             return Ok(());
         }
         if let Some(batch) = cuts.cut(watcher, which)? {
@@ -461,6 +438,7 @@ impl WatcherHub {
             state.heads.insert((head.seq, key));
         }
         if !watcher.live {
+            watcher.dense = true;
             self.catch_up.add(key);
         }
         respond(watcher, item.revision, item.batch.into_events(), self.limits.fragment_bytes, out);

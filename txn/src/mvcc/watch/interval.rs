@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::hub::WatcherKey;
 
 /// Which keys a watch is about.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum KeySpan {
     Point(Bytes),
     Range(Bytes, Upper),

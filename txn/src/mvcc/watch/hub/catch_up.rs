@@ -1,8 +1,11 @@
-//! Brings watches that are behind up to date. One pass over history serves all of them.
+//! Brings watches that are behind up to date. One pass over history serves many of them.
 //!
 //! The pass moves towards the present. A watch joins when the pass reaches its next revision. A watch that arrives
 //! behind the pass waits for the next one, so newcomers never hold back a watch that is further ahead (the circular
 //! scan of disk schedulers).
+//!
+//! There are two such lanes, and they take turns. Watches that will leave soon, because they are near the present or
+//! fill a response quickly, have their own. Otherwise each of their responses would wait for a scan of all history.
 //!
 //! ```text
 //!            ┌─ one key with few changes: read through the index ─────────┐
@@ -19,12 +22,11 @@ use std::collections::BTreeSet;
 
 use triune_storage::StoreError;
 
-use super::gather::{Batch, Gathering, change_cost};
+use super::gather::{Batch, Gathering};
 use super::{Watcher, WatcherHub, WatcherKey, quiet};
 use crate::mvcc::budget::{Budget, cost};
 use crate::mvcc::index::Point;
 use crate::mvcc::op::Revision;
-use crate::mvcc::outcome::Event;
 use crate::mvcc::revision::Rev;
 use crate::mvcc::store::Store;
 use crate::mvcc::watch::interval::{KeySpan, SpanIndex};
@@ -33,14 +35,22 @@ use crate::mvcc::watch::{CancelReason, WatchResponse};
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
     arrived: BTreeSet<WatcherKey>,
+    long: Lane,
+    short: Lane,
+    /// Which lane has the current step.
+    is_short_turn: bool,
+    /// Extra budget for the changes applied since the last slice. Without it, writers could outrun the passes.
+    allowance: usize,
+}
+
+#[derive(Debug, Default)]
+struct Lane {
     /// By the first revision that each one needs.
     waiting: BTreeSet<(Revision, WatcherKey)>,
     reading: BTreeSet<WatcherKey>,
     /// The key ranges of the watches in `reading`.
     spans: SpanIndex,
     pass: Gathering,
-    /// Extra budget for the changes applied since the last slice. Without it, writers could outrun the pass.
-    allowance: usize,
 }
 
 impl CatchUp {
@@ -50,27 +60,42 @@ impl CatchUp {
 
     pub(super) fn forget(&mut self, key: WatcherKey, watcher: &Watcher) {
         self.arrived.remove(&key);
-        self.waiting.remove(&(watcher.next, key));
-        if self.reading.remove(&key) {
-            self.spans.remove(&watcher.span, key);
-            self.pass.take(key);
+        for lane in [&mut self.long, &mut self.short] {
+            lane.waiting.remove(&(watcher.next, key));
+            if lane.reading.remove(&key) {
+                lane.spans.remove(&watcher.span, key);
+                lane.pass.take(key);
+            }
         }
     }
 
-    pub(super) fn keep_pace(&mut self, events: &[Event]) {
+    /// Call once for new changes, and once more for each watch that is behind and will want them.
+    pub(super) fn keep_pace(&mut self, changes: usize, bytes: usize) {
         if !self.is_empty() {
-            self.allowance += events.iter().map(|event| change_cost(event.bytes()) + 2 * cost::SEEK).sum::<usize>();
+            let work = changes * cost::SEEK + bytes / RESPONSE_BYTES_PER_UNIT;
+            self.allowance = ALLOWANCE_MAX.min(self.allowance + work);
         }
     }
 
     pub(super) fn places_of(&self, key: WatcherKey, watcher: &Watcher) -> usize {
-        usize::from(self.arrived.contains(&key))
-            + usize::from(self.waiting.contains(&(watcher.next, key)))
-            + usize::from(self.reading.contains(&key))
+        let places = |lane: &Lane| {
+            usize::from(lane.waiting.contains(&(watcher.next, key))) + usize::from(lane.reading.contains(&key))
+        };
+        usize::from(self.arrived.contains(&key)) + places(&self.long) + places(&self.short)
     }
 
     fn is_empty(&self) -> bool {
-        self.arrived.is_empty() && self.waiting.is_empty() && self.reading.is_empty()
+        self.arrived.is_empty() && self.long.is_empty() && self.short.is_empty()
+    }
+
+    const fn lane(&mut self) -> &mut Lane {
+        if self.is_short_turn { &mut self.short } else { &mut self.long }
+    }
+}
+
+impl Lane {
+    fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && self.reading.is_empty()
     }
 
     /// The first waiting watch that this pass can still serve.
@@ -93,7 +118,11 @@ impl WatcherHub {
     /// A failure of the disk.
     pub fn catch_up(&mut self, store: &Store, budget: &mut Budget) -> Result<(), StoreError> {
         budget.grant(std::mem::take(&mut self.catch_up.allowance));
+        self.catch_up.is_short_turn ^= true;
         while self.is_catching_up() && !budget.is_spent() {
+            if self.catch_up.lane().is_empty() {
+                self.catch_up.is_short_turn ^= true;
+            }
             match self.catch_up.arrived.pop_first() {
                 Some(key) => self.receive(key, store, budget)?,
                 None => self.advance_pass(store, budget)?,
@@ -116,8 +145,10 @@ impl WatcherHub {
             let changes: Result<Vec<_>, _> = points.into_iter().map(|point| reader.charged(point, budget)).collect();
             let batch = Batch::of_changes(store, watcher, &changes?, budget)?;
             self.deliver(key, batch, store.revision(), store);
+        } else if watcher.dense || store.revision() - watcher.next < self.limits.catch_up_revisions as Revision {
+            self.catch_up.short.waiting.insert((watcher.next, key));
         } else {
-            self.catch_up.waiting.insert((watcher.next, key));
+            self.catch_up.long.waiting.insert((watcher.next, key));
         }
         Ok(())
     }
@@ -134,44 +165,46 @@ impl WatcherHub {
 
     /// Does one thing: a watch leaves the pass, a watch joins it, or the pass reads on.
     fn advance_pass(&mut self, store: &Store, budget: &mut Budget) -> Result<(), StoreError> {
-        let state = &mut self.catch_up;
-        let at = state.pass.next;
-        let Some(first) = state.reading.first().copied() else {
+        let lane = self.catch_up.lane();
+        let at = lane.pass.next;
+        let Some(first) = lane.reading.first().copied() else {
             // Skip what no watch needs, or begin the next pass.
-            if let Some((next, key)) = state.ahead().or_else(|| state.waiting.first().copied()) {
-                state.pass = Gathering::new(Rev::new(next, 0));
+            if let Some((next, key)) = lane.ahead().or_else(|| lane.waiting.first().copied()) {
+                lane.pass = Gathering::new(Rev::new(next, 0));
                 self.join_pass(key);
             }
             return Ok(());
         };
         if at.main > store.revision() || at.main < store.compacted() {
             self.leave_pass(first, store, budget);
-        } else if let Some(key) = state.pass.full.pop_if(|_| at.sub == 0) {
+        } else if let Some(key) = lane.pass.full.pop_if(|_| at.sub == 0) {
             self.leave_pass(key, store, budget);
-        } else if let Some((_, key)) = state.ahead().filter(|(next, _)| *next == at.main) {
+        } else if let Some((_, key)) = lane.ahead().filter(|(next, _)| *next == at.main) {
             self.join_pass(key);
         } else {
-            let end = state.ahead().map_or(store.revision() + 1, |(next, _)| next);
-            state.pass.read(store, (&state.spans, |key| self.watchers.get(&key)), end, &self.limits, budget)?;
+            let end = lane.ahead().map_or(store.revision() + 1, |(next, _)| next);
+            lane.pass.read(store, (&lane.spans, |key| self.watchers.get(&key)), end, &self.limits, budget)?;
         }
         Ok(())
     }
 
     fn join_pass(&mut self, key: WatcherKey) {
         let watcher = self.watchers.get(&key).expect("a dropped watch does not wait");
-        self.catch_up.waiting.remove(&(watcher.next, key));
-        self.catch_up.reading.insert(key);
-        self.catch_up.spans.insert(&watcher.span, key);
+        let lane = self.catch_up.lane();
+        lane.waiting.remove(&(watcher.next, key));
+        lane.reading.insert(key);
+        lane.spans.insert(&watcher.span, key);
     }
 
     fn leave_pass(&mut self, key: WatcherKey, store: &Store, budget: &mut Budget) {
+        let lane = self.catch_up.lane();
         // `full` may still name a watch that has left for another reason.
-        let Some(watcher) = self.watchers.get(&key).filter(|_| self.catch_up.reading.contains(&key)) else { return };
-        let batch = self.catch_up.pass.take(key);
+        let Some(watcher) = self.watchers.get(&key).filter(|_| lane.reading.contains(&key)) else { return };
+        let (batch, upto) = (lane.pass.take(key), lane.pass.next.main - 1);
         // The response is built and encoded next. Charging for that now spreads many responses over many slices.
         budget.spend(batch.as_ref().map_or(0, |batch| batch.bytes / RESPONSE_BYTES_PER_UNIT));
         self.catch_up.forget(key, watcher);
-        self.deliver(key, batch, self.catch_up.pass.next.main - 1, store);
+        self.deliver(key, batch, upto, store);
     }
 
     /// Gives a watch that is behind its events up to revision `upto`.
@@ -197,6 +230,8 @@ impl WatcherHub {
 /// Moving a watch from one state to the next.
 const WATCH_COST: usize = 4 * cost::TREE;
 const RESPONSE_BYTES_PER_UNIT: usize = 16;
+/// About 20 ms. Beyond it, heartbeats matter more than keeping pace.
+const ALLOWANCE_MAX: usize = 1 << 20;
 /// Up to these limits a watch of one key reads its own rows. Above them it shares the rows of the pass.
 const INDEXED_CHANGES_MAX: usize = 64;
 const INDEXED_BYTES_MAX: u64 = 64 << 10;

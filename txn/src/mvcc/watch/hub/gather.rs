@@ -49,7 +49,7 @@ struct Gathered {
 }
 
 impl Batch {
-    fn new(events: Events) -> Self {
+    pub(super) fn new(events: Events) -> Self {
         Self { bytes: bytes_of(&events), events: Sharing::WholeList(events) }
     }
 
@@ -244,6 +244,6 @@ fn event_of(
 }
 
 /// The cost of reading a change and looking for its watches.
-pub(super) const fn change_cost(bytes: usize) -> usize {
+const fn change_cost(bytes: usize) -> usize {
     cost::row(bytes) + cost::TREE
 }

@@ -1,0 +1,80 @@
+//! Hands a large revision to the live watches in slices.
+//!
+//! Watches with the same range and options get the same response. It is gathered once, for one of them.
+
+use std::collections::BTreeMap;
+
+use triune_storage::StoreError;
+
+use super::gather::{Batch, Gathering};
+use super::{WatcherHub, WatcherKey};
+use crate::mvcc::budget::{Budget, cost};
+use crate::mvcc::op::Revision;
+use crate::mvcc::revision::Rev;
+use crate::mvcc::store::Store;
+use crate::mvcc::watch::interval::SpanIndex;
+
+#[derive(Debug)]
+pub(super) struct Publishing {
+    gathering: Gathering,
+    /// The range of the first watch of each class.
+    spans: SpanIndex,
+    /// All watches of each class, by its first.
+    classes: BTreeMap<WatcherKey, Vec<WatcherKey>>,
+}
+
+impl WatcherHub {
+    /// Does what [`WatcherHub::notify`] does for the write that has just ended, in slices. Returns whether it is done.
+    /// Until then, do not use the hub or the store for anything else.
+    ///
+    /// # Errors
+    /// A failure of the disk.
+    pub fn publish(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
+        let (revision, changes) = (store.revision(), store.last_changes);
+        if self.watchers.is_empty() || revision <= self.seen {
+            self.seen = revision;
+            return Ok(true);
+        }
+        // Slicing begins with a walk over all watches, which does not pay for a few changes.
+        let is_small = changes <= self.watchers.len().div_ceil(WATCHES_PER_CHANGE).min(SMALL_CHANGES_MAX);
+        if self.publishing.is_none() && (is_small || budget.covers(changes * cost::SEEK)) {
+            budget.spend(changes * cost::SEEK);
+            return self.notify(store, &store.last_events()).map(|()| true);
+        }
+        let mut work = self.publishing.take().unwrap_or_else(|| self.classify(revision));
+        work.gathering.read(store, (&work.spans, |key| self.watchers.get(&key)), revision + 1, &self.limits, budget)?;
+        if work.gathering.next.main <= revision {
+            self.publishing = Some(work);
+            return Ok(false);
+        }
+        self.seen = revision;
+        self.catch_up.keep_pace(changes, 0);
+        for (first, batch) in work.gathering.into_batches() {
+            let shared = Batch::new(batch.into_events());
+            for key in work.classes.remove(&first).unwrap_or_default() {
+                self.enqueue(key, revision, shared.clone());
+            }
+        }
+        self.ready.extend(&self.waiting);
+        Ok(true)
+    }
+
+    fn classify(&self, revision: Revision) -> Publishing {
+        let mut spans = SpanIndex::default();
+        let mut firsts = BTreeMap::new();
+        let mut classes: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (key, watcher) in self.watchers.iter().filter(|(_, watcher)| watcher.live && watcher.next <= revision) {
+            let class = (&watcher.span, watcher.prev_kv, watcher.no_put, watcher.no_delete);
+            let first = *firsts.entry(class).or_insert(*key);
+            if first == *key {
+                spans.insert(&watcher.span, first);
+            }
+            classes.entry(first).or_default().push(*key);
+        }
+        Publishing { gathering: Gathering::new(Rev::new(revision, 0)), spans, classes }
+    }
+}
+
+/// Classifying this many watches costs about as much as reading one previous value.
+const WATCHES_PER_CHANGE: usize = 8;
+const SMALL_CHANGES_MAX: usize = 512;

@@ -190,13 +190,13 @@ impl Worker {
     fn execute(&mut self, job: Job) -> Option<Request> {
         match job {
             Job::Flush { group, batch, mark } => {
-                Some(match self.commit(&self.groups.get(&group)?.store, batch.clone()) {
+                Some(match self.commit(&Arc::clone(&self.groups.get(&group)?.store), &batch) {
                     Ok(()) => Request::Flushed { group, mark },
                     Err(StoreError::Disk(DiskError::NoSpace { .. })) => Request::FlushRefused { group, mark, batch },
                     Err(error) => failed(group, &error),
                 })
             }
-            Job::FlushLight { batch, turn } => Some(match self.commit(self.light.as_ref()?, batch) {
+            Job::FlushLight { batch, turn } => Some(match self.commit(&self.light.clone()?, &batch) {
                 Ok(()) => Request::LightFlushed { turn },
                 Err(StoreError::Disk(DiskError::NoSpace { .. })) => Request::LightRefused { turn },
                 Err(error) => failed(GroupId(1), &error),
@@ -210,9 +210,16 @@ impl Worker {
         }
     }
 
-    fn commit(&self, store: &dyn OrderedStore, batch: StoreBatch) -> Result<(), StoreError> {
+    fn commit(&mut self, store: &dyn OrderedStore, batch: &StoreBatch) -> Result<(), StoreError> {
         let began = Instant::now();
-        store.commit(batch)?;
+        match store.commit(batch.clone()) {
+            // A refused flush raises the alarm for the whole cluster, so the copy gives up its space first.
+            Err(StoreError::Disk(DiskError::NoSpace { .. })) if self.defragmenter.is_running() => {
+                self.defragmenter.fail("the disk has no room for both the copy and new writes");
+                store.commit(batch.clone())?;
+            }
+            outcome => outcome?,
+        }
         self.metrics.store_commit.observe(began.elapsed().as_secs_f64());
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! The checks of a request before it is proposed, in etcd's order: what fails here never reaches the log.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -105,19 +105,30 @@ fn check_txn_steps(op: &TxnOp, ops_max: usize, depth_left: usize) -> Result<(), 
 #[derive(Default)]
 struct Footprint {
     puts: BTreeSet<Bytes>,
-    /// (key, range end) as asked.
-    deletes: Vec<(Bytes, Bytes)>,
+    /// Disjoint ranges: from the key up to, but not including, the value.
+    deletes: BTreeMap<Bytes, Bytes>,
 }
 
 impl Footprint {
     /// etcd compares the end as it is: a single zero byte, which deletes to the end of the keyspace, overlaps
     /// nothing here. Such a transaction is allowed there and so here; its steps apply in order.
-    fn deletes(&self, key: &[u8]) -> bool {
-        self.deletes.iter().any(
-            |(from, end)| {
-                if end.is_empty() { **from == *key } else { **from <= *key && *key < **end }
-            },
-        )
+    fn delete(&mut self, mut from: Bytes, end: Bytes) {
+        let mut end = if end.is_empty() { [&from[..], &[0]].concat().into() } else { end };
+        if end <= from {
+            return;
+        }
+        while let Some((first, last)) = self.deletes.range::<Bytes, _>(..=&end).next_back()
+            && *last >= from
+        {
+            let first = first.clone();
+            (from, end) = (from.min(first.clone()), end.max(last.clone()));
+            self.deletes.remove(&first);
+        }
+        self.deletes.insert(from, end);
+    }
+
+    fn deletes(&self, key: &Bytes) -> bool {
+        self.deletes.range::<Bytes, _>(..=key).next_back().is_some_and(|(_, end)| key < end)
     }
 
     fn put(&mut self, key: &Bytes) -> Result<(), RequestError> {
@@ -128,12 +139,12 @@ impl Footprint {
     }
 }
 
-/// Quadratic in the steps of one level at worst, and those are bounded by now.
+/// Costs O(n log n) a level: nested transactions can hold tens of thousands of steps.
 fn check_overlaps(steps: &[RequestOp]) -> Result<Footprint, RequestError> {
     let mut all = Footprint::default();
     for step in steps {
         if let Some(Request::DeleteRange(delete)) = &step.request {
-            all.deletes.push((delete.key.clone(), delete.range_end.clone()));
+            all.delete(delete.key.clone(), delete.range_end.clone());
         }
     }
     for step in steps {
@@ -147,8 +158,9 @@ fn check_overlaps(steps: &[RequestOp]) -> Result<Footprint, RequestError> {
             for key in otherwise.puts.difference(&then.puts) {
                 all.put(key)?;
             }
-            all.deletes.extend(then.deletes);
-            all.deletes.extend(otherwise.deletes);
+            for (from, end) in then.deletes.into_iter().chain(otherwise.deletes) {
+                all.delete(from, end);
+            }
         }
     }
     for step in steps {
@@ -186,6 +198,17 @@ mod tests {
 
     fn check(op: &TxnOp, expected: Result<(), RequestError>) {
         assert_eq!(check_txn(op, &RequestLimits::default()), expected, "{op:?}");
+    }
+
+    #[test]
+    fn overlapping_deletions_cover_exactly_their_union() {
+        for (k, deleted) in
+            [("a", false), ("b", true), ("e", true), ("g", true), ("h", false), ("k", true), ("k0", false)]
+        {
+            let steps =
+                [delete("c", "d"), delete("f", "h"), delete("b", "g"), delete("d", ""), delete("k", ""), put(k)];
+            assert_eq!(check_overlaps(&steps).is_err(), deleted, "{k}");
+        }
     }
 
     #[test]

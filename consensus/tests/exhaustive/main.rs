@@ -20,6 +20,8 @@ mod network;
 mod paxos;
 mod raft;
 mod scope;
+#[cfg(feature = "paxos")]
+mod synod;
 #[cfg(feature = "zab")]
 mod zab;
 

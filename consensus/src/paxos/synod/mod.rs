@@ -275,6 +275,3 @@ impl<V: Clone + Ord> Synod<V> {
         self.written
     }
 }
-
-#[cfg(test)]
-mod tests;

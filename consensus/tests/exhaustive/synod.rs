@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-use super::*;
+use triune_consensus::paxos::synod::*;
+use triune_storage::IoSeq;
+use triune_transport::NodeId;
 
 const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
@@ -190,8 +192,7 @@ impl World {
     fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         let Self { processes, disk, net, tries, crashes } = self;
-        processes.iter().for_each(|process| (process.drawn, &process.acceptor, &process.proposer).hash(&mut hasher));
-        (disk, net, tries, crashes).hash(&mut hasher);
+        (processes, disk, net, tries, crashes).hash(&mut hasher);
         hasher.finish()
     }
 }

@@ -16,3 +16,9 @@ fn any_seed_keeps_every_promise() {
 fn one_seed_gives_one_trace() {
     seeds::give_one_trace::<Zab>();
 }
+
+/// A paused leader wakes up two epochs later and sends a TRUNC, which its former follower must ignore.
+#[test]
+fn seeds_that_failed_once_hold() {
+    seeds::hold_where_they_failed::<Zab>(&[1_224_011_793]);
+}

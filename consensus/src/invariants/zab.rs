@@ -174,7 +174,7 @@ impl Watch<Zab> for ZabWatch {
             ZabMsg::Trunc { sync, to: place, epoch, .. } => {
                 self.speaks(from, *epoch);
                 self.lines.insert((from, to), (*sync, Some(*place)));
-                cuts_nothing_committed(to, *place, ledger, cluster);
+                cuts_nothing_committed(to, *epoch, *place, ledger, cluster);
             }
             ZabMsg::Diff { epoch, sync, prev, entries } | ZabMsg::Inform { epoch, sync, prev, entries } => {
                 self.speaks(from, *epoch);
@@ -312,11 +312,15 @@ fn holds_committed(node: NodeId, epoch: Epoch, ledger: &Ledger, cluster: &impl C
     }
 }
 
-/// Z8.
-fn cuts_nothing_committed(node: NodeId, place: Position, ledger: &Ledger, cluster: &impl Cluster<Zab>) {
+/// Z8: a TRUNC of epoch `sent_in` cuts nothing committed at a node that could still obey it.
+fn cuts_nothing_committed(node: NodeId, sent_in: Epoch, place: Position, ledger: &Ledger, cluster: &impl Cluster<Zab>) {
     let Some(image) = cluster.image(node) else {
         return;
     };
+    // A deposed leader may answer an old ACK-E. A node that has durably promised a later epoch ignores the answer.
+    if image.state.as_ref().and_then(hard_state_of).is_some_and(|(accepted, ..)| accepted > sent_in) {
+        return;
+    }
     for entry in image.entries.iter().filter(|entry| entry.position.index > place.index) {
         let Position { epoch, index } = entry.position;
         assert_ne!(ledger.committed_epoch(index), Some(epoch), "Z8: {node} is to cut {index:?}, which is committed");

@@ -1064,7 +1064,7 @@ const CONTROL_MAX: usize = 250_000;
 /// How often reads whose time is up are looked for.
 const SWEEP_EVERY: Nanos = Nanos::from_millis(100);
 /// Watches that catch up get this much less of a turn than reads. A put takes several turns and pays for each slice.
-const CATCH_UP_DIVISOR: usize = 4;
+const CATCH_UP_DIVISOR: usize = 8;
 const WRITERS_GONE: Nanos = Nanos::from_millis(3);
 /// Responses to watches in one turn, over all streams.
 const FEED_BYTES_MAX: usize = 8 << 20;

@@ -19,8 +19,8 @@ use crate::pb::etcdserverpb as pb;
 
 /// Responses handed to the gRPC stream and not yet taken by it.
 const RESPONSES_AHEAD: usize = 8;
-/// Requests after which a stream waits for the member to catch up. The member takes this many in one turn.
-const REQUESTS_AHEAD: u64 = 1_024;
+/// Requests after which a stream waits for the member to catch up. Few enough for a short turn.
+const REQUESTS_AHEAD: u64 = 64;
 
 #[tonic::async_trait]
 impl pb::watch_server::Watch for EtcdDoor {
@@ -57,6 +57,8 @@ async fn run(
                 if forwarded.is_multiple_of(REQUESTS_AHEAD) {
                     // Any answer will do. A member that stops ends the stream itself.
                     let _caught_up = retry_busy(|| door.ping(false)).await;
+                    // Lets the runtime poll its sockets, so that a burst does not delay other clients.
+                    tokio::task::yield_now().await;
                 }
             }
             item = stream.next() => match item.unwrap_or(WatchItem::End(Refusal::Stopped)) {

@@ -409,6 +409,8 @@ pub struct Status {
     pub applied: u64,
     /// The leader is known, and everything it had committed by then is applied here.
     pub caught_up: bool,
+    /// A leader is known. In a new cluster this is true before the member table gives the leader an id.
+    pub has_leader: bool,
     /// The size of the store's file. The member does not know it: the shell fills it in.
     pub db_bytes: u64,
     /// Bytes of the rows of keys, uncompacted history, leases and members.

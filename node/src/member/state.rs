@@ -925,7 +925,8 @@ impl State {
         let applied = self.system.position.index.0;
         status.leader = self.role.leader.and_then(|node| self.system.by_disk(node)).map_or(0, |r| r.member_id);
         status.applied = applied;
-        status.caught_up = self.role.leader.is_some() && applied >= status.commit;
+        status.has_leader = self.role.leader.is_some();
+        status.caught_up = status.has_leader && applied >= status.commit;
         status.quota_bytes = self.limits.quota_bytes;
         status.db_bytes_in_use = self.bytes_in_use();
         status.keys = self.store.keys_len() as u64;

@@ -110,7 +110,7 @@ async fn check_health(bridge: &Bridge, uri: &Uri) -> Result<(), String> {
     if let Some((_, alarm)) = status.alarms.iter().find(|(_, alarm)| !is_excluded(uri, alarm.name())) {
         return Err(format!("ALARM {}", alarm.name()));
     }
-    if !serializable && status.leader == 0 {
+    if !serializable && !status.has_leader {
         return Err("RAFT NO LEADER".to_owned());
     }
     read(bridge, serializable).await.map_err(range_error)

@@ -78,7 +78,7 @@ impl Exporter {
     fn render(&self, member: Option<&(Header, Box<Status>)>) -> String {
         let mut page = Page::default();
         // Always present: the alert for a missing leader must also fire while a cluster fails to form.
-        let has_leader = member.is_some_and(|(_, status)| status.leader != 0);
+        let has_leader = member.is_some_and(|(_, status)| status.has_leader);
         page.gauge("etcd_server_has_leader", "Whether this member knows a leader", u64::from(has_leader));
         page.constant("etcd_server_version", "The etcd version reported to clients", "server_version", ETCD_VERSION);
         let cluster_version = minor_version();

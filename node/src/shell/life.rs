@@ -28,7 +28,7 @@ use crate::config::{Door, Resolved};
 use crate::doors::etcd::{EtcdConfig, EtcdDoor};
 use crate::doors::{Bridge, Port as _};
 use crate::member::api::{Fatal, Output, Reply, Request};
-use crate::member::sizes::{MESSAGE_BYTES_MAX, backlog_bytes_max};
+use crate::member::sizes::{MESSAGE_BYTES_MAX, REQUEST_BYTES_CEILING, backlog_bytes_max};
 use crate::member::system::MemberRecord;
 use crate::member::{FormedMember, GroupRecovered, LightRecovered, Member, MemberConfig, MemberError, MemberLimits};
 
@@ -588,7 +588,8 @@ fn member_config(
         snapshot_bytes_per_s: consensus.snapshot_bytes_per_s,
         read: consensus.read,
         drift_ppm: consensus.drift_ppm,
-        uncommitted_bytes_max: backlog_bytes_max(defaults.uncommitted_bytes_max, config.etcd.request_bytes_max),
+        // A follower with a higher request limit forwards its writes here.
+        uncommitted_bytes_max: backlog_bytes_max(defaults.uncommitted_bytes_max, REQUEST_BYTES_CEILING),
         ..defaults
     };
     let formed = formed_members(identity, config);

@@ -13,7 +13,7 @@ use super::{assert_equal, await_health, run};
 fn the_current_go_client_sees_no_difference() {
     let client = build("3.7.4");
     let session = |mut cluster: Cluster| {
-        let healthy = run_cases(&client, &mut cluster, &["put", "sizes", "nested", "health", "streams"]);
+        let healthy = run_cases(&client, &mut cluster, &["put", "sizes", "nested", "health"]);
         cluster.kill(1);
         cluster.kill(2);
         healthy + &stdout(Command::new(&client).arg(&cluster.endpoints()[0]).arg("minority"))
@@ -21,6 +21,10 @@ fn the_current_go_client_sees_no_difference() {
     let expected = session(Cluster::start_current_etcd());
     println!("{expected}");
     assert_equal("Triune", &expected, &session(Cluster::start(Server::Triune { disk: "real" })));
+
+    // Not compared with etcd, whose answers to such bursts would depend on the load of the machine.
+    let bursts = run_cases(&client, &mut Cluster::start(Server::Triune { disk: "real" }), &["streams"]);
+    assert_eq!(bursts, "## streams\nlast renewal: 600\nevent for watch 7\n");
 }
 
 /// This release sends its list of endpoints as the `:authority`.

@@ -5,15 +5,12 @@ use prost::Message as _;
 use triune_node::pb::etcdserverpb::kv_client::KvClient;
 use triune_node::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest, RangeResponse};
 
-use super::cluster::{Cluster, Server};
-use super::{channel, put, runtime, serving};
+use super::connections::with_member;
+use super::put;
 
 #[test]
 fn a_range_stream_merges_to_the_answer_of_range() {
-    runtime().block_on(async {
-        let cluster = Cluster::start(Server::Triune { disk: "real" });
-        let channel = channel(&cluster.endpoints()[0]);
-        serving(&channel).await;
+    with_member(async |_, channel| {
         for n in 0..30 {
             put(&channel, &format!("k{:02}", n * 7 % 30), &[n; 100_000]).await.unwrap();
         }

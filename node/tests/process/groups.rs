@@ -28,7 +28,8 @@ pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, _full:
     for (at, (one, many)) in one.iter().zip(&many).enumerate() {
         eprintln!("m{at} at rest for {REST:?}: one group {one:?}, {GROUPS} groups {many:?}");
         assert!(many.cpu <= CPU_MAX, "m{at}: {:.2} % of a core for {GROUPS} idle groups", many.cpu * 100.0);
-        assert!(many.threads <= one.threads, "m{at}: a thread for groups: {many:?}, {one:?}");
+        // The thread that rendered /metrics may not have ended yet.
+        assert!(many.threads <= one.threads + 1, "m{at}: a thread for groups: {many:?}, {one:?}");
         // A round-trip probe of each of the three members may be open.
         assert!(many.sockets <= one.sockets + 1 + 3, "m{at}: sockets for groups: {many:?}, {one:?}");
         assert!(many.files <= one.files + 1, "m{at}: files for groups, beside one store: {many:?}, {one:?}");

@@ -7,7 +7,9 @@ mod hand;
 
 use hand::{COORDINATOR, Choices, Faults, World, a, c, chaos, l, node, p, request, txn};
 use triune_transport::NodeId;
-use triune_txn::commit::{Address, Base, CommitError, Config, Mark, Outcome, Phase, Protocol, Role, TxnId, Vote};
+use triune_txn::commit::{
+    Address, Base, CommitError, Config, Input, Mark, Outcome, Phase, Protocol, Role, TxnId, Vote,
+};
 use triune_txn::paxos_commit::{Ballot, Msg, PaxosCommit};
 
 type Paxos = World<PaxosCommit>;
@@ -577,4 +579,22 @@ fn known_bugs_show_in_the_seeds() {
 
 fn seeds() -> u64 {
     std::env::var("SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(300)
+}
+
+/// A crash can take the coordinator's mark back, so the acceptors may hold more above it than they have room for.
+#[test]
+fn a_full_acceptor_admits_the_transaction_that_holds_the_mark_back() {
+    let small = |at| {
+        let mut config = config(false, 3)(at);
+        (config.limits.transactions_max, config.limits.remembered_max) = (1, 1);
+        config
+    };
+    let mut world = Paxos::new([c(), p(1), a(1), a(2), a(3), l(1), l(2)], small);
+    for seq in [2, 3, 4, 5, 1] {
+        let (txn, mark) = (TxnId::new(COORDINATOR, 1, seq), Mark { incarnation: 1, seq: 1 });
+        let msg = Msg::Prepared { txn, mark, participants: vec![p(1).node] };
+        world.input(a(1), Input::Message { from: p(1), msg });
+    }
+    let held: Vec<u64> = world.machine(a(1)).view().txns.iter().map(|view| view.txn.seq).collect();
+    assert_eq!(held, [1, 2, 3, 4]);
 }

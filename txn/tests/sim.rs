@@ -110,6 +110,13 @@ fn a_seed_that_failed_once_holds() {
     assert!(result.is_ok(), "{result:?}");
 }
 
+/// Later transactions fill an acceptor while the one at the coordinator's mark has not reached it.
+#[test]
+fn a_seed_that_filled_an_acceptor_holds() {
+    let result = run(1_224_004_157, &Plan::of(Kind::PaxosCommit, 3_000));
+    assert!(result.is_ok(), "{result:?}");
+}
+
 #[test]
 fn one_seed_gives_one_trace() {
     for kind in Kind::ALL {

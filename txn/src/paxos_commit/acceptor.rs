@@ -15,7 +15,7 @@
 //! 2. Promises do not fall, and one ballot of a round is promised.
 //! 3. In ballot 0 an instance is either *prepared* or free: who refuses says so to the coordinator and proposes nothing.
 //! 4. An entry is dropped only below the coordinator's mark; then everything asked about it is answered `Forgotten`.
-//! 5. Each coordinator has room of its own (`entries_max`); beyond it nothing new is remembered, nor answered.
+//! 5. Each coordinator has room of its own (`entries_max`). Beyond it, only the transaction at its mark is admitted.
 //!
 //! Deviation: votes of ballot 0 wait in memory until the last of them came, so that one write and one message serve all
 //! instances (the bundling of section 4.2). A vote that is not told is no vote, so a crash may lose it.
@@ -280,8 +280,9 @@ impl Acceptor {
         }
         if !self.entries.contains_key(&txn) {
             let count = self.counts.get(&txn.coordinator).copied().unwrap_or_default();
-            if count >= entries_max(&self.config.limits) {
-                return None; // whoever needs it asks again
+            // Only a rising mark frees room, so the transaction that holds the mark back must always get in.
+            if count >= entries_max(&self.config.limits) && txn.mark() != self.marks.of(txn.coordinator) {
+                return None; // the sender retries
             }
             let fresh = Entry {
                 participants: Vec::new(),
@@ -399,7 +400,7 @@ impl Entry {
 }
 
 /// What one coordinator may have here at a time: what it has begun, what it remembers, and what it closes after a crash.
-/// So none fills the place of another, and the oldest of each, which its mark waits for, finds room.
+/// One coordinator cannot take the room of another.
 const fn entries_max(limits: &Limits) -> usize {
     limits.remembered_max.saturating_add(limits.transactions_max.saturating_mul(2))
 }

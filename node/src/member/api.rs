@@ -647,6 +647,9 @@ pub enum Refusal {
     /// No answer came in time: the outcome is unknown.
     #[error("timed out: outcome unknown")]
     TimedOut,
+    /// The time ran out before the write could be sent to a leader. It has no effect, so a retry is safe.
+    #[error("timed out waiting for a leader")]
+    NeverProposed,
     /// The entry reached this member inside a snapshot, or the member ends: the outcome is unknown.
     #[error("outcome unknown")]
     Unknown,

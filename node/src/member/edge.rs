@@ -958,7 +958,8 @@ impl Edge {
         }
         self.tick_at = None;
         for seq in self.window.find(|pending| pending.deadline <= now) {
-            self.give_up(seq, &Refusal::TimedOut, out);
+            let sent = self.window.get_mut(seq).is_some_and(|pending| pending.tries > 0);
+            self.give_up(seq, if sent { &Refusal::TimedOut } else { &Refusal::NeverProposed }, out);
         }
         // The own replica loses nothing while it leads; frames to another may be lost.
         let remote = !self.role.leads();

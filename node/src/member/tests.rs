@@ -105,6 +105,7 @@ fn without_a_quorum_a_call_times_out_and_a_client_that_needs_a_leader_hears_at_o
     assert_eq!(result, Err(Refusal::TimedOut));
     let took = c.now.since(started);
     assert!(took >= secs(7) && took <= Nanos::from_millis(7_200), "5 s and two election timeouts, not {took:?}");
+    assert_eq!(c.call(leader, put("k", "v")), Err(Refusal::NeverProposed), "it has stepped down by now");
     let id = c.ask_with(leader, get("k"), true);
     assert_eq!(c.nodes[leader].answers[&id].1, Err(Refusal::NoLeader));
     let Call::Range { op, .. } = get("k") else { panic!() };

@@ -227,6 +227,7 @@ impl Clients {
             // Never carried out.
             Err(
                 Refusal::NoLeader
+                | Refusal::NeverProposed
                 | Refusal::Busy
                 | Refusal::NoSpace
                 | Refusal::Stopped

@@ -82,6 +82,7 @@ impl Errand {
                 _,
                 Err(
                     Refusal::TimedOut
+                    | Refusal::NeverProposed
                     | Refusal::Unknown
                     | Refusal::Ended
                     | Refusal::Stopped

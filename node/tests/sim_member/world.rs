@@ -1050,7 +1050,7 @@ impl World {
                 match &result {
                     Ok(_) if open.asked.kind == Kind::Kv => self.nodes[n].answered_at = Some(self.now),
                     Ok(_) => {}
-                    Err(Refusal::TimedOut) => self.counters.hit("timed out"),
+                    Err(Refusal::TimedOut | Refusal::NeverProposed) => self.counters.hit("timed out"),
                     Err(Refusal::Unknown) => self.counters.hit("outcome unknown"),
                     Err(Refusal::NoSpace) => {
                         self.no_space_seen = true;

@@ -21,6 +21,8 @@ fn entry(refusal: &Refusal) -> (Code, &'static str) {
     match refusal {
         Refusal::Kv(e) => kv(e),
         Refusal::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
+        // etcd's Go client repeats a write after this code, so it must never stand for an unknown outcome.
+        Refusal::NeverProposed => (Code::DeadlineExceeded, "context deadline exceeded"),
         Refusal::NotLeader => (Code::FailedPrecondition, "etcdserver: not leader"),
         Refusal::Busy => (Code::ResourceExhausted, "etcdserver: too many requests"),
         Refusal::NoSpace => (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),

@@ -96,45 +96,23 @@ impl EtcdDoor {
 
     /// Calls the member with the deadline and the leader requirement from the request's metadata.
     ///
-    /// A timeout is `DEADLINE_EXCEEDED` if the client's own deadline has passed, or if a write found no leader. Other
-    /// timeouts are `UNAVAILABLE`. The outcome of a write is unknown in both cases.
+    /// A timeout with an unknown outcome is `UNAVAILABLE`, unless the client's own deadline has passed.
     async fn ask(&self, wish: &Wish, call: Call) -> Result<(Header, Reply), tonic::Status> {
-        let (writes, limit) = (is_write(&call), wish.within.map(|within| (Instant::now(), within)));
+        let limit = wish.within.map(|within| (Instant::now(), within));
         let refusal = match self.bridge.call(call, wish.within, wish.needs_leader).await {
             Ok(answer) => return Ok(answer),
             Err(error) => error.refusal,
         };
-        if refusal == Refusal::TimedOut {
-            let expired = limit.is_some_and(|(start, within)| Nanos::from(start.elapsed()) >= within);
-            if expired || (writes && Box::pin(self.ping(true)).await == Err(Refusal::NoLeader)) {
-                return Err(tonic::Status::deadline_exceeded("context deadline exceeded"));
-            }
+        if refusal == Refusal::TimedOut && limit.is_some_and(|(start, within)| Nanos::from(start.elapsed()) >= within) {
+            return Err(tonic::Status::deadline_exceeded("context deadline exceeded"));
         }
         Err(status_of(&refusal))
     }
 
     /// Makes a cheap call that the member answers locally, after it has taken all earlier requests from its inbox.
-    async fn ping(&self, needs_leader: bool) -> Result<(), Refusal> {
+    async fn ping(&self) -> Result<(), Refusal> {
         let call = Call::MemberList { linearizable: false };
-        self.bridge.call(call, None, needs_leader).await.map(drop).map_err(|error| error.refusal)
-    }
-}
-
-/// Whether etcd sends this call through its log.
-fn is_write(call: &Call) -> bool {
-    match call {
-        Call::Txn { op, .. } => !op.is_read_only(),
-        Call::Put(_)
-        | Call::DeleteRange(_)
-        | Call::Compact(_)
-        | Call::LeaseGrant(_)
-        | Call::LeaseRevoke(_)
-        | Call::Alarm { .. }
-        | Call::MemberAdd { .. }
-        | Call::MemberRemove { .. }
-        | Call::MemberPromote { .. }
-        | Call::MemberUpdate { .. } => true,
-        _ => false,
+        self.bridge.call(call, None, false).await.map(drop).map_err(|error| error.refusal)
     }
 }
 
@@ -197,13 +175,13 @@ mod tests {
     /// A member in which every call times out.
     struct Stalled {
         bridge: std::sync::Weak<Bridge>,
-        has_leader: bool,
+        refusal: Refusal,
     }
 
     impl Port for Stalled {
         fn request(&self, request: api::Request) -> Result<(), PortError> {
-            if let api::Request::Call { id, needs_leader, .. } = request {
-                let result = Err(if needs_leader && !self.has_leader { Refusal::NoLeader } else { Refusal::TimedOut });
+            if let api::Request::Call { id, .. } = request {
+                let result = Err(self.refusal.clone());
                 self.bridge.upgrade().unwrap().deliver(Output::Reply { id, header: Header::default(), result });
             }
             Ok(())
@@ -215,16 +193,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_timeout_is_deadline_exceeded_for_a_write_without_a_leader_and_at_the_clients_deadline() {
+    async fn a_timeout_is_deadline_exceeded_for_a_write_that_was_never_proposed_and_at_the_clients_deadline() {
         let put = || Call::Put(pb::PutRequest::default());
-        for (call, has_leader, within, code) in [
-            (put(), false, None, Code::DeadlineExceeded),
-            (put(), true, Some(Nanos::MAX), Code::Unavailable),
-            (Call::Leases, false, None, Code::Unavailable),
-            (Call::Leases, true, Some(Nanos::ZERO), Code::DeadlineExceeded),
+        for (call, refusal, within, code) in [
+            (put(), Refusal::NeverProposed, None, Code::DeadlineExceeded),
+            (put(), Refusal::TimedOut, Some(Nanos::MAX), Code::Unavailable),
+            (Call::Leases, Refusal::TimedOut, None, Code::Unavailable),
+            (Call::Leases, Refusal::TimedOut, Some(Nanos::ZERO), Code::DeadlineExceeded),
         ] {
             let bridge = Arc::new(Bridge::new());
-            bridge.connect(Box::new(Stalled { bridge: Arc::downgrade(&bridge), has_leader }));
+            bridge.connect(Box::new(Stalled { bridge: Arc::downgrade(&bridge), refusal }));
             let door = EtcdDoor::new(bridge, EtcdConfig::default());
             assert_eq!(door.ask(&Wish { within, needs_leader: false }, call).await.unwrap_err().code(), code);
         }

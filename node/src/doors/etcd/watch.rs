@@ -56,7 +56,7 @@ async fn run(
                 // Counting responses would not work, because some requests have none.
                 if forwarded.is_multiple_of(REQUESTS_AHEAD) {
                     // Any answer will do. A member that stops ends the stream itself.
-                    let _caught_up = retry_busy(|| door.ping(false)).await;
+                    let _caught_up = retry_busy(|| door.ping()).await;
                     // Lets the runtime poll its sockets, so that a burst does not delay other clients.
                     tokio::task::yield_now().await;
                 }

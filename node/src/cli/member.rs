@@ -237,7 +237,15 @@ impl Asked {
 
     async fn members(&self) -> anyhow::Result<(ResponseHeader, Vec<Member>)> {
         let request = MemberListRequest { linearizable: true };
-        let answer = self.client().member_list(request).await.map_err(|status| self.refused(&status))?.into_inner();
+        let answer = self
+            .client()
+            .member_list(request)
+            .await
+            .map_err(|status| match status.code() {
+                Code::Unavailable | Code::DeadlineExceeded => refused(&self.endpoint, &status),
+                _ => self.refused(&status),
+            })?
+            .into_inner();
         Ok((answer.header.unwrap_or_default(), answer.members))
     }
 

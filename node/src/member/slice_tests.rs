@@ -45,6 +45,12 @@ fn compact(revision: i64) -> Call {
     Call::Compact(mvcc::CompactOp { revision, physical: true })
 }
 
+/// Gives the first member one turn, a millisecond later.
+fn tick(c: &mut Cluster) {
+    c.now = c.now.after(Nanos::from_millis(1));
+    c.step(0, MachineInput::Timeout);
+}
+
 fn watch(c: &mut Cluster, n: usize, stream: u64, create: mvcc::WatchCreate) {
     c.watch(n, stream, WatchRequest::Open { needs_leader: false });
     c.watch(n, stream, WatchRequest::Create(create));
@@ -151,7 +157,7 @@ fn watches_that_resume_share_their_pass_over_history_and_let_puts_through() {
         c.call(0, put("other", "v")).unwrap();
         assert!(events(&c) < 10 * watches, "the put waited for the watches");
         (1..100_000).find(|_| {
-            c.step(0, MachineInput::Timeout);
+            tick(&mut c);
             events(&c) == 10 * watches
         })
     };
@@ -194,7 +200,7 @@ fn a_watch_near_the_present_does_not_wait_for_one_that_resumes_far_back() {
         watch(&mut c, 0, stream, create);
     }
     for _ in 0..20 {
-        c.step(0, MachineInput::Timeout);
+        tick(&mut c);
     }
     assert_eq!(c.nodes[0].watched.values().map(Vec::len).collect::<Vec<_>>(), [1, 2]);
 }

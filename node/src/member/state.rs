@@ -149,6 +149,8 @@ pub(super) struct State {
     /// Since when large entries have kept everything else in the inbox waiting.
     blocked_since: Option<Nanos>,
     last_applied_at: Nanos,
+    /// Watches that are behind get their next slice no earlier than this.
+    catch_up_at: Nanos,
     /// What entries may still do in this turn.
     pub(super) write_budget: mvcc::Budget,
     streams: BTreeMap<StreamId, Stream>,
@@ -246,6 +248,7 @@ impl State {
             scans: Reads::new(limits.clone()),
             paused: None,
             last_applied_at: Nanos::ZERO,
+            catch_up_at: Nanos::ZERO,
             blocked_since: None,
             write_budget: write_budget(&limits),
             streams: BTreeMap::new(),
@@ -322,7 +325,8 @@ impl State {
             (!self.streams.is_empty()).then_some(self.progress_at),
             self.sweep_at,
             streams.map(|since| since.after(self.me.election_max)),
-            (self.has_backlog() || self.hub.is_catching_up()).then_some(Nanos::ZERO),
+            self.has_backlog().then_some(Nanos::ZERO),
+            self.hub.is_catching_up().then_some(self.catch_up_at),
         ]
         .into_iter()
         .flatten()
@@ -386,11 +390,9 @@ impl State {
         if self.dead || self.left.is_some() || self.is_mid_entry() {
             return;
         }
-        if let Err(error) = self.feed_watches(out).and_then(|()| self.continue_scans(out)) {
+        if let Err(error) = self.serve_watches(now, out).and_then(|()| self.continue_scans(out)) {
             return self.end(fatal_of(&error, self.group), out);
         }
-        // Beside writers, watches catch up by one slice a turn or timer tick. Without writers they get the processor.
-        self.turn_again |= self.hub.is_catching_up() && now.since(self.last_applied_at) >= WRITERS_GONE;
         self.flush(now, out);
         self.light.idle(now, out);
         self.maintain(out);
@@ -992,8 +994,26 @@ impl State {
         }
     }
 
-    fn feed_watches(&mut self, out: &mut Effects) -> Result<(), StoreError> {
-        self.hub.catch_up(&self.store, &mut mvcc::Budget::new(self.limits.slice_work.div_ceil(CATCH_UP_DIVISOR)))?;
+    /// Gives the watches that are behind a slice of history, and sends what all watches have.
+    fn serve_watches(&mut self, now: Nanos, out: &mut Effects) -> Result<(), StoreError> {
+        let is_due = now >= self.catch_up_at;
+        if is_due {
+            self.hub
+                .catch_up(&self.store, &mut mvcc::Budget::new(self.limits.slice_work.div_ceil(CATCH_UP_DIVISOR)))?;
+        }
+        let fed_bytes = self.feed_watches(out);
+        if now.since(self.last_applied_at) >= WRITERS_GONE {
+            self.catch_up_at = now;
+            self.turn_again |= self.hub.is_catching_up();
+        } else if is_due {
+            // Returned credit causes a turn, whose slice causes more responses. Unpaced, that loop crowds out writers.
+            self.catch_up_at = now.after(Nanos(fed_bytes as u64 * CATCH_UP_PAUSE_PER_BYTE.0).min(WRITERS_GONE));
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes sent.
+    fn feed_watches(&mut self, out: &mut Effects) -> usize {
         let mut ready = std::mem::take(&mut self.ready);
         ready.extend(self.hub.ready());
         let first = ready.partition_point(|key| *key < self.feed_from);
@@ -1020,7 +1040,7 @@ impl State {
             }
         }
         self.ready = ready;
-        Ok(())
+        fed_bytes
     }
 }
 
@@ -1066,6 +1086,9 @@ const CONTROL_MAX: usize = 250_000;
 const SWEEP_EVERY: Nanos = Nanos::from_millis(100);
 /// Watches that catch up get this much less of a turn than reads. A put takes several turns and pays for each slice.
 const CATCH_UP_DIVISOR: usize = 8;
+/// Beside writers, history is sent at about 50 MB/s.
+const CATCH_UP_PAUSE_PER_BYTE: Nanos = Nanos(20);
+/// After this long without an entry, watches catch up at full speed.
 const WRITERS_GONE: Nanos = Nanos::from_millis(3);
 /// Responses to watches in one turn, over all streams.
 const FEED_BYTES_MAX: usize = 8 << 20;

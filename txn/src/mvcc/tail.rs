@@ -54,8 +54,10 @@ impl Tail {
     }
 
     pub(crate) fn get(&self, rev: Rev) -> Option<&Change> {
-        if rev < self.first()? {
-            return None;
+        let first = self.first().filter(|first| *first <= rev)?;
+        // While every revision has one change, the position is known without a search.
+        if let Some(change) = self.changes.get((rev.main - first.main) as usize).filter(|change| change.rev == rev) {
+            return Some(change);
         }
         let at = self.changes.binary_search_by_key(&rev, |change| change.rev).ok()?;
         self.changes.get(at)

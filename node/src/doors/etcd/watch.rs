@@ -18,7 +18,7 @@ use crate::member::api::{Header, Refusal, WatchRequest};
 use crate::pb::etcdserverpb as pb;
 
 /// Responses handed to the gRPC stream and not yet taken by it.
-const RESPONSES_AHEAD: usize = 8;
+const RESPONSES_AHEAD: usize = 32;
 /// Requests after which a stream waits for the member to catch up. Few enough for a short turn.
 const REQUESTS_AHEAD: u64 = 64;
 

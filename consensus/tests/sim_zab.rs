@@ -17,8 +17,8 @@ fn one_seed_gives_one_trace() {
     seeds::give_one_trace::<Zab>();
 }
 
-/// A paused leader wakes up two epochs later and sends a TRUNC, which its former follower must ignore.
+/// A deposed leader's TRUNC must be ignored; a voter with a majority's weight loses the record of its own removal.
 #[test]
 fn seeds_that_failed_once_hold() {
-    seeds::hold_where_they_failed::<Zab>(&[1_224_011_793]);
+    seeds::hold_where_they_failed::<Zab>(&[1_224_011_793, 1_224_041_806]);
 }

@@ -8,7 +8,7 @@ mod pump;
 
 use common::Told;
 use triune_consensus::zab::{Zab, ZabMsg};
-use triune_consensus::{Config, Epoch, Index, Input, Protocol, RecoverError, Role};
+use triune_consensus::{Config, ConfigChange, Epoch, Index, Input, Protocol, QuorumSystem, RecoverError, Role};
 use triune_transport::{Nanos, NodeId};
 
 type Pump = pump::Pump<Zab>;
@@ -227,6 +227,21 @@ fn who_has_nobody_to_be_repaired_from_does_not_start() {
     let (now, node) = (pump.now, pump.nodes.get_mut(&leader).unwrap());
     let refused = node.restart(now, 9_999);
     assert_eq!(refused, Err(RecoverError::Faulty { first: Index(2), last: Index(2) }));
+}
+
+#[test]
+fn a_voter_that_was_a_quorum_in_the_lost_part_does_not_start() {
+    let (mut pump, heavy) = (written(2, |_| {}), NodeId(1));
+    for quorums in [QuorumSystem { weights: [(heavy, 3)].into(), ..QuorumSystem::default() }, QuorumSystem::default()] {
+        pump.change(heavy, ConfigChange::Quorums(Box::new(quorums)));
+        pump.settle();
+        pump.put(heavy, 0, 7);
+        pump.settle();
+    }
+    assert_eq!(pump.view(heavy).commit, Index(6));
+    damage(&mut pump, 1, 4, 4);
+    let (now, node) = (pump.now, pump.nodes.get_mut(&heavy).unwrap());
+    assert!(matches!(node.restart(now, 9_999), Err(RecoverError::Faulty { first: Index(4), .. })));
 }
 
 /// Two of five damaged in different places: a minority, whatever it lost.

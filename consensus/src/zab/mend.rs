@@ -19,7 +19,7 @@
 //!    NEWLEADER. What it acknowledged and was committed is a prefix of every later leader's history, and so of this.
 //! 3. f.p and f.a are not damaged: a hard state that is lost or in doubt is no matter of repair. So its promises hold.
 //! 4. Nothing new is committed here before NEWLEADER, so nothing behind a hole is applied.
-//! 5. Only who could commit alone has nobody to be repaired from, and does not start.
+//! 5. A replica that could commit alone anywhere in the lost part has nobody to repair it, and does not start.
 
 use triune_storage::Index;
 

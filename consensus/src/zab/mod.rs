@@ -355,11 +355,14 @@ impl Protocol for Zab {
             None if state.configs.is_empty() => ConfigStack::new(Index::ZERO, from.formed.unwrap_or_default()),
             None => ConfigStack::recover(state.configs)?,
         };
-        // What it committed by itself nobody else need have.
-        let (me, config) = (cfg.node, &configs.at(state.committed.max(applied)).1);
-        let alone = config.is_voter(me) && config.is_commit_quorum(|node| node == me);
         if let Some((first, last)) = lost {
-            if alone {
+            // If this replica alone was a quorum anywhere in the lost part, no other replica need know what it committed
+            // there. That includes the change that ended its majority, so the others would wait for its history forever.
+            let committed = state.committed.max(applied);
+            let kept = configs.at(first.prev().clamp(applied, committed)).0;
+            let (me, in_force) = (cfg.node, kept..=committed.max(kept));
+            let alone = |config: &Configuration| config.is_voter(me) && config.is_commit_quorum(|node| node == me);
+            if configs.iter().any(|(at, config)| in_force.contains(at) && alone(config)) {
                 return Err(RecoverError::Faulty { first, last });
             }
             // Those at and behind the damage come again with what replaces it.

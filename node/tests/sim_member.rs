@@ -64,14 +64,14 @@ fn any_seed_keeps_every_promise() {
     }
 }
 
-/// Seeds that a search found to fail: members left while others still counted on them.
+/// Seeds that a search found to fail. In most, members left while others still counted on them.
 #[test]
 #[ignore = "seconds each: .ci/run has them, optimised"]
 fn seeds_that_failed_once_hold() {
     let seeds: &[u64] = match node::protocols().to_string().as_str() {
         "paxos" => &[840_000_393, 840_000_520, 840_000_922, 840_001_258, 840_001_381],
         "zab" => &[850_000_343, 850_000_793, 850_001_917, 850_000_321],
-        _ => &[830_001_766, 830_004_140, 830_005_718],
+        _ => &[830_001_766, 830_004_140, 830_005_718, 1_224_039_017],
     };
     for seed in seeds {
         if let Err(failure) = world::run(*seed, 6_000) {

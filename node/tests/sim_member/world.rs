@@ -470,7 +470,9 @@ impl World {
             self.disk_dies(n, true);
             tries -= 1;
             if tries == 0 {
-                return if self.quiet { Err(format!("{} cannot start: {error}", self.nodes[n].name)) } else { Ok(()) };
+                // A member outside the healed quorum keeps its full disk. It must start once that is drained.
+                let must_start = self.quiet && !self.nodes[n].full;
+                return if must_start { Err(format!("{} cannot start: {error}", self.nodes[n].name)) } else { Ok(()) };
             }
         }
         if self.nodes[n].former.is_empty() {

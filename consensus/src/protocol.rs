@@ -89,6 +89,14 @@ pub trait Protocol: Sized + Clone {
         false
     }
 
+    /// Returns [`View::lease`] without the cost of a whole view.
+    ///
+    /// A leadership transfer ends the lease early. An embedder that uses the lease on another thread must read it after
+    /// each step and revoke it there before it sends that step's messages.
+    fn lease(&self) -> Option<Nanos> {
+        self.view().lease
+    }
+
     /// What everybody may know of this replica. Cheap.
     fn view(&self) -> View<Self::Detail>;
 

@@ -116,6 +116,11 @@ impl<P: Protocol> Seat<P> {
         self.replica.is_asleep()
     }
 
+    /// See [`Protocol::lease`].
+    pub fn lease(&self) -> Option<Nanos> {
+        self.replica.lease()
+    }
+
     /// What everybody may know of the replica.
     pub fn view(&self) -> View<P::Detail> {
         self.replica.view()

@@ -922,7 +922,7 @@ pub struct View<D> {
     pub base: Position,
     /// The configuration in force.
     pub config: Configuration,
-    /// Until when it may serve lease reads, by its own clock.
+    /// No other leader can be elected before this time on the leader's clock. Kept in every [`ReadMode`].
     pub lease: Option<Nanos>,
     /// What the protocol shows beyond.
     pub detail: D,

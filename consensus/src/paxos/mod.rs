@@ -363,6 +363,10 @@ impl Protocol for Paxos {
         [beat, heartbeat, self.transfer.deadline(), reads, self.question_deadline()].into_iter().flatten().min()
     }
 
+    fn lease(&self) -> Option<Nanos> {
+        self.lease_end()
+    }
+
     fn view(&self) -> View<PaxosDetail> {
         View {
             role: self.shown_role(),

@@ -31,12 +31,13 @@ impl Paxos {
     /// Whether no round is needed: the only voter, or a leader within its lease; and it knows what is decided.
     fn may_read_at_once(&self) -> bool {
         let alone = self.config().is_read_quorum(|node| node == self.cfg.node);
-        self.is_ready() && (alone || self.lease().is_some_and(|until| self.now < until))
+        let leased = self.cfg.read == ReadMode::Lease && self.lease_end().is_some_and(|until| self.now < until);
+        self.is_ready() && (alone || leased)
     }
 
     /// Until when, by this leader's clock, no other ballot can have been promised by a quorum.
-    pub(super) fn lease(&self) -> Option<Nanos> {
-        let lead = self.lead.as_ref().filter(|lead| self.cfg.read == ReadMode::Lease && !lead.lease_void)?;
+    pub(super) fn lease_end(&self) -> Option<Nanos> {
+        let lead = self.lead.as_ref().filter(|lead| !lead.lease_void)?;
         let me = self.cfg.node;
         let own = self.now.after(by_own_clock(self.cfg.election_min, &self.cfg));
         lease_until(self.config(), |node| {

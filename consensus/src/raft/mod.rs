@@ -357,6 +357,10 @@ impl Protocol for Raft {
         self.asleep
     }
 
+    fn lease(&self) -> Option<Nanos> {
+        self.lease_end()
+    }
+
     fn view(&self) -> View<RaftDetail> {
         View {
             role: self.shown_role(),

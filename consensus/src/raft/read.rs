@@ -36,13 +36,13 @@ impl Raft {
     /// Whether no round is needed: the only voter, or a leader within its lease; and committed in its own term.
     fn may_read_at_once(&self) -> bool {
         let alone = self.config().is_read_quorum(|node| node == self.cfg.node);
-        self.has_committed_in_term() && (alone || self.lease().is_some_and(|until| self.now < until))
+        let leased = self.cfg.read == ReadMode::Lease && self.lease_end().is_some_and(|until| self.now < until);
+        self.has_committed_in_term() && (alone || leased)
     }
 
     /// Until when, by this leader's clock, no other leader can have been elected.
-    pub(super) fn lease(&self) -> Option<Nanos> {
-        let lead =
-            self.lead.as_ref().filter(|lead| self.cfg.read == ReadMode::Lease && !lead.lease_void && !self.asleep)?;
+    pub(super) fn lease_end(&self) -> Option<Nanos> {
+        let lead = self.lead.as_ref().filter(|lead| !lead.lease_void && !self.asleep)?;
         let me = self.cfg.node;
         let own = self.now.after(by_own_clock(self.cfg.election_min, &self.cfg));
         lease_until(self.config(), |node| {

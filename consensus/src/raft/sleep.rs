@@ -170,7 +170,7 @@ impl Raft {
             assert!(matches!(self.role, Role::Leader | Role::Follower), "a candidate does not sleep");
             assert!(self.reads.is_empty(), "nobody waits for a replica that sleeps");
             assert!(self.leader.is_some(), "who sleeps knows its leader");
-            assert!(self.lease().is_none(), "a sleeping leader has no lease");
+            assert!(self.lease_end().is_none(), "a sleeping leader has no lease");
         }
     }
 }

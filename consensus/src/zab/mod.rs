@@ -463,6 +463,10 @@ impl Protocol for Zab {
         [Some(role), self.transfer.deadline(), reads, self.question_deadline()].into_iter().flatten().min()
     }
 
+    fn lease(&self) -> Option<Nanos> {
+        self.lease_end()
+    }
+
     fn view(&self) -> View<ZabDetail> {
         View {
             role: self.shown_role(),

@@ -59,12 +59,13 @@ impl Zab {
     /// Whether no round is needed: the only voter, or a leader within its lease.
     fn may_read_at_once(&self) -> bool {
         let alone = self.configs_in_question().all(|(_, config)| config.is_read_quorum(|node| node == self.cfg.node));
-        alone || self.lease().is_some_and(|until| self.now < until)
+        let leased = self.cfg.read == ReadMode::Lease && self.lease_end().is_some_and(|until| self.now < until);
+        alone || leased
     }
 
     /// Until when, by this leader's clock, no other leader can have been elected.
-    pub(super) fn lease(&self) -> Option<Nanos> {
-        let leads = self.role == Role::Leader && self.cfg.read == ReadMode::Lease;
+    pub(super) fn lease_end(&self) -> Option<Nanos> {
+        let leads = self.role == Role::Leader;
         let lead = self.lead.as_ref().filter(|lead| leads && !lead.lease_void)?;
         let own = self.now.after(by_own_clock(self.cfg.election_min, &self.cfg));
         let until = |node: NodeId| {

@@ -1,6 +1,6 @@
-//! What the `triune` binary is made of, as a library, so that the binary and its tests share one set of types.
+//! The parts of the `triune` binary, as a library so that tests can use them.
 //!
-//! **What it is not.** No public API: each store is a crate of its own, made to be imported; this one assembles them.
+//! This is not a stable API. To embed a store or a protocol, use its own crate.
 
 #![forbid(unsafe_code)]
 

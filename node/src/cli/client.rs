@@ -1,9 +1,11 @@
-//! What commands that ask a running cluster share, and `status`. They work with any etcd-compatible server.
+//! `triune status`, and what all client commands share: connecting, errors and tables.
 
 use std::{process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
 use clap::Args;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::pb::etcdserverpb::{StatusRequest, StatusResponse, maintenance_client::MaintenanceClient};
@@ -30,7 +32,7 @@ impl Target {
     }
 }
 
-/// Runs one asking command to its end, on this thread.
+/// Runs a client command to completion on this thread.
 pub(super) fn run(command: impl Future<Output = anyhow::Result<ExitCode>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.context("cannot start the runtime").and_then(|runtime| runtime.block_on(command)) {
@@ -42,7 +44,7 @@ pub(super) fn run(command: impl Future<Output = anyhow::Result<ExitCode>>) -> Ex
     }
 }
 
-/// Prints one line for each endpoint, and for one that does not answer why. Fails if any did not.
+/// Prints the status or the error of each endpoint. Fails if any endpoint did not answer.
 pub(super) async fn status(target: Target) -> anyhow::Result<ExitCode> {
     let mut table =
         Table::new(&["ENDPOINT", "MEMBER", "VERSION", "ROLE", "TERM", "INDEX", "APPLIED", "REVISION", "SIZE"]);
@@ -71,11 +73,31 @@ pub(super) async fn connect(endpoint: &str, timeout_s: u64) -> anyhow::Result<Ch
     let built = Endpoint::from_shared(format!("http://{bare}"))
         .with_context(|| format!("{endpoint} is not a valid host:port"))?;
     let built = built.connect_timeout(timeout).timeout(timeout);
+    let checked = tokio::time::timeout(timeout, wrong_protocol(bare.trim_end_matches('/'))).await;
+    if let Some(hint) = checked.ok().with_context(|| format!("{endpoint} did not answer within {timeout:?}"))? {
+        anyhow::bail!("{endpoint} {hint}. Pass a member's etcd address (--etcd-addr, port 2379 by default)");
+    }
     let connected = built.connect().await.map_err(anyhow::Error::new);
     // Only the root cause is informative; the outer errors say "transport error".
     connected.map_err(|error| {
         anyhow::anyhow!("cannot connect to {endpoint}: {}; check that a member is running there", error.root_cause())
     })
+}
+
+/// Starts an HTTP/2 handshake and describes the server if it speaks another protocol. A member has six ports, and
+/// gRPC reports only "transport error" for five of them.
+async fn wrong_protocol(addr: &str) -> Option<&'static str> {
+    const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    const SETTINGS_FRAME: u8 = 4;
+    let mut stream = TcpStream::connect(addr).await.ok()?;
+    stream.write_all(PREFACE_AND_SETTINGS).await.ok()?;
+    match stream.read_u32().await.map(u32::to_be_bytes) {
+        Ok([0, _, _, SETTINGS_FRAME]) => None,
+        Ok([b'-', ..]) => Some("speaks the Redis protocol"),
+        _ => {
+            Some("did not accept a gRPC connection; it may be a Kafka, peer or admin port, or at its connection limit")
+        }
+    }
 }
 
 pub(super) fn refused(endpoint: &str, status: &tonic::Status) -> anyhow::Error {
@@ -128,7 +150,7 @@ impl Table {
         Self { rows: vec![head.iter().map(|&cell| cell.to_owned()).collect()] }
     }
 
-    /// A row shorter than the head is a remark, which widens no column.
+    /// A row with fewer cells than the header is a remark and does not widen the columns.
     pub(super) fn push(&mut self, row: Vec<String>) {
         self.rows.push(row);
     }

@@ -1,5 +1,5 @@
-//! `triune member …`: the members of a running cluster, through the etcd door of any of them. Works with any
-//! etcd-compatible server, and decides nothing: what may be changed, and when, the cluster says.
+//! `triune member`: lists and changes the members of a running cluster through the etcd API. The cluster decides
+//! whether a change is safe.
 
 use std::process::ExitCode;
 
@@ -23,11 +23,11 @@ use super::client::{Table, Target, connect, print_line, refused};
 use super::start_command::{NewMember, StartCommand};
 
 #[derive(Debug, Subcommand)]
-pub(super) enum MemberFace {
+pub(super) enum MemberAction {
     /// List the members with their roles, replication lag and addresses
-    List(Reading),
+    List(CommonOptions),
     /// Add a member and print the command that starts it
-    Add(Add),
+    Add(Box<Add>),
     /// Remove a member permanently; its process exits and its data directory cannot be reused
     Remove(Change),
     /// Promote a learner to a voter
@@ -38,7 +38,7 @@ pub(super) enum MemberFace {
 
 /// Options that all `member` commands share.
 #[derive(Debug, Args)]
-pub(super) struct Reading {
+pub(super) struct CommonOptions {
     #[command(flatten)]
     target: Target,
     /// Print JSON
@@ -54,7 +54,7 @@ pub(super) struct Add {
     #[arg(long)]
     learner: bool,
     #[command(flatten)]
-    reading: Reading,
+    common: CommonOptions,
 }
 
 #[derive(Debug, Args)]
@@ -62,7 +62,7 @@ pub(super) struct Change {
     /// Name or hexadecimal ID of the member
     member: String,
     #[command(flatten)]
-    reading: Reading,
+    common: CommonOptions,
 }
 
 #[derive(Debug, Args)]
@@ -74,46 +74,46 @@ pub(super) struct Update {
     peer_addr: HostPort,
 }
 
-pub(super) async fn run(face: MemberFace) -> anyhow::Result<ExitCode> {
-    match face {
-        MemberFace::List(reading) => list(reading).await,
-        MemberFace::Add(add) => self::add(add).await,
-        MemberFace::Remove(change) => remove(change).await,
-        MemberFace::Promote(change) => promote(change).await,
-        MemberFace::Update(update) => self::update(update).await,
+pub(super) async fn run(action: MemberAction) -> anyhow::Result<ExitCode> {
+    match action {
+        MemberAction::List(common) => list(common).await,
+        MemberAction::Add(add) => self::add(*add).await,
+        MemberAction::Remove(change) => remove(change).await,
+        MemberAction::Promote(change) => promote(change).await,
+        MemberAction::Update(update) => self::update(update).await,
     }?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn list(reading: Reading) -> anyhow::Result<()> {
-    let asked = reading.target.first().await?;
-    let (header, members) = asked.members().await?;
-    let places = places(&members, reading.target.timeout()).await;
-    if reading.json {
+async fn list(common: CommonOptions) -> anyhow::Result<()> {
+    let server = common.target.first().await?;
+    let (header, members) = server.members().await?;
+    let all_progress = all_progress(&members, common.target.timeout()).await;
+    if common.json {
         let members: Vec<Value> =
-            members.iter().zip(&places).map(|(member, place)| of_member(member, Some(place))).collect();
+            members.iter().zip(&all_progress).map(|(member, progress)| member_json(member, Some(progress))).collect();
         return print_json(header, &json!({ "members": members }));
     }
     let mut table = Table::new(&["ID", "STATUS", "NAME", "ROLE", "LAG", "PEERS", "CLIENTS"]);
-    for (member, place) in members.iter().zip(&places) {
+    for (member, progress) in members.iter().zip(&all_progress) {
         table.push(vec![
             id_text(member.id),
             status_of(member).to_owned(),
             or_dash(member.name.clone()),
-            place.role(member).to_owned(),
-            place.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
-            or_dash(bare(&member.peer_ur_ls)),
-            or_dash(bare(&member.client_ur_ls)),
+            progress.role(member).to_owned(),
+            progress.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
+            or_dash(addresses(&member.peer_ur_ls)),
+            or_dash(addresses(&member.client_ur_ls)),
         ]);
     }
     print_line(&table.to_string());
     Ok(())
 }
 
-async fn add(Add { new, learner, reading }: Add) -> anyhow::Result<()> {
+async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
     let NewMember { name, peer_addr, .. } = &new;
-    let asked = reading.target.first().await?;
-    let (_, before) = asked.members().await?;
+    let server = common.target.first().await?;
+    let (_, before) = server.members().await?;
     if before.iter().any(|member| member.name == *name) {
         bail!(
             "the cluster already has a member named {name}; choose another name. If {name} lost its disk, start it \
@@ -121,14 +121,14 @@ async fn add(Add { new, learner, reading }: Add) -> anyhow::Result<()> {
         );
     }
     let request = MemberAddRequest { peer_ur_ls: vec![format!("http://{peer_addr}")], is_learner: learner };
-    let response = asked.client().member_add(request).await.map_err(|status| asked.refused(&status))?;
+    let response = server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
     let settings: Vec<_> =
         response.metadata().get_all(SETTING_HEADER).iter().filter_map(|value| value.to_str().ok()).collect();
     let start = StartCommand::new(&new, &before, &settings);
     let answer = response.into_inner();
     let member = answer.member.unwrap_or_default();
-    if reading.json {
-        let member = of_member(&member, None);
+    if common.json {
+        let member = member_json(&member, None);
         return print_json(answer.header.unwrap_or_default(), &json!({ "member": member, "start": start.to_string() }));
     }
     let when = if learner { "after `triune member promote`" } else { "once it has caught up" };
@@ -142,38 +142,38 @@ async fn add(Add { new, learner, reading }: Add) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn remove(Change { member, reading }: Change) -> anyhow::Result<()> {
-    let asked = reading.target.first().await?;
-    let member = asked.find(&member).await?;
+async fn remove(Change { member, common }: Change) -> anyhow::Result<()> {
+    let server = common.target.first().await?;
+    let member = server.find(&member).await?;
     let request = MemberRemoveRequest { id: member.id };
-    let answer = asked.client().member_remove(request).await.map_err(|status| asked.refused(&status))?.into_inner();
-    let words = format!(
+    let answer = server.client().member_remove(request).await.map_err(|status| server.refused(&status))?.into_inner();
+    let message = format!(
         "member {} {}removed; its process exits, and its data directory can be deleted",
         id_text(member.id),
         named(&member)
     );
-    reading.report(answer.header, &answer.members, &words)
+    common.report(answer.header, &answer.members, &message)
 }
 
-async fn promote(Change { member, reading }: Change) -> anyhow::Result<()> {
-    let asked = reading.target.first().await?;
-    let member = asked.find(&member).await?;
+async fn promote(Change { member, common }: Change) -> anyhow::Result<()> {
+    let server = common.target.first().await?;
+    let member = server.find(&member).await?;
     let request = MemberPromoteRequest { id: member.id };
-    let answer = asked.client().member_promote(request).await.map_err(|status| asked.refused(&status))?.into_inner();
-    reading.report(
+    let answer = server.client().member_promote(request).await.map_err(|status| server.refused(&status))?.into_inner();
+    common.report(
         answer.header,
         &answer.members,
         &format!("member {} {}is now a voter", id_text(member.id), named(&member)),
     )
 }
 
-async fn update(Update { change: Change { member, reading }, peer_addr }: Update) -> anyhow::Result<()> {
-    let asked = reading.target.first().await?;
-    let member = asked.find(&member).await?;
+async fn update(Update { change: Change { member, common }, peer_addr }: Update) -> anyhow::Result<()> {
+    let server = common.target.first().await?;
+    let member = server.find(&member).await?;
     let request = MemberUpdateRequest { id: member.id, peer_ur_ls: vec![format!("http://{peer_addr}")] };
-    let answer = asked.client().member_update(request).await.map_err(|status| asked.refused(&status))?.into_inner();
-    let words = format!("member {} {}now has the peer address {peer_addr}", id_text(member.id), named(&member));
-    reading.report(answer.header, &answer.members, &words)
+    let answer = server.client().member_update(request).await.map_err(|status| server.refused(&status))?.into_inner();
+    let message = format!("member {} {}now has the peer address {peer_addr}", id_text(member.id), named(&member));
+    common.report(answer.header, &answer.members, &message)
 }
 
 /// Parses an address that others connect to, which rules out 0.0.0.0 and its IPv6 equivalent.
@@ -185,29 +185,29 @@ pub(super) fn connectable(text: &str) -> Result<HostPort, String> {
     Ok(addr)
 }
 
-impl Reading {
-    fn report(&self, header: Option<ResponseHeader>, members: &[Member], words: &str) -> anyhow::Result<()> {
+impl CommonOptions {
+    fn report(&self, header: Option<ResponseHeader>, members: &[Member], message: &str) -> anyhow::Result<()> {
         if !self.json {
-            print_line(words);
+            print_line(message);
             return Ok(());
         }
-        let members: Vec<Value> = members.iter().map(|member| of_member(member, None)).collect();
+        let members: Vec<Value> = members.iter().map(|member| member_json(member, None)).collect();
         print_json(header.unwrap_or_default(), &json!({ "members": members }))
     }
 }
 
 /// The first endpoint that can be reached.
-struct Asked {
+struct Server {
     endpoint: String,
     channel: Channel,
 }
 
 impl Target {
-    async fn first(&self) -> anyhow::Result<Asked> {
+    async fn first(&self) -> anyhow::Result<Server> {
         let mut last = anyhow::anyhow!("no endpoint given");
         for endpoint in self.endpoints() {
             match connect(endpoint, self.timeout()).await {
-                Ok(channel) => return Ok(Asked { endpoint: endpoint.clone(), channel }),
+                Ok(channel) => return Ok(Server { endpoint: endpoint.clone(), channel }),
                 Err(error) => last = error,
             }
         }
@@ -215,7 +215,7 @@ impl Target {
     }
 }
 
-impl Asked {
+impl Server {
     fn client(&self) -> ClusterClient<Channel> {
         ClusterClient::new(self.channel.clone())
     }
@@ -228,7 +228,7 @@ impl Asked {
             Code::Unavailable | Code::DeadlineExceeded => {
                 "; check with `triune member list` whether the change took effect before you retry"
             }
-            // This side gave up, not the member.
+            // The client's own timeout expired.
             Code::Cancelled => "; the cluster may have no leader. Check `triune status`, or increase --timeout",
             _ => "",
         };
@@ -249,14 +249,14 @@ impl Asked {
         Ok((answer.header.unwrap_or_default(), answer.members))
     }
 
-    /// The member of this id or name.
+    /// Finds a member by name or ID.
     async fn find(&self, wanted: &str) -> anyhow::Result<Member> {
         let (_, members) = self.members().await?;
         pick(&members, wanted).cloned()
     }
 }
 
-/// A name goes before an id: a name may look like one.
+/// Names take precedence, because a name can look like an ID.
 fn pick<'a>(members: &'a [Member], wanted: &str) -> anyhow::Result<&'a Member> {
     let by_name = members.iter().find(|member| member.name == wanted);
     let id = u64::from_str_radix(wanted.strip_prefix("0x").unwrap_or(wanted), 16).ok();
@@ -272,14 +272,14 @@ fn pick<'a>(members: &'a [Member], wanted: &str) -> anyhow::Result<&'a Member> {
 
 /// The status that a member reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Place {
-    /// Whether it leads; `None`: it does not answer.
+struct Progress {
+    /// `None` if the member is unreachable.
     leads: Option<bool>,
-    /// Log entries it has not applied and the leader has.
+    /// How many entries it has yet to apply to reach the most advanced member.
     lag: Option<u64>,
 }
 
-impl Place {
+impl Progress {
     fn role(self, member: &Member) -> &'static str {
         match (member.is_learner, self.leads) {
             (true, _) => "learner",
@@ -291,41 +291,41 @@ impl Place {
 }
 
 /// Requests the status of all members concurrently.
-async fn places(members: &[Member], timeout_s: u64) -> Vec<Place> {
-    let mut asked = JoinSet::new();
+async fn all_progress(members: &[Member], timeout_s: u64) -> Vec<Progress> {
+    let mut requests = JoinSet::new();
     for (at, member) in members.iter().enumerate() {
         let urls = member.client_ur_ls.clone();
-        asked.spawn(async move {
+        requests.spawn(async move {
             let mut status = None;
             for url in urls {
-                let Ok(channel) = connect(&host_port(&url), timeout_s.min(STATUS_WITHIN_S)).await else { continue };
+                let Ok(channel) = connect(&host_port(&url), timeout_s.min(STATUS_TIMEOUT_S)).await else { continue };
                 let answer = MaintenanceClient::new(channel).status(StatusRequest {}).await;
                 status = status.or_else(|| answer.ok().map(tonic::Response::into_inner));
             }
             (at, status)
         });
     }
-    let answers = asked.join_all().await;
+    let answers = requests.join_all().await;
     let top = answers.iter().filter_map(|(_, status)| status.as_ref()).map(|status| status.raft_index).max();
-    let mut places = vec![Place::default(); members.len()];
+    let mut all_progress = vec![Progress::default(); members.len()];
     for (at, status) in answers {
-        if let (Some(place), Some(status), Some(top)) = (places.get_mut(at), status, top) {
+        if let (Some(progress), Some(status), Some(top)) = (all_progress.get_mut(at), status, top) {
             let me = status.header.unwrap_or_default().member_id;
-            *place = Place {
+            *progress = Progress {
                 leads: Some(status.leader != 0 && status.leader == me),
                 lag: Some(top.saturating_sub(status.raft_applied_index)),
             };
         }
     }
-    places
+    all_progress
 }
 
-/// etcd's words: a member that was added and never seen is unstarted.
+/// As in etcd, a member that was added but has never connected is "unstarted".
 const fn status_of(member: &Member) -> &'static str {
     if member.name.is_empty() { "unstarted" } else { "started" }
 }
 
-fn of_member(member: &Member, place: Option<&Place>) -> Value {
+fn member_json(member: &Member, progress: Option<&Progress>) -> Value {
     let mut value = json!({
         "ID": id_text(member.id),
         "status": status_of(member),
@@ -334,9 +334,9 @@ fn of_member(member: &Member, place: Option<&Place>) -> Value {
         "clientURLs": member.client_ur_ls,
         "isLearner": member.is_learner,
     });
-    if let (Some(place), Some(fields)) = (place, value.as_object_mut()) {
-        fields.insert("isLeader".to_owned(), json!(place.leads));
-        fields.insert("lag".to_owned(), json!(place.lag));
+    if let (Some(progress), Some(fields)) = (progress, value.as_object_mut()) {
+        fields.insert("isLeader".to_owned(), json!(progress.leads));
+        fields.insert("lag".to_owned(), json!(progress.lag));
     }
     value
 }
@@ -352,7 +352,7 @@ fn print_json(header: ResponseHeader, body: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Ids as everywhere in the logs: 16 hex digits.
+/// Formats an ID as in the logs: 16 hexadecimal digits.
 fn id_text(id: u64) -> String {
     format!("{id:016x}")
 }
@@ -361,7 +361,7 @@ fn named(member: &Member) -> String {
     if member.name.is_empty() { String::new() } else { format!("({}) ", member.name) }
 }
 
-fn bare(urls: &[String]) -> String {
+fn addresses(urls: &[String]) -> String {
     urls.iter().map(|url| host_port(url)).collect::<Vec<_>>().join(",")
 }
 
@@ -374,7 +374,7 @@ fn or_dash(text: String) -> String {
 }
 
 /// A member that is down must not keep the list waiting.
-const STATUS_WITHIN_S: u64 = 2;
+const STATUS_TIMEOUT_S: u64 = 2;
 
 #[cfg(test)]
 mod tests {
@@ -390,21 +390,21 @@ mod tests {
         for (wanted, id) in [("m1", 0xab), ("ab", 0xcd), ("00000000000000ab", 0xab), ("0xEF", 0xef), ("cd", 0xcd)] {
             assert_eq!(pick(&members, wanted).unwrap().id, id, "{wanted}");
         }
-        let words = pick(&members, "m9").unwrap_err().to_string();
-        assert!(words.contains("m9") && words.contains("00000000000000ab m1"), "{words}");
-        assert!(words.ends_with("00000000000000ef (unstarted)"), "{words}");
+        let message = pick(&members, "m9").unwrap_err().to_string();
+        assert!(message.contains("m9") && message.contains("00000000000000ab m1"), "{message}");
+        assert!(message.ends_with("00000000000000ef (unstarted)"), "{message}");
     }
 
     #[test]
     fn urls_lose_their_scheme() {
-        assert_eq!(bare(&["http://a:1".to_owned(), "https://b:2/".to_owned(), "c:3".to_owned()]), "a:1,b:2,c:3");
-        assert_eq!(or_dash(bare(&[])), "-");
+        assert_eq!(addresses(&["http://a:1".to_owned(), "https://b:2/".to_owned(), "c:3".to_owned()]), "a:1,b:2,c:3");
+        assert_eq!(or_dash(addresses(&[])), "-");
     }
 
     #[test]
     fn json_has_etcds_names_and_hex_ids() {
-        let place = Place { leads: Some(true), lag: Some(3) };
-        let text = of_member(&member(0xab, "m1"), Some(&place)).to_string();
+        let progress = Progress { leads: Some(true), lag: Some(3) };
+        let text = member_json(&member(0xab, "m1"), Some(&progress)).to_string();
         assert!(text.contains("\"ID\":\"00000000000000ab\"") && text.contains("\"lag\":3"), "{text}");
     }
 }

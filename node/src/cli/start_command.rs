@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
 use clap::Args;
 
-use crate::config::{HostPort, keys, parse_bind, parse_name};
+use crate::config::{Door, HostPort, Listener, keys, parse_bind, parse_name};
 use crate::pb::etcdserverpb::Member;
 
 use super::member::{connectable, host_port};
@@ -22,6 +22,15 @@ pub(super) struct NewMember {
     /// Its address for etcd clients [default: port 2379 for peer port 2380; other peer ports shift it equally]
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     etcd_addr: Option<HostPort>,
+    /// Its address for Redis clients [default: port 6379, shifted in the same way]
+    #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
+    redis_addr: Option<HostPort>,
+    /// Its address for Redis Cluster clients [default: port 7000, shifted in the same way]
+    #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
+    redis_cluster_addr: Option<HostPort>,
+    /// Its address for Kafka clients [default: port 9092, shifted in the same way]
+    #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
+    kafka_addr: Option<HostPort>,
     /// Its address for metrics and health checks [default: 127.0.0.1:8379, shifted in the same way]
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     admin_addr: Option<HostPort>,
@@ -29,7 +38,7 @@ pub(super) struct NewMember {
 
 /// Displays as one line for a POSIX shell.
 pub(super) struct StartCommand {
-    flags: Vec<(&'static str, String)>,
+    flags: Vec<(String, String)>,
     /// Whether the member will listen on an address that other machines can reach.
     pub(super) insecure: bool,
 }
@@ -37,22 +46,18 @@ pub(super) struct StartCommand {
 impl StartCommand {
     /// Builds the command from the existing `members` and the `key=value` settings that the cluster reported.
     pub(super) fn new(new: &NewMember, members: &[Member], settings: &[&str]) -> Self {
-        let (etcd_addr, admin_addr) = new.door_addrs(members);
+        let addrs = new.addrs(members, settings);
         let started = members.iter().filter(|member| !member.name.is_empty());
         let join: Vec<_> = started.flat_map(|member| &member.peer_ur_ls).map(|url| host_port(url)).collect();
-        let mut flags = vec![
-            ("name", new.name.clone()),
-            ("data-dir", format!("./triune-data/{}", new.name)),
-            ("peer-addr", new.peer_addr.to_string()),
-            ("etcd-addr", etcd_addr.to_string()),
-            ("admin-addr", admin_addr.to_string()),
-            ("join", join.join(",")),
-        ];
+        let mut flags =
+            vec![("name".to_owned(), new.name.clone()), ("data-dir".to_owned(), format!("./triune-data/{}", new.name))];
+        flags.extend(addrs.iter().map(|(listener, addr)| (format!("{}-addr", listener.name()), addr.to_string())));
+        flags.push(("join".to_owned(), join.join(",")));
         flags.extend(settings.iter().filter_map(|setting| {
             let (path, value) = setting.split_once('=').filter(|(path, _)| keys::SHARED.contains(path))?;
-            Some((keys::find(path)?.flag, value.to_owned()))
+            Some((keys::find(path)?.flag.to_owned(), value.to_owned()))
         }));
-        Self { flags, insecure: ![&new.peer_addr, &etcd_addr, &admin_addr].into_iter().all(HostPort::is_loopback) }
+        Self { flags, insecure: addrs.iter().any(|(_, addr)| !addr.is_loopback()) }
     }
 }
 
@@ -68,32 +73,52 @@ impl fmt::Display for StartCommand {
 }
 
 impl NewMember {
-    /// Returns the etcd and admin addresses. Chosen ports follow the peer port, so members can share a machine. They
-    /// skip the ports of other members on that host and, if the host is this machine, all ports in use.
-    fn door_addrs(&self, members: &[Member]) -> (HostPort, HostPort) {
+    /// Returns an address for each port that the member opens. Chosen ports follow the peer port, so members can share
+    /// a machine. They skip the known ports of that host and, if the host is this machine, all ports in use.
+    fn addrs(&self, members: &[Member], settings: &[&str]) -> Vec<(Listener, HostPort)> {
         let peer = &self.peer_addr;
-        let parse = |url: &String| host_port(url).parse::<HostPort>().ok();
-        let clients: Vec<_> = members.iter().flat_map(|member| &member.client_ur_ls).filter_map(parse).collect();
-        let peers: Vec<_> = members.iter().flat_map(|member| &member.peer_ur_ls).filter_map(parse).collect();
-        let same_host = |addr: &&HostPort| addr.host() == peer.host() || (addr.is_loopback() && peer.is_loopback());
-        let known = clients.iter().chain(&peers).filter(same_host);
-        let mut taken: Vec<_> =
-            known.chain([peer]).chain(&self.etcd_addr).chain(&self.admin_addr).map(HostPort::port).collect();
-
-        let is_local = can_listen(peer);
-        let mut choose = |host: &HostPort, default_port: u16| {
-            let shifted = i32::from(default_port) + i32::from(peer.port()) - PEER_PORT;
-            let first = u16::try_from(shifted).ok().filter(|port| *port > 0).unwrap_or(default_port);
+        let loopback = HostPort::from(SocketAddr::from((Ipv4Addr::LOCALHOST, peer.port())));
+        let shift = i32::from(peer.port()) - i32::from(Listener::Peer.default_port());
+        let (is_local, mut taken) = (can_listen(peer), self.known_ports(members));
+        let mut choose = |listener: Listener| {
+            // Adding a member must not open a port to the network that the cluster keeps on loopback.
+            let is_exposed = settings.iter().any(|setting| setting.strip_prefix("exposed=") == Some(listener.name()));
+            let host = if is_exposed { peer } else { &loopback };
+            let default = listener.default_port();
+            let first = u16::try_from(i32::from(default) + shift).ok().filter(|port| *port > 0).unwrap_or(default);
             let is_free = |port: &u16| !taken.contains(port) && (!is_local || can_listen(&host.with_port(*port)));
-            let port = (first..=u16::MAX).find(is_free).unwrap_or(default_port);
+            let port = (first..=u16::MAX).find(is_free).unwrap_or(default);
             taken.push(port);
             host.with_port(port)
         };
-        let loopback = HostPort::from(SocketAddr::from((Ipv4Addr::LOCALHOST, ADMIN_PORT)));
-        // A cluster that serves only local clients must not be opened to the network by adding a member.
-        let etcd_host = if clients.iter().all(HostPort::is_loopback) { &loopback } else { peer };
-        let etcd_addr = self.etcd_addr.clone().unwrap_or_else(|| choose(etcd_host, ETCD_PORT));
-        (etcd_addr, self.admin_addr.clone().unwrap_or_else(|| choose(&loopback, ADMIN_PORT)))
+        let doors = settings.iter().find_map(|setting| Door::parse_list(setting.strip_prefix("node.doors=")?).ok());
+        let is_open = |listener: Listener| doors.as_ref().is_none_or(|doors| listener.is_open(doors));
+        let addr = |listener| {
+            let addr = self.given(listener).cloned().or_else(|| is_open(listener).then(|| choose(listener)))?;
+            Some((listener, addr))
+        };
+        Listener::ALL.into_iter().filter_map(addr).collect()
+    }
+
+    fn given(&self, listener: Listener) -> Option<&HostPort> {
+        match listener {
+            Listener::Peer => Some(&self.peer_addr),
+            Listener::Etcd => self.etcd_addr.as_ref(),
+            Listener::Redis => self.redis_addr.as_ref(),
+            Listener::RedisCluster => self.redis_cluster_addr.as_ref(),
+            Listener::Kafka => self.kafka_addr.as_ref(),
+            Listener::Admin => self.admin_addr.as_ref(),
+        }
+    }
+
+    /// The ports given for this member, and the peer and etcd ports of other members on its host.
+    fn known_ports(&self, members: &[Member]) -> Vec<u16> {
+        let peer = &self.peer_addr;
+        let same_host = |addr: &HostPort| addr.host() == peer.host() || (addr.is_loopback() && peer.is_loopback());
+        let urls = members.iter().flat_map(|member| member.client_ur_ls.iter().chain(&member.peer_ur_ls));
+        let others = urls.filter_map(|url| host_port(url).parse().ok()).filter(same_host);
+        let given = Listener::ALL.into_iter().filter_map(|listener| self.given(listener).cloned());
+        others.chain(given).map(|addr| addr.port()).collect()
     }
 }
 
@@ -102,27 +127,30 @@ fn can_listen(addr: &HostPort) -> bool {
 }
 
 /// IPv6 addresses look like file patterns to a shell, and values that come from the server could contain anything.
-fn shell_quote(value: &str) -> String {
+pub(super) fn shell_quote(value: &str) -> String {
     let is_plain = !value.is_empty() && value.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-/:,=".contains(&b));
     if is_plain { value.to_owned() } else { format!("'{}'", value.replace('\'', r"'\''")) }
 }
-
-const ETCD_PORT: u16 = 2379;
-const PEER_PORT: i32 = 2380;
-const ADMIN_PORT: u16 = 8379;
 
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::cli::{Cli, Face};
+    use crate::cli::{Action, Cli};
     use crate::config::{Layers, Resolved};
 
     /// The command for a member at `peer_addr`, in a cluster whose only member serves clients at `client_addr`.
     fn command(peer_addr: &str, client_addr: &str, settings: &[&str]) -> String {
-        let new =
-            NewMember { name: "m2".into(), peer_addr: peer_addr.parse().unwrap(), etcd_addr: None, admin_addr: None };
+        let new = NewMember {
+            name: "m2".into(),
+            peer_addr: peer_addr.parse().unwrap(),
+            etcd_addr: None,
+            redis_addr: None,
+            redis_cluster_addr: None,
+            kafka_addr: None,
+            admin_addr: None,
+        };
         let existing = Member {
             name: "m1".into(),
             peer_ur_ls: vec!["http://203.0.113.1:2380".into()],
@@ -133,16 +161,19 @@ mod tests {
     }
 
     fn resolve(line: &str) -> Resolved {
-        let Face::Start(settings) = Cli::try_parse_from(line.split(' ')).unwrap().command else { panic!("{line}") };
+        let Action::Start(settings) = Cli::try_parse_from(line.split(' ')).unwrap().command else { panic!("{line}") };
         Resolved::start(&Layers::read(None, std::iter::empty(), settings.flags).unwrap()).unwrap()
     }
 
     #[test]
     fn start_accepts_the_command_for_another_machine() {
-        let settings = ["node.groups=4", "consensus.protocol=raft,3=zab"];
+        let settings =
+            ["node.groups=4", "consensus.protocol=raft,3=zab", "exposed=peer", "exposed=etcd", "exposed=kafka"];
         let resolved = resolve(&command("203.0.113.2:2380", "203.0.113.1:2379", &settings));
         assert_eq!(resolved.shared_settings(), settings);
         assert_eq!(resolved.etcd.advertise.as_str(), "203.0.113.2:2379");
+        assert_eq!(resolved.kafka.advertise.as_str(), "203.0.113.2:9092");
+        assert_eq!(resolved.redis.advertise.as_str(), "127.0.0.1:6379");
         assert_eq!(resolved.admin.addr.to_string(), "127.0.0.1:8379");
     }
 

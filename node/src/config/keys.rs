@@ -1,12 +1,11 @@
-//! The one table of settings: each key with its flag, default and help text.
+//! The table of all settings, each with its key, flag, default and help text.
 //!
-//! Flags, environment variables, TOML keys, `--help` and "did you mean" are all read off this table, so none of them
-//! can know a setting that the others do not.
+//! Flags, environment variables, TOML keys, `--help` and "did you mean" are all derived from this table.
 //!
 //! 1. A flag is unique, and so is a key; a test checks both.
 //! 2. The environment variable of a flag is `TRIUNE_` + the flag in capitals.
 
-/// A setting.
+/// One row of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Key {
     /// `section.name`, as in TOML.
@@ -15,20 +14,20 @@ pub struct Key {
     pub flag: &'static str,
     /// Text of the default; `None` if it is computed from other settings or the machine.
     pub default: Option<&'static str>,
-    /// What it is, with its unit.
+    /// The description that `--help` prints.
     pub help: &'static str,
-    /// Where it applies.
+    /// The commands that accept it.
     pub scope: Scope,
 }
 
 /// Where a setting applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// `start` and `dev` alike.
+    /// Both `start` and `dev`.
     Both,
-    /// `start` alone: `dev` chooses it for each of its members.
+    /// Only `start`; `dev` chooses it for each of its members.
     Start,
-    /// Belongs to a part that is not built yet: refused by name.
+    /// A security feature that is not implemented. It is rejected, because ignoring it would be dangerous.
     NotBuilt,
 }
 
@@ -49,7 +48,10 @@ impl Key {
             "doors" => "DOORS",
             "initial_cluster" => "NAME=HOST:PORT,...",
             "join" => "HOST:PORT,...",
-            "addr" | "advertise" => "HOST:PORT",
+            "port_offset" => "K",
+            "maxmemory" => "SIZE|PERCENT",
+            "maxmemory_policy" => "POLICY",
+            "addr" | "advertise" | "cluster_addr" | "cluster_advertise" => "HOST:PORT",
             "log" => "FORMAT",
             "log_level" => "LEVEL",
             "disk" => "DISK",
@@ -57,11 +59,23 @@ impl Key {
             "drift_ppm" => "PPM",
             "protocol" => "PROTOCOL",
             "priority" => "PRIORITY",
-            "fsync" | "read" | "auto_compaction_mode" => "MODE",
+            "read" | "auto_compaction_mode" => "MODE",
             _ if name.contains("bytes") => "SIZE",
             _ if name.contains("_ms") => "MS",
             _ if name.contains("_s") && !name.contains("entries") => "SECONDS",
             _ => "COUNT",
+        }
+    }
+
+    /// The heading under which `--help` lists the flag.
+    #[must_use]
+    pub fn heading(&self) -> &'static str {
+        match self.section() {
+            "etcd" => "Key-value store",
+            "redis" | "cache" => "Cache",
+            "kafka" | "mq" => "Queue",
+            "storage" | "consensus" => "Storage and replication",
+            _ => "Member",
         }
     }
 
@@ -78,7 +92,7 @@ pub fn find(path: &str) -> Option<&'static Key> {
     KEYS.iter().find(|key| key.path == path)
 }
 
-/// The candidate nearest to what was written, if it is near enough to have been meant.
+/// The candidate most similar to `written`, if it is close enough to be a typing mistake.
 #[must_use]
 pub fn nearest<'a>(written: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     candidates
@@ -108,14 +122,15 @@ fn distance(a: &str, b: &str) -> usize {
     row.last().copied().unwrap_or(0)
 }
 
-/// Sections of parts that are not built yet: any key in them is refused, with the section's name.
-pub const SECTIONS_NOT_BUILT: &[&str] = &["redis", "kafka", "cache", "mq", "tls", "auth"];
+/// Sections in which every key is rejected; see [`Scope::NotBuilt`].
+pub const SECTIONS_NOT_BUILT: &[&str] = &["tls", "auth"];
 
 /// Settings that a new member copies from its cluster. The first two must be equal on all members. The others should
 /// be, so that clients see the same behaviour everywhere.
 pub const SHARED: &[&str] = &[
     "node.groups",
     "consensus.protocol",
+    "node.doors",
     "consensus.heartbeat_ms",
     "consensus.election_ms_min",
     "consensus.election_ms_max",
@@ -126,6 +141,9 @@ pub const SHARED: &[&str] = &[
     "etcd.watch_progress_s",
     "etcd.auto_compaction_mode",
     "etcd.auto_compaction_retention",
+    "cache.maxmemory",
+    "cache.maxmemory_policy",
+    "mq.partitions_default",
 ];
 
 const fn both(path: &'static str, flag: &'static str, default: &'static str, help: &'static str) -> Key {
@@ -140,7 +158,7 @@ const fn not_built(path: &'static str, flag: &'static str) -> Key {
     Key { path, flag, default: None, help: "", scope: Scope::NotBuilt }
 }
 
-/// Every setting there is.
+/// All settings, in the order of `--help`.
 pub const KEYS: &[Key] = &[
     start("node.name", "name", None, "Name of this member, unique in the cluster [default: the host name]"),
     Key {
@@ -150,7 +168,8 @@ pub const KEYS: &[Key] = &[
         help: "Directory for persistent data [default: ./triune-data/<name>; dev: ./triune-dev]",
         scope: Scope::Both,
     },
-    start("node.doors", "doors", Some("etcd,admin"), "Comma-separated client interfaces to enable: etcd, admin"),
+    both("node.doors", "doors", "etcd,redis,kafka,admin", "Comma-separated client interfaces to enable"),
+    both("node.port_offset", "port-offset", "0", "Add K to every default port number"),
     start(
         "node.initial_cluster",
         "initial-cluster",
@@ -177,12 +196,13 @@ pub const KEYS: &[Key] = &[
         "Allow listening on non-loopback addresses without TLS or authentication",
     ),
     both("node.log", "log", "text", "Format of the log on stderr: text or json"),
-    both(
-        "node.log_level",
-        "log-level",
-        "info",
-        "error, warn, info, debug or trace, or comma-separated target=level pairs",
-    ),
+    Key {
+        path: "node.log_level",
+        flag: "log-level",
+        default: None,
+        help: "error, warn, info, debug or trace, or comma-separated target=level pairs [default: info; dev: warn]",
+        scope: Scope::Both,
+    },
     start("peer.addr", "peer-addr", Some("127.0.0.1:2380"), "Address to listen on for other members"),
     start("peer.advertise", "peer-advertise", None, "Address that other members connect to [default: --peer-addr]"),
     start("etcd.addr", "etcd-addr", Some("127.0.0.1:2379"), "Address to listen on for etcd clients"),
@@ -205,6 +225,43 @@ pub const KEYS: &[Key] = &[
         "History to keep: hours, a duration (30m, 72h) or a number of revisions; 0 disables automatic compaction",
     ),
     both("etcd.connections_max", "etcd-connections-max", "10000", "Maximum number of client connections"),
+    start("redis.addr", "redis-addr", Some("127.0.0.1:6379"), "Address to listen on for Redis clients"),
+    start("redis.advertise", "redis-advertise", None, "Address that Redis clients connect to [default: --redis-addr]"),
+    start(
+        "redis.cluster_addr",
+        "redis-cluster-addr",
+        Some("127.0.0.1:7000"),
+        "Address to listen on for Redis Cluster clients",
+    ),
+    start(
+        "redis.cluster_advertise",
+        "redis-cluster-advertise",
+        None,
+        "Address that Redis Cluster clients are redirected to [default: --redis-cluster-addr]",
+    ),
+    both("redis.connections_max", "redis-connections-max", "10000", "Maximum number of connections on both ports"),
+    both(
+        "cache.maxmemory",
+        "maxmemory",
+        "25%",
+        "Memory for cached data: a size, or a share of the machine's or container's memory; 0 means no limit",
+    ),
+    both(
+        "cache.maxmemory_policy",
+        "maxmemory-policy",
+        "noeviction",
+        "What happens at --maxmemory: noeviction rejects writes; allkeys-lru and Redis's other policies evict keys \
+         from databases 0 to 7",
+    ),
+    start("kafka.addr", "kafka-addr", Some("127.0.0.1:9092"), "Address to listen on for Kafka clients"),
+    start("kafka.advertise", "kafka-advertise", None, "Address that Kafka clients connect to [default: --kafka-addr]"),
+    both("kafka.connections_max", "kafka-connections-max", "10000", "Maximum number of client connections"),
+    both(
+        "mq.partitions_default",
+        "mq-partitions-default",
+        "1",
+        "Number of partitions of an automatically created topic",
+    ),
     start("admin.addr", "admin-addr", Some("127.0.0.1:8379"), "Address to listen on for metrics and health checks"),
     both(
         "storage.disk",
@@ -212,7 +269,6 @@ pub const KEYS: &[Key] = &[
         "real",
         "real, or a fault for testing: lossy loses unsynced data on kill -9, fail-sync=N fails the Nth sync",
     ),
-    both("storage.fsync", "storage-fsync", "always", "When to sync writes to disk; only always is supported"),
     both(
         "storage.segment_bytes",
         "storage-segment-bytes",
@@ -277,14 +333,6 @@ pub const KEYS: &[Key] = &[
         "64MiB",
         "Maximum snapshot data sent per second, to all members together; 0 means no limit",
     ),
-    not_built("redis.addr", "redis-addr"),
-    not_built("redis.advertise", "redis-advertise"),
-    not_built("redis.cluster_addr", "redis-cluster-addr"),
-    not_built("kafka.addr", "kafka-addr"),
-    not_built("kafka.advertise", "kafka-advertise"),
-    not_built("admin.advertise", "admin-advertise"),
-    not_built("cache.bytes_max", "cache-bytes-max"),
-    not_built("mq.retention_ms", "mq-retention-ms"),
     not_built("tls.ca", "tls-ca"),
     not_built("tls.cert", "tls-cert"),
     not_built("tls.key", "tls-key"),

@@ -1,5 +1,4 @@
-//! Raw settings: texts by key, from flags over the environment over a TOML file. Nothing is interpreted here; what
-//! is checked is that each key exists, belongs to a part that is built, and comes in a form that can be a setting.
+//! Collects the text of each setting from flags, the environment and a TOML file. Checks keys, but not values.
 
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 
@@ -11,13 +10,13 @@ use super::{
 /// Where a value was written.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
-    /// Nowhere: the default.
+    /// The operator did not set it.
     Default,
     /// The file given by `--config`.
     File(PathBuf),
-    /// An environment variable.
+    /// A `TRIUNE_*` variable.
     Environment,
-    /// A flag.
+    /// The command line.
     Flag,
 }
 
@@ -35,22 +34,22 @@ impl fmt::Display for Origin {
 /// A value as written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
-    /// Its text; a list is joined by commas.
+    /// A TOML list becomes comma-separated text.
     pub text: String,
-    /// Where it was written.
+    /// The strongest layer that sets the key.
     pub origin: Origin,
 }
 
-/// All that was written, the strongest layer last.
+/// The settings that the operator set explicitly.
 #[derive(Debug, Clone, Default)]
 pub struct Layers {
     values: BTreeMap<&'static str, Written>,
 }
 
 impl Layers {
-    /// Lays the flags over `TRIUNE_*` over the file. `environment` is read once, here.
+    /// Merges the layers: flags override `TRIUNE_*` variables, which override the file.
     ///
-    /// A `TRIUNE_*` variable that is no setting is left alone: an orchestrator injects such names for every service.
+    /// Unknown `TRIUNE_*` variables are ignored, because Kubernetes defines such names for every service.
     ///
     /// # Errors
     /// [`ConfigError`] names the key and where it was written.
@@ -61,17 +60,17 @@ impl Layers {
     ) -> Result<Self, ConfigError> {
         let mut layers = Self::default();
         if let Some(path) = file {
-            layers.lay_file(path)?;
+            layers.read_file(path)?;
         }
         let environment: BTreeMap<String, String> =
             environment.filter(|(name, _)| name.starts_with("TRIUNE_")).collect();
         for key in KEYS {
             if let Some(text) = environment.get(&key.env()) {
-                layers.lay(key, text.clone(), Origin::Environment)?;
+                layers.insert(key, text.clone(), Origin::Environment)?;
             }
         }
         for (key, text) in flags {
-            layers.lay(key, text, Origin::Flag)?;
+            layers.insert(key, text, Origin::Flag)?;
         }
         Ok(layers)
     }
@@ -82,11 +81,16 @@ impl Layers {
         self.values.get(path)
     }
 
-    /// Puts another text where one was written, and leaves its origin.
-    pub(super) fn redirect(&mut self, path: &str, text: &str) {
+    /// Changes the text of a key if it is set, and keeps its origin.
+    pub(super) fn replace_text(&mut self, path: &str, text: &str) {
         if let Some(written) = self.values.get_mut(path) {
             text.clone_into(&mut written.text);
         }
+    }
+
+    /// Sets a key as if its flag had been given.
+    pub(crate) fn set_flag(&mut self, path: &'static str, text: String) {
+        self.values.insert(path, Written { text, origin: Origin::Flag });
     }
 
     /// The keys that were written.
@@ -94,7 +98,7 @@ impl Layers {
         self.values.keys().filter_map(|path| keys::find(path))
     }
 
-    fn lay(&mut self, key: &'static Key, text: String, origin: Origin) -> Result<(), ConfigError> {
+    fn insert(&mut self, key: &'static Key, text: String, origin: Origin) -> Result<(), ConfigError> {
         if key.scope == Scope::NotBuilt {
             return Err(ConfigError::NotBuilt { key: key.path.to_owned(), origin });
         }
@@ -102,7 +106,7 @@ impl Layers {
         Ok(())
     }
 
-    fn lay_file(&mut self, path: PathBuf) -> Result<(), ConfigError> {
+    fn read_file(&mut self, path: PathBuf) -> Result<(), ConfigError> {
         let text = std::fs::read_to_string(&path)
             .map_err(|source| ConfigError::FileUnreadable { path: path.clone(), source })?;
         let table: toml::Table = text
@@ -119,7 +123,7 @@ impl Layers {
                 let key = keys::find(&written).ok_or_else(|| unknown(&written, origin.clone()))?;
                 let text =
                     flatten(value).ok_or_else(|| ConfigError::BadForm { key: written, origin: origin.clone() })?;
-                self.lay(key, text, origin.clone())?;
+                self.insert(key, text, origin.clone())?;
             }
         }
         Ok(())
@@ -131,7 +135,7 @@ fn unknown(written: &str, origin: Origin) -> ConfigError {
     ConfigError::UnknownKey { key: written.to_owned(), origin, nearest: keys::nearest(written, built) }
 }
 
-/// The text of a TOML value; a list of texts is joined by commas. `None` for a table, a date, a list of lists.
+/// Converts a TOML value to text. Returns `None` for types that no setting has.
 fn flatten(value: toml::Value) -> Option<String> {
     match value {
         toml::Value::String(text) => Some(text),
@@ -183,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_lie_over_environment_over_file() {
+    fn flags_override_the_environment_which_overrides_the_file() {
         let file = Temporary::new(
             "order",
             "[node]\nname = 'file'\ndoors = ['etcd', 'admin']\n[etcd]\naddr = 'f:1'\ntxn_ops_max = 7\n",
@@ -208,14 +212,13 @@ mod tests {
 
     #[test]
     fn keys_of_parts_not_built_are_refused_by_name() {
-        assert!(refused("redis", "[redis]\nanything = 1\n").contains("redis"));
-        assert!(refused("advertise", "[admin]\nadvertise = 'a:1'\n").contains("admin.advertise"));
-        let variables = environment(&[("TRIUNE_KAFKA_ADDR", "x:1")]);
+        assert!(refused("tls", "[tls]\nanything = 1\n").contains("not implemented"));
+        let variables = environment(&[("TRIUNE_TLS_CERT", "cert.pem")]);
         assert!(matches!(Layers::read(None, variables, []), Err(ConfigError::NotBuilt { .. })));
     }
 
     #[test]
-    fn a_file_that_is_no_configuration_says_so() {
+    fn an_invalid_file_is_reported() {
         assert!(refused("syntax", "[node\n").contains("is not valid TOML"));
         assert!(refused("form", "[node]\nname = 1.5\n").contains("node.name"));
         let missing = Layers::read(Some(PathBuf::from("/nonexistent/x.toml")), environment(&[]), []);

@@ -1,18 +1,25 @@
-//! Configuration: flags over `TRIUNE_*` over TOML over defaults, read once at start.
+//! Configuration, read once at startup. Flags override `TRIUNE_*` variables, which override the TOML file.
 //!
-//! Two steps. [`Layers`] holds what was written, as text by key, and where; [`Resolved`] holds typed, checked values,
-//! and is all that the rest of the program sees. [`keys`] is the only list of settings. Nothing else reads the
-//! environment.
+//! [`keys`] lists every setting. [`Layers`] holds the text that the operator wrote and where. [`Resolved`] holds the
+//! typed, validated values and is all that the rest of the program sees.
+//!
+//! To add a setting, add a row to `keys.rs`, a field to `sections.rs` and a line to `reader.rs`.
 
 mod error;
 pub mod keys;
 mod layers;
+mod listener;
+mod machine;
+mod reader;
 mod resolve;
+mod sections;
+#[cfg(test)]
+mod tests;
 mod value;
 
 pub use error::{ConfigError, InitialClusterProblem};
 pub use layers::{Layers, Origin, Written};
-pub use resolve::{Admin, Consensus, Dev, Etcd, Node, Peer, Resolved, Setting, Storage};
-pub use value::{
-    AutoCompaction, DiskMode, Door, HostPort, InitialMember, LogFormat, parse_bind, parse_bytes, parse_name,
-};
+pub use listener::{Door, Listener};
+pub use resolve::{Dev, Resolved, Setting};
+pub use sections::{Admin, Cache, Consensus, Etcd, Kafka, Mq, Node, Peer, Redis, Storage};
+pub use value::{AutoCompaction, DiskMode, HostPort, InitialMember, LogFormat, parse_bind, parse_bytes, parse_name};

@@ -1,4 +1,4 @@
-//! The types of single settings, and how they are read from text. A value that parses is a value that can be used.
+//! The types of individual settings and their parsers.
 
 use std::{
     fmt,
@@ -6,26 +6,6 @@ use std::{
     str::FromStr,
     time::Duration,
 };
-
-/// A front end that clients connect to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Door {
-    /// The etcd v3 API.
-    Etcd,
-    /// Metrics and health over HTTP.
-    Admin,
-}
-
-impl Door {
-    /// The name as in `--doors`.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Etcd => "etcd",
-            Self::Admin => "admin",
-        }
-    }
-}
 
 /// `host:port` to connect to; the host may be a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,21 +79,21 @@ impl FromStr for HostPort {
 /// One `name=host:port` of `--initial-cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InitialMember {
-    /// The member's name.
+    /// Matches that member's `--name`.
     pub name: String,
     /// Its peer address, as the others reach it.
     pub peer: HostPort,
 }
 
-/// How much history a store keeps, beyond which it is compacted by itself. As etcd's `--auto-compaction-*`.
+/// How much history automatic compaction keeps. Mirrors etcd's `--auto-compaction-*` flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum AutoCompaction {
-    /// All of it, until somebody compacts.
+    /// Everything, until a client compacts.
     #[default]
     Off,
-    /// What changed within this time.
+    /// The changes made within this time.
     Periodic(Duration),
-    /// So many revisions.
+    /// This number of revisions.
     Revision(u64),
 }
 
@@ -146,7 +126,7 @@ impl AutoCompaction {
     }
 }
 
-/// Which disk a member writes to.
+/// Disk faults to inject, for testing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DiskMode {
     /// Unsynced bytes live in process memory alone, so that `kill -9` loses them as power loss would.
@@ -184,12 +164,12 @@ impl FromStr for DiskMode {
     }
 }
 
-/// Form of the log.
+/// How log events are written to stderr.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
-    /// Lines for people.
+    /// Human-readable lines.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -205,10 +185,10 @@ impl FromStr for LogFormat {
     }
 }
 
-/// Reads a size: a number of bytes, or one with KiB, MiB or GiB behind it.
+/// Parses a number of bytes with an optional suffix KiB, MiB or GiB.
 ///
 /// # Errors
-/// What was expected.
+/// Describes the valid values.
 pub fn parse_bytes(text: &str) -> Result<u64, &'static str> {
     const EXPECTED: &str = "a size such as 512, 64KiB, 1.5MiB or 2GiB";
     let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -228,12 +208,23 @@ pub fn parse_bytes(text: &str) -> Result<u64, &'static str> {
     u64::try_from(bytes).map_err(|_| EXPECTED)
 }
 
+/// Parses a size, or a percentage of `memory_bytes`.
+pub(super) fn parse_memory(text: &str, memory_bytes: Option<u64>) -> Result<u64, &'static str> {
+    const EXPECTED: &str = "a size such as 512MiB or 2GiB, or a share of memory from 1% to 100%";
+    match (text.strip_suffix('%').map(str::parse::<u64>), memory_bytes) {
+        (None, _) => parse_bytes(text).map_err(|_| EXPECTED),
+        (Some(Ok(percent @ 1..=100)), Some(bytes)) => Ok(bytes.saturating_mul(percent) / 100),
+        (Some(_), Some(_)) => Err(EXPECTED),
+        (Some(_), None) => Err("a size such as 512MiB, because /proc/meminfo cannot be read"),
+    }
+}
+
 /// Parses an address to listen on. A host name is resolved now, which can block; `localhost` always means 127.0.0.1.
 ///
 /// Of several addresses, one that other machines can reach is preferred, then IPv4. Peers try all of them.
 ///
 /// # Errors
-/// What was expected.
+/// Describes the valid values.
 pub fn parse_bind(text: &str) -> Result<SocketAddr, &'static str> {
     let numeric = text.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
     if let Ok(addr) = numeric.as_deref().unwrap_or(text).parse() {
@@ -247,7 +238,7 @@ pub fn parse_bind(text: &str) -> Result<SocketAddr, &'static str> {
 /// Checks that a member name is safe to use in a path, a list and a log line.
 ///
 /// # Errors
-/// What was expected.
+/// Describes the valid values.
 pub fn parse_name(text: &str) -> Result<String, &'static str> {
     let fits = (1..=64).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
@@ -255,8 +246,8 @@ pub fn parse_name(text: &str) -> Result<String, &'static str> {
     if fits { Ok(text.to_owned()) } else { Err("1 to 64 letters, digits, '.', '_' or '-', not starting with '.'") }
 }
 
-/// Parses the level of the log: a level, or `target=level` pairs by commas, as `tracing_subscriber`'s targets. What it
-/// would take for the name of a target is refused here, since that would silence the log.
+/// Validates a level or comma-separated `target=level` pairs. `tracing_subscriber` would take a misspelled level for
+/// the name of a target and log nothing.
 pub(super) fn parse_log_level(text: &str) -> Result<String, &'static str> {
     let known = |level: &str| ["error", "warn", "info", "debug", "trace", "off"].contains(&level);
     let parts = text.split(',').map(|part| part.rsplit_once('=').map_or(part, |(_, level)| level));
@@ -296,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn disks_are_named_by_words() {
+    fn disk_faults_can_be_combined() {
         assert_eq!("real".parse(), Ok(DiskMode::default()));
         assert_eq!("lossy".parse(), Ok(DiskMode { lossy: true, ..DiskMode::default() }));
         let both = DiskMode { lossy: true, fail_sync: Some(7), ..DiskMode::default() };
@@ -308,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn names_can_stand_in_paths() {
+    fn names_are_safe_in_paths() {
         for name in ["m0", "a.b-c_D", "x"] {
             assert_eq!(parse_name(name).as_deref(), Ok(name));
         }
@@ -318,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_of_the_log_is_one_that_exists() {
+    fn unknown_log_levels_are_rejected() {
         for good in ["info", "off", "warn,triune_node=debug"] {
             assert!(parse_log_level(good).is_ok(), "{good}");
         }

@@ -1,9 +1,12 @@
-//! The doors: front ends that turn a client protocol into calls of the pure member, and its answers back.
+//! Doors: the servers that translate a client protocol into calls to the member, and its replies back.
 //!
-//! A door decides nothing. It decodes, asks the [`Bridge`], and encodes; limits on connections and bytes are the
-//! listener's, all else is the member's.
+//! A door decodes a request, calls the [`Bridge`] and encodes the reply. The stores' rules are in their own crates.
 
+mod accept;
 mod bridge;
+mod client;
 pub mod etcd;
 
+pub use accept::{Acceptor, Connection, ConnectionLimit};
 pub use bridge::{Bridge, CallError, Port, PortError, WatchItem, WatchStream};
+pub use client::{Client, User};

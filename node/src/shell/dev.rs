@@ -1,10 +1,9 @@
-//! `triune dev`: a whole cluster in this process, each member as if it were a process of its own.
+//! `triune dev`: a whole cluster in one process.
 //!
-//! Every member owns its runtime, threads, ports and lock. One that fails is dropped whole, without another write, and
-//! started again from its disk after a pause of 1 s, doubling to 30; the others go on. Nothing here is shared but the
-//! process and its log.
+//! Each member has its own runtime, threads, ports and lock; they share only the log output. A member that fails is
+//! dropped without another write and restarted from its disk, while the others keep serving.
 
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -12,84 +11,82 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use triune_transport::ClusterId;
 
-use crate::config::{Dev, Door, Resolved};
+use crate::config::{Dev, Listener, Resolved};
 
-use super::life::{End, live};
-use super::start::{on_signals, refuse};
+use super::end::End;
+use super::life::live;
+use super::start::{fail, on_signals};
 use super::{dev_dirs, home, logs};
 
-/// The first pause before a member is started again; doubles with each failure.
+/// The delay before a failed member is restarted. It doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// The longest.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// A member that ran this long restarts with the shortest pause again.
-const LONG_LIFE: Duration = Duration::from_secs(60);
+const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// How long a dead member's tasks may take to be dropped.
-const DROP_WITHIN: Duration = Duration::from_secs(2);
+const DROP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a member's thread reports.
 enum Report {
-    /// It serves, in this cluster.
+    /// The member with this index has started serving.
     Ready(usize, ClusterId),
-    /// It cannot start.
+    /// The member with this name cannot start.
     Refused(String, anyhow::Error),
-    /// Its thread ends.
-    Ended,
 }
 
-/// Runs the cluster; returns when all members have ended, with the code to exit with.
+/// Runs the cluster until all members have stopped, and returns the exit code.
 #[must_use]
 pub fn run(dev: Dev) -> ExitCode {
     let Some(first) = dev.members.first() else { return ExitCode::SUCCESS };
     if let Err(error) = logs::init(&first.node) {
-        return refuse(&error);
+        return fail(&error);
     }
     let signals =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name("signals").enable_all().build();
     let signals = match signals {
         Ok(signals) => signals,
-        Err(error) => return refuse(&error.into()),
+        Err(error) => return fail(&error.into()),
     };
     let signalled = match signals.block_on(async { on_signals() }) {
         Ok(signalled) => signalled,
-        Err(error) => return refuse(&error.into()),
+        Err(error) => return fail(&error.into()),
     };
     match signals.block_on(dev_dirs::prepare(&dev, &signalled)) {
         Ok(()) => {}
         Err(End::Stopped) => return ExitCode::SUCCESS,
-        Err(end) => return refuse(&anyhow::anyhow!("{end}")),
+        Err(end) => return fail(&anyhow::anyhow!("{end}")),
     }
     let (end, stop) = watch::channel(false);
     let end_on_signal = end.clone();
-    let mut heard = signalled;
+    let mut signal = signalled;
     signals.spawn(async move {
-        let _ever = heard.wait_for(|stop| *stop).await;
+        let _ever = signal.wait_for(|stop| *stop).await;
         end_on_signal.send_replace(true);
     });
-    let (tell, reports) = mpsc::channel();
+    let (reporter, reports) = mpsc::channel();
     let mut threads = Vec::new();
     for (at, member) in dev.members.iter().enumerate() {
-        let member = one_of(&dev, at, member);
-        let (stop, tell) = (stop.clone(), tell.clone());
+        let member = with_disk_faults(at, member);
+        let (stop, reporter) = (stop.clone(), reporter.clone());
         let thread = std::thread::Builder::new().name(member.node.name.clone());
-        match thread.spawn(move || lives(at, member, &stop, &tell)) {
+        match thread.spawn(move || supervise(at, member, &stop, &reporter)) {
             Ok(thread) => threads.push(thread),
             Err(error) => {
                 end.send_replace(true);
-                return refuse(&error.into());
+                return fail(&error.into());
             }
         }
     }
-    drop(tell);
-    let code = attend(&dev, &reports, &end);
+    drop(reporter);
+    let code = monitor(&dev, &reports, &end);
     for thread in threads {
         let _panicked = thread.join();
     }
     code
 }
 
-/// Listens to the members until all have ended.
-fn attend(dev: &Dev, reports: &mpsc::Receiver<Report>, end: &watch::Sender<bool>) -> ExitCode {
+/// Handles the members' reports until all have stopped.
+fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, end: &watch::Sender<bool>) -> ExitCode {
     let mut ready = vec![None; dev.members.len()];
     let mut shown = false;
     let mut code = ExitCode::SUCCESS;
@@ -105,24 +102,23 @@ fn attend(dev: &Dev, reports: &mpsc::Receiver<Report>, end: &watch::Sender<bool>
                 }
                 shown = true;
                 if clusters.windows(2).any(|pair| matches!(pair, [one, other] if one != other)) {
-                    code = refuse(&mixed(dev, &clusters));
+                    code = fail(&different_clusters(dev, &clusters));
                     end.send_replace(true);
                 } else {
-                    show(dev);
+                    print_examples(dev);
                 }
             }
             Report::Refused(name, error) => {
-                code = refuse(&error.context(format!("member {name}")));
+                code = fail(&error.context(format!("member {name}")));
                 end.send_replace(true);
             }
-            Report::Ended => {}
         }
     }
     code
 }
 
-/// Members that serve, each in a cluster of its own: their directories were not made together.
-fn mixed(dev: &Dev, clusters: &[ClusterId]) -> anyhow::Error {
+/// The error for data directories that were not created together.
+fn different_clusters(dev: &Dev, clusters: &[ClusterId]) -> anyhow::Error {
     let each = dev.members.iter().zip(clusters).map(|(member, cluster)| format!("{} of {cluster}", member.node.name));
     let each = each.collect::<Vec<_>>().join(", ");
     anyhow::anyhow!(
@@ -131,22 +127,22 @@ fn mixed(dev: &Dev, clusters: &[ClusterId]) -> anyhow::Error {
     )
 }
 
-/// A failing disk fails for one member and once: the point is to see the others go on and it come back.
-fn one_of(dev: &Dev, at: usize, member: &Resolved) -> Resolved {
+/// `--disk fail-sync` applies to the first member only, so that the others keep serving while it restarts.
+fn with_disk_faults(at: usize, member: &Resolved) -> Resolved {
     let mut member = member.clone();
-    if at > 0 && dev.members.len() > 1 {
+    if at > 0 {
         member.storage.disk.fail_sync = None;
     }
     member
 }
 
 /// Runs one member and restarts it after each failure.
-fn lives(at: usize, mut member: Resolved, stop: &watch::Receiver<bool>, tell: &mpsc::Sender<Report>) {
+fn supervise(at: usize, mut member: Resolved, stop: &watch::Receiver<bool>, reporter: &mpsc::Sender<Report>) {
     let mut pause = PAUSE_MIN;
     let mut first = true;
     while !*stop.borrow() {
         let began = Instant::now();
-        let Some(end) = one_life(at, &member, stop, tell) else { break };
+        let Some(end) = run_once(at, &member, stop, reporter) else { break };
         match end {
             End::Stopped => break,
             End::Removed => {
@@ -154,7 +150,7 @@ fn lives(at: usize, mut member: Resolved, stop: &watch::Receiver<bool>, tell: &m
                 break;
             }
             End::Refused(error) if first => {
-                let _gone = tell.send(Report::Refused(member.node.name.clone(), error));
+                let _gone = reporter.send(Report::Refused(member.node.name.clone(), error));
                 break;
             }
             End::Damaged(_) => {
@@ -167,7 +163,7 @@ fn lives(at: usize, mut member: Resolved, stop: &watch::Receiver<bool>, tell: &m
         }
         first = false;
         member.storage.disk.fail_sync = None;
-        if began.elapsed() >= LONG_LIFE {
+        if began.elapsed() >= STABLE_AFTER {
             pause = PAUSE_MIN;
         }
         tracing::warn!(seconds = pause.as_secs(), "restarting this member after a delay");
@@ -176,53 +172,57 @@ fn lives(at: usize, mut member: Resolved, stop: &watch::Receiver<bool>, tell: &m
         }
         pause = (pause * 2).min(PAUSE_MAX);
     }
-    let _gone = tell.send(Report::Ended);
 }
 
 /// Runs the member once on a new runtime. Returns `None` if the runtime cannot be created.
-fn one_life(at: usize, member: &Resolved, stop: &watch::Receiver<bool>, tell: &mpsc::Sender<Report>) -> Option<End> {
+fn run_once(
+    at: usize,
+    member: &Resolved,
+    stop: &watch::Receiver<bool>,
+    reporter: &mpsc::Sender<Report>,
+) -> Option<End> {
     let name = format!("{}-io", member.node.name);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).thread_name(name).enable_all().build();
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => {
-            let _gone = tell.send(Report::Refused(member.node.name.clone(), error.into()));
+            let _gone = reporter.send(Report::Refused(member.node.name.clone(), error.into()));
             return None;
         }
     };
-    let tell = tell.clone();
+    let reporter = reporter.clone();
     let ready = move |cluster| {
-        let _gone = tell.send(Report::Ready(at, cluster));
+        let _gone = reporter.send(Report::Ready(at, cluster));
     };
     let end = runtime.block_on(live(member, stop.clone(), ready));
-    runtime.shutdown_timeout(DROP_WITHIN);
+    runtime.shutdown_timeout(DROP_TIMEOUT);
     Some(end)
 }
 
-/// Waits for `pause`; whether the stop came first.
+/// Sleeps for `pause`. Returns `true` if the stop signal ends the sleep.
 fn wait(stop: &watch::Receiver<bool>, pause: Duration) -> bool {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build() else { return true };
     let mut stop = stop.clone();
     runtime.block_on(async { tokio::time::timeout(pause, stop.wait_for(|stop| *stop)).await.is_ok() })
 }
 
-/// The one block on stdout: where everything is, and what to try.
-fn show(dev: &Dev) {
-    let mut text = format!("\ntriune: {} members are ready\n\n", dev.members.len());
-    for member in &dev.members {
-        let mut line = format!("  {}", member.node.name);
-        for door in &member.node.doors {
-            line += &match door {
-                Door::Etcd => format!("  etcd {}", member.etcd.advertise),
-                Door::Admin => format!("  admin http://{}", member.admin.addr),
-            };
-        }
-        line += &format!("  peers {}  data {}\n", member.peer.advertise, member.node.data_dir.display());
-        text += &line;
-    }
-    let endpoints: Vec<_> = dev.members.iter().map(|member| member.etcd.advertise.to_string()).collect();
-    text += &format!("\ntry: etcdctl --endpoints {} put hello world\n", endpoints.join(","));
+/// Prints a command to try for each store and one for a transaction. A shell can run the output as it is.
+fn print_examples(dev: &Dev) {
+    let Some(member) = dev.members.first() else { return };
+    let etcdctl = member.advertised(Listener::Etcd).map(|addr| format!("etcdctl --endpoints {addr}"));
+    let kcat = member.advertised(Listener::Kafka).map(|addr| format!("kcat -b {addr} -t hello"));
+    let lines = [
+        etcdctl.as_ref().map(|etcdctl| format!("{etcdctl} put hello world\n")),
+        member.advertised(Listener::Redis).map(|addr| format!("redis-cli -p {} set hello world\n", addr.port())),
+        kcat.map(|kcat| format!("echo world | {kcat} -P && {kcat} -C -e -q\n")),
+        etcdctl.map(|etcdctl| format!("printf '{EXAMPLE_TXN}' | {etcdctl} txn\n")),
+    ];
     let mut stdout = std::io::stdout().lock();
-    // Nobody may be reading; the members serve all the same.
-    let _unread = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
+    let heading = if stdout.is_terminal() { "Triune is ready. Try these in another terminal:\n" } else { "" };
+    let text: String = lines.into_iter().flatten().collect();
+    // The members keep serving if stdout is closed.
+    let _unread = write!(stdout, "{heading}{text}").and_then(|()| stdout.flush());
 }
+
+/// The input of `etcdctl txn`: no compares, one write to each store, and an empty failure branch.
+const EXAMPLE_TXN: &str = r"\nput hello txn\nput .triune/cache/0/hello txn\nput .triune/mq/hello// txn\n\n\n";

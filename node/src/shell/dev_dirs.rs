@@ -16,8 +16,8 @@ use triune_storage::layout::{DEV_MARK, IDENTITY, LOCK};
 
 use crate::config::Dev;
 
+use super::end::End;
 use super::home;
-use super::life::End;
 
 /// Creates and marks the members' directories. With `--fresh`, empties them first.
 pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(), End> {
@@ -29,8 +29,7 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
         let unused = (1..=Dev::MEMBERS_MAX).skip(dirs.len());
         dirs.extend(unused.map(|n| first.node.data_dir.with_file_name(format!("m{n}"))).filter(|dir| is_marked(dir)));
     }
-    let members = dev.members.iter().map(|member| format!("{} {}", member.node.name, member.peer.advertise));
-    let members = members.collect::<Vec<_>>().join(", ");
+    let members = mark_text(dev);
     let check_all = || dirs.iter().try_for_each(|dir| check(dir, &members, dev.fresh)).map_err(End::Refused);
 
     // Check twice: locking creates a file, and another process can write until the lock is held.
@@ -47,6 +46,11 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
     Ok(())
 }
 
+/// Whether `dev` can run in its directories without deleting anything.
+pub(crate) fn are_usable(dev: &Dev) -> bool {
+    dev.members.iter().all(|member| check(&member.node.data_dir, &mark_text(dev), false).is_ok())
+}
+
 /// Fails if `dir` belongs to `triune dev`.
 pub(super) fn reject_marked(dir: &Path) -> anyhow::Result<()> {
     ensure!(
@@ -56,6 +60,11 @@ pub(super) fn reject_marked(dir: &Path) -> anyhow::Result<()> {
         dir.display()
     );
     Ok(())
+}
+
+fn mark_text(dev: &Dev) -> String {
+    let members = dev.members.iter().map(|member| format!("{} {}", member.node.name, member.peer.advertise));
+    members.collect::<Vec<_>>().join(", ")
 }
 
 fn is_marked(dir: &Path) -> bool {
@@ -128,7 +137,7 @@ mod tests {
 
         async fn fresh(&self, members: u16) -> Result<(), String> {
             let flags = [(keys::find("node.data_dir").unwrap(), self.0.display().to_string())];
-            let dev = Dev::resolve(&Layers::read(None, std::iter::empty(), flags).unwrap(), true, members, 0).unwrap();
+            let dev = Dev::resolve(&Layers::read(None, std::iter::empty(), flags).unwrap(), true, members).unwrap();
             prepare(&dev, &watch::channel(false).1).await.map_err(|end| end.to_string())
         }
 

@@ -24,7 +24,7 @@ use crate::member::formation::{list_hash, protocols};
 use crate::member::system::{MemberRecord, SystemError};
 use crate::member::{LightRecovered, applied_mark, member_table};
 
-use super::life::End;
+use super::end::End;
 
 /// The group that has a store of its own.
 pub(super) const GROUP: GroupId = GroupId(0);

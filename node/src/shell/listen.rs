@@ -24,6 +24,8 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tonic::service::Routes;
 use tracing::Instrument as _;
 
+use crate::doors::{Acceptor, ConnectionLimit};
+
 use super::authority::Mender;
 use super::connection;
 use super::metrics::Measured;
@@ -73,37 +75,22 @@ pub(super) async fn serve_grpc(
 }
 
 /// Serves HTTP/1 until `stop`, then until the last answer is written.
-pub(super) async fn serve_http(listener: TcpListener, router: axum::Router, mut stop: watch::Receiver<bool>) {
-    let places = Arc::new(Semaphore::new(ADMIN_CONNECTIONS_MAX));
-    let mut connections = JoinSet::new();
-    loop {
-        let stream = tokio::select! {
-            _ = stop.wait_for(|stop| *stop) => break,
-            Some(_ended) = connections.join_next(), if !connections.is_empty() => continue,
-            stream = accept(&listener) => stream,
-        };
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
-        let service = TowerToHyperService::new(router.clone());
-        let mut stop = stop.clone();
-        connections.spawn(async move {
+pub(super) async fn serve_http(listener: TcpListener, router: axum::Router, stop: watch::Receiver<bool>) {
+    let serve = |stream, _client| {
+        let (service, mut stop) = (TowerToHyperService::new(router.clone()), stop.clone());
+        async move {
             let mut http = hyper::server::conn::http1::Builder::new();
             http.timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
             let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
-            let mut stopping = false;
-            loop {
-                tokio::select! {
-                    // A fault of the client's ends its connection and nothing else.
-                    _ended = serving.as_mut() => break,
-                    _ = stop.wait_for(|stop| *stop), if !stopping => {
-                        stopping = true;
-                        serving.as_mut().graceful_shutdown();
-                    }
-                }
+            tokio::select! {
+                _ended = serving.as_mut() => return,
+                _ = stop.wait_for(|stop| *stop) => {}
             }
-            drop(place);
-        });
-    }
-    while connections.join_next().await.is_some() {}
+            serving.as_mut().graceful_shutdown();
+            let _ended = serving.await;
+        }
+    };
+    Acceptor::new(listener, ConnectionLimit::new(ADMIN_CONNECTIONS_MAX, b"")).serve(stop.clone(), serve).await;
 }
 
 /// The next connection; never gives up.

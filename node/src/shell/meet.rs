@@ -24,8 +24,8 @@ use crate::member::formation::{
 };
 use crate::member::system::MemberRecord;
 
+use super::end::End;
 use super::home::initial_list;
-use super::life::End;
 
 /// How often a peer that has not said what is needed is asked.
 const ASK_EVERY: Duration = Duration::from_millis(250);

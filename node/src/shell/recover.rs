@@ -29,7 +29,7 @@ use crate::member::system::MemberRecord;
 use crate::member::{Protocols, forced_context, light_marks};
 
 use super::home;
-use super::start::refuse;
+use super::start::fail;
 
 /// What is asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub fn run(recover: &Recover) -> ExitCode {
             print(&report);
             ExitCode::SUCCESS
         }
-        Err(error) => refuse(&error),
+        Err(error) => fail(&error),
     }
 }
 

@@ -7,29 +7,29 @@ use tokio::sync::watch;
 
 use crate::config::{Peer, Resolved};
 
-use super::life::{End, live};
+use super::end::End;
+use super::life::live;
 use super::{dev_dirs, home, logs};
 
-/// A bug of ours: `EX_SOFTWARE` of sysexits.
+/// A bug in Triune: `EX_SOFTWARE` of sysexits.
 pub(super) const EXIT_PANICKED: u8 = 70;
 /// Storage failed: `EX_IOERR`.
 pub(super) const EXIT_POISONED: u8 = 74;
-/// Threads for doors, peers and the machine, however many cores there are.
 const WORKERS_MAX: usize = 8;
 /// A second Ctrl-C.
 const EXIT_INTERRUPTED: i32 = 130;
 
-/// Runs the member; returns when it has ended, with the code to exit with.
+/// Runs the member until it stops, and returns the exit code.
 #[must_use]
 pub fn run(config: Resolved) -> ExitCode {
     if let Err(error) = logs::init(&config.node).and_then(|()| dev_dirs::reject_marked(&config.node.data_dir)) {
-        return refuse(&error);
+        return fail(&error);
     }
     warn_if_unreachable(&config.peer);
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = match builder.worker_threads(workers()).thread_name("triune").enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return refuse(&error.into()),
+        Err(error) => return fail(&error.into()),
     };
     let end = runtime.block_on(async {
         let stop = match on_signals() {
@@ -39,10 +39,10 @@ pub fn run(config: Resolved) -> ExitCode {
         loop {
             let name = config.node.name.clone();
             let end = live(&config, stop.clone(), move |cluster| tracing::info!(name, %cluster, "ready")).await;
-            let End::Damaged(why) = &end else { return end };
-            tracing::error!(why, "this disk must not vote any more");
+            let End::Damaged(reason) = &end else { return end };
+            tracing::error!(reason, "the data is damaged; this member stops voting until it is restored");
             if let Err(error) = home::retire(&config) {
-                return End::Refused(error.context("the damaged data cannot be set aside"));
+                return End::Refused(error.context("cannot move the damaged data aside"));
             }
         }
     });
@@ -51,11 +51,11 @@ pub fn run(config: Resolved) -> ExitCode {
         End::Removed => {
             let (name, dir) = (&config.node.name, config.node.data_dir.display());
             eprintln!(
-                "triune: {name} was removed from its cluster and has ended; {dir} does not start again, delete it"
+                "triune: {name} was removed from its cluster and has stopped; {dir} cannot be reused, so delete it"
             );
             ExitCode::SUCCESS
         }
-        End::Refused(error) => refuse(error),
+        End::Refused(error) => fail(error),
         End::Poisoned(_) | End::Damaged(_) => {
             tracing::error!("{end}");
             ExitCode::from(EXIT_POISONED)
@@ -77,8 +77,8 @@ fn warn_if_unreachable(Peer { addr, advertise }: &Peer) {
     }
 }
 
-/// Threads for doors, peers and the member's machine: half the cores. Its log and store have threads of their own; more
-/// of these wake each other for nothing.
+/// The number of runtime threads: half the cores. The log and the store have their own threads, and more workers would
+/// only wake each other.
 fn workers() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)).min(WORKERS_MAX)
 }
@@ -86,10 +86,10 @@ fn workers() -> usize {
 /// Turns true at the first Ctrl-C or SIGTERM; a second Ctrl-C ends the process at once.
 ///
 /// # Errors
-/// When the system takes no handler.
+/// If a signal handler cannot be installed.
 pub(super) fn on_signals() -> std::io::Result<watch::Receiver<bool>> {
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let (tell, stop) = watch::channel(false);
+    let (sender, stop) = watch::channel(false);
     tokio::spawn(async move {
         let mut interrupts = 0;
         loop {
@@ -100,14 +100,14 @@ pub(super) fn on_signals() -> std::io::Result<watch::Receiver<bool>> {
             if interrupts > 1 {
                 std::process::exit(EXIT_INTERRUPTED);
             }
-            tell.send_replace(true);
+            sender.send_replace(true);
         }
     });
     Ok(stop)
 }
 
-/// Says what is wrong and what to do.
-pub(super) fn refuse(error: &anyhow::Error) -> ExitCode {
+/// Prints the error with its causes and returns the exit code.
+pub(super) fn fail(error: &anyhow::Error) -> ExitCode {
     eprintln!("triune: {error:#}");
     ExitCode::FAILURE
 }

@@ -202,7 +202,7 @@ fn a_damaged_log_that_nobody_could_repair_stays_where_it_is() {
         }
         let text = cluster.log_text(1);
         assert_eq!(ended.and_then(|status| status.code()), Some(1), "{text}");
-        assert!(text.contains("nothing is set aside") && text.contains("triune recover"), "{text}");
+        assert!(text.contains("left in place") && text.contains("triune recover"), "{text}");
         let names = cluster.data(1).read_dir().unwrap().map(|entry| entry.unwrap().file_name()).collect::<Vec<_>>();
         assert!(!names.iter().any(|name| name.to_string_lossy().starts_with("retired")), "{names:?}");
     });
@@ -291,8 +291,8 @@ impl Drop for Dev {
 fn dev_says_how_to_talk_to_it_once_all_are_ready() {
     runtime().block_on(async {
         let (dev, block) = Dev::start(&[]);
+        assert!(block.contains(&dev.endpoint(1)), "{block}");
         for member in 1..=3 {
-            assert!(block.contains(&dev.endpoint(member)), "{block}");
             put(&channel(&dev.endpoint(member)), "ready", b"1").await.unwrap();
         }
     });

@@ -31,9 +31,13 @@ fn the_printed_command_joins_a_cluster_with_its_own_settings_by_host_name() {
         let mut add = Command::new(triune);
         add.args(["member", "add", "m1", "--timeout", "60", "--endpoints", &endpoints[0]]);
         let peer_addr = &cluster.peer_addrs()[1];
-        for (flag, addr) in
-            [("--peer-addr", peer_addr), ("--etcd-addr", &endpoints[1]), ("--admin-addr", &endpoints[2])]
-        {
+        for (flag, addr) in [
+            ("--peer-addr", peer_addr),
+            ("--etcd-addr", &endpoints[1]),
+            ("--redis-addr", &cluster.redis_addrs()[1]),
+            ("--redis-cluster-addr", &cluster.redis_cluster_addrs()[1]),
+            ("--kafka-addr", &cluster.kafka_addrs()[1]),
+        ] {
             add.args([flag, &addr.replace("127.0.0.1", "localhost")]);
         }
         let output = add.output().unwrap();

@@ -26,7 +26,7 @@ pub enum Server {
     Etcd,
 }
 
-/// Three members, each with a directory and two ports.
+/// Three members, each with a directory and its own ports.
 pub struct Cluster {
     server: Server,
     etcd_binary: PathBuf,
@@ -38,6 +38,9 @@ pub struct Cluster {
 struct Member {
     client_port: u16,
     peer_port: u16,
+    redis_port: u16,
+    redis_cluster_port: u16,
+    kafka_port: u16,
     /// Of the admin door, where it is open.
     admin_port: Option<u16>,
     child: Option<Child>,
@@ -47,7 +50,16 @@ struct Member {
 
 impl Member {
     fn new() -> Self {
-        Self { client_port: free_port(), peer_port: free_port(), admin_port: None, child: None, joins: None }
+        Self {
+            client_port: free_port(),
+            peer_port: free_port(),
+            redis_port: free_port(),
+            redis_cluster_port: free_port(),
+            kafka_port: free_port(),
+            admin_port: None,
+            child: None,
+            joins: None,
+        }
     }
 }
 
@@ -158,6 +170,21 @@ impl Cluster {
         self.members.iter().map(|member| format!("127.0.0.1:{}", member.client_port)).collect()
     }
 
+    /// `host:port` for Redis clients, of every member.
+    pub fn redis_addrs(&self) -> Vec<String> {
+        self.members.iter().map(|member| format!("127.0.0.1:{}", member.redis_port)).collect()
+    }
+
+    /// `host:port` for Redis Cluster clients, of every member.
+    pub fn redis_cluster_addrs(&self) -> Vec<String> {
+        self.members.iter().map(|member| format!("127.0.0.1:{}", member.redis_cluster_port)).collect()
+    }
+
+    /// `host:port` for Kafka clients, of every member.
+    pub fn kafka_addrs(&self) -> Vec<String> {
+        self.members.iter().map(|member| format!("127.0.0.1:{}", member.kafka_port)).collect()
+    }
+
     /// Where the data and logs lie.
     pub fn dir(&self) -> &Path {
         &self.dir
@@ -243,8 +270,14 @@ impl Cluster {
             Server::Triune { disk } => {
                 let mut flags = vec![
                     ("--peer-addr", format!("127.0.0.1:{peer_port}")),
-                    ("--doors", if admin_port.is_some() { "etcd,admin" } else { "etcd" }.to_owned()),
+                    (
+                        "--doors",
+                        if admin_port.is_some() { "etcd,redis,kafka,admin" } else { "etcd,redis,kafka" }.to_owned(),
+                    ),
                     ("--etcd-addr", format!("127.0.0.1:{client_port}")),
+                    ("--redis-addr", self.redis_addrs().swap_remove(at)),
+                    ("--redis-cluster-addr", self.redis_cluster_addrs().swap_remove(at)),
+                    ("--kafka-addr", self.kafka_addrs().swap_remove(at)),
                     ("--disk", disk.to_owned()),
                 ];
                 flags.extend(admin_port.map(|port| ("--admin-addr", format!("127.0.0.1:{port}"))));
@@ -313,10 +346,11 @@ fn next_port(count: u16) -> u16 {
 /// A `--port-offset` under which every port of a `dev` of three members is free.
 #[allow(dead_code, reason = "shared with the operate tests")]
 pub fn free_ports_offset() -> u16 {
-    // A member has two ports side by side: offsets that differ by one would share some.
+    let ports = |n: u16| [2_379 + 100 * n, 2_380 + 100 * n, 8_379 + 100 * n, 6_379 + n, 7_000 + n, 9_092 + n];
+    // The Redis and Kafka ports of the three members are adjacent, so closer offsets would overlap.
     (0..100)
-        .map(|_| next_port(2) - 1_000)
-        .find(|offset| [2_379, 2_380, 8_379].iter().all(|base| (0..3).all(|n| is_free(base + 100 * n + offset))))
+        .map(|_| next_port(3) - 1_000)
+        .find(|offset| (0..3).flat_map(ports).all(|port| is_free(port + offset)))
         .expect("a free range of ports")
 }
 

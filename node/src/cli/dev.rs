@@ -1,0 +1,83 @@
+//! The options of `triune dev`, and the command that it suggests when a port is in use.
+
+use std::io::ErrorKind;
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+
+use crate::config::{ConfigError, Dev, Layers, Resolved};
+use crate::shell::{self, dev_dirs};
+
+use super::settings::DevSettings;
+use super::start_command::shell_quote;
+use super::{print_group_limit, print_settings};
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    /// Delete the data of earlier `triune dev` runs first
+    #[arg(long)]
+    fresh: bool,
+    /// Number of members, 1 to 5
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=5))]
+    members: u16,
+    /// Print the addresses and all other settings of each member; for logs, use --log-level info
+    #[arg(long)]
+    show_settings: bool,
+    #[command(flatten)]
+    settings: DevSettings,
+}
+
+pub(super) fn run(Options { fresh, members, show_settings, settings }: Options) -> Result<ExitCode, ConfigError> {
+    let layers = settings.layers()?;
+    let dev = Dev::resolve(&layers, fresh, members)?;
+    if show_settings {
+        dev.members.iter().for_each(print_settings);
+    }
+    if let Some(port) = port_in_use(&dev) {
+        let advice = working_command(layers, members).map(|command| format!(", or run:\n\n  {command}\n"));
+        eprintln!("triune: {port} is in use. Stop the process that uses it{}", advice.unwrap_or_default());
+        return Ok(ExitCode::FAILURE);
+    }
+    if let Some(first) = dev.members.first() {
+        print_group_limit(first);
+    }
+    Ok(shell::dev::run(dev))
+}
+
+/// Describes the first port of `dev` that another process holds.
+fn port_in_use(dev: &Dev) -> Option<String> {
+    let mut listeners = dev.members.iter().flat_map(Resolved::listeners);
+    let is_in_use = |addr| TcpListener::bind(addr).is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
+    let (listener, addr) = listeners.find(|(_, addr)| is_in_use(*addr))?;
+    Some(format!("port {} ({})", addr.port(), listener.name()))
+}
+
+/// This process's command line with the next port offset at which all ports are free.
+fn working_command(mut layers: Layers, members: u16) -> Option<String> {
+    let current: u16 = layers.find("node.port_offset").map_or(Ok(0), |written| written.text.parse()).ok()?;
+    let (offset, dev) = (current..=u16::MAX).step_by(OFFSET_STEP).skip(1).find_map(|offset| {
+        layers.set_flag("node.port_offset", offset.to_string());
+        let dev = Dev::resolve(&layers, false, members).ok()?;
+        port_in_use(&dev).is_none().then_some((offset, dev))
+    })?;
+    let mut args: Vec<_> = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
+    set_option(&mut args, "--port-offset", offset.to_string());
+    // Existing data is tied to its peer ports, and may belong to the very process that holds them.
+    if !dev_dirs::are_usable(&dev) {
+        let mut dirs = (2..u16::MAX).map(|n| format!("{}-{n}", dev.root.trim_end_matches('/')));
+        set_option(&mut args, "--data-dir", dirs.find(|dir| !Path::new(dir).exists())?);
+    }
+    Some(args.iter().map(|arg| shell_quote(arg)).collect::<Vec<_>>().join(" "))
+}
+
+fn set_option(args: &mut Vec<String>, flag: &str, value: String) {
+    args.retain(|arg| arg.split_once('=').is_none_or(|(name, _)| name != flag));
+    if let Some(index) = args.iter().position(|arg| arg == flag) {
+        args.drain(index..=index + 1);
+    }
+    args.extend([flag.to_owned(), value]);
+}
+
+const OFFSET_STEP: usize = 10;

@@ -1,0 +1,70 @@
+//! Generates the flags of `start` and `dev` from the table of settings.
+
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+
+use crate::config::keys::{KEYS, Key, Scope};
+use crate::config::{ConfigError, Layers};
+
+pub(super) type StartSettings = Settings<true>;
+pub(super) type DevSettings = Settings<false>;
+
+/// The settings given as flags, and the file given by `--config`.
+///
+/// Flags that do not apply to the command are parsed but hidden, so that the error can explain why they do not.
+#[derive(Debug)]
+pub(super) struct Settings<const IS_START: bool> {
+    file: Option<PathBuf>,
+    pub(super) flags: Vec<(&'static Key, String)>,
+}
+
+impl<const IS_START: bool> Settings<IS_START> {
+    pub(super) fn layers(self) -> Result<Layers, ConfigError> {
+        let environment = std::env::vars_os()
+            .filter_map(|(name, text)| Some((name.into_string().ok()?, text.to_string_lossy().into_owned())));
+        let file = self.file.or_else(|| std::env::var_os("TRIUNE_CONFIG").map(PathBuf::from));
+        Layers::read(file, environment, self.flags)
+    }
+}
+
+impl<const IS_START: bool> Args for Settings<IS_START> {
+    fn augment_args(mut command: Command) -> Command {
+        command = command.arg(
+            Arg::new("config").long("config").value_name("FILE").value_parser(clap::value_parser!(PathBuf)).help(
+                "TOML configuration file; TRIUNE_* variables override it, flags override both [env: TRIUNE_CONFIG]",
+            ),
+        );
+        for key in KEYS {
+            let help = match key.default {
+                Some(default) if default != "false" => format!("{} [default: {default}]", key.help),
+                _ => key.help.to_owned(),
+            };
+            let applies = key.scope == Scope::Both || (IS_START && key.scope == Scope::Start);
+            let arg = Arg::new(key.path).long(key.flag).help(help).help_heading(key.heading()).hide(!applies);
+            command = command.arg(if key.default == Some("false") {
+                arg.num_args(0..=1).require_equals(true).default_missing_value("true").value_name("BOOL")
+            } else {
+                arg.action(ArgAction::Set).value_name(key.value_name())
+            });
+        }
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl<const IS_START: bool> FromArgMatches for Settings<IS_START> {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let text = |key: &Key| matches.get_one::<String>(key.path).cloned();
+        let flags = KEYS.iter().filter_map(|key| Some((key, text(key)?))).collect();
+        Ok(Self { file: matches.get_one::<PathBuf>("config").cloned(), flags })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}

@@ -1,0 +1,318 @@
+//! Parses and validates the settings, one section at a time.
+
+use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, str::FromStr};
+
+use triune_consensus::ReadMode;
+
+use crate::member::{Protocols, sizes::REQUEST_BYTES_CEILING};
+
+use super::keys::{self, KEYS, Scope};
+use super::machine::Machine;
+use super::value::{parse_log_level, parse_memory};
+use super::{
+    Admin, AutoCompaction, Cache, ConfigError, Consensus, Door, Etcd, HostPort, InitialClusterProblem, InitialMember,
+    Kafka, Layers, Listener, Mq, Node, Origin, Peer, Redis, Resolved, Setting, Storage, parse_bind, parse_bytes,
+    parse_name,
+};
+
+/// Reads the settings of one member and records the origin of each.
+pub(super) struct Reader<'a> {
+    layers: &'a Layers,
+    /// Defaults that replace those in the table of keys.
+    defaults: &'a [(&'static str, String)],
+    settings: Vec<Setting>,
+}
+
+impl<'a> Reader<'a> {
+    pub(super) fn new(layers: &'a Layers, defaults: &'a [(&'static str, String)]) -> Self {
+        Self { layers, defaults, settings: Vec::new() }
+    }
+
+    pub(super) fn read_all(mut self, machine: &Machine) -> Result<Resolved, ConfigError> {
+        // The offset is already part of the default addresses. Reading it adds it to the printed settings.
+        self.port_offset()?;
+        let peer = self.peer()?;
+        let node = self.node(machine, &peer)?;
+        let mut resolved = Resolved {
+            etcd: self.etcd()?,
+            redis: self.redis()?,
+            cache: self.cache(machine)?,
+            kafka: self.kafka()?,
+            mq: self.mq()?,
+            admin: Admin { addr: self.value("admin.addr", "", parse_bind)? },
+            storage: self.storage()?,
+            consensus: self.consensus(node.groups)?,
+            node,
+            peer,
+            settings: self.settings,
+        };
+        resolved.settings.sort_by_key(|setting| KEYS.iter().position(|key| key.path == setting.key));
+        Ok(resolved)
+    }
+
+    pub(super) fn port_offset(&mut self) -> Result<u16, ConfigError> {
+        self.number("node.port_offset", 0)
+    }
+
+    /// Parses one setting. `computed` is the default if the table of keys has none.
+    fn value<T>(
+        &mut self,
+        path: &'static str,
+        computed: &str,
+        parse: impl FnOnce(&str) -> Result<T, &'static str>,
+    ) -> Result<T, ConfigError> {
+        let key = keys::find(path);
+        debug_assert!(key.is_some_and(|key| key.scope != Scope::NotBuilt), "{path} is in the table of settings");
+        let (text, origin) = match self.layers.find(path) {
+            Some(written) => (written.text.clone(), written.origin.clone()),
+            None => {
+                let chosen = self.defaults.iter().find(|(chosen, _)| *chosen == path).map(|(_, text)| text.as_str());
+                let default = key.and_then(|key| key.default).unwrap_or(computed);
+                (chosen.unwrap_or(default).to_owned(), Origin::Default)
+            }
+        };
+        let value = parse(&text).map_err(|expected| ConfigError::BadValue {
+            key: path,
+            value: text.clone(),
+            origin: origin.clone(),
+            expected,
+        })?;
+        self.settings.push(Setting { key: path, value: text, origin });
+        Ok(value)
+    }
+
+    fn parsed<T: FromStr<Err = &'static str>>(&mut self, path: &'static str) -> Result<T, ConfigError> {
+        self.value(path, "", str::parse)
+    }
+
+    fn number<T: TryFrom<u64>>(&mut self, path: &'static str, min: u64) -> Result<T, ConfigError> {
+        let expected = if min == 0 { "a non-negative integer" } else { "a positive integer" };
+        self.value(path, "", |text| {
+            let number: u64 = text.parse().map_err(|_| expected)?;
+            if number < min { Err(expected) } else { T::try_from(number).map_err(|_| "a smaller number") }
+        })
+    }
+
+    fn node(&mut self, machine: &Machine, peer: &Peer) -> Result<Node, ConfigError> {
+        let name = self.value("node.name", &machine.host_name, parse_name)?;
+        Ok(Node {
+            data_dir: self.value("node.data_dir", &format!("./triune-data/{name}"), |text| match text {
+                "" => Err("a path"),
+                path => Ok(PathBuf::from(path)),
+            })?,
+            doors: self.value("node.doors", "", Door::parse_list)?,
+            groups: self.value("node.groups", "", |text| match text.parse() {
+                Ok(count @ 1..=1024) => Ok(count),
+                _ => Err("an integer from 1 to 1024"),
+            })?,
+            insecure: self.value("node.insecure", "", |text| text.parse().map_err(|_| "true or false"))?,
+            log: self.parsed("node.log")?,
+            log_level: self.value("node.log_level", "info", parse_log_level)?,
+            join: self.join(&peer.advertise)?,
+            initial_cluster: self.initial_cluster(&name, &peer.advertise)?,
+            name,
+        })
+    }
+
+    /// Reads the address to listen on and the address to advertise. The second defaults to the first as written, so
+    /// a host name stays a name and peers resolve it each time they connect.
+    fn addresses(
+        &mut self,
+        listener: Listener,
+        advertise_key: &'static str,
+    ) -> Result<(SocketAddr, HostPort), ConfigError> {
+        let (addr, written) = self.value(listener.addr_key(), "", |text| Ok((parse_bind(text)?, text.to_owned())))?;
+        if addr.ip().is_unspecified() && self.layers.find(advertise_key).is_none() {
+            return Err(ConfigError::AdvertiseNeeded { listener, addr });
+        }
+        let advertise = self.value(advertise_key, &written, HostPort::from_str)?;
+        Ok((addr, advertise))
+    }
+
+    fn peer(&mut self) -> Result<Peer, ConfigError> {
+        let (addr, advertise) = self.addresses(Listener::Peer, "peer.advertise")?;
+        Ok(Peer { addr, advertise })
+    }
+
+    fn initial_cluster(&mut self, name: &str, own: &HostPort) -> Result<Vec<InitialMember>, ConfigError> {
+        let mut members = self.value("node.initial_cluster", &format!("{name}={own}"), |text| {
+            text.split(',')
+                .map(parse_member)
+                .collect::<Option<Vec<_>>>()
+                .ok_or("a comma-separated list of name=host:port")
+        })?;
+        members.sort();
+        check_members(&members, name, own)?;
+        Ok(members)
+    }
+
+    fn join(&mut self, own: &HostPort) -> Result<Vec<HostPort>, ConfigError> {
+        if let (Some(join), Some(initial)) = (self.layers.find("node.join"), self.layers.find("node.initial_cluster")) {
+            let (join, initial) = (join.origin.clone(), initial.origin.clone());
+            return Err(ConfigError::JoinAndForm { join, initial });
+        }
+        let mut peers = self.value("node.join", "", |text| {
+            let peers = text.split(',').filter(|peer| !peer.is_empty()).map(str::parse);
+            peers.collect::<Result<Vec<HostPort>, _>>().map_err(|_| "a comma-separated list of host:port")
+        })?;
+        if peers.contains(own) {
+            return Err(ConfigError::JoinSelf { own: own.to_string() });
+        }
+        peers.sort();
+        peers.dedup();
+        Ok(peers)
+    }
+
+    fn auto_compaction(&mut self) -> Result<AutoCompaction, ConfigError> {
+        let mode = self.value("etcd.auto_compaction_mode", "", |text| match text {
+            "periodic" | "revision" => Ok(text.to_owned()),
+            _ => Err("periodic or revision"),
+        })?;
+        self.value("etcd.auto_compaction_retention", "", |text| AutoCompaction::parse(&mode, text))
+    }
+
+    fn etcd(&mut self) -> Result<Etcd, ConfigError> {
+        let (addr, advertise) = self.addresses(Listener::Etcd, "etcd.advertise")?;
+        let request_bytes_max = self.value("etcd.request_bytes_max", "", |text| match parse_bytes(text)? {
+            bytes @ 1024..=REQUEST_BYTES_LIMIT => usize::try_from(bytes).map_err(|_| "a smaller size"),
+            _ => Err("a size from 1KiB to 64MiB"),
+        })?;
+        Ok(Etcd {
+            addr,
+            advertise,
+            request_bytes_max,
+            txn_ops_max: self.number("etcd.txn_ops_max", 1)?,
+            quota_bytes: self.value("etcd.quota_bytes", "", |text| match parse_bytes(text)? {
+                0 => Err("a size above 0"),
+                bytes => Ok(bytes),
+            })?,
+            lease_ttl_s_min: self.number("etcd.lease_ttl_s_min", 1)?,
+            watch_progress_s: self.number("etcd.watch_progress_s", 1)?,
+            auto_compaction: self.auto_compaction()?,
+            connections_max: self.number("etcd.connections_max", 1)?,
+        })
+    }
+
+    fn redis(&mut self) -> Result<Redis, ConfigError> {
+        let (addr, advertise) = self.addresses(Listener::Redis, "redis.advertise")?;
+        let (cluster_addr, cluster_advertise) = self.addresses(Listener::RedisCluster, "redis.cluster_advertise")?;
+        let connections_max = self.number("redis.connections_max", 1)?;
+        Ok(Redis { addr, advertise, cluster_addr, cluster_advertise, connections_max })
+    }
+
+    fn cache(&mut self, machine: &Machine) -> Result<Cache, ConfigError> {
+        const POLICIES: &str = "noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu, \
+                                volatile-random, volatile-ttl";
+        Ok(Cache {
+            maxmemory: self.value("cache.maxmemory", "", |text| parse_memory(text, machine.memory_bytes))?,
+            maxmemory_policy: self.value("cache.maxmemory_policy", "", |text| {
+                POLICIES.split(", ").find(|policy| *policy == text).ok_or(POLICIES)
+            })?,
+        })
+    }
+
+    fn kafka(&mut self) -> Result<Kafka, ConfigError> {
+        let (addr, advertise) = self.addresses(Listener::Kafka, "kafka.advertise")?;
+        Ok(Kafka { addr, advertise, connections_max: self.number("kafka.connections_max", 1)? })
+    }
+
+    fn mq(&mut self) -> Result<Mq, ConfigError> {
+        let partitions_default = self.value("mq.partitions_default", "", |text| match text.parse() {
+            Ok(count @ 1..=10_000) => Ok(count),
+            _ => Err("an integer from 1 to 10000"),
+        })?;
+        Ok(Mq { partitions_default })
+    }
+
+    fn storage(&mut self) -> Result<Storage, ConfigError> {
+        let disk = self.parsed("storage.disk")?;
+        let segment_bytes = self.value("storage.segment_bytes", "", |text| match parse_bytes(text)? {
+            bytes @ SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX => Ok(bytes),
+            _ => Err("a size from 1MiB to 1GiB"),
+        })?;
+        Ok(Storage { disk, segment_bytes })
+    }
+
+    fn consensus(&mut self, groups: u32) -> Result<Consensus, ConfigError> {
+        let protocols: Protocols = self.parsed("consensus.protocol")?;
+        if let Some(group) = protocols.group_max().filter(|group| group.0 >= groups) {
+            return Err(ConfigError::Contradiction {
+                left: format!("group {} of consensus.protocol = {protocols}", group.0),
+                relation: "less than",
+                right: format!("node.groups = {groups}"),
+            });
+        }
+        let read = self.value("consensus.read", "", |text| match text {
+            "read-index" => Ok(ReadMode::ReadIndex),
+            "lease" => Ok(ReadMode::Lease),
+            _ => Err("read-index or lease"),
+        })?;
+        let drift_ppm = self.value("consensus.drift_ppm", "", |text| match text.parse() {
+            Ok(ppm @ 0..=DRIFT_PPM_MAX) => Ok(ppm),
+            _ => Err("an integer from 0 to 400000"),
+        })?;
+        let heartbeat_ms: u32 = self.number("consensus.heartbeat_ms", 1)?;
+        let election_ms_min: u32 = self.number("consensus.election_ms_min", 1)?;
+        let election_ms_max: u32 = self.number("consensus.election_ms_max", 1)?;
+        if u64::from(election_ms_min) <= 2 * u64::from(heartbeat_ms) {
+            return Err(ConfigError::Contradiction {
+                left: format!("consensus.election_ms_min = {election_ms_min}"),
+                relation: "more than twice",
+                right: format!("consensus.heartbeat_ms = {heartbeat_ms}"),
+            });
+        }
+        if election_ms_max <= election_ms_min {
+            return Err(ConfigError::Contradiction {
+                left: format!("consensus.election_ms_max = {election_ms_max}"),
+                relation: "more than",
+                right: format!("consensus.election_ms_min = {election_ms_min}"),
+            });
+        }
+        Ok(Consensus {
+            heartbeat_ms,
+            election_ms_min,
+            election_ms_max,
+            priority: self
+                .value("consensus.priority", "", |text| text.parse().map_err(|_| "an integer from 0 to 255"))?,
+            snapshot_entries: self.number("consensus.snapshot_entries", 1)?,
+            log_bytes_max: self.value("consensus.log_bytes_max", "", parse_bytes)?,
+            snapshot_bytes_per_s: self.value("consensus.snapshot_bytes_per_s", "", parse_bytes)?,
+            read,
+            drift_ppm,
+            protocols,
+        })
+    }
+}
+
+fn parse_member(text: &str) -> Option<InitialMember> {
+    let (name, peer) = text.split_once('=')?;
+    Some(InitialMember { name: parse_name(name).ok()?, peer: peer.parse().ok()? })
+}
+
+fn check_members(members: &[InitialMember], name: &str, own: &HostPort) -> Result<(), InitialClusterProblem> {
+    if !(1..=5).contains(&members.len()) {
+        return Err(InitialClusterProblem::Count(members.len()));
+    }
+    let (mut names, mut peers) = (BTreeSet::new(), BTreeSet::new());
+    for member in members {
+        if !names.insert(&member.name) {
+            return Err(InitialClusterProblem::NameTwice(member.name.clone()));
+        }
+        if !peers.insert(&member.peer) {
+            return Err(InitialClusterProblem::AddressTwice(member.peer.to_string()));
+        }
+    }
+    match members.iter().find(|member| member.name == name) {
+        None => Err(InitialClusterProblem::SelfMissing(name.to_owned())),
+        Some(listed) if listed.peer != *own => {
+            Err(InitialClusterProblem::SelfElsewhere { listed: listed.peer.to_string(), own: own.to_string() })
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+const REQUEST_BYTES_LIMIT: u64 = REQUEST_BYTES_CEILING as u64;
+const SEGMENT_BYTES_MIN: u64 = 1 << 20;
+const SEGMENT_BYTES_MAX: u64 = 1 << 30;
+/// Two clocks can drift in opposite directions, so at 50% a lease would have no duration left.
+const DRIFT_PPM_MAX: u32 = 400_000;

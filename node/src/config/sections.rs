@@ -1,0 +1,99 @@
+//! The typed settings, one struct for each section of the configuration file.
+
+#![allow(missing_docs, reason = "each field is a setting, and `keys::KEYS` describes it")]
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use triune_consensus::ReadMode;
+
+use crate::member::Protocols;
+
+use super::{AutoCompaction, DiskMode, Door, HostPort, InitialMember, LogFormat};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Node {
+    pub name: String,
+    pub data_dir: PathBuf,
+    pub doors: Vec<Door>,
+    /// Includes this member. Sorted by name.
+    pub initial_cluster: Vec<InitialMember>,
+    /// Empty if the member forms a new cluster.
+    pub join: Vec<HostPort>,
+    pub groups: u32,
+    pub insecure: bool,
+    pub log: LogFormat,
+    pub log_level: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Peer {
+    pub addr: SocketAddr,
+    pub advertise: HostPort,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Etcd {
+    pub addr: SocketAddr,
+    pub advertise: HostPort,
+    pub request_bytes_max: usize,
+    pub txn_ops_max: usize,
+    pub quota_bytes: u64,
+    pub lease_ttl_s_min: u32,
+    pub watch_progress_s: u32,
+    pub auto_compaction: AutoCompaction,
+    pub connections_max: usize,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Redis {
+    pub addr: SocketAddr,
+    pub advertise: HostPort,
+    pub cluster_addr: SocketAddr,
+    pub cluster_advertise: HostPort,
+    /// Covers both ports together.
+    pub connections_max: usize,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Cache {
+    /// In bytes; 0 means no limit.
+    pub maxmemory: u64,
+    pub maxmemory_policy: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Kafka {
+    pub addr: SocketAddr,
+    pub advertise: HostPort,
+    pub connections_max: usize,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mq {
+    pub partitions_default: u32,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Admin {
+    pub addr: SocketAddr,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Storage {
+    pub disk: DiskMode,
+    pub segment_bytes: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Consensus {
+    pub protocols: Protocols,
+    pub heartbeat_ms: u32,
+    pub election_ms_min: u32,
+    pub election_ms_max: u32,
+    pub priority: u8,
+    pub snapshot_entries: u64,
+    pub log_bytes_max: u64,
+    pub snapshot_bytes_per_s: u64,
+    pub read: ReadMode,
+    pub drift_ppm: u32,
+}

@@ -1,0 +1,154 @@
+//! Tests of resolving: defaults, ports and the messages for invalid settings.
+
+use std::path::PathBuf;
+
+use super::keys::{KEYS, Scope, find};
+use super::machine::Machine;
+use super::*;
+
+fn layers(written: &[(&str, &str)]) -> Result<Layers, ConfigError> {
+    let flags = written.iter().map(|(path, text)| (find(path).expect("a key of the table"), (*text).to_owned()));
+    Layers::read(None, std::iter::empty(), flags)
+}
+
+fn start(written: &[(&str, &str)]) -> Result<Resolved, ConfigError> {
+    Resolved::of_member(
+        &layers(written)?,
+        &Machine { host_name: "here".to_owned(), memory_bytes: Some(8 << 30) },
+        0,
+        Vec::new(),
+    )
+}
+
+/// The message must say what is wrong and how to fix it.
+fn refused(written: &[(&str, &str)], what: &str, fix: &str) {
+    let message = start(written).expect_err("refused").to_string();
+    assert!(message.contains(what) && message.contains(fix), "{written:?}: {message}");
+}
+
+#[test]
+fn the_default_is_one_member_on_loopback() {
+    let resolved = start(&[]).expect("defaults hold");
+    assert_eq!(resolved.node.name, "here");
+    assert_eq!(resolved.node.data_dir, PathBuf::from("./triune-data/here"));
+    assert_eq!(resolved.node.doors, [Door::Etcd, Door::Redis, Door::Kafka, Door::Admin]);
+    assert_eq!(resolved.cache.maxmemory, 2 << 30);
+    for (listener, addr) in resolved.listeners() {
+        assert_eq!(find(listener.addr_key()).unwrap().default.unwrap(), addr.to_string(), "the default in --help");
+    }
+    assert_eq!(resolved.node.initial_cluster.len(), 1);
+    assert_eq!(resolved.etcd.request_bytes_max, 1_572_864);
+    assert_eq!((resolved.etcd.txn_ops_max, resolved.etcd.quota_bytes), (128, 2 << 30));
+    assert!(resolved.settings().iter().all(|setting| setting.origin == Origin::Default));
+    let built = KEYS.iter().filter(|key| key.scope != Scope::NotBuilt).map(|key| key.path);
+    let printed = resolved.settings().iter().map(|setting| setting.key);
+    assert!(printed.eq(built), "every setting is resolved and printed, in the order of the table");
+}
+
+#[test]
+fn the_initial_cluster_is_sorted_by_name() {
+    let resolved = start(&[
+        ("node.name", "m0"),
+        ("node.data_dir", "D"),
+        ("peer.addr", "127.0.0.1:7001"),
+        ("node.doors", "etcd"),
+        ("etcd.addr", "127.0.0.1:7002"),
+        ("node.initial_cluster", "m2=127.0.0.1:7201,m0=127.0.0.1:7001,m1=127.0.0.1:7101"),
+    ])
+    .unwrap();
+    let names: Vec<_> = resolved.node.initial_cluster.iter().map(|member| member.name.as_str()).collect();
+    assert_eq!(names, ["m0", "m1", "m2"]);
+    assert_eq!(resolved.node.doors, [Door::Etcd]);
+    assert_eq!(resolved.etcd.advertise.as_str(), "127.0.0.1:7002");
+}
+
+#[test]
+fn invalid_settings_are_rejected_with_advice() {
+    refused(&[("peer.addr", "0.0.0.0:2380")], "peer.addr", "--peer-advertise");
+    refused(&[("etcd.addr", "10.1.2.3:2379")], "10.1.2.3:2379", "--insecure");
+    refused(&[("node.initial_cluster", "m9=127.0.0.1:2380")], "here", "--name");
+    refused(&[("node.initial_cluster", "here=127.0.0.1:9")], "127.0.0.1:2380", "--peer-advertise");
+    refused(&[("node.initial_cluster", "here=127.0.0.1:2380,here=127.0.0.1:1")], "twice", "here");
+    refused(&[("node.initial_cluster", "here")], "initial_cluster", "name=host:port");
+    refused(&[("consensus.election_ms_min", "200")], "election_ms_min = 200", "more than twice");
+    refused(&[("consensus.election_ms_max", "1000")], "election_ms_max = 1000", "more than");
+    refused(&[("node.doors", "etcd,http")], "http", "etcd, redis, kafka, admin");
+    for key in ["redis.addr", "redis.cluster_addr", "kafka.addr"] {
+        refused(&[(key, "10.1.2.3:1")], key, "--insecure");
+    }
+    refused(&[("redis.cluster_addr", "0.0.0.0:1")], "wildcard", "--redis-cluster-advertise");
+    refused(&[("peer.addr", "127.0.0.1:7000")], "--peer-addr", "--redis-cluster-addr");
+    refused(&[("node.port_offset", "60000")], "66379", "--port-offset");
+    refused(&[("cache.maxmemory", "101%")], "cache.maxmemory", "1% to 100%");
+    refused(&[("cache.maxmemory_policy", "lru")], "maxmemory_policy", "allkeys-lru");
+    refused(&[("mq.partitions_default", "0")], "partitions_default", "from 1");
+    refused(&[("etcd.txn_ops_max", "0")], "txn_ops_max", "positive");
+    refused(&[("node.groups", "0")], "node.groups", "1 to 1024");
+    refused(&[("node.groups", "1025")], "node.groups", "1 to 1024");
+    refused(&[("consensus.protocol", "zap")], "consensus.protocol", "raft, paxos or zab");
+    refused(&[("consensus.protocol", "raft,1=zab")], "group 1 of consensus.protocol", "node.groups = 1");
+    refused(&[("node.insecure", "yes")], "node.insecure", "true or false");
+    let both = [("node.join", "127.0.0.1:1"), ("node.initial_cluster", "here=127.0.0.1:2380")];
+    refused(&both, "--join", "cannot be used together");
+    refused(&[("node.join", "127.0.0.1:1,127.0.0.1:2380")], "127.0.0.1:2380", "running members");
+    refused(&[("node.join", "127.0.0.1")], "node.join", "host:port");
+    refused(&[("consensus.read", "index")], "consensus.read", "read-index or lease");
+    refused(&[("consensus.drift_ppm", "500000")], "drift_ppm", "400000");
+    refused(&[("consensus.priority", "256")], "consensus.priority", "0 to 255");
+    refused(&[("etcd.auto_compaction_mode", "weekly")], "weekly", "periodic or revision");
+    refused(&[("etcd.auto_compaction_retention", "5x")], "5x", "30m");
+    let count = [("etcd.auto_compaction_mode", "revision"), ("etcd.auto_compaction_retention", "5m")];
+    refused(&count, "5m", "number of revisions");
+}
+
+#[test]
+fn auto_compaction_is_parsed_as_in_etcd() {
+    let kept = |written: &[(&str, &str)]| start(written).unwrap().etcd.auto_compaction;
+    let hours = |n: u64| AutoCompaction::Periodic(std::time::Duration::from_secs(n * 3_600));
+    let (mode, retention) = ("etcd.auto_compaction_mode", "etcd.auto_compaction_retention");
+    assert_eq!(kept(&[]), AutoCompaction::Off);
+    assert_eq!(kept(&[(retention, "72")]), hours(72));
+    assert_eq!(kept(&[(retention, "90m")]), AutoCompaction::Periodic(std::time::Duration::from_secs(5_400)));
+    assert_eq!(kept(&[(mode, "revision"), (retention, "1000")]), AutoCompaction::Revision(1_000));
+    assert_eq!(kept(&[(mode, "revision")]), AutoCompaction::Off);
+}
+
+#[test]
+fn a_member_joins_by_the_addresses_of_others() {
+    let joins = start(&[("node.join", "b:2,a:1,b:2")]).unwrap().node.join;
+    assert_eq!(joins.iter().map(HostPort::as_str).collect::<Vec<_>>(), ["a:1", "b:2"]);
+    assert!(start(&[]).unwrap().node.join.is_empty());
+}
+
+#[test]
+fn a_host_name_is_resolved_for_listening_and_advertised_as_a_name() {
+    let peer = start(&[("peer.addr", "localhost:7"), ("node.initial_cluster", "here=localhost:7")]).unwrap().peer;
+    assert_eq!((peer.addr.to_string().as_str(), peer.advertise.as_str()), ("127.0.0.1:7", "localhost:7"));
+}
+
+#[test]
+fn a_closed_door_exposes_nothing() {
+    let quiet = [("node.doors", "etcd"), ("admin.addr", "10.0.0.1:1")];
+    assert!(start(&quiet).is_ok());
+    assert!(start(&[("etcd.addr", "10.0.0.1:1"), ("node.insecure", "true")]).is_ok());
+}
+
+#[test]
+fn dev_gives_each_member_its_own_ports_and_directory() {
+    let dev =
+        Dev::resolve(&layers(&[("node.data_dir", "d"), ("node.port_offset", "10000")]).unwrap(), true, 3).unwrap();
+    let third = dev.members.last().unwrap();
+    let ports: Vec<_> = third.listeners().map(|(_, addr)| addr.port()).collect();
+    assert_eq!(ports, [12580, 12579, 16381, 17002, 19094, 18579]);
+    assert_eq!((third.node.name.as_str(), third.node.data_dir.as_path()), ("m3", "d/m3".as_ref()));
+    assert!(dev.members.iter().all(|m| m.node.initial_cluster == third.node.initial_cluster));
+}
+
+#[test]
+fn dev_refuses_what_it_chooses_itself() {
+    let named = layers(&[("node.name", "x")]).expect("read");
+    assert!(matches!(Dev::resolve(&named, false, 3), Err(ConfigError::NotInDev { key: "node.name", .. })));
+    let none = layers(&[]).expect("read");
+    assert!(Dev::resolve(&none, false, 0).is_err());
+    assert!(Dev::resolve(&none, false, 6).is_err());
+}

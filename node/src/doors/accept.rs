@@ -1,0 +1,178 @@
+//! Accepts TCP connections for a door and limits their number. It knows nothing about the protocol.
+//!
+//! 1. A connection beyond the limit is closed at once. Existing connections are not affected.
+//! 2. No connection is accepted after the stop signal.
+
+use std::io::{self, Write as _};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tracing::Instrument as _;
+
+use super::{Client, User};
+
+/// A listening port with a connection limit.
+#[derive(Debug)]
+pub struct Acceptor {
+    listener: TcpListener,
+    limit: ConnectionLimit,
+    warned_at: Option<Instant>,
+}
+
+/// A maximum number of open connections. Clones share the count, so one limit can cover several ports.
+#[derive(Debug, Clone)]
+pub struct ConnectionLimit {
+    slots: Arc<Semaphore>,
+    rejection: &'static [u8],
+}
+
+/// A connection that was accepted within the limit.
+#[derive(Debug)]
+pub struct Connection {
+    /// The socket, with Nagle's algorithm turned off.
+    pub stream: TcpStream,
+    /// Starts as [`User::Anonymous`].
+    pub client: Client,
+    /// The connection counts against the limit until this is dropped.
+    pub slot: OwnedSemaphorePermit,
+}
+
+impl ConnectionLimit {
+    /// Allows `connections_max` connections. Further clients are sent `rejection`, which may be empty.
+    #[must_use]
+    pub fn new(connections_max: usize, rejection: &'static [u8]) -> Self {
+        Self { slots: Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS))), rejection }
+    }
+}
+
+impl Acceptor {
+    /// Takes over a bound port.
+    #[must_use]
+    pub fn new(listener: TcpListener, limit: ConnectionLimit) -> Self {
+        Self { listener, limit, warned_at: None }
+    }
+
+    /// Runs `handle` in a task for each connection. After `stop`, closes the port and waits for those tasks.
+    ///
+    /// # Cancel safety
+    /// Dropping the future aborts all connections.
+    pub async fn serve<F>(mut self, mut stop: watch::Receiver<bool>, mut handle: impl FnMut(TcpStream, Client) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let mut tasks = JoinSet::new();
+        loop {
+            let Connection { stream, client, slot } = tokio::select! {
+                biased;
+                _ = stop.wait_for(|stop| *stop) => break,
+                Some(_ended) = tasks.join_next() => continue,
+                connection = self.accept() => connection,
+            };
+            let span = tracing::debug_span!("client", addr = %client.remote);
+            let serving = handle(stream, client).instrument(span);
+            tasks.spawn(async move {
+                serving.await;
+                drop(slot);
+            });
+        }
+        // Close the port first, so that new clients are refused and try another member.
+        drop(self);
+        while tasks.join_next().await.is_some() {}
+    }
+
+    /// Waits for the next connection within the limit. Errors are logged and retried.
+    ///
+    /// # Cancel safety
+    /// No connection is lost if the future is dropped.
+    pub async fn accept(&mut self) -> Connection {
+        loop {
+            match self.try_accept().await {
+                Ok(Some(connection)) => return connection,
+                Ok(None) => self.warn("too many connections"),
+                Err(error) => {
+                    self.warn(&error.to_string());
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    async fn try_accept(&self) -> io::Result<Option<Connection>> {
+        let (stream, remote) = self.listener.accept().await?;
+        let Ok(slot) = Arc::clone(&self.limit.slots).try_acquire_owned() else {
+            // The socket is non-blocking and its send buffer is empty, so one write is enough.
+            let _best_effort = stream.into_std()?.write(self.limit.rejection);
+            return Ok(None);
+        };
+        let _best_effort = stream.set_nodelay(true);
+        let client = Client { user: User::Anonymous, remote, local: stream.local_addr()? };
+        Ok(Some(Connection { stream, client, slot }))
+    }
+
+    fn warn(&mut self, reason: &str) {
+        if self.warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+            self.warned_at = Some(Instant::now());
+            let port = self.listener.local_addr().ok().map(|addr| addr.port());
+            tracing::warn!(port, reason, "cannot accept a client connection");
+        }
+    }
+}
+
+/// Prevents a busy loop while the process is out of file descriptors.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Keeps clients that reconnect in a loop from flooding the log.
+const WARN_INTERVAL: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    async fn listen(limit: &ConnectionLimit) -> (Acceptor, SocketAddr) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        (Acceptor::new(listener, limit.clone()), addr)
+    }
+
+    #[tokio::test]
+    async fn two_ports_share_a_limit_and_a_freed_slot_is_reused() {
+        let limit = ConnectionLimit::new(1, b"full");
+        let ((mut first, first_addr), (mut second, second_addr)) = (listen(&limit).await, listen(&limit).await);
+        let _client = TcpStream::connect(first_addr).await.unwrap();
+        let accepted = first.accept().await;
+
+        let (mut rejected, mut reply) = (TcpStream::connect(second_addr).await.unwrap(), String::new());
+        tokio::select! {
+            _ = rejected.read_to_string(&mut reply) => assert_eq!(reply, "full"),
+            _ = second.accept() => panic!("accepted beyond the limit"),
+        }
+        drop(accepted);
+        let client = TcpStream::connect(second_addr).await.unwrap();
+        assert_eq!(second.accept().await.client.remote, client.local_addr().unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_stop_closes_the_port_and_lets_open_connections_finish() {
+        let (acceptor, addr) = listen(&ConnectionLimit::new(8, b"")).await;
+        let (signal, stop) = watch::channel(false);
+        let server = tokio::spawn(acceptor.serve(stop, |mut stream, _| async move {
+            stream.write_u8(1).await.unwrap();
+            let byte = stream.read_u8().await.unwrap();
+            stream.write_u8(byte).await.unwrap();
+        }));
+        let mut client = TcpStream::connect(addr).await.unwrap();
+        client.read_u8().await.unwrap();
+        signal.send_replace(true);
+        while TcpStream::connect(addr).await.is_ok() {}
+        client.write_u8(7).await.unwrap();
+        assert_eq!(client.read_u8().await.unwrap(), 7);
+        server.await.unwrap();
+    }
+}

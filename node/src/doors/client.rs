@@ -1,0 +1,23 @@
+//! Who is at the other end of a connection. Commands see this instead of the socket.
+
+use std::net::SocketAddr;
+
+/// The identity and addresses of one client connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Client {
+    /// Every command of the connection runs as this user.
+    pub user: User,
+    /// The address that the client connected from.
+    pub remote: SocketAddr,
+    /// The address that the client connected to.
+    pub local: SocketAddr,
+}
+
+/// The identity that a connection acts as.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum User {
+    /// A client that has not logged in: Redis's `default` and Kafka's `ANONYMOUS`. It has full access.
+    #[default]
+    Anonymous,
+}

@@ -1,0 +1,82 @@
+//! Translates the settings and the recovered data into the configuration of the member's state machine.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use triune_consensus::{Config, Configuration, Recovered};
+use triune_storage::Identity;
+use triune_transport::{ClusterId, Nanos, NodeId};
+
+use crate::config::{Door, Resolved};
+use crate::member::sizes::{REQUEST_BYTES_CEILING, backlog_bytes_max};
+use crate::member::{FormedMember, GroupRecovered, LightRecovered, MemberConfig, MemberLimits};
+
+use super::home::{self, GROUP};
+
+pub(super) fn wall_ms() -> u64 {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+pub(super) fn formed_members(identity: &Identity, config: &Resolved) -> Vec<FormedMember> {
+    let addrs = home::initial_list(config);
+    let listed = identity.listed.iter().map(|member| FormedMember {
+        name: member.name.clone(),
+        disk: NodeId(member.disk),
+        peer_addr: addrs.iter().find(|(name, _)| *name == member.name).map_or_else(String::new, |(_, a)| a.clone()),
+    });
+    listed.collect()
+}
+
+pub(super) fn member_config(
+    config: &Resolved,
+    identity: &Identity,
+    boot: u64,
+    recovered: Recovered,
+    store: Arc<dyn triune_storage::OrderedStore>,
+    light: LightRecovered,
+) -> MemberConfig {
+    let node = NodeId(identity.disk);
+    let consensus = &config.consensus;
+    let defaults = Config::new(GROUP, node, boot);
+    let replica = Config {
+        heartbeat: Nanos::from_millis(consensus.heartbeat_ms.into()),
+        election_min: Nanos::from_millis(consensus.election_ms_min.into()),
+        election_max: Nanos::from_millis(consensus.election_ms_max.into()),
+        priority: consensus.priority,
+        keep_entries: consensus.snapshot_entries,
+        snapshot_bytes_per_s: consensus.snapshot_bytes_per_s,
+        read: consensus.read,
+        drift_ppm: consensus.drift_ppm,
+        // A follower with a higher request limit forwards its writes here.
+        uncommitted_bytes_max: backlog_bytes_max(defaults.uncommitted_bytes_max, REQUEST_BYTES_CEILING),
+        ..defaults
+    };
+    let formed = formed_members(identity, config);
+    let voters = (!formed.is_empty()).then(|| Configuration::of(formed.iter().map(|member| member.disk)));
+    let limits = MemberLimits {
+        request_bytes_max: config.etcd.request_bytes_max,
+        waiting_bytes_max: backlog_bytes_max(MemberLimits::default().waiting_bytes_max, config.etcd.request_bytes_max),
+        txn_ops_max: config.etcd.txn_ops_max,
+        quota_bytes: config.etcd.quota_bytes,
+        progress_every: Nanos::from_secs(config.etcd.watch_progress_s.into()),
+        lease_ttl_s_min: config.etcd.lease_ttl_s_min.into(),
+        ..MemberLimits::default()
+    };
+    let serves_etcd = config.node.doors.contains(&Door::Etcd);
+    MemberConfig {
+        cluster: ClusterId(identity.cluster),
+        node,
+        name: identity.name.clone(),
+        boot,
+        formed,
+        peer_addr: config.peer.advertise.to_string(),
+        client_urls: serves_etcd.then(|| format!("http://{}", config.etcd.advertise)).into_iter().collect(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        wall_ms: wall_ms(),
+        limits,
+        protocols: consensus.protocols.clone(),
+        groups: vec![GroupRecovered { replica, recovered: Recovered { formed: voters, ..recovered }, store }],
+        light,
+    }
+}

@@ -1,0 +1,58 @@
+//! Binds the client ports that `--doors` selects and starts a server on each.
+
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::config::{Listener, Resolved};
+use crate::doors::Bridge;
+use crate::doors::etcd::{EtcdConfig, EtcdDoor};
+
+use super::admin::Admin;
+use super::metrics::{Exporter, Measured};
+use super::{listen, pages};
+
+/// What every door needs in order to start.
+pub(super) struct Doors<'a> {
+    pub(super) config: &'a Resolved,
+    pub(super) bridge: &'a Arc<Bridge>,
+    pub(super) exporter: Exporter,
+    /// Becomes `true` when the doors must stop accepting connections and finish their requests.
+    pub(super) closing: watch::Receiver<bool>,
+    /// A graceful shutdown waits briefly for these tasks, then aborts them.
+    pub(super) tasks: &'a mut JoinSet<()>,
+}
+
+impl Doors<'_> {
+    pub(super) async fn open(mut self, admin: &Arc<Admin>) -> anyhow::Result<()> {
+        self.etcd().await?;
+        self.admin(admin).await
+    }
+
+    async fn etcd(&mut self) -> anyhow::Result<()> {
+        let Some(listener) = self.bind(Listener::Etcd).await? else { return Ok(()) };
+        let door = EtcdConfig {
+            request_bytes_max: self.config.etcd.request_bytes_max,
+            shared_settings: self.config.shared_settings().into(),
+        };
+        let routes = EtcdDoor::new(Arc::clone(self.bridge), door).routes();
+        let routes = Measured::new(pages::beside(routes, &self.exporter).prepare(), Arc::clone(&self.exporter.metrics));
+        self.tasks.spawn(listen::serve_grpc(listener, routes, self.config.etcd.connections_max, self.closing.clone()));
+        Ok(())
+    }
+
+    async fn admin(&mut self, admin: &Arc<Admin>) -> anyhow::Result<()> {
+        let Some(listener) = self.bind(Listener::Admin).await? else { return Ok(()) };
+        let routes = Arc::clone(admin).routes().merge(self.exporter.routes());
+        self.tasks.spawn(listen::serve_http(listener, routes, self.closing.clone()));
+        Ok(())
+    }
+
+    /// Returns `None` if the listener's door is disabled.
+    async fn bind(&self, listener: Listener) -> anyhow::Result<Option<TcpListener>> {
+        let Some(addr) = self.config.bind_addr(listener) else { return Ok(None) };
+        listen::bind(listener.name(), addr).await.map(Some)
+    }
+}

@@ -1,0 +1,71 @@
+//! Routes the member's outputs to the doors, the store thread and the transport.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::sync::watch;
+use triune_consensus::driver::OutputSink;
+use triune_transport::NodeId;
+
+use crate::doors::Bridge;
+use crate::member::api::{Fatal, Output, Reply};
+
+use super::defrag::Caller;
+use super::home::GROUP;
+use super::metrics::Metrics;
+use super::peers::Peers;
+use super::store_thread::{Job, Jobs};
+
+/// The outputs that a shutdown waits for.
+#[derive(Clone)]
+pub(super) struct Signals {
+    pub(super) fatal: watch::Sender<Option<Fatal>>,
+    pub(super) drained: watch::Sender<bool>,
+}
+
+/// Runs inside the member's turn, so it must not block.
+pub(super) struct Outputs {
+    pub(super) bridge: Arc<Bridge>,
+    pub(super) jobs: Jobs,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) peers: Arc<Peers>,
+    pub(super) signals: Signals,
+}
+
+impl OutputSink<Output> for Outputs {
+    fn output(&mut self, mut output: Output) {
+        if let Output::Reply { result: Ok(Reply::Status(status)), .. } = &mut output {
+            status.db_bytes = self.metrics.store_bytes.load(Ordering::Relaxed);
+            // Rows count from when they are applied, up to one flush before the file grows for them.
+            status.db_bytes_in_use = status.db_bytes_in_use.min(status.db_bytes);
+        }
+        match self.bridge.deliver(output) {
+            None => {}
+            Some(Output::Flush { group, batch, mark }) => self.jobs.push(Job::Flush { group, batch, mark }),
+            Some(Output::FlushLight { batch, turn }) => self.jobs.push(Job::FlushLight { batch, turn }),
+            Some(Output::Snapshot { group, op }) => self.jobs.push(Job::Snapshot { group, op }),
+            Some(Output::Role { group, role, leader, epoch }) if group != GROUP => {
+                tracing::debug!(%group, ?role, ?leader, epoch, "role");
+            }
+            Some(Output::Role { group, role, leader, epoch }) => {
+                tracing::info!(%group, ?role, ?leader, epoch, "role");
+            }
+            Some(Output::Members(members)) => {
+                tracing::info!(members = ?members.iter().map(|m| (&m.name, NodeId(m.disk))).collect::<Vec<_>>(), "member table updated");
+                self.metrics.peers.set_members(&members);
+                self.peers.set_members(&members);
+            }
+            Some(Output::Defragment { id, header }) => {
+                self.jobs.push(Job::Defragment(Caller { bridge: Arc::clone(&self.bridge), id, header }));
+            }
+            Some(Output::Farewell { node, addr }) => self.peers.keep_removed(node, &addr),
+            Some(Output::Fatal(fatal)) => {
+                self.signals.fatal.send_replace(Some(fatal));
+            }
+            Some(Output::Drained) => {
+                self.signals.drained.send_replace(true);
+            }
+            Some(other) => tracing::error!(?other, "unhandled output of the member"),
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Opens the peer port and keeps the transport's addresses in step with the member table.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use triune_consensus::driver::EventSink;
+use triune_storage::Identity;
+use triune_transport::tcp::{TcpConfig, TcpTransport};
+use triune_transport::{ClusterId, Event, NodeId};
+
+use crate::config::Resolved;
+use crate::member::FormedMember;
+use crate::member::sizes::MESSAGE_BYTES_MAX;
+use crate::member::system::MemberRecord;
+
+use super::home;
+use super::meet::Host;
+use super::member_config::formed_members;
+
+pub(super) struct Peers {
+    transport: Arc<TcpTransport>,
+    host: Arc<Host>,
+    set: Mutex<PeerSet>,
+}
+
+#[derive(Default)]
+struct PeerSet {
+    current: Vec<NodeId>,
+    /// Removed members, each reachable until its deadline so that it can learn of its removal.
+    leaving: Vec<(NodeId, Instant)>,
+}
+
+impl Peers {
+    pub(super) fn new(transport: Arc<TcpTransport>, host: Arc<Host>) -> Self {
+        Self { transport, host, set: Mutex::default() }
+    }
+
+    /// Connects to the members that formed the cluster.
+    pub(super) fn add_founders(&self, identity: &Identity, config: &Resolved) {
+        let mut set = self.set.lock();
+        for FormedMember { disk, peer_addr, .. } in formed_members(identity, config) {
+            if !peer_addr.is_empty() {
+                self.transport.set_peer(disk, peer_addr);
+                set.current.push(disk);
+            }
+        }
+    }
+
+    /// Reconnects briefly to a removed member that still sends messages, to inform it of its removal.
+    pub(super) fn keep_removed(&self, node: NodeId, addr: &str) {
+        let mut set = self.set.lock();
+        if addr.is_empty() || set.current.contains(&node) {
+            return;
+        }
+        let until = Instant::now() + REMOVED_GRACE;
+        match set.leaving.iter_mut().find(|(leaving, _)| *leaving == node) {
+            Some((_, at)) => *at = until,
+            None => {
+                self.transport.set_peer(node, addr);
+                set.leaving.push((node, until));
+            }
+        }
+    }
+
+    /// Applies a new member table. An empty table means "not known yet" and is ignored.
+    pub(super) fn set_members(&self, members: &[MemberRecord]) {
+        if members.is_empty() {
+            return;
+        }
+        self.host.knows(members);
+        let peers = members.iter().flat_map(MemberRecord::peers).filter(|(_, addr)| !addr.is_empty());
+        let mut set = self.set.lock();
+        let before = std::mem::take(&mut set.current);
+        for (node, addr) in peers {
+            self.transport.set_peer(node, addr);
+            set.current.push(node);
+        }
+        let PeerSet { current, leaving } = &mut *set;
+        leaving.retain(|(node, _)| !current.contains(node));
+        let until = Instant::now() + REMOVED_GRACE;
+        leaving.extend(before.into_iter().filter(|node| !current.contains(node)).map(|node| (node, until)));
+    }
+
+    /// Disconnects removed members whose deadline has passed.
+    pub(super) fn expire(&self) {
+        let now = Instant::now();
+        self.set.lock().leaving.retain(|(node, until)| {
+            let stays = now < *until;
+            if !stays {
+                self.transport.remove_peer(*node);
+            }
+            stays
+        });
+    }
+}
+
+/// Lets the transport's readers push straight into the driver.
+struct IntoDriver(EventSink);
+
+impl triune_transport::tcp::EventSink for IntoDriver {
+    fn deliver(&self, events: &mut Vec<Event>) -> bool {
+        self.0.push_all(events)
+    }
+}
+
+pub(super) async fn bind_peers(
+    config: &Resolved,
+    identity: &Identity,
+    sink: EventSink,
+) -> anyhow::Result<Arc<TcpTransport>> {
+    let mut tcp = TcpConfig::new(NodeId(identity.disk));
+    tcp.cluster = ClusterId(identity.cluster);
+    tcp.require_cluster = true;
+    tcp.name.clone_from(&identity.name);
+    tcp.listen = config.peer.addr;
+    tcp.advertise = config.peer.advertise.to_string();
+    tcp.frame_bytes_max = MESSAGE_BYTES_MAX;
+    tcp.queue_bytes_max += MESSAGE_BYTES_MAX;
+    tcp.seed = home::random_id()?;
+    tcp.sink = Some(Arc::new(IntoDriver(sink)));
+    Ok(Arc::new(TcpTransport::bind(tcp).await?))
+}
+
+/// How long a removed member stays reachable.
+const REMOVED_GRACE: Duration = Duration::from_secs(10);

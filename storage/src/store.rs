@@ -87,6 +87,19 @@ pub trait StoreView: Send {
         reverse: bool,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError>;
+
+    /// Like an ascending [`StoreView::scan`], but a store that keeps its values elsewhere does not read them.
+    ///
+    /// # Errors
+    /// As [`StoreView::get`].
+    fn scan_keys(
+        &self,
+        table: Table,
+        range: KeyRange<'_>,
+        visit: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<(), StoreError> {
+        self.scan(table, range, false, &mut |key, _| visit(key))
+    }
 }
 
 /// An ordered, transactional store. One writer at a time, any number of readers.

@@ -1,5 +1,60 @@
-//! A durable, ordered message queue that speaks Kafka.
+//! A durable, ordered message queue with Kafka's data model.
 //!
-//! Nothing here yet: this crate holds its place in the workspace, and the arrow test already watches what it may use.
+//! [`Queue`] is a deterministic state machine of topics, partitions and idempotent producers. It holds records as
+//! Kafka's [`Batch`]es, byte for byte, and persists itself as rows of an ordered store. [`SegmentStore`] wraps that
+//! store and moves the records into append-only files.
+//!
+//! **What it is not.** The crate has no sockets, threads, clock or replication.
+//!
+//! **Duties of the embedder.**
+//! 1. Write each change to a log before applying it, or acknowledge it only after step 2.
+//! 2. Make checkpoints: call [`Queue::take_rows`], commit the rows, call [`Queue::rows_done`]. After a crash, load the
+//!    last checkpoint and apply the log from there.
+//! 3. Slow producers down while [`Queue::unwritten_bytes`] is high.
+//! 4. Finish a [`Plan`] that [is slow](Plan::is_slow) on a thread that may block.
+//!
+//! ```
+//! use std::sync::Arc;
+//! use triune_mq::{Append, Batch, Fetch, FetchPartition, NewTopic, Plan, Queue, Record, SegmentStore};
+//! use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
+//!
+//! let store = Arc::new(SegmentStore::open(MemStore::new(), Arc::new(MemDisk::new()), "mq")?);
+//! let mut queue = Queue::load(store.clone())?;
+//! queue.create_topic(&NewTopic { name: "orders".into(), partitions: 1 }, 7)?;
+//! let record = Record { value: Some("paid".into()), ..Record::default() };
+//! let batch = Batch::build(&[record.clone()], None);
+//! assert_eq!(queue.append(&Append { topic: "orders".into(), partition: 0, batch }, 0)?.base_offset, 0);
+//!
+//! let mut rows = StoreBatch::default();
+//! queue.take_rows(&mut rows);
+//! store.commit(rows)?;
+//! queue.rows_done(0);
+//!
+//! let partition = FetchPartition { topic: "orders".into(), partition: 0, offset: 0, bytes_max: 1024 };
+//! let fetch = Fetch { partitions: vec![partition], bytes_max: 1024, ..Fetch::default() };
+//! let fetched = Queue::load(store)?.fetch(&fetch).finish().remove(0)?;
+//! assert_eq!(fetched.batches().next().ok_or("lost")?.records()?, [record]);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 #![forbid(unsafe_code)]
+
+mod batch;
+mod error;
+mod partitioner;
+mod queue;
+mod segments;
+pub mod tables;
+
+pub use batch::record::Record;
+pub use batch::{BATCH_BYTES_MAX, Batch, Compression, Sequence};
+pub use error::{BatchError, QueueError, TxnError};
+pub use partitioner::partition_for_key;
+pub use queue::fetch::{Fetch, FetchPartition, FetchPlan, Fetched};
+pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
+pub use queue::plan::Plan;
+pub use queue::polls::Polls;
+pub use queue::topics::{NewTopic, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX, TopicDescription, check_topic_name};
+pub use queue::txn::{Publish, Txn};
+pub use queue::{Append, Appended, Queue, QueueStats};
+pub use segments::SegmentStore;

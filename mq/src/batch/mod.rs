@@ -1,0 +1,396 @@
+//! Kafka's record batch, version 2: the unit that producers send, the queue stores and consumers receive.
+//!
+//! ```text
+//!  0 base offset i64      16 magic i8          23 last offset delta i32    43 producer id i64       57 count i32
+//!  8 length i32           17 crc u32           27 base timestamp i64       51 producer epoch i16    61 records …
+//! 12 leader epoch i32     21 attributes i16    35 max timestamp i64        53 base sequence i32
+//! ```
+//! Big-endian. The length counts from byte 12 and the CRC-32C from byte 21, so assigning offsets needs no new checksum.
+//! Compressed records are passed through without being decoded.
+//!
+//! Source: Apache Kafka's documentation, "Message Format".
+
+pub(crate) mod record;
+
+use bytes::{BufMut, Bytes};
+
+use self::record::{Record, RecordView};
+use crate::BatchError;
+
+/// The size limit of a batch: the default of Kafka's `max.message.bytes`.
+pub const BATCH_BYTES_MAX: usize = (1 << 20) + LEADER_EPOCH;
+
+/// One whole record batch. Cloning does not copy it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Batch(Bytes);
+
+/// The position of a batch among those that an idempotent producer sends to one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sequence {
+    /// From [`Queue::init_producer`](crate::Queue::init_producer).
+    pub producer_id: i64,
+    /// The producer raises it to restart its sequence numbers at 0.
+    pub epoch: i16,
+    /// The sequence number of the first record. After `i32::MAX` comes 0.
+    pub first: i32,
+}
+
+/// The codec of a batch's records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants are the codecs' names")]
+pub enum Compression {
+    None,
+    Gzip,
+    Snappy,
+    Lz4,
+    Zstd,
+}
+
+impl Batch {
+    /// Validates what a producer sent for one partition, in time linear in its size.
+    ///
+    /// # Errors
+    /// Unless `bytes` is exactly one batch that a producer may send outside a Kafka transaction.
+    pub fn parse(bytes: Bytes) -> Result<Self, BatchError> {
+        if bytes.is_empty() || bytes.get(MAGIC).is_some_and(|magic| *magic < 2) {
+            return Err(BatchError::Invalid("expected one batch of format version 2"));
+        }
+        let view = BatchView::first(&bytes).ok_or(BatchError::Corrupt)?;
+        if view.0.len() < bytes.len() {
+            return Err(BatchError::Invalid("expected exactly one batch per partition"));
+        }
+        view.check_header()?;
+        if view.compression() == Compression::None {
+            let max_timestamp_ms = view.check_records()?;
+            // Some clients leave this field unset. The time index needs it, and Kafka corrects it too.
+            if max_timestamp_ms != view.max_timestamp_ms() {
+                let mut copy = bytes.to_vec();
+                overwrite(&mut copy, MAX_TIMESTAMP, max_timestamp_ms.to_be_bytes());
+                return Ok(Self::seal(copy));
+            }
+        }
+        Ok(Self(bytes))
+    }
+
+    /// Builds an uncompressed batch. The records' offsets are ignored.
+    ///
+    /// # Panics
+    /// If there are no records, or they take more than 2 GiB.
+    pub fn build(records: &[Record], sequence: Option<Sequence>) -> Self {
+        let base_ms = records.first().expect("a batch has a record").timestamp_ms;
+        let sequence = sequence.unwrap_or(Sequence { producer_id: -1, epoch: -1, first: -1 });
+        let count = records.len() as i32;
+        let mut out = vec![0; LAST_OFFSET_DELTA];
+        overwrite(&mut out, MAGIC, [2]);
+        out.put_i32(count - 1);
+        out.put_i64(base_ms);
+        out.put_i64(records.iter().map(|record| record.timestamp_ms).fold(base_ms, i64::max));
+        out.put_i64(sequence.producer_id);
+        out.put_i16(sequence.epoch);
+        out.put_i32(sequence.first);
+        out.put_i32(count);
+        for (offset_delta, record) in (0..).zip(records) {
+            record.put(offset_delta, base_ms, &mut out);
+        }
+        Self::seal(out)
+    }
+
+    /// Splits batches that were validated earlier. It checks only their lengths and stops at a truncated batch.
+    pub fn split(mut bytes: Bytes) -> impl Iterator<Item = Self> {
+        std::iter::from_fn(move || {
+            let len = BatchView::first(&bytes)?.0.len();
+            Some(Self(bytes.split_to(len)))
+        })
+    }
+
+    /// Returns the batch as it appears on the wire.
+    pub const fn bytes(&self) -> &Bytes {
+        &self.0
+    }
+
+    /// Returns the offset of the first record.
+    pub fn base_offset(&self) -> i64 {
+        self.view().base_offset()
+    }
+
+    /// Returns the offset after the last record.
+    pub fn end_offset(&self) -> i64 {
+        self.view().end_offset()
+    }
+
+    /// Returns the codec that the producer chose.
+    pub fn compression(&self) -> Compression {
+        self.view().compression()
+    }
+
+    /// Decodes the records. Their keys, values and headers share the batch's memory.
+    ///
+    /// # Errors
+    /// If they are compressed or malformed.
+    pub fn records(&self) -> Result<Vec<Record>, BatchError> {
+        if self.compression() != Compression::None {
+            return Err(BatchError::Compressed);
+        }
+        self.view().records().map(|record| Ok(record?.to_record(&self.0))).collect()
+    }
+
+    pub(crate) fn view(&self) -> BatchView<'_> {
+        BatchView(&self.0)
+    }
+
+    /// Fills in the length and the checksum.
+    fn seal(mut bytes: Vec<u8>) -> Self {
+        let length = i32::try_from(bytes.len() - LEADER_EPOCH).expect("a batch is smaller than 2 GiB");
+        let crc = BatchView(&bytes).computed_crc();
+        overwrite(&mut bytes, LENGTH, length.to_be_bytes());
+        overwrite(&mut bytes, CRC, crc.to_be_bytes());
+        Self(bytes.into())
+    }
+}
+
+/// A borrowed batch with a whole header and the length that the header states.
+#[derive(Clone, Copy)]
+pub(crate) struct BatchView<'a>(&'a [u8]);
+
+impl<'a> BatchView<'a> {
+    pub(crate) fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
+        std::iter::from_fn(move || {
+            let len = Self::first(bytes)?.len();
+            bytes.split_off(..len).map(Self)
+        })
+    }
+
+    fn first(bytes: &'a [u8]) -> Option<Self> {
+        let length = usize::try_from(i32::from_be_bytes(*bytes.get(LENGTH..)?.first_chunk()?)).ok()?;
+        bytes.get(..LEADER_EPOCH + length).filter(|batch| batch.len() >= HEADER_BYTES).map(Self)
+    }
+
+    pub(crate) const fn len(self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn base_offset(self) -> i64 {
+        i64::from_be_bytes(self.field(0))
+    }
+
+    pub(crate) fn end_offset(self) -> i64 {
+        self.base_offset().saturating_add(i64::from(self.last_offset_delta()) + 1)
+    }
+
+    pub(crate) fn last_offset_delta(self) -> i32 {
+        i32::from_be_bytes(self.field(LAST_OFFSET_DELTA))
+    }
+
+    pub(crate) fn crc(self) -> u32 {
+        u32::from_be_bytes(self.field(CRC))
+    }
+
+    pub(crate) fn base_timestamp_ms(self) -> i64 {
+        i64::from_be_bytes(self.field(BASE_TIMESTAMP))
+    }
+
+    pub(crate) fn max_timestamp_ms(self) -> i64 {
+        i64::from_be_bytes(self.field(MAX_TIMESTAMP))
+    }
+
+    pub(crate) fn sequence(self) -> Option<Sequence> {
+        let producer_id = i64::from_be_bytes(self.field(PRODUCER_ID));
+        let epoch = i16::from_be_bytes(self.field(PRODUCER_EPOCH));
+        (producer_id >= 0).then(|| Sequence {
+            producer_id,
+            epoch,
+            first: i32::from_be_bytes(self.field(BASE_SEQUENCE)),
+        })
+    }
+
+    pub(crate) fn compression(self) -> Compression {
+        match self.attributes() & CODEC {
+            0 => Compression::None,
+            1 => Compression::Gzip,
+            2 => Compression::Snappy,
+            3 => Compression::Lz4,
+            _ => Compression::Zstd,
+        }
+    }
+
+    /// Iterates over an uncompressed batch, and ends after the first error.
+    pub(crate) fn records(self) -> impl Iterator<Item = Result<RecordView<'a>, BatchError>> {
+        let mut rest = self.0.split_at(HEADER_BYTES).1;
+        let (base_offset, base_ms) = (self.base_offset(), self.base_timestamp_ms());
+        std::iter::from_fn(move || {
+            (!rest.is_empty()).then(|| {
+                RecordView::take(&mut rest, base_offset, base_ms).ok_or_else(|| {
+                    rest = &[];
+                    BatchError::Invalid("malformed record")
+                })
+            })
+        })
+    }
+
+    /// Appends the batch to `out` with its final offset.
+    ///
+    /// The leader epoch is always 0. Consumers use it to detect truncation, and an applied batch is never truncated.
+    pub(crate) fn stamp(self, base_offset: i64, out: &mut Vec<u8>) {
+        let start = out.len();
+        out.extend_from_slice(self.0);
+        overwrite(out, start, base_offset.to_be_bytes());
+        overwrite(out, start + LEADER_EPOCH, [0; 4]);
+    }
+
+    fn check_header(self) -> Result<(), BatchError> {
+        if self.len() > BATCH_BYTES_MAX {
+            return Err(BatchError::TooLarge { bytes: self.len() });
+        }
+        if self.field(MAGIC) != [2] || self.crc() != self.computed_crc() {
+            return Err(BatchError::Corrupt);
+        }
+        let (attributes, count) = (self.attributes(), self.count());
+        require(attributes & CODEC <= 4, "unknown compression codec")?;
+        require(attributes & LOG_APPEND_TIME == 0, "a producer must use the timestamp type CreateTime")?;
+        require(attributes & CONTROL == 0, "a producer must not send control records")?;
+        require(attributes & TRANSACTIONAL == 0, "Kafka transactions are not supported")?;
+        require(count > 0 && count - 1 == self.last_offset_delta(), "the record count does not match the offsets")?;
+        require(self.sequence().is_none_or(|sequence| sequence.first >= 0), "negative sequence number")
+    }
+
+    /// Returns the highest timestamp.
+    fn check_records(self) -> Result<i64, BatchError> {
+        let (base_offset, mut count, mut max_timestamp_ms) = (self.base_offset(), 0, i64::MIN);
+        for record in self.records() {
+            let record = record?;
+            require(record.offset == base_offset.wrapping_add(count), "the offsets are not consecutive")?;
+            max_timestamp_ms = max_timestamp_ms.max(record.timestamp_ms);
+            count += 1;
+        }
+        require(count == self.count().into(), "the record count does not match the records")?;
+        Ok(max_timestamp_ms)
+    }
+
+    fn attributes(self) -> u16 {
+        u16::from_be_bytes(self.field(ATTRIBUTES))
+    }
+
+    fn count(self) -> i32 {
+        i32::from_be_bytes(self.field(COUNT))
+    }
+
+    fn computed_crc(self) -> u32 {
+        crc32c::crc32c(self.0.split_at(ATTRIBUTES).1)
+    }
+
+    fn field<const N: usize>(self, at: usize) -> [u8; N] {
+        *self.0.split_at(at).1.first_chunk().expect("the header is whole")
+    }
+}
+
+fn overwrite<const N: usize>(batch: &mut [u8], at: usize, field: [u8; N]) {
+    *batch.split_at_mut(at).1.first_chunk_mut().expect("the header is whole") = field;
+}
+
+const fn require(holds: bool, otherwise: &'static str) -> Result<(), BatchError> {
+    if holds { Ok(()) } else { Err(BatchError::Invalid(otherwise)) }
+}
+
+// Positions in the header.
+const LENGTH: usize = 8;
+const LEADER_EPOCH: usize = 12;
+const MAGIC: usize = 16;
+const CRC: usize = 17;
+const ATTRIBUTES: usize = 21;
+const LAST_OFFSET_DELTA: usize = 23;
+const BASE_TIMESTAMP: usize = 27;
+const MAX_TIMESTAMP: usize = 35;
+const PRODUCER_ID: usize = 43;
+const PRODUCER_EPOCH: usize = 51;
+const BASE_SEQUENCE: usize = 53;
+const COUNT: usize = 57;
+pub(crate) const HEADER_BYTES: usize = 61;
+
+// Bits of the attributes.
+const CODEC: u16 = 0b111;
+const LOG_APPEND_TIME: u16 = 1 << 3;
+const TRANSACTIONAL: u16 = 1 << 4;
+const CONTROL: u16 = 1 << 5;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn records() -> [Record; 2] {
+        let headers = vec![("h".into(), Some("1".into())), ("h".into(), None)];
+        [
+            Record { offset: 0, timestamp_ms: 1000, key: Some("k".into()), value: None, headers },
+            Record { offset: 1, timestamp_ms: 700, key: None, value: Some("v".into()), headers: vec![] },
+        ]
+    }
+
+    fn sample() -> Batch {
+        Batch::build(&records(), Some(Sequence { producer_id: 5, epoch: 1, first: 9 }))
+    }
+
+    /// Parses the sample with one field replaced and a matching checksum.
+    fn parse_with<const N: usize>(at: usize, field: [u8; N]) -> Result<Batch, BatchError> {
+        let mut bytes = sample().0.to_vec();
+        overwrite(&mut bytes, at, field);
+        Batch::parse(Batch::seal(bytes).0)
+    }
+
+    #[test]
+    fn the_encoding_matches_kafka_python() {
+        let hex: String = sample().0.iter().map(|byte| format!("{byte:02x}")).collect();
+        let expected = "00000000000000000000004900000000020209c90f00000000000100000000000003e800000000000003e8\
+                        0000000000000005000100000009000000021c000000026b0104026802310268011000d7040201027600";
+        assert_eq!(hex, expected);
+        assert_eq!(Batch::parse(sample().0).unwrap().records().unwrap(), records());
+    }
+
+    #[test]
+    fn stamping_keeps_the_checksum_valid() {
+        let mut stamped = Vec::new();
+        sample().view().stamp(40, &mut stamped);
+        let batch = Batch::parse(stamped.into()).unwrap();
+        assert_eq!((batch.base_offset(), batch.records().unwrap()[1].offset, batch.end_offset()), (40, 41, 42));
+    }
+
+    #[test]
+    fn truncated_damaged_and_repeated_batches_are_rejected() {
+        let bytes = sample().0;
+        for at in 1..bytes.len() {
+            assert_eq!(Batch::parse(bytes.slice(..at)), Err(BatchError::Corrupt), "cut at {at}");
+        }
+        for at in MAGIC..bytes.len() {
+            let mut damaged = bytes.to_vec();
+            damaged[at] ^= 4;
+            assert_eq!(Batch::parse(damaged.into()), Err(BatchError::Corrupt), "flipped at {at}");
+        }
+        assert!(matches!(Batch::parse(bytes.repeat(2).into()), Err(BatchError::Invalid(_))));
+    }
+
+    #[test]
+    fn a_valid_checksum_does_not_excuse_invalid_fields() {
+        let results = [
+            parse_with(MAGIC, [1]),
+            parse_with(ATTRIBUTES, [0, 5]),
+            parse_with(ATTRIBUTES, CONTROL.to_be_bytes()),
+            parse_with(ATTRIBUTES, TRANSACTIONAL.to_be_bytes()),
+            parse_with(COUNT, 3_i32.to_be_bytes()),
+            parse_with(BASE_SEQUENCE, (-1_i32).to_be_bytes()),
+            parse_with(HEADER_BYTES, [0x7e]),
+            parse_with(HEADER_BYTES + 3, [2]),
+        ];
+        for (case, result) in results.iter().enumerate() {
+            assert!(matches!(result, Err(BatchError::Invalid(_))), "case {case}: {result:?}");
+        }
+    }
+
+    #[test]
+    fn a_wrong_max_timestamp_is_corrected() {
+        assert_eq!(parse_with(MAX_TIMESTAMP, [0xff; 8]), Ok(sample()));
+    }
+
+    #[test]
+    fn compressed_records_are_not_decoded() {
+        let batch = parse_with(ATTRIBUTES, [0, 4]).unwrap();
+        assert_eq!((batch.compression(), batch.records()), (Compression::Zstd, Err(BatchError::Compressed)));
+    }
+}

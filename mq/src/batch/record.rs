@@ -1,0 +1,135 @@
+//! The records inside an uncompressed batch.
+//!
+//! ```text
+//! │ length │ attributes i8 │ timestamp delta │ offset delta │ key │ value │ header count │ (name, value) … │
+//! ```
+//! Numbers are zigzag varints. A byte string starts with its length, which is -1 for null.
+
+use bytes::Bytes;
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
+
+/// One message.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Record {
+    /// Its position in the partition, assigned by the queue.
+    pub offset: i64,
+    /// The producer's time since 1970.
+    pub timestamp_ms: i64,
+    /// Producers usually derive the partition from it.
+    pub key: Option<Bytes>,
+    /// `None` differs from an empty value: it marks the key as deleted.
+    pub value: Option<Bytes>,
+    /// Names and values in the producer's order. A name may repeat.
+    pub headers: Vec<(Bytes, Option<Bytes>)>,
+}
+
+impl Record {
+    /// Its encoded size as the first record of a batch.
+    pub(crate) fn encoded_len(&self) -> usize {
+        let body = self.body_len(0, 0);
+        number_len(body as i64) + body
+    }
+
+    pub(super) fn put(&self, offset_delta: i64, base_ms: i64, out: &mut Vec<u8>) {
+        let delta_ms = self.timestamp_ms.wrapping_sub(base_ms);
+        put_number(self.body_len(offset_delta, delta_ms) as i64, out);
+        out.push(0);
+        put_number(delta_ms, out);
+        put_number(offset_delta, out);
+        put_string(self.key.as_deref(), out);
+        put_string(self.value.as_deref(), out);
+        put_number(self.headers.len() as i64, out);
+        for (name, value) in &self.headers {
+            put_string(Some(name), out);
+            put_string(value.as_deref(), out);
+        }
+    }
+
+    fn body_len(&self, offset_delta: i64, delta_ms: i64) -> usize {
+        let numbers = number_len(delta_ms) + number_len(offset_delta) + number_len(self.headers.len() as i64);
+        let headers = self.headers.iter().map(|(name, value)| string_len(Some(name)) + string_len(value.as_deref()));
+        1 + numbers + string_len(self.key.as_deref()) + string_len(self.value.as_deref()) + headers.sum::<usize>()
+    }
+}
+
+/// A well-formed record that borrows from its batch.
+pub(crate) struct RecordView<'a> {
+    pub(crate) offset: i64,
+    pub(crate) timestamp_ms: i64,
+    key: Option<&'a [u8]>,
+    value: Option<&'a [u8]>,
+    headers: &'a [u8],
+}
+
+impl<'a> RecordView<'a> {
+    /// Takes a record off the front of `input`, or returns `None` if it is malformed.
+    pub(super) fn take(input: &mut &'a [u8], base_offset: i64, base_ms: i64) -> Option<Self> {
+        let (_attributes, mut body) = take_string(input)??.split_first()?;
+        let timestamp_ms = base_ms.wrapping_add(take_i64(&mut body)?);
+        let offset = base_offset.wrapping_add(take_i32(&mut body)?.into());
+        let (key, value) = (take_string(&mut body)?, take_string(&mut body)?);
+        let count = u32::try_from(take_i32(&mut body)?).ok()?;
+        let headers = body;
+        for _ in 0..count {
+            take_header(&mut body)?;
+        }
+        body.is_empty().then_some(Self { offset, timestamp_ms, key, value, headers })
+    }
+
+    pub(super) fn to_record(&self, batch: &Bytes) -> Record {
+        let share = |part| batch.slice_ref(part);
+        let mut rest = self.headers;
+        let headers = std::iter::from_fn(|| if rest.is_empty() { None } else { take_header(&mut rest) });
+        Record {
+            offset: self.offset,
+            timestamp_ms: self.timestamp_ms,
+            key: self.key.map(share),
+            value: self.value.map(share),
+            headers: headers.map(|(name, value)| (share(name), value.map(share))).collect(),
+        }
+    }
+}
+
+fn take_header<'a>(input: &mut &'a [u8]) -> Option<(&'a [u8], Option<&'a [u8]>)> {
+    Some((take_string(input)??, take_string(input)?))
+}
+
+/// Returns `Some(None)` for null.
+fn take_string<'a>(input: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
+    match take_i32(input)? {
+        -1 => Some(None),
+        len => input.split_off(..usize::try_from(len).ok()?).map(Some),
+    }
+}
+
+/// The format allows five bytes. A consumer could not read a longer encoding, even of a small number.
+fn take_i32(input: &mut &[u8]) -> Option<i32> {
+    let before = input.len();
+    take_i64(input).filter(|_| before - input.len() <= 5)?.try_into().ok()
+}
+
+fn take_i64(input: &mut &[u8]) -> Option<i64> {
+    let zigzag = decode_varint(input).ok()?;
+    Some((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
+}
+
+fn put_string(string: Option<&[u8]>, out: &mut Vec<u8>) {
+    put_number(string.map_or(-1, |string| string.len() as i64), out);
+    out.extend_from_slice(string.unwrap_or_default());
+}
+
+fn string_len(string: Option<&[u8]>) -> usize {
+    string.map_or(1, |string| number_len(string.len() as i64) + string.len())
+}
+
+fn put_number(number: i64, out: &mut Vec<u8>) {
+    encode_varint(zigzag(number), out);
+}
+
+fn number_len(number: i64) -> usize {
+    encoded_len_varint(zigzag(number))
+}
+
+const fn zigzag(number: i64) -> u64 {
+    ((number << 1) ^ (number >> 63)).cast_unsigned()
+}

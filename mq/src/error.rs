@@ -1,0 +1,70 @@
+//! Why the queue rejects a batch, an operation or a read.
+//!
+//! The enums are exhaustive so that the compiler checks their mapping to a protocol's error codes.
+
+use crate::{BATCH_BYTES_MAX, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX};
+
+/// Why bytes are not an acceptable record batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BatchError {
+    /// It may have been damaged on the way. Send it again.
+    #[error("the record batch is truncated or fails its checksum")]
+    Corrupt,
+    /// Split it.
+    #[error("the record batch has {bytes} bytes; the limit is {BATCH_BYTES_MAX}")]
+    TooLarge {
+        /// Its size, including the header.
+        bytes: usize,
+    },
+    /// It breaks a rule of the format. Do not retry.
+    #[error("invalid record batch: {0}")]
+    Invalid(&'static str),
+    /// The batch is valid, but this crate has no codecs. Read it with a Kafka client.
+    #[error("the record batch is compressed")]
+    Compressed,
+}
+
+/// Why an operation on one topic or partition failed. It changed nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QueueError {
+    /// Create the topic, or look up its partitions again.
+    #[error("the topic or partition does not exist")]
+    UnknownTopicOrPartition,
+    /// Continue at the partition's earliest or latest offset.
+    #[error("the offset is outside the partition")]
+    OffsetOutOfRange,
+    /// Choose another name.
+    #[error("a topic name has 1 to 249 ASCII letters, digits, '.', '_' or '-', and is not '.' or '..'")]
+    InvalidTopic,
+    /// Use the existing topic, or delete it first.
+    #[error("the topic already exists")]
+    TopicExists,
+    /// Choose another number.
+    #[error("a topic has 1 to {TOPIC_PARTITIONS_MAX} partitions")]
+    InvalidPartitions,
+    /// Retry after deleting topics.
+    #[error("all topics together have at most {PARTITIONS_MAX} partitions; delete unused topics")]
+    TooManyPartitions,
+    /// Do not retry.
+    #[error("the record does not fit into a batch of {BATCH_BYTES_MAX} bytes")]
+    RecordTooLarge,
+    /// Send the missing batches first, or start a new epoch.
+    #[error("the batch does not follow the producer's previous batch")]
+    OutOfOrderSequence,
+    /// The batch is obsolete. Do not retry.
+    #[error("the producer has already used a newer epoch")]
+    StaleProducerEpoch,
+    /// Retry, if possible at another replica. The cause is logged.
+    #[error("the records cannot be read from disk")]
+    Storage,
+}
+
+/// The first step of a transaction that cannot run.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("cannot publish to topic \"{topic:.249}\": {error}")]
+pub struct TxnError {
+    /// The name given in the step.
+    pub topic: String,
+    /// What is wrong with the step.
+    pub error: QueueError,
+}

@@ -1,0 +1,161 @@
+//! Fetch: reads whole batches from several partitions within byte limits (KIP-74).
+//!
+//! 1. The result starts with the batch that contains the offset, so it may include earlier records.
+//! 2. Partitions use up the request's limit in their order. The first batch of the result may exceed both limits.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use triune_transport::Nanos;
+
+use super::Queue;
+use super::partition::Cursor;
+use super::plan::{Plan, Store};
+use super::rows::PartitionId;
+use crate::{Batch, QueueError};
+
+/// A consumer's request for records.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Fetch {
+    /// If a partition repeats, only its first occurrence gets records.
+    pub partitions: Vec<FetchPartition>,
+    /// [`Polls`](crate::Polls) waits until this much is available.
+    pub bytes_min: usize,
+    /// The limit for all partitions together. The queue lowers it to 16 MiB.
+    pub bytes_max: usize,
+    /// The longest wait for `bytes_min`.
+    pub wait: Nanos,
+}
+
+/// Where a [`Fetch`] reads.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FetchPartition {
+    /// The name of an existing topic.
+    pub topic: String,
+    /// Counted from 0.
+    pub partition: i32,
+    /// The first record wanted. It may equal the high watermark.
+    pub offset: i64,
+    /// The limit for this partition.
+    pub bytes_max: usize,
+}
+
+/// The result of a [`Fetch`] for one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fetched {
+    /// The offset that the next appended record gets.
+    pub high_watermark: i64,
+    /// The partition's lowest offset.
+    pub log_start_offset: i64,
+    /// Consecutive batches. Each element holds one or more whole ones.
+    pub records: Vec<Bytes>,
+}
+
+impl Fetched {
+    /// Splits the records into their batches.
+    pub fn batches(&self) -> impl Iterator<Item = Batch> {
+        self.records.iter().cloned().flat_map(Batch::split)
+    }
+}
+
+/// The [`Plan`] of a [`Fetch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FetchPlan {
+    store: Store,
+    parts: Vec<Result<Part, QueueError>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Part {
+    id: PartitionId,
+    fetched: Fetched,
+    /// It is done unless the records are in the store.
+    cursor: Cursor,
+}
+
+/// What the remaining partitions of a fetch may use.
+struct Budget {
+    bytes: usize,
+    at_least_one: bool,
+    served: BTreeSet<PartitionId>,
+}
+
+impl Queue {
+    /// Reads what is available now.
+    pub fn fetch(&self, fetch: &Fetch) -> FetchPlan {
+        let bytes = fetch.bytes_max.min(FETCH_BYTES_MAX);
+        let mut budget = Budget { bytes, at_least_one: true, served: BTreeSet::new() };
+        let parts = fetch.partitions.iter().map(|wanted| self.fetch_partition(wanted, &mut budget)).collect();
+        FetchPlan { store: self.store.clone(), parts }
+    }
+
+    fn fetch_partition(&self, wanted: &FetchPartition, budget: &mut Budget) -> Result<Part, QueueError> {
+        let id = self.topics.partition(&wanted.topic, wanted.partition)?;
+        let partition = self.partitions.get(id);
+        let (high_watermark, evicted) = (partition.end_offset(), partition.evicted());
+        if !(0..=high_watermark).contains(&wanted.offset) {
+            return Err(QueueError::OffsetOutOfRange);
+        }
+        let has_records = wanted.offset < high_watermark && budget.served.insert(id);
+        let bytes_max = if has_records { wanted.bytes_max.min(budget.bytes) } else { 0 };
+        let at_least_one = has_records && std::mem::take(&mut budget.at_least_one);
+        let in_store = wanted.offset < evicted.end_offset;
+        let end_offset = if in_store { evicted.end_offset } else { high_watermark };
+        let mut cursor = Cursor::new(wanted.offset..end_offset, bytes_max, at_least_one);
+        let records = if in_store { Vec::new() } else { partition.read(&mut cursor) };
+        // The size of a read from the store is not known yet, so it is charged the most that it can take.
+        let used = if in_store { evicted.bytes.min(bytes_max as u64) as usize } else { size(&records) };
+        budget.bytes = budget.bytes.saturating_sub(used);
+        Ok(Part { id, fetched: Fetched { high_watermark, log_start_offset: 0, records }, cursor })
+    }
+}
+
+impl FetchPlan {
+    /// The size of the result, if it reaches the end of every partition. Otherwise waiting would not improve it.
+    pub(super) fn bytes_if_caught_up(&self) -> Option<usize> {
+        let parts = self.parts.iter().map(|part| part.as_ref().ok());
+        let caught_up = parts.map(|part| part.filter(|part| part.cursor.offset == part.fetched.high_watermark));
+        caught_up.map(|part| Some(size(&part?.fetched.records))).sum()
+    }
+
+    pub(super) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.parts.iter().flatten().map(|part| part.id)
+    }
+}
+
+impl Plan for FetchPlan {
+    type Item = Fetched;
+
+    fn is_slow(&self) -> bool {
+        self.parts.iter().flatten().any(|part| !part.cursor.is_done())
+    }
+
+    fn finish(self) -> Vec<Result<Fetched, QueueError>> {
+        self.parts.into_iter().map(|part| part?.finish(&self.store)).collect()
+    }
+}
+
+impl Part {
+    fn finish(mut self, store: &Store) -> Result<Fetched, QueueError> {
+        if self.cursor.is_done() {
+            return Ok(self.fetched);
+        }
+        let read = store.read_until(self.id, self.cursor.offset, |chunk| {
+            let part = self.cursor.take(chunk);
+            self.fetched.records.extend(part.map(Bytes::copy_from_slice));
+            part.is_none() || self.cursor.is_done()
+        });
+        // The records before a damaged or missing chunk are served. The next fetch starts there and gets the error.
+        if self.fetched.records.is_empty() && !self.cursor.is_done() {
+            return read.and(Err(QueueError::Storage));
+        }
+        Ok(self.fetched)
+    }
+}
+
+fn size(records: &[Bytes]) -> usize {
+    records.iter().map(Bytes::len).sum()
+}
+
+/// Bounds the memory that one slow consumer can hold.
+const FETCH_BYTES_MAX: usize = 16 << 20;

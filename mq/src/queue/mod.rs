@@ -1,0 +1,299 @@
+//! The queue's state machine.
+//!
+//! ```text
+//! append ─▶ open chunk ─ full, or take_rows ─▶ sealed chunk ─ rows_done ─▶ recent chunk ─ evicted ─▶ only in the store
+//!           └──────────────── unwritten ─────────────────┘
+//! ```
+//! 1. Results and the digest depend only on the sequence of changes and their arguments, not on checkpoints or reads.
+//! 2. A partition's offsets are dense from 0.
+//! 3. Memory holds a suffix of each partition, and the store holds at least the rest.
+//! 4. A change that fails has no effect.
+
+pub(crate) mod fetch;
+pub(crate) mod offsets;
+mod partition;
+mod partitions;
+pub(crate) mod plan;
+pub(crate) mod polls;
+mod producers;
+mod rows;
+pub(crate) mod topics;
+pub(crate) mod txn;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_storage::{OrderedStore, StoreBatch, StoreError};
+
+use self::partitions::Partitions;
+use self::plan::Store;
+use self::producers::Producers;
+use self::rows::PartitionId;
+use self::topics::{NewTopic, TopicDescription, Topics};
+use crate::batch::BatchView;
+use crate::{BATCH_BYTES_MAX, Batch, QueueError, tables};
+
+/// Topics, their records and the state of idempotent producers.
+#[derive(Debug)]
+pub struct Queue {
+    store: Store,
+    totals: Totals,
+    /// As of the last `take_rows`.
+    totals_taken: Totals,
+    topics: Topics,
+    partitions: Partitions,
+    producers: Producers,
+}
+
+/// A batch and its destination.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Append {
+    /// The name of an existing topic.
+    pub topic: String,
+    /// Counted from 0.
+    pub partition: i32,
+    /// Its base offset is ignored.
+    pub batch: Batch,
+}
+
+/// Where a batch is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Appended {
+    /// As requested, or as chosen for a [`Publish`](crate::Publish).
+    pub partition: i32,
+    /// The offset of its first record.
+    pub base_offset: i64,
+    /// The partition's lowest offset.
+    pub log_start_offset: i64,
+}
+
+/// Figures for monitoring.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueStats {
+    /// Without deleted ones.
+    pub topics: u64,
+    /// Of all topics, including empty partitions.
+    pub partitions: u64,
+    /// Pairs of an idempotent producer and a partition that are remembered.
+    pub producers: u64,
+    /// Appended since the queue was created.
+    pub records_total: u64,
+    /// The size of the batches of all existing topics.
+    pub stored_bytes: u64,
+    /// See [`Queue::unwritten_bytes`].
+    pub unwritten_bytes: u64,
+}
+
+/// The row of [`tables::TOTALS`].
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+struct Totals {
+    #[prost(fixed64, tag = "1")]
+    digest: u64,
+    #[prost(uint64, tag = "2")]
+    next_topic: u64,
+    #[prost(int64, tag = "3")]
+    next_producer_id: i64,
+    /// No state of an issued producer id at or above this one was ever dropped.
+    #[prost(int64, tag = "4")]
+    remembered_from: i64,
+    #[prost(uint64, tag = "5")]
+    records: u64,
+}
+
+impl Queue {
+    /// Reads the last checkpoint, except for the records. An empty store gives an empty queue.
+    ///
+    /// # Errors
+    /// If the store fails or a row is malformed.
+    pub fn load(store: Arc<dyn OrderedStore>) -> Result<Self, StoreError> {
+        let view = store.view()?;
+        let totals = Totals::decode(view.get(tables::TOTALS, &[])?.unwrap_or_default());
+        let totals = totals.map_err(|_| rows::corrupt(tables::TOTALS))?;
+        Ok(Self {
+            store: Store(store),
+            totals,
+            totals_taken: totals,
+            topics: Topics::load(&*view)?,
+            partitions: Partitions::load(&*view)?,
+            producers: Producers::load(&*view)?,
+        })
+    }
+
+    /// Looks up one topic.
+    pub fn topic(&self, name: &str) -> Option<TopicDescription> {
+        self.topics.get(name).map(topics::Topic::describe)
+    }
+
+    /// Lists all topics by name.
+    pub fn topics(&self) -> impl Iterator<Item = TopicDescription> {
+        self.topics.iter().map(topics::Topic::describe)
+    }
+
+    /// Returns what [`Queue::create_topic`] would, with an id of zeros.
+    ///
+    /// # Errors
+    /// As [`Queue::create_topic`].
+    pub fn validate_topic(&self, topic: &NewTopic) -> Result<TopicDescription, QueueError> {
+        self.topics.check_new(&topic.name, topic.partitions, 0)?;
+        Ok(TopicDescription { name: topic.name.clone(), id: [0; 16], partitions: topic.partitions })
+    }
+
+    /// Creates an empty topic. The random `seed` makes its id differ from those of other queues.
+    ///
+    /// # Errors
+    /// If the name is invalid or taken, or the number of partitions is out of bounds.
+    pub fn create_topic(&mut self, topic: &NewTopic, seed: u64) -> Result<TopicDescription, QueueError> {
+        let created = self.topics.create(topic, self.totals.next_topic, seed)?;
+        self.totals.next_topic += 1;
+        self.chain([seed, crc32c::crc32c(topic.name.as_bytes()).into(), topic.partitions as u64]);
+        Ok(created)
+    }
+
+    /// Deletes a topic. Its name is free at once, and its disk space after [`Queue::sweep`].
+    ///
+    /// # Errors
+    /// If it does not exist.
+    pub fn delete_topic(&mut self, name: &str) -> Result<TopicDescription, QueueError> {
+        let topic = self.topics.delete(name)?;
+        self.partitions.delete_topic(topic.number);
+        let dropped = self.producers.delete_topic(topic.number);
+        self.note_dropped(dropped);
+        self.chain([topic.number]);
+        Ok(topic.describe())
+    }
+
+    /// Issues a new id for an idempotent producer, which starts at epoch 0.
+    pub fn init_producer(&mut self) -> i64 {
+        let id = self.totals.next_producer_id;
+        self.totals.next_producer_id += 1;
+        self.chain([id.cast_unsigned()]);
+        id
+    }
+
+    /// Appends a batch. If it repeats one of its producer's last five, returns the earlier result instead.
+    ///
+    /// `now_ms` expires idle producers and must be equal on all replicas.
+    ///
+    /// # Errors
+    /// If the partition does not exist, or the batch is too large or out of sequence.
+    pub fn append(&mut self, append: &Append, now_ms: u64) -> Result<Appended, QueueError> {
+        let id = self.topics.partition(&append.topic, append.partition)?;
+        let batch = append.batch.view();
+        let end_offset = self.partitions.get(id).end_offset();
+        if batch.len() > BATCH_BYTES_MAX {
+            return Err(QueueError::RecordTooLarge);
+        }
+        // A compressed batch can claim 2^31 records, so an overflow is within reach of a hostile client.
+        if end_offset > i64::MAX / 2 {
+            return Err(QueueError::OffsetOutOfRange);
+        }
+        if let Some(sequence) = batch.sequence() {
+            let remembered =
+                (self.totals.remembered_from..self.totals.next_producer_id).contains(&sequence.producer_id);
+            let span = producers::Span::new(sequence, batch.last_offset_delta(), end_offset);
+            if let Some(base_offset) = self.producers.check(id, sequence, span, remembered)? {
+                return Ok(Appended { partition: id.index, base_offset, log_start_offset: 0 });
+            }
+            self.producers.record(id, sequence, span, now_ms);
+            let dropped = self.producers.expire(now_ms);
+            self.note_dropped(dropped);
+        }
+        Ok(self.push(id, batch))
+    }
+
+    /// Begins a checkpoint: appends the rows that changed since the last call.
+    ///
+    /// If the store cannot commit them, commit them together with the next rows ([`StoreBatch::followed_by`]).
+    pub fn take_rows(&mut self, batch: &mut StoreBatch) {
+        if self.totals != self.totals_taken {
+            self.totals_taken = self.totals;
+            batch.ops.push((tables::TOTALS, Bytes::new(), Some(rows::encode(&self.totals))));
+        }
+        self.topics.take_rows(batch);
+        self.partitions.take_rows(batch);
+        self.producers.take_rows(batch);
+    }
+
+    /// Ends a checkpoint: all rows taken so far are committed. Evicts the oldest committed records until memory holds
+    /// at most `recent_bytes_max`.
+    pub fn rows_done(&mut self, recent_bytes_max: usize) {
+        self.partitions.rows_done(recent_bytes_max);
+    }
+
+    /// Returns whether the store may still hold records of deleted topics.
+    pub fn needs_sweep(&self) -> bool {
+        self.topics.first_deleted().is_some()
+    }
+
+    /// Appends removals for a bounded number of such records. Call it directly after [`Queue::take_rows`].
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn sweep(&mut self, batch: &mut StoreBatch) -> Result<(), StoreError> {
+        let rows_max = batch.ops.len() + SWEEP_ROWS_MAX;
+        while let Some(topic) = self.topics.first_deleted() {
+            let view = self.store.0.view()?;
+            let (from, to) = (topic.to_be_bytes(), (topic + 1).to_be_bytes());
+            for table in [tables::RECORDS, tables::TIMES] {
+                view.scan_keys(table, rows::between(&from, &to), &mut |key| {
+                    batch.ops.push((table, Bytes::copy_from_slice(key), None));
+                    batch.ops.len() < rows_max
+                })?;
+            }
+            if batch.ops.len() >= rows_max {
+                break;
+            }
+            self.topics.swept(topic, batch);
+        }
+        Ok(())
+    }
+
+    /// Returns the size of the batches that no finished checkpoint contains. They cannot leave memory.
+    pub const fn unwritten_bytes(&self) -> usize {
+        self.partitions.unwritten_bytes()
+    }
+
+    /// Returns a hash of all changes so far, or 0 if there were none.
+    pub const fn digest(&self) -> u64 {
+        self.totals.digest
+    }
+
+    /// Takes constant time.
+    pub fn stats(&self) -> QueueStats {
+        QueueStats {
+            topics: self.topics.iter().len() as u64,
+            partitions: self.topics.partitions() as u64,
+            producers: self.producers.len() as u64,
+            records_total: self.totals.records,
+            stored_bytes: self.partitions.stored_bytes(),
+            unwritten_bytes: self.unwritten_bytes() as u64,
+        }
+    }
+
+    fn push(&mut self, id: PartitionId, batch: BatchView<'_>) -> Appended {
+        let offsets = self.partitions.append(id, batch);
+        self.totals.records = self.totals.records.wrapping_add(offsets.end.abs_diff(offsets.start));
+        self.chain([id.topic, id.index as u64, offsets.start.cast_unsigned(), batch.crc().into()]);
+        Appended { partition: id.index, base_offset: offsets.start, log_start_offset: 0 }
+    }
+
+    fn note_dropped(&mut self, highest_producer_id: Option<i64>) {
+        if let Some(id) = highest_producer_id {
+            let above = id.saturating_add(1).min(self.totals.next_producer_id);
+            self.totals.remembered_from = self.totals.remembered_from.max(above);
+        }
+    }
+
+    fn chain<const N: usize>(&mut self, words: [u64; N]) {
+        for word in words {
+            self.totals.digest = (self.totals.digest ^ !word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
+        }
+    }
+}
+
+/// With full chunks, one sweep frees 512 MiB.
+const SWEEP_ROWS_MAX: usize = 4096;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,151 @@
+//! One partition: its end, and its newest batches in memory.
+//!
+//! ```text
+//! 0 ── only in the store ──┬── sealed chunks ──┬── open chunk ──┐
+//!                       evicted                                end
+//! ```
+//! An append copies the batch into the open chunk. The original is shared with the log and cannot be stamped, and it
+//! may be a small slice that keeps a large network buffer alive. A sealed chunk goes to the store and to consumers
+//! without another copy.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::batch::BatchView;
+
+#[derive(Debug)]
+pub(super) struct Partition {
+    evicted: Prefix,
+    /// Each chunk with the prefix that it ends.
+    sealed: VecDeque<(Prefix, Bytes)>,
+    open: Vec<u8>,
+    end: Prefix,
+}
+
+/// Describes all records below an offset. Also the row of [`crate::tables::PARTITIONS`].
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(super) struct Prefix {
+    #[prost(int64, tag = "1")]
+    pub(super) end_offset: i64,
+    #[prost(uint64, tag = "2")]
+    pub(super) bytes: u64,
+    #[prost(int64, optional, tag = "3")]
+    pub(super) max_timestamp_ms: Option<i64>,
+}
+
+impl Partition {
+    pub(super) const EMPTY: Self = Self::stored(Prefix { end_offset: 0, bytes: 0, max_timestamp_ms: None });
+
+    pub(super) const fn stored(end: Prefix) -> Self {
+        Self { evicted: end, sealed: VecDeque::new(), open: Vec::new(), end }
+    }
+
+    pub(super) const fn end(&self) -> Prefix {
+        self.end
+    }
+
+    pub(super) const fn end_offset(&self) -> i64 {
+        self.end.end_offset
+    }
+
+    pub(super) const fn evicted(&self) -> Prefix {
+        self.evicted
+    }
+
+    pub(super) const fn has_room_for(&self, batch: BatchView<'_>) -> bool {
+        self.open.len() + batch.len() <= CHUNK_BYTES
+    }
+
+    pub(super) fn append(&mut self, batch: BatchView<'_>) {
+        // A busy partition skips the larger doublings of the buffer, each of which would copy it.
+        if self.open.len() >= CHUNK_BYTES / 8 {
+            self.open.reserve_exact(CHUNK_BYTES.saturating_sub(self.open.len()));
+        }
+        batch.stamp(self.end.end_offset, &mut self.open);
+        self.end.end_offset += i64::from(batch.last_offset_delta()) + 1;
+        self.end.bytes += batch.len() as u64;
+        self.end.max_timestamp_ms = self.end.max_timestamp_ms.max(Some(batch.max_timestamp_ms()));
+    }
+
+    /// Seals and returns the open chunk, unless it is empty.
+    pub(super) fn seal(&mut self) -> Option<Bytes> {
+        if self.open.is_empty() {
+            return None;
+        }
+        let chunk = Bytes::from(std::mem::take(&mut self.open).into_boxed_slice());
+        self.sealed.push_back((self.end, chunk.clone()));
+        Some(chunk)
+    }
+
+    pub(super) fn evict_oldest(&mut self) {
+        (self.evicted, _) = self.sealed.pop_front().expect("each chunk is evicted once");
+        if self.sealed.len() <= self.sealed.capacity() / 4 {
+            self.sealed.shrink_to_fit();
+        }
+    }
+
+    /// Reads from memory. The cursor must not be below the evicted prefix.
+    pub(super) fn read(&self, cursor: &mut Cursor) -> Vec<Bytes> {
+        let first = self.sealed.partition_point(|(prefix, _)| prefix.end_offset <= cursor.offset);
+        let mut records = Vec::new();
+        for (_, chunk) in self.sealed.range(first..) {
+            records.extend(cursor.take(chunk).map(|part| chunk.slice_ref(part)));
+            if cursor.is_done() {
+                break;
+            }
+        }
+        records.extend(cursor.take(&self.open).map(Bytes::copy_from_slice));
+        records
+    }
+
+    /// The first sealed chunk by whose end the partition has reached this time.
+    pub(super) fn chunk_at_time(&self, timestamp_ms: i64) -> Option<&Bytes> {
+        let first = self.sealed.partition_point(|(prefix, _)| prefix.max_timestamp_ms < Some(timestamp_ms));
+        self.sealed.get(first).map(|(_, chunk)| chunk)
+    }
+}
+
+/// Selects whole batches from consecutive chunks, within a byte limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Cursor {
+    pub(super) offset: i64,
+    end_offset: i64,
+    bytes_left: usize,
+    /// The next batch is taken even if it exceeds the limit, so that a consumer always makes progress (KIP-74).
+    at_least_one: bool,
+}
+
+impl Cursor {
+    pub(super) const fn new(offsets: Range<i64>, bytes_max: usize, at_least_one: bool) -> Self {
+        Self { offset: offsets.start, end_offset: offsets.end, bytes_left: bytes_max, at_least_one }
+    }
+
+    pub(super) const fn is_done(&self) -> bool {
+        self.offset >= self.end_offset || (self.bytes_left == 0 && !self.at_least_one)
+    }
+
+    /// Advances over the part of `chunk` that belongs to the result. It never skips an offset.
+    pub(super) fn take<'a>(&mut self, chunk: &'a [u8]) -> Option<&'a [u8]> {
+        let (mut start, mut len) = (0, 0);
+        for batch in BatchView::all(chunk) {
+            if self.is_done() || batch.base_offset() > self.offset {
+                break;
+            } else if batch.end_offset() <= self.offset {
+                start += batch.len();
+                continue;
+            }
+            if std::mem::take(&mut self.at_least_one) || batch.len() <= self.bytes_left {
+                len += batch.len();
+                self.offset = batch.end_offset();
+            }
+            self.bytes_left = self.bytes_left.saturating_sub(batch.len());
+        }
+        chunk.get(start..start + len).filter(|part| !part.is_empty())
+    }
+}
+
+/// The size limit of a chunk with more than one batch. A chunk costs one index row and is read from disk as a whole.
+const CHUNK_BYTES: usize = 128 << 10;

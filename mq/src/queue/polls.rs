@@ -1,0 +1,94 @@
+//! Long polls: fetches that wait for records. They are local to one replica.
+//!
+//! A waiting fetch holds no records, and an append costs time only for the fetches on its partition.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_transport::Nanos;
+
+use super::Queue;
+use super::fetch::{Fetch, FetchPlan};
+use super::rows::PartitionId;
+
+/// All waiting fetches of one [`Queue`], each under a unique ticket `T`.
+#[derive(Debug)]
+pub struct Polls<T> {
+    by_ticket: BTreeMap<T, Poll>,
+    by_deadline: BTreeSet<(Nanos, T)>,
+    /// For each ticket, the size of the partition that is already counted.
+    by_partition: BTreeMap<PartitionId, BTreeMap<T, u64>>,
+}
+
+#[derive(Debug)]
+struct Poll {
+    fetch: Fetch,
+    deadline: Nanos,
+    partitions: Vec<PartitionId>,
+    missing_bytes: u64,
+}
+
+impl<T: Copy + Ord> Polls<T> {
+    /// Answers a fetch, or returns `None` and keeps it for [`Polls::wake`].
+    pub fn fetch(&mut self, queue: &Queue, now: Nanos, ticket: T, fetch: Fetch) -> Option<FetchPlan> {
+        let plan = queue.fetch(&fetch);
+        let missing_bytes = plan.bytes_if_caught_up().map_or(0, |bytes| fetch.bytes_min.saturating_sub(bytes)) as u64;
+        if missing_bytes == 0 || fetch.wait == Nanos::ZERO || fetch.partitions.is_empty() {
+            return Some(plan);
+        }
+        for id in plan.partitions() {
+            self.by_partition.entry(id).or_default().insert(ticket, queue.partitions.get(id).end().bytes);
+        }
+        let deadline = now.after(fetch.wait);
+        self.by_deadline.insert((deadline, ticket));
+        self.by_ticket.insert(ticket, Poll { fetch, deadline, partitions: plan.partitions().collect(), missing_bytes });
+        None
+    }
+
+    /// Answers the fetches that have enough records or have reached their deadline. Call it after changing the queue
+    /// and at [`Polls::next_deadline`]. With [`Nanos::MAX`], or after a topic was deleted, it answers all.
+    pub fn wake(&mut self, queue: &mut Queue, now: Nanos, mut answer: impl FnMut(T, FetchPlan)) {
+        let (grown, topic_deleted) = queue.partitions.take_changes();
+        let due = self.by_deadline.iter().take_while(|(deadline, _)| topic_deleted || *deadline <= now);
+        let mut ready: Vec<T> = due.map(|(_, ticket)| *ticket).collect();
+        for id in grown {
+            let bytes = queue.partitions.get(id).end().bytes;
+            for (ticket, counted) in self.by_partition.get_mut(&id).into_iter().flatten() {
+                let poll = self.by_ticket.get_mut(ticket).expect("the indexes list only waiting fetches");
+                poll.missing_bytes = poll.missing_bytes.saturating_sub(bytes - std::mem::replace(counted, bytes));
+                if poll.missing_bytes == 0 {
+                    ready.push(*ticket);
+                }
+            }
+        }
+        for ticket in ready {
+            if let Some(fetch) = self.cancel(ticket) {
+                answer(ticket, queue.fetch(&fetch));
+            }
+        }
+    }
+
+    /// Removes a fetch, if it is waiting.
+    pub fn cancel(&mut self, ticket: T) -> Option<Fetch> {
+        let poll = self.by_ticket.remove(&ticket)?;
+        self.by_deadline.remove(&(poll.deadline, ticket));
+        for id in &poll.partitions {
+            let Some(tickets) = self.by_partition.get_mut(id) else { continue };
+            tickets.remove(&ticket);
+            if tickets.is_empty() {
+                self.by_partition.remove(id);
+            }
+        }
+        Some(poll.fetch)
+    }
+
+    /// Returns `None` if no fetch is waiting.
+    pub fn next_deadline(&self) -> Option<Nanos> {
+        self.by_deadline.first().map(|(deadline, _)| *deadline)
+    }
+}
+
+impl<T> Default for Polls<T> {
+    fn default() -> Self {
+        Self { by_ticket: BTreeMap::new(), by_deadline: BTreeSet::new(), by_partition: BTreeMap::new() }
+    }
+}

@@ -1,0 +1,166 @@
+//! Idempotent producers: for each producer and partition, the epoch and the last five batches (KIP-98, KIP-360).
+//!
+//! | the batch | result |
+//! |--|--|
+//! | has an older epoch | stale |
+//! | has a newer epoch | must start at sequence number 0 |
+//! | equals one of the last five | duplicate: the earlier offset |
+//! | otherwise | must follow the last one |
+//!
+//! A producer's first batch must start at 0, or a lost first batch would go unnoticed. If the producer's state may have
+//! been dropped, any sequence number is accepted. State is dropped after a day without appends, and oldest first when
+//! there is too much of it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::Message;
+use triune_storage::{StoreBatch, StoreError, StoreView};
+
+use super::rows::{self, PartitionId};
+use crate::{QueueError, Sequence, tables};
+
+/// A partition and a producer id.
+type Key = (PartitionId, i64);
+
+#[derive(Debug, Default)]
+pub(super) struct Producers {
+    by_key: BTreeMap<Key, Producer>,
+    by_age: BTreeSet<(u64, Key)>,
+    dirty: BTreeSet<Key>,
+}
+
+/// A row of [`tables::PRODUCERS`].
+#[derive(Clone, PartialEq, Eq, Message)]
+struct Producer {
+    #[prost(int32, tag = "1")]
+    epoch: i32,
+    /// Oldest first.
+    #[prost(message, repeated, tag = "2")]
+    batches: Vec<Span>,
+    /// The time of the last append. Whole seconds spare most appends an update of `by_age`.
+    #[prost(uint64, tag = "3")]
+    used_secs: u64,
+}
+
+/// The sequence numbers of a batch, and its place in the partition.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(super) struct Span {
+    #[prost(int32, tag = "1")]
+    first: i32,
+    #[prost(int32, tag = "2")]
+    last: i32,
+    #[prost(int64, tag = "3")]
+    base_offset: i64,
+}
+
+impl Span {
+    pub(super) const fn new(sequence: Sequence, last_offset_delta: i32, base_offset: i64) -> Self {
+        Self { first: sequence.first, last: advance(sequence.first, last_offset_delta), base_offset }
+    }
+}
+
+impl Producers {
+    pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
+        let mut all = Self::default();
+        rows::load(view, tables::PRODUCERS, |key, producer: Producer| {
+            let key = PartitionId::from_key_with(key)?;
+            all.by_age.insert((producer.used_secs, key));
+            all.by_key.insert(key, producer);
+            Some(())
+        })?;
+        Ok(all)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.by_key.len()
+    }
+
+    /// Returns the base offset if the batch is a duplicate. `remembered`: no state of this producer was ever dropped.
+    pub(super) fn check(
+        &self,
+        id: PartitionId,
+        sequence: Sequence,
+        span: Span,
+        remembered: bool,
+    ) -> Result<Option<i64>, QueueError> {
+        let epoch = i32::from(sequence.epoch);
+        let expected = match self.by_key.get(&(id, sequence.producer_id)) {
+            None if remembered => 0,
+            None => span.first,
+            Some(producer) if epoch < producer.epoch => return Err(QueueError::StaleProducerEpoch),
+            Some(producer) if epoch > producer.epoch => 0,
+            Some(Producer { batches, .. }) => {
+                if let Some(earlier) = batches.iter().find(|old| (old.first, old.last) == (span.first, span.last)) {
+                    return Ok(Some(earlier.base_offset));
+                }
+                batches.last().map_or(0, |previous| advance(previous.last, 1))
+            }
+        };
+        if span.first == expected { Ok(None) } else { Err(QueueError::OutOfOrderSequence) }
+    }
+
+    pub(super) fn record(&mut self, id: PartitionId, sequence: Sequence, span: Span, now_ms: u64) {
+        let (key, now_secs) = ((id, sequence.producer_id), now_ms / 1000);
+        let producer = self.by_key.entry(key).or_default();
+        if producer.batches.is_empty() || producer.used_secs != now_secs {
+            self.by_age.remove(&(producer.used_secs, key));
+            self.by_age.insert((now_secs, key));
+            producer.used_secs = now_secs;
+        }
+        if producer.epoch != i32::from(sequence.epoch) {
+            producer.epoch = sequence.epoch.into();
+            producer.batches.clear();
+        } else if producer.batches.len() == BATCHES_MAX {
+            producer.batches.remove(0);
+        }
+        producer.batches.push(span);
+        self.dirty.insert(key);
+    }
+
+    /// Drops up to two states, one more than an append adds. Returns the highest producer id among them.
+    pub(super) fn expire(&mut self, now_ms: u64) -> Option<i64> {
+        (0..2).filter_map(|_| self.expire_oldest(now_ms / 1000)).max()
+    }
+
+    /// Returns the highest producer id that had state in the topic.
+    pub(super) fn delete_topic(&mut self, topic: u64) -> Option<i64> {
+        let ids = PartitionId::all_of(topic);
+        let mut highest = None;
+        for (key, producer) in self.by_key.extract_if((ids.start, 0)..(ids.end, 0), |_, _| true) {
+            self.by_age.remove(&(producer.used_secs, key));
+            self.dirty.insert(key);
+            highest = highest.max(Some(key.1));
+        }
+        highest
+    }
+
+    pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
+        for key @ (id, producer_id) in std::mem::take(&mut self.dirty) {
+            batch.ops.push((tables::PRODUCERS, id.key_with(producer_id), self.by_key.get(&key).map(rows::encode)));
+        }
+    }
+
+    fn expire_oldest(&mut self, now_secs: u64) -> Option<i64> {
+        let (used_secs, key) = *self.by_age.first()?;
+        if self.len() <= STATES_MAX && now_secs.saturating_sub(used_secs) <= IDLE_SECS_MAX {
+            return None;
+        }
+        self.by_age.pop_first();
+        self.by_key.remove(&key);
+        self.dirty.insert(key);
+        Some(key.1)
+    }
+}
+
+const fn advance(sequence: i32, by: i32) -> i32 {
+    sequence.wrapping_add(by) & i32::MAX
+}
+
+/// An idempotent producer has at most this many requests in flight.
+const BATCHES_MAX: usize = 5;
+
+/// The default of Kafka's `producer.id.expiration.ms`.
+const IDLE_SECS_MAX: u64 = 24 * 60 * 60;
+
+/// Bounds the memory at roughly 70 MB.
+const STATES_MAX: usize = 250_000;

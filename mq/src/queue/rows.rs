@@ -1,0 +1,64 @@
+//! Keys and helpers for the rows described in [`crate::tables`].
+
+use std::ops::{Bound, Range};
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+use triune_storage::{KeyRange, StoreError, StoreView, Table};
+
+/// Names a partition for all time: a topic that is deleted and created again has a new number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PartitionId {
+    pub(super) topic: u64,
+    pub(super) index: i32,
+}
+
+impl PartitionId {
+    pub(super) const fn all_of(topic: u64) -> Range<Self> {
+        Self { topic, index: 0 }..Self { topic, index: i32::MAX }
+    }
+
+    pub(super) fn key(self) -> Bytes {
+        [&self.topic.to_be_bytes()[..], &self.index.to_be_bytes()].concat().into()
+    }
+
+    /// Appends an offset, timestamp or producer id. Its sign bit is flipped so that negative numbers sort first.
+    pub(super) fn key_with(self, number: i64) -> Bytes {
+        [&self.topic.to_be_bytes()[..], &self.index.to_be_bytes(), &(number ^ i64::MIN).to_be_bytes()].concat().into()
+    }
+
+    pub(super) fn from_key(mut key: &[u8]) -> Option<Self> {
+        Some(Self { topic: key.try_get_u64().ok()?, index: key.try_get_i32().ok()? })
+    }
+
+    pub(super) fn from_key_with(key: &[u8]) -> Option<(Self, i64)> {
+        let (id, number) = key.split_last_chunk()?;
+        Some((Self::from_key(id)?, i64::from_be_bytes(*number) ^ i64::MIN))
+    }
+}
+
+/// Passes every row of `table` to `visit`, which returns `None` if the row is malformed.
+pub(super) fn load<M: Message + Default>(
+    view: &dyn StoreView,
+    table: Table,
+    mut visit: impl FnMut(&[u8], M) -> Option<()>,
+) -> Result<(), StoreError> {
+    let mut valid = true;
+    view.scan(table, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
+        valid = M::decode(value).ok().and_then(|row| visit(key, row)).is_some();
+        valid
+    })?;
+    if valid { Ok(()) } else { Err(corrupt(table)) }
+}
+
+pub(super) fn encode(row: &impl Message) -> Bytes {
+    row.encode_to_vec().into()
+}
+
+pub(super) const fn between<'a>(from: &'a [u8], below: &'a [u8]) -> KeyRange<'a> {
+    (Bound::Included(from), Bound::Excluded(below))
+}
+
+pub(super) const fn corrupt(table: Table) -> StoreError {
+    StoreError::Corrupt { table: table.0 }
+}

@@ -1,0 +1,185 @@
+//! The list of topics: names, ids and numbers of partitions.
+//!
+//! The limits are constants because all replicas must reject the same topics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message;
+use triune_storage::{StoreBatch, StoreError, StoreView};
+
+use super::rows::{self, PartitionId};
+use crate::{QueueError, tables};
+
+/// The most partitions that one topic can have.
+pub const TOPIC_PARTITIONS_MAX: i32 = 10_000;
+
+/// The most partitions that all topics together can have.
+pub const PARTITIONS_MAX: i32 = 100_000;
+
+/// A topic to create.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct NewTopic {
+    /// See [`check_topic_name`].
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// From 1 to [`TOPIC_PARTITIONS_MAX`].
+    #[prost(int32, tag = "2")]
+    pub partitions: i32,
+}
+
+/// What clients know of a topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicDescription {
+    /// Unique among the existing topics.
+    pub name: String,
+    /// A UUID that never changes. A later topic of the same name has another.
+    pub id: [u8; 16],
+    /// Their indexes start at 0.
+    pub partitions: i32,
+}
+
+/// Applies Kafka's rules for topic names.
+///
+/// # Errors
+/// [`QueueError::InvalidTopic`], whose message states the rules.
+pub fn check_topic_name(name: &str) -> Result<(), QueueError> {
+    let valid = (1..=249).contains(&name.len())
+        && !matches!(name, "." | "..")
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    if valid { Ok(()) } else { Err(QueueError::InvalidTopic) }
+}
+
+/// A row of [`tables::TOPICS`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct Topic {
+    #[prost(uint64, tag = "1")]
+    pub(super) number: u64,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(fixed64, tag = "3")]
+    seed: u64,
+    #[prost(int32, tag = "4")]
+    pub(super) partitions: i32,
+    /// The partition for the next record that has neither partition nor key.
+    #[prost(int32, tag = "5")]
+    round_robin: i32,
+}
+
+impl Topic {
+    pub(super) fn describe(&self) -> TopicDescription {
+        // Version 8 and the variant bits of RFC 9562. They also rule out 0 and 1, which Kafka reserves.
+        let (high, low) = ((self.seed & !0xf000) | 0x8000, self.number | (1 << 63));
+        let id = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
+        TopicDescription { name: self.name.clone(), id, partitions: self.partitions }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Topics {
+    by_name: BTreeMap<String, Topic>,
+    partitions: i32,
+    /// Deleted topics whose records may still be in the store.
+    deleted: BTreeSet<u64>,
+    changed_rows: BTreeMap<u64, Bytes>,
+}
+
+impl Topics {
+    pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
+        let mut topics = Self::default();
+        rows::load(view, tables::TOPICS, |key, topic: Topic| {
+            if topic == Topic::default() {
+                topics.deleted.insert(u64::from_be_bytes(key.try_into().ok()?));
+            } else {
+                topics.check_new(&topic.name, topic.partitions, 0).ok()?;
+                topics.insert(topic);
+            }
+            Some(())
+        })?;
+        Ok(topics)
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&Topic> {
+        self.by_name.get(name)
+    }
+
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &Topic> {
+        self.by_name.values()
+    }
+
+    pub(super) const fn partitions(&self) -> i32 {
+        self.partitions
+    }
+
+    pub(super) fn partition(&self, name: &str, index: i32) -> Result<PartitionId, QueueError> {
+        let topic = self.get(name).filter(|topic| (0..topic.partitions).contains(&index));
+        topic.map(|topic| PartitionId { topic: topic.number, index }).ok_or(QueueError::UnknownTopicOrPartition)
+    }
+
+    /// `reserved` counts the partitions of other topics that will be created first.
+    pub(super) fn check_new(&self, name: &str, partitions: i32, reserved: i32) -> Result<(), QueueError> {
+        check_topic_name(name)?;
+        if self.by_name.contains_key(name) {
+            Err(QueueError::TopicExists)
+        } else if !(1..=TOPIC_PARTITIONS_MAX).contains(&partitions) {
+            Err(QueueError::InvalidPartitions)
+        } else if self.partitions + reserved + partitions > PARTITIONS_MAX {
+            Err(QueueError::TooManyPartitions)
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) fn create(&mut self, new: &NewTopic, number: u64, seed: u64) -> Result<TopicDescription, QueueError> {
+        self.check_new(&new.name, new.partitions, 0)?;
+        let topic = Topic { number, name: new.name.clone(), seed, partitions: new.partitions, round_robin: 0 };
+        let description = topic.describe();
+        self.changed_rows.insert(number, rows::encode(&topic));
+        self.insert(topic);
+        Ok(description)
+    }
+
+    pub(super) fn delete(&mut self, name: &str) -> Result<Topic, QueueError> {
+        let topic = self.by_name.remove(name).ok_or(QueueError::UnknownTopicOrPartition)?;
+        self.partitions -= topic.partitions;
+        self.deleted.insert(topic.number);
+        self.changed_rows.insert(topic.number, Bytes::new());
+        Ok(topic)
+    }
+
+    /// Chooses a partition by the key's hash or, without a key, in turn.
+    pub(super) fn choose_partition(&mut self, name: &str, key: Option<&[u8]>) -> Result<i32, QueueError> {
+        let topic = self.by_name.get_mut(name).ok_or(QueueError::UnknownTopicOrPartition)?;
+        if let Some(key) = key {
+            return Ok(crate::partition_for_key(key, topic.partitions));
+        }
+        let index = topic.round_robin;
+        topic.round_robin = (index + 1) % topic.partitions;
+        self.changed_rows.insert(topic.number, rows::encode(topic));
+        Ok(index)
+    }
+
+    pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
+        let changed = std::mem::take(&mut self.changed_rows).into_iter();
+        batch.ops.extend(changed.map(|(number, row)| (tables::TOPICS, key(number), Some(row))));
+    }
+
+    pub(super) fn first_deleted(&self) -> Option<u64> {
+        self.deleted.first().copied()
+    }
+
+    /// `batch` removes the last records of a deleted topic.
+    pub(super) fn swept(&mut self, number: u64, batch: &mut StoreBatch) {
+        self.deleted.remove(&number);
+        batch.ops.push((tables::TOPICS, key(number), None));
+    }
+
+    fn insert(&mut self, topic: Topic) {
+        self.partitions += topic.partitions;
+        self.by_name.insert(topic.name.clone(), topic);
+    }
+}
+
+fn key(number: u64) -> Bytes {
+    Bytes::copy_from_slice(&number.to_be_bytes())
+}

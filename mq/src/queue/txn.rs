@@ -1,0 +1,110 @@
+//! The queue's part of a transaction over several stores: records that are appended all together or not at all.
+//!
+//! This is not a Kafka transaction. Each record becomes an ordinary batch, and there are no markers.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::{Appended, Queue};
+use crate::batch::HEADER_BYTES;
+use crate::{BATCH_BYTES_MAX, Batch, NewTopic, QueueError, Record, TxnError};
+
+/// Two lists of records, of which the transaction's compares select one.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Txn {
+    /// Appended if the compares hold.
+    #[prost(message, repeated, tag = "1")]
+    pub success: Vec<Publish>,
+    /// Appended otherwise.
+    #[prost(message, repeated, tag = "2")]
+    pub failure: Vec<Publish>,
+    /// The number of partitions for each topic that the transaction creates.
+    #[prost(int32, tag = "3")]
+    pub partitions_default: i32,
+}
+
+/// One record of a [`Txn`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Publish {
+    /// It is created if it does not exist.
+    #[prost(string, tag = "1")]
+    pub topic: String,
+    /// If `None`, the key's hash decides, and records without a key take turns.
+    #[prost(int32, optional, tag = "2")]
+    pub partition: Option<i32>,
+    /// `None` is Kafka's null key.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub key: Option<Bytes>,
+    /// Together with the key it must fit into one batch.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub value: Bytes,
+}
+
+impl Queue {
+    /// Checks that the branch selected by `held` can run.
+    ///
+    /// # Errors
+    /// If a topic cannot be created, a partition does not exist or a record is too large.
+    pub fn check_txn(&self, txn: &Txn, held: bool) -> Result<(), TxnError> {
+        let mut created = BTreeSet::new();
+        txn.branch(held).iter().try_for_each(|step| {
+            let checked = self.check_step(step, txn.partitions_default, &mut created);
+            checked.map_err(|error| TxnError { topic: step.topic.clone(), error })
+        })
+    }
+
+    /// Appends the branch's records with the timestamp `now_ms`. `seed` is for [`Queue::create_topic`].
+    ///
+    /// # Panics
+    /// May panic if [`Queue::check_txn`] rejects the branch.
+    pub fn execute_txn(&mut self, txn: &Txn, held: bool, now_ms: u64, seed: u64) -> Vec<Appended> {
+        let publish = |step| self.publish(step, txn.partitions_default, now_ms, seed).expect("the branch was checked");
+        txn.branch(held).iter().map(publish).collect()
+    }
+
+    fn check_step<'a>(
+        &self,
+        step: &'a Publish,
+        partitions_default: i32,
+        created: &mut BTreeSet<&'a str>,
+    ) -> Result<(), QueueError> {
+        let existing = self.topics.get(&step.topic).map(|topic| topic.partitions);
+        let reserved = created.len() as i32 * partitions_default;
+        if existing.is_none() && created.insert(&step.topic) {
+            self.topics.check_new(&step.topic, partitions_default, reserved)?;
+        }
+        if step.partition.is_some_and(|index| !(0..existing.unwrap_or(partitions_default)).contains(&index)) {
+            Err(QueueError::UnknownTopicOrPartition)
+        } else if HEADER_BYTES + step.record(0).encoded_len() > BATCH_BYTES_MAX {
+            Err(QueueError::RecordTooLarge)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn publish(&mut self, step: &Publish, partitions: i32, now_ms: u64, seed: u64) -> Result<Appended, QueueError> {
+        if self.topics.get(&step.topic).is_none() {
+            self.create_topic(&NewTopic { name: step.topic.clone(), partitions }, seed)?;
+        }
+        let index = match step.partition {
+            Some(index) => index,
+            None => self.topics.choose_partition(&step.topic, step.key.as_deref())?,
+        };
+        let id = self.topics.partition(&step.topic, index)?;
+        Ok(self.push(id, Batch::build(&[step.record(now_ms.cast_signed())], None).view()))
+    }
+}
+
+impl Txn {
+    fn branch(&self, held: bool) -> &[Publish] {
+        if held { &self.success } else { &self.failure }
+    }
+}
+
+impl Publish {
+    fn record(&self, timestamp_ms: i64) -> Record {
+        Record { timestamp_ms, key: self.key.clone(), value: Some(self.value.clone()), ..Record::default() }
+    }
+}

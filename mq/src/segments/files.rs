@@ -1,0 +1,150 @@
+//! The directory of segment files: their names, and reads and writes of chunks.
+
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+use triune_storage::{Disk, DiskError, DiskFile, OpenMode, StoreError};
+
+use crate::tables::RECORDS;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SegmentId {
+    pub(super) topic: u64,
+    /// Unique in the directory, and higher for newer files.
+    pub(super) number: u64,
+}
+
+impl SegmentId {
+    pub(super) fn key(self) -> Bytes {
+        [self.topic.to_be_bytes(), self.number.to_be_bytes()].concat().into()
+    }
+
+    pub(super) fn from_key(mut key: &[u8]) -> Option<Self> {
+        Some(Self { topic: key.try_get_u64().ok()?, number: key.try_get_u64().ok()? })
+    }
+
+    fn from_name(name: &str) -> Option<Self> {
+        let (topic, number) = name.strip_suffix(".log")?.split_once('-')?;
+        Some(Self { topic: topic.parse().ok()?, number: number.parse().ok()? })
+    }
+}
+
+/// What the inner store holds in place of a chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(super) struct Location {
+    #[prost(uint64, tag = "1")]
+    pub(super) segment: u64,
+    #[prost(uint64, tag = "2")]
+    position: u64,
+    #[prost(uint64, tag = "3")]
+    len: u64,
+    /// Unlike the batches' own checksums, it covers their offsets and detects another partition's bytes.
+    #[prost(fixed32, tag = "4")]
+    crc: u32,
+}
+
+impl Location {
+    pub(super) fn new(id: SegmentId, position: u64, chunk: &[u8]) -> Self {
+        Self { segment: id.number, position, len: chunk.len() as u64, crc: crc32c::crc32c(chunk) }
+    }
+
+    pub(super) fn from_row(row: &[u8]) -> Result<Self, StoreError> {
+        Self::decode(row).map_err(|_| CORRUPT)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Files {
+    disk: Arc<dyn Disk>,
+    dir: String,
+}
+
+impl Files {
+    pub(super) fn open(disk: Arc<dyn Disk>, dir: &str) -> Result<Self, DiskError> {
+        disk.create_dir_all(dir)?;
+        Ok(Self { disk, dir: dir.to_owned() })
+    }
+
+    pub(super) fn list(&self) -> Result<Vec<SegmentId>, DiskError> {
+        Ok(self.disk.list(&self.dir)?.iter().filter_map(|name| SegmentId::from_name(name)).collect())
+    }
+
+    /// Writes and syncs. A new file also needs `sync_names`.
+    pub(super) fn append(&self, id: SegmentId, position: u64, chunks: &[Bytes]) -> Result<(), DiskError> {
+        let file = self.disk.open(&self.path(id), if position == 0 { OpenMode::Create } else { OpenMode::Write })?;
+        file.write_vectored_at(position, &chunks.iter().map(Bytes::as_ref).collect::<Vec<_>>())?;
+        file.sync()
+    }
+
+    /// Makes the names of the files and of the directory itself durable.
+    pub(super) fn sync_names(&self) -> Result<(), DiskError> {
+        self.disk.sync_dir(self.dir.rsplit_once('/').map_or("", |(parent, _)| parent))?;
+        self.disk.sync_dir(&self.dir)
+    }
+
+    pub(super) fn require(&self, id: SegmentId, len: u64) -> Result<(), StoreError> {
+        let path = self.path(id);
+        let found = match self.disk.open(&path, OpenMode::Read) {
+            Err(DiskError::NotFound { .. }) => 0,
+            file => file?.len()?,
+        };
+        if found < len {
+            tracing::error!(path, found, expected = len, "a segment file is missing or truncated");
+            return Err(CORRUPT);
+        }
+        Ok(())
+    }
+
+    /// Shortens a file to `len`, or removes it if that is 0.
+    pub(super) fn trim(&self, id: SegmentId, len: u64) -> Result<(), DiskError> {
+        if len == 0 {
+            return match self.disk.remove(&self.path(id)) {
+                Err(DiskError::NotFound { .. }) => Ok(()),
+                removed => removed.and_then(|()| self.disk.sync_dir(&self.dir)),
+            };
+        }
+        let file = self.disk.open(&self.path(id), OpenMode::Write)?;
+        if file.len()? > len { file.set_len(len) } else { Ok(()) }
+    }
+
+    pub(super) const fn reader(&self) -> Reader<'_> {
+        Reader { files: self, open: None, buffer: Vec::new() }
+    }
+
+    fn path(&self, id: SegmentId) -> String {
+        format!("{}/{:06}-{:010}.log", self.dir, id.topic, id.number)
+    }
+}
+
+/// Reads chunks, and keeps the last file open for the next one.
+pub(super) struct Reader<'a> {
+    files: &'a Files,
+    open: Option<(SegmentId, Arc<dyn DiskFile>)>,
+    buffer: Vec<u8>,
+}
+
+impl Reader<'_> {
+    /// Returns the chunk that a row of the inner store points to.
+    pub(super) fn read(&mut self, key: &[u8], row: &[u8]) -> Result<&[u8], StoreError> {
+        let Location { segment, position, len, crc } = Location::from_row(row)?;
+        let id = SegmentId { topic: topic_of(key), number: segment };
+        let (_, file) = match self.open.take() {
+            Some(open) if open.0 == id => self.open.insert(open),
+            _ => self.open.insert((id, self.files.disk.open(&self.files.path(id), OpenMode::Read)?)),
+        };
+        self.buffer.resize(len as usize, 0);
+        if file.read_at(position, &mut self.buffer)? < self.buffer.len() || crc32c::crc32c(&self.buffer) != crc {
+            tracing::error!(path = self.files.path(id), position, len, "a segment file fails its checksum");
+            return Err(CORRUPT);
+        }
+        Ok(&self.buffer)
+    }
+}
+
+/// The topic in a key of [`RECORDS`].
+pub(super) fn topic_of(mut key: &[u8]) -> u64 {
+    key.try_get_u64().unwrap_or(0)
+}
+
+const CORRUPT: StoreError = StoreError::Corrupt { table: RECORDS.0 };

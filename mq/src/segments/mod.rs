@@ -1,0 +1,272 @@
+//! Segment files: an ordered store that keeps the values of [`RECORDS`] in append-only files, one series per topic.
+//!
+//! ```text
+//! inner store   RECORDS:  partition, end offset ─▶ segment, position, length, checksum
+//!               SEGMENTS: topic, segment ─▶ committed length, chunks in use    │
+//! <dir>/<topic>-<segment>.log   │ chunk │ chunk │ chunk │ … ◀──────────────────┘
+//!
+//! commit: append chunks ─▶ sync files and directory ─▶ commit the inner store ─▶ remove unused files
+//! ```
+//! A topic's partitions share its files, so a commit costs one sync per topic, however many partitions it touches.
+//! No file stays open between calls.
+//!
+//! 1. The inner store is the only commit point. Bytes and files that it does not list have no meaning, so a torn write
+//!    is never mistaken for damage.
+//! 2. Committed bytes are never overwritten, and a chunk is returned only if it matches its checksum.
+//! 3. A file is removed with its last chunk. An older view then fails to read that chunk.
+//! 4. A commit is atomic, with one exception: on a full disk, the removals in topics that gain no chunk are committed
+//!    first. Otherwise deleting a topic could not make room for the commit that deletes it.
+//!
+//! Source: Lu et al., "WiscKey: Separating Keys from Values in SSD-conscious Storage" (FAST 2016).
+
+mod files;
+mod view;
+
+use std::collections::{BTreeMap, BTreeSet, btree_map};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bytes::Bytes;
+use prost::Message;
+use triune_storage::{Disk, DiskError, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+
+use self::files::{Files, Location, SegmentId, topic_of};
+use self::view::SegmentView;
+use crate::tables::{RECORDS, SEGMENTS};
+
+/// Wraps an ordered store and keeps the queue's records in files beside it. Other tables pass through.
+#[derive(Debug)]
+pub struct SegmentStore<S> {
+    inner: S,
+    files: Arc<Files>,
+    next_segment: AtomicU64,
+    poisoned: AtomicBool,
+}
+
+/// A row of [`SEGMENTS`].
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+struct Segment {
+    #[prost(uint64, tag = "1")]
+    len: u64,
+    /// How many rows point into the file.
+    #[prost(uint64, tag = "2")]
+    chunks: u64,
+}
+
+/// Changes to [`RECORDS`] by key. `None` removes the chunk.
+type Chunks = BTreeMap<Bytes, Option<Bytes>>;
+
+/// What one commit does to a segment.
+struct Change {
+    len_before: u64,
+    after: Segment,
+    appended: Vec<Bytes>,
+}
+
+type Changes = BTreeMap<SegmentId, Change>;
+
+impl<S: OrderedStore> SegmentStore<S> {
+    /// Opens the files in `dir`, which is created if necessary, and [cleans up](Self::clean_up) after a crash.
+    ///
+    /// # Errors
+    /// As [`SegmentStore::clean_up`].
+    pub fn open(inner: S, disk: Arc<dyn Disk>, dir: &str) -> Result<Self, StoreError> {
+        let store = Self::with_files(inner, Arc::new(Files::open(disk, dir)?))?;
+        store.clean_up()?;
+        Ok(store)
+    }
+
+    /// Starts a replacement for this store on an empty `inner`, for example to import a snapshot.
+    ///
+    /// It writes new files into the same directory, so replacing the inner store replaces everything atomically. Do not
+    /// commit to this store meanwhile. Afterwards [clean up](Self::clean_up) the one that remains.
+    ///
+    /// # Errors
+    /// If the directory cannot be read.
+    pub fn successor(&self, inner: S) -> Result<Self, StoreError> {
+        Self::with_files(inner, Arc::clone(&self.files))
+    }
+
+    /// Removes the files and bytes that this store has not committed.
+    ///
+    /// # Errors
+    /// [`StoreError::Corrupt`] if a committed file is missing or too short. Nothing is removed then.
+    pub fn clean_up(&self) -> Result<(), StoreError> {
+        let committed = segments(&*self.inner.view()?, (Bound::Unbounded, Bound::Unbounded), usize::MAX)?;
+        for (id, segment) in &committed {
+            self.files.require(*id, segment.len)?;
+        }
+        for id in self.files.list()? {
+            self.files.trim(id, committed.get(&id).map_or(0, |segment| segment.len))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the wrapped store, for maintenance that keeps its rows as they are.
+    pub const fn inner(&self) -> &S {
+        &self.inner
+    }
+
+    fn with_files(inner: S, files: Arc<Files>) -> Result<Self, StoreError> {
+        let next_segment = files.list()?.iter().map(|id| id.number.saturating_add(1)).max().unwrap_or(0);
+        Ok(Self { inner, files, next_segment: next_segment.into(), poisoned: false.into() })
+    }
+
+    fn commit_making_room(&self, rows: StoreBatch, chunks: &Chunks) -> Result<(), StoreError> {
+        let full = match self.commit_atomically(rows.clone(), chunks) {
+            Err(error) if is_full(&error) => error,
+            result => return result,
+        };
+        let puts = chunks.iter().filter(|(_, chunk)| chunk.is_some());
+        let growing: BTreeSet<u64> = puts.map(|(key, _)| topic_of(key)).collect();
+        let (rest, removals): (Chunks, Chunks) =
+            chunks.clone().into_iter().partition(|(key, _)| growing.contains(&topic_of(key)));
+        if removals.is_empty() {
+            return Err(full);
+        }
+        self.commit_atomically(StoreBatch::default(), &removals)?;
+        self.commit_atomically(rows, &rest)
+    }
+
+    fn commit_atomically(&self, mut rows: StoreBatch, chunks: &Chunks) -> Result<(), StoreError> {
+        let changes = self.place(chunks, &mut rows)?;
+        let result = self.write(&changes).and_then(|()| self.inner.commit(rows));
+        match &result {
+            Ok(()) => self.release(changes.iter().filter(|(_, change)| change.after.chunks == 0).map(|(id, _)| *id)),
+            Err(error) if is_full(error) => self.release(changes.into_keys()),
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// Gives each new chunk a location, and adds the rows that describe the result.
+    fn place(&self, chunks: &Chunks, rows: &mut StoreBatch) -> Result<Changes, StoreError> {
+        let view = self.inner.view()?;
+        let mut changes = Changes::new();
+        let mut active: Option<SegmentId> = None;
+        for (key, chunk) in chunks {
+            let topic = topic_of(key);
+            if let Some(old) = view.get(RECORDS, key)? {
+                let id = SegmentId { topic, number: Location::from_row(&old)?.segment };
+                let segment = &mut change(&mut changes, &*view, id)?.after;
+                segment.chunks = segment.chunks.checked_sub(1).ok_or(CORRUPT)?;
+            }
+            let Some(chunk) = chunk else {
+                rows.ops.push((RECORDS, key.clone(), None));
+                continue;
+            };
+            if active.is_none_or(|id| id.topic != topic) {
+                active = last_segment(&*view, topic)?;
+            }
+            let id = match active {
+                Some(id) if change(&mut changes, &*view, id)?.after.len < SEGMENT_BYTES => id,
+                _ => *active.insert(SegmentId { topic, number: self.next_segment.fetch_add(1, Ordering::Relaxed) }),
+            };
+            let position = change(&mut changes, &*view, id)?.append(chunk);
+            rows.ops.push((RECORDS, key.clone(), Some(Location::new(id, position, chunk).encode_to_vec().into())));
+        }
+        for (id, Change { after, .. }) in &changes {
+            rows.ops.push((SEGMENTS, id.key(), (after.chunks > 0).then(|| after.encode_to_vec().into())));
+        }
+        Ok(changes)
+    }
+
+    fn write(&self, changes: &Changes) -> Result<(), StoreError> {
+        let mut created = false;
+        for (id, change) in changes.iter().filter(|(_, change)| !change.appended.is_empty()) {
+            self.files.append(*id, change.len_before, &change.appended)?;
+            created |= change.len_before == 0;
+        }
+        if created {
+            self.files.sync_names()?;
+        }
+        Ok(())
+    }
+
+    /// Frees the space that these segments take beyond their committed state. The next `open` retries a failure.
+    fn release(&self, ids: impl Iterator<Item = SegmentId>) {
+        for id in ids {
+            let committed = self.inner.view().and_then(|view| segment(&*view, id));
+            if let Err(error) = committed.and_then(|segment| Ok(self.files.trim(id, segment.len)?)) {
+                tracing::warn!(%error, "cannot free the unused space of a segment file");
+            }
+        }
+    }
+}
+
+impl<S: OrderedStore> OrderedStore for SegmentStore<S> {
+    fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {
+        Ok(Box::new(SegmentView { inner: self.inner.view()?, files: Arc::clone(&self.files) }))
+    }
+
+    fn commit(&self, mut batch: StoreBatch) -> Result<(), StoreError> {
+        if self.poisoned.load(Ordering::Acquire) {
+            return Err(StoreError::Poisoned);
+        }
+        let mut chunks = Chunks::new();
+        chunks.extend(batch.ops.extract_if(.., |(table, ..)| *table == RECORDS).map(|(_, key, chunk)| (key, chunk)));
+        let result = if chunks.is_empty() { self.inner.commit(batch) } else { self.commit_making_room(batch, &chunks) };
+        result.inspect_err(|error| self.poisoned.store(!is_full(error), Ordering::Release))
+    }
+
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        if table == RECORDS { self.view()?.get(table, key) } else { self.inner.get(table, key) }
+    }
+}
+
+impl Change {
+    /// Returns the chunk's position in the file.
+    fn append(&mut self, chunk: &Bytes) -> u64 {
+        let position = self.after.len;
+        self.after = Segment { len: position + chunk.len() as u64, chunks: self.after.chunks + 1 };
+        self.appended.push(chunk.clone());
+        position
+    }
+}
+
+fn change<'a>(changes: &'a mut Changes, view: &dyn StoreView, id: SegmentId) -> Result<&'a mut Change, StoreError> {
+    Ok(match changes.entry(id) {
+        btree_map::Entry::Occupied(entry) => entry.into_mut(),
+        btree_map::Entry::Vacant(entry) => {
+            let before = segment(view, id)?;
+            entry.insert(Change { len_before: before.len, after: before, appended: Vec::new() })
+        }
+    })
+}
+
+/// A segment without a row is empty.
+fn segment(view: &dyn StoreView, id: SegmentId) -> Result<Segment, StoreError> {
+    Segment::decode(view.get(SEGMENTS, &id.key())?.unwrap_or_default()).map_err(|_| CORRUPT)
+}
+
+fn last_segment(view: &dyn StoreView, topic: u64) -> Result<Option<SegmentId>, StoreError> {
+    let [first, last] = [0, u64::MAX].map(|number| SegmentId { topic, number }.key());
+    Ok(segments(view, (Bound::Included(&first), Bound::Included(&last)), 1)?.into_keys().next())
+}
+
+/// Reads the last `count_max` segments of `range`.
+fn segments(
+    view: &dyn StoreView,
+    range: KeyRange<'_>,
+    count_max: usize,
+) -> Result<BTreeMap<SegmentId, Segment>, StoreError> {
+    let mut found = Vec::new();
+    view.scan(SEGMENTS, range, true, &mut |key, value| {
+        found.push(SegmentId::from_key(key).zip(Segment::decode(value).ok()).ok_or(CORRUPT));
+        found.len() < count_max
+    })?;
+    found.into_iter().collect()
+}
+
+const fn is_full(error: &StoreError) -> bool {
+    matches!(error, StoreError::Disk(DiskError::NoSpace { .. }))
+}
+
+/// A segment of this size gets no more chunks.
+const SEGMENT_BYTES: u64 = if cfg!(test) { 2 << 10 } else { 128 << 20 };
+
+const CORRUPT: StoreError = StoreError::Corrupt { table: SEGMENTS.0 };
+
+#[cfg(test)]
+mod tests;

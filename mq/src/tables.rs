@@ -1,0 +1,23 @@
+//! The tables of a [`Queue`](crate::Queue). Integers in keys are big-endian, so byte order is numeric order.
+//!
+//! A *topic* in a key is the topic's number (8 bytes), which is never reused. A *partition* is a topic and an index
+//! (4 bytes).
+
+use triune_storage::Table;
+
+/// One row with an empty key: counters and the digest.
+pub const TOTALS: Table = Table(16);
+/// Topic → name and number of partitions. The value is empty while a deleted topic still has records.
+pub const TOPICS: Table = Table(17);
+/// Partition → end offset, size and highest timestamp. An empty partition has no row.
+pub const PARTITIONS: Table = Table(18);
+/// Partition and producer id → epoch and last batches.
+pub const PRODUCERS: Table = Table(19);
+/// The time index. Partition and timestamp → an offset below which no record has a higher timestamp.
+pub const TIMES: Table = Table(20);
+/// Partition and end offset → a *chunk*: consecutive batches, back to back. The keys are the offset index.
+///
+/// A checkpoint ends a chunk, so replicas with equal records may have different chunks.
+pub const RECORDS: Table = Table(21);
+/// The files of a [`SegmentStore`](crate::SegmentStore). It describes one disk and must stay out of snapshots.
+pub(crate) const SEGMENTS: Table = Table(23);

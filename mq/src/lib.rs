@@ -2,7 +2,8 @@
 //!
 //! [`Queue`] is a deterministic state machine of topics, partitions and idempotent producers. It holds records as
 //! Kafka's [`Batch`]es, byte for byte, and persists itself as rows of an ordered store. [`SegmentStore`] wraps that
-//! store and moves the records into append-only files.
+//! store and moves the records into append-only files. [`group`] coordinates consumer groups, and [`wire`] is the codec
+//! of the Kafka protocol.
 //!
 //! **What it is not.** The crate has no sockets, threads, clock or replication.
 //!
@@ -41,10 +42,12 @@
 
 mod batch;
 mod error;
+pub mod group;
 mod partitioner;
 mod queue;
 mod segments;
 pub mod tables;
+pub mod wire;
 
 pub use batch::record::Record;
 pub use batch::{BATCH_BYTES_MAX, Batch, Compression, Sequence};

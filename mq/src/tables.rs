@@ -21,3 +21,5 @@ pub const TIMES: Table = Table(20);
 pub const RECORDS: Table = Table(21);
 /// The files of a [`SegmentStore`](crate::SegmentStore). It describes one disk and must stay out of snapshots.
 pub(crate) const SEGMENTS: Table = Table(23);
+/// The rows of the [`Coordinator`](crate::group::Coordinator): consumer groups, their members and committed offsets.
+pub const GROUPS: Table = Table(24);

@@ -1,0 +1,398 @@
+//! The membership of one group under the classic protocol.
+//!
+//! ```text
+//!         join                        all have joined                        the group leader syncs
+//! Empty ───────▶ PreparingRebalance ──────────────────▶ CompletingRebalance ───────────────────────▶ Stable
+//!   ▲                │        ▲       generation + 1             │                                     │
+//!   └────────────────┘        └──────────────────────────────────┴─────────────────────────────────────┘
+//!     nobody is left              a member arrives, changes its protocols, leaves or expires
+//! ```
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use super::offsets::Offsets;
+use super::op::{Answer, Expire, Join, Phase, Wait};
+use super::rows::{Key, Rows};
+use crate::wire::{
+    DescribedGroup, DescribedGroupMember, ErrorCode, JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse,
+    JoinGroupResponseMember, MemberIdentity, MemberResponse, OffsetCommitRequest, SyncGroupRequest, SyncGroupResponse,
+    messages,
+};
+
+/// Methods write the rows of the members that they change. The caller writes the header's row.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Group {
+    pub(super) id: String,
+    pub(super) header: Header,
+    pub(super) members: BTreeMap<String, Member>,
+    pub(super) offsets: Offsets,
+}
+
+messages! {
+    pub(super) struct Header {
+        generation: i32,
+        phase: Phase,
+        protocol_type: String,
+        protocol: String,
+        leader: String,
+        /// The log time at which a group without members is removed. 0 while it has members.
+        expires_ms: u64,
+    }
+
+    pub(super) struct Member {
+        instance_id: Option<String>,
+        client_id: String,
+        client_host: String,
+        session_timeout_ms: i32,
+        rebalance_timeout_ms: i32,
+        /// In order of preference. Empty for a pending member: it has an id and has not joined with it yet.
+        protocols: Vec<JoinGroupRequestProtocol>,
+        assignment: Bytes,
+        /// The last generation that it asked to join.
+        joined: i32,
+        /// The last generation whose assignment it waited for.
+        synced: i32,
+    }
+}
+
+impl Member {
+    pub(super) fn is_pending(&self) -> bool {
+        self.protocols.is_empty()
+    }
+
+    fn metadata(&self, protocol: &str) -> Option<&Bytes> {
+        self.protocols.iter().find(|offered| offered.name == protocol).map(|offered| &offered.metadata)
+    }
+}
+
+impl Group {
+    pub(super) fn new(id: &str) -> Self {
+        Self { id: id.to_owned(), ..Self::default() }
+    }
+
+    pub(super) const fn stage(&self) -> (i32, Phase) {
+        (self.header.generation, self.header.phase)
+    }
+
+    /// Whether the group holds a request of the member. It cannot send heartbeats meanwhile.
+    pub(super) const fn is_waiting(&self, member: &Member) -> bool {
+        match self.header.phase {
+            Phase::PreparingRebalance => member.joined == self.next_generation(),
+            Phase::CompletingRebalance => member.synced == self.header.generation,
+            Phase::Empty | Phase::Stable => false,
+        }
+    }
+
+    /// A request without a member id gets one made from `unique`.
+    pub(super) fn join(&mut self, rows: &mut Rows, join: &Join, unique: u128) -> Result<Answer, ErrorCode> {
+        let request = &join.request;
+        let previous_id = self.admit(rows, request)?;
+        let is_new = request.member_id.is_empty();
+        let id = if is_new { member_id(&join.client_id, unique) } else { request.member_id.clone() };
+        let mut member = previous_id.as_ref().and_then(|id| self.remove(rows, id)).unwrap_or_default();
+        member.session_timeout_ms = request.session_timeout_ms;
+        if is_new && join.two_steps && request.group_instance_id.is_none() {
+            self.insert(rows, &id, member);
+            let error_code = ErrorCode::MEMBER_ID_REQUIRED;
+            return Ok(Answer::Joined(JoinGroupResponse { error_code, member_id: id, ..Default::default() }));
+        }
+
+        let leads = previous_id.as_ref() == Some(&self.header.leader);
+        let keeps_generation = request.protocol_type == self.header.protocol_type
+            && match self.header.phase {
+                // A static member has restarted (KIP-345). Its metadata differs, because it has lost its partitions.
+                Phase::Stable if is_new => {
+                    previous_id.is_some() && request.protocols.iter().any(|offer| offer.name == self.header.protocol)
+                }
+                // The group leader joins again to ask for a rebalance. Others have only missed the response.
+                Phase::Stable => !leads && member.protocols == request.protocols,
+                Phase::CompletingRebalance => !is_new && member.protocols == request.protocols,
+                Phase::Empty | Phase::PreparingRebalance => false,
+            };
+        update(&mut member, join);
+        member.joined = if keeps_generation { self.header.generation } else { self.next_generation() };
+        self.insert(rows, &id, member);
+        if keeps_generation {
+            // The response names the old id as leader, so that a restarted leader does not compute an assignment.
+            let response = self.joined(&id);
+            if leads {
+                self.header.leader = id;
+            }
+            return Ok(response);
+        }
+        self.header.protocol_type.clone_from(&request.protocol_type);
+        let wait = self.wait(&id, request.group_instance_id.clone(), Phase::PreparingRebalance);
+        self.rebalance();
+        Ok(self.outcome(&wait).unwrap_or(Answer::Wait(wait)))
+    }
+
+    pub(super) fn sync(&mut self, rows: &mut Rows, request: &SyncGroupRequest) -> Result<Answer, ErrorCode> {
+        self.check_member(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
+        if request.protocol_type.as_ref().is_some_and(|kind| *kind != self.header.protocol_type)
+            || request.protocol_name.as_ref().is_some_and(|name| *name != self.header.protocol)
+        {
+            return Err(ErrorCode::INCONSISTENT_GROUP_PROTOCOL);
+        }
+        if self.header.phase == Phase::CompletingRebalance {
+            if request.member_id == self.header.leader {
+                self.assign(rows, request)?;
+            } else if let Some(member) = self.members.get_mut(&request.member_id) {
+                member.synced = request.generation_id;
+                rows.put(&self.id, Key::Member(&request.member_id), member);
+            }
+        }
+        let wait = self.wait(&request.member_id, request.group_instance_id.clone(), Phase::CompletingRebalance);
+        Ok(self.outcome(&wait).unwrap_or(Answer::Wait(wait)))
+    }
+
+    pub(super) fn leave(&mut self, rows: &mut Rows, leaving: &[MemberIdentity]) -> Result<Answer, ErrorCode> {
+        if leaving.len() > MEMBERS_MAX {
+            return Err(ErrorCode::INVALID_REQUEST);
+        }
+        let (mut ids, mut results) = (Vec::new(), Vec::new());
+        for MemberIdentity { member_id, group_instance_id, .. } in leaving.iter().cloned() {
+            let instance_id = group_instance_id.as_deref();
+            // An administrator names a static member by its instance id alone.
+            let id = self.holder_of(instance_id).filter(|_| member_id.is_empty()).unwrap_or(&member_id);
+            let error_code = self.member(id, instance_id).map(|_| ids.push(id.clone())).into();
+            results.push(MemberResponse { member_id, group_instance_id, error_code });
+        }
+        self.evict(rows, &ids);
+        Ok(Answer::Left(results))
+    }
+
+    pub(super) fn expire(&mut self, rows: &mut Rows, expire: &Expire) {
+        if self.stage() == (expire.generation, expire.phase) {
+            // A member's request may have entered the log just before this operation.
+            let silent = |id: &&String| self.members.get(*id).is_some_and(|member| !self.is_waiting(member));
+            let ids: Vec<_> = expire.member_ids.iter().filter(silent).cloned().collect();
+            self.evict(rows, &ids);
+        }
+    }
+
+    /// Returns the response to a join or sync, unless it must wait longer.
+    pub(super) fn outcome(&self, wait: &Wait) -> Option<Answer> {
+        let member = match self.member(&wait.member_id, wait.instance_id.as_deref()) {
+            Ok(member) => member,
+            Err(code) => return Some(Answer::Code(code)),
+        };
+        match wait.stage {
+            stage if stage == self.stage() => None,
+            (_, Phase::PreparingRebalance) => Some(self.joined(&wait.member_id)),
+            (generation, _) if self.stage() == (generation, Phase::Stable) => Some(Answer::Synced(SyncGroupResponse {
+                protocol_type: Some(self.header.protocol_type.clone()),
+                protocol_name: Some(self.header.protocol.clone()),
+                assignment: member.assignment.clone(),
+                ..Default::default()
+            })),
+            _ => Some(Answer::Code(ErrorCode::REBALANCE_IN_PROGRESS)),
+        }
+    }
+
+    /// Accepts only a member that has joined and knows the current generation.
+    pub(super) fn check_member(&self, id: &str, instance_id: Option<&str>, generation: i32) -> Result<(), ErrorCode> {
+        match self.member(id, instance_id)? {
+            member if member.is_pending() => Err(ErrorCode::UNKNOWN_MEMBER_ID),
+            _ if generation != self.header.generation => Err(ErrorCode::ILLEGAL_GENERATION),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn check_commit(&self, request: &OffsetCommitRequest) -> Result<(), ErrorCode> {
+        // A consumer that assigns partitions by hand uses the group only to store offsets.
+        if request.generation_id < 0 && self.header.phase == Phase::Empty {
+            return Ok(());
+        }
+        self.check_member(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
+        // Commits are allowed while preparing: that is when members give up their partitions.
+        if self.header.phase == Phase::CompletingRebalance { Err(ErrorCode::REBALANCE_IN_PROGRESS) } else { Ok(()) }
+    }
+
+    pub(super) fn describe(&self) -> DescribedGroup {
+        let stable = self.header.phase == Phase::Stable;
+        let if_stable = |bytes: Option<&Bytes>| bytes.filter(|_| stable).cloned().unwrap_or_default();
+        let members = self.active().map(|(id, member)| DescribedGroupMember {
+            member_id: id.clone(),
+            group_instance_id: member.instance_id.clone(),
+            client_id: member.client_id.clone(),
+            client_host: member.client_host.clone(),
+            member_metadata: if_stable(member.metadata(&self.header.protocol)),
+            member_assignment: if_stable(Some(&member.assignment)),
+        });
+        DescribedGroup {
+            group_id: self.id.clone(),
+            group_state: format!("{:?}", self.header.phase),
+            protocol_type: self.header.protocol_type.clone(),
+            protocol_data: if stable { self.header.protocol.clone() } else { String::new() },
+            members: members.collect(),
+            ..Default::default()
+        }
+    }
+
+    /// Validates a join. Returns the id under which the group already knows the sender.
+    fn admit(&self, rows: &Rows, request: &JoinGroupRequest) -> Result<Option<String>, ErrorCode> {
+        if !SESSION_TIMEOUT_MS.contains(&request.session_timeout_ms) {
+            return Err(ErrorCode::INVALID_SESSION_TIMEOUT);
+        }
+        let instance_id = request.group_instance_id.as_deref();
+        let previous_id = match request.member_id.as_str() {
+            "" => self.holder_of(instance_id),
+            id => self.member(id, instance_id).map(|_| Some(&request.member_id))?,
+        };
+        let others = || self.active().filter(|(id, _)| Some(*id) != previous_id);
+        let is_common = |name| others().all(|(_, other)| other.metadata(name).is_some());
+        if request.protocol_type.is_empty()
+            || (others().next().is_some() && request.protocol_type != self.header.protocol_type)
+            || request.protocols.len() > PROTOCOLS_MAX
+            || !request.protocols.iter().any(|offer| is_common(&offer.name))
+        {
+            return Err(ErrorCode::INCONSISTENT_GROUP_PROTOCOL);
+        }
+        let size = |offers: &[JoinGroupRequestProtocol]| -> usize {
+            offers.iter().map(|offer| offer.name.len() + offer.metadata.len()).sum()
+        };
+        let fits = match previous_id.and_then(|id| self.members.get(id)) {
+            Some(member) => !rows.are_full() || size(&request.protocols) <= size(&member.protocols),
+            None => !rows.are_full() && self.members.len() < MEMBERS_MAX,
+        };
+        if fits { Ok(previous_id.cloned()) } else { Err(ErrorCode::GROUP_MAX_SIZE_REACHED) }
+    }
+
+    /// Starts or continues a rebalance, and forms the next generation if every member has joined.
+    fn rebalance(&mut self) {
+        self.header.phase = Phase::PreparingRebalance;
+        // Kafka also waits for pending members. Then one lost response stalls the group for a session timeout.
+        if !self.active().all(|(_, member)| self.is_waiting(member)) {
+            return;
+        }
+        let leader = self.members.get_key_value(&self.header.leader).or_else(|| self.active().next());
+        (self.header.phase, self.header.leader, self.header.protocol) = match leader {
+            Some((id, leader)) => (Phase::CompletingRebalance, id.clone(), self.choose_protocol(leader)),
+            None => Default::default(),
+        };
+        self.header.generation = self.next_generation();
+    }
+
+    /// Each member votes for its first choice among the protocols that all support. The leader's order breaks ties.
+    fn choose_protocol(&self, leader: &Member) -> String {
+        let mut common: Vec<_> = leader.protocols.iter().map(|offer| &offer.name).collect();
+        common.retain(|name| self.active().all(|(_, member)| member.metadata(name).is_some()));
+        let votes: Vec<_> = self
+            .active()
+            .filter_map(|(_, member)| member.protocols.iter().find(|offer| common.contains(&&offer.name)))
+            .collect();
+        let count = |name: &&String| votes.iter().filter(|vote| vote.name == **name).count();
+        common.into_iter().rev().max_by_key(count).cloned().unwrap_or_default()
+    }
+
+    fn assign(&mut self, rows: &mut Rows, request: &SyncGroupRequest) -> Result<(), ErrorCode> {
+        let shares: BTreeMap<_, _> =
+            request.assignments.iter().map(|share| (&share.member_id, share.assignment.as_ref())).collect();
+        let bytes_before: usize = self.members.values().map(|member| member.assignment.len()).sum();
+        if rows.are_full() && bytes_before < shares.values().map(|share| share.len()).sum() {
+            return Err(ErrorCode::COORDINATOR_NOT_AVAILABLE);
+        }
+        for (id, member) in &mut self.members {
+            member.assignment = Bytes::copy_from_slice(shares.get(id).copied().unwrap_or_default());
+            rows.put(&self.id, Key::Member(id), member);
+        }
+        self.header.phase = Phase::Stable;
+        Ok(())
+    }
+
+    fn evict(&mut self, rows: &mut Rows, ids: &[String]) {
+        let mut shrunk = false;
+        for id in ids {
+            shrunk |= self.remove(rows, id).is_some_and(|member| !member.is_pending());
+        }
+        if shrunk {
+            self.rebalance();
+        }
+    }
+
+    fn joined(&self, id: &str) -> Answer {
+        let Header { generation, protocol_type, protocol, leader, .. } = self.header.clone();
+        let members = self.members.iter().filter_map(|(id, member)| {
+            let metadata = member.metadata(&protocol)?.clone();
+            let group_instance_id = member.instance_id.clone();
+            Some(JoinGroupResponseMember { member_id: id.clone(), group_instance_id, metadata })
+        });
+        Answer::Joined(JoinGroupResponse {
+            members: if id == leader { members.collect() } else { Vec::new() },
+            generation_id: generation,
+            protocol_type: Some(protocol_type),
+            protocol_name: Some(protocol),
+            leader,
+            member_id: id.to_owned(),
+            ..Default::default()
+        })
+    }
+
+    fn wait(&self, member_id: &str, instance_id: Option<String>, phase: Phase) -> Wait {
+        let stage = (self.header.generation, phase);
+        Wait { group_id: self.id.clone(), member_id: member_id.to_owned(), instance_id, stage }
+    }
+
+    fn member(&self, id: &str, instance_id: Option<&str>) -> Result<&Member, ErrorCode> {
+        match self.members.get(id) {
+            Some(member) if instance_id.is_none() || member.instance_id.as_deref() == instance_id => Ok(member),
+            _ if self.holder_of(instance_id).is_some() => Err(ErrorCode::FENCED_INSTANCE_ID),
+            _ => Err(ErrorCode::UNKNOWN_MEMBER_ID),
+        }
+    }
+
+    fn holder_of(&self, instance_id: Option<&str>) -> Option<&String> {
+        let wanted = instance_id?;
+        self.members.iter().find(|(_, member)| member.instance_id.as_deref() == Some(wanted)).map(|(id, _)| id)
+    }
+
+    fn active(&self) -> impl Iterator<Item = (&String, &Member)> {
+        self.members.iter().filter(|(_, member)| !member.is_pending())
+    }
+
+    const fn next_generation(&self) -> i32 {
+        self.header.generation % i32::MAX + 1
+    }
+
+    fn insert(&mut self, rows: &mut Rows, id: &str, member: Member) {
+        rows.put(&self.id, Key::Member(id), &member);
+        self.members.insert(id.to_owned(), member);
+    }
+
+    fn remove(&mut self, rows: &mut Rows, id: &str) -> Option<Member> {
+        rows.delete(&self.id, Key::Member(id));
+        self.members.remove(id)
+    }
+}
+
+fn update(member: &mut Member, join: &Join) {
+    let request = &join.request;
+    member.instance_id.clone_from(&request.group_instance_id);
+    member.client_id = shortened(&join.client_id).to_owned();
+    member.client_host.clone_from(&join.client_host);
+    // Version 0 has no rebalance timeout.
+    member.rebalance_timeout_ms =
+        if request.rebalance_timeout_ms < 0 { request.session_timeout_ms } else { request.rebalance_timeout_ms };
+    member.protocols.clone_from(&request.protocols);
+    for offer in &mut member.protocols {
+        // A slice would keep the whole buffer of the log entry alive.
+        offer.metadata = Bytes::copy_from_slice(&offer.metadata);
+    }
+}
+
+fn member_id(client_id: &str, unique: u128) -> String {
+    format!("{}-{unique:032x}", shortened(client_id))
+}
+
+fn shortened(client_id: &str) -> &str {
+    client_id.split_at(client_id.floor_char_boundary(255)).0
+}
+
+/// Kafka's defaults for `group.min.session.timeout.ms` and `group.max.session.timeout.ms`.
+const SESSION_TIMEOUT_MS: RangeInclusive<i32> = 6_000..=1_800_000;
+/// A join costs time in proportion to the members and their protocols.
+const MEMBERS_MAX: usize = 1_000;
+const PROTOCOLS_MAX: usize = 16;

@@ -1,0 +1,177 @@
+//! The replicated state of all consumer groups: creates groups, passes operations to them, and removes unused ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::classic::Group;
+use super::op::{Answer, Op, Query, Wait};
+use super::rows::{Key, Rows};
+use crate::wire::{DecodeError, DescribedGroup, ErrorCode, ListedGroup, from_stored};
+
+/// Holds the groups. Replicas that apply the same operations in the same order are equal.
+#[derive(Debug, Default, PartialEq)]
+pub struct Coordinator {
+    pub(super) groups: BTreeMap<String, Group>,
+    /// The groups without members, by the log time at which they are removed.
+    unused: BTreeSet<(u64, String)>,
+    pub(super) rows: Rows,
+}
+
+/// What an operation needs to know about its place in the log. It must be equal at all replicas.
+#[derive(Clone, Copy)]
+pub struct Entry<'a> {
+    /// The leader's clock, in ms since 1970.
+    pub stamp_ms: u64,
+    /// A number that no other entry has. Member ids are made from it.
+    pub unique: u128,
+    /// Tells whether a topic has a partition with this number.
+    pub partition_exists: &'a dyn Fn(&str, i32) -> bool,
+}
+
+impl Coordinator {
+    /// Applies a logged operation. Then call [`Waiters::wake`](super::Waiters::wake) and, at the leader,
+    /// [`Timers::applied`](super::Timers::applied).
+    pub fn apply(&mut self, entry: Entry<'_>, op: &Op) -> Answer {
+        let answer = match op {
+            Op::Delete(id) => self.delete(id).map(|()| DONE),
+            _ if !(1..=GROUP_ID_BYTES_MAX).contains(&op.group_id().len()) => Err(ErrorCode::INVALID_GROUP_ID),
+            Op::Join(join) => self.change(entry, op, |group, rows| group.join(rows, join, entry.unique)),
+            Op::Sync(request) => self.change(entry, op, |group, rows| group.sync(rows, request)),
+            Op::Leave(request) => self.change(entry, op, |group, rows| group.leave(rows, &request.members)),
+            Op::Commit(request) => self.change(entry, op, |group, rows| {
+                group.check_commit(request)?;
+                Ok(Answer::Committed(group.offsets.commit(rows, request, entry.partition_exists)))
+            }),
+            Op::Expire(expire) => self.change(entry, op, |group, rows| {
+                group.expire(rows, expire);
+                Ok(DONE)
+            }),
+        };
+        // An operation creates at most one group, so removing one keeps up, and retention needs no timer.
+        if let Some((_, id)) = self.unused.first().filter(|(expires_ms, _)| *expires_ms <= entry.stamp_ms).cloned() {
+            self.remove(&id);
+        }
+        answer.unwrap_or_else(Answer::Code)
+    }
+
+    /// Removes all offsets for a deleted topic, so that a new topic of that name is read from its start.
+    pub fn topic_deleted(&mut self, topic: &str) {
+        for (id, group) in &mut self.groups {
+            group.offsets.remove_topic(&mut self.rows, id, topic);
+        }
+    }
+
+    /// Answers a query. If the answer is [`Answer::Wait`], pass it to [`Waiters::hold`](super::Waiters::hold).
+    pub fn read(&self, query: Query) -> Answer {
+        match query {
+            Query::Offsets(request) => {
+                let unknown = Group::default();
+                let group = self.groups.get(&request.group_id).unwrap_or(&unknown);
+                Answer::Offsets(group.offsets.fetch(request.topics.as_deref()))
+            }
+            Query::List => {
+                let listed = self.groups.values().map(|group| ListedGroup {
+                    group_id: group.id.clone(),
+                    protocol_type: group.header.protocol_type.clone(),
+                    group_state: format!("{:?}", group.header.phase),
+                });
+                Answer::Listed(listed.collect())
+            }
+            Query::Describe(group_id) => Answer::Described(match self.groups.get(&group_id) {
+                Some(group) => group.describe(),
+                None => DescribedGroup { group_id, group_state: "Dead".into(), ..Default::default() },
+            }),
+            Query::Wait(wait) => self.outcome(&wait).unwrap_or(Answer::Wait(wait)),
+        }
+    }
+
+    /// Returns the rows that changed since the last call. `None` deletes a row.
+    pub fn take_rows(&mut self) -> impl Iterator<Item = (Bytes, Option<Bytes>)> + use<> {
+        std::mem::take(&mut self.rows.changed).into_iter()
+    }
+
+    /// Adds a stored row to a new coordinator. Rows may come in any order.
+    ///
+    /// # Errors
+    /// If the row is damaged or was written by a newer version.
+    pub fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
+        self.rows.count(Bytes::copy_from_slice(key), value);
+        let ((id, key), value) = (Key::decode(key)?, Bytes::copy_from_slice(value));
+        let group = self.groups.entry(id.to_owned()).or_insert_with(|| Group::new(id));
+        match key {
+            Key::Header => {
+                group.header = from_stored(value)?;
+                if group.header.expires_ms != 0 {
+                    self.unused.insert((group.header.expires_ms, id.to_owned()));
+                }
+            }
+            Key::Member(id) => drop(group.members.insert(id.to_owned(), from_stored(value)?)),
+            Key::Offset(topic, partition) => group.offsets.insert(topic, partition, from_stored(value)?),
+        }
+        Ok(())
+    }
+
+    /// Returns a checksum of the whole state, which is 0 without groups.
+    pub const fn digest(&self) -> u64 {
+        self.rows.digest
+    }
+
+    pub(super) fn outcome(&self, wait: &Wait) -> Option<Answer> {
+        let gone = Some(Answer::Code(ErrorCode::UNKNOWN_MEMBER_ID));
+        self.groups.get(&wait.group_id).map_or(gone, |group| group.outcome(wait))
+    }
+
+    /// Runs `change` on the operation's group. A missing group is created only if that leaves something in it.
+    fn change(
+        &mut self,
+        entry: Entry<'_>,
+        op: &Op,
+        change: impl FnOnce(&mut Group, &mut Rows) -> Result<Answer, ErrorCode>,
+    ) -> Result<Answer, ErrorCode> {
+        let id = op.group_id();
+        let is_new = !self.groups.contains_key(id);
+        let group = self.groups.entry(id.to_owned()).or_insert_with(|| Group::new(id));
+        let before = group.header.clone();
+        let answer = change(group, &mut self.rows);
+        if is_new && group.members.is_empty() && group.offsets.is_empty() {
+            self.groups.remove(id);
+            return answer;
+        }
+        let answer = answer?;
+        self.unused.remove(&(before.expires_ms, id.to_owned()));
+        group.header.expires_ms = 0;
+        if group.members.is_empty() {
+            let retention_ms = if group.offsets.is_empty() { EMPTY_RETENTION_MS } else { OFFSETS_RETENTION_MS };
+            group.header.expires_ms = entry.stamp_ms.saturating_add(retention_ms);
+            self.unused.insert((group.header.expires_ms, id.to_owned()));
+        }
+        if is_new || group.header != before {
+            self.rows.put(id, Key::Header, &group.header);
+        }
+        Ok(answer)
+    }
+
+    fn delete(&mut self, id: &str) -> Result<(), ErrorCode> {
+        if !self.groups.get(id).ok_or(ErrorCode::GROUP_ID_NOT_FOUND)?.members.is_empty() {
+            return Err(ErrorCode::NON_EMPTY_GROUP);
+        }
+        self.remove(id);
+        Ok(())
+    }
+
+    fn remove(&mut self, id: &str) {
+        let Some(mut group) = self.groups.remove(id) else { return };
+        group.offsets.clear(&mut self.rows, id);
+        self.rows.delete(id, Key::Header);
+        self.unused.remove(&(group.header.expires_ms, group.id));
+    }
+}
+
+const DONE: Answer = Answer::Code(ErrorCode::NONE);
+/// The id is part of the key of each of the group's rows.
+const GROUP_ID_BYTES_MAX: usize = 1024;
+/// Kafka's default for `offsets.retention.minutes`.
+pub(super) const OFFSETS_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
+/// Kafka removes a group without members and offsets at its next cleanup, which runs this often.
+const EMPTY_RETENTION_MS: u64 = 600_000;

@@ -1,0 +1,32 @@
+//! Coordinates consumer groups with Kafka's classic protocol, and stores their committed offsets.
+//!
+//! Unlike in Kafka, every step of a rebalance is a log entry. Any replica can therefore hold a client's JoinGroup or
+//! SyncGroup, and a rebalance continues through a change of leader. There are three parts:
+//!
+//! | part            | lives at      | holds                                                  |
+//! |-----------------|---------------|--------------------------------------------------------|
+//! | [`Coordinator`] | every replica | generations, members, assignments and offsets          |
+//! | [`Waiters`]     | every replica | its own clients' requests that wait for other members  |
+//! | [`Timers`]      | the leader    | session and rebalance timeouts, restarted in each term |
+//!
+//! 1. The coordinator's state depends only on the [`Op`]s and their [`Entry`]s. Its rows are the whole state.
+//! 2. A generation has one set of members, one group leader and one assignment.
+//! 3. While a group has members, only members of its current generation commit offsets.
+//! 4. A member expires only after one leader has not heard from it for a whole timeout.
+//!
+//! Member metadata and assignments are opaque: the clients choose and run the assignor.
+
+mod classic;
+mod coordinator;
+mod offsets;
+mod op;
+mod rows;
+#[cfg(test)]
+mod tests;
+mod timers;
+mod waiters;
+
+pub use coordinator::{Coordinator, Entry};
+pub use op::{Answer, Expire, Join, Op, Phase, Query, Wait};
+pub use timers::Timers;
+pub use waiters::Waiters;

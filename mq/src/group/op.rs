@@ -1,0 +1,173 @@
+//! What the coordinator is asked and what it answers.
+
+use bytes::Bytes;
+
+use crate::wire::{
+    DecodeError, DescribedGroup, ErrorCode, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListedGroup,
+    MemberResponse, OffsetCommitRequest, OffsetCommitResponseTopic, OffsetFetchRequest, OffsetFetchResponseTopic,
+    Reader, SyncGroupRequest, SyncGroupResponse, Wire, Writer, from_stored, messages, to_stored,
+};
+
+/// A change of one group. It goes through the log.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Op {
+    /// Answered with [`Answer::Joined`] or [`Answer::Wait`].
+    Join(Join),
+    /// Answered with [`Answer::Synced`] or [`Answer::Wait`].
+    Sync(SyncGroupRequest),
+    /// Removes the request's `members`. Its `member_id`, which old versions use instead, is not logged.
+    Leave(LeaveGroupRequest),
+    /// Stores offsets.
+    Commit(OffsetCommitRequest),
+    /// Removes a group without members, and its offsets.
+    Delete(String),
+    /// Proposed by [`Timers`](super::Timers).
+    Expire(Expire),
+}
+
+messages! {
+    /// A JoinGroup request and what the broker knows about its sender.
+    pub struct Join {
+        request: JoinGroupRequest,
+        client_id: String,
+        client_host: String,
+        /// From version 4 on, a new member first gets an id and then joins with it (KIP-394).
+        two_steps: bool,
+    }
+
+    /// Removes members that have timed out, unless the group has since moved to another generation or phase.
+    pub struct Expire {
+        group_id: String,
+        generation: i32,
+        phase: Phase,
+        member_ids: Vec<String>,
+    }
+}
+
+/// A question that any replica answers from its own state.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Query {
+    /// Committed offsets. Partitions without one get -1.
+    Offsets(OffsetFetchRequest),
+    /// All groups.
+    List,
+    /// The members of one group.
+    Describe(String),
+    /// The outcome of a join or sync.
+    Wait(Wait),
+}
+
+/// A join or sync that is recorded and waits for other members. Valid at any replica that has applied it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Wait {
+    pub(super) group_id: String,
+    pub(super) member_id: String,
+    pub(super) instance_id: Option<String>,
+    /// It waits until the group leaves this generation and phase.
+    pub(super) stage: (i32, Phase),
+}
+
+/// The result of an [`Op`] or a [`Query`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum Answer {
+    /// The whole request failed, or it has no result but this code.
+    Code(ErrorCode),
+    /// Continue with [`Query::Wait`].
+    Wait(Wait),
+    /// The member's generation, or the id to join with.
+    Joined(JoinGroupResponse),
+    /// The member's assignment.
+    Synced(SyncGroupResponse),
+    /// One result for each member in the request.
+    Left(Vec<MemberResponse>),
+    /// One result for each partition in the request.
+    Committed(Vec<OffsetCommitResponseTopic>),
+    /// For [`Query::Offsets`].
+    Offsets(Vec<OffsetFetchResponseTopic>),
+    /// Sorted by id.
+    Listed(Vec<ListedGroup>),
+    /// An unknown group has the state `Dead`.
+    Described(DescribedGroup),
+}
+
+/// The state of a group. Clients see the names of the variants, which are Kafka's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Phase {
+    /// The group has no members, but may have offsets.
+    #[default]
+    Empty = 0,
+    /// It waits for every member's JoinGroup.
+    PreparingRebalance = 1,
+    /// It waits for the group leader's assignment.
+    CompletingRebalance = 2,
+    /// Every member has an assignment.
+    Stable = 3,
+}
+
+impl Op {
+    /// Returns the group that the operation changes.
+    pub fn group_id(&self) -> &str {
+        match self {
+            Self::Join(Join { request: JoinGroupRequest { group_id, .. }, .. })
+            | Self::Sync(SyncGroupRequest { group_id, .. })
+            | Self::Leave(LeaveGroupRequest { group_id, .. })
+            | Self::Commit(OffsetCommitRequest { group_id, .. })
+            | Self::Delete(group_id)
+            | Self::Expire(Expire { group_id, .. }) => group_id,
+        }
+    }
+
+    /// Encodes the operation for the log.
+    pub fn to_bytes(&self) -> Bytes {
+        to_stored(self)
+    }
+
+    /// Reverses [`Op::to_bytes`].
+    ///
+    /// # Errors
+    /// If the bytes are damaged or were written by a newer version.
+    pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
+        from_stored(bytes)
+    }
+}
+
+impl Wire for Op {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match reader.read::<i8>()? {
+            1 => Self::Join(reader.read()?),
+            2 => Self::Sync(reader.read()?),
+            3 => Self::Leave(reader.read()?),
+            4 => Self::Commit(reader.read()?),
+            5 => Self::Delete(reader.read()?),
+            6 => Self::Expire(reader.read()?),
+            _ => return Err(DecodeError::Malformed("unknown group operation")),
+        })
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        fn put(writer: &mut Writer, kind: i8, body: &impl Wire) {
+            kind.encode(writer);
+            body.encode(writer);
+        }
+        match self {
+            Self::Join(body) => put(writer, 1, body),
+            Self::Sync(body) => put(writer, 2, body),
+            Self::Leave(body) => put(writer, 3, body),
+            Self::Commit(body) => put(writer, 4, body),
+            Self::Delete(body) => put(writer, 5, body),
+            Self::Expire(body) => put(writer, 6, body),
+        }
+    }
+}
+
+impl Wire for Phase {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let number: i8 = reader.read()?;
+        let all = [Self::Empty, Self::PreparingRebalance, Self::CompletingRebalance, Self::Stable];
+        all.into_iter().find(|phase| *phase as i8 == number).ok_or(DecodeError::Malformed("unknown group phase"))
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        (*self as i8).encode(writer);
+    }
+}

@@ -1,0 +1,235 @@
+//! The rules of the classic protocol, one per test. `seeded.rs` combines them under faults.
+
+mod seeded;
+
+use triune_transport::Nanos;
+
+use super::*;
+use crate::wire::*;
+
+/// One replica that leads, with a log that commits at once.
+struct Broker {
+    now: Nanos,
+    index: u128,
+    coordinator: Coordinator,
+    timers: Timers,
+}
+
+impl Broker {
+    fn new() -> Self {
+        let coordinator = Coordinator::default();
+        Self { now: Nanos::ZERO, index: 0, timers: Timers::new(Nanos::ZERO, &coordinator), coordinator }
+    }
+
+    /// Returns a broker whose group is stable in generation 1, and the id of its only member.
+    fn with_member(join: Join) -> (Self, String) {
+        let mut broker = Self::new();
+        let id = joined(broker.apply(Op::Join(join))).member_id;
+        broker.apply(sync(&id, 1, &[(&id, 7)]));
+        (broker, id)
+    }
+
+    fn apply(&mut self, op: Op) -> Answer {
+        self.index += 1;
+        let op = Op::from_bytes(op.to_bytes()).unwrap();
+        let partition_exists = &|topic: &str, partition| topic == "t" && partition < 8;
+        let entry = Entry { stamp_ms: self.now.as_millis(), unique: self.index, partition_exists };
+        let answer = self.coordinator.apply(entry, &op);
+        self.timers.applied(self.now, &self.coordinator, &op);
+        answer
+    }
+
+    fn heartbeat(&mut self, id: &str, generation_id: i32) -> ErrorCode {
+        let request =
+            HeartbeatRequest { group_id: "g".into(), generation_id, member_id: id.into(), group_instance_id: None };
+        self.timers.heartbeat(self.now, &self.coordinator, &request)
+    }
+
+    fn proposals_after(&mut self, ms: u64) -> Vec<Op> {
+        self.now = self.now.after(Nanos::from_millis(ms));
+        let mut ops = Vec::new();
+        self.timers.tick(self.now, &self.coordinator, |op| ops.push(op));
+        ops
+    }
+
+    fn pass(&mut self, ms: u64) {
+        self.proposals_after(ms).into_iter().for_each(|op| drop(self.apply(op)));
+    }
+
+    fn resume(&self, answer: Answer) -> Answer {
+        let Answer::Wait(wait) = answer else { panic!("{answer:?} does not wait") };
+        self.coordinator.read(Query::Wait(wait))
+    }
+
+    fn commit(&mut self, id: &str, generation_id: i32, partition_index: i32, committed_offset: i64) -> ErrorCode {
+        let partitions = vec![OffsetCommitRequestPartition { partition_index, committed_offset, ..Default::default() }];
+        let topics = vec![OffsetCommitRequestTopic { name: "t".into(), partitions }];
+        let (group_id, member_id) = ("g".into(), id.into());
+        let request = OffsetCommitRequest { group_id, generation_id, member_id, topics, ..Default::default() };
+        match self.apply(Op::Commit(request)) {
+            Answer::Committed(topics) => topics[0].partitions[0].error_code,
+            Answer::Code(code) => code,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn offset(&self, partition: i32) -> i64 {
+        let topics = Some(vec![OffsetFetchRequestTopic { name: "t".into(), partition_indexes: vec![partition] }]);
+        let query = Query::Offsets(OffsetFetchRequest { group_id: "g".into(), topics, require_stable: false });
+        let Answer::Offsets(topics) = self.coordinator.read(query) else { panic!("no offsets") };
+        topics[0].partitions[0].committed_offset
+    }
+
+    fn stage(&self) -> (i32, Phase) {
+        self.coordinator.groups["g"].stage()
+    }
+}
+
+const SESSION_MS: u64 = 6_000;
+const REBALANCE_MS: u64 = 20_000;
+
+fn offering(id: &str, protocols: &[&str]) -> Join {
+    let offer = |name: &&str| JoinGroupRequestProtocol { name: (*name).into(), metadata: "topics".into() };
+    let request = JoinGroupRequest {
+        group_id: "g".into(),
+        session_timeout_ms: SESSION_MS as i32,
+        rebalance_timeout_ms: REBALANCE_MS as i32,
+        member_id: id.into(),
+        protocol_type: "consumer".into(),
+        protocols: protocols.iter().map(offer).collect(),
+        ..Default::default()
+    };
+    Join { request, ..Default::default() }
+}
+
+fn join(id: &str) -> Join {
+    offering(id, &["range"])
+}
+
+/// An assignment is a bit mask of eight partitions.
+fn sync(id: &str, generation_id: i32, shares: &[(&str, u8)]) -> Op {
+    let share =
+        |&(id, mask): &(&str, u8)| SyncGroupRequestAssignment { member_id: id.into(), assignment: vec![mask].into() };
+    let (group_id, member_id, assignments) = ("g".into(), id.into(), shares.iter().map(share).collect());
+    Op::Sync(SyncGroupRequest { group_id, generation_id, member_id, assignments, ..Default::default() })
+}
+
+fn leave(id: &str) -> Op {
+    let members = vec![MemberIdentity { member_id: id.into(), ..Default::default() }];
+    Op::Leave(LeaveGroupRequest { group_id: "g".into(), members, ..Default::default() })
+}
+
+#[track_caller]
+fn joined(answer: Answer) -> JoinGroupResponse {
+    let Answer::Joined(response) = answer else { panic!("{answer:?} is not a JoinGroup response") };
+    response
+}
+
+#[test]
+fn a_member_that_never_uses_its_id_causes_no_rebalance() {
+    let (mut broker, first) = Broker::with_member(join(""));
+    let pending = joined(broker.apply(Op::Join(Join { two_steps: true, ..join("") })));
+    assert_eq!(pending.error_code, ErrorCode::MEMBER_ID_REQUIRED);
+    for _ in 0..3 {
+        broker.pass(SESSION_MS / 2);
+        assert_eq!(broker.heartbeat(&first, 1), ErrorCode::NONE);
+    }
+    assert_eq!(broker.apply(Op::Join(join(&pending.member_id))), Answer::Code(ErrorCode::UNKNOWN_MEMBER_ID));
+}
+
+#[test]
+fn a_new_leader_restarts_sessions_in_full() {
+    let (mut broker, _) = Broker::with_member(join(""));
+    broker.pass(SESSION_MS - 1);
+    broker.timers = Timers::new(broker.now, &broker.coordinator);
+    broker.pass(SESSION_MS - 1);
+    assert_eq!(broker.stage(), (1, Phase::Stable));
+    broker.pass(1);
+    assert_eq!((broker.stage(), broker.timers.next_tick()), ((2, Phase::Empty), None));
+}
+
+#[test]
+fn a_rebalance_drops_a_member_that_only_heartbeats_and_keeps_one_that_waits() {
+    let (mut broker, stuck) = Broker::with_member(join(""));
+    let waiting = broker.apply(Op::Join(join("")));
+    for _ in 0..10 {
+        assert_eq!(broker.heartbeat(&stuck, 1), ErrorCode::REBALANCE_IN_PROGRESS);
+        broker.pass(REBALANCE_MS / 10);
+    }
+    broker.pass(SESSION_MS - 1);
+    let response = joined(broker.resume(waiting));
+    assert_eq!((response.generation_id, response.members.len()), (2, 1));
+    assert_eq!(broker.heartbeat(&stuck, 1), ErrorCode::UNKNOWN_MEMBER_ID);
+}
+
+#[test]
+fn an_expiry_that_a_join_overtakes_has_no_effect() {
+    let (mut broker, id) = Broker::with_member(join(""));
+    let expire = broker.proposals_after(SESSION_MS).remove(0);
+    broker.apply(Op::Join(join(&id)));
+    broker.apply(expire);
+    assert_eq!(broker.heartbeat(&id, 2), ErrorCode::NONE);
+}
+
+#[test]
+fn the_majority_chooses_among_the_common_protocols() {
+    let (mut broker, id) = Broker::with_member(offering("", &["a", "b"]));
+    let refused = broker.apply(Op::Join(offering("", &["c"])));
+    assert_eq!(refused, Answer::Code(ErrorCode::INCONSISTENT_GROUP_PROTOCOL));
+    broker.apply(Op::Join(offering("", &["c", "b", "a"])));
+    broker.apply(Op::Join(offering("", &["c", "b", "a"])));
+    assert_eq!(joined(broker.apply(Op::Join(offering(&id, &["a", "b"])))).protocol_name.unwrap(), "b");
+}
+
+#[test]
+fn a_restarted_static_member_keeps_its_assignment_and_fences_its_predecessor() {
+    let as_instance = |id: &str| {
+        let mut join = join(id);
+        join.request.group_instance_id = Some("host-1".into());
+        join
+    };
+    let (mut broker, old) = Broker::with_member(as_instance(""));
+    let new = joined(broker.apply(Op::Join(as_instance("")))).member_id;
+    assert!(matches!(broker.apply(sync(&new, 1, &[])), Answer::Synced(response) if response.assignment == [7][..]));
+    assert_eq!(broker.apply(Op::Join(as_instance(&old))), Answer::Code(ErrorCode::FENCED_INSTANCE_ID));
+}
+
+#[test]
+fn only_the_current_generation_commits() {
+    let (mut broker, id) = Broker::with_member(join(""));
+    assert_eq!(broker.commit("", -1, 0, 1), ErrorCode::UNKNOWN_MEMBER_ID);
+    assert_eq!(broker.commit(&id, 1, 8, 2), ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
+    broker.apply(Op::Join(join("")));
+    assert_eq!(broker.commit(&id, 1, 0, 3), ErrorCode::NONE);
+    broker.apply(Op::Join(join(&id)));
+    assert_eq!(broker.commit(&id, 1, 0, 4), ErrorCode::ILLEGAL_GENERATION);
+    assert_eq!(broker.commit(&id, 2, 0, 5), ErrorCode::REBALANCE_IN_PROGRESS);
+    assert_eq!(broker.offset(0), 3);
+    broker.coordinator.topic_deleted("t");
+    assert_eq!(broker.offset(0), -1);
+}
+
+#[test]
+fn an_unused_group_leaves_nothing_behind_after_the_retention() {
+    let (mut broker, id) = Broker::with_member(join(""));
+    broker.commit(&id, 1, 0, 3);
+    assert_eq!(broker.apply(Op::Delete("g".into())), Answer::Code(ErrorCode::NON_EMPTY_GROUP));
+    broker.apply(leave(&id));
+    for (ms, offset) in [(coordinator::OFFSETS_RETENTION_MS - 1, 3), (1, -1)] {
+        broker.pass(ms);
+        broker.apply(Op::Delete("other".into()));
+        assert_eq!(broker.offset(0), offset);
+    }
+    assert!(broker.coordinator.take_rows().all(|(_, value)| value.is_none()));
+    assert_eq!(broker.coordinator, Coordinator::default());
+}
+
+#[test]
+fn a_full_coordinator_refuses_growth_and_serves_running_consumers() {
+    let (mut broker, id) = Broker::with_member(join(""));
+    broker.commit(&id, 1, 0, 3);
+    broker.coordinator.rows.bytes += rows::BYTES_MAX;
+    assert_eq!(broker.apply(Op::Join(join(""))), Answer::Code(ErrorCode::GROUP_MAX_SIZE_REACHED));
+    assert_eq!(broker.commit(&id, 1, 1, 4), ErrorCode::INVALID_COMMIT_OFFSET_SIZE);
+    assert_eq!(broker.commit(&id, 1, 0, 4), ErrorCode::NONE);
+}

@@ -1,0 +1,146 @@
+//! Session and rebalance timeouts. Only the leader keeps them, so heartbeats never reach the log.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_transport::Nanos;
+
+use super::classic::Group;
+use super::coordinator::Coordinator;
+use super::op::{Expire, Op, Phase};
+use crate::wire::{ErrorCode, HeartbeatRequest};
+
+/// Decides when members have timed out. Create it when a term begins and drop it when the term ends.
+#[derive(Debug)]
+pub struct Timers {
+    clocks: BTreeMap<String, Clock>,
+    /// When to look at each group next. Heartbeats do not move these times, so they may be early.
+    checks: BTreeSet<(Nanos, String)>,
+}
+
+#[derive(Debug, Default)]
+struct Clock {
+    stage: (i32, Phase),
+    stage_began: Nanos,
+    heard: BTreeMap<String, Nanos>,
+    check_at: Nanos,
+}
+
+impl Timers {
+    /// Starts all timeouts in full, because the previous leader may just have heard from every member.
+    pub fn new(now: Nanos, coordinator: &Coordinator) -> Self {
+        let mut timers = Self { clocks: BTreeMap::new(), checks: BTreeSet::new() };
+        coordinator.groups.values().for_each(|group| timers.follow(now, group));
+        timers
+    }
+
+    /// Restarts the member's session and returns the code for the response.
+    pub fn heartbeat(&mut self, now: Nanos, coordinator: &Coordinator, request: &HeartbeatRequest) -> ErrorCode {
+        let HeartbeatRequest { group_id, generation_id, member_id, group_instance_id } = request;
+        let Some(group) = coordinator.groups.get(group_id) else { return ErrorCode::UNKNOWN_MEMBER_ID };
+        if let Err(code) = group.check_member(member_id, group_instance_id.as_deref(), *generation_id) {
+            return code;
+        }
+        self.hear(now, group_id, member_id);
+        if group.header.phase == Phase::PreparingRebalance { ErrorCode::REBALANCE_IN_PROGRESS } else { ErrorCode::NONE }
+    }
+
+    /// Follows an operation that the coordinator has applied. A member's request counts as a heartbeat.
+    pub fn applied(&mut self, now: Nanos, coordinator: &Coordinator, op: &Op) {
+        match op {
+            Op::Commit(request) => return self.hear(now, op.group_id(), &request.member_id),
+            Op::Join(join) => self.hear(now, op.group_id(), &join.request.member_id),
+            Op::Sync(request) => self.hear(now, op.group_id(), &request.member_id),
+            Op::Leave(_) | Op::Delete(_) | Op::Expire(_) => {}
+        }
+        if let Some(group) = coordinator.groups.get(op.group_id()) {
+            self.follow(now, group);
+        }
+    }
+
+    /// Extends all timeouts by a time during which the leader could not serve requests.
+    pub fn extend(&mut self, now: Nanos, span: Nanos) {
+        for clock in self.clocks.values_mut() {
+            for time in clock.heard.values_mut().chain([&mut clock.stage_began]) {
+                *time = time.after(span).min(now);
+            }
+        }
+    }
+
+    /// Returns when [`Timers::tick`] must run next.
+    pub fn next_tick(&self) -> Option<Nanos> {
+        self.checks.first().map(|(time, _)| *time)
+    }
+
+    /// Passes the operations that remove timed-out members to `propose`. They must be logged in this term or not at
+    /// all. One that is lost is proposed again.
+    pub fn tick(&mut self, now: Nanos, coordinator: &Coordinator, mut propose: impl FnMut(Op)) {
+        let due: Vec<_> = self.checks.iter().take_while(|(time, _)| *time <= now).take(CHECKS_MAX).cloned().collect();
+        for check in due {
+            self.checks.remove(&check);
+            let (_, id) = check;
+            let (Some(group), Some(clock)) = (coordinator.groups.get(&id), self.clocks.get_mut(&id)) else { continue };
+            let late = clock.deadlines(group).filter(|(deadline, _)| *deadline <= now);
+            let member_ids: Vec<_> = late.map(|(_, id)| id.clone()).collect();
+            if member_ids.is_empty() {
+                clock.check_at = clock.first_deadline(group);
+            } else {
+                let (generation, phase) = group.stage();
+                propose(Op::Expire(Expire { group_id: id.clone(), generation, phase, member_ids }));
+                clock.check_at = now.after(PROPOSE_AGAIN_AFTER);
+            }
+            self.checks.insert((clock.check_at, id));
+        }
+    }
+
+    fn hear(&mut self, now: Nanos, group_id: &str, member_id: &str) {
+        if let Some(heard) = self.clocks.get_mut(group_id).and_then(|clock| clock.heard.get_mut(member_id)) {
+            *heard = now;
+        }
+    }
+
+    /// Brings the group's clock in line with its members and its stage.
+    fn follow(&mut self, now: Nanos, group: &Group) {
+        let mut clock = self.clocks.remove(&group.id).unwrap_or_default();
+        self.checks.remove(&(clock.check_at, group.id.clone()));
+        if group.members.is_empty() {
+            return;
+        }
+        if clock.stage != group.stage() {
+            (clock.stage, clock.stage_began) = (group.stage(), now);
+        }
+        // A waiting member has no session. It gets a full one when its request is answered.
+        clock.heard.retain(|id, _| group.members.get(id).is_some_and(|member| !group.is_waiting(member)));
+        for (id, member) in &group.members {
+            if !group.is_waiting(member) && !clock.heard.contains_key(id) {
+                clock.heard.insert(id.clone(), now);
+            }
+        }
+        clock.check_at = clock.first_deadline(group);
+        self.checks.insert((clock.check_at, group.id.clone()));
+        self.clocks.insert(group.id.clone(), clock);
+    }
+}
+
+impl Clock {
+    /// When each member times out: at the end of its session, or when a rebalance stops waiting for it.
+    fn deadlines<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = (Nanos, &'a String)> {
+        let span = |ms: i32| Nanos::from_millis(ms.unsigned_abs().into());
+        let longest_ms = group.members.values().map(|member| member.rebalance_timeout_ms).max().unwrap_or(0);
+        let stage_ends = match group.header.phase {
+            Phase::PreparingRebalance | Phase::CompletingRebalance => self.stage_began.after(span(longest_ms)),
+            Phase::Empty | Phase::Stable => Nanos::MAX,
+        };
+        group.members.iter().filter_map(move |(id, member)| {
+            let session_ends = self.heard.get(id)?.after(span(member.session_timeout_ms));
+            Some((if member.is_pending() { session_ends } else { session_ends.min(stage_ends) }, id))
+        })
+    }
+
+    fn first_deadline(&self, group: &Group) -> Nanos {
+        self.deadlines(group).map(|(deadline, _)| deadline).min().unwrap_or(Nanos::MAX)
+    }
+}
+
+const PROPOSE_AGAIN_AFTER: Nanos = Nanos::from_secs(1);
+/// Groups per tick. After an election, all groups are due at the same time.
+const CHECKS_MAX: usize = 128;

@@ -1,0 +1,181 @@
+//! The table of APIs and their versions, and the headers of requests and responses.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use super::cluster::*;
+use super::codec::{DecodeError, Reader, Wire, Writer};
+use super::groups::*;
+use super::records::*;
+
+/// Ties the body of a request to its API.
+pub trait Api: Wire {
+    /// Goes into the request's header.
+    const KEY: ApiKey;
+    /// What the broker answers.
+    type Response: Wire;
+}
+
+macro_rules! apis {
+    ($($key:literal $name:ident $versions:expr, $flexible:literal, $request:ty => $response:ty;)*) => {
+        /// A supported API. The discriminant is its number on the wire.
+        #[allow(missing_docs, reason = "Kafka's protocol guide describes the APIs")]
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum ApiKey {
+            $($name = $key,)*
+        }
+
+        impl ApiKey {
+            /// In ascending order.
+            pub const ALL: &[Self] = &[$(Self::$name,)*];
+
+            /// Returns the versions that this codec reads and writes.
+            pub const fn versions(self) -> RangeInclusive<i16> {
+                match self {
+                    $(Self::$name => $versions,)*
+                }
+            }
+
+            const fn is_flexible(self, version: i16) -> bool {
+                match self {
+                    $(Self::$name => version >= $flexible,)*
+                }
+            }
+        }
+
+        /// The body of any supported request.
+        #[allow(missing_docs, reason = "Kafka's protocol guide describes the APIs")]
+        #[derive(Clone, Debug, PartialEq)]
+        pub enum Request {
+            $($name($request),)*
+        }
+
+        impl Request {
+            /// Appends the request as a frame, like [`Writer::request`].
+            pub fn encode(&self, version: i16, correlation_id: i32, client_id: &str, writer: &mut Writer) {
+                match self {
+                    $(Self::$name(body) => writer.request(version, correlation_id, client_id, body),)*
+                }
+            }
+
+            fn decode_body(key: ApiKey, reader: &mut Reader) -> Result<Self, DecodeError> {
+                match key {
+                    $(ApiKey::$name => Ok(Self::$name(reader.read()?)),)*
+                }
+            }
+        }
+
+        $(impl Api for $request {
+            const KEY: ApiKey = ApiKey::$name;
+            type Response = $response;
+        })*
+    };
+}
+
+// Key, name, versions, first flexible version, messages.
+apis! {
+     0 Produce         3..=11,  9, ProduceRequest => ProduceResponse;
+     1 Fetch           4..=12, 12, FetchRequest => FetchResponse;
+     2 ListOffsets     1..=7,   6, ListOffsetsRequest => ListOffsetsResponse;
+     3 Metadata        0..=13,  9, MetadataRequest => MetadataResponse;
+     8 OffsetCommit    2..=8,   8, OffsetCommitRequest => OffsetCommitResponse;
+     9 OffsetFetch     1..=7,   6, OffsetFetchRequest => OffsetFetchResponse;
+    10 FindCoordinator 0..=4,   3, FindCoordinatorRequest => FindCoordinatorResponse;
+    11 JoinGroup       0..=9,   6, JoinGroupRequest => JoinGroupResponse;
+    12 Heartbeat       0..=4,   4, HeartbeatRequest => HeartbeatResponse;
+    13 LeaveGroup      0..=5,   4, LeaveGroupRequest => LeaveGroupResponse;
+    14 SyncGroup       0..=5,   4, SyncGroupRequest => SyncGroupResponse;
+    15 DescribeGroups  0..=5,   5, DescribeGroupsRequest => DescribeGroupsResponse;
+    16 ListGroups      0..=4,   3, ListGroupsRequest => ListGroupsResponse;
+    18 ApiVersions     0..=4,   3, ApiVersionsRequest => ApiVersionsResponse;
+    19 CreateTopics    2..=7,   5, CreateTopicsRequest => CreateTopicsResponse;
+    20 DeleteTopics    1..=5,   4, DeleteTopicsRequest => DeleteTopicsResponse;
+    22 InitProducerId  0..=4,   2, InitProducerIdRequest => InitProducerIdResponse;
+    32 DescribeConfigs 1..=4,   4, DescribeConfigsRequest => DescribeConfigsResponse;
+    42 DeleteGroups    0..=2,   2, DeleteGroupsRequest => DeleteGroupsResponse;
+}
+
+/// What precedes the body of a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RequestHeader {
+    /// Selects the body's type.
+    pub key: ApiKey,
+    /// Applies to the response too.
+    pub version: i16,
+    /// Repeated in the response.
+    pub correlation_id: i32,
+    /// The client's name for itself. Empty if null; not checked for UTF-8.
+    pub client_id: Bytes,
+}
+
+impl Request {
+    /// The most array elements in one request. It bounds the work and the response that a request can cause.
+    pub const ELEMENTS_MAX: usize = 100_000;
+
+    /// Decodes a frame without its size prefix. Like Kafka, it ignores bytes after the body.
+    ///
+    /// # Errors
+    /// If the frame is malformed, or its API or version is not supported.
+    pub fn decode(frame: Bytes) -> Result<(RequestHeader, Self), DecodeError> {
+        let mut reader = Reader::new(frame);
+        reader.elements_left = Self::ELEMENTS_MAX;
+        let (key, version, correlation_id) = (reader.read()?, reader.read()?, reader.read()?);
+        let supported = ApiKey::ALL.iter().find(|api| **api as i16 == key && api.versions().contains(&version));
+        let key = *supported.ok_or(DecodeError::Unsupported { key, version, correlation_id })?;
+        // The client id has a classic length in flexible versions too.
+        let client_id = reader.raw_string()?.unwrap_or_default();
+        (reader.version, reader.flexible) = (version, key.is_flexible(version));
+        reader.skip_tags()?;
+        Ok((RequestHeader { key, version, correlation_id, client_id }, Self::decode_body(key, &mut reader)?))
+    }
+}
+
+impl Writer {
+    /// Appends a request with its size prefix and header.
+    ///
+    /// # Panics
+    /// If the frame exceeds 2 GiB.
+    pub fn request<A: Api>(&mut self, version: i16, correlation_id: i32, client_id: &str, body: &A) {
+        self.frame(|writer| {
+            (A::KEY as i16).encode(writer);
+            version.encode(writer);
+            correlation_id.encode(writer);
+            writer.flexible = false;
+            writer.string(client_id);
+            (writer.version, writer.flexible) = (version, A::KEY.is_flexible(version));
+            writer.empty_tags();
+            body.encode(writer);
+        });
+    }
+
+    /// Appends the response to `request` with its size prefix and header.
+    ///
+    /// # Panics
+    /// If the frame exceeds 2 GiB.
+    pub fn response(&mut self, request: &RequestHeader, body: &impl Wire) {
+        (self.version, self.flexible) = (request.version, request.key.is_flexible(request.version));
+        self.frame(|writer| {
+            request.correlation_id.encode(writer);
+            // A client reads this one header before it knows the broker's versions, so it never has tags.
+            if request.key != ApiKey::ApiVersions {
+                writer.empty_tags();
+            }
+            body.encode(writer);
+        });
+    }
+}
+
+/// Decodes a frame without its size prefix into the correlation id and the response to an `A` of `version`.
+///
+/// # Errors
+/// If the frame is malformed.
+pub fn decode_response<A: Api>(frame: Bytes, version: i16) -> Result<(i32, A::Response), DecodeError> {
+    let mut reader = Reader::new(frame);
+    (reader.version, reader.flexible) = (version, A::KEY.is_flexible(version));
+    let correlation_id = reader.read()?;
+    if A::KEY != ApiKey::ApiVersions {
+        reader.skip_tags()?;
+    }
+    Ok((correlation_id, reader.read()?))
+}

@@ -1,0 +1,116 @@
+//! Kafka's error codes, as far as this broker sends them.
+
+use std::fmt;
+
+use super::codec::{DecodeError, Reader, Wire, Writer};
+
+/// The outcome of a request or of one of its parts. The default is success. It prints as Kafka's name.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ErrorCode(pub i16);
+
+macro_rules! codes {
+    ($($code:literal $name:ident $text:literal;)*) => {
+        impl ErrorCode {
+            $(#[doc = $text] pub const $name: Self = Self($code);)*
+
+            const fn name_and_text(self) -> Option<(&'static str, &'static str)> {
+                match self {
+                    $(Self::$name => Some((stringify!($name), $text)),)*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+codes! {
+    -1 UNKNOWN_SERVER_ERROR "the broker failed unexpectedly";
+    0 NONE "success";
+    1 OFFSET_OUT_OF_RANGE "the offset is outside the partition";
+    2 CORRUPT_MESSAGE "the record batch is truncated or fails its checksum";
+    3 UNKNOWN_TOPIC_OR_PARTITION "the topic or partition does not exist";
+    5 LEADER_NOT_AVAILABLE "the cluster has no leader; retry";
+    6 NOT_LEADER_OR_FOLLOWER "this broker cannot serve the partition; refresh the metadata and retry";
+    7 REQUEST_TIMED_OUT "the request timed out and may have taken effect";
+    10 MESSAGE_TOO_LARGE "the record batch exceeds the broker's size limit";
+    12 OFFSET_METADATA_TOO_LARGE "the metadata of the offset is too long";
+    14 COORDINATOR_LOAD_IN_PROGRESS "the coordinator is not ready; retry";
+    15 COORDINATOR_NOT_AVAILABLE "the coordinator cannot serve; find it again and retry";
+    16 NOT_COORDINATOR "this broker cannot serve the group; find the coordinator again and retry";
+    17 INVALID_TOPIC_EXCEPTION "a topic name has 1 to 249 letters, digits, dots, underscores or hyphens";
+    21 INVALID_REQUIRED_ACKS "acks must be -1, 0 or 1";
+    22 ILLEGAL_GENERATION "the group is in another generation; join again";
+    23 INCONSISTENT_GROUP_PROTOCOL "the member has no protocol in common with the group";
+    24 INVALID_GROUP_ID "the group id is empty or too long";
+    25 UNKNOWN_MEMBER_ID "the member is not in the group; join again without an id";
+    26 INVALID_SESSION_TIMEOUT "the session timeout is outside the allowed range";
+    27 REBALANCE_IN_PROGRESS "the group is rebalancing; join again";
+    28 INVALID_COMMIT_OFFSET_SIZE "there is no room for the offsets";
+    35 UNSUPPORTED_VERSION "the broker does not support this version or feature";
+    36 TOPIC_ALREADY_EXISTS "a topic with this name exists";
+    37 INVALID_PARTITIONS "the number of partitions is outside the allowed range";
+    38 INVALID_REPLICATION_FACTOR "the replication factor must be positive or -1";
+    39 INVALID_REPLICA_ASSIGNMENT "assigned partitions must be numbered from 0 without gaps";
+    40 INVALID_CONFIG "the setting is not supported";
+    41 NOT_CONTROLLER "this broker cannot change topics now; refresh the metadata and retry";
+    42 INVALID_REQUEST "the request is not valid";
+    44 POLICY_VIOLATION "the request exceeds a limit of the cluster";
+    45 OUT_OF_ORDER_SEQUENCE_NUMBER "an earlier batch of this producer is missing";
+    47 INVALID_PRODUCER_EPOCH "the producer has used a newer epoch";
+    56 KAFKA_STORAGE_ERROR "the broker's disk is full or damaged";
+    59 UNKNOWN_PRODUCER_ID "the broker has no state for this producer";
+    68 NON_EMPTY_GROUP "the group still has members";
+    69 GROUP_ID_NOT_FOUND "the group does not exist";
+    70 FETCH_SESSION_ID_NOT_FOUND "the fetch session does not exist; send a full fetch";
+    79 MEMBER_ID_REQUIRED "join again with the member id in this response";
+    81 GROUP_MAX_SIZE_REACHED "there is no room for the member";
+    82 FENCED_INSTANCE_ID "another member has joined with this instance id";
+    87 INVALID_RECORD "the record batch is not valid";
+    100 UNKNOWN_TOPIC_ID "no topic has this id";
+}
+
+impl ErrorCode {
+    /// Converts the code for use with `?`.
+    ///
+    /// # Errors
+    /// Any code but [`ErrorCode::NONE`].
+    pub fn into_result(self) -> Result<(), Self> {
+        if self == Self::NONE { Ok(()) } else { Err(self) }
+    }
+}
+
+impl From<Result<(), Self>> for ErrorCode {
+    fn from(result: Result<(), Self>) -> Self {
+        result.err().unwrap_or(Self::NONE)
+    }
+}
+
+impl fmt::Debug for ErrorCode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.name_and_text() {
+            Some((name, _)) => f.write_str(name),
+            None => write!(f, "{}", self.0),
+        }
+    }
+}
+
+impl fmt::Display for ErrorCode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.name_and_text() {
+            Some((name, text)) => write!(f, "{text} ({name})"),
+            None => write!(f, "Kafka error {}", self.0),
+        }
+    }
+}
+
+impl std::error::Error for ErrorCode {}
+
+impl Wire for ErrorCode {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        reader.read().map(Self)
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        self.0.encode(writer);
+    }
+}

@@ -16,6 +16,8 @@
 
 #[path = "sim_member/clients.rs"]
 mod clients;
+#[path = "sim_member/files.rs"]
+mod files;
 #[path = "sim_member/node.rs"]
 mod node;
 #[path = "sim_member/operator.rs"]
@@ -23,7 +25,7 @@ mod operator;
 #[path = "sim_member/world.rs"]
 mod world;
 
-use triune_node::member::ProtocolKind;
+use triune_node::member::{self, ProtocolKind};
 use triune_sim::Plan;
 
 #[cfg(feature = "mimalloc")]

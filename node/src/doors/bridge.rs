@@ -13,11 +13,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
-use triune_transport::Nanos;
+use tokio::sync::{mpsc, oneshot, watch};
+use triune_transport::{Nanos, NodeId};
 use triune_txn::mvcc;
 
-use crate::member::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, StreamId, WatchRequest};
+use crate::member::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, StreamId};
+use crate::member::stores::kv::WatchRequest;
+use crate::member::stores::{Event, kv, system};
 
 /// The way into the thread that runs the member.
 pub trait Port: Send + Sync + 'static {
@@ -78,10 +80,26 @@ pub enum WatchItem {
     End(Refusal),
 }
 
+/// The cluster as this member sees it. It is blank until the member runs.
+#[derive(Clone, Debug, Default)]
+pub struct Topology {
+    /// As in [`Header::cluster_id`].
+    pub cluster_id: u64,
+    /// This member's disk id.
+    pub node: NodeId,
+    /// The member table, by ordinal.
+    pub members: Vec<system::MemberRecord>,
+    /// The leader of group 0, if one is known.
+    pub leader: Option<NodeId>,
+    /// The epoch of this member's replica of group 0.
+    pub epoch: u64,
+}
+
 /// Joins doors to one member. Shared behind an `Arc`.
 pub struct Bridge {
     port: OnceLock<Box<dyn Port>>,
     next: AtomicU64,
+    topology: watch::Sender<Topology>,
     calls: Mutex<HashMap<u64, oneshot::Sender<Answer>>>,
     streams: Mutex<HashMap<u64, mpsc::UnboundedSender<WatchItem>>>,
     /// Streams that are gone and of which the member was too busy to hear. Told with the next request it takes.
@@ -108,6 +126,7 @@ impl Bridge {
         Self {
             port: OnceLock::new(),
             next: AtomicU64::new(1),
+            topology: watch::Sender::default(),
             calls: Mutex::new(HashMap::new()),
             streams: Mutex::new(HashMap::new()),
             gone: Mutex::new(Vec::new()),
@@ -120,7 +139,20 @@ impl Bridge {
         let _ = self.port.set(port);
     }
 
-    fn request(&self, request: Request) -> Result<(), Refusal> {
+    /// Subscribes to the members and the leader.
+    pub fn topology(&self) -> watch::Receiver<Topology> {
+        self.topology.subscribe()
+    }
+
+    pub(crate) fn update_topology(&self, update: impl FnOnce(&mut Topology)) {
+        self.topology.send_modify(update);
+    }
+
+    /// Queues a one-way request for the member.
+    ///
+    /// # Errors
+    /// [`Refusal::Busy`] or [`Refusal::Stopped`]. The request is dropped.
+    pub fn request(&self, request: Request) -> Result<(), Refusal> {
         let port = self.port.get().ok_or(Refusal::Stopped)?;
         port.request(request).map_err(|e| match e {
             PortError::Busy => Refusal::Busy,
@@ -136,7 +168,7 @@ impl Bridge {
     fn tell_gone(&self, port: &dyn Port) {
         let mut gone = self.gone.lock();
         while let Some(stream) = gone.pop() {
-            if port.request(Request::Watch { stream, event: WatchRequest::Close }) == Err(PortError::Busy) {
+            if port.request(Request::watch(stream, WatchRequest::Close)) == Err(PortError::Busy) {
                 return gone.push(stream);
             }
         }
@@ -156,17 +188,28 @@ impl Bridge {
         within: Option<Nanos>,
         needs_leader: bool,
     ) -> Result<(Header, Reply), CallError> {
+        self.start(call, within, needs_leader).await
+    }
+
+    /// Like [`Bridge::call`], but queues the call before it returns. Calls reach the member in the order started.
+    pub fn start(
+        &self,
+        call: Call,
+        within: Option<Nanos>,
+        needs_leader: bool,
+    ) -> impl Future<Output = Result<(Header, Reply), CallError>> + '_ {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (answer, waiter) = oneshot::channel();
         self.calls.lock().insert(id, answer);
         let place = Place { bridge: self, id };
-        self.request(Request::Call { id: RequestId(id), within, needs_leader, call })?;
-        let answer = waiter.await;
-        std::mem::forget(place); // answered, or the table is being emptied: either way the place is gone
-        match answer {
-            Ok((header, Ok(reply))) => Ok((header, reply)),
-            Ok((header, Err(refusal))) => Err(CallError { header, refusal }),
-            Err(_) => Err(Refusal::Unknown.into()),
+        let queued = self.request(Request::Call { id: RequestId(id), within, needs_leader, call });
+        async move {
+            queued?;
+            let answer = waiter.await;
+            // The sender was removed from the table, so there is nothing to cancel.
+            std::mem::forget(place);
+            let (header, result) = answer.map_err(|_| Refusal::Unknown)?;
+            result.map(|reply| (header, reply)).map_err(|refusal| CallError { header, refusal })
         }
     }
 
@@ -193,11 +236,11 @@ impl Bridge {
                 }
                 None
             }
-            Output::Watch { stream, header, responses, bytes } => {
+            Output::Store { header, event: Event::Kv(kv::Event::Responses { stream, responses, bytes }), .. } => {
                 self.push(stream, WatchItem::Responses { header, responses, bytes });
                 None
             }
-            Output::WatchEnd { stream, refusal } => {
+            Output::Store { event: Event::Kv(kv::Event::End { stream, refusal }), .. } => {
                 self.push(stream, WatchItem::End(refusal));
                 None
             }
@@ -246,7 +289,7 @@ impl WatchStream {
     /// # Errors
     /// When the member does not take it.
     pub fn say(&self, event: WatchRequest) -> Result<(), Refusal> {
-        self.bridge.request(Request::Watch { stream: self.id, event })
+        self.bridge.request(Request::watch(self.id, event))
     }
 
     /// The next item; `None` when the member ended.
@@ -298,7 +341,11 @@ mod tests {
             if self.busy.load(Ordering::Acquire) {
                 return Err(PortError::Busy);
             }
-            if let Request::Watch { stream, event } = request {
+            if let Request::Store {
+                input: crate::member::stores::Input::Kv(kv::Input { stream, request: event }),
+                ..
+            } = request
+            {
                 self.told.lock().push((stream.0, event));
             }
             Ok(())

@@ -8,5 +8,5 @@ mod client;
 pub mod etcd;
 
 pub use accept::{Acceptor, Connection, ConnectionLimit};
-pub use bridge::{Bridge, CallError, Port, PortError, WatchItem, WatchStream};
+pub use bridge::{Bridge, CallError, Port, PortError, Topology, WatchItem, WatchStream};
 pub use client::{Client, User};

@@ -1,4 +1,4 @@
-//! What a member is started with: who it is, what its disk held, how much it may hold in memory.
+//! What a member is started with: its identity, the contents of its disk, and its limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,125 +7,92 @@ use triune_consensus::{Config, Recovered};
 use triune_storage::OrderedStore;
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
 
-use super::Protocols;
+use super::protocols::Protocols;
+use super::stores::Limits;
+use super::stores::system::{ClientAddrs, FormedMember};
 
-/// All a [`super::Member`] knows at its start.
+/// Everything that a [`super::Member`] knows at its start.
 #[derive(Debug)]
 pub struct MemberConfig {
-    /// The cluster, hash of the list it was formed from.
+    /// A hash of the list that the cluster was formed from.
     pub cluster: ClusterId,
-    /// The disk id.
+    /// The disk id, under which this member votes.
     pub node: NodeId,
-    /// The member's name.
-    pub name: String,
-    /// Random, new at every start: names the door's session and seeds what is drawn.
+    /// A new random number at every start. It identifies this run's sessions and seeds its random numbers.
     pub boot: u64,
-    /// The list the cluster was formed from, sorted by name; empty on a disk that came later. The first leader writes
-    /// the member table from it.
+    /// The list that the cluster was formed from, sorted by name. Empty on a disk that joined later.
     pub formed: Vec<FormedMember>,
-    /// Where peers reach this member, as it tells them.
+    /// The `host:port` advertised to peers.
     pub peer_addr: String,
-    /// Where etcd clients reach it: full URLs, as it tells them.
+    /// The URLs advertised to etcd clients.
     pub client_urls: Vec<String>,
-    /// The version of this binary.
+    /// The addresses advertised to Kafka and Redis clients.
+    pub addrs: ClientAddrs,
+    /// The version of this binary, for the member table.
     pub version: String,
-    /// The wall clock now, in ms since 1970.
+    /// The current time in ms since 1970.
     pub wall_ms: u64,
-    /// Bounds.
+    /// These may differ between members.
     pub limits: MemberLimits,
-    /// What replicates each group's log.
+    /// Must match the cluster's, or the member stops.
     pub protocols: Protocols,
-    /// Group 0.
-    pub groups: Vec<GroupRecovered>,
-    /// The groups beside it.
-    pub light: LightRecovered,
+    /// Group 0's log and rows.
+    pub first: FirstGroup,
+    /// The logs and rows of all other groups.
+    pub others: OtherGroups,
 }
 
-/// The groups beside 0: how many there should be, and what the disk held of them.
+/// What the disk holds of group 0.
 #[derive(Debug)]
-pub struct LightRecovered {
-    /// How many groups the cluster has, group 0 among them, as this member was told: from 1. The first leader writes it
-    /// down; a member that was told otherwise does not start.
-    pub count: u32,
-    /// Their logs and hard states. `applied` and `formed` are filled in here.
-    pub streams: BTreeMap<GroupId, Recovered>,
-    /// Where their states are kept, a row each; `None` where `count` is 1.
-    pub store: Option<Arc<dyn OrderedStore>>,
-}
-
-impl Default for LightRecovered {
-    fn default() -> Self {
-        Self { count: 1, streams: BTreeMap::new(), store: None }
-    }
-}
-
-/// One member of the list a cluster was formed from.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FormedMember {
-    /// Its name.
-    pub name: String,
-    /// Its disk id.
-    pub disk: NodeId,
-    /// Where peers reach it, as the list said.
-    pub peer_addr: String,
-}
-
-/// What the disk held of one group.
-#[derive(Debug)]
-pub struct GroupRecovered {
-    /// How its replica behaves; names the group.
+pub struct FirstGroup {
+    /// The settings of its replica. Those of the other replicas are derived from them.
     pub replica: Config,
-    /// The log and hard state. `applied` must be what [`super::applied_mark`] reads out of `store`.
+    /// The log and the hard state. `applied` must be the [`super::mark::applied_mark`] of `store`.
     pub recovered: Recovered,
-    /// The group's state.
+    /// The group's store file.
     pub store: Arc<dyn OrderedStore>,
 }
 
-/// How much a member takes and holds. Sizes in bytes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// What the disk holds of the groups other than 0.
+#[derive(Debug)]
+pub struct OtherGroups {
+    /// The number of groups including group 0, so at least 1. It must match the cluster's, or the member stops.
+    pub count: u32,
+    /// Their logs and hard states. The member fills in `applied` and `formed`.
+    pub streams: BTreeMap<GroupId, Recovered>,
+    /// Their [shared](super::shared) store file. Required if `count` is above 1.
+    pub store: Option<Arc<dyn OrderedStore>>,
+}
+
+/// Bounds on what a member accepts and holds.
+#[derive(Clone, Debug)]
 pub struct MemberLimits {
-    /// The largest request. Default 1.5 MiB, as etcd.
+    /// The largest write, not counting its payload sections. Default 1.5 MiB, as in etcd.
     pub request_bytes_max: usize,
-    /// Compares, and steps of each branch, of one transaction level. Default 128, as etcd.
-    pub txn_ops_max: usize,
-    /// The state may grow to this before the NOSPACE alarm. Default 2 GiB, as etcd.
+    /// The size of the key-value store at which the NOSPACE alarm is raised. Default 2 GiB, as in etcd.
     pub quota_bytes: u64,
-    /// Calls that may wait here for a leader, a quorum or an apply; more are refused as `Busy`. Default 10,000.
+    /// Calls that may wait for a leader, a quorum or an apply. More are refused as `Busy`. Default 10,000.
     pub waiting_max: usize,
-    /// Bytes of proposals that may wait here. Default 64 MiB.
+    /// Bytes of writes that may wait. One write with its payload may take half of it. Default 64 MiB.
     pub waiting_bytes_max: usize,
-    /// Watch streams. Default 100,000.
-    pub streams_max: usize,
-    /// Oldest change not yet handed to the flusher. Default 100 ms.
+    /// The longest that a change of group 0 waits for a flush. Default 100 ms.
     pub flush_every: Nanos,
-    /// A flush is made sooner once so much was applied since the last. Default 16 MiB.
+    /// A file is flushed early once its groups have applied this much. Default 16 MiB.
     pub flush_bytes: usize,
-    /// How often watchers that asked for it are told of progress. Default 10 min, as etcd.
-    pub progress_every: Nanos,
-    /// Least time to live of a lease in seconds. Default 2: 1.5 × the shortest election timeout, rounded up.
-    pub lease_ttl_s_min: i64,
-    /// The work that long reads may do in one turn, in units of [`triune_txn::mvcc::Budget`]; at least 1. Large writes
-    /// and watches that catch up get fixed multiples of it. Default 8,192: up to half a millisecond.
-    pub slice_work: usize,
-    /// A range with more than this is answered in chunks. Default 256 KiB.
-    pub chunk_bytes: usize,
+    /// Each store's own limits.
+    pub stores: Limits,
 }
 
 impl Default for MemberLimits {
     fn default() -> Self {
         Self {
             request_bytes_max: 3 << 19,
-            txn_ops_max: 128,
             quota_bytes: 2 << 30,
             waiting_max: 10_000,
             waiting_bytes_max: 64 << 20,
-            streams_max: 100_000,
             flush_every: Nanos::from_millis(100),
             flush_bytes: 16 << 20,
-            progress_every: Nanos::from_secs(600),
-            lease_ttl_s_min: 2,
-            slice_work: 8_192,
-            chunk_bytes: 256 << 10,
+            stores: Limits::default(),
         }
     }
 }

@@ -394,7 +394,7 @@ pub enum Told {
 pub struct Members {
     /// All of them.
     #[prost(message, repeated, tag = "1")]
-    pub members: Vec<super::system::MemberRecord>,
+    pub members: Vec<super::stores::system::MemberRecord>,
     /// Their cluster: what a joining process did not know.
     #[prost(uint64, tag = "2")]
     pub cluster: u64,

@@ -1,70 +1,52 @@
-//! What members say to each other beside the protocol: commands for the leader, refusals, questions about leases.
+//! Messages between members outside the consensus protocol: commands and questions for a leader, and their answers.
 //!
-//! Frames travel on [`Channel::Forward`] behind the header all frames have; its second field, 0 in a replica's frames,
-//! is the kind here.
+//! They travel on `Channel::Forward` behind the common frame header. Its `kind` is 0 in a replica's frames.
 //!
 //! ```text
 //! 0         2      4       8
 //! │ version │ kind │ group │ body …        little-endian
 //! ```
-//! A length from outside is believed only once the bytes behind it are seen; nothing here allocates by a count.
+//! The decoder never allocates by a length or a count before it has seen the bytes behind it.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION, ProposeError};
-use triune_transport::{GroupId, NodeId};
+use triune_transport::GroupId;
 
-use super::command::{Command, ENVELOPE_BYTES, Envelope};
+use super::command::{Command, Envelope};
+use super::ids::CommandId;
+use super::stores::Question;
 
-/// A message of a member to a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Forward {
-    /// Put these into the log.
     Propose(Vec<Command>),
-    /// These were not put into the log.
-    Rejected { leader: Option<NodeId>, refused: Vec<(u64, u64, Refused)> },
-    /// A question about a lease, for the leader's clock.
-    LeaseAsk { req: u64, ask: LeaseAsk },
-    /// The answer.
-    LeaseAnswer { req: u64, answer: LeaseAnswer },
-    /// The receiver's disk was replaced by another, by a committed entry.
+    /// These copies of the receiver's commands were not logged.
+    Rejected(Vec<(CommandId, Rejection)>),
+    Question {
+        req: u64,
+        question: Question,
+    },
+    /// `None` means that the question must be repeated, possibly to another leader.
+    Response {
+        req: u64,
+        response: Option<Bytes>,
+    },
+    /// A committed entry has replaced the receiver's disk.
     Replaced,
-    /// The receiver was removed from the cluster, by a committed entry.
+    /// A committed entry has removed the receiver from the cluster.
     Removed,
-    /// The sender hears of no leader. Nothing is answered but what a disk that is no member's any more must know: a
-    /// learner, which never campaigns, would otherwise never hear of its own removal.
-    Lonely,
+    /// The sender has no leader. It gets an answer only if it was removed or replaced. A learner never campaigns, so it
+    /// has no other way to find that out.
+    Leaderless,
 }
 
-/// Why a command was not put into the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refused {
-    /// No leader here, or one that hands over: ask the next.
+pub(crate) enum Rejection {
+    /// The receiver does not lead, is not ready to, or is handing over.
     NotLeader,
-    /// Too much is waiting already.
     Busy,
 }
 
-/// What only the leader knows of a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LeaseAsk {
-    /// Renew it.
-    KeepAlive(i64),
-    /// How long it has.
-    TimeToLive { id: i64, keys: bool },
-}
-
-/// What the leader says of a lease.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum LeaseAnswer {
-    /// It does not lead: ask the next.
-    NotLeader,
-    /// Its time to live, renewed; 0: there is no such lease.
-    KeepAlive { ttl: i64 },
-    /// What it has left (−1: no such lease), what it was granted, and its keys if asked for.
-    TimeToLive { ttl: i64, granted: i64, keys: Vec<Bytes> },
-}
-
-impl Refused {
+impl Rejection {
     pub(crate) const fn of(error: &ProposeError) -> Self {
         match error {
             ProposeError::Busy => Self::Busy,
@@ -85,140 +67,88 @@ fn header(buf: &mut BytesMut, kind: u16, group: GroupId) {
     buf.put_u32_le(group.0);
 }
 
-/// Appends one command to a frame of commands, starting the frame if it is empty.
-pub(crate) fn put_command(buf: &mut BytesMut, group: GroupId, envelope: &Envelope, head: &Bytes, sections: &[Bytes]) {
+/// Appends a command to a frame of commands, and starts the frame if `buf` is empty.
+pub(crate) fn put_command(buf: &mut BytesMut, command: &Command) {
     if buf.is_empty() {
-        header(buf, PROPOSE, group);
+        header(buf, PROPOSE, command.envelope.group);
     }
-    envelope.put(buf);
-    put_bytes(buf, head);
-    buf.put_u32_le(u32::try_from(sections.len()).unwrap_or(u32::MAX));
-    for section in sections {
-        put_bytes(buf, section);
-    }
+    command.envelope.put(buf);
+    put_bytes(buf, &command.head);
+    buf.put_u32_le(u32::try_from(command.sections.len()).unwrap_or(u32::MAX));
+    command.sections.iter().for_each(|section| put_bytes(buf, section));
 }
 
-/// The frame of any other message.
 pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
     let mut buf = BytesMut::new();
     match message {
         Forward::Propose(commands) => {
             header(&mut buf, PROPOSE, group);
-            for c in commands {
-                put_command(&mut buf, group, &c.envelope, &c.head, &c.sections);
+            commands.iter().for_each(|command| put_command(&mut buf, command));
+        }
+        Forward::Rejected(commands) => {
+            header(&mut buf, REJECTED, group);
+            for (id, why) in commands {
+                buf.put_u64_le(id.session);
+                buf.put_u64_le(id.seq);
+                buf.put_u8(u8::from(*why == Rejection::Busy));
             }
         }
-        Forward::Rejected { leader, refused } => {
-            header(&mut buf, REJECTED, group);
-            buf.put_u64_le(leader.map_or(0, |node| node.0));
-            for (session, seq, why) in refused {
-                buf.put_u64_le(*session);
-                buf.put_u64_le(*seq);
-                buf.put_u8(u8::from(*why == Refused::Busy));
-            }
+        Forward::Question { req, question } => {
+            header(&mut buf, QUESTION, group);
+            buf.put_u64_le(*req);
+            buf.put_u32_le(question.store);
+            put_bytes(&mut buf, &question.body);
+        }
+        Forward::Response { req, response } => {
+            header(&mut buf, RESPONSE, group);
+            buf.put_u64_le(*req);
+            response.iter().for_each(|response| put_bytes(&mut buf, response));
         }
         Forward::Replaced => header(&mut buf, REPLACED, group),
         Forward::Removed => header(&mut buf, REMOVED, group),
-        Forward::Lonely => header(&mut buf, LONELY, group),
-        Forward::LeaseAsk { req, ask } => {
-            header(&mut buf, LEASE_ASK, group);
-            buf.put_u64_le(*req);
-            let (what, id) = match ask {
-                LeaseAsk::KeepAlive(id) => (0, *id),
-                LeaseAsk::TimeToLive { id, keys: false } => (1, *id),
-                LeaseAsk::TimeToLive { id, keys: true } => (2, *id),
-            };
-            buf.put_u8(what);
-            buf.put_i64_le(id);
-        }
-        Forward::LeaseAnswer { req, answer } => {
-            header(&mut buf, LEASE_ANSWER, group);
-            buf.put_u64_le(*req);
-            match answer {
-                LeaseAnswer::NotLeader => buf.put_u8(0),
-                LeaseAnswer::KeepAlive { ttl } => {
-                    buf.put_u8(1);
-                    buf.put_i64_le(*ttl);
-                }
-                LeaseAnswer::TimeToLive { ttl, granted, keys } => {
-                    buf.put_u8(2);
-                    buf.put_i64_le(*ttl);
-                    buf.put_i64_le(*granted);
-                    keys.iter().for_each(|key| put_bytes(&mut buf, key));
-                }
-            }
-        }
+        Forward::Leaderless => header(&mut buf, LEADERLESS, group),
     }
     buf.freeze()
 }
 
-/// Reads a frame; `None`: it is none of ours, and is dropped.
 pub(crate) fn decode(mut frame: Bytes) -> Option<(GroupId, Forward)> {
     if frame.len() < FRAME_HEADER_BYTES || frame.get_u16_le() != FRAME_VERSION {
         return None;
     }
-    let kind = frame.get_u16_le();
-    let group = GroupId(frame.get_u32_le());
+    let (kind, group) = (frame.get_u16_le(), GroupId(frame.get_u32_le()));
     let message = match kind {
-        PROPOSE => {
-            let mut commands = Vec::new();
-            while frame.has_remaining() {
-                commands.push(take_command(&mut frame)?);
-            }
-            Forward::Propose(commands)
+        PROPOSE => Forward::Propose(take_all(frame, take_command)?),
+        REJECTED => Forward::Rejected(take_all(frame, take_rejection)?),
+        QUESTION => {
+            let (req, store) = (frame.try_get_u64_le().ok()?, frame.try_get_u32_le().ok()?);
+            Forward::Question { req, question: Question { store, body: take_bytes(&mut frame)? } }
         }
-        REJECTED => {
-            let leader = Some(take_u64(&mut frame)?).filter(|id| *id != 0).map(NodeId);
-            let mut refused = Vec::new();
-            while frame.has_remaining() {
-                let (session, seq) = (take_u64(&mut frame)?, take_u64(&mut frame)?);
-                let why = if take_u8(&mut frame)? == 0 { Refused::NotLeader } else { Refused::Busy };
-                refused.push((session, seq, why));
-            }
-            Forward::Rejected { leader, refused }
-        }
-        LEASE_ASK => {
-            let (req, what, id) = (take_u64(&mut frame)?, take_u8(&mut frame)?, take_i64(&mut frame)?);
-            let ask = match what {
-                0 => LeaseAsk::KeepAlive(id),
-                1 | 2 => LeaseAsk::TimeToLive { id, keys: what == 2 },
-                _ => return None,
-            };
-            Forward::LeaseAsk { req, ask }
-        }
-        LEASE_ANSWER => {
-            let (req, what) = (take_u64(&mut frame)?, take_u8(&mut frame)?);
-            let answer = match what {
-                0 => LeaseAnswer::NotLeader,
-                1 => LeaseAnswer::KeepAlive { ttl: take_i64(&mut frame)? },
-                2 => {
-                    let (ttl, granted) = (take_i64(&mut frame)?, take_i64(&mut frame)?);
-                    let mut keys = Vec::new();
-                    while frame.has_remaining() {
-                        keys.push(take_bytes(&mut frame)?);
-                    }
-                    LeaseAnswer::TimeToLive { ttl, granted, keys }
-                }
-                _ => return None,
-            };
-            Forward::LeaseAnswer { req, answer }
+        RESPONSE => {
+            let req = frame.try_get_u64_le().ok()?;
+            Forward::Response { req, response: if frame.is_empty() { None } else { Some(take_bytes(&mut frame)?) } }
         }
         REPLACED => Forward::Replaced,
         REMOVED => Forward::Removed,
-        LONELY => Forward::Lonely,
+        LEADERLESS => Forward::Leaderless,
         _ => return None,
     };
     Some((group, message))
 }
 
+fn take_all<T>(mut frame: Bytes, take: fn(&mut Bytes) -> Option<T>) -> Option<Vec<T>> {
+    std::iter::from_fn(|| frame.has_remaining().then(|| take(&mut frame))).collect()
+}
+
+fn take_rejection(frame: &mut Bytes) -> Option<(CommandId, Rejection)> {
+    let id = CommandId { session: frame.try_get_u64_le().ok()?, seq: frame.try_get_u64_le().ok()? };
+    Some((id, if frame.try_get_u8().ok()? == 0 { Rejection::NotLeader } else { Rejection::Busy }))
+}
+
 fn take_command(frame: &mut Bytes) -> Option<Command> {
-    if frame.len() < ENVELOPE_BYTES {
-        return None;
-    }
     let envelope = Envelope::take(frame).ok()?;
     let head = take_bytes(frame)?;
     let mut sections = Vec::new();
-    for _ in 0..take_u32(frame)? {
+    for _ in 0..frame.try_get_u32_le().ok()? {
         sections.push(take_bytes(frame)?);
     }
     Some(Command { envelope, head, sections })
@@ -230,57 +160,37 @@ fn put_bytes(buf: &mut BytesMut, bytes: &Bytes) {
 }
 
 fn take_bytes(frame: &mut Bytes) -> Option<Bytes> {
-    let len = take_u32(frame)? as usize;
+    let len = frame.try_get_u32_le().ok()? as usize;
     (len <= frame.len()).then(|| frame.split_to(len))
 }
 
-fn take_u8(frame: &mut Bytes) -> Option<u8> {
-    frame.has_remaining().then(|| frame.get_u8())
-}
-
-fn take_u32(frame: &mut Bytes) -> Option<u32> {
-    (frame.len() >= 4).then(|| frame.get_u32_le())
-}
-
-fn take_u64(frame: &mut Bytes) -> Option<u64> {
-    (frame.len() >= 8).then(|| frame.get_u64_le())
-}
-
-fn take_i64(frame: &mut Bytes) -> Option<i64> {
-    (frame.len() >= 8).then(|| frame.get_i64_le())
-}
-
+// Kinds 2 to 4 are retired.
 const PROPOSE: u16 = 1;
-const REJECTED: u16 = 2;
-const LEASE_ASK: u16 = 3;
-const LEASE_ANSWER: u16 = 4;
 const REPLACED: u16 = 5;
 const REMOVED: u16 = 6;
-const LONELY: u16 = 7;
+const LEADERLESS: u16 = 7;
+const REJECTED: u16 = 8;
+const QUESTION: u16 = 9;
+const RESPONSE: u16 = 10;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn samples() -> Vec<Forward> {
-        let envelope = Envelope { group: GroupId(0), session: 9, seq: 4, acked_below: 2, stamp_ms: 0, seed: 0 };
+        let id = CommandId { session: 9, seq: 4 };
+        let envelope = Envelope { id, acked_below: 2, ..Envelope::default() };
         let command =
             Command { envelope, head: "head".into(), sections: vec![Bytes::new(), Bytes::from_static(b"payload")] };
         vec![
             Forward::Replaced,
             Forward::Removed,
-            Forward::Lonely,
+            Forward::Leaderless,
             Forward::Propose(vec![command.clone(), Command { sections: vec![], ..command }]),
-            Forward::Rejected { leader: Some(NodeId(7)), refused: vec![(9, 4, Refused::Busy)] },
-            Forward::Rejected { leader: None, refused: vec![(9, 4, Refused::NotLeader), (9, 5, Refused::Busy)] },
-            Forward::LeaseAsk { req: 1, ask: LeaseAsk::KeepAlive(-5) },
-            Forward::LeaseAsk { req: 1, ask: LeaseAsk::TimeToLive { id: 5, keys: true } },
-            Forward::LeaseAnswer { req: 2, answer: LeaseAnswer::NotLeader },
-            Forward::LeaseAnswer { req: 2, answer: LeaseAnswer::KeepAlive { ttl: 3 } },
-            Forward::LeaseAnswer {
-                req: 2,
-                answer: LeaseAnswer::TimeToLive { ttl: 3, granted: 9, keys: vec!["a".into(), "b".into()] },
-            },
+            Forward::Rejected(vec![(id, Rejection::NotLeader), (id, Rejection::Busy)]),
+            Forward::Question { req: 1, question: Question { store: 32, body: "body".into() } },
+            Forward::Response { req: 2, response: None },
+            Forward::Response { req: 2, response: Some(Bytes::new()) },
         ]
     }
 

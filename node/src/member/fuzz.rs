@@ -2,12 +2,10 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use triune_storage::Table;
 
-use super::command::{ConfigContext, Envelope, Head};
-
-/// The table with one row for each group other than group 0.
-pub const GROUP_TABLE: Table = super::light::GROUP_TABLE;
+use super::command::{ControlOp, Envelope};
+use super::stores::Ops;
+use super::stores::system::op::ConfigContext;
 
 /// Returns whether a frame of the forward channel decodes.
 pub fn forward(frame: Bytes) -> bool {
@@ -16,7 +14,8 @@ pub fn forward(frame: Bytes) -> bool {
 
 /// Returns whether the head of a log entry decodes as a command.
 pub fn command(mut head: Bytes) -> bool {
-    Envelope::take(&mut head).and_then(|_| Head::op(&head)).is_ok()
+    let control = Envelope::take(&mut head).and_then(|_| ControlOp::decode(&head));
+    control.is_ok_and(|control| control.is_some() || Ops::decode(head, Vec::new()).is_ok())
 }
 
 /// Returns whether the context of a configuration entry decodes.

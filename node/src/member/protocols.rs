@@ -14,7 +14,7 @@ use triune_consensus::zab::Zab;
 use triune_consensus::{Config, Forced, Protocol as _, RecoverError, Recovered, Seat, paxos, raft, zab};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::order::Replica;
+use super::replica::Replica;
 
 /// A protocol this member can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

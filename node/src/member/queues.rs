@@ -1,32 +1,33 @@
-//! What the three machines of a member say to each other.
+//! The messages between a member's three machines. The machines share nothing else.
 //!
-//! Each machine has one inbox, first in first out. Running to completion empties all three at every step, so what is
-//! in them is the work of one input; the simulator leaves them full and picks which machine goes on.
+//! Each machine has one FIFO inbox. In production all three are emptied after every input. The simulator leaves
+//! messages in them and picks the machine that runs next.
 //!
-//! 1. `order → state` carries entries, installs and role changes in the order the replica gave them: the state machine
-//!    never sees an entry of a new leader before that leader's role, nor one behind a snapshot before the snapshot.
-//! 2. `state → edge` carries a command's answer before the progress that includes it.
+//! 1. `order → state` carries entries, snapshots and role changes in the order in which the replica produced them.
+//! 2. `state → edge` carries a command's answer before the progress report that includes the command.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_consensus::session::{SessionId, SessionTable};
-use triune_consensus::{AdminError, AdminId, AdminOp, Entry, FetchId, Index, Position, ReadError, ReadId};
-use triune_consensus::{Role, SnapshotEvent, SnapshotMark, SnapshotOp};
-use triune_storage::{Epoch, IoSeq, StoreBatch};
-use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
-use triune_txn::mvcc;
+use triune_consensus::{
+    AdminError, AdminId, AdminOp, Configuration, Entry, FetchId, Index, MachineEffect, ReadError, ReadId, Role,
+    SnapshotEvent, SnapshotMark, SnapshotOp,
+};
+use triune_storage::{Epoch, IoSeq};
+use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
-use super::api::{AlarmKind, Call, GroupStatus, Header, Refusal, Reply, RequestId, Status, StreamId, WatchRequest};
+use super::api::{Call, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Status, StoreFile};
 use super::command::Command;
-use super::forward::{LeaseAnswer, LeaseAsk, Refused};
-use super::light::LightEvent;
-use super::reads::Query;
-use super::state::StoredState;
-use super::system::MemberRecord;
+use super::forward::{self, Forward, Rejection};
+use super::ids::{CommandId, Ticket};
+use super::stored::StoredState;
+use super::stores::system::MemberRecord;
+use super::stores::{Input, Op, Query, Question};
 
-/// The inboxes.
+pub(super) type Effects = Vec<MachineEffect<Output>>;
+
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     pub(super) order: VecDeque<ToOrder>,
@@ -34,9 +35,42 @@ pub(super) struct Queues {
     pub(super) edge: VecDeque<ToEdge>,
 }
 
-/// What enters the order machine.
+/// The time, and everything that a machine can write to.
+pub(super) struct Turn<'a> {
+    pub(super) now: Nanos,
+    pub(super) queues: &'a mut Queues,
+    pub(super) out: &'a mut Effects,
+}
+
+impl Turn<'_> {
+    pub(super) fn push_replica(&mut self, group: GroupId, message: ToReplica) {
+        self.queues.order.push_back(ToOrder::Replica(group, message));
+    }
+
+    pub(super) fn push_group(&mut self, group: GroupId, message: ToGroup) {
+        self.queues.state.push_back(ToState::Group(group, message));
+    }
+
+    pub(super) fn push_lane(&mut self, group: GroupId, message: ToLane) {
+        self.queues.edge.push_back(ToEdge::Lane(group, message));
+    }
+
+    pub(super) fn output(&mut self, output: Output) {
+        self.out.push(MachineEffect::Output(output));
+    }
+
+    pub(super) fn reply(&mut self, id: RequestId, header: Header, result: Result<Reply, Refusal>) {
+        self.output(Output::Reply { id, header, result });
+    }
+
+    pub(super) fn send(&mut self, to: NodeId, group: GroupId, message: &Forward) {
+        self.out.push(MachineEffect::Send { to, channel: Channel::Forward, frame: forward::encode(group, message) });
+    }
+}
+
 #[derive(Debug)]
 pub(super) enum ToOrder {
+    Replica(GroupId, ToReplica),
     Frame {
         from: NodeId,
         session: LinkSession,
@@ -48,20 +82,43 @@ pub(super) enum ToOrder {
         up: bool,
     },
     Timeout,
-    Persisted {
-        group: GroupId,
-        seq: IoSeq,
+    WallClock(u64),
+    /// These groups exist besides group 0. Each has its mark, unless it is blank.
+    Groups(Vec<(GroupId, Option<SnapshotMark>)>),
+    /// The configuration that the other groups should have, according to group 0 at `index`.
+    Placement {
+        index: Index,
+        config: Arc<Configuration>,
     },
+    Drain,
+    /// Both are filled in here and passed on to the state machine.
+    GroupList(RequestId),
+    Status(RequestId, Box<Status>),
+}
+
+/// For the order machine, about one group. `from` is `None` for this member's own commands.
+#[derive(Debug)]
+pub(super) enum ToReplica {
+    Persisted(IoSeq),
     Fetched {
-        group: GroupId,
         req: FetchId,
         entries: Option<Vec<Entry>>,
     },
-    WallClock(u64),
-    /// Commands from the own door, or forwarded by a peer's.
     Propose {
         from: Option<NodeId>,
         commands: Vec<Command>,
+    },
+    /// Answers [`ToGroup::Prepare`]: propose the command if this member still leads in `epoch`.
+    Prepared {
+        from: Option<NodeId>,
+        command: Command,
+        epoch: Epoch,
+    },
+    /// Answers [`ToGroup::Prepare`]: tell the sender that the command was not logged.
+    Reject {
+        from: Option<NodeId>,
+        id: CommandId,
+        why: Rejection,
     },
     Read(ReadId),
     Admin {
@@ -69,113 +126,66 @@ pub(super) enum ToOrder {
         op: AdminOp,
     },
     Applied {
-        group: GroupId,
         upto: Index,
         stamp_ms: u64,
     },
+    /// The state is durable up to here. On a full disk, entries are not kept for lagging followers either.
     Compact {
-        group: GroupId,
         upto: Index,
+        disk_full: bool,
     },
-    /// The same on a full disk: followers are kept no more than what they are about to take.
-    Squeeze {
-        group: GroupId,
-        upto: Index,
-    },
-    Snapshot {
-        group: GroupId,
-        event: SnapshotEvent,
-    },
-    /// These groups exist beside 0; with what each has applied, if anything.
-    Groups {
-        marks: Vec<(GroupId, Option<SnapshotMark>)>,
-    },
-    /// This group's configuration may be changed here only once group 0 is applied up to `index`.
-    TableIndexMin {
-        group: GroupId,
-        index: Index,
-    },
-    /// Where the groups beside 0 should have their replicas, as group 0 says at `index`.
-    Placement {
-        index: Index,
-        config: Arc<triune_consensus::Configuration>,
-    },
-    /// Hand all groups over.
-    Drain,
-    /// Names all replicas, then passes the list on to the state.
-    GroupList {
-        id: RequestId,
-    },
-    /// Fills in the replica's part of a status, then passes it on to the state.
-    Status {
-        id: RequestId,
-        status: Box<Status>,
-    },
+    Snapshot(SnapshotEvent),
+    /// See `Probe::table_index_min`.
+    TableIndexMin(Index),
 }
 
-/// What enters the state machine.
 #[derive(Debug)]
 pub(super) enum ToState {
-    Role(RoleNow),
+    Group(GroupId, ToGroup),
+    Flushed(StoreFile),
+    FlushRefused(Flush),
+    LogSpace {
+        full: bool,
+    },
+    Defragment(RequestId),
+    GroupList(RequestId, Vec<GroupStatus>),
+    Status(RequestId, Box<Status>),
+    /// The clients of these calls are gone. The calls may wait in any group.
+    Cancel(BTreeSet<Ticket>),
+    Timeout,
+    Drain,
+}
+
+/// For the state machine, about one group.
+#[derive(Debug)]
+pub(super) enum ToGroup {
+    Role(RoleState),
     Apply(Vec<Entry>),
+    /// Answer these once `index` is applied.
+    Read {
+        index: Index,
+        reads: Vec<Read>,
+    },
+    Input(Input),
+    /// Nobody waits for the deferred answer of the command with this sequence number.
+    Abandon(u64),
+    Prepare {
+        from: Option<NodeId>,
+        command: Command,
+    },
+    /// The replica rejected this prepared command.
+    Dropped(CommandId),
     SnapshotOp(SnapshotOp),
     Installed {
         mark: SnapshotMark,
         state: Box<StoredState>,
     },
     SnapshotFailed,
-    Flushed(Position),
-    /// The disk had no room for it.
-    FlushRefused {
-        mark: Position,
-        batch: StoreBatch,
-    },
-    /// The log has no space left, or has it again.
-    LogSpace {
-        full: bool,
-    },
-    /// Of a group beside 0.
-    Light {
-        group: GroupId,
-        event: LightEvent,
-    },
-    /// The rows of the groups beside 0 are durable.
-    LightFlushed(u64),
-    LightRefused(u64),
-    /// Fills in the state's part of a list of groups, and answers.
-    GroupList {
-        id: RequestId,
-        groups: Vec<GroupStatus>,
-    },
-    /// Reads that may be answered once everything ≤ `index` is applied.
-    Read {
-        index: Index,
-        reads: Vec<Read>,
-    },
-    /// Ask the shell to defragment the store once the rows of compacted revisions are removed.
-    Defragment(RequestId),
-    /// Answer once the removal behind the compaction in force is durable.
-    AwaitRemoval {
-        id: RequestId,
-        deadline: Nanos,
-    },
-    Watch {
-        stream: StreamId,
-        event: WatchRequest,
-    },
-    Status {
-        id: RequestId,
-        status: Box<Status>,
-    },
-    Timeout,
-    Cancel(BTreeSet<RequestId>),
-    /// The member shuts down: streams end.
-    Drain,
 }
 
-/// What enters the edge machine.
 #[derive(Debug)]
 pub(super) enum ToEdge {
+    Lane(GroupId, ToLane),
     Call {
         id: RequestId,
         within: Option<Nanos>,
@@ -183,9 +193,12 @@ pub(super) enum ToEdge {
         call: Call,
     },
     Cancel(RequestId),
-    Timeout,
-    Drain,
-    /// The disk is full, or takes writes again.
+    Progress(Progress),
+    /// The result of an administrative request to group 0.
+    AdminDone {
+        id: AdminId,
+        outcome: Result<(), AdminError>,
+    },
     Space {
         full: bool,
     },
@@ -193,141 +206,106 @@ pub(super) enum ToEdge {
         peer: NodeId,
         up: bool,
     },
-    Frame {
-        from: NodeId,
-        message: EdgeFrame,
+    Timeout,
+    Drain,
+}
+
+/// For the edge machine, about one group.
+#[derive(Debug)]
+pub(super) enum ToLane {
+    Role(RoleState),
+    /// This member's session was opened, or closed. After a close, its unanswered commands will never be applied.
+    Session(Option<SessionId>),
+    /// A snapshot replaced the state. `sessions` tells which commands it includes.
+    Installed {
+        session: Option<SessionId>,
+        sessions: Box<SessionTable>,
     },
-    Role(RoleNow),
-    Refused {
-        refused: Vec<(u64, u64, Refused)>,
+    Rejected(Vec<(CommandId, Rejection)>),
+    Answered {
+        id: CommandId,
+        header: Header,
+        result: Result<Reply, Refusal>,
+    },
+    /// The command is applied and must not be sent again. `Answered` follows later.
+    Deferred(CommandId),
+    /// A store's own operation, to be proposed only while this member leads in `epoch`.
+    Propose {
+        epoch: Epoch,
+        op: Op,
     },
     ReadReady {
         id: ReadId,
         outcome: Result<Index, ReadError>,
     },
-    AdminDone {
-        id: AdminId,
-        outcome: Result<(), AdminError>,
+    /// A peer's question to the leader.
+    Question {
+        from: NodeId,
+        req: u64,
+        question: Question,
     },
-    /// A command of this door's session took effect, or never will.
-    Applied {
-        session: SessionId,
-        seq: u64,
-        header: Header,
-        result: Result<Reply, Refusal>,
+    /// The leader's response. `None` means that the question must be repeated.
+    Response {
+        req: u64,
+        response: Option<Bytes>,
     },
-    /// A command of this door's session took effect, and what it asks for comes to pass later: do not send it again.
-    Parked {
-        session: SessionId,
-        seq: u64,
-    },
-    /// A probe of this member went through its group's log.
-    Probed {
-        id: u64,
-        index: Index,
-        /// The group's configuration there.
-        config: triune_consensus::Configuration,
-    },
-    /// So many groups beside 0 are led here.
-    GroupsLed(usize),
-    /// This boot's session is open.
-    SessionOpened(SessionId),
-    /// This boot's session was closed by an entry applied here: what was not answered yet was not carried out.
-    SessionClosed,
-    /// A snapshot replaced the state. `session`: this boot's, if it is open there; `sessions`: what was applied inside.
-    Leapt {
-        header: Header,
-        session: Option<SessionId>,
-        sessions: Box<SessionTable>,
-    },
-    /// A lease read found that this member no longer leads.
-    LeaseRetry(Read),
-    /// What everybody at the edge may know of the state.
-    Progress(Progress),
-    /// The leader's clock: end these leases.
-    Expired {
-        epoch: Epoch,
-        leases: Vec<mvcc::LeaseRevokeOp>,
-    },
-    /// The leader's clock: record how long these still have.
-    Checkpoint {
-        epoch: Epoch,
-        checkpoints: Vec<mvcc::LeaseCheckpoint>,
-    },
+    /// The local state could not answer this question. It must be repeated.
+    Retry(Read),
 }
 
-/// Messages of peers that concern the edge.
-#[derive(Debug)]
-pub(super) enum EdgeFrame {
-    Rejected { refused: Vec<(u64, u64, Refused)> },
-    LeaseAsk { req: u64, ask: LeaseAsk },
-    LeaseAnswer { req: u64, answer: LeaseAnswer },
-}
-
-/// The part the replica of group 0 plays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub(super) struct RoleNow {
+pub(super) struct RoleState {
     pub(super) role: Role,
     pub(super) leader: Option<NodeId>,
     pub(super) epoch: Epoch,
-    /// Where its log ended when this was so.
+    /// The end of the replica's log when it took this role.
     pub(super) last: Index,
 }
 
-impl RoleNow {
+impl RoleState {
     pub(super) fn leads(&self) -> bool {
         self.role == Role::Leader
     }
+
+    pub(super) fn leads_in(&self, epoch: Epoch) -> bool {
+        self.leads() && self.epoch == epoch
+    }
 }
 
-/// A read that was, or need not be, let through by the leader.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Read {
-    pub(super) asker: Asker,
-    pub(super) what: ReadWhat,
+    pub(super) ticket: Ticket,
+    pub(super) kind: ReadKind,
     pub(super) deadline: Nanos,
 }
 
-/// Who waits for a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Asker {
-    Door(RequestId),
-    Peer { node: NodeId, req: u64 },
-}
-
-/// What is read.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum ReadWhat {
-    Kv(Query),
-    Lease(LeaseAsk),
-    Leases,
-    Alarms { member: u64, alarm: Option<AlarmKind> },
-    MemberList,
+pub(super) enum ReadKind {
+    Query(Query),
+    Question(Question),
     Health,
-    Hash,
+    Digest,
 }
 
-/// What the edge knows of the state, as of some applied index.
+/// What the edge knows of group 0's state at `index`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
     pub(super) header: Header,
-    /// The index applied.
     pub(super) index: Index,
+    /// The bytes that count against the quota.
     pub(super) bytes: u64,
     pub(super) no_space: bool,
     pub(super) corrupt: bool,
-    /// The member table; the same `Arc` as long as it did not change.
+    /// The same `Arc` for as long as the table does not change.
     pub(super) members: Arc<Vec<MemberRecord>>,
-    /// Disks of removed members, and where peers reached them.
+    /// The disks of removed members, with their peer addresses.
     pub(super) gone: Arc<BTreeMap<NodeId, String>>,
-    /// The configuration in force at `applied`: (voters, learners) as far as replacing a disk needs it.
-    pub(super) config: Arc<triune_consensus::Configuration>,
-    /// The configurations that the groups beside 0 have applied here.
-    pub(super) others: Arc<BTreeSet<triune_consensus::Configuration>>,
-    /// The index of `config`.
+    pub(super) config: Arc<Configuration>,
     pub(super) config_index: Index,
-    /// A quorum of its voters is known to have it on disk.
+    /// See `Mark::is_settled`.
     pub(super) settled: bool,
-    /// This member leads and has applied all that its log held when it began to.
-    pub(super) proven: bool,
+    /// The distinct configurations that the other groups have applied here.
+    pub(super) others: Arc<BTreeSet<Configuration>>,
+    /// This member leads and has applied everything that earlier leaders committed.
+    pub(super) established: bool,
 }

@@ -16,7 +16,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_consensus::{SnapshotMark, SnapshotMeta};
 use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 
-use super::system::{STATE_TABLES, SystemError, applied_mark};
+use super::error::StateError;
+use super::mark::applied_mark;
+use super::stores::state_tables;
 
 /// A longer key or value means that the snapshot is corrupt: no request can create one.
 pub const ROW_BYTES_MAX: usize = super::sizes::MESSAGE_BYTES_MAX;
@@ -30,7 +32,7 @@ const PIECE_BYTES: usize = 256 << 10;
 pub enum WriteError<E: std::error::Error + 'static> {
     /// The store could not be read.
     #[error(transparent)]
-    State(#[from] SystemError),
+    State(#[from] StateError),
     /// The store holds nothing yet.
     #[error("there is no state yet")]
     Blank,
@@ -69,7 +71,7 @@ pub fn write<E: std::error::Error + 'static>(
     let mut writer = Writer { buf: BytesMut::new(), bytes: 0, crc: 0, rows: 0 };
     writer.buf.put_slice(MAGIC);
     let mut failed = None;
-    for table in STATE_TABLES {
+    for table in state_tables() {
         let scanned = view.scan(table, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
             writer.row(table, key, value);
             if writer.buf.len() >= PIECE_BYTES {
@@ -149,6 +151,7 @@ impl Reader {
             self.take(MAGIC.len());
             self.begun = true;
         }
+        let tables = state_tables();
         while !self.ended {
             let Some(first) = self.buf.first().copied() else { return Ok(()) };
             if first == END {
@@ -156,7 +159,7 @@ impl Reader {
             }
             let Some(mut lens) = self.buf.get(1..ROW_HEADER_BYTES) else { return Ok(()) };
             let (key, value) = (lens.get_u32_le() as usize, lens.get_u32_le() as usize);
-            if !STATE_TABLES.contains(&Table(first)) || key > ROW_BYTES_MAX || value > ROW_BYTES_MAX {
+            if !tables.contains(&Table(first)) || key > ROW_BYTES_MAX || value > ROW_BYTES_MAX {
                 return Err(ReadError::Row);
             }
             if self.buf.len() < ROW_HEADER_BYTES + key + value {
@@ -206,7 +209,7 @@ impl Reader {
 ///
 /// # Errors
 /// When the mark row cannot be read.
-pub fn is_whole(view: &dyn StoreView, mark: &SnapshotMark) -> Result<bool, SystemError> {
+pub fn is_whole(view: &dyn StoreView, mark: &SnapshotMark) -> Result<bool, StateError> {
     Ok(applied_mark(view)?.as_ref() == Some(mark))
 }
 
@@ -223,12 +226,13 @@ mod tests {
     use triune_storage::{MemStore, OrderedStore};
 
     use super::*;
+    use crate::member::mark::{MARK_TABLE, Mark};
 
     #[test]
     fn a_row_may_hold_the_largest_request_and_its_revisions() {
         let read_row_header = |value_bytes: usize| {
             let mut piece = MAGIC.to_vec();
-            piece.put_u8(STATE_TABLES[0].0);
+            piece.put_u8(MARK_TABLE.0);
             piece.put_u32_le(16);
             piece.put_u32_le(u32::try_from(value_bytes).unwrap());
             Reader::new().push(&piece, &mut StoreBatch::default())
@@ -236,7 +240,6 @@ mod tests {
         assert!(read_row_header(crate::member::sizes::REQUEST_BYTES_CEILING + 64).is_ok());
         assert!(matches!(read_row_header(ROW_BYTES_MAX + 1), Err(ReadError::Row)));
     }
-    use crate::member::system::{SYSTEM_TABLE, System};
 
     fn sample(rows: usize) -> MemStore {
         let store = MemStore::new();
@@ -245,7 +248,7 @@ mod tests {
             let key = Bytes::from(format!("key{n:05}"));
             batch.ops.push((Table(1), key, Some(Bytes::from(vec![b'v'; n % 300]))));
         }
-        System::default().take_rows(&mut batch);
+        batch.ops.push(Mark::default().row());
         store.commit(batch).unwrap();
         store
     }
@@ -300,6 +303,6 @@ mod tests {
         let store = MemStore::new();
         let written = write(&*store.view().unwrap(), |_| Ok::<_, Infallible>(()));
         assert!(matches!(written, Err(WriteError::Blank)));
-        assert!(store.get(SYSTEM_TABLE, b"mark").unwrap().is_none());
+        assert!(store.get(MARK_TABLE, b"mark").unwrap().is_none());
     }
 }

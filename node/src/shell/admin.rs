@@ -104,7 +104,7 @@ fn group_json(status: &GroupStatus) -> String {
 /// Sends a command that changes nothing through a group's log; answers when it is applied here.
 async fn probe(State(admin): State<Arc<Admin>>, Path(group): Path<u32>) -> Response {
     match admin.bridge.call(Call::Probe { group }, Some(Nanos::from(PROBE_WITHIN)), false).await {
-        Ok((_, Reply::Probe { index })) => {
+        Ok((_, Reply::Probe { index, .. })) => {
             let text = format!("{{\"group\":{group},\"index\":{index}}}\n");
             ([(header::CONTENT_TYPE, "application/json")], text).into_response()
         }

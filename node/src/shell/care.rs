@@ -12,6 +12,7 @@ use crate::config::AutoCompaction;
 use crate::doors::Bridge;
 use crate::member::api::{Call, Header, KvError, Refusal, Reply, Status};
 use crate::member::compactor::{Compactor, Keep};
+use crate::member::stores::kv;
 
 /// How often it looks.
 const EVERY: Duration = Duration::from_secs(1);
@@ -49,7 +50,7 @@ async fn ask(bridge: &Bridge) -> Option<(Header, Box<Status>)> {
 
 /// Whether it is compacted to `revision`, by this call or before.
 async fn compact(bridge: &Bridge, revision: i64) -> bool {
-    let call = Call::Compact(CompactOp { revision, ..CompactOp::default() });
+    let call = Call::write(kv::Op::Compact(CompactOp { revision, ..CompactOp::default() }));
     match bridge.call(call, Some(WITHIN.into()), false).await {
         Ok(_) => {
             tracing::info!(revision, "auto-compaction: the history before this revision is forgotten");

@@ -57,7 +57,7 @@ impl fmt::Display for End {
 pub(super) fn member_failed(error: &MemberError, alone: bool) -> End {
     let other = |source: &RecoverError| matches!(source, RecoverError::OtherProtocol { .. });
     match error {
-        MemberError::Count { .. } | MemberError::Protocols { .. } => return End::refused(with_causes(error)),
+        MemberError::Settings(_) => return End::refused(with_causes(error)),
         // The log of another protocol is intact and must not be moved aside.
         MemberError::Replica { source, .. } if other(source) => return End::refused(with_causes(error)),
         MemberError::Replica { source: RecoverError::Faulty { .. }, .. } => return unrepairable(&with_causes(error)),

@@ -20,6 +20,7 @@ use super::pages::json;
 use crate::doors::Bridge;
 use crate::doors::etcd::status_of;
 use crate::member::api::{AlarmKind, Call, Refusal, Reply, Status};
+use crate::member::stores::kv;
 
 /// The three endpoints, and below `/livez` and `/readyz` a path for each check.
 pub(super) fn routes(bridge: Arc<Bridge>) -> Router {
@@ -125,7 +126,7 @@ async fn status(bridge: &Bridge) -> Result<Box<Status>, String> {
 
 async fn read(bridge: &Bridge, serializable: bool) -> Result<(), String> {
     let op = RangeOp { key: Bytes::from_static(b"\0"), keys_only: true, ..RangeOp::default() };
-    ask(bridge, Call::Range { op, serializable }).await.map(drop)
+    ask(bridge, Call::read(kv::Query::Range(op), !serializable)).await.map(drop)
 }
 
 async fn ask(bridge: &Bridge, call: Call) -> Result<Reply, String> {

@@ -21,8 +21,9 @@ use triune_transport::GroupId;
 
 use crate::config::Resolved;
 use crate::member::formation::{list_hash, protocols};
-use crate::member::system::{MemberRecord, SystemError};
-use crate::member::{LightRecovered, applied_mark, member_table};
+use crate::member::mark::applied_mark;
+use crate::member::stores::system::{MemberRecord, member_table};
+use crate::member::{OtherGroups, StateError, shared};
 
 use super::end::End;
 
@@ -34,7 +35,7 @@ pub(super) struct Stored {
     pub(super) wal: Wal,
     pub(super) recovered: Recovered,
     pub(super) store: Arc<RedbStore>,
-    pub(super) light: LightRecovered,
+    pub(super) others: OtherGroups,
     pub(super) members: Vec<MemberRecord>,
 }
 
@@ -266,10 +267,9 @@ pub(super) fn open(disk: &Arc<dyn Disk>, identity: &Identity, config: &Resolved)
     let (mark, members) = read_state(&*store)?;
     // A cluster of one group has no such file.
     let count = config.node.groups;
-    let light = (count > 1).then(|| open_store(disk, layout::LIGHT_STATE)).transpose().map_err(store_failed)?;
-    let light = LightRecovered { count, streams, store: light.map(|store| store as Arc<dyn OrderedStore>) };
+    let others = OtherGroups { count, streams, store: (count > 1).then(|| open_shared(disk)).transpose()? };
     let recovered = Recovered { applied: mark, ..Recovered::from_log(stream) };
-    Ok(Stored { wal, recovered, store, light, members })
+    Ok(Stored { wal, recovered, store, others, members })
 }
 
 /// Opens a group's store.
@@ -280,15 +280,25 @@ pub(super) fn open_store(disk: &Arc<dyn Disk>, path: &str) -> Result<Arc<RedbSto
     Ok(Arc::new(RedbStore::open(&**disk, path, RedbConfig::default())?))
 }
 
-pub(super) fn read_state(store: &dyn OrderedStore) -> Result<(Option<SnapshotMark>, Vec<MemberRecord>), End> {
-    let failed = |error: SystemError| match error {
-        SystemError::Store(error) => store_failed(error),
-        SystemError::Corrupt { .. } => End::Damaged(error.to_string()),
+/// Opens the store file of the groups other than 0.
+pub(super) fn open_shared(disk: &Arc<dyn Disk>) -> Result<Arc<dyn OrderedStore>, End> {
+    let file = open_store(disk, layout::LIGHT_STATE).map_err(store_failed)?;
+    shared::upgrade(&file).map_err(state_failed)?;
+    Ok(file)
+}
+
+fn state_failed(error: StateError) -> End {
+    match error {
+        StateError::Store(error) => store_failed(error),
+        StateError::Corrupt { .. } => End::Damaged(error.to_string()),
         error => End::Refused(error.into()),
-    };
+    }
+}
+
+pub(super) fn read_state(store: &dyn OrderedStore) -> Result<(Option<SnapshotMark>, Vec<MemberRecord>), End> {
     let view = store.view().map_err(store_failed)?;
-    let mark = applied_mark(&*view).map_err(failed)?;
-    let members = if mark.is_some() { member_table(&*view).map_err(failed)? } else { Vec::new() };
+    let mark = applied_mark(&*view).map_err(state_failed)?;
+    let members = if mark.is_some() { member_table(&*view).map_err(state_failed)? } else { Vec::new() };
     Ok((mark, members))
 }
 

@@ -20,7 +20,7 @@ use tokio::time::{interval, timeout};
 use triune_consensus::driver::{Driver, DriverConfig, DriverExit, DriverHandle};
 use triune_storage::{Disk, Identity};
 use triune_transport::tcp::TcpTransport;
-use triune_transport::{ClusterId, Nanos, Transport};
+use triune_transport::{ClusterId, Nanos, NodeId, Transport};
 
 use crate::config::Resolved;
 use crate::doors::{Bridge, Port as _};
@@ -204,14 +204,14 @@ impl Life {
 
         let store = Arc::clone(&stored.store);
         let boot = home::random_id().map_err(End::Refused)?;
-        let light = stored.light.store.clone();
-        let mut member_config = member_config(config, &identity, boot, stored.recovered, store.clone(), stored.light);
-        for group in &mut member_config.groups {
-            group.replica.keep_bytes = home::log_share(&*self.disk, config).keep_bytes;
-        }
+        let shared = stored.others.store.clone();
+        let mut member_config = member_config(config, &identity, boot, stored.recovered, store.clone(), stored.others);
+        member_config.first.replica.keep_bytes = home::log_share(&*self.disk, config).keep_bytes;
+        let (cluster_id, node) = (identity.cluster, NodeId(identity.disk));
+        self.bridge.update_topology(|topology| (topology.cluster_id, topology.node) = (cluster_id, node));
         let member = Member::recover(member_config, clock()).map_err(|error| member_failed(&error, self.alone))?;
 
-        let stores = Stores { disk: Arc::clone(&self.disk), main: store, light };
+        let stores = Stores { disk: Arc::clone(&self.disk), main: store, shared };
         let store =
             StoreThread::spawn(&config.node.name, stores, Arc::new(self.port.clone()), Arc::clone(&self.metrics));
         let store = self.store.insert(store.map_err(End::Refused)?);

@@ -22,7 +22,8 @@ use crate::member::api::{Call, Refusal, Reply};
 use crate::member::formation::{
     Answer, Ask, Formation, Join, Members, Question, Replace, Say, Step, Told, protocols, say,
 };
-use crate::member::system::MemberRecord;
+use crate::member::stores::system;
+use crate::member::stores::system::MemberRecord;
 
 use super::end::End;
 use super::home::initial_list;
@@ -117,7 +118,7 @@ impl Host {
         }
         let call = Call::Replace { name: wish.name, disk: NodeId(wish.disk), peer_addr: wish.peer_addr };
         match self.bridge.call(call, Some(ASK_WITHIN.into()), false).await {
-            Ok((_, Reply::MemberList(members))) => Told::Members(Members { members, cluster }),
+            Ok((_, Reply::System(system::Answer::MemberList(members)))) => Told::Members(Members { members, cluster }),
             Ok(_) => Told::Refused("the member answered another question".to_owned()),
             Err(error) => match error.refusal {
                 never @ (Refusal::MemberNotFound | Refusal::DiskIsGone) => Told::Denied(never.to_string()),
@@ -136,7 +137,7 @@ impl Host {
         }
         let call = Call::Join { name: wish.name, disk: NodeId(wish.disk), peer_addr: wish.peer_addr };
         match self.bridge.call(call, Some(ASK_WITHIN.into()), false).await {
-            Ok((_, Reply::MemberList(members))) => Told::Members(Members { members, cluster }),
+            Ok((_, Reply::System(system::Answer::MemberList(members)))) => Told::Members(Members { members, cluster }),
             Ok(_) => Told::Refused("the member answered another question".to_owned()),
             Err(error) => match error.refusal {
                 never @ (Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberExists | Refusal::BadPeerUrl) => {

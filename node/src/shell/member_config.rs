@@ -7,9 +7,12 @@ use triune_consensus::{Config, Configuration, Recovered};
 use triune_storage::Identity;
 use triune_transport::{ClusterId, Nanos, NodeId};
 
-use crate::config::{Door, Resolved};
+use crate::config::{Door, Listener, Resolved};
 use crate::member::sizes::{REQUEST_BYTES_CEILING, backlog_bytes_max};
-use crate::member::{FormedMember, GroupRecovered, LightRecovered, MemberConfig, MemberLimits};
+use crate::member::stores::Limits;
+use crate::member::stores::system;
+use crate::member::stores::system::FormedMember;
+use crate::member::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
 
 use super::home::{self, GROUP};
 
@@ -34,7 +37,7 @@ pub(super) fn member_config(
     boot: u64,
     recovered: Recovered,
     store: Arc<dyn triune_storage::OrderedStore>,
-    light: LightRecovered,
+    others: OtherGroups,
 ) -> MemberConfig {
     let node = NodeId(identity.disk);
     let consensus = &config.consensus;
@@ -57,26 +60,37 @@ pub(super) fn member_config(
     let limits = MemberLimits {
         request_bytes_max: config.etcd.request_bytes_max,
         waiting_bytes_max: backlog_bytes_max(MemberLimits::default().waiting_bytes_max, config.etcd.request_bytes_max),
-        txn_ops_max: config.etcd.txn_ops_max,
         quota_bytes: config.etcd.quota_bytes,
-        progress_every: Nanos::from_secs(config.etcd.watch_progress_s.into()),
-        lease_ttl_s_min: config.etcd.lease_ttl_s_min.into(),
+        stores: store_limits(config),
         ..MemberLimits::default()
     };
+    let advertised = |listener| config.advertised(listener).map(ToString::to_string).unwrap_or_default();
     let serves_etcd = config.node.doors.contains(&Door::Etcd);
     MemberConfig {
         cluster: ClusterId(identity.cluster),
         node,
-        name: identity.name.clone(),
         boot,
         formed,
         peer_addr: config.peer.advertise.to_string(),
         client_urls: serves_etcd.then(|| format!("http://{}", config.etcd.advertise)).into_iter().collect(),
+        addrs: system::ClientAddrs {
+            kafka: advertised(Listener::Kafka),
+            redis: advertised(Listener::Redis),
+            redis_cluster: advertised(Listener::RedisCluster),
+        },
         version: env!("CARGO_PKG_VERSION").to_owned(),
         wall_ms: wall_ms(),
         limits,
         protocols: consensus.protocols.clone(),
-        groups: vec![GroupRecovered { replica, recovered: Recovered { formed: voters, ..recovered }, store }],
-        light,
+        first: FirstGroup { replica, recovered: Recovered { formed: voters, ..recovered }, store },
+        others,
     }
+}
+
+fn store_limits(config: &Resolved) -> Limits {
+    let mut limits = Limits::default();
+    limits.kv.txn_ops_max = config.etcd.txn_ops_max;
+    limits.kv.progress_every = Nanos::from_secs(config.etcd.watch_progress_s.into());
+    limits.kv.lease_ttl_s_min = config.etcd.lease_ttl_s_min.into();
+    limits
 }

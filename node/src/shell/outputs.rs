@@ -41,19 +41,20 @@ impl OutputSink<Output> for Outputs {
         }
         match self.bridge.deliver(output) {
             None => {}
-            Some(Output::Flush { group, batch, mark }) => self.jobs.push(Job::Flush { group, batch, mark }),
-            Some(Output::FlushLight { batch, turn }) => self.jobs.push(Job::FlushLight { batch, turn }),
+            Some(Output::Flush(flush)) => self.jobs.push(Job::Flush(flush)),
             Some(Output::Snapshot { group, op }) => self.jobs.push(Job::Snapshot { group, op }),
             Some(Output::Role { group, role, leader, epoch }) if group != GROUP => {
                 tracing::debug!(%group, ?role, ?leader, epoch, "role");
             }
             Some(Output::Role { group, role, leader, epoch }) => {
                 tracing::info!(%group, ?role, ?leader, epoch, "role");
+                self.bridge.update_topology(|topology| (topology.leader, topology.epoch) = (leader, epoch));
             }
             Some(Output::Members(members)) => {
                 tracing::info!(members = ?members.iter().map(|m| (&m.name, NodeId(m.disk))).collect::<Vec<_>>(), "member table updated");
                 self.metrics.peers.set_members(&members);
                 self.peers.set_members(&members);
+                self.bridge.update_topology(|topology| topology.members = members);
             }
             Some(Output::Defragment { id, header }) => {
                 self.jobs.push(Job::Defragment(Caller { bridge: Arc::clone(&self.bridge), id, header }));

@@ -10,9 +10,9 @@ use triune_transport::tcp::{TcpConfig, TcpTransport};
 use triune_transport::{ClusterId, Event, NodeId};
 
 use crate::config::Resolved;
-use crate::member::FormedMember;
 use crate::member::sizes::MESSAGE_BYTES_MAX;
-use crate::member::system::MemberRecord;
+use crate::member::stores::system::FormedMember;
+use crate::member::stores::system::MemberRecord;
 
 use super::home;
 use super::meet::Host;

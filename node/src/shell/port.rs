@@ -8,7 +8,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use triune_consensus::driver::{DriverHandle, DriverStats, RequestError};
 
 use crate::doors::{Bridge, Port, PortError};
-use crate::member::api::{Header, Output, Refusal, Request, WatchRequest};
+use crate::member::api::{Header, Output, Refusal, Request};
+use crate::member::stores::kv::WatchRequest;
+use crate::member::stores::{Event, Input, kv};
 
 /// A driver that may not run yet. Clones name the same one.
 #[derive(Clone, Debug)]
@@ -42,8 +44,9 @@ impl MemberPort {
             Request::Call { id, .. } => {
                 Output::Reply { id: *id, header: Header::default(), result: Err(Refusal::NoLeader) }
             }
-            Request::Watch { stream, event: WatchRequest::Open { .. } } => {
-                Output::WatchEnd { stream: *stream, refusal: Refusal::NoLeader }
+            Request::Store { group, input: Input::Kv(kv::Input { stream, request: WatchRequest::Open { .. } }) } => {
+                let event = Event::Kv(kv::Event::End { stream: *stream, refusal: Refusal::NoLeader });
+                Output::Store { group: *group, header: Header::default(), event }
             }
             _ => return,
         };

@@ -25,8 +25,10 @@ use triune_storage::{
 use triune_transport::{ClusterId, GroupId, NodeId};
 
 use crate::member::formation::protocols;
-use crate::member::system::MemberRecord;
-use crate::member::{Protocols, forced_context, light_marks};
+use crate::member::mark::applied_mark;
+use crate::member::shared::GroupRows;
+use crate::member::stores::system::MemberRecord;
+use crate::member::{Protocols, forced_context};
 
 use super::home;
 use super::start::fail;
@@ -129,8 +131,10 @@ fn force_log(
     // Those beside group 0 share a store; a cluster of one group has none.
     let mut marks = BTreeMap::new();
     if found.streams.keys().any(|stream| stream.0 != home::GROUP.0) {
-        let light = home::open_store(disk, layout::LIGHT_STATE)?;
-        marks = light_marks(&*light.view()?)?;
+        let file = home::open_shared(disk).map_err(|end| anyhow::anyhow!("{end}"))?;
+        for group in found.streams.keys().map(|stream| GroupId(stream.0)) {
+            marks.extend(applied_mark(&*GroupRows::open(&file, group)?.view()?)?.map(|mark| (group, mark)));
+        }
     }
     marks.extend(applied.map(|mark| (home::GROUP, mark)));
     let mut streams = found.streams;
@@ -230,7 +234,7 @@ mod tests {
     use triune_transport::Nanos;
 
     use super::*;
-    use crate::member::light_state;
+    use crate::member::mark::Mark;
 
     const IDS: Forcing = Forcing { disk: 0x77, cluster: 0x99 };
 
@@ -316,9 +320,10 @@ mod tests {
     fn every_group_is_forced_from_its_own_state() {
         let disk = survivor_with::<Raft>(&[home::GROUP, GroupId(1), GroupId(2)]);
         let mark = SnapshotMark { position: Position::new(1, 20), ..SnapshotMark::default() };
-        let light = home::open_store(&dyn_disk(&disk), layout::LIGHT_STATE).unwrap();
-        light.commit(light_state(GroupId(2), mark)).unwrap();
-        drop(light);
+        let shared = home::open_store(&dyn_disk(&disk), layout::LIGHT_STATE).unwrap();
+        let row = Mark { position: mark.position, config: mark.config.into(), ..Mark::default() }.row();
+        crate::member::shared::commit(&shared, &[(GroupId(2), triune_storage::StoreBatch { ops: vec![row] })]).unwrap();
+        drop(shared);
         let report = force(&dyn_disk(&disk), None, IDS, false).unwrap();
         let commits: Vec<u64> = report.groups.iter().map(|(_, forced)| forced.commit.0).collect();
         assert_eq!(commits.len(), 3);

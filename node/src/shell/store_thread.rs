@@ -33,7 +33,8 @@ use super::defrag::{Caller, Defragmenter};
 use super::home::{GROUP, open_store};
 use super::metrics::Metrics;
 use crate::doors::Port;
-use crate::member::api::Request;
+use crate::member::api::{Flush, Request, StoreFile};
+use crate::member::shared::{self, GroupRows};
 use crate::member::{StoredState, snapshot};
 
 /// Jobs that may wait before snapshot chunks are dropped; a sender's window is far smaller.
@@ -49,18 +50,58 @@ pub(super) struct Stores {
     /// The store of group 0.
     pub(super) main: Arc<RedbStore>,
     /// The store that the other groups share.
-    pub(super) light: Option<Arc<dyn OrderedStore>>,
+    pub(super) shared: Option<Arc<dyn OrderedStore>>,
 }
 
-/// Something to do.
+impl Stores {
+    fn shared(&self) -> &Arc<dyn OrderedStore> {
+        self.shared.as_ref().expect("a member with several groups has the shared file")
+    }
+
+    fn rows(&self, group: GroupId) -> Result<Arc<dyn OrderedStore>, StoreError> {
+        Ok(if group == GROUP { self.main.clone() } else { Arc::new(GroupRows::open(self.shared(), group)?) })
+    }
+
+    fn commit(&self, flush: &Flush) -> Result<(), StoreError> {
+        match flush.file {
+            StoreFile::First => flush.batches.iter().try_for_each(|(_, batch)| self.main.commit(batch.clone())),
+            StoreFile::Shared => shared::commit(self.shared(), &flush.batches),
+        }
+    }
+
+    /// Lets `fill` write a blank store, which then replaces the group's rows atomically.
+    fn replace(
+        &mut self,
+        group: GroupId,
+        fill: impl FnOnce(&dyn OrderedStore) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        if group != GROUP {
+            let next = GroupRows::open(self.shared(), group)?.next_generation()?;
+            fill(&next)?;
+            return Ok(next.activate()?);
+        }
+        let path = layout::group_state(GROUP.0);
+        let new_path = format!("{path}.new");
+        match self.disk.remove(&new_path) {
+            Ok(()) | Err(DiskError::NotFound { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+        fill(&open_store(&self.disk, &new_path)?)?;
+        self.disk.rename(&new_path, &path)?;
+        self.disk.sync_dir(&layout::group_dir(GROUP.0))?;
+        self.main = open_store(&self.disk, &path)?;
+        Ok(())
+    }
+}
+
 #[derive(Debug)]
 pub(super) enum Job {
-    /// Commit a flush.
-    Flush { group: GroupId, batch: StoreBatch, mark: Position },
-    /// Commit the rows of the groups beside 0.
-    FlushLight { batch: StoreBatch, turn: u64 },
+    Flush(Flush),
     /// Do something with snapshots.
-    Snapshot { group: GroupId, op: SnapshotOp },
+    Snapshot {
+        group: GroupId,
+        op: SnapshotOp,
+    },
     /// Defragment the store of group 0.
     Defragment(Caller),
 }
@@ -105,15 +146,19 @@ impl StoreThread {
         port: Arc<dyn Port>,
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Self> {
-        let Stores { disk, main, light } = stores;
+        let Stores { disk, main, .. } = &stores;
         metrics.store_bytes.store(main.bytes()?, Ordering::Relaxed);
-        let groups = BTreeMap::from([(GROUP, Group::new(GROUP, disk, main)?)]);
+        for name in disk.list(layout::GROUPS)? {
+            if let Ok(group) = name.parse() {
+                disk.remove_dir_all(&layout::group_snapshots(group))?;
+            }
+        }
         let (jobs, inbox) = channel();
         let waiting = Arc::new(AtomicUsize::new(0));
         let abandon = Arc::new(AtomicBool::new(false));
         let worker = Worker {
-            groups,
-            light,
+            stores,
+            snapshots: BTreeMap::new(),
             defragmenter: Defragmenter::default(),
             metrics,
             port: Arc::clone(&port),
@@ -150,9 +195,8 @@ impl StoreThread {
 }
 
 struct Worker {
-    groups: BTreeMap<GroupId, Group>,
-    /// The states of the groups beside 0.
-    light: Option<Arc<dyn OrderedStore>>,
+    stores: Stores,
+    snapshots: BTreeMap<GroupId, Snapshots>,
     defragmenter: Defragmenter,
     metrics: Arc<Metrics>,
     port: Arc<dyn Port>,
@@ -189,34 +233,26 @@ impl Worker {
 
     fn execute(&mut self, job: Job) -> Option<Request> {
         match job {
-            Job::Flush { group, batch, mark } => {
-                Some(match self.commit(&Arc::clone(&self.groups.get(&group)?.store), &batch) {
-                    Ok(()) => Request::Flushed { group, mark },
-                    Err(StoreError::Disk(DiskError::NoSpace { .. })) => Request::FlushRefused { group, mark, batch },
-                    Err(error) => failed(group, &error),
-                })
-            }
-            Job::FlushLight { batch, turn } => Some(match self.commit(&self.light.clone()?, &batch) {
-                Ok(()) => Request::LightFlushed { turn },
-                Err(StoreError::Disk(DiskError::NoSpace { .. })) => Request::LightRefused { turn },
-                Err(error) => failed(GroupId(1), &error),
+            Job::Flush(flush) => Some(match self.commit(&flush) {
+                Ok(()) => Request::Flushed(flush.file),
+                Err(StoreError::Disk(DiskError::NoSpace { .. })) => Request::FlushRefused(flush),
+                Err(error) => failed(flush.batches.first().map_or(GROUP, |(group, _)| *group), &error),
             }),
             Job::Snapshot { group, op } => self.snapshot(group, op),
             Job::Defragment(caller) => {
-                let state = self.groups.get(&GROUP)?;
-                self.defragmenter.request(caller, &state.store, &state.disk);
+                self.defragmenter.request(caller, &self.stores.main, &self.stores.disk);
                 None
             }
         }
     }
 
-    fn commit(&mut self, store: &dyn OrderedStore, batch: &StoreBatch) -> Result<(), StoreError> {
+    fn commit(&mut self, flush: &Flush) -> Result<(), StoreError> {
         let began = Instant::now();
-        match store.commit(batch.clone()) {
+        match self.stores.commit(flush) {
             // A refused flush raises the alarm for the whole cluster, so the copy gives up its space first.
             Err(StoreError::Disk(DiskError::NoSpace { .. })) if self.defragmenter.is_running() => {
                 self.defragmenter.fail("the disk has no room for both the copy and new writes");
-                store.commit(batch.clone())?;
+                self.stores.commit(flush)?;
             }
             outcome => outcome?,
         }
@@ -225,19 +261,19 @@ impl Worker {
     }
 
     fn snapshot(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
-        let state = self.groups.get_mut(&group)?;
-        if let SnapshotOp::Install { .. } = op {
+        if group == GROUP && matches!(op, SnapshotOp::Install { .. }) {
             self.defragmenter.fail("the store is being replaced by a snapshot from the leader");
         }
         let began = Instant::now();
-        let event = state.snapshot(op)?;
+        let snapshots = self.snapshots.entry(group).or_insert_with(|| Snapshots::new(group, &self.stores.disk));
+        let event = snapshots.execute(&mut self.stores, op)?;
         if let SnapshotEvent::Taken(Some(_)) = event {
             self.metrics.snapshot.observe(began.elapsed().as_secs_f64());
         }
         if !matches!(event, SnapshotEvent::Installed(_)) {
             return Some(Request::Snapshot { group, event, state: None });
         }
-        Some(match StoredState::read(state.store.clone()) {
+        Some(match self.stores.rows(group).map_err(Into::into).and_then(|rows| StoredState::read(group, rows)) {
             Ok(read) => Request::Snapshot { group, event, state: Some(Box::new(read)) },
             Err(error) => {
                 tracing::error!(%group, %error, "an installed snapshot cannot be read");
@@ -247,7 +283,7 @@ impl Worker {
     }
 
     fn publish_size(&self) {
-        if let Some(Ok(bytes)) = self.groups.get(&GROUP).map(|state| state.store.bytes()) {
+        if let Ok(bytes) = self.stores.main.bytes() {
             self.metrics.store_bytes.store(bytes, Ordering::Relaxed);
         }
     }
@@ -272,27 +308,25 @@ struct Incoming {
     upto: u64,
 }
 
-/// One group's store and snapshots.
-struct Group {
+/// One group's snapshot files.
+struct Snapshots {
+    group: GroupId,
     disk: Arc<dyn Disk>,
-    state: String,
+    /// Created on first use.
     dir: String,
-    store: Arc<RedbStore>,
     taken: BTreeMap<Position, Arc<dyn DiskFile>>,
     incoming: Option<Incoming>,
 }
 
-impl Group {
-    fn new(group: GroupId, disk: Arc<dyn Disk>, store: Arc<RedbStore>) -> Result<Self, DiskError> {
+impl Snapshots {
+    fn new(group: GroupId, disk: &Arc<dyn Disk>) -> Self {
         let dir = layout::group_snapshots(group.0);
-        disk.remove_dir_all(&dir)?;
-        disk.create_dir_all(&dir)?;
-        Ok(Self { disk, state: layout::group_state(group.0), dir, store, taken: BTreeMap::new(), incoming: None })
+        Self { group, disk: Arc::clone(disk), dir, taken: BTreeMap::new(), incoming: None }
     }
 
-    fn snapshot(&mut self, op: SnapshotOp) -> Option<SnapshotEvent> {
+    fn execute(&mut self, stores: &mut Stores, op: SnapshotOp) -> Option<SnapshotEvent> {
         match op {
-            SnapshotOp::Take { at_least } => Some(SnapshotEvent::Taken(match self.take() {
+            SnapshotOp::Take { at_least } => Some(SnapshotEvent::Taken(match self.take(stores) {
                 Ok(meta) => (meta.mark.position.index >= at_least).then_some(meta),
                 Err(error) => {
                     tracing::warn!(error = %format!("{error:#}"), "no snapshot was taken");
@@ -315,11 +349,8 @@ impl Group {
             }
             SnapshotOp::Install { meta } => {
                 let position = meta.mark.position;
-                Some(match self.install(&meta) {
-                    Ok(store) => {
-                        self.store = store;
-                        SnapshotEvent::Installed(meta.mark)
-                    }
+                Some(match self.install(stores, &meta) {
+                    Ok(()) => SnapshotEvent::Installed(meta.mark),
                     Err(error) => {
                         tracing::warn!(error = %format!("{error:#}"), "a snapshot could not be installed");
                         self.incoming = None;
@@ -342,12 +373,13 @@ impl Group {
     }
 
     /// Writes the store's state into a file of its own.
-    fn take(&mut self) -> anyhow::Result<SnapshotMeta> {
+    fn take(&mut self, stores: &Stores) -> anyhow::Result<SnapshotMeta> {
         let making = format!("{}/making", self.dir);
+        self.disk.create_dir_all(&self.dir)?;
         let file = self.disk.open(&making, OpenMode::Create)?;
         file.set_len(0)?;
         let mut at = 0;
-        let view = self.store.view()?;
+        let view = stores.rows(self.group)?.view()?;
         let meta = snapshot::write(&*view, |piece: Bytes| {
             file.write_at(at, &piece)?;
             at += piece.len() as u64;
@@ -380,6 +412,7 @@ impl Group {
             if offset != 0 {
                 return Ok(0);
             }
+            self.disk.create_dir_all(&self.dir)?;
             let file = self.disk.open(&format!("{}/incoming", self.dir), OpenMode::Create)?;
             file.set_len(0)?;
             self.incoming = Some(Incoming { meta, file, upto: 0 });
@@ -394,23 +427,12 @@ impl Group {
     }
 
     /// Checks the received bytes into a new store, and puts it in the old one's place.
-    fn install(&mut self, meta: &SnapshotMeta) -> anyhow::Result<Arc<RedbStore>> {
+    fn install(&mut self, stores: &mut Stores, meta: &SnapshotMeta) -> anyhow::Result<()> {
         let incoming = self.incoming.take().filter(|i| i.meta == *meta && i.upto == meta.bytes);
         let incoming = incoming.ok_or_else(|| anyhow::anyhow!("its bytes are not all here"))?;
-        let making = format!("{}.new", self.state);
-        match self.disk.remove(&making) {
-            Ok(()) | Err(DiskError::NotFound { .. }) => {}
-            Err(error) => return Err(error.into()),
-        }
-        {
-            let store = open_store(&self.disk, &making)?;
-            import(&*incoming.file, meta, &*store)?;
-            anyhow::ensure!(snapshot::is_whole(&*store.view()?, &meta.mark)?, "it is not what its name says");
-        }
-        self.disk.rename(&making, &self.state)?;
-        self.disk.sync_dir(parent(&self.state))?;
+        stores.replace(self.group, |blank| import(&*incoming.file, meta, blank))?;
         let _ = self.disk.remove(&format!("{}/incoming", self.dir));
-        Ok(open_store(&self.disk, &self.state)?)
+        Ok(())
     }
 }
 
@@ -438,9 +460,6 @@ fn import(file: &dyn DiskFile, meta: &SnapshotMeta, store: &dyn OrderedStore) ->
     reader.finish()?;
     anyhow::ensure!(crc == meta.crc, "its checksum does not match");
     store.commit(batch)?;
+    anyhow::ensure!(snapshot::is_whole(&*store.view()?, &meta.mark)?, "its contents do not match its position");
     Ok(())
-}
-
-fn parent(path: &str) -> &str {
-    path.rsplit_once('/').map_or("", |(dir, _)| dir)
 }

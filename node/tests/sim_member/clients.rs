@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use triune_node::member::api::{Call, KvError, Refusal, Reply};
+use triune_node::member::stores::{LeaderRequest, kv, system};
 use triune_sim::Rng;
 use triune_sim::checker::order::{self, Act, ActResult, Compare, Event, KeyRange, Kv, Op, Relation, Target};
 use triune_sim::checker::register::{Expect, RegisterOp, RegisterRet, Seen};
@@ -98,20 +99,22 @@ impl Clients {
 
     fn put_single(&mut self) -> (Call, Asked) {
         let (key, value) = (self.key("s"), self.value());
-        let call = Call::Put(mvcc::PutOp { key: key.clone(), value: value.clone(), ..Default::default() });
+        let call =
+            Call::write(kv::Op::Put(mvcc::PutOp { key: key.clone(), value: value.clone(), ..Default::default() }));
         kv(call, Op::put(key.clone(), value.clone()), Some((key, RegisterOp::Put(value))))
     }
 
     fn delete_single(&mut self) -> (Call, Asked) {
         let key = self.key("s");
-        let call = Call::DeleteRange(mvcc::DeleteRangeOp { key: key.clone(), ..Default::default() });
+        let call = Call::write(kv::Op::DeleteRange(mvcc::DeleteRangeOp { key: key.clone(), ..Default::default() }));
         kv(call, Op::delete(key.clone()), Some((key, RegisterOp::Delete)))
     }
 
     fn get(&mut self) -> (Call, Asked) {
         let key = self.key("s");
         let serializable = self.rng.below(4) == 0;
-        let call = Call::Range { op: mvcc::RangeOp { key: key.clone(), ..Default::default() }, serializable };
+        let call =
+            Call::read(kv::Query::Range(mvcc::RangeOp { key: key.clone(), ..Default::default() }), !serializable);
         if serializable {
             return kv(call, Op::Serializable(KeyRange::key(key)), None);
         }
@@ -137,7 +140,7 @@ impl Clients {
             failure: Vec::new(),
         };
         let single = (key, RegisterOp::Cas { expect: Expect::ModRevision(revision), value });
-        kv(Call::Txn { op, serializable: false }, ours, Some(single))
+        kv(Call::txn(op, true), ours, Some(single))
     }
 
     fn txn(&mut self) -> (Call, Asked) {
@@ -175,7 +178,7 @@ impl Clients {
             success: acts,
             failure: vec![all],
         };
-        kv(Call::Txn { op, serializable: false }, ours, None)
+        kv(Call::txn(op, true), ours, None)
     }
 
     fn range(&mut self) -> (Call, Asked) {
@@ -183,31 +186,43 @@ impl Clients {
         let op = mvcc::RangeOp { key: "s".into(), range_end: "u".into(), ..Default::default() };
         let range = KeyRange::of("s", "u");
         let ours = if serializable { Op::Serializable(range) } else { Op::range(range) };
-        kv(Call::Range { op, serializable }, ours, None)
+        kv(Call::read(kv::Query::Range(op), !serializable), ours, None)
     }
 
     fn leased_put(&mut self) -> (Call, Asked) {
         let (key, value) = (self.key("t"), self.value());
         let lease = self.rng.pick(&self.leases).copied().unwrap_or(0);
-        let call = Call::Put(mvcc::PutOp { key: key.clone(), value: value.clone(), lease, ..Default::default() });
+        let call = Call::write(kv::Op::Put(mvcc::PutOp {
+            key: key.clone(),
+            value: value.clone(),
+            lease,
+            ..Default::default()
+        }));
         kv(call, Op::one(Act::Put { key, value, lease }), None)
     }
 
     fn grant(&mut self) -> (Call, Asked) {
         let ttl_s = i64::try_from(self.rng.range(2, 6)).unwrap();
-        let call = Call::LeaseGrant(mvcc::LeaseGrantOp { ttl_s, id: 0 });
+        let call = Call::write(kv::Op::LeaseGrant(mvcc::LeaseGrantOp { ttl_s, id: 0 }));
         (call, Asked { op: None, single: None, kind: Kind::Grant })
     }
 
     fn keep_alive(&mut self) -> (Call, Asked) {
         let lease = self.rng.pick(&self.leases).copied().unwrap_or(99);
-        (Call::LeaseKeepAlive(lease), Asked { op: None, single: None, kind: Kind::KeepAlive(lease) })
+        (
+            Call::ask(LeaderRequest::Kv(kv::Request::keep_alive(lease))),
+            Asked { op: None, single: None, kind: Kind::KeepAlive(lease) },
+        )
     }
 
     fn revoke(&mut self) -> (Call, Asked) {
         let lease = self.rng.pick(&self.leases).copied().unwrap_or(99);
         self.leases.retain(|id| *id != lease);
-        kv(Call::LeaseRevoke(mvcc::LeaseRevokeOp { id: lease, granted: 0 }), Op::LeaseRevoke(lease), None)
+        kv(
+            Call::write(kv::Op::LeaseRevoke(mvcc::LeaseRevokeOp { id: lease, granted: 0 })),
+            Op::LeaseRevoke(lease),
+            None,
+        )
     }
 
     /// Takes an answer. Gives what is known to be wrong with it.
@@ -235,13 +250,13 @@ impl Clients {
             ) => {}
             Err(Refusal::Kv(KvError::Compacted { .. } | KvError::FutureRev { .. })) if asked.kind == Kind::Compact => {}
             Err(other) => return Err(format!("{asked:?} was refused: {other}")),
-            Ok(Reply::LeaseGrant { id, .. }) => self.leases.push(id),
-            Ok(Reply::LeaseKeepAlive { id, ttl }) => {
+            Ok(Reply::Kv(kv::Answer::LeaseGrant { id, .. })) => self.leases.push(id),
+            Ok(Reply::Kv(kv::Answer::LeaseKeepAlive { id, ttl })) => {
                 if ttl == 0 {
                     self.leases.retain(|lease| *lease != id);
                 }
             }
-            Ok(Reply::Compact | Reply::Alarms(_)) => {}
+            Ok(Reply::Kv(kv::Answer::Compact) | Reply::System(system::Answer::Alarms(_))) => {}
             Ok(reply) => {
                 let Some(op) = asked.op else { return Err(format!("{asked:?} was answered {reply:?}")) };
                 if let Some((key, ask)) = asked.single {
@@ -258,15 +273,17 @@ impl Clients {
 
     fn judged(&mut self, key: &Bytes, reply: &Reply) -> RegisterRet<Bytes> {
         match reply {
-            Reply::Put(put) => {
+            Reply::Kv(kv::Answer::Put(put)) => {
                 self.seen.insert(key.clone(), put.revision);
                 RegisterRet::Put { revision: Some(put.revision) }
             }
-            Reply::DeleteRange(deleted) => {
+            Reply::Kv(kv::Answer::DeleteRange(deleted)) => {
                 RegisterRet::Delete { existed: deleted.deleted > 0, revision: Some(deleted.revision) }
             }
-            Reply::Txn(txn) => RegisterRet::Cas { succeeded: txn.succeeded, revision: Some(txn.revision) },
-            Reply::Range(range) => {
+            Reply::Kv(kv::Answer::Txn(txn)) => {
+                RegisterRet::Cas { succeeded: txn.succeeded, revision: Some(txn.revision) }
+            }
+            Reply::Kv(kv::Answer::Range(range)) => {
                 let kv = range.kvs.first();
                 self.seen.insert(key.clone(), kv.map_or(0, |kv| kv.mod_revision));
                 RegisterRet::Get(kv.map(|kv| Seen {
@@ -297,7 +314,7 @@ fn kv(call: Call, op: Op, single: Option<Single>) -> (Call, Asked) {
 }
 
 fn compact(revision: i64) -> (Call, Asked) {
-    let call = Call::Compact(mvcc::CompactOp { revision, physical: revision % 2 == 0 });
+    let call = Call::write(kv::Op::Compact(mvcc::CompactOp { revision, physical: revision % 2 == 0 }));
     (call, Asked { op: None, single: None, kind: Kind::Compact })
 }
 
@@ -331,16 +348,18 @@ fn range_result(range: &mvcc::RangeResult) -> ActResult {
 
 fn order_reply(reply: Reply, revision: i64) -> order::Reply {
     match reply {
-        Reply::Put(put) => order::Reply { revision: put.revision, succeeded: None, results: vec![ActResult::Put] },
-        Reply::DeleteRange(deleted) => order::Reply {
+        Reply::Kv(kv::Answer::Put(put)) => {
+            order::Reply { revision: put.revision, succeeded: None, results: vec![ActResult::Put] }
+        }
+        Reply::Kv(kv::Answer::DeleteRange(deleted)) => order::Reply {
             revision: deleted.revision,
             succeeded: None,
             results: vec![ActResult::Deleted(deleted.deleted)],
         },
-        Reply::Range(range) => {
+        Reply::Kv(kv::Answer::Range(range)) => {
             order::Reply { revision: range.revision, succeeded: None, results: vec![range_result(&range)] }
         }
-        Reply::Txn(txn) => order::Reply {
+        Reply::Kv(kv::Answer::Txn(txn)) => order::Reply {
             revision: txn.revision,
             succeeded: Some(txn.succeeded),
             results: txn
@@ -354,7 +373,7 @@ fn order_reply(reply: Reply, revision: i64) -> order::Reply {
                 })
                 .collect(),
         },
-        Reply::LeaseRevoke => order::Reply { revision, succeeded: None, results: Vec::new() },
+        Reply::Kv(kv::Answer::LeaseRevoke) => order::Reply { revision, succeeded: None, results: Vec::new() },
         other => panic!("{other:?} answers no operation on keys"),
     }
 }

@@ -3,20 +3,19 @@
 //! What survives a crash: the disk's durable image, and every batch whose commit ended; the batch under way survives
 //! or not, whole.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use triune_consensus::{Config, Configuration, MachineInput, Position, ReadMode, Recovered, SnapshotEvent, SnapshotOp};
-use triune_node::member::api::{Request, StreamId};
-use triune_node::member::{
-    FormedMember, GroupRecovered, LightRecovered, Member, MemberConfig, MemberLimits, Protocols, StoredState,
-    applied_mark, snapshot,
-};
+use triune_consensus::{Config, Configuration, MachineInput, Position, ReadMode, Recovered, SnapshotOp};
+use triune_node::member::api::{Flush, Request, StreamId};
+use triune_node::member::mark::applied_mark;
+use triune_node::member::stores::system::FormedMember;
+use triune_node::member::{FirstGroup, Member, MemberConfig, MemberLimits, OtherGroups, Protocols};
 use triune_sim::{Clock, Rng, SimDisk};
-use triune_storage::{MemStore, OrderedStore, StoreBatch, StreamBatch, StreamId as Stream, Wal, WalConfig};
+use triune_storage::{StreamBatch, StreamId as Stream, Wal, WalConfig};
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
+
+use crate::files::Files;
 
 pub const GROUP: GroupId = GroupId(0);
 
@@ -28,9 +27,8 @@ pub fn protocols() -> Protocols {
 
 /// What the store's thread has to do, in order.
 pub enum Job {
-    Flush(StoreBatch, Position),
-    FlushLight(StoreBatch, u64),
-    Snapshot(SnapshotOp),
+    Flush(Flush),
+    Snapshot(GroupId, SnapshotOp),
 }
 
 pub struct Node {
@@ -56,10 +54,8 @@ pub struct Node {
     pub name: String,
     pub clock: Clock,
     pub disk: SimDisk,
-    pub store: Arc<MemStore>,
-    /// How many groups it is told of, and the states of those beside 0.
+    pub files: Files,
     pub groups: u32,
-    pub light: Arc<MemStore>,
     /// Groups that slept when it was last looked at.
     pub asleep: usize,
     /// Counts starts: what belongs to an earlier life is void.
@@ -78,8 +74,6 @@ pub struct Node {
     pub full: bool,
     pub jobs: VecDeque<Job>,
     pub job_under_way: bool,
-    pub made: BTreeMap<Position, Bytes>,
-    pub received: Vec<u8>,
     pub timer_at: Option<Nanos>,
     pub turn_planned: bool,
     pub last_position: Position,
@@ -107,9 +101,8 @@ impl Node {
             name,
             clock: Clock::new(skew, 0),
             disk: SimDisk::new(&rng.fork("disk").fork(&id.to_string())),
-            store: Arc::new(MemStore::new()),
+            files: Files::default(),
             groups,
-            light: Arc::new(MemStore::new()),
             asleep: 0,
             life: 0,
             member: None,
@@ -122,8 +115,6 @@ impl Node {
             full: false,
             jobs: VecDeque::new(),
             job_under_way: false,
-            made: BTreeMap::new(),
-            received: Vec::new(),
             timer_at: None,
             turn_planned: false,
             last_position: Position::ZERO,
@@ -145,8 +136,8 @@ impl Node {
         let stream = found.streams.get(&Stream(GROUP.0)).cloned().unwrap_or_default();
         let streams = found.streams.iter().filter(|(id, _)| id.0 != GROUP.0);
         let streams = streams.map(|(id, stream)| (GroupId(id.0), Recovered::from_log(stream))).collect();
-        let light = (self.groups > 1).then(|| self.light.clone() as Arc<dyn OrderedStore>);
-        let view = self.store.view().unwrap();
+        let shared = (self.groups > 1).then(|| self.files.shared.clone());
+        let view = self.files.first.view().unwrap();
         let recovered = Recovered {
             state: stream.state,
             base: stream.base,
@@ -170,13 +161,13 @@ impl Node {
         let mut limits = MemberLimits { waiting_max: 64, flush_bytes: 4 << 10, ..MemberLimits::default() };
         if boot % 5 < 2 {
             // With these, a handful of keys makes a long read or a large write.
-            (limits.slice_work, limits.chunk_bytes) = (8, 150);
+            (limits.stores.kv.slice_work, limits.stores.kv.chunk_bytes) = (8, 150);
         }
         let wall_ms = u64::try_from(self.clock.wall_ms_at(now)).unwrap_or(0);
         let config = MemberConfig {
             cluster: ClusterId(7),
             node: self.id,
-            name: self.name.clone(),
+            addrs: Default::default(),
             boot,
             formed: if self.late { Vec::new() } else { formed.to_vec() },
             peer_addr: self.addr.clone(),
@@ -185,8 +176,8 @@ impl Node {
             wall_ms,
             limits,
             protocols: protocols(),
-            groups: vec![GroupRecovered { replica, recovered, store: self.store.clone() }],
-            light: LightRecovered { count: self.groups, streams, store: light },
+            first: FirstGroup { replica, recovered, store: self.files.first.clone() },
+            others: OtherGroups { count: self.groups, streams, store: shared },
         };
         let member = Member::recover(config, self.clock.now_at(now));
         self.drained = false;
@@ -200,8 +191,7 @@ impl Node {
     pub fn lose_disk(&mut self, id: NodeId, rng: &Rng) {
         self.former.push(std::mem::replace(&mut self.id, id));
         self.disk = SimDisk::new(&rng.fork("disk").fork(&id.to_string()));
-        self.store = Arc::new(MemStore::new());
-        self.light = Arc::new(MemStore::new());
+        self.files = Files::default();
         self.last_position = Position::ZERO;
         self.full = false;
         (self.blank, self.late) = (true, true);
@@ -215,10 +205,8 @@ impl Node {
     pub fn end(&mut self, commits: bool) {
         (self.member, self.asleep) = (None, 0);
         self.wal = None;
-        match self.jobs.pop_front().filter(|_| self.job_under_way && commits) {
-            Some(Job::Flush(batch, _)) => self.store.commit(batch).unwrap(),
-            Some(Job::FlushLight(batch, _)) => self.light.commit(batch).unwrap(),
-            Some(Job::Snapshot(_)) | None => {}
+        if let Some(Job::Flush(flush)) = self.jobs.pop_front().filter(|_| self.job_under_way && commits) {
+            self.files.commit(flush);
         }
         self.paused = false;
         self.held.clear();
@@ -227,8 +215,7 @@ impl Node {
         self.in_reserve = false;
         self.jobs.clear();
         self.job_under_way = false;
-        self.made.clear();
-        self.received.clear();
+        self.files.restart();
         self.timer_at = None;
         self.turn_planned = false;
     }
@@ -265,71 +252,9 @@ impl Node {
     pub fn do_job(&mut self, has_room: bool) -> Option<Request> {
         self.job_under_way = false;
         match self.jobs.pop_front()? {
-            Job::Flush(batch, mark) if !has_room => Some(Request::FlushRefused { group: GROUP, mark, batch }),
-            Job::FlushLight(_, turn) if !has_room => Some(Request::LightRefused { turn }),
-            Job::Flush(batch, mark) => {
-                self.store.commit(batch).unwrap();
-                Some(Request::Flushed { group: GROUP, mark })
-            }
-            Job::FlushLight(batch, turn) => {
-                self.light.commit(batch).unwrap();
-                Some(Request::LightFlushed { turn })
-            }
-            Job::Snapshot(op) => self.snapshot(op),
+            Job::Flush(flush) if has_room => Some(self.files.commit(flush)),
+            Job::Flush(flush) => Some(Request::FlushRefused(flush)),
+            Job::Snapshot(group, op) => self.files.snapshot(group, op),
         }
-    }
-
-    fn snapshot(&mut self, op: SnapshotOp) -> Option<Request> {
-        let mut installed: Option<Arc<dyn OrderedStore>> = None;
-        let event = match op {
-            SnapshotOp::Take { .. } => {
-                let mut bytes = Vec::new();
-                let view = self.store.view().unwrap();
-                let meta = snapshot::write(&*view, |piece| {
-                    bytes.extend_from_slice(&piece);
-                    Ok::<_, Infallible>(())
-                })
-                .unwrap();
-                self.made.insert(meta.mark.position, bytes.into());
-                SnapshotEvent::Taken(Some(meta))
-            }
-            SnapshotOp::Read { req, position, offset, len_max } => {
-                let data = self.made.get(&position).map(|bytes| {
-                    let from = usize::try_from(offset).unwrap().min(bytes.len());
-                    bytes.slice(from..bytes.len().min(from + len_max))
-                });
-                SnapshotEvent::Chunk { req, offset, data }
-            }
-            SnapshotOp::Write { meta, offset, data } => {
-                let offset = usize::try_from(offset).unwrap();
-                if offset > self.received.len() {
-                    SnapshotEvent::Failed { position: meta.mark.position }
-                } else {
-                    self.received.truncate(offset);
-                    self.received.extend_from_slice(&data);
-                    SnapshotEvent::Written { position: meta.mark.position, upto: self.received.len() as u64 }
-                }
-            }
-            SnapshotOp::Install { meta } => {
-                let (mut reader, mut batch) = (snapshot::Reader::new(), StoreBatch::default());
-                let read = reader.push(&self.received, &mut batch).and_then(|()| reader.finish());
-                if read.is_err() {
-                    SnapshotEvent::Failed { position: meta.mark.position }
-                } else {
-                    self.store = Arc::new(MemStore::new());
-                    self.store.commit(batch).unwrap();
-                    assert!(snapshot::is_whole(&*self.store.view().unwrap(), &meta.mark).unwrap());
-                    installed = Some(self.store.clone());
-                    SnapshotEvent::Installed(meta.mark)
-                }
-            }
-            SnapshotOp::Drop { position } => {
-                self.made.remove(&position);
-                return None;
-            }
-            _ => panic!("a snapshot operation this world does not know"),
-        };
-        let state = installed.map(|store| Box::new(StoredState::read(store).unwrap()));
-        Some(Request::Snapshot { group: GROUP, event, state })
     }
 }

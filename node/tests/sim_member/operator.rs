@@ -2,7 +2,7 @@
 //! at any door, until it is done or clearly refused; an errand that never ends is a failure of the cluster.
 
 use triune_node::member::api::{Call, Refusal, Reply};
-use triune_node::member::system::MemberRecord;
+use triune_node::member::stores::system::MemberRecord;
 use triune_sim::{Counters, Rng};
 use triune_transport::{Nanos, NodeId};
 

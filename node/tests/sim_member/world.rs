@@ -11,9 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use triune_consensus::{Machine, MachineEffect, MachineInput, Position, Role};
-use triune_node::member::api::{Call, Fatal, Output, Refusal, Reply, Request, RequestId, WatchRequest};
-use triune_node::member::system::MemberRecord;
-use triune_node::member::{FormedMember, Member, Part};
+use triune_node::member::api::{Call, Fatal, Output, Refusal, Reply, Request, RequestId, StoreFile};
+use triune_node::member::stores::kv::WatchRequest;
+use triune_node::member::stores::system::{FormedMember, MemberRecord};
+use triune_node::member::stores::{Event, kv};
+use triune_node::member::{Member, Part};
 use triune_sim::checker::order::{self, MemberOrder, Revision};
 use triune_sim::checker::wgl::{Limits, check_by_key};
 use triune_sim::{
@@ -28,7 +30,8 @@ use crate::node::{Job, Node, protocols};
 use crate::operator::{self, Errand, Licence, Operator, RestartStep, Sight, Went};
 
 /// What many seeds together must have seen.
-pub const SOMETIMES: [&str; 32] = [
+pub const SOMETIMES: [&str; 33] = [
+    "snapshot of another group",
     "entry half applied",
     "range in chunks",
     "leader of another group",
@@ -130,7 +133,7 @@ struct World {
     orders: Vec<Vec<Revision>>,
     digests: BTreeMap<Position, u64>,
     /// The same of the groups beside 0.
-    light_digests: BTreeMap<(GroupId, Position), u64>,
+    other_digests: BTreeMap<(GroupId, Position), u64>,
     groups: u32,
     /// Probes on their way, and the groups that answered one in this phase.
     probes: BTreeMap<RequestId, GroupId>,
@@ -185,7 +188,7 @@ pub fn run(seed: u64, steps_max: u64) -> Result<SeedRun, String> {
         joins: BTreeMap::new(),
         next_request: 0,
         digests: BTreeMap::new(),
-        light_digests: BTreeMap::new(),
+        other_digests: BTreeMap::new(),
         groups,
         probes: BTreeMap::new(),
         probed: BTreeSet::new(),
@@ -389,9 +392,14 @@ impl World {
                     let has_room = !self.nodes[n].full || self.rng.below(2) == 0;
                     if let Some(request) = self.nodes[n].do_job(has_room) {
                         match &request {
+                            Request::Snapshot { group: GroupId(1..), state: Some(_), .. } => {
+                                self.counters.hit("snapshot of another group")
+                            }
                             Request::Snapshot { state: Some(_), .. } => self.counters.hit("snapshot installed"),
-                            Request::FlushRefused { .. } => self.counters.hit("flush refused"),
-                            Request::LightRefused { .. } => self.counters.hit("flush of the other groups refused"),
+                            Request::FlushRefused(flush) if flush.file == StoreFile::First => {
+                                self.counters.hit("flush refused")
+                            }
+                            Request::FlushRefused(_) => self.counters.hit("flush of the other groups refused"),
                             _ => {}
                         }
                         self.input(n, MachineInput::Request(request))?;
@@ -489,7 +497,7 @@ impl World {
         let open = WatchRequest::Open { needs_leader: false };
         let wish = mvcc::WatchCreate { range_end: "\0".into(), start_revision: seen + 1, ..Default::default() };
         for event in [open, WatchRequest::Create(wish)] {
-            self.input(n, MachineInput::Request(Request::Watch { stream, event }))?;
+            self.input(n, MachineInput::Request(Request::watch(stream, event)))?;
         }
         Ok(())
     }
@@ -847,7 +855,7 @@ impl World {
         self.steps += 1;
         self.trace.event(self.now, node.id, "input", &format_args_hash(&input));
         let mut out = Vec::new();
-        member.push(input, &mut out);
+        member.push(node.clock.now_at(self.now), input, &mut out);
         self.execute(n, out)?;
         self.poke(n)
     }
@@ -913,7 +921,7 @@ impl World {
         let node = &mut self.nodes[n];
         let Some(member) = node.member.as_ref() else { return Ok(()) };
         for (group, position, digest) in member.groups() {
-            if *self.light_digests.entry((group, position)).or_insert(digest) != digest {
+            if *self.other_digests.entry((group, position)).or_insert(digest) != digest {
                 return Err(format!("{} differs in group {group} at {position:?}", node.name));
             }
         }
@@ -1035,17 +1043,22 @@ impl World {
                     self.probed.insert(group);
                 }
             }
-            Output::Reply { id, result: Ok(Reply::RangeChunk { kvs, rest }), .. } => {
+            Output::Reply { id, result: Ok(Reply::Kv(kv::Answer::RangeChunk { kvs, rest })), .. } => {
                 let Some((_, open)) = self.open.get_mut(&id) else { return Ok(()) };
                 open.chunks.extend(kvs);
                 self.counters.hit("range in chunks");
                 let at = self.now.after(self.rng.exponential(Nanos::from_millis(5)));
-                let call = Request::Call { id, within: None, needs_leader: false, call: Call::RangeRest(rest) };
+                let call = Request::Call {
+                    id,
+                    within: None,
+                    needs_leader: false,
+                    call: Call::read(kv::Query::RangeRest(rest), false),
+                };
                 self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input: MachineInput::Request(call) });
             }
             Output::Reply { id, header, mut result } => {
                 let Some((client, mut open)) = self.open.remove(&id) else { return Ok(()) };
-                if let Ok(Reply::Range(range)) = &mut result {
+                if let Ok(Reply::Kv(kv::Answer::Range(range))) = &mut result {
                     range.kvs.splice(..0, open.chunks.drain(..));
                 }
                 self.trace.event(self.now, self.nodes[n].id, "reply", &(id.0, header.revision, result.is_ok()));
@@ -1064,28 +1077,27 @@ impl World {
                 self.clients.answered(client, now, open, header.revision, result, &mut self.histories)?;
                 self.next_call(client);
             }
-            Output::Watch { stream, responses, bytes, .. } => {
+            Output::Store { event: Event::Kv(kv::Event::Responses { stream, responses, bytes }), .. } => {
                 if stream == self.nodes[n].stream {
                     self.watched(n, &responses)?;
                 }
                 let at = self.now.after(self.rng.exponential(Nanos::from_millis(2)));
                 let event = WatchRequest::Taken { bytes };
-                let input = MachineInput::Request(Request::Watch { stream, event });
+                let input = MachineInput::Request(Request::watch(stream, event));
                 self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
             }
             // It drains, or its member was removed.
-            Output::WatchEnd { refusal: Refusal::Stopped, .. } if self.licence.changes => {}
-            Output::WatchEnd { refusal, .. } => return Err(format!("a watch ended: {refusal}")),
-            Output::Flush { batch, mark, .. } => {
-                self.nodes[n].jobs.push_back(Job::Flush(batch, mark));
+            Output::Store { event: Event::Kv(kv::Event::End { refusal: Refusal::Stopped, .. }), .. }
+                if self.licence.changes => {}
+            Output::Store { event: Event::Kv(kv::Event::End { refusal, .. }), .. } => {
+                return Err(format!("a watch ended: {refusal}"));
+            }
+            Output::Flush(flush) => {
+                self.nodes[n].jobs.push_back(Job::Flush(flush));
                 self.plan_job(n);
             }
-            Output::FlushLight { batch, turn } => {
-                self.nodes[n].jobs.push_back(Job::FlushLight(batch, turn));
-                self.plan_job(n);
-            }
-            Output::Snapshot { op, .. } => {
-                self.nodes[n].jobs.push_back(Job::Snapshot(op));
+            Output::Snapshot { group, op } => {
+                self.nodes[n].jobs.push_back(Job::Snapshot(group, op));
                 self.plan_job(n);
             }
             Output::Role { group, role, epoch, .. } => {

@@ -64,6 +64,8 @@ enum Step {
 #[derive(Debug)]
 struct Choice {
     op: TxnOp,
+    /// Set if the branch was chosen elsewhere.
+    verdict: Option<bool>,
     /// The number of compares that are known to hold.
     held: usize,
     /// The position in the next compare's range, and whether that range had a key so far.
@@ -94,6 +96,27 @@ impl TxnScan {
     }
 }
 
+/// For a transaction that is part of a larger one. These calls are not sliced: a compare over a range visits all its keys.
+impl Store {
+    /// Returns whether all of `compares` hold at the current revision.
+    ///
+    /// # Errors
+    /// A failure of the disk.
+    pub fn compares_hold(&self, compares: &[Compare]) -> Result<bool, StoreError> {
+        let mut choice = Choice::new(TxnOp { compares: compares.to_vec(), ..TxnOp::default() });
+        Ok(choice.decide(self, self.revision, &mut Budget::unlimited())? == Some(true))
+    }
+
+    /// Checks that [`TxnWrite::decided`](super::TxnWrite::decided) can run `branch` now. Changes nothing.
+    ///
+    /// # Errors
+    /// The error with which the branch would be rejected, or a failure of the disk.
+    pub fn check_branch(&self, branch: &[RequestOp]) -> Result<(), ApplyError<TxnError>> {
+        let mut run = TxnRun::new(self, TxnOp { success: branch.to_vec(), ..TxnOp::default() });
+        run.choose_path(self, &mut Budget::unlimited())
+    }
+}
+
 impl TxnRun {
     pub(super) const fn new(store: &Store, op: TxnOp) -> Self {
         Self {
@@ -114,8 +137,20 @@ impl TxnRun {
         current: Revision,
         budget: &mut Budget,
     ) -> Result<Next, ApplyError<TxnError>> {
+        self.choose_path(store, budget)?;
+        Ok(if self.choice.is_some() { Next::Paused } else { self.follow_path(store, current, budget)? })
+    }
+
+    /// Takes the branch that `succeeded` selects, whatever the outermost compares say.
+    pub(super) fn decided(store: &Store, op: TxnOp, succeeded: bool) -> Self {
+        let choice = Choice { verdict: Some(succeeded), ..Choice::new(op) };
+        Self { choice: Some(choice), ..Self::new(store, TxnOp::default()) }
+    }
+
+    /// Evaluates compares until the path is complete and checked, or the budget is spent.
+    fn choose_path(&mut self, store: &Store, budget: &mut Budget) -> Result<(), ApplyError<TxnError>> {
         while let Some(choice) = &mut self.choice {
-            let Some(succeeded) = choice.decide(store, self.revision, budget)? else { return Ok(Next::Paused) };
+            let Some(succeeded) = choice.decide(store, self.revision, budget)? else { break };
             let branch = take(if succeeded { &mut choice.op.success } else { &mut choice.op.failure });
             self.path.push_back(Step::Begin { succeeded, steps: branch.len() });
             self.branches.push(branch.into_iter());
@@ -125,7 +160,7 @@ impl TxnRun {
                 self.check_puts(store).and_then(|()| self.check_ranges()).map_err(ApplyError::Refused)?;
             }
         }
-        Ok(self.follow_path(store, current, budget)?)
+        Ok(())
     }
 
     pub(super) fn record(&mut self, result: OpResult) {
@@ -211,11 +246,14 @@ impl TxnRun {
 
 impl Choice {
     const fn new(op: TxnOp) -> Self {
-        Self { op, held: 0, cursor: None }
+        Self { op, verdict: None, held: 0, cursor: None }
     }
 
     /// Returns whether all compares hold, or `None` if the budget ran out first.
     fn decide(&mut self, store: &Store, revision: Revision, budget: &mut Budget) -> Result<Option<bool>, StoreError> {
+        if self.verdict.is_some() {
+            return Ok(self.verdict);
+        }
         let mut reader = store.reader();
         while let Some(compare) = self.op.compares.get_mut(self.held) {
             let begin = || (KeyCursor::new(take(&mut compare.key), take(&mut compare.range_end), revision), false);

@@ -76,6 +76,12 @@ impl TxnWrite {
         Self { write: store.begin(index), run: TxnRun::new(store, op), deletion: None }
     }
 
+    /// Like [`TxnWrite::new`], but takes the branch that `succeeded` selects instead of evaluating the compares.
+    #[must_use]
+    pub fn decided(store: &Store, index: Index, op: TxnOp, succeeded: bool) -> Self {
+        Self { write: store.begin(index), run: TxnRun::decided(store, op, succeeded), deletion: None }
+    }
+
     /// Runs the next slice.
     ///
     /// # Errors

@@ -7,11 +7,13 @@ use bytes::Bytes;
 use prost::Message as _;
 use triune_consensus::session::{Seq, SessionTable, SessionTag};
 use triune_node::member::formation::{self, Answer, Ask, Formation, Members, Question, Told};
+use triune_node::member::mark::{MARK_TABLE, SESSION_TABLE};
 use triune_node::member::snapshot::{self, ReadError};
-use triune_node::member::system::{KV_TABLES, MemberRecord, SESSION_TABLE, SYSTEM_TABLE};
-use triune_node::member::{StoredState, forced_context, fuzz, light_marks};
+use triune_node::member::stores::kv;
+use triune_node::member::stores::system::MemberRecord;
+use triune_node::member::{StoredState, forced_context, fuzz, shared};
 use triune_storage::{Identity, Index, MemStore, OrderedStore as _, StoreBatch};
-use triune_transport::NodeId;
+use triune_transport::{GroupId, NodeId};
 use triune_txn::mvcc::{DeleteRangeOp, LeaseGrantOp, PutOp, Store, StoreLimits};
 
 use super::cap::Cap;
@@ -38,11 +40,11 @@ fn question(body: Bytes) -> bool {
     formation.hear(said).map(|()| formation.step()).is_ok()
 }
 
-/// A group other than group 0 has one row, which is also its snapshot.
+/// In format 1, a group other than 0 had one row.
 fn group_row(row: Bytes) -> bool {
     let len = row.len();
-    let store = store_of(StoreBatch { ops: vec![(fuzz::GROUP_TABLE, "group/\0\0\0\x01".into(), Some(row))] });
-    Cap::RECOVERY.check(len, || light_marks(&*store.view().unwrap())).is_ok()
+    let store = store_of(StoreBatch { ops: vec![(shared::FORMAT_1_TABLE, "group/\0\0\0\x01".into(), Some(row))] });
+    Cap::RECOVERY.check(len, || shared::upgrade(&store)).is_ok()
 }
 
 pub(super) fn message_seeds() -> Vec<Vec<u8>> {
@@ -73,7 +75,7 @@ pub(super) fn snapshot(input: &[u8]) -> bool {
     let (rows, result) = Cap::RECOVERY.check(input.len(), || read_stream(&stream, usize::from(chunk_bytes) + 1));
     assert_eq!(read_stream(&stream, usize::MAX), (rows.clone(), result), "chunk boundaries changed the result");
     let store = store_of(rows);
-    Cap::RECOVERY.check(input.len(), || StoredState::read(store)).is_ok() && result.is_ok()
+    Cap::RECOVERY.check(input.len(), || StoredState::read(GroupId(0), store)).is_ok() && result.is_ok()
 }
 
 fn read_stream(stream: &[u8], chunk_bytes: usize) -> (StoreBatch, Result<(), ReadError>) {
@@ -92,7 +94,7 @@ pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
         ("ordinal", vec![0, 0, 0, 1]),
         ("groups", [2_u32.encode_to_vec(), field(2, "raft")].concat()),
     ];
-    rows.ops.extend(system.map(|(key, row)| (SYSTEM_TABLE, key.into(), Some(row.into()))));
+    rows.ops.extend(system.map(|(key, row)| (MARK_TABLE, key.into(), Some(row.into()))));
     let mut sessions = SessionTable::new();
     let session = sessions.open(Index(1), 1, 1).session;
     sessions.check(Index(2), SessionTag { session, seq: Seq(3), acked_below: Seq(1) });
@@ -109,7 +111,7 @@ pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
 
 /// A lease, two versions of a key, and its deletion.
 fn kv_rows() -> StoreBatch {
-    let mut kv = Store::open(Arc::new(MemStore::new()), KV_TABLES, StoreLimits::default()).unwrap();
+    let mut kv = Store::open(Arc::new(MemStore::new()), kv::TABLES, StoreLimits::default()).unwrap();
     let put = PutOp { key: "k".into(), value: PAYLOAD.into(), lease: 1, ..PutOp::default() };
     kv.apply_lease_grant(Index::ZERO, &LeaseGrantOp { ttl_s: 5, id: 1 }).unwrap();
     kv.apply_put(Index::ZERO, &put).unwrap();

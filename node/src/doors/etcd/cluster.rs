@@ -8,7 +8,8 @@ use tonic::{Request, Response, Status};
 use super::errors::status_of;
 use super::{EtcdDoor, SETTING_HEADER, Wish, header, mismatch};
 use crate::member::api::{Call, Header, Refusal, Reply};
-use crate::member::system::MemberRecord;
+use crate::member::stores::system;
+use crate::member::stores::system::MemberRecord;
 use crate::pb::etcdserverpb as pb;
 
 #[tonic::async_trait]
@@ -21,12 +22,13 @@ impl pb::cluster_server::Cluster for EtcdDoor {
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let peer_addr = peer_addr(&peer_ur_ls)?;
         let call = Call::MemberAdd { peer_addr, name: String::new(), learner: is_learner };
-        let (h, Reply::MemberAdd { member: added, members }) = self.ask(&wish, call).await? else {
+        let (h, Reply::System(system::Answer::MemberAdd { member: added, members })) = self.ask(&wish, call).await?
+        else {
             return Err(mismatch());
         };
         let mut response = Response::new(pb::MemberAddResponse {
             header: bare(h),
-            member: Some(member(added)),
+            member: Some(member(*added)),
             members: list(members),
         });
         for setting in self.config.shared_settings.iter().filter_map(|setting| setting.parse().ok()) {
@@ -85,7 +87,7 @@ impl EtcdDoor {
         call: Call,
     ) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
         match self.ask(wish, call).await? {
-            (h, Reply::MemberList(members)) => Ok((bare(h), list(members))),
+            (h, Reply::System(system::Answer::MemberList(members))) => Ok((bare(h), list(members))),
             _ => Err(mismatch()),
         }
     }

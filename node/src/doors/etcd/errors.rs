@@ -7,8 +7,11 @@ use crate::member::api::{KvError, Refusal};
 
 /// The status a client of etcd expects for this refusal.
 pub fn status_of(refusal: &Refusal) -> Status {
-    if let Refusal::Reserved { .. } | Refusal::NoSuchGroup { .. } = refusal {
+    if let Refusal::Reserved { .. } | Refusal::Invalid(_) | Refusal::NoSuchGroup { .. } = refusal {
         return Status::invalid_argument(format!("etcdserver: {refusal}"));
+    }
+    if let Refusal::Exhausted(_) = refusal {
+        return Status::resource_exhausted(format!("etcdserver: {refusal}"));
     }
     if let Refusal::Defragment(_) = refusal {
         return Status::failed_precondition(format!("etcdserver: {refusal}"));

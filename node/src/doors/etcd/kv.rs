@@ -8,7 +8,8 @@ use triune_txn::mvcc::{KeyValue, OpResult, SortOrder, SortTarget, TxnResult};
 
 use super::large::{self, Encoded};
 use super::{EtcdDoor, Wish, convert, header, mismatch};
-use crate::member::api::{Call, RangeRest, Reply};
+use crate::member::api::{Call, Reply};
+use crate::member::stores::kv;
 use crate::pb::etcdserverpb as pb;
 
 #[tonic::async_trait]
@@ -22,7 +23,8 @@ impl pb::kv_server::Kv for EtcdDoor {
         let mut encoded = Encoded::default();
         encoded.push(&first)?;
         while let Some(unread) = rest {
-            let (chunk, more) = self.range_chunk(&Wish::default(), Call::RangeRest(unread)).await?;
+            let (chunk, more) =
+                self.range_chunk(&Wish::default(), Call::read(kv::Query::RangeRest(unread), false)).await?;
             encoded.push(&chunk)?;
             rest = more;
         }
@@ -48,15 +50,18 @@ impl pb::kv_server::Kv for EtcdDoor {
                 rest.pace_by_client();
             }
             let response = pb::RangeStreamResponse { range_response: Some(chunk) };
-            Ok(Some((response, (door, Wish::default(), rest.map(Call::RangeRest)))))
+            Ok(Some((
+                response,
+                (door, Wish::default(), rest.map(|rest| Call::read(kv::Query::RangeRest(rest), false))),
+            )))
         });
         Ok(Response::new(Box::pin(chunks)))
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
         let wish = Wish::of(&request);
-        match self.ask(&wish, Call::Put(request.into_inner())).await? {
-            (h, Reply::Put(result)) => Ok(Response::new(convert::put(Some(h), result))),
+        match self.ask(&wish, Call::write(kv::Op::Put(request.into_inner()))).await? {
+            (h, Reply::Kv(kv::Answer::Put(result))) => Ok(Response::new(convert::put(Some(h), result))),
             _ => Err(mismatch()),
         }
     }
@@ -66,8 +71,8 @@ impl pb::kv_server::Kv for EtcdDoor {
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
         let wish = Wish::of(&request);
-        match self.ask(&wish, Call::DeleteRange(request.into_inner())).await? {
-            (h, Reply::DeleteRange(result)) => {
+        match self.ask(&wish, Call::write(kv::Op::DeleteRange(request.into_inner()))).await? {
+            (h, Reply::Kv(kv::Answer::DeleteRange(result))) => {
                 let is_large = weight(&result.prev_kvs) >= LARGE_BYTES;
                 large::respond(convert::delete(Some(h), result), is_large).await
             }
@@ -79,8 +84,8 @@ impl pb::kv_server::Kv for EtcdDoor {
         let wish = Wish::of(&request);
         let op = convert::txn(request.into_inner());
         let serializable = convert::all_serializable(&op);
-        match self.ask(&wish, Call::Txn { op, serializable }).await? {
-            (h, Reply::Txn(result)) => {
+        match self.ask(&wish, Call::txn(op, !serializable)).await? {
+            (h, Reply::Kv(kv::Answer::Txn(result))) => {
                 let is_large = txn_weight(&result) >= LARGE_BYTES;
                 large::respond(convert::txn_response(Some(h), result), is_large).await
             }
@@ -95,8 +100,8 @@ impl pb::kv_server::Kv for EtcdDoor {
         let wish = Wish::of(&request);
         let pb::CompactionRequest { revision, physical } = request.into_inner();
         let op = triune_txn::mvcc::CompactOp { revision, physical };
-        match self.ask(&wish, Call::Compact(op)).await? {
-            (h, Reply::Compact) => Ok(Response::new(pb::CompactionResponse { header: header(h) })),
+        match self.ask(&wish, Call::write(kv::Op::Compact(op))).await? {
+            (h, Reply::Kv(kv::Answer::Compact)) => Ok(Response::new(pb::CompactionResponse { header: header(h) })),
             _ => Err(mismatch()),
         }
     }
@@ -108,21 +113,24 @@ impl EtcdDoor {
         &self,
         wish: &Wish,
         call: Call,
-    ) -> Result<(pb::RangeResponse, Option<Box<RangeRest>>), Status> {
-        if matches!(call, Call::RangeRest(_)) {
+    ) -> Result<(pb::RangeResponse, Option<Box<kv::RangeRest>>), Status> {
+        if matches!(&call, Call::Read { query, .. } if query.is_continuation()) {
             // Otherwise this task and the member wake each other in turn, and the runtime rarely polls its sockets.
             tokio::task::yield_now().await;
         }
         match self.ask(wish, call).await? {
-            (h, Reply::Range(result)) => Ok((convert::range(Some(h), result), None)),
-            (_, Reply::RangeChunk { kvs, rest }) => Ok((pb::RangeResponse { kvs, ..Default::default() }, Some(rest))),
+            (h, Reply::Kv(kv::Answer::Range(result))) => Ok((convert::range(Some(h), result), None)),
+            (_, Reply::Kv(kv::Answer::RangeChunk { kvs, rest })) => {
+                Ok((pb::RangeResponse { kvs, ..Default::default() }, Some(rest)))
+            }
             _ => Err(mismatch()),
         }
     }
 }
 
-const fn range_call(op: pb::RangeRequest) -> Call {
-    Call::Range { serializable: op.serializable, op }
+fn range_call(op: pb::RangeRequest) -> Call {
+    let linearizable = !op.serializable;
+    Call::read(kv::Query::Range(op), linearizable)
 }
 
 /// Estimates the work of encoding pairs, in bytes copied. Stops counting once the answer is sure to be large.

@@ -8,6 +8,7 @@ use triune_txn::mvcc::{LeaseGrantOp, LeaseRevokeOp};
 use super::streams::{self, Responder, Responses, retry_busy};
 use super::{EtcdDoor, Wish, decoding, header, mismatch};
 use crate::member::api::{Call, Reply};
+use crate::member::stores::{LeaderRequest, kv};
 use crate::pb::etcdserverpb as pb;
 
 #[tonic::async_trait]
@@ -18,8 +19,8 @@ impl pb::lease_server::Lease for EtcdDoor {
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         let wish = Wish::of(&request);
         let pb::LeaseGrantRequest { ttl, id } = request.into_inner();
-        match self.ask(&wish, Call::LeaseGrant(LeaseGrantOp { ttl_s: ttl, id })).await? {
-            (h, Reply::LeaseGrant { id, ttl }) => {
+        match self.ask(&wish, Call::write(kv::Op::LeaseGrant(LeaseGrantOp { ttl_s: ttl, id }))).await? {
+            (h, Reply::Kv(kv::Answer::LeaseGrant { id, ttl })) => {
                 Ok(Response::new(pb::LeaseGrantResponse { header: header(h), id, ttl, error: String::new() }))
             }
             _ => Err(mismatch()),
@@ -32,8 +33,8 @@ impl pb::lease_server::Lease for EtcdDoor {
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let wish = Wish::of(&request);
         let id = request.into_inner().id;
-        match self.ask(&wish, Call::LeaseRevoke(LeaseRevokeOp { id, granted: 0 })).await? {
-            (h, Reply::LeaseRevoke) => Ok(Response::new(pb::LeaseRevokeResponse { header: header(h) })),
+        match self.ask(&wish, Call::write(kv::Op::LeaseRevoke(LeaseRevokeOp { id, granted: 0 }))).await? {
+            (h, Reply::Kv(kv::Answer::LeaseRevoke)) => Ok(Response::new(pb::LeaseRevokeResponse { header: header(h) })),
             _ => Err(mismatch()),
         }
     }
@@ -54,14 +55,16 @@ impl pb::lease_server::Lease for EtcdDoor {
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let wish = Wish::of(&request);
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        match self.ask(&wish, Call::LeaseTimeToLive { id, keys }).await? {
-            (h, Reply::LeaseTimeToLive { id, ttl, granted, keys }) => Ok(Response::new(pb::LeaseTimeToLiveResponse {
-                header: header(h),
-                id,
-                ttl,
-                granted_ttl: granted,
-                keys,
-            })),
+        match self.ask(&wish, Call::ask(LeaderRequest::Kv(kv::Request::time_to_live(id, keys)))).await? {
+            (h, Reply::Kv(kv::Answer::LeaseTimeToLive { id, ttl, granted, keys })) => {
+                Ok(Response::new(pb::LeaseTimeToLiveResponse {
+                    header: header(h),
+                    id,
+                    ttl,
+                    granted_ttl: granted,
+                    keys,
+                }))
+            }
             _ => Err(mismatch()),
         }
     }
@@ -70,8 +73,8 @@ impl pb::lease_server::Lease for EtcdDoor {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        match self.ask(&Wish::of(&request), Call::Leases).await? {
-            (h, Reply::Leases(ids)) => {
+        match self.ask(&Wish::of(&request), Call::read(kv::Query::Leases, true)).await? {
+            (h, Reply::Kv(kv::Answer::Leases(ids))) => {
                 let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
                 Ok(Response::new(pb::LeaseLeasesResponse { header: header(h), leases }))
             }
@@ -109,9 +112,15 @@ impl EtcdDoor {
         needs_leader: bool,
     ) -> Result<pb::LeaseKeepAliveResponse, Status> {
         let id = request.map_err(decoding::translate)?.id;
-        let attempt = || self.bridge.call(Call::LeaseKeepAlive(id), None, needs_leader).map_err(|error| error.refusal);
+        let attempt = || {
+            self.bridge
+                .call(Call::ask(LeaderRequest::Kv(kv::Request::keep_alive(id))), None, needs_leader)
+                .map_err(|error| error.refusal)
+        };
         match retry_busy(attempt).await? {
-            (h, Reply::LeaseKeepAlive { id, ttl }) => Ok(pb::LeaseKeepAliveResponse { header: header(h), id, ttl }),
+            (h, Reply::Kv(kv::Answer::LeaseKeepAlive { id, ttl })) => {
+                Ok(pb::LeaseKeepAliveResponse { header: header(h), id, ttl })
+            }
             _ => Err(mismatch()),
         }
     }

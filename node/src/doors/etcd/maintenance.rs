@@ -8,6 +8,7 @@ use triune_transport::Nanos;
 
 use super::{ETCD_VERSION, EtcdDoor, Wish, header, mismatch};
 use crate::member::api::{AlarmAction, AlarmKind, Call, Reply};
+use crate::member::stores::{kv, system};
 use crate::pb::etcdserverpb as pb;
 
 /// How long a defragmentation waits for this member to catch up with the leader.
@@ -31,7 +32,7 @@ impl pb::maintenance_server::Maintenance for EtcdDoor {
             Err(_) => return Err(Status::invalid_argument("etcdserver: unknown alarm")),
         };
         match self.ask(&wish, Call::Alarm { action, member: member_id, alarm }).await? {
-            (h, Reply::Alarms(alarms)) => Ok(Response::new(pb::AlarmResponse {
+            (h, Reply::System(system::Answer::Alarms(alarms))) => Ok(Response::new(pb::AlarmResponse {
                 header: header(h),
                 alarms: alarms.into_iter().map(|(member_id, kind)| alarm_member(member_id, kind)).collect(),
             })),
@@ -82,16 +83,18 @@ impl pb::maintenance_server::Maintenance for EtcdDoor {
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        match self.ask(&Wish::of(&request), Call::Hash).await? {
-            (h, Reply::Hash { hash, .. }) => Ok(Response::new(pb::HashResponse { header: header(h), hash })),
+        match self.ask(&Wish::of(&request), Call::Digest).await? {
+            (h, Reply::Digest(digest)) => {
+                Ok(Response::new(pb::HashResponse { header: header(h), hash: digest as u32 }))
+            }
             _ => Err(mismatch()),
         }
     }
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
         let wish = Wish::of(&request);
-        match self.ask(&wish, Call::HashKv(request.into_inner().revision)).await? {
-            (h, Reply::Hash { hash, compact_revision, hash_revision }) => {
+        match self.ask(&wish, Call::read(kv::Query::HashKv(request.into_inner().revision), false)).await? {
+            (h, Reply::Kv(kv::Answer::Hash { hash, compact_revision, hash_revision })) => {
                 Ok(Response::new(pb::HashKvResponse { header: header(h), hash, compact_revision, hash_revision }))
             }
             _ => Err(mismatch()),

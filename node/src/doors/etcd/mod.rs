@@ -171,6 +171,7 @@ mod tests {
     use super::*;
     use crate::doors::{Port, PortError};
     use crate::member::api::{self, Output};
+    use crate::member::stores::kv;
 
     /// A member in which every call times out.
     struct Stalled {
@@ -194,12 +195,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_timeout_is_deadline_exceeded_for_a_write_that_was_never_proposed_and_at_the_clients_deadline() {
-        let put = || Call::Put(pb::PutRequest::default());
+        let put = || Call::write(kv::Op::Put(pb::PutRequest::default()));
         for (call, refusal, within, code) in [
             (put(), Refusal::NeverProposed, None, Code::DeadlineExceeded),
             (put(), Refusal::TimedOut, Some(Nanos::MAX), Code::Unavailable),
-            (Call::Leases, Refusal::TimedOut, None, Code::Unavailable),
-            (Call::Leases, Refusal::TimedOut, Some(Nanos::ZERO), Code::DeadlineExceeded),
+            (Call::read(kv::Query::Leases, true), Refusal::TimedOut, None, Code::Unavailable),
+            (Call::read(kv::Query::Leases, true), Refusal::TimedOut, Some(Nanos::ZERO), Code::DeadlineExceeded),
         ] {
             let bridge = Arc::new(Bridge::new());
             bridge.connect(Box::new(Stalled { bridge: Arc::downgrade(&bridge), refusal }));

@@ -76,7 +76,9 @@ mod tests {
     use super::*;
     use crate::doors::etcd::{EtcdConfig, EtcdDoor};
     use crate::doors::{Bridge, Port, PortError};
-    use crate::member::api::{Call, Header, Output, Reply, Request, WatchRequest};
+    use crate::member::api::{Call, Header, Output, Reply, Request};
+    use crate::member::stores::kv::WatchRequest;
+    use crate::member::stores::{Input, LeaderRequest, kv};
     use crate::pb::etcdserverpb as pb;
 
     /// A member's inbox. The test plays the member.
@@ -108,8 +110,8 @@ mod tests {
         let requests = std::mem::take(&mut *inbox.requests.lock());
         for request in requests.iter().rev() {
             if let Request::Call { id, call, .. } = request {
-                let lease = if let Call::LeaseKeepAlive(lease) = call { *lease } else { 0 };
-                let result = Ok(Reply::LeaseKeepAlive { id: lease, ttl: 1 });
+                let lease = if let Call::Ask { request: LeaderRequest::Kv(lease), .. } = call { lease.id } else { 0 };
+                let result = Ok(Reply::Kv(kv::Answer::LeaseKeepAlive { id: lease, ttl: 1 }));
                 door.bridge.deliver(Output::Reply { id: *id, header: Header::default(), result });
             }
         }
@@ -154,14 +156,20 @@ mod tests {
                 let requests = turn(&door, &inbox).await;
                 assert!(requests.len() < 1_100, "{}", requests.len());
                 arrived.extend(requests.iter().filter_map(|request| match request {
-                    Request::Watch { event: WatchRequest::Cancel { watch_id }, .. } => Some(*watch_id),
+                    Request::Store {
+                        input: Input::Kv(kv::Input { request: WatchRequest::Cancel { watch_id }, .. }),
+                        ..
+                    } => Some(*watch_id),
                     _ => None,
                 }));
             }
             assert!(arrived.into_iter().eq(0..2_000));
             // The client has closed its sending side long ago. Only cancelling the call releases its watches.
             drop(call);
-            assert!(matches!(turn(&door, &inbox).await[..], [Request::Watch { event: WatchRequest::Close, .. }]));
+            assert!(matches!(
+                turn(&door, &inbox).await[..],
+                [Request::Store { input: Input::Kv(kv::Input { request: WatchRequest::Close, .. }), .. }]
+            ));
         }
     }
 }

@@ -14,7 +14,8 @@ use super::errors::status_of;
 use super::streams::{self, Responder, Responses, retry_busy};
 use super::{EtcdDoor, Wish, convert, decoding, header};
 use crate::doors::{WatchItem, WatchStream};
-use crate::member::api::{Header, Refusal, WatchRequest};
+use crate::member::api::{Header, Refusal};
+use crate::member::stores::kv::WatchRequest;
 use crate::pb::etcdserverpb as pb;
 
 /// Responses handed to the gRPC stream and not yet taken by it.

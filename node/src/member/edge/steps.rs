@@ -8,25 +8,25 @@
 //! ```
 //! 1. The local replicas may lag. A probe returns the configuration in force at its own position in the log.
 //! 2. After the first probe, no leader of the group acts on a member table older than the one that requires the step
-//!    (`ProbeOp::table_index_min`), so the change is not reverted.
+//!    (`Probe::table_index_min`), so the change is not reverted.
 //! 3. The first probe shows that the change is committed, and the second is proposed only after that. Once the second is
 //!    committed, a quorum of the new voters has the change on disk and no longer needs the disk that it left out.
 //! 4. A promotion or removal that needs unreachable members is withdrawn, so that its client gets an error.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message as _;
 use triune_consensus::{AdminError, AdminOp, ConfigChange, Configuration};
 use triune_transport::{GroupId, Nanos};
 
-use super::super::command::{MemberWithdraw, Op, Wish};
-use super::super::order::TRANSFER_ANY;
-use super::super::queues::Queues;
-use super::super::reconcile::{Step, steps_of_system};
-use super::super::system::MemberRecord;
-use super::super::window::Duty;
-use super::{AdminWait, Edge, ProbeWait};
+use super::window::{Duty, Pending, Waiter};
+use super::{AdminWait, Edge};
+use crate::member::command::{ControlOp, Probe};
+use crate::member::queues::Turn;
+use crate::member::stores::system::op::MemberChange;
+use crate::member::stores::system::reconcile::{Step, steps_of_system};
+use crate::member::stores::system::{Intent, MemberRecord, Op};
 
 /// What a leader of group 0 knows of the steps it asks for.
 #[derive(Debug, Default)]
@@ -34,9 +34,9 @@ pub(super) struct Steps {
     /// Since when this leader sees another group behind group 0's next step.
     behind_since: Option<Nanos>,
     /// Which of the steps to ask for next.
-    turn: usize,
+    next: usize,
     /// Since when the replica refuses what somebody waits for.
-    refused_since: BTreeMap<(u64, Wish), Nanos>,
+    refused_since: BTreeMap<(u64, Intent), Nanos>,
     survey: Option<Survey>,
 }
 
@@ -46,8 +46,8 @@ struct Survey {
     /// The member table and group 0's configuration when the survey began.
     members: Arc<Vec<MemberRecord>>,
     config: Arc<Configuration>,
-    /// Probes that were not answered yet.
-    open: BTreeSet<u64>,
+    /// The sequence numbers of the unanswered probes.
+    open: BTreeMap<GroupId, u64>,
     /// The answers of both passes.
     found: Vec<Configuration>,
     is_second: bool,
@@ -55,18 +55,18 @@ struct Survey {
 
 impl Steps {
     /// A probe of the survey went through its group's log.
-    pub(super) fn on_probed(&mut self, probe: u64, config: Configuration) {
-        if let Some(survey) = self.survey.as_mut().filter(|survey| survey.open.contains(&probe)) {
-            survey.open.remove(&probe);
-            survey.found.push(config);
+    pub(super) fn on_probed(&mut self, group: GroupId, seq: u64, config: &Configuration) {
+        if let Some(survey) = self.survey.as_mut().filter(|survey| survey.open.get(&group) == Some(&seq)) {
+            survey.open.remove(&group);
+            survey.found.push(config.clone());
         }
     }
 
     /// The replica refused a step that was asked for at `at`.
-    pub(super) fn on_refused(&mut self, wish: Option<(u64, Wish)>, error: &AdminError, at: Nanos) {
-        self.turn = self.turn.wrapping_add(1);
-        if let (Some(wish), AdminError::LearnerLags | AdminError::NoQuorum) = (wish, error) {
-            self.refused_since.entry(wish).or_insert(at);
+    pub(super) fn on_refused(&mut self, intent: Option<(u64, Intent)>, error: &AdminError, at: Nanos) {
+        self.next = self.next.wrapping_add(1);
+        if let (Some(intent), AdminError::LearnerLags | AdminError::NoQuorum) = (intent, error) {
+            self.refused_since.entry(intent).or_insert(at);
         }
     }
 }
@@ -85,22 +85,23 @@ impl Edge {
 
     /// Moves the configuration a step towards what the member table asks for. Retried at every tick; the replica
     /// refuses what cannot be done yet.
-    pub(super) fn reconcile(&mut self, now: Nanos, queues: &mut Queues) {
-        if !self.state.proven || !self.role.leads() {
+    pub(super) fn reconcile(&mut self, turn: &mut Turn<'_>) {
+        let now = turn.now;
+        if !self.state.established || !self.first().role.leads() {
             self.steps.behind_since = None;
             return;
         }
-        if self.draining || !self.admin.is_empty() {
+        if self.duties.is_stopping() || !self.admin.is_empty() {
             return;
         }
         let seems_done = |step: &Step| step.is_done_in(self.state.others.iter());
         let (mut steps, waiting): (Vec<_>, Vec<_>) = self.missing_steps().into_iter().partition(seems_done);
         self.withdraw_refused(now, &steps, &waiting);
         // A request that is being withdrawn must not take effect afterwards.
-        let withdraws = self.owes(Duty::Withdraw);
-        steps.retain(|step| !(withdraws && step.wish.is_some()));
+        let withdraws = self.first().is_pending(Duty::Withdraw);
+        steps.retain(|step| !(withdraws && step.intent.is_some()));
         let changes_voters = steps.iter().any(Step::changes_voters);
-        let surveyed = changes_voters && self.survey(now, queues);
+        let surveyed = changes_voters && self.survey();
         if waiting.is_empty() && surveyed == changes_voters {
             self.steps.behind_since = None;
         } else {
@@ -108,7 +109,7 @@ impl Edge {
             let since = *self.steps.behind_since.get_or_insert(now);
             if self.state.config.voters.len() > 1 && now >= since.after(BEHIND_PATIENCE) {
                 self.steps.behind_since = None;
-                return self.ask_admin(AdminWait::Drain, TRANSFER_ANY, queues);
+                return self.resign(turn);
             }
         }
         steps.retain(|step| surveyed || !step.changes_voters());
@@ -125,9 +126,9 @@ impl Edge {
             return;
         }
         // One that is refused gives way to the next.
-        let Step { change, context, wish } = steps.swap_remove(self.steps.turn % steps.len());
+        let Step { change, context, intent } = steps.swap_remove(self.steps.next % steps.len());
         let op = AdminOp::Change { change, context: context.encode_to_vec().into() };
-        self.ask_admin(AdminWait::Reconcile { wish, at: now }, op, queues);
+        self.request_admin(turn, AdminWait::Reconcile { intent, at: now }, op);
     }
 
     /// Withdraws a client's request that has been impossible for too long. `ready` steps go to the replica of group 0;
@@ -135,26 +136,27 @@ impl Edge {
     fn withdraw_refused(&mut self, now: Nanos, ready: &[Step], waiting: &[Step]) {
         // The leaders of the other groups do not report their refusals, so they are inferred from this member's links.
         let blocked: Vec<_> =
-            waiting.iter().filter(|step| self.lacks_members(step)).filter_map(|step| step.wish).collect();
+            waiting.iter().filter(|step| self.lacks_members(step)).filter_map(|step| step.intent).collect();
         let refused_since = &mut self.steps.refused_since;
-        refused_since.retain(|wish, _| blocked.contains(wish) || ready.iter().any(|step| step.wish == Some(*wish)));
-        for wish in blocked {
-            refused_since.entry(wish).or_insert(now);
+        refused_since
+            .retain(|intent, _| blocked.contains(intent) || ready.iter().any(|step| step.intent == Some(*intent)));
+        for intent in blocked {
+            refused_since.entry(intent).or_insert(now);
         }
-        let given_up = |(member, wish): (u64, Wish), since: Nanos| {
-            let patience = if wish == Wish::Promote { PROMOTE_PATIENCE } else { self.config.election_max };
-            (now >= since.after(patience)).then_some(MemberWithdraw { member, wish: wish.into() })
+        let given_up = |(member, intent): (u64, Intent), since: Nanos| {
+            let patience = if intent == Intent::Promote { PROMOTE_PATIENCE } else { self.config.election_max };
+            (now >= since.after(patience)).then_some(MemberChange { member, intent: intent.into() })
         };
-        let given_up = self.steps.refused_since.iter().find_map(|(wish, since)| given_up(*wish, *since));
-        if let Some(op) = given_up.filter(|_| !self.owes(Duty::Withdraw)) {
-            self.steps.refused_since.remove(&(op.member, op.wish()));
-            self.propose_duty(now, Duty::Withdraw, Op::MemberWithdraw(op), Some(self.role.epoch));
+        let given_up = self.steps.refused_since.iter().find_map(|(intent, since)| given_up(*intent, *since));
+        if let Some(op) = given_up.filter(|_| !self.first().is_pending(Duty::Withdraw)) {
+            self.steps.refused_since.remove(&(op.member, op.intent()));
+            self.propose_system(now, Duty::Withdraw, Op::MemberWithdraw(op));
         }
     }
 
     /// Whether the step promotes an unreachable learner, or leaves too few reachable voters for a quorum.
     fn lacks_members(&self, step: &Step) -> bool {
-        let is_reachable = |node| node == self.config.node || self.links.contains(&node);
+        let is_reachable = |node| self.is_reachable(node);
         match step.change {
             ConfigChange::Promote(node) => !is_reachable(node),
             ConfigChange::Remove(node) => {
@@ -167,7 +169,8 @@ impl Edge {
     }
 
     /// Starts or continues the survey. Returns whether every other group has answered twice.
-    fn survey(&mut self, now: Nanos, queues: &mut Queues) -> bool {
+    fn survey(&mut self) -> bool {
+        self.repeat_lost_probes();
         let is_current = |survey: &Survey| {
             Arc::ptr_eq(&survey.members, &self.state.members) && Arc::ptr_eq(&survey.config, &self.state.config)
         };
@@ -179,22 +182,33 @@ impl Edge {
             None => (false, Vec::new()),
         };
         self.end_survey();
-        let (deadline, table_index_min) = (Nanos(u64::MAX), self.state.index);
-        let mut open = BTreeSet::new();
-        for group in (1..self.config.groups).map(GroupId) {
-            open.insert(
-                self.send_probe(ProbeWait { id: None, table_index_min, group, deadline, sent_at: now }, queues),
-            );
-        }
+        let open: BTreeMap<_, _> =
+            (1..self.config.form.groups).map(GroupId).map(|group| (group, self.probe(group))).collect();
         let (members, config) = (Arc::clone(&self.state.members), Arc::clone(&self.state.config));
         let done = open.is_empty();
         self.steps.survey = Some(Survey { members, config, open, found, is_second: is_second || done });
         done
     }
 
+    fn probe(&mut self, group: GroupId) -> u64 {
+        let probe = ControlOp::Probe(Probe { table_index_min: self.state.index.0 });
+        self.lane(group).push(Pending::new(Waiter::Nobody, probe.encode(), Nanos::MAX))
+    }
+
+    /// A probe that reaches this member inside a snapshot has no answer.
+    fn repeat_lost_probes(&mut self) {
+        let Some(mut survey) = self.steps.survey.take() else { return };
+        for (group, seq) in &mut survey.open {
+            if self.lane(*group).window.get_mut(*seq).is_none() {
+                *seq = self.probe(*group);
+            }
+        }
+        self.steps.survey = Some(survey);
+    }
+
     fn end_survey(&mut self) {
-        if let Some(survey) = self.steps.survey.take() {
-            self.probes.retain(|probe, _| !survey.open.contains(probe));
+        for (group, seq) in self.steps.survey.take().into_iter().flat_map(|survey| survey.open) {
+            self.lane(group).window.take(seq);
         }
     }
 }
@@ -207,11 +221,12 @@ const PROMOTE_PATIENCE: Nanos = Nanos::from_millis(200);
 
 #[cfg(test)]
 mod tests {
-    use triune_consensus::{Index, Role};
+    use triune_consensus::Role;
     use triune_transport::NodeId;
 
-    use super::super::{EdgeConfig, MemberLimits, MemberUpdate, ToEdge, ToOrder};
+    use super::super::{EdgeConfig, FormCluster};
     use super::*;
+    use crate::member::queues::{Queues, ToOrder, ToReplica};
 
     fn voters(disks: &[u64]) -> Configuration {
         Configuration::of(disks.iter().copied().map(NodeId))
@@ -221,21 +236,15 @@ mod tests {
     fn leader(leaving: &[u64]) -> Edge {
         let mut edge = Edge::new(EdgeConfig {
             node: NodeId(1),
-            boot: 1,
-            first: Vec::new(),
-            groups: 2,
-            protocols: String::new(),
-            announce: MemberUpdate::default(),
-            limits: MemberLimits::default(),
-            election_min: Nanos::from_secs(1),
+            form: FormCluster { groups: 2, ..FormCluster::default() },
             election_max: Nanos::from_secs(2),
-            seed: 1,
+            ..EdgeConfig::default()
         });
         let record = |disk| {
-            let wish = if leaving.contains(&disk) { Wish::Remove } else { Wish::None };
-            MemberRecord { disk, member_id: disk, wish: wish.into(), ..MemberRecord::default() }
+            let intent = if leaving.contains(&disk) { Intent::Remove } else { Intent::None };
+            MemberRecord { disk, member_id: disk, intent: intent.into(), ..MemberRecord::default() }
         };
-        (edge.role.role, edge.state.proven) = (Role::Leader, true);
+        (edge.lanes[0].role.role, edge.state.established) = (Role::Leader, true);
         edge.state.members = Arc::new((1..=5).map(record).collect());
         edge.state.config = Arc::new(voters(&[1, 2, 3, 4, 5]));
         edge.state.others =
@@ -246,17 +255,19 @@ mod tests {
     /// One tick, in which group 1 answers probes with these voters and group 0 refuses any change. Returns the disk that
     /// the leader tried to remove.
     fn tick(edge: &mut Edge, group_1: &[u64]) -> Option<u64> {
-        let (now, mut queues, mut out) = (Nanos::ZERO, Queues::default(), Vec::new());
-        edge.reconcile(now, &mut queues);
-        for id in edge.probes.keys().copied().collect::<Vec<_>>() {
-            edge.step(now, ToEdge::Probed { id, index: Index(1), config: voters(group_1) }, &mut queues, &mut out);
+        let turn = &mut Turn { now: Nanos::ZERO, queues: &mut Queues::default(), out: &mut Vec::new() };
+        edge.reconcile(turn);
+        for seq in edge.lanes[1].window.find(|_| true) {
+            edge.steps.on_probed(GroupId(1), seq, &voters(group_1));
         }
-        let Some(ToOrder::Admin { id, op: AdminOp::Change { change: ConfigChange::Remove(disk), .. } }) =
-            queues.order.pop_back()
+        let Some(ToOrder::Replica(
+            _,
+            ToReplica::Admin { id, op: AdminOp::Change { change: ConfigChange::Remove(disk), .. } },
+        )) = turn.queues.order.pop_back()
         else {
             return None;
         };
-        edge.on_admin(id, &Err(AdminError::NoQuorum), &mut out);
+        edge.on_admin(turn, id, &Err(AdminError::NoQuorum));
         Some(disk.0)
     }
 

@@ -12,7 +12,7 @@ use triune_transport::NodeId;
 use triune_transport::tcp::{DialError, TcpTransport};
 
 use super::page::Page;
-use crate::member::system::MemberRecord;
+use crate::member::stores::system::MemberRecord;
 
 /// The members by their current disk id.
 #[derive(Debug, Default)]

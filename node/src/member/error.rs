@@ -1,0 +1,301 @@
+//! The member's errors: why a call is refused, why a state cannot be read, and why the member stops.
+
+use triune_consensus::session::SessionRowError;
+use triune_storage::StoreError;
+use triune_transport::GroupId;
+use triune_txn::mvcc;
+
+/// Why a group's state cannot be read. Unless a variant says otherwise, the member's disk must be replaced.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum StateError {
+    /// Restart the member if the cause is not corruption.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Kv(#[from] mvcc::OpenError),
+    #[error("a session row is damaged: {0}")]
+    Sessions(#[from] SessionRowError),
+    #[error("cannot decode the row with key \"{}\"", key.escape_ascii())]
+    Corrupt { key: Vec<u8> },
+    /// Start the newer version that wrote the state.
+    #[error("the state has format {found}, but this version reads formats up to {known}; upgrade this member")]
+    Newer { found: u32, known: u32 },
+    #[error("the key-value store is at index {kv}, but its group is at index {group}")]
+    Torn { kv: u64, group: u64 },
+}
+
+/// Why a member must end.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the fields")]
+pub enum Fatal {
+    /// The log or the store failed. Start again from disk.
+    #[error("storage failed")]
+    Storage,
+    /// The store holds damage. Retire the disk id, come back by replacement.
+    #[error("the state of group {0} is damaged")]
+    Corrupt(GroupId),
+    /// The log is damaged, and nobody could lead without this member to repair it from. Keep the disk id: none could take
+    /// its place.
+    #[error("the log of group {0} is damaged")]
+    Faulty(GroupId),
+    /// The cluster was formed with another number of groups than this member was told.
+    #[error("this cluster has {cluster} groups, not {mine}: start this member with --groups {cluster}")]
+    Groups { mine: u32, cluster: u32 },
+    /// The cluster was formed with other protocols than this member was told.
+    #[error("this cluster replicates by {cluster}, not {mine}: start this member with --protocol {cluster}")]
+    Protocols { mine: String, cluster: String },
+    /// The log holds an operation this version does not know.
+    #[error("entry {index} of group {group} has operation {op}, which this version does not know: upgrade this member")]
+    UnknownOperation { group: GroupId, index: u64, op: u32 },
+    /// Another disk took this member's place.
+    #[error("this member's disk was replaced; its directory cannot come back")]
+    Replaced,
+    /// This member was removed from the cluster. What waited, and every call from here on, is answered with
+    /// [`Refusal::Stopped`] or [`Refusal::Ended`]. An orderly end: the directory must never start again.
+    #[error("this member was removed from the cluster; its directory cannot come back")]
+    Removed,
+}
+
+impl Fatal {
+    pub(super) const fn of_store(error: &StoreError, group: GroupId) -> Self {
+        if matches!(error, StoreError::Corrupt { .. }) { Self::Corrupt(group) } else { Self::Storage }
+    }
+
+    /// Says that the member ends: as an error, but for the orderly end.
+    pub(super) fn log(&self) {
+        match self {
+            Self::Removed => tracing::info!(fatal = %self, "the member ends"),
+            _ => tracing::error!(fatal = %self, "the member ends"),
+        }
+    }
+}
+
+/// Why a call was refused. One table at each door turns it into the protocol's own words.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the fields")]
+pub enum Refusal {
+    /// The request breaks a rule of the key-value store.
+    #[error(transparent)]
+    Kv(#[from] KvError),
+    /// There is no leader, and the client does not want to wait.
+    #[error("no leader")]
+    NoLeader,
+    /// This member does not lead, and only the leader can.
+    #[error("not leader")]
+    NotLeader,
+    /// Too many requests wait here; this one was never proposed. Try again later.
+    #[error("too many requests")]
+    Busy,
+    /// The store was not defragmented, for this reason. No data is lost; remove the cause and retry.
+    #[error("cannot defragment: {0}")]
+    Defragment(Box<str>),
+    /// The quota or the disk is full.
+    #[error("no space")]
+    NoSpace,
+    /// The state is damaged; nothing is written until the alarm is cleared.
+    #[error("corrupt")]
+    Corrupt,
+    /// No answer came in time: the outcome is unknown.
+    #[error("timed out: outcome unknown")]
+    TimedOut,
+    /// The time ran out before the write could be sent to a leader. It has no effect, so a retry is safe.
+    #[error("timed out waiting for a leader")]
+    NeverProposed,
+    /// The entry reached this member inside a snapshot, or the member ends: the outcome is unknown.
+    #[error("outcome unknown")]
+    Unknown,
+    /// The request is too large.
+    #[error("request is too large: {bytes} > {bytes_max} bytes")]
+    TooLarge { bytes: usize, bytes_max: usize },
+    /// The transfer's target is not a voter, or did not take over in time.
+    #[error("bad leader transferee")]
+    BadTransferee,
+    /// The transfer did not finish in time.
+    #[error("leader transfer timed out")]
+    TransferTimedOut,
+    /// There is no such member.
+    #[error("member not found")]
+    MemberNotFound,
+    /// The disk that is to be replaced, or another that is coming in its place, is connected to this member or just
+    /// takes over: stop that member first, and ask again.
+    #[error("member {name} still runs under another disk id: stop it before its disk is replaced")]
+    StillHere { name: String },
+    /// Another disk came for the member since this one asked: nothing was changed. If it is the living one, ask again.
+    #[error("another disk came for member {name} since this was asked: ask again")]
+    Overtaken { name: String },
+    /// A member with this id, name or disk is there already.
+    #[error("there is such a member already: take another name, or remove that member first")]
+    MemberExists,
+    /// Another member has this peer address.
+    #[error("another member has this peer address: give each member its own")]
+    PeerUrlExists,
+    /// A peer address that is none.
+    #[error("the peer address must be one host:port")]
+    BadPeerUrl,
+    /// The cluster has as many learners as it may: promote or remove one first.
+    #[error("the cluster has {max} learners, which is the most it may have: promote or remove one first")]
+    TooManyLearners { max: usize },
+    /// The cluster has as many voters, with those that wait to become one, as it may.
+    #[error("a cluster has at most {max} voters: remove one first, or add this member as a learner")]
+    TooManyVoters { max: usize },
+    /// Only a learner can be promoted.
+    #[error("can only promote a learner member")]
+    NotLearner,
+    /// The learner has not started, or not caught up: ask again when it has.
+    #[error("can only promote a learner member which is in sync with leader")]
+    LearnerNotReady,
+    /// The change would leave a cluster that cannot serve: too few members have started.
+    #[error("too few members would be left that have started")]
+    NotEnoughStarted,
+    /// The change would leave a cluster that cannot serve: too few of its voters are heard of. Mend them first.
+    #[error("unhealthy cluster: too few of the voters that would be left are alive")]
+    Unhealthy,
+    /// Nobody added the member that wants to join.
+    #[error("no member was added with this peer address: run `triune member add` first")]
+    NotAdded,
+    /// The disk that wants to join was removed, or replaced, before: a disk id never comes back.
+    #[error("this disk was removed from the cluster: start with an empty data directory")]
+    DiskIsGone,
+    /// The member is shutting down, or was removed; this call was not carried out.
+    #[error("stopped")]
+    Stopped,
+    /// The member was removed while the call was under way: the outcome is unknown.
+    #[error("stopped: outcome unknown")]
+    Ended,
+    /// The cluster has fewer groups.
+    #[error("there is no group {group}: this cluster has {count}")]
+    NoSuchGroup { group: u32, count: u32 },
+    /// A store can never accept this request. Nothing was changed.
+    #[error("{0}")]
+    Invalid(Box<str>),
+    /// A store has reached one of its limits. Nothing was changed; retry when there is room.
+    #[error("{0}")]
+    Exhausted(Box<str>),
+    /// The key addresses another store, and the request cannot be passed on to it.
+    #[error("keys under {prefix} are reserved for {store}; watches and nested transactions cannot use them")]
+    Reserved { store: &'static str, prefix: &'static str },
+}
+
+/// The rules of the key-value store a request can break, from every one of its operations. etcd's fixed texts stand
+/// beside the originals in [`mvcc`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the fields")]
+pub enum KvError {
+    /// etcd: `etcdserver: key is not provided`.
+    #[error("key is not provided")]
+    EmptyKey,
+    /// No such key, or an empty step of a transaction. etcd: `etcdserver: key not found`.
+    #[error("key not found")]
+    KeyNotFound,
+    /// etcd: `etcdserver: value is provided`.
+    #[error("value is provided together with ignore_value")]
+    ValueProvided,
+    /// etcd: `etcdserver: lease is provided`.
+    #[error("lease is provided together with ignore_lease")]
+    LeaseProvided,
+    /// etcd: `etcdserver: too many operations in txn request`.
+    #[error("too many operations in the transaction, at most {max}")]
+    TooManyOps { max: usize },
+    /// etcd: `etcdserver: duplicate key given in txn request`.
+    #[error("a key is written twice, or written and deleted, in one path of the transaction")]
+    DuplicateKey,
+    /// etcd: `etcdserver: invalid sort option`.
+    #[error("invalid sort option")]
+    InvalidSortOption,
+    /// etcd: `etcdserver: mvcc: required revision has been compacted`.
+    #[error("the revision has been compacted, the oldest is {compacted}")]
+    Compacted { compacted: mvcc::Revision },
+    /// etcd: `etcdserver: mvcc: required revision is a future revision`.
+    #[error("the revision is a future one, the current is {current}")]
+    FutureRev { current: mvcc::Revision },
+    /// etcd: `etcdserver: requested lease not found`.
+    #[error("requested lease not found")]
+    LeaseNotFound,
+    /// etcd: `etcdserver: lease already exists`.
+    #[error("lease already exists")]
+    LeaseExists,
+    /// etcd: `etcdserver: too large lease TTL`.
+    #[error("too large lease time to live, at most {max} s")]
+    LeaseTtlTooLarge { max: i64 },
+    /// A rule the store has and this list does not name yet.
+    #[error("the request breaks a rule of the store")]
+    Unnamed,
+}
+
+impl From<mvcc::RequestError> for KvError {
+    fn from(e: mvcc::RequestError) -> Self {
+        match e {
+            mvcc::RequestError::EmptyKey => Self::EmptyKey,
+            mvcc::RequestError::ValueProvided => Self::ValueProvided,
+            mvcc::RequestError::LeaseProvided => Self::LeaseProvided,
+            mvcc::RequestError::TooManyOps { max } => Self::TooManyOps { max },
+            mvcc::RequestError::DuplicateKey => Self::DuplicateKey,
+            mvcc::RequestError::InvalidSortOption => Self::InvalidSortOption,
+            mvcc::RequestError::KeyNotFound => Self::KeyNotFound,
+            _ => Self::Unnamed,
+        }
+    }
+}
+
+impl From<mvcc::NoRefusal> for KvError {
+    fn from(never: mvcc::NoRefusal) -> Self {
+        match never {}
+    }
+}
+
+impl From<mvcc::PutError> for KvError {
+    fn from(e: mvcc::PutError) -> Self {
+        match e {
+            mvcc::PutError::LeaseNotFound => Self::LeaseNotFound,
+            mvcc::PutError::KeyNotFound => Self::KeyNotFound,
+            _ => Self::Unnamed,
+        }
+    }
+}
+
+impl From<mvcc::TxnError> for KvError {
+    fn from(e: mvcc::TxnError) -> Self {
+        match e {
+            mvcc::TxnError::LeaseNotFound => Self::LeaseNotFound,
+            mvcc::TxnError::KeyNotFound => Self::KeyNotFound,
+            mvcc::TxnError::Compacted { compacted } => Self::Compacted { compacted },
+            mvcc::TxnError::FutureRev { current } => Self::FutureRev { current },
+            _ => Self::Unnamed,
+        }
+    }
+}
+
+impl From<mvcc::CompactError> for KvError {
+    fn from(e: mvcc::CompactError) -> Self {
+        match e {
+            mvcc::CompactError::Compacted { compacted } => Self::Compacted { compacted },
+            mvcc::CompactError::FutureRev { current } => Self::FutureRev { current },
+            _ => Self::Unnamed,
+        }
+    }
+}
+
+impl From<mvcc::LeaseGrantError> for KvError {
+    fn from(e: mvcc::LeaseGrantError) -> Self {
+        match e {
+            mvcc::LeaseGrantError::LeaseNotFound => Self::LeaseNotFound,
+            mvcc::LeaseGrantError::LeaseExists => Self::LeaseExists,
+            mvcc::LeaseGrantError::LeaseTtlTooLarge { max } => Self::LeaseTtlTooLarge { max },
+            _ => Self::Unnamed,
+        }
+    }
+}
+
+impl From<mvcc::LeaseRevokeError> for KvError {
+    fn from(e: mvcc::LeaseRevokeError) -> Self {
+        match e {
+            mvcc::LeaseRevokeError::LeaseNotFound => Self::LeaseNotFound,
+            _ => Self::Unnamed,
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! A replica of any protocol behind one object-safe trait.
+
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use triune_consensus::{Effect, Input, Protocol, Seat, View, WireError};
+use triune_transport::{LinkSession, Nanos, NodeId};
+
+/// A seat of any protocol. The one place that names what a member's replicas must do.
+pub trait Replica: Send {
+    /// As [`Seat::step`]; messages come through [`Replica::receive`] alone.
+    fn step(&mut self, now: Nanos, input: Input<Infallible>, out: &mut Vec<Effect<Bytes>>);
+
+    /// As [`Seat::receive`].
+    ///
+    /// # Errors
+    /// When the frame is no message for this replica.
+    fn receive(
+        &mut self,
+        now: Nanos,
+        from: (NodeId, LinkSession),
+        frame: Bytes,
+        out: &mut Vec<Effect<Bytes>>,
+    ) -> Result<(), WireError>;
+
+    /// As [`Seat::next_deadline`].
+    fn next_deadline(&self) -> Option<Nanos>;
+
+    /// As [`Seat::is_asleep`].
+    fn is_asleep(&self) -> bool;
+
+    /// As [`Seat::view`], without the protocol's own part.
+    fn view(&self) -> View<()>;
+}
+
+impl<P> Replica for Seat<P>
+where
+    P: Protocol + Send,
+    P::Msg: Send,
+{
+    fn step(&mut self, now: Nanos, input: Input<Infallible>, out: &mut Vec<Effect<Bytes>>) {
+        Self::step(self, now, lift(input), out);
+    }
+
+    fn receive(
+        &mut self,
+        now: Nanos,
+        (from, link): (NodeId, LinkSession),
+        frame: Bytes,
+        out: &mut Vec<Effect<Bytes>>,
+    ) -> Result<(), WireError> {
+        Self::receive(self, now, from, link, frame, out)
+    }
+
+    fn next_deadline(&self) -> Option<Nanos> {
+        Self::next_deadline(self)
+    }
+
+    fn is_asleep(&self) -> bool {
+        Self::is_asleep(self)
+    }
+
+    fn view(&self) -> View<()> {
+        let View { role, leader, epoch, last, commit, applied, base, config, lease, detail: _ } = Self::view(self);
+        View { role, leader, epoch, last, commit, applied, base, config, lease, detail: () }
+    }
+}
+
+/// The same input for a protocol whose messages it cannot hold.
+fn lift<M>(input: Input<Infallible>) -> Input<M> {
+    match input {
+        Input::Message { msg, .. } => match msg {},
+        Input::Timeout => Input::Timeout,
+        Input::Propose(batch) => Input::Propose(batch),
+        Input::Read(ids) => Input::Read(ids),
+        Input::Admin { id, op } => Input::Admin { id, op },
+        Input::Persisted(seq) => Input::Persisted(seq),
+        Input::Applied { upto } => Input::Applied { upto },
+        Input::Compact { upto } => Input::Compact { upto },
+        Input::Squeeze { upto } => Input::Squeeze { upto },
+        Input::Entries { req, entries } => Input::Entries { req, entries },
+        Input::Snapshot(event) => Input::Snapshot(event),
+        Input::Link { peer, session, up } => Input::Link { peer, session, up },
+        Input::Wake(wake) => Input::Wake(wake),
+        Input::IoFailed => Input::IoFailed,
+        // A kind of input added later has no message in it and must be named here.
+        _ => unreachable!("an input this member never makes"),
+    }
+}

@@ -1,0 +1,109 @@
+//! The leader's term as the stores see it, and the preparation of commands before they are proposed.
+//!
+//! ```text
+//! follower ─ elected ─▶ catching up ─ its whole log applied ─▶ established ─ new role or epoch ─▶ follower
+//!                                                    `begin`                 `end`
+//! command ─▶ prepare ─ all stores ready ─▶ proposed ─ applied, skipped or rejected ─▶ conclude
+//! ```
+//! 1. Only an established leader prepares commands, so none of an earlier term is applied after a preparation.
+//! 2. A prepared command is proposed in the term that prepared it, or not at all.
+//! 3. At most one copy of a command is between `prepare` and `conclude`.
+
+use triune_transport::NodeId;
+
+use super::Group;
+use crate::member::command::{Command, Envelope};
+use crate::member::forward::Rejection;
+use crate::member::ids::CommandId;
+use crate::member::queues::{RoleState, ToReplica, Turn};
+use crate::member::stores::engine::Notice;
+use crate::member::stores::{Op, Ops};
+
+/// A command between `prepare` and `conclude`.
+#[derive(Debug)]
+pub(super) struct Preparation {
+    from: Option<NodeId>,
+    envelope: Envelope,
+    /// Each store's operation, or `None` while the store prepares it. Empty once the command is proposed.
+    ops: Vec<(u32, Option<Op>)>,
+    /// The stores that are owed a `conclude`.
+    preparers: Vec<u32>,
+}
+
+impl Group {
+    pub(super) fn on_role(&mut self, turn: &mut Turn<'_>, role: RoleState) {
+        if self.role.leads() && role.leads_in(self.role.epoch) {
+            return;
+        }
+        self.end_term(turn);
+        self.role = role;
+        self.notice(Notice::Leader(role.leader));
+        self.try_establish();
+    }
+
+    pub(super) fn try_establish(&mut self) {
+        if !self.established && self.role.leads() && self.mark.position.index >= self.role.last {
+            self.established = true;
+            self.stores.begin(&mut self.outbox, self.role.epoch);
+        }
+    }
+
+    pub(super) fn end_term(&mut self, turn: &mut Turn<'_>) {
+        if !std::mem::take(&mut self.established) {
+            return;
+        }
+        // Their senders repeat them when they learn of the next leader.
+        self.preparations.clear();
+        self.stores.end(&mut self.outbox);
+        self.execute_effects(turn);
+        let questions: Vec<_> = self.deferred.extract_if(.., |_, question| question.is_some()).collect();
+        for read in questions.into_iter().filter_map(|(_, question)| question) {
+            self.respond(turn, *read, None);
+        }
+    }
+
+    pub(super) fn prepare(&mut self, turn: &mut Turn<'_>, from: Option<NodeId>, command: Command) {
+        let Command { envelope, head, sections } = command;
+        let id = envelope.id;
+        if self.preparations.contains_key(&id) {
+            return;
+        }
+        if !self.established || self.preparations.len() >= self.local.waiting_max {
+            let why = if self.established { Rejection::Busy } else { Rejection::NotLeader };
+            return turn.push_replica(self.id, ToReplica::Reject { from, id, why });
+        }
+        let ops = match Ops::decode(head, sections) {
+            Ok(ops) => ops.into_vec(),
+            Err(error) => return tracing::warn!(?from, %error, "dropped a command that cannot be decoded"),
+        };
+        let preparers = ops.iter().filter(|op| op.needs_prepare()).map(Op::store).collect();
+        let mut prepare =
+            |op: Op| if op.needs_prepare() { self.stores.prepare(&mut self.outbox, id, op) } else { Some(op) };
+        let ops = ops.into_iter().map(|op| (op.store(), prepare(op))).collect();
+        self.preparations.insert(id, Preparation { from, envelope, ops, preparers });
+        self.propose_if_ready(turn, id);
+    }
+
+    pub(super) fn on_prepared(&mut self, turn: &mut Turn<'_>, id: CommandId, op: Op) {
+        let Some(preparation) = self.preparations.get_mut(&id) else { return };
+        if let Some((_, slot @ None)) = preparation.ops.iter_mut().find(|(store, _)| *store == op.store()) {
+            *slot = Some(op);
+            self.propose_if_ready(turn, id);
+        }
+    }
+
+    pub(super) fn conclude(&mut self, id: CommandId, executed: bool) {
+        let Some(preparation) = self.preparations.remove(&id) else { return };
+        for store in preparation.preparers {
+            self.stores.conclude(&mut self.outbox, store, id, executed);
+        }
+    }
+
+    fn propose_if_ready(&mut self, turn: &mut Turn<'_>, id: CommandId) {
+        let Some(Preparation { from, envelope, ops, .. }) = self.preparations.get_mut(&id) else { return };
+        if ops.iter().all(|(_, op)| op.is_some()) {
+            let command = Command::new(*envelope, Ops::All(ops.drain(..).filter_map(|(_, op)| op).collect()).encode());
+            turn.push_replica(self.id, ToReplica::Prepared { from: *from, command, epoch: self.role.epoch });
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! The state of one group: its mark, its sessions and its stores. Every group is the same type.
+//!
+//! `apply` handles entries, `reads` what waits for an answer, `leader` the term of office, and `rows` the way to disk.
+
+mod apply;
+mod leader;
+mod reads;
+mod rows;
+
+use std::collections::BTreeMap;
+
+use triune_consensus::Index;
+use triune_consensus::session::{SessionId, SessionTable};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use crate::member::api::{Fatal, Header, Output, Refusal};
+use crate::member::ids::{CommandId, Ticket};
+use crate::member::mark::Mark;
+use crate::member::queues::{Read, RoleState, ToGroup, ToLane, Turn};
+use crate::member::rng::mix;
+use crate::member::stored::StoredState;
+use crate::member::stores::engine::{Effect, Notice, Setup};
+use crate::member::stores::kv::KvStore;
+use crate::member::stores::{Limits, Outbox, Stores};
+use apply::RunningEntry;
+use leader::Preparation;
+use rows::Rows;
+pub(super) use rows::Urgency;
+
+/// What every group knows about its member.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Local {
+    pub(crate) cluster_id: u64,
+    /// 0 until the member table lists this disk.
+    pub(crate) member_id: u64,
+    pub(crate) node: NodeId,
+    pub(crate) boot: u64,
+    pub(crate) waiting_max: usize,
+}
+
+#[derive(Debug)]
+pub(crate) struct Group {
+    pub(crate) id: GroupId,
+    pub(crate) mark: Mark,
+    sessions: SessionTable,
+    pub(crate) stores: Stores,
+
+    // The rest is local to this member.
+    pub(super) local: Local,
+    own_session: Option<SessionId>,
+    pub(super) role: RoleState,
+    /// This member leads, and has applied everything that its log held when it was elected.
+    pub(super) established: bool,
+    paused: Option<RunningEntry>,
+    /// Reads that wait until their index is applied.
+    reads: BTreeMap<Index, Vec<Read>>,
+    /// The answers that stores owe. A question to the leader is kept, so that the next leader can be asked.
+    deferred: BTreeMap<Ticket, Option<Box<Read>>>,
+    /// When expired reads are looked for next.
+    sweep_at: Option<Nanos>,
+    preparations: BTreeMap<CommandId, Preparation>,
+    pub(super) rows: Rows,
+    outbox: Outbox,
+}
+
+impl Group {
+    pub(super) fn new(id: GroupId, stored: StoredState, local: Local, limits: &Limits, setup: &Setup) -> Self {
+        Self {
+            id,
+            rows: Rows::durable_at(stored.mark.position.index),
+            mark: stored.mark,
+            sessions: stored.sessions,
+            stores: Stores::new(stored.stores, limits, setup),
+            local,
+            own_session: None,
+            role: RoleState::default(),
+            established: false,
+            paused: None,
+            reads: BTreeMap::new(),
+            deferred: BTreeMap::new(),
+            sweep_at: None,
+            preparations: BTreeMap::new(),
+            outbox: Outbox::default(),
+        }
+    }
+
+    /// Runs `work`, then executes what the stores asked for. All work on a group goes through here.
+    pub(super) fn run<R>(&mut self, turn: &mut Turn<'_>, work: impl FnOnce(&mut Self, &mut Turn<'_>) -> R) -> R {
+        self.outbox.now = turn.now;
+        let result = work(self, turn);
+        self.execute_effects(turn);
+        result
+    }
+
+    pub(super) fn step(&mut self, turn: &mut Turn<'_>, message: ToGroup) -> Result<(), Fatal> {
+        match message {
+            ToGroup::Apply(entries) => self.apply_entries(turn, entries)?,
+            ToGroup::Read { index, reads } => self.on_reads(turn, index, reads)?,
+            ToGroup::Input(input) => self.stores.input(&mut self.outbox, input),
+            ToGroup::Abandon(seq) => self.cancel(&[Ticket::Command(seq)].into()),
+            ToGroup::Role(role) => self.on_role(turn, role),
+            ToGroup::Prepare { from, command } => self.prepare(turn, from, command),
+            ToGroup::Dropped(id) => self.conclude(id, false),
+            ToGroup::SnapshotOp(op) => self.on_snapshot_op(turn, op),
+            ToGroup::Installed { mark, state } => self.install(turn, &mark, *state)?,
+            ToGroup::SnapshotFailed => self.on_snapshot_failed(),
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_timeout(&mut self, turn: &mut Turn<'_>) {
+        if self.established {
+            self.stores.tick(&mut self.outbox);
+        }
+        if self.sweep_at.take_if(|at| *at <= turn.now).is_some() {
+            self.expire_reads(turn);
+        }
+    }
+
+    pub(super) fn end_turn(&mut self) -> Result<(), Fatal> {
+        self.stores.turn(&mut self.outbox).map_err(|error| Fatal::of_store(&error, self.id))
+    }
+
+    pub(super) fn notice(&mut self, notice: Notice) {
+        self.stores.notice(&mut self.outbox, notice);
+    }
+
+    /// Ends all streams and refuses all reads. The edge answers the commands.
+    pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
+        let waiting = std::mem::take(&mut self.reads).into_values().flatten().map(|read| read.ticket);
+        for ticket in waiting.chain(std::mem::take(&mut self.deferred).into_keys()) {
+            self.answer(turn, ticket, Err(Refusal::Stopped));
+        }
+        self.notice(Notice::Stopping);
+    }
+
+    /// [`Nanos::ZERO`] means that work is left over.
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        let tick = if self.established { self.stores.next_tick() } else { None };
+        [self.stores.next_turn(), tick, self.sweep_at].into_iter().flatten().min()
+    }
+
+    pub(super) const fn is_mid_entry(&self) -> bool {
+        self.paused.is_some()
+    }
+
+    /// Equal on all members at equal index.
+    pub(crate) fn digest(&self) -> u64 {
+        mix(self.stores.digest() ^ mix(self.mark.chain))
+    }
+
+    pub(crate) fn header(&self) -> Header {
+        let Local { cluster_id, member_id, .. } = self.local;
+        let revision = self.stores.get::<KvStore>().map_or(0, |kv| kv.store.revision());
+        Header { cluster_id, member_id, revision, raft_term: self.role.epoch.0 }
+    }
+
+    fn execute_effects(&mut self, turn: &mut Turn<'_>) {
+        if self.outbox.effects.is_empty() {
+            return;
+        }
+        let mut effects = std::mem::take(&mut self.outbox.effects);
+        for effect in effects.drain(..) {
+            match effect {
+                Effect::Answer(ticket, result) => {
+                    if self.deferred.remove(&ticket).is_some() {
+                        self.answer(turn, ticket, result);
+                    }
+                }
+                Effect::Respond(ticket, response) => {
+                    if let Some(Some(read)) = self.deferred.remove(&ticket) {
+                        self.respond(turn, *read, Some(response));
+                    }
+                }
+                Effect::Emit(event) => turn.output(Output::Store { group: self.id, header: self.header(), event }),
+                Effect::Propose(op) if self.established => {
+                    turn.push_lane(self.id, ToLane::Propose { epoch: self.role.epoch, op });
+                }
+                Effect::Propose(_) => {}
+                Effect::Prepared(id, op) => self.on_prepared(turn, id, op),
+                Effect::Flush { urgent } => self.rows.request(if urgent { Urgency::Soon } else { Urgency::Normal }),
+                Effect::Chain(result) => self.mark.extend_chain(result),
+            }
+        }
+        self.outbox.effects = effects;
+    }
+}

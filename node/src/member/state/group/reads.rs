@@ -1,0 +1,114 @@
+//! Reads and questions to the leader: waiting for their index, passing them to a store, and routing the answer.
+//!
+//! A read has a deadline until a store takes it. From then on it ends with its answer or when its client leaves. A peer
+//! shows that it still waits by repeating its question.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use triune_consensus::Index;
+use triune_transport::Nanos;
+
+use super::Group;
+use crate::member::api::{Fatal, Refusal, Reply};
+use crate::member::forward::Forward;
+use crate::member::ids::{CommandId, Ticket};
+use crate::member::queues::{Read, ReadKind, ToLane, Turn};
+use crate::member::stores::engine::{Failure, LeaderReply};
+
+impl Group {
+    pub(super) fn on_reads(&mut self, turn: &mut Turn<'_>, index: Index, mut reads: Vec<Read>) -> Result<(), Fatal> {
+        if index <= self.mark.position.index {
+            return reads.into_iter().try_for_each(|read| self.read(turn, read));
+        }
+        let room = self.local.waiting_max.saturating_sub(self.reads.values().map(Vec::len).sum());
+        for read in reads.split_off(room.min(reads.len())) {
+            self.answer(turn, read.ticket, Err(Refusal::Busy));
+        }
+        self.reads.entry(index).or_default().extend(reads);
+        self.sweep_at.get_or_insert(turn.now.after(SWEEP_EVERY));
+        Ok(())
+    }
+
+    pub(super) fn answer_ready_reads(&mut self, turn: &mut Turn<'_>) -> Result<(), Fatal> {
+        while let Some(first) = self.reads.first_entry().filter(|first| *first.key() <= self.mark.position.index) {
+            first.remove().into_iter().try_for_each(|read| self.read(turn, read))?;
+        }
+        Ok(())
+    }
+
+    pub(in super::super) fn answer(&self, turn: &mut Turn<'_>, ticket: Ticket, result: Result<Reply, Refusal>) {
+        match (ticket, self.own_session) {
+            (Ticket::Call(id), _) => turn.reply(id, self.header(), result),
+            (Ticket::Command(seq), Some(session)) => {
+                let id = CommandId { session: session.0, seq };
+                turn.push_lane(self.id, ToLane::Answered { id, header: self.header(), result });
+            }
+            // A peer repeats its question by itself.
+            (Ticket::Command(_), None) | (Ticket::Peer { .. }, _) => {}
+        }
+    }
+
+    /// Returns the leader's response to the member that asked. `None` makes it ask again.
+    pub(super) fn respond(&self, turn: &mut Turn<'_>, read: Read, response: Option<Bytes>) {
+        match (read.ticket, &read.kind, response) {
+            (Ticket::Peer { node, req }, _, response) => turn.send(node, self.id, &Forward::Response { req, response }),
+            (ticket, ReadKind::Question(question), Some(response)) => {
+                self.answer(turn, ticket, question.reply(response))
+            }
+            _ => turn.push_lane(self.id, ToLane::Retry(read)),
+        }
+    }
+
+    pub(in super::super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.reads.values_mut().for_each(|reads| reads.retain(|read| !tickets.contains(&read.ticket)));
+        if !self.deferred.is_empty() && tickets.iter().filter_map(|ticket| self.deferred.remove(ticket)).count() > 0 {
+            self.stores.cancel(tickets);
+        }
+    }
+
+    /// Drops the deferred answers of commands, which the edge has given up.
+    pub(super) fn cancel_commands(&mut self) {
+        self.cancel(&self.deferred.keys().copied().filter(|ticket| matches!(ticket, Ticket::Command(_))).collect());
+    }
+
+    pub(super) fn expire_reads(&mut self, turn: &mut Turn<'_>) {
+        let of_peers = self.deferred.values().flatten().filter(|read| matches!(read.ticket, Ticket::Peer { .. }));
+        let waiting = self.reads.values().flatten().chain(of_peers.map(Box::as_ref));
+        let (expired, rest): (Vec<_>, Vec<_>) = waiting.partition(|read| read.deadline <= turn.now);
+        self.sweep_at = (!rest.is_empty()).then(|| turn.now.after(SWEEP_EVERY));
+        expired.iter().for_each(|read| self.answer(turn, read.ticket, Err(Refusal::TimedOut)));
+        self.cancel(&expired.iter().map(|read| read.ticket).collect());
+        self.reads.retain(|_, reads| !reads.is_empty());
+    }
+
+    fn read(&mut self, turn: &mut Turn<'_>, read: Read) -> Result<(), Fatal> {
+        let ticket = read.ticket;
+        match read.kind {
+            ReadKind::Query(query) => match self.stores.read(&mut self.outbox, ticket, query) {
+                Ok(Some(reply)) => self.answer(turn, ticket, Ok(reply)),
+                Ok(None) => drop(self.deferred.insert(ticket, None)),
+                Err(Failure::Refused(refusal)) => self.answer(turn, ticket, Err(refusal)),
+                Err(Failure::Store(error)) => return Err(Fatal::of_store(&error, self.id)),
+            },
+            ReadKind::Question(_) if !self.established => self.respond(turn, read, None),
+            // A repetition only renews the deadline.
+            ReadKind::Question(_) if self.deferred.contains_key(&ticket) => self.defer_question(turn.now, read),
+            ReadKind::Question(ref question) => match self.stores.request(&mut self.outbox, ticket, question) {
+                LeaderReply::Now(response) => self.respond(turn, read, Some(response)),
+                LeaderReply::Retry => self.respond(turn, read, None),
+                LeaderReply::Deferred => self.defer_question(turn.now, read),
+            },
+            ReadKind::Health => self.answer(turn, ticket, Ok(Reply::Health)),
+            ReadKind::Digest => self.answer(turn, ticket, Ok(Reply::Digest(self.digest()))),
+        }
+        Ok(())
+    }
+
+    fn defer_question(&mut self, now: Nanos, read: Read) {
+        self.sweep_at.get_or_insert(now.after(SWEEP_EVERY));
+        self.deferred.insert(read.ticket, Some(Box::new(read)));
+    }
+}
+
+const SWEEP_EVERY: Nanos = Nanos::from_millis(100);

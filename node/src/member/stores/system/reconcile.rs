@@ -1,0 +1,253 @@
+//! Reconcile: which steps move a group's configuration towards what the member table asks for. Pure arithmetic over the
+//! two; the leader of the group asks its replica for one step at a time, and again at every tick, until none is left.
+//!
+//! ```text
+//! table says                                  step
+//! ──────────────────────────────────────────  ─────────────────────────────────────
+//! a started member is in no configuration     add it as a learner
+//! a learner waits to be promoted              promote it, once it has caught up
+//! a disk comes in a voter's place             add it as a learner, then replace the old
+//! a disk comes in a learner's place           add it as a learner, then remove the old
+//! a member is to go                           remove it
+//! a disk of the configuration is nobody's     remove it
+//! ```
+//! 1. A step names one disk and the member it is about; the entry it becomes carries both ([`ConfigContext`]).
+//! 2. Which step goes first is nobody's business: one that cannot be made now is passed over for the next.
+//! 3. A learner comes to group 0 first: from its state it learns which groups there are. A voter changes in group 0
+//!    last: a member that the table calls whole, or removed, is so in every group.
+//! 4. In the other groups a disk that is to go first becomes a learner. A leader of group 0 that is itself to go still
+//!    hears of those groups that way, and sees when group 0 can do without it.
+
+use triune_consensus::{ConfigChange, Configuration};
+use triune_transport::NodeId;
+
+use super::op::ConfigContext;
+use super::record::{Intent, MemberRecord};
+
+/// One step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Step {
+    pub(crate) change: ConfigChange,
+    pub(crate) context: ConfigContext,
+    /// Somebody asked for it by hand and waits: he is told if it cannot be made now.
+    pub(crate) intent: Option<(u64, Intent)>,
+}
+
+/// The steps that group 0's configuration lacks.
+pub(crate) fn steps_of_system(members: &[MemberRecord], config: &Configuration) -> Vec<Step> {
+    if members.is_empty() || config.is_joint() {
+        return Vec::new();
+    }
+    let mut steps = Vec::new();
+    for record in members {
+        let node = record.node();
+        if record.intent() == Intent::Remove {
+            let disk = record.peers().map(|(node, _)| node).find(|node| config.contains(*node));
+            let context = ConfigContext { member: record.member_id, removes: true, ..ConfigContext::default() };
+            let intent = Some((record.member_id, Intent::Remove));
+            steps.extend(disk.map(|disk| Step { change: ConfigChange::Remove(disk), context, intent }));
+            continue;
+        }
+        if record.is_started() && !config.contains(node) {
+            steps.push(step(record, node, &record.peer_addr, ConfigChange::AddLearner(node)));
+        } else if config.learners.contains(&node) && (record.promote || record.intent() == Intent::Promote) {
+            let by_hand = record.intent() == Intent::Promote;
+            let intent = by_hand.then_some((record.member_id, Intent::Promote));
+            steps.push(Step { intent, ..step(record, node, &record.peer_addr, ConfigChange::Promote(node)) });
+        }
+        steps.extend(replacement(record, config));
+    }
+    steps.extend(strangers(members, config));
+    steps
+}
+
+/// What the configuration of every other group should be: group 0's, with the voters changed that the table wants
+/// changed. They change first: a disk that group 0 lets go of is a voter nowhere any more.
+pub(crate) fn goal_of_groups(members: &[MemberRecord], config: &Configuration) -> Configuration {
+    let mut goal = config.left();
+    for record in members {
+        let (node, joining) = (record.node(), NodeId(record.joining_disk));
+        if record.intent() == Intent::Remove {
+            record.peers().for_each(|(disk, _)| demote(&mut goal, disk));
+            continue;
+        }
+        if (record.promote || record.intent() == Intent::Promote) && goal.learners.remove(&node) {
+            goal.voters.insert(node);
+        }
+        if goal.voters.contains(&node) && goal.learners.remove(&joining) {
+            demote(&mut goal, node);
+            goal.voters.insert(joining);
+        }
+    }
+    for step in strangers(members, config) {
+        if let ConfigChange::Remove(node) = step.change {
+            demote(&mut goal, node);
+        }
+    }
+    if members.is_empty() || goal.voters.is_empty() { config.clone() } else { goal }
+}
+
+/// A voter becomes a learner.
+fn demote(config: &mut Configuration, node: NodeId) {
+    if config.voters.remove(&node) {
+        config.learners.insert(node);
+    }
+}
+
+impl Step {
+    /// Whether it waits for the other groups.
+    pub(crate) const fn changes_voters(&self) -> bool {
+        !matches!(self.change, ConfigChange::AddLearner(_))
+    }
+
+    /// Whether the voters of the other groups, whose configurations are given, have changed accordingly. One that is not
+    /// known has not.
+    pub(crate) fn is_done_in<'a>(&self, mut others: impl Iterator<Item = &'a Configuration>) -> bool {
+        let is_done = |config: &Configuration| match &self.change {
+            ConfigChange::Promote(node) => config.voters.contains(node),
+            ConfigChange::Replace { old, new } => config.voters.contains(new) && !config.voters.contains(old),
+            ConfigChange::Remove(node) => !config.voters.contains(node),
+            _ => true,
+        };
+        !self.changes_voters()
+            || others.all(|config| !config.is_joint() && !config.voters.is_empty() && is_done(config))
+    }
+}
+
+fn step(record: &MemberRecord, disk: NodeId, addr: &str, change: ConfigChange) -> Step {
+    let context = ConfigContext {
+        member: record.member_id,
+        disk: disk.0,
+        peer_addr: addr.to_owned(),
+        ..ConfigContext::default()
+    };
+    Step { change, context, intent: None }
+}
+
+/// What brings a joining disk into the place of the member's.
+fn replacement(record: &MemberRecord, config: &Configuration) -> Option<Step> {
+    let (old, new) = (record.node(), NodeId(record.joining_disk));
+    if new.0 == 0 || config.voters.contains(&new) {
+        return None;
+    }
+    let change = if !config.learners.contains(&new) {
+        ConfigChange::AddLearner(new)
+    } else if config.voters.contains(&old) {
+        ConfigChange::Replace { old, new }
+    } else if config.learners.contains(&old) {
+        // A learner's place is taken without a vote.
+        ConfigChange::Remove(old)
+    } else {
+        return None;
+    };
+    Some(step(record, new, &record.joining_addr, change))
+}
+
+/// Disks of the configuration that belong to nobody.
+fn strangers(members: &[MemberRecord], config: &Configuration) -> impl Iterator<Item = Step> {
+    let known = |node: &NodeId| members.iter().any(|record| record.peers().any(|(disk, _)| disk == *node));
+    let strangers: Vec<NodeId> = config.members().into_iter().filter(|node| !known(node)).collect();
+    strangers.into_iter().map(|node| Step {
+        change: ConfigChange::Remove(node),
+        context: ConfigContext::default(),
+        intent: None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn record(disk: u64) -> MemberRecord {
+        let ordinal = u32::try_from(disk / 10).unwrap();
+        MemberRecord { name: format!("m{ordinal}"), ordinal, disk, member_id: disk * 7, ..MemberRecord::default() }
+    }
+
+    fn config(voters: &[u64], learners: &[u64]) -> Configuration {
+        let set = |ids: &[u64]| ids.iter().map(|id| NodeId(*id)).collect::<BTreeSet<_>>();
+        Configuration { voters: set(voters), learners: set(learners), ..Configuration::default() }
+    }
+
+    fn changes(steps: Vec<Step>) -> Vec<ConfigChange> {
+        steps.into_iter().map(|step| step.change).collect()
+    }
+
+    /// Steps of group 0, and the goal of the others, for the same table.
+    fn check(members: &[MemberRecord], config: &Configuration, system: &[ConfigChange], goal: &Configuration) {
+        assert_eq!(changes(steps_of_system(members, config)), system);
+        assert_eq!(goal_of_groups(members, config), *goal);
+    }
+
+    #[test]
+    fn a_table_that_agrees_asks_for_nothing() {
+        let members = [record(10), record(20), MemberRecord { learner: true, ..record(30) }];
+        check(&members, &config(&[10, 20], &[30]), &[], &config(&[10, 20], &[30]));
+        check(&[], &config(&[10, 20], &[30]), &[], &config(&[10, 20], &[30]));
+    }
+
+    #[test]
+    fn an_added_member_is_taken_in_once_it_has_started() {
+        let pending = MemberRecord { disk: 0, learner: true, promote: true, ..record(30) };
+        check(&[record(10), pending.clone()], &config(&[10], &[]), &[], &config(&[10], &[]));
+        let started = MemberRecord { disk: 30, ..pending };
+        let members = [record(10), started];
+        let add = ConfigChange::AddLearner(NodeId(30));
+        check(&members, &config(&[10], &[]), &[add], &config(&[10], &[]));
+        check(&members, &config(&[10], &[30]), &[ConfigChange::Promote(NodeId(30))], &config(&[10, 30], &[]));
+    }
+
+    #[test]
+    fn a_learner_waits_for_a_hand() {
+        let learner = MemberRecord { learner: true, ..record(30) };
+        let wished = MemberRecord { intent: Intent::Promote.into(), ..learner.clone() };
+        assert_eq!(steps_of_system(&[record(10), learner], &config(&[10], &[30])), []);
+        let steps = steps_of_system(&[record(10), wished], &config(&[10], &[30]));
+        assert_eq!(steps[0].intent, Some((210, Intent::Promote)));
+        assert_eq!((steps[0].context.member, steps[0].context.disk), (210, 30));
+    }
+
+    #[test]
+    fn a_member_that_is_to_go_takes_its_coming_disk_along() {
+        let going = MemberRecord { intent: Intent::Remove.into(), joining_disk: 31, ..record(30) };
+        let steps = steps_of_system(&[record(10), record(20), going], &config(&[10, 20, 30], &[31]));
+        assert_eq!(steps.len(), 1);
+        assert_eq!((&steps[0].change, steps[0].context.removes), (&ConfigChange::Remove(NodeId(30)), true));
+        // Then nobody knows the other.
+        let rest = [record(10), record(20)];
+        check(&rest, &config(&[10, 20], &[31]), &[ConfigChange::Remove(NodeId(31))], &config(&[10, 20], &[31]));
+    }
+
+    #[test]
+    fn a_coming_disk_learns_then_takes_the_place() {
+        let coming = [record(10), MemberRecord { joining_disk: 21, ..record(20) }];
+        let add = ConfigChange::AddLearner(NodeId(21));
+        let replace = ConfigChange::Replace { old: NodeId(20), new: NodeId(21) };
+        check(&coming, &config(&[10, 20], &[]), &[add], &config(&[10, 20], &[]));
+        check(&coming, &config(&[10, 20], &[21]), &[replace], &config(&[10, 21], &[20]));
+        // A learner's lost disk gives way without a vote.
+        let learner = [record(10), MemberRecord { joining_disk: 21, learner: true, ..record(20) }];
+        let steps = steps_of_system(&learner, &config(&[10], &[20, 21]));
+        assert_eq!((&steps[0].change, steps[0].context.disk), (&ConfigChange::Remove(NodeId(20)), 21));
+        assert_eq!(goal_of_groups(&learner, &config(&[10], &[20, 21])), config(&[10], &[20, 21]));
+    }
+
+    #[test]
+    fn group_0_waits_until_every_other_group_has_gone_ahead() {
+        let coming = [record(10), MemberRecord { joining_disk: 21, ..record(20) }];
+        let [step] = &steps_of_system(&coming, &config(&[10, 20], &[21]))[..] else { panic!("one step") };
+        let done = config(&[10, 21], &[]);
+        let joint = Configuration { outgoing: [NodeId(10), NodeId(20)].into(), ..done.clone() };
+        for (others, may) in [
+            (vec![], true),
+            (vec![&done, &done], true),
+            (vec![&done, &joint], false),
+            (vec![&config(&[10, 20], &[21])], false),
+            (vec![&config(&[10, 21], &[20])], true),
+            (vec![&done, &Configuration::default()], false),
+        ] {
+            assert_eq!(step.is_done_in(others.iter().copied()), may, "{others:?}");
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! Tests of whole members, one behaviour each, in a cluster without chance. `tests/sim_member.rs` adds random faults.
+
+#[path = "../../../tests/sim_member/files.rs"]
+mod files;
+mod groups;
+mod kit;
+mod leaving;
+mod membership;
+mod serving;
+mod slices;
+mod stores;
+mod table;
+
+use crate::member;

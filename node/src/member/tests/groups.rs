@@ -202,5 +202,5 @@ fn a_probe_that_waits_at_a_member_that_is_removed_is_answered() {
     c.start(goes);
     let probe = c.ask(goes, Call::Probe { group: 1 });
     c.run_until(|c| c.nodes[goes].fatal.is_some());
-    assert_eq!(c.nodes[goes].answers[&probe].1, Err(Refusal::Ended));
+    assert_eq!(c.nodes[goes].answers[&probe].1, Err(Refusal::Stopped));
 }

@@ -8,7 +8,8 @@
 //! groups/<id>/state     a group's store
 //! groups/<id>/snap/     its snapshots
 //! groups/light          one store for the states of all groups that fit into a row
-//! mq/<topic>/<p>/  cache/
+//! mq/<topic>-<n>.log    the queue's segment files
+//! cache/
 //! retired-<disk id>/    data of a disk id that may no longer vote, for a person to look at
 //! ```
 

@@ -103,6 +103,11 @@ impl<S: OrderedStore> SegmentStore<S> {
         Ok(())
     }
 
+    /// Rejects all later commits. Call it before a successor takes this store's place.
+    pub fn poison(&self) {
+        self.poisoned.store(true, Ordering::Release);
+    }
+
     /// Returns the wrapped store, for maintenance that keeps its rows as they are.
     pub const fn inner(&self) -> &S {
         &self.inner

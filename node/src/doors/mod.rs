@@ -6,6 +6,7 @@ mod accept;
 mod bridge;
 mod client;
 pub mod etcd;
+pub mod segments;
 
 pub use accept::{Acceptor, Connection, ConnectionLimit};
 pub use bridge::{Bridge, CallError, Port, PortError, Topology, WatchItem, WatchStream};

@@ -86,6 +86,8 @@ pub struct Status {
     pub watchers: u64,
     /// Leases that are granted and not yet revoked.
     pub leases: u64,
+    /// Topics, records and producers.
+    pub queue: triune_mq::QueueStats,
     /// Equal on all members at equal `applied`.
     pub digest: u64,
     /// The active alarms, each with the id of the member that raised it.

@@ -13,6 +13,7 @@ use anyhow::Context as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use triune_consensus::{Recovered, SnapshotMark};
+use triune_mq::SegmentStore;
 use triune_storage::{
     Disk, DiskError, DiskMode, FileDisk, Identity, IdentityError, LockError, OpenError, OrderedStore, RecoveredStream,
     RedbConfig, RedbStore, StoreError, StreamId, Wal, WalConfig, layout,
@@ -30,11 +31,14 @@ use super::end::End;
 /// The group that has a store of its own.
 pub(super) const GROUP: GroupId = GroupId(0);
 
+/// The rows of group 0: the queue's records in segment files, everything else in one store file.
+pub(super) type MainStore = SegmentStore<Arc<RedbStore>>;
+
 /// What a formed member's directory holds.
 pub(super) struct Stored {
     pub(super) wal: Wal,
     pub(super) recovered: Recovered,
-    pub(super) store: Arc<RedbStore>,
+    pub(super) store: Arc<MainStore>,
     pub(super) others: OtherGroups,
     pub(super) members: Vec<MemberRecord>,
 }
@@ -263,7 +267,7 @@ pub(super) fn open(disk: &Arc<dyn Disk>, identity: &Identity, config: &Resolved)
     }
     tracing::info!(clean = found.clean, boot = found.boot, last = ?stream.last, torn = verdicts.batches_torn, "log open");
     disk.create_dir_all(&layout::group_dir(GROUP.0)).map_err(|error| End::Poisoned(error.to_string()))?;
-    let store = open_store(disk, &layout::group_state(GROUP.0)).map_err(store_failed)?;
+    let store = open_main_store(disk).map_err(store_failed)?;
     let (mark, members) = read_state(&*store)?;
     // A cluster of one group has no such file.
     let count = config.node.groups;
@@ -278,6 +282,11 @@ pub(super) fn open(disk: &Arc<dyn Disk>, identity: &Identity, config: &Resolved)
 /// The store's.
 pub(super) fn open_store(disk: &Arc<dyn Disk>, path: &str) -> Result<Arc<RedbStore>, StoreError> {
     Ok(Arc::new(RedbStore::open(&**disk, path, RedbConfig::default())?))
+}
+
+pub(super) fn open_main_store(disk: &Arc<dyn Disk>) -> Result<Arc<MainStore>, StoreError> {
+    let file = open_store(disk, &layout::group_state(GROUP.0))?;
+    Ok(Arc::new(SegmentStore::open(file, Arc::clone(disk), layout::MQ)?))
 }
 
 /// Opens the store file of the groups other than 0.

@@ -126,7 +126,7 @@ fn force_log(
     let voters = (!identity.listed.is_empty())
         .then(|| Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk))));
     disk.create_dir_all(&layout::group_dir(home::GROUP.0))?;
-    let store = home::open_store(disk, &layout::group_state(home::GROUP.0))?;
+    let store = home::open_main_store(disk)?;
     let (applied, members) = home::read_state(&*store).map_err(|end| anyhow::anyhow!("{end}"))?;
     // Those beside group 0 share a store; a cluster of one group has none.
     let mut marks = BTreeMap::new();

@@ -11,6 +11,7 @@
 //! groups/<id>/snap/<e>-<i>       a snapshot that can be sent
 //! groups/<id>/snap/incoming      one that is being received
 //! groups/light                   the store of the groups beside 0
+//! mq/                            the queue's segment files; `state` lists the valid ones
 //! ```
 //! 1. `state` is replaced by rename only, when the new one is complete, checked and synced.
 //! 2. Nothing in `snap/` survives a start: all of it can be made or asked for again.
@@ -26,11 +27,11 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use triune_consensus::{Position, SnapshotEvent, SnapshotMeta, SnapshotOp};
-use triune_storage::{Disk, DiskError, DiskFile, OpenMode, OrderedStore, RedbStore, StoreBatch, StoreError, layout};
+use triune_storage::{Disk, DiskError, DiskFile, OpenMode, OrderedStore, StoreBatch, StoreError, layout};
 use triune_transport::GroupId;
 
 use super::defrag::{Caller, Defragmenter};
-use super::home::{GROUP, open_store};
+use super::home::{GROUP, MainStore, open_main_store, open_store};
 use super::metrics::Metrics;
 use crate::doors::Port;
 use crate::member::api::{Flush, Request, StoreFile};
@@ -48,7 +49,7 @@ const READ_BYTES: usize = 256 << 10;
 pub(super) struct Stores {
     pub(super) disk: Arc<dyn Disk>,
     /// The store of group 0.
-    pub(super) main: Arc<RedbStore>,
+    pub(super) main: Arc<MainStore>,
     /// The store that the other groups share.
     pub(super) shared: Option<Arc<dyn OrderedStore>>,
 }
@@ -86,10 +87,17 @@ impl Stores {
             Ok(()) | Err(DiskError::NotFound { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        fill(&open_store(&self.disk, &new_path)?)?;
+        let filled = fill(&self.main.successor(open_store(&self.disk, &new_path)?)?);
+        if filled.is_err() {
+            self.disk.remove(&new_path)?;
+            self.main.clean_up()?;
+            return filled;
+        }
+        // If a later step fails, it is unknown which store a restart finds. The next flush then stops the member.
+        self.main.poison();
         self.disk.rename(&new_path, &path)?;
         self.disk.sync_dir(&layout::group_dir(GROUP.0))?;
-        self.main = open_store(&self.disk, &path)?;
+        self.main = open_main_store(&self.disk)?;
         Ok(())
     }
 }
@@ -147,7 +155,7 @@ impl StoreThread {
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Self> {
         let Stores { disk, main, .. } = &stores;
-        metrics.store_bytes.store(main.bytes()?, Ordering::Relaxed);
+        metrics.store_bytes.store(main.inner().bytes()?, Ordering::Relaxed);
         for name in disk.list(layout::GROUPS)? {
             if let Ok(group) = name.parse() {
                 disk.remove_dir_all(&layout::group_snapshots(group))?;
@@ -240,7 +248,7 @@ impl Worker {
             }),
             Job::Snapshot { group, op } => self.snapshot(group, op),
             Job::Defragment(caller) => {
-                self.defragmenter.request(caller, &self.stores.main, &self.stores.disk);
+                self.defragmenter.request(caller, self.stores.main.inner(), &self.stores.disk);
                 None
             }
         }
@@ -283,7 +291,7 @@ impl Worker {
     }
 
     fn publish_size(&self) {
-        if let Ok(bytes) = self.stores.main.bytes() {
+        if let Ok(bytes) = self.stores.main.inner().bytes() {
             self.metrics.store_bytes.store(bytes, Ordering::Relaxed);
         }
     }
@@ -330,6 +338,8 @@ impl Snapshots {
                 Ok(meta) => (meta.mark.position.index >= at_least).then_some(meta),
                 Err(error) => {
                     tracing::warn!(error = %format!("{error:#}"), "no snapshot was taken");
+                    // The partial copy may be what fills the disk.
+                    let _ = self.disk.remove(&format!("{}/making", self.dir));
                     None
                 }
             })),
@@ -342,7 +352,7 @@ impl Snapshots {
                     Ok(upto) => SnapshotEvent::Written { position, upto },
                     Err(error) => {
                         tracing::warn!(%error, "a snapshot chunk could not be kept");
-                        self.incoming = None;
+                        self.discard_incoming();
                         SnapshotEvent::Failed { position }
                     }
                 })
@@ -353,7 +363,7 @@ impl Snapshots {
                     Ok(()) => SnapshotEvent::Installed(meta.mark),
                     Err(error) => {
                         tracing::warn!(error = %format!("{error:#}"), "a snapshot could not be installed");
-                        self.incoming = None;
+                        self.discard_incoming();
                         SnapshotEvent::Failed { position }
                     }
                 })
@@ -431,8 +441,13 @@ impl Snapshots {
         let incoming = self.incoming.take().filter(|i| i.meta == *meta && i.upto == meta.bytes);
         let incoming = incoming.ok_or_else(|| anyhow::anyhow!("its bytes are not all here"))?;
         stores.replace(self.group, |blank| import(&*incoming.file, meta, blank))?;
-        let _ = self.disk.remove(&format!("{}/incoming", self.dir));
+        self.discard_incoming();
         Ok(())
+    }
+
+    fn discard_incoming(&mut self) {
+        self.incoming = None;
+        let _ = self.disk.remove(&format!("{}/incoming", self.dir));
     }
 }
 

@@ -19,10 +19,22 @@ use crate::member::mark::{MARK_TABLE, Mark};
 use crate::member::rng::Rng;
 
 /// `draw` makes a random operation. Together, `queries` should show all the data that those operations can change.
-pub(super) fn run<E>(mut draw: impl FnMut(&mut Rng) -> E::Op, queries: &[E::Query])
+pub(super) fn run<E>(draw: impl FnMut(&mut Rng) -> E::Op, queries: &[E::Query])
 where
     E: Engine<Op: Clone + Debug + PartialEq, Query: Clone, Answer: Debug + PartialEq, Limits: Default>,
 {
+    run_with::<E, _>(draw, queries, |answer| answer);
+}
+
+/// Like [`run`], for a store whose answers to queries must be completed by `finish` before they can be compared.
+pub(super) fn run_with<E, V>(mut draw: impl FnMut(&mut Rng) -> E::Op, queries: &[E::Query], finish: fn(E::Answer) -> V)
+where
+    E: Engine<Op: Clone + Debug + PartialEq, Query: Clone, Answer: Debug + PartialEq, Limits: Default>,
+    V: Debug + PartialEq,
+{
+    let observe = |replica: &mut Replica<E>| -> Vec<Deferrable<V>> {
+        queries.iter().map(|query| Ok(replica.read(query.clone())?.map(finish))).collect()
+    };
     let mut changes = 0;
     for seed in 0..SEEDS {
         let mut rng = Rng::new(seed);
@@ -41,10 +53,10 @@ where
             let decoded = round_trip(op.clone());
             assert_eq!(decoded, op, "{at}: the encoding loses something");
 
-            let before = reference.observe(queries);
+            let before = observe(&mut reference);
             let outcome = reference.apply(&origin, op, others_hold);
             assert_eq!(subject.apply(&origin, decoded, others_hold), outcome, "{at}: the replicas answer differently");
-            let after = reference.observe(queries);
+            let after = observe(&mut reference);
             assert!(outcome.is_ok() || after == before, "{at}: a refused operation changed data");
             changes += u64::from(after != before);
 
@@ -55,7 +67,7 @@ where
                 4 => subject.install(reference.snapshot(index)),
                 _ => {}
             }
-            assert_eq!(subject.observe(queries), reference.observe(queries), "{at}: the replicas hold different data");
+            assert_eq!(observe(&mut subject), observe(&mut reference), "{at}: the replicas hold different data");
             assert_eq!(subject.store.digest(), reference.store.digest(), "{at}: the digests differ");
         }
     }
@@ -93,10 +105,6 @@ impl<E: Engine<Query: Clone, Limits: Default>> Replica<E> {
         assert!(others_hold.is_none() || matches!(outcome, Ok(Step::Done(_))), "{origin:?}: checked, but not done");
         self.store.turn(&mut cx).unwrap();
         outcome
-    }
-
-    fn observe(&mut self, queries: &[E::Query]) -> Vec<Deferrable<E::Answer>> {
-        queries.iter().map(|query| self.read(query.clone())).collect()
     }
 
     fn read(&mut self, query: E::Query) -> Deferrable<E::Answer> {

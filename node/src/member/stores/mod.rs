@@ -6,6 +6,7 @@
 #[cfg(test)]
 pub mod example;
 pub mod kv;
+pub mod mq;
 pub mod system;
 
 #[macro_use]
@@ -14,6 +15,7 @@ mod list;
 stores! {
     system: System(system::SystemStore),
     kv: Kv(kv::KvStore),
+    mq: Mq(mq::MqStore),
     #[cfg(test)]
     example: Example(example::Counter),
 }

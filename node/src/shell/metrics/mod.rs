@@ -22,6 +22,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use triune_consensus::Role;
 use triune_consensus::driver::DriverStats;
+use triune_mq::QueueStats;
 use triune_transport::tcp::TcpTransport;
 
 use self::page::Page;
@@ -92,6 +93,7 @@ impl Exporter {
         if let Some((header, status)) = member {
             export_consensus(&mut page, header, status);
             export_store(&mut page, header, status);
+            export_queue(&mut page, &status.queue);
         }
         if let Some(stats) = self.port.stats() {
             export_driver(&mut page, &stats);
@@ -155,6 +157,15 @@ fn export_store(page: &mut Page, header: &Header, status: &Status) {
         ([("kind", kind.name().to_lowercase())], ConstGauge::new(count))
     });
     page.family("triune_alarms", "Active alarms", alarms);
+}
+
+fn export_queue(page: &mut Page, stats: &QueueStats) {
+    page.gauge("triune_mq_topics", "Topics in the queue", stats.topics);
+    page.gauge("triune_mq_partitions", "Partitions of all topics", stats.partitions);
+    page.gauge("triune_mq_producer_states", "Idempotent producers, counted once per partition", stats.producers);
+    page.gauge("triune_mq_stored_bytes", "Size of the record batches of all topics", stats.stored_bytes);
+    page.gauge("triune_mq_unwritten_bytes", "Record batches not yet in segment files", stats.unwritten_bytes);
+    page.counter("triune_mq_records", "Records appended since the cluster was formed", stats.records_total);
 }
 
 fn export_driver(page: &mut Page, stats: &DriverStats) {

@@ -1,0 +1,68 @@
+//! What a door sends to the queue and gets back. Lists of results are in the order of the request.
+
+use std::convert::Infallible;
+
+use triune_mq::{Appended, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, QueueError, TopicDescription};
+
+/// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Query {
+    /// Describes the named topics, or all.
+    Topics(Option<Vec<String>>),
+    /// Checks whether each of these topics could be created.
+    ValidateTopics(Vec<NewTopic>),
+    /// Reads records, and waits for them as long as it asks.
+    Fetch(Fetch),
+    /// Finds the ends of partitions, or offsets by time.
+    Offsets(Vec<OffsetQuery>),
+}
+
+/// The result of an operation or a query.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Answer {
+    /// Each batch succeeds or fails on its own.
+    Produce(Vec<Result<Appended, QueueError>>),
+    /// The topics that were described, validated, created or deleted.
+    Topics(Vec<Result<TopicDescription, QueueError>>),
+    /// A new producer id.
+    Producer(i64),
+    /// One result for each step of the branch that ran.
+    Txn(Vec<Appended>),
+    /// The door finishes the plan, so that the member never reads segment files.
+    Fetch(FetchPlan),
+    /// The door finishes this plan too.
+    Offsets(OffsetsPlan),
+}
+
+/// The queue asks its leader nothing.
+pub type Request = ();
+/// The queue takes no one-way messages.
+pub type Input = Infallible;
+/// The queue sends no one-way messages.
+pub type Event = Infallible;
+
+/// The queue's local settings.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The partitions of a topic that is created without a number. Default 1, as in Kafka.
+    pub partitions_default: i32,
+    /// While more records than this wait for a flush, producers wait for their answers. Default 64 MiB.
+    pub unwritten_bytes_max: usize,
+    /// The newest records stay in memory up to this size, for consumers that keep up. Default 32 MiB.
+    pub recent_bytes_max: usize,
+}
+
+impl Limits {
+    /// Replaces Kafka's -1 for "the broker's default".
+    pub(super) fn fill_in_partitions(&self, topics: &mut [NewTopic]) {
+        for topic in topics.iter_mut().filter(|topic| topic.partitions == -1) {
+            topic.partitions = self.partitions_default;
+        }
+    }
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self { partitions_default: 1, unwritten_bytes_max: 64 << 20, recent_bytes_max: 32 << 20 }
+    }
+}

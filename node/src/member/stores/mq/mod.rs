@@ -1,0 +1,203 @@
+//! Connects the queue (`triune_mq`) to the member.
+//!
+//! The log makes a record durable, and applying it makes it readable. The group's flush is the queue's checkpoint.
+//!
+//! 1. Only applied records are served, so no consumer sees a record that a new leader could drop.
+//! 2. While too many records wait for a flush, answers to producers are held back. A door has one produce operation
+//!    per connection in flight, so this stops the producers and nobody else.
+
+mod messages;
+mod op;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use triune_mq::{Polls, Queue, QueueError, TxnError, tables};
+use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
+use triune_transport::Nanos;
+
+pub use self::messages::{Answer, Event, Input, Limits, Query, Request};
+pub use self::op::Op;
+use super::engine::{Context, Deferrable, Engine, Failure, LeaderState, Notice, Origin, Outcome, Setup, Step};
+use crate::member::error::{Refusal, StateError};
+use crate::member::ids::Ticket;
+use crate::member::rng::Rng;
+use crate::member::status::Status;
+
+#[derive(Debug)]
+pub(crate) struct MqStore {
+    queue: Queue,
+    limits: Limits,
+    polls: Polls<Ticket>,
+    /// Answers to producers that wait for a flush.
+    throttled: BTreeMap<Ticket, Answer>,
+    /// `take_rows` cannot fail, so the next turn reports this.
+    sweep_error: Option<StoreError>,
+}
+
+impl Engine for MqStore {
+    type Op = Op;
+    type Query = Query;
+    type Answer = Answer;
+    type Input = Input;
+    type Event = Event;
+    type Limits = Limits;
+    type Stored = Queue;
+
+    const TABLES: &'static [Table] =
+        &[tables::TOTALS, tables::TOPICS, tables::PARTITIONS, tables::PRODUCERS, tables::TIMES, tables::RECORDS];
+    const IN_EVERY_GROUP: bool = false;
+    /// After a timeout, a producer without idempotence stores its records twice. Waiting longer is the lesser harm.
+    const WAIT_MAX: Nanos = Nanos::from_secs(8);
+
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<Queue, StateError> {
+        Ok(Queue::load(Arc::clone(rows))?)
+    }
+
+    fn new(queue: Queue, limits: &Limits, _: &Setup) -> Self {
+        Self { queue, limits: *limits, polls: Polls::default(), throttled: BTreeMap::new(), sweep_error: None }
+    }
+
+    fn install(&mut self, cx: &mut Context<Self>, queue: Queue) {
+        self.queue = queue;
+        self.wake_polls(cx, Nanos::MAX);
+        self.release_producers(cx);
+    }
+
+    fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
+        match op {
+            Op::CreateTopics(topics) => limits.fill_in_partitions(topics),
+            Op::Txn(txn) => txn.partitions_default = limits.partitions_default,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn check(&self, _: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
+        let Op::Txn(txn) = op else { return Ok(()) };
+        Ok(self.queue.check_txn(txn, held).map_err(refusal)?)
+    }
+
+    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<Answer> {
+        let (queue, Origin { stamp_ms, seed, .. }) = (&mut self.queue, *origin);
+        Ok(Step::Done(match op {
+            Op::Produce(appends) => {
+                let answer = Answer::Produce(appends.iter().map(|append| queue.append(append, stamp_ms)).collect());
+                return Ok(self.throttle(cx, origin, answer));
+            }
+            Op::CreateTopics(topics) => {
+                Answer::Topics(topics.iter().map(|new| queue.create_topic(new, seed)).collect())
+            }
+            Op::DeleteTopics(names) => Answer::Topics(names.iter().map(|name| queue.delete_topic(name)).collect()),
+            Op::InitProducer => Answer::Producer(queue.init_producer()),
+            Op::Txn(txn) => Answer::Txn(queue.execute_txn(&txn, held, stamp_ms, seed)),
+        }))
+    }
+
+    fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<Answer> {
+        let queue = &mut self.queue;
+        Ok(Some(match query {
+            Query::Topics(None) => Answer::Topics(queue.topics().map(Ok).collect()),
+            Query::Topics(Some(names)) => {
+                let found = names.iter().map(|name| queue.topic(name).ok_or(QueueError::UnknownTopicOrPartition));
+                Answer::Topics(found.collect())
+            }
+            Query::ValidateTopics(mut topics) => {
+                self.limits.fill_in_partitions(&mut topics);
+                Answer::Topics(topics.iter().map(|new| queue.validate_topic(new)).collect())
+            }
+            Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(Answer::Fetch)),
+            Query::Offsets(queries) => Answer::Offsets(queue.list_offsets(&queries)),
+        }))
+    }
+
+    fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        for ticket in tickets {
+            self.polls.cancel(*ticket);
+            self.throttled.remove(ticket);
+        }
+    }
+
+    fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {
+        if notice == Notice::Stopping {
+            self.wake_polls(cx, Nanos::MAX);
+        }
+    }
+
+    fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
+        self.wake_polls(cx, cx.now);
+        self.sweep_error.take().map_or(Ok(()), Err)
+    }
+
+    fn next_turn(&self) -> Option<Nanos> {
+        self.polls.next_deadline()
+    }
+
+    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
+        self.queue.take_rows(batch);
+        self.sweep_error = self.queue.sweep(batch).err();
+    }
+
+    fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {
+        if durable {
+            self.queue.rows_done(self.limits.recent_bytes_max);
+        }
+        // On a full disk the NOSPACE alarm stops the producers. They must still learn what was stored.
+        if !durable || !self.is_backlogged() {
+            self.release_producers(cx);
+        }
+        if self.queue.needs_sweep() {
+            cx.request_flush(false);
+        }
+    }
+
+    fn digest(&self) -> u64 {
+        self.queue.digest()
+    }
+
+    fn report(&self, status: &mut Status) {
+        status.queue = self.queue.stats();
+    }
+}
+
+impl LeaderState for MqStore {
+    type Request = Request;
+    type Response = ();
+}
+
+impl From<()> for Answer {
+    fn from((): ()) -> Self {
+        Self::Topics(Vec::new())
+    }
+}
+
+impl MqStore {
+    fn throttle(&mut self, cx: &mut Context<Self>, origin: &Origin, answer: Answer) -> Step<Answer> {
+        let Some(ticket) = origin.ticket.filter(|_| self.is_backlogged()) else { return Step::Done(answer) };
+        self.throttled.insert(ticket, answer);
+        cx.request_flush(true);
+        Step::Deferred
+    }
+
+    const fn is_backlogged(&self) -> bool {
+        self.queue.unwritten_bytes() > self.limits.unwritten_bytes_max
+    }
+
+    fn release_producers(&mut self, cx: &mut Context<Self>) {
+        for (ticket, answer) in std::mem::take(&mut self.throttled) {
+            cx.answer(ticket, Ok(answer));
+        }
+    }
+
+    fn wake_polls(&mut self, cx: &mut Context<Self>, deadline_max: Nanos) {
+        self.polls.wake(&mut self.queue, deadline_max, |ticket, plan| cx.answer(ticket, Ok(Answer::Fetch(plan))));
+    }
+}
+
+fn refusal(failed: TxnError) -> Refusal {
+    let message = failed.to_string().into();
+    if failed.error == QueueError::TooManyPartitions { Refusal::Exhausted(message) } else { Refusal::Invalid(message) }
+}
+
+#[cfg(test)]
+mod tests;

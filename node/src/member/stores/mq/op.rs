@@ -1,0 +1,115 @@
+//! The queue's operations, and their encoding in the log.
+//!
+//! A produce operation lists its destinations in the head. Its batches follow in the same order as payload sections.
+//! A large batch is a section of its own and is not copied. Consecutive small ones are copied into one section, because
+//! each section costs a checksum and a place in the log's index.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_mq::{Append, Batch, NewTopic, Txn};
+
+use crate::member::command::{Body, CommandError, Payload};
+use crate::member::stores::engine::{Operation, Weight};
+
+/// A change to the queue.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Op {
+    /// Appends batches in this order. A partition may repeat.
+    Produce(Vec<Append>),
+    /// A topic with -1 partitions gets the default of the member that the client called.
+    CreateTopics(Vec<NewTopic>),
+    /// Deletes topics and their records. It is accepted on a full disk.
+    DeleteTopics(Vec<String>),
+    /// Issues an id for an idempotent producer.
+    InitProducer,
+    /// The only operation that may share an entry with other stores. The member fills in `partitions_default`.
+    Txn(Txn),
+}
+
+#[derive(Message)]
+struct Destinations(#[prost(message, repeated, tag = "1")] Vec<Destination>);
+
+/// A topic, and the partition of each of the next batches.
+#[derive(Message)]
+struct Destination {
+    #[prost(string, tag = "1")]
+    topic: String,
+    #[prost(int32, repeated, tag = "2")]
+    partitions: Vec<i32>,
+}
+
+#[derive(Message)]
+struct NewTopics(#[prost(message, repeated, tag = "1")] Vec<NewTopic>);
+
+#[derive(Message)]
+struct Names(#[prost(string, repeated, tag = "1")] Vec<String>);
+
+impl Operation for Op {
+    const NUMBERS: RangeInclusive<u32> = 96..=127;
+
+    fn encode(self, body: &mut Body) {
+        match self {
+            Self::Produce(appends) => encode_produce(&appends, body),
+            Self::CreateTopics(topics) => body.put_field(CREATE_TOPICS, &NewTopics(topics)),
+            Self::DeleteTopics(names) => body.put_field(DELETE_TOPICS, &Names(names)),
+            Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
+            Self::Txn(txn) => body.put_field(TXN, &txn),
+        }
+    }
+
+    fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError> {
+        Ok(match number {
+            PRODUCE => Self::Produce(decode_produce(field, payload)?),
+            CREATE_TOPICS => Self::CreateTopics(NewTopics::decode(field)?.0),
+            DELETE_TOPICS => Self::DeleteTopics(Names::decode(field)?.0),
+            INIT_PRODUCER => Self::InitProducer,
+            TXN => Self::Txn(Txn::decode(field)?),
+            op => return Err(CommandError::Unknown { op }),
+        })
+    }
+
+    fn weight(&self) -> Weight {
+        match self {
+            Self::Produce(_) | Self::CreateTopics(_) | Self::Txn(_) => Weight::Growing,
+            Self::DeleteTopics(_) | Self::InitProducer => Weight::Neutral,
+        }
+    }
+}
+
+fn encode_produce(appends: &[Append], body: &mut Body) {
+    let destinations = appends.chunk_by(|a, b| a.topic == b.topic).filter_map(|run| {
+        let partitions = run.iter().map(|append| append.partition).collect();
+        Some(Destination { topic: run.first()?.topic.clone(), partitions })
+    });
+    body.put_field(PRODUCE, &Destinations(destinations.collect()));
+    let is_small = |append: &Append| append.batch.bytes().len() < SHARED_BYTES_MIN;
+    for run in appends.chunk_by(|a, b| is_small(a) && is_small(b)) {
+        body.sections.push(match run {
+            [append] if !is_small(append) => append.batch.bytes().clone(),
+            _ => run.iter().map(|append| append.batch.bytes().as_ref()).collect::<Vec<_>>().concat().into(),
+        });
+    }
+}
+
+fn decode_produce(field: Bytes, payload: &mut Payload) -> Result<Vec<Append>, CommandError> {
+    let mut batches = payload.flat_map(Batch::split);
+    let mut appends = Vec::new();
+    for Destination { topic, partitions } in Destinations::decode(field)?.0 {
+        for partition in partitions {
+            let batch = batches.next().ok_or(CommandError::Malformed)?;
+            appends.push(Append { topic: topic.clone(), partition, batch });
+        }
+    }
+    Ok(appends)
+}
+
+/// A smaller batch is copied even if it is alone. In the log's cache it would keep its whole read buffer alive.
+const SHARED_BYTES_MIN: usize = 16 << 10;
+
+const PRODUCE: u32 = 96;
+const CREATE_TOPICS: u32 = 97;
+const DELETE_TOPICS: u32 = 98;
+const INIT_PRODUCER: u32 = 99;
+const TXN: u32 = 100;

@@ -1,0 +1,114 @@
+//! The queue as a store: conformance, and the answers that it defers.
+
+use triune_mq::{
+    Append, Batch, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, Record, Sequence, Txn,
+};
+use triune_storage::MemStore;
+
+use super::*;
+use crate::member::ids::{CommandId, RequestId};
+use crate::member::stores::conformance;
+use crate::member::stores::engine::Effect;
+
+fn below(rng: &mut Rng, bound: u64) -> i32 {
+    (rng.draw() % bound) as i32
+}
+
+fn draw_topic(rng: &mut Rng) -> String {
+    ["a", "a", "a", "b", "?"][below(rng, 5) as usize].into()
+}
+
+fn draw_append(rng: &mut Rng) -> Append {
+    let bytes = if below(rng, 30) == 0 { 17_000 } else { 3 };
+    let record =
+        Record { timestamp_ms: below(rng, 99).into(), value: Some(vec![b'v'; bytes].into()), ..Record::default() };
+    let sequence = Sequence { producer_id: below(rng, 3).into(), epoch: below(rng, 2) as i16, first: below(rng, 3) };
+    let batch = Batch::build(&[record], (below(rng, 2) == 0).then_some(sequence));
+    Append { topic: draw_topic(rng), partition: below(rng, 2), batch }
+}
+
+fn draw_branch(rng: &mut Rng) -> Vec<Publish> {
+    let steps = (0..below(rng, 3)).map(|_| Publish {
+        topic: draw_topic(rng),
+        partition: (below(rng, 3) == 0).then(|| below(rng, 3)),
+        key: (below(rng, 2) == 0).then(|| rng.draw().to_string().into()),
+        value: "v".into(),
+    });
+    steps.collect()
+}
+
+fn draw(rng: &mut Rng) -> Op {
+    match below(rng, 20) {
+        0 => Op::DeleteTopics(vec![draw_topic(rng)]),
+        1 => Op::InitProducer,
+        2..6 => Op::CreateTopics(vec![NewTopic { name: draw_topic(rng), partitions: below(rng, 5) - 1 }]),
+        6..10 => Op::Txn(Txn { success: draw_branch(rng), failure: draw_branch(rng), ..Txn::default() }),
+        _ => Op::Produce((0..below(rng, 4)).map(|_| draw_append(rng)).collect()),
+    }
+}
+
+/// Reads one batch. How many more a fetch returns depends on what is in memory.
+fn fetch(topic: &str, partition: i32, offset: i64, wait: Nanos) -> Query {
+    let partitions = vec![FetchPartition { topic: topic.into(), partition, offset, bytes_max: 0 }];
+    Query::Fetch(Fetch { partitions, bytes_min: 1, bytes_max: 0, wait })
+}
+
+#[test]
+fn the_queue_conforms() {
+    let newest = OffsetQuery { topic: "a".into(), partition: 0, target: OffsetTarget::MaxTimestamp };
+    let mut queries = vec![Query::Topics(None), Query::Offsets(vec![newest])];
+    for (topic, partition, offset) in [("a", 0, 0), ("a", 0, 5), ("a", 1, 0), ("b", 0, 0)] {
+        queries.push(fetch(topic, partition, offset, Nanos::ZERO));
+    }
+    conformance::run_with::<MqStore, _>(draw, &queries, |answer| match answer {
+        Answer::Fetch(plan) => (plan.finish(), vec![], None),
+        Answer::Offsets(plan) => (vec![], plan.finish(), None),
+        other => (vec![], vec![], Some(other)),
+    });
+}
+
+fn blank_rows() -> <MqStore as Engine>::Stored {
+    MqStore::load(&(Arc::new(MemStore::new()) as _)).unwrap()
+}
+
+fn store_with_topic() -> (MqStore, Context<MqStore>) {
+    let setup = Setup { now: Nanos::ZERO, election_min: Nanos(1), election_max: Nanos(2) };
+    let mut store = MqStore::new(blank_rows(), &Limits { unwritten_bytes_max: 100, ..Limits::default() }, &setup);
+    store.queue.create_topic(&NewTopic { name: "a".into(), partitions: 1 }, 0).unwrap();
+    (store, Context::new(Nanos::ZERO))
+}
+
+/// Appends 68 bytes, and returns whether the answer is deferred.
+fn produce(store: &mut MqStore, cx: &mut Context<MqStore>, seq: u64) -> bool {
+    let (command, ticket) = (CommandId { session: 1, seq }, Some(Ticket::Command(seq)));
+    let origin = Origin { index: Index(seq), stamp_ms: 0, seed: 0, command, ticket };
+    let append = Append { topic: "a".into(), partition: 0, batch: Batch::build(&[Record::default()], None) };
+    store.apply(cx, &origin, Op::Produce(vec![append])).unwrap() == Step::Deferred
+}
+
+fn answered(cx: &mut Context<MqStore>) -> Vec<Ticket> {
+    let ticket = |effect| if let Effect::Answer(ticket, Ok(_)) = effect { Some(ticket) } else { None };
+    cx.effects.drain(..).filter_map(ticket).collect()
+}
+
+#[test]
+fn producers_wait_until_the_backlog_is_flushed() {
+    let (mut store, mut cx) = store_with_topic();
+    assert!(!produce(&mut store, &mut cx, 1));
+    store.take_rows(Index(1), &mut StoreBatch::default());
+    assert!(produce(&mut store, &mut cx, 2) && produce(&mut store, &mut cx, 3));
+    store.rows_done(&mut cx, true);
+    assert_eq!(answered(&mut cx), []);
+    store.take_rows(Index(3), &mut StoreBatch::default());
+    store.rows_done(&mut cx, true);
+    assert_eq!(answered(&mut cx), [2, 3].map(Ticket::Command));
+}
+
+#[test]
+fn a_snapshot_answers_waiting_consumers_and_producers() {
+    let ((mut store, mut cx), poll) = (store_with_topic(), Ticket::Call(RequestId(1)));
+    assert!(!produce(&mut store, &mut cx, 1) && produce(&mut store, &mut cx, 2));
+    assert_eq!(store.read(&mut cx, poll, fetch("a", 0, 2, Nanos(5))), Ok(None));
+    store.install(&mut cx, blank_rows());
+    assert_eq!(answered(&mut cx), [poll, Ticket::Command(2)]);
+}

@@ -3,6 +3,7 @@
 //! A target passes one input to production decoders. It fails by panicking: in the decoder, over the allocation cap,
 //! or on a property of the decoded value. Where a target covers several decoders, the first byte selects one.
 
+mod batch;
 pub(crate) mod cap;
 mod commit;
 mod consensus;
@@ -31,6 +32,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "snapshot", run: member::snapshot, seeds: member::snapshot_seeds },
     Target { name: "wal", run: files::wal, seeds: files::wal_seeds },
     Target { name: "identity", run: files::identity, seeds: files::identity_seeds },
+    Target { name: "batch", run: batch::produce, seeds: batch::seeds },
     Target { name: "etcd", run: etcd::request, seeds: etcd::request_seeds },
     Target { name: "authority", run: etcd::authority, seeds: etcd::authority_seeds },
 ];

@@ -1,5 +1,72 @@
-//! A partitioned, coherent cache that speaks Redis.
+//! Runs Redis commands on an in-memory keyspace, alone or as a replicated state machine.
 //!
-//! Nothing here yet: this crate holds its place in the workspace, and the arrow test already watches what it may use.
+//! The crate opens no socket and reads no clock. The caller passes in bytes and the time, and gets bytes back.
+//!
+//! ```
+//! use triune_cache::{Call, Command, Keyspace, Parser, Protocol, Writer};
+//!
+//! let mut keyspace = Keyspace::new(7); // Use a secret random seed in a server.
+//! let (mut parser, mut replies) = (Parser::default(), Vec::new());
+//! let mut input: &[u8] = b"SET visits 41\r\nINCR visits\r\n";
+//! while let Some(request) = parser.parse(input)? {
+//!     let command = Command::resolve(&request)?;
+//!     let call = Call { command, args: &request, db: 0, now_ms: 0, in_multi: false };
+//!     keyspace.execute(call, &mut Writer::new(&mut replies, Protocol::Resp2));
+//!     input = &input[request.consumed..];
+//! }
+//! assert_eq!(replies, b"+OK\r\n:42\r\n");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Reading order
+//!
+//! | path | contents |
+//! |---|---|
+//! | `resp/` | [`Parser`] and [`Writer`] |
+//! | `command/` | [`Command`]: the only source of names, arity, flags and key positions |
+//! | `families/` | the data commands, one file per family |
+//! | `keyspace/` | [`Keyspace`]: entries, expiry, eviction, versions |
+//! | `value/`, `table.rs` | the collections, and the hash table under them |
+//! | `durable/` | [`Durable`]: a keyspace that is driven by a log |
+//! | `txn.rs` | the cache's part of a transaction over several stores |
+//!
+//! To add a data command, write a function in `families/` and a row in `command/data.rs`. Byte accounting, `WATCH`
+//! and persistence follow from the keyspace's methods.
+//!
+//! # Differences from Redis 7.0.15
+//!
+//! `tests/keyspace/differential.rs` compares replies with a real server byte for byte. These differences are intended:
+//!
+//! - `INCRBYFLOAT` and `HINCRBYFLOAT` add in decimal, so every member gets the same digits. Redis uses the platform's
+//!   `long double`: on x86 it shows rounding errors from the 19th digit on.
+//! - `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER` with a negative count return at most 2²⁰ elements and 512 MiB.
+//! - A score of `-0` is stored as `0`. Redis does that only in small sorted sets.
+//! - `OBJECT ENCODING` names the encoding that Redis would choose for the current contents. `OBJECT FREQ` is at most
+//!   3, and `OBJECT IDLETIME` is an error.
+//! - `WATCH` on a missing key also fails if another key in the same one of 4096 buckets is deleted.
+//! - `MOVE`, `COPY` and `SWAPDB` do not cross from one [`Class`] to the other.
 
 #![forbid(unsafe_code)]
+
+mod command;
+mod durable;
+mod error;
+mod families;
+mod glob;
+mod hash;
+mod keyspace;
+mod number;
+mod resp;
+mod slot;
+mod table;
+pub mod txn;
+mod value;
+
+pub use command::{Call, Command, Flags, Outcome};
+pub use durable::{Batch, Durable, End, Loader, Replies, Stamp, Watch};
+pub use error::{Error, FormatError};
+pub use glob::glob_match;
+pub use keyspace::{Class, DATABASES, DatabaseStats, Keyspace, Policy, Stats, UnknownPolicy};
+pub use number::parse_int;
+pub use resp::{Parser, Protocol, ProtocolError, Request, Writer, encode_request};
+pub use slot::{SLOTS, slot};

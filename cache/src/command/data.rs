@@ -1,0 +1,182 @@
+//! The commands that run on a keyspace: name, arity, flags, keys, and the function that runs each.
+
+use super::keys::{ALL, ALL_BUT_LAST, FIRST, FIRST_TWO, Keys, NONE, PAIRS, SECOND};
+use super::{Command, Flags, Group, commands};
+use crate::families::expiry::TimeUnit::{AtMilli, AtSecond, Millis, Seconds};
+use crate::families::sets::Operator::{Difference, Intersection, Union};
+use crate::families::zset_ranges::By::{Lex, Rank, Score};
+use crate::families::{
+    counters, expiry, hashes, keys, lcs, lists, object, sets, sort, strings, zset_algebra, zset_ranges, zsets,
+};
+use crate::value::Side::{Left, Right};
+
+pub(super) static COMMANDS: &[&[Command]] = &[
+    commands! { String:
+        "get" 2 [READONLY FAST] FIRST => strings::get();
+        "set" -3 [WRITE DENYOOM] FIRST => strings::set();
+        "setnx" 3 [WRITE DENYOOM FAST] FIRST => strings::msetnx();
+        "setex" 4 [WRITE DENYOOM] FIRST => strings::setex(Seconds);
+        "psetex" 4 [WRITE DENYOOM] FIRST => strings::setex(Millis);
+        "getset" 3 [WRITE DENYOOM FAST] FIRST => strings::getset();
+        "getdel" 2 [WRITE FAST] FIRST => strings::getdel();
+        "getex" -2 [WRITE FAST] FIRST => strings::getex();
+        "mget" -2 [READONLY FAST] ALL => strings::mget();
+        "mset" -3 [WRITE DENYOOM] PAIRS => strings::mset();
+        "msetnx" -3 [WRITE DENYOOM] PAIRS => strings::msetnx();
+        "append" 3 [WRITE DENYOOM FAST] FIRST => strings::append();
+        "strlen" 2 [READONLY FAST] FIRST => strings::strlen();
+        "getrange" 4 [READONLY] FIRST => strings::getrange();
+        "substr" 4 [READONLY] FIRST => strings::getrange();
+        "setrange" 4 [WRITE DENYOOM] FIRST => strings::setrange();
+        "lcs" -3 [READONLY] FIRST_TWO => lcs::lcs();
+        "incr" 2 [WRITE DENYOOM FAST] FIRST => counters::step(1);
+        "decr" 2 [WRITE DENYOOM FAST] FIRST => counters::step(-1);
+        "incrby" 3 [WRITE DENYOOM FAST] FIRST => counters::incrby();
+        "decrby" 3 [WRITE DENYOOM FAST] FIRST => counters::decrby();
+        "incrbyfloat" 3 [WRITE DENYOOM FAST] FIRST => counters::incrbyfloat();
+    },
+    commands! { Generic:
+        "del" -2 [WRITE] ALL => keys::del();
+        "unlink" -2 [WRITE FAST] ALL => keys::del();
+        "exists" -2 [READONLY FAST] ALL => keys::exists();
+        "touch" -2 [READONLY FAST] ALL => keys::exists();
+        "type" 2 [READONLY FAST] FIRST => keys::type_name();
+        "rename" 3 [WRITE] FIRST_TWO => keys::rename();
+        "renamenx" 3 [WRITE FAST] FIRST_TWO => keys::renamenx();
+        "move" 3 [WRITE FAST] FIRST => keys::move_key();
+        "copy" -3 [WRITE DENYOOM] FIRST_TWO => keys::copy();
+        "keys" 2 [READONLY DANGEROUS] NONE => keys::keys();
+        "randomkey" 1 [READONLY] NONE => keys::randomkey();
+        "scan" -2 [READONLY] NONE => keys::scan();
+        "expire" -3 [WRITE FAST] FIRST => expiry::expire(Seconds);
+        "pexpire" -3 [WRITE FAST] FIRST => expiry::expire(Millis);
+        "expireat" -3 [WRITE FAST] FIRST => expiry::expire(AtSecond);
+        "pexpireat" -3 [WRITE FAST] FIRST => expiry::expire(AtMilli);
+        "ttl" 2 [READONLY FAST] FIRST => expiry::ttl(Seconds);
+        "pttl" 2 [READONLY FAST] FIRST => expiry::ttl(Millis);
+        "expiretime" 2 [READONLY FAST] FIRST => expiry::ttl(AtSecond);
+        "pexpiretime" 2 [READONLY FAST] FIRST => expiry::ttl(AtMilli);
+        "persist" 2 [WRITE FAST] FIRST => expiry::persist();
+        "sort" -2 [WRITE DENYOOM DANGEROUS] Keys::Sort => sort::sort();
+        "sort_ro" -2 [READONLY DANGEROUS] Keys::Sort => sort::sort();
+        "object" -2 [] NONE, OBJECT;
+    },
+    commands! { Server:
+        "dbsize" 1 [READONLY FAST KEYSPACE] NONE => keys::dbsize();
+        "flushdb" -1 [WRITE KEYSPACE DANGEROUS] NONE => keys::flushdb();
+        "flushall" -1 [WRITE KEYSPACE DANGEROUS] NONE => keys::flushall();
+        "swapdb" 3 [WRITE FAST KEYSPACE DANGEROUS] NONE => keys::swapdb();
+        "memory" -2 [] NONE, MEMORY;
+    },
+    commands! { Hash:
+        "hset" -4 [WRITE DENYOOM FAST] FIRST => hashes::hset();
+        "hmset" -4 [WRITE DENYOOM FAST] FIRST => hashes::hmset();
+        "hsetnx" 4 [WRITE DENYOOM FAST] FIRST => hashes::hsetnx();
+        "hget" 3 [READONLY FAST] FIRST => hashes::hget();
+        "hmget" -3 [READONLY FAST] FIRST => hashes::hmget();
+        "hdel" -3 [WRITE FAST] FIRST => hashes::hdel();
+        "hexists" 3 [READONLY FAST] FIRST => hashes::hexists();
+        "hstrlen" 3 [READONLY FAST] FIRST => hashes::hstrlen();
+        "hgetall" 2 [READONLY] FIRST => hashes::hgetall();
+        "hkeys" 2 [READONLY] FIRST => hashes::hkeys();
+        "hvals" 2 [READONLY] FIRST => hashes::hvals();
+        "hincrby" 4 [WRITE DENYOOM FAST] FIRST => hashes::hincrby();
+        "hincrbyfloat" 4 [WRITE DENYOOM FAST] FIRST => hashes::hincrbyfloat();
+        "hrandfield" -2 [READONLY] FIRST => hashes::hrandfield();
+        "hscan" -3 [READONLY] FIRST => hashes::hscan();
+        "hlen" 2 [READONLY FAST] FIRST => hashes::hlen();
+    },
+    commands! { List:
+        "lpush" -3 [WRITE DENYOOM FAST] FIRST => lists::push(Left);
+        "rpush" -3 [WRITE DENYOOM FAST] FIRST => lists::push(Right);
+        "lpushx" -3 [WRITE DENYOOM FAST] FIRST => lists::pushx(Left);
+        "rpushx" -3 [WRITE DENYOOM FAST] FIRST => lists::pushx(Right);
+        "lpop" -2 [WRITE FAST] FIRST => lists::pop(Left);
+        "rpop" -2 [WRITE FAST] FIRST => lists::pop(Right);
+        "blpop" -3 [WRITE NOSCRIPT BLOCKING] ALL_BUT_LAST => lists::bpop(Left);
+        "brpop" -3 [WRITE NOSCRIPT BLOCKING] ALL_BUT_LAST => lists::bpop(Right);
+        "lmpop" -4 [WRITE] Keys::Counted(1) => lists::lmpop();
+        "blmpop" -5 [WRITE BLOCKING] Keys::Counted(2) => lists::lmpop();
+        "lmove" 5 [WRITE DENYOOM] FIRST_TWO => lists::lmove();
+        "blmove" 6 [WRITE DENYOOM NOSCRIPT BLOCKING] FIRST_TWO => lists::lmove();
+        "rpoplpush" 3 [WRITE DENYOOM] FIRST_TWO => lists::rpoplpush();
+        "brpoplpush" 4 [WRITE DENYOOM NOSCRIPT BLOCKING] FIRST_TWO => lists::rpoplpush();
+        "lindex" 3 [READONLY] FIRST => lists::lindex();
+        "lset" 4 [WRITE DENYOOM] FIRST => lists::lset();
+        "linsert" 5 [WRITE DENYOOM] FIRST => lists::linsert();
+        "lrange" 4 [READONLY] FIRST => lists::lrange();
+        "ltrim" 4 [WRITE] FIRST => lists::ltrim();
+        "lrem" 4 [WRITE] FIRST => lists::lrem();
+        "lpos" -3 [READONLY] FIRST => lists::lpos();
+        "llen" 2 [READONLY FAST] FIRST => lists::llen();
+    },
+    commands! { Set:
+        "sadd" -3 [WRITE DENYOOM FAST] FIRST => sets::sadd();
+        "srem" -3 [WRITE FAST] FIRST => sets::srem();
+        "smove" 4 [WRITE FAST] FIRST_TWO => sets::smove();
+        "sismember" 3 [READONLY FAST] FIRST => sets::sismember();
+        "smismember" -3 [READONLY FAST] FIRST => sets::smismember();
+        "smembers" 2 [READONLY] FIRST => sets::combine(Union);
+        "spop" -2 [WRITE FAST] FIRST => sets::spop();
+        "srandmember" -2 [READONLY] FIRST => sets::srandmember();
+        "sscan" -3 [READONLY] FIRST => sets::sscan();
+        "sunion" -2 [READONLY] ALL => sets::combine(Union);
+        "sinter" -2 [READONLY] ALL => sets::combine(Intersection);
+        "sdiff" -2 [READONLY] ALL => sets::combine(Difference);
+        "sunionstore" -3 [WRITE DENYOOM] ALL => sets::store(Union);
+        "sinterstore" -3 [WRITE DENYOOM] ALL => sets::store(Intersection);
+        "sdiffstore" -3 [WRITE DENYOOM] ALL => sets::store(Difference);
+        "sintercard" -3 [READONLY] Keys::Counted(1) => sets::sintercard();
+        "scard" 2 [READONLY FAST] FIRST => sets::scard();
+    },
+    commands! { SortedSet:
+        "zadd" -4 [WRITE DENYOOM FAST] FIRST => zsets::zadd();
+        "zincrby" 4 [WRITE DENYOOM FAST] FIRST => zsets::zincrby();
+        "zrem" -3 [WRITE FAST] FIRST => zsets::zrem();
+        "zscore" 3 [READONLY FAST] FIRST => zsets::zscore();
+        "zmscore" -3 [READONLY FAST] FIRST => zsets::zmscore();
+        "zrank" 3 [READONLY FAST] FIRST => zsets::rank(Left);
+        "zrevrank" 3 [READONLY FAST] FIRST => zsets::rank(Right);
+        "zpopmin" -2 [WRITE FAST] FIRST => zsets::pop(Left);
+        "zpopmax" -2 [WRITE FAST] FIRST => zsets::pop(Right);
+        "bzpopmin" -3 [WRITE NOSCRIPT BLOCKING FAST] ALL_BUT_LAST => zsets::bpop(Left);
+        "bzpopmax" -3 [WRITE NOSCRIPT BLOCKING FAST] ALL_BUT_LAST => zsets::bpop(Right);
+        "zmpop" -4 [WRITE] Keys::Counted(1) => zsets::zmpop();
+        "bzmpop" -5 [WRITE BLOCKING] Keys::Counted(2) => zsets::zmpop();
+        "zrandmember" -2 [READONLY] FIRST => zsets::zrandmember();
+        "zscan" -3 [READONLY] FIRST => zsets::zscan();
+        "zrange" -4 [READONLY] FIRST => zset_ranges::zrange();
+        "zrangestore" -5 [WRITE DENYOOM] FIRST_TWO => zset_ranges::zrangestore();
+        "zrevrange" -4 [READONLY] FIRST => zset_ranges::range(Rank, Right);
+        "zrangebyscore" -4 [READONLY] FIRST => zset_ranges::range(Score, Left);
+        "zrevrangebyscore" -4 [READONLY] FIRST => zset_ranges::range(Score, Right);
+        "zrangebylex" -4 [READONLY] FIRST => zset_ranges::range(Lex, Left);
+        "zrevrangebylex" -4 [READONLY] FIRST => zset_ranges::range(Lex, Right);
+        "zcount" 4 [READONLY FAST] FIRST => zset_ranges::count(Score);
+        "zlexcount" 4 [READONLY FAST] FIRST => zset_ranges::count(Lex);
+        "zremrangebyrank" 4 [WRITE] FIRST => zset_ranges::remove(Rank);
+        "zremrangebyscore" 4 [WRITE] FIRST => zset_ranges::remove(Score);
+        "zremrangebylex" 4 [WRITE] FIRST => zset_ranges::remove(Lex);
+        "zunion" -3 [READONLY] Keys::Counted(1) => zset_algebra::combine(Union);
+        "zinter" -3 [READONLY] Keys::Counted(1) => zset_algebra::combine(Intersection);
+        "zdiff" -3 [READONLY] Keys::Counted(1) => zset_algebra::combine(Difference);
+        "zunionstore" -4 [WRITE DENYOOM] Keys::StoreCounted => zset_algebra::store(Union);
+        "zinterstore" -4 [WRITE DENYOOM] Keys::StoreCounted => zset_algebra::store(Intersection);
+        "zdiffstore" -4 [WRITE DENYOOM] Keys::StoreCounted => zset_algebra::store(Difference);
+        "zintercard" -3 [READONLY] Keys::Counted(1) => zset_algebra::zintercard();
+        "zcard" 2 [READONLY FAST] FIRST => zsets::zcard();
+    },
+];
+
+const OBJECT: &[Command] = commands! { Generic:
+    "object|encoding" 3 [READONLY] SECOND => object::encoding();
+    "object|freq" 3 [READONLY] SECOND => object::freq();
+    "object|help" 2 [LOADING STALE] NONE => object::help();
+    "object|idletime" 3 [READONLY] SECOND => object::idletime();
+    "object|refcount" 3 [READONLY] SECOND => object::refcount();
+};
+
+const MEMORY: &[Command] = commands! { Server:
+    "memory|help" 2 [LOADING STALE] NONE => object::memory_help();
+    "memory|usage" -3 [READONLY] SECOND => object::memory_usage();
+};

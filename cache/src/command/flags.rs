@@ -1,0 +1,79 @@
+//! The properties of a command, as `COMMAND INFO` reports them.
+
+/// A set of properties of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Flags(pub(super) u32);
+
+impl Flags {
+    /// It may change data.
+    pub const WRITE: Self = Self(1 << 0);
+    /// It reads data and changes none.
+    pub const READONLY: Self = Self(1 << 1);
+    /// It may add data, so it is refused above `maxmemory`.
+    pub const DENYOOM: Self = Self(1 << 2);
+    /// It is meant for operators.
+    pub const ADMIN: Self = Self(1 << 3);
+    /// It concerns channels.
+    pub const PUBSUB: Self = Self(1 << 4);
+    /// A script may not call it.
+    pub const NOSCRIPT: Self = Self(1 << 5);
+    /// It may wait for another client.
+    pub const BLOCKING: Self = Self(1 << 6);
+    /// It is allowed while data is loading.
+    pub const LOADING: Self = Self(1 << 7);
+    /// It is allowed on a replica with stale data.
+    pub const STALE: Self = Self(1 << 8);
+    /// `MONITOR` does not show it.
+    pub const SKIP_MONITOR: Self = Self(1 << 9);
+    /// `SLOWLOG` does not record it.
+    pub const SKIP_SLOWLOG: Self = Self(1 << 10);
+    /// It takes constant or logarithmic time per argument.
+    pub const FAST: Self = Self(1 << 11);
+    /// It is allowed before `AUTH`.
+    pub const NO_AUTH: Self = Self(1 << 12);
+    /// It is refused while a replica loads in the background.
+    pub const NO_ASYNC_LOADING: Self = Self(1 << 13);
+    /// It is refused inside `MULTI`.
+    pub const NO_MULTI: Self = Self(1 << 14);
+    /// The positions of its keys depend on its arguments.
+    pub const MOVABLEKEYS: Self = Self(1 << 15);
+    /// It is allowed while a script runs too long.
+    pub const ALLOW_BUSY: Self = Self(1 << 16);
+    /// It is in the ACL category `@keyspace`, although its group and other flags do not imply that.
+    pub const KEYSPACE: Self = Self(1 << 17);
+    /// It is in the ACL category `@connection`, although its group and other flags do not imply that.
+    pub const CONNECTION: Self = Self(1 << 18);
+    /// It is in the ACL category `@dangerous`, although its group and other flags do not imply that.
+    pub const DANGEROUS: Self = Self(1 << 19);
+
+    /// Whether all of `other` is set.
+    pub const fn contains(self, other: Self) -> bool {
+        self.0 & other.0 == other.0
+    }
+
+    /// Iterates over Redis' names, in Redis' order.
+    pub fn names(self) -> impl Iterator<Item = &'static str> + Clone {
+        NAMES.into_iter().zip(0..).filter_map(move |(name, bit)| self.contains(Self(1 << bit)).then_some(name))
+    }
+}
+
+/// By bit number.
+const NAMES: [&str; 17] = [
+    "write",
+    "readonly",
+    "denyoom",
+    "admin",
+    "pubsub",
+    "noscript",
+    "blocking",
+    "loading",
+    "stale",
+    "skip_monitor",
+    "skip_slowlog",
+    "fast",
+    "no_auth",
+    "no_async_loading",
+    "no_multi",
+    "movablekeys",
+    "allow_busy",
+];

@@ -1,0 +1,66 @@
+//! Which arguments of a command are keys. Position 0 is the command's name.
+
+use crate::families::args::keyword;
+use crate::number::parse_int;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Keys {
+    /// First, last and step. A negative last position counts from the end.
+    Range(i32, i32, i32),
+    /// The argument at this position is the number of keys that follow it.
+    Counted(usize),
+    /// A destination, then counted keys.
+    StoreCounted,
+    /// The first argument, and the one after `STORE`.
+    Sort,
+}
+
+impl Keys {
+    /// The keys whose positions do not depend on the arguments.
+    pub(super) fn range(self) -> (i32, i32, i32) {
+        match self {
+            Self::Range(first, last, step) => (first, last, step),
+            Self::Counted(_) => (0, 0, 0),
+            Self::StoreCounted | Self::Sort => (1, 1, 1),
+        }
+    }
+
+    pub(super) fn extract<'a>(self, args: &[&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
+        let (first, last, step) = self.range();
+        let last = if last < 0 { args.len().saturating_add_signed(last as isize) } else { last as usize };
+        let fixed = args.get(first.max(1) as usize..=last).unwrap_or_default();
+        let counted = |at: usize| args.get(at + 1..)?.get(..parse_int(args.get(at)?)?.try_into().ok()?);
+        let movable = match self {
+            Self::Range(..) => None,
+            Self::Counted(at) => counted(at),
+            Self::StoreCounted => counted(2),
+            Self::Sort => args.get(2..).and_then(sort_destination),
+        };
+        fixed.iter().step_by(step.max(1) as usize).chain(movable.unwrap_or_default()).copied()
+    }
+}
+
+fn sort_destination<'a, 'b>(mut options: &'b [&'a [u8]]) -> Option<&'b [&'a [u8]]> {
+    let mut destination = None;
+    while let [option, rest @ ..] = options {
+        let values = match &*keyword(option) {
+            b"store" => {
+                destination = rest.get(..1);
+                1
+            }
+            b"by" | b"get" => 1,
+            b"limit" => 2,
+            _ => 0,
+        };
+        options = rest.get(values..)?;
+    }
+    destination
+}
+
+pub(super) const NONE: Keys = Keys::Range(0, 0, 0);
+pub(super) const FIRST: Keys = Keys::Range(1, 1, 1);
+pub(super) const SECOND: Keys = Keys::Range(2, 2, 1);
+pub(super) const FIRST_TWO: Keys = Keys::Range(1, 2, 1);
+pub(super) const ALL: Keys = Keys::Range(1, -1, 1);
+pub(super) const ALL_BUT_LAST: Keys = Keys::Range(1, -2, 1);
+pub(super) const PAIRS: Keys = Keys::Range(1, -1, 2);

@@ -1,0 +1,192 @@
+//! The command table: the only source of names, arity, flags and key positions.
+
+mod data;
+mod execute;
+mod flags;
+mod keys;
+mod server;
+
+use std::sync::LazyLock;
+
+pub use execute::{Call, Outcome};
+pub use flags::Flags;
+use keys::Keys;
+
+use crate::error::Error;
+use crate::families::Handler;
+
+/// A row of the command table.
+#[derive(Debug)]
+pub struct Command {
+    /// In lower case. A subcommand is named like `client|id`.
+    pub name: &'static str,
+    /// The number of arguments including the name. -n means at least n.
+    pub arity: i32,
+    /// Decides where the command runs and when it is refused.
+    pub flags: Flags,
+    /// Selected by the first argument.
+    pub subcommands: &'static [Self],
+    keys: Keys,
+    group: Group,
+    handler: Option<Handler>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Group {
+    Generic,
+    String,
+    Hash,
+    List,
+    Set,
+    SortedSet,
+    PubSub,
+    Transactions,
+    Connection,
+    Server,
+    Cluster,
+}
+
+/// Builds rows from `name arity [FLAGS] keys`, then optionally `=> family::function(extra arguments)` or `, SUBCOMMANDS`.
+macro_rules! commands {
+    ($group:ident: $(
+        $name:literal $arity:literal [$($flag:ident)*] $keys:expr
+        $(=> $family:ident::$function:ident($($extra:expr),*))? $(, $subcommands:ident)?;
+    )*) => {
+        &[$(Command {
+            $(handler: Some(|cx, args| $family::$function(cx, args $(, $extra)*)),)?
+            $(subcommands: $subcommands,)?
+            ..Command::new($name, $arity, Flags(0 $(| Flags::$flag.0)*), $keys, Group::$group)
+        }),*]
+    };
+}
+use commands;
+
+impl Command {
+    /// Finds the command or subcommand of a request and checks the number of arguments.
+    ///
+    /// # Errors
+    /// Redis' reply for an unknown name or a wrong number of arguments.
+    pub fn resolve(args: &[&[u8]]) -> Result<&'static Self, Error> {
+        let mut command = args.first().and_then(|name| Self::find(name)).ok_or_else(|| unknown_command(args))?;
+        if let ([_, ..], [_, name, ..]) = (command.subcommands, args) {
+            command = command.subcommand(name)?;
+        }
+        let needed = command.arity.unsigned_abs() as usize;
+        let fits = if command.arity < 0 { args.len() >= needed } else { args.len() == needed };
+        if fits { Ok(command) } else { Err(Error::arity(command.name)) }
+    }
+
+    /// Finds a top-level command, ignoring case.
+    pub fn find(name: &[u8]) -> Option<&'static Self> {
+        static INDEX: LazyLock<[Vec<&Command>; BUCKETS]> = LazyLock::new(|| {
+            let hashed: Vec<_> = Command::all().map(|command| (bucket(command.name.as_bytes()), command)).collect();
+            std::array::from_fn(|at| {
+                hashed.iter().filter_map(|&(hash, command)| (hash == at).then_some(command)).collect()
+            })
+        });
+        INDEX.get(bucket(name))?.iter().copied().find(|command| command.name.as_bytes().eq_ignore_ascii_case(name))
+    }
+
+    /// Iterates over the top-level commands.
+    pub fn all() -> impl Iterator<Item = &'static Self> {
+        data::COMMANDS.iter().chain(server::COMMANDS).copied().flatten()
+    }
+
+    /// Whether [`Keyspace::execute`](crate::Keyspace::execute) runs it.
+    pub fn is_data(&self) -> bool {
+        self.handler.is_some()
+    }
+
+    /// Whether it may change data.
+    pub fn is_write(&self) -> bool {
+        self.flags.contains(Flags::WRITE)
+    }
+
+    /// Iterates over the keys of a request. It does not include keys that `SORT` finds through patterns.
+    pub fn keys<'a, 'b>(&self, args: &'b [&'a [u8]]) -> impl Iterator<Item = &'a [u8]> + use<'a, 'b> {
+        self.keys.extract(args)
+    }
+
+    /// The first key, the last key and the step, as `COMMAND INFO` reports them.
+    pub fn key_range(&self) -> (i32, i32, i32) {
+        self.keys.range()
+    }
+
+    /// The family, as `COMMAND DOCS` reports it.
+    pub fn group(&self) -> &'static str {
+        match self.group {
+            Group::Generic => "generic",
+            Group::String => "string",
+            Group::Hash => "hash",
+            Group::List => "list",
+            Group::Set => "set",
+            Group::SortedSet => "sorted-set",
+            Group::PubSub => "pubsub",
+            Group::Transactions => "transactions",
+            Group::Connection => "connection",
+            Group::Server => "server",
+            Group::Cluster => "cluster",
+        }
+    }
+
+    /// The ACL categories, such as `@read`, in Redis' order.
+    pub fn categories(&self) -> Vec<&'static str> {
+        let has = |flag| self.flags.contains(flag);
+        let is = |group| self.group == group && self.subcommands.is_empty();
+        let sorts = matches!(self.keys, Keys::Sort);
+        let categories = [
+            ("@keyspace", has(Flags::KEYSPACE) || (is(Group::Generic) && self.is_data() && !sorts)),
+            ("@read", has(Flags::READONLY)),
+            ("@write", has(Flags::WRITE)),
+            ("@set", is(Group::Set) || sorts),
+            ("@sortedset", is(Group::SortedSet) || sorts),
+            ("@list", is(Group::List) || sorts),
+            ("@hash", is(Group::Hash)),
+            ("@string", is(Group::String)),
+            ("@pubsub", has(Flags::PUBSUB)),
+            ("@admin", has(Flags::ADMIN)),
+            ("@fast", has(Flags::FAST)),
+            ("@slow", !has(Flags::FAST)),
+            ("@blocking", has(Flags::BLOCKING)),
+            ("@dangerous", has(Flags::DANGEROUS) || has(Flags::ADMIN)),
+            ("@connection", has(Flags::CONNECTION) || is(Group::Connection)),
+            ("@transaction", is(Group::Transactions)),
+        ];
+        categories.into_iter().filter_map(|(name, applies)| applies.then_some(name)).collect()
+    }
+
+    const fn new(name: &'static str, arity: i32, flags: Flags, keys: Keys, group: Group) -> Self {
+        let flags = if matches!(keys, Keys::Range(..)) { flags } else { Flags(flags.0 | Flags::MOVABLEKEYS.0) };
+        Self { name, arity, flags, subcommands: &[], keys, group, handler: None }
+    }
+
+    fn subcommand(&self, name: &[u8]) -> Result<&'static Self, Error> {
+        let is_named = |row: &&Self| row.name.as_bytes().split_at(self.name.len() + 1).1.eq_ignore_ascii_case(name);
+        self.subcommands.iter().find(is_named).ok_or_else(|| {
+            let advice = format!("'. Try {} HELP.", self.name.to_uppercase());
+            Error::join(&[b"ERR unknown subcommand '", excerpt(name, QUOTED_MAX), advice.as_bytes()])
+        })
+    }
+}
+
+fn bucket(name: &[u8]) -> usize {
+    name.iter().take(32).fold(0, |hash, byte| (hash * 31 + usize::from(byte | 0x20)) % BUCKETS)
+}
+
+fn unknown_command(args: &[&[u8]]) -> Error {
+    let mut quoted = Vec::new();
+    for arg in args.iter().skip(1) {
+        let Some(room @ 1..) = QUOTED_MAX.checked_sub(quoted.len()) else { break };
+        quoted.extend([b"'", excerpt(arg, room), b"' "].concat());
+    }
+    let name = excerpt(args.first().copied().unwrap_or_default(), QUOTED_MAX);
+    Error::join(&[b"ERR unknown command '", name, b"', with args beginning with: ", &quoted])
+}
+
+/// What C's `%.*s` prints.
+fn excerpt(text: &[u8], len_max: usize) -> &[u8] {
+    text.split_at(text.iter().take(len_max).take_while(|&&byte| byte != 0).count()).0
+}
+
+const BUCKETS: usize = 512;
+const QUOTED_MAX: usize = 128;

@@ -1,0 +1,91 @@
+//! The commands that concern a connection or the server: name, arity, flags and keys.
+
+use super::keys::{ALL, FIRST, NONE};
+use super::{Command, Flags, Group, commands};
+
+pub(super) static COMMANDS: &[&[Command]] = &[
+    commands! { Connection:
+        "auth" -2 [NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY] NONE;
+        "client" -2 [] NONE, CLIENT;
+        "echo" 2 [LOADING STALE FAST] NONE;
+        "hello" -1 [NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY] NONE;
+        "ping" -1 [FAST] NONE;
+        "quit" -1 [NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY] NONE;
+        "reset" 1 [NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY] NONE;
+        "select" 2 [LOADING STALE FAST] NONE;
+    },
+    commands! { Server:
+        "command" -1 [LOADING STALE CONNECTION] NONE, COMMAND;
+        "config" -2 [] NONE, CONFIG;
+        "info" -1 [LOADING STALE DANGEROUS] NONE;
+        "role" 1 [NOSCRIPT LOADING STALE FAST DANGEROUS] NONE;
+        "time" 1 [LOADING STALE FAST] NONE;
+    },
+    commands! { Generic:
+        "wait" 3 [NOSCRIPT CONNECTION] NONE;
+    },
+    commands! { Transactions:
+        "multi" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
+        "exec" 1 [NOSCRIPT LOADING STALE SKIP_SLOWLOG] NONE;
+        "discard" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
+        "watch" -2 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] ALL;
+        "unwatch" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
+    },
+    commands! { PubSub:
+        "psubscribe" -2 [PUBSUB NOSCRIPT LOADING STALE] NONE;
+        "publish" 3 [PUBSUB LOADING STALE FAST] NONE;
+        "pubsub" -2 [] NONE, PUBSUB;
+        "punsubscribe" -1 [PUBSUB NOSCRIPT LOADING STALE] NONE;
+        "spublish" 3 [PUBSUB LOADING STALE FAST] FIRST;
+        "ssubscribe" -2 [PUBSUB NOSCRIPT LOADING STALE] ALL;
+        "subscribe" -2 [PUBSUB NOSCRIPT LOADING STALE] NONE;
+        "sunsubscribe" -1 [PUBSUB NOSCRIPT LOADING STALE] ALL;
+        "unsubscribe" -1 [PUBSUB NOSCRIPT LOADING STALE] NONE;
+    },
+    commands! { Cluster:
+        "asking" 1 [FAST CONNECTION] NONE;
+        "cluster" -2 [] NONE, CLUSTER;
+        "readonly" 1 [LOADING STALE FAST CONNECTION] NONE;
+        "readwrite" 1 [LOADING STALE FAST CONNECTION] NONE;
+    },
+];
+
+const CLIENT: &[Command] = commands! { Connection:
+    "client|getname" 2 [NOSCRIPT LOADING STALE] NONE;
+    "client|help" 2 [LOADING STALE] NONE;
+    "client|id" 2 [NOSCRIPT LOADING STALE] NONE;
+    "client|info" 2 [NOSCRIPT LOADING STALE] NONE;
+    "client|kill" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "client|list" -2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "client|setname" 3 [NOSCRIPT LOADING STALE] NONE;
+};
+
+const COMMAND: &[Command] = commands! { Server:
+    "command|count" 2 [LOADING STALE CONNECTION] NONE;
+    "command|getkeys" -4 [LOADING STALE CONNECTION] NONE;
+    "command|help" 2 [LOADING STALE CONNECTION] NONE;
+    "command|info" -2 [LOADING STALE CONNECTION] NONE;
+    "command|list" -2 [LOADING STALE CONNECTION] NONE;
+};
+
+const CONFIG: &[Command] = commands! { Server:
+    "config|help" 2 [LOADING STALE] NONE;
+};
+
+const PUBSUB: &[Command] = commands! { PubSub:
+    "pubsub|help" 2 [LOADING STALE] NONE;
+    "pubsub|numpat" 2 [PUBSUB LOADING STALE] NONE;
+    "pubsub|numsub" -2 [PUBSUB LOADING STALE] NONE;
+};
+
+const CLUSTER: &[Command] = commands! { Cluster:
+    "cluster|countkeysinslot" 3 [STALE] NONE;
+    "cluster|getkeysinslot" 4 [STALE] NONE;
+    "cluster|help" 2 [LOADING STALE] NONE;
+    "cluster|info" 2 [STALE] NONE;
+    "cluster|keyslot" 3 [STALE] NONE;
+    "cluster|myid" 2 [STALE] NONE;
+    "cluster|nodes" 2 [STALE] NONE;
+    "cluster|reset" -2 [ADMIN NOSCRIPT STALE] NONE;
+    "cluster|slots" 2 [STALE] NONE;
+};

@@ -1,0 +1,68 @@
+//! What a connection sends to the durable class, and what it gets back.
+
+use bytes::Bytes;
+
+/// Commands of one connection that run without anything in between: a pipeline or a transaction.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Batch {
+    /// The database selected at the start, from 8 to 15.
+    #[prost(uint32, tag = "1")]
+    pub db: u32,
+    /// Whether the replies use RESP3.
+    #[prost(bool, tag = "2")]
+    pub resp3: bool,
+    /// RESP requests: data commands, and `SELECT` of a durable database.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub commands: Bytes,
+    /// Whether this is the body of `MULTI`. No command blocks then, and memory is checked once, at the start.
+    #[prost(bool, tag = "4")]
+    pub multi: bool,
+    /// Nothing runs if one of these keys has changed.
+    #[prost(message, repeated, tag = "5")]
+    pub watches: Vec<Watch>,
+    /// The sender's `maxmemory`, or 0. It is logged so that members with different settings decide alike.
+    #[prost(uint64, tag = "6")]
+    pub bytes_max: u64,
+}
+
+/// A key as `WATCH` saw it.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Watch {
+    /// It may differ from the batch's database.
+    #[prost(uint32, tag = "1")]
+    pub db: u32,
+    /// It need not exist.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: Bytes,
+    /// See [`Keyspace::version`](crate::Keyspace::version).
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+}
+
+/// The result of a [`Batch`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Replies {
+    /// One RESP reply for each command that ran. The array header of `EXEC` is not included.
+    pub bytes: Vec<u8>,
+    /// The offset in `bytes` at which each reply ends.
+    pub ends: Vec<usize>,
+    /// Why no further command ran.
+    pub end: End,
+}
+
+/// How a [`Batch`] ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum End {
+    /// All commands ran.
+    #[default]
+    Complete,
+    /// The next command would block. Send it and the rest again when one of its keys is ready.
+    Blocked {
+        /// How long the client wants to wait. 0 means no limit.
+        timeout_ms: u64,
+    },
+    /// A watched key has changed. Nothing ran.
+    WatchFailed,
+    /// The transaction adds data and the keyspace is above its limit. Nothing ran.
+    OutOfMemory,
+}

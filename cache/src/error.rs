@@ -1,0 +1,54 @@
+//! Error replies with Redis' texts, and the error for damaged saved state.
+
+use std::borrow::Cow;
+
+/// The text of an error reply, without the leading `-`. It may quote arguments, so it need not be UTF-8.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", String::from_utf8_lossy(.0))]
+pub struct Error(Cow<'static, [u8]>);
+
+impl Error {
+    /// The keyspace is above its limit and nothing can be evicted.
+    pub const OOM: Self = Self::new("OOM command not allowed when used memory > 'maxmemory'.");
+    /// The command does not apply to the type of the key's value.
+    pub const WRONG_TYPE: Self = Self::new("WRONGTYPE Operation against a key holding the wrong kind of value");
+    pub(crate) const SYNTAX: Self = Self::new("ERR syntax error");
+    pub(crate) const NOT_INTEGER: Self = Self::new("ERR value is not an integer or out of range");
+    pub(crate) const NOT_FLOAT: Self = Self::new("ERR value is not a valid float");
+    pub(crate) const NOT_FINITE: Self = Self::new("ERR increment would produce NaN or Infinity");
+    pub(crate) const OVERFLOW: Self = Self::new("ERR increment or decrement would overflow");
+    pub(crate) const OUT_OF_RANGE: Self = Self::new("ERR value is out of range");
+    pub(crate) const NO_SUCH_KEY: Self = Self::new("ERR no such key");
+    pub(crate) const NO_SUCH_DB: Self = Self::new("ERR DB index is out of range");
+
+    pub(crate) const fn new(text: &'static str) -> Self {
+        Self(Cow::Borrowed(text.as_bytes()))
+    }
+
+    pub(crate) fn join(parts: &[&[u8]]) -> Self {
+        Self(Cow::Owned(parts.concat()))
+    }
+
+    pub(crate) fn arity(command: &str) -> Self {
+        format!("ERR wrong number of arguments for '{command}' command").into()
+    }
+}
+
+impl From<String> for Error {
+    fn from(text: String) -> Self {
+        Self(Cow::Owned(text.into_bytes()))
+    }
+}
+
+impl AsRef<[u8]> for Error {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
+
+/// A dump or a row cannot be decoded. Discard what was loaded from the same source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("saved cache state is damaged: invalid {0}")]
+pub struct FormatError(pub(crate) &'static str);

@@ -1,0 +1,137 @@
+//! Hash commands.
+
+use super::args::{exactly, int, leading, pairs};
+use super::common::{self, Draw};
+use super::{Args, Context};
+use crate::error::{Error, Result};
+use crate::keyspace::View;
+use crate::number::{Digits, Operand, parse_int};
+use crate::resp::Writer;
+use crate::table::Item;
+use crate::value::{Field, Hash};
+
+pub(crate) fn hset(cx: &mut Context, args: Args) -> Result {
+    insert(cx, args).map(|added| cx.out.count(added))
+}
+
+pub(crate) fn hmset(cx: &mut Context, args: Args) -> Result {
+    insert(cx, args).map(|_| cx.out.ok())
+}
+
+pub(crate) fn hsetnx(cx: &mut Context, args: Args) -> Result {
+    let [key, name, value] = exactly(args)?;
+    cx.db.edit::<Hash, _>(key, |hash| cx.out.int((hash.get(name).is_none() && hash.insert(name, value)).into()))
+}
+
+pub(crate) fn hdel(cx: &mut Context, args: Args) -> Result {
+    let ([key], names) = leading(args)?;
+    cx.db.edit::<Hash, _>(key, |hash| cx.out.count(names.0.iter().filter(|name| hash.remove(name)).count()))
+}
+
+pub(crate) fn hlen(cx: &mut Context, args: Args) -> Result {
+    common::len::<Hash>(cx, args)
+}
+
+pub(crate) fn hget(cx: &mut Context, args: Args) -> Result {
+    field(&mut cx.db, args).map(|value| cx.out.optional(value))
+}
+
+pub(crate) fn hexists(cx: &mut Context, args: Args) -> Result {
+    field(&mut cx.db, args).map(|value| cx.out.int(value.is_some().into()))
+}
+
+pub(crate) fn hstrlen(cx: &mut Context, args: Args) -> Result {
+    field(&mut cx.db, args).map(|value| cx.out.count(value.unwrap_or_default().len()))
+}
+
+pub(crate) fn hmget(cx: &mut Context, args: Args) -> Result {
+    let ([key], names) = leading(args)?;
+    let hash = cx.db.get::<Hash>(key)?;
+    cx.out.array(names.0.len());
+    names.0.iter().for_each(|name| cx.out.optional(hash.and_then(|hash| hash.get(name))));
+    Ok(())
+}
+
+pub(crate) fn hgetall(cx: &mut Context, args: Args) -> Result {
+    let fields = all_fields(&mut cx.db, args)?;
+    cx.out.map(fields.len());
+    write_fields(&mut cx.out, &fields);
+    Ok(())
+}
+
+pub(crate) fn hkeys(cx: &mut Context, args: Args) -> Result {
+    all_fields(&mut cx.db, args).map(|fields| cx.out.bulks(fields.into_iter().map(Field::name)))
+}
+
+pub(crate) fn hvals(cx: &mut Context, args: Args) -> Result {
+    all_fields(&mut cx.db, args).map(|fields| cx.out.bulks(fields.into_iter().map(Field::value)))
+}
+
+pub(crate) fn hincrby(cx: &mut Context, args: Args) -> Result {
+    let [key, name, increment] = exactly(args)?;
+    let increment = int(increment)?;
+    cx.db.edit::<Hash, _>(key, |hash| {
+        let value = parse_int(hash.get(name).unwrap_or(b"0")).ok_or(Error::new("ERR hash value is not an integer"))?;
+        let sum = value.checked_add(increment).ok_or(Error::OVERFLOW)?;
+        hash.insert(name, &Digits::new(sum));
+        cx.out.int(sum);
+        Ok(())
+    })?
+}
+
+pub(crate) fn hincrbyfloat(cx: &mut Context, args: Args) -> Result {
+    let [key, name, increment] = exactly(args)?;
+    let increment = Operand::parse(increment).ok_or(Error::NOT_FLOAT)?;
+    if increment == Operand::Infinite {
+        return Err(Error::new("ERR value is NaN or Infinity"));
+    }
+    cx.db.edit::<Hash, _>(key, |hash| {
+        let value =
+            Operand::parse(hash.get(name).unwrap_or(b"0")).ok_or(Error::new("ERR hash value is not a float"))?;
+        let sum = value.add(increment).ok_or(Error::NOT_FINITE)?;
+        hash.insert(name, sum.as_bytes());
+        cx.out.bulk(sum.as_bytes());
+        Ok(())
+    })?
+}
+
+/// `HRANDFIELD key [count [WITHVALUES]]`
+pub(crate) fn hrandfield(cx: &mut Context, args: Args) -> Result {
+    let ([key], options) = leading(args)?;
+    let draw = Draw::parse(options.0, b"withvalues")?;
+    let Some(hash) = cx.db.get::<Hash>(key)? else { return cx.reply(|out| draw.reply_missing(out)) };
+    let fields = draw.pick(hash.table(), &mut cx.rng, || hash.ordered())?;
+    draw.reply(&mut cx.out, &fields, |out, field| out.bulk(field.value()))
+}
+
+pub(crate) fn hscan(cx: &mut Context, args: Args) -> Result {
+    common::scan::<Hash>(cx, args, |out, hash, scan| {
+        let fields = scan.page(out, hash.table(), hash.is_small().then(|| hash.ordered()));
+        out.array(2 * fields.len());
+        write_fields(out, &fields);
+    })
+}
+
+/// Returns the number of new fields.
+fn insert(cx: &mut Context, args: Args) -> Result<usize> {
+    let ([key], rest) = leading(args)?;
+    let pairs = pairs(rest.0, cx.command.name)?;
+    cx.db.edit::<Hash, _>(key, |hash| pairs.iter().filter(|[name, value]| hash.insert(name, value)).count())
+}
+
+fn field<'a>(db: &'a mut View, args: Args) -> Result<Option<&'a [u8]>> {
+    let [key, name] = exactly(args)?;
+    Ok(db.get::<Hash>(key)?.and_then(|hash| hash.get(name)))
+}
+
+fn all_fields<'a>(db: &'a mut View, args: Args) -> Result<Vec<&'a Field>> {
+    let [key] = exactly(args)?;
+    Ok(db.get(key)?.map(Hash::ordered).unwrap_or_default())
+}
+
+fn write_fields(out: &mut Writer, fields: &[&Field]) {
+    for field in fields {
+        out.bulk(field.name());
+        out.bulk(field.value());
+    }
+}

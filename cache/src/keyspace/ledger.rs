@@ -1,0 +1,122 @@
+//! Everything that must follow a change to an entry: bytes, deadlines, versions, eviction queues and rows.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry as MapEntry;
+
+use bytes::Bytes;
+
+use super::PerDatabase;
+use super::entry::Entry;
+use super::eviction::Eviction;
+use super::journal::Journal;
+use crate::table::Item;
+use crate::value::Value;
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    pub(super) bytes: u64,
+    /// Counts changes. It supplies versions and collection ids.
+    pub(super) counter: u64,
+    /// The number of keys for each deadline, database and hash.
+    pub(super) deadlines: BTreeMap<(u64, u8, u32), u32>,
+    pub(super) volatile: PerDatabase<u64>,
+    /// For each bucket of keys, the highest version of a removed entry. Empty until the first removal.
+    tombstones: Vec<u64>,
+    pub(super) eviction: Eviction,
+    /// Keys that a blocked client may wait for. `None` while they are not tracked.
+    pub(super) ready: Option<Vec<(u8, Bytes)>>,
+    /// `None` in the memory class.
+    pub(super) journal: Option<Journal>,
+}
+
+/// What the ledger has recorded about an entry. The default stands for a missing entry.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Footprint {
+    bytes: u64,
+    deadline: Option<u64>,
+}
+
+impl Footprint {
+    pub(super) fn of(entry: &Entry) -> Self {
+        Self { bytes: entry.bytes(), deadline: entry.deadline() }
+    }
+}
+
+impl Ledger {
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.counter += 1;
+        self.counter
+    }
+
+    pub(super) fn added(&mut self, db: u8, entry: &mut Entry) {
+        self.changed(db, entry, Footprint::default());
+        if let (Some(ready), Some(Value::List(_) | Value::SortedSet(_))) = (&mut self.ready, entry.value()) {
+            ready.push((db, Bytes::copy_from_slice(entry.name())));
+        }
+    }
+
+    pub(super) fn changed(&mut self, db: u8, entry: &mut Entry, before: Footprint) {
+        entry.version = self.next_number();
+        self.account(db, entry.hash(), before, Footprint::of(entry));
+        self.eviction.update(db, entry, before.bytes);
+        if let Some(journal) = &mut self.journal {
+            journal.key_changed(db, entry);
+        }
+    }
+
+    /// The entry has left its table. Unless it moves to another key, [`Self::discarded`] must follow.
+    pub(super) fn removed(&mut self, db: u8, entry: &mut Entry) {
+        let (before, bucket) = (Footprint::of(entry), bucket(db, entry.hash()));
+        self.account(db, entry.hash(), before, Footprint::default());
+        self.eviction.forget(entry, before.bytes);
+        self.raise_tombstone(bucket, entry.version);
+        if let Some(journal) = &mut self.journal {
+            journal.key_changed(db, entry);
+            journal.buckets.insert(bucket);
+        }
+    }
+
+    /// Deletes the rows of the entry's elements.
+    pub(super) fn discarded(&mut self, entry: &Entry) {
+        if let Some(journal) = &mut self.journal {
+            journal.all_elements_changed(entry, false);
+        }
+    }
+
+    pub(super) fn tombstone(&self, bucket: u16) -> u64 {
+        self.tombstones.get(usize::from(bucket)).copied().unwrap_or(0)
+    }
+
+    pub(super) fn raise_tombstone(&mut self, bucket: u16, version: u64) {
+        self.tombstones.resize(BUCKETS.into(), 0);
+        if let Some(tombstone) = self.tombstones.get_mut(usize::from(bucket)) {
+            *tombstone = version.max(*tombstone);
+        }
+    }
+
+    pub(super) fn account(&mut self, db: u8, hash: u32, before: Footprint, after: Footprint) {
+        self.bytes = self.bytes - before.bytes + after.bytes;
+        if before.deadline == after.deadline {
+            return;
+        }
+        if let Some(deadline) = before.deadline
+            && let MapEntry::Occupied(mut keys) = self.deadlines.entry((deadline, db, hash))
+        {
+            self.volatile[db] -= 1;
+            *keys.get_mut() -= 1;
+            if *keys.get() == 0 {
+                keys.remove();
+            }
+        }
+        if let Some(deadline) = after.deadline {
+            self.volatile[db] += 1;
+            *self.deadlines.entry((deadline, db, hash)).or_default() += 1;
+        }
+    }
+}
+
+pub(super) fn bucket(db: u8, hash: u32) -> u16 {
+    (hash as u16 ^ u16::from(db)) % BUCKETS
+}
+
+const BUCKETS: u16 = 4096;

@@ -1,0 +1,263 @@
+//! The databases of one class, with expiry, eviction and versions. Commands reach them through a [`View`].
+//!
+//! 1. Every change to an entry is reported to the ledger.
+//! 2. No collection is empty.
+//! 3. A key past its deadline is invisible, whether or not it has been removed yet.
+//! 4. In the durable class a read changes nothing that a later write can observe.
+
+mod entry;
+mod eviction;
+mod journal;
+mod ledger;
+mod saved;
+mod view;
+
+use std::cell::Cell;
+use std::ops::{Index, IndexMut};
+
+use bytes::Bytes;
+pub(crate) use entry::Entry;
+use entry::Key;
+use eviction::Victims;
+pub use eviction::{Policy, UnknownPolicy};
+use ledger::Ledger;
+pub(crate) use saved::RowLoader;
+pub(crate) use view::{Access, View};
+
+use crate::hash::{Hasher, Rng};
+use crate::table::{Item, Place, Table};
+
+/// Databases are numbered from 0 to 15.
+pub const DATABASES: u8 = 16;
+
+/// How a database keeps its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Class {
+    /// Databases 0 to 7: in the memory of one member, and lost if it crashes.
+    Memory,
+    /// Databases 8 to 15: replicated through the log.
+    Durable,
+}
+
+impl Class {
+    /// The class is fixed by the database number.
+    pub const fn of(db: u8) -> Self {
+        if db < DATABASES / 2 { Self::Memory } else { Self::Durable }
+    }
+}
+
+/// Keys and their values.
+///
+/// Times are milliseconds since 1970. Methods panic if a database number is not below [`DATABASES`].
+#[derive(Debug)]
+pub struct Keyspace {
+    databases: Databases,
+    ledger: Ledger,
+    hasher: Hasher,
+    pub(crate) rng: Rng,
+    bytes_max: u64,
+    /// Only the event counters are kept here. `stats` adds the rest.
+    counters: Stats,
+    /// The latest deadline of a key that was hidden because it had expired.
+    pub(crate) hidden_deadline: Cell<Option<u64>>,
+}
+
+/// Figures for `INFO`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stats {
+    /// An estimate of the memory of keys and values. The limit applies to this figure.
+    pub used_bytes: u64,
+    /// Lookups by read commands that found their key.
+    pub hits: u64,
+    /// Lookups by read commands that did not.
+    pub misses: u64,
+    /// Keys removed after their deadline.
+    pub expired: u64,
+    /// Keys removed to make room.
+    pub evicted: u64,
+    /// Indexed by database number.
+    pub databases: [DatabaseStats; DATABASES as usize],
+}
+
+/// The size of one database.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DatabaseStats {
+    /// Includes expired keys that are not removed yet.
+    pub keys: u64,
+    /// Keys that have a deadline.
+    pub expires: u64,
+}
+
+#[derive(Debug, Default)]
+struct PerDatabase<T>([T; DATABASES as usize]);
+
+type Databases = PerDatabase<Table<Entry>>;
+
+impl Keyspace {
+    /// Creates an empty keyspace without a limit. Clients must not be able to guess `seed`.
+    pub fn new(seed: u64) -> Self {
+        Self {
+            databases: PerDatabase(std::array::from_fn(|_| Table::new())),
+            ledger: Ledger::default(),
+            hasher: Hasher(seed),
+            rng: Rng(Hasher(seed).long(b"random")),
+            bytes_max: 0,
+            counters: Stats::default(),
+            hidden_deadline: Cell::new(None),
+        }
+    }
+
+    /// Sets `maxmemory` (0: no limit) and its policy. Changing the policy is O(keys).
+    pub fn set_limit(&mut self, bytes_max: u64, policy: Policy) {
+        self.bytes_max = bytes_max;
+        self.ledger.eviction.set_policy(policy, &mut self.databases);
+    }
+
+    /// Evicts keys until the limit holds. Returns false if the policy does not allow that.
+    ///
+    /// As in Redis, this happens before a write, so the last write may exceed the limit. After the limit was lowered
+    /// by much, each call does only a part of the work.
+    pub fn make_room(&mut self) -> bool {
+        for _ in 0..EVICTIONS_MAX {
+            if !self.is_full() {
+                break;
+            }
+            let victim = match self.ledger.eviction.policy.victims {
+                Victims::NextToExpire => self.next_to_expire(),
+                _ => self.ledger.eviction.victim(&mut self.databases),
+            };
+            let Some((db, place)) = victim else { return false };
+            self.discard(db, place);
+            self.counters.evicted += 1;
+        }
+        true
+    }
+
+    /// Removes up to `keys_max` expired keys, earliest deadline first.
+    pub fn expire(&mut self, now_ms: u64, keys_max: usize) {
+        for _ in 0..keys_max {
+            let due = self.next_expiry().filter(|&due_ms| due_ms <= now_ms);
+            let Some((db, place)) = due.and_then(|_| self.next_to_expire()) else { break };
+            self.discard(db, place);
+            self.counters.expired += 1;
+        }
+    }
+
+    /// The time from which [`Self::expire`] has work.
+    pub fn next_expiry(&self) -> Option<u64> {
+        self.ledger.deadlines.keys().next().map(|(deadline, ..)| deadline.saturating_add(1))
+    }
+
+    /// Returns a number that changes whenever the key is written, deleted or expires. `WATCH` compares it.
+    pub fn version(&self, db: u8, key: &[u8], now_ms: u64) -> u64 {
+        let hash = self.hasher.short(key);
+        let tombstone = self.ledger.tombstone(ledger::bucket(db, hash));
+        match self.databases[db].lookup(hash, key) {
+            Some(entry) if !entry.is_expired(now_ms) => entry.version << 1 | 1,
+            // Removing an expired key must not count as another change.
+            Some(entry) => tombstone.max(entry.version) << 1,
+            None => tombstone << 1,
+        }
+    }
+
+    /// Starts or stops collecting keys for [`Self::take_ready`].
+    pub fn track_ready(&mut self, on: bool) {
+        self.ledger.ready = on.then(|| self.take_ready());
+    }
+
+    /// Returns the lists and sorted sets that have appeared since the last call. Only they can unblock a command.
+    pub fn take_ready(&mut self) -> Vec<(u8, Bytes)> {
+        self.ledger.ready.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Iterates over the keys of a database in the order of `SCAN`.
+    pub fn keys(&self, db: u8, now_ms: u64) -> impl Iterator<Item = &[u8]> {
+        self.databases[db].iter().filter(move |entry| self.is_visible(entry, now_ms)).map(Item::name)
+    }
+
+    /// Returns current sizes, and event counts since the last reset.
+    pub fn stats(&self) -> Stats {
+        let of = |db| DatabaseStats { keys: self.databases[db].len() as u64, expires: self.ledger.volatile[db] };
+        Stats { used_bytes: self.ledger.bytes, databases: std::array::from_fn(|db| of(db as u8)), ..self.counters }
+    }
+
+    /// Sets the event counts to 0.
+    pub fn reset_stats(&mut self) {
+        self.counters = Stats::default();
+    }
+
+    pub(crate) fn exceeds(&self, bytes_max: u64) -> bool {
+        bytes_max != 0 && self.ledger.bytes > bytes_max
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.exceeds(self.bytes_max)
+    }
+
+    /// Looks a key up without counting a use.
+    pub(crate) fn peek(&self, db: u8, key: &[u8], now_ms: u64) -> Option<&Entry> {
+        self.databases[db].lookup(self.hasher.short(key), key).filter(|entry| self.is_visible(entry, now_ms))
+    }
+
+    fn is_visible(&self, entry: &Entry, now_ms: u64) -> bool {
+        let expired = entry.is_expired(now_ms);
+        if expired {
+            self.hidden_deadline.update(|latest| latest.max(entry.deadline()));
+        }
+        !expired
+    }
+
+    fn key<'a>(&self, name: &'a [u8]) -> Key<'a> {
+        Key { name, hash: self.hasher.short(name) }
+    }
+
+    fn next_to_expire(&self) -> Option<(u8, Place)> {
+        let &(deadline, db, hash) = self.ledger.deadlines.keys().next()?;
+        let place = self.databases[db].find(hash, |entry| entry.deadline() == Some(deadline));
+        Some((db, place.expect("every deadline belongs to an entry")))
+    }
+
+    fn insert(&mut self, db: u8, place: Place, mut entry: Entry) {
+        self.ledger.eviction.compact(&self.databases);
+        self.ledger.added(db, &mut entry);
+        self.databases[db].insert(place, entry);
+    }
+
+    /// Inserts an entry in place of any other with its key.
+    fn replace(&mut self, db: u8, entry: Entry) {
+        loop {
+            match self.databases[db].search(entry.hash(), entry.name()) {
+                Ok(place) => self.discard(db, place),
+                Err(place) => return self.insert(db, place, entry),
+            }
+        }
+    }
+
+    fn take(&mut self, db: u8, place: Place) -> Entry {
+        let mut entry = self.databases[db].remove(place);
+        self.ledger.removed(db, &mut entry);
+        entry
+    }
+
+    fn discard(&mut self, db: u8, place: Place) {
+        let entry = self.take(db, place);
+        self.ledger.discarded(&entry);
+    }
+}
+
+impl<T> Index<u8> for PerDatabase<T> {
+    type Output = T;
+
+    fn index(&self, db: u8) -> &T {
+        self.0.get(usize::from(db)).expect("the caller has checked the database number")
+    }
+}
+
+impl<T> IndexMut<u8> for PerDatabase<T> {
+    fn index_mut(&mut self, db: u8) -> &mut T {
+        self.0.get_mut(usize::from(db)).expect("the caller has checked the database number")
+    }
+}
+
+/// A few milliseconds of work.
+const EVICTIONS_MAX: usize = 16_384;

@@ -1,0 +1,223 @@
+//! The saved forms of a keyspace: rows for the durable class, and a dump for the memory class.
+//!
+//! `docs/formats.md` describes both.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use prost::Message;
+
+use super::entry::Entry;
+use super::journal::Journal;
+use super::ledger::Footprint;
+use super::{DATABASES, Keyspace};
+use crate::error::FormatError;
+use crate::table::Item;
+use crate::value::{Row, Value};
+
+#[derive(Clone, PartialEq, Message)]
+struct Header {
+    #[prost(fixed64, tag = "1")]
+    seed: u64,
+    #[prost(uint64, tag = "2")]
+    counter: u64,
+    #[prost(uint64, tag = "3")]
+    clock_ms: u64,
+    #[prost(fixed64, tag = "4")]
+    digest: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Record {
+    #[prost(string, tag = "1")]
+    type_name: String,
+    #[prost(uint64, tag = "2")]
+    version: u64,
+    #[prost(uint64, optional, tag = "3")]
+    deadline: Option<u64>,
+    #[prost(bytes = "vec", tag = "4")]
+    string: Vec<u8>,
+    #[prost(uint64, tag = "5")]
+    id: u64,
+    #[prost(uint64, tag = "6")]
+    sequence: u64,
+    /// This field and the following ones appear only in a dump.
+    #[prost(uint32, tag = "7")]
+    db: u32,
+    #[prost(bytes = "vec", tag = "8")]
+    key: Vec<u8>,
+    #[prost(message, repeated, tag = "9")]
+    elements: Vec<Row>,
+}
+
+/// Rebuilds a durable keyspace from its rows in ascending order.
+#[derive(Debug, Default)]
+pub(crate) struct RowLoader {
+    /// The keyspace and its clock, once the header is read.
+    state: Option<(Keyspace, u64)>,
+    /// Collections that wait for their elements, by id.
+    collections: BTreeMap<u64, (u8, Entry)>,
+}
+
+impl Keyspace {
+    /// Appends whole keys to `out` until it has grown by `bytes_min`. The first cursor is 0. Returns the next cursor,
+    /// or `None` at the end. The dump has no checksum.
+    pub fn dump(&self, cursor: u64, bytes_min: usize, out: &mut Vec<u8>) -> Option<u64> {
+        let (mut db, mut hash, start) = ((cursor >> 32) as u8, cursor as u32, out.len());
+        while db < DATABASES {
+            let (entries, next) = self.databases[db].scan(hash, 1);
+            for entry in entries {
+                let mut record = Record { db: db.into(), key: entry.name().to_vec(), ..Record::of(entry) };
+                if let Some(collection) = entry.collection() {
+                    collection.rows(&mut |row| record.elements.push(row));
+                }
+                record.encode_length_delimited(out).expect("a vector grows as needed");
+            }
+            (db, hash) = (db + u8::from(next == 0), next);
+            if out.len() - start >= bytes_min {
+                return Some(u64::from(db) << 32 | u64::from(hash));
+            }
+        }
+        None
+    }
+
+    /// Adds the keys from one or more calls of [`Self::dump`]. They get new versions.
+    ///
+    /// # Errors
+    /// If the bytes are not a dump. The keys before the damage stay loaded.
+    pub fn load(&mut self, mut chunks: &[u8]) -> Result<(), FormatError> {
+        while !chunks.is_empty() {
+            let record = Record::decode_length_delimited(&mut chunks).map_err(|_| FormatError("record"))?;
+            let mut entry = record.to_entry(self, &record.key)?;
+            for row in &record.elements {
+                load_element(&mut entry, &row.name, row.value())?;
+            }
+            self.replace(validate(record.db, &entry)?, entry);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn with_journal(seed: u64, digest: u64) -> Self {
+        let mut keyspace = Self::new(seed);
+        keyspace.ledger.journal = Some(Journal { digest, ..Journal::default() });
+        keyspace.track_ready(true);
+        keyspace
+    }
+
+    pub(crate) fn digest(&self) -> u64 {
+        self.ledger.journal.as_ref().map_or(0, |journal| journal.digest)
+    }
+
+    pub(crate) fn take_rows(&mut self, clock_ms: u64, mut put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
+        let digest = self.digest();
+        let Some(journal) = &mut self.ledger.journal else { return };
+        let journal = mem::replace(journal, Journal { digest, ..Journal::default() });
+        let header = Header { seed: self.hasher.0, counter: self.ledger.counter, clock_ms, digest };
+        put(vec![HEADER], Some(header.encode_to_vec()));
+        for bucket in journal.buckets {
+            let [high, low] = bucket.to_be_bytes();
+            put(vec![TOMBSTONE, high, low], Some(self.ledger.tombstone(bucket).to_be_bytes().to_vec()));
+        }
+        for (db, key) in journal.keys {
+            let entry = self.databases[db].lookup(self.hasher.short(&key), &key);
+            put([&[KEY, db], key.as_slice()].concat(), entry.map(|entry| Record::of(entry).encode_to_vec()));
+        }
+        for ((id, name), value) in journal.elements {
+            put([[ELEMENT].as_slice(), &id.to_be_bytes(), &name].concat(), value);
+        }
+    }
+
+    /// Inserts an entry with its saved version, and without a trace in the journal.
+    fn restore(&mut self, db: u8, entry: Entry) -> Result<(), FormatError> {
+        let db = validate(db.into(), &entry)?;
+        let place = self.databases[db].search(entry.hash(), entry.name()).err().ok_or(FormatError("repeated key"))?;
+        self.ledger.account(db, entry.hash(), Footprint::default(), Footprint::of(&entry));
+        self.databases[db].insert(place, entry);
+        Ok(())
+    }
+}
+
+impl RowLoader {
+    pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), FormatError> {
+        match (key, &mut self.state) {
+            ([HEADER], None) => {
+                let header = Header::decode(value).map_err(|_| FormatError("header"))?;
+                let mut keyspace = Keyspace::with_journal(header.seed, header.digest);
+                keyspace.ledger.counter = header.counter;
+                self.state = Some((keyspace, header.clock_ms));
+            }
+            (&[TOMBSTONE, high, low], Some((keyspace, _))) => {
+                let version = value.try_into().map_err(|_| FormatError("tombstone"))?;
+                keyspace.ledger.raise_tombstone(u16::from_be_bytes([high, low]), u64::from_be_bytes(version));
+            }
+            ([KEY, db, key @ ..], Some((keyspace, _))) => {
+                let entry = Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace, key)?;
+                if entry.collection().is_none() {
+                    keyspace.restore(*db, entry)?;
+                } else if self.collections.insert(entry.id(), (*db, entry)).is_some() {
+                    return Err(FormatError("collection id"));
+                }
+            }
+            ([ELEMENT, rest @ ..], _) => {
+                let (id, name) = rest.split_first_chunk().ok_or(FormatError("row key"))?;
+                let (_, entry) =
+                    self.collections.get_mut(&u64::from_be_bytes(*id)).ok_or(FormatError("collection id"))?;
+                load_element(entry, name, value)?;
+            }
+            _ => return Err(FormatError("row key")),
+        }
+        Ok(())
+    }
+
+    /// Returns the keyspace and its clock, or `None` if there were no rows.
+    pub(crate) fn finish(mut self) -> Result<Option<(Keyspace, u64)>, FormatError> {
+        if let Some((keyspace, _)) = &mut self.state {
+            self.collections.into_values().try_for_each(|(db, entry)| keyspace.restore(db, entry))?;
+        }
+        Ok(self.state)
+    }
+}
+
+impl Record {
+    fn of(entry: &Entry) -> Self {
+        Self {
+            type_name: entry.type_name().to_owned(),
+            version: entry.version,
+            deadline: entry.deadline(),
+            string: entry.string().unwrap_or_default().to_vec(),
+            id: entry.id(),
+            sequence: if let Some(Value::Hash(hash)) = entry.value() { hash.sequence } else { 0 },
+            ..Self::default()
+        }
+    }
+
+    fn to_entry(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Entry, FormatError> {
+        let mut entry = match Value::empty_collection(&self.type_name, keyspace.hasher) {
+            Some(value) => Entry::with_value(keyspace.key(key), value, self.id, self.deadline),
+            None if self.type_name == "string" => Entry::with_string(keyspace.key(key), &self.string, self.deadline),
+            None => return Err(FormatError("value type")),
+        };
+        if let Some(Value::Hash(hash)) = entry.value_mut() {
+            hash.sequence = self.sequence;
+        }
+        entry.version = self.version;
+        Ok(entry)
+    }
+}
+
+fn load_element(entry: &mut Entry, name: &[u8], value: &[u8]) -> Result<(), FormatError> {
+    entry.value_mut().and_then(|target| target.collection_mut()?.load(name, value)).ok_or(FormatError("element"))
+}
+
+fn validate(db: u32, entry: &Entry) -> Result<u8, FormatError> {
+    if entry.collection().is_some_and(|collection| collection.len() == 0) {
+        return Err(FormatError("empty collection"));
+    }
+    u8::try_from(db).ok().filter(|&db| db < DATABASES).ok_or(FormatError("database number"))
+}
+
+// The first byte of a row's key.
+const HEADER: u8 = 0;
+const TOMBSTONE: u8 = 1;
+const KEY: u8 = 2;
+const ELEMENT: u8 = 3;

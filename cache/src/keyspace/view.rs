@@ -1,0 +1,216 @@
+//! One database at one instant: the operations that commands are written with.
+
+use std::mem;
+
+use super::Keyspace;
+use super::entry::{Entry, Key};
+use super::ledger::{Footprint, Ledger};
+use crate::error::{Error, Result};
+use crate::table::{Place, Table};
+use crate::value::{Edit, Variant};
+
+pub(crate) struct View<'a> {
+    keyspace: &'a mut Keyspace,
+    pub(crate) number: u8,
+    pub(crate) now_ms: u64,
+    access: Access,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+}
+
+impl Keyspace {
+    pub(crate) fn view(&mut self, db: u8, now_ms: u64, access: Access) -> View<'_> {
+        View { keyspace: self, number: db, now_ms, access }
+    }
+}
+
+impl View<'_> {
+    pub(crate) fn other(&mut self, db: u8) -> View<'_> {
+        self.keyspace.view(db, self.now_ms, self.access)
+    }
+
+    /// Includes expired entries: see [`Self::is_visible`].
+    pub(crate) fn table(&self) -> &Table<Entry> {
+        &self.keyspace.databases[self.number]
+    }
+
+    pub(crate) fn is_visible(&self, entry: &Entry) -> bool {
+        self.keyspace.is_visible(entry, self.now_ms)
+    }
+
+    /// Looks a key up without counting a use.
+    pub(crate) fn peek(&self, key: &[u8]) -> Option<&Entry> {
+        self.keyspace.peek(self.number, key, self.now_ms)
+    }
+
+    pub(crate) fn entry(&mut self, key: &[u8]) -> Option<&Entry> {
+        let place = self.find(key);
+        if self.access == Access::Read {
+            self.keyspace.counters.hits += u64::from(place.is_some());
+            self.keyspace.counters.misses += u64::from(place.is_none());
+        }
+        Some(&self.table()[place?])
+    }
+
+    pub(crate) fn entries(&mut self, keys: &[&[u8]]) -> Vec<Option<&Entry>> {
+        for key in keys {
+            self.entry(key);
+        }
+        keys.iter().map(|key| self.peek(key)).collect()
+    }
+
+    pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<&[u8]>> {
+        self.entry(key).map(Entry::string).transpose()
+    }
+
+    pub(crate) fn get<T: Variant>(&mut self, key: &[u8]) -> Result<Option<&T>> {
+        self.entry(key).map(Entry::downcast).transpose()
+    }
+
+    /// Stores a string in place of any value.
+    pub(crate) fn set(&mut self, key: &[u8], string: &[u8], deadline: Option<u64>) {
+        let key = self.keyspace.key(key);
+        match self.search(key) {
+            Ok(place) => {
+                self.keyspace.ledger.discarded(&self.keyspace.databases[self.number][place]);
+                self.modify(place, |entry| entry.set_string(string, deadline));
+            }
+            Err(place) => self.keyspace.insert(self.number, place, Entry::with_string(key, string, deadline)),
+        }
+    }
+
+    /// Overwrites part of a string or of a missing key.
+    pub(crate) fn write_at(&mut self, key: &[u8], offset: usize, bytes: &[u8]) {
+        let key = self.keyspace.key(key);
+        match self.search(key) {
+            Ok(place) => self.modify(place, |entry| entry.write_at(offset, bytes)),
+            Err(place) => {
+                let mut entry = Entry::with_string(key, b"", None);
+                entry.write_at(offset, bytes);
+                self.keyspace.insert(self.number, place, entry);
+            }
+        }
+    }
+
+    /// Deletes the key if the deadline is not in the future.
+    pub(crate) fn set_deadline(&mut self, key: &[u8], deadline: Option<u64>) {
+        let Some(place) = self.find(key) else { return };
+        match deadline {
+            Some(deadline) if deadline <= self.now_ms => self.keyspace.discard(self.number, place),
+            None if self.table()[place].deadline().is_none() => {}
+            _ => self.modify(place, |entry| entry.set_deadline(deadline)),
+        }
+    }
+
+    /// Changes a collection. A missing key counts as an empty collection, and an empty collection is deleted.
+    pub(crate) fn edit<T: Variant, R>(&mut self, key: &[u8], change: impl FnOnce(&mut Edit<'_, T>) -> R) -> Result<R> {
+        let (db, key) = (self.number, self.keyspace.key(key));
+        let found = self.search(key);
+        let Keyspace { databases, ledger, hasher, .. } = &mut *self.keyspace;
+        let mut created = None;
+        let entry = match found {
+            Ok(place) => &mut databases[db][place],
+            Err(_) => created.insert(Entry::with_value(key, T::empty(*hasher), ledger.next_number(), None)),
+        };
+        let (id, before) = (entry.id(), Footprint::of(entry));
+        let collection = entry.value_mut().and_then(T::of_mut).ok_or(Error::WRONG_TYPE)?;
+        let mut edit = Edit::new(collection, ledger.journal.is_some());
+        let result = change(&mut edit);
+        let (is_empty, changes) = (edit.len() == 0, edit.changes);
+        if let (Some(journal), Some(rows)) = (&mut ledger.journal, changes.rows) {
+            rows.into_iter().for_each(|row| journal.element_changed(id, row));
+        }
+        if found.is_ok() && changes.any {
+            ledger.changed(db, entry, before);
+        }
+        match (found, created) {
+            (Ok(place), _) if is_empty => self.keyspace.discard(db, place),
+            (Err(place), Some(entry)) if !is_empty => self.keyspace.insert(db, place, entry),
+            _ => {}
+        }
+        Ok(result)
+    }
+
+    /// Stores a new collection in place of any value and returns its length.
+    pub(crate) fn store<T: Variant>(&mut self, key: &[u8], fill: impl FnOnce(&mut Edit<'_, T>)) -> Result<usize> {
+        self.delete(key);
+        self.edit(key, |collection| {
+            fill(collection);
+            collection.len()
+        })
+    }
+
+    /// Returns whether the key existed.
+    pub(crate) fn delete(&mut self, key: &[u8]) -> bool {
+        self.find(key).inspect(|&place| self.keyspace.discard(self.number, place)).is_some()
+    }
+
+    pub(crate) fn rename(&mut self, key: &[u8], to_db: u8, to_key: &[u8]) {
+        let Some(place) = self.find(key) else { return };
+        let entry = self.keyspace.take(self.number, place);
+        let id = entry.id();
+        self.keyspace.replace(to_db, entry.renamed(self.keyspace.key(to_key), id));
+    }
+
+    pub(crate) fn copy(&mut self, key: &[u8], to_db: u8, to_key: &[u8]) {
+        let Some(entry) = self.peek(key).cloned() else { return };
+        let entry = entry.renamed(self.keyspace.key(to_key), self.keyspace.ledger.next_number());
+        if let Some(journal) = &mut self.keyspace.ledger.journal {
+            journal.all_elements_changed(&entry, true);
+        }
+        self.keyspace.replace(to_db, entry);
+    }
+
+    /// O(keys).
+    pub(crate) fn clear(&mut self) {
+        self.drain(|ledger, entry| ledger.discarded(&entry));
+    }
+
+    /// O(keys) in both databases.
+    pub(crate) fn swap_with(&mut self, other: u8) {
+        let (this, mut moved) = (self.number, Vec::new());
+        self.drain(|_, entry| moved.push((other, entry)));
+        self.other(other).drain(|_, entry| moved.push((this, entry)));
+        moved.into_iter().for_each(|(db, entry)| self.keyspace.replace(db, entry));
+    }
+
+    fn drain(&mut self, mut receive: impl FnMut(&mut Ledger, Entry)) {
+        for mut entry in mem::replace(&mut self.keyspace.databases[self.number], Table::new()).into_items() {
+            self.keyspace.ledger.removed(self.number, &mut entry);
+            receive(&mut self.keyspace.ledger, entry);
+        }
+    }
+
+    fn modify(&mut self, place: Place, change: impl FnOnce(&mut Entry)) {
+        let Keyspace { databases, ledger, .. } = &mut *self.keyspace;
+        ledger.eviction.compact(databases);
+        let entry = &mut databases[self.number][place];
+        let before = Footprint::of(entry);
+        change(entry);
+        ledger.changed(self.number, entry, before);
+    }
+
+    fn find(&mut self, key: &[u8]) -> Option<Place> {
+        self.search(self.keyspace.key(key)).ok()
+    }
+
+    /// Counts a use of the key, or removes it if it has expired.
+    fn search(&mut self, key: Key<'_>) -> std::result::Result<Place, Place> {
+        let place = self.table().search(key.hash, key.name)?;
+        if self.is_visible(&self.table()[place]) {
+            self.keyspace.databases[self.number][place].touch();
+            return Ok(place);
+        }
+        // A durable read runs on one replica only, so it must leave the entry where it is.
+        if self.access == Access::Read && self.keyspace.ledger.journal.is_some() {
+            return Err(place);
+        }
+        self.keyspace.discard(self.number, place);
+        self.keyspace.counters.expired += 1;
+        self.table().search(key.hash, key.name)
+    }
+}

@@ -1,0 +1,215 @@
+//! Parses and prints numbers as Redis does.
+
+use std::fmt;
+use std::ops::Deref;
+
+/// Parses an integer in its shortest form only: no `+`, no leading zero, no space, no `-0`.
+pub fn parse_int(text: &[u8]) -> Option<i64> {
+    let magnitude = |digits: &[u8]| {
+        digits
+            .iter()
+            .try_fold(0u64, |sum, &byte| sum.checked_mul(10)?.checked_add(char::from(byte).to_digit(10)?.into()))
+    };
+    match text {
+        b"0" => Some(0),
+        [b'1'..=b'9', ..] => magnitude(text)?.try_into().ok(),
+        [b'-', digits @ ..] if matches!(digits, [b'1'..=b'9', ..]) => 0i64.checked_sub_unsigned(magnitude(digits)?),
+        _ => None,
+    }
+}
+
+/// The decimal text of an integer, on the stack.
+pub(crate) struct Digits {
+    bytes: [u8; 20],
+    start: usize,
+}
+
+impl Digits {
+    pub(crate) fn new(value: i64) -> Self {
+        let (mut bytes, mut start, mut rest) = ([b'-'; 20], 20, value.unsigned_abs());
+        for byte in bytes.iter_mut().rev() {
+            (*byte, rest, start) = (b'0' + (rest % 10) as u8, rest / 10, start - 1);
+            if rest == 0 {
+                break;
+            }
+        }
+        Self { bytes, start: start - usize::from(value < 0) }
+    }
+}
+
+impl Deref for Digits {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        self.bytes.split_at(self.start).1
+    }
+}
+
+/// Parses a score. Rejects NaN, spaces, and numbers too large or too small for an `f64`.
+pub(crate) fn parse_float(text: &[u8]) -> Option<f64> {
+    let value = strtod(text)?;
+    let mut mantissa = text.iter().take_while(|byte| !b"eEpP".contains(byte));
+    let out_of_range = (value == 0.0 || value.is_infinite()) && mantissa.any(|byte| matches!(byte, b'1'..=b'9'));
+    (!out_of_range).then_some(value)
+}
+
+/// Parses a range bound. Unlike a score it may be empty, begin with spaces, or overflow.
+pub(crate) fn parse_lenient_float(text: &[u8]) -> Option<f64> {
+    if text.is_empty() { Some(0.0) } else { strtod(text.trim_ascii_start()) }
+}
+
+fn strtod(text: &[u8]) -> Option<f64> {
+    let text = str::from_utf8(text).ok()?;
+    text.parse().ok().or_else(|| hexadecimal(text)).filter(|value| !value.is_nan())
+}
+
+fn hexadecimal(text: &str) -> Option<f64> {
+    let (sign, text) = split_sign(text);
+    let text = text.strip_prefix('0')?.strip_prefix(['x', 'X'])?;
+    let (mantissa, exponent) = text.split_once(['p', 'P']).unwrap_or((text, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let mut digits = whole.chars().chain(fraction.chars()).map(|digit| digit.to_digit(16).map(f64::from));
+    let first = digits.next()??;
+    let value = digits.try_fold(first, |sum, digit| Some(sum * 16.0 + digit?))?;
+    let exponent = i64::from(exponent.parse::<i16>().ok()?) - 4 * fraction.len() as i64;
+    // `powi` may differ between platforms.
+    let factor = if exponent < 0 { 0.5 } else { 2.0 };
+    Some((0..exponent.abs().min(2200)).fold(f64::from(sign) * value, |value, _| value * factor))
+}
+
+fn split_sign(text: &str) -> (i8, &str) {
+    (if text.starts_with('-') { -1 } else { 1 }, text.strip_prefix(['-', '+']).unwrap_or(text))
+}
+
+/// Calls `use_text` with what C's `%.17g` prints.
+pub(crate) fn with_float_text(value: f64, use_text: impl FnOnce(&[u8])) {
+    if value.abs() < 1e17 && (value as i64 as f64).to_bits() == value.to_bits() {
+        return use_text(&Digits::new(value as i64));
+    }
+    let scientific = format!("{value:.16e}");
+    let text = match scientific.split_once('e').map(|(mantissa, exponent)| (mantissa, exponent.parse::<i32>())) {
+        Some((_, Ok(exponent @ -4..=15))) => trim_fraction(&format!("{value:.*}", (16 - exponent) as usize)).to_owned(),
+        Some((mantissa, Ok(exponent))) => format!("{}e{exponent:+03}", trim_fraction(mantissa)),
+        _ => scientific,
+    };
+    use_text(text.as_bytes());
+}
+
+fn trim_fraction(text: &str) -> &str {
+    text.trim_end_matches('0').trim_end_matches('.')
+}
+
+/// An operand of `INCRBYFLOAT`: 36 significant digits, in the range of C's `long double`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Operand {
+    Finite(Decimal),
+    Infinite,
+}
+
+/// `mantissa` × 10^`exponent`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Decimal {
+    mantissa: i128,
+    exponent: i32,
+}
+
+impl Operand {
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        let text = str::from_utf8(text).ok().filter(|text| text.len() < 5 * 1024)?;
+        let rounded = strtod(text.as_bytes())?;
+        if text.contains(['i', 'I']) {
+            Some(Self::Infinite)
+        } else if text.contains(['x', 'X']) {
+            Decimal::parse(&format!("{rounded:.35e}")).map(Self::Finite)
+        } else {
+            Decimal::parse(text).map(Self::Finite)
+        }
+    }
+
+    /// Returns the text of the sum, unless it is infinite.
+    pub(crate) fn add(self, other: Self) -> Option<String> {
+        let (Self::Finite(a), Self::Finite(b)) = (self, other) else { return None };
+        let (mut coarse, fine) = if a.exponent > b.exponent { (a, b) } else { (b, a) };
+        while coarse.exponent > fine.exponent && coarse.mantissa.abs() < MANTISSA_FULL {
+            coarse = Decimal { mantissa: coarse.mantissa * 10, exponent: coarse.exponent - 1 };
+        }
+        coarse.mantissa += fine.round(coarse.exponent).mantissa;
+        coarse.round(coarse.exponent.max(-17)).in_range().map(|sum| sum.to_string())
+    }
+}
+
+impl Decimal {
+    fn parse(text: &str) -> Option<Self> {
+        let (sign, text) = split_sign(text);
+        let (digits, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+        let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
+        let mut exponent = i32::from(exponent.parse::<i16>().ok()?) - fraction.len() as i32;
+        let mut mantissa = 0;
+        for digit in whole.chars().chain(fraction.chars()) {
+            if mantissa < MANTISSA_FULL {
+                mantissa = mantissa * 10 + i128::from(digit.to_digit(10)?);
+            } else {
+                exponent += 1;
+            }
+        }
+        Self { mantissa: mantissa * i128::from(sign), exponent }.in_range()
+    }
+
+    fn round(self, exponent: i32) -> Self {
+        let unit = 10i128.checked_pow(exponent.abs_diff(self.exponent));
+        Self { mantissa: unit.map_or(0, |unit| (self.mantissa + self.mantissa.signum() * unit / 2) / unit), exponent }
+    }
+
+    fn in_range(self) -> Option<Self> {
+        let Some(digits) = self.mantissa.abs().checked_ilog10() else { return Some(Self { exponent: 0, ..self }) };
+        (-4950..4932).contains(&(digits as i32 + self.exponent)).then_some(self)
+    }
+}
+
+impl fmt::Display for Decimal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let places = self.exponent.unsigned_abs() as usize;
+        if self.exponent >= 0 {
+            return write!(f, "{}{:0<places$}", self.mantissa, "");
+        }
+        let mut text = format!("{:01$}", self.mantissa, places + 1 + usize::from(self.mantissa < 0));
+        text.insert(text.len() - places, '.');
+        f.write_str(trim_fraction(&text))
+    }
+}
+
+const MANTISSA_FULL: i128 = 10i128.pow(35);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn integers_have_one_spelling() {
+        for value in [0, 7, -10, i64::MAX, i64::MIN] {
+            assert_eq!(parse_int(&Digits::new(value)), Some(value));
+        }
+        for text in ["", "-", "-0", "01", "+1", " 1", "1 ", "9223372036854775808"] {
+            assert_eq!(parse_int(text.as_bytes()), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn scores_print_as_in_c() {
+        let cases = [(0.1, "0.10000000000000001"), (1e17, "1e+17"), (1e-5, "1.0000000000000001e-05"), (-0.0, "-0")];
+        for (value, expected) in cases.into_iter().chain([(f64::NEG_INFINITY, "-inf"), (100.5, "100.5")]) {
+            with_float_text(value, |text| assert_eq!(text, expected.as_bytes()));
+        }
+    }
+
+    #[test]
+    fn decimal_sums_are_exact_to_17_places() {
+        let add = |a: &str, b: &str| Operand::parse(a.as_bytes()).unwrap().add(Operand::parse(b.as_bytes()).unwrap());
+        assert_eq!(add("1000.1", "0.1").unwrap(), "1000.2");
+        assert_eq!(add("5.0e3", "2e2").unwrap(), "5200");
+        assert_eq!(add("0.25", "-0.3").unwrap(), "-0.05");
+        assert_eq!(add("0", "-1e-30").unwrap(), "0");
+        assert_eq!(add("1e-4000", "1e20").unwrap(), "100000000000000000000");
+        assert_eq!(add("9e4931", "9e4931"), None);
+    }
+}

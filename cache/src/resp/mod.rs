@@ -1,0 +1,11 @@
+//! The Redis serialization protocol, versions 2 and 3, as a server needs it: requests in, replies out.
+
+mod inline;
+mod parser;
+mod writer;
+
+pub use parser::{Parser, ProtocolError, Request};
+pub use writer::{Protocol, Writer, encode_request};
+
+/// Redis' `proto-max-bulk-len`.
+pub(crate) const BULK_BYTES_MAX: usize = 512 << 20;

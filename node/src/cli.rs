@@ -48,8 +48,8 @@ fn usage_error(error: ConfigError) -> ExitCode {
 fn print_group_limit(config: &Resolved) {
     if config.node.groups > 1 {
         eprintln!(
-            "triune: groups = {}: a transaction cannot span groups, and all three stores are currently kept in group \
-             0. Use groups = 1 unless you are testing replication",
+            "triune: groups = {}: all keys, topics and cache slots live in group 0, because a transaction cannot span \
+             groups yet. More groups add no capacity; groups = 1 is recommended",
             config.node.groups
         );
     }

@@ -1,5 +1,5 @@
-//! The phases of a run, and the two loops: closed (a client sends when it has its answer) and open (a request is sent
-//! when it is due, by the first client that is free).
+//! Runs the phases of a benchmark. In a closed loop, each client sends after its previous response. In an open loop,
+//! the first idle client sends each request when it is due.
 
 use std::{
     cell::{Cell, RefCell},
@@ -27,7 +27,7 @@ pub(super) async fn run(options: Options) -> anyhow::Result<Report> {
     let before = Usage::of(&options.pids).context("--pids")?; // a wrong pid fails before the load, not after
     drop(before);
     if options.workload.reads() {
-        fill(&options, &connections).await.context("cannot fill the keys")?;
+        fill(&options, &connections).await.context("cannot write the initial keys")?;
     }
     let load = options.workload == Workload::Load;
     let warmup = Duration::from_secs(if load { 0 } else { options.warmup_seconds.into() });
@@ -55,14 +55,14 @@ pub(super) async fn run(options: Options) -> anyhow::Result<Report> {
     Ok(Report { options, elapsed, latency: outcome.latency, errors: outcome.errors, deliveries, server, own })
 }
 
-/// When a phase ends: at either.
+/// A phase ends when it reaches either limit.
 #[derive(Clone, Copy)]
 struct Limit {
     ops: u64,
     time: Duration,
 }
 
-/// What a phase saw.
+/// The measurements of one phase.
 struct Outcome {
     latency: Histogram<u64>,
     errors: Errors,
@@ -81,7 +81,7 @@ async fn connect(options: &Options) -> anyhow::Result<Vec<Rc<Connection>>> {
     let mut connections = Vec::new();
     for endpoint in options.endpoints.iter().cycle().take(options.connections() as usize) {
         let opened = Connection::open(endpoint).await;
-        connections.push(Rc::new(opened.with_context(|| format!("nobody answers at {endpoint}"))?));
+        connections.push(Rc::new(opened.with_context(|| format!("cannot connect to {endpoint}"))?));
     }
     Ok(connections)
 }
@@ -148,8 +148,7 @@ async fn client(
 }
 
 impl Shared {
-    /// The next request's number and the time from which it counts, when it is time to send it; `None` when the phase
-    /// is over.
+    /// Waits until the next request is due. Returns its number and start time, or `None` when the phase is over.
     async fn next_start(&self) -> Option<(u64, Instant)> {
         let number = self.taken.replace(self.taken.get() + 1);
         let now = Instant::now();
@@ -182,7 +181,6 @@ pub(super) fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 600_000_000, 3).expect("bounds in order")
 }
 
-/// Whole microseconds.
 pub(super) fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }

@@ -1,9 +1,8 @@
-//! `triune bench etcd`: load for any server that speaks the etcd v3 API, ours or another's.
+//! `triune bench etcd`: a load generator for any server that implements the etcd v3 API.
 //!
-//! One thread, so that it takes little of the cores it shares with the servers: requests are encoded by hand-fed
-//! prost and sent on bare HTTP/2 streams (`wire`). A closed loop keeps `--clients` requests in flight. An open loop
-//! (`--rate`) has a due time for every request, and latency counts from it: a server that stalls is charged for the
-//! requests that had to wait (no coordinated omission). What the timer of this process oversleeps is not charged.
+//! It uses one thread and plain HTTP/2 streams, to leave the CPU to the servers. A closed loop keeps `--clients`
+//! requests in flight. In an open loop (`--rate`), latency counts from the time at which a request was due, which
+//! avoids coordinated omission. Delays of this process's own timer are not counted.
 //!
 //! Phases: connect, fill the keys (reads need them), warm up unrecorded, measure. Server CPU is read from `/proc`
 //! right before and after the measured phase. The `load` workload has one phase: each key is put once.
@@ -23,43 +22,43 @@ use clap::Args;
 
 pub use workload::Workload;
 
-/// What to send, how fast, and to whom.
+/// The options of `triune bench etcd`.
 #[derive(Debug, Clone, Args)]
 pub struct Options {
-    /// Addresses to spread the connections over, comma-separated
+    /// Comma-separated client addresses (host:port) of the members
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
-    /// What to send
+    /// Type of requests
     #[arg(long, value_enum, default_value_t = Workload::Put)]
     workload: Workload,
-    /// Requests in flight; in an open loop, the most in flight
+    /// Number of concurrent requests; with --rate, their maximum
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     clients: u32,
-    /// Connections, shared by the clients [default: one for each endpoint]
+    /// Number of connections that the clients share [default: one per endpoint]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     connections: Option<u32>,
-    /// Requests due each second, evenly spaced: an open loop [default: a closed loop]
+    /// Send this many requests per second [default: as fast as the server answers]
     #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Stop after so many requests [default: see --seconds]
+    /// Stop after this many requests [default: see --seconds]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     ops: Option<u64>,
-    /// Stop after so many seconds, if --ops is not given
+    /// Stop after this many seconds, if --ops is not given
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     seconds: u32,
     /// Seconds of load before the measurement
     #[arg(long, value_name = "N", default_value_t = 1)]
     warmup_seconds: u32,
-    /// Different keys
+    /// Number of distinct keys
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     keys: u32,
-    /// Size of a value
+    /// Size of each value in bytes
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(8..=1_048_576))]
     value_bytes: u32,
-    /// Of a mixed workload, the share of linearizable reads; the rest are puts
+    /// Percentage of linearizable reads in the mixed workload; the rest are puts
     #[arg(long, value_name = "PERCENT", default_value_t = 50, value_parser = clap::value_parser!(u32).range(0..=100))]
     read_percent: u32,
-    /// Of the load workload, puts in one transaction; 1: plain puts
+    /// Puts per transaction in the load workload; 1 sends plain puts
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=128))]
     txn_ops: u32,
     /// Number of watches, for the watch and resume workloads
@@ -68,10 +67,10 @@ pub struct Options {
     /// Process ids of all servers, comma-separated, to measure their CPU and memory
     #[arg(long, value_name = "PIDS", value_delimiter = ',')]
     pids: Vec<u32>,
-    /// Seed of the choice of keys
+    /// Random seed for choosing keys
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// Print one JSON object in place of text
+    /// Print the report as JSON
     #[arg(long)]
     json: bool,
 }
@@ -83,7 +82,7 @@ impl Options {
     }
 }
 
-/// Runs the load and prints the report. Fails if nothing succeeded, a watcher missed an event, or a load a key.
+/// Runs the benchmark and prints the report. Fails if all requests failed, or if events or keys are missing.
 #[must_use]
 pub fn run(options: Options) -> ExitCode {
     let json = options.json;

@@ -2,7 +2,7 @@
 
 use std::{fs, io, time::Duration};
 
-/// What some processes used since they began.
+/// The resources that a set of processes has used since they started.
 #[derive(Debug, Clone)]
 pub(super) struct Usage {
     processes: Vec<Process>,
@@ -14,17 +14,16 @@ struct Process {
     rss_bytes: u64,
 }
 
-/// What they used between two moments.
+/// The resources used between two readings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Used {
-    /// User and system time of all.
+    /// User and system time, summed over the processes.
     pub(super) cpu: Duration,
     /// Resident memory of each, at the end.
     pub(super) rss_bytes: Vec<u64>,
 }
 
 impl Usage {
-    /// Reads all of them.
     pub(super) fn of(pids: &[u32]) -> io::Result<Self> {
         Ok(Self { processes: pids.iter().map(|&pid| Process::read(pid)).collect::<io::Result<_>>()? })
     }
@@ -59,7 +58,7 @@ fn parse_stat(stat: &str) -> Option<(Duration, u64)> {
 
 /// USER_HZ, fixed in Linux's interface to user space.
 const TICKS_PER_SECOND: u64 = 100;
-/// Of the machines this is measured on; only the memory column depends on it.
+/// Assumes 4 KiB pages. Only the reported memory depends on it.
 const PAGE_BYTES: u64 = 4096;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The result of a run, as text for people and as JSON for tables.
+//! Formats the result of a benchmark as text or JSON.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,7 +13,6 @@ pub(super) struct Errors {
     by_reason: BTreeMap<String, u64>,
 }
 
-/// All that was measured.
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) options: Options,
@@ -38,13 +37,12 @@ impl Errors {
 }
 
 impl Report {
-    /// Whether the figures mean anything: something succeeded, no watcher missed an event, no key was left out of a load.
+    /// Whether the run is valid: some requests succeeded, and all expected events and keys arrived.
     pub(super) fn is_sound(&self) -> bool {
         let whole = self.options.workload != Workload::Load || self.errors.total() == 0;
         whole && !self.latency.is_empty() && self.deliveries.as_ref().is_none_or(|deliveries| deliveries.missing == 0)
     }
 
-    /// Prints it to stdout.
     #[expect(clippy::print_stdout, reason = "the report is this command's product")]
     pub(super) fn print(&self, json: bool) {
         if json {
@@ -65,7 +63,7 @@ impl Report {
     fn text(&self) -> String {
         let options = &self.options;
         let pace =
-            options.rate.map_or_else(|| "closed loop".to_owned(), |rate| format!("open loop, {rate} due a second"));
+            options.rate.map_or_else(|| "closed loop".to_owned(), |rate| format!("open loop, {rate} per second"));
         let mut text = format!(
             "workload    {}, {pace}, {} clients, {} connections, {} keys, {} B values, seed {}\nendpoints   {}\n\
              time        {:.2} s\nops         {} ok, {} failed, {:.0} ops/s\nlatency     {}\n",
@@ -85,7 +83,7 @@ impl Report {
         if let Some(deliveries) = &self.deliveries {
             let rate = deliveries.latency.len() as f64 / deliveries.elapsed.as_secs_f64().max(f64::MIN_POSITIVE);
             text += &format!(
-                "deliveries  {} to {} watchers, {} missing, {rate:.0} a second\ndelay       {}\n",
+                "deliveries  {} to {} watchers, {} missing, {rate:.0} per second\ndelay       {}\n",
                 deliveries.latency.len(),
                 options.watchers,
                 deliveries.missing,
@@ -95,14 +93,14 @@ impl Report {
         if !options.pids.is_empty() {
             let rss: Vec<String> = self.server.rss_bytes.iter().map(|bytes| format!("{} MiB", bytes >> 20)).collect();
             text += &format!(
-                "server CPU  {:.1} us an operation, {:.2} cores, all {} processes\nserver RSS  {}\n",
+                "server CPU  {:.1} us per operation, {:.2} cores, all {} processes\nserver RSS  {}\n",
                 self.per_op_us(&self.server),
                 self.server.cpu.as_secs_f64() / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE),
                 options.pids.len(),
                 rss.join(", "),
             );
         }
-        text += &format!("own CPU     {:.1} us an operation\n", self.per_op_us(&self.own));
+        text += &format!("own CPU     {:.1} us per operation\n", self.per_op_us(&self.own));
         for (reason, count) in &self.errors.by_reason {
             text += &format!("failed      {count} x {reason}\n");
         }

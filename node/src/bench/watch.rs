@@ -1,7 +1,6 @@
 //! Watch fan-out: many watchers on one prefix, each of which must see every put.
 //!
-//! A value begins with the time of its put, in microseconds since the epoch of the run, so that each delivery says
-//! how late it is.
+//! Each value starts with the time of its put, in microseconds since the start of the run, to measure the delay.
 
 use std::{
     cell::RefCell,
@@ -34,7 +33,6 @@ pub(super) struct Deliveries {
     pub(super) elapsed: Duration,
 }
 
-/// The open watchers.
 pub(super) struct Watchers {
     tasks: JoinSet<()>,
     count: u64,
@@ -68,7 +66,7 @@ impl Watchers {
         Ok(Self { tasks, count: options.watchers.into(), began: Instant::now(), seen })
     }
 
-    /// Waits until every watcher has seen every one of `puts`, or too long.
+    /// Waits until every watcher has received all `puts`, for at most [`DRAIN_MAX`].
     pub(super) async fn finish(mut self, puts: u64) -> Deliveries {
         let expected = self.count * puts;
         let patience = Instant::now() + DRAIN_MAX;
@@ -98,7 +96,7 @@ async fn watch(send: SendStream<Bytes>, mut frames: Frames, epoch: Instant, seen
     drop(send); // until here it kept our half of the stream open
 }
 
-/// A value that says when it was put.
+/// Builds a value that starts with the time of its put.
 pub(super) fn stamped(epoch: Instant, start: Instant, bytes: u32) -> Bytes {
     let mut value = BytesMut::with_capacity(bytes as usize);
     value.put_u64_le(micros(start.saturating_duration_since(epoch)));

@@ -1,7 +1,7 @@
 //! gRPC calls on bare HTTP/2 streams: one header block, one frame out, frames in, a status in the trailers.
 //!
-//! A general client would do, at two to three times the CPU a call: the load tool shares its cores with what it
-//! measures. It knows no compression and no TLS.
+//! A general gRPC client needs two to three times the CPU per call, and the benchmark shares its cores with the
+//! servers. This one supports neither compression nor TLS.
 
 use std::{cell::RefCell, time::Duration};
 
@@ -15,12 +15,7 @@ use tonic::codegen::http::{HeaderMap, Request, Uri, header};
 pub(super) enum CallError {
     /// The server answered with a gRPC status.
     #[error("status {code}: {message}")]
-    Status {
-        /// Its number.
-        code: i32,
-        /// Its words.
-        message: String,
-    },
+    Status { code: i32, message: String },
     /// The connection broke, or could not be made.
     #[error("connection: {0}")]
     Connection(String),
@@ -35,14 +30,13 @@ impl From<h2::Error> for CallError {
     }
 }
 
-/// One connection, made again after it broke.
+/// A connection that is reopened after a failure.
 pub(super) struct Connection {
     address: String,
     sender: RefCell<Option<SendRequest<Bytes>>>,
 }
 
 impl Connection {
-    /// Connects.
     pub(super) async fn open(address: &str) -> Result<Self, CallError> {
         let address = address.strip_prefix("http://").unwrap_or(address).to_owned();
         let sender = connect(&address).await?;
@@ -60,7 +54,7 @@ impl Connection {
         let rest = if first.is_some() { frames.next().await? } else { None };
         match (first, rest) {
             (Some(message), None) => R::decode(message).map_err(|_| CallError::Malformed("message")),
-            _ => Err(CallError::Malformed("not one message")),
+            _ => Err(CallError::Malformed("expected exactly one message")),
         }
     }
 
@@ -112,7 +106,7 @@ async fn connect(address: &str) -> Result<SendRequest<Bytes>, CallError> {
     Ok(sender)
 }
 
-/// Sends head and message; `only` says that no other message will follow, in the same frame.
+/// Sends the headers and one message. `only` also ends the request stream.
 async fn call(
     sender: SendRequest<Bytes>,
     address: &str,
@@ -141,7 +135,7 @@ pub(super) struct Frames {
 }
 
 impl Frames {
-    /// The next message; `None` when the server ended the stream well.
+    /// The next message, or `None` after the server has ended the stream with status OK.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, CallError> {
         loop {
             if let Some(message) = self.split()? {

@@ -1,4 +1,4 @@
-//! What is sent: one request at a time, chosen by a seeded generator.
+//! Generates the requests of each workload from a seed.
 
 use bytes::Bytes;
 use clap::ValueEnum;
@@ -18,13 +18,13 @@ pub enum Workload {
     Put,
     /// Linearizable reads of random keys
     Get,
-    /// Reads of random keys that any member answers alone
+    /// Serializable reads of random keys, answered without a quorum
     GetSerializable,
-    /// Transactions: one compare that holds, one put
+    /// Transactions with one successful compare and one put
     Txn,
     /// Linearizable reads and puts, see --read-percent
     Mixed,
-    /// Every key put once, in a scattered order, see --txn-ops; ends when all are there
+    /// One put of every key, in scattered order; see --txn-ops
     Load,
     /// Puts that many watchers see; latency is from the put to each watcher
     Watch,
@@ -41,7 +41,7 @@ impl Workload {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
     }
 
-    /// Whether the keys must be there before.
+    /// Whether the keys must be written before the measurement.
     pub(super) fn reads(self) -> bool {
         matches!(self, Self::Get | Self::GetSerializable | Self::Mixed)
     }
@@ -75,13 +75,12 @@ struct RangeCount {
 }
 
 impl Source {
-    /// For one client; `seed` is its own.
     pub(super) fn new(options: &Options, value: Bytes, seed: u64) -> Self {
         let &Options { workload, keys, read_percent, txn_ops, watchers, .. } = options;
         Self { workload, keys, read_percent, txn_ops, watchers, value, random: Random::new(seed) }
     }
 
-    /// The request of this number in the whole phase.
+    /// Builds a request. `number` counts the requests of all clients in this phase.
     pub(super) fn next(&mut self, number: u64) -> Call {
         let key = key(self.random.below(self.keys));
         match self.workload {
@@ -101,7 +100,7 @@ impl Source {
         put(key, self.value.clone())
     }
 
-    /// The part of all keys that this request brings.
+    /// The puts of one request of the load workload.
     fn load(&self, number: u64) -> Call {
         let (ops, keys) = (u64::from(self.txn_ops), u64::from(self.keys));
         if ops == 1 {
@@ -113,7 +112,7 @@ impl Source {
         Call::Txn(frame(&TxnRequest { compare: Vec::new(), success, failure: Vec::new() }))
     }
 
-    /// Creation above -1 holds for every key, also for a missing one, whose creation counts as 0.
+    /// The compare always succeeds: even a missing key has a create revision (0) above -1.
     fn txn(&self, key: Bytes) -> Call {
         let compare = Compare {
             result: CompareResult::Greater.into(),
@@ -129,13 +128,13 @@ impl Source {
 }
 
 impl Call {
-    /// Sends it and checks that the answer is the one the workload must get.
+    /// Sends the request and validates the response.
     pub(super) async fn send(self, connection: &Connection) -> Result<(), CallError> {
         match self {
             Self::Put(bytes) => connection.unary::<PutResponse>(PUT, bytes).await.map(drop),
             Self::Range(bytes) => match connection.unary::<RangeResponse>(RANGE, bytes).await?.kvs.len() {
                 1 => Ok(()),
-                _ => Err(CallError::Malformed("the key that was filled is not there")),
+                _ => Err(CallError::Malformed("a key that was written is missing")),
             },
             Self::List { keys } => {
                 let all = RangeRequest { key: PREFIX.into(), range_end: PREFIX_END.into(), ..RangeRequest::default() };
@@ -153,7 +152,6 @@ impl Call {
     }
 }
 
-/// A put of this key.
 pub(super) fn put(key: Bytes, value: Bytes) -> Call {
     Call::Put(frame(&PutRequest { key, value, ..PutRequest::default() }))
 }
@@ -162,13 +160,11 @@ fn range(key: Bytes, serializable: bool) -> Call {
     Call::Range(frame(&RangeRequest { key, serializable, ..RangeRequest::default() }))
 }
 
-/// The key of this number.
 pub(super) fn key(number: u32) -> Bytes {
     Bytes::from(format!("{PREFIX}{number:010}"))
 }
 
-/// A number below `keys` for each number below it, far from its neighbours': a multiplication by a number that shares
-/// no divisor with `keys`.
+/// Permutes `0..keys` by multiplying with a number that is coprime to `keys`.
 fn scattered(number: u64, keys: u32) -> u32 {
     const PRIME: u64 = 2_654_435_761;
     // Above any `keys`, so no divisor of it.

@@ -352,7 +352,7 @@ fn print_json(header: ResponseHeader, body: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Formats an ID as in the logs: 16 hexadecimal digits.
+/// Formats a member ID as in the logs: 16 hexadecimal digits.
 fn id_text(id: u64) -> String {
     format!("{id:016x}")
 }

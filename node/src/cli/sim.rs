@@ -1,7 +1,7 @@
-//! `triune sim`: a protocol in the seeded world, for everyone.
+//! `triune sim`: runs a consensus protocol in the deterministic simulation.
 //!
-//! One seed tells its conversation; many are counted. The same seed gives the same bytes on any machine: nothing printed
-//! to stdout depends on the time it took. Progress goes to stderr, and only to a terminal.
+//! One seed prints a trace, and several print a summary. Stdout is the same on every machine. Progress goes to stderr
+//! if that is a terminal.
 
 use std::fmt::Write as _;
 use std::io::{IsTerminal as _, Write as _};
@@ -19,10 +19,9 @@ use triune_consensus::world::{self, Line, Plan};
 use triune_consensus::zab::Zab;
 use triune_sim::{FaultClass, Plan as Seeds, SeedRun, Summary};
 
-/// Exit code of a broken promise.
+/// The exit code when an invariant is violated.
 const EXIT_VIOLATED: u8 = 1;
-/// How often progress is told.
-const TOLD_EVERY: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct Options {
@@ -53,10 +52,8 @@ pub(super) struct Options {
     mutant: Option<Mutant>,
 }
 
-/// The protocols of this binary.
 const PROTOCOLS: [&str; 3] = ["raft", "paxos", "zab"];
 
-/// Runs it. Returns when all is told.
 pub(super) fn run(options: &Options) -> ExitCode {
     match options.protocol.as_str() {
         "raft" => run_protocol::<Raft>(options),
@@ -67,16 +64,16 @@ pub(super) fn run(options: &Options) -> ExitCode {
 }
 
 fn run_protocol<S: Subject>(options: &Options) -> ExitCode {
-    // A broken promise is a panic in the world; its words are in the failure.
+    // A violated invariant panics inside the simulation. The failure report includes the message.
     std::panic::set_hook(Box::new(|_| ()));
-    let summary = if options.seeds == 1 { tell_one::<S>(options) } else { count_many::<S>(options) };
+    let summary = if options.seeds == 1 { trace_one::<S>(options) } else { run_many::<S>(options) };
     let text = if options.json { json_of(&summary) } else { text_of(&summary) };
     print(&text);
     if summary.failure.is_some() { ExitCode::from(EXIT_VIOLATED) } else { ExitCode::SUCCESS }
 }
 
-/// One seed, as it happens.
-fn tell_one<S: Subject>(options: &Options) -> Summary {
+/// Runs one seed and prints each step.
+fn trace_one<S: Subject>(options: &Options) -> Summary {
     let (plan, json) = (options.plan(), options.json);
     options.seeds_plan().run(|seed| {
         world::watch::<S>(seed, &plan, move |line: Line| {
@@ -85,7 +82,7 @@ fn tell_one<S: Subject>(options: &Options) -> Summary {
     })
 }
 
-fn count_many<S: Subject>(options: &Options) -> Summary {
+fn run_many<S: Subject>(options: &Options) -> Summary {
     let plan = options.plan();
     let progress = Progress::new(options.seeds);
     let run = |seed| -> Result<SeedRun, String> {
@@ -128,10 +125,10 @@ impl Options {
     }
 }
 
-/// No fault at all.
+/// The value of `--faults` that disables all faults.
 const NONE: &str = "none";
 
-/// `power-loss-of-all`.
+/// The name on the command line, such as `power-loss-of-all`.
 fn name_of(class: FaultClass) -> String {
     let mut name = String::new();
     for letter in format!("{class:?}").chars() {
@@ -160,7 +157,7 @@ fn mutant(name: &str) -> Result<Mutant, String> {
 }
 
 fn print(text: &str) {
-    // Whoever closes the pipe has seen enough.
+    // A closed pipe, as with `| head`, is not an error.
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
@@ -190,14 +187,14 @@ fn json_of(summary: &Summary) -> String {
     .to_string()
 }
 
-/// A line on a terminal that says how far the seeds are.
+/// A progress bar on the terminal.
 struct Progress {
     seeds: u64,
     done: AtomicU64,
     steps: AtomicU64,
     started: Instant,
-    /// When it was last told, in ms since the start.
-    told_ms: AtomicU64,
+    /// When the bar was last drawn, in ms since the start.
+    drawn_ms: AtomicU64,
     shown: bool,
 }
 
@@ -208,7 +205,7 @@ impl Progress {
             done: AtomicU64::new(0),
             steps: AtomicU64::new(0),
             started: Instant::now(),
-            told_ms: AtomicU64::new(0),
+            drawn_ms: AtomicU64::new(0),
             shown: std::io::stderr().is_terminal(),
         }
     }
@@ -217,10 +214,13 @@ impl Progress {
         let done = self.done.fetch_add(1, Ordering::Relaxed) + 1;
         let steps = self.steps.fetch_add(steps, Ordering::Relaxed) + steps;
         let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let told = self.told_ms.load(Ordering::Relaxed);
-        let due = now >= told + TOLD_EVERY.as_millis() as u64;
-        // One thread of those that find it due tells it.
-        if self.shown && due && self.told_ms.compare_exchange(told, now, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+        let drawn_ms = self.drawn_ms.load(Ordering::Relaxed);
+        let due = now >= drawn_ms + PROGRESS_INTERVAL.as_millis() as u64;
+        // Only one of the threads redraws the bar.
+        if self.shown
+            && due
+            && self.drawn_ms.compare_exchange(drawn_ms, now, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+        {
             eprint!("\r{} ", self.line(done, steps, now));
         }
     }

@@ -1,12 +1,11 @@
-//! Auto-compaction: which revision the history may be forgotten up to, and when. As etcd's `--auto-compaction-mode`.
+//! Decides when to compact the history and up to which revision, like etcd's `--auto-compaction-mode`.
 //!
 //! | mode | compacts to | how often |
 //! |---|---|---|
 //! | periodic | the revision of `retention` ago | each `retention`, at most each hour |
-//! | revision | the newest less the count kept | each 5 minutes |
+//! | revision | the newest minus the count kept | each 5 minutes |
 //!
-//! Pure: it is told the time and the revision, and says what to compact. Every member keeps the marks; only the leader
-//! asks, through a logged command like anybody's, so that a new leader goes on where the old one was.
+//! Every member samples the revision, so a new leader can continue at once. Only the leader requests compactions.
 
 use std::collections::VecDeque;
 
@@ -15,9 +14,9 @@ use triune_transport::Nanos;
 /// How much history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
-    /// What changed within this time.
+    /// The changes made within this time.
     Time(Nanos),
-    /// So many revisions.
+    /// This number of revisions.
     Revisions(u64),
 }
 
@@ -34,12 +33,12 @@ pub struct Compactor {
 }
 
 impl Compactor {
-    /// One that begins now.
+    /// Starts the first interval at `now`.
     pub const fn new(keep: Keep, now: Nanos) -> Self {
         Self { keep, seen: VecDeque::new(), look_at: now, done_at: now, done: 0 }
     }
 
-    /// Takes the newest revision; gives the one to compact to, on the leader, when it is time.
+    /// Records the current revision. On the leader, returns the revision to compact to when a compaction is due.
     pub fn step(&mut self, now: Nanos, revision: i64, leads: bool) -> Option<i64> {
         if now < self.look_at {
             return None;
@@ -61,13 +60,13 @@ impl Compactor {
         (leads && target > 0 && target != self.done).then_some(target)
     }
 
-    /// It is compacted to this revision, by whomever.
+    /// Records that the history is compacted up to `revision`.
     pub const fn compacted(&mut self, now: Nanos, revision: i64) {
         self.done_at = now;
         self.done = revision;
     }
 
-    /// How often the revision is looked at.
+    /// The interval between samples of the revision.
     pub fn every(&self) -> Nanos {
         match self.keep {
             Keep::Time(_) => Nanos((self.interval().0 / 10).max(1)),
@@ -83,7 +82,7 @@ impl Compactor {
         }
     }
 
-    /// Marks between now and `keep` ago.
+    /// The number of samples that cover the retention period.
     fn marks(&self) -> usize {
         match self.keep {
             Keep::Time(keep) => usize::try_from(keep.0 / self.every().0).unwrap_or(usize::MAX).min(MARKS_MAX),

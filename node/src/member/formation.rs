@@ -1,140 +1,106 @@
-//! Formation: how n blank members become one cluster, once, without a coordinator; and how a blank one finds out that
-//! its cluster exists already. Pure: the shell saves identities, asks peers by address, and passes on what they say.
+//! Formation: how n members with empty directories become one cluster without a coordinator, and how a member that
+//! lost its data discovers that its cluster already exists. The shell saves identities and carries the messages.
 //!
 //! ```text
-//! gathering ── heard (name, disk) of all n ──► saves L = sorted (name, disk) ──► listed
-//! listed    ── heard listed(L) of all n ──► saves formed ──► formed: may vote
-//! listed    ── heard formed of one, its cluster is the hash of L ──► saves formed ──► formed
-//! gathering ── heard formed of one whose members include this name ──► comes back by replacement
+//! gathering ── has (name, disk) of all n ────────────► saves L = sorted (name, disk) ──► listed
+//! listed    ── all n announce L ─────────────────────► saves "formed" ──► formed: may vote
+//! listed    ── one announces the cluster hash(L) ────► saves "formed" ──► formed
+//! gathering ── a formed cluster has this name ───────► rejoins with its new disk
 //! ```
-//! 1. What is said was saved before: [`Formation::say`] tells of the durable identity only.
-//! 2. Nothing said is taken back: a disk id never changes, L never changes once listed. Unequal lists stop the member.
-//! 3. Nobody votes before everybody has saved the same L, so two halves of a list can never become two clusters.
 //!
-//! Source: this project's own (architecture, section 3); the idea is that of an n-of-n commit with cooperative
-//! termination, where "all listed" is the decision and "formed" spreads it.
+//! 1. A member announces only what it has saved.
+//! 2. The disk ID and a saved L never change. A member that sees a different L stops.
+//! 3. A member votes only after all members have saved the same L, so one list cannot become two clusters.
+//!
+//! This is an n-of-n atomic commit with cooperative termination: "all listed" is the decision, and "formed" spreads it.
 
 use std::collections::BTreeMap;
 
 use triune_storage::{Identity, ListedMember};
 
-/// What members tell each other before there is a cluster, and a formed one answers.
+/// A member's saved identity, as exchanged during formation.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Say {
-    /// Who speaks.
+pub struct Announcement {
+    /// The sender's `--name`.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its disk id.
+    /// The ID of the sender's data directory.
     #[prost(uint64, tag = "2")]
     pub disk: u64,
     /// Hash of the `--initial-cluster` it was started with.
     #[prost(uint64, tag = "3")]
     pub initial_cluster: u64,
-    /// L, if it has saved one; of a formed member, the members of now.
+    /// L, if the sender has saved it. A formed member sends the current members instead.
     #[prost(message, repeated, tag = "4")]
     pub listed: Vec<ListedMember>,
-    /// Whether it is formed.
+    /// Whether the sender already belongs to a cluster.
     #[prost(bool, tag = "5")]
     pub formed: bool,
     /// Its cluster, if formed: the hash of the L it was formed from.
     #[prost(uint64, tag = "6")]
     pub cluster: u64,
-    /// What replicates the logs, as the settings write it; empty: raft, of an older program.
+    /// The sender's `--protocol`. Older versions leave it empty, which means Raft.
     #[prost(string, tag = "7")]
     pub protocols: String,
-    /// How many groups it was started with; 0: it does not say.
+    /// The sender's `--groups`, or 0 if unknown.
     #[prost(uint32, tag = "8")]
     pub groups: u32,
 }
 
-impl Say {
-    /// What replicates the logs.
+impl Announcement {
+    /// The sender's `--protocol`, with the default for older versions.
     pub fn protocols(&self) -> &str {
-        named_or_first(&self.protocols)
+        or_raft(&self.protocols)
     }
 }
 
-/// What replicates the logs of this directory.
+/// The `--protocol` that this directory was created with.
 pub fn protocols(identity: &Identity) -> &str {
-    named_or_first(&identity.protocols)
+    or_raft(&identity.protocols)
 }
 
-/// Before there was a choice, nothing was written.
-fn named_or_first(protocols: &str) -> &str {
+/// Versions that had only Raft stored an empty string.
+fn or_raft(protocols: &str) -> &str {
     if protocols.is_empty() { "raft" } else { protocols }
 }
 
-/// Why a member must not go on. Each message says what to do.
+/// Why formation cannot continue. The member exits, and the message tells the operator what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "each message shows what its fields mean")]
 pub enum FormationError {
     /// Start all members with the same list.
-    #[error("member {peer} was started with another --initial-cluster: start all members with the same list")]
-    ListsDiffer {
-        /// Who.
-        peer: String,
-    },
+    #[error("member {peer} has a different --initial-cluster; use the same list on all members")]
+    ListsDiffer { peer: String },
     /// Start all members with the same number of groups.
-    #[error("member {peer} was started with --groups {theirs}, this one with --groups {mine}: start all with the same")]
-    GroupsDiffer {
-        /// Who.
-        peer: String,
-        /// How many it has.
-        theirs: u32,
-        /// How many this one has.
-        mine: u32,
-    },
+    #[error("member {peer} has --groups {theirs}, but this member has {mine}; use the same value on all members")]
+    GroupsDiffer { peer: String, theirs: u32, mine: u32 },
     /// Some member lost its disk while the cluster was formed.
-    #[error("member {peer} has listed other disks than this member: empty all data directories and start again")]
-    Unequal {
-        /// Who.
-        peer: String,
-    },
-    /// A log of one protocol means nothing to another.
-    #[error("member {peer} replicates by {theirs}, this one by {mine}: start all members with the same --protocol")]
-    ProtocolsDiffer {
-        /// Who.
-        peer: String,
-        /// Its choice.
-        theirs: String,
-        /// This member's.
-        mine: String,
-    },
+    #[error("member {peer} recorded different disk IDs; empty all data directories and start again")]
+    DisksDiffer { peer: String },
+    /// Start all members with the same protocol.
+    #[error("member {peer} has --protocol {theirs}, but this member has {mine}; use the same value on all members")]
+    ProtocolsDiffer { peer: String, theirs: String, mine: String },
     /// The cluster does not know this member.
     #[error("the cluster of {peer} has no member named {name}: check --name and --initial-cluster")]
-    NotAMember {
-        /// Who said so.
-        peer: String,
-        /// This member's name.
-        name: String,
-    },
+    NotAMember { peer: String, name: String },
     /// Two processes run under this name.
-    #[error("another process runs as {name} with disk {disk:x}: each member needs a name of its own")]
-    SameName {
-        /// The name.
-        name: String,
-        /// The other's disk.
-        disk: u64,
-    },
+    #[error("another process (disk {disk:x}) is also named {name}; give each member its own --name")]
+    SameName { name: String, disk: u64 },
 }
 
-/// What is to be done next.
+/// What the shell must do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each variant describes its field")]
 pub enum Step {
     /// Save this identity durably, then call [`Formation::saved`].
     Save(Identity),
     /// Formed: the member may start.
     Formed(Identity),
-    /// The cluster exists and knows another disk under this name: ask it to take this one instead.
-    ComeBack {
-        /// The cluster.
-        cluster: u64,
-    },
-    /// Go on asking; these have not said what is needed.
-    Wait {
-        /// Their names.
-        missing: Vec<String>,
-    },
+    /// This cluster knows the member under another disk ID. Ask it to replace that disk.
+    Rejoin { cluster: u64 },
+    /// Keep polling: the members with these names have not reached the current phase.
+    Wait { missing: Vec<String> },
 }
 
 /// The formation of one member.
@@ -144,83 +110,83 @@ pub struct Formation {
     identity: Identity,
     /// Names of all members of the list, this one included.
     names: Vec<String>,
-    /// What the others last said.
-    heard: BTreeMap<String, Say>,
-    /// Heard of a formed cluster that knows this name, before anything was listed here.
-    come_back: Option<u64>,
-    /// Heard of a cluster formed from the list saved here.
+    /// The latest announcement of each other member.
+    received: BTreeMap<String, Announcement>,
+    /// An existing cluster that has a member with this name, found before L was saved here.
+    rejoin: Option<u64>,
+    /// Whether another member has formed the cluster from the L that is saved here.
     adopted: bool,
 }
 
 impl Formation {
-    /// Formation of the member with this durable identity, among the members of `names`, itself included.
+    /// Starts from a saved identity. `names` lists all initial members.
     ///
     /// # Panics
-    /// When the identity's name is not in `names`: the configuration is checked before.
+    /// If `names` does not include this member. The configuration rules that out.
     pub fn new(identity: Identity, names: impl IntoIterator<Item = String>) -> Self {
         let names: Vec<String> = names.into_iter().collect();
         assert!(names.contains(&identity.name), "a member forms a cluster it is listed in");
-        assert!(identity.disk != 0, "a disk id is drawn before anything is said");
-        Self { identity, names, heard: BTreeMap::new(), come_back: None, adopted: false }
+        assert!(identity.disk != 0, "the disk ID is generated before formation");
+        Self { identity, names, received: BTreeMap::new(), rejoin: None, adopted: false }
     }
 
-    /// What this member may say now.
-    pub fn say(&self) -> Say {
-        say(&self.identity)
+    /// The message to send to the other members.
+    pub fn announcement(&self) -> Announcement {
+        announcement(&self.identity)
     }
 
-    /// Takes what a peer said.
+    /// Processes another member's announcement.
     ///
     /// # Errors
-    /// When this member must not go on.
-    pub fn hear(&mut self, said: Say) -> Result<(), FormationError> {
-        if said.name == self.identity.name {
-            let same = said.disk == self.identity.disk;
-            let (name, disk) = (said.name, said.disk);
+    /// If the two members cannot belong to one cluster.
+    pub fn receive(&mut self, remote: Announcement) -> Result<(), FormationError> {
+        if remote.name == self.identity.name {
+            let same = remote.disk == self.identity.disk;
+            let (name, disk) = (remote.name, remote.disk);
             return if same { Ok(()) } else { Err(FormationError::SameName { name, disk }) };
         }
-        if said.protocols() != protocols(&self.identity) {
-            let (theirs, mine) = (said.protocols().to_owned(), protocols(&self.identity).to_owned());
-            return Err(FormationError::ProtocolsDiffer { peer: said.name, theirs, mine });
+        if remote.protocols() != protocols(&self.identity) {
+            let (theirs, mine) = (remote.protocols().to_owned(), protocols(&self.identity).to_owned());
+            return Err(FormationError::ProtocolsDiffer { peer: remote.name, theirs, mine });
         }
-        let (theirs, mine) = (said.groups, self.identity.groups);
+        let (theirs, mine) = (remote.groups, self.identity.groups);
         if theirs != mine && theirs != 0 && mine != 0 {
-            return Err(FormationError::GroupsDiffer { peer: said.name, theirs, mine });
+            return Err(FormationError::GroupsDiffer { peer: remote.name, theirs, mine });
         }
-        if said.formed {
-            return self.hear_formed(&said);
+        if remote.formed {
+            return self.receive_formed(&remote);
         }
-        if !self.names.contains(&said.name) || said.initial_cluster != self.identity.initial_cluster {
-            return Err(FormationError::ListsDiffer { peer: said.name });
+        if !self.names.contains(&remote.name) || remote.initial_cluster != self.identity.initial_cluster {
+            return Err(FormationError::ListsDiffer { peer: remote.name });
         }
         if !self.identity.listed.is_empty() {
-            let ours = self.identity.listed.iter().any(|m| m.name == said.name && m.disk == said.disk);
-            let theirs = said.listed.is_empty() || said.listed == self.identity.listed;
+            let ours = self.identity.listed.iter().any(|m| m.name == remote.name && m.disk == remote.disk);
+            let theirs = remote.listed.is_empty() || remote.listed == self.identity.listed;
             if !ours || !theirs {
-                return Err(FormationError::Unequal { peer: said.name });
+                return Err(FormationError::DisksDiffer { peer: remote.name });
             }
         }
-        self.heard.insert(said.name.clone(), said);
+        self.received.insert(remote.name.clone(), remote);
         Ok(())
     }
 
-    fn hear_formed(&mut self, said: &Say) -> Result<(), FormationError> {
+    fn receive_formed(&mut self, remote: &Announcement) -> Result<(), FormationError> {
         if !self.identity.listed.is_empty() {
-            if cluster_id(&self.identity.listed) != said.cluster {
-                return Err(FormationError::Unequal { peer: said.name.clone() });
+            if cluster_id(&self.identity.listed) != remote.cluster {
+                return Err(FormationError::DisksDiffer { peer: remote.name.clone() });
             }
             self.adopted = true;
             return Ok(());
         }
-        // Nothing listed here, so no cluster was formed with this disk: a cluster needs `listed` of all.
-        if said.listed.iter().any(|m| m.name == self.identity.name) {
-            self.come_back = Some(said.cluster);
+        // This disk has not saved L, so the cluster was formed without it.
+        if remote.listed.iter().any(|m| m.name == self.identity.name) {
+            self.rejoin = Some(remote.cluster);
             return Ok(());
         }
-        Err(FormationError::NotAMember { peer: said.name.clone(), name: self.identity.name.clone() })
+        Err(FormationError::NotAMember { peer: remote.name.clone(), name: self.identity.name.clone() })
     }
 
-    /// What is to be done now.
+    /// Returns the next action. Call it again after each announcement or save.
     pub fn step(&self) -> Step {
         if self.identity.formed {
             return Step::Formed(self.identity.clone());
@@ -228,13 +194,13 @@ impl Formation {
         if self.adopted {
             return Step::Save(formed(&self.identity));
         }
-        if let Some(cluster) = self.come_back {
-            return Step::ComeBack { cluster };
+        if let Some(cluster) = self.rejoin {
+            return Step::Rejoin { cluster };
         }
         let listing = self.identity.listed.is_empty();
-        let lacks = |name: &&String| match self.heard.get(*name) {
+        let lacks = |name: &&String| match self.received.get(*name) {
             _ if **name == self.identity.name => false,
-            Some(said) => !listing && said.listed != self.identity.listed,
+            Some(remote) => !listing && remote.listed != self.identity.listed,
             None => true,
         };
         let missing: Vec<String> = self.names.iter().filter(lacks).cloned().collect();
@@ -252,7 +218,7 @@ impl Formation {
     pub fn saved(&mut self, identity: Identity) {
         assert_eq!(identity.disk, self.identity.disk, "a disk id never changes");
         if !self.identity.listed.is_empty() {
-            assert_eq!(identity.listed, self.identity.listed, "a list said is never taken back");
+            assert_eq!(identity.listed, self.identity.listed, "a saved list never changes");
         }
         self.identity = identity;
     }
@@ -260,16 +226,16 @@ impl Formation {
     /// L: everybody's (name, disk), sorted.
     fn list(&self) -> Vec<ListedMember> {
         let own = ListedMember { name: self.identity.name.clone(), disk: self.identity.disk };
-        let others = self.heard.values().map(|said| ListedMember { name: said.name.clone(), disk: said.disk });
+        let others = self.received.values().map(|remote| ListedMember { name: remote.name.clone(), disk: remote.disk });
         let mut list: Vec<_> = others.chain([own]).collect();
         list.sort();
         list
     }
 }
 
-/// What a member with this identity says. A formed one says the members of now in place of `listed`.
-pub fn say(identity: &Identity) -> Say {
-    Say {
+/// Builds the announcement for a saved identity.
+pub fn announcement(identity: &Identity) -> Announcement {
+    Announcement {
         name: identity.name.clone(),
         disk: identity.disk,
         initial_cluster: identity.initial_cluster,
@@ -300,7 +266,7 @@ pub fn list_hash(list: &[(String, String)]) -> u64 {
     stable_hash(list.into_iter().flat_map(|(name, addr)| [name.into_bytes(), addr.into_bytes()]))
 }
 
-/// FNV-1a over length-prefixed parts: stable for ever, and nobody's secret.
+/// FNV-1a over length-prefixed parts. The result is stored, so the function must never change.
 fn stable_hash(parts: impl IntoIterator<Item = Vec<u8>>) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     for part in parts {
@@ -311,91 +277,91 @@ fn stable_hash(parts: impl IntoIterator<Item = Vec<u8>>) -> u64 {
     hash
 }
 
-/// What one member asks another by address, before or beside any link.
+/// A request that is sent to a peer address, outside any link of the cluster.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Question {
-    /// The question.
-    #[prost(oneof = "Ask", tags = "1, 2, 3")]
-    pub ask: Option<Ask>,
+pub struct RequestFrame {
+    /// `None` if the sender is a newer version with an unknown request.
+    #[prost(oneof = "Request", tags = "1, 2, 3")]
+    pub request: Option<Request>,
 }
 
-/// The questions there are.
+/// What a member that is not yet part of the cluster can request.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
-pub enum Ask {
-    /// Formation: this is what I say, what do you?
+pub enum Request {
+    /// Exchanges announcements.
     #[prost(message, tag = "1")]
-    Formation(Say),
-    /// Take this disk in place of the one the cluster knows under this name.
+    Formation(Announcement),
+    /// Replaces the disk that the cluster knows under this name.
     #[prost(message, tag = "2")]
     Replace(Replace),
-    /// I am the process of the member you added; answered with [`Told::Members`].
+    /// Binds the sender to a member that was added.
     #[prost(message, tag = "3")]
     Join(Join),
 }
 
-/// A blank disk that wants to come back.
+/// Sent by a member that lost its data.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Replace {
-    /// The member's name.
+    /// The sender's `--name`.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its new disk id.
+    /// The ID of the empty directory.
     #[prost(uint64, tag = "2")]
     pub disk: u64,
-    /// Where peers reach it.
+    /// The sender's `--peer-advertise`.
     #[prost(string, tag = "3")]
     pub peer_addr: String,
-    /// The cluster it was told of.
+    /// The cluster ID from the announcement that the sender received.
     #[prost(uint64, tag = "4")]
     pub cluster: u64,
 }
 
-/// A new process that wants to be the member that was added with its peer address (or name).
+/// Sent by a new member. It is matched to an added member by peer address, or else by name.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Join {
-    /// The member's name.
+    /// The sender's `--name`.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its disk id.
+    /// The ID of the sender's data directory.
     #[prost(uint64, tag = "2")]
     pub disk: u64,
-    /// Where peers reach it.
+    /// The sender's `--peer-advertise`.
     #[prost(string, tag = "3")]
     pub peer_addr: String,
 }
 
-/// The answer to a [`Question`].
+/// The answer to a [`RequestFrame`].
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Answer {
-    /// The answer.
-    #[prost(oneof = "Told", tags = "1, 2, 3, 4")]
-    pub told: Option<Told>,
+pub struct ResponseFrame {
+    /// `None` if the sender is a newer version with an unknown response.
+    #[prost(oneof = "Response", tags = "1, 2, 3, 4")]
+    pub response: Option<Response>,
 }
 
-/// The answers there are.
+/// The result of a [`Request`].
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
-pub enum Told {
-    /// To [`Ask::Formation`].
+pub enum Response {
+    /// To [`Request::Formation`].
     #[prost(message, tag = "1")]
-    Formation(Say),
-    /// To [`Ask::Replace`] and [`Ask::Join`]: it is logged; these are the members to reach.
+    Formation(Announcement),
+    /// The replacement or join is committed.
     #[prost(message, tag = "2")]
     Members(Members),
-    /// Not now, and why; ask again, or somebody else.
+    /// A temporary failure with its reason. Retry, or try another member.
     #[prost(string, tag = "3")]
-    Refused(String),
-    /// To [`Ask::Join`]: not this disk under this name, and why; asking again does not help.
+    Retry(String),
+    /// A permanent failure with its reason.
     #[prost(string, tag = "4")]
     Denied(String),
 }
 
-/// The members of a cluster.
+/// What an accepted member needs in order to connect.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Members {
-    /// All of them.
+    /// The current member table.
     #[prost(message, repeated, tag = "1")]
     pub members: Vec<super::stores::system::MemberRecord>,
-    /// Their cluster: what a joining process did not know.
+    /// The cluster ID, which a joining member does not know yet.
     #[prost(uint64, tag = "2")]
     pub cluster: u64,
 }
@@ -418,7 +384,7 @@ mod tests {
         NAMES.iter().zip(11..).map(|(name, disk)| formation(blank(name, disk))).collect()
     }
 
-    /// Saves what is to be saved; tells whether it did.
+    /// Performs a pending save, and returns whether there was one.
     fn save(f: &mut Formation) -> bool {
         match f.step() {
             Step::Save(identity) => {
@@ -429,9 +395,9 @@ mod tests {
         }
     }
 
-    fn tell(members: &mut [Formation], from: usize, to: usize) -> Result<(), FormationError> {
-        let said = members[from].say();
-        members[to].hear(said)
+    fn deliver(members: &mut [Formation], from: usize, to: usize) -> Result<(), FormationError> {
+        let remote = members[from].announcement();
+        members[to].receive(remote)
     }
 
     fn is_formed(f: &Formation) -> bool {
@@ -439,8 +405,8 @@ mod tests {
     }
 
     #[test]
-    fn three_blank_members_form_one_cluster_in_any_order_of_words_and_crashes() {
-        // Every word may be lost, and a member may restart from its durable identity at any point.
+    fn three_blank_members_form_one_cluster_in_any_order_of_messages_and_crashes() {
+        // Any message may be lost, and a member may restart from its saved identity at any point.
         for seed in 1..=500_u64 {
             let mut members = three();
             let mut random = seed;
@@ -451,7 +417,7 @@ mod tests {
             for _ in 0..400 {
                 let (from, to) = (draw(3) as usize, draw(3) as usize);
                 match draw(4) {
-                    0 | 1 if from != to => tell(&mut members, from, to).unwrap(),
+                    0 | 1 if from != to => deliver(&mut members, from, to).unwrap(),
                     2 => {
                         save(&mut members[to]);
                     }
@@ -475,7 +441,7 @@ mod tests {
     #[test]
     fn nobody_lists_before_everybody_was_heard() {
         let mut members = three();
-        tell(&mut members, 1, 0).unwrap();
+        deliver(&mut members, 1, 0).unwrap();
         assert_eq!(members[0].step(), Step::Wait { missing: vec!["m2".to_owned()] });
     }
 
@@ -483,11 +449,11 @@ mod tests {
     fn a_member_that_lost_its_disk_while_the_cluster_forms_stops_the_others() {
         let mut members = three();
         for (from, to) in [(1, 0), (2, 0)] {
-            tell(&mut members, from, to).unwrap();
+            deliver(&mut members, from, to).unwrap();
         }
         assert!(save(&mut members[0]), "m0 has listed");
-        let reborn = formation(blank("m1", 99)).say();
-        assert_eq!(members[0].hear(reborn), Err(FormationError::Unequal { peer: "m1".to_owned() }));
+        let reborn = formation(blank("m1", 99)).announcement();
+        assert_eq!(members[0].receive(reborn), Err(FormationError::DisksDiffer { peer: "m1".to_owned() }));
     }
 
     #[test]
@@ -495,7 +461,7 @@ mod tests {
         let mut members = three();
         for _ in 0..3 {
             for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
-                tell(&mut members, from, to).unwrap();
+                deliver(&mut members, from, to).unwrap();
             }
             members.iter_mut().for_each(|m| {
                 save(m);
@@ -504,21 +470,21 @@ mod tests {
         assert!(members.iter().all(is_formed));
         let cluster = members[0].identity.cluster;
         let mut wiped = formation(blank("m2", 77));
-        wiped.hear(members[0].say()).unwrap();
-        assert_eq!(wiped.step(), Step::ComeBack { cluster });
+        wiped.receive(members[0].announcement()).unwrap();
+        assert_eq!(wiped.step(), Step::Rejoin { cluster });
     }
 
     #[test]
-    fn a_member_with_another_list_or_name_is_told_so() {
+    fn a_member_with_another_list_or_name_is_rejected() {
         let mut members = three();
-        let other = formation(Identity { initial_cluster: 8, ..Identity::blank("m1", 12) }).say();
-        assert_eq!(members[0].hear(other), Err(FormationError::ListsDiffer { peer: "m1".to_owned() }));
-        let twin = formation(blank("m0", 50)).say();
-        assert_eq!(members[0].hear(twin), Err(FormationError::SameName { name: "m0".to_owned(), disk: 50 }));
+        let other = formation(Identity { initial_cluster: 8, ..Identity::blank("m1", 12) }).announcement();
+        assert_eq!(members[0].receive(other), Err(FormationError::ListsDiffer { peer: "m1".to_owned() }));
+        let twin = formation(blank("m0", 50)).announcement();
+        assert_eq!(members[0].receive(twin), Err(FormationError::SameName { name: "m0".to_owned(), disk: 50 }));
     }
 
     #[test]
-    fn a_member_that_replicates_otherwise_is_told_so_whether_the_cluster_is_formed_or_not() {
+    fn a_member_with_another_protocol_is_rejected_whether_the_cluster_is_formed_or_not() {
         let zab = |identity| Identity { protocols: "zab".to_owned(), ..identity };
         let mut mine = formation(blank("m0", 11));
         let differs = Err(FormationError::ProtocolsDiffer {
@@ -526,25 +492,21 @@ mod tests {
             theirs: "zab".to_owned(),
             mine: "raft".to_owned(),
         });
-        assert_eq!(mine.hear(formation(zab(blank("m1", 12))).say()), differs);
+        assert_eq!(mine.receive(formation(zab(blank("m1", 12))).announcement()), differs);
         let listed = ["m0", "m1"].iter().zip(11..).map(|(name, disk)| ListedMember { name: (*name).to_owned(), disk });
         let formed = Identity { listed: listed.collect(), formed: true, cluster: 5, ..zab(blank("m1", 12)) };
-        assert_eq!(mine.hear(say(&formed)), differs);
+        assert_eq!(mine.receive(announcement(&formed)), differs);
         let raft = Identity { protocols: "raft".to_owned(), ..blank("m2", 13) };
-        assert_eq!(
-            mine.hear(formation(raft).say()),
-            Ok(()),
-            "who says nothing is an older program, and replicates by raft"
-        );
+        assert_eq!(mine.receive(formation(raft).announcement()), Ok(()), "an empty protocol means Raft");
     }
 
     #[test]
-    fn a_member_with_another_number_of_groups_is_told_so() {
+    fn a_member_with_another_number_of_groups_is_rejected() {
         let with = |groups, identity| formation(Identity { groups, ..identity });
         let mut mine = with(2, blank("m0", 11));
         let differs = FormationError::GroupsDiffer { peer: "m1".to_owned(), theirs: 1, mine: 2 };
-        assert_eq!(mine.hear(with(1, blank("m1", 12)).say()), Err(differs));
-        assert_eq!(mine.hear(with(2, blank("m1", 12)).say()), Ok(()));
+        assert_eq!(mine.receive(with(1, blank("m1", 12)).announcement()), Err(differs));
+        assert_eq!(mine.receive(with(2, blank("m1", 12)).announcement()), Ok(()));
     }
 
     #[test]

@@ -14,13 +14,13 @@ use crate::doors::{Bridge, CallError};
 use crate::member::api::{Call, GroupStatus, Header, Refusal, Reply, Status};
 
 /// How long a page waits for the member.
-const WITHIN: Duration = Duration::from_secs(2);
-/// How long a probe waits for its group: an election included.
-const PROBE_WITHIN: Duration = Duration::from_secs(5);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Long enough for an election in the probed group.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the admin port shows of one member.
 pub struct Admin {
-    /// The way to the member.
+    /// Used to query the member's status.
     pub bridge: Arc<Bridge>,
     /// Whether the doors are open (and not closing again).
     pub open: Box<dyn Fn() -> bool + Send + Sync>,
@@ -33,7 +33,7 @@ impl std::fmt::Debug for Admin {
 }
 
 impl Admin {
-    /// The pages.
+    /// Builds the HTTP routes of the admin port.
     pub fn routes(self: Arc<Self>) -> Router {
         Router::new()
             .route("/healthz", get(async || "ok\n"))
@@ -47,14 +47,14 @@ impl Admin {
         self.ask().await.map(|(_, status)| status)
     }
 
-    /// The cluster this member is of, if it answers.
+    /// The cluster ID, or `None` if the member does not answer.
     pub async fn cluster(&self) -> Option<ClusterId> {
         self.ask().await.map(|(header, _)| ClusterId(header.cluster_id))
     }
 
     async fn ask(&self) -> Option<(Header, Box<Status>)> {
-        let call = self.bridge.call(Call::Status, Some(Nanos::from(WITHIN)), false);
-        match tokio::time::timeout(WITHIN, call).await {
+        let call = self.bridge.call(Call::Status, Some(Nanos::from(STATUS_TIMEOUT)), false);
+        match tokio::time::timeout(STATUS_TIMEOUT, call).await {
             Ok(Ok((header, Reply::Status(status)))) => Some((header, status)),
             _ => None,
         }
@@ -66,7 +66,7 @@ impl Admin {
             None => Some("the member does not answer"),
             Some(status) if status.leader == 0 => Some("no leader"),
             Some(status) if !status.caught_up => Some("catching up"),
-            Some(_) if !(self.open)() => Some("doors closed"),
+            Some(_) if !(self.open)() => Some("shutting down"),
             Some(_) => None,
         }
     }
@@ -75,13 +75,13 @@ impl Admin {
 async fn readyz(State(admin): State<Arc<Admin>>) -> Response {
     match admin.not_ready().await {
         None => (StatusCode::OK, "ok\n").into_response(),
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }
 }
 
-/// Every group as this member's replica knows it: a line of JSON each, in one list.
+/// Lists this member's view of every group as a JSON array, one group per line.
 async fn groups(State(admin): State<Arc<Admin>>) -> Response {
-    match admin.bridge.call(Call::Groups, Some(Nanos::from(WITHIN)), false).await {
+    match admin.bridge.call(Call::Groups, Some(Nanos::from(STATUS_TIMEOUT)), false).await {
         Ok((_, Reply::Groups(groups))) => {
             let lines: Vec<String> = groups.iter().map(group_json).collect();
             let text = format!("[\n{}\n]\n", lines.join(",\n"));
@@ -103,7 +103,7 @@ fn group_json(status: &GroupStatus) -> String {
 
 /// Sends a command that changes nothing through a group's log; answers when it is applied here.
 async fn probe(State(admin): State<Arc<Admin>>, Path(group): Path<u32>) -> Response {
-    match admin.bridge.call(Call::Probe { group }, Some(Nanos::from(PROBE_WITHIN)), false).await {
+    match admin.bridge.call(Call::Probe { group }, Some(Nanos::from(PROBE_TIMEOUT)), false).await {
         Ok((_, Reply::Probe { index, .. })) => {
             let text = format!("{{\"group\":{group},\"index\":{index}}}\n");
             ([(header::CONTENT_TYPE, "application/json")], text).into_response()

@@ -14,24 +14,22 @@ use crate::member::api::{Call, Header, KvError, Refusal, Reply, Status};
 use crate::member::compactor::{Compactor, Keep};
 use crate::member::stores::kv;
 
-/// How often it looks.
-const EVERY: Duration = Duration::from_secs(1);
-/// How long an answer may take.
-const WITHIN: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compacts the history until it is dropped. Returns at once if auto-compaction is off.
-pub(super) async fn attend(bridge: Arc<Bridge>, history: AutoCompaction, clock: impl Fn() -> Nanos + Send) {
+pub(super) async fn run(bridge: Arc<Bridge>, history: AutoCompaction, clock: impl Fn() -> Nanos + Send) {
     let keep = match history {
         AutoCompaction::Off => return,
         AutoCompaction::Periodic(time) => Keep::Time(time.into()),
         AutoCompaction::Revision(count) => Keep::Revisions(count),
     };
     let mut compactor = Compactor::new(keep, clock());
-    let mut ticks = interval(EVERY);
+    let mut ticks = interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let Some((header, status)) = ask(&bridge).await else { continue };
+        let Some((header, status)) = status(&bridge).await else { continue };
         let leads = status.role == Role::Leader;
         if let Some(revision) = compactor.step(clock(), header.revision, leads)
             && compact(&bridge, revision).await
@@ -41,25 +39,25 @@ pub(super) async fn attend(bridge: Arc<Bridge>, history: AutoCompaction, clock: 
     }
 }
 
-async fn ask(bridge: &Bridge) -> Option<(Header, Box<Status>)> {
-    match tokio::time::timeout(WITHIN, bridge.call(Call::Status, Some(WITHIN.into()), false)).await {
+async fn status(bridge: &Bridge) -> Option<(Header, Box<Status>)> {
+    match tokio::time::timeout(CALL_TIMEOUT, bridge.call(Call::Status, Some(CALL_TIMEOUT.into()), false)).await {
         Ok(Ok((header, Reply::Status(status)))) => Some((header, status)),
         _ => None,
     }
 }
 
-/// Whether it is compacted to `revision`, by this call or before.
+/// Returns whether the history is now compacted up to `revision`, by this call or an earlier one.
 async fn compact(bridge: &Bridge, revision: i64) -> bool {
     let call = Call::write(kv::Op::Compact(CompactOp { revision, ..CompactOp::default() }));
-    match bridge.call(call, Some(WITHIN.into()), false).await {
+    match bridge.call(call, Some(CALL_TIMEOUT.into()), false).await {
         Ok(_) => {
-            tracing::info!(revision, "auto-compaction: the history before this revision is forgotten");
+            tracing::info!(revision, "auto-compaction completed");
             true
         }
         Err(error) => {
             let done = matches!(error.refusal, Refusal::Kv(KvError::Compacted { .. }));
             if !done {
-                tracing::warn!(revision, why = %error.refusal, "auto-compaction did not succeed, it is tried again");
+                tracing::warn!(revision, reason = %error.refusal, "auto-compaction failed; it will be retried");
             }
             done
         }

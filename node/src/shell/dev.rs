@@ -14,7 +14,7 @@ use triune_transport::ClusterId;
 use crate::config::{Dev, Listener, Resolved};
 
 use super::end::End;
-use super::life::live;
+use super::life::run_member;
 use super::start::{fail, on_signals};
 use super::{dev_dirs, home, logs};
 
@@ -194,7 +194,7 @@ fn run_once(
     let ready = move |cluster| {
         let _gone = reporter.send(Report::Ready(at, cluster));
     };
-    let end = runtime.block_on(live(member, stop.clone(), ready));
+    let end = runtime.block_on(run_member(member, stop.clone(), ready));
     runtime.shutdown_timeout(DROP_TIMEOUT);
     Some(end)
 }

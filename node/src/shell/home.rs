@@ -1,7 +1,7 @@
-//! A member's data directory: lock, identity, log and store, opened in this order; and setting them aside.
+//! Opens a member's data directory: the lock, the identity, the log and the store, in this order.
 //!
 //! 1. Nothing is read or written before the lock is held; the lock is held while any part of the directory is open.
-//! 2. A directory whose data was retired never forms a cluster: its member can only come back by replacement.
+//! 2. A directory whose data was moved aside (retired) never forms a cluster. Its member can only rejoin one.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -86,7 +86,7 @@ fn lock_failed(dir: &Path, error: LockError) -> anyhow::Error {
     }
 }
 
-/// Who this directory is; draws a disk id for a blank one.
+/// Loads the identity and checks it against the settings. An empty directory gets a new disk ID.
 pub(super) fn identity(disk: &dyn Disk, config: &Resolved) -> Result<Identity, End> {
     let initial_cluster = list_hash(&initial_list(config));
     let mut identity = match Identity::load(disk) {
@@ -97,8 +97,8 @@ pub(super) fn identity(disk: &dyn Disk, config: &Resolved) -> Result<Identity, E
         }
         Err(IdentityError::Damaged) => {
             return Err(End::refused(format!(
-                "data directory {}: the identity is damaged, and no other member is named that could have the data; \
-                 nothing was moved. Put the directory back from a copy, or name the other members by --initial-cluster or --join",
+                "the identity file in {} is damaged, and the data was left in place. Restore the directory from a \
+                 backup, or list the other members with --initial-cluster or --join",
                 config.node.data_dir.display()
             )));
         }
@@ -113,21 +113,20 @@ pub(super) fn identity(disk: &dyn Disk, config: &Resolved) -> Result<Identity, E
     }
     if identity.removed {
         return Err(End::refused(format!(
-            "data directory {dir} is of member {name}, which was removed from its cluster: a removed disk never comes \
-             back. Delete the directory; to have {name} again, `triune member add {name}` and start it with an empty one"
+            "data directory {dir} cannot be reused because {name} was removed from its cluster. Delete it. To add the \
+             member again, run `triune member add {name}` and start it with an empty directory"
         )));
     }
     if identity.forcing.is_some() {
         return Err(End::refused(format!(
-            "data directory {dir} is being made a cluster of its own, and that was interrupted: run `triune recover \
-             --force-new-cluster --data-dir {dir}` once more"
+            "the recovery of {dir} was interrupted; run `triune recover --force-new-cluster --data-dir {dir}` again"
         )));
     }
-    let (settled, told) = (protocols(&identity).to_owned(), config.consensus.protocols.to_string());
-    if settled != told && (identity.formed || !identity.listed.is_empty()) {
+    let (stored, configured) = (protocols(&identity).to_owned(), config.consensus.protocols.to_string());
+    if stored != configured && (identity.formed || !identity.listed.is_empty()) {
         return Err(End::refused(format!(
-            "data directory {dir} holds logs replicated by {settled}, and {told} cannot read them: start {name} with \
-             --protocol {settled}"
+            "data directory {dir} holds logs replicated by {stored}, which {configured} cannot read; start {name} with \
+             --protocol {stored}"
         )));
     }
     if identity.formed {
@@ -135,45 +134,42 @@ pub(super) fn identity(disk: &dyn Disk, config: &Resolved) -> Result<Identity, E
     }
     if !config.node.join.is_empty() && !identity.listed.is_empty() {
         return Err(End::refused(format!(
-            "data directory {dir} was started to form a cluster: start it with its --initial-cluster, or use an empty \
-             directory to --join another one"
+            "data directory {dir} is already forming a cluster; start it with its --initial-cluster, or use an empty \
+             directory with --join"
         )));
     }
     let groups = config.node.groups;
-    if identity.initial_cluster == initial_cluster && settled == told && identity.groups == groups {
+    if identity.initial_cluster == initial_cluster && stored == configured && identity.groups == groups {
         return Ok(identity);
     }
     if !identity.listed.is_empty() {
         return Err(End::refused(format!(
-            "data directory {dir} was first started with another --initial-cluster or other --groups: start as then, or \
-             empty all data directories"
+            "data directory {dir} was first started with another --initial-cluster or --groups; use the original \
+             values, or empty all data directories"
         )));
     }
     identity.groups = groups;
     identity.initial_cluster = initial_cluster;
-    identity.protocols = told;
+    identity.protocols = configured;
     identity.save(disk).map_err(|error| End::Poisoned(error.to_string()))?;
     Ok(identity)
 }
 
-/// Whether no other member is named, here or by the settings, that could have the data.
+/// Whether the settings list only this member.
 pub(super) fn is_alone(config: &Resolved) -> bool {
     config.node.initial_cluster.len() <= 1 && config.node.join.is_empty()
 }
 
-/// Marks the directory of a member that was removed: it never starts again. Call it with the member still locked in.
-///
-/// # Errors
-/// The disk's, or the identity cannot be read.
+/// Marks the directory of a removed member, so that it never starts again. The caller must hold the lock.
 pub(super) fn mark_removed(disk: &dyn Disk) -> anyhow::Result<()> {
-    let identity = Identity::load(disk)?.context("the identity is gone")?;
+    let identity = Identity::load(disk)?.context("the identity file is missing")?;
     Ok(Identity { removed: true, ..identity }.save(disk)?)
 }
 
-/// The identity of a directory without one.
+/// Creates and saves a new identity.
 fn blank(disk: &dyn Disk, config: &Resolved) -> anyhow::Result<Identity> {
     let names = disk.list("")?;
-    // Data without an identity: setting it aside was interrupted. What is not ours (`lost+found`) stays where it is.
+    // Data without an identity means that retiring it was interrupted. Foreign files such as `lost+found` stay.
     let ours = [layout::WAL, layout::GROUPS, layout::MQ, layout::CACHE];
     if names.iter().any(|name| ours.contains(&name.as_str())) {
         layout::retire(disk, random_id()?)?;
@@ -192,29 +188,25 @@ fn blank(disk: &dyn Disk, config: &Resolved) -> anyhow::Result<Identity> {
     Ok(identity)
 }
 
-/// Sets the data aside; the next start draws a new disk id and comes back by replacement.
-///
-/// # Errors
-/// The disk's; call again.
+/// Moves the data aside. The next start generates a new disk ID and rejoins the cluster. Safe to retry.
 pub(super) fn retire(config: &Resolved) -> anyhow::Result<()> {
     let disk = open_disk(config)?;
     let old = Identity::load(&*disk).ok().flatten().map(|identity| identity.disk);
     let aside = layout::retire(&*disk, old.map_or_else(random_id, Ok)?)?;
     let dir = config.node.data_dir.join(&aside);
-    tracing::error!(aside = %dir.display(), "the data is set aside; this member comes back with a new disk id");
+    tracing::error!(aside = %dir.display(), "moved the damaged data aside; this member rejoins with a new disk ID");
     Ok(())
 }
 
-/// What the log may hold beside what it needs.
+/// The disk space that the log may use beyond what it needs.
 pub(super) struct LogShare {
-    /// Bytes kept for members that lag; 0: no bound.
+    /// Bytes kept for lagging members; 0 means no limit.
     pub(super) keep_bytes: u64,
     /// Freed segments kept for reuse.
     pub(super) spares: usize,
 }
 
-/// The log's share of this disk. On a small one what it keeps for others would leave no room for the state, and a disk
-/// that runs full raises an alarm only the operator can clear.
+/// Limits the log on a small disk, where it would otherwise leave too little room for the state.
 pub(super) fn log_share(disk: &dyn Disk, config: &Resolved) -> LogShare {
     let (keep_bytes, spares) = (config.consensus.log_bytes_max, WalConfig::default().spare_segments_max);
     let Ok(Some(space)) = disk.space() else { return LogShare { keep_bytes, spares } };
@@ -222,11 +214,10 @@ pub(super) fn log_share(disk: &dyn Disk, config: &Resolved) -> LogShare {
     LogShare { keep_bytes: keep_bytes.min(space.total / 8), spares: if is_small { 0 } else { spares } }
 }
 
-/// A disk of fewer segments keeps none that is not in use.
+/// A disk with room for fewer segments keeps no spares.
 const DISK_SEGMENTS_MIN: u64 = 64;
 
-/// Whether the log was taken away beside a state that was made after it. Opened, it would be made anew, and the member
-/// would vote as one that never voted.
+/// Whether there is a state file but no log. With a newly created log, the member could vote twice in one term.
 fn has_lost_its_log(disk: &dyn Disk) -> Result<bool, DiskError> {
     let has_state = match disk.list(&layout::group_dir(GROUP.0)) {
         Ok(names) => !names.is_empty(),
@@ -239,9 +230,9 @@ fn has_lost_its_log(disk: &dyn Disk) -> Result<bool, DiskError> {
 /// Opens log and store of a formed member.
 pub(super) fn open(disk: &Arc<dyn Disk>, identity: &Identity, config: &Resolved) -> Result<Stored, End> {
     let is_gone = has_lost_its_log(&**disk).map_err(|error| End::Poisoned(error.to_string()))?;
-    // A disk that syncs nothing is there to show what is lost with it.
+    // `--disk nosync` exists to demonstrate data loss, so the member must start anyway.
     if is_gone && !config.storage.disk.nosync {
-        return Err(End::Damaged(format!("the log is gone: nothing is left in {}/", layout::WAL)));
+        return Err(End::Damaged(format!("the log is missing from {}/", layout::WAL)));
     }
     let wal_config = WalConfig {
         segment_bytes: config.storage.segment_bytes,
@@ -260,12 +251,14 @@ pub(super) fn open(disk: &Arc<dyn Disk>, identity: &Identity, config: &Resolved)
     let verdicts = found.verdicts;
     let (entries, batches) = (verdicts.entries_faulty, verdicts.batches_faulty);
     if found.is_doubtful() {
-        return Err(End::Damaged(format!("the log has lost {entries} entries and more in {batches} damaged batches")));
+        return Err(End::Damaged(format!(
+            "the log cannot be repaired: {batches} batches and {entries} entries are damaged"
+        )));
     }
     if found.is_faulty() {
-        tracing::warn!(entries, batches, "the log is damaged: what is still needed of it is fetched from the leader");
+        tracing::warn!(entries, batches, "the log is damaged; fetching the missing entries from the leader");
     }
-    tracing::info!(clean = found.clean, boot = found.boot, last = ?stream.last, torn = verdicts.batches_torn, "log open");
+    tracing::info!(clean = found.clean, boot = found.boot, last = ?stream.last, torn = verdicts.batches_torn, "log opened");
     disk.create_dir_all(&layout::group_dir(GROUP.0)).map_err(|error| End::Poisoned(error.to_string()))?;
     let store = open_main_store(disk).map_err(store_failed)?;
     let (mark, members) = read_state(&*store)?;
@@ -277,9 +270,6 @@ pub(super) fn open(disk: &Arc<dyn Disk>, identity: &Identity, config: &Resolved)
 }
 
 /// Opens a group's store.
-///
-/// # Errors
-/// The store's.
 pub(super) fn open_store(disk: &Arc<dyn Disk>, path: &str) -> Result<Arc<RedbStore>, StoreError> {
     Ok(Arc::new(RedbStore::open(&**disk, path, RedbConfig::default())?))
 }
@@ -311,7 +301,7 @@ pub(super) fn read_state(store: &dyn OrderedStore) -> Result<(Option<SnapshotMar
     Ok((mark, members))
 }
 
-/// A store that cannot be opened or read is as lost as its disk: the log before its mark is gone.
+/// An unreadable store cannot be rebuilt locally, because the log before its applied index has been dropped.
 fn store_failed(error: StoreError) -> End {
     match error {
         StoreError::Corrupt { .. } | StoreError::Engine(_) => End::Damaged(error.to_string()),
@@ -328,12 +318,12 @@ pub(super) fn initial_list(config: &Resolved) -> Vec<(String, String)> {
 /// A random number that is not 0.
 ///
 /// # Errors
-/// When the system has none to give.
+/// If `/dev/urandom` cannot be read.
 pub(super) fn random_id() -> anyhow::Result<u64> {
-    let mut source = File::open("/dev/urandom").context("no random numbers")?;
+    let mut source = File::open("/dev/urandom").context("cannot read /dev/urandom")?;
     loop {
         let mut bytes = [0; 8];
-        source.read_exact(&mut bytes).context("no random numbers")?;
+        source.read_exact(&mut bytes).context("cannot read /dev/urandom")?;
         let id = u64::from_le_bytes(bytes);
         if id != 0 {
             return Ok(id);
@@ -427,12 +417,12 @@ mod tests {
         let Ok(again) = identity(&*disk, &config) else { panic!("and keeps it") };
         assert_eq!(first, again);
         assert!(first.disk != 0 && !first.formed && first.replaces == 0);
-        let words = refusal(identity(&*disk, &dir.config("m1", "m1=127.0.0.1:7001")).unwrap_err());
-        assert!(words.contains("belongs to member m0") && words.contains("--name"), "{words}");
+        let message = refusal(identity(&*disk, &dir.config("m1", "m1=127.0.0.1:7001")).unwrap_err());
+        assert!(message.contains("belongs to member m0") && message.contains("--name"), "{message}");
     }
 
     #[test]
-    fn a_log_that_was_taken_away_is_not_made_anew() {
+    fn a_deleted_log_is_not_recreated() {
         let dir = Dir::new("gone");
         let config = dir.config("m0", "m0=127.0.0.1:7001");
         let disk = open_disk(&config).unwrap();
@@ -442,29 +432,29 @@ mod tests {
         std::fs::remove_dir_all(dir.0.join(layout::WAL)).unwrap();
         for _ in 0..2 {
             let Err(End::Damaged(why)) = open(&disk, &identity, &config) else { panic!("it votes again") };
-            assert!(why.contains("the log is gone"), "{why}");
+            assert!(why.contains("the log is missing"), "{why}");
         }
     }
 
     #[test]
-    fn the_list_may_change_until_it_was_said() {
+    fn the_initial_cluster_may_change_until_the_disk_list_is_saved() {
         let dir = Dir::new("list");
         let (config, other) = (dir.config("m0", LIST), dir.config("m0", "m0=127.0.0.1:7001"));
         let disk = open_disk(&config).unwrap();
-        let Ok(mut said) = identity(&*disk, &config) else { panic!("blank") };
-        let Ok(changed) = identity(&*disk, &other) else { panic!("nothing was said yet") };
-        assert_ne!(said.initial_cluster, changed.initial_cluster);
-        said.listed = vec![triune_storage::ListedMember { name: "m0".to_owned(), disk: said.disk }];
-        said.save(&*disk).unwrap();
-        let words = refusal(identity(&*disk, &other).unwrap_err());
-        assert!(words.contains("another --initial-cluster"), "{words}");
-        said.formed = true;
-        said.save(&*disk).unwrap();
+        let Ok(mut saved) = identity(&*disk, &config) else { panic!("blank") };
+        let Ok(changed) = identity(&*disk, &other) else { panic!("formation has not begun") };
+        assert_ne!(saved.initial_cluster, changed.initial_cluster);
+        saved.listed = vec![triune_storage::ListedMember { name: "m0".to_owned(), disk: saved.disk }];
+        saved.save(&*disk).unwrap();
+        let message = refusal(identity(&*disk, &other).unwrap_err());
+        assert!(message.contains("another --initial-cluster"), "{message}");
+        saved.formed = true;
+        saved.save(&*disk).unwrap();
         assert!(identity(&*disk, &other).is_ok(), "a formed member ignores the list");
     }
 
     #[test]
-    fn a_directory_of_another_protocol_is_refused_once_something_was_said_in_it() {
+    fn the_protocol_cannot_change_after_formation() {
         let dir = Dir::new("protocol");
         let config = dir.config("m0", LIST);
         let disk = open_disk(&config).unwrap();
@@ -472,10 +462,10 @@ mod tests {
         assert_eq!(blank.protocols, "raft");
         let zab = Identity { protocols: "zab".to_owned(), ..blank.clone() };
         zab.save(&*disk).unwrap();
-        assert_eq!(identity(&*disk, &config).ok(), Some(blank.clone()), "nothing was said yet");
+        assert_eq!(identity(&*disk, &config).ok(), Some(blank.clone()), "formation has not begun");
         Identity { formed: true, ..zab }.save(&*disk).unwrap();
-        let words = refusal(identity(&*disk, &config).unwrap_err());
-        assert!(words.contains("replicated by zab") && words.contains("--protocol zab"), "{words}");
+        let message = refusal(identity(&*disk, &config).unwrap_err());
+        assert!(message.contains("replicated by zab") && message.contains("--protocol zab"), "{message}");
         Identity { formed: true, protocols: String::new(), ..blank }.save(&*disk).unwrap();
         assert!(identity(&*disk, &config).is_ok(), "a directory older than the choice is Raft's");
     }
@@ -489,14 +479,14 @@ mod tests {
         first.formed = true;
         first.forcing = Some(triune_storage::Forcing { disk: 1, cluster: 2 });
         first.save(&*disk).unwrap();
-        let words = refusal(identity(&*disk, &config).unwrap_err());
-        assert!(words.contains("triune recover --force-new-cluster"), "{words}");
+        let message = refusal(identity(&*disk, &config).unwrap_err());
+        assert!(message.contains("triune recover --force-new-cluster"), "{message}");
         first.forcing = None;
         first.save(&*disk).unwrap();
         assert!(identity(&*disk, &config).is_ok());
         mark_removed(&*disk).unwrap();
-        let words = refusal(identity(&*disk, &config).unwrap_err());
-        assert!(words.contains("was removed") && words.contains("triune member add m0"), "{words}");
+        let message = refusal(identity(&*disk, &config).unwrap_err());
+        assert!(message.contains("was removed") && message.contains("triune member add m0"), "{message}");
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //! unlock ─ transport ─ store thread ─ driver and log ─ doors ─ leadership transferred ─ not ready ◄──────┘
 //! ```
 //!
-//! 1. When [`live`] returns, all tasks and threads of the member have ended and its directory is unlocked.
+//! 1. When [`run_member`] returns, all tasks and threads of the member have ended and its directory is unlocked.
 //! 2. Nothing is written after the log, the store or the state machine has failed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,7 +31,7 @@ use super::admin::Admin;
 use super::care;
 use super::end::{End, member_failed, unrepairable, with_causes};
 use super::home::{self, Stored};
-use super::meet::{Formed, Host, Meeting};
+use super::meet::{Bootstrap, Formed, Responder};
 use super::member_config::{member_config, wall_ms};
 use super::metrics::{Exporter, Metrics};
 use super::open_doors::Doors;
@@ -53,19 +53,19 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const READY_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs the member until `stop` or a fatal error. Calls `ready` once, when the member starts serving.
-pub(super) async fn live(
+pub(super) async fn run_member(
     config: &Resolved,
     stop: watch::Receiver<bool>,
     ready: impl FnOnce(ClusterId) + Send + 'static,
 ) -> End {
-    match Life::begin(config, stop, ready).await {
-        Ok(life) => life.run().await,
+    match Lifecycle::begin(config, stop, ready).await {
+        Ok(lifecycle) => lifecycle.run().await,
         Err(end) => end,
     }
 }
 
 /// The running parts of a member.
-struct Life {
+struct Lifecycle {
     stop: watch::Receiver<bool>,
     /// Sending `true` closes the doors.
     closing: watch::Sender<bool>,
@@ -85,7 +85,7 @@ struct Life {
     disk: Arc<dyn Disk>,
 }
 
-impl Life {
+impl Lifecycle {
     async fn begin(
         config: &Resolved,
         stop: watch::Receiver<bool>,
@@ -106,7 +106,7 @@ impl Life {
                 transport.resume();
             }
         });
-        let mut life = Self {
+        let mut lifecycle = Self {
             stop: stop.clone(),
             closing: watch::Sender::new(false),
             open: Arc::default(),
@@ -122,10 +122,10 @@ impl Life {
             store: None,
             disk: Arc::clone(&disk),
         };
-        match life.start(config, identity, driver, ready).await {
-            Ok(()) => Ok(life),
+        match lifecycle.start(config, identity, driver, ready).await {
+            Ok(()) => Ok(lifecycle),
             Err(end) => {
-                life.end(false).await;
+                lifecycle.end(false).await;
                 Err(end)
             }
         }
@@ -139,17 +139,17 @@ impl Life {
         ready: impl FnOnce(ClusterId) + Send + 'static,
     ) -> Result<(), End> {
         let admin = self.open_doors(config).await.map_err(End::Refused)?;
-        let (host, mut announcements) = Host::new(&identity, Arc::clone(&self.bridge));
-        self.tasks.spawn(Arc::clone(&host).serve(Arc::clone(&self.transport)));
+        let (responder, mut announcements) = Responder::new(&identity, Arc::clone(&self.bridge));
+        self.tasks.spawn(Arc::clone(&responder).serve(Arc::clone(&self.transport)));
         self.tasks.spawn(watch_ready(admin, Arc::clone(&self.transport), ready));
 
-        let meeting = Meeting { config, disk: &self.disk, host: &host, stop: self.stop.clone() };
+        let bootstrap = Bootstrap { config, disk: &self.disk, responder: &responder, stop: self.stop.clone() };
         let formed = if identity.formed {
             Formed { identity, members: Vec::new() }
         } else if config.node.join.is_empty() {
-            meeting.form(identity, &mut announcements).await?
+            bootstrap.form(identity, &mut announcements).await?
         } else {
-            meeting.join(identity).await?
+            bootstrap.join(identity).await?
         };
         self.alone = formed.identity.listed.len() == 1 && home::is_alone(config);
         let (disk, identity, settings) = (Arc::clone(&self.disk), formed.identity.clone(), config.clone());
@@ -160,11 +160,11 @@ impl Life {
         let unknown = stored.members.is_empty() && formed.members.is_empty() && formed.identity.listed.is_empty();
         let formed = if unknown {
             let cluster = formed.identity.cluster;
-            meeting.come_back(formed.identity, cluster).await?
+            bootstrap.rejoin(formed.identity, cluster).await?
         } else {
             formed
         };
-        self.serve(config, driver, &host, formed, stored)
+        self.serve(config, driver, &responder, formed, stored)
     }
 
     /// Opens the client ports. Requests fail with "no leader" until the member runs.
@@ -190,7 +190,7 @@ impl Life {
         &mut self,
         config: &Resolved,
         driver: Driver<Member>,
-        host: &Arc<Host>,
+        responder: &Arc<Responder>,
         formed: Formed,
         stored: Stored,
     ) -> Result<(), End> {
@@ -198,7 +198,7 @@ impl Life {
         let clock = driver_config(config).clock;
         self.transport.set_cluster(ClusterId(identity.cluster));
         let known = if stored.members.is_empty() { members } else { stored.members.clone() };
-        let peers = Arc::new(Peers::new(Arc::clone(&self.transport), Arc::clone(host)));
+        let peers = Arc::new(Peers::new(Arc::clone(&self.transport), Arc::clone(responder)));
         peers.add_founders(&identity, config);
         peers.set_members(&known);
 
@@ -233,7 +233,7 @@ impl Life {
         self.tasks.spawn(send_wall_clock(self.port.clone(), peers));
         let (metrics, transport) = (Arc::clone(&self.metrics), Arc::clone(&self.transport));
         self.tasks.spawn(async move { metrics.peers.probe(&transport).await });
-        self.tasks.spawn(care::attend(Arc::clone(&self.bridge), config.etcd.auto_compaction, boot_time));
+        self.tasks.spawn(care::run(Arc::clone(&self.bridge), config.etcd.auto_compaction, boot_time));
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! The log: events on stderr, as lines for people or as JSON. One subscriber a process.
+//! Sets up logging to stderr, as text or JSON.
 
 use std::str::FromStr;
 

@@ -1,6 +1,6 @@
-//! Talking to other members by address: forming a cluster, coming back to one, and answering those who do.
+//! Forms a cluster, joins one, or rejoins after a disk loss, and answers other members that do so.
 //!
-//! What is said and when it is safe is decided by `member::formation`; this asks, saves, and passes on.
+//! `member::formation` has the rules. This module sends the messages and saves the identity.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use crate::config::Resolved;
 use crate::doors::Bridge;
 use crate::member::api::{Call, Refusal, Reply};
 use crate::member::formation::{
-    Answer, Ask, Formation, Join, Members, Question, Replace, Say, Step, Told, protocols, say,
+    Announcement, Formation, Join, Members, Replace, Request, RequestFrame, Response, ResponseFrame, Step,
+    announcement, protocols,
 };
 use crate::member::stores::system;
 use crate::member::stores::system::MemberRecord;
@@ -28,169 +29,175 @@ use crate::member::stores::system::MemberRecord;
 use super::end::End;
 use super::home::initial_list;
 
-/// How often a peer that has not said what is needed is asked.
-const ASK_EVERY: Duration = Duration::from_millis(250);
-/// How long one question may take.
-const ASK_WITHIN: Duration = Duration::from_secs(2);
-/// How often a wait is logged.
-const LOG_EVERY: Duration = Duration::from_secs(5);
-/// Words of others that may wait to be heard; one more is dropped, and said again soon.
-const HEARD_MAX: usize = 64;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// Announcements that can wait for processing. Further ones are dropped; their senders repeat them.
+const ANNOUNCEMENTS_MAX: usize = 64;
 
-/// What this member answers to those who ask by address.
+/// Answers the bootstrap requests of other members.
 #[derive(Debug)]
-pub(super) struct Host {
-    say: Mutex<Say>,
-    /// The members of now, once known.
+pub(super) struct Responder {
+    announcement: Mutex<Announcement>,
+    /// The current member table; empty until it is known.
     members: Mutex<Vec<MemberRecord>>,
-    heard: mpsc::Sender<Say>,
+    received: mpsc::Sender<Announcement>,
     bridge: Arc<Bridge>,
 }
 
-impl Host {
-    /// A host of this identity, and what others say to it.
-    pub(super) fn new(identity: &Identity, bridge: Arc<Bridge>) -> (Arc<Self>, mpsc::Receiver<Say>) {
-        let (heard, words) = mpsc::channel(HEARD_MAX);
-        let host = Self { say: Mutex::new(say(identity)), members: Mutex::default(), heard, bridge };
-        (Arc::new(host), words)
+impl Responder {
+    /// Also returns the announcements that arrive before this member is formed.
+    pub(super) fn new(identity: &Identity, bridge: Arc<Bridge>) -> (Arc<Self>, mpsc::Receiver<Announcement>) {
+        let (received, announcements) = mpsc::channel(ANNOUNCEMENTS_MAX);
+        let responder =
+            Self { announcement: Mutex::new(announcement(identity)), members: Mutex::default(), received, bridge };
+        (Arc::new(responder), announcements)
     }
 
-    /// This identity is durable.
-    pub(super) fn says(&self, identity: &Identity) {
-        *self.say.lock() = say(identity);
+    /// Announces `identity` from now on. It must be durable.
+    pub(super) fn announce(&self, identity: &Identity) {
+        *self.announcement.lock() = announcement(identity);
     }
 
-    /// These are the members of now.
-    pub(super) fn knows(&self, members: &[MemberRecord]) {
+    pub(super) fn set_members(&self, members: &[MemberRecord]) {
         *self.members.lock() = members.to_vec();
     }
 
-    /// Answers until the transport is shut down: as many questions at once as the transport takes connections.
+    /// Answers requests until the transport shuts down. The transport limits how many run at once.
     pub(super) async fn serve(self: Arc<Self>, transport: Arc<TcpTransport>) {
         let mut answers = JoinSet::new();
-        while let Some(asked) = transport.recv_exchange().await {
+        while let Some(pending) = transport.recv_exchange().await {
             while answers.try_join_next().is_some() {}
-            let host = Arc::clone(&self);
+            let responder = Arc::clone(&self);
             answers.spawn(async move {
-                let Ok(question) = Question::decode(asked.hello.payload.clone()) else {
-                    tracing::warn!(from = %asked.from, "a question by address makes no sense");
+                let Ok(frame) = RequestFrame::decode(pending.hello.payload.clone()) else {
+                    tracing::warn!(from = %pending.from, "cannot decode a bootstrap request");
                     return;
                 };
-                let told = host.answer(question.ask).await;
-                asked.reply(Bytes::from(Answer { told: Some(told) }.encode_to_vec()));
+                let response = responder.answer(frame.request).await;
+                pending.reply(Bytes::from(ResponseFrame { response: Some(response) }.encode_to_vec()));
             });
         }
     }
 
-    async fn answer(&self, ask: Option<Ask>) -> Told {
-        match ask {
-            Some(Ask::Formation(said)) => self.answer_formation(said),
-            Some(Ask::Replace(wish)) => self.answer_replace(wish).await,
-            Some(Ask::Join(wish)) => self.answer_join(wish).await,
-            None => Told::Refused("this version does not know the question".to_owned()),
+    async fn answer(&self, request: Option<Request>) -> Response {
+        match request {
+            Some(Request::Formation(remote)) => self.answer_formation(remote),
+            Some(Request::Replace(request)) => self.answer_replace(request).await,
+            Some(Request::Join(request)) => self.answer_join(request).await,
+            None => Response::Retry("this version does not support the request".to_owned()),
         }
     }
 
-    fn answer_formation(&self, said: Say) -> Told {
-        let mut say = self.say.lock().clone();
-        if say.formed {
+    fn answer_formation(&self, remote: Announcement) -> Response {
+        let mut announcement = self.announcement.lock().clone();
+        if announcement.formed {
             let members = self.members.lock();
             if !members.is_empty() {
-                say.listed = members.iter().map(|m| ListedMember { name: m.name.clone(), disk: m.disk }).collect();
-                say.listed.sort();
+                announcement.listed =
+                    members.iter().map(|m| ListedMember { name: m.name.clone(), disk: m.disk }).collect();
+                announcement.listed.sort();
             }
-            if say.listed.is_empty() {
-                return Told::Refused("this member has just come back and does not know the others yet".to_owned());
+            if announcement.listed.is_empty() {
+                return Response::Retry("this member is rejoining and has no member table yet".to_owned());
             }
         } else {
-            let _full = self.heard.try_send(said);
+            let _full = self.received.try_send(remote);
         }
-        Told::Formation(say)
+        Response::Formation(announcement)
     }
 
-    async fn answer_replace(&self, wish: Replace) -> Told {
+    async fn answer_replace(&self, request: Replace) -> Response {
         let (formed, cluster) = {
-            let say = self.say.lock();
-            (say.formed, say.cluster)
+            let announcement = self.announcement.lock();
+            (announcement.formed, announcement.cluster)
         };
-        if !formed || cluster != wish.cluster {
-            return Told::Refused(format!("this member is not of cluster {:x}", wish.cluster));
+        if !formed || cluster != request.cluster {
+            return Response::Retry(format!("this member does not belong to cluster {:x}", request.cluster));
         }
-        let call = Call::Replace { name: wish.name, disk: NodeId(wish.disk), peer_addr: wish.peer_addr };
-        match self.bridge.call(call, Some(ASK_WITHIN.into()), false).await {
-            Ok((_, Reply::System(system::Answer::MemberList(members)))) => Told::Members(Members { members, cluster }),
-            Ok(_) => Told::Refused("the member answered another question".to_owned()),
+        let call = Call::Replace { name: request.name, disk: NodeId(request.disk), peer_addr: request.peer_addr };
+        match self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), false).await {
+            Ok((_, Reply::System(system::Answer::MemberList(members)))) => {
+                Response::Members(Members { members, cluster })
+            }
+            Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
             Err(error) => match error.refusal {
-                never @ (Refusal::MemberNotFound | Refusal::DiskIsGone) => Told::Denied(never.to_string()),
-                refusal => Told::Refused(refusal.to_string()),
+                permanent @ (Refusal::MemberNotFound | Refusal::DiskIsGone) => Response::Denied(permanent.to_string()),
+                refusal => Response::Retry(refusal.to_string()),
             },
         }
     }
 
-    async fn answer_join(&self, wish: Join) -> Told {
+    async fn answer_join(&self, request: Join) -> Response {
         let (formed, cluster) = {
-            let say = self.say.lock();
-            (say.formed, say.cluster)
+            let announcement = self.announcement.lock();
+            (announcement.formed, announcement.cluster)
         };
         if !formed {
-            return Told::Refused("this member is of no cluster yet".to_owned());
+            return Response::Retry("this member has not joined a cluster yet".to_owned());
         }
-        let call = Call::Join { name: wish.name, disk: NodeId(wish.disk), peer_addr: wish.peer_addr };
-        match self.bridge.call(call, Some(ASK_WITHIN.into()), false).await {
-            Ok((_, Reply::System(system::Answer::MemberList(members)))) => Told::Members(Members { members, cluster }),
-            Ok(_) => Told::Refused("the member answered another question".to_owned()),
+        let call = Call::Join { name: request.name, disk: NodeId(request.disk), peer_addr: request.peer_addr };
+        match self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), false).await {
+            Ok((_, Reply::System(system::Answer::MemberList(members)))) => {
+                Response::Members(Members { members, cluster })
+            }
+            Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
             Err(error) => match error.refusal {
-                never @ (Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberExists | Refusal::BadPeerUrl) => {
-                    Told::Denied(never.to_string())
+                permanent @ (Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberExists | Refusal::BadPeerUrl) => {
+                    Response::Denied(permanent.to_string())
                 }
-                refusal => Told::Refused(refusal.to_string()),
+                refusal => Response::Retry(refusal.to_string()),
             },
         }
     }
 }
 
-/// One member's side of talking by address.
-pub(super) struct Meeting<'a> {
+/// Brings this member into a cluster.
+pub(super) struct Bootstrap<'a> {
     pub(super) config: &'a Resolved,
     pub(super) disk: &'a Arc<dyn Disk>,
-    pub(super) host: &'a Host,
+    pub(super) responder: &'a Responder,
     pub(super) stop: watch::Receiver<bool>,
 }
 
-/// A member that may vote, or learns to.
+/// The result of a bootstrap: this member belongs to a cluster.
 pub(super) struct Formed {
     pub(super) identity: Identity,
-    /// The members, if it came back; else they are listed in the identity.
+    /// The member table after a join or rejoin. Empty after formation, when the identity lists the members.
     pub(super) members: Vec<MemberRecord>,
 }
 
-impl Meeting<'_> {
-    /// Forms the cluster, or comes back to it.
-    pub(super) async fn form(&self, mut identity: Identity, heard: &mut mpsc::Receiver<Say>) -> Result<Formed, End> {
+impl Bootstrap<'_> {
+    /// Forms the cluster, or rejoins it if it already exists.
+    pub(super) async fn form(
+        &self,
+        mut identity: Identity,
+        received: &mut mpsc::Receiver<Announcement>,
+    ) -> Result<Formed, End> {
         let names = self.config.node.initial_cluster.iter().map(|member| member.name.clone());
-        let returns = identity.replaces != 0;
-        if returns && self.peers(&identity).is_empty() {
+        let lost_data = identity.replaces != 0;
+        if lost_data && self.peers(&identity).is_empty() {
             return Err(End::refused(format!(
-                "the data of this directory was set aside: name the other members by --initial-cluster or --join, so that \
-                 {} can come back",
+                "the data in this directory was moved aside; list the other members with --initial-cluster or --join \
+                 so that {} can rejoin",
                 identity.name
             )));
         }
         let mut formation = Formation::new(identity.clone(), names);
-        let mut asked = JoinSet::new();
+        let mut pending = JoinSet::new();
         let mut in_flight = BTreeSet::new();
-        let mut ticks = interval(ASK_EVERY);
+        let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut logged = Instant::now();
         let mut stop = self.stop.clone();
         loop {
             match formation.step() {
                 // A member of a formed cluster must not form another one.
-                Step::Save(next) if returns && !next.formed => {}
+                Step::Save(next) if lost_data && !next.formed => {}
                 Step::Save(next) => {
                     next.save(&**self.disk).map_err(|error| End::Poisoned(error.to_string()))?;
                     formation.saved(next.clone());
-                    self.host.says(&next);
+                    self.responder.announce(&next);
                     identity = next;
                     continue;
                 }
@@ -198,33 +205,33 @@ impl Meeting<'_> {
                     tracing::info!(cluster = %ClusterId(identity.cluster), "cluster formed");
                     return Ok(Formed { identity, members: Vec::new() });
                 }
-                Step::ComeBack { cluster } => return self.come_back(identity, cluster).await,
-                Step::Wait { missing } if logged.elapsed() >= LOG_EVERY => {
+                Step::Rejoin { cluster } => return self.rejoin(identity, cluster).await,
+                Step::Wait { missing } if logged.elapsed() >= LOG_INTERVAL => {
                     logged = Instant::now();
-                    tracing::info!(missing = missing.join(", "), "waiting for members, to form the cluster");
+                    tracing::info!(missing = missing.join(", "), "waiting for all members before forming the cluster");
                 }
                 Step::Wait { .. } => {}
             }
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
-                Some(said) = heard.recv() => {
-                    // Whoever asks may be wrong; what stops this member is the answer to its own question.
-                    if let Err(error) = formation.hear(said) {
-                        tracing::warn!(%error, "another member is at odds with this one");
+                Some(remote) = received.recv() => {
+                    // A stray process must not stop this member. Only responses from listed addresses are fatal.
+                    if let Err(error) = formation.receive(remote) {
+                        tracing::warn!(%error, "another member has a conflicting configuration");
                     }
                 }
-                Some(answer) = asked.join_next(), if !asked.is_empty() => {
-                    let Ok((name, told)) = answer else { continue };
+                Some(answer) = pending.join_next(), if !pending.is_empty() => {
+                    let Ok((name, response)) = answer else { continue };
                     in_flight.remove(&name);
-                    if let Ok(Told::Formation(said)) = told {
-                        formation.hear(said).map_err(|error| End::Refused(error.into()))?;
+                    if let Ok(Response::Formation(remote)) = response {
+                        formation.receive(remote).map_err(|error| End::Refused(error.into()))?;
                     }
                 }
                 _ = ticks.tick() => {
                     for (name, addr) in self.peers(&identity) {
                         if in_flight.insert(name.clone()) {
-                            let hello = self.hello(&identity, Ask::Formation(formation.say()));
-                            asked.spawn(async move { (name, ask(&addr, &hello).await) });
+                            let hello = self.hello(&identity, Request::Formation(formation.announcement()));
+                            pending.spawn(async move { (name, send(&addr, &hello).await) });
                         }
                     }
                 }
@@ -232,41 +239,41 @@ impl Meeting<'_> {
         }
     }
 
-    /// Asks until some member has logged that this disk takes the place of the lost one.
-    pub(super) async fn come_back(&self, identity: Identity, cluster: u64) -> Result<Formed, End> {
-        tracing::warn!(cluster = %ClusterId(cluster), disk = %NodeId(identity.disk), "coming back with a new disk id");
+    /// Retries until the cluster has replaced the member's lost disk with this one.
+    pub(super) async fn rejoin(&self, identity: Identity, cluster: u64) -> Result<Formed, End> {
+        tracing::warn!(cluster = %ClusterId(cluster), disk = %NodeId(identity.disk), "rejoining the cluster with a new disk ID");
         let mut logged = None::<Instant>;
         let mut stop = self.stop.clone();
-        let mut ticks = interval(ASK_EVERY * 2);
+        let mut ticks = interval(POLL_INTERVAL * 2);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             for (name, addr) in self.peers(&identity) {
-                let wish = Replace {
+                let request = Replace {
                     name: identity.name.clone(),
                     disk: identity.disk,
                     peer_addr: self.config.peer.advertise.to_string(),
                     cluster,
                 };
-                let hello = self.hello(&identity, Ask::Replace(wish));
+                let hello = self.hello(&identity, Request::Replace(request));
                 let answer = tokio::select! {
                     _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
-                    answer = ask(&addr, &hello) => answer,
+                    answer = send(&addr, &hello) => answer,
                 };
-                let why = match answer {
-                    Ok(Told::Members(Members { members, .. })) => {
-                        return self.taken(identity, cluster, members);
+                let reason = match answer {
+                    Ok(Response::Members(Members { members, .. })) => {
+                        return self.accepted(identity, cluster, members);
                     }
-                    Ok(Told::Denied(why)) => {
+                    Ok(Response::Denied(reason)) => {
                         let own = &identity.name;
-                        return Err(End::refused(format!("{name} does not take {own} back into its cluster: {why}")));
+                        return Err(End::refused(format!("{name} rejected the request of {own} to rejoin: {reason}")));
                     }
-                    Ok(Told::Refused(why)) => why,
-                    Ok(Told::Formation(_)) => "it answers another question".to_owned(),
+                    Ok(Response::Retry(reason)) => reason,
+                    Ok(Response::Formation(_)) => "unexpected response".to_owned(),
                     Err(error) => format!("{error:#}"),
                 };
-                if logged.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
+                if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
                     logged = Some(Instant::now());
-                    tracing::info!(member = name, why, "not taken back yet, asking again");
+                    tracing::info!(member = name, reason, "cannot rejoin the cluster yet; retrying");
                 }
             }
             tokio::select! {
@@ -276,14 +283,13 @@ impl Meeting<'_> {
         }
     }
 
-    /// Joins the cluster that this member was added to: asks the listed peers until one of them has logged that this
-    /// disk is the member's.
+    /// Joins the cluster that this member was added to. Retries until a peer accepts or denies it.
     pub(super) async fn join(&self, identity: Identity) -> Result<Formed, End> {
         let name = &identity.name;
         tracing::info!(member = name, disk = %NodeId(identity.disk), "joining a cluster");
         let mut logged = None::<Instant>;
         let mut stop = self.stop.clone();
-        let mut ticks = interval(ASK_EVERY * 2);
+        let mut ticks = interval(POLL_INTERVAL * 2);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let mut missing = Vec::new();
@@ -293,17 +299,17 @@ impl Meeting<'_> {
                     answer = self.ask_to_join(&identity, &addr) => answer,
                 };
                 match answer {
-                    Joining::Taken { cluster, members } => return self.taken(identity, cluster, members),
-                    Joining::Known { cluster } => return self.come_back(identity, cluster).await,
-                    Joining::Denied(why) => {
-                        return Err(End::refused(format!("{peer} does not take {name} into its cluster: {why}")));
+                    JoinOutcome::Accepted { cluster, members } => return self.accepted(identity, cluster, members),
+                    JoinOutcome::Known { cluster } => return self.rejoin(identity, cluster).await,
+                    JoinOutcome::Denied(reason) => {
+                        return Err(End::refused(format!("{peer} rejected the request of {name} to join: {reason}")));
                     }
-                    Joining::NotYet(why) => missing.push(format!("{peer} ({why})")),
+                    JoinOutcome::Retry(reason) => missing.push(format!("{peer} ({reason})")),
                 }
             }
-            if logged.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
+            if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
                 logged = Some(Instant::now());
-                tracing::info!(missing = missing.join(", "), "not taken into the cluster yet, asking again");
+                tracing::info!(missing = missing.join(", "), "cannot join the cluster yet; retrying");
             }
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
@@ -312,49 +318,49 @@ impl Meeting<'_> {
         }
     }
 
-    async fn ask_to_join(&self, identity: &Identity, addr: &str) -> Joining {
-        let said = match ask(addr, &self.hello(identity, Ask::Formation(say(identity)))).await {
-            Ok(Told::Formation(said)) if said.formed => said,
-            Ok(Told::Formation(_)) => return Joining::NotYet("it is of no cluster yet".to_owned()),
-            Ok(Told::Refused(why)) => return Joining::NotYet(why),
-            Ok(_) => return Joining::NotYet("it answers another question".to_owned()),
-            Err(error) => return Joining::NotYet(format!("{error:#}")),
+    async fn ask_to_join(&self, identity: &Identity, addr: &str) -> JoinOutcome {
+        let remote = match send(addr, &self.hello(identity, Request::Formation(announcement(identity)))).await {
+            Ok(Response::Formation(remote)) if remote.formed => remote,
+            Ok(Response::Formation(_)) => return JoinOutcome::Retry("it has not joined a cluster yet".to_owned()),
+            Ok(Response::Retry(reason)) => return JoinOutcome::Retry(reason),
+            Ok(_) => return JoinOutcome::Retry("unexpected response".to_owned()),
+            Err(error) => return JoinOutcome::Retry(format!("{error:#}")),
         };
-        if said.protocols() != protocols(identity) {
-            return Joining::Denied(format!("it replicates by {0}: start with --protocol {0}", said.protocols()));
+        if remote.protocols() != protocols(identity) {
+            return JoinOutcome::Denied(format!("the cluster uses {0}; start with --protocol {0}", remote.protocols()));
         }
-        // The cluster knows this name by a disk it does not have any more: an empty directory in its place.
-        let known = said.listed.iter().find(|member| member.name == identity.name && member.disk != 0);
+        // The cluster knows this member under another disk ID, so the member has lost its data.
+        let known = remote.listed.iter().find(|member| member.name == identity.name && member.disk != 0);
         if known.is_some_and(|member| member.disk != identity.disk) {
-            return Joining::Known { cluster: said.cluster };
+            return JoinOutcome::Known { cluster: remote.cluster };
         }
-        let wish = Join {
+        let request = Join {
             name: identity.name.clone(),
             disk: identity.disk,
             peer_addr: self.config.peer.advertise.to_string(),
         };
-        match ask(addr, &self.hello(identity, Ask::Join(wish))).await {
-            Ok(Told::Members(Members { members, cluster })) => Joining::Taken { cluster, members },
-            Ok(Told::Denied(why)) => Joining::Denied(why),
-            Ok(Told::Refused(why)) => Joining::NotYet(why),
-            Ok(Told::Formation(_)) => Joining::NotYet("it answers another question".to_owned()),
-            Err(error) => Joining::NotYet(format!("{error:#}")),
+        match send(addr, &self.hello(identity, Request::Join(request))).await {
+            Ok(Response::Members(Members { members, cluster })) => JoinOutcome::Accepted { cluster, members },
+            Ok(Response::Denied(reason)) => JoinOutcome::Denied(reason),
+            Ok(Response::Retry(reason)) => JoinOutcome::Retry(reason),
+            Ok(Response::Formation(_)) => JoinOutcome::Retry("unexpected response".to_owned()),
+            Err(error) => JoinOutcome::Retry(format!("{error:#}")),
         }
     }
 
-    /// This disk is the member's from here on: that is made durable before anything more is said.
-    fn taken(&self, identity: Identity, cluster: u64, members: Vec<MemberRecord>) -> Result<Formed, End> {
+    /// Saves that the cluster has accepted this disk, and only then announces it.
+    fn accepted(&self, identity: Identity, cluster: u64, members: Vec<MemberRecord>) -> Result<Formed, End> {
         let others = members.iter().filter(|member| member.name != identity.name);
         let peers = others.map(|member| member.peer_addr.clone()).filter(|addr| !addr.is_empty()).collect();
         let identity = Identity { cluster, formed: true, peers, ..identity };
         identity.save(&**self.disk).map_err(|error| End::Poisoned(error.to_string()))?;
-        tracing::info!(cluster = %ClusterId(cluster), "taken into the cluster, learning");
-        self.host.says(&identity);
-        self.host.knows(&members);
+        tracing::info!(cluster = %ClusterId(cluster), "joined the cluster as a learner");
+        self.responder.announce(&identity);
+        self.responder.set_members(&members);
         Ok(Formed { identity, members })
     }
 
-    /// Whom to ask, by name or else by address: the members to join, those of the list, those known from earlier.
+    /// The peers to contact, as (label, address): from `--initial-cluster`, `--join` and earlier runs.
     fn peers(&self, identity: &Identity) -> Vec<(String, String)> {
         let own = &self.config.node.name;
         let listed = initial_list(self.config).into_iter().filter(|(name, _)| name != own);
@@ -368,82 +374,86 @@ impl Meeting<'_> {
         peers
     }
 
-    fn hello(&self, identity: &Identity, ask: Ask) -> Hello {
+    fn hello(&self, identity: &Identity, request: Request) -> Hello {
         Hello {
             node: NodeId(identity.disk),
             name: identity.name.clone(),
             peer_addr: self.config.peer.advertise.to_string(),
-            payload: Bytes::from(Question { ask: Some(ask) }.encode_to_vec()),
+            payload: Bytes::from(RequestFrame { request: Some(request) }.encode_to_vec()),
             ..Hello::default()
         }
     }
 }
 
-/// What a member that wants to join was told.
-enum Joining {
-    /// Its disk is the member's now.
-    Taken { cluster: u64, members: Vec<MemberRecord> },
+/// The result of one attempt to join.
+enum JoinOutcome {
+    Accepted {
+        cluster: u64,
+        members: Vec<MemberRecord>,
+    },
     /// The cluster has a member of this name, on another disk.
-    Known { cluster: u64 },
-    /// Never, and why.
+    Known {
+        cluster: u64,
+    },
+    /// A permanent failure.
     Denied(String),
-    /// Not now, and why.
-    NotYet(String),
+    /// A temporary failure.
+    Retry(String),
 }
 
-async fn ask(addr: &str, hello: &Hello) -> anyhow::Result<Told> {
-    let answer = exchange(addr, hello, ASK_WITHIN + ASK_WITHIN / 2).await?;
-    let told = Answer::decode(answer.payload)?.told;
-    told.ok_or_else(|| anyhow::anyhow!("the answer says nothing this version knows"))
+async fn send(addr: &str, hello: &Hello) -> anyhow::Result<Response> {
+    let answer = exchange(addr, hello, REQUEST_TIMEOUT + REQUEST_TIMEOUT / 2).await?;
+    let response = ResponseFrame::decode(answer.payload)?.response;
+    response.ok_or_else(|| anyhow::anyhow!("this version does not support the response"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::doors::{Port, PortError};
-    use crate::member::api::{Header, Output, Request};
+    use crate::member::api::{Header, Output, Request as MemberRequest};
 
     /// A member that answers every call with this refusal.
     struct Refuses(std::sync::Weak<Bridge>, Refusal);
 
     impl Port for Refuses {
-        fn request(&self, request: Request) -> Result<(), PortError> {
-            if let (Request::Call { id, .. }, Some(bridge)) = (request, self.0.upgrade()) {
+        fn request(&self, request: MemberRequest) -> Result<(), PortError> {
+            if let (MemberRequest::Call { id, .. }, Some(bridge)) = (request, self.0.upgrade()) {
                 let result = Err(self.1.clone());
                 assert!(bridge.deliver(Output::Reply { id, header: Header::default(), result }).is_none());
             }
             Ok(())
         }
 
-        fn request_wait(&self, request: Request) -> Result<(), PortError> {
+        fn request_wait(&self, request: MemberRequest) -> Result<(), PortError> {
             self.request(request)
         }
     }
 
-    async fn told(refusal: Refusal, ask: Ask) -> Told {
+    async fn response(refusal: Refusal, request: Request) -> Response {
         let bridge = Arc::new(Bridge::new());
         bridge.connect(Box::new(Refuses(Arc::downgrade(&bridge), refusal)));
         let identity = Identity { cluster: 7, formed: true, name: "m0".to_owned(), disk: 1, ..Identity::default() };
-        let (host, _words) = Host::new(&identity, bridge);
-        host.answer(Some(ask)).await
+        let (responder, _announcements) = Responder::new(&identity, bridge);
+        responder.answer(Some(request)).await
     }
 
     #[tokio::test]
-    async fn who_can_never_come_back_or_join_is_told_so_and_the_rest_may_ask_again() {
+    async fn permanent_refusals_are_denied_and_others_are_retried() {
         let replace = || {
             let (name, peer_addr) = ("m2".to_owned(), "h:1".to_owned());
-            Ask::Replace(Replace { name, disk: 30, peer_addr, cluster: 7 })
+            Request::Replace(Replace { name, disk: 30, peer_addr, cluster: 7 })
         };
-        let join = || Ask::Join(Join { name: "m2".to_owned(), disk: 30, peer_addr: "h:1".to_owned() });
-        for never in [Refusal::MemberNotFound, Refusal::DiskIsGone] {
-            assert_eq!(told(never.clone(), replace()).await, Told::Denied(never.to_string()));
+        let join = || Request::Join(Join { name: "m2".to_owned(), disk: 30, peer_addr: "h:1".to_owned() });
+        for permanent in [Refusal::MemberNotFound, Refusal::DiskIsGone] {
+            assert_eq!(response(permanent.clone(), replace()).await, Response::Denied(permanent.to_string()));
         }
-        for never in [Refusal::NotAdded, Refusal::DiskIsGone, Refusal::MemberExists] {
-            assert_eq!(told(never.clone(), join()).await, Told::Denied(never.to_string()));
+        for permanent in [Refusal::NotAdded, Refusal::DiskIsGone, Refusal::MemberExists] {
+            assert_eq!(response(permanent.clone(), join()).await, Response::Denied(permanent.to_string()));
         }
         for later in [Refusal::NoLeader, Refusal::TimedOut, Refusal::Unhealthy, Refusal::Busy] {
-            assert_eq!(told(later.clone(), replace()).await, Told::Refused(later.to_string()));
-            assert_eq!(told(later.clone(), join()).await, Told::Refused(later.to_string()));
+            assert_eq!(response(later.clone(), replace()).await, Response::Retry(later.to_string()));
+            assert_eq!(response(later.clone(), join()).await, Response::Retry(later.to_string()));
         }
     }
 }

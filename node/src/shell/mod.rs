@@ -1,18 +1,15 @@
-//! The shell: everything of a member that touches threads, files, sockets and clocks. It decides nothing.
+//! The shell: the parts of a member that use threads, files, sockets and clocks. It makes no protocol decisions.
 //!
-//! | module | runs |
+//! | module | responsibility |
 //! |---|---|
-//! | [`start`], [`dev`] | one member until a signal; several, each dropped and started again on its own |
-//! | `dev_dirs` | the directories that `dev` may use and empty |
-//! | `life` | one life of one member, from lock to unlock |
-//! | [`recover`] | a stopped directory, made a cluster of its own |
-//! | `home` | its directory: identity, log, store |
-//! | `meet` | words by address: forming the cluster, joining it, coming back |
-//! | `care` | auto-compaction |
-//! | `defrag` | defragmentation, on the store thread |
-//! | `health`, `metrics` | health checks and metrics under the names that etcd uses |
-//! | `port`, `store_thread` | the ways into and out of the driver |
-//! | `listen`, [`admin`], `pages` | connections, the admin pages, etcd's pages |
+//! | [`start`], [`dev`], [`recover`] | the commands with these names |
+//! | `lifecycle`, `end` | one run of a member, and why it ended |
+//! | `data_dir`, `dev_dirs`, `member_config` | opening the data directory and recovering the member from it |
+//! | `bootstrap`, `peers` | forming or joining a cluster; the addresses of the other members |
+//! | `open_doors`, `listen` | the client ports |
+//! | `port`, `outputs` | requests to the member, and its outputs |
+//! | `store_thread`, `defrag`, `auto_compaction` | background work on the store |
+//! | [`admin`], `pages`, `health`, `metrics` | HTTP pages |
 
 pub mod admin;
 mod authority;

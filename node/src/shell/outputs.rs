@@ -44,14 +44,17 @@ impl OutputSink<Output> for Outputs {
             Some(Output::Flush(flush)) => self.jobs.push(Job::Flush(flush)),
             Some(Output::Snapshot { group, op }) => self.jobs.push(Job::Snapshot { group, op }),
             Some(Output::Role { group, role, leader, epoch }) if group != GROUP => {
-                tracing::debug!(%group, ?role, ?leader, epoch, "role");
+                tracing::debug!(%group, ?role, leader_disk = leader.map(tracing::field::display), epoch, "role changed");
             }
             Some(Output::Role { group, role, leader, epoch }) => {
-                tracing::info!(%group, ?role, ?leader, epoch, "role");
+                tracing::info!(%group, ?role, leader_disk = leader.map(tracing::field::display), epoch, "role changed");
                 self.bridge.update_topology(|topology| (topology.leader, topology.epoch) = (leader, epoch));
             }
             Some(Output::Members(members)) => {
-                tracing::info!(members = ?members.iter().map(|m| (&m.name, NodeId(m.disk))).collect::<Vec<_>>(), "member table updated");
+                let described = members
+                    .iter()
+                    .map(|m| format!("{} (member {:016x}, disk {})", m.name, m.member_id, NodeId(m.disk)));
+                tracing::info!(members = described.collect::<Vec<_>>().join(", "), "member table updated");
                 self.metrics.peers.set_members(&members);
                 self.peers.set_members(&members);
                 self.bridge.update_topology(|topology| topology.members = members);

@@ -15,12 +15,12 @@ use crate::member::stores::system::FormedMember;
 use crate::member::stores::system::MemberRecord;
 
 use super::home;
-use super::meet::Host;
+use super::meet::Responder;
 use super::member_config::formed_members;
 
 pub(super) struct Peers {
     transport: Arc<TcpTransport>,
-    host: Arc<Host>,
+    responder: Arc<Responder>,
     set: Mutex<PeerSet>,
 }
 
@@ -32,8 +32,8 @@ struct PeerSet {
 }
 
 impl Peers {
-    pub(super) fn new(transport: Arc<TcpTransport>, host: Arc<Host>) -> Self {
-        Self { transport, host, set: Mutex::default() }
+    pub(super) fn new(transport: Arc<TcpTransport>, responder: Arc<Responder>) -> Self {
+        Self { transport, responder, set: Mutex::default() }
     }
 
     /// Connects to the members that formed the cluster.
@@ -68,7 +68,7 @@ impl Peers {
         if members.is_empty() {
             return;
         }
-        self.host.knows(members);
+        self.responder.set_members(members);
         let peers = members.iter().flat_map(MemberRecord::peers).filter(|(_, addr)| !addr.is_empty());
         let mut set = self.set.lock();
         let before = std::mem::take(&mut set.current);

@@ -1,7 +1,7 @@
-//! The way into the member's driver, for doors and the store thread, from before there is a driver.
+//! Passes requests from the doors and the store thread to the member's driver.
 //!
-//! While the cluster forms, doors are open and there is no member to ask: calls are refused with
-//! [`Refusal::NoLeader`], which is what clients of a cluster without a quorum hear too.
+//! The doors open before the member runs. Until then, calls fail with [`Refusal::NoLeader`], as they do without a
+//! quorum.
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -12,7 +12,7 @@ use crate::member::api::{Header, Output, Refusal, Request};
 use crate::member::stores::kv::WatchRequest;
 use crate::member::stores::{Event, Input, kv};
 
-/// A driver that may not run yet. Clones name the same one.
+/// A handle to a driver that may not be running yet. Clones refer to the same driver.
 #[derive(Clone, Debug)]
 pub(super) struct MemberPort {
     driver: Arc<OnceLock<DriverHandle<Request>>>,
@@ -20,20 +20,19 @@ pub(super) struct MemberPort {
 }
 
 impl MemberPort {
-    /// Connects `bridge` to a driver that is named later.
+    /// Connects `bridge` now; [`Self::set`] supplies the driver later.
     pub(super) fn connect(bridge: &Arc<Bridge>) -> Self {
         let port = Self { driver: Arc::default(), bridge: Arc::downgrade(bridge) };
         bridge.connect(Box::new(port.clone()));
         port
     }
 
-    /// The driver runs from now on.
     pub(super) fn set(&self, driver: DriverHandle<Request>) {
         let first = self.driver.set(driver);
         assert!(first.is_ok(), "a port leads to one driver");
     }
 
-    /// What the driver has done, if it runs.
+    /// `None` until the driver runs.
     pub(super) fn stats(&self) -> Option<DriverStats> {
         self.driver.get().map(DriverHandle::stats)
     }

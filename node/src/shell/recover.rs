@@ -1,14 +1,15 @@
-//! `triune recover --force-new-cluster`: makes the stopped directory of a survivor a cluster of its own, when the
-//! majority of its cluster is lost for good.
+//! `triune recover --force-new-cluster`: turns a stopped member's directory into a one-member cluster, after the
+//! majority of its cluster is permanently lost.
 //!
 //! ```text
-//! lock ─ log read ─ identity: "forcing (disk, cluster)" ─ log: that disk alone votes ─ identity: the new cluster's
-//!          │ or refused    │ start refuses                    │ one write, all groups      │ start serves
+//! lock ─ read the log ─ save the new IDs ─ append the new configuration ─ save the new identity
+//!                       └──────────── `triune start` fails ─────────────┘
 //! ```
-//! 1. Nothing of the log or the state is dropped; the new cluster and its disk bear ids that the old one never knew.
-//! 2. Interrupted anywhere, the directory is the old member, or refuses to start and the same command ends what was
-//!    begun. Done twice, it is two recoveries, each with ids of its own. A log that is refused leaves the old member.
-//! 3. A dry run reads the directory through a disk that keeps what is written in memory, and tells the same.
+//!
+//! 1. The whole log and state are kept. The cluster and the disk get new IDs, so the old cluster rejects them.
+//! 2. After an interruption, the directory either still belongs to the old cluster, or does not start until the command
+//!    is run again. A damaged log is rejected before the identity changes.
+//! 3. A dry run takes the same steps on a disk that keeps its writes in memory.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,18 +34,18 @@ use crate::member::{Protocols, forced_context};
 use super::home;
 use super::start::fail;
 
-/// What is asked.
+/// The options of `triune recover`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recover {
     /// The stopped member's directory.
     pub data_dir: PathBuf,
-    /// Whose it must be; `None`: whose it is.
+    /// If set, the directory must belong to the member with this name.
     pub name: Option<String>,
-    /// Tell what would be done, and write nothing.
+    /// Report what would be done without changing anything.
     pub dry_run: bool,
 }
 
-/// Does it; returns the code to exit with.
+/// Recovers the directory, prints a report and returns the exit code.
 #[must_use]
 pub fn run(recover: &Recover) -> ExitCode {
     match recover_dir(recover) {
@@ -66,20 +67,20 @@ fn recover_dir(Recover { data_dir, name, dry_run }: &Recover) -> anyhow::Result<
     if !data_dir.is_dir() {
         bail!("there is no data directory {dir}: check --data-dir");
     }
-    let disk = FileDisk::open(data_dir)
-        .with_context(|| format!("data directory {dir}: stop the member first, `recover` works on a stopped one"))?;
+    let disk =
+        FileDisk::open(data_dir).with_context(|| format!("cannot lock data directory {dir}; stop the member first"))?;
     let mut disk: Arc<dyn Disk> = Arc::new(disk);
     if *dry_run {
         disk = DiskMode { lossy: true, nosync: true, fail_sync: None }.wrap(disk);
     }
-    let drawn = Forcing { disk: home::random_id()?, cluster: home::random_id()? };
-    force(&disk, name.as_deref(), drawn, *dry_run).with_context(|| format!("data directory {dir}"))
+    let new_ids = Forcing { disk: home::random_id()?, cluster: home::random_id()? };
+    force(&disk, name.as_deref(), new_ids, *dry_run).with_context(|| format!("data directory {dir}"))
 }
 
-/// Makes the directory on this disk a cluster of its own, under the ids drawn unless it was begun under others.
-fn force(disk: &Arc<dyn Disk>, name: Option<&str>, drawn: Forcing, dry_run: bool) -> anyhow::Result<Report> {
+/// Performs the recovery with `new_ids`, or with the IDs of an interrupted earlier attempt.
+fn force(disk: &Arc<dyn Disk>, name: Option<&str>, new_ids: Forcing, dry_run: bool) -> anyhow::Result<Report> {
     let Some(identity) = Identity::load(&**disk)? else {
-        bail!("it was never formed: there is nothing in it to recover");
+        bail!("it holds no member, so there is nothing to recover");
     };
     if let Some(name) = name
         && name != identity.name
@@ -87,9 +88,9 @@ fn force(disk: &Arc<dyn Disk>, name: Option<&str>, drawn: Forcing, dry_run: bool
         bail!("it belongs to member {}, not {name}: check --name and --data-dir", identity.name);
     }
     if !identity.formed {
-        bail!("member {} never was in a formed cluster: there is nothing in it to recover", identity.name);
+        bail!("member {} never joined a cluster, so there is nothing to recover", identity.name);
     }
-    let forcing = identity.forcing.unwrap_or(drawn);
+    let forcing = identity.forcing.unwrap_or(new_ids);
     let begun = identity.forcing.is_some();
     let begin = || {
         if begun || dry_run {
@@ -107,8 +108,7 @@ fn force(disk: &Arc<dyn Disk>, name: Option<&str>, drawn: Forcing, dry_run: bool
 /// What was forced in each group.
 type Groups = Vec<(GroupId, Forced)>;
 
-/// Appends what makes this disk the only voter of every group, as one write; calls `begin` before, when nothing of the log
-/// stands against it.
+/// Makes `node` the only voter of every group, in one write. Calls `begin` after all checks and before that write.
 fn force_log(
     disk: &Arc<dyn Disk>,
     identity: &Identity,
@@ -119,7 +119,7 @@ fn force_log(
     let opened = Wal::open(Arc::clone(disk), layout::WAL, config);
     let (mut wal, found) = opened.map_err(|error: OpenError| anyhow::anyhow!("the log cannot be opened: {error}"))?;
     if found.is_doubtful() {
-        bail!("the log has lost more than entries: {DAMAGED}");
+        bail!("the log has lost whole writes: {DAMAGED}");
     }
     let protocols = protocols(identity);
     let protocols: Protocols = protocols.parse().map_err(|why| anyhow::anyhow!("protocols {protocols:?}: {why}"))?;
@@ -165,7 +165,7 @@ fn force_log(
 /// What was done, or would be.
 #[derive(Debug)]
 struct Report {
-    /// As it was.
+    /// The identity before the recovery.
     identity: Identity,
     forcing: Forcing,
     groups: Groups,
@@ -182,33 +182,33 @@ impl fmt::Display for Report {
             writeln!(f, "dry run: nothing was written. This would be done:")?;
         }
         if self.begun {
-            writeln!(f, "an earlier recovery was interrupted; this one ends it")?;
+            writeln!(f, "completing an interrupted recovery")?;
         }
         writeln!(
             f,
-            "cluster {} ends for {name}; cluster {} begins",
+            "{name} leaves cluster {} and creates cluster {}",
             ClusterId(identity.cluster),
             ClusterId(forcing.cluster)
         )?;
-        writeln!(f, "{name} gets disk id {} in place of {}", NodeId(forcing.disk), NodeId(identity.disk))?;
+        writeln!(f, "{name} gets disk ID {} (previously {})", NodeId(forcing.disk), NodeId(identity.disk))?;
         for (group, forced) in groups {
             let voters = forced.was.voters.union(&forced.was.outgoing).count();
-            let doubt = forced.at.index.0.saturating_sub(forced.commit.0 + 1);
+            let unconfirmed = forced.at.index.0.saturating_sub(forced.commit.0 + 1);
             writeln!(
                 f,
-                "group {group}: {name} alone votes, in place of {voters}; all {} entries stay, of which {doubt} were not yet \
-                 known to be committed and are now",
+                "group {group}: {name} becomes the only voter (previously {voters}); all {} entries stay, including \
+                 {unconfirmed} that were not known to be committed",
                 forced.at.index.0 - 1,
             )?;
         }
-        // Who was added and never started has no name, and no directory.
+        // An unstarted member has neither a name nor a directory.
         let others = members.iter().map(|member| member.name.as_str());
         let gone: Vec<_> = others.filter(|other| other != name && !other.is_empty()).collect();
         if !gone.is_empty() {
             writeln!(f, "no longer members: {}. Never start their old directories again", gone.join(", "))?;
         }
         if identity.removed {
-            writeln!(f, "{name} had been removed from its cluster: what that cluster did since is not in here")?;
+            writeln!(f, "{name} was removed from its cluster, so writes made after the removal are missing")?;
         }
         let next = if self.dry_run { "without --dry-run, then start" } else { "start" };
         write!(
@@ -218,10 +218,9 @@ impl fmt::Display for Report {
     }
 }
 
-const DAMAGED: &str =
-    "nothing is forced out of a damaged log; restore a copy of the directory, or recover another member's";
+const DAMAGED: &str = "a damaged log cannot be recovered; restore a copy of the directory, or recover another member";
 
-/// Of a segment made here, if one must be; whoever starts the member rolls on with his own size.
+/// The size of a segment that the recovery creates. Later segments use the member's own setting.
 const SEGMENT_BYTES: u64 = 8 << 20;
 
 #[cfg(test)]
@@ -374,8 +373,8 @@ mod tests {
             at.is_some_and(|at| disk.flip(path, at, 1))
         });
         assert!(damaged.count() > 0);
-        let words = format!("{:#}", force(&dyn_disk(&disk), None, IDS, false).unwrap_err());
-        assert!(words.contains("damaged") && words.contains("restore a copy"), "{words}");
+        let message = format!("{:#}", force(&dyn_disk(&disk), None, IDS, false).unwrap_err());
+        assert!(message.contains("damaged") && message.contains("restore a copy"), "{message}");
         assert_eq!(Identity::load(&disk).unwrap(), before);
     }
 
@@ -384,24 +383,24 @@ mod tests {
         let disk = survivor();
         let before = log_of(&disk);
         let overlay = DiskMode { lossy: true, nosync: true, fail_sync: None }.wrap(dyn_disk(&disk));
-        let told = force(&overlay, None, IDS, true).unwrap().to_string();
+        let printed = force(&overlay, None, IDS, true).unwrap().to_string();
         drop(overlay);
-        assert!(told.starts_with("dry run"), "{told}");
+        assert!(printed.starts_with("dry run"), "{printed}");
         assert_eq!(log_of(&disk).last, before.last);
         assert_eq!(Identity::load(&disk).unwrap().unwrap().disk, 1);
         let done = force(&dyn_disk(&disk), None, IDS, false).unwrap().to_string();
         let group = |text: &str| text.lines().find(|line| line.starts_with("group")).map(str::to_owned);
-        assert_eq!(group(&told), group(&done));
+        assert_eq!(group(&printed), group(&done));
     }
 
     #[test]
     fn what_was_never_formed_or_is_another_members_is_refused() {
         let blank = MemDisk::new();
-        assert!(force(&dyn_disk(&blank), None, IDS, false).unwrap_err().to_string().contains("never formed"));
+        assert!(force(&dyn_disk(&blank), None, IDS, false).unwrap_err().to_string().contains("holds no member"));
         Identity::blank("m1", 4).save(&blank).unwrap();
-        let words = force(&dyn_disk(&blank), None, IDS, false).unwrap_err().to_string();
-        assert!(words.contains("m1 never was"), "{words}");
-        let words = force(&dyn_disk(&survivor()), Some("m2"), IDS, false).unwrap_err().to_string();
-        assert!(words.contains("belongs to member m1"), "{words}");
+        let message = force(&dyn_disk(&blank), None, IDS, false).unwrap_err().to_string();
+        assert!(message.contains("m1 never joined"), "{message}");
+        let message = force(&dyn_disk(&survivor()), Some("m2"), IDS, false).unwrap_err().to_string();
+        assert!(message.contains("belongs to member m1"), "{message}");
     }
 }

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use crate::config::{Peer, Resolved};
 
 use super::end::End;
-use super::life::live;
+use super::life::run_member;
 use super::{dev_dirs, home, logs};
 
 /// A bug in Triune: `EX_SOFTWARE` of sysexits.
@@ -38,7 +38,9 @@ pub fn run(config: Resolved) -> ExitCode {
         };
         loop {
             let name = config.node.name.clone();
-            let end = live(&config, stop.clone(), move |cluster| tracing::info!(name, %cluster, "ready")).await;
+            let end =
+                run_member(&config, stop.clone(), move |cluster| tracing::info!(member = name, %cluster, "ready"))
+                    .await;
             let End::Damaged(reason) = &end else { return end };
             tracing::error!(reason, "the data is damaged; this member stops voting until it is restored");
             if let Err(error) = home::retire(&config) {

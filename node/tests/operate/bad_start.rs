@@ -135,7 +135,7 @@ fn a_member_that_nobody_added_is_told_so() {
         let (peer, etcd, join) = (port(0), port(1), cluster.peer_addrs().join(","));
         let start = ["start", "--name", "m9", "--data-dir", data.to_str().unwrap(), "--doors", "etcd", "--log-level"];
         let rest = ["warn", "--peer-addr", &peer, "--etcd-addr", &etcd, "--join", &join];
-        refused(&[&start[..], &rest[..]].concat(), &["does not take m9", "triune member add"]);
+        refused(&[&start[..], &rest[..]].concat(), &["request of m9 to join", "triune member add"]);
         let _ = std::fs::remove_dir_all(dir);
     });
 }

@@ -84,7 +84,7 @@ pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, _full:
         .expect("our own binary");
     let report = String::from_utf8_lossy(&recover.stdout).into_owned();
     assert!(recover.status.success(), "{report}{}", String::from_utf8_lossy(&recover.stderr));
-    let forced = report.lines().filter(|line| line.starts_with("group ") && line.contains("alone votes")).count();
+    let forced = report.lines().filter(|line| line.starts_with("group ") && line.contains("only voter")).count();
     assert_eq!(forced, GROUPS as usize, "{report}");
     groups.cluster.start_by(2, &[]);
     groups.cluster.launch(2);

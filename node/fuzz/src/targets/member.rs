@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use triune_consensus::session::{Seq, SessionTable, SessionTag};
-use triune_node::member::formation::{self, Answer, Ask, Formation, Members, Question, Told};
+use triune_node::member::formation::{self, Ask, Formation, Members, RequestFrame, ResponseFrame, Told};
 use triune_node::member::mark::{MARK_TABLE, SESSION_TABLE};
 use triune_node::member::snapshot::{self, ReadError};
 use triune_node::member::stores::kv;
@@ -28,13 +28,13 @@ pub(super) fn message(input: &[u8]) -> bool {
         (1, body) => Cap::REPEATED.check(len, || fuzz::command(body)),
         (2, body) => Cap::BINARY.check(len, || fuzz::config_context(body)),
         (3, body) => Cap::REPEATED.check(len, || question(body)),
-        (4, body) => Cap::REPEATED.check(len, || Answer::decode(body).is_ok()),
+        (4, body) => Cap::REPEATED.check(len, || ResponseFrame::decode(body).is_ok()),
         (_, body) => group_row(body),
     }
 }
 
 fn question(body: Bytes) -> bool {
-    let Ok(question) = Question::decode(body) else { return false };
+    let Ok(question) = RequestFrame::decode(body) else { return false };
     let Some(Ask::Formation(said)) = question.ask else { return true };
     let mut formation = Formation::new(Identity::blank("a", 1), ["a", "b"].map(String::from));
     formation.hear(said).map(|()| formation.step()).is_ok()
@@ -56,8 +56,8 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
         command(17, &field(1, record().encode_to_vec())),
         command(34, &txn()),
         with_selector(2, forced_context(PAYLOAD, NodeId(1))),
-        with_selector(3, Question { ask }.encode_to_vec()),
-        with_selector(4, Answer { told }.encode_to_vec()),
+        with_selector(3, RequestFrame { ask }.encode_to_vec()),
+        with_selector(4, ResponseFrame { told }.encode_to_vec()),
         with_selector(4, field(2, field(1, "").repeat(1025))), // The largest repeated element.
         with_selector(5, [field(4, [1; 8]), field(11, weighted().quorums.encode())].concat()),
     ];

@@ -14,9 +14,9 @@ use triune_transport::ClusterId;
 use crate::config::{Dev, Listener, Resolved};
 
 use super::end::End;
-use super::life::run_member;
+use super::lifecycle::run_member;
 use super::start::{fail, on_signals};
-use super::{dev_dirs, home, logs};
+use super::{data_dir, dev_dirs, logs};
 
 /// The delay before a failed member is restarted. It doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -155,7 +155,7 @@ fn supervise(at: usize, mut member: Resolved, stop: &watch::Receiver<bool>, repo
             }
             End::Damaged(_) => {
                 tracing::error!("{end}");
-                if let Err(error) = home::retire(&member) {
+                if let Err(error) = data_dir::retire(&member) {
                     tracing::error!(error = %format!("{error:#}"), "cannot move the damaged data aside");
                 }
             }

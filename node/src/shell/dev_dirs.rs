@@ -16,8 +16,8 @@ use triune_storage::layout::{DEV_MARK, IDENTITY, LOCK};
 
 use crate::config::Dev;
 
+use super::data_dir;
 use super::end::End;
-use super::home;
 
 /// Creates and marks the members' directories. With `--fresh`, empties them first.
 pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(), End> {
@@ -36,7 +36,7 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
     check_all()?;
     let mut locks = Vec::new();
     for dir in &dirs {
-        locks.push(home::lock(dir, stop).await?);
+        locks.push(data_dir::lock(dir, stop).await?);
     }
     check_all()?;
     for dir in locks.iter().map(triune_storage::FileDisk::root) {

@@ -14,7 +14,7 @@ use crate::member::stores::system;
 use crate::member::stores::system::FormedMember;
 use crate::member::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
 
-use super::home::{self, GROUP};
+use super::data_dir::{self, GROUP};
 
 pub(super) fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -22,7 +22,7 @@ pub(super) fn wall_ms() -> u64 {
 }
 
 pub(super) fn formed_members(identity: &Identity, config: &Resolved) -> Vec<FormedMember> {
-    let addrs = home::initial_list(config);
+    let addrs = data_dir::initial_list(config);
     let listed = identity.listed.iter().map(|member| FormedMember {
         name: member.name.clone(),
         disk: NodeId(member.disk),

@@ -13,19 +13,19 @@
 
 pub mod admin;
 mod authority;
-mod care;
+mod auto_compaction;
+mod bootstrap;
 mod connection;
+mod data_dir;
 mod defrag;
 pub mod dev;
 pub(crate) mod dev_dirs;
 mod end;
 pub mod fuzz;
 mod health;
-mod home;
-mod life;
+mod lifecycle;
 mod listen;
 mod logs;
-mod meet;
 mod member_config;
 mod metrics;
 mod open_doors;

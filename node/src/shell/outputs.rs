@@ -10,8 +10,8 @@ use triune_transport::NodeId;
 use crate::doors::Bridge;
 use crate::member::api::{Fatal, Output, Reply};
 
+use super::data_dir::GROUP;
 use super::defrag::Caller;
-use super::home::GROUP;
 use super::metrics::Metrics;
 use super::peers::Peers;
 use super::store_thread::{Job, Jobs};

@@ -14,8 +14,8 @@ use crate::member::sizes::MESSAGE_BYTES_MAX;
 use crate::member::stores::system::FormedMember;
 use crate::member::stores::system::MemberRecord;
 
-use super::home;
-use super::meet::Responder;
+use super::bootstrap::Responder;
+use super::data_dir;
 use super::member_config::formed_members;
 
 pub(super) struct Peers {
@@ -117,7 +117,7 @@ pub(super) async fn bind_peers(
     tcp.advertise = config.peer.advertise.to_string();
     tcp.frame_bytes_max = MESSAGE_BYTES_MAX;
     tcp.queue_bytes_max += MESSAGE_BYTES_MAX;
-    tcp.seed = home::random_id()?;
+    tcp.seed = data_dir::random_id()?;
     tcp.sink = Some(Arc::new(IntoDriver(sink)));
     Ok(Arc::new(TcpTransport::bind(tcp).await?))
 }

@@ -31,7 +31,7 @@ use crate::member::shared::GroupRows;
 use crate::member::stores::system::MemberRecord;
 use crate::member::{Protocols, forced_context};
 
-use super::home;
+use super::data_dir;
 use super::start::fail;
 
 /// The options of `triune recover`.
@@ -73,7 +73,7 @@ fn recover_dir(Recover { data_dir, name, dry_run }: &Recover) -> anyhow::Result<
     if *dry_run {
         disk = DiskMode { lossy: true, nosync: true, fail_sync: None }.wrap(disk);
     }
-    let new_ids = Forcing { disk: home::random_id()?, cluster: home::random_id()? };
+    let new_ids = Forcing { disk: data_dir::random_id()?, cluster: data_dir::random_id()? };
     force(&disk, name.as_deref(), new_ids, *dry_run).with_context(|| format!("data directory {dir}"))
 }
 
@@ -125,20 +125,20 @@ fn force_log(
     let protocols: Protocols = protocols.parse().map_err(|why| anyhow::anyhow!("protocols {protocols:?}: {why}"))?;
     let voters = (!identity.listed.is_empty())
         .then(|| Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk))));
-    disk.create_dir_all(&layout::group_dir(home::GROUP.0))?;
-    let store = home::open_main_store(disk)?;
-    let (applied, members) = home::read_state(&*store).map_err(|end| anyhow::anyhow!("{end}"))?;
+    disk.create_dir_all(&layout::group_dir(data_dir::GROUP.0))?;
+    let store = data_dir::open_main_store(disk)?;
+    let (applied, members) = data_dir::read_state(&*store).map_err(|end| anyhow::anyhow!("{end}"))?;
     // Those beside group 0 share a store; a cluster of one group has none.
     let mut marks = BTreeMap::new();
-    if found.streams.keys().any(|stream| stream.0 != home::GROUP.0) {
-        let file = home::open_shared(disk).map_err(|end| anyhow::anyhow!("{end}"))?;
+    if found.streams.keys().any(|stream| stream.0 != data_dir::GROUP.0) {
+        let file = data_dir::open_shared(disk).map_err(|end| anyhow::anyhow!("{end}"))?;
         for group in found.streams.keys().map(|stream| GroupId(stream.0)) {
             marks.extend(applied_mark(&*GroupRows::open(&file, group)?.view()?)?.map(|mark| (group, mark)));
         }
     }
-    marks.extend(applied.map(|mark| (home::GROUP, mark)));
+    marks.extend(applied.map(|mark| (data_dir::GROUP, mark)));
     let mut streams = found.streams;
-    streams.entry(StreamId(home::GROUP.0)).or_insert_with(RecoveredStream::default);
+    streams.entry(StreamId(data_dir::GROUP.0)).or_insert_with(RecoveredStream::default);
     let mut groups = Vec::new();
     for (stream, recovered) in &streams {
         let group = GroupId(stream.0);
@@ -239,7 +239,7 @@ mod tests {
 
     /// The directory of m1, one of three, that holds `ENTRIES` entries of its leader.
     fn survivor() -> MemDisk {
-        survivor_with::<Raft>(&[home::GROUP])
+        survivor_with::<Raft>(&[data_dir::GROUP])
     }
 
     /// The same with these groups, each with as many entries.
@@ -300,7 +300,7 @@ mod tests {
     }
 
     fn survivor_goes_on<P: Protocol>() {
-        let disk = survivor_with::<P>(&[home::GROUP]);
+        let disk = survivor_with::<P>(&[data_dir::GROUP]);
         let before = log_of(&disk);
         let report = force(&dyn_disk(&disk), Some("m1"), IDS, false).unwrap();
         let text = report.to_string();
@@ -311,15 +311,15 @@ mod tests {
         assert_eq!((before.base, after.base), (before.base, before.base));
         assert_eq!(after.last.index, before.last.index.next(), "one entry more, none less");
         let from = Recovered::from_log(&after);
-        let replica = P::recover(Config::new(home::GROUP, NodeId(0x77), 4), Nanos::ZERO, from).unwrap();
+        let replica = P::recover(Config::new(data_dir::GROUP, NodeId(0x77), 4), Nanos::ZERO, from).unwrap();
         assert_eq!(replica.view().config, Configuration::of([NodeId(0x77)]));
     }
 
     #[test]
     fn every_group_is_forced_from_its_own_state() {
-        let disk = survivor_with::<Raft>(&[home::GROUP, GroupId(1), GroupId(2)]);
+        let disk = survivor_with::<Raft>(&[data_dir::GROUP, GroupId(1), GroupId(2)]);
         let mark = SnapshotMark { position: Position::new(1, 20), ..SnapshotMark::default() };
-        let shared = home::open_store(&dyn_disk(&disk), layout::LIGHT_STATE).unwrap();
+        let shared = data_dir::open_store(&dyn_disk(&disk), layout::LIGHT_STATE).unwrap();
         let row = Mark { position: mark.position, config: mark.config.into(), ..Mark::default() }.row();
         crate::member::shared::commit(&shared, &[(GroupId(2), triune_storage::StoreBatch { ops: vec![row] })]).unwrap();
         drop(shared);

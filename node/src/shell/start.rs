@@ -8,8 +8,8 @@ use tokio::sync::watch;
 use crate::config::{Peer, Resolved};
 
 use super::end::End;
-use super::life::run_member;
-use super::{dev_dirs, home, logs};
+use super::lifecycle::run_member;
+use super::{data_dir, dev_dirs, logs};
 
 /// A bug in Triune: `EX_SOFTWARE` of sysexits.
 pub(super) const EXIT_PANICKED: u8 = 70;
@@ -43,7 +43,7 @@ pub fn run(config: Resolved) -> ExitCode {
                     .await;
             let End::Damaged(reason) = &end else { return end };
             tracing::error!(reason, "the data is damaged; this member stops voting until it is restored");
-            if let Err(error) = home::retire(&config) {
+            if let Err(error) = data_dir::retire(&config) {
                 return End::Refused(error.context("cannot move the damaged data aside"));
             }
         }

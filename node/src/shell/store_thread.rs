@@ -30,8 +30,8 @@ use triune_consensus::{Position, SnapshotEvent, SnapshotMeta, SnapshotOp};
 use triune_storage::{Disk, DiskError, DiskFile, OpenMode, OrderedStore, StoreBatch, StoreError, layout};
 use triune_transport::GroupId;
 
+use super::data_dir::{GROUP, MainStore, open_main_store, open_store};
 use super::defrag::{Caller, Defragmenter};
-use super::home::{GROUP, MainStore, open_main_store, open_store};
 use super::metrics::Metrics;
 use crate::doors::Port;
 use crate::member::api::{Flush, Request, StoreFile};

@@ -28,10 +28,10 @@ use crate::member::Member;
 use crate::member::api::{Fatal, Request};
 
 use super::admin::Admin;
-use super::care;
+use super::auto_compaction;
+use super::bootstrap::{Bootstrap, Formed, Responder};
+use super::data_dir::{self, Stored};
 use super::end::{End, member_failed, unrepairable, with_causes};
-use super::home::{self, Stored};
-use super::meet::{Bootstrap, Formed, Responder};
 use super::member_config::{member_config, wall_ms};
 use super::metrics::{Exporter, Metrics};
 use super::open_doors::Doors;
@@ -91,8 +91,8 @@ impl Lifecycle {
         stop: watch::Receiver<bool>,
         ready: impl FnOnce(ClusterId) + Send + 'static,
     ) -> Result<Self, End> {
-        let disk = home::with_disk_mode(home::lock(&config.node.data_dir, &stop).await?, config);
-        let identity = home::identity(&*disk, config)?;
+        let disk = data_dir::with_disk_mode(data_dir::lock(&config.node.data_dir, &stop).await?, config);
+        let identity = data_dir::identity(&*disk, config)?;
         let bridge = Arc::new(Bridge::new());
         let port = MemberPort::connect(&bridge);
         let metrics = Arc::new(Metrics::default());
@@ -151,9 +151,9 @@ impl Lifecycle {
         } else {
             bootstrap.join(identity).await?
         };
-        self.alone = formed.identity.listed.len() == 1 && home::is_alone(config);
+        self.alone = formed.identity.listed.len() == 1 && data_dir::is_alone(config);
         let (disk, identity, settings) = (Arc::clone(&self.disk), formed.identity.clone(), config.clone());
-        let opened = tokio::task::spawn_blocking(move || home::open(&disk, &identity, &settings)).await;
+        let opened = tokio::task::spawn_blocking(move || data_dir::open(&disk, &identity, &settings)).await;
         let stored = opened.map_err(|panic| End::Panicked(panic.to_string()))?;
         let stored = stored.map_err(|end| end.fatal_if_alone(self.alone))?;
         // The member replaced a lost disk and restarted before it received the member table.
@@ -203,10 +203,10 @@ impl Lifecycle {
         peers.set_members(&known);
 
         let store = Arc::clone(&stored.store);
-        let boot = home::random_id().map_err(End::Refused)?;
+        let boot = data_dir::random_id().map_err(End::Refused)?;
         let shared = stored.others.store.clone();
         let mut member_config = member_config(config, &identity, boot, stored.recovered, store.clone(), stored.others);
-        member_config.first.replica.keep_bytes = home::log_share(&*self.disk, config).keep_bytes;
+        member_config.first.replica.keep_bytes = data_dir::log_share(&*self.disk, config).keep_bytes;
         let (cluster_id, node) = (identity.cluster, NodeId(identity.disk));
         self.bridge.update_topology(|topology| (topology.cluster_id, topology.node) = (cluster_id, node));
         let member = Member::recover(member_config, clock()).map_err(|error| member_failed(&error, self.alone))?;
@@ -233,7 +233,7 @@ impl Lifecycle {
         self.tasks.spawn(send_wall_clock(self.port.clone(), peers));
         let (metrics, transport) = (Arc::clone(&self.metrics), Arc::clone(&self.transport));
         self.tasks.spawn(async move { metrics.peers.probe(&transport).await });
-        self.tasks.spawn(care::run(Arc::clone(&self.bridge), config.etcd.auto_compaction, boot_time));
+        self.tasks.spawn(auto_compaction::run(Arc::clone(&self.bridge), config.etcd.auto_compaction, boot_time));
         Ok(())
     }
 
@@ -293,7 +293,7 @@ impl Lifecycle {
     /// Marks the directory as removed. Clients get "server stopped" for a moment instead of a broken connection.
     async fn leave(&mut self) -> anyhow::Result<()> {
         let disk = Arc::clone(&self.disk);
-        tokio::task::spawn_blocking(move || home::mark_removed(&*disk)).await??;
+        tokio::task::spawn_blocking(move || data_dir::mark_removed(&*disk)).await??;
         tracing::info!("this member was removed from the cluster; shutting down");
         self.open.store(false, Ordering::Release);
         let _stopped = timeout(LEAVE_DELAY, self.stop.wait_for(|stop| *stop)).await;

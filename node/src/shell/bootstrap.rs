@@ -26,8 +26,8 @@ use crate::member::formation::{
 use crate::member::stores::system;
 use crate::member::stores::system::MemberRecord;
 
+use super::data_dir::initial_list;
 use super::end::End;
-use super::home::initial_list;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

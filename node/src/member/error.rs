@@ -26,7 +26,7 @@ pub enum StateError {
     Torn { kv: u64, group: u64 },
 }
 
-/// Why a member must end.
+/// Why a member must stop.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages explain the fields")]
@@ -34,28 +34,27 @@ pub enum Fatal {
     /// The log or the store failed. Start again from disk.
     #[error("storage failed")]
     Storage,
-    /// The store holds damage. Retire the disk id, come back by replacement.
+    /// The state file is corrupt. Move the data aside and rejoin with a new disk ID.
     #[error("the state of group {0} is damaged")]
     Corrupt(GroupId),
-    /// The log is damaged, and nobody could lead without this member to repair it from. Keep the disk id: none could take
-    /// its place.
+    /// The log is damaged, and the others have no quorum to repair it or to replace the disk. Keep the data.
     #[error("the log of group {0} is damaged")]
     Faulty(GroupId),
-    /// The cluster was formed with another number of groups than this member was told.
+    /// Restart with the cluster's number of groups.
     #[error("this cluster has {cluster} groups, not {mine}: start this member with --groups {cluster}")]
     Groups { mine: u32, cluster: u32 },
-    /// The cluster was formed with other protocols than this member was told.
-    #[error("this cluster replicates by {cluster}, not {mine}: start this member with --protocol {cluster}")]
+    /// Restart with the cluster's protocols.
+    #[error("this cluster uses {cluster}, not {mine}; start this member with --protocol {cluster}")]
     Protocols { mine: String, cluster: String },
     /// The log holds an operation this version does not know.
     #[error("entry {index} of group {group} has operation {op}, which this version does not know: upgrade this member")]
     UnknownOperation { group: GroupId, index: u64, op: u32 },
     /// Another disk took this member's place.
-    #[error("this member's disk was replaced; its directory cannot come back")]
+    #[error("this member's disk was replaced; its directory cannot be reused")]
     Replaced,
-    /// This member was removed from the cluster. What waited, and every call from here on, is answered with
-    /// [`Refusal::Stopped`] or [`Refusal::Ended`]. An orderly end: the directory must never start again.
-    #[error("this member was removed from the cluster; its directory cannot come back")]
+    /// This member was removed, and its directory must never start again. Waiting and later calls get
+    /// [`Refusal::Stopped`] or [`Refusal::Ended`].
+    #[error("this member was removed from the cluster; its directory cannot be reused")]
     Removed,
 }
 
@@ -64,16 +63,16 @@ impl Fatal {
         if matches!(error, StoreError::Corrupt { .. }) { Self::Corrupt(group) } else { Self::Storage }
     }
 
-    /// Says that the member ends: as an error, but for the orderly end.
+    /// Logs the reason. A removal is not an error.
     pub(super) fn log(&self) {
         match self {
-            Self::Removed => tracing::info!(fatal = %self, "the member ends"),
-            _ => tracing::error!(fatal = %self, "the member ends"),
+            Self::Removed => tracing::info!(fatal = %self, "the member is stopping"),
+            _ => tracing::error!(fatal = %self, "the member is stopping"),
         }
     }
 }
 
-/// Why a call was refused. One table at each door turns it into the protocol's own words.
+/// Why a call failed. Each door maps it to the error of its protocol.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages explain the fields")]
@@ -84,7 +83,7 @@ pub enum Refusal {
     /// There is no leader, and the client does not want to wait.
     #[error("no leader")]
     NoLeader,
-    /// This member does not lead, and only the leader can.
+    /// Only the leader serves this call. Retry there.
     #[error("not leader")]
     NotLeader,
     /// Too many requests wait here; this one was never proposed. Try again later.
@@ -108,7 +107,7 @@ pub enum Refusal {
     /// The entry reached this member inside a snapshot, or the member ends: the outcome is unknown.
     #[error("outcome unknown")]
     Unknown,
-    /// The request is too large.
+    /// Split the request, or raise the limit.
     #[error("request is too large: {bytes} > {bytes_max} bytes")]
     TooLarge { bytes: usize, bytes_max: usize },
     /// The transfer's target is not a voter, or did not take over in time.
@@ -117,29 +116,28 @@ pub enum Refusal {
     /// The transfer did not finish in time.
     #[error("leader transfer timed out")]
     TransferTimedOut,
-    /// There is no such member.
+    /// No member has this ID or name.
     #[error("member not found")]
     MemberNotFound,
-    /// The disk that is to be replaced, or another that is coming in its place, is connected to this member or just
-    /// takes over: stop that member first, and ask again.
+    /// The member's current or incoming disk is still in use. Stop its process and retry.
     #[error("member {name} still runs under another disk id: stop it before its disk is replaced")]
     StillHere { name: String },
-    /// Another disk came for the member since this one asked: nothing was changed. If it is the living one, ask again.
-    #[error("another disk came for member {name} since this was asked: ask again")]
+    /// Another replacement was committed first, and nothing was changed. Retry if this disk is still in use.
+    #[error("the disk of member {name} was replaced concurrently; retry")]
     Overtaken { name: String },
     /// A member with this id, name or disk is there already.
-    #[error("there is such a member already: take another name, or remove that member first")]
+    #[error("the member already exists; choose another name, or remove it first")]
     MemberExists,
     /// Another member has this peer address.
     #[error("another member has this peer address: give each member its own")]
     PeerUrlExists,
-    /// A peer address that is none.
+    /// The peer address is malformed.
     #[error("the peer address must be one host:port")]
     BadPeerUrl,
-    /// The cluster has as many learners as it may: promote or remove one first.
-    #[error("the cluster has {max} learners, which is the most it may have: promote or remove one first")]
+    /// Promote or remove a learner first.
+    #[error("a cluster has at most {max} learners; promote or remove one first")]
     TooManyLearners { max: usize },
-    /// The cluster has as many voters, with those that wait to become one, as it may.
+    /// The limit includes learners that will be promoted automatically.
     #[error("a cluster has at most {max} voters: remove one first, or add this member as a learner")]
     TooManyVoters { max: usize },
     /// Only a learner can be promoted.
@@ -149,15 +147,15 @@ pub enum Refusal {
     #[error("can only promote a learner member which is in sync with leader")]
     LearnerNotReady,
     /// The change would leave a cluster that cannot serve: too few members have started.
-    #[error("too few members would be left that have started")]
+    #[error("too few started members would remain")]
     NotEnoughStarted,
-    /// The change would leave a cluster that cannot serve: too few of its voters are heard of. Mend them first.
-    #[error("unhealthy cluster: too few of the voters that would be left are alive")]
+    /// Too few reachable voters would remain for a quorum. Start or remove the stopped ones first.
+    #[error("unhealthy cluster: too few running voters would remain")]
     Unhealthy,
-    /// Nobody added the member that wants to join.
+    /// A member must be added before it joins.
     #[error("no member was added with this peer address: run `triune member add` first")]
     NotAdded,
-    /// The disk that wants to join was removed, or replaced, before: a disk id never comes back.
+    /// A disk ID that was removed or replaced is never accepted again.
     #[error("this disk was removed from the cluster: start with an empty data directory")]
     DiskIsGone,
     /// The member is shutting down, or was removed; this call was not carried out.
@@ -180,8 +178,7 @@ pub enum Refusal {
     Reserved { store: &'static str, prefix: &'static str },
 }
 
-/// The rules of the key-value store a request can break, from every one of its operations. etcd's fixed texts stand
-/// beside the originals in [`mvcc`].
+/// The errors of all key-value operations, collected from [`mvcc`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages explain the fields")]
@@ -211,7 +208,7 @@ pub enum KvError {
     #[error("the revision has been compacted, the oldest is {compacted}")]
     Compacted { compacted: mvcc::Revision },
     /// etcd: `etcdserver: mvcc: required revision is a future revision`.
-    #[error("the revision is a future one, the current is {current}")]
+    #[error("the revision is in the future; the current revision is {current}")]
     FutureRev { current: mvcc::Revision },
     /// etcd: `etcdserver: requested lease not found`.
     #[error("requested lease not found")]
@@ -220,10 +217,10 @@ pub enum KvError {
     #[error("lease already exists")]
     LeaseExists,
     /// etcd: `etcdserver: too large lease TTL`.
-    #[error("too large lease time to live, at most {max} s")]
+    #[error("the lease's time to live exceeds {max} s")]
     LeaseTtlTooLarge { max: i64 },
-    /// A rule the store has and this list does not name yet.
-    #[error("the request breaks a rule of the store")]
+    /// An error of the store that has no variant here.
+    #[error("invalid request")]
     Unnamed,
 }
 

@@ -1,7 +1,6 @@
-//! Which protocol replicates which group's log. Settled when the cluster is formed: a log of one protocol means nothing
-//! to another, so a member that was told otherwise does not start.
+//! The replication protocol of each group. It is fixed at formation, because one protocol cannot read another's log.
 //!
-//! As text: the protocol of all groups, then by commas those that differ: `raft`, `zab,3=raft`.
+//! The text form is a default followed by exceptions: `raft`, `zab,3=raft`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,7 +28,7 @@ pub enum ProtocolKind {
 }
 
 impl ProtocolKind {
-    /// All there are.
+    /// Every protocol that `--protocol` accepts.
     pub const ALL: [Self; 3] = [Self::Raft, Self::Paxos, Self::Zab];
 
     /// The name in settings, data directories and the table of groups.
@@ -46,7 +45,7 @@ impl ProtocolKind {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// A replica from what its disk held.
+    /// Rebuilds a replica from its on-disk state.
     ///
     /// # Errors
     /// As [`triune_consensus::Protocol::recover`].
@@ -58,10 +57,10 @@ impl ProtocolKind {
         })
     }
 
-    /// What makes `node` the only voter of `group`, whose majority is lost, out of what a stopped replica's disk holds.
+    /// Builds the log write that makes `node` the only voter of `group`, for `triune recover`.
     ///
     /// # Errors
-    /// As [`triune_consensus::Protocol::recover`]: nothing is forced out of a damaged log.
+    /// As [`triune_consensus::Protocol::recover`]. A damaged log is rejected.
     pub fn force_sole_voter(
         self,
         group: GroupId,
@@ -77,23 +76,23 @@ impl ProtocolKind {
     }
 }
 
-/// What replicates each group's log.
+/// The parsed value of `--protocol`.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Protocols {
-    /// Of every group that is not named.
+    /// The protocol of groups without an exception.
     rest: ProtocolKind,
-    /// Invariant: none is `rest`, so that equal choices are equal texts.
+    /// Never contains `rest`, so that equal values have the same text.
     named: BTreeMap<GroupId, ProtocolKind>,
 }
 
 impl Protocols {
-    /// What replicates this group's log.
+    /// Returns the group's exception, or else the default.
     #[must_use]
     pub fn of(&self, group: GroupId) -> ProtocolKind {
         self.named.get(&group).copied().unwrap_or(self.rest)
     }
 
-    /// The greatest group that is named; the cluster must have it.
+    /// The highest group with an exception. The cluster must have that group.
     #[must_use]
     pub fn group_max(&self) -> Option<GroupId> {
         self.named.last_key_value().map(|(group, _)| *group)
@@ -125,7 +124,7 @@ impl FromStr for Protocols {
             let group = GroupId(group.parse().map_err(|_| EXPECTED)?);
             let kind = ProtocolKind::named(kind).ok_or(EXPECTED)?;
             if named.insert(group, kind).is_some() {
-                return Err("each group once");
+                return Err("at most one protocol per group");
             }
         }
         named.retain(|_, kind| *kind != rest);

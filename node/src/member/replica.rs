@@ -6,7 +6,7 @@ use bytes::Bytes;
 use triune_consensus::{Effect, Input, Protocol, Seat, View, WireError};
 use triune_transport::{LinkSession, Nanos, NodeId};
 
-/// A seat of any protocol. The one place that names what a member's replicas must do.
+/// The methods of [`Seat`] that a member uses, without the protocol's type.
 pub trait Replica: Send {
     /// As [`Seat::step`]; messages come through [`Replica::receive`] alone.
     fn step(&mut self, now: Nanos, input: Input<Infallible>, out: &mut Vec<Effect<Bytes>>);
@@ -14,7 +14,7 @@ pub trait Replica: Send {
     /// As [`Seat::receive`].
     ///
     /// # Errors
-    /// When the frame is no message for this replica.
+    /// If the frame is not a valid message for this replica.
     fn receive(
         &mut self,
         now: Nanos,
@@ -66,7 +66,7 @@ where
     }
 }
 
-/// The same input for a protocol whose messages it cannot hold.
+/// Converts an input that holds no message to a protocol's input type.
 fn lift<M>(input: Input<Infallible>) -> Input<M> {
     match input {
         Input::Message { msg, .. } => match msg {},

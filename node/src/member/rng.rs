@@ -1,6 +1,5 @@
-//! `SplitMix64`: what a member draws, from the seed it was started with. Not for secrets.
+//! The member's seeded random number generator, `SplitMix64`. It is not cryptographically secure.
 
-/// A seeded stream of numbers.
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);
 
@@ -9,14 +8,13 @@ impl Rng {
         Self(seed)
     }
 
-    /// The next number.
     pub(crate) const fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mix(self.0)
     }
 }
 
-/// The finaliser of `SplitMix64`: each bit of the input moves half of the output's.
+/// The finaliser of `SplitMix64`: each input bit changes about half of the output bits.
 pub(crate) const fn mix(word: u64) -> u64 {
     let mut z = word;
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,14 +1,14 @@
-//! A snapshot's bytes: every row of a group's state, in an order and form that any member reads alike.
+//! The format of a snapshot: all rows of a group's state, independent of the storage engine.
 //!
 //! ```text
 //! │ "TRIUNES1" │ row … │ end │        row: table u8 │ key len u32 │ value len u32 │ key │ value
 //!                                     end: 0 u8 │ rows u64 │ crc32c u32 of all before it
 //! ```
-//! Little-endian. The mark is one of the rows: a snapshot says itself what it is the state after. Rows come table by
-//! table, ascending. The writer makes it in pieces, the reader takes it in pieces of any size; neither holds it whole.
+//! Numbers are little-endian. Rows are ordered by table and key. One row is the mark, which gives the snapshot's log
+//! position. Both the writer and the reader work in pieces and never hold the whole snapshot.
 //!
 //! 1. A snapshot with a flipped, lost or added byte is refused as a whole.
-//! 2. No length is believed before the bytes behind it are there, and none above [`ROW_BYTES_MAX`] at all.
+//! 2. Memory is allocated only for bytes that have arrived, and a length above [`ROW_BYTES_MAX`] is rejected.
 
 use std::ops::Bound;
 
@@ -23,7 +23,7 @@ use super::stores::state_tables;
 /// A longer key or value means that the snapshot is corrupt: no request can create one.
 pub const ROW_BYTES_MAX: usize = super::sizes::MESSAGE_BYTES_MAX;
 
-/// Bytes after which the writer hands a piece on.
+/// The writer passes its buffer to the sink at this size.
 const PIECE_BYTES: usize = 256 << 10;
 
 /// Why a snapshot was not written.
@@ -36,7 +36,7 @@ pub enum WriteError<E: std::error::Error + 'static> {
     /// The store holds nothing yet.
     #[error("there is no state yet")]
     Blank,
-    /// The pieces could not be kept.
+    /// The sink failed.
     #[error("snapshot: {0}")]
     Sink(#[source] E),
 }
@@ -45,21 +45,21 @@ pub enum WriteError<E: std::error::Error + 'static> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// It does not begin as a snapshot of this version does.
+    /// The magic number or version is unknown.
     #[error("not a snapshot of a known version")]
     Header,
-    /// A row names a table no state has, or is longer than a row can be.
+    /// A row has an unknown table or is too long.
     #[error("malformed row")]
     Row,
     /// The end is missing, or not where it should be.
-    #[error("the snapshot is cut or too long")]
+    #[error("the snapshot is truncated or has trailing bytes")]
     End,
     /// The checksum does not match.
     #[error("the checksum does not match")]
     Checksum,
 }
 
-/// Writes the state in `view` to `sink`, piece by piece. Gives its name, length and checksum.
+/// Writes the state in `view` to `sink` in pieces. Returns the snapshot's mark, length and checksum.
 ///
 /// # Errors
 /// When the store or the sink fails, or there is no state yet.
@@ -86,7 +86,7 @@ pub fn write<E: std::error::Error + 'static>(
     }
     writer.buf.put_u8(END);
     writer.buf.put_u64_le(writer.rows);
-    // The checksum covers all before it, what is still in the buffer included.
+    // The checksum covers all earlier bytes, including those still in the buffer.
     let crc = crc32c::crc32c_append(writer.crc, &writer.buf);
     writer.buf.put_u32_le(crc);
     sink(writer.piece()).map_err(WriteError::Sink)?;
@@ -121,7 +121,7 @@ impl Writer {
 /// Reads a snapshot in pieces of any size.
 #[derive(Debug, Default)]
 pub struct Reader {
-    /// What is not yet a whole row.
+    /// The bytes of an incomplete row.
     buf: BytesMut,
     begun: bool,
     ended: bool,
@@ -130,7 +130,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// A reader at the beginning.
+    /// Creates a reader that expects the magic number next.
     pub fn new() -> Self {
         Self::default()
     }
@@ -177,7 +177,7 @@ impl Reader {
     /// Ends the snapshot.
     ///
     /// # Errors
-    /// [`ReadError::End`] when it is not whole.
+    /// [`ReadError::End`] if the snapshot is incomplete.
     pub fn finish(&self) -> Result<(), ReadError> {
         if self.ended && self.buf.is_empty() { Ok(()) } else { Err(ReadError::End) }
     }
@@ -205,7 +205,7 @@ impl Reader {
     }
 }
 
-/// Checks that a store into which a snapshot was imported is what its name says.
+/// Checks that an imported snapshot has the expected mark.
 ///
 /// # Errors
 /// When the mark row cannot be read.

@@ -28,14 +28,14 @@ use crate::member::stores::system::op::MemberChange;
 use crate::member::stores::system::reconcile::{Step, steps_of_system};
 use crate::member::stores::system::{Intent, MemberRecord, Op};
 
-/// What a leader of group 0 knows of the steps it asks for.
+/// The progress of the configuration changes that the leader of group 0 requests.
 #[derive(Debug, Default)]
 pub(super) struct Steps {
-    /// Since when this leader sees another group behind group 0's next step.
+    /// When group 0's next step began to wait for another group.
     behind_since: Option<Nanos>,
     /// Which of the steps to ask for next.
     next: usize,
-    /// Since when the replica refuses what somebody waits for.
+    /// When the replica first refused a step that a client waits for.
     refused_since: BTreeMap<(u64, Intent), Nanos>,
     survey: Option<Survey>,
 }
@@ -77,7 +77,7 @@ impl Edge {
         steps_of_system(&self.state.members, &self.state.config)
     }
 
-    /// Another leader, or another term: what was learned is worth nothing.
+    /// Discards the progress after a change of leader or term.
     pub(super) fn forget_steps(&mut self) {
         self.steps.refused_since.clear();
         self.end_survey();
@@ -105,7 +105,7 @@ impl Edge {
         if waiting.is_empty() && surveyed == changes_voters {
             self.steps.behind_since = None;
         } else {
-            // Perhaps it hears nothing of a group: another member must see whether that is done.
+            // This member may be cut off from a group, so let another member take over.
             let since = *self.steps.behind_since.get_or_insert(now);
             if self.state.config.voters.len() > 1 && now >= since.after(BEHIND_PATIENCE) {
                 self.steps.behind_since = None;
@@ -125,7 +125,7 @@ impl Edge {
         if steps.is_empty() {
             return;
         }
-        // One that is refused gives way to the next.
+        // Rotate through the steps, so that a refused one does not block the others.
         let Step { change, context, intent } = steps.swap_remove(self.steps.next % steps.len());
         let op = AdminOp::Change { change, context: context.encode_to_vec().into() };
         self.request_admin(turn, AdminWait::Reconcile { intent, at: now }, op);
@@ -213,10 +213,10 @@ impl Edge {
     }
 }
 
-/// How long a leader waits for the other groups before another member has a look.
+/// How long a leader waits for the other groups before it transfers its leadership.
 const BEHIND_PATIENCE: Nanos = Nanos::from_secs(10);
-/// How long a learner that is to be promoted by hand may be refused before the client that asked is told: long enough
-/// for a new leader to hear of it, short enough to be at once.
+/// How long a manual promotion is retried before it fails. A new leader needs this time to learn the learner's
+/// progress.
 const PROMOTE_PATIENCE: Nanos = Nanos::from_millis(200);
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
-//! The commands of a door that have no answer yet, by their number in the session.
+//! The unanswered commands of a lane, indexed by sequence number.
 //!
 //! ```text
 //!  acked below = base                     next
 //!        ├──┬──┬──┬──┬──┬──┬──┬──┬──┬──┬───┤
-//!        │▓▓│  │▓▓│▓▓│  │  │▓▓│▓▓│▓▓│▓▓│▓▓ │     ▓ waits   blank: answered, given up
+//!        │▓▓│  │▓▓│▓▓│  │  │▓▓│▓▓│▓▓│▓▓│▓▓ │     ▓ waits   blank: answered, abandoned
 //! ```
-//! Numbers are dense and rise for as long as the member runs, over sessions too. Everything below `base` was answered
-//! or given up: the table forgets it, and a late copy of it is skipped.
+//! Sequence numbers are consecutive and continue across sessions. Every command below `base` was answered or abandoned,
+//! so the session table forgets it and skips late copies.
 
 use std::collections::VecDeque;
 
@@ -89,7 +89,7 @@ impl Window {
         Self { base: 1, slots: VecDeque::new(), live: 0, bytes: 0 }
     }
 
-    /// Adds a command; gives its number.
+    /// Adds a command and returns its sequence number.
     pub(super) fn push(&mut self, pending: Pending) -> u64 {
         self.live += 1;
         self.bytes += pending.command.bytes();
@@ -97,7 +97,7 @@ impl Window {
         self.base + self.slots.len() as u64 - 1
     }
 
-    /// Takes a command out: it has its answer, or nobody waits for one.
+    /// Removes a command that was answered or abandoned.
     pub(super) fn take(&mut self, seq: u64) -> Option<Pending> {
         let pending = self.slot(seq)?.take()?;
         self.live -= 1;
@@ -119,7 +119,7 @@ impl Window {
         slots.filter(|(_, slot)| slot.as_ref().is_some_and(&mut which)).map(|(seq, _)| seq).collect()
     }
 
-    /// Every smaller number was answered or given up.
+    /// Every smaller number was answered or abandoned.
     pub(super) const fn acked_below(&self) -> u64 {
         self.base
     }
@@ -132,7 +132,7 @@ impl Window {
         self.bytes
     }
 
-    /// From the oldest that waits to the newest, blanks included: what a stuck one keeps from being forgotten.
+    /// The number of slots, including empty ones. One stuck command makes it grow.
     pub(super) fn span(&self) -> usize {
         self.slots.len()
     }

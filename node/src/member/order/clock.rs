@@ -1,15 +1,14 @@
 //! The leader's clock: milliseconds since 1970 that never jump.
 //!
-//! It advances with the member's monotonic clock and slews to the wall clock by at most a tenth of the time that
-//! passed, so an operator who sets the clock bends stamps slowly and breaks no order. Stamps order nothing that safety
-//! needs; they date things.
+//! It advances with the monotonic clock and slews towards the wall clock by at most 10 % of the elapsed time. Setting
+//! the system time therefore never reorders timestamps. Replication does not depend on them for safety.
 
 use triune_transport::Nanos;
 
 /// A clock that follows the wall clock without jumping.
 #[derive(Clone, Debug)]
 pub(crate) struct LeaderClock {
-    /// What it showed, in nanoseconds since 1970, at `at`.
+    /// The clock's value at `at`, in nanoseconds since 1970.
     shown: u128,
     at: Nanos,
     /// The wall clock, and when it was read.
@@ -17,13 +16,13 @@ pub(crate) struct LeaderClock {
 }
 
 impl LeaderClock {
-    /// A clock that shows the wall clock's time now.
+    /// Starts at the wall clock's time.
     pub(crate) const fn new(now: Nanos, wall_ms: u64) -> Self {
         let wall = wall_ms as u128 * NS_PER_MS;
         Self { shown: wall, at: now, wall: (wall, now) }
     }
 
-    /// The wall clock was read.
+    /// Records a new reading of the wall clock.
     pub(crate) fn wall(&mut self, now: Nanos, wall_ms: u64) {
         self.advance(now);
         self.wall = (u128::from(wall_ms) * NS_PER_MS, now);
@@ -45,7 +44,7 @@ impl LeaderClock {
 }
 
 const NS_PER_MS: u128 = 1_000_000;
-/// At most a tenth of the time that passed (DESIGN: slews by ≤ 10 %).
+/// The correction is at most the elapsed time divided by this.
 const SLEW_DIVISOR: u128 = 10;
 
 #[cfg(test)]

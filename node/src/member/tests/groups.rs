@@ -173,7 +173,7 @@ fn a_blank_disk_joins_every_group_in_place_of_the_lost_one() {
 }
 
 #[test]
-fn a_member_that_was_told_another_number_of_groups_does_not_start() {
+fn a_member_with_another_number_of_groups_does_not_start() {
     let mut c = ready(3, 4);
     c.run_for(secs(1));
     c.stop(0);

@@ -1,5 +1,5 @@
-//! A cluster of whole members wired by a loop, for tests of one behaviour at a time: writes are durable at once, each
-//! frame takes a millisecond, nothing happens by chance. The seeded world with faults is `tests/sim_member.rs`.
+//! A cluster of members for testing one behaviour at a time. Writes are durable at once, each frame takes a
+//! millisecond, and nothing is random. `tests/sim_member.rs` adds random faults.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -31,7 +31,7 @@ struct Stream {
     seq: IoSeq,
 }
 
-/// What of a node survives its process.
+/// The data that survives a restart.
 #[derive(Default)]
 pub(super) struct Disk {
     streams: BTreeMap<GroupId, Stream>,
@@ -72,7 +72,7 @@ pub(super) struct Cluster {
     held: Vec<(usize, Flush)>,
     pub(super) limits: MemberLimits,
     pub(super) keep_entries: u64,
-    /// How many groups members started from here on are told of.
+    /// The `--groups` of members that are started from now on.
     pub(super) groups: u32,
     protocols: Protocols,
     next_request: u64,
@@ -154,7 +154,7 @@ impl Cluster {
         });
     }
 
-    /// Adds a blank disk that was told the cluster's table.
+    /// Adds a node with an empty disk that has received the member table.
     pub(super) fn add_blank(&mut self, name: &str, disk: u64) -> usize {
         let node = Node {
             id: NodeId(disk),
@@ -335,7 +335,7 @@ impl Cluster {
         }
     }
 
-    /// Lets the earliest thing happen, if it is due by `end`. Whether something did.
+    /// Runs the next event if it is due by `end`, and returns whether there was one.
     fn turn(&mut self, end: Nanos) -> bool {
         let frame_at = self.net.front().map(|(at, ..)| *at);
         let deadline = |node: &Node| node.member.as_ref().and_then(Machine::next_deadline);
@@ -427,14 +427,14 @@ impl Cluster {
         self.nodes[n].sent.get(&channel).copied().unwrap_or(0)
     }
 
-    /// The disks of a node refuse the flush that is out, for want of room.
+    /// Fails the node's pending flush with a full disk.
     pub(super) fn refuse_flush(&mut self, n: usize) {
         let at = self.held.iter().position(|(node, ..)| *node == n).expect("a flush is out");
         let (_, flush) = self.held.remove(at);
         self.step(n, MachineInput::Request(Request::FlushRefused(flush)));
     }
 
-    /// Bytes of the values in the flush that a node has out.
+    /// The size of the values in the node's pending flush.
     pub(super) fn flush_bytes(&self, n: usize) -> usize {
         let (_, flush) = self.held.iter().find(|(node, ..)| *node == n).expect("a flush is out");
         flush.batches[0].1.ops.iter().filter_map(|(.., value)| value.as_ref()).map(Bytes::len).sum()
@@ -448,13 +448,13 @@ impl Cluster {
         self.nodes[n].member.as_ref().unwrap()
     }
 
-    /// The leader of every group beside 0, as this node knows it.
+    /// The leader of every group other than 0, as this node knows it.
     pub(super) fn other_leaders(&self, n: usize) -> Vec<Option<NodeId>> {
         let views = self.nodes[n].member.iter().flat_map(Member::views);
         views.filter(|(group, _)| group.0 > 0).map(|(_, view)| view.leader).collect()
     }
 
-    /// All living members at one index of a group hold one state.
+    /// Asserts that running members at the same index of a group have the same digest.
     pub(super) fn check_digests(&self) {
         let mut light: BTreeMap<(GroupId, Position), u64> = BTreeMap::new();
         for (group, position, digest) in
@@ -469,7 +469,7 @@ impl Cluster {
         }
     }
 
-    /// How many commands stand in the longest log.
+    /// The number of commands in the longest log.
     pub(super) fn log_len(&self) -> u64 {
         let len = |n: &Node| n.disk.streams.get(&GroupId(0)).map_or(0, |s| s.base.index.0 + s.log.len() as u64);
         self.nodes.iter().map(len).max().unwrap_or(0)
@@ -482,7 +482,7 @@ impl Disk {
         self.streams.get(&GroupId(0)).map_or(0, |stream| stream.log.len())
     }
 
-    /// Entries kept of the groups beside 0.
+    /// Entries kept of the groups other than 0.
     pub(super) fn other_entries(&self) -> usize {
         self.streams.iter().filter(|(group, _)| group.0 > 0).map(|(_, stream)| stream.log.len()).sum()
     }

@@ -9,7 +9,7 @@ use crate::member::api::*;
 use crate::member::stores::{LeaderRequest, kv, system};
 
 #[test]
-fn leadership_moves_where_it_is_told_and_only_from_the_leader() {
+fn leadership_moves_to_the_target_and_only_from_the_leader() {
     let mut c = Cluster::ready(3);
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
     let id_of = |c: &Cluster, n: usize| c.member(n).members().find(|r| r.disk == c.nodes[n].id.0).unwrap().member_id;
@@ -65,7 +65,7 @@ fn a_displaced_disk_ends_when_it_sees_it() {
     let (leader, old) = (c.leader().unwrap(), c.a_follower());
     let (l, o) = (c.nodes[leader].id, c.nodes[old].id);
     let name = c.nodes[old].name.clone();
-    // The leader believes it gone; it lives, and still hears.
+    // The leader considers the disk lost, but its process still receives messages.
     let down = MachineInput::Link { peer: o, lane: triune_transport::Lane::Main, session: LinkSession(1), up: false };
     c.step(leader, down);
     let replace = Call::Replace { name: name.clone(), disk: NodeId(77), peer_addr: "new:2380".into() };
@@ -95,14 +95,14 @@ fn a_disk_that_is_coming_is_not_pushed_aside_while_it_runs() {
 }
 
 #[test]
-fn a_late_wish_of_a_disk_lost_again_leaves_the_place_to_the_next() {
+fn a_late_request_of_a_disk_lost_again_leaves_the_place_to_the_next() {
     let mut c = Cluster::ready(3);
     let (leader, lost) = (c.leader().unwrap(), c.a_follower());
     let asked = (0..3).find(|n| *n != leader && *n != lost).unwrap();
     let name = c.nodes[lost].name.clone();
     let replace = |disk| Call::Replace { name: name.clone(), disk: NodeId(disk), peer_addr: format!("b{disk}:2380") };
     c.stop(lost);
-    // The wish of 77 stays at the door where it was asked until that disk is lost too, and 88 is taken in elsewhere.
+    // The request of disk 77 is delayed until that disk is lost too and disk 88 has been accepted.
     c.mute = Some(Channel::Forward);
     let late = c.ask(asked, replace(77));
     assert!(c.call(leader, replace(88)).is_ok());
@@ -183,7 +183,7 @@ fn a_learner_serves_every_call_and_waits_for_its_promotion() {
 }
 
 #[test]
-fn a_learner_that_lags_is_not_promoted_and_whoever_asked_hears_so_at_once() {
+fn a_learner_that_lags_is_not_promoted_and_the_call_fails_at_once() {
     let mut c = Cluster::ready(3);
     let leader = c.leader().unwrap();
     let (n, id) = join_member(&mut c, leader, "m4", 40, true);
@@ -226,7 +226,7 @@ fn any_member_can_be_removed_the_leader_too_and_each_ends() {
 }
 
 #[test]
-fn a_removed_member_that_comes_back_late_is_told_so() {
+fn a_removed_member_that_comes_back_late_is_stopped() {
     let mut c = Cluster::ready(3);
     let leader = c.leader().unwrap();
     let goes = c.a_follower();
@@ -239,7 +239,7 @@ fn a_removed_member_that_comes_back_late_is_told_so() {
 }
 
 #[test]
-fn a_removed_learner_that_comes_back_late_is_told_so_although_it_never_campaigns() {
+fn a_removed_learner_that_comes_back_late_is_stopped_although_it_never_campaigns() {
     let mut c = Cluster::ready(3);
     let leader = c.leader().unwrap();
     let (n, member) = join_member(&mut c, leader, "m4", 40, true);

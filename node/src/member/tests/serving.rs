@@ -1,4 +1,4 @@
-//! Behaviours of whole members, one each.
+//! Writes, reads, leases and watches under lost messages, restarts and full disks.
 
 use triune_consensus::MachineInput;
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
@@ -27,8 +27,8 @@ pub(super) fn grant(c: &mut Cluster, n: usize, ttl_s: i64) -> i64 {
 
 pub(super) fn watch_all(c: &mut Cluster, n: usize, stream: u64, start_revision: i64) {
     c.watch(n, stream, WatchRequest::Open { needs_leader: false });
-    let wish = mvcc::WatchCreate { range_end: "\0".into(), start_revision, ..Default::default() };
-    c.watch(n, stream, WatchRequest::Create(wish));
+    let request = mvcc::WatchCreate { range_end: "\0".into(), start_revision, ..Default::default() };
+    c.watch(n, stream, WatchRequest::Create(request));
 }
 
 pub(super) fn events(c: &Cluster, n: usize, stream: u64) -> Vec<mvcc::Event> {
@@ -66,7 +66,7 @@ fn every_member_takes_writes_and_reads_them_back_at_every_other() {
 }
 
 #[test]
-fn a_lost_forward_is_sent_again_under_its_number_and_carried_out_once() {
+fn a_lost_forward_is_sent_again_under_its_number_and_executed_once() {
     let mut c = Cluster::ready(3);
     let follower = c.a_follower();
     c.mute = Some(Channel::Forward);
@@ -80,7 +80,7 @@ fn a_lost_forward_is_sent_again_under_its_number_and_carried_out_once() {
 }
 
 #[test]
-fn a_command_forwarded_twice_is_carried_out_once() {
+fn a_command_forwarded_twice_is_executed_once() {
     let mut c = Cluster::ready(3);
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
     // The leader hears the follower, the follower hears nothing: its own apply cannot answer it.
@@ -116,7 +116,7 @@ fn a_leader_that_dies_costs_no_acknowledged_write_and_no_waiting_one() {
 }
 
 #[test]
-fn without_a_quorum_a_call_times_out_and_a_client_that_needs_a_leader_hears_at_once() {
+fn without_a_quorum_a_call_times_out_and_a_client_that_needs_a_leader_fails_at_once() {
     let mut c = Cluster::ready(3);
     let leader = c.leader().unwrap();
     (0..3).filter(|n| *n != leader).for_each(|n| c.stop(n));
@@ -369,7 +369,7 @@ fn a_refused_opening_is_asked_again_a_tick_later() {
 }
 
 #[test]
-fn a_watch_tells_every_change_at_every_member() {
+fn a_watch_reports_every_change_at_every_member() {
     let mut c = Cluster::ready(3);
     (0..3).for_each(|n| watch_all(&mut c, n, 1, 1));
     for n in 0..10 {
@@ -485,7 +485,7 @@ fn a_physical_compaction_waits_for_the_removal() {
 }
 
 #[test]
-fn members_hash_alike_and_status_tells_the_leader() {
+fn members_hash_alike_and_status_reports_the_leader() {
     let mut c = Cluster::ready(3);
     for n in 0..9 {
         assert!(c.call(n % 3, put("k", "v")).is_ok());
@@ -550,6 +550,6 @@ fn a_full_disk_cuts_the_log_short() {
     assert!(c.nodes[leader].disk.entries() >= 20, "kept for followers");
     c.step(leader, MachineInput::NoSpace);
     c.run_for(secs(1));
-    assert!(c.nodes[leader].disk.entries() <= 2, "{} entries stand in everybody's way", c.nodes[leader].disk.entries());
+    assert!(c.nodes[leader].disk.entries() <= 2, "{} entries were kept", c.nodes[leader].disk.entries());
     c.check_digests();
 }

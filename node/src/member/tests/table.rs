@@ -1,9 +1,8 @@
-//! The member table and the configuration, with whatever may be logged between the leader's look at the table and the entry
-//! it appends: blank disks that come, come again and are lost again, and their wishes, early or late.
+//! A randomised test of disk replacement. Members lose disks repeatedly, and their requests are logged early or late,
+//! also between the leader's reading of the table and its configuration entry.
 //!
 //! 1. Each voter, of the incoming and the outgoing configuration, is a disk that the table names.
-//! 2. When nothing more is wished the two come to agree, and each member's newest disk, once told that it is taken, has the
-//!    member's place.
+//! 2. Once the requests end, the table and the configuration converge on each member's newest accepted disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -30,12 +29,12 @@ struct World {
     config: Configuration,
     /// Entries of configurations that are logged and not applied.
     unapplied: usize,
-    /// The blank disk that each member runs on, and whether it was told that it is taken.
+    /// Each member's current disk, and whether the cluster has accepted it.
     running: BTreeMap<String, (u64, bool)>,
-    /// Wishes on their way.
+    /// Replacement requests that are not logged yet.
     late: Vec<MemberJoin>,
     next_disk: u64,
-    /// Voters that came in, and wishes that were void.
+    /// Counts of completed replacements and of outdated requests.
     seen: (u32, u32),
 }
 
@@ -71,7 +70,7 @@ impl World {
         self.applied.members.values().find(|record| record.name == name).unwrap()
     }
 
-    fn wish(&self, name: &str, disk: u64) -> MemberJoin {
+    fn request(&self, name: &str, disk: u64) -> MemberJoin {
         let over = self.record(name).standing_disks();
         MemberJoin { name: name.to_owned(), disk, peer_addr: format!("{name}-{disk}:2380"), over }
     }
@@ -82,18 +81,18 @@ impl World {
         self.running.insert(name.to_owned(), (self.next_disk, false));
     }
 
-    /// Whoever is not taken yet asks, and its wish may take its time.
+    /// A disk that is not accepted yet sends a request, which may be delayed.
     fn ask(&mut self) {
         let waiting: Vec<_> = self.running.iter().filter(|(_, (_, taken))| !taken).collect();
-        let wishes: Vec<_> = waiting.into_iter().map(|(name, (disk, _))| self.wish(name, *disk)).collect();
-        self.late.extend(wishes);
+        let requests: Vec<_> = waiting.into_iter().map(|(name, (disk, _))| self.request(name, *disk)).collect();
+        self.late.extend(requests);
     }
 
-    fn log_a_wish(&mut self) {
+    fn log_a_request(&mut self) {
         if !self.late.is_empty() {
             let at = self.below(self.late.len());
-            let wish = self.late.swap_remove(at);
-            self.log.push_back(Logged::Join(wish));
+            let request = self.late.swap_remove(at);
+            self.log.push_back(Logged::Join(request));
         }
     }
 
@@ -123,7 +122,7 @@ impl World {
         let Some(entry) = self.log.pop_front() else { return };
         self.index += 1;
         match entry {
-            Logged::Join(wish) => self.apply_wish(&wish),
+            Logged::Join(request) => self.apply_request(&request),
             Logged::Config(config, context) => {
                 self.unapplied -= 1;
                 let joint = config.is_joint();
@@ -143,10 +142,10 @@ impl World {
         assert!(voters.is_subset(&named), "{voters:?} vote, the table names {named:?}");
     }
 
-    fn apply_wish(&mut self, wish: &MemberJoin) {
-        let taken = self.applied.join(wish).is_ok();
+    fn apply_request(&mut self, request: &MemberJoin) {
+        let taken = self.applied.join(request).is_ok();
         self.seen.1 += u32::from(!taken);
-        if let Some(running) = self.running.get_mut(&wish.name).filter(|(disk, _)| *disk == wish.disk) {
+        if let Some(running) = self.running.get_mut(&request.name).filter(|(disk, _)| *disk == request.disk) {
             running.1 |= taken;
         }
     }
@@ -155,24 +154,24 @@ impl World {
         match self.below(10) {
             0 => self.lose_a_disk(),
             1..3 => self.ask(),
-            3..5 => self.log_a_wish(),
+            3..5 => self.log_a_request(),
             5..7 => drop(self.lead()),
             _ => self.apply(),
         }
     }
 
     /// No disk is lost any more.
-    fn come_to_rest(&mut self) {
+    fn converge(&mut self) {
         for _ in 0..200 {
             self.ask();
-            self.log_a_wish();
+            self.log_a_request();
             self.lead();
             while !self.log.is_empty() {
                 self.apply();
             }
         }
         while !self.late.is_empty() {
-            self.log_a_wish();
+            self.log_a_request();
         }
         while !self.log.is_empty() || self.lead() {
             self.apply();
@@ -180,7 +179,7 @@ impl World {
         let disks: BTreeSet<NodeId> = self.applied.members.values().map(MemberRecord::node).collect();
         assert_eq!(*self.applied.config, Configuration::of(disks));
         for (name, (disk, taken)) in &self.running {
-            assert!(*taken, "{name}'s disk {disk} asks in vain");
+            assert!(*taken, "{name}'s disk {disk} was never accepted");
             assert_eq!(self.record(name).standing_disks(), [*disk], "{name}");
         }
     }
@@ -219,10 +218,10 @@ fn whatever_is_logged_in_between_the_table_names_every_voter_and_the_newest_disk
         for _ in 0..200 {
             world.act();
         }
-        world.come_to_rest();
+        world.converge();
         replaced += world.seen.0;
         void += world.seen.1;
     }
-    println!("{replaced} replacements, {void} wishes void");
-    assert!(replaced > 2_000 && void > 2_000, "{replaced} replacements, {void} wishes void");
+    println!("{replaced} replacements, {void} requests void");
+    assert!(replaced > 2_000 && void > 2_000, "{replaced} replacements, {void} requests void");
 }

@@ -13,14 +13,14 @@ use crate::member::error::Refusal;
 use crate::member::rng::mix;
 
 impl System {
-    /// Notes that a disk wants to come in place of `name`'s.
+    /// Records a request to replace a member's disk.
     ///
-    /// An intent may be logged long after it was asked: its disk may be lost by then, and the next one be taken in. That one
-    /// was told so and asks no more, thus it must not be pushed aside. So an intent holds only while the member's disks are
-    /// those it was asked over; they are never the same again.
+    /// A request can be logged late, after its disk was lost too and a newer one was accepted. The newer disk does not
+    /// ask again, so it must not be displaced. A request is therefore valid only while the member has the disks that it
+    /// had when the request was made.
     ///
-    /// [`Refusal::MemberNotFound`] and [`Refusal::DiskIsGone`] are for good: nothing is said before the first table is
-    /// written.
+    /// [`Refusal::MemberNotFound`] and [`Refusal::DiskIsGone`] are permanent, so they are returned only after the first
+    /// member table is written.
     pub(crate) fn join(&mut self, join: &MemberJoin) -> Result<(), Refusal> {
         if self.members.is_empty() {
             return Err(Refusal::Unhealthy);
@@ -28,19 +28,19 @@ impl System {
         let record = self.members.values().find(|r| r.name == join.name).ok_or(Refusal::MemberNotFound)?;
         let is_of = |r: &MemberRecord| r.standing_disks().contains(&join.disk);
         let taken = self.members.values().any(|r| r.name != join.name && is_of(r));
-        // A late copy of an old intent: a disk that was replaced never comes back.
+        // A late duplicate: a replaced disk is never accepted again.
         let former = self.members.values().any(|r| r.former_disks.contains(&join.disk));
         if taken || former || join.disk == 0 {
             return Err(Refusal::MemberNotFound);
         }
-        // Votes already: the change goes to its end, or the table would lose the disk that takes over.
+        // The incoming disk already votes. Its replacement must finish, or the table would lose a voter.
         if !is_of(record) && self.config.is_voter(NodeId(record.joining_disk)) {
             return Err(Refusal::StillHere { name: join.name.clone() });
         }
         if self.is_gone(join.disk) {
             return Err(Refusal::DiskIsGone);
         }
-        // Nothing is there that could be replaced: such a process joins.
+        // An unstarted member has no disk to replace. Its process must join instead.
         if !record.is_started() {
             return Err(Refusal::NotAdded);
         }
@@ -62,7 +62,7 @@ impl System {
 
     /// Adds a member that has not started. Its id comes from the command's seed, its number is the next one.
     ///
-    /// Refused before the first table is written: a table that holds this member alone would keep it from ever being.
+    /// Refused until the first member table is written, because only an empty table can be initialised.
     pub(crate) fn add(&mut self, add: &MemberAdd, seed: u64) -> Result<MemberRecord, Refusal> {
         if self.members.is_empty() {
             return Err(Refusal::Unhealthy);
@@ -81,7 +81,7 @@ impl System {
         } else {
             self.has_room_for_voter()?;
         }
-        // Never 0, which names nobody in etcd's API, nor one that was ever a member's as far as is remembered.
+        // Skip 0, which means "no member" in etcd's API, and the IDs of current and remembered members.
         let is_taken = |id: u64| id == 0 || self.by_id(id).is_ok() || self.gone.values().any(|row| row.member == id);
         let mut member_id = mix(seed);
         while is_taken(member_id) {
@@ -105,7 +105,7 @@ impl System {
         if voters >= VOTERS_MAX { Err(Refusal::TooManyVoters { max: VOTERS_MAX }) } else { Ok(()) }
     }
 
-    /// Takes in the process of an added member. Asked again it only renews the address.
+    /// Binds an added member to the name and disk of its process. A repeated request only updates the address.
     pub(crate) fn bind(&mut self, bind: &MemberBind) -> Result<(), Refusal> {
         if self.is_gone(bind.disk) || self.members.values().any(|r| r.former_disks.contains(&bind.disk)) {
             return Err(Refusal::DiskIsGone);
@@ -142,7 +142,7 @@ impl System {
         Ok(())
     }
 
-    /// Notes what is wished of a member's place. Whether it has come to pass already.
+    /// Records a request to promote or remove a member. Returns whether it is already complete.
     pub(crate) fn request_change(&mut self, op: MemberChange, index: Index) -> Result<bool, Refusal> {
         let record = self.by_id(op.member)?.clone();
         match op.intent() {
@@ -178,7 +178,7 @@ impl System {
         Ok(false)
     }
 
-    /// An intent cannot be carried out now. Whether it was there.
+    /// Cancels a pending promotion or removal. Returns whether it was pending.
     pub(crate) fn withdraw(&mut self, op: MemberChange) -> bool {
         let Ok(record) = self.by_id(op.member) else { return false };
         if record.intent() != op.intent() || op.intent() == Intent::None {
@@ -189,7 +189,7 @@ impl System {
         true
     }
 
-    /// Peers reach a member at another address. The member itself says where at its next start.
+    /// Changes a member's peer address. At its next start, the member overwrites it with its own setting.
     pub(crate) fn set_address(&mut self, op: &MemberAddress) -> Result<(), Refusal> {
         let record = self.by_id(op.member)?.clone();
         let other = |r: &&MemberRecord| r.ordinal != record.ordinal;
@@ -201,25 +201,24 @@ impl System {
         Ok(())
     }
 
-    /// A configuration took effect at `index`; `about` says which member it is about. A joining disk that is in it now,
-    /// whose old disk is not, is the member's from here on.
+    /// Updates the table for the configuration that took effect at `index`; `about` identifies the member. A
+    /// replacement is complete when the configuration has the new disk but not the old one.
     ///
-    /// Invariant: every voter and learner of the configuration that the leader did not mean to take out is a disk the
-    /// table names, whatever was logged between the leader's look at the table and this entry.
+    /// Invariant: the table lists every disk of the configuration, except those that the leader is removing. This holds
+    /// even if the table changed after the leader proposed the entry.
     pub(crate) fn configured(&mut self, config: Configuration, about: &ConfigContext, index: Index) {
         if about.forced_from != 0 {
             self.forced(&config, about, index);
         }
         let member = self.by_id(about.member).ok().filter(|_| about.member != 0).cloned();
         if let Some(mut record) = member {
-            // It votes from here on, or the disk it comes for is out.
+            // The incoming disk now votes, or the disk that it replaces has been removed.
             let takes_over = config.is_voter(NodeId(about.disk))
                 || (config.contains(NodeId(about.disk)) && !config.contains(record.node()));
             if about.removes {
                 self.drop_member(record.ordinal, index);
             } else if takes_over && ![record.disk, record.joining_disk].contains(&about.disk) {
-                // A later intent pushed this disk out of the table while the leader was taking it in: the later one comes
-                // after it.
+                // A newer request displaced this disk while the leader was adding it. Queue the newer disk behind it.
                 record.next_disk = std::mem::replace(&mut record.joining_disk, about.disk);
                 record.next_addr = std::mem::replace(&mut record.joining_addr, about.peer_addr.clone());
                 self.put_member(record);
@@ -241,7 +240,7 @@ impl System {
             record.joining_addr = std::mem::take(&mut record.next_addr);
             self.put_member(record);
         }
-        // One that is not in the configuration yet learns, or is to.
+        // A member that is not in the configuration yet counts as a learner.
         let moved: Vec<MemberRecord> =
             self.members.values().filter(|r| r.learner == config.is_voter(r.node())).cloned().collect();
         for mut record in moved {

@@ -67,15 +67,15 @@ impl Operation for Op {
 pub struct FormCluster {
     #[prost(message, repeated, tag = "1")]
     pub(crate) members: Vec<MemberRecord>,
-    /// How many groups the cluster has; 0 (written before there were any but group 0): one.
+    /// The number of groups. Older versions wrote 0, which means 1.
     #[prost(uint32, tag = "2")]
     pub(crate) groups: u32,
-    /// What replicates their logs; empty (written before there was a choice): raft.
+    /// The value of `--protocol`. Older versions wrote an empty string, which means Raft.
     #[prost(string, tag = "3")]
     pub(crate) protocols: String,
 }
 
-/// What a member says of itself at its start.
+/// The version and addresses that a member announces at startup.
 #[derive(Clone, PartialEq, Message)]
 pub struct MemberUpdate {
     #[prost(fixed64, tag = "1")]
@@ -90,7 +90,7 @@ pub struct MemberUpdate {
     pub(crate) addrs: Option<Box<ClientAddrs>>,
 }
 
-/// A disk wants to come in place of a member's lost one.
+/// Requests that a new disk replace a member's lost one.
 #[derive(Clone, PartialEq, Message)]
 pub struct MemberJoin {
     #[prost(string, tag = "1")]
@@ -99,8 +99,7 @@ pub struct MemberJoin {
     pub(crate) disk: u64,
     #[prost(string, tag = "3")]
     pub(crate) peer_addr: String,
-    /// The disks that the member had, coming ones as well, when this was asked. It holds for them alone: the disk that
-    /// asked may be lost, and the next one be coming, before this is logged.
+    /// The member's current and incoming disks when the request was made. If they have changed, it is refused.
     #[prost(fixed64, repeated, tag = "4")]
     pub(crate) over: Vec<u64>,
 }
@@ -110,15 +109,15 @@ pub struct MemberJoin {
 pub struct MemberAdd {
     #[prost(string, tag = "1")]
     pub(crate) peer_addr: String,
-    /// Empty: the process that comes says it.
+    /// If empty, the joining process supplies the name.
     #[prost(string, tag = "2")]
     pub(crate) name: String,
-    /// It is promoted by hand, not once it has caught up.
+    /// Disables the automatic promotion.
     #[prost(bool, tag = "3")]
     pub(crate) learner: bool,
 }
 
-/// Asks for a change of a member's place.
+/// Requests the promotion or removal of a member.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct MemberChange {
     #[prost(fixed64, tag = "1")]
@@ -127,7 +126,7 @@ pub struct MemberChange {
     pub(crate) intent: i32,
 }
 
-/// Peers reach a member at another address.
+/// Changes a member's peer address.
 #[derive(Clone, PartialEq, Message)]
 pub struct MemberAddress {
     #[prost(fixed64, tag = "1")]
@@ -136,7 +135,7 @@ pub struct MemberAddress {
     pub(crate) peer_addr: String,
 }
 
-/// The process of an added member is there: its name and disk.
+/// Binds an added member to the name and disk of its process.
 #[derive(Clone, PartialEq, Message)]
 pub struct MemberBind {
     #[prost(string, tag = "1")]
@@ -147,26 +146,26 @@ pub struct MemberBind {
     pub(crate) peer_addr: String,
 }
 
-/// Rides in a configuration entry of group 0: which member it is about, so that the member table changes with the
-/// configuration, whatever was logged between the leader's look at the table and this entry.
+/// Part of a configuration entry of group 0. It identifies the member, so that the table and the configuration change
+/// together even if the table changed after the entry was proposed.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct ConfigContext {
-    /// 0: a disk that the table does not name is taken out.
+    /// 0 if the entry removes a disk that the table does not list.
     #[prost(fixed64, tag = "1")]
     pub(crate) member: u64,
-    /// The disk that comes in, or votes from here on; 0: none does.
+    /// The disk that is added or promoted, or 0.
     #[prost(fixed64, tag = "2")]
     pub(crate) disk: u64,
-    /// Where peers reach that disk's process.
+    /// The peer address of that disk's process.
     #[prost(string, tag = "3")]
     pub(crate) peer_addr: String,
-    /// The member goes.
+    /// Whether the member is removed.
     #[prost(bool, tag = "4")]
     pub(crate) removes: bool,
-    /// A new cluster was forced out of the member that had this disk; 0: none was.
+    /// After `triune recover`, the survivor's previous disk ID. Otherwise 0.
     #[prost(fixed64, tag = "5")]
     pub(crate) forced_from: u64,
-    /// That member's name.
+    /// The survivor's name.
     #[prost(string, tag = "6")]
     pub(crate) forced_name: String,
 }
@@ -174,13 +173,12 @@ pub(crate) struct ConfigContext {
 /// Raises or clears an alarm.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct AlarmOp {
-    /// Clear it.
     #[prost(bool, tag = "1")]
     pub(crate) clear: bool,
-    /// Whose; 0 with `clear`: everybody's.
+    /// The member ID. With `clear`, 0 means all members.
     #[prost(fixed64, tag = "2")]
     pub(crate) member: u64,
-    /// A number of `alarm_number`; 0 with `clear`: all kinds.
+    /// See `alarm_number`. With `clear`, 0 means all kinds.
     #[prost(uint32, tag = "3")]
     pub(crate) alarm: u32,
 }

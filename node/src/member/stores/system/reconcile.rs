@@ -1,22 +1,22 @@
-//! Reconcile: which steps move a group's configuration towards what the member table asks for. Pure arithmetic over the
-//! two; the leader of the group asks its replica for one step at a time, and again at every tick, until none is left.
+//! Computes the steps that move a group's configuration towards the member table. The group's leader requests one step
+//! at each tick until none is left.
 //!
 //! ```text
 //! table says                                  step
 //! ──────────────────────────────────────────  ─────────────────────────────────────
 //! a started member is in no configuration     add it as a learner
 //! a learner waits to be promoted              promote it, once it has caught up
-//! a disk comes in a voter's place             add it as a learner, then replace the old
-//! a disk comes in a learner's place           add it as a learner, then remove the old
-//! a member is to go                           remove it
-//! a disk of the configuration is nobody's     remove it
+//! a voter has a new disk                      add it as a learner, then replace the old
+//! a learner has a new disk                    add it as a learner, then remove the old
+//! a member is being removed                   remove it
+//! a disk belongs to no member                 remove it
 //! ```
 //! 1. A step names one disk and the member it is about; the entry it becomes carries both ([`ConfigContext`]).
-//! 2. Which step goes first is nobody's business: one that cannot be made now is passed over for the next.
-//! 3. A learner comes to group 0 first: from its state it learns which groups there are. A voter changes in group 0
-//!    last: a member that the table calls whole, or removed, is so in every group.
-//! 4. In the other groups a disk that is to go first becomes a learner. A leader of group 0 that is itself to go still
-//!    hears of those groups that way, and sees when group 0 can do without it.
+//! 2. Steps can run in any order. One that is not possible now is skipped.
+//! 3. A learner joins group 0 first, where it learns which groups exist. A voter changes in group 0 last, so a change
+//!    that the table shows as complete is complete in every group.
+//! 4. In the other groups, a leaving voter first becomes a learner. If it leads group 0, it can then still observe
+//!    those groups and tell when to remove itself.
 
 use triune_consensus::{ConfigChange, Configuration};
 use triune_transport::NodeId;
@@ -24,12 +24,12 @@ use triune_transport::NodeId;
 use super::op::ConfigContext;
 use super::record::{Intent, MemberRecord};
 
-/// One step.
+/// One change of a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
     pub(crate) change: ConfigChange,
     pub(crate) context: ConfigContext,
-    /// Somebody asked for it by hand and waits: he is told if it cannot be made now.
+    /// Set if a client waits for this step and must get an error when it is not possible.
     pub(crate) intent: Option<(u64, Intent)>,
 }
 
@@ -57,12 +57,11 @@ pub(crate) fn steps_of_system(members: &[MemberRecord], config: &Configuration) 
         }
         steps.extend(replacement(record, config));
     }
-    steps.extend(strangers(members, config));
+    steps.extend(unlisted_disks(members, config));
     steps
 }
 
-/// What the configuration of every other group should be: group 0's, with the voters changed that the table wants
-/// changed. They change first: a disk that group 0 lets go of is a voter nowhere any more.
+/// The target configuration of the other groups: that of group 0 with the table's pending voter changes applied.
 pub(crate) fn goal_of_groups(members: &[MemberRecord], config: &Configuration) -> Configuration {
     let mut goal = config.left();
     for record in members {
@@ -79,7 +78,7 @@ pub(crate) fn goal_of_groups(members: &[MemberRecord], config: &Configuration) -
             goal.voters.insert(joining);
         }
     }
-    for step in strangers(members, config) {
+    for step in unlisted_disks(members, config) {
         if let ConfigChange::Remove(node) = step.change {
             demote(&mut goal, node);
         }
@@ -100,8 +99,7 @@ impl Step {
         !matches!(self.change, ConfigChange::AddLearner(_))
     }
 
-    /// Whether the voters of the other groups, whose configurations are given, have changed accordingly. One that is not
-    /// known has not.
+    /// Whether all other groups have made this change. A group with an unknown configuration has not.
     pub(crate) fn is_done_in<'a>(&self, mut others: impl Iterator<Item = &'a Configuration>) -> bool {
         let is_done = |config: &Configuration| match &self.change {
             ConfigChange::Promote(node) => config.voters.contains(node),
@@ -124,7 +122,7 @@ fn step(record: &MemberRecord, disk: NodeId, addr: &str, change: ConfigChange) -
     Step { change, context, intent: None }
 }
 
-/// What brings a joining disk into the place of the member's.
+/// The next step in replacing a member's disk.
 fn replacement(record: &MemberRecord, config: &Configuration) -> Option<Step> {
     let (old, new) = (record.node(), NodeId(record.joining_disk));
     if new.0 == 0 || config.voters.contains(&new) {
@@ -135,7 +133,7 @@ fn replacement(record: &MemberRecord, config: &Configuration) -> Option<Step> {
     } else if config.voters.contains(&old) {
         ConfigChange::Replace { old, new }
     } else if config.learners.contains(&old) {
-        // A learner's place is taken without a vote.
+        // Replacing a learner does not change the voters.
         ConfigChange::Remove(old)
     } else {
         return None;
@@ -143,11 +141,11 @@ fn replacement(record: &MemberRecord, config: &Configuration) -> Option<Step> {
     Some(step(record, new, &record.joining_addr, change))
 }
 
-/// Disks of the configuration that belong to nobody.
-fn strangers(members: &[MemberRecord], config: &Configuration) -> impl Iterator<Item = Step> {
+/// The disks in the configuration that the table does not list.
+fn unlisted_disks(members: &[MemberRecord], config: &Configuration) -> impl Iterator<Item = Step> {
     let known = |node: &NodeId| members.iter().any(|record| record.peers().any(|(disk, _)| disk == *node));
-    let strangers: Vec<NodeId> = config.members().into_iter().filter(|node| !known(node)).collect();
-    strangers.into_iter().map(|node| Step {
+    let unlisted_disks: Vec<NodeId> = config.members().into_iter().filter(|node| !known(node)).collect();
+    unlisted_disks.into_iter().map(|node| Step {
         change: ConfigChange::Remove(node),
         context: ConfigContext::default(),
         intent: None,
@@ -199,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_waits_for_a_hand() {
+    fn a_learner_waits_for_manual_promotion() {
         let learner = MemberRecord { learner: true, ..record(30) };
         let wished = MemberRecord { intent: Intent::Promote.into(), ..learner.clone() };
         assert_eq!(steps_of_system(&[record(10), learner], &config(&[10], &[30])), []);
@@ -209,24 +207,24 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_to_go_takes_its_coming_disk_along() {
+    fn removing_a_member_removes_its_incoming_disk() {
         let going = MemberRecord { intent: Intent::Remove.into(), joining_disk: 31, ..record(30) };
         let steps = steps_of_system(&[record(10), record(20), going], &config(&[10, 20, 30], &[31]));
         assert_eq!(steps.len(), 1);
         assert_eq!((&steps[0].change, steps[0].context.removes), (&ConfigChange::Remove(NodeId(30)), true));
-        // Then nobody knows the other.
+        // The other disk is then no longer listed.
         let rest = [record(10), record(20)];
         check(&rest, &config(&[10, 20], &[31]), &[ConfigChange::Remove(NodeId(31))], &config(&[10, 20], &[31]));
     }
 
     #[test]
-    fn a_coming_disk_learns_then_takes_the_place() {
+    fn an_incoming_disk_is_a_learner_before_it_replaces_the_old_one() {
         let coming = [record(10), MemberRecord { joining_disk: 21, ..record(20) }];
         let add = ConfigChange::AddLearner(NodeId(21));
         let replace = ConfigChange::Replace { old: NodeId(20), new: NodeId(21) };
         check(&coming, &config(&[10, 20], &[]), &[add], &config(&[10, 20], &[]));
         check(&coming, &config(&[10, 20], &[21]), &[replace], &config(&[10, 21], &[20]));
-        // A learner's lost disk gives way without a vote.
+        // Replacing a learner does not change the voters.
         let learner = [record(10), MemberRecord { joining_disk: 21, learner: true, ..record(20) }];
         let steps = steps_of_system(&learner, &config(&[10], &[20, 21]));
         assert_eq!((&steps[0].change, steps[0].context.disk), (&ConfigChange::Remove(NodeId(20)), 21));

@@ -4,16 +4,16 @@ use triune_transport::{ClusterId, NodeId};
 
 use crate::member::rng::mix;
 
-/// One member, as every member knows it.
+/// One row of the replicated member table.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct MemberRecord {
-    /// Its name, unique; empty: it was added without one and has not started yet.
+    /// Unique in the cluster. Empty if the member was added without a name and has not started.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its number, never reused; from 1.
+    /// Counts members from 1 and is never reused. It is also the Kafka broker ID.
     #[prost(uint32, tag = "2")]
     pub ordinal: u32,
-    /// Its disk id: the identity it votes under; 0: it was added and has not started yet.
+    /// The ID under which the member votes, or 0 if it has not started.
     #[prost(uint64, tag = "3")]
     pub disk: u64,
     /// Its etcd member id; kept when the disk is replaced.
@@ -22,31 +22,31 @@ pub struct MemberRecord {
     /// The version of the binary it runs.
     #[prost(string, tag = "5")]
     pub version: String,
-    /// Where peers reach it.
+    /// The `host:port` that other members connect to.
     #[prost(string, tag = "6")]
     pub peer_addr: String,
-    /// Where etcd clients reach it, as it says itself: full URLs.
+    /// The URLs that the member advertises to etcd clients.
     #[prost(string, repeated, tag = "7")]
     pub client_urls: Vec<String>,
-    /// It learns and does not vote. So does one that was added and has not started.
+    /// Whether the member is a learner. An unstarted member counts as one.
     #[prost(bool, tag = "8")]
     pub learner: bool,
-    /// The disk that is coming in place of `disk`; 0: none. It learns until the configuration names it a voter.
+    /// The disk that will replace `disk`, or 0. It is a learner until the replacement is complete.
     #[prost(uint64, tag = "9")]
     pub joining_disk: u64,
     /// Where peers reach the joining disk's process.
     #[prost(string, tag = "10")]
     pub joining_addr: String,
-    /// Disks that were replaced, the latest last; they are told so when they speak.
+    /// Replaced disks, oldest first. If one of them reconnects, it is instructed to stop.
     #[prost(fixed64, repeated, tag = "11")]
     pub former_disks: Vec<u64>,
-    /// A learner that the leader promotes once it has caught up; else it waits for a promotion by hand.
+    /// Whether the leader promotes this learner once it has caught up.
     #[prost(bool, tag = "12")]
     pub promote: bool,
-    /// What is asked of its place in the configuration and not done yet: 1 to remove it, 2 to promote it; 0: nothing.
+    /// The pending change: 0 for none, 1 for removal, 2 for promotion.
     #[prost(enumeration = "Intent", tag = "13")]
     pub(crate) intent: i32,
-    /// The disk that comes after the joining one, which was on its way into the configuration already; 0: none.
+    /// A second replacement that waits for the first to complete, or 0.
     #[prost(fixed64, tag = "14")]
     pub(crate) next_disk: u64,
     /// Where peers reach that disk's process.
@@ -72,18 +72,17 @@ pub struct ClientAddrs {
 }
 
 impl MemberRecord {
-    /// The identity it votes under.
+    /// The disk ID in the form that the consensus protocol uses.
     pub const fn node(&self) -> NodeId {
         NodeId(self.disk)
     }
 
-    /// Whether its process was there once.
+    /// Whether a process has ever joined as this member.
     pub const fn is_started(&self) -> bool {
         self.disk != 0
     }
 
-    /// Every (identity, address) a transport must know for it: its own, and those of disks that come in its place. One
-    /// that has not started has none.
+    /// The IDs and addresses of the member's current and incoming disks. An unstarted member has none.
     pub fn peers(&self) -> impl Iterator<Item = (NodeId, &str)> {
         let disks =
             [(self.disk, &self.peer_addr), (self.joining_disk, &self.joining_addr), (self.next_disk, &self.next_addr)];
@@ -95,53 +94,49 @@ impl MemberRecord {
         self.peers().map(|(node, _)| node.0).collect()
     }
 
-    /// Whether it votes, or is to.
+    /// Whether the member is a voter or will become one.
     pub(super) fn is_to_vote(&self) -> bool {
         !self.learner || self.promote || self.intent() == Intent::Promote
     }
 
-    /// Its disks, coming and former ones as well.
+    /// The current, incoming and former disks.
     pub(super) fn all_disks(&self) -> impl Iterator<Item = u64> {
         self.peers().map(|(node, _)| node.0).chain(self.former_disks.iter().copied())
     }
 }
 
-/// A member that was removed: what is remembered of it.
+/// What the table remembers about a removed member.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct GoneRow {
     #[prost(fixed64, tag = "1")]
     pub(crate) member: u64,
     #[prost(fixed64, repeated, tag = "2")]
     pub(crate) disks: Vec<u64>,
-    /// Where peers reached it.
     #[prost(string, tag = "3")]
     pub(crate) peer_addr: String,
 }
 
-/// What is wished of a member's place in the configuration. The leader carries it out.
+/// A requested change that the leader has not made yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub(crate) enum Intent {
-    /// Nothing.
     None = 0,
-    /// Take it out.
     Remove = 1,
-    /// Let it vote.
     Promote = 2,
 }
 
 /// One member of the list a cluster was formed from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormedMember {
-    /// Its name.
+    /// As listed in `--initial-cluster`.
     pub name: String,
-    /// Its disk id.
+    /// The disk ID that the member had at formation.
     pub disk: NodeId,
-    /// Where peers reach it, as the list said.
+    /// The `host:port` from `--initial-cluster`.
     pub peer_addr: String,
 }
 
-/// The records a cluster begins with: ordinals in the order of names, member ids drawn from the disk ids.
+/// The initial member table. Ordinals follow the order of names, and member IDs are derived from disk IDs.
 pub(crate) fn first_records(cluster: ClusterId, formed: &[FormedMember]) -> Vec<MemberRecord> {
     let mut sorted: Vec<&FormedMember> = formed.iter().collect();
     sorted.sort_by(|a, b| a.name.cmp(&b.name));
@@ -151,7 +146,7 @@ pub(crate) fn first_records(cluster: ClusterId, formed: &[FormedMember]) -> Vec<
             name: member.name.clone(),
             ordinal,
             disk: member.disk.0,
-            // Never 0: that names nobody in etcd's API.
+            // In etcd's API, 0 means "no member".
             member_id: mix(member.disk.0 ^ mix(cluster.0)).max(1),
             peer_addr: member.peer_addr.clone(),
             ..MemberRecord::default()

@@ -25,7 +25,7 @@ pub fn member_table(view: &dyn StoreView) -> Result<Vec<MemberRecord>, StateErro
     Ok(System::read(view)?.members.into_values().collect())
 }
 
-/// How many groups the cluster has that this store is of; 0: it is blank.
+/// The number of groups recorded in this store, or 0 if the store is empty.
 ///
 /// # Errors
 /// When a row cannot be read.
@@ -33,13 +33,13 @@ pub fn group_count(view: &dyn StoreView) -> Result<u32, StateError> {
     Ok(System::read(view)?.groups)
 }
 
-/// What holds for all groups, set when the cluster was formed.
+/// The settings of the groups, fixed at formation.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 struct GroupsRow {
-    /// How many there are, group 0 among them. Each has a replica wherever group 0 has one.
+    /// Includes group 0.
     #[prost(uint32, tag = "1")]
     count: u32,
-    /// What replicates their logs, as the settings write it.
+    /// The value of `--protocol`.
     #[prost(string, tag = "2")]
     protocol: String,
 }
@@ -65,9 +65,9 @@ pub(crate) struct System {
     pub(crate) gone: BTreeMap<u64, GoneRow>,
     /// The greatest ordinal ever given.
     pub(super) ordinal_max: u32,
-    /// How many groups there are; 0: not formed yet.
+    /// 0 before formation.
     pub(crate) groups: u32,
-    /// What replicates their logs; empty: not formed yet.
+    /// The value of `--protocol`; empty before formation.
     pub(crate) protocols: String,
     pub(super) dirty: BTreeMap<Bytes, Option<Bytes>>,
 }
@@ -140,12 +140,12 @@ impl System {
         self.gone.values().any(|row| row.disks.contains(&disk))
     }
 
-    /// Writes the first member table; a later intent changes nothing. Whether it did.
+    /// Writes the initial member table unless one exists. Returns whether it did.
     pub(crate) fn form(&mut self, members: Vec<MemberRecord>) -> bool {
         if !self.members.is_empty() {
             return false;
         }
-        // A disk that came later replays the log without having been told what the cluster was formed from.
+        // A member that joined later replays the log without knowing the initial configuration.
         self.config = Arc::new(Configuration::of(members.iter().map(MemberRecord::node)));
         for record in members {
             self.put_member(record);
@@ -153,7 +153,7 @@ impl System {
         true
     }
 
-    /// Notes how many groups the cluster has from here on, and what replicates them.
+    /// Records the number of groups and their protocols.
     pub(crate) fn form_groups(&mut self, count: u32, protocols: String) {
         self.groups = count.max(1);
         self.protocols = if protocols.is_empty() { FIRST_PROTOCOL.to_owned() } else { protocols };
@@ -163,7 +163,7 @@ impl System {
         }
     }
 
-    /// Notes what a member says of itself. Whether something changed.
+    /// Records a member's version and addresses. Returns whether they changed.
     pub(crate) fn update(&mut self, update: &MemberUpdate) -> bool {
         let Some(record) = self.by_disk(NodeId(update.disk)) else { return false };
         let mut next = record.clone();
@@ -178,14 +178,14 @@ impl System {
         changed
     }
 
-    /// A new cluster was forced out of one member's directory: it alone stays, under the disk that votes now.
+    /// Applies `triune recover`: only the survivor remains, under its new disk ID.
     pub(super) fn forced(&mut self, config: &Configuration, about: &ConfigContext, index: Index) {
         let Some(node) = config.voters.first() else { return };
         let is_it = |record: &&MemberRecord| record.all_disks().any(|disk| disk == about.forced_from);
         let by_name = || self.members.values().find(|record| record.name == about.forced_name);
         let mut record = match self.members.values().find(is_it).or_else(by_name) {
             Some(record) => record.clone(),
-            // It had been removed from the table it brings with it.
+            // The survivor had been removed from its old cluster.
             None => MemberRecord {
                 name: about.forced_name.clone(),
                 ordinal: self.ordinal_max + 1,
@@ -219,7 +219,7 @@ impl System {
         self.put_member(MemberRecord { former_disks, ..known });
     }
 
-    /// Raises or clears alarms; gives those concerned.
+    /// Raises or clears alarms, and returns the affected ones.
     pub(crate) fn alarm(&mut self, op: AlarmOp) -> Vec<(u64, AlarmKind)> {
         let kind = alarm_of(op.alarm);
         if !op.clear {
@@ -248,7 +248,7 @@ impl System {
         self.alarms.iter().any(|(_, k)| *k == kind)
     }
 
-    /// Forgets a member and remembers that it is gone.
+    /// Moves a member to the list of removed members.
     pub(super) fn drop_member(&mut self, ordinal: u32, index: Index) {
         let Some(record) = self.members.remove(&ordinal) else { return };
         self.dirty.insert(member_key(ordinal), None);
@@ -303,20 +303,19 @@ fn gone_key(index: u64) -> Bytes {
     [GONE_PREFIX, &index.to_be_bytes()].concat().into()
 }
 
-/// Voters a cluster may have, with those that wait to become one (DESIGN 2).
+/// The maximum number of voters, including learners that wait for automatic promotion.
 pub const VOTERS_MAX: usize = 5;
-/// Learners a cluster may have beside them. etcd's default is 1, because its leader sends each the log by itself and a
-/// large cluster was never meant; here every member of a cluster with many groups learns group 0.
+/// The maximum number of learners in addition to the voters. etcd's default is 1.
 pub const LEARNERS_MAX: usize = 27;
-/// Removed members remembered, with their disks: a process of one that comes back late is told that it was removed. One
-/// that was forgotten is told nothing and is let into nothing.
+/// How many removed members are remembered. If one of them reconnects, it is instructed to stop. Older ones are
+/// ignored.
 pub const GONE_MAX: usize = 256;
 /// Replaced disks remembered of one member.
 pub(super) const FORMER_DISKS_MAX: usize = 16;
 const ORDINAL_KEY: &[u8] = b"ordinal";
 const GONE_PREFIX: &[u8] = b"gone/";
 const GROUPS_KEY: &[u8] = b"groups";
-/// What replicated every log before there was a choice.
+/// The protocol of clusters that were created before `--protocol` existed.
 const FIRST_PROTOCOL: &str = "raft";
 const MEMBER_PREFIX: &[u8] = b"member/";
 const ALARM_PREFIX: &[u8] = b"alarm/";

@@ -85,7 +85,7 @@ fn a_disk_cannot_join_under_two_names_nor_an_unknown_one() {
 }
 
 #[test]
-fn a_late_copy_of_an_old_wish_brings_no_replaced_disk_back() {
+fn a_late_copy_of_an_old_request_brings_no_replaced_disk_back() {
     let mut system = System::default();
     system.form(first_records(ClusterId(9), &formed()));
     let join = |disk| MemberJoin { name: "b".into(), disk, peer_addr: "b:2380".into(), over: vec![20] };
@@ -97,7 +97,7 @@ fn a_late_copy_of_an_old_wish_brings_no_replaced_disk_back() {
 }
 
 #[test]
-fn before_the_first_table_nobody_is_told_that_he_is_unknown() {
+fn before_the_first_table_no_refusal_is_permanent() {
     let mut system = System::default();
     assert_eq!(system.join(&join_b(21, &[])), Err(Refusal::Unhealthy));
     system.form(first_records(ClusterId(9), &formed()));
@@ -107,7 +107,7 @@ fn before_the_first_table_nobody_is_told_that_he_is_unknown() {
 }
 
 #[test]
-fn a_late_wish_of_a_disk_lost_again_does_not_push_the_next_one_aside() {
+fn a_late_request_of_a_disk_lost_again_does_not_push_the_next_one_aside() {
     let overtaken = Err(Refusal::Overtaken { name: "b".into() });
     let coming = |system: &System| (system.members[&2].joining_disk, system.members[&2].next_disk);
     // Whether a copy of the late intent was logged in time as well, or not.
@@ -198,7 +198,7 @@ fn a_replace_logged_while_another_is_on_its_way_leaves_no_voter_out_of_the_table
 }
 
 #[test]
-fn a_learners_lost_disk_is_replaced_too_whatever_is_wished_meanwhile() {
+fn a_learners_lost_disk_is_replaced_too_whatever_is_requested_meanwhile() {
     let mut system = of_three();
     system.add(&add("d:2380", "", true), 7).unwrap();
     system.bind(&bind("d", 40, "d:2380")).unwrap();
@@ -298,7 +298,7 @@ fn an_id_drawn_twice_is_drawn_again() {
 }
 
 #[test]
-fn wishes_that_cannot_be_are_refused() {
+fn impossible_changes_are_refused() {
     let mut system = of_three();
     let voter = system.members[&1].member_id;
     let at = Index(9);

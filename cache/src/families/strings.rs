@@ -4,7 +4,7 @@ use super::args::{Options, absolute, exactly, index_range, int, leading, pairs};
 use super::expiry::TimeUnit;
 use super::{Args, Context};
 use crate::error::{Error, Result};
-use crate::keyspace::Entry;
+use crate::keyspace::{Class, Entry};
 use crate::resp::{BULK_BYTES_MAX, Writer};
 
 pub(crate) fn get(cx: &mut Context, args: Args) -> Result {
@@ -132,6 +132,9 @@ fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]) -> Result
     if offset.saturating_add(bytes.len()) > BULK_BYTES_MAX {
         return Err(Error::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
     }
+    if offset + bytes.len() > DURABLE_BYTES_MAX && Class::of(cx.db.number) == Class::Durable {
+        return Err(Error::new("ERR string exceeds maximum allowed size (32 MiB in a durable database)"));
+    }
     cx.db.write_at(key, offset, bytes);
     Ok(())
 }
@@ -172,3 +175,6 @@ impl<'a> Expiry<'a> {
         }
     }
 }
+
+/// A durable string is one row, and a row must fit into a frame of a snapshot.
+const DURABLE_BYTES_MAX: usize = 32 << 20;

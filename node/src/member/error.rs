@@ -15,6 +15,8 @@ pub enum StateError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Kv(#[from] mvcc::OpenError),
+    #[error(transparent)]
+    Cache(#[from] triune_cache::FormatError),
     #[error("a session row is damaged: {0}")]
     Sessions(#[from] SessionRowError),
     #[error("cannot decode the row with key \"{}\"", key.escape_ascii())]

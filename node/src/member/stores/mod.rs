@@ -3,6 +3,7 @@
 //! To add a store, copy the folder `example`, implement the traits of `engine.rs`, and add the module and one line to
 //! the list. The rules of a store belong in its own crate; its folder here only connects that crate to the member.
 
+pub mod cache;
 #[cfg(test)]
 pub mod example;
 pub mod kv;
@@ -15,6 +16,7 @@ mod list;
 stores! {
     system: System(system::SystemStore),
     kv: Kv(kv::KvStore),
+    cache: Cache(cache::Cache),
     mq: Mq(mq::MqStore),
     #[cfg(test)]
     example: Example(example::Counter),

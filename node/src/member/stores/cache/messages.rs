@@ -1,0 +1,64 @@
+//! What the cache's store is asked, and what it answers.
+
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use triune_cache::txn::StepResult;
+use triune_cache::{Batch, Replies, Stats};
+
+/// A read of the durable databases.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants explain their fields")]
+pub enum Query {
+    /// Runs commands that do not write. `now_ms` is the caller's clock in ms since 1970.
+    Batch { batch: Batch, now_ms: u64 },
+    /// Returns the version of each key, for `WATCH`.
+    Versions { db: u8, keys: Vec<Bytes> },
+    /// Returns this replica's figures.
+    Stats,
+}
+
+/// The result of an operation or a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// The batch ran. Errors of single commands are among the replies.
+    Replies(Replies),
+    /// The batch cannot be served as a read. Send it as an operation.
+    NeedsLog(Batch),
+    /// One for each key of the query.
+    Versions(Vec<u64>),
+    /// Hits and misses count this member's reads only.
+    Stats(Box<Stats>),
+    /// One result for each step of the branch that was taken.
+    Txn(Vec<StepResult>),
+    /// The operation has no result.
+    Done,
+}
+
+/// The cache takes no one-way messages.
+pub type Input = Infallible;
+
+/// Tells this member's Redis door that blocked commands may now succeed.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Event {
+    /// These durable keys, each with its database, now hold a list or a sorted set.
+    Ready(Vec<(u8, Bytes)>),
+    /// A snapshot has replaced the state, so any key may be ready.
+    Installed,
+}
+
+/// This member's settings.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Limits {
+    /// `maxmemory` for transactions that this member proposes, or 0. A batch brings its own limit.
+    pub bytes_max: u64,
+}
+
+/// The cache asks its leader nothing through the member.
+pub type Request = ();
+
+impl From<()> for Answer {
+    fn from((): ()) -> Self {
+        Self::Done
+    }
+}

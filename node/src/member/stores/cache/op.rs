@@ -1,0 +1,65 @@
+//! The cache's logged operations and their encoding.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_cache::txn::Txn;
+use triune_cache::{Batch, Class, Flags};
+
+use crate::member::command::{Body, CommandError, Payload};
+use crate::member::stores::engine::{Operation, Weight};
+
+/// A change to the cache that goes through the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Op {
+    /// Runs Redis commands on the durable databases.
+    Batch(Batch),
+    /// The cache's part of a transaction over several stores.
+    Txn(Txn),
+    /// Removes up to this many expired keys. The leader proposes it.
+    Expire(u32),
+}
+
+impl Operation for Op {
+    const NUMBERS: RangeInclusive<u32> = 64..=95;
+
+    fn encode(self, body: &mut Body) {
+        match self {
+            Self::Batch(mut batch) => {
+                body.sections.push(std::mem::take(&mut batch.commands));
+                body.put_field(BATCH, &batch);
+            }
+            Self::Txn(txn) => body.put_field(TXN, &txn),
+            Self::Expire(keys_max) => body.put_field(EXPIRE, &keys_max),
+        }
+    }
+
+    fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError> {
+        Ok(match number {
+            BATCH => {
+                let commands = payload.next().ok_or(CommandError::Malformed)?;
+                Self::Batch(Batch { commands, ..Message::decode(field)? })
+            }
+            TXN => Self::Txn(Message::decode(field)?),
+            EXPIRE => Self::Expire(Message::decode(field)?),
+            op => return Err(CommandError::Unknown { op }),
+        })
+    }
+
+    fn weight(&self) -> Weight {
+        match self {
+            Self::Batch(batch) if batch.has(Flags::DENYOOM) => Weight::Growing,
+            Self::Txn(txn) if txn.adds_data() => Weight::Growing,
+            _ => Weight::Neutral,
+        }
+    }
+
+    fn needs_prepare(&self) -> bool {
+        matches!(self, Self::Txn(txn) if txn.keys(Class::Memory).next().is_some())
+    }
+}
+
+const BATCH: u32 = 64;
+const TXN: u32 = 65;
+const EXPIRE: u32 = 66;

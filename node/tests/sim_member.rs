@@ -22,6 +22,8 @@ mod files;
 mod node;
 #[path = "sim_member/operator.rs"]
 mod operator;
+#[path = "sim_member/queue.rs"]
+mod queue;
 #[path = "sim_member/world.rs"]
 mod world;
 
@@ -57,6 +59,7 @@ fn any_seed_keeps_every_promise() {
     assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
     if seeds >= 40 {
         summary.counters.require(&world::SOMETIMES).unwrap();
+        summary.counters.require(&queue::SOMETIMES).unwrap();
         if node::protocols() == ProtocolKind::Raft.into() {
             summary.counters.require(&world::OF_SLEEP).unwrap();
         }

@@ -159,6 +159,7 @@ impl Node {
             replica.election_min = Nanos::from_millis(600);
         }
         let mut limits = MemberLimits { waiting_max: 64, flush_bytes: 4 << 10, ..MemberLimits::default() };
+        (limits.stores.mq.unwritten_bytes_max, limits.stores.mq.recent_bytes_max) = (400, 2_000);
         if boot % 5 < 2 {
             // With these, a handful of keys makes a long read or a large write.
             (limits.stores.kv.slice_work, limits.stores.kv.chunk_bytes) = (8, 150);
@@ -242,6 +243,11 @@ impl Node {
             self.answered_at,
             others.join("\n  ")
         )
+    }
+
+    /// The position of group 0's rows.
+    pub fn flushed(&self) -> Option<Position> {
+        applied_mark(&*self.files.first.view().unwrap()).unwrap().map(|mark| mark.position)
     }
 
     pub fn local(&self, now: Nanos) -> Nanos {

@@ -28,6 +28,7 @@ use triune_txn::mvcc;
 use crate::clients::{Clients, Histories, Judge, Kind, Open, disarm, event_of};
 use crate::node::{Job, Node, protocols};
 use crate::operator::{self, Errand, Licence, Operator, RestartStep, Sight, Went};
+use crate::queue::QueueClients;
 
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 33] = [
@@ -103,6 +104,7 @@ enum Ev {
     Job { n: usize, life: u64 },
     Input { n: usize, life: u64, input: MachineInput<Request> },
     Client(u64),
+    QueueClient,
     Operator(usize),
     Restart(usize),
     Resume(usize),
@@ -121,6 +123,7 @@ struct World {
     chaos: Chaos,
     sync_mean: Nanos,
     clients: Clients,
+    queue: QueueClients,
     open: BTreeMap<RequestId, (u64, Open)>,
     /// Requests to take a blank disk in: whose, and which disk.
     joins: BTreeMap<RequestId, (usize, NodeId)>,
@@ -180,6 +183,7 @@ pub fn run(seed: u64, steps_max: u64) -> Result<SeedRun, String> {
         sync_mean: Nanos(200_000 + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50),
         chaos: Chaos::new(swarm, &ids, Nanos::from_secs(2), &rng),
         clients: Clients::new(&rng),
+        queue: QueueClients::new(&rng),
         orders: vec![Vec::new(); ids.len()],
         formed,
         rng,
@@ -226,12 +230,14 @@ impl World {
                 self.events.push(Nanos::from_millis(1_500 + o as u64), Ev::Operator(o));
             }
         }
+        self.events.push(Nanos::ZERO, Ev::QueueClient);
         self.events.push(Nanos::from_secs(1), Ev::Wall);
         self.plan_chaos();
         while self.steps < steps_max {
             self.turn()?;
         }
         self.liveness()?;
+        self.judge_queue()?;
         self.judge()
     }
 
@@ -286,7 +292,7 @@ impl World {
         self.probed.clear();
         self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
         self.stopped = true;
-        self.expect("every call is answered", Nanos::from_secs(20), |w| Ok(w.open.is_empty()))?;
+        self.expect("every call is answered", Nanos::from_secs(20), |w| Ok(w.open.is_empty() && w.queue.is_idle()))?;
         // Leases that still run would go on changing revisions: let them end first.
         self.expect("all come to one state", Nanos::from_secs(60), |w| {
             let at = |n: usize| w.nodes[n].member.as_ref().map(|m| (m.position(), m.store().leases().len()));
@@ -413,6 +419,7 @@ impl World {
                 }
             }
             Ev::Client(client) => self.ask(client)?,
+            Ev::QueueClient => self.ask_queue()?,
             Ev::Operator(o) => self.operate(o)?,
             Ev::Restart(n) => self.start(n)?,
             Ev::Resume(n) => self.resume(n)?,
@@ -567,6 +574,7 @@ impl World {
         let mut out = Vec::new();
         self.net.crash(self.now, self.nodes[n].id, &mut out);
         self.deliveries(out);
+        self.queue.member_stopped(n);
         let gone: Vec<RequestId> = self.open.iter().filter(|(_, (_, o))| o.node == n).map(|(id, _)| *id).collect();
         for id in gone {
             if let Some((client, open)) = self.open.remove(&id) {
@@ -1036,6 +1044,9 @@ impl World {
                 let (o, _) = self.errands.remove(&id).expect("just seen");
                 self.errand_answered(o, &result)?;
             }
+            Output::Reply { id, result, .. } if self.queue.waits_for(id) => {
+                self.queue.answered(id, result, &mut self.counters)?;
+            }
             Output::Reply { id, result, .. } if self.probes.contains_key(&id) => {
                 let group = self.probes.remove(&id).expect("just seen");
                 if result.is_ok() {
@@ -1275,6 +1286,26 @@ impl World {
         let open = Open { at: self.now, node: n, asked, chunks: Vec::new() };
         self.open.insert(id, (client, open));
         self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+    }
+
+    fn ask_queue(&mut self) -> Result<(), String> {
+        if self.stopped {
+            return Ok(());
+        }
+        self.events.push(self.now.after(self.rng.exponential(Nanos::from_millis(15))), Ev::QueueClient);
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
+        let Some((n, call)) = self.queue.call(id, &alive) else { return Ok(()) };
+        self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+    }
+
+    fn judge_queue(&mut self) -> Result<(), String> {
+        self.expect("every member flushes", Nanos::from_secs(20), |w| {
+            let newest = w.newest().map(Member::position);
+            Ok(w.nodes.iter().all(|node| node.gone || node.flushed() == newest))
+        })?;
+        self.queue.judge(self.nodes.iter().filter(|node| !node.gone).map(|node| node.files.first.clone()))
     }
 
     fn judge(&mut self) -> Result<(), String> {

@@ -1,0 +1,244 @@
+//! Producers and consumers of one topic at random members, and the checker of what they saw.
+//!
+//! 1. An offset has one value: in every acknowledgement, in every fetch and finally in every member's store.
+//! 2. No value is stored twice, although idempotent producers repeat their batches.
+//! 3. An append or a linearizable fetch comes after every record that was seen before it began.
+//! 4. A fetch starts at its offset, has no gap, and is empty only at the end of the partition.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_mq::{
+    Append, Appended, Batch, Fetch, FetchPartition, Fetched, NewTopic, Plan, Publish, Queue, QueueError, Record,
+    Sequence, Txn,
+};
+use triune_node::member::api::{Call, Refusal, Reply, RequestId};
+use triune_node::member::stores::mq::{Answer, Op, Query};
+use triune_sim::{Counters, Rng};
+use triune_storage::OrderedStore;
+use triune_transport::Nanos;
+
+/// What many seeds together must have seen.
+pub const SOMETIMES: [&str; 5] =
+    ["batch acknowledged", "batch repeated", "fetch from memory", "fetch from the store", "fetch without records"];
+
+const TOPIC: &str = "events";
+const PARTITIONS: i32 = 2;
+
+/// Values by partition and offset.
+type Records = BTreeMap<(i32, i64), Bytes>;
+
+pub struct QueueClients {
+    rng: Rng,
+    idle: Vec<Client>,
+    /// Each call's member and client.
+    open: BTreeMap<RequestId, (usize, Client)>,
+    has_topic: bool,
+    next_value: u64,
+    seen: Records,
+}
+
+#[derive(Debug)]
+struct Client {
+    role: Role,
+    partition: i32,
+    /// What it is appending.
+    values: Vec<Bytes>,
+    /// The end of the partition as far as anybody had seen it when the append or the linearizable fetch began.
+    end_min: Option<i64>,
+}
+
+#[derive(Debug)]
+enum Role {
+    /// Sends each batch until it is acknowledged, and sometimes once more.
+    Idempotent(Option<Sequence>),
+    /// Sends each batch once, as a produce operation or a transaction.
+    Plain,
+    Consumer {
+        offset: i64,
+    },
+}
+
+impl QueueClients {
+    pub fn new(rng: &Rng) -> Self {
+        let clients = (0..PARTITIONS).flat_map(|partition| {
+            let roles = [Role::Idempotent(None), Role::Plain, Role::Consumer { offset: 0 }];
+            roles.map(|role| Client { role, partition, values: Vec::new(), end_min: None })
+        });
+        let (rng, idle) = (rng.fork("queue"), clients.collect());
+        Self { rng, idle, open: BTreeMap::new(), has_topic: false, next_value: 0, seen: Records::new() }
+    }
+
+    /// Lets an idle client call one of the `members`.
+    pub fn call(&mut self, id: RequestId, members: &[usize]) -> Option<(usize, Call)> {
+        let member = *self.rng.pick(members)?;
+        let mut client = self.idle.swap_remove(self.rng.index(self.idle.len())?);
+        let call = self.next_call(&mut client);
+        self.open.insert(id, (member, client));
+        Some((member, call))
+    }
+
+    pub fn waits_for(&self, id: RequestId) -> bool {
+        self.open.contains_key(&id)
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    pub fn member_stopped(&mut self, member: usize) {
+        self.idle.extend(self.open.extract_if(.., |_, (at, _)| *at == member).map(|(_, (_, client))| client));
+    }
+
+    pub fn answered(
+        &mut self,
+        id: RequestId,
+        result: Result<Reply, Refusal>,
+        counters: &mut Counters,
+    ) -> Result<(), String> {
+        let (_, mut client) = self.open.remove(&id).expect("the caller checked");
+        let checked = match result {
+            Ok(Reply::Mq(answer)) => self.check_answer(&mut client, answer, counters),
+            Ok(_) | Err(Refusal::Invalid(_) | Refusal::Exhausted(_)) => Err(format!("unexpected {result:?}")),
+            Err(_) => Ok(()),
+        };
+        checked.map_err(|what| format!("queue: {client:?}: {what}"))?;
+        self.idle.push(client);
+        Ok(())
+    }
+
+    /// Checks the members' stores after their last flush.
+    pub fn judge(&self, stores: impl Iterator<Item = Arc<dyn OrderedStore>>) -> Result<(), String> {
+        let all: BTreeSet<Records> = stores.map(read_all).collect();
+        let (1, Some(stored)) = (all.len(), all.first()) else { return Err("queue: the members differ".into()) };
+        if let Some(lost) = self.seen.iter().find(|(at, value)| stored.get(at) != Some(value)) {
+            return Err(format!("queue: {lost:?} is lost"));
+        }
+        let mut values = BTreeSet::new();
+        let twice = stored.values().find(|value| !values.insert(*value));
+        twice.map_or(Ok(()), |value| Err(format!("queue: {value:?} is stored twice")))
+    }
+
+    fn next_call(&mut self, client: &mut Client) -> Call {
+        if !self.has_topic {
+            return Call::write(Op::CreateTopics(vec![NewTopic { name: TOPIC.into(), partitions: PARTITIONS }]));
+        }
+        let partition = client.partition;
+        let end = self.seen.range((partition, 0)..(partition + 1, 0)).next_back().map_or(0, |((_, last), _)| last + 1);
+        let sequence = match &mut client.role {
+            Role::Consumer { offset } => {
+                *offset = [self.rng.below(end as u64 + 1) as i64, end, *offset][self.rng.below(3) as usize];
+                client.end_min = self.rng.coin().then_some(end);
+                let fetch = fetch(partition, *offset, self.rng.below(600) as usize);
+                return Call::read(Query::Fetch(fetch), client.end_min.is_some());
+            }
+            Role::Idempotent(None) => return Call::write(Op::InitProducer),
+            Role::Idempotent(sequence) => *sequence,
+            Role::Plain => None,
+        };
+        if sequence.is_none() || client.values.is_empty() {
+            let first = self.next_value;
+            self.next_value += self.rng.range(1, 3);
+            client.values = (first..self.next_value).map(|value| value.to_string().into()).collect();
+            client.end_min = Some(end);
+        }
+        let values = client.values.iter().cloned();
+        if sequence.is_none() && self.rng.coin() {
+            let steps =
+                values.map(|value| Publish { topic: TOPIC.into(), partition: Some(partition), key: None, value });
+            return Call::write(Op::Txn(Txn { success: steps.collect(), ..Txn::default() }));
+        }
+        let records: Vec<_> = values.map(|value| Record { value: Some(value), ..Record::default() }).collect();
+        Call::write(Op::Produce(vec![Append {
+            topic: TOPIC.into(),
+            partition,
+            batch: Batch::build(&records, sequence),
+        }]))
+    }
+
+    fn check_answer(&mut self, client: &mut Client, answer: Answer, counters: &mut Counters) -> Result<(), String> {
+        match answer {
+            Answer::Topics(_) => self.has_topic = true,
+            Answer::Producer(producer_id) => {
+                client.role = Role::Idempotent(Some(Sequence { producer_id, epoch: 0, first: 0 }))
+            }
+            Answer::Produce(results) => self.acknowledged(client, results[0].map_err(|e| e.to_string())?, counters)?,
+            Answer::Txn(results) => self.acknowledged(client, results[0], counters)?,
+            Answer::Fetch(plan) => {
+                let source = if plan.is_slow() { "fetch from the store" } else { "fetch from memory" };
+                let fetched = match plan.finish().remove(0) {
+                    // The member may lag.
+                    Err(QueueError::OffsetOutOfRange | QueueError::UnknownTopicOrPartition)
+                        if client.end_min.is_none() =>
+                    {
+                        return Ok(());
+                    }
+                    result => result.map_err(|error| error.to_string())?,
+                };
+                counters.hit(if fetched.records.is_empty() { "fetch without records" } else { source });
+                self.fetched(client, &fetched)?;
+            }
+            other => return Err(format!("unexpected {other:?}")),
+        }
+        Ok(())
+    }
+
+    fn acknowledged(&mut self, client: &mut Client, appended: Appended, counters: &mut Counters) -> Result<(), String> {
+        counters.hit("batch acknowledged");
+        if Some(appended.base_offset) < client.end_min {
+            return Err(format!("{appended:?} precedes an older record"));
+        }
+        for (offset, value) in (appended.base_offset..).zip(&client.values) {
+            self.see((client.partition, offset), value)?;
+        }
+        if let Role::Idempotent(Some(sequence)) = &mut client.role {
+            if self.rng.below(4) == 0 {
+                counters.hit("batch repeated");
+            } else {
+                sequence.first += std::mem::take(&mut client.values).len() as i32;
+            }
+        }
+        Ok(())
+    }
+
+    fn fetched(&mut self, client: &mut Client, fetched: &Fetched) -> Result<(), String> {
+        let Role::Consumer { offset } = &mut client.role else { unreachable!("only consumers fetch") };
+        let from = *offset;
+        for (at, value) in values(fetched).skip_while(|(at, _)| *at < from) {
+            if at != *offset {
+                return Err(format!("the next record has offset {at}"));
+            }
+            self.see((client.partition, at), &value)?;
+            *offset += 1;
+        }
+        let end = fetched.high_watermark;
+        if Some(end) < client.end_min || *offset > end || (*offset == from && from < end) {
+            return Err(format!("a fetch from {from} reports the high watermark {end}"));
+        }
+        Ok(())
+    }
+
+    fn see(&mut self, at: (i32, i64), value: &Bytes) -> Result<(), String> {
+        let first = self.seen.entry(at).or_insert_with(|| value.clone());
+        if first == value { Ok(()) } else { Err(format!("{at:?} was {first:?} and is now {value:?}")) }
+    }
+}
+
+fn fetch(partition: i32, offset: i64, bytes_max: usize) -> Fetch {
+    let partitions = vec![FetchPartition { topic: TOPIC.into(), partition, offset, bytes_max }];
+    Fetch { partitions, bytes_min: 1, bytes_max, wait: Nanos::from_millis(100) }
+}
+
+fn values(fetched: &Fetched) -> impl Iterator<Item = (i64, Bytes)> {
+    fetched.batches().flat_map(|batch| batch.records().unwrap()).map(|record| (record.offset, record.value.unwrap()))
+}
+
+fn read_all(store: Arc<dyn OrderedStore>) -> Records {
+    let (queue, mut records) = (Queue::load(store).unwrap(), Records::new());
+    for partition in 0..PARTITIONS {
+        let fetched = queue.fetch(&fetch(partition, 0, usize::MAX)).finish();
+        records.extend(fetched.iter().flatten().flat_map(values).map(|(offset, value)| ((partition, offset), value)));
+    }
+    records
+}

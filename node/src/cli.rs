@@ -5,6 +5,7 @@
 mod client;
 mod dev;
 mod member;
+mod queue;
 mod settings;
 mod sim;
 mod start_command;
@@ -28,6 +29,9 @@ pub fn run() -> ExitCode {
         Action::Recover(options) => shell::recover::run(&options.resolve()),
         Action::Status(options) => client::run(client::status(options)),
         Action::Member(action) => client::run(member::run(action)),
+        Action::Topic(options) => queue::finish(queue::topic::run(options)),
+        Action::Produce(options) => queue::finish(queue::produce::run(options)),
+        Action::Consume(options) => queue::finish(queue::consume::run(options)),
         Action::Bench(BenchAction::Etcd(options)) => bench::run(options),
         Action::Sim(options) => sim::run(&options),
     }
@@ -82,6 +86,12 @@ enum Action {
     /// List, add, remove or change the members of a cluster
     #[command(subcommand)]
     Member(member::MemberAction),
+    /// Create, list, describe or delete topics
+    Topic(queue::topic::Options),
+    /// Append each line of standard input to a topic
+    Produce(queue::produce::Options),
+    /// Print the records of a topic
+    Consume(queue::consume::Options),
     /// Create a one-member cluster from a stopped member's data, after the majority is permanently lost
     Recover(RecoverOptions),
     /// Measure a server under load

@@ -1,0 +1,131 @@
+//! A blocking Kafka client with one connection. It relies on every member serving every partition.
+
+use std::collections::VecDeque;
+use std::io::{self, Read as _, Write as _};
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::ops::Range;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+use triune_mq::wire::{
+    Api, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic, MetadataRequest, MetadataRequestTopic,
+    MetadataResponseTopic, Writer, decode_response,
+};
+
+#[derive(Debug, Args)]
+pub(super) struct Brokers {
+    /// Comma-separated Kafka addresses (host:port) of the members
+    #[arg(
+        short,
+        long,
+        global = true,
+        value_name = "ADDRESSES",
+        value_delimiter = ',',
+        default_value = "127.0.0.1:9092"
+    )]
+    brokers: Vec<String>,
+}
+
+pub(super) struct Client {
+    /// The first is in use.
+    addrs: VecDeque<String>,
+    stream: Option<TcpStream>,
+}
+
+impl Client {
+    pub(super) fn new(Brokers { brokers }: Brokers) -> Self {
+        Self { addrs: brokers.into(), stream: None }
+    }
+
+    /// Sends a request in the newest version. If the connection fails, it tries each known member once.
+    pub(super) fn call<A: Api>(&mut self, request: &A) -> anyhow::Result<A::Response> {
+        let (version, mut writer) = (*A::KEY.versions().end(), Writer::default());
+        writer.request(version, 0, "triune", request);
+        let frame = self.exchange(&writer.to_bytes())?;
+        Ok(decode_response::<A>(frame.into(), version).context("the response is not in the Kafka protocol")?.1)
+    }
+
+    /// Looks up a topic and learns the addresses of the other members.
+    pub(super) fn topic(&mut self, name: &str, create: bool) -> anyhow::Result<MetadataResponseTopic> {
+        let topics = Some(vec![MetadataRequestTopic { topic_id: 0, name: Some(name.into()) }]);
+        let request = MetadataRequest { topics, allow_auto_topic_creation: create, ..Default::default() };
+        let mut response = self.call(&request)?;
+        for addr in response.brokers.iter().map(|broker| format!("{}:{}", broker.host, broker.port)) {
+            if !self.addrs.contains(&addr) {
+                self.addrs.push_back(addr);
+            }
+        }
+        let topic = response.topics.pop().context("the response lists no topic")?;
+        topic.error_code.into_result().with_context(|| format!("topic {name}"))?;
+        Ok(topic)
+    }
+
+    /// Returns the offsets that each of the partitions holds.
+    pub(super) fn offsets(&mut self, topic: &str, partitions: Range<i32>) -> anyhow::Result<Vec<Range<i64>>> {
+        let mut list = |timestamp| -> anyhow::Result<Vec<i64>> {
+            let wanted = |partition_index| ListOffsetsPartition { partition_index, timestamp, ..Default::default() };
+            let topics =
+                vec![ListOffsetsTopic { name: topic.into(), partitions: partitions.clone().map(wanted).collect() }];
+            let response = self.call(&ListOffsetsRequest { replica_id: -1, isolation_level: 0, topics })?;
+            let found = response.topics.iter().flat_map(|topic| &topic.partitions);
+            found.map(|found| Ok(found.error_code.into_result().map(|()| found.offset)?)).collect()
+        };
+        Ok(list(EARLIEST)?.into_iter().zip(list(LATEST)?).map(|(start, end)| start..end).collect())
+    }
+
+    fn exchange(&mut self, request: &[u8]) -> anyhow::Result<Vec<u8>> {
+        if let Some(Ok(response)) = self.stream.as_mut().map(|stream| round_trip(stream, request)) {
+            return Ok(response);
+        }
+        self.addrs.rotate_left(self.stream.take().is_some().into());
+        let mut failures = Vec::new();
+        for addr in self.addrs.clone() {
+            match connect(&addr).and_then(|stream| round_trip(self.stream.insert(stream), request)) {
+                Ok(response) => return Ok(response),
+                Err(error) => failures.push(format!("{addr}: {error}")),
+            }
+            self.addrs.rotate_left(1);
+        }
+        bail!("no member answers ({}); check that --brokers names a running Kafka port", failures.join("; "))
+    }
+}
+
+/// Returns the one partition that the user chose, or all.
+pub(super) fn select_partitions(topic: &MetadataResponseTopic, chosen: Option<u16>) -> anyhow::Result<Range<i32>> {
+    let count = topic.partitions.len() as i32;
+    let first = chosen.map_or(0, i32::from);
+    ensure!(first < count, "there is no partition {first}; the topic has partitions 0 to {}", count - 1);
+    Ok(first..chosen.map_or(count, |_| first + 1))
+}
+
+fn connect(addr: &str) -> io::Result<TcpStream> {
+    let mut stream = Err(io::ErrorKind::AddrNotAvailable.into());
+    for resolved in addr.to_socket_addrs()? {
+        stream = stream.or_else(|_| TcpStream::connect_timeout(&resolved, TIMEOUT));
+    }
+    let stream = stream?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    Ok(stream)
+}
+
+fn round_trip(stream: &mut TcpStream, request: &[u8]) -> io::Result<Vec<u8>> {
+    stream.write_all(request)?;
+    let mut size = [0; 4];
+    stream.read_exact(&mut size)?;
+    let size = u32::from_be_bytes(size) as usize;
+    if size > RESPONSE_BYTES_MAX {
+        return Err(io::Error::other("the response is not in the Kafka protocol"));
+    }
+    let mut response = vec![0; size];
+    stream.read_exact(&mut response)?;
+    Ok(response)
+}
+
+const EARLIEST: i64 = -2;
+const LATEST: i64 = -1;
+/// A member holds a request for up to 10 s during an election.
+const TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_BYTES_MAX: usize = 100 << 20;

@@ -1,0 +1,23 @@
+//! `triune topic`, `triune produce` and `triune consume`. They use the Kafka port of any member.
+
+mod client;
+pub(super) mod consume;
+pub(super) mod produce;
+mod progress;
+pub(super) mod topic;
+
+use std::io;
+use std::process::ExitCode;
+
+/// Reports the result of a command.
+pub(super) fn finish(result: anyhow::Result<()>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        // The reader of the output, such as `head`, has seen enough. The client never returns a socket's own error.
+        Err(error) if error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::BrokenPipe) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("triune: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}

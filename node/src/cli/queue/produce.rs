@@ -1,0 +1,133 @@
+//! `triune produce`: appends the lines of stdin to a topic. It is idempotent, so a failover stores no line twice.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _};
+use std::ops::Range;
+use std::time::UNIX_EPOCH;
+
+use anyhow::{Context as _, ensure};
+use bytes::Bytes;
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use triune_mq::wire::{InitProducerIdRequest, PartitionProduceData, ProduceRequest, TopicProduceData};
+use triune_mq::{Batch, Record, Sequence, partition_for_key};
+
+use super::client::{Brokers, Client, select_partitions};
+use super::progress::Progress;
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The topic, which is created if it does not exist
+    topic: String,
+    /// Write to this partition [default: chosen by key, or in turn]
+    #[arg(long, value_name = "NUMBER")]
+    partition: Option<u16>,
+    /// Split each line into key and value at the first occurrence of this text
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    key_separator: Option<String>,
+    #[command(flatten)]
+    brokers: Brokers,
+}
+
+struct Producer {
+    client: Client,
+    topic: String,
+    partitions: Range<i32>,
+    id: i64,
+    next_sequences: BTreeMap<i32, i32>,
+    /// Selects the partition of the next record without a key.
+    turn: i32,
+    pending: BTreeMap<i32, Vec<Record>>,
+    pending_bytes: usize,
+    progress: Progress,
+}
+
+pub(crate) fn run(options: Options) -> anyhow::Result<()> {
+    let mut client = Client::new(options.brokers);
+    let partitions = select_partitions(&client.topic(&options.topic, true)?, options.partition)?;
+    let identity = client.call(&InitProducerIdRequest::default())?;
+    identity.error_code.into_result().context("cannot get a producer id")?;
+    let interactive = io::stdin().is_terminal();
+    if interactive {
+        eprintln!("Type one record per line. End with Ctrl-D.");
+    }
+    let mut producer = Producer {
+        client,
+        topic: options.topic,
+        partitions,
+        id: identity.producer_id,
+        next_sequences: BTreeMap::new(),
+        turn: 0,
+        pending: BTreeMap::new(),
+        pending_bytes: 0,
+        progress: Progress::new(!interactive, None),
+    };
+    let result = producer.send_lines(options.key_separator.as_deref());
+    result.with_context(|| format!("stopped after {} acknowledged records", producer.progress.records))
+}
+
+impl Producer {
+    fn send_lines(&mut self, separator: Option<&str>) -> anyhow::Result<()> {
+        let mut input = BufReader::with_capacity(REQUEST_BYTES_MAX, io::stdin());
+        loop {
+            // The next read may block, and the lines so far must not wait for it.
+            if !input.buffer().contains(&b'\n') {
+                self.flush()?;
+            }
+            let mut line = Vec::new();
+            if input.by_ref().take(REQUEST_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)? == 0 {
+                return Ok(());
+            }
+            line.pop_if(|last| *last == b'\n');
+            ensure!(line.len() <= REQUEST_BYTES_MAX, "a line is longer than {REQUEST_BYTES_MAX} bytes");
+            if self.pending_bytes + line.len() > REQUEST_BYTES_MAX {
+                self.flush()?;
+            }
+            self.pending_bytes += line.len() + RECORD_OVERHEAD_BYTES;
+            self.push(to_record(line.into(), separator));
+        }
+    }
+
+    fn push(&mut self, record: Record) {
+        let count = self.partitions.end - self.partitions.start;
+        let choice = record.key.as_ref().map_or(self.turn, |key| partition_for_key(key, count));
+        self.turn = (self.turn + i32::from(record.key.is_none())) % count;
+        self.pending.entry(self.partitions.start + choice).or_default().push(record);
+    }
+
+    fn flush(&mut self) -> anyhow::Result<()> {
+        let count: usize = self.pending.values().map(Vec::len).sum();
+        if count == 0 {
+            return Ok(());
+        }
+        let batches = std::mem::take(&mut self.pending).into_iter().map(|(index, records)| {
+            let next = self.next_sequences.entry(index).or_default();
+            let batch = Batch::build(&records, Some(Sequence { producer_id: self.id, epoch: 0, first: *next }));
+            *next = next.wrapping_add(records.len() as i32) & i32::MAX;
+            PartitionProduceData { index, records: batch.bytes().clone() }
+        });
+        let topic_data = vec![TopicProduceData { name: self.topic.clone(), partition_data: batches.collect() }];
+        let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 10_000, topic_data };
+        for result in self.client.call(&request)?.responses.iter().flat_map(|topic| &topic.partition_responses) {
+            result.error_code.into_result().with_context(|| format!("partition {}", result.index))?;
+        }
+        self.progress.add(count as u64, std::mem::take(&mut self.pending_bytes) - count * RECORD_OVERHEAD_BYTES);
+        Ok(())
+    }
+}
+
+/// A line without the separator has no key.
+fn to_record(line: Bytes, separator: Option<&str>) -> Record {
+    let parts = separator.and_then(|separator| {
+        let at = line.windows(separator.len()).position(|window| window == separator.as_bytes())?;
+        Some((line.slice(..at), line.slice(at + separator.len()..)))
+    });
+    let (key, value) = parts.unzip();
+    let timestamp_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64);
+    Record { timestamp_ms, key, value: value.or(Some(line)), ..Record::default() }
+}
+
+/// Leaves room below the limit of a batch.
+const REQUEST_BYTES_MAX: usize = 1_000_000;
+/// At least the encoded size of a record's lengths, offset and timestamp.
+const RECORD_OVERHEAD_BYTES: usize = 24;

@@ -6,6 +6,7 @@ mod accept;
 mod bridge;
 mod client;
 pub mod etcd;
+pub(crate) mod kafka;
 pub mod segments;
 
 pub use accept::{Acceptor, Connection, ConnectionLimit};

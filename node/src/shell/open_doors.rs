@@ -7,8 +7,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::config::{Listener, Resolved};
-use crate::doors::Bridge;
 use crate::doors::etcd::{EtcdConfig, EtcdDoor};
+use crate::doors::kafka::KafkaDoor;
+use crate::doors::{Acceptor, Bridge, ConnectionLimit};
 
 use super::admin::Admin;
 use super::metrics::{Exporter, Measured};
@@ -28,6 +29,7 @@ pub(super) struct Doors<'a> {
 impl Doors<'_> {
     pub(super) async fn open(mut self, admin: &Arc<Admin>) -> anyhow::Result<()> {
         self.etcd().await?;
+        self.kafka().await?;
         self.admin(admin).await
     }
 
@@ -40,6 +42,22 @@ impl Doors<'_> {
         let routes = EtcdDoor::new(Arc::clone(self.bridge), door).routes();
         let routes = Measured::new(pages::beside(routes, &self.exporter).prepare(), Arc::clone(&self.exporter.metrics));
         self.tasks.spawn(listen::serve_grpc(listener, routes, self.config.etcd.connections_max, self.closing.clone()));
+        Ok(())
+    }
+
+    async fn kafka(&mut self) -> anyhow::Result<()> {
+        let Some(listener) = self.bind(Listener::Kafka).await? else { return Ok(()) };
+        let (settings, closing) = (&self.config.kafka, self.closing.clone());
+        let (peers, metrics) = (self.exporter.transport.clone(), Arc::clone(&self.exporter.metrics.kafka));
+        let door = Arc::new(KafkaDoor::new(Arc::clone(self.bridge), peers, settings.advertise.clone(), metrics));
+        let acceptor = Acceptor::new(listener, ConnectionLimit::new(settings.connections_max, b""));
+        self.tasks.spawn(async move {
+            let serve = |stream, client| Arc::clone(&door).serve(stream, client, closing.clone());
+            tokio::select! {
+                () = acceptor.serve(closing.clone(), serve) => {}
+                () = door.watch_leader() => {}
+            }
+        });
         Ok(())
     }
 

@@ -18,6 +18,7 @@ mod cluster;
 mod connections;
 mod disks;
 mod election_logs;
+mod kafka;
 mod large_requests;
 mod member_add;
 mod monitoring;

@@ -5,6 +5,7 @@
 //! else is read at the scrape. Nothing is global, because `triune dev` runs several members in one process.
 
 mod grpc;
+mod kafka;
 mod page;
 mod peers;
 mod process;
@@ -29,6 +30,7 @@ use self::page::Page;
 use super::port::MemberPort;
 use crate::doors::Bridge;
 use crate::doors::etcd::{ETCD_VERSION, minor_version};
+use crate::doors::kafka::KafkaMetrics;
 use crate::member::api::{AlarmKind, Call, Header, Reply, Status};
 
 pub(super) use self::grpc::Measured;
@@ -43,6 +45,7 @@ pub(super) struct Metrics {
     /// The size of the store's file, kept current by the store thread.
     pub(super) store_bytes: AtomicU64,
     pub(super) grpc: grpc::GrpcMetrics,
+    pub(super) kafka: Arc<KafkaMetrics>,
     pub(super) peers: peers::PeerMetrics,
 }
 
@@ -57,6 +60,7 @@ impl Default for Metrics {
             defragmentation: histogram(0.1, 13),
             store_bytes: AtomicU64::new(0),
             grpc: grpc::GrpcMetrics::default(),
+            kafka: Arc::default(),
             peers: peers::PeerMetrics::default(),
         }
     }
@@ -103,6 +107,7 @@ impl Exporter {
         }
         export_disk(&mut page, &self.metrics);
         self.metrics.grpc.export(&mut page);
+        kafka::export(&mut page, &self.metrics.kafka);
         process::export(&mut page);
         page.encode()
     }

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 
-use triune_mq::{Appended, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, QueueError, TopicDescription};
+use triune_mq::{Appended, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, QueueError, TopicDescription, group};
 
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
 #[derive(Clone, Debug, PartialEq)]
@@ -15,6 +15,8 @@ pub enum Query {
     Fetch(Fetch),
     /// Finds the ends of partitions, or offsets by time.
     Offsets(Vec<OffsetQuery>),
+    /// Reads consumer groups or their offsets, or waits for a rebalance.
+    Group(Box<group::Query>),
 }
 
 /// The result of an operation or a query.
@@ -32,10 +34,10 @@ pub enum Answer {
     Fetch(FetchPlan),
     /// The door finishes this plan too.
     Offsets(OffsetsPlan),
+    /// Also the answer to a heartbeat.
+    Group(Box<group::Answer>),
 }
 
-/// The queue asks its leader nothing.
-pub type Request = ();
 /// The queue takes no one-way messages.
 pub type Input = Infallible;
 /// The queue sends no one-way messages.

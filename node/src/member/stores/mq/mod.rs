@@ -6,19 +6,23 @@
 //! 2. While too many records wait for a flush, answers to producers are held back. A door has one produce operation
 //!    per connection in flight, so this stops the producers and nobody else.
 
+mod groups;
 mod messages;
 mod op;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use triune_mq::group::Coordinator;
 use triune_mq::{Polls, Queue, QueueError, TxnError, tables};
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::Nanos;
 
-pub use self::messages::{Answer, Event, Input, Limits, Query, Request};
+use self::groups::ConsumerGroups;
+pub use self::groups::Request;
+pub use self::messages::{Answer, Event, Input, Limits, Query};
 pub use self::op::Op;
-use super::engine::{Context, Deferrable, Engine, Failure, LeaderState, Notice, Origin, Outcome, Setup, Step};
+use super::engine::{Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Setup, Step};
 use crate::member::error::{Refusal, StateError};
 use crate::member::ids::Ticket;
 use crate::member::rng::Rng;
@@ -27,6 +31,7 @@ use crate::member::status::Status;
 #[derive(Debug)]
 pub(crate) struct MqStore {
     queue: Queue,
+    groups: ConsumerGroups,
     limits: Limits,
     polls: Polls<Ticket>,
     /// Answers to producers that wait for a flush.
@@ -42,24 +47,33 @@ impl Engine for MqStore {
     type Input = Input;
     type Event = Event;
     type Limits = Limits;
-    type Stored = Queue;
+    type Stored = (Queue, Coordinator);
 
-    const TABLES: &'static [Table] =
-        &[tables::TOTALS, tables::TOPICS, tables::PARTITIONS, tables::PRODUCERS, tables::TIMES, tables::RECORDS];
+    const TABLES: &'static [Table] = &[
+        tables::TOTALS,
+        tables::TOPICS,
+        tables::PARTITIONS,
+        tables::PRODUCERS,
+        tables::TIMES,
+        tables::RECORDS,
+        tables::GROUPS,
+    ];
     const IN_EVERY_GROUP: bool = false;
     /// After a timeout, a producer without idempotence stores its records twice. Waiting longer is the lesser harm.
     const WAIT_MAX: Nanos = Nanos::from_secs(8);
 
-    fn load(rows: &Arc<dyn OrderedStore>) -> Result<Queue, StateError> {
-        Ok(Queue::load(Arc::clone(rows))?)
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError> {
+        Ok((Queue::load(Arc::clone(rows))?, groups::load(&**rows)?))
     }
 
-    fn new(queue: Queue, limits: &Limits, _: &Setup) -> Self {
-        Self { queue, limits: *limits, polls: Polls::default(), throttled: BTreeMap::new(), sweep_error: None }
+    fn new((queue, coordinator): Self::Stored, limits: &Limits, _: &Setup) -> Self {
+        let groups = ConsumerGroups::new(coordinator);
+        Self { queue, groups, limits: *limits, polls: Polls::default(), throttled: BTreeMap::new(), sweep_error: None }
     }
 
-    fn install(&mut self, cx: &mut Context<Self>, queue: Queue) {
+    fn install(&mut self, cx: &mut Context<Self>, (queue, coordinator): Self::Stored) {
         self.queue = queue;
+        self.groups.install(cx, coordinator);
         self.wake_polls(cx, Nanos::MAX);
         self.release_producers(cx);
     }
@@ -67,6 +81,7 @@ impl Engine for MqStore {
     fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
         match op {
             Op::CreateTopics(topics) => limits.fill_in_partitions(topics),
+            Op::Group(op) => groups::admit(op)?,
             Op::Txn(txn) => txn.partitions_default = limits.partitions_default,
             _ => {}
         }
@@ -88,7 +103,12 @@ impl Engine for MqStore {
             Op::CreateTopics(topics) => {
                 Answer::Topics(topics.iter().map(|new| queue.create_topic(new, seed)).collect())
             }
-            Op::DeleteTopics(names) => Answer::Topics(names.iter().map(|name| queue.delete_topic(name)).collect()),
+            Op::DeleteTopics(names) => {
+                let deleted: Vec<_> = names.iter().map(|name| queue.delete_topic(name)).collect();
+                deleted.iter().flatten().for_each(|topic| self.groups.coordinator.topic_deleted(&topic.name));
+                Answer::Topics(deleted)
+            }
+            Op::Group(op) => self.groups.apply(cx, origin, &op, queue),
             Op::InitProducer => Answer::Producer(queue.init_producer()),
             Op::Txn(txn) => Answer::Txn(queue.execute_txn(&txn, held, stamp_ms, seed)),
         }))
@@ -107,11 +127,13 @@ impl Engine for MqStore {
                 Answer::Topics(topics.iter().map(|new| queue.validate_topic(new)).collect())
             }
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(Answer::Fetch)),
+            Query::Group(query) => return Ok(self.groups.read(ticket, *query)),
             Query::Offsets(queries) => Answer::Offsets(queue.list_offsets(&queries)),
         }))
     }
 
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.groups.cancel(tickets);
         for ticket in tickets {
             self.polls.cancel(*ticket);
             self.throttled.remove(ticket);
@@ -119,8 +141,10 @@ impl Engine for MqStore {
     }
 
     fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {
-        if notice == Notice::Stopping {
-            self.wake_polls(cx, Nanos::MAX);
+        match notice {
+            Notice::Stopping => self.wake_polls(cx, Nanos::MAX),
+            Notice::Stalled(span) => self.groups.stalled(cx.now, span),
+            Notice::Leader(_) => {}
         }
     }
 
@@ -135,6 +159,7 @@ impl Engine for MqStore {
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
         self.queue.take_rows(batch);
+        self.groups.take_rows(batch);
         self.sweep_error = self.queue.sweep(batch).err();
     }
 
@@ -152,22 +177,11 @@ impl Engine for MqStore {
     }
 
     fn digest(&self) -> u64 {
-        self.queue.digest()
+        self.queue.digest().wrapping_add(self.groups.coordinator.digest())
     }
 
     fn report(&self, status: &mut Status) {
         status.queue = self.queue.stats();
-    }
-}
-
-impl LeaderState for MqStore {
-    type Request = Request;
-    type Response = ();
-}
-
-impl From<()> for Answer {
-    fn from((): ()) -> Self {
-        Self::Topics(Vec::new())
     }
 }
 

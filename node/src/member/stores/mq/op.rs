@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_mq::{Append, Batch, NewTopic, Txn};
+use triune_mq::{Append, Batch, NewTopic, Txn, group};
 
 use crate::member::command::{Body, CommandError, Payload};
 use crate::member::stores::engine::{Operation, Weight};
@@ -26,6 +26,8 @@ pub enum Op {
     InitProducer,
     /// The only operation that may share an entry with other stores. The member fills in `partitions_default`.
     Txn(Txn),
+    /// Changes a consumer group. It is accepted on a full disk, so that consumers continue.
+    Group(Box<group::Op>),
 }
 
 #[derive(Message)]
@@ -56,6 +58,10 @@ impl Operation for Op {
             Self::DeleteTopics(names) => body.put_field(DELETE_TOPICS, &Names(names)),
             Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
             Self::Txn(txn) => body.put_field(TXN, &txn),
+            Self::Group(op) => {
+                body.put_field(GROUP, &());
+                body.sections.push(op.to_bytes());
+            }
         }
     }
 
@@ -66,6 +72,9 @@ impl Operation for Op {
             DELETE_TOPICS => Self::DeleteTopics(Names::decode(field)?.0),
             INIT_PRODUCER => Self::InitProducer,
             TXN => Self::Txn(Txn::decode(field)?),
+            GROUP => {
+                payload.next().and_then(|op| group::Op::from_bytes(op).ok()).ok_or(CommandError::Malformed)?.into()
+            }
             op => return Err(CommandError::Unknown { op }),
         })
     }
@@ -73,7 +82,7 @@ impl Operation for Op {
     fn weight(&self) -> Weight {
         match self {
             Self::Produce(_) | Self::CreateTopics(_) | Self::Txn(_) => Weight::Growing,
-            Self::DeleteTopics(_) | Self::InitProducer => Weight::Neutral,
+            Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) => Weight::Neutral,
         }
     }
 }
@@ -113,3 +122,4 @@ const CREATE_TOPICS: u32 = 97;
 const DELETE_TOPICS: u32 = 98;
 const INIT_PRODUCER: u32 = 99;
 const TXN: u32 = 100;
+const GROUP: u32 = 112;

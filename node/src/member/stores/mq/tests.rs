@@ -3,6 +3,7 @@
 use triune_mq::{
     Append, Batch, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, Record, Sequence, Txn,
 };
+use triune_mq::{group, wire};
 use triune_storage::MemStore;
 
 use super::*;
@@ -37,12 +38,31 @@ fn draw_branch(rng: &mut Rng) -> Vec<Publish> {
     steps.collect()
 }
 
+/// Members join one group, and offsets are committed for another.
+fn draw_group_op(rng: &mut Rng) -> group::Op {
+    if below(rng, 3) == 0 {
+        let request = wire::JoinGroupRequest {
+            group_id: "members".into(),
+            session_timeout_ms: 10_000,
+            protocol_type: "consumer".into(),
+            protocols: vec![Default::default()],
+            ..Default::default()
+        };
+        return group::Op::Join(group::Join { request, ..Default::default() });
+    }
+    let (partition_index, committed_offset) = (below(rng, 3), below(rng, 99).into());
+    let partition = wire::OffsetCommitRequestPartition { partition_index, committed_offset, ..Default::default() };
+    let topics = vec![wire::OffsetCommitRequestTopic { name: draw_topic(rng), partitions: vec![partition] }];
+    group::Op::Commit(wire::OffsetCommitRequest { group_id: "offsets".into(), topics, ..Default::default() })
+}
+
 fn draw(rng: &mut Rng) -> Op {
     match below(rng, 20) {
         0 => Op::DeleteTopics(vec![draw_topic(rng)]),
         1 => Op::InitProducer,
         2..6 => Op::CreateTopics(vec![NewTopic { name: draw_topic(rng), partitions: below(rng, 5) - 1 }]),
         6..10 => Op::Txn(Txn { success: draw_branch(rng), failure: draw_branch(rng), ..Txn::default() }),
+        10..13 => draw_group_op(rng).into(),
         _ => Op::Produce((0..below(rng, 4)).map(|_| draw_append(rng)).collect()),
     }
 }
@@ -60,6 +80,8 @@ fn the_queue_conforms() {
     for (topic, partition, offset) in [("a", 0, 0), ("a", 0, 5), ("a", 1, 0), ("b", 0, 0)] {
         queries.push(fetch(topic, partition, offset, Nanos::ZERO));
     }
+    let offsets = group::Query::Offsets(wire::OffsetFetchRequest { group_id: "offsets".into(), ..Default::default() });
+    queries.extend([offsets, group::Query::Describe("members".into())].map(|query| Query::Group(query.into())));
     conformance::run_with::<MqStore, _>(draw, &queries, |answer| match answer {
         Answer::Fetch(plan) => (plan.finish(), vec![], None),
         Answer::Offsets(plan) => (vec![], plan.finish(), None),

@@ -1,0 +1,104 @@
+//! Presents the members as brokers and chooses the one that clients should use. Serves FindCoordinator.
+
+use tokio::time::timeout;
+use triune_mq::wire::{
+    ErrorCode, FindCoordinatorRequest, FindCoordinatorResponse, FoundCoordinator, MetadataResponseBroker,
+};
+use triune_transport::NodeId;
+
+use super::errors::Rejection;
+use super::{HOLD_MAX, KafkaDoor, LEADER_ANSWERS_WITHIN};
+use crate::config::HostPort;
+use crate::doors::Topology;
+use crate::member::api::Call;
+use crate::member::stores::mq::Query;
+use crate::member::stores::system::MemberRecord;
+
+pub(super) struct Brokers {
+    pub(super) cluster_id: String,
+    /// The living members with an open Kafka port.
+    pub(super) all: Vec<MetadataResponseBroker>,
+    /// Named as controller, as coordinator and as leader of every partition.
+    pub(super) preferred: MetadataResponseBroker,
+    pub(super) own_id: i32,
+}
+
+impl KafkaDoor {
+    /// Returns `None` if this member has not joined a cluster in time.
+    pub(super) async fn brokers(&self) -> Option<Brokers> {
+        let mut topology = self.bridge.topology();
+        let has_joined = |topology: &Topology| topology.members.iter().any(|member| member.node() == topology.node);
+        timeout(HOLD_MAX, topology.wait_for(has_joined)).await.ok()?.ok().map(drop)?;
+        // A dead leader is only replaced after an election timeout. A read shows sooner whether it still answers.
+        let probe = Call::read(Query::Topics(Some(Vec::new())), true);
+        let leader_answers = self.knows_leader() && self.call(probe, LEADER_ANSWERS_WITHIN).await.is_ok();
+
+        let topology = topology.borrow();
+        let mut all: Vec<_> = topology.members.iter().filter_map(|member| self.broker(&topology, member)).collect();
+        // Like Kafka, leave out dead brokers. If most seem dead, this member is more likely the one that is cut off.
+        if 2 * all.iter().filter(|(node, _)| self.reaches(&topology, *node)).count() > all.len() {
+            all.retain(|(node, _)| self.reaches(&topology, *node));
+        }
+        let find = |wanted| all.iter().find(|(node, _)| *node == wanted);
+        let own = find(topology.node)?;
+        let (_, preferred) = if self.is_cut_off() {
+            all.get(self.opened.elapsed().as_secs() as usize % all.len())?
+        } else {
+            topology.leader.filter(|_| leader_answers).and_then(find).unwrap_or(own)
+        };
+        Some(Brokers {
+            cluster_id: format!("{:016x}", topology.cluster_id),
+            preferred: preferred.clone(),
+            own_id: own.1.node_id,
+            all: all.into_iter().map(|(_, broker)| broker).collect(),
+        })
+    }
+
+    /// Whether a leader is known and connected.
+    pub(super) fn knows_leader(&self) -> bool {
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        topology.leader.is_some_and(|leader| self.reaches(&topology, leader))
+    }
+
+    pub(super) async fn find_coordinator(&self, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
+        let broker = match request.key_type {
+            GROUP => self.brokers().await.ok_or_else(|| ErrorCode::COORDINATOR_NOT_AVAILABLE.into()),
+            TRANSACTION => Err(Rejection::no_transactions()),
+            _ => Err(ErrorCode::INVALID_REQUEST.into()),
+        };
+        let found = match broker.map(|brokers| brokers.preferred) {
+            Ok(MetadataResponseBroker { node_id, host, port, .. }) => {
+                FoundCoordinator { node_id, host, port, ..Default::default() }
+            }
+            Err(Rejection { code, message }) => FoundCoordinator {
+                node_id: -1,
+                port: -1,
+                error_code: self.metrics.count(code),
+                error_message: Some(message),
+                ..Default::default()
+            },
+        };
+        // The version decides whether the list or the single fields are sent.
+        let keys = request.coordinator_keys.into_iter();
+        let coordinators = keys.map(|key| FoundCoordinator { key, ..found.clone() }).collect();
+        let FoundCoordinator { node_id, host, port, error_code, error_message, .. } = found;
+        FindCoordinatorResponse { throttle_time_ms: 0, error_code, error_message, node_id, host, port, coordinators }
+    }
+
+    fn reaches(&self, topology: &Topology, node: NodeId) -> bool {
+        node == topology.node || self.peers.upgrade().is_some_and(|peers| peers.is_connected(node))
+    }
+
+    fn broker(&self, topology: &Topology, member: &MemberRecord) -> Option<(NodeId, MetadataResponseBroker)> {
+        // Just after a start, the table does not have this member's address yet.
+        let is_own = member.node() == topology.node;
+        let addr: HostPort =
+            if is_own { self.advertised.clone() } else { member.addrs.as_ref()?.kafka.parse().ok()? };
+        let (host, port) = (addr.host().trim_matches(['[', ']']).into(), addr.port().into());
+        Some((member.node(), MetadataResponseBroker { node_id: member.ordinal as i32, host, port, rack: None }))
+    }
+}
+
+const GROUP: i8 = 0;
+const TRANSACTION: i8 = 1;

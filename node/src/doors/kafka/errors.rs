@@ -1,0 +1,117 @@
+//! Maps the errors of the member and of the queue to Kafka's codes.
+
+use triune_mq::wire::ErrorCode;
+use triune_mq::{BatchError, QueueError};
+
+use crate::member::api::Refusal;
+
+/// An error for one topic or partition. Newer versions of some responses carry the message.
+#[derive(Clone, Debug)]
+pub(super) struct Rejection {
+    pub(super) code: ErrorCode,
+    pub(super) message: String,
+}
+
+/// Clients treat the same code differently in different responses.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Kind {
+    Produce,
+    /// Fetch and ListOffsets.
+    Read,
+    Metadata,
+    Admin,
+    /// All group requests are safe to repeat.
+    Group,
+    ProducerId,
+}
+
+/// An unknown outcome never becomes a code that tells the client that nothing happened.
+pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
+    use Refusal::{Busy, Corrupt, Exhausted, Invalid, NeverProposed, NoLeader, NoSpace, NotLeader, Stopped, TooLarge};
+    match (kind, refusal) {
+        // After the other coordinator errors, some producers stop asking.
+        (Kind::ProducerId, _) => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
+        (Kind::Metadata, _) => ErrorCode::LEADER_NOT_AVAILABLE,
+        (Kind::Produce, TooLarge { .. }) => ErrorCode::MESSAGE_TOO_LARGE,
+        (_, TooLarge { .. } | Invalid(_)) => ErrorCode::INVALID_REQUEST,
+        (Kind::Group, _) => ErrorCode::NOT_COORDINATOR,
+        (_, NoSpace | Corrupt) => ErrorCode::KAFKA_STORAGE_ERROR,
+        // Consumers pass a timeout on to the application, but handle this code themselves.
+        (Kind::Read, _) => ErrorCode::NOT_LEADER_OR_FOLLOWER,
+        (_, Exhausted(_)) => ErrorCode::POLICY_VIOLATION,
+        (Kind::Produce, Busy | NeverProposed | NoLeader | NotLeader | Stopped) => ErrorCode::NOT_LEADER_OR_FOLLOWER,
+        (Kind::Admin, Busy | NeverProposed | NoLeader | NotLeader | Stopped) => ErrorCode::NOT_CONTROLLER,
+        (Kind::Produce | Kind::Admin, _) => ErrorCode::REQUEST_TIMED_OUT,
+    }
+}
+
+impl Rejection {
+    pub(super) fn new(code: ErrorCode, message: impl ToString) -> Self {
+        Self { code, message: message.to_string() }
+    }
+
+    pub(super) fn refused(refusal: &Refusal, kind: Kind) -> Self {
+        Self::new(code_of(refusal, kind), refusal)
+    }
+
+    pub(super) fn no_transactions() -> Self {
+        Self::new(ErrorCode::UNSUPPORTED_VERSION, "Kafka transactions are not supported; remove transactional.id")
+    }
+}
+
+impl From<ErrorCode> for Rejection {
+    fn from(code: ErrorCode) -> Self {
+        Self::new(code, code)
+    }
+}
+
+impl From<BatchError> for Rejection {
+    fn from(error: BatchError) -> Self {
+        let code = match error {
+            BatchError::Corrupt => ErrorCode::CORRUPT_MESSAGE,
+            BatchError::TooLarge { .. } => ErrorCode::MESSAGE_TOO_LARGE,
+            BatchError::Invalid(_) | BatchError::Compressed => ErrorCode::INVALID_RECORD,
+        };
+        Self::new(code, error)
+    }
+}
+
+impl From<QueueError> for Rejection {
+    fn from(error: QueueError) -> Self {
+        let code = match error {
+            QueueError::UnknownTopicOrPartition => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
+            QueueError::OffsetOutOfRange => ErrorCode::OFFSET_OUT_OF_RANGE,
+            QueueError::InvalidTopic => ErrorCode::INVALID_TOPIC_EXCEPTION,
+            QueueError::TopicExists => ErrorCode::TOPIC_ALREADY_EXISTS,
+            QueueError::InvalidPartitions => ErrorCode::INVALID_PARTITIONS,
+            QueueError::TooManyPartitions => ErrorCode::POLICY_VIOLATION,
+            QueueError::RecordTooLarge => ErrorCode::MESSAGE_TOO_LARGE,
+            QueueError::OutOfOrderSequence => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
+            QueueError::StaleProducerEpoch => ErrorCode::INVALID_PRODUCER_EPOCH,
+            QueueError::Storage => ErrorCode::KAFKA_STORAGE_ERROR,
+        };
+        Self::new(code, error)
+    }
+}
+
+/// One result for each topic or partition of a call, in order.
+pub(super) type Results<T> = Vec<Result<T, Rejection>>;
+
+pub(super) fn each<T>(results: Vec<Result<T, QueueError>>) -> Results<T> {
+    results.into_iter().map(|result| Ok(result?)).collect()
+}
+
+pub(super) fn all_refused<T: Clone>(count: usize, refusal: &Refusal, kind: Kind) -> Results<T> {
+    vec![Err(Rejection::refused(refusal, kind)); count]
+}
+
+/// Combines the door's own checks with the results of the items that passed them.
+pub(super) fn merge<T>(checks: Results<()>, results: Results<T>) -> impl Iterator<Item = Result<T, Rejection>> {
+    let mut results = results.into_iter();
+    checks.into_iter().map(move |check| check.and_then(|()| results.next().expect("the store answers every item")))
+}
+
+/// Returns the name to look up. A name is copied for each partition, so one that is too long to exist is not.
+pub(super) fn lookup_name(topic: &str) -> &str {
+    if triune_mq::check_topic_name(topic).is_ok() { topic } else { "" }
+}

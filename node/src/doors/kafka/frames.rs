@@ -1,0 +1,181 @@
+//! Splits a byte stream into frames and writes responses to it, within limits of memory and time.
+//!
+//! 1. The buffer grows with the bytes that have arrived, never with the size that a frame announces.
+//! 2. Beyond [`READ_AHEAD_BYTES`], a frame needs room in a budget that all connections share.
+//! 3. A client that does not read its responses stops being read.
+
+use std::io::{self, IoSlice};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
+use triune_mq::wire::{DecodeError, Writer};
+
+use crate::member::api::Refusal;
+
+/// Why a connection ends.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Closed {
+    #[error("the client disconnected")]
+    ByClient,
+    #[error("the member is stopping")]
+    Stopping,
+    #[error("this member has not joined a cluster yet")]
+    NoCluster,
+    #[error("cannot list the topics: {0}")]
+    Refused(Refusal),
+    #[error("a Produce with acks=0 failed")]
+    UnacknowledgedFailure,
+    #[error("the client was silent for too long")]
+    TimedOut(#[from] Elapsed),
+    #[error("a request announces {0} bytes; the limit is {FRAME_BYTES_MAX}")]
+    Oversized(usize),
+    #[error(transparent)]
+    Undecodable(#[from] DecodeError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl Closed {
+    pub(super) const fn is_bad_request(&self) -> bool {
+        matches!(self, Self::Oversized(_) | Self::Undecodable(_))
+    }
+}
+
+pub(super) struct Frames<'a, S> {
+    stream: S,
+    buffer: BytesMut,
+    /// The room to offer the next read. It follows the traffic, so that quiet connections stay small.
+    read_bytes: usize,
+    budget: &'a Semaphore,
+    reserved: Option<SemaphorePermit<'a>>,
+}
+
+impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
+    pub(super) fn new(stream: S, budget: &'a Semaphore) -> Self {
+        Self { stream, buffer: BytesMut::new(), read_bytes: READ_BYTES_MIN, budget, reserved: None }
+    }
+
+    /// Waits for the next frame and returns it without its size.
+    pub(super) async fn next(&mut self) -> Result<Bytes, Closed> {
+        if self.reserved.take().is_some() {
+            // Frees the allocation of the previous, large frame.
+            self.buffer = BytesMut::from(self.buffer.as_ref());
+        }
+        loop {
+            if let Some(frame) = self.next_buffered(|_| true) {
+                return Ok(frame);
+            }
+            let size = self.announced().unwrap_or(0);
+            if size > FRAME_BYTES_MAX {
+                return Err(Closed::Oversized(size));
+            }
+            if self.buffer.len() < READ_AHEAD_BYTES {
+                timeout(if self.buffer.is_empty() { IDLE_MAX } else { STALL_MAX }, self.read()).await??;
+            } else {
+                self.reserved = self.budget.acquire_many(size as u32).await.ok();
+                timeout(STALL_MAX, self.fill(SIZE_BYTES + size)).await??;
+            }
+        }
+    }
+
+    /// Returns the next frame if it has arrived completely and `wanted` accepts it.
+    pub(super) fn next_buffered(&mut self, wanted: impl FnOnce(&[u8]) -> bool) -> Option<Bytes> {
+        let size = self.announced()?;
+        wanted(self.buffer.get(SIZE_BYTES..)?.get(..size)?).then(|| {
+            self.buffer.advance(SIZE_BYTES);
+            self.buffer.split_to(size).freeze()
+        })
+    }
+
+    /// Reads ahead and returns if the client disconnects. Cancel safe.
+    pub(super) async fn disconnected(&mut self) -> Closed {
+        if let Err(closed) = self.fill(READ_AHEAD_BYTES).await {
+            return closed;
+        }
+        // A disconnect cannot be seen behind unread requests, so only a time limit frees the connection.
+        let Err(elapsed) = timeout(IDLE_MAX, std::future::pending::<std::convert::Infallible>()).await;
+        elapsed.into()
+    }
+
+    /// Returns the number of bytes written.
+    pub(super) async fn write(&mut self, output: &Writer) -> Result<usize, Closed> {
+        let mut slices: Vec<_> = output.slices().into_iter().map(IoSlice::new).collect();
+        let (mut rest, mut total) = (slices.as_mut_slice(), 0);
+        while !rest.is_empty() {
+            let written = timeout(IDLE_MAX, self.stream.write_vectored(rest)).await??;
+            if written == 0 {
+                return Err(Closed::ByClient);
+            }
+            IoSlice::advance_slices(&mut rest, written);
+            total += written;
+        }
+        timeout(IDLE_MAX, self.stream.flush()).await??;
+        Ok(total)
+    }
+
+    /// A negative size reads as a huge one.
+    fn announced(&self) -> Option<usize> {
+        self.buffer.first_chunk().map(|size| u32::from_be_bytes(*size) as usize)
+    }
+
+    async fn fill(&mut self, len: usize) -> Result<(), Closed> {
+        while self.buffer.len() < len {
+            self.read().await?;
+        }
+        Ok(())
+    }
+
+    async fn read(&mut self) -> Result<(), Closed> {
+        if self.buffer.capacity() - self.buffer.len() < self.read_bytes / 2 {
+            self.buffer.reserve(self.read_bytes);
+        }
+        let count = self.stream.read_buf(&mut self.buffer).await?;
+        self.read_bytes = (4 * count).max(self.read_bytes / 8 * 7).clamp(READ_BYTES_MIN, READ_AHEAD_BYTES / 2);
+        if count == 0 { Err(Closed::ByClient) } else { Ok(()) }
+    }
+}
+
+const SIZE_BYTES: usize = 4;
+/// Kafka's default for `socket.request.max.bytes`.
+const FRAME_BYTES_MAX: usize = 100 << 20;
+pub(super) const LARGE_FRAMES_BYTES_MAX: usize = 256 << 20;
+/// Most clients limit their requests to 1 MiB, so they never wait for the shared budget.
+const READ_AHEAD_BYTES: usize = 2 << 20;
+const READ_BYTES_MIN: usize = 4 << 10;
+/// Kafka's default for `connections.max.idle.ms`.
+const IDLE_MAX: Duration = Duration::from_secs(600);
+/// The longest pause within a frame, and the time for a frame that occupies the shared budget.
+const STALL_MAX: Duration = Duration::from_secs(30);
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_half_sent_frame_times_out_and_takes_only_the_memory_that_arrived() {
+        let (budget, (mut client, server)) = (Semaphore::new(0), duplex(64));
+        client.write_all(&(FRAME_BYTES_MAX as u32).to_be_bytes()).await.unwrap();
+        let mut frames = Frames::new(server, &budget);
+        assert!(matches!(timeout(2 * STALL_MAX, frames.next()).await, Ok(Err(Closed::TimedOut(_)))));
+        assert!(frames.buffer.capacity() <= READ_BYTES_MIN);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_frame_waits_for_the_budget_and_gives_it_back() {
+        const SIZE: usize = 3 * READ_AHEAD_BYTES;
+        let (budget, (mut client, server)) = (Semaphore::new(SIZE - 1), duplex(64 << 10));
+        let wire = [&(SIZE as u32).to_be_bytes()[..], &vec![0; SIZE], b"\0\0\0\x01x"].concat();
+        tokio::spawn(async move { client.write_all(&wire).await });
+        let mut frames = Frames::new(server, &budget);
+        assert!(timeout(STALL_MAX, frames.next()).await.is_err());
+        budget.add_permits(1);
+        assert_eq!(frames.next().await.unwrap().len(), SIZE);
+        assert_eq!((frames.next().await.unwrap(), budget.available_permits()), ("x".into(), SIZE));
+    }
+}

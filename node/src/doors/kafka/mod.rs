@@ -1,0 +1,145 @@
+//! The Kafka port: turns requests into calls of the member, and its answers into responses.
+//!
+//! Every member serves every partition and group. Metadata names the leader only because that saves a hop. So a client
+//! can stay wherever it is, and an election looks like this:
+//!
+//! | request                   | while there is no leader      | after [`HOLD_MAX`] without one     |
+//! |---------------------------|-------------------------------|------------------------------------|
+//! | Metadata, FindCoordinator | names this member             | names the members in turn          |
+//! | Fetch                     | served from the local replica | an error instead of "nothing new"  |
+//! | Heartbeat                 | answered with success         | an error                           |
+//! | all others                | held                          | an error                           |
+//!
+//! The last column moves clients away from a member that is cut off from the others.
+
+mod brokers;
+mod configs;
+mod connection;
+mod errors;
+mod fetch;
+mod frames;
+mod groups;
+mod metrics;
+mod produce;
+mod topics;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+use triune_transport::tcp::TcpTransport;
+
+use self::connection::Connection;
+use super::{Bridge, Client};
+use crate::config::HostPort;
+use crate::member::api::{Call, Refusal, Reply};
+use crate::member::stores::mq::{Answer, Op, Query};
+
+pub(crate) use self::metrics::KafkaMetrics;
+
+/// What all Kafka connections of one member share.
+#[derive(Debug)]
+pub(crate) struct KafkaDoor {
+    bridge: Arc<Bridge>,
+    peers: Weak<TcpTransport>,
+    advertised: HostPort,
+    metrics: Arc<KafkaMetrics>,
+    /// One permit for each byte of the large requests that may be in memory together.
+    large_frames: Semaphore,
+    /// No leader has been known for [`HOLD_MAX`].
+    cut_off: AtomicBool,
+    opened: Instant,
+}
+
+impl KafkaDoor {
+    pub(crate) fn new(
+        bridge: Arc<Bridge>,
+        peers: Weak<TcpTransport>,
+        advertised: HostPort,
+        metrics: Arc<KafkaMetrics>,
+    ) -> Self {
+        let large_frames = Semaphore::new(frames::LARGE_FRAMES_BYTES_MAX);
+        Self {
+            bridge,
+            peers,
+            advertised,
+            metrics,
+            large_frames,
+            cut_off: AtomicBool::new(false),
+            opened: Instant::now(),
+        }
+    }
+
+    /// Serves one connection until it ends. After `stop` it finishes the current request, unless that is a long wait.
+    pub(crate) async fn serve<S>(self: Arc<Self>, stream: S, client: Client, stop: watch::Receiver<bool>)
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        self.metrics.connections.inc();
+        let Err(reason) = Connection::new(&self, stream, client, stop).run().await;
+        self.metrics.connections.dec();
+        if reason.is_bad_request() {
+            self.metrics.bad_requests.inc();
+        }
+        tracing::debug!(%reason, "Kafka connection closed");
+    }
+
+    /// Tracks whether this member is cut off. Run it as long as connections are served.
+    pub(crate) async fn watch_leader(&self) {
+        let mut topology = self.bridge.topology();
+        while topology.wait_for(|topology| topology.leader.is_none()).await.is_ok() {
+            while timeout(HOLD_MAX, topology.wait_for(|topology| topology.leader.is_some())).await.is_err() {
+                self.cut_off.store(true, Ordering::Relaxed);
+            }
+            self.cut_off.store(false, Ordering::Relaxed);
+        }
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.cut_off.load(Ordering::Relaxed)
+    }
+
+    async fn write(&self, op: Op) -> Result<Answer, Refusal> {
+        self.call(Call::write(op), HOLD_MAX).await
+    }
+
+    /// Sees every write that was acknowledged before.
+    async fn read(&self, query: Query) -> Result<Answer, Refusal> {
+        self.call(Call::read(query, true), HOLD_MAX).await
+    }
+
+    /// Needs no leader and may see old state. It waits as long as the query asks for.
+    async fn read_local(&self, query: Query) -> Result<Answer, Refusal> {
+        self.call(Call::read(query, false), HOLD_MAX).await
+    }
+
+    /// Waits up to `hold` for a leader. A busy member is asked again: Kafka slows clients down instead of failing them.
+    async fn call(&self, call: Call, hold: Duration) -> Result<Answer, Refusal> {
+        let deadline = Instant::now() + hold;
+        let is_local = matches!(call, Call::Read { linearizable: false, .. });
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            match self.bridge.call(call.clone(), (!is_local).then(|| left.into()), false).await {
+                Ok((_, Reply::Mq(answer))) => return Ok(answer),
+                Ok((_, other)) => unexpected(&other),
+                Err(error) if error.refusal == Refusal::Busy && left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
+                Err(error) => return Err(error.refusal),
+            }
+        }
+    }
+}
+
+/// Each kind of call has one kind of answer, so any other is a bug in the store.
+#[track_caller]
+fn unexpected(answer: &dyn std::fmt::Debug) -> ! {
+    unreachable!("the answer does not match the call: {answer:?}")
+}
+
+/// Longer than an election, and shorter than the request timeout of common clients.
+const HOLD_MAX: Duration = Duration::from_secs(10);
+/// A leader that takes longer to answer may be dead. Requests that can do without it stop waiting.
+const LEADER_ANSWERS_WITHIN: Duration = Duration::from_millis(300);
+const BUSY_PAUSE: Duration = Duration::from_millis(10);

@@ -1,0 +1,194 @@
+//! Metadata, CreateTopics and DeleteTopics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_mq::wire::{
+    CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult,
+    DeleteTopicsRequest, DeleteTopicsResponse, ErrorCode, MetadataRequest, MetadataResponse, MetadataResponsePartition,
+    MetadataResponseTopic,
+};
+use triune_mq::{NewTopic, TopicDescription, check_topic_name};
+
+use super::brokers::Brokers;
+use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
+use super::frames::Closed;
+use super::{KafkaDoor, configs, unexpected};
+use crate::member::api::Refusal;
+use crate::member::stores::mq::{Answer, Op, Query};
+
+impl KafkaDoor {
+    pub(super) async fn metadata(&self, request: MetadataRequest, version: i16) -> Result<MetadataResponse, Closed> {
+        // If the leader answers, this also brings the local replica up to date.
+        let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
+        let describe = |topic: &TopicDescription| describe(topic, &brokers);
+        let failed = |name, topic_id, code| MetadataResponseTopic {
+            error_code: self.metrics.count(code),
+            name,
+            topic_id,
+            ..Default::default()
+        };
+        // Version 0 has no null, and uses the empty list for "all topics".
+        let topics = match request.topics.filter(|topics| version > 0 || !topics.is_empty()) {
+            None => self.all_topics().await?.iter().map(describe).collect(),
+            Some(topics) if topics.iter().any(|topic| topic.topic_id != 0) => {
+                let all = self.all_topics().await?;
+                let by_id: BTreeMap<_, _> = all.iter().map(|topic| (u128::from_be_bytes(topic.id), topic)).collect();
+                let ids: BTreeSet<_> = topics.iter().map(|topic| topic.topic_id).filter(|id| *id != 0).collect();
+                let unknown = |id| failed((version < 12).then(String::new), id, ErrorCode::UNKNOWN_TOPIC_ID);
+                ids.into_iter().map(|id| by_id.get(&id).copied().map_or_else(|| unknown(id), describe)).collect()
+            }
+            Some(topics) => {
+                let names = distinct(topics.into_iter().filter_map(|topic| topic.name));
+                let found = self.find_topics(&names, request.allow_auto_topic_creation).await;
+                let topics = names.into_iter().zip(found).map(|(name, found)| match found {
+                    Ok(topic) => describe(&topic),
+                    Err(rejection) => failed(Some(name), 0, rejection.code),
+                });
+                topics.collect()
+            }
+        };
+        Ok(MetadataResponse {
+            controller_id: brokers.preferred.node_id,
+            cluster_id: Some(brokers.cluster_id),
+            brokers: brokers.all,
+            topics,
+            ..Default::default()
+        })
+    }
+
+    pub(super) async fn create_topics(&self, request: CreateTopicsRequest) -> CreateTopicsResponse {
+        let mut by_name = BTreeMap::new();
+        for topic in &request.topics {
+            let twice = || Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names this topic twice"));
+            by_name.entry(&topic.name).and_modify(|found| *found = twice()).or_insert_with(|| validate(topic));
+        }
+        let mut valid = Vec::new();
+        let (names, checks): (Vec<_>, Vec<_>) =
+            by_name.into_iter().map(|(name, topic)| (name.clone(), topic.map(|topic| valid.push(topic)))).unzip();
+        let answer = if request.validate_only {
+            self.read(Query::ValidateTopics(valid)).await
+        } else {
+            self.write(Op::CreateTopics(valid)).await
+        };
+        let results = merge(checks, topics_of(answer, names.len(), Kind::Admin));
+        let replication_factor = self.bridge.topology().borrow().members.len() as i16;
+        let topics = names.into_iter().zip(results).map(|(name, result)| match result {
+            Ok(topic) => CreatableTopicResult {
+                name,
+                topic_id: u128::from_be_bytes(topic.id),
+                num_partitions: topic.partitions,
+                replication_factor,
+                configs: Some(configs::of_new_topic()),
+                ..Default::default()
+            },
+            Err(Rejection { code, message }) => {
+                let error_code = self.metrics.count(code);
+                CreatableTopicResult { name, error_code, error_message: Some(message), ..Default::default() }
+            }
+        });
+        CreateTopicsResponse { throttle_time_ms: 0, topics: topics.collect() }
+    }
+
+    pub(super) async fn delete_topics(&self, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
+        let names = distinct(request.topic_names);
+        let op = Op::DeleteTopics(names.iter().map(|name| lookup_name(name).into()).collect());
+        let results = topics_of(self.write(op).await, names.len(), Kind::Admin);
+        let responses = names.into_iter().zip(results).map(|(name, result)| {
+            let (code, error_message) = result.err().map(|error| (error.code, error.message)).unzip();
+            DeletableTopicResult { name, error_code: self.metrics.count(code.unwrap_or_default()), error_message }
+        });
+        DeleteTopicsResponse { throttle_time_ms: 0, responses: responses.collect() }
+    }
+
+    /// Looks topics up locally. It takes a quorum to say that one does not exist, because this replica may lag.
+    pub(super) async fn find_topics(&self, names: &[String], create: bool) -> Results<TopicDescription> {
+        let query = |names: &[String]| Query::Topics(Some(names.to_vec()));
+        let mut results = topics_of(self.read_local(query(names)).await, names.len(), Kind::Metadata);
+        let (mut missing, mut slots) = (Vec::new(), Vec::new());
+        for (name, result) in names.iter().zip(&mut results) {
+            if let Err(error) = check_topic_name(name) {
+                *result = Err(error.into());
+            } else if result.is_err() {
+                missing.push(name.clone());
+                slots.push(result);
+            }
+        }
+        if missing.is_empty() {
+            return results;
+        }
+        let found = if create {
+            let new = missing.iter().map(|name| NewTopic { name: name.clone(), partitions: DEFAULT }).collect();
+            let created = topics_of(self.write(Op::CreateTopics(new)).await, missing.len(), Kind::Metadata);
+            // Another client may have created a topic first.
+            let found = topics_of(self.read_local(query(&missing)).await, missing.len(), Kind::Metadata);
+            found.into_iter().zip(created).map(|(found, created)| found.or(created)).collect()
+        } else {
+            topics_of(self.read(query(&missing)).await, missing.len(), Kind::Metadata)
+        };
+        slots.into_iter().zip(found).for_each(|(slot, found)| *slot = found);
+        results
+    }
+
+    /// The response has no place for an error here, and an empty list would tell clients that their topics are gone.
+    async fn all_topics(&self) -> Result<Vec<TopicDescription>, Closed> {
+        match self.read_local(Query::Topics(None)).await.map_err(Closed::Refused)? {
+            Answer::Topics(topics) => Ok(topics.into_iter().flatten().collect()),
+            other => unexpected(&other),
+        }
+    }
+}
+
+/// Removes repeated names, which would let a small request cause a huge response.
+pub(super) fn distinct(names: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    names.into_iter().filter(|name| seen.insert(name.clone())).collect()
+}
+
+fn topics_of(answer: Result<Answer, Refusal>, count: usize, kind: Kind) -> Results<TopicDescription> {
+    match answer {
+        Ok(Answer::Topics(topics)) => each(topics),
+        Ok(other) => unexpected(&other),
+        Err(refusal) => all_refused(count, &refusal, kind),
+    }
+}
+
+/// The leader epoch stays -1. Clients use it to detect truncation, and records that were served are never truncated.
+fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataResponseTopic {
+    let replicas: Vec<_> = brokers.all.iter().map(|broker| broker.node_id).collect();
+    let partitions = (0..topic.partitions).map(|partition_index| MetadataResponsePartition {
+        partition_index,
+        leader_id: brokers.preferred.node_id,
+        replica_nodes: replicas.clone(),
+        isr_nodes: replicas.clone(),
+        ..Default::default()
+    });
+    MetadataResponseTopic {
+        name: Some(topic.name.clone()),
+        topic_id: u128::from_be_bytes(topic.id),
+        partitions: partitions.collect(),
+        ..Default::default()
+    }
+}
+
+/// Every member holds every partition, so any replication factor and any choice of brokers is accepted.
+fn validate(topic: &CreatableTopic) -> Result<NewTopic, Rejection> {
+    check_topic_name(&topic.name)?;
+    topic.configs.iter().try_for_each(configs::check)?;
+    let replicas = i32::from(topic.replication_factor);
+    if replicas < 1 && replicas != DEFAULT {
+        return Err(ErrorCode::INVALID_REPLICATION_FACTOR.into());
+    }
+    let assigned = topic.assignments.len() as i32;
+    if assigned > 0 && (topic.num_partitions, replicas) != (DEFAULT, DEFAULT) {
+        let message = "with assignments, the number of partitions and the replication factor must be -1";
+        return Err(Rejection::new(ErrorCode::INVALID_REQUEST, message));
+    }
+    let indexes: BTreeSet<_> = topic.assignments.iter().map(|assignment| assignment.partition_index).collect();
+    if !indexes.into_iter().eq(0..assigned) {
+        return Err(ErrorCode::INVALID_REPLICA_ASSIGNMENT.into());
+    }
+    Ok(NewTopic { name: topic.name.clone(), partitions: if assigned > 0 { assigned } else { topic.num_partitions } })
+}
+
+/// Leaves a number to the broker.
+const DEFAULT: i32 = -1;

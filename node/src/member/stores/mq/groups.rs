@@ -1,0 +1,171 @@
+//! Connects the consumer group coordinator (`triune_mq::group`) to the member.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use triune_mq::group::{self, Coordinator, Entry, Timers, Waiters};
+use triune_mq::wire::{ErrorCode, HeartbeatRequest};
+use triune_mq::{Queue, tables};
+use triune_storage::{Epoch, OrderedStore, StoreBatch, StoreError};
+use triune_transport::Nanos;
+
+use super::{Answer, MqStore, Op};
+use crate::member::error::Refusal;
+use crate::member::ids::Ticket;
+use crate::member::stores::engine::{Context, LeaderReply, LeaderState, Origin};
+
+#[derive(Debug, Default)]
+pub(super) struct ConsumerGroups {
+    pub(super) coordinator: Coordinator,
+    waiters: Waiters<Ticket>,
+    /// Set while this member leads.
+    timers: Option<Timers>,
+}
+
+/// A consumer's heartbeat on its way to the leader.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Request {
+    #[prost(string, tag = "1")]
+    group_id: String,
+    #[prost(int32, tag = "2")]
+    generation_id: i32,
+    #[prost(string, tag = "3")]
+    member_id: String,
+    #[prost(string, optional, tag = "4")]
+    group_instance_id: Option<String>,
+}
+
+/// The Kafka error code for a heartbeat.
+#[derive(prost::Message)]
+pub(crate) struct Response(#[prost(int32, tag = "1")] i32);
+
+pub(super) fn load(rows: &dyn OrderedStore) -> Result<Coordinator, StoreError> {
+    let (mut coordinator, mut intact) = (Coordinator::default(), true);
+    rows.view()?.scan(tables::GROUPS, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
+        intact = coordinator.load_row(key, value).is_ok();
+        intact
+    })?;
+    if intact { Ok(coordinator) } else { Err(StoreError::Corrupt { table: tables::GROUPS.0 }) }
+}
+
+pub(super) fn admit(op: &group::Op) -> Result<(), Refusal> {
+    let bytes = op.to_bytes().len();
+    if bytes > OP_BYTES_MAX { Err(Refusal::TooLarge { bytes, bytes_max: OP_BYTES_MAX }) } else { Ok(()) }
+}
+
+impl ConsumerGroups {
+    pub(super) fn new(coordinator: Coordinator) -> Self {
+        Self { coordinator, ..Self::default() }
+    }
+
+    pub(super) fn install(&mut self, cx: &mut Context<MqStore>, coordinator: Coordinator) {
+        self.coordinator = coordinator;
+        self.timers = self.timers.take().map(|_| Timers::new(cx.now, &self.coordinator));
+        self.waiters.wake_all(&self.coordinator, |ticket, answer| cx.answer(ticket, Ok(answer.into())));
+    }
+
+    pub(super) fn apply(
+        &mut self,
+        cx: &mut Context<MqStore>,
+        origin: &Origin,
+        op: &group::Op,
+        queue: &Queue,
+    ) -> Answer {
+        let entry = Entry {
+            stamp_ms: origin.stamp_ms,
+            unique: u128::from(origin.seed) << 64 | u128::from(origin.index.0),
+            partition_exists: &|name, index| {
+                queue.topic(name).is_some_and(|topic| (0..topic.partitions).contains(&index))
+            },
+        };
+        let answer = self.coordinator.apply(entry, op);
+        self.waiters.wake(&self.coordinator, op.group_id(), |ticket, answer| cx.answer(ticket, Ok(answer.into())));
+        if let Some(timers) = &mut self.timers {
+            timers.applied(cx.now, &self.coordinator, op);
+        }
+        answer.into()
+    }
+
+    pub(super) fn read(&mut self, ticket: Ticket, query: group::Query) -> Option<Answer> {
+        match self.coordinator.read(query) {
+            group::Answer::Wait(wait) => {
+                self.waiters.hold(ticket, wait);
+                None
+            }
+            answer => Some(answer.into()),
+        }
+    }
+
+    pub(super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.waiters.cancel(|ticket| tickets.contains(ticket));
+    }
+
+    pub(super) fn stalled(&mut self, now: Nanos, span: Nanos) {
+        if let Some(timers) = &mut self.timers {
+            timers.extend(now, span);
+        }
+    }
+
+    pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
+        batch.ops.extend(self.coordinator.take_rows().map(|(key, value)| (tables::GROUPS, key, value)));
+    }
+}
+
+impl LeaderState for MqStore {
+    type Request = Request;
+    type Response = Response;
+
+    fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
+        self.groups.timers = Some(Timers::new(cx.now, &self.groups.coordinator));
+    }
+
+    fn end(&mut self, _: &mut Context<Self>) {
+        self.groups.timers = None;
+    }
+
+    fn request(&mut self, cx: &mut Context<Self>, _: Ticket, request: Request) -> LeaderReply<Response> {
+        let Some(timers) = &mut self.groups.timers else { return LeaderReply::Retry };
+        let Request { group_id, generation_id, member_id, group_instance_id } = request;
+        let heartbeat = HeartbeatRequest { group_id, generation_id, member_id, group_instance_id };
+        LeaderReply::Now(Response(timers.heartbeat(cx.now, &self.groups.coordinator, &heartbeat).0.into()))
+    }
+
+    fn next_tick(&self) -> Option<Nanos> {
+        self.groups.timers.as_ref()?.next_tick()
+    }
+
+    fn tick(&mut self, cx: &mut Context<Self>) {
+        let Some(timers) = &mut self.groups.timers else { return };
+        timers.tick(cx.now, &self.groups.coordinator, |op| {
+            tracing::info!(group = op.group_id(), "removing consumers that have timed out");
+            cx.propose(op.into());
+        });
+    }
+}
+
+impl From<HeartbeatRequest> for Request {
+    fn from(HeartbeatRequest { group_id, generation_id, member_id, group_instance_id }: HeartbeatRequest) -> Self {
+        Self { group_id, generation_id, member_id, group_instance_id }
+    }
+}
+
+impl From<Response> for Answer {
+    fn from(Response(code): Response) -> Self {
+        group::Answer::Code(code.try_into().map_or(ErrorCode::UNKNOWN_SERVER_ERROR, ErrorCode)).into()
+    }
+}
+
+impl From<group::Answer> for Answer {
+    fn from(answer: group::Answer) -> Self {
+        Self::Group(Box::new(answer))
+    }
+}
+
+impl From<group::Op> for Op {
+    fn from(op: group::Op) -> Self {
+        Self::Group(Box::new(op))
+    }
+}
+
+/// Enough to assign or commit the largest allowed number of partitions.
+const OP_BYTES_MAX: usize = 4 << 20;

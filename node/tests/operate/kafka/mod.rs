@@ -1,0 +1,143 @@
+//! The Kafka port of three processes: elections, a lagging member, a full disk, and the command line.
+
+mod client;
+mod protocol;
+
+use std::io::{Read as _, Write as _};
+use std::process::{Command, Stdio};
+
+use triune_mq::wire::*;
+use triune_node::pb::etcdserverpb::{AlarmRequest, maintenance_client::MaintenanceClient};
+
+use self::client::{Client, batch, eventually, fetch, produce, values};
+use crate::cluster::{Cluster, Server};
+
+/// Returns a cluster with the topic `t`, and its leader.
+fn start() -> (Cluster, usize) {
+    let cluster = Cluster::start(Server::Triune { disk: "real" });
+    let leader = eventually("all members name one leader", || {
+        let named = [0, 1, 2].map(|member| named_leader(&cluster, member));
+        (named == [named[0]; 3]).then_some(named[0])
+    });
+    connect(&cluster, leader).create("t");
+    (cluster, leader)
+}
+
+fn connect(cluster: &Cluster, member: usize) -> Client {
+    Client::connect(&cluster.kafka_addrs()[member])
+}
+
+fn named_leader(cluster: &Cluster, member: usize) -> usize {
+    let response = connect(cluster, member).call(&MetadataRequest::default());
+    let leader = response.brokers.iter().find(|broker| broker.node_id == response.controller_id).unwrap();
+    cluster.kafka_addrs().iter().position(|addr| *addr == format!("{}:{}", leader.host, leader.port)).unwrap()
+}
+
+#[test]
+fn requests_and_a_rebalance_continue_through_the_leaders_death() {
+    let (mut cluster, leader) = start();
+    let survivor = (leader + 1) % 3;
+    let (mut first, mut second) = (connect(&cluster, survivor), connect(&cluster, (leader + 2) % 3));
+    let (first_join, second_join) = (first.new_member(600_000), second.new_member(0));
+    let member = first.call(&first_join);
+    second.send(&second_join);
+    let rebalancing = || (first.heartbeat(&member) == ErrorCode::REBALANCE_IN_PROGRESS).then_some(());
+    eventually("the rebalance has begun", rebalancing);
+
+    cluster.kill(leader);
+    assert_ne!(named_leader(&cluster, survivor), leader);
+    assert_eq!(first.fetch("t", 0, 0), Ok(vec![]));
+    assert_eq!(first.produce(&produce("t", batch("held"))), Ok(0));
+    // The short timeout lets the new leader remove the members, because they never send SyncGroup.
+    let member = first.call(&JoinGroupRequest { rebalance_timeout_ms: 100, ..first_join });
+    assert_eq!((member.generation_id, member.members.len()), (2, 2));
+    assert_eq!(second.receive::<JoinGroupRequest>().1.generation_id, 2);
+    eventually("the member expires", || (first.heartbeat(&member) == ErrorCode::UNKNOWN_MEMBER_ID).then_some(()));
+}
+
+#[test]
+fn a_lagging_member_does_not_report_a_valid_offset_as_out_of_range() {
+    let (mut cluster, leader) = start();
+    let (lagging, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.kill(lagging);
+    // This request is also too large for one log entry.
+    let mut request = produce("t", batch(vec![7; 800_000]));
+    request.topic_data = vec![request.topic_data[0].clone(); 3];
+    let responses = connect(&cluster, leader).call(&request).responses;
+    assert!(responses.iter().map(|topic| topic.partition_responses[0].base_offset).eq(0..3));
+
+    [leader, other].into_iter().for_each(|member| cluster.pause(member));
+    cluster.launch(lagging);
+    let mut client = connect(&cluster, lagging);
+    client.send(&fetch("t", 2, 300_000));
+    [leader, other].into_iter().for_each(|member| cluster.resume(member));
+    assert_eq!(values(client.receive::<FetchRequest>().1).map(|values| values.len()), Ok(1));
+}
+
+#[test]
+#[ignore = "waits for the 10 s that a member holds requests"]
+fn a_member_that_is_cut_off_sends_its_clients_elsewhere() {
+    let (mut cluster, alone) = start();
+    let mut client = connect(&cluster, alone);
+    let join = client.new_member(600_000);
+    let member = client.call(&join);
+    eventually("all brokers are listed", || (client.metadata("t", false).brokers.len() == 3).then_some(()));
+    (1..3).for_each(|other| cluster.kill((alone + other) % 3));
+    assert_eq!(client.heartbeat(&member), ErrorCode::NONE);
+    assert_eq!(eventually("Fetch fails", || client.fetch("t", 0, 500).err()), ErrorCode::NOT_LEADER_OR_FOLLOWER);
+    assert_eq!(client.heartbeat(&member), ErrorCode::NOT_COORDINATOR);
+    eventually("another member is named", || (named_leader(&cluster, alone) != alone).then_some(()));
+    cluster.launch((alone + 1) % 3);
+    eventually("Fetch works again", || client.fetch("t", 0, 0).ok());
+}
+
+#[test]
+fn the_nospace_alarm_stops_producers_but_not_consumers() {
+    let (cluster, leader) = start();
+    let mut client = connect(&cluster, leader);
+    client.produce(&produce("t", batch("kept"))).unwrap();
+    let endpoint = &cluster.endpoints()[leader];
+    crate::runtime().block_on(async {
+        let activate_nospace = AlarmRequest { action: 1, member_id: 1, alarm: 1 };
+        MaintenanceClient::new(crate::channel(endpoint)).alarm(activate_nospace).await.unwrap();
+    });
+    assert_eq!(client.produce(&produce("t", batch("refused"))), Err(ErrorCode::KAFKA_STORAGE_ERROR));
+    assert_eq!(client.fetch("t", 0, 0).unwrap(), ["kept"]);
+    let topics = vec![OffsetCommitRequestTopic { name: "t".into(), partitions: vec![Default::default()] }];
+    let committed = client.call(&OffsetCommitRequest { group_id: "g".into(), topics, ..Default::default() });
+    assert_eq!(committed.topics[0].partitions[0].error_code, ErrorCode::NONE);
+    client.call(&DeleteTopicsRequest { topic_names: vec!["t".into()], timeout_ms: 0 });
+    assert_eq!(client.call(&OffsetFetchRequest { group_id: "g".into(), ..Default::default() }).topics, []);
+
+    let (mut http, mut page) = (Client::connect(endpoint).0, String::new());
+    http.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+    http.read_to_string(&mut page).unwrap();
+    assert!(page.contains("triune_kafka_errors_total{error=\"KAFKA_STORAGE_ERROR\"} 1\n"), "{page}");
+    assert!(page.contains("triune_kafka_request_duration_seconds_count{api=\"Produce\"} 2\n"), "{page}");
+}
+
+#[test]
+fn the_command_line_creates_produces_and_consumes() {
+    let (cluster, _) = start();
+    let brokers = format!("--brokers=127.0.0.1:1,{}", cluster.kafka_addrs()[0]);
+    let triune = |arguments: &str, input: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_triune"));
+        command.args(arguments.split(' ')).arg(&brokers);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+        let output = child.wait_with_output().unwrap();
+        let words = |bytes| String::from_utf8_lossy(bytes).split_whitespace().collect::<Vec<_>>().join(" ");
+        if output.status.success() { Ok(words(&output.stdout)) } else { Err(words(&output.stderr)) }
+    };
+    triune("topic create orders --partitions 2", "").unwrap();
+    assert!(triune("topic create orders", "").unwrap_err().contains("already exists"));
+    assert_eq!(triune("topic list", "").unwrap(), "TOPIC PARTITIONS orders 2 t 1");
+    triune("produce orders", "a\nb\nc\n").unwrap();
+    triune("produce orders --partition 1 --key-separator =", "k=d\nk=e").unwrap();
+    assert_eq!(triune("consume orders", "").unwrap(), "a c b d e");
+    assert_eq!(triune("consume orders --partition 1 --offset -1 --key-separator :", "").unwrap(), "k:e");
+    assert_eq!(triune("consume orders --follow --count 1", "").unwrap(), "a");
+    assert!(triune("topic describe orders", "").unwrap().ends_with(" 0 3"));
+    triune("topic delete orders", "").unwrap();
+    assert!(triune("consume orders", "").unwrap_err().contains("does not exist"));
+}

@@ -9,6 +9,7 @@ mod commit;
 mod consensus;
 mod etcd;
 mod files;
+mod kafka;
 mod member;
 mod transport;
 
@@ -33,6 +34,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "wal", run: files::wal, seeds: files::wal_seeds },
     Target { name: "identity", run: files::identity, seeds: files::identity_seeds },
     Target { name: "batch", run: batch::produce, seeds: batch::seeds },
+    Target { name: "kafka", run: kafka::requests, seeds: kafka::seeds },
     Target { name: "etcd", run: etcd::request, seeds: etcd::request_seeds },
     Target { name: "authority", run: etcd::authority, seeds: etcd::authority_seeds },
 ];

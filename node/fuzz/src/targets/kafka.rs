@@ -1,0 +1,67 @@
+//! Requests on the Kafka port. Group requests also run through the log's encoding and the coordinator.
+
+use bytes::Bytes;
+use triune_mq::group::{Coordinator, Entry, Join, Op};
+use triune_mq::wire::{ApiKey, JoinGroupRequest, JoinGroupRequestProtocol, Request, Writer};
+
+use super::cap::Cap;
+use super::{PAYLOAD, join, split};
+
+/// The input is a list of frames.
+pub(super) fn requests(input: &[u8]) -> bool {
+    let mut coordinator = Coordinator::default();
+    for (frame, unique) in split(input).into_iter().zip(0..) {
+        let Ok((header, request)) = Cap::BINARY.check(frame.len(), || Request::decode(frame)) else { return false };
+        // Without its tags and trailing bytes, the same request may exceed the allocation limit.
+        if let Ok((_, again)) = Request::decode(encode(&request, header.version)) {
+            assert_eq!(again, request);
+        }
+        let op = match request {
+            Request::JoinGroup(request) => {
+                Op::Join(Join { request, two_steps: header.version >= 4, ..Join::default() })
+            }
+            Request::SyncGroup(request) => Op::Sync(request),
+            Request::LeaveGroup(request) => Op::Leave(request),
+            Request::OffsetCommit(request) => Op::Commit(request),
+            _ => continue,
+        };
+        let logged = Op::from_bytes(op.to_bytes()).expect("every replica can decode what a door accepts");
+        coordinator.apply(Entry { stamp_ms: 1, unique, partition_exists: &|_, partition| partition >= 0 }, &logged);
+    }
+    let mut loaded = Coordinator::default();
+    for (key, value) in coordinator.take_rows() {
+        value.inspect(|value| loaded.load_row(&key, value).unwrap());
+    }
+    assert_eq!(loaded, coordinator);
+    true
+}
+
+/// A blank request for each version of each API, and a group with two members.
+pub(super) fn seeds() -> Vec<Vec<u8>> {
+    let mut seeds = Vec::new();
+    for (key, version) in ApiKey::ALL.iter().flat_map(|key| key.versions().map(|version| (*key as i16, version))) {
+        let header = [&key.to_be_bytes()[..], &version.to_be_bytes(), &[0; 6]].concat();
+        // An empty value is 0 in classic versions and 1 in flexible ones.
+        let candidates = [0, 1].map(|filler| join(&[[&header[..], &[filler; 64]].concat()]));
+        seeds.push(candidates.into_iter().find(|input| requests(input)).unwrap());
+    }
+    let join_as = |member_id| {
+        let request = JoinGroupRequest {
+            group_id: "g".into(),
+            session_timeout_ms: 10_000,
+            member_id,
+            protocol_type: "consumer".into(),
+            protocols: vec![JoinGroupRequestProtocol { name: "range".into(), metadata: PAYLOAD.into() }],
+            ..Default::default()
+        };
+        encode(&Request::JoinGroup(request), 3)
+    };
+    seeds.push(join(&[String::new(), String::new(), format!("-{:032x}", 0)].map(join_as)));
+    seeds
+}
+
+fn encode(request: &Request, version: i16) -> Bytes {
+    let mut writer = Writer::default();
+    request.encode(version, 0, "", &mut writer);
+    writer.to_bytes().slice(4..)
+}

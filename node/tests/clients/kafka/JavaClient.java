@@ -1,0 +1,74 @@
+import java.time.Duration;
+import java.util.*;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
+import org.apache.kafka.clients.admin.*;
+import org.apache.kafka.clients.consumer.*;
+import org.apache.kafka.clients.producer.*;
+import org.apache.kafka.common.TopicPartition;
+import org.apache.kafka.common.config.ConfigResource;
+import org.apache.kafka.common.serialization.*;
+
+/** Apache Kafka's client as a producer or a group consumer. scenario.py describes the interface. */
+public class JavaClient {
+    public static void main(String[] args) throws Exception {
+        if (args[0].equals("produce")) {
+            produce(args[1], args[2]);
+        } else {
+            consume(args[1], args[2]);
+            administer(args[1], args[2]);
+        }
+    }
+
+    static void produce(String brokers, String topic) throws Exception {
+        Map<String, Object> settings = Map.of("bootstrap.servers", brokers);
+        try (var producer = new KafkaProducer<>(settings, new StringSerializer(), new StringSerializer())) {
+            var sent = new ArrayList<Future<?>>();
+            new Scanner(System.in).forEachRemaining(line -> sent.add(producer.send(new ProducerRecord<>(topic, line))));
+            for (var result : sent) result.get();
+        }
+    }
+
+    static void consume(String brokers, String topic) {
+        Map<String, Object> settings =
+                Map.of("bootstrap.servers", brokers, "group.id", topic, "auto.offset.reset", "earliest");
+        var inputEnded = CompletableFuture.runAsync(() -> new Scanner(System.in).hasNext(), task -> {
+            var thread = new Thread(task);
+            thread.setDaemon(true);
+            thread.start();
+        });
+        try (var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {
+            consumer.subscribe(List.of(topic), new ConsumerRebalanceListener() {
+                public void onPartitionsAssigned(Collection<TopicPartition> partitions) {
+                    System.err.println("assigned: " + partitions);
+                }
+
+                public void onPartitionsRevoked(Collection<TopicPartition> partitions) {}
+            });
+            while (!inputEnded.isDone()) {
+                consumer.poll(Duration.ofMillis(200)).forEach(record -> System.out.println(record.value()));
+                consumer.commitSync();
+            }
+        }
+    }
+
+    /** Calls the APIs that producers and consumers do not use. */
+    static void administer(String brokers, String group) throws Exception {
+        try (var admin = Admin.create(Map.of("bootstrap.servers", brokers))) {
+            var scratch = List.of("scratch");
+            admin.createTopics(List.of(new NewTopic("scratch", 2, (short) 3))).all().get();
+            assert admin.describeTopics(scratch).allTopicNames().get().get("scratch").partitions().size() == 2;
+            var resource = new ConfigResource(ConfigResource.Type.TOPIC, "scratch");
+            var config = admin.describeConfigs(List.of(resource)).all().get().get(resource);
+            assert config.get("cleanup.policy").value().equals("delete");
+            assert admin.listGroups().all().get().stream().filter(found -> found.groupId().equals(group)).count() == 1;
+            assert admin.describeConsumerGroups(List.of(group)).all().get().get(group).members().isEmpty();
+            var offsets = Map.of(new TopicPartition("scratch", 1), new OffsetAndMetadata(0, "note"));
+            admin.alterConsumerGroupOffsets("scratch", offsets).all().get();
+            assert admin.listConsumerGroupOffsets("scratch").partitionsToOffsetAndMetadata().get().equals(offsets);
+            admin.deleteConsumerGroups(scratch).all().get();
+            admin.deleteTopics(scratch).all().get();
+            assert !admin.listTopics().names().get().contains("scratch");
+        }
+    }
+}

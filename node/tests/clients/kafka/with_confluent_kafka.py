@@ -1,0 +1,29 @@
+"""confluent-kafka as a producer or a group consumer. scenario.py describes the interface."""
+
+import select
+import sys
+
+from confluent_kafka import Consumer, KafkaException, Producer
+
+role, brokers, topic = sys.argv[1:]
+
+
+def check(error, _message=None):
+    if error:
+        raise KafkaException(error)
+
+
+if role == "produce":
+    producer = Producer({"bootstrap.servers": brokers})
+    for line in sys.stdin:
+        producer.produce(topic, line.strip(), on_delivery=check)
+        producer.poll(0)
+    producer.flush()
+else:
+    consumer = Consumer({"bootstrap.servers": brokers, "group.id": topic, "auto.offset.reset": "earliest"})
+    consumer.subscribe([topic], on_assign=lambda _, partitions: print("assigned:", partitions, file=sys.stderr))
+    while not select.select([sys.stdin], [], [], 0)[0]:
+        if (message := consumer.poll(0.2)) is not None:
+            check(message.error())
+            print(message.value().decode(), flush=True)
+    consumer.close()

@@ -1,0 +1,33 @@
+"""kafka-python as a producer or a group consumer. scenario.py describes the interface."""
+
+import select
+import sys
+
+from kafka import ConsumerRebalanceListener, KafkaConsumer, KafkaProducer
+
+role, brokers, topic = sys.argv[1:]
+
+
+class Listener(ConsumerRebalanceListener):
+    def on_partitions_assigned(self, assigned):
+        if assigned:
+            print("assigned:", assigned, file=sys.stderr)
+
+    def on_partitions_revoked(self, revoked):
+        pass
+
+
+if role == "produce":
+    producer = KafkaProducer(bootstrap_servers=brokers.split(","))
+    for sent in [producer.send(topic, line.strip()) for line in sys.stdin.buffer]:
+        sent.get()
+    producer.close()
+else:
+    consumer = KafkaConsumer(bootstrap_servers=brokers.split(","), group_id=topic, auto_offset_reset="earliest")
+    consumer.subscribe([topic], listener=Listener())
+    while not select.select([sys.stdin], [], [], 0)[0]:
+        for records in consumer.poll(1000).values():
+            for record in records:
+                print(record.value.decode(), flush=True)
+            consumer.commit()
+    consumer.close()

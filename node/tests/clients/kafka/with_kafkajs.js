@@ -1,0 +1,31 @@
+// kafkajs as a producer or a group consumer. scenario.py describes the interface.
+
+const { once } = require("node:events");
+const readline = require("node:readline");
+const { Kafka } = require("kafkajs");
+
+const [role, brokers, topic] = process.argv.slice(2);
+const logCreator = () => (entry) => console.error(JSON.stringify(entry.log));
+const kafka = new Kafka({ brokers: brokers.split(","), logCreator });
+
+async function produce() {
+  const producer = kafka.producer();
+  await producer.connect();
+  for await (const value of readline.createInterface({ input: process.stdin })) {
+    await producer.send({ topic, messages: [{ value }] });
+  }
+  await producer.disconnect();
+}
+
+async function consume() {
+  const consumer = kafka.consumer({ groupId: topic });
+  consumer.on(consumer.events.GROUP_JOIN, ({ payload }) => console.error("assigned:", payload.memberAssignment));
+  consumer.on(consumer.events.CRASH, ({ payload }) => payload.restart || process.exit(1));
+  await consumer.connect();
+  await consumer.subscribe({ topic, fromBeginning: true });
+  await consumer.run({ eachMessage: async ({ message }) => console.log(message.value.toString()) });
+  await once(process.stdin.resume(), "end");
+  await consumer.disconnect();
+}
+
+(role === "produce" ? produce() : consume()).then(() => process.exit(0));

@@ -180,3 +180,84 @@ fn every_source_file_opens_by_saying_what_it_is() {
         }
     }
 }
+
+/// Every file of the member, by its module path below `member`.
+fn member_modules() -> BTreeMap<Vec<String>, String> {
+    let (dir, mut files) = (root().join("node/src/member"), Vec::new());
+    sources(&dir, &mut files);
+    let module = |file: &Path| {
+        let path = file.strip_prefix(&dir).unwrap().with_extension("");
+        path.iter().map(|part| part.to_str().unwrap().to_owned()).filter(|part| part != "mod").collect()
+    };
+    files.iter().map(|file| (module(file), fs::read_to_string(file).unwrap())).collect()
+}
+
+/// The paths below `member` that a module names through `super` or `crate`, outside its tests and comments.
+fn imports(module: &[String], text: &str) -> Vec<Vec<String>> {
+    let text = text.split("\n#[cfg(test)]\nmod tests {").next().unwrap();
+    let code: String = text.lines().flat_map(|line| [line.split("//").next().unwrap(), " "]).collect();
+    let mut paths = Vec::new();
+    for statement in code.split(';') {
+        let mut words =
+            statement.split(|c: char| !c.is_alphanumeric() && !"_:".contains(c)).filter(|word| !word.is_empty());
+        while let Some(word) = words.next() {
+            // A word that ends in `::` opens a list of imports.
+            paths.extend(words.clone().take_while(|_| word.ends_with("::")).map(|item| format!("{word}{item}")));
+            paths.push(word.to_owned());
+        }
+    }
+    let resolve = |path: &String| {
+        let up = path.matches("super::").count();
+        let (base, rest) = match path.strip_prefix("crate::member::") {
+            Some(rest) => (&[][..], rest),
+            None => {
+                (&module[..module.len().checked_sub(up)?], path.strip_prefix("super::")?.trim_start_matches("super::"))
+            }
+        };
+        Some(base.iter().cloned().chain(rest.split("::").map(str::to_owned)).collect())
+    };
+    paths.iter().filter_map(resolve).collect()
+}
+
+/// A folder counts as one module among its siblings. Its files may use its `mod.rs`, whose types they implement.
+#[test]
+fn the_member_has_no_import_cycle_and_its_machines_meet_only_in_their_queues() {
+    let modules = member_modules();
+    let mut edges = Vec::new();
+    for (from, text) in modules.iter().filter(|(module, _)| !module.iter().any(|part| part == "tests")) {
+        for to in imports(from, text) {
+            let Some(depth) = from.iter().zip(&to).position(|(a, b)| a != b) else { continue };
+            if modules.contains_key(&to[..=depth]) {
+                edges.push((from[..=depth].join("/"), to[..=depth].join("/")));
+            } else {
+                assert!(depth > 0 || to[0].is_empty(), "{from:?} imports {to:?} through member/mod.rs");
+            }
+        }
+    }
+    assert!(edges.len() > 100, "only {} imports found", edges.len());
+    let is_machine = |module: &str| ["order", "state", "edge"].contains(&module);
+    assert_eq!(edges.iter().find(|(_, to)| is_machine(to)), None, "only member/mod.rs may import a machine");
+    edges.sort();
+    edges.dedup();
+    while let Some(at) = edges.iter().position(|(_, to)| edges.iter().all(|(from, _)| from != to)) {
+        edges.remove(at);
+    }
+    assert!(edges.is_empty(), "these imports contain a cycle: {edges:?}");
+}
+
+/// `self` is not counted as a parameter.
+#[test]
+fn the_member_has_no_file_above_600_lines_and_no_function_above_five_parameters() {
+    for (module, text) in member_modules() {
+        assert!(text.lines().count() <= 600, "{module:?} has {} lines", text.lines().count());
+        for (name, rest) in text.split("fn ").skip(1).filter_map(|function| function.split_once('(')) {
+            let mut depth = 1;
+            let end = rest.find(|c| {
+                depth += i32::from(c == '(') - i32::from(c == ')');
+                depth == 0
+            });
+            let parameters = rest[..end.unwrap_or(0)].matches(": ").count();
+            assert!(parameters <= 5, "{module:?}: {name} has {parameters} parameters");
+        }
+    }
+}

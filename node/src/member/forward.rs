@@ -12,9 +12,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION, ProposeError};
 use triune_transport::GroupId;
 
-use super::command::{Command, Envelope};
+use super::command::{Command, ControlOp, Envelope};
 use super::ids::CommandId;
-use super::stores::Question;
+use super::stores::{Ops, Question};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Forward {
@@ -147,6 +147,10 @@ fn take_rejection(frame: &mut Bytes) -> Option<(CommandId, Rejection)> {
 fn take_command(frame: &mut Bytes) -> Option<Command> {
     let envelope = Envelope::take(frame).ok()?;
     let head = take_bytes(frame)?;
+    // In the log, a command that no member can read would stop them all.
+    if ControlOp::decode(&head).ok()?.is_none() {
+        Ops::check_framing(head.clone()).ok()?;
+    }
     let mut sections = Vec::new();
     for _ in 0..frame.try_get_u32_le().ok()? {
         sections.push(take_bytes(frame)?);
@@ -177,11 +181,21 @@ const RESPONSE: u16 = 10;
 mod tests {
     use super::*;
 
+    const EMPTY_PUT: &[u8] = b"\x82\x02\0";
+
+    #[test]
+    fn a_command_without_a_known_operation_is_dropped() {
+        for head in [&b""[..], b"\x82\x02", b"\x82\x7f\0"] {
+            let command = Command { envelope: Envelope::default(), head: head.into(), sections: Vec::new() };
+            assert_eq!(decode(encode(GroupId(0), &Forward::Propose(vec![command]))), None);
+        }
+    }
+
     fn samples() -> Vec<Forward> {
         let id = CommandId { session: 9, seq: 4 };
         let envelope = Envelope { id, acked_below: 2, ..Envelope::default() };
         let command =
-            Command { envelope, head: "head".into(), sections: vec![Bytes::new(), Bytes::from_static(b"payload")] };
+            Command { envelope, head: EMPTY_PUT.into(), sections: vec![Bytes::new(), Bytes::from_static(b"payload")] };
         vec![
             Forward::Replaced,
             Forward::Removed,
@@ -218,7 +232,7 @@ mod tests {
         let mut buf = BytesMut::new();
         header(&mut buf, PROPOSE, GroupId(0));
         Envelope::default().put(&mut buf);
-        put_bytes(&mut buf, &Bytes::new());
+        put_bytes(&mut buf, &EMPTY_PUT.into());
         buf.put_u32_le(u32::MAX);
         assert_eq!(decode(buf.freeze()), None);
     }

@@ -59,7 +59,8 @@ impl GroupRows {
         Ok(())
     }
 
-    fn clear(&self) -> Result<(), StoreError> {
+    /// Removes all rows of this generation.
+    pub(crate) fn clear(&self) -> Result<(), StoreError> {
         loop {
             let (view, mut ops) = (self.view()?, Vec::new());
             for table in state_tables() {

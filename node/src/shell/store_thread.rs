@@ -78,7 +78,7 @@ impl Stores {
     ) -> anyhow::Result<()> {
         if group != GROUP {
             let next = GroupRows::open(self.shared(), group)?.next_generation()?;
-            fill(&next)?;
+            fill(&next).inspect_err(|_| _ = next.clear())?;
             return Ok(next.activate()?);
         }
         let path = layout::group_state(GROUP.0);

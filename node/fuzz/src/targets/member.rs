@@ -52,7 +52,7 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
     let ask = Some(Ask::Formation(formation::say(&Identity::blank("b", 2))));
     let told = Some(Told::Members(Members { members: vec![record()], cluster: 1 }));
     let mut seeds = vec![
-        with_selector(0, [&[1, 0, 1][..], &[0; 61]].concat()), // A proposal of one empty command.
+        with_selector(0, [&[1, 0, 1][..], &[0; 53], &[3, 0, 0, 0, 0x82, 2], &[0; 5]].concat()), // An empty put.
         command(17, &field(1, record().encode_to_vec())),
         command(34, &txn()),
         with_selector(2, forced_context(PAYLOAD, NodeId(1))),

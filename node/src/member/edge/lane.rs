@@ -5,7 +5,7 @@
 //!    apply, or an error that leaves the outcome open.
 //! 3. What a leader decides by itself is proposed only to its own replica, in the epoch of the decision.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BytesMut;
 use triune_consensus::session::{Seq, SessionId, SessionTable, SessionTag, Verdict};
@@ -18,7 +18,7 @@ use super::window::{Duty, Pending, Waiter, Window};
 use crate::member::api::{FIRST_GROUP, Header, Refusal, Reply};
 use crate::member::command::{Command, ControlOp, Envelope, OpenSession};
 use crate::member::forward::{Rejection, put_command};
-use crate::member::ids::{CommandId, Ticket};
+use crate::member::ids::{CommandId, RequestId, Ticket};
 use crate::member::queues::{RoleState, ToGroup, ToReplica, Turn};
 
 #[derive(Debug)]
@@ -32,6 +32,9 @@ pub(super) struct Lane {
     /// The session is not requested again before this.
     open_at: Nanos,
     pub(super) window: Window,
+    /// The call and the deadline of each applied command whose answer is deferred. In the window, one slow answer would
+    /// hold back the acknowledgement of all later commands.
+    deferred: BTreeMap<u64, (RequestId, Nanos)>,
     /// The commands to send at the end of this turn.
     unsent: Vec<u64>,
     /// The leader or the session has changed, so the whole window must be sent.
@@ -54,6 +57,7 @@ impl Lane {
             session: None,
             open_at: Nanos::ZERO,
             window: Window::new(),
+            deferred: BTreeMap::new(),
             unsent: Vec::new(),
             resend_all: false,
             duties: BTreeSet::new(),
@@ -78,7 +82,7 @@ impl Lane {
     }
 
     pub(super) fn waiting(&self) -> usize {
-        self.window.len() + self.reads.len()
+        self.window.len() + self.deferred.len() + self.reads.len()
     }
 
     pub(super) fn needs_ticks(&self) -> bool {
@@ -107,9 +111,10 @@ impl Lane {
         let now = turn.now;
         self.give_up(turn, |pending| pending.deadline <= now && pending.tries > 0, &Refusal::TimedOut);
         self.give_up(turn, |pending| pending.deadline <= now, &Refusal::NeverProposed);
+        self.abandon(turn, |_, deadline| deadline <= now, Some(&Refusal::TimedOut));
         // The local replica loses nothing while it leads. Frames to another member may be lost.
         let is_late = |pending: &Pending| !self.role.leads() && pending.tries > 0 && now >= resend_at(pending);
-        self.unsent.extend(self.window.find(|pending| !pending.applied && (pending.rejected || is_late(pending))));
+        self.unsent.extend(self.window.find(|pending| pending.rejected || is_late(pending)));
         let expired = self.reads.remove(|read| read.deadline <= now);
         self.refuse_reads(turn, expired, &Refusal::TimedOut);
         self.reads.retry_failed();
@@ -118,13 +123,15 @@ impl Lane {
     pub(super) fn cancel(&mut self, turn: &mut Turn<'_>, tickets: &BTreeSet<Ticket>) {
         let is_cancelled = |p: &Pending| matches!(p.waiter, Waiter::Call(id) if tickets.contains(&Ticket::Call(id)));
         for seq in self.window.find(is_cancelled) {
-            self.abandon(turn, seq);
+            self.take(seq);
         }
+        self.abandon(turn, |id, _| tickets.contains(&Ticket::Call(id)), None);
         self.reads.remove(|read| tickets.contains(&read.ticket));
     }
 
     /// Answers everything, because the member has left its cluster.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
+        self.abandon(turn, |_, _| true, Some(&Refusal::Ended));
         self.give_up(turn, |pending| pending.tries > 0, &Refusal::Ended);
         self.give_up(turn, |_| true, &Refusal::Stopped);
         let all = self.reads.remove(|_| true);
@@ -138,16 +145,17 @@ impl Lane {
         header: Header,
         result: Result<Reply, Refusal>,
     ) {
-        if self.is_own(id)
-            && let Some(Pending { waiter: Waiter::Call(call), .. }) = self.take(id.seq)
-        {
+        if !self.is_own(id) {
+            return;
+        }
+        if let Some((call, _)) = self.take(id.seq).or_else(|| self.deferred.remove(&id.seq)) {
             turn.reply(call, header, result);
         }
     }
 
     pub(super) fn on_deferred(&mut self, turn: &mut Turn<'_>, id: CommandId) {
-        match self.is_own(id).then(|| self.window.get_mut(id.seq)).flatten() {
-            Some(pending) => pending.applied = true,
+        match self.is_own(id).then(|| self.take(id.seq)).flatten() {
+            Some(call) => _ = self.deferred.insert(id.seq, call),
             None => turn.push_group(self.group, ToGroup::Abandon(id.seq)),
         }
     }
@@ -181,13 +189,14 @@ impl Lane {
     pub(super) fn on_session(&mut self, turn: &mut Turn<'_>, session: Option<SessionId>) {
         if self.session != session {
             // These took effect in the old session. The others did not, or the local apply would have answered them.
-            self.give_up(turn, |pending| pending.applied, &Refusal::Unknown);
+            self.abandon(turn, |_, _| true, Some(&Refusal::Unknown));
             (self.session, self.resend_all, self.open_at) = (session, true, Nanos::ZERO);
         }
     }
 
     /// The results of the commands inside a snapshot are lost.
     pub(super) fn on_installed(&mut self, turn: &mut Turn<'_>, session: Option<SessionId>, mut sessions: SessionTable) {
+        self.abandon(turn, |_, _| true, Some(&Refusal::Unknown));
         let same_session = session.filter(|_| self.session == session);
         for seq in self.window.find(|pending| pending.tries > 0) {
             let tag = same_session.map(|session| SessionTag { session, seq: Seq(seq), acked_below: Seq(0) });
@@ -207,24 +216,29 @@ impl Lane {
         self.session.is_none() && self.role.leader.is_some() && (self.group == FIRST_GROUP || self.window.len() > 0)
     }
 
-    fn take(&mut self, seq: u64) -> Option<Pending> {
-        let pending = self.window.take(seq)?;
-        if let Waiter::Duty(duty) = pending.waiter {
-            self.duties.remove(&duty);
+    /// Removes a command from the window. Returns its call and deadline, if a client waits for it.
+    fn take(&mut self, seq: u64) -> Option<(RequestId, Nanos)> {
+        let Pending { waiter, deadline, .. } = self.window.take(seq)?;
+        match waiter {
+            Waiter::Call(id) => return Some((id, deadline)),
+            Waiter::Duty(duty) => _ = self.duties.remove(&duty),
+            Waiter::Nobody => {}
         }
-        Some(pending)
+        None
     }
 
-    fn abandon(&mut self, turn: &mut Turn<'_>, seq: u64) -> Option<Waiter> {
-        let pending = self.take(seq)?;
-        if pending.applied {
+    /// Stops waiting for the selected deferred answers, and gives their clients the refusal, if there is one.
+    fn abandon(&mut self, turn: &mut Turn<'_>, which: impl Fn(RequestId, Nanos) -> bool, refusal: Option<&Refusal>) {
+        for (seq, (id, _)) in self.deferred.extract_if(.., |_, (id, deadline)| which(*id, *deadline)) {
             turn.push_group(self.group, ToGroup::Abandon(seq));
+            if let Some(refusal) = refusal {
+                turn.reply(id, self.header, Err(refusal.clone()));
+            }
         }
-        Some(pending.waiter)
     }
 
     fn fail(&mut self, turn: &mut Turn<'_>, seq: u64, refusal: Refusal) {
-        if let Some(Waiter::Call(id)) = self.abandon(turn, seq) {
+        if let Some((id, _)) = self.take(seq) {
             self.failed += 1;
             turn.reply(id, self.header, Err(refusal));
         }
@@ -248,7 +262,7 @@ impl Lane {
             return self.unsent.clear();
         };
         if std::mem::take(&mut self.resend_all) {
-            self.unsent = self.window.find(|pending| !pending.applied);
+            self.unsent = self.window.find(|_| true);
         }
         let (group, acked_below) = (self.group, self.window.acked_below());
         let mut commands = Vec::with_capacity(self.unsent.len());

@@ -30,23 +30,12 @@ pub(super) struct Pending {
     pub(super) rejected: bool,
     /// The command is valid only while this member leads in this epoch.
     pub(super) only_in: Option<Epoch>,
-    /// It is applied, and its answer is deferred. It is never sent again.
-    pub(super) applied: bool,
 }
 
 impl Pending {
     pub(super) fn new(waiter: Waiter, body: Body, deadline: Nanos) -> Self {
         let command = Command::new(Envelope::default(), body);
-        Self {
-            waiter,
-            command,
-            deadline,
-            sent_at: Nanos::ZERO,
-            tries: 0,
-            rejected: false,
-            only_in: None,
-            applied: false,
-        }
+        Self { waiter, command, deadline, sent_at: Nanos::ZERO, tries: 0, rejected: false, only_in: None }
     }
 
     pub(super) fn of(waiter: Waiter, ops: Ops, deadline: Nanos) -> Self {

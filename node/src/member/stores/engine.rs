@@ -126,6 +126,7 @@ pub(crate) trait LeaderState: Engine {
     /// This member leads and has applied everything that earlier leaders committed.
     fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {}
     /// The term is over. Deferred requests go to the next leader, and prepared commands get no `conclude`.
+    /// They may still be applied, but only before the next `begin` on any member.
     fn end(&mut self, cx: &mut Context<Self>) {}
 
     /// Answers a request. A quorum has confirmed the leadership since the request arrived.

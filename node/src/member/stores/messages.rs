@@ -64,6 +64,20 @@ impl Ops {
         body
     }
 
+    /// Checks that a head consists of operations of listed stores, without decoding them.
+    pub(crate) fn check_framing(mut head: Bytes) -> Result<(), CommandError> {
+        loop {
+            let (number, mut is_listed) = (take_field(&mut head)?.0, false);
+            each_store!(E => is_listed |= <E as Engine>::Op::NUMBERS.contains(&number));
+            if !is_listed {
+                return Err(CommandError::Unknown { op: number });
+            }
+            if head.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
     pub(crate) fn decode(mut head: Bytes, sections: Vec<Bytes>) -> Result<Self, CommandError> {
         let mut payload = sections.into_iter();
         let first = Op::take(&mut head, &mut payload)?;

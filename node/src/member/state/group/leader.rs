@@ -6,7 +6,7 @@
 //! command ─▶ prepare ─ all stores ready ─▶ proposed ─ applied, skipped or rejected ─▶ conclude
 //! ```
 //! 1. Only an established leader prepares commands, so none of an earlier term is applied after a preparation.
-//! 2. A prepared command is proposed in the term that prepared it, or not at all.
+//! 2. A prepared command is applied before any later term begins, or not at all.
 //! 3. At most one copy of a command is between `prepare` and `conclude`.
 
 use triune_transport::NodeId;

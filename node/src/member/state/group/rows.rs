@@ -112,6 +112,8 @@ impl Group {
         self.cancel_commands();
         (self.mark, self.sessions) = (stored.mark, stored.sessions);
         self.rows = Rows::durable_at(mark.position.index);
+        // The file may wait to retry a refused flush of the old state. Only a durable flush shows that there is room.
+        self.rows.request(Urgency::Normal);
         self.stores.install(&mut self.outbox, stored.stores);
         let own = self.sessions.of_member(self.local.node.0).filter(|(_, boot)| *boot == self.local.boot);
         self.own_session = own.map(|(session, _)| session);

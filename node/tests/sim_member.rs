@@ -14,6 +14,8 @@
     reason = "a test"
 )]
 
+#[path = "process/atomic.rs"]
+mod atomic;
 #[path = "sim_member/clients.rs"]
 mod clients;
 #[path = "sim_member/files.rs"]
@@ -22,6 +24,8 @@ mod files;
 mod node;
 #[path = "sim_member/operator.rs"]
 mod operator;
+#[path = "sim_member/orders.rs"]
+mod orders;
 #[path = "sim_member/queue.rs"]
 mod queue;
 #[path = "sim_member/world.rs"]

@@ -37,6 +37,7 @@ impl Doors<'_> {
         let Some(listener) = self.bind(Listener::Etcd).await? else { return Ok(()) };
         let door = EtcdConfig {
             request_bytes_max: self.config.etcd.request_bytes_max,
+            txn_ops_max: self.config.etcd.txn_ops_max,
             shared_settings: self.config.shared_settings().into(),
         };
         let routes = EtcdDoor::new(Arc::clone(self.bridge), door).routes();

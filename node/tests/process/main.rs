@@ -13,6 +13,7 @@
     reason = "a test: a panic is its way to fail, and it has no readers outside"
 )]
 
+mod atomic;
 mod cluster;
 mod faults;
 mod groups;
@@ -20,6 +21,7 @@ mod history;
 mod linear;
 mod membership;
 mod order;
+mod orders;
 mod survey;
 mod workload;
 
@@ -85,6 +87,20 @@ fn the_survivor_of_a_lost_majority_becomes_a_new_cluster_that_grows() {
 #[ignore = "a minute: .ci/run has it, optimised"]
 fn two_hundred_groups_rest_wake_elect_and_outlive_their_majority() {
     alone("raft", groups::rest_wake_elect_recover);
+}
+
+#[test]
+#[ignore = "seconds: .ci/run has it, optimised"]
+fn an_order_is_in_all_three_stores_or_in_none() {
+    for (protocol, disk, memory) in
+        [("raft", "lossy", false), ("raft", "real", true), ("paxos", "lossy", true), ("zab", "lossy", true)]
+    {
+        alone(protocol, |protocol, seed, full| async move {
+            let cluster = Cluster::start_with(Server::Triune { disk }, &["--protocol", protocol]);
+            orders::place_and_check(cluster, memory, seed, full).await;
+            Ok(())
+        });
+    }
 }
 
 /// The test of the test: without syncs the loss is found, and the write is named.

@@ -110,7 +110,13 @@ impl Shared {
         self.active.borrow().iter().map(|at| self.channels[*at].clone()).collect()
     }
 
-    fn is_over(&self) -> bool {
+    /// Counts one more request and returns its number, from 1.
+    pub fn count_request(&self) -> usize {
+        self.sent.set(self.sent() + 1);
+        self.sent()
+    }
+
+    pub fn is_over(&self) -> bool {
         self.released.get() && self.sent.get() >= self.goal
     }
 }

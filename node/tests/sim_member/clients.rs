@@ -15,6 +15,8 @@ use triune_sim::checker::{Operation, register};
 use triune_transport::Nanos;
 use triune_txn::mvcc;
 
+use crate::orders::Orders;
+
 pub type Single = (Bytes, RegisterOp<Bytes>);
 pub type Judge = register::Keyed<Bytes, register::Register<Bytes>>;
 
@@ -43,6 +45,7 @@ pub enum Kind {
     KeepAlive(i64),
     Compact,
     Disarm,
+    Order(u64),
 }
 
 #[derive(Default)]
@@ -59,11 +62,19 @@ pub struct Clients {
     /// The last revision seen of a key, for compare-and-set.
     seen: BTreeMap<Bytes, i64>,
     pub leases: Vec<i64>,
+    pub orders: Orders,
 }
 
 impl Clients {
     pub fn new(seed: &Rng) -> Self {
-        Self { rng: seed.fork("clients"), values: 0, asked: 0, seen: BTreeMap::new(), leases: Vec::new() }
+        Self {
+            rng: seed.fork("clients"),
+            values: 0,
+            asked: 0,
+            seen: BTreeMap::new(),
+            leases: Vec::new(),
+            orders: Orders::new(),
+        }
     }
 
     fn value(&mut self) -> Bytes {
@@ -82,7 +93,7 @@ impl Clients {
     /// Draws what to ask next.
     pub fn draw(&mut self, compact_to: i64) -> (Call, Asked) {
         self.asked += 1;
-        match self.rng.below(100) {
+        match self.rng.below(125) {
             0..25 => self.put_single(),
             25..40 => self.cas(),
             40..48 => self.delete_single(),
@@ -93,7 +104,8 @@ impl Clients {
             89..92 => self.grant(),
             92..95 => self.keep_alive(),
             95..97 => self.revoke(),
-            _ => compact(compact_to),
+            97..100 => compact(compact_to),
+            _ => self.orders.draw(&mut self.rng),
         }
     }
 
@@ -236,6 +248,13 @@ impl Clients {
         histories: &mut Histories,
     ) -> Result<(), String> {
         let Open { at, asked, .. } = open;
+        let result = match (asked.kind, result) {
+            (Kind::Order(order), Ok(reply)) => match self.orders.answered(order, (at, now), reply) {
+                Some(reply) => Ok(reply),
+                None => return Ok(()),
+            },
+            (_, result) => result,
+        };
         match result {
             // Nobody knows.
             Err(Refusal::TimedOut | Refusal::Unknown | Refusal::Ended) => histories.lost(client, at, asked),

@@ -31,7 +31,8 @@ use crate::operator::{self, Errand, Licence, Operator, RestartStep, Sight, Went}
 use crate::queue::QueueClients;
 
 /// What many seeds together must have seen.
-pub const SOMETIMES: [&str; 33] = [
+pub const SOMETIMES: [&str; 34] = [
+    "order committed",
     "snapshot of another group",
     "entry half applied",
     "range in chunks",
@@ -1309,6 +1310,9 @@ impl World {
     }
 
     fn judge(&mut self) -> Result<(), String> {
+        let node = self.nodes.iter_mut().find(|node| node.member.is_some()).expect("the cluster serves");
+        let (now, member) = (node.local(self.now), node.member.as_mut().expect("it runs"));
+        self.counters.add("order committed", self.clients.orders.judge(member, now)?);
         let orders = self.nodes.iter().zip(&self.orders);
         let longest = self.orders.iter().max_by_key(|order| order.len()).expect("at least one member");
         // Who is gone saw the beginning of the same order.

@@ -4,10 +4,10 @@ use std::pin::Pin;
 
 use futures_util::Stream;
 use tonic::{Request, Response, Status};
-use triune_txn::mvcc::{KeyValue, OpResult, SortOrder, SortTarget, TxnResult};
+use triune_txn::mvcc::{self, KeyValue, OpResult, SortOrder, SortTarget, TxnResult};
 
 use super::large::{self, Encoded};
-use super::{EtcdDoor, Wish, convert, header, mismatch};
+use super::{EtcdDoor, Wish, commit, convert, header, mismatch};
 use crate::member::api::{Call, Reply};
 use crate::member::stores::kv;
 use crate::pb::etcdserverpb as pb;
@@ -16,6 +16,12 @@ use crate::pb::etcdserverpb as pb;
 impl pb::kv_server::Kv for EtcdDoor {
     async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
         let wish = Wish::of(&request);
+        if commit::is_reserved(&request.get_ref().key) {
+            return match self.commit_step(&wish, mvcc::Request::Range(request.into_inner())).await? {
+                (h, OpResult::Range(result)) => Ok(Response::new(convert::range(Some(h), result))),
+                _ => Err(mismatch()),
+            };
+        }
         let (first, mut rest) = self.range_chunk(&wish, range_call(request.into_inner())).await?;
         if rest.is_none() {
             return Ok(Response::new(first));
@@ -60,6 +66,12 @@ impl pb::kv_server::Kv for EtcdDoor {
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
         let wish = Wish::of(&request);
+        if commit::is_reserved(&request.get_ref().key) {
+            return match self.commit_step(&wish, mvcc::Request::Put(request.into_inner())).await? {
+                (h, OpResult::Put(result)) => Ok(Response::new(convert::put(Some(h), result))),
+                _ => Err(mismatch()),
+            };
+        }
         match self.ask(&wish, Call::write(kv::Op::Put(request.into_inner()))).await? {
             (h, Reply::Kv(kv::Answer::Put(result))) => Ok(Response::new(convert::put(Some(h), result))),
             _ => Err(mismatch()),
@@ -71,6 +83,12 @@ impl pb::kv_server::Kv for EtcdDoor {
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
         let wish = Wish::of(&request);
+        if commit::is_reserved(&request.get_ref().key) {
+            return match self.commit_step(&wish, mvcc::Request::DeleteRange(request.into_inner())).await? {
+                (h, OpResult::DeleteRange(result)) => Ok(Response::new(convert::delete(Some(h), result))),
+                _ => Err(mismatch()),
+            };
+        }
         match self.ask(&wish, Call::write(kv::Op::DeleteRange(request.into_inner()))).await? {
             (h, Reply::Kv(kv::Answer::DeleteRange(result))) => {
                 let is_large = weight(&result.prev_kvs) >= LARGE_BYTES;
@@ -83,14 +101,17 @@ impl pb::kv_server::Kv for EtcdDoor {
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
         let wish = Wish::of(&request);
         let op = convert::txn(request.into_inner());
-        let serializable = convert::all_serializable(&op);
-        match self.ask(&wish, Call::txn(op, !serializable)).await? {
-            (h, Reply::Kv(kv::Answer::Txn(result))) => {
-                let is_large = txn_weight(&result) >= LARGE_BYTES;
-                large::respond(convert::txn_response(Some(h), result), is_large).await
+        let (h, result) = if commit::spans_stores(&op) {
+            self.commit(&wish, op).await?
+        } else {
+            let linearizable = !convert::all_serializable(&op);
+            match self.ask(&wish, Call::txn(op, linearizable)).await? {
+                (h, Reply::Kv(kv::Answer::Txn(result))) => (h, result),
+                _ => return Err(mismatch()),
             }
-            _ => Err(mismatch()),
-        }
+        };
+        let is_large = txn_weight(&result) >= LARGE_BYTES;
+        large::respond(convert::txn_response(Some(h), result), is_large).await
     }
 
     async fn compact(
@@ -99,7 +120,7 @@ impl pb::kv_server::Kv for EtcdDoor {
     ) -> Result<Response<pb::CompactionResponse>, Status> {
         let wish = Wish::of(&request);
         let pb::CompactionRequest { revision, physical } = request.into_inner();
-        let op = triune_txn::mvcc::CompactOp { revision, physical };
+        let op = mvcc::CompactOp { revision, physical };
         match self.ask(&wish, Call::write(kv::Op::Compact(op))).await? {
             (h, Reply::Kv(kv::Answer::Compact)) => Ok(Response::new(pb::CompactionResponse { header: header(h) })),
             _ => Err(mismatch()),

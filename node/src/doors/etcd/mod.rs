@@ -1,6 +1,7 @@
 //! The etcd v3 door: KV, Watch, Lease, Cluster, Maintenance and health on tonic, with etcd 3.5's codes and texts.
 
 mod cluster;
+mod commit;
 mod convert;
 mod decoding;
 mod errors;
@@ -41,13 +42,15 @@ pub struct EtcdConfig {
     /// Largest request, in bytes of its encoding. Default 1.5 MiB, as etcd; a little more is read so that the refusal
     /// can be etcd's own.
     pub request_bytes_max: usize,
+    /// Compares, and steps of each branch, of a transaction across stores. Default 128, as in etcd.
+    pub txn_ops_max: usize,
     /// Settings that a new member should copy, each as `key=value`. Sent in [`SETTING_HEADER`].
     pub shared_settings: Arc<[String]>,
 }
 
 impl Default for EtcdConfig {
     fn default() -> Self {
-        Self { request_bytes_max: 3 << 19, shared_settings: Arc::default() }
+        Self { request_bytes_max: 3 << 19, txn_ops_max: 128, shared_settings: Arc::default() }
     }
 }
 

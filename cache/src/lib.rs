@@ -29,6 +29,7 @@
 //! | `value/`, `table.rs` | the collections, and the hash table under them |
 //! | `durable/` | [`Durable`]: a keyspace that is driven by a log |
 //! | `txn.rs` | the cache's part of a transaction over several stores |
+//! | `server/` | [`server::Server`]: connections, the owner and its lease, forwarding, publish and subscribe |
 //!
 //! To add a data command, write a function in `families/` and a row in `command/data.rs`. Byte accounting, `WATCH`
 //! and persistence follow from the keyspace's methods.
@@ -58,6 +59,7 @@ mod hash;
 mod keyspace;
 mod number;
 mod resp;
+pub mod server;
 mod slot;
 mod table;
 pub mod txn;

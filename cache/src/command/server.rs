@@ -18,11 +18,7 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "command" -1 [LOADING STALE CONNECTION] NONE, COMMAND;
         "config" -2 [] NONE, CONFIG;
         "info" -1 [LOADING STALE DANGEROUS] NONE;
-        "role" 1 [NOSCRIPT LOADING STALE FAST DANGEROUS] NONE;
         "time" 1 [LOADING STALE FAST] NONE;
-    },
-    commands! { Generic:
-        "wait" 3 [NOSCRIPT CONNECTION] NONE;
     },
     commands! { Transactions:
         "multi" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
@@ -57,6 +53,7 @@ const CLIENT: &[Command] = commands! { Connection:
     "client|info" 2 [NOSCRIPT LOADING STALE] NONE;
     "client|kill" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
     "client|list" -2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "client|setinfo" 4 [NOSCRIPT LOADING STALE] NONE;
     "client|setname" 3 [NOSCRIPT LOADING STALE] NONE;
 };
 
@@ -69,13 +66,17 @@ const COMMAND: &[Command] = commands! { Server:
 };
 
 const CONFIG: &[Command] = commands! { Server:
+    "config|get" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
     "config|help" 2 [LOADING STALE] NONE;
 };
 
 const PUBSUB: &[Command] = commands! { PubSub:
+    "pubsub|channels" -2 [PUBSUB LOADING STALE] NONE;
     "pubsub|help" 2 [LOADING STALE] NONE;
     "pubsub|numpat" 2 [PUBSUB LOADING STALE] NONE;
     "pubsub|numsub" -2 [PUBSUB LOADING STALE] NONE;
+    "pubsub|shardchannels" -2 [PUBSUB LOADING STALE] NONE;
+    "pubsub|shardnumsub" -2 [PUBSUB LOADING STALE] NONE;
 };
 
 const CLUSTER: &[Command] = commands! { Cluster:
@@ -86,6 +87,6 @@ const CLUSTER: &[Command] = commands! { Cluster:
     "cluster|keyslot" 3 [STALE] NONE;
     "cluster|myid" 2 [STALE] NONE;
     "cluster|nodes" 2 [STALE] NONE;
-    "cluster|reset" -2 [ADMIN NOSCRIPT STALE] NONE;
+    "cluster|shards" 2 [STALE] NONE;
     "cluster|slots" 2 [STALE] NONE;
 };

@@ -1,0 +1,199 @@
+//! What a [`Server`](super::Server) takes from its embedder, and what it asks for in return.
+
+use bytes::Bytes;
+use triune_transport::{Nanos, NodeId};
+
+use crate::txn::Txn;
+use crate::{Batch, Policy, Replies, Stats};
+
+/// Local settings. They may differ between members.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// The id under which the other members know this one.
+    pub node: NodeId,
+    /// A random number that differs at every start. It seeds hash tables and names links.
+    pub seed: u64,
+    /// The memory limit of each class in bytes, or 0 for no limit.
+    pub maxmemory: u64,
+    /// What the memory class does at the limit.
+    pub policy: Policy,
+    /// Reported as `maxclients`. The embedder enforces it.
+    pub connections_max: usize,
+    /// Reported by `INFO`.
+    pub process_id: u32,
+}
+
+/// The source of time and of the lease.
+///
+/// Other cores take `now` as an argument. This one reads it twice in a step, before and after it runs commands,
+/// because the process can be paused and the lease can be revoked in between.
+pub trait Clock {
+    /// Returns the current values.
+    fn read(&self) -> Reading;
+}
+
+/// The state of a [`Clock`] at one moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Reading {
+    /// Monotonic time. It must advance while the process or the machine is suspended.
+    pub now: Nanos,
+    /// Milliseconds since 1970. Only key expiry and `TIME` use it.
+    pub unix_ms: u64,
+    /// `None` if this member does not lead or has given up its lease.
+    pub lease: Option<Lease>,
+}
+
+/// A guarantee that no later leader exists yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// The term in which this member leads.
+    pub epoch: u64,
+    /// The end of the guarantee, comparable with [`Reading::now`].
+    pub until: Nanos,
+}
+
+/// The number that `CLIENT ID` returns. It is never reused while the server runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnectionId(pub u64);
+
+/// Identifies a transaction. The embedder never reuses one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TxnId(pub u64);
+
+/// The rules that a connection follows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Mode {
+    /// A single Redis server: 16 databases and no redirects.
+    #[default]
+    Standalone,
+    /// Redis Cluster: database 0, `MOVED` and `CROSSSLOT`.
+    Cluster,
+}
+
+/// The other end of a new connection.
+#[derive(Clone, Debug, Default)]
+pub struct Client {
+    /// Depends on the port that accepted it.
+    pub mode: Mode,
+    /// The user that the byte stream has authenticated, or `None` for Redis' user `default`.
+    pub user: Option<String>,
+    /// The client's `host:port`.
+    pub remote: String,
+    /// The `host:port` that it connected to.
+    pub local: String,
+}
+
+/// A member as cluster clients see it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// Its [`Settings::node`].
+    pub node: NodeId,
+    /// The advertised host and port for [`Mode::Cluster`], or `None` if that port is closed.
+    pub cluster_addr: Option<(String, u16)>,
+}
+
+/// Everything that happens to a server, apart from bytes that clients send.
+#[derive(Debug)]
+pub enum Input {
+    /// The group's leader, as far as this member knows, and the term.
+    Leader(Option<NodeId>, u64),
+    /// This member, named by an earlier `Leader` for this term, has applied all entries of earlier terms.
+    Begin(u64),
+    /// The complete member list has changed.
+    Members(Vec<Member>),
+    /// Another member's [`Effect::Send`] has arrived.
+    Frame(NodeId, Bytes),
+    /// The connection from this member broke. The hint is optional, but it is faster than a timeout.
+    PeerDown(NodeId),
+    /// Fence the transaction's memory-class keys and answer with [`Effect::Prepared`].
+    Prepare(TxnId, Txn),
+    /// Lift the fences. If the transaction was executed, the flag says whether its compares held.
+    Conclude(TxnId, Option<bool>),
+    /// The result of the [`Effect::Durable`] with this number.
+    Durable(u64, DurableResult),
+    /// Lists or sorted sets have appeared at these durable keys. `None` means that any key may have changed.
+    DurableReady(Option<Vec<(u8, Bytes)>>),
+    /// The client has closed its side. Commands that it sent before still run, unless they have to wait.
+    EndOfInput(ConnectionId),
+    /// The connection is gone.
+    Closed(ConnectionId),
+    /// The deadline has passed, or the lease has changed.
+    Wake,
+}
+
+/// What the embedder must do.
+#[derive(Debug)]
+pub enum Effect {
+    /// Call [`Server::take_output`](super::Server::take_output) for this connection.
+    Wake(ConnectionId),
+    /// Send a frame to another member. It may be lost, repeated or reordered.
+    Send(NodeId, Bytes),
+    /// Carry out the request and answer with [`Input::Durable`] under the same number.
+    Durable(u64, DurableRequest),
+    /// Nobody waits for this durable request any more.
+    CancelDurable(u64),
+    /// The keys are fenced and the transaction carries its evaluation. Propose it.
+    Prepared(TxnId, Txn),
+    /// This member leads but has given up its lease, as after a failed leadership transfer. Start a new term.
+    Resign,
+}
+
+/// A request to the replicated state of the durable class.
+#[derive(Debug)]
+pub enum DurableRequest {
+    /// Run the batch through the log.
+    Write(Batch),
+    /// Run the batch as a linearizable read.
+    Read(Batch),
+    /// Read the versions of these keys of one database, linearizably.
+    Versions(u8, Vec<Bytes>),
+    /// Read this member's figures.
+    Stats,
+}
+
+/// The outcome of a [`DurableRequest`].
+#[derive(Debug)]
+pub enum DurableResult {
+    /// Answers `Write` and `Read`.
+    Replies(Replies),
+    /// One for each key, in order.
+    Versions(Vec<u64>),
+    /// Answers `Stats`.
+    Stats(Box<Stats>),
+    /// The request had no effect. The client gets this error, given without the leading `-`.
+    Refused(String),
+    /// The request may have taken effect. An error would be a lie, so the connection is closed.
+    Unknown,
+}
+
+/// What to do with a connection after its output has been taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flow {
+    /// Write the output and go on reading.
+    Open,
+    /// Commands wait for room in the output. Call [`Server::receive`](super::Server::receive), even without new bytes.
+    Resume,
+    /// Write the output, then close.
+    Finish,
+    /// Close at once.
+    Abort,
+}
+
+/// Totals since the start, for `INFO` and metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Counters {
+    /// Connections accepted.
+    pub connections: u64,
+    /// Commands answered.
+    pub commands: u64,
+    /// Batches sent to an owner on another member.
+    pub forwarded: u64,
+    /// Commands refused because no owner served in time.
+    pub unavailable: u64,
+    /// Connections closed because the outcome of a command was unknown.
+    pub unknown_outcomes: u64,
+    /// Connections closed because of malformed input.
+    pub protocol_errors: u64,
+    /// Connections closed because their input or output buffer was full.
+    pub overflows: u64,
+}

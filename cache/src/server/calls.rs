@@ -1,0 +1,295 @@
+//! Commands that have to wait: for the owner, for the log, or for a leader to exist.
+//!
+//! A command stays in the connection's input until it has its reply. Its handler starts a call and returns
+//! [`Stop::Wait`]. When the call ends, the command is dispatched again and finds the result in [`Progress`]. A change of
+//! owner just drops the call, so the same mechanism runs the command again or redirects it.
+//!
+//! 1. A connection has at most one call.
+//! 2. An error means that the command has not run. If a write may have run, the connection is closed instead.
+
+use std::mem;
+
+use bytes::Buf as _;
+use triune_transport::Nanos;
+
+use super::connection::Connection;
+use super::message::{Action, Job, Reply, Status, ToOwner};
+use super::routing::SUSPECT_AFTER;
+use super::{DurableRequest, Effect, Flow, Mode, Server, TICK};
+use crate::Batch;
+
+/// Why a handler has not written a reply.
+#[derive(Debug)]
+pub(super) enum Stop {
+    Wait,
+    /// The text for the client, without the leading `-`.
+    Error(Vec<u8>),
+}
+
+impl<T: AsRef<[u8]>> From<T> for Stop {
+    fn from(error: T) -> Self {
+        Self::Error(error.as_ref().to_vec())
+    }
+}
+
+/// How far the first unanswered command of a connection has come.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    pub(super) call: Option<PendingCall>,
+    /// The input sizes of the commands in the call, if their replies go straight to the client.
+    pub(super) pipeline: Vec<usize>,
+    from_owner: Option<Reply>,
+    from_log: Option<Reply>,
+    pub(super) started_at: Option<Nanos>,
+    /// Like `started_at`, but restarted when a blocked command loses its owner.
+    held_since: Option<Nanos>,
+    /// The hold limit has passed.
+    pub(super) overdue: bool,
+    /// An earlier owner may have run this write.
+    in_doubt: bool,
+    pub(super) blocking: bool,
+    /// A durable key that the command waits for has become ready.
+    pub(super) signalled: bool,
+    /// The command can do without the result and waits only briefly.
+    pub(super) optional: bool,
+    pub(super) withholds_output: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingCall {
+    id: u64,
+    pub(super) target: Target,
+    writes: bool,
+}
+
+/// What a call waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Target {
+    /// A reachable leader. Nothing has been sent.
+    Leader,
+    Owner,
+    Log,
+    /// An element at a durable key.
+    Element,
+}
+
+impl Progress {
+    pub(super) fn waits_for(&self, target: Target) -> bool {
+        self.call.is_some_and(|call| call.target == target)
+    }
+
+    pub(super) fn has_write_at_owner(&self) -> bool {
+        self.call.is_some_and(|call| call.target == Target::Owner && call.writes)
+    }
+}
+
+impl Server {
+    /// Returns the owner's reply, or sends the job and returns [`Stop::Wait`].
+    pub(super) fn ask_owner(&mut self, conn: &mut Connection, action: Action, batch: Batch) -> Result<Reply, Stop> {
+        if let Some(reply) = &conn.progress.from_owner {
+            return accepted(reply);
+        }
+        self.require_leader(conn)?;
+        let waited_ms = conn.progress.started_at.map_or(0, |at| self.time.now.since(at).as_millis());
+        let call = self.start_call(conn, Target::Owner, action == Action::Write);
+        self.counters.forwarded += u64::from(self.owner.is_none());
+        let job = Job { call, action: action.into(), batch, watch_epoch: conn.watch_epoch, waited_ms };
+        self.send_to_owner(ToOwner::Job(job));
+        Err(Stop::Wait)
+    }
+
+    /// Like [`Self::ask_owner`], for the durable class.
+    pub(super) fn ask_log(&mut self, conn: &mut Connection, request: DurableRequest) -> Result<Reply, Stop> {
+        if let Some(reply) = &conn.progress.from_log {
+            return accepted(reply);
+        }
+        self.require_leader(conn)?;
+        let call = self.start_call(conn, Target::Log, matches!(request, DurableRequest::Write(_)));
+        self.effects.push(Effect::Durable(call, request));
+        Err(Stop::Wait)
+    }
+
+    /// Holds the command until a leader is reachable, and refuses it once it is overdue.
+    pub(super) fn require_leader(&mut self, conn: &mut Connection) -> Result<(), Stop> {
+        let reachable = self.reachable_leader().is_some();
+        if conn.progress.overdue || conn.progress.optional && !reachable {
+            self.counters.unavailable += u64::from(!conn.progress.optional);
+            return Err(if conn.client.mode == Mode::Cluster { CLUSTER_DOWN } else { LOADING }.into());
+        }
+        if !reachable {
+            self.start_call(conn, Target::Leader, false);
+            return Err(Stop::Wait);
+        }
+        Ok(())
+    }
+
+    pub(super) fn start_call(&mut self, conn: &mut Connection, target: Target, writes: bool) -> u64 {
+        assert!(conn.progress.call.is_none(), "a connection has at most one call");
+        self.sequence += 1;
+        self.calls.insert(self.sequence, conn.id);
+        conn.progress.call = Some(PendingCall { id: self.sequence, target, writes });
+        conn.progress.started_at.get_or_insert(self.time.now);
+        conn.progress.held_since.get_or_insert(self.time.now);
+        self.sequence
+    }
+
+    pub(super) fn complete_call(&mut self, conn: &mut Connection, reply: Reply) {
+        if reply.status() == Status::NotRun {
+            return self.retry_call(conn);
+        }
+        let Some(call) = self.end_call(conn) else { return };
+        self.runnable.push_back(conn.id);
+        conn.progress.overdue = false;
+        if !conn.progress.pipeline.is_empty() {
+            self.answer_pipeline(conn, &reply);
+        } else if call.target == Target::Owner {
+            conn.progress.from_owner = Some(reply);
+        } else {
+            conn.progress.from_log = Some(reply);
+        }
+    }
+
+    /// Dispatches the command again.
+    pub(super) fn retry_call(&mut self, conn: &mut Connection) {
+        if conn.input_ended {
+            return self.close(conn, Flow::Finish);
+        }
+        if conn.progress.blocking && !conn.progress.waits_for(Target::Leader) {
+            conn.progress.held_since = None;
+        }
+        self.end_call(conn);
+        conn.progress.pipeline.clear();
+        self.runnable.push_back(conn.id);
+    }
+
+    pub(super) fn retry_calls(&mut self, target: Target) {
+        self.for_each_call(|server, conn| {
+            if conn.progress.waits_for(target) {
+                if conn.progress.has_write_at_owner() {
+                    (conn.progress.in_doubt, conn.progress.overdue) = (true, false);
+                }
+                server.retry_call(conn);
+            }
+        });
+    }
+
+    pub(super) fn end_call(&mut self, conn: &mut Connection) -> Option<PendingCall> {
+        let call = conn.progress.call.take()?;
+        self.calls.remove(&call.id);
+        Some(call)
+    }
+
+    pub(super) fn abandon_call(&mut self, conn: &mut Connection) {
+        match self.end_call(conn) {
+            Some(PendingCall { id, target: Target::Owner, .. }) => self.send_to_owner(ToOwner::Cancel(id)),
+            Some(PendingCall { id, target: Target::Log, .. }) => self.effects.push(Effect::CancelDurable(id)),
+            _ => {}
+        }
+    }
+
+    /// Forgets the progress of a command that has its reply.
+    pub(super) fn finish_command(&mut self, conn: &mut Connection) {
+        if mem::take(&mut conn.progress).blocking {
+            self.remove_durable_waiter(conn.id);
+        }
+    }
+
+    pub(super) fn close_in_doubt(&mut self, conn: &mut Connection) {
+        self.counters.unknown_outcomes += 1;
+        self.close(conn, Flow::Finish);
+    }
+
+    /// A client that hangs up after waiting has given up and may repeat its command elsewhere. One that hangs up right
+    /// after sending, like `nc`, still expects its commands to run.
+    pub(super) fn on_end_of_input(&mut self, conn: &mut Connection) {
+        conn.input_ended = true;
+        let waited = self.time.now.since(conn.active_at) >= IMPATIENT_HOLD;
+        if waited && conn.progress.call.is_some() {
+            self.close(conn, Flow::Finish);
+        } else {
+            self.runnable.push_back(conn.id);
+        }
+    }
+
+    pub(super) fn check_deadline(&mut self, conn: &mut Connection) {
+        let Progress { call: Some(call), held_since: Some(since), in_doubt, blocking, optional, .. } = conn.progress
+        else {
+            return;
+        };
+        // The next tick would be too late.
+        let held = self.time.now.since(since).after(TICK);
+        let silence = self.owner_silence().min(held);
+        let overdue = held > if optional { OPTIONAL_HOLD } else { hold_limit(conn) };
+        let refuse = match call.target {
+            _ if optional => overdue,
+            Target::Leader if in_doubt && held > DOUBT_HOLD => return self.close_in_doubt(conn),
+            Target::Leader => overdue && !in_doubt,
+            Target::Owner if silence > DOUBT_HOLD && call.writes => return self.close_in_doubt(conn),
+            Target::Owner if overdue && !in_doubt && !blocking => {
+                // Only the owner knows whether the job has run. If it has not, the answer is `NotRun`.
+                if !mem::replace(&mut conn.progress.overdue, true) {
+                    self.send_to_owner(ToOwner::Cancel(call.id));
+                }
+                !call.writes && silence >= SUSPECT_AFTER
+            }
+            // The log has a time limit of its own.
+            Target::Owner | Target::Log | Target::Element => false,
+        };
+        if refuse {
+            conn.progress.overdue = true;
+            self.abandon_call(conn);
+            self.retry_call(conn);
+        }
+    }
+
+    pub(super) fn with_caller(&mut self, call: u64, work: impl FnOnce(&mut Self, &mut Connection)) {
+        if let Some(id) = self.calls.get(&call) {
+            self.with_connection(*id, work);
+        }
+    }
+
+    /// Visits the connections that have a call, oldest call first.
+    pub(super) fn for_each_call(&mut self, work: impl Fn(&mut Self, &mut Connection)) {
+        for id in self.calls.values().copied().collect::<Vec<_>>() {
+            self.with_connection(id, &work);
+        }
+    }
+
+    fn answer_pipeline(&mut self, conn: &mut Connection, reply: &Reply) {
+        let mut sizes = mem::take(&mut conn.progress.pipeline);
+        if reply.status() == Status::Refused {
+            sizes.iter().for_each(|_| conn.reply().error(&reply.bytes));
+        } else if reply.ends.is_empty() {
+            // The owner runs another version and does not know the command. Sending it again would never end.
+            return self.close_in_doubt(conn);
+        } else {
+            sizes.truncate(reply.ends.len());
+            conn.output.extend_from_slice(&reply.bytes);
+        }
+        conn.input.advance(sizes.iter().sum());
+        self.counters.commands += sizes.len() as u64;
+        self.finish_command(conn);
+    }
+}
+
+fn accepted(reply: &Reply) -> Result<Reply, Stop> {
+    if reply.status() == Status::Refused { Err(Stop::from(&reply.bytes)) } else { Ok(reply.clone()) }
+}
+
+/// How long a command may be held. Some libraries report a timeout but keep the connection open, and their command
+/// must not run after that: valkey-glide after 250 ms, redis-rs after 500 ms, and Redisson, which gives no name, after 3 s.
+fn hold_limit(conn: &Connection) -> Nanos {
+    match conn.library.as_str() {
+        "redis-rs" if conn.client.mode == Mode::Standalone => IMPATIENT_HOLD,
+        name if name.starts_with("Glide") => IMPATIENT_HOLD,
+        "" => Nanos::from_millis(2500),
+        _ => Nanos::from_secs(4),
+    }
+}
+
+const IMPATIENT_HOLD: Nanos = Nanos::from_millis(200);
+const OPTIONAL_HOLD: Nanos = Nanos::from_secs(1);
+/// How long a write that may have run waits for a new owner before its connection is closed.
+const DOUBT_HOLD: Nanos = Nanos::from_secs(10);
+const LOADING: &str = "LOADING Redis is loading the dataset in memory";
+const CLUSTER_DOWN: &str = "CLUSTERDOWN The cluster is down";

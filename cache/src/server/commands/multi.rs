@@ -1,0 +1,223 @@
+//! `MULTI`, `EXEC` and `WATCH`.
+//!
+//! The keys of a transaction belong to one class, and its data commands run there as one atomic batch. What concerns
+//! the other class (`PUBLISH` beside durable keys, the other half of `FLUSHALL`) follows once that batch has succeeded.
+//! Connection commands run last, while the replies are put in order.
+
+use std::mem;
+
+use bytes::Bytes;
+
+use super::cluster::common_slot;
+use super::session::database;
+use crate::server::calls::Stop;
+use crate::server::connection::{Connection, Multi};
+use crate::server::dispatch::{Route, any_database, has_effect};
+use crate::server::message::{Action, Reply, Status};
+use crate::server::{DurableRequest, Mode, Server};
+use crate::{Batch, Class, Command, Watch, encode_request, slot};
+
+/// A transaction divided by class.
+struct Plan {
+    memory: Part,
+    durable: Part,
+    /// For each queued command, its batch and its position there. `None` if it runs here.
+    sources: Vec<Option<(Class, usize)>>,
+    /// On the cluster port, the slots of all keys.
+    slots: Vec<u16>,
+}
+
+#[derive(Default)]
+struct Part {
+    commands: Vec<u8>,
+    count: usize,
+    db: u8,
+    watches: Vec<Watch>,
+    has_keys: bool,
+    writes: bool,
+    reply: Reply,
+}
+
+pub(super) fn begin(conn: &mut Connection) -> Result<(), Stop> {
+    if conn.multi.is_some() {
+        return Err("ERR MULTI calls can not be nested".into());
+    }
+    conn.multi = Some(Multi::default());
+    conn.reply().ok();
+    Ok(())
+}
+
+pub(super) fn discard(conn: &mut Connection) -> Result<(), Stop> {
+    conn.multi.take().ok_or("ERR DISCARD without MULTI")?;
+    conn.unwatch();
+    conn.reply().ok();
+    Ok(())
+}
+
+impl Connection {
+    /// Returns false if the command must run now.
+    pub(in crate::server) fn queue_in_multi(&mut self, command: &'static Command, args: &[&[u8]]) -> bool {
+        let Some(multi) = &mut self.multi else { return false };
+        if matches!(command.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset") {
+            return false;
+        }
+        multi.bytes += args.iter().map(|arg| arg.len() + size_of::<Bytes>()).sum::<usize>();
+        multi.commands.push((command, args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect()));
+        self.reply().simple("QUEUED");
+        true
+    }
+}
+
+impl Server {
+    pub(super) fn watch(&mut self, conn: &mut Connection, keys: &[&[u8]]) -> Result<(), Stop> {
+        if conn.multi.is_some() {
+            return Err("ERR WATCH inside MULTI is not allowed".into());
+        }
+        let db = conn.db;
+        let keys = keys.iter().map(|key| Bytes::copy_from_slice(key));
+        let watch = |key, version| Watch { db: db.into(), key, version };
+        let reply = if Class::of(db) == Class::Durable {
+            self.ask_log(conn, DurableRequest::Versions(db, keys.clone().collect()))?
+        } else {
+            let watches = keys.clone().map(|key| watch(key, 0)).collect();
+            let reply = self.ask_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })?;
+            conn.watch_epoch.get_or_insert(self.epoch);
+            reply
+        };
+        conn.watches.extend(keys.zip(reply.versions).map(|(key, version)| watch(key, version)));
+        conn.reply().ok();
+        Ok(())
+    }
+
+    pub(super) fn exec(&mut self, conn: &mut Connection) -> Result<(), Stop> {
+        let multi = conn.multi.as_ref().ok_or("ERR EXEC without MULTI")?;
+        let result = if multi.failed {
+            Err("EXECABORT Transaction discarded because of previous errors.".into())
+        } else {
+            let plan = Plan::new(conn, multi);
+            self.run_plan(conn, plan)
+        };
+        if !matches!(result, Err(Stop::Wait)) {
+            conn.multi = None;
+            conn.unwatch();
+        }
+        result
+    }
+
+    fn run_plan(&mut self, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
+        self.redirect(conn, common_slot(plan.slots.iter().copied())?, plan.memory.writes)?;
+        let (first, second) = match (plan.memory.has_keys, plan.durable.has_keys) {
+            (true, true) => return Err(discarded(BOTH_CLASSES.into())),
+            (false, true) => (Class::Durable, Class::Memory),
+            (_, false) => (Class::Memory, Class::Durable),
+        };
+        self.run_part(conn, first, plan.part(first)).map_err(discarded)?;
+        if plan.part(first).reply.status() == Status::WatchFailed {
+            conn.reply().null_array();
+            return Ok(());
+        }
+        let late_error = match self.run_part(conn, second, plan.part(second)) {
+            Err(Stop::Wait) => return Err(Stop::Wait),
+            Err(Stop::Error(text)) => text,
+            Ok(()) => b"ERR the owner of the cache does not support this command".to_vec(),
+        };
+        // `multi` stays set, which tells the handlers that they must not wait.
+        let commands = conn.multi.as_mut().map(mem::take).unwrap_or_default().commands;
+        conn.reply().array(commands.len());
+        for ((command, args), source) in commands.iter().zip(mem::take(&mut plan.sources)) {
+            match source.map(|(class, index)| plan.part(class).reply.part(index)) {
+                Some(Some(reply)) => conn.reply().raw(reply),
+                Some(None) => conn.reply().error(&late_error),
+                None => {
+                    if let Err(Stop::Error(text)) = self.run_here(conn, command, &slices(args)) {
+                        conn.reply().error(text);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn run_part(&mut self, conn: &mut Connection, class: Class, part: &mut Part) -> Result<(), Stop> {
+        if part.count > 0 || part.has_keys {
+            let (db, watches) = (any_database(class).into(), mem::take(&mut part.watches));
+            let batch = Batch { db, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
+            part.reply = self.ask(conn, class, batch, part.writes)?;
+        }
+        Ok(())
+    }
+}
+
+impl Plan {
+    fn new(conn: &Connection, multi: &Multi) -> Self {
+        let [memory, durable] =
+            [Class::Memory, Class::Durable].map(|class| Part { db: any_database(class), ..Part::default() });
+        let mut plan = Self { memory, durable, sources: Vec::new(), slots: Vec::new() };
+        for watch in &conn.watches {
+            let part = plan.part(Class::of(watch.db as u8));
+            part.watches.push(watch.clone());
+            part.has_keys = true;
+        }
+        let (mut db, mode) = (conn.db, conn.client.mode);
+        for (command, args) in &multi.commands {
+            let args = slices(args);
+            if let ("select", [_, index]) = (command.name, &*args) {
+                db = database(mode, index).unwrap_or(db);
+            }
+            if mode == Mode::Cluster {
+                plan.slots.extend(command.keys(&args).map(slot));
+            }
+            let source = match Route::of(command, db, mode) {
+                Route::Here => None,
+                Route::To(class) => {
+                    if command.is_data() {
+                        plan.part(class).select(db);
+                    }
+                    Some((class, plan.part(class).push(command, &args)))
+                }
+                Route::Both => {
+                    // The reply comes from the other class, where it can still fail after the transaction has run.
+                    let other = if Class::of(db) == Class::Memory { Class::Durable } else { Class::Memory };
+                    plan.part(Class::of(db)).select(db);
+                    plan.part(Class::of(db)).push(command, &args);
+                    Some((other, plan.part(other).push(command, &args)))
+                }
+            };
+            plan.sources.push(source);
+        }
+        plan
+    }
+
+    fn part(&mut self, class: Class) -> &mut Part {
+        if class == Class::Memory { &mut self.memory } else { &mut self.durable }
+    }
+}
+
+impl Part {
+    fn select(&mut self, db: u8) {
+        self.has_keys = true;
+        if mem::replace(&mut self.db, db) != db {
+            encode_request(&[b"select", db.to_string().as_bytes()], &mut self.commands);
+            self.count += 1;
+        }
+    }
+
+    /// Returns the command's position.
+    fn push(&mut self, command: &Command, args: &[&[u8]]) -> usize {
+        encode_request(args, &mut self.commands);
+        self.writes |= has_effect(command);
+        self.count += 1;
+        self.count - 1
+    }
+}
+
+fn slices(args: &[Bytes]) -> Vec<&[u8]> {
+    args.iter().map(|arg| &**arg).collect()
+}
+
+fn discarded(stop: Stop) -> Stop {
+    let Stop::Error(reason) = stop else { return stop };
+    Stop::Error([b"EXECABORT Transaction discarded because of: ", &*reason].concat())
+}
+
+const BOTH_CLASSES: &str = "a transaction cannot use both memory databases (0 to 7) and durable databases (8 to 15)";

@@ -1,0 +1,113 @@
+//! `HELLO`, `AUTH`, `SELECT`, `PING` and the other commands that concern only the connection.
+
+use super::client::client_name;
+use super::{REDIS_VERSION, SYNTAX, integer, integer_field, keyword, printable, text_field};
+use crate::server::calls::Stop;
+use crate::server::connection::Connection;
+use crate::server::{Flow, Mode, Server};
+use crate::{DATABASES, Protocol, parse_int};
+
+impl Server {
+    pub(super) fn session(&mut self, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
+        match (name, operands) {
+            ("hello", _) => self.hello(conn, operands)?,
+            ("ping", [] | [_]) if conn.is_resp2_subscriber() => {
+                let mut out = conn.reply();
+                out.array(2);
+                out.bulk(b"pong");
+                out.bulk(operands.first().copied().unwrap_or_default());
+            }
+            ("ping", []) => conn.reply().simple("PONG"),
+            ("ping" | "echo", [message]) => conn.reply().bulk(message),
+            ("ping", _) => return Err("ERR wrong number of arguments for 'ping' command".into()),
+            ("time", _) => {
+                let mut out = conn.reply();
+                out.array(2);
+                out.bulk((self.time.unix_ms / 1000).to_string().as_bytes());
+                out.bulk((self.time.unix_ms % 1000 * 1000).to_string().as_bytes());
+            }
+            ("reset", _) => {
+                self.unsubscribe_all(conn);
+                conn.unwatch();
+                conn.name.clear();
+                (conn.multi, conn.protocol, conn.db, conn.readonly) = (None, Protocol::Resp2, 0, false);
+                conn.reply().simple("RESET");
+            }
+            _ => {
+                self.change_state(conn, name, operands)?;
+                conn.reply().ok();
+            }
+        }
+        Ok(())
+    }
+
+    fn change_state(&mut self, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
+        match (name, operands) {
+            ("select", [index]) => conn.db = database(conn.client.mode, index)?,
+            ("auth", [_password]) => return Err(NO_PASSWORD.into()),
+            ("auth", [user, _password]) => authenticate(conn, user)?,
+            ("quit", _) => self.close(conn, Flow::Finish),
+            ("unwatch", _) => conn.unwatch(),
+            ("readonly" | "readwrite", _) => conn.readonly = name == "readonly",
+            // It matters only while a slot migrates.
+            ("asking", _) => {}
+            _ => return Err(SYNTAX.into()),
+        }
+        Ok(())
+    }
+
+    fn hello(&self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
+        let protocol = match operands.first().map(|version| parse_int(version)) {
+            None => conn.protocol,
+            Some(Some(2)) => Protocol::Resp2,
+            Some(Some(3)) => Protocol::Resp3,
+            Some(Some(_)) => return Err("NOPROTO unsupported protocol version".into()),
+            Some(None) => return Err("ERR Protocol version is not an integer or out of range".into()),
+        };
+        let mut options = operands.get(1..).unwrap_or_default();
+        while let [option, values @ ..] = options {
+            options = match (keyword(option).as_str(), values) {
+                ("auth", [user, _password, rest @ ..]) => {
+                    authenticate(conn, user)?;
+                    rest
+                }
+                ("setname", [name, rest @ ..]) => {
+                    conn.name = client_name("Client names", name)?;
+                    rest
+                }
+                _ => return Err(format!("ERR Syntax error in HELLO option '{}'", printable(option)).into()),
+            };
+        }
+        conn.protocol = protocol;
+        let (id, mode) = (conn.id, conn.client.mode);
+        let out = &mut conn.reply();
+        out.map(7);
+        text_field(out, "server", "redis");
+        text_field(out, "version", REDIS_VERSION);
+        integer_field(out, "proto", if protocol == Protocol::Resp3 { 3 } else { 2 });
+        integer_field(out, "id", id.0.cast_signed());
+        text_field(out, "mode", if mode == Mode::Cluster { "cluster" } else { "standalone" });
+        text_field(out, "role", if self.is_replica(mode) { "replica" } else { "master" });
+        out.bulk(b"modules");
+        out.array(0);
+        Ok(())
+    }
+}
+
+/// Validates the argument of `SELECT`.
+pub(super) fn database(mode: Mode, index: &[u8]) -> Result<u8, &'static str> {
+    let index = integer(index)?;
+    if mode == Mode::Cluster && index != 0 {
+        return Err("ERR SELECT is not allowed in cluster mode");
+    }
+    u8::try_from(index).ok().filter(|db| *db < DATABASES).ok_or("ERR DB index is out of range")
+}
+
+/// There are no passwords. Like a Redis user with `nopass`, the connection's own user accepts any.
+fn authenticate(conn: &Connection, user: &[u8]) -> Result<(), &'static str> {
+    if user == conn.user().as_bytes() { Ok(()) } else { Err(WRONG_PASSWORD) }
+}
+
+const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
+const NO_PASSWORD: &str = "ERR AUTH <password> called without any password configured for the default user. \
+    Are you sure your configuration is correct?";

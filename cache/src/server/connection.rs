@@ -1,0 +1,132 @@
+//! The state of one client connection.
+
+use std::collections::BTreeSet;
+
+use bytes::{Bytes, BytesMut};
+use triune_transport::Nanos;
+
+use super::calls::Progress;
+use super::interests::Kind;
+use super::{Client, ConnectionId, Flow};
+use crate::{Batch, Command, Parser, Protocol, Watch, Writer};
+
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) id: ConnectionId,
+    pub(super) client: Client,
+    pub(super) opened_at: Nanos,
+    pub(super) active_at: Nanos,
+
+    /// Starts at the first command that has no reply yet.
+    pub(super) input: BytesMut,
+    pub(super) input_ended: bool,
+    pub(super) parser: Parser,
+    pub(super) progress: Progress,
+    pub(super) output: Vec<u8>,
+    pub(super) flow: Flow,
+
+    pub(super) protocol: Protocol,
+    pub(super) db: u8,
+    pub(super) name: String,
+    pub(super) library: String,
+    pub(super) library_version: String,
+    pub(super) last_command: &'static str,
+    /// Set by `READONLY`: the cluster port forwards reads instead of redirecting them.
+    pub(super) readonly: bool,
+
+    pub(super) multi: Option<Multi>,
+    pub(super) watches: Vec<Watch>,
+    /// The term of the first memory-class watch. Versions of different terms are not comparable.
+    pub(super) watch_epoch: Option<u64>,
+    pub(super) subscriptions: Subscriptions,
+}
+
+/// The commands between `MULTI` and `EXEC`.
+#[derive(Debug, Default)]
+pub(super) struct Multi {
+    pub(super) commands: Vec<(&'static Command, Vec<Bytes>)>,
+    pub(super) bytes: usize,
+    /// A command was rejected, so `EXEC` fails.
+    pub(super) failed: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Subscriptions {
+    pub(super) channels: BTreeSet<Bytes>,
+    pub(super) patterns: BTreeSet<Bytes>,
+    pub(super) shards: BTreeSet<Bytes>,
+}
+
+impl Connection {
+    pub(super) fn new(id: ConnectionId, client: Client, now: Nanos) -> Self {
+        Self {
+            id,
+            client,
+            opened_at: now,
+            active_at: now,
+            input: BytesMut::new(),
+            input_ended: false,
+            parser: Parser::default(),
+            progress: Progress::default(),
+            output: Vec::new(),
+            flow: Flow::Open,
+            protocol: Protocol::Resp2,
+            db: 0,
+            name: String::new(),
+            library: String::new(),
+            library_version: String::new(),
+            last_command: "NULL",
+            readonly: false,
+            multi: None,
+            watches: Vec::new(),
+            watch_epoch: None,
+            subscriptions: Subscriptions::default(),
+        }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self.flow, Flow::Open | Flow::Resume)
+    }
+
+    pub(super) fn user(&self) -> &str {
+        self.client.user.as_deref().unwrap_or("default")
+    }
+
+    pub(super) fn reply(&mut self) -> Writer<'_> {
+        Writer::new(&mut self.output, self.protocol)
+    }
+
+    /// RESP2 cannot tell a reply from a message, so a subscriber may use only a few commands.
+    pub(super) fn is_resp2_subscriber(&self) -> bool {
+        self.protocol == Protocol::Resp2 && !self.subscriptions.is_empty()
+    }
+
+    pub(super) fn batch(&self, commands: Vec<u8>) -> Batch {
+        let resp3 = self.protocol == Protocol::Resp3;
+        Batch { db: self.db.into(), resp3, commands: commands.into(), ..Batch::default() }
+    }
+
+    pub(super) fn unwatch(&mut self) {
+        self.watches = Vec::new();
+        self.watch_epoch = None;
+    }
+}
+
+impl Subscriptions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.channels.is_empty() && self.patterns.is_empty() && self.shards.is_empty()
+    }
+
+    pub(super) fn of(&mut self, kind: Kind) -> &mut BTreeSet<Bytes> {
+        match kind {
+            Kind::Channel => &mut self.channels,
+            Kind::Pattern => &mut self.patterns,
+            Kind::Shard => &mut self.shards,
+        }
+    }
+
+    /// The number that a confirmation reports.
+    pub(super) fn count(&self, kind: Kind) -> usize {
+        if kind == Kind::Shard { self.shards.len() } else { self.channels.len() + self.patterns.len() }
+    }
+}

@@ -1,0 +1,257 @@
+//! Reads a connection's commands in order and decides where each one runs.
+//!
+//! Consecutive commands with the same destination are handled together: in place under one lease check, or as one batch.
+
+use std::mem;
+
+use bytes::{Buf as _, BytesMut};
+
+use super::calls::{Stop, Target};
+use super::commands::cluster::slot_of;
+use super::connection::Connection;
+use super::message::Reply;
+use super::waiters::awaited_keys;
+use super::{Clock, Flow, Mode, OUTPUT_PAUSE_BYTES, Server};
+use crate::{Call, Class, Command, Flags, Parser, encode_request};
+
+/// Where a command runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Route {
+    /// At the member that holds the connection.
+    Here,
+    /// At the owner or through the log.
+    To(Class),
+    /// `FLUSHALL`.
+    Both,
+}
+
+impl Route {
+    pub(super) fn of(command: &Command, db: u8, mode: Mode) -> Self {
+        match command.name {
+            // The cluster port shows only database 0, so it must not delete durable keys.
+            "flushall" if mode == Mode::Standalone => Self::Both,
+            _ if command.is_data() => Self::To(Class::of(db)),
+            "publish" | "spublish" => Self::To(Class::Memory),
+            "cluster|countkeysinslot" | "cluster|getkeysinslot" if mode == Mode::Cluster => Self::To(Class::Memory),
+            name if name.starts_with("pubsub|") && name != "pubsub|help" => Self::To(Class::Memory),
+            _ => Self::Here,
+        }
+    }
+}
+
+/// Whether running the command twice differs from running it once.
+pub(super) fn has_effect(command: &Command) -> bool {
+    command.is_write() || matches!(command.name, "publish" | "spublish")
+}
+
+impl Server {
+    /// Runs commands until the input is used up, the output is full, or a command has to wait.
+    pub(super) fn dispatch(&mut self, clock: &dyn Clock, conn: &mut Connection) {
+        if !conn.is_open() {
+            return;
+        }
+        conn.flow = Flow::Open;
+        let (mut input, mut parser) = (mem::take(&mut conn.input), mem::take(&mut conn.parser));
+        // The rest of a pipeline has waited as long as its first command.
+        let overdue = conn.progress.overdue && !conn.progress.optional;
+        while !input.is_empty() && conn.flow == Flow::Open && conn.progress.call.is_none() {
+            // A command that has waited goes on regardless: it may be the one that withholds the output.
+            if conn.output.len() >= OUTPUT_PAUSE_BYTES && conn.progress.started_at.is_none() {
+                conn.flow = Flow::Resume;
+                break;
+            }
+            conn.progress.overdue |= overdue;
+            let mut consumed = self.run_in_place(clock, conn, &mut parser, &input);
+            if consumed == 0 && conn.progress.call.is_none() {
+                consumed = self.run_next(conn, &mut parser, &input);
+            }
+            if consumed == 0 {
+                conn.progress.overdue = false;
+                break;
+            }
+            input.advance(consumed);
+            self.finish_command(conn);
+        }
+        // `try_reclaim` reveals the size of the allocation, which `capacity` does not after `advance`.
+        let release = input.is_empty() && input.try_reclaim(INPUT_KEPT_BYTES);
+        (conn.input, conn.parser) = (if release { BytesMut::new() } else { input }, parser);
+
+        let progress = &conn.progress;
+        let runs = progress.call.is_some() && !progress.blocking && !progress.waits_for(Target::Leader);
+        if conn.input_ended && conn.flow == Flow::Open && !runs {
+            self.close(conn, Flow::Finish);
+        }
+    }
+
+    /// The hot path: runs memory-class commands straight from the input into the output. Returns the bytes consumed.
+    fn run_in_place(&mut self, clock: &dyn Clock, conn: &mut Connection, parser: &mut Parser, input: &[u8]) -> usize {
+        let Some(owner) = &mut self.owner else { return 0 };
+        if Class::of(conn.db) != Class::Memory || conn.multi.is_some() || conn.is_resp2_subscriber() {
+            return 0;
+        }
+        let (mut consumed, mut writes, output_start) = (0, false, conn.output.len());
+        while let Some(rest @ [_, ..]) = input.get(consumed..)
+            && conn.output.len() < OUTPUT_PAUSE_BYTES
+            && let Ok(Some(request)) = parser.parse(rest)
+            && let Some(command) = batchable(conn, Class::Memory, &request).filter(|command| command.is_data())
+        {
+            let call = Call { command, args: &request, db: conn.db, now_ms: self.time.unix_ms, in_multi: false };
+            if !owner.run_in_place(&self.time, call, &mut conn.reply()) {
+                break;
+            }
+            consumed += request.consumed;
+            writes |= command.is_write();
+            conn.last_command = command.name;
+            self.counters.commands += 1;
+        }
+        if consumed == 0 {
+            return 0;
+        }
+        self.time = clock.read();
+        if owner.serves(&self.time) {
+            return consumed;
+        }
+        // The lease ended meanwhile. Treat the commands like a job whose reply is not confirmed yet.
+        *parser = Parser::default();
+        conn.progress.pipeline = vec![consumed];
+        let caller = (self.settings.node, self.start_call(conn, Target::Owner, writes));
+        self.with_owner(|owner, _| owner.reply(caller, Reply::single(conn.output.split_off(output_start))));
+        0
+    }
+
+    /// Handles the first command of `input`. Returns its size, or 0 if it is incomplete or waits.
+    fn run_next(&mut self, conn: &mut Connection, parser: &mut Parser, input: &[u8]) -> usize {
+        let request = match parser.parse(input) {
+            Ok(Some(request)) => request,
+            Ok(None) => return 0,
+            Err(error) => {
+                conn.reply().error(error.to_string());
+                self.counters.protocol_errors += 1;
+                self.close(conn, Flow::Finish);
+                return 0;
+            }
+        };
+        let Some(name) = request.first() else { return request.consumed };
+        // A web page can make a browser send an HTTP request here, with commands in its body.
+        if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
+            self.counters.protocol_errors += 1;
+            self.close(conn, Flow::Abort);
+            return 0;
+        }
+        match self.run_command(conn, &request, input.split_at(request.consumed)) {
+            Ok(()) => {}
+            Err(Stop::Wait) => return 0,
+            Err(Stop::Error(text)) => conn.reply().error(text),
+        }
+        self.counters.commands += 1;
+        request.consumed
+    }
+
+    /// `input` holds the command's own bytes and the bytes after it.
+    fn run_command(&mut self, conn: &mut Connection, args: &[&[u8]], input: (&[u8], &[u8])) -> Result<(), Stop> {
+        let command = self.admit(conn, args).inspect_err(|stop| {
+            if let (Stop::Error(_), Some(multi)) = (stop, &mut conn.multi) {
+                multi.failed = true;
+            }
+        })?;
+        if conn.queue_in_multi(command, args) {
+            return Ok(());
+        }
+        let class = match Route::of(command, conn.db, conn.client.mode) {
+            Route::Here => return self.run_here(conn, command, args),
+            Route::Both => return self.flush_all(conn, args),
+            Route::To(class) => class,
+        };
+        let mut pipeline = Pipeline::default();
+        pipeline.push(command, args, input.0.len());
+        conn.progress.blocking = command.flags.contains(Flags::BLOCKING);
+        self.require_leader(conn)?;
+        if conn.progress.blocking {
+            if class == Class::Durable {
+                self.durable_waiters.insert(conn.id, awaited_keys(conn.db, command, args));
+            }
+        } else if conn.client.mode == Mode::Standalone || self.owner.is_some() {
+            pipeline.extend(conn, class, input.1);
+        }
+        conn.progress.pipeline = pipeline.sizes;
+        self.ask(conn, class, conn.batch(pipeline.commands), pipeline.writes).map(drop)
+    }
+
+    /// Makes the checks whose failure also fails an open `MULTI`.
+    fn admit(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<&'static Command, Stop> {
+        let command = Command::resolve(args)?;
+        let name = command.name;
+        conn.last_command = name;
+        if conn.is_resp2_subscriber() && !name.ends_with("subscribe") && !matches!(name, "ping" | "quit" | "reset") {
+            let allowed = "(P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET";
+            return Err(format!("ERR Can't execute '{name}': only {allowed} are allowed in this context").into());
+        }
+        if conn.client.mode == Mode::Cluster && !conn.progress.withholds_output {
+            let slot = slot_of(command, args)?;
+            self.redirect(conn, slot, command.is_write())?;
+        }
+        Ok(command)
+    }
+
+    /// The durable class goes first, because only it can refuse.
+    fn flush_all(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
+        let mut commands = Vec::new();
+        encode_request(args, &mut commands);
+        let mut batch = conn.batch(commands);
+        batch.db = any_database(Class::Durable).into();
+        self.ask(conn, Class::Durable, batch.clone(), true)?;
+        batch.db = any_database(Class::Memory).into();
+        let reply = self.ask(conn, Class::Memory, batch, true)?;
+        conn.output.extend_from_slice(&reply.bytes);
+        Ok(())
+    }
+}
+
+/// Commands that travel in one batch.
+#[derive(Default)]
+struct Pipeline {
+    commands: Vec<u8>,
+    /// Each command's size in the connection's input.
+    sizes: Vec<usize>,
+    writes: bool,
+}
+
+impl Pipeline {
+    fn push(&mut self, command: &Command, args: &[&[u8]], size: usize) {
+        encode_request(args, &mut self.commands);
+        self.sizes.push(size);
+        self.writes |= has_effect(command);
+    }
+
+    fn extend(&mut self, conn: &Connection, class: Class, input: &[u8]) {
+        let mut parser = Parser::default();
+        let mut rest = input.get(..BATCH_BYTES_MAX.saturating_sub(self.commands.len())).unwrap_or(input);
+        while self.sizes.len() < BATCH_COMMANDS_MAX
+            && let Ok(Some(request)) = parser.parse(rest)
+            && let Some(command) = batchable(conn, class, &request)
+        {
+            self.push(command, &request, request.consumed);
+            rest = rest.get(request.consumed..).unwrap_or_default();
+        }
+    }
+}
+
+/// Returns the command if it is valid, goes to `class` and never blocks.
+fn batchable(conn: &Connection, class: Class, args: &[&[u8]]) -> Option<&'static Command> {
+    args.first()?;
+    Command::resolve(args).ok().filter(|command| {
+        Route::of(command, conn.db, conn.client.mode) == Route::To(class)
+            && !command.flags.contains(Flags::BLOCKING)
+            && (conn.client.mode == Mode::Standalone || slot_of(command, args).is_ok())
+    })
+}
+
+pub(super) fn any_database(class: Class) -> u8 {
+    (0..crate::DATABASES).find(|db| Class::of(*db) == class).expect("each class has a database")
+}
+
+const BATCH_COMMANDS_MAX: usize = 128;
+/// A larger command travels alone.
+const BATCH_BYTES_MAX: usize = 64 << 10;
+/// An idle connection keeps an input buffer up to this size.
+const INPUT_KEPT_BYTES: usize = 256 << 10;

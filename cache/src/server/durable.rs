@@ -1,0 +1,99 @@
+//! The door's side of the durable class: results from the log, and blocking commands.
+//!
+//! The log never blocks. A pop that finds nothing waits here and is proposed again when its key becomes ready. Only the
+//! oldest waiter of a key is signalled, and it signals the next when it leaves, so a push costs few log entries however
+//! many clients wait.
+
+use std::mem;
+
+use super::calls::{Stop, Target};
+use super::connection::Connection;
+use super::message::{Action, Reply, Status};
+use super::waiters::Key;
+use super::{ConnectionId, DurableRequest, DurableResult, Server};
+use crate::{Batch, Class, End, Error, Protocol, Replies};
+
+impl Server {
+    /// Runs a batch at the owner or through the log.
+    pub(super) fn ask(
+        &mut self,
+        conn: &mut Connection,
+        class: Class,
+        batch: Batch,
+        writes: bool,
+    ) -> Result<Reply, Stop> {
+        match (class, writes) {
+            (Class::Memory, false) => self.ask_owner(conn, Action::Read, batch),
+            (Class::Memory, true) => self.ask_owner(conn, Action::Write, batch),
+            (Class::Durable, false) => self.ask_log(conn, DurableRequest::Read(batch)),
+            (Class::Durable, true) => {
+                self.ask_log(conn, DurableRequest::Write(Batch { bytes_max: self.settings.maxmemory, ..batch }))
+            }
+        }
+    }
+
+    pub(super) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
+        self.with_caller(call, |server, conn| {
+            let reply = match result {
+                DurableResult::Replies(Replies { bytes, ends, end }) => match end {
+                    End::Complete => {
+                        let ends = ends.into_iter().map(|end| end as u64).collect();
+                        Reply { bytes: bytes.into(), ends, ..Reply::default() }
+                    }
+                    End::Blocked { timeout_ms } => return server.await_element(conn, timeout_ms),
+                    End::WatchFailed => Reply::with_status(Status::WatchFailed),
+                    End::OutOfMemory => Reply::refused(Error::OOM),
+                },
+                DurableResult::Versions(versions) => Reply { versions, ..Reply::default() },
+                DurableResult::Stats(stats) => Reply::with_usage(&stats),
+                DurableResult::Refused(error) => Reply::refused(error),
+                DurableResult::Unknown => return server.close_in_doubt(conn),
+            };
+            server.complete_call(conn, reply);
+        });
+    }
+
+    pub(super) fn on_durable_ready(&mut self, keys: Option<Vec<Key>>) {
+        let waiters = match keys {
+            Some(keys) => keys.iter().filter_map(|key| self.durable_waiters.first(key)).collect(),
+            None => self.durable_waiters.all(),
+        };
+        for id in waiters {
+            self.with_connection(id, |server, conn| {
+                if conn.progress.waits_for(Target::Element) {
+                    server.retry_call(conn);
+                } else {
+                    // The attempt in flight may precede the push in the log.
+                    conn.progress.signalled = true;
+                }
+            });
+        }
+    }
+
+    pub(super) fn remove_durable_waiter(&mut self, id: ConnectionId) {
+        let keys = self.durable_waiters.remove(id);
+        self.on_durable_ready(Some(keys));
+    }
+
+    pub(super) fn expire_durable_waiters(&mut self) {
+        while let Some(id) = self.durable_waiters.pop_due(self.time.now) {
+            self.with_connection(id, |server, conn| {
+                // An attempt in flight may still pop an element. If it does not, it sets the deadline again.
+                if conn.progress.waits_for(Target::Element) {
+                    server.durable_waiters.remove(id);
+                    server.complete_call(conn, Reply::timed_out(conn.protocol == Protocol::Resp3));
+                }
+            });
+        }
+    }
+
+    fn await_element(&mut self, conn: &mut Connection, timeout_ms: u64) {
+        if mem::take(&mut conn.progress.signalled) {
+            return self.retry_call(conn);
+        }
+        self.end_call(conn);
+        self.start_call(conn, Target::Element, false);
+        self.durable_waiters.set_timeout(conn.id, conn.progress.started_at.unwrap_or(self.time.now), timeout_ms);
+        self.needs_flush = true;
+    }
+}

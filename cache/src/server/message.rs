@@ -1,0 +1,164 @@
+//! The messages between a door, which is the part of a server that holds connections, and the owner.
+//!
+//! They are protobuf on a link, and plain values when both ends are on the same member.
+
+use bytes::Bytes;
+use prost::{Enumeration, Message, Oneof};
+
+use super::interests::Kind;
+use crate::{Batch, Stats};
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Envelope {
+    #[prost(oneof = "ToOwner", tags = "1, 2, 3")]
+    pub(super) to_owner: Option<ToOwner>,
+    #[prost(oneof = "ToDoor", tags = "8, 9")]
+    pub(super) to_door: Option<ToDoor>,
+}
+
+#[derive(Clone, PartialEq, Oneof)]
+pub(super) enum ToOwner {
+    /// Gets exactly one [`Reply`], unless the term ends.
+    #[prost(message, tag = "1")]
+    Job(Job),
+    /// Ends this call with [`Status::NotRun`] if it is still held or blocked.
+    #[prost(uint64, tag = "2")]
+    Cancel(u64),
+    #[prost(message, tag = "3")]
+    Interest(Interest),
+}
+
+#[derive(Clone, PartialEq, Oneof)]
+pub(super) enum ToDoor {
+    #[prost(message, tag = "8")]
+    Reply(Reply),
+    #[prost(message, tag = "9")]
+    Publication(Publication),
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Job {
+    #[prost(uint64, tag = "1")]
+    pub(super) call: u64,
+    #[prost(enumeration = "Action", tag = "2")]
+    pub(super) action: i32,
+    #[prost(message, required, tag = "3")]
+    pub(super) batch: Batch,
+    #[prost(uint64, optional, tag = "4")]
+    pub(super) watch_epoch: Option<u64>,
+    /// Time already spent at earlier owners. It counts against the timeout of a blocking command.
+    #[prost(uint64, tag = "5")]
+    pub(super) waited_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+pub(super) enum Action {
+    /// Run commands that change nothing.
+    Read = 0,
+    Write = 1,
+    /// Return the current versions of the batch's watches.
+    Versions = 2,
+    Usage = 3,
+    /// Confirm that all earlier messages have arrived.
+    Barrier = 4,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Reply {
+    #[prost(uint64, tag = "1")]
+    pub(super) call: u64,
+    #[prost(enumeration = "Status", tag = "2")]
+    pub(super) status: i32,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(super) bytes: Bytes,
+    /// Where each command's reply ends in `bytes`. Outside `MULTI`, only the first commands may have run.
+    #[prost(uint64, repeated, tag = "4")]
+    pub(super) ends: Vec<u64>,
+    #[prost(uint64, repeated, tag = "5")]
+    pub(super) versions: Vec<u64>,
+    #[prost(message, optional, boxed, tag = "6")]
+    pub(super) usage: Option<Box<Usage>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+pub(super) enum Status {
+    Done = 0,
+    /// Nothing ran. The door may send the job again.
+    NotRun = 1,
+    WatchFailed = 2,
+    /// Nothing ran, and `bytes` holds the text of an error.
+    Refused = 3,
+}
+
+/// The number of a door's connections that subscribe to a channel or a pattern.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Interest {
+    #[prost(enumeration = "Kind", tag = "1")]
+    pub(super) kind: i32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(super) name: Bytes,
+    #[prost(uint32, tag = "3")]
+    pub(super) count: u32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Publication {
+    #[prost(bool, tag = "1")]
+    pub(super) sharded: bool,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(super) channel: Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(super) payload: Bytes,
+}
+
+/// The wire form of [`Stats`].
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Usage {
+    #[prost(uint64, tag = "1")]
+    pub(super) used_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) hits: u64,
+    #[prost(uint64, tag = "3")]
+    pub(super) misses: u64,
+    #[prost(uint64, tag = "4")]
+    pub(super) expired: u64,
+    #[prost(uint64, tag = "5")]
+    pub(super) evicted: u64,
+    /// Indexed by database, like `expires`.
+    #[prost(uint64, repeated, tag = "6")]
+    pub(super) keys: Vec<u64>,
+    #[prost(uint64, repeated, tag = "7")]
+    pub(super) expires: Vec<u64>,
+}
+
+impl Reply {
+    pub(super) fn with_status(status: Status) -> Self {
+        Self { status: status.into(), ..Self::default() }
+    }
+
+    pub(super) fn single(bytes: Vec<u8>) -> Self {
+        Self { ends: vec![bytes.len() as u64], bytes: bytes.into(), ..Self::default() }
+    }
+
+    pub(super) fn refused(error: impl AsRef<[u8]>) -> Self {
+        Self { bytes: Bytes::copy_from_slice(error.as_ref()), ..Self::with_status(Status::Refused) }
+    }
+
+    /// The reply of a blocking command whose timeout has passed.
+    pub(super) fn timed_out(resp3: bool) -> Self {
+        Self::single(if resp3 { b"_\r\n".to_vec() } else { b"*-1\r\n".to_vec() })
+    }
+
+    pub(super) fn with_usage(stats: &Stats) -> Self {
+        let Stats { used_bytes, hits, misses, expired, evicted, .. } = *stats;
+        let (keys, expires) = stats.databases.iter().map(|db| (db.keys, db.expires)).unzip();
+        let usage = Usage { used_bytes, hits, misses, expired, evicted, keys, expires };
+        Self { usage: Some(Box::new(usage)), ..Self::default() }
+    }
+
+    /// The reply to command number `index`.
+    pub(super) fn part(&self, index: usize) -> Option<&[u8]> {
+        let start = if index == 0 { 0 } else { *self.ends.get(index - 1)? };
+        self.bytes.get(start as usize..*self.ends.get(index)? as usize)
+    }
+}

@@ -1,0 +1,261 @@
+//! One member's Redis server as a pure state machine: bytes and events in, bytes and effects out.
+//!
+//! ```text
+//!                    ┌─ connection and server commands: answered here
+//! client ─ dispatch ─┼─ memory class ─┬─ this member is the owner: run in place
+//!                    │                └─ job ─ link ─▶ the owner on another member
+//!                    └─ durable class ── Effect::Durable ─▶ the log
+//! ```
+//!
+//! A connection's state stays at the member that accepted it. The owner sees only self-contained jobs, so a change of
+//! owner loses nothing but the values. Read `dispatch`, `calls` and `owner` first.
+
+mod api;
+mod calls;
+mod commands;
+mod connection;
+mod dispatch;
+mod durable;
+mod fences;
+mod interests;
+mod link;
+mod message;
+mod owner;
+mod routing;
+mod waiters;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
+
+use triune_transport::{Nanos, NodeId};
+
+pub use self::api::{
+    Client, Clock, ConnectionId, Counters, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Member, Mode,
+    Reading, Settings, TxnId,
+};
+use self::connection::Connection;
+use self::interests::Topic;
+use self::link::Link;
+use self::message::Usage;
+use self::owner::Owner;
+use self::routing::Uplink;
+use self::waiters::Waiters;
+use crate::Stats;
+
+/// All Redis connections of one member and, while the member leads, the values of the memory class.
+///
+/// The embedder passes on bytes with [`receive`](Self::receive) and [`take_output`](Self::take_output), and all other
+/// events with [`step`](Self::step). Whenever [`has_effects`](Self::has_effects) is true, it calls
+/// [`take_effects`](Self::take_effects) and reads [`next_deadline`](Self::next_deadline) again.
+#[derive(Debug)]
+pub struct Server {
+    settings: Settings,
+    time: Reading,
+    started: Nanos,
+    next_tick: Nanos,
+    counters: Counters,
+    effects: Vec<Effect>,
+    /// A link has something to send, or a deadline has moved.
+    needs_flush: bool,
+
+    /// An entry is `None` while [`Self::with_connection`] has borrowed it.
+    connections: BTreeMap<ConnectionId, Option<Box<Connection>>>,
+    runnable: VecDeque<ConnectionId>,
+    calls: BTreeMap<u64, ConnectionId>,
+    /// The last number given to a call or a link.
+    sequence: u64,
+    subscribers: BTreeMap<Topic, BTreeSet<ConnectionId>>,
+    durable_waiters: Waiters<ConnectionId>,
+    /// The last known figures, for `INFO`.
+    memory_usage: Usage,
+    durable_usage: Usage,
+
+    members: Vec<Member>,
+    leader: Option<NodeId>,
+    /// The last term that had a known leader.
+    epoch: u64,
+    /// At most one of `uplink` and `owner` is set.
+    uplink: Option<Uplink>,
+    owner: Option<Owner>,
+    downlinks: BTreeMap<NodeId, Link>,
+    /// Links that the owner closed in this term. Reopening one would run its jobs twice.
+    closed_links: BTreeSet<(NodeId, u64)>,
+}
+
+impl Server {
+    /// Creates a server that knows no leader yet.
+    pub fn new(settings: Settings, clock: &dyn Clock) -> Self {
+        let time = clock.read();
+        Self {
+            settings,
+            time,
+            started: time.now,
+            next_tick: time.now,
+            counters: Counters::default(),
+            effects: Vec::new(),
+            needs_flush: false,
+            connections: BTreeMap::new(),
+            runnable: VecDeque::new(),
+            calls: BTreeMap::new(),
+            sequence: 0,
+            subscribers: BTreeMap::new(),
+            durable_waiters: Waiters::default(),
+            memory_usage: Usage::default(),
+            durable_usage: Usage::default(),
+            members: Vec::new(),
+            leader: None,
+            epoch: 0,
+            uplink: None,
+            owner: None,
+            downlinks: BTreeMap::new(),
+            closed_links: BTreeSet::new(),
+        }
+    }
+
+    /// Adds a connection. It exists until [`Input::Closed`].
+    pub fn connect(&mut self, client: Client) -> ConnectionId {
+        self.counters.connections += 1;
+        let id = ConnectionId(self.counters.connections);
+        self.connections.insert(id, Some(Box::new(Connection::new(id, client, self.time.now))));
+        id
+    }
+
+    /// Runs the commands that `bytes` complete. Call [`take_output`](Self::take_output) afterwards.
+    pub fn receive(&mut self, clock: &dyn Clock, id: ConnectionId, bytes: &[u8]) {
+        self.time = clock.read();
+        self.with_connection(id, |server, conn| {
+            if conn.input.len() + conn.multi.as_ref().map_or(0, |multi| multi.bytes) > INPUT_BYTES_MAX {
+                server.counters.overflows += 1;
+                server.close(conn, Flow::Abort);
+            } else if conn.is_open() {
+                conn.active_at = server.time.now;
+                conn.input.extend_from_slice(bytes);
+                server.dispatch(clock, conn);
+            }
+        });
+        self.settle(clock);
+    }
+
+    /// Swaps the connection's output into `buffer`. If `buffer` is not empty, this only checks for [`Flow::Abort`].
+    pub fn take_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>) -> Flow {
+        let Some(Some(conn)) = self.connections.get_mut(&id) else { return Flow::Abort };
+        if conn.flow != Flow::Abort && (!buffer.is_empty() || conn.progress.withholds_output) {
+            return Flow::Open;
+        }
+        mem::swap(&mut conn.output, buffer);
+        conn.flow
+    }
+
+    /// Handles one event.
+    pub fn step(&mut self, clock: &dyn Clock, input: Input) {
+        self.time = clock.read();
+        match input {
+            Input::Leader(leader, epoch) => self.set_leader(leader, epoch),
+            Input::Begin(epoch) if epoch == self.epoch => self.with_owner(Owner::begin),
+            Input::Begin(_) => {}
+            Input::Members(members) => self.members = members,
+            Input::Frame(from, frame) => self.on_frame(from, frame),
+            Input::PeerDown(node) => self.on_peer_down(node),
+            Input::Prepare(id, txn) => self.with_owner(|owner, time| owner.prepare(time, id, txn)),
+            Input::Conclude(id, held) => self.with_owner(|owner, time| owner.conclude(time, id, held)),
+            Input::Durable(call, result) => self.on_durable_result(call, result),
+            Input::DurableReady(keys) => self.on_durable_ready(keys),
+            Input::EndOfInput(id) => self.with_connection(id, Self::on_end_of_input),
+            Input::Closed(id) => {
+                self.with_connection(id, |server, conn| server.close(conn, Flow::Abort));
+                self.connections.remove(&id);
+            }
+            Input::Wake => self.on_wake(),
+        }
+        self.settle(clock);
+    }
+
+    /// Returns whether [`take_effects`](Self::take_effects) is due. Commands that run in place cause no effects.
+    pub fn has_effects(&self) -> bool {
+        self.needs_flush || !self.effects.is_empty()
+    }
+
+    /// Appends the pending effects to `out`. Messages for the same member share a frame, so call it once for many steps.
+    pub fn take_effects(&mut self, out: &mut Vec<Effect>) {
+        self.needs_flush = false;
+        self.flush_links();
+        out.append(&mut self.effects);
+    }
+
+    /// Returns when to step with [`Input::Wake`].
+    pub fn next_deadline(&self) -> Nanos {
+        let owner = self.owner.as_ref().map_or(Nanos::MAX, Owner::next_deadline);
+        self.next_tick.min(owner).min(self.durable_waiters.next_deadline())
+    }
+
+    /// Returns the totals since the start.
+    pub fn counters(&self) -> Counters {
+        self.counters
+    }
+
+    /// Returns the figures of the memory class if this member is its owner.
+    pub fn stats(&self) -> Option<Stats> {
+        self.owner.as_ref().map(Owner::stats)
+    }
+
+    fn on_wake(&mut self) {
+        self.with_owner(Owner::wake);
+        self.expire_durable_waiters();
+        if self.time.now >= self.next_tick {
+            self.next_tick = self.time.now.after(TICK);
+            self.tick_links();
+            self.for_each_call(Self::check_deadline);
+        }
+    }
+
+    /// Lets the owner and the connections take turns until both have to wait.
+    fn settle(&mut self, clock: &dyn Clock) {
+        loop {
+            if let Some(owner) = &mut self.owner {
+                for (node, message) in owner.run(clock, &mut self.effects) {
+                    self.send_to_door(node, message);
+                }
+            }
+            if self.runnable.is_empty() {
+                return;
+            }
+            while let Some(id) = self.runnable.pop_front() {
+                self.with_connection(id, |server, conn| server.dispatch(clock, conn));
+                self.effects.push(Effect::Wake(id));
+            }
+        }
+    }
+
+    /// Stops all work for the connection.
+    fn close(&mut self, conn: &mut Connection, flow: Flow) {
+        self.abandon_call(conn);
+        self.finish_command(conn);
+        self.unsubscribe_all(conn);
+        conn.flow = flow;
+        self.effects.push(Effect::Wake(conn.id));
+    }
+
+    fn with_connection(&mut self, id: ConnectionId, work: impl FnOnce(&mut Self, &mut Connection)) {
+        let Some(mut conn) = self.connections.get_mut(&id).and_then(Option::take) else { return };
+        work(self, &mut conn);
+        self.connections.insert(id, Some(conn));
+    }
+
+    fn with_owner(&mut self, work: impl FnOnce(&mut Owner, &Reading)) {
+        if let Some(owner) = &mut self.owner {
+            work(owner, &self.time);
+        }
+    }
+
+    /// All connections except the one that is running a command.
+    fn other_connections(&self) -> impl Iterator<Item = &Connection> {
+        self.connections.values().filter_map(Option::as_deref).filter(|conn| conn.is_open())
+    }
+}
+
+/// The interval of housekeeping, as with Redis' default `hz`.
+const TICK: Nanos = Nanos::from_millis(100);
+/// Redis' default `client-query-buffer-limit`. Commands queued by `MULTI` count too.
+const INPUT_BYTES_MAX: usize = 1 << 30;
+/// A connection or a job runs no further command once it has produced this much unsent output.
+const OUTPUT_PAUSE_BYTES: usize = 64 << 10;

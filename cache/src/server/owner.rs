@@ -1,0 +1,436 @@
+//! The owner of the memory class. It exists on the leader for one term and starts empty.
+//!
+//! ```text
+//! job ─▶ queue ── lease, no fence ──▶ run ─▶ unconfirmed ── lease ──▶ outbox
+//!                                     ▲ │
+//!                                   blocked
+//! ```
+//!
+//! 1. A command runs only under the lease, after the leader has applied all entries of earlier terms.
+//! 2. Its reply leaves only if the lease still holds afterwards. Leases do not overlap, so no later owner can have
+//!    acknowledged a newer value.
+//! 3. No command reads or writes a fenced key.
+//! 4. Transactions are fenced in order of arrival, all keys at once, so they cannot deadlock.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
+use std::ops::{ControlFlow, RangeBounds};
+
+use bytes::Bytes;
+use triune_transport::{Nanos, NodeId};
+
+use super::commands::cluster::keys_in_slot;
+use super::fences::Fences;
+use super::interests::Interests;
+use super::message::{Action, Job, Publication, Reply, Status, ToDoor, ToOwner};
+use super::waiters::{Key, Waiters, awaited_keys};
+use super::{Clock, Effect, OUTPUT_PAUSE_BYTES, Reading, Settings, TxnId};
+use crate::txn::Txn;
+use crate::{Batch, Call, Command, DATABASES, Error, Flags, Keyspace, Outcome, Parser, Protocol, Stats, Watch, Writer};
+
+#[derive(Debug)]
+pub(super) struct Owner {
+    epoch: u64,
+    keyspace: Keyspace,
+    begun: bool,
+    /// The last time that there was a lease, even an expired one.
+    had_lease_at: Nanos,
+    /// Expired keys are left over from the last slice.
+    expiry_due: bool,
+
+    /// With the time of arrival. The first `held` tasks could not run at the last attempt.
+    queue: VecDeque<(Nanos, Task)>,
+    held: usize,
+    /// One of the held tasks must not be overtaken by a transaction.
+    txns_wait: bool,
+    fences: Fences,
+    blocked: BTreeMap<Caller, (Nanos, Job)>,
+    waiters: Waiters<Caller>,
+
+    interests: Interests,
+    /// Members that have not registered their subscriptions in this term. `PUBLISH` waits briefly for them.
+    absent: BTreeSet<NodeId>,
+    elected_at: Nanos,
+
+    unconfirmed: Vec<(NodeId, ToDoor)>,
+    outbox: Vec<(NodeId, ToDoor)>,
+}
+
+/// A member and the number of its call.
+pub(super) type Caller = (NodeId, u64);
+
+#[derive(Debug)]
+enum Task {
+    Job(NodeId, Job),
+    Prepare(TxnId, Txn),
+}
+
+enum Attempt {
+    Done(Reply),
+    Blocked { keys: Vec<Key>, timeout_ms: u64 },
+    Held,
+}
+
+impl Owner {
+    pub(super) fn new(settings: &Settings, epoch: u64, now: Nanos, others: BTreeSet<NodeId>) -> Self {
+        let mut keyspace = Keyspace::new(settings.seed ^ epoch);
+        keyspace.set_limit(settings.maxmemory, settings.policy);
+        Self {
+            epoch,
+            keyspace,
+            begun: false,
+            had_lease_at: now,
+            expiry_due: false,
+            queue: VecDeque::new(),
+            held: 0,
+            txns_wait: false,
+            fences: Fences::default(),
+            blocked: BTreeMap::new(),
+            waiters: Waiters::default(),
+            interests: Interests::default(),
+            absent: others,
+            elected_at: now,
+            unconfirmed: Vec::new(),
+            outbox: Vec::new(),
+        }
+    }
+
+    pub(super) fn begin(&mut self, time: &Reading) {
+        self.begun = true;
+        self.had_lease_at = time.now;
+        self.retry_held();
+    }
+
+    /// Ends the term. Returns the last messages, which tell the doors what has not run.
+    pub(super) fn end(mut self) -> Vec<(NodeId, ToDoor)> {
+        self.cancel(..);
+        self.outbox
+    }
+
+    pub(super) fn serves(&self, time: &Reading) -> bool {
+        self.begun && time.lease.is_some_and(|lease| lease.epoch == self.epoch && time.now < lease.until)
+    }
+
+    pub(super) fn stats(&self) -> Stats {
+        self.keyspace.stats()
+    }
+
+    pub(super) fn has_subscribers_at(&self, node: NodeId) -> bool {
+        self.interests.has_member(node)
+    }
+
+    /// Runs a data command that cannot block, unless it has to be held. The caller is responsible for invariant 2.
+    pub(super) fn run_in_place(&mut self, time: &Reading, call: Call<'_>, out: &mut Writer<'_>) -> bool {
+        if !self.serves(time) || self.fences.blocks_command(call.command, call.args) {
+            return false;
+        }
+        let outcome = self.keyspace.execute(call, out);
+        debug_assert!(matches!(outcome, Outcome::Done));
+        self.serve_waiters(time);
+        true
+    }
+
+    /// Sends the reply as soon as the lease is seen to hold.
+    pub(super) fn reply(&mut self, (node, call): Caller, reply: Reply) {
+        self.unconfirmed.push((node, ToDoor::Reply(Reply { call, ..reply })));
+    }
+
+    pub(super) fn receive(&mut self, time: &Reading, from: NodeId, message: ToOwner) {
+        match message {
+            ToOwner::Job(job) => match job.action() {
+                Action::Usage => self.reply_now((from, job.call), Reply::with_usage(&self.stats())),
+                Action::Barrier => {
+                    if self.absent.remove(&from) {
+                        self.retry_held();
+                    }
+                    self.reply_now((from, job.call), Reply::default());
+                }
+                _ => self.queue.push_back((time.now, Task::Job(from, job))),
+            },
+            ToOwner::Cancel(call) => self.cancel((from, call)..=(from, call)),
+            ToOwner::Interest(interest) => self.interests.set(from, &interest),
+        }
+    }
+
+    pub(super) fn cancel_member(&mut self, node: NodeId) {
+        self.cancel((node, 0)..=(node, u64::MAX));
+    }
+
+    /// Hands back those of the callers' jobs that are held or blocked.
+    fn cancel(&mut self, callers: impl RangeBounds<Caller> + Clone) {
+        let mut cancelled: Vec<Caller> = self.blocked.range(callers.clone()).map(|(caller, _)| *caller).collect();
+        self.queue.retain(|(_, task)| match task {
+            Task::Job(node, job) if callers.contains(&(*node, job.call)) => {
+                cancelled.push((*node, job.call));
+                false
+            }
+            _ => true,
+        });
+        for caller in cancelled {
+            self.unblock(caller);
+            self.reply_now(caller, Reply::with_status(Status::NotRun));
+            self.retry_held();
+        }
+    }
+
+    /// Drops everything that belongs to the member's link. After a restart it reuses call numbers.
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.cancel_member(node);
+        self.interests.remove_member(node);
+        self.unconfirmed.retain(|(to, _)| *to != node);
+        self.outbox.retain(|(to, _)| *to != node);
+    }
+
+    pub(super) fn prepare(&mut self, time: &Reading, id: TxnId, txn: Txn) {
+        // Before `begin` it is left over from an earlier term, and nobody would lift its fences.
+        if self.begun {
+            self.queue.push_back((time.now, Task::Prepare(id, txn)));
+        }
+    }
+
+    pub(super) fn conclude(&mut self, time: &Reading, id: TxnId, held: Option<bool>) {
+        match (self.fences.remove(id), held) {
+            (Some(txn), Some(held)) => self.keyspace.commit(&txn, held, time.unix_ms),
+            (Some(_), None) => {}
+            (None, _) => self.queue.retain(|(_, task)| !matches!(task, Task::Prepare(queued, _) if *queued == id)),
+        }
+        self.retry_held();
+    }
+
+    pub(super) fn wake(&mut self, time: &Reading) {
+        if time.lease.is_some() {
+            self.had_lease_at = time.now;
+        }
+        if time.now.since(self.elected_at) >= REGISTRATION_WAIT {
+            self.absent.clear();
+        }
+        while let Some(caller) = self.waiters.pop_due(time.now) {
+            if let Some((_, job)) = self.unblock(caller) {
+                self.reply(caller, Reply::timed_out(job.batch.resp3));
+            }
+        }
+        self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
+        self.expiry_due = self.keyspace.next_expiry().is_some_and(|at| at <= time.unix_ms);
+        self.retry_held();
+    }
+
+    pub(super) fn next_deadline(&self) -> Nanos {
+        if self.expiry_due { Nanos::ZERO } else { self.waiters.next_deadline() }
+    }
+
+    /// Runs what can run, and returns the messages that may leave.
+    pub(super) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToDoor)> {
+        if self.held < self.queue.len() {
+            let time = clock.read();
+            while let Some((arrived, task)) = self.queue.remove(self.held) {
+                if let Some(task) = self.start(&time, arrived, task, effects) {
+                    self.txns_wait |= matches!(task, Task::Prepare(..))
+                        || self.serves(&time) && time.now.since(arrived) >= STARVATION_WAIT;
+                    self.queue.insert(self.held, (arrived, task));
+                    self.held += 1;
+                }
+            }
+            if self.begun && self.held > 0 && time.lease.is_none() && time.now.since(self.had_lease_at) >= RESIGN_WAIT {
+                self.had_lease_at = time.now;
+                effects.push(Effect::Resign);
+            }
+        }
+        if !self.unconfirmed.is_empty() && self.serves(&clock.read()) {
+            self.outbox.append(&mut self.unconfirmed);
+        }
+        mem::take(&mut self.outbox)
+    }
+
+    /// Returns the task if it has to be held.
+    fn start(&mut self, time: &Reading, arrived: Nanos, task: Task, effects: &mut Vec<Effect>) -> Option<Task> {
+        match task {
+            // This needs no lease: if the entry commits, it precedes everything that a later owner does.
+            Task::Prepare(id, mut txn) if !self.txns_wait && !self.fences.blocks_txn(&txn) => {
+                self.keyspace.make_room();
+                txn.memory = Some(self.keyspace.evaluate(&txn, time.unix_ms));
+                self.fences.insert(id, txn.clone());
+                effects.push(Effect::Prepared(id, txn));
+            }
+            Task::Job(node, job) if self.serves(time) => {
+                let caller = (node, job.call);
+                match self.attempt(time, &job) {
+                    Attempt::Done(reply) => self.reply(caller, reply),
+                    Attempt::Blocked { keys, timeout_ms } => {
+                        self.waiters.insert(caller, keys);
+                        self.waiters.set_timeout(caller, arrived.since(Nanos::from_millis(job.waited_ms)), timeout_ms);
+                        self.blocked.insert(caller, (arrived, job));
+                        self.keyspace.track_ready(true);
+                    }
+                    Attempt::Held => return Some(Task::Job(node, job)),
+                }
+                self.serve_waiters(time);
+            }
+            task => return Some(task),
+        }
+        None
+    }
+
+    fn attempt(&mut self, time: &Reading, job: &Job) -> Attempt {
+        let batch = &job.batch;
+        if batch.watches.iter().any(|watch| self.fences.blocks_key(&watch.key)) {
+            return Attempt::Held;
+        }
+        if job.action() == Action::Versions {
+            let versions = batch.watches.iter().map(|watch| self.version(time, watch)).collect();
+            return Attempt::Done(Reply { versions, ..Reply::default() });
+        }
+        if batch.multi {
+            let mut grows = false;
+            let held = for_each_command(batch, |command, args| {
+                grows |= command.flags.contains(Flags::DENYOOM);
+                if self.must_hold(command, args) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+            if held.is_some() {
+                return Attempt::Held;
+            }
+            if grows && !self.keyspace.make_room() {
+                return Attempt::Done(Reply::refused(Error::OOM));
+            }
+            if job.watch_epoch.is_some_and(|epoch| epoch != self.epoch)
+                || batch.watches.iter().any(|watch| self.version(time, watch) != watch.version)
+            {
+                return Attempt::Done(Reply::with_status(Status::WatchFailed));
+            }
+        }
+        self.run_batch(time, batch)
+    }
+
+    fn run_batch(&mut self, time: &Reading, batch: &Batch) -> Attempt {
+        let protocol = if batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
+        let (mut db, mut bytes, mut ends) = (database(batch.db.into()), Vec::new(), Vec::new());
+        let stopped = for_each_command(batch, |command, args| {
+            if !batch.multi {
+                // As in Redis, blocked clients are served between the commands of a pipeline.
+                if !ends.is_empty() {
+                    self.serve_waiters(time);
+                }
+                if bytes.len() >= OUTPUT_PAUSE_BYTES || self.must_hold(command, args) {
+                    return ControlFlow::Break(Attempt::Held);
+                }
+            }
+            let mut out = Writer::new(&mut bytes, protocol);
+            let call = Call { command, args, db, now_ms: time.unix_ms, in_multi: batch.multi };
+            if let ("select", [_, index]) = (command.name, args) {
+                db = database(crate::parse_int(index).unwrap_or_default());
+                out.ok();
+            } else if let Outcome::Blocked { timeout_ms } = self.execute(call, &mut out) {
+                return ControlFlow::Break(Attempt::Blocked { keys: awaited_keys(db, command, args), timeout_ms });
+            }
+            ends.push(bytes.len() as u64);
+            ControlFlow::Continue(())
+        });
+        match stopped {
+            Some(attempt) if ends.is_empty() => attempt,
+            _ => Attempt::Done(Reply { bytes: bytes.into(), ends, ..Reply::default() }),
+        }
+    }
+
+    fn execute(&mut self, call: Call<'_>, out: &mut Writer<'_>) -> Outcome {
+        match (call.command.name, call.args) {
+            _ if call.command.is_data() => return self.keyspace.execute(call, out),
+            (name @ ("publish" | "spublish"), [_, channel, payload]) => {
+                let (channel, payload) = (Bytes::copy_from_slice(channel), Bytes::copy_from_slice(payload));
+                let publication = Publication { sharded: name == "spublish", channel, payload };
+                let (nodes, count) = self.interests.audience(&publication);
+                self.unconfirmed.extend(nodes.into_iter().map(|node| (node, ToDoor::Publication(publication.clone()))));
+                out.count(count);
+            }
+            (name, [_, _, operands @ ..]) if name.starts_with("pubsub|") => {
+                self.interests.describe(name, operands, out)
+            }
+            (name, [_, _, operands @ ..]) if name.ends_with("keysinslot") => {
+                keys_in_slot(self.keyspace.keys(call.db, call.now_ms), operands, out);
+            }
+            _ => out.error("ERR the owner of the cache does not support this command"),
+        }
+        Outcome::Done
+    }
+
+    fn must_hold(&self, command: &Command, args: &[&[u8]]) -> bool {
+        match command.name {
+            "select" => false,
+            _ if command.group() == "pubsub" => !self.absent.is_empty(),
+            _ => self.fences.blocks_command(command, args),
+        }
+    }
+
+    /// Gives new elements to blocked commands, oldest first. A `BLMOVE` can make further keys ready.
+    fn serve_waiters(&mut self, time: &Reading) {
+        while !self.blocked.is_empty() {
+            let ready = self.keyspace.take_ready();
+            if ready.is_empty() {
+                return;
+            }
+            for key in ready {
+                while self.serve_first_waiter(time, &key).is_some() {}
+            }
+        }
+    }
+
+    /// Returns `None` if nobody waits for the key or nothing is left there.
+    fn serve_first_waiter(&mut self, time: &Reading, key: &Key) -> Option<()> {
+        let caller = self.waiters.first(key)?;
+        let (arrived, job) = self.blocked.get(&caller)?.clone();
+        match self.run_batch(time, &job.batch) {
+            Attempt::Blocked { .. } => return None,
+            Attempt::Done(reply) => self.reply(caller, reply),
+            Attempt::Held => self.queue.push_back((arrived, Task::Job(caller.0, job))),
+        }
+        self.unblock(caller).map(drop)
+    }
+
+    fn unblock(&mut self, caller: Caller) -> Option<(Nanos, Job)> {
+        let entry = self.blocked.remove(&caller)?;
+        self.waiters.remove(caller);
+        if self.blocked.is_empty() {
+            self.keyspace.track_ready(false);
+        }
+        Some(entry)
+    }
+
+    fn version(&mut self, time: &Reading, watch: &Watch) -> u64 {
+        self.keyspace.version(database(watch.db.into()), &watch.key, time.unix_ms)
+    }
+
+    fn retry_held(&mut self) {
+        (self.held, self.txns_wait) = (0, false);
+    }
+
+    /// For replies that reveal no value.
+    fn reply_now(&mut self, (node, call): Caller, reply: Reply) {
+        self.outbox.push((node, ToDoor::Reply(Reply { call, ..reply })));
+    }
+}
+
+/// Visits the commands until `visit` breaks or one is not understood.
+fn for_each_command<B>(
+    batch: &Batch,
+    mut visit: impl FnMut(&'static Command, &[&[u8]]) -> ControlFlow<B>,
+) -> Option<B> {
+    let (mut parser, mut rest) = (Parser::default(), &*batch.commands);
+    loop {
+        let request = parser.parse(rest).ok()??;
+        if let ControlFlow::Break(value) = visit(Command::resolve(&request).ok()?, &request) {
+            return Some(value);
+        }
+        rest = rest.get(request.consumed..)?;
+    }
+}
+
+/// Doors send only valid numbers. A faulty one must not make the owner panic.
+fn database(index: i64) -> u8 {
+    index.clamp(0, i64::from(DATABASES) - 1) as u8
+}
+
+/// How long a new owner holds `PUBLISH` for a member that may be down.
+const REGISTRATION_WAIT: Nanos = Nanos::from_millis(250);
+/// After a command has waited for fences this long, new transactions wait behind it.
+const STARVATION_WAIT: Nanos = Nanos::from_millis(10);
+/// A leadership transfer that has not ended the term by then has probably failed.
+const RESIGN_WAIT: Nanos = Nanos::from_millis(2500);
+const EXPIRY_SLICE_KEYS: usize = 2000;

@@ -1,0 +1,213 @@
+//! Follows the leader and carries messages between the doors and the owner.
+//!
+//! Each other member opens one link to the owner in each term. A link never outlives its term.
+
+use bytes::Bytes;
+use prost::Message as _;
+use triune_transport::{Nanos, NodeId};
+
+use super::calls::Target;
+use super::link::{Frame, Link};
+use super::message::{Action, Envelope, Job, ToDoor, ToOwner};
+use super::owner::Owner;
+use super::{Effect, Flow, Server};
+
+/// A door's link to the owner on another member.
+#[derive(Debug)]
+pub(super) struct Uplink {
+    node: NodeId,
+    link: Link,
+    /// The owner has answered since the link opened or the connection last broke.
+    connected: bool,
+}
+
+impl Server {
+    /// The leader, if it is worth sending it a command. A command that is held instead has a definite outcome.
+    pub(super) fn reachable_leader(&self) -> Option<NodeId> {
+        self.leader.filter(|_| self.uplink.as_ref().is_none_or(|uplink| uplink.connected))
+    }
+
+    /// How long an owner on another member has sent nothing. While calls wait, it is probed at every tick.
+    pub(super) fn owner_silence(&self) -> Nanos {
+        self.uplink.as_ref().map_or(Nanos::ZERO, |uplink| self.time.now.since(uplink.link.heard_at))
+    }
+
+    pub(super) fn set_leader(&mut self, leader: Option<NodeId>, epoch: u64) {
+        let me = self.settings.node;
+        let followed = self.owner.as_ref().map(|_| me).or(self.uplink.as_ref().map(|uplink| uplink.node));
+        self.leader = leader;
+        match leader {
+            // A follower that loses contact keeps its link, because the same owner may come back with the replies.
+            None if self.owner.is_none() => return,
+            None => self.end_term(),
+            Some(_) if (leader, epoch) == (followed, self.epoch) => {}
+            Some(node) => {
+                self.end_term();
+                self.epoch = epoch;
+                if node == me {
+                    let others = self.members.iter().map(|member| member.node).filter(|node| *node != me);
+                    self.owner = Some(Owner::new(&self.settings, epoch, self.time.now, others.collect()));
+                    self.register_subscriptions();
+                } else {
+                    self.open_uplink(node);
+                }
+            }
+        }
+        self.retry_calls(Target::Leader);
+    }
+
+    pub(super) fn send_to_owner(&mut self, message: ToOwner) {
+        self.needs_flush = true;
+        if let Some(owner) = &mut self.owner {
+            owner.receive(&self.time, self.settings.node, message);
+        } else if let Some(uplink) = &mut self.uplink {
+            uplink.link.send(&Envelope { to_owner: Some(message), to_door: None });
+        }
+    }
+
+    pub(super) fn send_to_door(&mut self, node: NodeId, message: ToDoor) {
+        self.needs_flush = true;
+        if node == self.settings.node {
+            return self.on_message(message);
+        }
+        let Some(link) = self.downlinks.get_mut(&node) else { return };
+        // Replies are bounded by one call for each connection. Publications are not.
+        if matches!(message, ToDoor::Publication(_)) && link.backlog_bytes() > BACKLOG_BYTES_MAX {
+            self.close_downlink(node);
+        } else {
+            link.send(&Envelope { to_owner: None, to_door: Some(message) });
+        }
+    }
+
+    pub(super) fn on_frame(&mut self, from: NodeId, frame: Bytes) {
+        let Some(frame) = Frame::decode(frame).ok().filter(|frame| frame.epoch == self.epoch) else { return };
+        self.needs_flush = true;
+        if self.owner.is_some() {
+            self.on_frame_from_door(from, &frame)
+        } else {
+            self.on_frame_from_owner(from, &frame)
+        }
+    }
+
+    pub(super) fn on_peer_down(&mut self, node: NodeId) {
+        if let Some(uplink) = self.uplink.as_mut().filter(|uplink| uplink.node == node) {
+            uplink.connected = false;
+        }
+        // An element popped for a dead member would be lost. A living member sends its jobs again.
+        self.with_owner(|owner, _| owner.cancel_member(node));
+    }
+
+    pub(super) fn tick_links(&mut self) {
+        self.needs_flush = true;
+        if let Some(Uplink { link, connected, .. }) = &mut self.uplink {
+            link.tick();
+            if !*connected || !self.calls.is_empty() || !self.subscribers.is_empty() {
+                link.probe();
+            }
+        }
+        let Some(owner) = &mut self.owner else { return };
+        let mut dead = Vec::new();
+        for (node, link) in &mut self.downlinks {
+            link.tick();
+            let silence = self.time.now.since(link.heard_at);
+            if silence >= SUSPECT_AFTER {
+                owner.cancel_member(*node);
+            }
+            if silence >= CLOSE_AFTER && (link.backlog_bytes() > 0 || owner.has_subscribers_at(*node)) {
+                dead.push(*node);
+            }
+        }
+        dead.into_iter().for_each(|node| self.close_downlink(node));
+    }
+
+    pub(super) fn flush_links(&mut self) {
+        let uplink = self.uplink.iter_mut().map(|uplink| (&uplink.node, &mut uplink.link));
+        for (node, link) in uplink.chain(&mut self.downlinks) {
+            while let Some(frame) = link.next_frame() {
+                self.effects.push(Effect::Send(*node, frame));
+            }
+        }
+    }
+
+    fn end_term(&mut self) {
+        for (node, message) in self.owner.take().map(Owner::end).unwrap_or_default() {
+            self.send_to_door(node, message);
+        }
+        self.uplink = None;
+        self.flush_links();
+        self.downlinks.clear();
+        self.closed_links.clear();
+        self.retry_calls(Target::Owner);
+    }
+
+    fn open_uplink(&mut self, node: NodeId) {
+        self.sequence += 1;
+        let link = Link::new(self.epoch, self.settings.seed.wrapping_add(self.sequence), self.time.now);
+        self.uplink = Some(Uplink { node, link, connected: false });
+        self.register_subscriptions();
+        self.send_to_owner(ToOwner::Job(Job { action: Action::Barrier.into(), ..Job::default() }));
+    }
+
+    fn close_downlink(&mut self, node: NodeId) {
+        if let Some(link) = self.downlinks.remove(&node) {
+            self.closed_links.insert((node, link.id));
+            self.with_owner(|owner, _| owner.forget(node));
+        }
+    }
+
+    fn on_frame_from_door(&mut self, from: NodeId, frame: &Frame) {
+        if self.closed_links.contains(&(from, frame.link)) {
+            return self.effects.push(Effect::Send(from, Frame::closed(self.epoch, frame.link).encode_to_vec().into()));
+        }
+        if self.downlinks.get(&from).is_some_and(|link| link.id != frame.link) {
+            self.close_downlink(from);
+        }
+        let link = self.downlinks.entry(from).or_insert_with(|| Link::new(self.epoch, frame.link, self.time.now));
+        for message in link.receive(self.time.now, frame).into_iter().filter_map(|envelope| envelope.to_owner) {
+            self.with_owner(|owner, time| owner.receive(time, from, message));
+        }
+    }
+
+    fn on_frame_from_owner(&mut self, from: NodeId, frame: &Frame) {
+        let Some(uplink) = self.uplink.as_mut().filter(|up| (up.node, up.link.id) == (from, frame.link)) else {
+            return;
+        };
+        if frame.closed {
+            return self.on_uplink_closed(from);
+        }
+        let was_connected = std::mem::replace(&mut uplink.connected, true);
+        for message in uplink.link.receive(self.time.now, frame).into_iter().filter_map(|envelope| envelope.to_door) {
+            self.on_message(message);
+        }
+        if !was_connected {
+            self.retry_calls(Target::Leader);
+        }
+    }
+
+    /// The owner still has its values but has dropped replies and messages. The clients concerned must find out.
+    fn on_uplink_closed(&mut self, node: NodeId) {
+        self.for_each_call(|server, conn| {
+            if conn.progress.has_write_at_owner() {
+                server.close_in_doubt(conn);
+            }
+        });
+        for id in self.subscribers.values().flatten().copied().collect::<Vec<_>>() {
+            self.with_connection(id, |server, conn| server.close(conn, Flow::Finish));
+        }
+        self.open_uplink(node);
+        self.retry_calls(Target::Owner);
+    }
+
+    fn on_message(&mut self, message: ToDoor) {
+        match message {
+            ToDoor::Reply(reply) => self.with_caller(reply.call, |server, conn| server.complete_call(conn, reply)),
+            ToDoor::Publication(publication) => self.deliver(&publication),
+        }
+    }
+}
+
+/// The silence after which the other end of a link is presumed unreachable.
+pub(super) const SUSPECT_AFTER: Nanos = Nanos::from_secs(1);
+/// The silence after which the owner frees what it keeps for a member.
+const CLOSE_AFTER: Nanos = Nanos::from_secs(15);
+const BACKLOG_BYTES_MAX: usize = 256 << 20;

@@ -1,0 +1,169 @@
+//! Leases, elections, broken links and fences, one rule in each test.
+
+use triune_cache::server::{Effect, Input, Mode, TxnId};
+use triune_cache::txn::{Step, Txn};
+use triune_transport::Nanos;
+
+use crate::cluster::{Cluster, id};
+
+const LOADING: &str = "-LOADING Redis is loading the dataset in memory";
+
+fn kill_owner(cluster: &mut Cluster) {
+    cluster.nodes[0].isolated = true;
+    cluster.frames.clear();
+    (1..3).for_each(|member| cluster.step(member, Input::PeerDown(id(0))));
+}
+
+pub(crate) fn set_txn(key: &str, value: &str) -> Txn {
+    Txn::new(Vec::new(), vec![Step::set(0, key.to_owned().into(), value.to_owned().into(), None)], Vec::new())
+}
+
+#[test]
+fn a_reply_waits_if_the_lease_ends_while_its_command_runs() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(0);
+    cluster.nodes[0].clock.revoke_after_read.set(true);
+    cluster.check(conn, "INCR a;INCR a;PING", "");
+    cluster.grant_lease(0, Nanos::MAX);
+    cluster.expect(conn, ":1 :2 +PONG");
+
+    cluster.nodes[0].clock.revoke_after_read.set(true);
+    cluster.check(conn, "INCR a", "");
+    cluster.elect(1);
+    cluster.expect(conn, ":1");
+}
+
+#[test]
+fn a_leader_serves_only_after_its_term_has_begun_and_starts_empty() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(0);
+    cluster.check(conn, "SET a 1", "+OK");
+    cluster.epoch = 2;
+    cluster.step(0, Input::Leader(Some(id(0)), 2));
+    cluster.grant_lease(0, Nanos::MAX);
+    // The state machine lags behind the election.
+    cluster.step(0, Input::Begin(1));
+    cluster.step(0, Input::Prepare(TxnId(1), set_txn("a", "2")));
+    cluster.check(conn, "GET a", "");
+    cluster.step(0, Input::Begin(2));
+    cluster.expect(conn, "$-1");
+}
+
+#[test]
+fn commands_are_held_through_an_election_unless_their_client_hangs_up() {
+    let mut cluster = Cluster::new();
+    let [sent, held, gone, watcher, blocked] = [1; 5].map(|member| cluster.connect(member));
+    let redirected = cluster.connect_as(1, Mode::Cluster);
+    cluster.check(watcher, "WATCH w", "+OK");
+    cluster.check(blocked, "BLPOP q 0", "");
+    cluster.advance(20_000);
+    cluster.send(sent, "RPUSH q x");
+    kill_owner(&mut cluster);
+    cluster.check(gone, "INCR foo", "");
+    cluster.check(held, "PING;INCR foo", "+PONG");
+    cluster.check(redirected, "INCR foo", "");
+    cluster.send(watcher, "INFO");
+    assert!(cluster.output(watcher).contains("loading:0"));
+    cluster.advance(2000);
+    cluster.step(1, Input::EndOfInput(gone.1));
+    cluster.elect(2);
+    cluster.expect(sent, ":1");
+    cluster.expect(blocked, "*2 $1 q $1 x");
+    cluster.expect(held, ":1");
+    cluster.expect(redirected, "-MOVED 12182 host:7002");
+    cluster.check(watcher, "MULTI;EXEC", "+OK *-1");
+}
+
+#[test]
+fn the_hold_limit_depends_on_the_library_and_a_refused_command_never_runs() {
+    for (library, limit_ms) in [("redis-py", 4000), ("''", 2500), ("redis-rs", 200), ("GlidePy", 200)] {
+        let mut cluster = Cluster::new();
+        let conn = cluster.connect(1);
+        cluster.nodes[0].clock.lease.set(None);
+        cluster.check(conn, &format!("CLIENT SETINFO LIB-NAME {library};INCR a;INCR a"), "+OK");
+        cluster.advance(limit_ms - 100);
+        cluster.expect(conn, "");
+        cluster.advance(100);
+        cluster.expect(conn, &format!("{LOADING} {LOADING}"));
+        cluster.grant_lease(0, Nanos::MAX);
+        cluster.check(conn, "INCR a", ":1");
+    }
+}
+
+#[test]
+fn a_write_with_an_unknown_outcome_closes_its_connection_instead_of_failing() {
+    let mut cluster = Cluster::new();
+    let [writer, reader] = [1; 2].map(|member| cluster.connect(member));
+    cluster.send(writer, "INCR a");
+    cluster.send(reader, "GET a");
+    kill_owner(&mut cluster);
+    cluster.advance(11_000);
+    cluster.expect(writer, "CLOSED");
+    cluster.expect(reader, LOADING);
+}
+
+#[test]
+fn a_leader_that_gave_up_its_lease_resigns_when_commands_wait() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(0);
+    cluster.nodes[0].clock.lease.set(None);
+    cluster.advance(5000);
+    assert!(cluster.effects.is_empty());
+    cluster.check(conn, "GET a", "");
+    assert!(matches!(cluster.effects[..], [(0, Effect::Resign)]));
+}
+
+#[test]
+fn a_new_owner_publishes_only_after_the_members_have_registered() {
+    let mut cluster = Cluster::new();
+    let [subscriber, publisher] = [1, 2].map(|member| cluster.connect(member));
+    cluster.check(subscriber, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
+    kill_owner(&mut cluster);
+    cluster.check(publisher, "PUBLISH ch x", "");
+    cluster.elect(2);
+    cluster.advance(400);
+    cluster.expect(publisher, ":1");
+    cluster.expect(subscriber, "*3 $7 message $2 ch $1 x");
+}
+
+#[test]
+fn an_unreachable_member_takes_no_element_and_its_subscribers_learn_of_the_gap() {
+    let mut cluster = Cluster::new();
+    let [client, blocked, subscriber] = [0, 1, 1].map(|member| cluster.connect(member));
+    cluster.check(blocked, "BLPOP q 0", "");
+    cluster.check(subscriber, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
+    cluster.nodes[1].isolated = true;
+    cluster.advance(2000);
+    cluster.check(client, "RPUSH q x;LLEN q;PUBLISH ch a", ":1 :1 :1");
+    cluster.nodes[1].isolated = false;
+    cluster.advance(500);
+    cluster.expect(blocked, "*2 $1 q $1 x");
+    cluster.expect(subscriber, "*3 $7 message $2 ch $1 a");
+
+    cluster.nodes[1].isolated = true;
+    cluster.advance(16_000);
+    cluster.check(client, "PUBLISH ch b", ":0");
+    cluster.nodes[1].isolated = false;
+    cluster.advance(500);
+    cluster.expect(subscriber, "CLOSED");
+    cluster.check(blocked, "LLEN q", ":0");
+}
+
+#[test]
+fn a_fenced_key_waits_for_its_transaction_and_other_keys_do_not() {
+    let mut cluster = Cluster::new();
+    let [local, remote, scanner] = [0, 1, 0].map(|member| cluster.connect(member));
+    cluster.step(0, Input::Prepare(TxnId(1), set_txn("a", "1")));
+    cluster.check(local, "GET b;GET a", "$-1");
+    cluster.check(remote, "MULTI;GET a;EXEC", "+OK +QUEUED");
+    cluster.check(scanner, "DBSIZE", "");
+    cluster.step(0, Input::Prepare(TxnId(2), set_txn("a", "2")));
+    assert_eq!(cluster.effects.len(), 1);
+    cluster.step(0, Input::Conclude(TxnId(1), Some(true)));
+    assert_eq!(cluster.effects.len(), 2);
+    cluster.expect(remote, "*1 $1 1");
+    cluster.expect(scanner, ":1");
+    cluster.check(local, "GET a", "$1 1");
+    cluster.step(0, Input::Conclude(TxnId(2), None));
+    cluster.expect(local, "$1 1");
+}

@@ -1,0 +1,8 @@
+//! Three `Server` cores on a simulated network: scripted cases, and seeded runs with faults.
+
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
+
+mod cluster;
+mod commands;
+mod failover;
+mod seeds;

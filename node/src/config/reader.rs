@@ -205,9 +205,7 @@ impl<'a> Reader<'a> {
                                 volatile-random, volatile-ttl";
         Ok(Cache {
             maxmemory: self.value("cache.maxmemory", "", |text| parse_memory(text, machine.memory_bytes))?,
-            maxmemory_policy: self.value("cache.maxmemory_policy", "", |text| {
-                POLICIES.split(", ").find(|policy| *policy == text).ok_or(POLICIES)
-            })?,
+            maxmemory_policy: self.value("cache.maxmemory_policy", "", |text| text.parse().or(Err(POLICIES)))?,
         })
     }
 

@@ -58,7 +58,7 @@ pub struct Redis {
 pub struct Cache {
     /// In bytes; 0 means no limit.
     pub maxmemory: u64,
-    pub maxmemory_policy: &'static str,
+    pub maxmemory_policy: triune_cache::Policy,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

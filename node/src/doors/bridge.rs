@@ -164,6 +164,13 @@ impl Bridge {
         Ok(())
     }
 
+    /// Like [`Self::request`], but retries while the member is busy.
+    pub(crate) async fn tell(&self, request: impl Fn() -> Request) {
+        while self.request(request()) == Err(Refusal::Busy) {
+            tokio::time::sleep(BUSY_PAUSE).await;
+        }
+    }
+
     /// Tells the member of streams that are gone, as far as it takes it.
     fn tell_gone(&self, port: &dyn Port) {
         let mut gone = self.gone.lock();

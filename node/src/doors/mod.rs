@@ -7,6 +7,7 @@ mod bridge;
 mod client;
 pub mod etcd;
 pub(crate) mod kafka;
+pub(crate) mod redis;
 pub mod segments;
 
 pub use accept::{Acceptor, Connection, ConnectionLimit};

@@ -416,6 +416,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
             turn.push_replica(group, ToReplica::Snapshot(event));
         }
         Request::WallClock(ms) => turn.queues.order.push_back(ToOrder::WallClock(ms)),
+        Request::Resign => turn.queues.edge.push_back(ToEdge::Resign),
         Request::Drain => turn.queues.edge.push_back(ToEdge::Drain),
     }
 }

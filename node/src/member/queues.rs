@@ -207,6 +207,7 @@ pub(super) enum ToEdge {
         up: bool,
     },
     Timeout,
+    Resign,
     Drain,
 }
 

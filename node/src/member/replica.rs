@@ -29,6 +29,9 @@ pub trait Replica: Send {
     /// As [`Seat::is_asleep`].
     fn is_asleep(&self) -> bool;
 
+    /// As [`Seat::lease`].
+    fn lease(&self) -> Option<Nanos>;
+
     /// As [`Seat::view`], without the protocol's own part.
     fn view(&self) -> View<()>;
 }
@@ -58,6 +61,10 @@ where
 
     fn is_asleep(&self) -> bool {
         Self::is_asleep(self)
+    }
+
+    fn lease(&self) -> Option<Nanos> {
+        Self::lease(self)
     }
 
     fn view(&self) -> View<()> {

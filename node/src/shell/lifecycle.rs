@@ -23,7 +23,7 @@ use triune_transport::tcp::TcpTransport;
 use triune_transport::{ClusterId, Nanos, NodeId, Transport};
 
 use crate::config::Resolved;
-use crate::doors::{Bridge, Port as _};
+use crate::doors::{Bridge, Port as _, redis};
 use crate::member::Member;
 use crate::member::api::{Fatal, Request};
 
@@ -32,11 +32,11 @@ use super::auto_compaction;
 use super::bootstrap::{Bootstrap, Formed, Responder};
 use super::data_dir::{self, Stored};
 use super::end::{End, member_failed, unrepairable, with_causes};
-use super::member_config::{member_config, wall_ms};
+use super::member_config::{cache_settings, member_config, wall_ms};
 use super::metrics::{Exporter, Metrics};
 use super::open_doors::Doors;
 use super::outputs::{Outputs, Signals};
-use super::peers::{Peers, bind_peers};
+use super::peers::{PeerSink, Peers, bind_peers};
 use super::port::MemberPort;
 use super::store_thread::{StoreThread, Stores};
 
@@ -74,6 +74,8 @@ struct Lifecycle {
     alone: bool,
     bridge: Arc<Bridge>,
     transport: Arc<TcpTransport>,
+    cache: redis::Handle,
+    cache_thread: Option<redis::Thread>,
     doors: JoinSet<()>,
     tasks: JoinSet<()>,
     metrics: Arc<Metrics>,
@@ -99,7 +101,11 @@ impl Lifecycle {
         let wal_sync = metrics.wal_sync.clone();
         let on_sync = Arc::new(move |took: Duration| wal_sync.observe(took.as_secs_f64()));
         let driver = Driver::<Member>::new(DriverConfig { on_sync, ..driver_config(config) });
-        let transport = bind_peers(config, &identity, driver.event_sink()).await.map_err(End::Refused)?;
+        let (cache, inbox) = redis::Handle::new(boot_time, wall_ms);
+        let sink = PeerSink { driver: driver.event_sink(), cache: cache.clone() };
+        let settings = cache_settings(config, &identity, data_dir::random_id().map_err(End::Refused)?);
+        let transport = bind_peers(config, &identity, sink).await.map_err(End::Refused)?;
+        let cache_thread = redis::Thread::spawn(settings, inbox, Arc::clone(&bridge), transport.clone());
         let room = Arc::downgrade(&transport);
         driver.on_room(move || {
             if let Some(transport) = Weak::upgrade(&room) {
@@ -113,6 +119,8 @@ impl Lifecycle {
             alone: false,
             bridge,
             transport,
+            cache,
+            cache_thread: Some(cache_thread.map_err(End::Refused)?),
             doors: JoinSet::new(),
             tasks: JoinSet::new(),
             metrics,
@@ -172,6 +180,7 @@ impl Lifecycle {
         let exporter = Exporter {
             metrics: Arc::clone(&self.metrics),
             bridge: Arc::clone(&self.bridge),
+            cache: self.cache.clone(),
             port: self.port.clone(),
             transport: Arc::downgrade(&self.transport),
         };
@@ -201,6 +210,7 @@ impl Lifecycle {
         let peers = Arc::new(Peers::new(Arc::clone(&self.transport), Arc::clone(responder)));
         peers.add_founders(&identity, config);
         peers.set_members(&known);
+        self.cache.set_members(&known);
 
         let store = Arc::clone(&stored.store);
         let boot = data_dir::random_id().map_err(End::Refused)?;
@@ -218,6 +228,7 @@ impl Lifecycle {
 
         let outputs = Outputs {
             bridge: Arc::clone(&self.bridge),
+            cache: self.cache.clone(),
             jobs: store.jobs(),
             metrics: Arc::clone(&self.metrics),
             peers: Arc::clone(&peers),
@@ -245,6 +256,11 @@ impl Lifecycle {
             _ = self.stop.wait_for(|stop| *stop) => {}
             _ = driver.exited() => {}
             _ = fatal.wait_for(Option::is_some) => {}
+            () = self.cache.stopped() => {}
+        }
+        if self.cache.has_stopped() {
+            self.end(false).await;
+            return End::Panicked("the cache's thread has ended".into());
         }
         let ended = fatal.borrow().clone();
         let removed = ended == Some(Fatal::Removed) && driver.exit().is_none();
@@ -307,6 +323,10 @@ impl Lifecycle {
         if graceful {
             let closed = async { while self.doors.join_next().await.is_some() {} };
             let _late = timeout(CLOSE_TIMEOUT, closed).await;
+        }
+        self.cache.stop();
+        if let Some(thread) = self.cache_thread.take() {
+            thread.join().await;
         }
         let exit = match &self.driver {
             Some(driver) => {

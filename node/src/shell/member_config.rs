@@ -16,6 +16,17 @@ use crate::member::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
 
 use super::data_dir::{self, GROUP};
 
+pub(super) fn cache_settings(config: &Resolved, identity: &Identity, seed: u64) -> triune_cache::server::Settings {
+    triune_cache::server::Settings {
+        node: NodeId(identity.disk),
+        seed,
+        maxmemory: config.cache.maxmemory,
+        policy: config.cache.maxmemory_policy,
+        connections_max: config.redis.connections_max,
+        process_id: std::process::id(),
+    }
+}
+
 pub(super) fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

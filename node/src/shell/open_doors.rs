@@ -5,11 +5,12 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use triune_cache::server::Mode;
 
 use crate::config::{Listener, Resolved};
 use crate::doors::etcd::{EtcdConfig, EtcdDoor};
 use crate::doors::kafka::KafkaDoor;
-use crate::doors::{Acceptor, Bridge, ConnectionLimit};
+use crate::doors::{Acceptor, Bridge, ConnectionLimit, redis};
 
 use super::admin::Admin;
 use super::metrics::{Exporter, Measured};
@@ -30,6 +31,7 @@ impl Doors<'_> {
     pub(super) async fn open(mut self, admin: &Arc<Admin>) -> anyhow::Result<()> {
         self.etcd().await?;
         self.kafka().await?;
+        self.redis().await?;
         self.admin(admin).await
     }
 
@@ -59,6 +61,16 @@ impl Doors<'_> {
                 () = door.watch_leader() => {}
             }
         });
+        Ok(())
+    }
+
+    async fn redis(&self) -> anyhow::Result<()> {
+        let limit = ConnectionLimit::new(self.config.redis.connections_max, redis::TOO_MANY_CLIENTS);
+        for (listener, mode) in [(Listener::Redis, Mode::Standalone), (Listener::RedisCluster, Mode::Cluster)] {
+            let Some(listener) = self.bind(listener).await? else { continue };
+            let (listener, closing) = (listener.into_std()?, self.closing.clone());
+            self.exporter.cache.listen(redis::Port { listener, mode, limit: limit.clone(), closing });
+        }
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use triune_consensus::driver::OutputSink;
 use triune_transport::NodeId;
 
-use crate::doors::Bridge;
+use crate::doors::{Bridge, redis};
 use crate::member::api::{Fatal, Output, Reply};
 
 use super::data_dir::GROUP;
@@ -26,6 +26,7 @@ pub(super) struct Signals {
 /// Runs inside the member's turn, so it must not block.
 pub(super) struct Outputs {
     pub(super) bridge: Arc<Bridge>,
+    pub(super) cache: redis::Handle,
     pub(super) jobs: Jobs,
     pub(super) metrics: Arc<Metrics>,
     pub(super) peers: Arc<Peers>,
@@ -39,7 +40,7 @@ impl OutputSink<Output> for Outputs {
             // Rows count from when they are applied, up to one flush before the file grows for them.
             status.db_bytes_in_use = status.db_bytes_in_use.min(status.db_bytes);
         }
-        match self.bridge.deliver(output) {
+        match self.bridge.deliver(output).and_then(|output| self.cache.deliver(output)) {
             None => {}
             Some(Output::Flush(flush)) => self.jobs.push(Job::Flush(flush)),
             Some(Output::Snapshot { group, op }) => self.jobs.push(Job::Snapshot { group, op }),

@@ -10,6 +10,7 @@ use triune_transport::tcp::{TcpConfig, TcpTransport};
 use triune_transport::{ClusterId, Event, NodeId};
 
 use crate::config::Resolved;
+use crate::doors::redis;
 use crate::member::sizes::MESSAGE_BYTES_MAX;
 use crate::member::stores::system::FormedMember;
 use crate::member::stores::system::MemberRecord;
@@ -95,19 +96,23 @@ impl Peers {
     }
 }
 
-/// Lets the transport's readers push straight into the driver.
-struct IntoDriver(EventSink);
+/// Lets the transport's readers push straight into the driver and the Redis door.
+pub(super) struct PeerSink {
+    pub(super) driver: EventSink,
+    pub(super) cache: redis::Handle,
+}
 
-impl triune_transport::tcp::EventSink for IntoDriver {
+impl triune_transport::tcp::EventSink for PeerSink {
     fn deliver(&self, events: &mut Vec<Event>) -> bool {
-        self.0.push_all(events)
+        self.cache.divert(events);
+        events.is_empty() || self.driver.push_all(events)
     }
 }
 
 pub(super) async fn bind_peers(
     config: &Resolved,
     identity: &Identity,
-    sink: EventSink,
+    sink: PeerSink,
 ) -> anyhow::Result<Arc<TcpTransport>> {
     let mut tcp = TcpConfig::new(NodeId(identity.disk));
     tcp.cluster = ClusterId(identity.cluster);
@@ -118,7 +123,7 @@ pub(super) async fn bind_peers(
     tcp.frame_bytes_max = MESSAGE_BYTES_MAX;
     tcp.queue_bytes_max += MESSAGE_BYTES_MAX;
     tcp.seed = data_dir::random_id()?;
-    tcp.sink = Some(Arc::new(IntoDriver(sink)));
+    tcp.sink = Some(Arc::new(sink));
     Ok(Arc::new(TcpTransport::bind(tcp).await?))
 }
 

@@ -23,6 +23,7 @@ mod large_requests;
 mod member_add;
 mod monitoring;
 mod ranges;
+mod redis;
 mod requests;
 
 use std::sync::Arc;

@@ -48,6 +48,8 @@ pub struct Node {
     /// Where it says peers reach it.
     pub addr: String,
     pub drained: bool,
+    /// The term and the end of the lease under which its cache would serve.
+    pub lease: Option<(u64, Nanos)>,
     /// Voters the table named when it was looked at last, and whether it named any.
     pub voting: usize,
     pub voting_known: bool,
@@ -96,6 +98,7 @@ impl Node {
             gone: false,
             addr: format!("{name}:2380"),
             drained: false,
+            lease: None,
             voting: 0,
             voting_known: false,
             name,
@@ -182,6 +185,7 @@ impl Node {
         };
         let member = Member::recover(config, self.clock.now_at(now));
         self.drained = false;
+        self.lease = None;
         self.member = Some(member.unwrap_or_else(|error| panic!("{}: {error}", self.name)));
         self.wal = Some(wal);
         self.stream = StreamId(boot);

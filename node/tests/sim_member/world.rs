@@ -1114,6 +1114,13 @@ impl World {
             }
             Output::Role { group, role, epoch, .. } => {
                 self.trace.event(self.now, self.nodes[n].id, "role", &(group, role, epoch));
+                let leased = |node: &Node| {
+                    node.member.is_some()
+                        && node.lease.is_some_and(|(old, until)| old < epoch && node.local(self.now) < until)
+                };
+                if role == Role::Leader && group.0 == 0 && self.nodes.iter().any(leased) {
+                    return Err(format!("term {epoch} has a leader while an earlier lease lasts"));
+                }
                 if role == Role::Leader {
                     self.counters.hit(if group.0 == 0 { "leader" } else { "leader of another group" });
                 }
@@ -1122,6 +1129,7 @@ impl World {
                 self.counters.hit("removed member ended");
                 self.retire(n);
             }
+            Output::Lease { epoch, until } => self.nodes[n].lease = until.map(|until| (epoch, until)),
             Output::Drained => self.nodes[n].drained = true,
             Output::Fatal(fatal) => return Err(format!("{} ends: {fatal}", self.nodes[n].name)),
             Output::Members(_) | Output::Farewell { .. } | Output::Store { event: Event::Cache(_), .. } => {}

@@ -120,6 +120,7 @@ impl Edge {
             ToEdge::Link { peer, up: true } => _ = self.links.insert(peer),
             ToEdge::Link { peer, up: false } => _ = self.links.remove(&peer),
             ToEdge::Timeout => self.on_timeout(turn),
+            ToEdge::Resign => self.resign(turn),
             ToEdge::Drain => self.begin_drain(turn),
         }
     }

@@ -42,6 +42,8 @@ pub(super) struct Order {
     factory: Factory,
     placement: Placement,
     clock: LeaderClock,
+    /// The end of the lease on group 0, as last published.
+    lease: Option<Nanos>,
     rng: Rng,
     arena: BytesMut,
     effects: Vec<Effect<Bytes>>,
@@ -79,6 +81,7 @@ impl Order {
             factory,
             placement: Placement::default(),
             clock,
+            lease: None,
             rng: Rng::new(mix(boot)),
             arena: BytesMut::new(),
             effects: Vec::new(),
@@ -242,6 +245,9 @@ impl Order {
     /// The replica releases an effect only when the writes that it depends on are durable, so each can run now.
     fn execute_effects(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         self.update_deadline(group);
+        if group == FIRST_GROUP {
+            self.publish_lease(turn);
+        }
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
             match effect {
@@ -268,6 +274,21 @@ impl Order {
         self.effects = effects;
         if group != FIRST_GROUP {
             self.follow_sleep(turn, group);
+        }
+    }
+
+    /// Runs before the step's frames are sent: a leadership transfer ends the lease at once. Small extensions are
+    /// left out, because every round of reads causes one.
+    fn publish_lease(&mut self, turn: &mut Turn<'_>) {
+        let Some(Slot { replica, .. }) = self.slots.get(&FIRST_GROUP) else { return };
+        let until = replica.lease();
+        let is_news = match (self.lease, until) {
+            (Some(old), Some(new)) => new < old || new.since(old).0 >= self.factory.config.heartbeat.0 / 2,
+            (old, new) => old != new,
+        };
+        if is_news {
+            self.lease = until;
+            turn.output(Output::Lease { epoch: replica.view().epoch.0, until });
         }
     }
 

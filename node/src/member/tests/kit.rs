@@ -326,6 +326,7 @@ impl Cluster {
                 inputs.extend(request.map(MachineInput::Request));
             }
             Output::Store { .. }
+            | Output::Lease { .. }
             | Output::Role { .. }
             | Output::Members(_)
             | Output::Farewell { .. }

@@ -4,6 +4,7 @@
 //! The others start with `triune_`. Latencies and gRPC calls are recorded in [`Metrics`] as they happen; everything
 //! else is read at the scrape. Nothing is global, because `triune dev` runs several members in one process.
 
+mod cache;
 mod grpc;
 mod kafka;
 mod page;
@@ -28,9 +29,9 @@ use triune_transport::tcp::TcpTransport;
 
 use self::page::Page;
 use super::port::MemberPort;
-use crate::doors::Bridge;
 use crate::doors::etcd::{ETCD_VERSION, minor_version};
 use crate::doors::kafka::KafkaMetrics;
+use crate::doors::{Bridge, redis};
 use crate::member::api::{AlarmKind, Call, Header, Reply, Status};
 
 pub(super) use self::grpc::Measured;
@@ -71,6 +72,7 @@ impl Default for Metrics {
 pub(super) struct Exporter {
     pub(super) metrics: Arc<Metrics>,
     pub(super) bridge: Arc<Bridge>,
+    pub(super) cache: redis::Handle,
     pub(super) port: MemberPort,
     pub(super) transport: Weak<TcpTransport>,
 }
@@ -108,6 +110,7 @@ impl Exporter {
         export_disk(&mut page, &self.metrics);
         self.metrics.grpc.export(&mut page);
         kafka::export(&mut page, &self.metrics.kafka);
+        cache::export(&mut page, &self.cache.figures());
         process::export(&mut page);
         page.encode()
     }

@@ -1,18 +1,73 @@
-//! What only the leader does for the cache.
+//! What only the leader does for the cache: it expires durable keys and prepares transactions with memory-class keys.
+//!
+//! ```text
+//! prepare ─ Event::Prepare ─▶ door: fence, evaluate ─ Input::Prepared ─▶ log ─▶ execute
+//! conclude ─ Event::Conclude ─▶ door: store the values, lift the fences
+//! ```
+//! If the term ends in between, the door drops its values together with the fences.
 
+use std::collections::BTreeMap;
+
+use triune_cache::server::TxnId;
 use triune_storage::Epoch;
 use triune_transport::Nanos;
 
 use super::sweeper::Sweeper;
-use super::{Cache, Request};
+use super::{Cache, Event, Op, Request};
+use crate::member::ids::CommandId;
 use crate::member::stores::engine::{Context, LeaderState};
+
+/// The transactions between `prepare` and `conclude`.
+#[derive(Debug, Default)]
+pub(super) struct Preparations {
+    /// With the result of the compares, once the transaction is executed.
+    open: BTreeMap<CommandId, (TxnId, Option<bool>)>,
+    evaluating: BTreeMap<TxnId, CommandId>,
+    /// A command can be prepared again. Each attempt gets a new id, so that a late evaluation is not mistaken for its own.
+    last_id: u64,
+}
+
+impl Preparations {
+    pub(super) fn evaluated(&mut self, id: TxnId) -> Option<CommandId> {
+        self.evaluating.remove(&id)
+    }
+
+    pub(super) fn executed(&mut self, command: CommandId, held: bool) {
+        if let Some((_, outcome)) = self.open.get_mut(&command) {
+            *outcome = Some(held);
+        }
+    }
+}
 
 impl LeaderState for Cache {
     type Request = Request;
     type Response = ();
 
-    fn begin(&mut self, _: &mut Context<Self>, _: Epoch) {
+    fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {
         self.sweeper = Sweeper::default();
+        cx.emit(Event::Begin(epoch.0));
+    }
+
+    fn end(&mut self, _: &mut Context<Self>) {
+        self.preparations.open.clear();
+        self.preparations.evaluating.clear();
+    }
+
+    fn prepare(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
+        let Op::Txn(txn) = op else { return Some(op) };
+        self.preparations.last_id += 1;
+        let id = TxnId(self.preparations.last_id);
+        self.preparations.open.insert(command, (id, None));
+        self.preparations.evaluating.insert(id, command);
+        cx.emit(Event::Prepare(id, txn));
+        None
+    }
+
+    fn conclude(&mut self, cx: &mut Context<Self>, command: CommandId, _executed: bool) {
+        if let Some((id, held)) = self.preparations.open.remove(&command) {
+            self.preparations.evaluating.remove(&id);
+            cx.emit(Event::Conclude(id, held));
+        }
     }
 
     fn next_tick(&self) -> Option<Nanos> {

@@ -1,9 +1,8 @@
 //! What the cache's store is asked, and what it answers.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
-use triune_cache::txn::StepResult;
+use triune_cache::server::TxnId;
+use triune_cache::txn::{StepResult, Txn};
 use triune_cache::{Batch, Replies, Stats};
 
 /// A read of the durable databases.
@@ -35,16 +34,26 @@ pub enum Answer {
     Done,
 }
 
-/// The cache takes no one-way messages.
-pub type Input = Infallible;
+/// A message from this member's Redis door, which holds the values of the memory class.
+#[derive(Debug)]
+pub enum Input {
+    /// Answers [`Event::Prepare`].
+    Prepared(TxnId, Txn),
+}
 
-/// Tells this member's Redis door that blocked commands may now succeed.
-#[derive(Debug, PartialEq, Eq)]
+/// A message to this member's Redis door.
+#[derive(Debug, PartialEq)]
 pub enum Event {
     /// These durable keys, each with its database, now hold a list or a sorted set.
     Ready(Vec<(u8, Bytes)>),
     /// A snapshot has replaced the state, so any key may be ready.
     Installed,
+    /// This member leads this term and has applied all entries of earlier terms.
+    Begin(u64),
+    /// Fence and evaluate the transaction's memory-class keys.
+    Prepare(TxnId, Txn),
+    /// Lift the fences. If the transaction was executed, the flag says whether its compares held.
+    Conclude(TxnId, Option<bool>),
 }
 
 /// This member's settings.

@@ -11,6 +11,7 @@ use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use leader::Preparations;
 pub use messages::{Answer, Event, Input, Limits, Query, Request};
 pub use op::Op;
 use sweeper::Sweeper;
@@ -27,6 +28,7 @@ use crate::member::rng::Rng;
 pub(crate) struct Cache {
     durable: Durable,
     sweeper: Sweeper,
+    preparations: Preparations,
 }
 
 impl Engine for Cache {
@@ -90,6 +92,7 @@ impl Engine for Cache {
                 Answer::Done
             }
         };
+        self.preparations.executed(origin.command, held);
         self.sweeper.applied(cx.now, &op);
         let ready = self.durable.take_ready();
         if !ready.is_empty() {
@@ -110,6 +113,12 @@ impl Engine for Cache {
             ),
             Query::Stats => Answer::Stats(Box::new(durable.keyspace().stats())),
         }))
+    }
+
+    fn input(&mut self, cx: &mut Context<Self>, Input::Prepared(id, txn): Input) {
+        if let Some(command) = self.preparations.evaluated(id) {
+            cx.prepared(command, Op::Txn(txn));
+        }
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {

@@ -1,0 +1,159 @@
+//! Moves bytes between one client's stream and the server. The stream need not be TCP.
+//!
+//! A task reads once and then yields before it writes. No client can monopolize the thread, and as in Redis, all ready
+//! clients are read before any is answered. Reading goes on while a command waits, so that a hang-up is noticed.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Notify;
+use triune_cache::server::{self, Clock, ConnectionId, Flow, Input, Mode, Server, Settings};
+
+use super::handle::Shared;
+use crate::doors::{Client, User};
+
+/// What the tasks of the door's thread share.
+pub(super) struct Door {
+    pub(super) server: RefCell<Server>,
+    /// Wakes the event loop.
+    pub(super) has_effects: Notify,
+    clock: Arc<Shared>,
+    wakers: RefCell<HashMap<ConnectionId, Waker>>,
+    /// One for all connections, so that an idle connection needs little memory.
+    read_buffer: RefCell<Vec<u8>>,
+}
+
+impl Door {
+    pub(super) fn new(settings: Settings, clock: Arc<Shared>) -> Self {
+        Self {
+            server: RefCell::new(Server::new(settings, &*clock)),
+            has_effects: Notify::new(),
+            clock,
+            wakers: RefCell::default(),
+            read_buffer: RefCell::new(vec![0; READ_BYTES]),
+        }
+    }
+
+    pub(super) fn wake(&self, id: ConnectionId) {
+        self.wakers.borrow().get(&id).into_iter().for_each(Waker::wake_by_ref);
+    }
+
+    pub(super) fn clients(&self) -> usize {
+        self.wakers.borrow().len()
+    }
+
+    fn drive(&self, work: impl FnOnce(&mut Server, &dyn Clock)) {
+        let mut server = self.server.borrow_mut();
+        work(&mut server, &*self.clock);
+        if server.has_effects() {
+            self.has_effects.notify_one();
+        }
+    }
+}
+
+/// Serves the client until either side closes the connection.
+pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(door: &Door, stream: S, client: &Client, mode: Mode) {
+    let user = match client.user {
+        User::Anonymous => None,
+    };
+    let (remote, local) = (client.remote.to_string(), client.local.to_string());
+    let id = door.server.borrow_mut().connect(server::Client { mode, user, remote, local });
+    let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+    door.wakers.borrow_mut().insert(id, waker);
+
+    let mut connection = Connection { door, id, stream, output: Vec::new(), written: 0, input_ended: false };
+    if let Err(error) = poll_fn(|cx| connection.poll(cx)).await {
+        tracing::debug!(addr = %client.remote, %error, "Redis connection failed");
+    }
+    door.wakers.borrow_mut().remove(&id);
+    door.drive(|server, clock| server.step(clock, Input::Closed(id)));
+}
+
+struct Connection<'a, S> {
+    door: &'a Door,
+    id: ConnectionId,
+    stream: S,
+    output: Vec<u8>,
+    written: usize,
+    input_ended: bool,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let had_backlog = !self.output.is_empty();
+        let flow = self.door.server.borrow_mut().take_output(self.id, &mut self.output);
+        if flow == Flow::Abort {
+            return Poll::Ready(Ok(()));
+        }
+        let flushed = self.poll_write(cx)?.is_ready();
+        match flow {
+            Flow::Finish if flushed => return Pin::new(&mut self.stream).poll_shutdown(cx),
+            Flow::Resume => self.door.drive(|server, clock| server.receive(clock, self.id, &[])),
+            _ => {}
+        }
+        let has_read = !self.input_ended && self.poll_read(cx)?.is_ready();
+        if has_read || flushed && (had_backlog || flow == Flow::Resume) {
+            cx.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, rest))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                count => self.written += count,
+            }
+        }
+        ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+        self.written = 0;
+        self.output.clear();
+        self.output.shrink_to(OUTPUT_KEPT_BYTES);
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut buffer = self.door.read_buffer.borrow_mut();
+        let mut buffer = ReadBuf::new(&mut buffer);
+        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer))?;
+        self.input_ended = buffer.filled().is_empty();
+        self.door.drive(|server, clock| match buffer.filled() {
+            [] => server.step(clock, Input::EndOfInput(self.id)),
+            bytes => server.receive(clock, self.id, bytes),
+        });
+        Poll::Ready(Ok(()))
+    }
+}
+
+const READ_BYTES: usize = 64 << 10;
+/// An idle connection keeps an output buffer up to this size.
+const OUTPUT_KEPT_BYTES: usize = 128 << 10;
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+    use triune_transport::Nanos;
+
+    use super::*;
+    use crate::doors::redis::Handle;
+
+    #[tokio::test]
+    async fn a_client_may_write_its_whole_pipeline_to_a_narrow_stream_before_it_reads() {
+        let door = Door::new(Settings::default(), Handle::new(|| Nanos::ZERO, || 0).1.shared);
+        let addr = ([127, 0, 0, 1], 1).into();
+        let client = Client { user: User::Anonymous, remote: addr, local: addr };
+        let ((mut near, far), mut replies) = (duplex(100), String::new());
+        tokio::join!(serve(&door, far, &client, Mode::Standalone), async {
+            near.write_all(&b"PING\r\n".repeat(30_000)).await.unwrap();
+            near.shutdown().await.unwrap();
+            near.read_to_string(&mut replies).await.unwrap();
+        });
+        assert!(replies == "+PONG\r\n".repeat(30_000));
+    }
+}

@@ -1,0 +1,57 @@
+//! Sends durable-class requests to the member, and translates its refusals into Redis errors.
+
+use std::sync::Arc;
+
+use triune_cache::server::{DurableRequest, DurableResult};
+
+use crate::doors::Bridge;
+use crate::member::api::{Call, Refusal, Reply};
+use crate::member::stores::cache::{Answer, Op, Query};
+
+pub(super) async fn call(bridge: Arc<Bridge>, request: DurableRequest, now_ms: u64) -> DurableResult {
+    let writes = matches!(request, DurableRequest::Write(_));
+    let mut call = match request {
+        DurableRequest::Write(batch) => Call::write(Op::Batch(batch)),
+        DurableRequest::Read(batch) => Call::read(Query::Batch { batch, now_ms }, true),
+        DurableRequest::Versions(db, keys) => Call::read(Query::Versions { db, keys }, true),
+        DurableRequest::Stats => Call::read(Query::Stats, false),
+    };
+    loop {
+        call = match bridge.call(call, None, false).await.map(|(_, reply)| reply) {
+            Ok(Reply::Cache(Answer::NeedsLog(batch))) => Call::write(Op::Batch(batch)),
+            Ok(Reply::Cache(Answer::Replies(replies))) => return DurableResult::Replies(replies),
+            Ok(Reply::Cache(Answer::Versions(versions))) => return DurableResult::Versions(versions),
+            Ok(Reply::Cache(Answer::Stats(stats))) => return DurableResult::Stats(stats),
+            Ok(other) => unreachable!("the cache answered {other:?}"),
+            Err(error) => return translate(&error.refusal, writes),
+        };
+    }
+}
+
+/// Clients decide by the first word whether to retry. Each is the one that Redis uses in the same situation.
+fn translate(refusal: &Refusal, writes: bool) -> DurableResult {
+    use Refusal::{Busy, Corrupt, NeverProposed, NoLeader, NoSpace, NotLeader, Stopped, TimedOut, Unknown};
+    DurableResult::Refused(match refusal {
+        TimedOut | Unknown | Stopped if writes => return DurableResult::Unknown,
+        TimedOut | Unknown | NoLeader | NotLeader | NeverProposed | Stopped => {
+            "LOADING Redis is loading the dataset in memory".into()
+        }
+        Busy => "TRYAGAIN too many requests are waiting for the log".into(),
+        NoSpace => "MISCONF the disk or the quota is full; free space, then disarm the NOSPACE alarm".into(),
+        Corrupt => "MISCONF durable databases are unavailable while the CORRUPT alarm is active".into(),
+        other => format!("ERR {other}"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_outcome_is_an_error_only_for_a_read() {
+        for refusal in [Refusal::TimedOut, Refusal::Unknown, Refusal::Stopped] {
+            assert!(matches!(translate(&refusal, true), DurableResult::Unknown));
+            assert!(matches!(translate(&refusal, false), DurableResult::Refused(_)));
+        }
+    }
+}

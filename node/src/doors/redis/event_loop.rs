@@ -1,0 +1,141 @@
+//! Feeds events and deadlines to the server, and carries out its effects.
+
+use std::collections::HashMap;
+use std::io;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep};
+use triune_cache::server::{Effect, Input, Settings};
+use triune_transport::{Channel, Nanos, Transport};
+
+use super::connection::{self, Door};
+use super::durable;
+use super::handle::{Figures, Inbox, Message, Port, with_header};
+use crate::doors::{Acceptor, Bridge, Connection};
+use crate::member::api::{FIRST_GROUP, Request};
+use crate::member::stores::{self, cache};
+
+pub(super) struct EventLoop {
+    door: Rc<Door>,
+    inbox: Inbox,
+    bridge: Arc<Bridge>,
+    transport: Arc<dyn Transport>,
+    /// A task that fails or panics ends the door, and with it the member.
+    tasks: JoinSet<io::Result<Option<Input>>>,
+    durable_calls: HashMap<u64, AbortHandle>,
+}
+
+impl EventLoop {
+    pub(super) fn new(settings: Settings, inbox: Inbox, bridge: Arc<Bridge>, transport: Arc<dyn Transport>) -> Self {
+        let door = Rc::new(Door::new(settings, Arc::clone(&inbox.shared)));
+        Self { door, inbox, bridge, transport, tasks: JoinSet::new(), durable_calls: HashMap::new() }
+    }
+
+    pub(super) async fn run(mut self) -> io::Result<()> {
+        let (mut timer, mut armed_for) = (pin!(sleep(Duration::ZERO)), Nanos::ZERO);
+        let (mut messages, mut effects) = (Vec::new(), Vec::new());
+        loop {
+            tokio::select! {
+                count = self.inbox.messages.recv_many(&mut messages, MESSAGES_PER_TURN) => {
+                    messages.extend((count == 0).then_some(Message::Stop));
+                }
+                Some(ended) = self.tasks.join_next() => match ended {
+                    Err(error) if error.is_cancelled() => {}
+                    ended => messages.extend(ended??.map(Message::Input)),
+                },
+                () = self.door.has_effects.notified() => {}
+                () = &mut timer => {
+                    armed_for = Nanos::MAX;
+                    messages.push(Message::Input(Input::Wake));
+                    self.publish_figures();
+                }
+            }
+            for message in messages.drain(..) {
+                match message {
+                    Message::Input(input) => self.step(input),
+                    Message::Listen(port) => drop(self.tasks.spawn_local(accept(Rc::clone(&self.door), port))),
+                    Message::Stop => return Ok(()),
+                }
+            }
+            self.door.server.borrow_mut().take_effects(&mut effects);
+            effects.drain(..).for_each(|effect| self.execute(effect));
+            let deadline = self.door.server.borrow().next_deadline();
+            if deadline < armed_for {
+                armed_for = deadline;
+                timer.as_mut().reset(Instant::now() + deadline.since((self.inbox.shared.now)()).into());
+            }
+        }
+    }
+
+    fn step(&mut self, input: Input) {
+        if let Input::Durable(call, _) = &input {
+            self.durable_calls.remove(call);
+        }
+        self.door.server.borrow_mut().step(&*self.inbox.shared, input);
+    }
+
+    fn execute(&mut self, effect: Effect) {
+        match effect {
+            Effect::Wake(id) => self.door.wake(id),
+            Effect::Send(to, frame) => {
+                let _resent_if_lost = self.transport.send(to, Channel::Forward, with_header(&frame));
+            }
+            Effect::Durable(call, request) => {
+                let result = durable::call(Arc::clone(&self.bridge), request, (self.inbox.shared.unix_ms)());
+                let task = self.tasks.spawn_local(async move { Ok(Some(Input::Durable(call, result.await))) });
+                self.durable_calls.insert(call, task);
+            }
+            Effect::CancelDurable(call) => self.durable_calls.remove(&call).iter().for_each(AbortHandle::abort),
+            Effect::Prepared(id, txn) => self.tell_member(move || Request::Store {
+                group: FIRST_GROUP,
+                input: stores::Input::Cache(cache::Input::Prepared(id, txn.clone())),
+            }),
+            Effect::Resign => {
+                tracing::warn!("the cache has no lease after a failed leadership transfer; starting another transfer");
+                self.tell_member(|| Request::Resign);
+            }
+        }
+    }
+
+    fn tell_member(&mut self, request: impl Fn() -> Request + 'static) {
+        let bridge = Arc::clone(&self.bridge);
+        self.tasks.spawn_local(async move {
+            bridge.tell(request).await;
+            Ok(None)
+        });
+    }
+
+    fn publish_figures(&self) {
+        let server = self.door.server.borrow();
+        let figures = Figures { counters: server.counters(), clients: self.door.clients(), memory: server.stats() };
+        *self.inbox.shared.figures.lock() = figures;
+    }
+}
+
+async fn accept(door: Rc<Door>, Port { listener, mode, limit, mut closing }: Port) -> io::Result<Option<Input>> {
+    let mut acceptor = Acceptor::new(TcpListener::from_std(listener)?, limit);
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            _ = closing.wait_for(|closing| *closing) => break,
+            Some(ended) = connections.join_next() => ended?,
+            Connection { stream, client, slot } = acceptor.accept() => {
+                let door = Rc::clone(&door);
+                connections.spawn_local(async move {
+                    connection::serve(&door, stream, &client, mode).await;
+                    drop(slot);
+                });
+            }
+        }
+    }
+    drop(acceptor);
+    connections.join_all().await;
+    Ok(None)
+}
+
+const MESSAGES_PER_TURN: usize = 256;

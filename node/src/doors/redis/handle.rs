@@ -1,0 +1,174 @@
+//! How other threads reach the Redis door. Nothing here blocks or waits for the door's thread to take a message.
+
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use bytes::{Buf as _, Bytes};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+use triune_cache::Stats;
+use triune_cache::server::{Clock, Counters, Input, Lease, Member, Mode, Reading};
+use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION};
+use triune_transport::{Channel, Event, Lane, Nanos, NodeId};
+
+use crate::doors::ConnectionLimit;
+use crate::member::api::{FIRST_GROUP, Output};
+use crate::member::stores::system::MemberRecord;
+use crate::member::stores::{self, cache};
+
+#[derive(Clone, Debug)]
+pub(crate) struct Handle {
+    /// Bounded by its sources: the windows of the links and the member's limit on waiting proposals.
+    messages: mpsc::UnboundedSender<Message>,
+    shared: Arc<Shared>,
+}
+
+/// The receiving end of a [`Handle`].
+pub(crate) struct Inbox {
+    pub(super) messages: mpsc::UnboundedReceiver<Message>,
+    pub(super) shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    /// Not a message, because a revocation must take effect before the member tells a successor to campaign.
+    lease: Mutex<Option<Lease>>,
+    pub(super) figures: Mutex<Figures>,
+    pub(super) now: fn() -> Nanos,
+    pub(super) unix_ms: fn() -> u64,
+}
+
+pub(super) enum Message {
+    Input(Input),
+    Listen(Port),
+    Stop,
+}
+
+/// A bound port for the door to serve.
+pub(crate) struct Port {
+    pub(crate) listener: TcpListener,
+    pub(crate) mode: Mode,
+    pub(crate) limit: ConnectionLimit,
+    /// Closes the port. Open connections are served until the door stops.
+    pub(crate) closing: watch::Receiver<bool>,
+}
+
+/// The door's metrics, refreshed ten times a second.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Figures {
+    pub(crate) counters: Counters,
+    pub(crate) clients: usize,
+    /// `None` unless this member is the owner.
+    pub(crate) memory: Option<Stats>,
+}
+
+impl Handle {
+    /// `now` must be the clock that drives the member, because the lease is measured by it.
+    pub(crate) fn new(now: fn() -> Nanos, unix_ms: fn() -> u64) -> (Self, Inbox) {
+        let shared = Arc::new(Shared { lease: Mutex::default(), figures: Mutex::default(), now, unix_ms });
+        let (sender, messages) = mpsc::unbounded_channel();
+        (Self { messages: sender, shared: Arc::clone(&shared) }, Inbox { messages, shared })
+    }
+
+    pub(crate) fn listen(&self, port: Port) {
+        self.send(Message::Listen(port));
+    }
+
+    pub(crate) fn figures(&self) -> Figures {
+        self.shared.figures.lock().clone()
+    }
+
+    pub(crate) fn stop(&self) {
+        self.send(Message::Stop);
+    }
+
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.messages.is_closed()
+    }
+
+    /// Completes when the door has ended, for whatever reason.
+    pub(crate) async fn stopped(&self) {
+        self.messages.closed().await;
+    }
+
+    /// Passes on what concerns the cache, and returns the output unless it is for the cache alone.
+    pub(crate) fn deliver(&self, output: Output) -> Option<Output> {
+        match output {
+            Output::Lease { epoch, until } => self.set_lease(until.map(|until| Lease { epoch, until })),
+            Output::Store { group: FIRST_GROUP, event: stores::Event::Cache(event), .. } => self.input(match event {
+                cache::Event::Ready(keys) => Input::DurableReady(Some(keys)),
+                cache::Event::Installed => Input::DurableReady(None),
+                cache::Event::Begin(epoch) => Input::Begin(epoch),
+                cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),
+                cache::Event::Conclude(id, held) => Input::Conclude(id, held),
+            }),
+            // Other groups own no slots.
+            Output::Store { event: stores::Event::Cache(_), .. } => {}
+            Output::Role { group: FIRST_GROUP, leader, epoch, .. } => {
+                self.input(Input::Leader(leader, epoch));
+                return Some(output);
+            }
+            Output::Members(ref members) => {
+                self.set_members(members);
+                return Some(output);
+            }
+            _ => return Some(output),
+        }
+        None
+    }
+
+    pub(crate) fn set_members(&self, members: &[MemberRecord]) {
+        let cluster_addr = |record: &MemberRecord| {
+            let (host, port) = record.addrs.as_ref()?.redis_cluster.rsplit_once(':')?;
+            Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
+        };
+        let member = |record: &MemberRecord| Member { node: NodeId(record.disk), cluster_addr: cluster_addr(record) };
+        self.input(Input::Members(members.iter().map(member).collect()));
+    }
+
+    /// Removes the frames that other members' Redis doors have sent.
+    pub(crate) fn divert(&self, events: &mut Vec<Event>) {
+        events.retain_mut(|event| match event {
+            Event::Frame { from, channel: Channel::Forward, frame, .. } if frame.starts_with(&FRAME_HEADER) => {
+                frame.advance(FRAME_HEADER_BYTES);
+                self.input(Input::Frame(*from, std::mem::take(frame)));
+                false
+            }
+            Event::Down { peer, lane: Lane::Main, .. } => {
+                self.input(Input::PeerDown(*peer));
+                true
+            }
+            _ => true,
+        });
+    }
+
+    fn set_lease(&self, lease: Option<Lease>) {
+        let before = std::mem::replace(&mut *self.shared.lease.lock(), lease);
+        // Commands can only be waiting if there was a gap.
+        if before.is_none_or(|before| before.until <= (self.shared.now)()) {
+            self.input(Input::Wake);
+        }
+    }
+
+    fn input(&self, input: Input) {
+        self.send(Message::Input(input));
+    }
+
+    fn send(&self, message: Message) {
+        let _stopped = self.messages.send(message);
+    }
+}
+
+impl Clock for Shared {
+    fn read(&self) -> Reading {
+        let lease = *self.lease.lock();
+        Reading { lease, now: (self.now)(), unix_ms: (self.unix_ms)() }
+    }
+}
+
+pub(super) fn with_header(frame: &[u8]) -> Bytes {
+    [&FRAME_HEADER, frame].concat().into()
+}
+
+/// The header of all frames between members: version, kind and group. The member's own kinds are below 0x100.
+const FRAME_HEADER: [u8; FRAME_HEADER_BYTES] = (FRAME_VERSION as u64 | 0x100 << 16).to_le_bytes();

@@ -1,0 +1,232 @@
+//! The Redis ports on real processes: reported cases, bad input, limits, and changes of owner.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{Shutdown, TcpStream};
+use std::time::{Duration, Instant};
+
+use triune_node::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use triune_node::pb::etcdserverpb::{MoveLeaderRequest, StatusRequest};
+
+use crate::cluster::{Cluster, Server};
+use crate::{PATIENCE, channel, runtime};
+
+pub struct Redis(BufReader<TcpStream>);
+
+impl Redis {
+    /// Waits until the member serves the cache.
+    pub fn connect(addr: &str) -> Self {
+        retry("the cache serves", || Self::open(addr).and_then(|mut redis| redis.serves().then_some(redis)))
+    }
+
+    fn open(addr: &str) -> Option<Self> {
+        let stream = TcpStream::connect(addr).ok()?;
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        Some(Self(BufReader::new(stream)))
+    }
+
+    fn serves(&mut self) -> bool {
+        self.call("DBSIZE").starts_with(':')
+    }
+
+    fn send(&mut self, bytes: impl AsRef<[u8]>) {
+        let _seen_by_the_next_read = self.0.get_mut().write_all(bytes.as_ref());
+    }
+
+    /// Sends inline commands, separated by `;`, in one packet, and returns their replies.
+    pub fn call(&mut self, commands: &str) -> String {
+        self.send(format!("{commands};").replace(';', "\r\n"));
+        commands.split(';').map(|_| self.reply()).collect::<Vec<_>>().join(" ")
+    }
+
+    /// Returns one reply with spaces for line ends, or `CLOSED`.
+    fn reply(&mut self) -> String {
+        let mut line = String::new();
+        match self.0.read_line(&mut line) {
+            Ok(1..) => {}
+            Err(error) if error.kind() != std::io::ErrorKind::ConnectionReset => panic!("no reply: {error}"),
+            _ => return "CLOSED".into(),
+        }
+        let mut parts = vec![line.trim_end().to_owned()];
+        match (&line[..1], line[1..].trim_end().parse::<usize>()) {
+            ("$" | "=", Ok(length)) => {
+                let mut bytes = vec![0; length + 2];
+                self.0.read_exact(&mut bytes).unwrap();
+                parts.push(String::from_utf8_lossy(&bytes[..length]).into_owned());
+            }
+            ("*" | ">" | "~", Ok(count)) => parts.extend((0..count).map(|_| self.reply())),
+            ("%", Ok(count)) => parts.extend((0..2 * count).map(|_| self.reply())),
+            _ => {}
+        }
+        parts.join(" ")
+    }
+
+    fn await_blocked(&mut self, count: usize) {
+        let line = format!("blocked_clients:{count}");
+        retry(&line, || self.call("INFO clients").contains(&line).then_some(()));
+    }
+}
+
+fn retry<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+    let started = Instant::now();
+    loop {
+        if let Some(value) = attempt() {
+            return value;
+        }
+        assert!(started.elapsed() < PATIENCE, "timed out waiting until {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// A single member has no elections, so it keeps its values however busy the machine is.
+fn one_member(flags: &[&'static str]) -> (Cluster, String) {
+    let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
+    flags.iter().for_each(|flag| cluster.flag(flag));
+    cluster.start_by(0, &[]);
+    cluster.launch(0);
+    let addr = cluster.redis_addrs().swap_remove(0);
+    (cluster, addr)
+}
+
+fn owner(cluster: &Cluster) -> usize {
+    let is_owner = |addr: &String| Redis::connect(addr).call("INFO replication").contains("triune_owner:1");
+    retry("there is an owner", || cluster.redis_addrs().iter().position(is_owner))
+}
+
+fn set(addr: &str, value: &str) {
+    retry("a write succeeds", || (Redis::connect(addr).call(&format!("SET k {value}")) == "+OK").then_some(()));
+}
+
+#[test]
+fn cases_that_broke_other_servers_get_the_replies_of_redis_in_both_classes() {
+    let (_cluster, addr) = one_member(&[]);
+    let aborted = "+OK -ERR wrong number of arguments for 'set' command +QUEUED \
+                   -EXECABORT Transaction discarded because of previous errors. $-1";
+    let cases = [
+        (2, "ZMPOP 1 none MIN;GET none", "*-1 $-1"),
+        (3, "ZMPOP 1 none MIN;GET none", "_ _"),
+        (2, "SADD foo bar;SRANDMEMBER foo;SRANDMEMBER foo 1", ":1 $3 bar *1 $3 bar"),
+        (2, "HSET foo bar mike;HGETALL foo", ":1 *2 $3 bar $4 mike"),
+        (3, "HSET foo bar mike;HGETALL foo", ":1 %1 $3 bar $4 mike"),
+        (2, "SUBSCRIBE ch;PING;PING x", "*3 $9 subscribe $2 ch :1 *2 $4 pong $0  *2 $4 pong $1 x"),
+        (3, "SUBSCRIBE ch;PING;PING x;GET none", ">3 $9 subscribe $2 ch :1 +PONG $1 x _"),
+        (2, "MULTI;SET a;SET b 1;EXEC;GET b", aborted),
+        (2, "HMSET k d \"\" t a,b;HGET k d", "+OK $0 "),
+        (2, "BLPOP none 0.001", "*-1"),
+        (3, "BZPOPMIN none 0.001", "_"),
+        (2, "WATCH a;INCR a;MULTI;INCR a;EXEC", "+OK :1 +OK +QUEUED *-1"),
+        (2, "WATCH a;MULTI;PUBLISH none x;INCR a;EXEC", "+OK +OK +QUEUED +QUEUED *2 :0 :1"),
+        (2, "MULTI;INCR a;FLUSHALL;INCR a;EXEC", "+OK +QUEUED +QUEUED +QUEUED *3 :1 +OK :1"),
+    ];
+    for (db, (protocol, commands, replies)) in [1, 9].into_iter().flat_map(|db| cases.map(|case| (db, case))) {
+        let mut redis = Redis::connect(&addr);
+        redis.call(&format!("HELLO {protocol};FLUSHALL;SELECT {db}"));
+        assert_eq!(redis.call(commands), replies, "{commands} in database {db}");
+    }
+}
+
+#[test]
+fn blocked_pops_are_served_in_order_and_not_after_a_hang_up() {
+    let (_cluster, addr) = one_member(&[]);
+    for select in ["SELECT 0", "SELECT 8"] {
+        let [mut pusher, mut gone, mut first, mut second] = [&addr; 4].map(|addr| Redis::connect(addr));
+        for (index, waiter) in [&mut gone, &mut first, &mut second].into_iter().enumerate() {
+            waiter.call(select);
+            waiter.send("BLPOP q 0\r\n");
+            pusher.await_blocked(index + 1);
+        }
+        drop(gone);
+        pusher.await_blocked(2);
+        assert_eq!(pusher.call(&format!("{select};RPUSH q a b")), "+OK :2");
+        assert_eq!([first.reply(), second.reply()], ["*2 $1 q $1 a", "*2 $1 q $1 b"]);
+    }
+}
+
+#[test]
+fn bad_input_gets_the_error_of_redis_and_harms_nobody_else() {
+    let (cluster, addr) = one_member(&[]);
+    let mut good = Redis::connect(&addr);
+    good.call("SETRANGE big 999999 x");
+    for addr in [&addr, &cluster.redis_cluster_addrs()[0]] {
+        // These stay open: two announce much and send little, and one never reads its 100 GB of replies.
+        let _stalled = ["*2147483647\r\n", "*1\r\n$536870912\r\nx", &"GET big\r\n".repeat(100_000)].map(|input| {
+            let mut redis = Redis::connect(addr);
+            redis.send(input);
+            redis
+        });
+        for (input, error) in [
+            ("*2147483648\r\n", "invalid multibulk length"),
+            ("*1\r\n$536870913\r\n", "invalid bulk length"),
+            ("*1\r\n*1\r\n*1\r\n", "expected '$', got '*'"),
+            ("GET \"a\r\n", "unbalanced quotes in request"),
+            (&"x".repeat(65_537), "too big inline request"),
+        ] {
+            let mut bad = Redis::connect(addr);
+            bad.send(format!("GET none\r\n{input}"));
+            let error = format!("-ERR Protocol error: {error}");
+            assert_eq!([bad.reply(), bad.reply(), bad.reply()], ["$-1", &error, "CLOSED"]);
+        }
+        let mut bad = Redis::connect(addr);
+        assert!(bad.call("\x01\x7f\u{ff}").starts_with("-ERR unknown command"));
+        assert_eq!(bad.call("PING"), "+PONG");
+        assert_eq!(bad.call("POST / HTTP/1.1;DEL big"), "CLOSED CLOSED");
+        assert_eq!(good.call("STRLEN big"), ":1000000");
+    }
+    good.send("SELECT 8\r\nINCR a\r\n*2\r\n$4\r\nINCR\r\n$1");
+    assert_eq!([good.reply(), good.reply()], ["+OK", ":1"]);
+    good.0.get_ref().shutdown(Shutdown::Write).unwrap();
+    assert_eq!(good.reply(), "CLOSED");
+}
+
+#[test]
+fn a_limit_refuses_the_excess_and_keeps_the_connection() {
+    let (_cluster, addr) = one_member(&["--maxmemory=1000000", "--redis-connections-max=1"]);
+    let mut redis = Redis::connect(&addr);
+    assert_eq!(Redis::open(&addr).unwrap().reply(), "-ERR max number of clients reached");
+    for db in [0, 8] {
+        redis.call(&format!("SELECT {db};SETRANGE a 600000 x;SETRANGE b 600000 x"));
+        assert!(redis.call("SET c 1").starts_with("-OOM"));
+        assert!(redis.call("MULTI;SET c 1;EXEC").contains("-EXECABORT Transaction discarded because of: OOM"));
+        assert_eq!(redis.call("DEL a;SET c 1"), ":1 +OK");
+    }
+    let value = "x".repeat(33 << 20);
+    redis.send(format!("*3\r\n$3\r\nSET\r\n$1\r\nc\r\n${}\r\n{value}\r\n", value.len()));
+    assert!(redis.reply().starts_with("-ERR request is too large"));
+    assert_eq!(redis.call("GET c"), "$1 1");
+}
+
+#[test]
+#[ignore = "waits for elections; the gate runs it"]
+fn a_paused_owner_never_returns_its_old_value_in_any_protocol() {
+    for protocol in ["raft", "paxos", "zab"] {
+        let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--protocol", protocol]);
+        let (addrs, old) = (cluster.redis_addrs(), owner(&cluster));
+        set(&addrs[old], "old");
+        let mut reader = Redis::connect(&addrs[old]);
+        cluster.pause(old);
+        set(&addrs[(old + 1) % 3], "new");
+        reader.send("GET k\r\n");
+        cluster.resume(old);
+        assert_ne!(reader.reply(), "$3 old", "{protocol}");
+        set(&addrs[old], "forwarded");
+    }
+}
+
+#[test]
+#[ignore = "waits for elections; the gate runs it"]
+fn the_cache_serves_again_after_a_failed_leadership_transfer() {
+    let mut cluster = Cluster::start(Server::Triune { disk: "real" });
+    let (endpoints, leader) = (cluster.endpoints(), owner(&cluster));
+    let target = (leader + 1) % 3;
+    // The leader gives up its lease only for a target that has the whole log.
+    cluster.redis_addrs().iter().for_each(|addr| drop(Redis::connect(addr).call("SELECT 8;INCR a")));
+    runtime().block_on(async {
+        let client = |member: usize| MaintenanceClient::new(channel(&endpoints[member]));
+        let status = client(target).status(StatusRequest::default()).await.unwrap().into_inner();
+        cluster.kill(target);
+        client(leader)
+            .move_leader(MoveLeaderRequest { target_id: status.header.unwrap().member_id })
+            .await
+            .unwrap_err();
+    });
+    set(&cluster.redis_addrs()[leader], "served");
+}

@@ -1,0 +1,31 @@
+"""redis-py with default settings. See scenario.py."""
+
+import itertools
+import sys
+
+import redis
+
+port, cluster_port = map(int, sys.argv[1:])
+
+
+def keeps_values(client, value):
+    client.set("py:key", value)
+    seen = [client.get("py:key"), client.expire("py:key", 100), client.rpush("py:list", value), client.lpop("py:list")]
+    seen += client.pipeline().rpush("py:list", value).lpop("py:list").execute()
+    return seen == [value, True, 1, value, 1, value]
+
+
+with redis.RedisCluster("127.0.0.1", cluster_port) as cluster:
+    assert keeps_values(cluster, b"cluster")
+
+memory, durable = (redis.Redis("127.0.0.1", port, db) for db in (0, 8))
+subscriber = memory.pubsub()
+subscriber.subscribe("py")
+messages = subscriber.listen()
+assert next(messages)["type"] == "subscribe"
+for value in (b"%d" % number for number in itertools.count()):
+    assert keeps_values(durable, value)
+    assert memory.publish("py", value) == 1
+    while next(messages)["data"] != value:
+        pass
+    print("ok" if keeps_values(memory, value) else "lost")

@@ -15,6 +15,8 @@
 #[path = "process/cluster.rs"]
 #[allow(dead_code, reason = "the process tests use all of it")]
 mod cluster;
+#[path = "clients/first_run.rs"]
+mod first_run;
 #[path = "clients/go_client.rs"]
 mod go_client;
 #[path = "clients/maintenance.rs"]

@@ -244,7 +244,8 @@ pub const KEYS: &[Key] = &[
         "cache.maxmemory",
         "maxmemory",
         "25%",
-        "Memory for cached data: a size, or a share of the machine's or container's memory; 0 means no limit",
+        "Memory limit for databases 0 to 7, and separately for 8 to 15: a size, or a share of the machine's or \
+         container's memory; 0 means no limit",
     ),
     both(
         "cache.maxmemory_policy",

@@ -163,7 +163,8 @@ impl Dev {
                 ("node.name", name),
                 ("node.data_dir", data_dir),
                 ("node.initial_cluster", cluster.clone()),
-                ("node.log_level", "warn".to_owned()),
+                // Members start and stop at slightly different times, so a refused peer connection is normal.
+                ("node.log_level", "warn,triune_transport=error".to_owned()),
             ];
             Resolved::of_member(&layers, &machine, index, defaults)
         });

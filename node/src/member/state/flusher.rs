@@ -69,9 +69,16 @@ impl Flusher {
         std::mem::take(&mut self.in_flight)
     }
 
+    /// Whether so many changes wait behind the flush in flight that applying more would risk running out of memory.
+    pub(super) const fn is_overloaded(&self) -> bool {
+        !self.in_flight.is_empty() && self.bytes / WAITING_FLUSHES_MAX > self.bytes_max
+    }
+
     pub(super) const fn is_disk_full(&self) -> bool {
         self.retry_at.is_some()
     }
 }
 
+/// By default 128 MiB. That is above the point where the queue slows its producers, so a leader rarely gets here.
+const WAITING_FLUSHES_MAX: usize = 8;
 const FULL_DISK_PAUSE: Nanos = Nanos::from_millis(500);

@@ -256,8 +256,12 @@ impl State {
     }
 
     /// This must follow the placement that results from the same entries. See `Order::may_change`.
+    ///
+    /// The replica hands out a bounded amount beyond the last report. Withholding it stops group 0 from applying faster
+    /// than this member's disk can write, which a quorum of faster members would otherwise cause.
     fn report_applied(&self, turn: &mut Turn<'_>, id: GroupId) {
-        if !self.is_mid_entry() {
+        let withheld = id == FIRST_GROUP && self.first_file.is_overloaded();
+        if !self.is_mid_entry() && !withheld {
             let mark = &self.group(id).mark;
             turn.push_replica(id, ToReplica::Applied { upto: mark.position.index, stamp_ms: mark.stamp_ms });
         }
@@ -277,15 +281,24 @@ impl State {
         }
     }
 
+    fn finish_flush(&mut self, turn: &mut Turn<'_>, file: StoreFile, durable: bool) -> Vec<GroupId> {
+        let was_overloaded = self.first_file.is_overloaded();
+        let groups = self.flusher(file).finish(turn.now, durable);
+        if was_overloaded {
+            self.report_applied(turn, FIRST_GROUP);
+        }
+        groups
+    }
+
     fn on_flushed(&mut self, turn: &mut Turn<'_>, file: StoreFile) {
-        let groups = self.flusher(file).finish(turn.now, true);
+        let groups = self.finish_flush(turn, file, true);
         self.follow_space(turn, false);
         let disk_full = self.disk_full;
         groups.into_iter().for_each(|id| self.run(turn, id, |group, turn| group.on_flushed(turn, disk_full)));
     }
 
     fn on_flush_refused(&mut self, turn: &mut Turn<'_>, flush: Flush) {
-        self.flusher(flush.file).finish(turn.now, false);
+        self.finish_flush(turn, flush.file, false);
         for (id, batch) in flush.batches {
             self.run(turn, id, |group, _| group.on_flush_refused(batch));
         }

@@ -1,5 +1,6 @@
 //! Tests of whole members, one behaviour each, in a cluster without chance. `tests/sim_member.rs` adds random faults.
 
+mod backpressure;
 #[path = "../../../tests/sim_member/files.rs"]
 mod files;
 mod groups;

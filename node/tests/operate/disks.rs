@@ -371,7 +371,30 @@ fn a_member_of_dev_whose_disk_fails_leaves_the_others_serving_and_comes_back() {
     });
 }
 
-/// A 64 MiB tmpfs under each member; needs root, so it runs where the foreign clients run.
+/// A 64 MiB tmpfs under each member. Mounting needs root, so such tests run with the foreign clients.
+#[cfg(feature = "clients")]
+pub struct SmallDisks([std::path::PathBuf; 3]);
+
+#[cfg(feature = "clients")]
+impl SmallDisks {
+    pub fn mount(cluster: &Cluster) -> Self {
+        let disks = Self([0, 1, 2].map(|at| cluster.data(at)));
+        for dir in &disks.0 {
+            std::fs::create_dir_all(dir).unwrap();
+            let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=64m", "tmpfs"]).arg(dir).status();
+            assert!(mounted.unwrap().success(), "a tmpfs can be mounted");
+        }
+        disks
+    }
+}
+
+#[cfg(feature = "clients")]
+impl Drop for SmallDisks {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").args(&self.0).status();
+    }
+}
+
 #[cfg(feature = "clients")]
 #[test]
 fn a_full_disk_refuses_writes_loses_nothing_and_is_left_by_deleting() {
@@ -381,25 +404,9 @@ fn a_full_disk_refuses_writes_loses_nothing_and_is_left_by_deleting() {
         AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, alarm_request::AlarmAction,
     };
 
-    struct Mounts(Vec<std::path::PathBuf>);
-    impl Drop for Mounts {
-        fn drop(&mut self) {
-            for dir in &self.0 {
-                let _ = Command::new("umount").arg(dir).status();
-            }
-        }
-    }
-
     runtime().block_on(async {
         let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
-        let mut mounts = Mounts(Vec::new());
-        for at in 0..3 {
-            let dir = cluster.data(at);
-            std::fs::create_dir_all(&dir).unwrap();
-            let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=64m", "tmpfs"]).arg(&dir).status();
-            assert!(mounted.unwrap().success(), "a tmpfs can be mounted");
-            mounts.0.push(dir);
-        }
+        let _disks = SmallDisks::mount(&cluster);
         (0..3).for_each(|at| cluster.launch(at));
         let endpoints = cluster.endpoints();
         for endpoint in &endpoints {

@@ -2,6 +2,7 @@
 
 mod client;
 mod protocol;
+mod storage;
 
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};

@@ -1,0 +1,106 @@
+//! The queue's segment files in real processes: snapshots, defragmentation, power loss, damage and a full disk.
+
+use std::fs;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use triune_mq::wire::DeleteTopicsRequest;
+use triune_node::pb::etcdserverpb::{DefragmentRequest, maintenance_client::MaintenanceClient};
+
+use super::client::{Client, batch, eventually, produce};
+use super::connect;
+use crate::cluster::{Cluster, Server};
+
+fn segments(cluster: &Cluster, member: usize) -> Vec<PathBuf> {
+    fs::read_dir(cluster.data(member).join("mq")).unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+fn segment_bytes(cluster: &Cluster, member: usize) -> usize {
+    segments(cluster, member).iter().flat_map(fs::metadata).map(|file| file.len() as usize).sum()
+}
+
+fn read(client: &mut Client, topic: &str, count: usize) -> Vec<Bytes> {
+    let mut values = Vec::new();
+    eventually("all records are read", || {
+        values.extend(client.fetch(topic, values.len() as i64, 100).ok()?);
+        (values.len() >= count).then_some(())
+    });
+    values
+}
+
+fn delete(client: &mut Client, topic: &str) {
+    client.call(&DeleteTopicsRequest { topic_names: vec![topic.into()], timeout_ms: 0 });
+}
+
+#[test]
+fn records_survive_a_snapshot_a_defragmentation_a_power_loss_and_a_lost_file() {
+    let mut cluster = Cluster::start_with(Server::Triune { disk: "lossy" }, &["--consensus-snapshot-entries", "1"]);
+    let mut client = connect(&cluster, 0);
+    let mut written: Vec<Bytes> = Vec::new();
+    // Appends ten records and waits until these members have them in their segment files.
+    let mut write = |cluster: &Cluster, members: &[usize]| {
+        client.create("t");
+        for _ in 0..10 {
+            let value = Bytes::from(vec![written.len() as u8; 20_000]);
+            assert_eq!(client.produce(&produce("t", batch(value.clone()))), Ok(written.len() as i64));
+            written.push(value);
+        }
+        let bytes = written.len() * batch(written[0].clone()).len();
+        eventually("they are flushed", || members.iter().all(|at| segment_bytes(cluster, *at) == bytes).then_some(()));
+    };
+    connect(&cluster, 2).create("t");
+    write(&cluster, &[2]);
+    write(&cluster, &[2]);
+    cluster.kill(2);
+    let replaced = segments(&cluster, 2);
+    // The second flush shows that the first has ended and released its part of the log.
+    write(&cluster, &[0, 1]);
+    write(&cluster, &[0, 1]);
+    cluster.launch(2);
+    eventually("a snapshot replaces the old files", || replaced.iter().all(|file| !file.exists()).then_some(()));
+    crate::runtime().block_on(async {
+        let channel = crate::channel(&cluster.endpoints()[2]);
+        crate::serving(&channel).await;
+        MaintenanceClient::new(channel).defragment(DefragmentRequest {}).await.unwrap();
+    });
+    write(&cluster, &[0, 1, 2]);
+
+    cluster.kill_all();
+    segments(&cluster, 0).iter().for_each(|file| fs::remove_file(file).unwrap());
+    (0..3).for_each(|member| cluster.launch(member));
+    for member in [2, 1, 0] {
+        assert!(read(&mut connect(&cluster, member), "t", written.len()) == written, "member {member}");
+    }
+    delete(&mut connect(&cluster, 1), "t");
+    eventually("the files are removed", || (0..3).all(|member| segments(&cluster, member).is_empty()).then_some(()));
+}
+
+#[cfg(feature = "clients")]
+#[test]
+fn a_full_disk_loses_nothing_and_is_left_by_deleting_another_topic() {
+    use triune_node::pb::etcdserverpb::AlarmRequest;
+
+    let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
+    let _disks = crate::disks::SmallDisks::mount(&cluster);
+    (0..3).for_each(|member| cluster.launch(member));
+    let (mut client, value) = (connect(&cluster, 0), Bytes::from(vec![7; 256 << 10]));
+    ["old", "new"].into_iter().for_each(|topic| client.create(topic));
+    let request = |topic| produce(topic, batch(value.clone()));
+    (0..64).for_each(|offset| assert_eq!(client.produce(&request("old")), Ok(offset)));
+    let written = (0..256).position(|_| client.produce(&request("new")).is_err()).expect("the disk fills");
+
+    let runtime = crate::runtime();
+    eventually("producing works again", || {
+        delete(&mut client, "old");
+        let disarm = AlarmRequest { action: 2, member_id: 0, alarm: 1 };
+        let endpoint = &cluster.endpoints()[0];
+        runtime.block_on(async { MaintenanceClient::new(crate::channel(endpoint)).alarm(disarm).await }).ok()?;
+        client.produce(&request("new")).ok()
+    });
+    for member in 0..3 {
+        assert!(read(&mut connect(&cluster, member), "new", written + 1).iter().all(|read| *read == value));
+        eventually("one topic's file remains", || (segments(&cluster, member).len() == 1).then_some(()));
+    }
+    cluster.check_running();
+    cluster.kill_all();
+}

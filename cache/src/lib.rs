@@ -45,7 +45,9 @@
 //! - `OBJECT ENCODING` names the encoding that Redis would choose for the current contents. `OBJECT FREQ` is at most
 //!   3, and `OBJECT IDLETIME` is an error.
 //! - `WATCH` on a missing key also fails if another key in the same one of 4096 buckets is deleted.
-//! - A string in a durable database holds at most 32 MiB.
+//! - The result of `SORT` is at most 512 MiB.
+//! - In a durable database a string holds at most 32 MiB. Once a `MULTI` is 128 MiB above `maxmemory`, its further
+//!   commands that add data answer OOM.
 //! - `MOVE`, `COPY` and `SWAPDB` do not cross from one [`Class`] to the other.
 
 #![forbid(unsafe_code)]

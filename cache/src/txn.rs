@@ -128,7 +128,7 @@ pub enum TxnError {
     #[error("{}", Error::OOM)]
     OutOfMemory = 2,
     /// Use Redis commands for values of this size.
-    #[error("a transaction can read at most 1 MiB of values from cache databases 0 to 7")]
+    #[error("a transaction can read at most 1 MiB from cache databases 0 to 7 and 32 MiB from databases 8 to 15")]
     TooLarge = 3,
     /// Retry.
     #[error("the leader could not evaluate the keys in cache databases 0 to 7; try again")]
@@ -284,6 +284,7 @@ impl Part<'_> {
 
     fn preview(&self, keyspace: &Keyspace, held: bool, is_full: bool) -> Result<Vec<StepResult>, TxnError> {
         let mut written: BTreeMap<_, Option<&[u8]>> = BTreeMap::new();
+        let bytes_max = if self.class == Class::Memory { MEMORY_READ_BYTES_MAX } else { DURABLE_READ_BYTES_MAX };
         let (mut results, mut bytes_read) = (Vec::new(), 0);
         for (db, step) in self.txn.steps(held, self.class) {
             if is_full && step.value.is_some() {
@@ -296,7 +297,7 @@ impl Part<'_> {
             let existed = current.is_some();
             let value = current.filter(|_| step.reads).transpose().map_err(|_| TxnError::WrongType)?;
             bytes_read += value.map_or(0, <[u8]>::len);
-            if self.class == Class::Memory && bytes_read > LOGGED_BYTES_MAX {
+            if bytes_read > bytes_max {
                 return Err(TxnError::TooLarge);
             }
             results.push(StepResult { existed, value: value.map(Bytes::copy_from_slice) });
@@ -325,4 +326,6 @@ fn in_class(db: u32, class: Class) -> Option<u8> {
 }
 
 /// Values read from the memory class travel in the log entry.
-const LOGGED_BYTES_MAX: usize = 1 << 20;
+const MEMORY_READ_BYTES_MAX: usize = 1 << 20;
+/// Every member copies the values read from the durable class.
+const DURABLE_READ_BYTES_MAX: usize = 32 << 20;

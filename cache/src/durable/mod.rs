@@ -47,7 +47,7 @@ pub struct Stamp {
 pub struct Loader(RowLoader);
 
 impl Durable {
-    /// Applies a logged batch. If no client waits here, pass false for `replies_wanted`: reads are skipped then.
+    /// Applies a logged batch. Without `replies_wanted`, reads are skipped and the replies are empty.
     pub fn apply(&mut self, batch: &Batch, stamp: Stamp, replies_wanted: bool) -> Replies {
         self.advance(stamp).expire(stamp.now_ms, EXPIRED_PER_BATCH);
         self.run(batch, stamp, replies_wanted)
@@ -115,6 +115,7 @@ impl Durable {
         let protocol = if batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
         let mut selected = durable_db(batch.db.into());
         let mut seeds = Rng(Hasher(stamp.seed).long(b"commands"));
+        let ceiling = if batch.bytes_max == 0 { 0 } else { batch.bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };
         let blocked = batch.try_for_each(|args| {
             let mut out = Writer::new(&mut replies.bytes, protocol);
             // Each command has its own seed, so a skipped read does not shift the choices of a later write.
@@ -124,12 +125,18 @@ impl Durable {
                 (Ok(command), _) if command.name == "select" => select(args, &mut selected, &mut out),
                 (Ok(_), None) => out.error(Error::NO_SUCH_DB),
                 (Ok(command), _) if !replies_wanted && !command.is_write() => {}
+                (Ok(command), _) if command.flags.contains(Flags::DENYOOM) && self.keyspace.exceeds(ceiling) => {
+                    out.error(Error::OOM)
+                }
                 (Ok(command), Some(db)) => {
                     let call = Call { command, args, db, now_ms: stamp.now_ms, in_multi: batch.multi };
                     if let Outcome::Blocked { timeout_ms } = self.keyspace.execute(call, &mut out) {
                         return ControlFlow::Break(End::Blocked { timeout_ms });
                     }
                 }
+            }
+            if !replies_wanted {
+                replies.bytes.clear();
             }
             replies.ends.push(replies.bytes.len());
             ControlFlow::Continue(())
@@ -204,3 +211,6 @@ fn durable_db(number: i64) -> Option<u8> {
 
 /// Under steady writes this removes expired keys without extra log entries.
 const EXPIRED_PER_BATCH: usize = 32;
+/// How far a transaction may exceed the memory limit. Without a bound, a short entry could exhaust the memory of every
+/// member, and again at each restart.
+const OVERSHOOT_BYTES_MAX: u64 = 128 << 20;

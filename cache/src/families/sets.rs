@@ -1,5 +1,7 @@
 //! Set commands.
 
+use std::collections::BTreeSet;
+
 use super::args::{at_least, exactly, key_and_count, leading, upper_bound};
 use super::common::{self, Draw};
 use super::{Args, Context};
@@ -130,8 +132,11 @@ fn evaluate(sets: Vec<Option<&Set>>, operator: Operator) -> Vec<&Member> {
     match (operator, sets.as_slice()) {
         (Operator::Intersection, _) => intersection(sets).collect(),
         (Operator::Union, _) => {
+            // A repeated key must not multiply the memory.
+            let mut seen = BTreeSet::new();
+            let distinct = sets.into_iter().flatten().filter(|&set| seen.insert(std::ptr::from_ref(set)));
             // All sets of a keyspace iterate in this order, so the sort only merges.
-            let mut members: Vec<_> = sets.into_iter().flatten().flat_map(|set| set.table().iter()).collect();
+            let mut members: Vec<_> = distinct.flat_map(|set| set.table().iter()).collect();
             members.sort_by_key(|&member| (member.hash(), member.name()));
             members.dedup_by_key(|&mut member| (member.hash(), member.name()));
             members

@@ -7,6 +7,7 @@ use super::{Args, Context};
 use crate::error::{Error, Result};
 use crate::keyspace::{Entry, View};
 use crate::number::parse_lenient_float;
+use crate::resp::BULK_BYTES_MAX;
 use crate::table::Item;
 use crate::value::{Collection, Hash, List, Set, Side, Value};
 
@@ -40,7 +41,7 @@ pub(crate) fn sort(cx: &mut Context, args: Args) -> Result {
     let (db, (offset, count)) = (&cx.db, sort.limit.unwrap_or((0, -1)));
     let elements = sort.elements(db, key)?.into_iter();
     let page = elements.skip(offset.try_into().unwrap_or(0)).take(count.try_into().unwrap_or(usize::MAX));
-    let values: Vec<_> = page.flat_map(|element| sort.get.iter().map(move |get| lookup(db, get, element))).collect();
+    let values = bounded(page.flat_map(|element| sort.get.iter().map(move |get| lookup(db, get, element))))?;
     if let Some(destination) = sort.store {
         let values: Vec<_> = values.into_iter().map(|value| value.unwrap_or_default().to_vec()).collect();
         let len =
@@ -104,6 +105,16 @@ impl<'a> Sort<'a> {
     }
 }
 
+/// `GET` patterns multiply the size of the result.
+fn bounded<'a>(values: impl Iterator<Item = Option<&'a [u8]>>) -> Result<Vec<Option<&'a [u8]>>> {
+    let mut bytes = 0;
+    let within_limit = values.map(|value| {
+        bytes += VALUE_OVERHEAD + value.unwrap_or_default().len();
+        if bytes <= BULK_BYTES_MAX { Ok(value) } else { Err(Error::new("ERR the result of SORT exceeds 512 MiB")) }
+    });
+    within_limit.collect()
+}
+
 /// Resolves `#` (the element), `prefix*suffix` (a string) or `prefix*suffix->field` (a field of a hash).
 fn lookup<'d>(db: &'d View, pattern: &[u8], element: &'d [u8]) -> Option<&'d [u8]> {
     if pattern == b"#" {
@@ -122,4 +133,5 @@ fn split_once<'a>(text: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8
     Some((before, rest.strip_prefix(separator)?))
 }
 
+const VALUE_OVERHEAD: usize = 64;
 const NOT_A_NUMBER: Error = Error::new("ERR One or more scores can't be converted into double");

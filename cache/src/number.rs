@@ -53,8 +53,9 @@ pub(crate) fn parse_float(text: &[u8]) -> Option<f64> {
     (!out_of_range).then_some(value)
 }
 
-/// Parses a range bound. Unlike a score it may be empty, begin with spaces, or overflow.
+/// Parses a range bound or a sort weight. Unlike a score it may be empty, begin with spaces, end at a NUL, or overflow.
 pub(crate) fn parse_lenient_float(text: &[u8]) -> Option<f64> {
+    let text = text.split(|&byte| byte == 0).next()?;
     if text.is_empty() { Some(0.0) } else { strtod(text.trim_ascii_start()) }
 }
 

@@ -4,7 +4,7 @@ use super::args::{exactly, key_and_count, keyword, leading};
 use super::common::{self, Draw, MultiPop};
 use super::{Args, Context};
 use crate::error::{Error, Result};
-use crate::number::{parse_float, with_float_text};
+use crate::number::{Digits, parse_float, with_float_text};
 use crate::resp::Writer;
 use crate::table::Item;
 use crate::value::{Collection, Side, SortedSet};
@@ -108,11 +108,17 @@ pub(crate) fn zrandmember(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn zscan(cx: &mut Context, args: Args) -> Result {
     common::scan::<SortedSet>(cx, args, |out, set, scan| {
-        let members = scan.page(out, set.table(), set.is_small().then(|| set.iter().collect()));
+        let is_small = set.is_small();
+        let members = scan.page(out, set.table(), is_small.then(|| set.iter().collect()));
         out.array(2 * members.len());
         for member in members {
             out.bulk(member.name());
-            with_float_text(member.score, |text| out.bulk(text));
+            // Redis shows what its listpack stores, and that is an integer up to 2⁶².
+            if is_small && member.score.fract() == 0.0 && member.score.abs() <= (1u64 << 62) as f64 {
+                out.bulk(&Digits::new(member.score as i64));
+            } else {
+                with_float_text(member.score, |text| out.bulk(text));
+            }
         }
     })
 }

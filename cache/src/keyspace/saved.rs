@@ -1,6 +1,6 @@
 //! The saved forms of a keyspace: rows for the durable class, and a dump for the memory class.
 //!
-//! `docs/formats.md` describes both.
+//! `docs/formats-cache.md` describes both.
 
 use std::collections::BTreeMap;
 use std::mem;

@@ -1,0 +1,107 @@
+//! What the differential test cannot show: time, chance, cursors, blocking and versions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_cache::Protocol;
+
+use crate::Client;
+
+fn strings(reply: &str) -> Vec<String> {
+    reply.split(' ').filter(|word| !word.starts_with(['*', '$'])).map(str::to_owned).collect()
+}
+
+#[test]
+fn replies_that_other_servers_got_wrong_have_redis_shape() {
+    let mut client = Client::new(1);
+    assert_eq!(client.run("ZMPOP 1 none MIN; GET none"), "*-1 $-1");
+    assert_eq!(client.run("SADD s bar; SRANDMEMBER s; SRANDMEMBER s 1"), ":1 $3 bar *1 $3 bar");
+    assert_eq!(client.run("HMSET k d  t a,b; HGET k d"), "+OK $0");
+    assert_eq!(client.run("HSET h bar mike; HGETALL h"), ":1 *2 $3 bar $4 mike");
+    client.protocol = Protocol::Resp3;
+    assert_eq!(client.run("ZMPOP 1 none MIN; GET none; HGETALL h"), "_ _ %1 $3 bar $4 mike");
+}
+
+#[test]
+fn a_key_exists_up_to_its_deadline_and_is_then_removed_in_slices() {
+    let mut client = Client::new(1);
+    client.run("PSETEX a 1500 1; PSETEX b 1500 1; PSETEX c 1500 1; PSETEX d 1500 1; PERSIST d");
+    assert_eq!(client.run("TTL a; PTTL a; EXPIRETIME a"), ":2 :1500 :3");
+    client.now_ms = 2_500;
+    client.keyspace.expire(2_500, 9);
+    assert_eq!((client.run("INCR a; PTTL a").as_str(), client.keyspace.next_expiry()), (":2 :0", Some(2_501)));
+    client.now_ms = 2_501;
+    assert_eq!(client.run("KEYS *; RANDOMKEY; DBSIZE; GET a; DBSIZE"), "*1 $1 d $1 d :4 $-1 :3");
+    for left in [":2", ":1", ":1"] {
+        client.keyspace.expire(2_501, 1);
+        assert_eq!(client.run("DBSIZE"), left);
+    }
+    assert_eq!((client.keyspace.stats().expired, client.keyspace.next_expiry()), (3, None));
+}
+
+#[test]
+fn a_scan_returns_each_lasting_key_once_while_the_table_grows_and_shrinks() {
+    let mut client = Client::new(1);
+    (0..300).for_each(|n| drop(client.run(&format!("SET lasting{n} 1"))));
+    let (mut cursor, mut seen) = ("0".to_owned(), Vec::new());
+    for round in 0.. {
+        let command = if round % 8 < 4 { "INCR" } else { "DEL" };
+        (0..600).for_each(|n| drop(client.run(&format!("{command} {}-{n}", round % 4))));
+        let mut page = strings(&client.run(&format!("SCAN {cursor} MATCH lasting* COUNT 80")));
+        cursor = page.remove(0);
+        seen.extend(page);
+        if cursor == "0" {
+            break;
+        }
+    }
+    assert_eq!((seen.len(), BTreeSet::from_iter(&seen).len()), (300, 300));
+}
+
+#[test]
+fn random_members_are_distinct_if_asked_and_roughly_uniform() {
+    let mut client = Client::new(1);
+    (0..100).for_each(|n| drop(client.run(&format!("SADD s {n}"))));
+    for count in [1, 10, 60, 100] {
+        assert_eq!(BTreeSet::from_iter(strings(&client.run(&format!("SRANDMEMBER s {count}")))).len(), count);
+    }
+    let mut counts = BTreeMap::<_, u32>::new();
+    strings(&client.run("SRANDMEMBER s -20000")).into_iter().for_each(|name| *counts.entry(name).or_default() += 1);
+    assert!(counts.len() == 100 && counts.values().all(|count| (100..400).contains(count)), "{counts:?}");
+    assert_eq!(client.run("SRANDMEMBER s -1048577"), "-ERR value is out of range");
+}
+
+#[test]
+fn a_blocked_command_is_told_when_its_key_appears() {
+    let mut client = Client::new(1);
+    client.run("RPUSH source job");
+    client.keyspace.track_ready(true);
+    assert_eq!(client.run("BLPOP a b 0.25; BZPOPMIN z 0"), "+blocked 250 +blocked 0");
+    client.run("SET other 1; LPOP a; RENAME source b; ZADD z 1 m");
+    assert_eq!(client.keyspace.take_ready(), [(0, "b".into()), (0, "z".into())]);
+    assert_eq!(client.run("BLPOP a b 0.25"), "*2 $1 b $3 job");
+}
+
+#[test]
+fn a_version_changes_with_every_write_and_with_nothing_else() {
+    let mut client = Client::new(1);
+    let mut changes = |commands: &str| {
+        let before = client.keyspace.version(0, b"k", client.now_ms);
+        client.run(commands);
+        client.now_ms += 10;
+        before != client.keyspace.version(0, b"k", client.now_ms)
+    };
+    assert!(!changes("DEL k; LPOP k; SET other 1; FLUSHALL"));
+    assert!(changes("SET k 1; DEL k") && changes("SET k 1 PX 1") && changes("SADD k a"));
+    assert!(!changes("SADD k a; SREM k b; PERSIST k; SMEMBERS k; INCR k"));
+    assert!(changes("SWAPDB 0 1") && changes("SWAPDB 0 1") && changes("PEXPIRE k 15"));
+    assert!(changes("DBSIZE"), "the key has expired");
+    assert!(!changes("GET k"), "removing it is no further change");
+}
+
+#[test]
+fn keys_do_not_cross_between_the_classes() {
+    let mut client = Client::new(1);
+    client.run("SET k 1");
+    for command in ["MOVE k 8", "COPY k k DB 15", "SWAPDB 0 8"] {
+        assert!(client.run(command).contains("all be durable"), "{command}");
+    }
+}

@@ -1,0 +1,167 @@
+//! The durable class: replicas agree, and rows follow the size of a change.
+
+use std::collections::BTreeMap;
+
+use triune_cache::{Batch, Durable, End, Loader, Stamp, Watch};
+use triune_sim::Rng;
+
+use crate::grammar::Grammar;
+use crate::{readable, request, seeds};
+
+#[derive(Default)]
+pub(crate) struct Replica {
+    pub(crate) state: Durable,
+    rows: BTreeMap<Vec<u8>, Vec<u8>>,
+}
+
+impl Replica {
+    pub(crate) fn run(&mut self, commands: &str) -> String {
+        readable(&self.state.apply(&batch(commands), STAMP, true).bytes)
+    }
+
+    /// Returns the number of changed rows.
+    fn flush(&mut self) -> usize {
+        let mut count = 0;
+        self.state.take_rows(|key, value| {
+            self.rows.remove(&key);
+            self.rows.extend(value.map(|value| (key, value)));
+            count += 1;
+        });
+        count
+    }
+
+    fn restart(&mut self) {
+        self.flush();
+        let mut loader = Loader::default();
+        self.rows.iter().for_each(|(key, value)| loader.add(key, value).unwrap());
+        self.state = loader.finish().unwrap();
+    }
+}
+
+pub(crate) const STAMP: Stamp = Stamp { now_ms: 1_000, seed: 7 };
+
+fn batch(commands: &str) -> Batch {
+    Batch { db: 8, commands: format!("{commands}\n").replace(';', "\n").into(), ..Batch::default() }
+}
+
+#[test]
+fn a_replica_that_restarts_and_serves_reads_equals_one_that_only_applies() {
+    for seed in seeds(3) {
+        let (mut grammar, mut rng, mut stamp) = (Grammar::new(seed), Rng::new(seed), STAMP);
+        let (mut steady, mut busy) = (Replica::default(), Replica::default());
+        let mut draw =
+            |count| Batch { commands: (0..count).flat_map(|_| request(&grammar.command())).collect(), ..batch("") };
+        for step in 0..600 {
+            stamp = Stamp { now_ms: stamp.now_ms + (1 << rng.below(33)), seed: rng.next_u64() };
+            let batch = Batch { multi: rng.coin(), bytes_max: rng.below(4) * 30_000, ..draw(4) };
+            let (expected, wanted) = (steady.state.apply(&batch, stamp, true), rng.coin());
+            assert!(busy.state.apply(&batch, stamp, wanted) == expected || !wanted, "seed {seed}, {batch:?}");
+            busy.state.read(&draw(1), stamp.now_ms + (1 << rng.below(50)));
+            match rng.below(12) {
+                0 => busy.restart(),
+                1 | 2 => drop(busy.flush()),
+                _ => {}
+            }
+            let summary = |state: &Durable| (state.digest(), state.keyspace().stats().used_bytes);
+            assert_eq!(summary(&busy.state), summary(&steady.state), "seed {seed}, step {step}");
+        }
+        steady.flush();
+        busy.flush();
+        assert!(steady.rows == busy.rows, "seed {seed}: the rows differ");
+    }
+}
+
+#[test]
+fn a_small_change_to_a_large_collection_writes_few_rows() {
+    let mut replica = Replica::default();
+    (0..500).for_each(|n| drop(replica.run(&format!("RPUSH l {n}; HSET h {n} v; SADD s {n}; ZADD z {n} {n}"))));
+    assert!(replica.flush() > 2_000);
+    let changes = "LPOP l;LINSERT l AFTER 250 x;LREM l 0 200;HSET h 7 w;SPOP s;ZINCRBY z 99 7;EXPIRE h 9;RENAME z y";
+    for command in changes.split(';') {
+        replica.run(command);
+        assert!((2..=4).contains(&replica.flush()), "{command}");
+    }
+    replica.run("FLUSHALL");
+    replica.flush();
+    assert_eq!(replica.rows.len(), 6, "the header and five tombstones remain");
+}
+
+#[test]
+fn repeated_inserts_at_one_place_keep_their_order_and_relabel_few_elements() {
+    let (mut replica, mut rows) = (Replica::default(), 0);
+    replica.run("RPUSH l a b c");
+    for n in 0..500 {
+        replica.run(&format!("LINSERT l AFTER a {n}; LINSERT l BEFORE b {n}"));
+        rows += replica.flush();
+    }
+    let before = replica.run("LRANGE l 0 -1");
+    replica.restart();
+    assert_eq!(replica.run("LRANGE l 0 -1"), before);
+    assert!(rows < 30 * 1_000, "{rows} rows");
+}
+
+#[test]
+fn only_the_log_expires_a_key() {
+    let mut replica = Replica::default();
+    replica.run("SET k v PX 100; SET other v");
+    let read = |state: &mut Durable, text, now_ms| Some(readable(&state.read(&batch(text), now_ms)?.bytes));
+    assert_eq!(read(&mut replica.state, "PTTL k", 1_060).unwrap(), ":40");
+    assert_eq!(read(&mut replica.state, "GET other", 2_000).unwrap(), "$1 v");
+    for needs_log in ["GET k", "TTL k", "KEYS *", "SCAN 0", "DEL other"] {
+        assert_eq!(read(&mut replica.state, needs_log, 2_000), None);
+    }
+    replica.state.expire(Stamp { now_ms: 1_101, ..STAMP }, 0);
+    assert_eq!(read(&mut replica.state, "GET k", 500).unwrap(), "$-1", "a slow clock does not bring it back");
+}
+
+#[test]
+fn a_watch_survives_a_restart_and_notices_a_key_that_came_and_went() {
+    let mut replica = Replica::default();
+    let watch = Watch { db: 8, key: "k".into(), version: replica.state.keyspace().version(8, b"k", 0) };
+    let guarded = Batch { multi: true, watches: vec![watch], ..batch("INCR n") };
+    for (between, end) in [("SET other 1", End::Complete), ("SET k 1; DEL k", End::WatchFailed)] {
+        replica.run(between);
+        replica.restart();
+        assert_eq!(replica.state.apply(&guarded, STAMP, true).end, end);
+    }
+    assert_eq!(replica.run("GET n"), "$1 1");
+}
+
+#[test]
+fn a_pipeline_stops_at_a_blocked_command_and_a_transaction_runs_whole_or_not_at_all() {
+    let mut state = Durable::default();
+    let pipeline = Batch { bytes_max: 100, ..batch("INCR a; BLPOP l 1; SELECT 9; INCR a; INCR a") };
+    let transaction = Batch { multi: true, ..pipeline.clone() };
+    for (batch, text, end) in [
+        (&pipeline, ":1", End::Blocked { timeout_ms: 1_000 }),
+        (&transaction, ":2 *-1 +OK :1 :2", End::Complete),
+        (&transaction, "", End::OutOfMemory),
+    ] {
+        let replies = state.apply(batch, STAMP, true);
+        assert_eq!((readable(&replies.bytes).as_str(), replies.end), (text, end));
+    }
+}
+
+#[test]
+fn a_string_cannot_outgrow_a_row() {
+    assert!(Replica::default().run("SETRANGE k 33554432 x").contains("32 MiB"));
+}
+
+#[test]
+fn a_short_entry_cannot_allocate_without_bound() {
+    let mut replica = Replica::default();
+    replica.run("SETRANGE large 4194304 x; RPUSH l large");
+    assert!(replica.run(&format!("SORT l ALPHA STORE l{}", " GET *".repeat(130))).contains("512 MiB"));
+    let copies: Vec<_> = (0..40).map(|n| format!("COPY large {n}")).collect();
+    replica.state.apply(&Batch { multi: true, bytes_max: 6 << 20, ..batch(&copies.join(";")) }, STAMP, false);
+    assert_eq!(replica.run("EXISTS 32; EXISTS 33"), ":1 :0");
+}
+
+/// If this fails, old log entries would replay differently. See `docs/formats-cache.md`.
+#[test]
+fn logged_commands_keep_their_meaning() {
+    let mut replica = Replica::default();
+    replica.run("SETEX s 9 1; INCRBYFLOAT s 0.1; HSET h a 1 b 2; RPUSH l a c; LINSERT l AFTER a b");
+    replica.run("SADD t a b c d e f g h i j; SPOP t; SPOP t 2; ZUNIONSTORE z 1 t WEIGHTS 0.1; RENAME z h");
+    assert_eq!(replica.state.digest(), 0x96c109cf6e8423d5);
+}

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use triune_consensus::session::{Seq, SessionTable, SessionTag};
-use triune_node::member::formation::{self, Ask, Formation, Members, RequestFrame, ResponseFrame, Told};
+use triune_node::member::formation::{self, Formation, Members, Request, RequestFrame, Response, ResponseFrame};
 use triune_node::member::mark::{MARK_TABLE, SESSION_TABLE};
 use triune_node::member::snapshot::{self, ReadError};
 use triune_node::member::stores::kv;
@@ -35,9 +35,9 @@ pub(super) fn message(input: &[u8]) -> bool {
 
 fn question(body: Bytes) -> bool {
     let Ok(question) = RequestFrame::decode(body) else { return false };
-    let Some(Ask::Formation(said)) = question.ask else { return true };
+    let Some(Request::Formation(announcement)) = question.request else { return true };
     let mut formation = Formation::new(Identity::blank("a", 1), ["a", "b"].map(String::from));
-    formation.hear(said).map(|()| formation.step()).is_ok()
+    formation.receive(announcement).map(|()| formation.step()).is_ok()
 }
 
 /// In format 1, a group other than 0 had one row.
@@ -49,15 +49,15 @@ fn group_row(row: Bytes) -> bool {
 
 pub(super) fn message_seeds() -> Vec<Vec<u8>> {
     let command = |op, body: &[u8]| with_selector(1, [vec![0; 48], field(op, body)].concat());
-    let ask = Some(Ask::Formation(formation::say(&Identity::blank("b", 2))));
-    let told = Some(Told::Members(Members { members: vec![record()], cluster: 1 }));
+    let request = Some(Request::Formation(formation::announcement(&Identity::blank("b", 2))));
+    let response = Some(Response::Members(Members { members: vec![record()], cluster: 1 }));
     let mut seeds = vec![
         with_selector(0, [&[1, 0, 1][..], &[0; 53], &[3, 0, 0, 0, 0x82, 2], &[0; 5]].concat()), // An empty put.
         command(17, &field(1, record().encode_to_vec())),
         command(34, &txn()),
         with_selector(2, forced_context(PAYLOAD, NodeId(1))),
-        with_selector(3, RequestFrame { ask }.encode_to_vec()),
-        with_selector(4, ResponseFrame { told }.encode_to_vec()),
+        with_selector(3, RequestFrame { request }.encode_to_vec()),
+        with_selector(4, ResponseFrame { response }.encode_to_vec()),
         with_selector(4, field(2, field(1, "").repeat(1025))), // The largest repeated element.
         with_selector(5, [field(4, [1; 8]), field(11, weighted().quorums.encode())].concat()),
     ];

@@ -11,6 +11,7 @@ mod etcd;
 mod files;
 mod kafka;
 mod member;
+mod resp;
 mod transport;
 
 use bytes::Bytes;
@@ -35,6 +36,8 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "identity", run: files::identity, seeds: files::identity_seeds },
     Target { name: "batch", run: batch::produce, seeds: batch::seeds },
     Target { name: "kafka", run: kafka::requests, seeds: kafka::seeds },
+    Target { name: "resp", run: resp::stream, seeds: resp::stream_seeds },
+    Target { name: "cache-dump", run: resp::dump, seeds: resp::dump_seeds },
     Target { name: "etcd", run: etcd::request, seeds: etcd::request_seeds },
     Target { name: "authority", run: etcd::authority, seeds: etcd::authority_seeds },
 ];

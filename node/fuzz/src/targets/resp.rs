@@ -1,0 +1,69 @@
+//! Bytes from a Redis client, and the cache's saved forms.
+
+use triune_cache::{
+    Batch, Call, Command, Durable, Keyspace, Loader, Parser, Protocol, ProtocolError, Stamp, Writer, encode_request,
+};
+
+use super::cap::Cap;
+
+/// The requests must not depend on how the stream is cut. They then run on a replica, whose rows must load again.
+pub(super) fn stream(input: &[u8]) -> bool {
+    let (commands, error) = normalize(input, input.len().max(1));
+    assert_eq!(normalize(input, 1), (commands.clone(), error));
+    assert_eq!(normalize(&commands, 7), (commands.clone(), None));
+
+    let (mut replica, mut loader) = (Durable::default(), Loader::default());
+    let batch = Batch { db: 8, commands: commands.into(), bytes_max: 1 << 16, ..Batch::default() };
+    replica.apply(&batch, Stamp { now_ms: 1_000, seed: 1 }, true);
+    replica.take_rows(|key, value| value.into_iter().for_each(|value| loader.add(&key, &value).unwrap()));
+    let (before, after) = (replica.keyspace().stats(), loader.finish().unwrap().keyspace().stats());
+    assert_eq!((after.used_bytes, after.databases), (before.used_bytes, before.databases));
+    error.is_none()
+}
+
+/// Parses `input` in pieces and encodes the requests again.
+fn normalize(input: &[u8], piece: usize) -> (Vec<u8>, Option<ProtocolError>) {
+    let (mut parser, mut start, mut encoded) = (Parser::default(), 0, Vec::new());
+    for end in (0..input.len()).step_by(piece).chain([input.len()]) {
+        loop {
+            // An inline argument takes 2 bytes on the wire and up to 34 in memory.
+            match Cap::BUFFERED.check(input.len(), || parser.parse(&input[start..end])) {
+                Ok(Some(request)) => {
+                    encode_request(&request, &mut encoded);
+                    start += request.consumed;
+                }
+                Ok(None) => break,
+                Err(error) => return (encoded, Some(error)),
+            }
+        }
+    }
+    (encoded, None)
+}
+
+pub(super) fn stream_seeds() -> Vec<Vec<u8>> {
+    let with_keys = |command: &Command| {
+        ["s 1 2", "h f 1", "l 0 -1", "t t", "z 0 1"].map(|args| format!("{} {args}\n", command.name))
+    };
+    let inline = Command::all()
+        .filter(|command| command.is_data())
+        .map(|command| FILL.to_owned() + &with_keys(command).concat());
+    inline.map(String::into_bytes).chain([normalize(FILL.as_bytes(), 1).0]).collect()
+}
+
+pub(super) fn dump(input: &[u8]) -> bool {
+    // Loading builds tables, so it gets the factor of `Cap::RECOVERY`.
+    Cap::BUFFERED.check(4 * input.len(), || Keyspace::new(1).load(input)).is_ok()
+}
+
+pub(super) fn dump_seeds() -> Vec<Vec<u8>> {
+    let (mut keyspace, mut dump) = (Keyspace::new(1), Vec::new());
+    for line in FILL.lines() {
+        let args: &Vec<_> = &line.split(' ').map(str::as_bytes).collect();
+        let call = Call { command: Command::resolve(args).unwrap(), args, db: 0, now_ms: 0, in_multi: false };
+        keyspace.execute(call, &mut Writer::new(&mut Vec::new(), Protocol::Resp2));
+    }
+    keyspace.dump(0, usize::MAX, &mut dump);
+    vec![dump]
+}
+
+const FILL: &str = "SET s \"\\x31\" EX 9\nHSET h f 1.5\nRPUSH l 1 2\nSADD t 1 a\nZADD z 1 a inf b\n";

@@ -16,6 +16,8 @@
 
 #[path = "process/atomic.rs"]
 mod atomic;
+#[path = "sim_member/cache.rs"]
+mod cache;
 #[path = "sim_member/clients.rs"]
 mod clients;
 #[path = "sim_member/files.rs"]
@@ -63,6 +65,7 @@ fn any_seed_keeps_every_promise() {
     assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
     if seeds >= 40 {
         summary.counters.require(&world::SOMETIMES).unwrap();
+        summary.counters.require(&cache::SOMETIMES).unwrap();
         summary.counters.require(&queue::SOMETIMES).unwrap();
         if node::protocols() == ProtocolKind::Raft.into() {
             summary.counters.require(&world::OF_SLEEP).unwrap();

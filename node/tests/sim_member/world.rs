@@ -25,6 +25,7 @@ use triune_storage::{IoSeq, ReadError, StreamId as Stream, WalError};
 use triune_transport::{GroupId, Nanos, NodeId};
 use triune_txn::mvcc;
 
+use crate::cache::CacheClients;
 use crate::clients::{Clients, Histories, Judge, Kind, Open, disarm, event_of};
 use crate::node::{Job, Node, protocols};
 use crate::operator::{self, Errand, Licence, Operator, RestartStep, Sight, Went};
@@ -105,6 +106,7 @@ enum Ev {
     Job { n: usize, life: u64 },
     Input { n: usize, life: u64, input: MachineInput<Request> },
     Client(u64),
+    CacheClient,
     QueueClient,
     Operator(usize),
     Restart(usize),
@@ -124,6 +126,7 @@ struct World {
     chaos: Chaos,
     sync_mean: Nanos,
     clients: Clients,
+    cache: CacheClients,
     queue: QueueClients,
     open: BTreeMap<RequestId, (u64, Open)>,
     /// Requests to take a blank disk in: whose, and which disk.
@@ -184,6 +187,7 @@ pub fn run(seed: u64, steps_max: u64) -> Result<SeedRun, String> {
         sync_mean: Nanos(200_000 + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50),
         chaos: Chaos::new(swarm, &ids, Nanos::from_secs(2), &rng),
         clients: Clients::new(&rng),
+        cache: CacheClients::new(&rng, groups),
         queue: QueueClients::new(&rng),
         orders: vec![Vec::new(); ids.len()],
         formed,
@@ -231,6 +235,7 @@ impl World {
                 self.events.push(Nanos::from_millis(1_500 + o as u64), Ev::Operator(o));
             }
         }
+        self.events.push(Nanos::ZERO, Ev::CacheClient);
         self.events.push(Nanos::ZERO, Ev::QueueClient);
         self.events.push(Nanos::from_secs(1), Ev::Wall);
         self.plan_chaos();
@@ -293,7 +298,9 @@ impl World {
         self.probed.clear();
         self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
         self.stopped = true;
-        self.expect("every call is answered", Nanos::from_secs(20), |w| Ok(w.open.is_empty() && w.queue.is_idle()))?;
+        self.expect("every call is answered", Nanos::from_secs(20), |w| {
+            Ok(w.open.is_empty() && w.cache.is_idle() && w.queue.is_idle())
+        })?;
         // Leases that still run would go on changing revisions: let them end first.
         self.expect("all come to one state", Nanos::from_secs(60), |w| {
             let at = |n: usize| w.nodes[n].member.as_ref().map(|m| (m.position(), m.store().leases().len()));
@@ -420,6 +427,7 @@ impl World {
                 }
             }
             Ev::Client(client) => self.ask(client)?,
+            Ev::CacheClient => self.ask_cache()?,
             Ev::QueueClient => self.ask_queue()?,
             Ev::Operator(o) => self.operate(o)?,
             Ev::Restart(n) => self.start(n)?,
@@ -575,6 +583,7 @@ impl World {
         let mut out = Vec::new();
         self.net.crash(self.now, self.nodes[n].id, &mut out);
         self.deliveries(out);
+        self.cache.member_stopped(n);
         self.queue.member_stopped(n);
         let gone: Vec<RequestId> = self.open.iter().filter(|(_, (_, o))| o.node == n).map(|(id, _)| *id).collect();
         for id in gone {
@@ -1045,6 +1054,9 @@ impl World {
                 let (o, _) = self.errands.remove(&id).expect("just seen");
                 self.errand_answered(o, &result)?;
             }
+            Output::Reply { id, result, .. } if self.cache.waits_for(id) => {
+                self.cache.answered(id, result, &mut self.counters)?;
+            }
             Output::Reply { id, result, .. } if self.queue.waits_for(id) => {
                 self.queue.answered(id, result, &mut self.counters)?;
             }
@@ -1294,6 +1306,20 @@ impl World {
         let id = RequestId(self.next_request);
         let open = Open { at: self.now, node: n, asked, chunks: Vec::new() };
         self.open.insert(id, (client, open));
+        self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+    }
+
+    fn ask_cache(&mut self) -> Result<(), String> {
+        if self.stopped {
+            return Ok(());
+        }
+        self.events.push(self.now.after(self.rng.exponential(Nanos::from_millis(25))), Ev::CacheClient);
+        let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
+        let Some(&n) = self.rng.pick(&alive) else { return Ok(()) };
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        let now_ms = u64::try_from(self.nodes[n].clock.wall_ms_at(self.now)).unwrap_or(0);
+        let Some(call) = self.cache.call(id, n, now_ms) else { return Ok(()) };
         self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
     }
 

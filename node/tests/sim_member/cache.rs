@@ -1,0 +1,228 @@
+//! Clients of the durable cache at random members and in random groups, and the checker of what they saw.
+//!
+//! A write increments a counter and appends a unique token to a list, in one transaction. The checker requires:
+//!
+//! 1. The counter equals the list's length, and a position has one token.
+//! 2. A token has one position, so no command runs twice. A refused command does not run.
+//! 3. Every call sees what any call had seen before it began, so nothing acknowledged is lost.
+//! 4. A write guarded by `WATCH` directly follows what its client read, although each step may use another member.
+//! 5. A key that was seen as expired does not return, whatever the members' clocks say.
+//!
+//! Writes also pop random members of a set. The world compares the digests.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_cache::{Batch, End, Replies, Watch};
+use triune_node::member::api::{Call, Refusal, Reply, RequestId};
+use triune_node::member::stores::Ops;
+use triune_node::member::stores::cache::{Answer, Op, Query};
+use triune_sim::{Counters, Rng};
+use triune_transport::GroupId;
+
+/// What many seeds together must have seen.
+pub const SOMETIMES: [&str; 6] = [
+    "cache write in group 0",
+    "cache write in another group",
+    "cache watch held",
+    "cache watch failed",
+    "cache read needs the log",
+    "cache key expired",
+];
+
+pub struct CacheClients {
+    rng: Rng,
+    idle: Vec<Client>,
+    /// Each call's member and client.
+    open: BTreeMap<RequestId, (usize, Client)>,
+    histories: BTreeMap<GroupId, History>,
+}
+
+#[derive(Debug, Default)]
+struct Client {
+    group: GroupId,
+    step: Step,
+    /// The token that it writes, or whose expiring key it reads.
+    token: u64,
+    /// What was known when the call began.
+    len_min: u64,
+    was_expired: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum Step {
+    #[default]
+    Watch,
+    Read {
+        version: u64,
+        logged: bool,
+    },
+    GuardedWrite {
+        version: u64,
+        len: u64,
+    },
+    Write,
+}
+
+/// What all clients have seen of one group. Positions count from 1.
+#[derive(Default)]
+struct History {
+    tokens: BTreeMap<u64, u64>,
+    /// `None` for a token that was refused.
+    positions: BTreeMap<u64, Option<u64>>,
+    expired: BTreeSet<u64>,
+}
+
+impl CacheClients {
+    /// Uses group 0 and one random group. The other groups can still fall asleep.
+    pub fn new(rng: &Rng, groups: u32) -> Self {
+        let mut rng = rng.fork("cache");
+        let other = rng.below(groups.into()) as u32;
+        let idle = [0, 0, other, other].map(|group| Client { group: GroupId(group), ..Client::default() }).into();
+        Self { rng, idle, open: BTreeMap::new(), histories: BTreeMap::new() }
+    }
+
+    /// Lets an idle client call `member`, whose wall clock shows `now_ms`.
+    pub fn call(&mut self, id: RequestId, member: usize, now_ms: u64) -> Option<Call> {
+        let mut client = self.idle.swap_remove(self.rng.index(self.idle.len())?);
+        let history = self.histories.entry(client.group).or_default();
+        client.len_min = history.tokens.keys().next_back().copied().unwrap_or(0);
+        client.token = match client.step {
+            Step::Read { .. } => history.tokens.values().nth_back(self.rng.below(3) as usize).copied().unwrap_or(0),
+            _ => id.0,
+        };
+        client.was_expired = history.expired.contains(&client.token);
+        let call = client.call(now_ms);
+        self.open.insert(id, (member, client));
+        Some(call)
+    }
+
+    pub fn waits_for(&self, id: RequestId) -> bool {
+        self.open.contains_key(&id)
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    pub fn member_stopped(&mut self, member: usize) {
+        self.idle.extend(self.open.extract_if(.., |_, (at, _)| *at == member).map(|(_, (_, client))| client));
+    }
+
+    pub fn answered(
+        &mut self,
+        id: RequestId,
+        result: Result<Reply, Refusal>,
+        counters: &mut Counters,
+    ) -> Result<(), String> {
+        let (_, client) = self.open.remove(&id).expect("the caller checked");
+        let history = self.histories.entry(client.group).or_default();
+        let step = match (&result, client.step) {
+            (Ok(Reply::Cache(answer)), _) => history.check(&client, answer, counters),
+            (Ok(_) | Err(Refusal::Invalid(_) | Refusal::Exhausted(_)), _) => Err("unexpected result"),
+            (Err(Refusal::TimedOut | Refusal::Unknown | Refusal::Ended), step)
+            | (Err(_), step @ (Step::Watch | Step::Read { .. })) => Ok(step),
+            (Err(_), step) => history.place(client.token, None).map(|()| step),
+        };
+        let step = step.map_err(|what| format!("cache: {what}: {client:?} got {result:?}"))?;
+        self.idle.push(Client { step, ..client });
+        Ok(())
+    }
+}
+
+impl Client {
+    fn call(&self, now_ms: u64) -> Call {
+        let Self { group, token, .. } = *self;
+        let batch =
+            |commands: String| Batch { db: DB.into(), multi: true, commands: commands.into(), ..Batch::default() };
+        let read = batch(format!("LLEN list\nEXISTS {token}\nLRANGE list -30 -1\n"));
+        let write = batch(format!(
+            "INCR counter\nRPUSH list {token}\nSET {token} x PX 150\nSADD set a{token} b{token}\nSPOP set\n"
+        ));
+        let query = |query: Query| Call::Read { group, query: query.into(), linearizable: true };
+        let log = |batch| Call::Write { group, ops: Ops::One(Op::Batch(batch).into()) };
+        match self.step {
+            Step::Watch => query(Query::Versions { db: DB, keys: vec!["list".into()] }),
+            Step::Read { logged: false, .. } => query(Query::Batch { batch: read, now_ms }),
+            Step::Read { logged: true, .. } => log(read),
+            Step::GuardedWrite { version, .. } => {
+                log(Batch { watches: vec![Watch { db: DB.into(), key: "list".into(), version }], ..write })
+            }
+            Step::Write => log(write),
+        }
+    }
+}
+
+impl History {
+    /// Returns the client's next step.
+    fn check(&mut self, client: &Client, answer: &Answer, counters: &mut Counters) -> Result<Step, &'static str> {
+        match (client.step, answer) {
+            (Step::Watch, Answer::Versions(versions)) => Ok(Step::Read { version: versions[0], logged: false }),
+            (Step::Read { version, logged: false }, Answer::NeedsLog(_)) => {
+                counters.hit("cache read needs the log");
+                Ok(Step::Read { version, logged: true })
+            }
+            (Step::Read { version, .. }, Answer::Replies(replies)) => {
+                Ok(Step::GuardedWrite { version, len: self.check_read(client, replies, counters)? })
+            }
+            (Step::GuardedWrite { .. }, Answer::Replies(Replies { end: End::WatchFailed, .. })) => {
+                counters.hit("cache watch failed");
+                self.place(client.token, None).map(|()| Step::Write)
+            }
+            (Step::GuardedWrite { len, .. }, Answer::Replies(replies)) => {
+                counters.hit("cache watch held");
+                require(self.check_write(client, replies)? == len + 1, "WATCH missed a write").map(|()| Step::Write)
+            }
+            (Step::Write, Answer::Replies(replies)) => {
+                counters.hit(if client.group.0 == 0 {
+                    "cache write in group 0"
+                } else {
+                    "cache write in another group"
+                });
+                self.check_write(client, replies).map(|_| Step::Watch)
+            }
+            _ => Err("unexpected answer"),
+        }
+    }
+
+    /// Returns the list's length.
+    fn check_read(&mut self, client: &Client, replies: &Replies, counters: &mut Counters) -> Result<u64, &'static str> {
+        let [len, exists, ref tail @ ..] = numbers(replies)[..] else { return Err("malformed replies") };
+        require(len >= client.len_min, "a stale read")?;
+        require(exists == 0 || !client.was_expired, "an expired key is back")?;
+        if exists == 0 && client.token != 0 && self.expired.insert(client.token) {
+            counters.hit("cache key expired");
+        }
+        tail.iter().rev().zip((1..=len).rev()).try_for_each(|(&token, position)| self.place(token, Some(position)))?;
+        Ok(len)
+    }
+
+    /// Returns the token's position.
+    fn check_write(&mut self, client: &Client, replies: &Replies) -> Result<u64, &'static str> {
+        let [counter, len, _] = numbers(replies)[..] else { return Err("malformed replies") };
+        require(counter == len, "a transaction ran in part")?;
+        require(len > client.len_min, "an earlier write is lost")?;
+        self.place(client.token, Some(len)).map(|()| len)
+    }
+
+    fn place(&mut self, token: u64, position: Option<u64>) -> Result<(), &'static str> {
+        require(
+            *self.positions.entry(token).or_insert(position) == position,
+            "a command ran twice or after a refusal",
+        )?;
+        require(position.is_none_or(|at| *self.tokens.entry(at).or_insert(token) == token), "a position has two tokens")
+    }
+}
+
+/// The integers and numeric strings among the replies.
+fn numbers(replies: &Replies) -> Vec<u64> {
+    String::from_utf8_lossy(&replies.bytes)
+        .lines()
+        .filter_map(|line| line.trim_start_matches(':').parse().ok())
+        .collect()
+}
+
+fn require(condition: bool, otherwise: &'static str) -> Result<(), &'static str> {
+    condition.then_some(()).ok_or(otherwise)
+}
+
+const DB: u8 = 8;

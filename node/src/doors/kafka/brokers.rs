@@ -1,5 +1,7 @@
 //! Presents the members as brokers and chooses the one that clients should use. Serves FindCoordinator.
 
+use std::time::Duration;
+
 use tokio::time::timeout;
 use triune_mq::wire::{
     ErrorCode, FindCoordinatorRequest, FindCoordinatorResponse, FoundCoordinator, MetadataResponseBroker,
@@ -7,7 +9,8 @@ use triune_mq::wire::{
 use triune_transport::NodeId;
 
 use super::errors::Rejection;
-use super::{HOLD_MAX, KafkaDoor, LEADER_ANSWERS_WITHIN};
+use super::frames::Closed;
+use super::{HOLD_MAX, KafkaDoor};
 use crate::config::HostPort;
 use crate::doors::Topology;
 use crate::member::api::Call;
@@ -24,15 +27,22 @@ pub(super) struct Brokers {
 }
 
 impl KafkaDoor {
-    /// Returns `None` if this member has not joined a cluster in time.
-    pub(super) async fn brokers(&self) -> Option<Brokers> {
-        let mut topology = self.bridge.topology();
+    /// The port opens before the member runs. Requests that arrive in between are held here.
+    pub(super) async fn wait_for_cluster(&self) -> Result<(), Closed> {
         let has_joined = |topology: &Topology| topology.members.iter().any(|member| member.node() == topology.node);
-        timeout(HOLD_MAX, topology.wait_for(has_joined)).await.ok()?.ok().map(drop)?;
+        match timeout(HOLD_MAX, self.bridge.topology().wait_for(has_joined)).await {
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(Closed::NoCluster),
+        }
+    }
+
+    /// Returns `None` if this member was removed from the cluster.
+    pub(super) async fn brokers(&self) -> Option<Brokers> {
         // A dead leader is only replaced after an election timeout. A read shows sooner whether it still answers.
         let probe = Call::read(Query::Topics(Some(Vec::new())), true);
         let leader_answers = self.knows_leader() && self.call(probe, LEADER_ANSWERS_WITHIN).await.is_ok();
 
+        let topology = self.bridge.topology();
         let topology = topology.borrow();
         let mut all: Vec<_> = topology.members.iter().filter_map(|member| self.broker(&topology, member)).collect();
         // Like Kafka, leave out dead brokers. If most seem dead, this member is more likely the one that is cut off.
@@ -59,6 +69,12 @@ impl KafkaDoor {
         let topology = self.bridge.topology();
         let topology = topology.borrow();
         topology.leader.is_some_and(|leader| self.reaches(&topology, leader))
+    }
+
+    pub(super) fn is_any_member_down(&self) -> bool {
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        topology.members.iter().any(|member| member.is_started() && !self.reaches(&topology, member.node()))
     }
 
     pub(super) async fn find_coordinator(&self, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
@@ -100,5 +116,7 @@ impl KafkaDoor {
     }
 }
 
+/// After this time, a member names itself instead of the leader. A mistake only costs the client a hop.
+const LEADER_ANSWERS_WITHIN: Duration = Duration::from_millis(300);
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;

@@ -23,15 +23,19 @@ pub(super) struct Connection<'a, S> {
     client: Client,
     frames: Frames<'a, S>,
     output: Writer,
+    /// No request has been handled yet.
+    is_new: bool,
     stop: watch::Receiver<bool>,
 }
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     pub(super) fn new(door: &'a Arc<KafkaDoor>, stream: S, client: Client, stop: watch::Receiver<bool>) -> Self {
-        Self { door, client, frames: Frames::new(stream, &door.large_frames), output: Writer::default(), stop }
+        let frames = Frames::new(stream, &door.large_frames);
+        Self { door, client, frames, output: Writer::default(), is_new: true, stop }
     }
 
     pub(super) async fn run(mut self) -> Result<Infallible, Closed> {
+        self.door.wait_for_cluster().await?;
         loop {
             let frame = tokio::select! {
                 biased;
@@ -47,8 +51,16 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     }
 
     async fn handle(&mut self, frame: Bytes) -> Result<(), Closed> {
+        let is_first = std::mem::take(&mut self.is_new);
         match self.decode(frame) {
             Ok((header, Request::Produce(request))) => self.produce(header, request).await,
+            // After a broker's death, kafkajs fetches from another one but keeps calling the dead coordinator, until its
+            // consumer crashes about 40 s later. One failed Fetch makes it look for the coordinator. Other clients open
+            // each connection with ApiVersions.
+            Ok((header, Request::Fetch(request))) if is_first && self.door.is_any_member_down() => {
+                self.output.response(&header, &self.door.refuse_fetch(request).await);
+                Ok(())
+            }
             Ok((header, request)) => {
                 let may_wait_long = matches!(header.key, ApiKey::Fetch | ApiKey::JoinGroup | ApiKey::SyncGroup);
                 tokio::select! {

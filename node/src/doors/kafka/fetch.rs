@@ -24,13 +24,14 @@ impl KafkaDoor {
             let error_code = self.metrics.count(ErrorCode::FETCH_SESSION_ID_NOT_FOUND);
             return FetchResponse { error_code, ..Default::default() };
         }
-        let mut results = self.fetch_partitions(&request).await.into_iter();
-        let topics = request.topics.into_iter().map(|topic| {
-            let partitions = topic.partitions.iter().zip(&mut results);
-            let partitions = partitions.map(|(wanted, result)| self.fetched(wanted.partition, result)).collect();
-            FetchableTopicResponse { topic: topic.topic, partitions }
-        });
-        FetchResponse { responses: topics.collect(), ..Default::default() }
+        let results = self.fetch_partitions(&request).await;
+        self.fetch_response(request, results.into_iter())
+    }
+
+    /// Tells the client to refresh what it knows about the cluster.
+    pub(super) async fn refuse_fetch(&self, request: FetchRequest) -> FetchResponse {
+        tokio::time::sleep(ERROR_DELAY).await;
+        self.fetch_response(request, std::iter::repeat(Err(ErrorCode::NOT_LEADER_OR_FOLLOWER.into())))
     }
 
     pub(super) async fn list_offsets(&self, request: ListOffsetsRequest) -> ListOffsetsResponse {
@@ -84,6 +85,19 @@ impl KafkaDoor {
             }
         }
         results
+    }
+
+    fn fetch_response(
+        &self,
+        request: FetchRequest,
+        mut results: impl Iterator<Item = Result<Fetched, Rejection>>,
+    ) -> FetchResponse {
+        let topics = request.topics.into_iter().map(|topic| {
+            let partitions = topic.partitions.iter().zip(&mut results);
+            let partitions = partitions.map(|(wanted, result)| self.fetched(wanted.partition, result)).collect();
+            FetchableTopicResponse { topic: topic.topic, partitions }
+        });
+        FetchResponse { responses: topics.collect(), ..Default::default() }
     }
 
     fn fetched(&self, partition_index: i32, result: Result<Fetched, Rejection>) -> FetchPartitionResponse {

@@ -23,7 +23,7 @@ pub(super) enum Closed {
     ByClient,
     #[error("the member is stopping")]
     Stopping,
-    #[error("this member has not joined a cluster yet")]
+    #[error("this member is not part of a cluster")]
     NoCluster,
     #[error("cannot list the topics: {0}")]
     Refused(Refusal),

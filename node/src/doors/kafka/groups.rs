@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::timeout;
 use triune_mq::group::{Answer, Join, Op, Query};
@@ -15,7 +16,7 @@ use triune_mq::wire::{
 
 use super::errors::{Kind, code_of};
 use super::topics::distinct;
-use super::{HOLD_MAX, KafkaDoor, LEADER_ANSWERS_WITHIN, unexpected};
+use super::{HOLD_MAX, KafkaDoor, unexpected};
 use crate::doors::Client;
 use crate::member::api::{Call, Refusal};
 use crate::member::stores::{LeaderRequest, mq};
@@ -54,7 +55,7 @@ impl KafkaDoor {
         } else if self.knows_leader() {
             // A task of its own, so that a slow leader still gets the heartbeat after the client has its response.
             let (door, call) = (Arc::clone(self), Call::ask(LeaderRequest::Mq(request.into())));
-            match timeout(LEADER_ANSWERS_WITHIN, tokio::spawn(async move { door.call(call, HOLD_MAX).await })).await {
+            match timeout(HEARTBEAT_WAIT_MAX, tokio::spawn(async move { door.call(call, HOLD_MAX).await })).await {
                 Ok(Ok(answer)) => self.code(&group_answer(answer)),
                 _ => ErrorCode::NONE,
             }
@@ -183,4 +184,7 @@ fn group_answer(answer: Result<mq::Answer, Refusal>) -> Answer {
     }
 }
 
+/// Some consumers stop reading while a heartbeat is held. It must exceed two round trips between members, or a
+/// consumer never learns of a rebalance.
+const HEARTBEAT_WAIT_MAX: Duration = Duration::from_secs(1);
 const UNAVAILABLE: ErrorCode = ErrorCode::NOT_COORDINATOR;

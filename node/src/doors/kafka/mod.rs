@@ -140,6 +140,4 @@ fn unexpected(answer: &dyn std::fmt::Debug) -> ! {
 
 /// Longer than an election, and shorter than the request timeout of common clients.
 const HOLD_MAX: Duration = Duration::from_secs(10);
-/// A leader that takes longer to answer may be dead. Requests that can do without it stop waiting.
-const LEADER_ANSWERS_WITHIN: Duration = Duration::from_millis(300);
 const BUSY_PAUSE: Duration = Duration::from_millis(10);

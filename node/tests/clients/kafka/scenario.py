@@ -142,14 +142,19 @@ class Client:
 
 
 def keep_sending(clients, what):
-    target = clients[0].sent + 20
+    target, began, seconds = clients[0].sent + 20, time.monotonic(), {}
 
     def step():
         for client in clients:
             client.send()
-        return all(client.has_received(target) for client in clients)
+            if client.name not in seconds and client.has_received(target):
+                seconds[client.name] = round(time.monotonic() - began, 1)
+        return len(seconds) == len(clients)
 
-    until(what, step)
+    try:
+        until(what, step)
+    finally:
+        print("        ", seconds)
 
 
 def stop_consumers(clients):

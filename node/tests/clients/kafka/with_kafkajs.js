@@ -1,7 +1,6 @@
 // kafkajs as a producer or a group consumer. scenario.py describes the interface.
 
 const { once } = require("node:events");
-const readline = require("node:readline");
 const { Kafka } = require("kafkajs");
 
 const [role, brokers, topic] = process.argv.slice(2);
@@ -11,8 +10,11 @@ const kafka = new Kafka({ brokers: brokers.split(","), logCreator });
 async function produce() {
   const producer = kafka.producer();
   await producer.connect();
-  for await (const value of readline.createInterface({ input: process.stdin })) {
-    await producer.send({ topic, messages: [{ value }] });
+  let partial = "";
+  for await (const chunk of process.stdin) {
+    const lines = (partial + chunk).split("\n");
+    partial = lines.pop();
+    await producer.send({ topic, messages: lines.map((value) => ({ value })) });
   }
   await producer.disconnect();
 }
@@ -20,7 +22,7 @@ async function produce() {
 async function consume() {
   const consumer = kafka.consumer({ groupId: topic });
   consumer.on(consumer.events.GROUP_JOIN, ({ payload }) => console.error("assigned:", payload.memberAssignment));
-  consumer.on(consumer.events.CRASH, ({ payload }) => payload.restart || process.exit(1));
+  consumer.on(consumer.events.CRASH, () => process.exit(1));
   await consumer.connect();
   await consumer.subscribe({ topic, fromBeginning: true });
   await consumer.run({ eachMessage: async ({ message }) => console.log(message.value.toString()) });

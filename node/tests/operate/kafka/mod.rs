@@ -58,20 +58,19 @@ fn requests_and_a_rebalance_continue_through_the_leaders_death() {
 
 #[test]
 fn a_lagging_member_does_not_report_a_valid_offset_as_out_of_range() {
-    let (mut cluster, leader) = start();
-    let (lagging, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    cluster.kill(lagging);
+    let (cluster, leader) = start();
+    let lagging = (leader + 1) % 3;
+    let mut client = connect(&cluster, lagging);
+    client.create("t");
+    cluster.pause(lagging);
     // This request is also too large for one log entry.
     let mut request = produce("t", batch(vec![7; 800_000]));
     request.topic_data = vec![request.topic_data[0].clone(); 3];
     let responses = connect(&cluster, leader).call(&request).responses;
     assert!(responses.iter().map(|topic| topic.partition_responses[0].base_offset).eq(0..3));
 
-    [leader, other].into_iter().for_each(|member| cluster.pause(member));
-    cluster.launch(lagging);
-    let mut client = connect(&cluster, lagging);
     client.send(&fetch("t", 2, 300_000));
-    [leader, other].into_iter().for_each(|member| cluster.resume(member));
+    cluster.resume(lagging);
     assert_eq!(values(client.receive::<FetchRequest>().1).map(|values| values.len()), Ok(1));
 }
 

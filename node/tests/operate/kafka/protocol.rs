@@ -81,6 +81,7 @@ fn reads_at_and_beyond_the_end(client: &mut Client, addr: &str) {
         assert_eq!((found.error_code, (found.offset, found.timestamp)), (ErrorCode::NONE, expected), "{timestamp}");
     }
     let mut polling = Client::connect(addr);
+    polling.metadata("log", false);
     polling.send(&fetch("log", 1, 300_000));
     let began = Instant::now();
     assert_eq!(client.fetch("log", 1, 100), Ok(vec![]));

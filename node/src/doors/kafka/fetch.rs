@@ -3,6 +3,7 @@
 //! Fetch reads the local replica: everything in it is committed, so lag only delays records. There are no fetch
 //! sessions, and both isolation levels see the same records.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use triune_mq::wire::{
@@ -35,10 +36,15 @@ impl KafkaDoor {
     }
 
     pub(super) async fn list_offsets(&self, request: ListOffsetsRequest) -> ListOffsetsResponse {
-        let (mut queries, mut checks) = (Vec::new(), Vec::new());
+        let (mut queries, mut checks, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
         for topic in &request.topics {
             let name = lookup_name(&topic.name);
             for wanted in &topic.partitions {
+                // A search by time may read 1 MiB, so a request must not repeat it.
+                if !name.is_empty() && !seen.insert((name, wanted.partition_index)) {
+                    checks.push(Err(ErrorCode::INVALID_REQUEST.into()));
+                    continue;
+                }
                 let query = |target| OffsetQuery { topic: name.into(), partition: wanted.partition_index, target };
                 checks.push(target(wanted.timestamp).map(|target| queries.push(query(target))));
             }

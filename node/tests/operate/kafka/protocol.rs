@@ -80,6 +80,10 @@ fn reads_at_and_beyond_the_end(client: &mut Client, addr: &str) {
         let found = &response.topics[0].partitions[0];
         assert_eq!((found.error_code, (found.offset, found.timestamp)), (ErrorCode::NONE, expected), "{timestamp}");
     }
+    let topics = vec![ListOffsetsTopic { name: "log".into(), partitions: vec![Default::default(); 2] }];
+    let repeated = client.call(&ListOffsetsRequest { replica_id: -1, isolation_level: 0, topics });
+    assert_eq!(repeated.topics[0].partitions[1].error_code, ErrorCode::INVALID_REQUEST);
+
     let mut polling = Client::connect(addr);
     polling.metadata("log", false);
     polling.send(&fetch("log", 1, 300_000));

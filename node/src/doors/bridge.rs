@@ -1,10 +1,9 @@
-//! The bridge between tasks that wait for answers and the pure member, which only knows ids.
+//! Connects the doors' tasks to the member: gives each call an ID and wakes the task when its reply arrives.
 //!
 //! 1. Each call is answered once, or its waiter learns that the member ended.
-//! 2. A waiter that goes away takes its place in the table with it, and the member is told.
+//! 2. Dropping a waiter removes it from the table and cancels its call.
 //! 3. Watch responses of a stream arrive in order; the bytes on their way are bounded by the member's credit.
-//! 4. A member too busy to hear that bytes were written, or that a stream is gone, is told again: else the stream would
-//!    stand still, or stay, for ever.
+//! 4. Returned credit and stream closures are retried while the member is busy. Otherwise a stream would stall or leak.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -21,7 +20,7 @@ use crate::member::api::{Call, Header, Output, Refusal, Reply, Request, RequestI
 use crate::member::stores::kv::WatchRequest;
 use crate::member::stores::{Event, kv, system};
 
-/// The way into the thread that runs the member.
+/// The member's input queue.
 pub trait Port: Send + Sync + 'static {
     /// Queues a request and returns at once.
     ///
@@ -42,17 +41,17 @@ pub enum PortError {
     /// Its input queue is full. Try again later.
     #[error("too many requests")]
     Busy,
-    /// It has ended.
+    /// The member has stopped. Try another member.
     #[error("member stopped")]
     Stopped,
 }
 
-/// Why a call gave nothing.
+/// The result of a failed call.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CallError {
     /// The header, if the member made one.
     pub header: Header,
-    /// Why.
+    /// The door maps this to its protocol's error.
     pub refusal: Refusal,
 }
 
@@ -69,14 +68,14 @@ type Answer = (Header, Result<Reply, Refusal>);
 pub enum WatchItem {
     /// Write these, then give the bytes back with [`WatchStream::taken`].
     Responses {
-        /// Goes with each.
+        /// The header of all these responses.
         header: Header,
-        /// In order.
+        /// Must be sent in this order.
         responses: Vec<mvcc::WatchResponse>,
-        /// To give back.
+        /// The credit that these responses consumed.
         bytes: usize,
     },
-    /// The stream ends so.
+    /// The stream ends with this error.
     End(Refusal),
 }
 
@@ -102,9 +101,9 @@ pub struct Bridge {
     topology: watch::Sender<Topology>,
     calls: Mutex<HashMap<u64, oneshot::Sender<Answer>>>,
     streams: Mutex<HashMap<u64, mpsc::UnboundedSender<WatchItem>>>,
-    /// Streams that are gone and of which the member was too busy to hear. Told with the next request it takes.
+    /// Closed streams that the member was too busy to learn about. Retried with the next request.
     gone: Mutex<Vec<StreamId>>,
-    /// Whether there are any: spares each request the lock.
+    /// Lets a request skip the lock while that list is empty.
     some_gone: AtomicBool,
 }
 
@@ -134,7 +133,7 @@ impl Bridge {
         }
     }
 
-    /// Names the member. Done once; a second call changes nothing.
+    /// Connects the bridge to its member. Later calls have no effect.
     pub fn connect(&self, port: Box<dyn Port>) {
         let _ = self.port.set(port);
     }
@@ -159,7 +158,7 @@ impl Bridge {
             PortError::Stopped => Refusal::Stopped,
         })?;
         if self.some_gone.load(Ordering::Acquire) {
-            self.tell_gone(&**port);
+            self.report_closed(&**port);
         }
         Ok(())
     }
@@ -171,8 +170,8 @@ impl Bridge {
         }
     }
 
-    /// Tells the member of streams that are gone, as far as it takes it.
-    fn tell_gone(&self, port: &dyn Port) {
+    /// Reports closed streams until the member's queue is full.
+    fn report_closed(&self, port: &dyn Port) {
         let mut gone = self.gone.lock();
         while let Some(stream) = gone.pop() {
             if port.request(Request::watch(stream, WatchRequest::Close)) == Err(PortError::Busy) {
@@ -188,7 +187,7 @@ impl Bridge {
     /// The member's refusal; [`Refusal::Unknown`] if it ended before it answered.
     ///
     /// # Cancel safety
-    /// Dropping the future withdraws the wish for an answer; what was proposed may still be carried out.
+    /// Dropping the future cancels the wait. A command that was already proposed may still be applied.
     pub async fn call(
         &self,
         call: Call,
@@ -208,7 +207,7 @@ impl Bridge {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (answer, waiter) = oneshot::channel();
         self.calls.lock().insert(id, answer);
-        let place = Place { bridge: self, id };
+        let place = WaiterGuard { bridge: self, id };
         let queued = self.request(Request::Call { id: RequestId(id), within, needs_leader, call });
         async move {
             queued?;
@@ -230,11 +229,11 @@ impl Bridge {
         let (sender, items) = mpsc::unbounded_channel();
         self.streams.lock().insert(id.0, sender);
         let stream = WatchStream { bridge: Arc::clone(self), id, items };
-        stream.say(WatchRequest::Open { needs_leader })?;
+        stream.send(WatchRequest::Open { needs_leader })?;
         Ok(stream)
     }
 
-    /// Takes what is for a door; gives back what is not.
+    /// Delivers an output that is meant for a door, and returns any other.
     pub fn deliver(&self, output: Output) -> Option<Output> {
         match output {
             Output::Reply { id, header, result } => {
@@ -268,13 +267,13 @@ impl Bridge {
     }
 }
 
-/// A waiter's place in the table, given up when the waiter goes away.
-struct Place<'a> {
+/// Removes a waiter from the table on drop.
+struct WaiterGuard<'a> {
     bridge: &'a Bridge,
     id: u64,
 }
 
-impl Drop for Place<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         if self.bridge.calls.lock().remove(&self.id).is_some() {
             let _ = self.bridge.request(Request::Cancel(RequestId(self.id)));
@@ -291,11 +290,11 @@ pub struct WatchStream {
 }
 
 impl WatchStream {
-    /// Says something about this stream to the member.
+    /// Sends a request on this stream to the member.
     ///
     /// # Errors
     /// When the member does not take it.
-    pub fn say(&self, event: WatchRequest) -> Result<(), Refusal> {
+    pub fn send(&self, event: WatchRequest) -> Result<(), Refusal> {
         self.bridge.request(Request::watch(self.id, event))
     }
 
@@ -312,7 +311,7 @@ impl WatchStream {
     /// # Cancel safety
     /// Not cancel safe: the bytes may stay owed, so drop the stream too.
     pub async fn taken(&self, bytes: usize) {
-        while self.say(WatchRequest::Taken { bytes }) == Err(Refusal::Busy) {
+        while self.send(WatchRequest::Taken { bytes }) == Err(Refusal::Busy) {
             tokio::time::sleep(BUSY_PAUSE).await;
         }
     }
@@ -321,7 +320,7 @@ impl WatchStream {
 impl Drop for WatchStream {
     fn drop(&mut self) {
         self.bridge.streams.lock().remove(&self.id.0);
-        if self.say(WatchRequest::Close) == Err(Refusal::Busy) {
+        if self.send(WatchRequest::Close) == Err(Refusal::Busy) {
             let mut gone = self.bridge.gone.lock();
             gone.push(self.id);
             self.bridge.some_gone.store(true, Ordering::Release);
@@ -329,7 +328,7 @@ impl Drop for WatchStream {
     }
 }
 
-/// Pause before a member that was too busy to hear of written bytes is told again.
+/// The delay before credit is offered to a busy member again.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
 
 #[cfg(test)]
@@ -381,16 +380,16 @@ mod tests {
     }
 
     #[test]
-    fn a_member_too_busy_to_hear_that_a_stream_is_gone_hears_it_with_the_next_request() {
+    fn a_stream_closure_is_retried_with_the_next_request() {
         let (bridge, door) = bridge();
         let (first, second) = (bridge.watch(false).unwrap(), bridge.watch(false).unwrap());
         let id = first.id.0;
         door.busy.store(true, Ordering::Release);
         drop(first);
-        assert_eq!(second.say(WatchRequest::Progress), Err(Refusal::Busy));
+        assert_eq!(second.send(WatchRequest::Progress), Err(Refusal::Busy));
         door.busy.store(false, Ordering::Release);
-        assert_eq!(second.say(WatchRequest::Progress), Ok(()));
-        assert_eq!(second.say(WatchRequest::Progress), Ok(()));
+        assert_eq!(second.send(WatchRequest::Progress), Ok(()));
+        assert_eq!(second.send(WatchRequest::Progress), Ok(()));
         let told = door.told.lock();
         let closed: Vec<u64> =
             told.iter().filter(|(_, event)| *event == WatchRequest::Close).map(|(id, _)| *id).collect();

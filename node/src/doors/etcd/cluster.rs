@@ -1,12 +1,11 @@
-//! The Cluster service: members listed, added, removed, promoted, moved.
+//! The Cluster service: lists, adds, removes, promotes and updates members.
 //!
-//! Where etcd differs: a member added without `is_learner` learns until it has caught up, and is listed as a learner until
-//! then; a member has one peer address.
+//! Unlike in etcd, every new member is a learner until it has caught up, and a member has exactly one peer address.
 
 use tonic::{Request, Response, Status};
 
 use super::errors::status_of;
-use super::{EtcdDoor, SETTING_HEADER, Wish, header, mismatch};
+use super::{CallOptions, EtcdDoor, SETTING_HEADER, header, mismatch};
 use crate::member::api::{Call, Header, Refusal, Reply};
 use crate::member::stores::system;
 use crate::member::stores::system::MemberRecord;
@@ -18,11 +17,11 @@ impl pb::cluster_server::Cluster for EtcdDoor {
         &self,
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let peer_addr = peer_addr(&peer_ur_ls)?;
         let call = Call::MemberAdd { peer_addr, name: String::new(), learner: is_learner };
-        let (h, Reply::System(system::Answer::MemberAdd { member: added, members })) = self.ask(&wish, call).await?
+        let (h, Reply::System(system::Answer::MemberAdd { member: added, members })) = self.ask(&options, call).await?
         else {
             return Err(mismatch());
         };
@@ -41,9 +40,9 @@ impl pb::cluster_server::Cluster for EtcdDoor {
         &self,
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         let call = Call::MemberRemove { member: request.into_inner().id };
-        let (header, members) = self.ask_members(&wish, call).await?;
+        let (header, members) = self.ask_members(&options, call).await?;
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }
 
@@ -51,10 +50,10 @@ impl pb::cluster_server::Cluster for EtcdDoor {
         &self,
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let call = Call::MemberUpdate { member: id, peer_addr: peer_addr(&peer_ur_ls)? };
-        let (header, members) = self.ask_members(&wish, call).await?;
+        let (header, members) = self.ask_members(&options, call).await?;
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
     }
 
@@ -62,9 +61,9 @@ impl pb::cluster_server::Cluster for EtcdDoor {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         let linearizable = request.into_inner().linearizable;
-        let (header, members) = self.ask_members(&wish, Call::MemberList { linearizable }).await?;
+        let (header, members) = self.ask_members(&options, Call::MemberList { linearizable }).await?;
         Ok(Response::new(pb::MemberListResponse { header, members }))
     }
 
@@ -72,9 +71,9 @@ impl pb::cluster_server::Cluster for EtcdDoor {
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         let call = Call::MemberPromote { member: request.into_inner().id };
-        let (header, members) = self.ask_members(&wish, call).await?;
+        let (header, members) = self.ask_members(&options, call).await?;
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }
@@ -83,17 +82,17 @@ impl EtcdDoor {
     /// A call that is answered with the members.
     async fn ask_members(
         &self,
-        wish: &Wish,
+        options: &CallOptions,
         call: Call,
     ) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
-        match self.ask(wish, call).await? {
+        match self.ask(options, call).await? {
             (h, Reply::System(system::Answer::MemberList(members))) => Ok((bare(h), list(members))),
             _ => Err(mismatch()),
         }
     }
 }
 
-/// etcd's header says no revision here: the members are not the store's.
+/// As in etcd, the header of a membership response has no revision.
 const fn bare(h: Header) -> Option<pb::ResponseHeader> {
     header(Header { revision: 0, ..h })
 }
@@ -113,7 +112,7 @@ fn member(record: MemberRecord) -> pb::Member {
         name: if started { record.name } else { String::new() },
         peer_ur_ls: vec![format!("http://{}", record.peer_addr)],
         client_ur_ls: record.client_urls,
-        // A disk that comes in place of a lost one learns until it votes.
+        // A member whose disk is being replaced is listed as a learner.
         is_learner: record.learner || record.joining_disk != 0,
     }
 }

@@ -1,4 +1,4 @@
-//! Between etcd's messages and the store's operations. Keys, values and pairs move; they are never copied.
+//! Converts between etcd's messages and the store's operations without copying keys or values.
 
 use triune_txn::mvcc::{
     Compare, CompareOperand, DeleteRangeResult, Event, EventKind, OpResult, PutResult, RangeResult, Request, RequestOp,
@@ -10,7 +10,6 @@ use crate::member::api::Header;
 use crate::pb::etcdserverpb as pb;
 use crate::pb::mvccpb;
 
-/// A transaction as the store knows it.
 pub(super) fn txn(request: pb::TxnRequest) -> TxnOp {
     TxnOp {
         compares: request.compare.into_iter().map(compare).collect(),
@@ -48,14 +47,14 @@ fn op(op: pb::RequestOp) -> RequestOp {
     }
 }
 
-/// Whether every range of the transaction asked to be serializable, and there is one. A transaction that only compares
-/// did not ask: its answer says how the keys are now. (etcd answers that one from the local state, however old.)
+/// Whether the transaction has ranges and all of them are serializable. A transaction with only compares is
+/// linearizable here, although etcd answers it from local state.
 pub(super) fn all_serializable(op: &TxnOp) -> bool {
     let mut asked = ranges(op).peekable();
     asked.peek().is_some() && asked.all(|serializable| serializable)
 }
 
-/// What each range of a transaction, nested ones included, asked.
+/// The `serializable` flag of each range, including nested ones.
 fn ranges(op: &TxnOp) -> Box<dyn Iterator<Item = bool> + '_> {
     let steps = op.success.iter().chain(&op.failure);
     Box::new(steps.flat_map(|step| match &step.request {

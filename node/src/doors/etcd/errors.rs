@@ -1,5 +1,5 @@
-//! One table: each refusal's gRPC code and etcd's text. Client libraries match the texts, so they are etcd's to the
-//! letter (`api/v3rpc/rpctypes/error.go` of etcd 3.5).
+//! Maps each refusal to a gRPC code and etcd's text. Client libraries compare the texts, so they must match
+//! `api/v3rpc/rpctypes/error.go` of etcd 3.5 exactly.
 
 use tonic::{Code, Status};
 
@@ -43,7 +43,7 @@ fn entry(refusal: &Refusal) -> (Code, &'static str) {
         Refusal::TooManyLearners { .. } => {
             (Code::FailedPrecondition, "etcdserver: too many learner members in cluster")
         }
-        // Ours: etcd sets no limit to voters.
+        // etcd has no such error, because it does not limit the number of voters.
         Refusal::TooManyVoters { .. } => (
             Code::FailedPrecondition,
             "etcdserver: too many voting members in cluster: remove one first, or add this one as a learner",
@@ -57,9 +57,9 @@ fn entry(refusal: &Refusal) -> (Code, &'static str) {
         }
         Refusal::Unhealthy => (Code::Unavailable, "etcdserver: unhealthy cluster"),
         Refusal::DiskIsGone => (Code::FailedPrecondition, "etcdserver: this disk was removed from the cluster"),
-        // `Ended` leaves the outcome open, which `Unavailable` does with every client of etcd.
+        // After `Ended` the outcome is unknown, which is what `Unavailable` means to etcd clients.
         Refusal::Stopped | Refusal::Ended => (Code::Unavailable, "etcdserver: server stopped"),
-        // The outcome is unknown: never a text that says it did not happen.
+        // The outcome is unknown, so the text must not suggest that the request had no effect.
         _ => (Code::Unavailable, "etcdserver: request timed out"),
     }
 }
@@ -78,7 +78,7 @@ const fn kv(error: &KvError) -> (Code, &'static str) {
         KvError::LeaseNotFound => (Code::NotFound, "etcdserver: requested lease not found"),
         KvError::LeaseExists => (Code::FailedPrecondition, "etcdserver: lease already exists"),
         KvError::LeaseTtlTooLarge { .. } => (Code::OutOfRange, "etcdserver: too large lease TTL"),
-        KvError::Unnamed => (Code::InvalidArgument, "etcdserver: the request breaks a rule of the store"),
+        KvError::Unnamed => (Code::InvalidArgument, "etcdserver: invalid request"),
     }
 }
 

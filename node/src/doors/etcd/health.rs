@@ -16,14 +16,14 @@ use crate::pb::health::health_server::Health;
 use crate::pb::health::{HealthCheckRequest, HealthCheckResponse};
 
 /// How long a check waits for the cluster before it reports `NOT_SERVING`.
-const CHECK_WITHIN: Nanos = Nanos::from_secs(2);
+const CHECK_TIMEOUT: Nanos = Nanos::from_secs(2);
 
 /// How often the health is checked for a watcher.
-const WATCH_EVERY: Duration = Duration::from_secs(1);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl EtcdDoor {
     async fn serving(&self) -> ServingStatus {
-        match self.bridge.call(Call::Health, Some(CHECK_WITHIN), false).await {
+        match self.bridge.call(Call::Health, Some(CHECK_TIMEOUT), false).await {
             Ok(_) => ServingStatus::Serving,
             Err(_) => ServingStatus::NotServing,
         }
@@ -54,7 +54,7 @@ impl Health for EtcdDoor {
                 if reported != Some(now) {
                     return Some((Ok(HealthCheckResponse { status: now.into() }), (door, Some(now))));
                 }
-                tokio::time::sleep(WATCH_EVERY).await;
+                tokio::time::sleep(WATCH_INTERVAL).await;
             }
         });
         Ok(Response::new(Box::pin(changes)))

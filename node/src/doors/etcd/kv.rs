@@ -7,7 +7,7 @@ use tonic::{Request, Response, Status};
 use triune_txn::mvcc::{self, KeyValue, OpResult, SortOrder, SortTarget, TxnResult};
 
 use super::large::{self, Encoded};
-use super::{EtcdDoor, Wish, commit, convert, header, mismatch};
+use super::{CallOptions, EtcdDoor, commit, convert, header, mismatch};
 use crate::member::api::{Call, Reply};
 use crate::member::stores::kv;
 use crate::pb::etcdserverpb as pb;
@@ -15,14 +15,14 @@ use crate::pb::etcdserverpb as pb;
 #[tonic::async_trait]
 impl pb::kv_server::Kv for EtcdDoor {
     async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         if commit::is_reserved(&request.get_ref().key) {
-            return match self.commit_step(&wish, mvcc::Request::Range(request.into_inner())).await? {
+            return match self.commit_step(&options, mvcc::Request::Range(request.into_inner())).await? {
                 (h, OpResult::Range(result)) => Ok(Response::new(convert::range(Some(h), result))),
                 _ => Err(mismatch()),
             };
         }
-        let (first, mut rest) = self.range_chunk(&wish, range_call(request.into_inner())).await?;
+        let (first, mut rest) = self.range_chunk(&options, range_call(request.into_inner())).await?;
         if rest.is_none() {
             return Ok(Response::new(first));
         }
@@ -30,7 +30,7 @@ impl pb::kv_server::Kv for EtcdDoor {
         encoded.push(&first)?;
         while let Some(unread) = rest {
             let (chunk, more) =
-                self.range_chunk(&Wish::default(), Call::read(kv::Query::RangeRest(unread), false)).await?;
+                self.range_chunk(&CallOptions::default(), Call::read(kv::Query::RangeRest(unread), false)).await?;
             encoded.push(&chunk)?;
             rest = more;
         }
@@ -47,32 +47,32 @@ impl pb::kv_server::Kv for EtcdDoor {
         if request.get_ref().sort_target() != SortTarget::Key || request.get_ref().sort_order() == SortOrder::Descend {
             return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
         }
-        let start = (self.clone(), Wish::of(&request), Some(range_call(request.into_inner())));
+        let start = (self.clone(), CallOptions::of(&request), Some(range_call(request.into_inner())));
         // A chunk is read only when HTTP/2 flow control asks for it.
-        let chunks = futures_util::stream::try_unfold(start, |(door, wish, call)| async move {
+        let chunks = futures_util::stream::try_unfold(start, |(door, options, call)| async move {
             let Some(call) = call else { return Ok(None) };
-            let (chunk, mut rest) = door.range_chunk(&wish, call).await?;
+            let (chunk, mut rest) = door.range_chunk(&options, call).await?;
             if let Some(rest) = &mut rest {
                 rest.pace_by_client();
             }
             let response = pb::RangeStreamResponse { range_response: Some(chunk) };
             Ok(Some((
                 response,
-                (door, Wish::default(), rest.map(|rest| Call::read(kv::Query::RangeRest(rest), false))),
+                (door, CallOptions::default(), rest.map(|rest| Call::read(kv::Query::RangeRest(rest), false))),
             )))
         });
         Ok(Response::new(Box::pin(chunks)))
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         if commit::is_reserved(&request.get_ref().key) {
-            return match self.commit_step(&wish, mvcc::Request::Put(request.into_inner())).await? {
+            return match self.commit_step(&options, mvcc::Request::Put(request.into_inner())).await? {
                 (h, OpResult::Put(result)) => Ok(Response::new(convert::put(Some(h), result))),
                 _ => Err(mismatch()),
             };
         }
-        match self.ask(&wish, Call::write(kv::Op::Put(request.into_inner()))).await? {
+        match self.ask(&options, Call::write(kv::Op::Put(request.into_inner()))).await? {
             (h, Reply::Kv(kv::Answer::Put(result))) => Ok(Response::new(convert::put(Some(h), result))),
             _ => Err(mismatch()),
         }
@@ -82,14 +82,14 @@ impl pb::kv_server::Kv for EtcdDoor {
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         if commit::is_reserved(&request.get_ref().key) {
-            return match self.commit_step(&wish, mvcc::Request::DeleteRange(request.into_inner())).await? {
+            return match self.commit_step(&options, mvcc::Request::DeleteRange(request.into_inner())).await? {
                 (h, OpResult::DeleteRange(result)) => Ok(Response::new(convert::delete(Some(h), result))),
                 _ => Err(mismatch()),
             };
         }
-        match self.ask(&wish, Call::write(kv::Op::DeleteRange(request.into_inner()))).await? {
+        match self.ask(&options, Call::write(kv::Op::DeleteRange(request.into_inner()))).await? {
             (h, Reply::Kv(kv::Answer::DeleteRange(result))) => {
                 let is_large = weight(&result.prev_kvs) >= LARGE_BYTES;
                 large::respond(convert::delete(Some(h), result), is_large).await
@@ -99,13 +99,13 @@ impl pb::kv_server::Kv for EtcdDoor {
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         let op = convert::txn(request.into_inner());
         let (h, result) = if commit::spans_stores(&op) {
-            self.commit(&wish, op).await?
+            self.commit(&options, op).await?
         } else {
             let linearizable = !convert::all_serializable(&op);
-            match self.ask(&wish, Call::txn(op, linearizable)).await? {
+            match self.ask(&options, Call::txn(op, linearizable)).await? {
                 (h, Reply::Kv(kv::Answer::Txn(result))) => (h, result),
                 _ => return Err(mismatch()),
             }
@@ -118,10 +118,10 @@ impl pb::kv_server::Kv for EtcdDoor {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         let pb::CompactionRequest { revision, physical } = request.into_inner();
         let op = mvcc::CompactOp { revision, physical };
-        match self.ask(&wish, Call::write(kv::Op::Compact(op))).await? {
+        match self.ask(&options, Call::write(kv::Op::Compact(op))).await? {
             (h, Reply::Kv(kv::Answer::Compact)) => Ok(Response::new(pb::CompactionResponse { header: header(h) })),
             _ => Err(mismatch()),
         }
@@ -132,14 +132,14 @@ impl EtcdDoor {
     /// Returns a chunk of a range, and the rest if there is any. Only the last chunk has a header, `more` and `count`.
     async fn range_chunk(
         &self,
-        wish: &Wish,
+        options: &CallOptions,
         call: Call,
     ) -> Result<(pb::RangeResponse, Option<Box<kv::RangeRest>>), Status> {
         if matches!(&call, Call::Read { query, .. } if query.is_continuation()) {
             // Otherwise this task and the member wake each other in turn, and the runtime rarely polls its sockets.
             tokio::task::yield_now().await;
         }
-        match self.ask(wish, call).await? {
+        match self.ask(options, call).await? {
             (h, Reply::Kv(kv::Answer::Range(result))) => Ok((convert::range(Some(h), result), None)),
             (_, Reply::Kv(kv::Answer::RangeChunk { kvs, rest })) => {
                 Ok((pb::RangeResponse { kvs, ..Default::default() }, Some(rest)))

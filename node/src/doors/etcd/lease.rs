@@ -6,7 +6,7 @@ use tonic::{Request, Response, Status, Streaming};
 use triune_txn::mvcc::{LeaseGrantOp, LeaseRevokeOp};
 
 use super::streams::{self, Responder, Responses, retry_busy};
-use super::{EtcdDoor, Wish, decoding, header, mismatch};
+use super::{CallOptions, EtcdDoor, decoding, header, mismatch};
 use crate::member::api::{Call, Reply};
 use crate::member::stores::{LeaderRequest, kv};
 use crate::pb::etcdserverpb as pb;
@@ -17,9 +17,9 @@ impl pb::lease_server::Lease for EtcdDoor {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         let pb::LeaseGrantRequest { ttl, id } = request.into_inner();
-        match self.ask(&wish, Call::write(kv::Op::LeaseGrant(LeaseGrantOp { ttl_s: ttl, id }))).await? {
+        match self.ask(&options, Call::write(kv::Op::LeaseGrant(LeaseGrantOp { ttl_s: ttl, id }))).await? {
             (h, Reply::Kv(kv::Answer::LeaseGrant { id, ttl })) => {
                 Ok(Response::new(pb::LeaseGrantResponse { header: header(h), id, ttl, error: String::new() }))
             }
@@ -31,9 +31,9 @@ impl pb::lease_server::Lease for EtcdDoor {
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         let id = request.into_inner().id;
-        match self.ask(&wish, Call::write(kv::Op::LeaseRevoke(LeaseRevokeOp { id, granted: 0 }))).await? {
+        match self.ask(&options, Call::write(kv::Op::LeaseRevoke(LeaseRevokeOp { id, granted: 0 }))).await? {
             (h, Reply::Kv(kv::Answer::LeaseRevoke)) => Ok(Response::new(pb::LeaseRevokeResponse { header: header(h) })),
             _ => Err(mismatch()),
         }
@@ -45,7 +45,7 @@ impl pb::lease_server::Lease for EtcdDoor {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let (door, needs_leader) = (self.clone(), Wish::of(&request).needs_leader);
+        let (door, needs_leader) = (self.clone(), CallOptions::of(&request).needs_leader);
         Ok(Response::new(streams::spawn(BATCH_MAX, |out| door.keep_alive(request.into_inner(), needs_leader, out))))
     }
 
@@ -53,9 +53,9 @@ impl pb::lease_server::Lease for EtcdDoor {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        match self.ask(&wish, Call::ask(LeaderRequest::Kv(kv::Request::time_to_live(id, keys)))).await? {
+        match self.ask(&options, Call::ask(LeaderRequest::Kv(kv::Request::time_to_live(id, keys)))).await? {
             (h, Reply::Kv(kv::Answer::LeaseTimeToLive { id, ttl, granted, keys })) => {
                 Ok(Response::new(pb::LeaseTimeToLiveResponse {
                     header: header(h),
@@ -73,7 +73,7 @@ impl pb::lease_server::Lease for EtcdDoor {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        match self.ask(&Wish::of(&request), Call::read(kv::Query::Leases, true)).await? {
+        match self.ask(&CallOptions::of(&request), Call::read(kv::Query::Leases, true)).await? {
             (h, Reply::Kv(kv::Answer::Leases(ids))) => {
                 let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
                 Ok(Response::new(pb::LeaseLeasesResponse { header: header(h), leases }))

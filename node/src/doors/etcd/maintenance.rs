@@ -6,18 +6,18 @@ use futures_util::Stream;
 use tonic::{Request, Response, Status};
 use triune_transport::Nanos;
 
-use super::{ETCD_VERSION, EtcdDoor, Wish, header, mismatch};
+use super::{CallOptions, ETCD_VERSION, EtcdDoor, header, mismatch};
 use crate::member::api::{AlarmAction, AlarmKind, Call, Reply};
 use crate::member::stores::{kv, system};
 use crate::pb::etcdserverpb as pb;
 
 /// How long a defragmentation waits for this member to catch up with the leader.
-const CATCH_UP_WITHIN: Nanos = Nanos::from_secs(1);
+const CATCH_UP_TIMEOUT: Nanos = Nanos::from_secs(1);
 
 #[tonic::async_trait]
 impl pb::maintenance_server::Maintenance for EtcdDoor {
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
-        let wish = Wish::of(&request);
+        let options = CallOptions::of(&request);
         let pb::AlarmRequest { action, member_id, alarm } = request.into_inner();
         let action = match pb::alarm_request::AlarmAction::try_from(action) {
             Ok(pb::alarm_request::AlarmAction::Get) => AlarmAction::Get,
@@ -31,7 +31,7 @@ impl pb::maintenance_server::Maintenance for EtcdDoor {
             Ok(pb::AlarmType::Corrupt) => Some(AlarmKind::Corrupt),
             Err(_) => return Err(Status::invalid_argument("etcdserver: unknown alarm")),
         };
-        match self.ask(&wish, Call::Alarm { action, member: member_id, alarm }).await? {
+        match self.ask(&options, Call::Alarm { action, member: member_id, alarm }).await? {
             (h, Reply::System(system::Answer::Alarms(alarms))) => Ok(Response::new(pb::AlarmResponse {
                 header: header(h),
                 alarms: alarms.into_iter().map(|(member_id, kind)| alarm_member(member_id, kind)).collect(),
@@ -41,7 +41,7 @@ impl pb::maintenance_server::Maintenance for EtcdDoor {
     }
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
-        let (h, Reply::Status(status)) = self.ask(&Wish::of(&request), Call::Status).await? else {
+        let (h, Reply::Status(status)) = self.ask(&CallOptions::of(&request), Call::Status).await? else {
             return Err(mismatch());
         };
         let mut errors = Vec::new();
@@ -75,15 +75,15 @@ impl pb::maintenance_server::Maintenance for EtcdDoor {
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         // A follower first applies any compaction that another member has just acknowledged. Defragmentation is local, so
         // it goes ahead without a quorum.
-        let _no_quorum = self.bridge.call(Call::Health, Some(CATCH_UP_WITHIN), true).await;
-        match self.ask(&Wish::of(&request), Call::Defragment).await? {
+        let _no_quorum = self.bridge.call(Call::Health, Some(CATCH_UP_TIMEOUT), true).await;
+        match self.ask(&CallOptions::of(&request), Call::Defragment).await? {
             (h, Reply::Defragment) => Ok(Response::new(pb::DefragmentResponse { header: header(h) })),
             _ => Err(mismatch()),
         }
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        match self.ask(&Wish::of(&request), Call::Digest).await? {
+        match self.ask(&CallOptions::of(&request), Call::Digest).await? {
             (h, Reply::Digest(digest)) => {
                 Ok(Response::new(pb::HashResponse { header: header(h), hash: digest as u32 }))
             }
@@ -92,8 +92,8 @@ impl pb::maintenance_server::Maintenance for EtcdDoor {
     }
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
-        let wish = Wish::of(&request);
-        match self.ask(&wish, Call::read(kv::Query::HashKv(request.into_inner().revision), false)).await? {
+        let options = CallOptions::of(&request);
+        match self.ask(&options, Call::read(kv::Query::HashKv(request.into_inner().revision), false)).await? {
             (h, Reply::Kv(kv::Answer::Hash { hash, compact_revision, hash_revision })) => {
                 Ok(Response::new(pb::HashKvResponse { header: header(h), hash, compact_revision, hash_revision }))
             }
@@ -104,22 +104,24 @@ impl pb::maintenance_server::Maintenance for EtcdDoor {
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
 
     async fn snapshot(&self, _: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        Err(Status::unimplemented("etcdserver: snapshots for clients are not built yet"))
+        Err(Status::unimplemented(
+            "etcdserver: Snapshot is not supported yet; back up a stopped member's data directory",
+        ))
     }
 
     async fn move_leader(
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        let wish = Wish::of(&request);
-        match self.ask(&wish, Call::MoveLeader(request.into_inner().target_id)).await? {
+        let options = CallOptions::of(&request);
+        match self.ask(&options, Call::MoveLeader(request.into_inner().target_id)).await? {
             (h, Reply::MoveLeader) => Ok(Response::new(pb::MoveLeaderResponse { header: header(h) })),
             _ => Err(mismatch()),
         }
     }
 
     async fn downgrade(&self, _: Request<pb::DowngradeRequest>) -> Result<Response<pb::DowngradeResponse>, Status> {
-        Err(Status::unimplemented("etcdserver: downgrades are not built"))
+        Err(Status::unimplemented("etcdserver: Downgrade is not supported"))
     }
 }
 

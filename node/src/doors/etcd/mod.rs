@@ -30,17 +30,16 @@ use crate::pb::etcdserverpb as pb;
 pub use errors::status_of;
 pub(crate) use maintenance::minor_version;
 
-/// What `Status.version` says: clients switch features on by it.
+/// The version reported in `Status`. Clients enable features according to it.
 pub const ETCD_VERSION: &str = "3.5.21";
 
 /// Metadata of a `MemberAdd` response, one entry for each shared setting. etcd's messages have no field for them.
 pub const SETTING_HEADER: &str = "triune-setting";
 
-/// How the door behaves.
+/// The settings that the door itself needs.
 #[derive(Clone, Debug)]
 pub struct EtcdConfig {
-    /// Largest request, in bytes of its encoding. Default 1.5 MiB, as etcd; a little more is read so that the refusal
-    /// can be etcd's own.
+    /// The maximum encoded size of a request. Slightly larger ones are still read, to return etcd's error for them.
     pub request_bytes_max: usize,
     /// Compares, and steps of each branch, of a transaction across stores. Default 128, as in etcd.
     pub txn_ops_max: usize,
@@ -100,9 +99,9 @@ impl EtcdDoor {
     /// Calls the member with the deadline and the leader requirement from the request's metadata.
     ///
     /// A timeout with an unknown outcome is `UNAVAILABLE`, unless the client's own deadline has passed.
-    async fn ask(&self, wish: &Wish, call: Call) -> Result<(Header, Reply), tonic::Status> {
-        let limit = wish.within.map(|within| (Instant::now(), within));
-        let refusal = match self.bridge.call(call, wish.within, wish.needs_leader).await {
+    async fn ask(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), tonic::Status> {
+        let limit = options.within.map(|within| (Instant::now(), within));
+        let refusal = match self.bridge.call(call, options.within, options.needs_leader).await {
             Ok(answer) => return Ok(answer),
             Err(error) => error.refusal,
         };
@@ -119,14 +118,14 @@ impl EtcdDoor {
     }
 }
 
-/// What a request's metadata say about waiting.
+/// The deadline and the leader requirement from a request's metadata.
 #[derive(Clone, Copy, Debug, Default)]
-struct Wish {
+struct CallOptions {
     within: Option<Nanos>,
     needs_leader: bool,
 }
 
-impl Wish {
+impl CallOptions {
     fn of<T>(request: &Request<T>) -> Self {
         let metadata = request.metadata();
         Self {
@@ -152,12 +151,11 @@ fn grpc_timeout(text: &str) -> Option<Nanos> {
     Some(Nanos(value.saturating_mul(nanos)))
 }
 
-/// The member gave another answer than the call has: a bug of ours, never the client's doing.
+/// The reply has the wrong type for the call, which is a bug in Triune.
 fn mismatch() -> tonic::Status {
-    tonic::Status::internal("the member answered another question")
+    tonic::Status::internal("unexpected reply from the member")
 }
 
-/// The header as clients know it.
 pub(crate) const fn header(h: Header) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader {
         cluster_id: h.cluster_id,
@@ -208,7 +206,7 @@ mod tests {
             let bridge = Arc::new(Bridge::new());
             bridge.connect(Box::new(Stalled { bridge: Arc::downgrade(&bridge), refusal }));
             let door = EtcdDoor::new(bridge, EtcdConfig::default());
-            assert_eq!(door.ask(&Wish { within, needs_leader: false }, call).await.unwrap_err().code(), code);
+            assert_eq!(door.ask(&CallOptions { within, needs_leader: false }, call).await.unwrap_err().code(), code);
         }
     }
 

@@ -12,7 +12,7 @@ use triune_txn::mvcc;
 
 use super::errors::status_of;
 use super::streams::{self, Responder, Responses, retry_busy};
-use super::{EtcdDoor, Wish, convert, decoding, header};
+use super::{CallOptions, EtcdDoor, convert, decoding, header};
 use crate::doors::{WatchItem, WatchStream};
 use crate::member::api::{Header, Refusal};
 use crate::member::stores::kv::WatchRequest;
@@ -31,7 +31,7 @@ impl pb::watch_server::Watch for EtcdDoor {
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let needs_leader = Wish::of(&request).needs_leader;
+        let needs_leader = CallOptions::of(&request).needs_leader;
         let stream = retry_busy(|| ready(self.bridge.watch(needs_leader))).await?;
         Ok(Response::new(streams::spawn(RESPONSES_AHEAD, |out| run(self.clone(), stream, request.into_inner(), out))))
     }
@@ -52,7 +52,7 @@ async fn run(
                 let request = request.map_err(decoding::translate)?;
                 half_closed = request.is_none();
                 let Some(request) = request.and_then(decode) else { continue };
-                retry_busy(|| ready(stream.say(request.clone()))).await?;
+                retry_busy(|| ready(stream.send(request.clone()))).await?;
                 forwarded += 1;
                 // Counting responses would not work, because some requests have none.
                 if forwarded.is_multiple_of(REQUESTS_AHEAD) {

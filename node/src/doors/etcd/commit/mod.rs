@@ -21,7 +21,7 @@ use triune_txn::mvcc::{
     DeleteRangeResult, KeyValue, OpResult, PutResult, RangeResult, Request, RequestOp, TxnOp, TxnResult,
 };
 
-use super::{EtcdDoor, Wish, mismatch, status_of};
+use super::{CallOptions, EtcdDoor, mismatch, status_of};
 use crate::member::api::{Call, Header, KvError, Refusal, Reply};
 use crate::member::stores::{LeaderRequest, Op, cache, kv, mq};
 pub(super) use keys::is_reserved;
@@ -35,29 +35,29 @@ pub(super) fn spans_stores(txn: &TxnOp) -> bool {
 
 impl EtcdDoor {
     /// Runs a transaction for which [`spans_stores`] is true.
-    pub(super) async fn commit(&self, wish: &Wish, txn: TxnOp) -> Result<(Header, TxnResult), Status> {
+    pub(super) async fn commit(&self, options: &CallOptions, txn: TxnOp) -> Result<(Header, TxnResult), Status> {
         let max = self.config.txn_ops_max;
         if [txn.compares.len(), txn.success.len(), txn.failure.len()].into_iter().any(|len| len > max) {
             return Err(status_of(&KvError::TooManyOps { max }.into()));
         }
-        let ttls = self.granted_ttls(wish, &txn).await?;
+        let ttls = self.granted_ttls(options, &txn).await?;
         let (ops, layout) = split(txn, &ttls).map_err(|refusal| status_of(&refusal))?;
-        match self.ask(wish, Call::commit(ops)).await? {
+        match self.ask(options, Call::commit(ops)).await? {
             (header, Reply::Commit { replies, .. }) => Ok((header, layout.merge(replies).ok_or_else(mismatch)?)),
             _ => Err(mismatch()),
         }
     }
 
     /// Runs a put, a deletion or a range of a reserved key as a transaction of one step.
-    pub(super) async fn commit_step(&self, wish: &Wish, step: Request) -> Result<(Header, OpResult), Status> {
+    pub(super) async fn commit_step(&self, options: &CallOptions, step: Request) -> Result<(Header, OpResult), Status> {
         let txn = TxnOp { success: vec![step.into()], ..TxnOp::default() };
         // Boxed, so that the futures of ordinary puts and gets stay small.
-        let (header, mut result) = Box::pin(self.commit(wish, txn)).await?;
+        let (header, mut result) = Box::pin(self.commit(options, txn)).await?;
         Ok((header, result.responses.pop().ok_or_else(mismatch)?))
     }
 
     /// Looks up the leases of cache puts. Only the granted time is used: the cache key is not attached to the lease.
-    async fn granted_ttls(&self, wish: &Wish, txn: &TxnOp) -> Result<TtlsMs, Status> {
+    async fn granted_ttls(&self, options: &CallOptions, txn: &TxnOp) -> Result<TtlsMs, Status> {
         let mut ttls = TtlsMs::new();
         for step in steps(txn) {
             let Some(Request::Put(put)) = &step.request else { continue };
@@ -65,7 +65,7 @@ impl EtcdDoor {
                 continue;
             }
             let question = Call::ask(LeaderRequest::Kv(kv::Request::time_to_live(put.lease, false)));
-            match self.ask(wish, question).await?.1 {
+            match self.ask(options, question).await?.1 {
                 Reply::Kv(kv::Answer::LeaseTimeToLive { granted: seconds @ 1.., .. }) => {
                     ttls.insert(put.lease, seconds.cast_unsigned().saturating_mul(1_000));
                 }

@@ -334,6 +334,69 @@ fn a_late_accept_repairs_nothing() {
     assert_eq!(mending(&pump, B), Some(Index(10)));
 }
 
+/// B leads a new ballot and decides entry 11. C gets that entry from A by handover. Returns B's `AcceptSync` for C, which
+/// ends at entry 10 and has not been delivered.
+fn handed_over() -> (Pump, PaxosMsg) {
+    let mut pump = written(|_| {});
+    let delayed = |flying: &pump::Flying<PaxosMsg>| flying.to == C && matches!(flying.msg, PaxosMsg::Accept(_));
+    let ballot = pump.view(B).epoch;
+    hear(&mut pump, A, B, PaxosMsg::Lead { ballot });
+    pump.settle_until(delayed);
+    pump.put(B, 0, 77);
+    pump.settle_until(delayed);
+    let sync = pump.net.pop_front().unwrap().msg;
+    pump.net.clear();
+    let after = pump.view(C).last;
+    hear(&mut pump, C, A, PaxosMsg::Missing { after });
+    pump.settle();
+    assert_eq!((pump.view(C).commit, pump.view(C).detail.accepted), (Index(11), ballot));
+    (pump, sync)
+}
+
+/// C answers `msg` by acknowledging entry 11, and receives nothing more.
+fn acknowledge(pump: &mut Pump, msg: PaxosMsg) {
+    hear(pump, B, C, msg);
+    pump.settle_until(|flying| flying.to == C);
+    pump.net.clear();
+    assert!(pump.view(B).detail.peers.iter().any(|peer| (peer.node, peer.matched) == (C, Index(11))));
+}
+
+#[test]
+fn a_late_sync_does_not_end_the_repair_of_an_acknowledged_entry() {
+    let (mut pump, sync) = handed_over();
+    acknowledge(&mut pump, sync.clone());
+    damage(&mut pump, C, 11, 11);
+    pump.restart(C);
+    hear(&mut pump, B, C, sync);
+    assert_eq!(mending(&pump, C), Some(Index(11)));
+    assert_whole(&mut pump, C);
+}
+
+#[test]
+fn a_late_sync_does_not_truncate_an_acknowledged_entry_after_a_restart() {
+    let (mut pump, sync) = handed_over();
+    acknowledge(&mut pump, sync.clone());
+    pump.crash(C, 0);
+    pump.restart(C);
+    hear(&mut pump, B, C, sync);
+    assert_eq!(pump.view(C).last.index, Index(11));
+    assert_whole(&mut pump, C);
+}
+
+#[test]
+fn an_entry_acknowledged_by_declining_a_snapshot_is_repaired() {
+    let (mut pump, sync) = handed_over();
+    let View { last: position, config, epoch: ballot, .. } = pump.view(B);
+    let mark = SnapshotMark { position, config, config_index: Index::ZERO };
+    let meta = Box::new(SnapshotMeta { mark, ..SnapshotMeta::default() });
+    acknowledge(&mut pump, PaxosMsg::Offer { ballot, meta });
+    damage(&mut pump, C, 11, 11);
+    pump.restart(C);
+    hear(&mut pump, B, C, sync);
+    assert_eq!(mending(&pump, C), Some(Index(11)));
+    assert_whole(&mut pump, C);
+}
+
 #[test]
 fn who_has_nobody_to_be_repaired_from_does_not_start() {
     let mut pump = Pump::new(1);

@@ -171,6 +171,10 @@ fn confirmed(from: NodeId, to: NodeId, ballot: Epoch, index: Index, cluster: &im
     let leads = |paxos: &&Paxos| paxos.state().role == Role::Leader && paxos.state().promised == ballot;
     let theirs = cluster.replica(to).filter(leads).and_then(|paxos| paxos.epoch_at(index));
     let ours = image.entry(index).map(|entry| entry.position.epoch);
+    if ours == Some(ballot) && index > image.applied.index {
+        let (_, accepted) = image.state.as_ref().and_then(hard_state_of).unwrap_or_default();
+        assert_eq!(accepted, ballot, "P5: {from} acknowledges {index:?} without having accepted its ballot");
+    }
     if let (Some(theirs), Some(ours)) = (theirs, ours) {
         assert_eq!(ours, theirs, "P5: {from} confirms {index:?} to {to}, whose entry there is another");
     }

@@ -9,7 +9,8 @@
 //!     else ........................ known entries are skipped, a conflicting suffix is cut, the rest appended
 //! ```
 //! 1. (P1) Nothing is accepted below the ballot promised.
-//! 2. What is confirmed equals the leader's log, is durable here, and from `synced` on the ballot is durably accepted.
+//! 2. Acknowledged entries are durable here. The ballot is durably accepted before an undecided entry at or after `synced`
+//!    is acknowledged, and before any entry of that ballot is, unless a snapshot covers it.
 //! 3. (P5) Only an undecided suffix is cut.
 //! 4. Late, repeated and reordered messages change nothing; so links may lose, and sessions are only a hint.
 
@@ -92,7 +93,7 @@ impl Paxos {
         }
         if prev.index < self.decided {
             // Late or repeated: what is decided here the leader has too.
-            self.confirm_to(from, ballot, self.decided, out);
+            self.confirm_decided(from, ballot, out);
             return;
         }
         let unchecked = self.has(Bug::NoLogMatch) && prev.index <= self.log.last().index;
@@ -172,9 +173,23 @@ impl Paxos {
         }
     }
 
+    /// Acknowledges the decided prefix, which may have come from a handover instead of this leader.
+    ///
+    /// The first `Accept` that completes the sync truncates the log after its last entry and ends a repair. Only
+    /// `decided` protects handed-over entries from that, and a restart or a damaged log can lower `decided`. So the
+    /// ballot is accepted before any of its entries is acknowledged (invariant 2). That is a valid `AcceptSync`: a log
+    /// that ends in an entry of this ballot is a prefix of the leader's log and extends beyond `synced`.
+    pub(super) fn confirm_decided(&mut self, leader: NodeId, ballot: Epoch, out: &mut Effects<PaxosMsg>) {
+        let in_snapshot = self.decided == self.log.base().index;
+        if self.mend.is_none() && !in_snapshot && self.log.last().epoch == ballot {
+            self.accept_log(ballot);
+        }
+        self.confirm_to(leader, ballot, self.decided, out);
+    }
+
     /// Tells the leader that everything ≤ `index` is accepted, as soon as that is durable. Nothing, while the log is
     /// damaged.
-    pub(super) fn confirm_to(&self, leader: NodeId, ballot: Epoch, index: Index, out: &mut Effects<PaxosMsg>) {
+    fn confirm_to(&self, leader: NodeId, ballot: Epoch, index: Index, out: &mut Effects<PaxosMsg>) {
         if self.mend.is_some() {
             return;
         }

@@ -17,7 +17,8 @@
 //! 2. So they are equal once this log reaches `upto`, where the shadow's ended, whoever the entries came from: the leader's
 //!    accepts, decided entries handed over, a snapshot.
 //! 3. They are equal as well when a higher ballot than the last is accepted. `AcceptSync` cuts what stands behind it; and
-//!    behind a stop-sign whose ground was not accepted before, nothing ever stood (P6).
+//!    behind a stop-sign whose ground was not accepted before, nothing ever stood (P6). The shadow may hold decided
+//!    entries beyond the sync, but it has not acknowledged them: it would have accepted the ballot first (`follower`, 2).
 //! 4. Until then it promises nothing, confirms nothing and does not stand. An established leader may bring it up to date; a
 //!    candidate does without it. What it promised and confirmed before, the shadow did: that counts.
 //!

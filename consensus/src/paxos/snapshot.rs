@@ -100,11 +100,11 @@ impl Paxos {
     }
 
     /// Tells who sent the snapshot that it is here: a leader goes on behind it, anybody else is asked for what is.
-    fn confirm_to_source(&self, out: &mut Effects<PaxosMsg>) {
+    fn confirm_to_source(&mut self, out: &mut Effects<PaxosMsg>) {
         match self.source {
             Some((from, Epoch::ZERO)) => self.ask_for_missing(from, out),
             Some((from, ballot)) if self.leader == Some(from) && ballot == self.promised => {
-                self.confirm_to(from, ballot, self.decided, out);
+                self.confirm_decided(from, ballot, out);
             }
             _ => {}
         }

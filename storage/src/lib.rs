@@ -46,6 +46,8 @@ mod disk;
 mod entry;
 #[cfg(feature = "file")]
 mod file;
+#[cfg(any(feature = "file", feature = "redb"))]
+mod guarded;
 mod identity;
 mod ids;
 pub mod layout;

@@ -16,6 +16,7 @@ use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use crate::guarded::{Guard, GuardedFile};
 use crate::{Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout};
 
 /// How a member treats its disk: `--disk lossy`, `--disk lossy,nosync`, `--disk fail-sync=N`. The default is plain.
@@ -225,7 +226,8 @@ impl Disk for LossyDisk {
     fn open(&self, path: &str, mode: OpenMode) -> Result<Arc<dyn DiskFile>, DiskError> {
         if !self.shared.mode.lossy {
             let file = self.shared.under.open(path, mode)?;
-            return Ok(Arc::new(CountedFile { shared: Arc::clone(&self.shared), file, path: path.to_owned() }));
+            let guard = SyncCounter { shared: Arc::clone(&self.shared), path: path.to_owned() };
+            return Ok(Arc::new(GuardedFile { file, guard }));
         }
         let mut names = self.shared.names();
         let found = self.shared.find(&mut names, path)?;
@@ -535,46 +537,15 @@ impl DiskFile for LossyFile {
     }
 }
 
-/// A file of the disk below, whose syncs are counted.
-struct CountedFile {
+/// Counts the syncs of a file on the underlying disk.
+struct SyncCounter {
     shared: Arc<Shared>,
-    file: Arc<dyn DiskFile>,
     path: String,
 }
 
-impl fmt::Debug for CountedFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.file.fmt(f)
-    }
-}
-
-impl DiskFile for CountedFile {
-    fn len(&self) -> Result<u64, DiskError> {
-        self.file.len()
-    }
-
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<usize, DiskError> {
-        self.file.read_at(offset, buf)
-    }
-
-    fn write_at(&self, offset: u64, data: &[u8]) -> Result<(), DiskError> {
-        self.file.write_at(offset, data)
-    }
-
-    fn write_vectored_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
-        self.file.write_vectored_at(offset, parts)
-    }
-
-    fn set_len(&self, len: u64) -> Result<(), DiskError> {
-        self.file.set_len(len)
-    }
-
-    fn allocate(&self, len: u64) -> Result<(), DiskError> {
-        self.file.allocate(len)
-    }
-
-    fn sync(&self) -> Result<(), DiskError> {
-        if self.shared.sync_counts(&self.path)? { self.file.sync() } else { Ok(()) }
+impl Guard for SyncCounter {
+    fn sync(&self, file: &dyn DiskFile) -> Result<(), DiskError> {
+        if self.shared.sync_counts(&self.path)? { file.sync() } else { Ok(()) }
     }
 }
 

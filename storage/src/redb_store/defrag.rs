@@ -22,6 +22,7 @@ use bytes::Bytes;
 use redb::Database;
 
 use super::{Engine, RedbConfig, RedbStore, engine_error, open_engine, parent, write};
+use crate::guarded::{Guard, GuardedFile};
 use crate::{Disk, DiskError, DiskFile, OpenMode, StoreBatch, StoreError, StoreView, Table};
 
 /// A defragmentation in progress. Dropping it abandons the work and removes the copy.
@@ -113,7 +114,7 @@ impl Defragmentation {
 
     fn limited(&self, file: &Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
         let (file, disk) = (Arc::clone(file), Arc::clone(&self.disk));
-        Arc::new(LimitedFile { file, disk, path: copy_path(&self.store.path) })
+        Arc::new(GuardedFile { file, guard: SpaceReserve { disk, path: copy_path(&self.store.path) } })
     }
 }
 
@@ -190,41 +191,19 @@ impl Target {
     }
 }
 
-/// A file that does not grow into the last free bytes of its disk: the log and the live store need them.
-#[derive(Debug)]
-struct LimitedFile {
-    file: Arc<dyn DiskFile>,
+/// Keeps a file out of the last free bytes of its disk: the log and the live store need them.
+struct SpaceReserve {
     disk: Arc<dyn Disk>,
     path: String,
 }
 
-impl DiskFile for LimitedFile {
-    fn allocate(&self, len: u64) -> Result<(), DiskError> {
-        let growth = len.saturating_sub(self.file.len()?);
+impl Guard for SpaceReserve {
+    fn allocate(&self, file: &dyn DiskFile, len: u64) -> Result<(), DiskError> {
+        let growth = len.saturating_sub(file.len()?);
         if self.disk.space()?.is_some_and(|space| space.free < growth + RESERVE_BYTES_MAX.min(space.total / 8)) {
             return Err(DiskError::NoSpace { path: self.path.clone() });
         }
-        self.file.allocate(len)
-    }
-
-    fn len(&self) -> Result<u64, DiskError> {
-        self.file.len()
-    }
-
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<usize, DiskError> {
-        self.file.read_at(offset, buf)
-    }
-
-    fn write_at(&self, offset: u64, data: &[u8]) -> Result<(), DiskError> {
-        self.file.write_at(offset, data)
-    }
-
-    fn set_len(&self, len: u64) -> Result<(), DiskError> {
-        self.file.set_len(len)
-    }
-
-    fn sync(&self) -> Result<(), DiskError> {
-        self.file.sync()
+        file.allocate(len)
     }
 }
 

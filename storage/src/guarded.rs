@@ -1,0 +1,57 @@
+//! A file wrapper that intercepts allocations and syncs and forwards everything else.
+
+use std::{fmt, sync::Arc};
+
+use crate::{DiskError, DiskFile};
+
+/// The operations that a [`GuardedFile`] intercepts. Both are forwarded by default.
+pub(crate) trait Guard: Send + Sync {
+    fn allocate(&self, file: &dyn DiskFile, len: u64) -> Result<(), DiskError> {
+        file.allocate(len)
+    }
+
+    fn sync(&self, file: &dyn DiskFile) -> Result<(), DiskError> {
+        file.sync()
+    }
+}
+
+pub(crate) struct GuardedFile<G> {
+    pub(crate) file: Arc<dyn DiskFile>,
+    pub(crate) guard: G,
+}
+
+impl<G> fmt::Debug for GuardedFile<G> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.file.fmt(f)
+    }
+}
+
+impl<G: Guard> DiskFile for GuardedFile<G> {
+    fn len(&self) -> Result<u64, DiskError> {
+        self.file.len()
+    }
+
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<usize, DiskError> {
+        self.file.read_at(offset, buf)
+    }
+
+    fn write_at(&self, offset: u64, data: &[u8]) -> Result<(), DiskError> {
+        self.file.write_at(offset, data)
+    }
+
+    fn write_vectored_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
+        self.file.write_vectored_at(offset, parts)
+    }
+
+    fn set_len(&self, len: u64) -> Result<(), DiskError> {
+        self.file.set_len(len)
+    }
+
+    fn allocate(&self, len: u64) -> Result<(), DiskError> {
+        self.guard.allocate(&*self.file, len)
+    }
+
+    fn sync(&self) -> Result<(), DiskError> {
+        self.guard.sync(&*self.file)
+    }
+}

@@ -316,76 +316,6 @@ const ROW_VERSION: u8 = 1;
 const ROW_FIXED_BYTES: usize = 1 + 4 * 8;
 const RUN_BYTES: usize = 16;
 
-/// The proposer's half: draws seqs, and knows which are still in the air.
-///
-/// A seq is *pending* from [`SessionClient::draw`] to [`SessionClient::settle`]. Settle it when its answer is known or
-/// nobody waits for it any more: a copy that is applied later is then skipped everywhere.
-#[derive(Clone, Debug, Default)]
-pub struct SessionClient {
-    session: Option<SessionId>,
-    /// The last seq drawn.
-    last: u64,
-    /// Invariant: all ≤ `last`.
-    pending: BTreeSet<Seq>,
-}
-
-impl SessionClient {
-    /// A proposer without a session: first propose the command that opens one.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// The opening was applied. Seqs start anew with each session.
-    pub fn opened(&mut self, session: SessionId) {
-        if self.session != Some(session) {
-            *self = Self { session: Some(session), ..Self::default() };
-        }
-    }
-
-    /// The session was closed, or found unknown: open another. The pending ones come back, ascending; none of them
-    /// will be applied any more, unless it was already.
-    pub fn closed(&mut self) -> Vec<Seq> {
-        let pending = std::mem::take(&mut self.pending).into_iter().collect();
-        *self = Self::default();
-        pending
-    }
-
-    /// The open session.
-    pub const fn session(&self) -> Option<SessionId> {
-        self.session
-    }
-
-    /// Draws a number for a new command. `None`: there is no session, or the oldest pending command is
-    /// [`WINDOW_MAX`] behind.
-    pub fn draw(&mut self) -> Option<SessionTag> {
-        let session = self.session?;
-        let seq = Seq(self.last + 1);
-        let acked_below = self.pending.first().copied().unwrap_or(seq);
-        if seq.0 - acked_below.0 >= WINDOW_MAX {
-            return None;
-        }
-        self.last = seq.0;
-        self.pending.insert(seq);
-        debug_assert!(self.pending.last() == Some(&seq), "seqs are drawn upwards");
-        Some(SessionTag { session, seq, acked_below })
-    }
-
-    /// The command has its answer, or nobody waits for one. Whether it was pending.
-    pub fn settle(&mut self, seq: Seq) -> bool {
-        self.pending.remove(&seq)
-    }
-
-    /// Every smaller seq is settled.
-    pub fn acked_below(&self) -> Seq {
-        self.pending.first().copied().unwrap_or(Seq(self.last + 1))
-    }
-
-    /// How many commands are in the air.
-    pub fn pending(&self) -> usize {
-        self.pending.len()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -492,23 +422,6 @@ mod tests {
         assert_eq!(SessionTable::from_rows([(&key, reversed)]).unwrap_err(), SessionRowError::Inconsistent);
     }
 
-    #[test]
-    fn a_proposer_acknowledges_only_what_lies_below_its_oldest_pending_command() {
-        let mut client = SessionClient::new();
-        assert_eq!(client.draw(), None);
-        client.opened(SessionId(5));
-        assert_eq!(client.draw(), Some(tag(5, 1, 1)));
-        assert_eq!(client.draw(), Some(tag(5, 2, 1)));
-        assert!(client.settle(Seq(2)));
-        assert_eq!(client.draw(), Some(tag(5, 3, 1)));
-        assert!(client.settle(Seq(1)));
-        assert!(!client.settle(Seq(1)));
-        assert_eq!(client.acked_below(), Seq(3));
-        assert_eq!(client.draw(), Some(tag(5, 4, 3)));
-        assert_eq!(client.closed(), vec![Seq(3), Seq(4)]);
-        assert_eq!(client.session(), None);
-    }
-
     /// What the table must do, said naively: remember everything for ever.
     #[derive(Default)]
     struct Model {
@@ -591,27 +504,24 @@ mod tests {
 
         #[test]
         fn whatever_is_sent_again_and_reordered_is_applied_once(
-            drawn in 1..60usize,
+            drawn in 1..60u64,
             noise in proptest::collection::vec((0..60usize, any::<bool>()), 0..300),
         ) {
             let mut table = SessionTable::new();
-            let mut client = SessionClient::new();
-            client.opened(open(&mut table, 1, 9, 9));
-            let mut sent = Vec::new();
+            open(&mut table, 1, 9, 9);
+            let mut sent: Vec<_> = (1..=drawn).map(|seq| tag(1, seq, 1)).collect();
             let mut fresh = BTreeMap::<Seq, u32>::new();
             let mut index = 1;
-            for _ in 0..drawn {
-                sent.push(client.draw().unwrap());
-            }
             for (pick, more) in noise {
                 index += 1;
                 let tag = sent[pick % sent.len()];
                 if table.check(Index(index), tag) == Verdict::Fresh {
                     *fresh.entry(tag.seq).or_default() += 1;
-                    client.settle(tag.seq);
                 }
                 if more {
-                    sent.push(client.draw().unwrap());
+                    let seq = Seq(sent.len() as u64 + 1);
+                    let oldest_pending = sent.iter().map(|tag| tag.seq).find(|seq| !fresh.contains_key(seq));
+                    sent.push(SessionTag { seq, acked_below: oldest_pending.unwrap_or(seq), ..tag });
                 }
             }
             prop_assert!(fresh.values().all(|times| *times == 1));

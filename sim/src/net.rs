@@ -405,12 +405,6 @@ impl Net {
         up(from) && up(to) && !self.blocked.contains(&(from, to))
     }
 
-    /// Whether `node` exchanges frames, both ways, with enough of `members` (itself counted) for a quorum.
-    pub fn is_quorum_connected(&self, node: NodeId, members: &[NodeId], quorum: usize) -> bool {
-        let both_ways = |peer: &&NodeId| self.reaches(node, **peer) && self.reaches(**peer, node);
-        members.iter().filter(both_ways).count() >= quorum
-    }
-
     fn send_in_session<F>(
         &mut self,
         now: Nanos,

@@ -37,7 +37,6 @@ pub struct Trace {
     events: u64,
     lines: VecDeque<String>,
     lines_max: usize,
-    json: bool,
 }
 
 impl Default for Trace {
@@ -49,17 +48,12 @@ impl Default for Trace {
 impl Trace {
     /// A trace that keeps only the hash.
     pub const fn new() -> Self {
-        Self { hash: TraceHasher::new(), events: 0, lines: VecDeque::new(), lines_max: 0, json: false }
+        Self { hash: TraceHasher::new(), events: 0, lines: VecDeque::new(), lines_max: 0 }
     }
 
     /// A trace that also keeps the last `lines_max` lines of text.
     pub fn with_lines(lines_max: usize) -> Self {
         Self { lines_max, ..Self::new() }
-    }
-
-    /// A trace that keeps its last `lines_max` lines as JSON objects `{"at":ns,"node":"…","kind":"…","detail":"…"}`.
-    pub fn with_json(lines_max: usize) -> Self {
-        Self { lines_max, json: true, ..Self::new() }
     }
 
     /// Records one event: when, at which node, what kind, and what it carried.
@@ -72,7 +66,7 @@ impl Trace {
         self.hash.write(kind.as_bytes());
         detail.hash(&mut self.hash);
         if self.lines_max > 0 {
-            self.keep(line(self.json, at, node, kind, &format!("{detail:?}")));
+            self.keep(format!("{at:?} {node:?} {kind} {detail:?}"));
         }
     }
 
@@ -102,27 +96,6 @@ impl Trace {
         }
         self.lines.push_back(line);
     }
-}
-
-fn line(json: bool, at: Nanos, node: NodeId, kind: &str, detail: &str) -> String {
-    if json {
-        let (kind, detail) = (escape(kind), escape(detail));
-        format!(r#"{{"at":{},"node":"{node}","kind":"{kind}","detail":"{detail}"}}"#, at.0)
-    } else {
-        format!("{at:?} {node:?} {kind} {detail}")
-    }
-}
-
-fn escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '"' | '\\' => out.extend(['\\', c]),
-            c if c < ' ' => out.push_str(&format!("\\u{:04x}", c as u32)),
-            c => out.push(c),
-        }
-    }
-    out
 }
 
 /// A 128-bit hasher with a fixed definition: two lanes, each word folded into both with different constants.
@@ -237,13 +210,5 @@ mod tests {
         ab.event(Nanos(1), NodeId(1), "ab", &());
         c.event(Nanos(1), NodeId(1), "a", &"b");
         assert_ne!(ab.hash(), c.hash());
-    }
-
-    #[test]
-    fn json_lines_are_escaped() {
-        let trace = run(Trace::with_json(1), "a\"b\\\n");
-        let line = trace.lines().last().unwrap();
-        assert!(line.starts_with(r#"{"at":11,"node":"1","kind":"say","detail":"#), "{line}");
-        assert!(!line.contains('\n'));
     }
 }

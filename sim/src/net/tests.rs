@@ -212,8 +212,6 @@ fn a_block_is_one_way() {
     world.send(2, 1, Channel::Log, 2).unwrap();
     assert_eq!(frames(&world.settle()), [2]);
     assert!(world.net.reaches(NodeId(2), NodeId(1)) && !world.net.reaches(NodeId(1), NodeId(2)));
-    assert!(!world.net.is_quorum_connected(NodeId(1), &NODES[..2], 2));
-    assert!(world.net.is_quorum_connected(NodeId(1), &NODES, 2));
 }
 
 #[test]

@@ -319,11 +319,6 @@ impl Wal {
         }
     }
 
-    /// Whether [`release`](Self::release) left something to say that no batch has said yet.
-    pub fn has_releases(&self) -> bool {
-        !self.moved.is_empty()
-    }
-
     /// A reader; it stays valid when the writer is poisoned or dropped.
     pub fn reader(&self) -> WalReader {
         WalReader::new(Arc::clone(&self.shared))
@@ -332,11 +327,6 @@ impl Wal {
     /// The number of the last batch appended, and of the last one durable.
     pub fn progress(&self) -> (u64, u64) {
         (self.next_seq - 1, self.durable)
-    }
-
-    /// Whether an earlier failure ended this log's life.
-    pub fn is_poisoned(&self) -> bool {
-        self.poisoned
     }
 
     /// Bytes of the segments in use, spares and reserve not counted.
@@ -746,7 +736,7 @@ fn above(dir: &str) -> impl Iterator<Item = &str> {
 }
 
 const SEGMENT_BYTES_MIN: u64 = 8 << 10;
-/// Offsets are 32 bits wide; a segment made for one huge batch may reach twice this.
+/// Keeps offsets within 32 bits. It also bounds a segment that is enlarged to hold one large batch.
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 /// Room that writes leave at the end of a segment for a batch without any: releases, or the mark of an opening. So a
 /// disk that is full to the last still takes the release that frees a segment.

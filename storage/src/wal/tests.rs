@@ -361,7 +361,7 @@ fn any_failed_call_poisons_and_nothing_acknowledged_is_lost() {
                     failures += 1;
                 }
             }
-            assert!(bench.wal.is_poisoned());
+            assert!(bench.wal.poisoned);
             let ops = bench.disk.ops();
             assert_eq!(bench.wal.append(&[StreamBatch::default()]), Err(WalError::Poisoned));
             assert_eq!(bench.wal.sync(), Err(WalError::Poisoned));
@@ -580,7 +580,7 @@ fn a_full_disk_refuses_without_harm_and_the_reserve_lets_releases_through() {
         }
     };
     assert_eq!(refused, WalError::NoSpace);
-    assert!(!wal.is_poisoned());
+    assert!(!wal.poisoned);
     let (bytes, used) = (Bytes::from_static(b"still votes"), disk.used());
     let state =
         StreamBatch { stream: StreamId(2), seq: IoSeq(1), state: Some(bytes.clone()), ..StreamBatch::default() };

@@ -62,7 +62,7 @@ impl Mutant {
 museum! {
     VoteBeforeDurable {
         protocol: "raft", source: "hashicorp/raft#661, sofa-jraft#1241", seeds: 3_000,
-        story: "A vote leaves before it is durable: after a crash the voter votes again in the same term."
+        story: "A vote is sent before it is durable: after a crash the voter votes again in the same term."
     }
     CommitOlderTerm {
         protocol: "raft", source: "thesis 3.6.2, figure 8", seeds: 3_000,
@@ -70,7 +70,7 @@ museum! {
     }
     ApplyBeforeDurable {
         protocol: "raft", source: "etcd#14370, d-engine#329", seeds: 3_000,
-        story: "A member applies before its own write is durable, and forgets after a crash what it has shown."
+        story: "A member applies an entry before its own write is durable, and a crash loses state that clients have seen."
     }
     ReadIdReused {
         protocol: "raft", source: "etcd#20418", seeds: 3_000,
@@ -78,7 +78,7 @@ museum! {
     }
     ConfigAtApply {
         protocol: "raft", source: "hydro#3192, etcd#12359", seeds: 3_000,
-        story: "A configuration takes effect when it is applied, not when it is appended: two majorities that do not meet."
+        story: "A configuration takes effect when it is applied instead of when it is appended, which allows disjoint majorities."
     }
     NoLogMatch {
         protocol: "raft", source: "figure 2", seeds: 3_000,
@@ -94,31 +94,31 @@ museum! {
     }
     SleepThroughSilence {
         protocol: "raft", source: "here", seeds: 3_000,
-        story: "Followers asleep are not woken by the silence of their leader's node: nobody replaces a dead one."
+        story: "Sleeping followers do not wake when their leader's node goes silent, so a dead leader is never replaced."
     }
     SleepDeaf {
         protocol: "raft", source: "here", seeds: 3_000,
-        story: "A sleeping leader is woken by proposals and reads alone: a peer that restarts or missed the word is not heard."
+        story: "A sleeping leader wakes only for proposals and reads, and ignores a peer that restarted or missed the sleep message."
     }
     LeaderPulls {
         protocol: "raft", source: "here", seeds: 3_000,
-        story: "A leader takes the entries that a voter hands a candidate, and cuts its own log."
+        story: "A leader accepts entries that a voter sent to it as a candidate, and truncates its own log."
     }
     HoleVotes {
         protocol: "raft", source: "protocol-aware recovery, FAST 2018", seeds: 3_000,
-        story: "A replica whose log is damaged votes by what is left of it: what it acknowledged is forgotten."
+        story: "A replica with a damaged log votes based on the intact part, so acknowledged entries are lost."
     }
     CommitSizeElects {
         protocol: "raft", source: "Flexible Paxos, 2016, 3", seeds: 3_000,
-        story: "Who has votes of the weight that commits is elected, where an election takes more: quorums that do not meet."
+        story: "A candidate wins with a commit quorum although an election quorum is larger, so quorums do not intersect."
     }
     HeadsCounted {
         protocol: "raft", source: "Gifford 1979", seeds: 3_000,
-        story: "A commit counts heads where weights, sizes or zones decide."
+        story: "A commit counts voters and ignores weights, quorum sizes and zones."
     }
     ZabAckBeforeHistory {
         protocol: "zab", source: "ZOOKEEPER-4646, 4785", seeds: 300,
-        story: "ACK-LD leaves before the history is durable: what a quorum took is gone after a crash."
+        story: "ACK-LD is sent before the history is durable, so a crash loses a history that a quorum acknowledged."
     }
     ZabEpochBeforeHistory {
         protocol: "zab", source: "ZOOKEEPER-4643, 3911", seeds: 300,
@@ -126,7 +126,7 @@ museum! {
     }
     ZabEpochReused {
         protocol: "zab", source: "DSN 2011, step l.1.1", seeds: 300,
-        story: "A prospective leader does not write down its own promise, and uses the epoch again after a restart."
+        story: "A prospective leader does not persist its own promise, and reuses the epoch after a restart."
     }
     ZabPromiseTwice {
         protocol: "zab", source: "DSN 2011, step f.1.2", seeds: 300,
@@ -138,15 +138,15 @@ museum! {
     }
     ZabNoLeaderQuorum {
         protocol: "zab", source: "DSN 2011, step l.2.2", seeds: 300,
-        story: "A leader counts who promised as if it had taken the history."
+        story: "A leader counts a follower's promise as an acknowledgement of the history."
     }
     ZabTruncCommitted {
         protocol: "zab", source: "ZOOKEEPER-2776, 1154", seeds: 300,
-        story: "TRUNC goes back further than what the histories share, and cuts what is committed."
+        story: "TRUNC goes back beyond the common prefix and removes committed entries."
     }
     ZabProposalsOvertake {
         protocol: "zab", source: "technical report, section 4; issue 1 of ZooKeeper's TLA+ specification", seeds: 300,
-        story: "What is proposed while a follower synchronises is not queued behind its DIFF."
+        story: "Proposals made while a follower synchronises are not queued after its DIFF."
     }
     ZabHoleInDiff {
         protocol: "zab", source: "ZOOKEEPER-4925", seeds: 300,
@@ -154,7 +154,7 @@ museum! {
     }
     ZabCommitOvertakes {
         protocol: "zab", source: "DSN 2011, step f.3.3", seeds: 300,
-        story: "COMMIT travels on another line than PROPOSE, and comes before what it commits."
+        story: "COMMIT uses a different channel from PROPOSE and overtakes it."
     }
     ZabReconfigByNew {
         protocol: "zab", source: "ATC 2012, section 4", seeds: 300,
@@ -162,39 +162,39 @@ museum! {
     }
     ZabCounterRolls {
         protocol: "zab", source: "ZOOKEEPER-1277", seeds: 300,
-        story: "The counter of a zxid goes on beyond its end."
+        story: "The counter of a zxid overflows."
     }
     ZabHoleCounts {
         protocol: "zab", source: "protocol-aware recovery, FAST 2018", seeds: 3_000,
-        story: "A damaged history counts in discovery: what its replica had acknowledged is missing from the next epoch."
+        story: "A damaged history counts in discovery, so acknowledged entries are missing from the next epoch."
     }
     PromiseBeforeDurable {
         protocol: "paxos", source: "Lamport, The Part-Time Parliament 2.1", seeds: 3_000,
-        story: "A promise leaves before it is durable: after a crash the acceptor accepts below it."
+        story: "A promise is sent before it is durable: after a crash the acceptor accepts a lower ballot."
     }
     AcceptBelowPromised {
         protocol: "paxos", source: "Paxos Made Simple 2.2, P1a", seeds: 3_000,
-        story: "An acceptor accepts below what it promised: a deposed leader still decides."
+        story: "An acceptor accepts a lower ballot than it promised, so a deposed leader can still decide."
     }
     LongestLogAdopted {
         protocol: "paxos", source: "Paxos Made Simple 2.2, P2c", seeds: 3_000,
-        story: "A new leader takes over the longest log of its quorum, not that of the highest ballot: what was chosen is lost."
+        story: "A new leader adopts the longest log in its quorum instead of the one with the highest ballot, and loses chosen entries."
     }
     AcceptedBeforeSynced {
         protocol: "paxos", source: "Omni-Paxos 4, AcceptSync", seeds: 3_000,
-        story: "An acceptor counts as having accepted a ballot before it holds all that was taken over: the next leader prefers its shorter log."
+        story: "An acceptor accepts a ballot before it has the whole adopted log, so the next leader prefers its shorter log."
     }
     DecideBeforeSynced {
         protocol: "paxos", source: "Omni-Paxos 4, AcceptSync", seeds: 3_000,
-        story: "What was taken over is decided by counting before all of it is accepted again: figure 8 of Raft, in Paxos."
+        story: "Adopted entries are decided before the whole adopted log is accepted again: figure 8 of Raft, in Paxos."
     }
     ProposeBehindStopSign {
         protocol: "paxos", source: "Omni-Paxos 6", seeds: 3_000,
-        story: "The leader goes on proposing behind an undecided stop-sign: the old configuration decides in the new one's log."
+        story: "The leader proposes after an undecided stop-sign, so the old configuration decides entries of the new one."
     }
     BallotReused {
         protocol: "paxos", source: "Paxos Made Simple 2.5", seeds: 3_000,
-        story: "A ballot is used before it is durable, and so again after a restart, with another value."
+        story: "A ballot is used before it is durable, and reused with another value after a restart."
     }
     StaleAccepted {
         protocol: "paxos", source: "Paxos Made Simple 2.2", seeds: 3_000,
@@ -202,15 +202,15 @@ museum! {
     }
     StopSignAtAppend {
         protocol: "paxos", source: "Omni-Paxos 6", seeds: 3_000,
-        story: "The next configuration counts from its stop-sign's append on, as in Raft, though the old one has not decided it."
+        story: "A configuration takes effect when its stop-sign is appended, before the old configuration has decided it."
     }
     GroundNotAccepted {
         protocol: "paxos", source: "met here", seeds: 3_000,
-        story: "Who decided a stop-sign has accepted nothing by it: where old and new quorums do not meet, an older log is taken over."
+        story: "Deciding a stop-sign does not raise the accepted ballot: if old and new quorums are disjoint, an older log is adopted."
     }
     PaxosApplyBeforeDurable {
         protocol: "paxos", source: "etcd#14370", seeds: 3_000,
-        story: "A member applies before its own accept is durable, and forgets after a crash what it has shown."
+        story: "A member applies an entry before its own accept is durable, and a crash loses state that clients have seen."
     }
     PaxosReadIdReused {
         protocol: "paxos", source: "etcd#20418", seeds: 3_000,
@@ -218,7 +218,7 @@ museum! {
     }
     PaxosStaleCompletion {
         protocol: "paxos", source: "openraft#1960", seeds: 3_000,
-        story: "A late completion of a cut suffix confirms what took its place."
+        story: "A late write completion for a truncated suffix confirms the entries that replaced it."
     }
     PaxosNoLogMatch {
         protocol: "paxos", source: "Omni-Paxos 4, PrepareReq", seeds: 3_000,
@@ -226,6 +226,6 @@ museum! {
     }
     PaxosHolePromises {
         protocol: "paxos", source: "protocol-aware recovery, FAST 2018", seeds: 3_000,
-        story: "An acceptor whose log is damaged promises by what is left of it: a new leader does without what was chosen."
+        story: "An acceptor with a damaged log promises based on the intact part, so a new leader misses chosen entries."
     }
 }

@@ -51,7 +51,7 @@ pub enum WireError {
         field: &'static str,
     },
     /// Made by a newer version.
-    #[error("message kind {kind} is unknown here")]
+    #[error("unknown message kind {kind}")]
     UnknownKind {
         /// The kind's number.
         kind: u8,

@@ -263,13 +263,13 @@ impl Quorums {
 #[non_exhaustive]
 pub enum QuorumError {
     /// Nobody votes.
-    #[error("there is no voter")]
+    #[error("at least one voter is required")]
     NoVoters,
     /// Every voter is a witness: nobody could lead.
     #[error("every voter is a witness")]
     NoPayload,
     /// All voters together are too light for this size.
-    #[error("{size} of weight are asked for, all voters weigh {total}")]
+    #[error("quorum size {size} exceeds the total voter weight of {total}")]
     Unreachable {
         /// What is asked for.
         size: u64,
@@ -277,7 +277,7 @@ pub enum QuorumError {
         total: u64,
     },
     /// Two election quorums need not share a voter.
-    #[error("two election quorums of weight {election} need not meet in {total}")]
+    #[error("election quorums may not intersect: weight {election} must exceed half of the total weight {total}")]
     ElectionsApart {
         /// The weight that elects.
         election: u64,
@@ -285,7 +285,7 @@ pub enum QuorumError {
         total: u64,
     },
     /// An election quorum need not share a voter with a commit quorum.
-    #[error("an election quorum of weight {election} and a commit quorum of weight {commit} need not meet in {total}")]
+    #[error("quorums may not intersect: election weight {election} plus commit weight {commit} must exceed {total}")]
     PhasesApart {
         /// The weight that elects.
         election: u64,
@@ -295,7 +295,7 @@ pub enum QuorumError {
         total: u64,
     },
     /// The voters with payload are in fewer zones.
-    #[error("{wanted} zones are asked for, the voters that hold payload are in {found}")]
+    #[error("{wanted} zones are required, but the full voters span only {found}")]
     TooFewZones {
         /// What is asked for.
         wanted: u16,
@@ -303,7 +303,7 @@ pub enum QuorumError {
         found: usize,
     },
     /// A weight of 0: make it a learner.
-    #[error("{node} weighs nothing")]
+    #[error("the weight of {node} must be at least 1")]
     Weightless {
         /// Who.
         node: NodeId,
@@ -315,10 +315,10 @@ pub enum QuorumError {
         node: NodeId,
     },
     /// The protocol has no witnesses: make them voters, or take Raft.
-    #[error("this protocol has no witnesses")]
+    #[error("this protocol does not support witnesses")]
     Witnesses,
     /// It would become a witness, or cease to be one. Add a fresh replica instead.
-    #[error("{node} cannot become a witness, or cease to be one")]
+    #[error("{node} cannot change between witness and full replica")]
     WitnessFixed {
         /// Who.
         node: NodeId,

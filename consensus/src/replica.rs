@@ -175,7 +175,7 @@ pub enum RefusedError {
     #[error(transparent)]
     Protocol(#[from] ProposeError),
     /// Too many commands wait here. Try again when some are answered.
-    #[error("too many commands wait")]
+    #[error("too many pending commands; retry later")]
     Busy,
     /// The disk is full. Free space; nothing is harmed.
     #[error("no space left for the log")]
@@ -220,7 +220,7 @@ pub enum ReplicaError {
     #[error("the saved state is malformed")]
     Malformed,
     /// The program refuses the saved state.
-    #[error("the program refuses the saved state")]
+    #[error("the application rejected the saved state")]
     App(#[source] AppError),
 }
 
@@ -587,7 +587,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         }
         assert!(position.index > self.mark.position.index, "a snapshot is never installed below what is applied");
         if let Err(error) = self.app.restore(state) {
-            tracing::warn!(?position, error, "the program refuses a snapshot");
+            tracing::warn!(?position, error, "the application rejected a snapshot");
             return Some(SnapshotEvent::Failed { position });
         }
         self.mark = meta.mark.clone();

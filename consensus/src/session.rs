@@ -111,13 +111,13 @@ pub enum SessionRowError {
         bytes: usize,
     },
     /// A newer program wrote it.
-    #[error("session row has version {found}")]
+    #[error("session row has unsupported version {found}")]
     Version {
         /// Its version.
         found: u8,
     },
     /// What it says cannot be.
-    #[error("session row contradicts itself or another")]
+    #[error("session rows are inconsistent")]
     Inconsistent,
 }
 

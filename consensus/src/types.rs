@@ -386,7 +386,7 @@ pub enum RecoverError {
     #[error("the hard state is malformed")]
     BadState,
     /// The configuration the cluster was to be formed with cannot decide.
-    #[error("the quorum system does not fit the voters: {0}")]
+    #[error("invalid quorum settings for these voters: {0}")]
     Quorums(#[from] QuorumError),
     /// The log is damaged, and nobody could lead without this replica to repair it from.
     #[error("log entries {first:?} to {last:?} are damaged")]
@@ -397,7 +397,7 @@ pub enum RecoverError {
         last: Index,
     },
     /// The pieces contradict each other.
-    #[error("the directory contradicts itself: {0}")]
+    #[error("the data directory is inconsistent: {0}")]
     Inconsistent(&'static str),
 }
 
@@ -833,10 +833,10 @@ pub enum ReadError {
     #[error("no leader")]
     NoLeader,
     /// Too many reads wait.
-    #[error("too many reads wait")]
+    #[error("too many pending reads; retry later")]
     Busy,
     /// This replica is a witness: it holds no state. Ask another.
-    #[error("a witness holds no state")]
+    #[error("a witness cannot serve reads; use another member")]
     Witness,
 }
 
@@ -851,22 +851,22 @@ pub enum AdminError {
         leader: Option<NodeId>,
     },
     /// Another change or transfer is under way. Try again when it is done.
-    #[error("another change is under way")]
+    #[error("another change is in progress")]
     InProgress,
     /// This leader has not yet committed an entry of its own epoch. Try again shortly.
     #[error("the leader has not yet committed in its own epoch")]
     NotReady,
     /// The learner is too far behind. Try again when it has caught up.
-    #[error("the learner lags")]
+    #[error("the learner has not caught up with the leader")]
     LearnerLags,
     /// Without the replica to remove, too few voters are heard of for a quorum. Try again when they are back.
-    #[error("too few of the voters that would be left are heard of")]
+    #[error("the change would leave too few reachable voters for a quorum")]
     NoQuorum,
     /// The quorum system would not fit the voters. Change it first, or ask for another.
-    #[error("the quorum system would not fit the voters: {0}")]
+    #[error("invalid quorum settings for the resulting voters: {0}")]
     Quorums(#[from] QuorumError),
     /// The request names a replica that is not (or is already) there.
-    #[error("no such change is possible: {0}")]
+    #[error("invalid change: {0}")]
     Invalid(&'static str),
     /// The transfer's deadline passed; the old leader goes on.
     #[error("the transfer timed out")]

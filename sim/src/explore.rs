@@ -324,7 +324,7 @@ impl fmt::Display for Explored {
         match &self.ended {
             Ended::Exhausted => write!(f, "\nqueue exhausted")?,
             Ended::Violated(found) => write!(f, "\nVIOLATED {found}")?,
-            Ended::Limit { waiting } => write!(f, "\nNOT EXHAUSTED: {waiting} states still waited at the limit")?,
+            Ended::Limit { waiting } => write!(f, "\nNOT EXHAUSTED: {waiting} states were still queued at the limit")?,
         }
         match &self.trapped {
             Some(Trapped { states, first: Some(first) }) => write!(f, "\n{states} states are trapped: {first}"),
@@ -501,7 +501,7 @@ impl<'a, W: World> Search<'a, W> {
         });
         if !alike {
             let message = format!(
-                "the fingerprint hides a difference: the state reached by {choices:?} goes on otherwise{}",
+                "the fingerprint hides a difference: the state reached by {choices:?} has different successors{}",
                 known.map_or_else(String::new, |known| guarded(|| Ok(difference(&known, met))).unwrap_or_default())
             );
             self.violated_by(message, from, choice);
@@ -556,7 +556,7 @@ fn difference<W: World>(known: &W, met: &W) -> String {
             !there.contains(&next.fingerprint())
         });
         if let Some(action) = only {
-            text.push_str(&format!("; {action:?} from {} leads where the other does not", one.show()));
+            text.push_str(&format!("; {action:?} from {} reaches a state that the other cannot reach", one.show()));
         }
     }
     text
@@ -609,6 +609,6 @@ fn guarded<T>(what: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(what)).unwrap_or_else(|payload| {
         let text = payload.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-        Err(format!("panicked: {}", text.unwrap_or("without words")))
+        Err(format!("panicked: {}", text.unwrap_or("no message")))
     })
 }

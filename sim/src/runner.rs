@@ -92,7 +92,7 @@ impl Plan {
             Err(payload) => {
                 let text = payload.downcast_ref::<String>().map(String::as_str);
                 let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-                format!("panicked: {}", text.unwrap_or("without words"))
+                format!("panicked: {}", text.unwrap_or("no message"))
             }
         };
         Err(SeedFailure { seed, message, replay: self.replay.replace("{seed}", &seed.to_string()) })

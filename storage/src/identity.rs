@@ -97,7 +97,7 @@ pub enum IdentityError {
     #[error("identity: {0}")]
     Disk(#[from] DiskError),
     /// A newer program made this directory. Use that program.
-    #[error("identity: format version {found}, this program reads up to {supported}")]
+    #[error("identity: unsupported format version {found} (newest supported: {supported}); use a newer release")]
     Version {
         /// The file's version.
         found: u16,

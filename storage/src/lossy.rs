@@ -32,7 +32,7 @@ pub struct DiskMode {
 
 /// A disk mode that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("unknown disk mode {word:?}; known are lossy, nosync (with lossy) and fail-sync=N")]
+#[error("unknown disk mode {word:?}; expected lossy, nosync (with lossy) or fail-sync=N")]
 pub struct DiskModeError {
     word: String,
 }
@@ -149,7 +149,7 @@ impl Shared {
     fn sync_counts(&self, path: &str) -> Result<bool, DiskError> {
         let n = self.syncs.fetch_add(1, Ordering::Relaxed) + 1;
         if self.mode.fail_sync.is_some_and(|fail| n >= fail) {
-            let reason = format!("told to fail from sync {n} on");
+            let reason = format!("injected failure (fail-sync={n})");
             return Err(DiskError::Io { path: path.to_owned(), op: "sync", reason });
         }
         // Who a member is survives even then: what must be seen to be missing is data.

@@ -159,7 +159,7 @@ impl State {
         self.ops += 1;
         let no_power = self.power_ends_at.is_some_and(|end| n >= end);
         if no_power || self.fail_at == Some(n) {
-            let reason = if no_power { "the power is gone" } else { "injected" };
+            let reason = if no_power { "simulated power loss" } else { "injected" };
             return Err(DiskError::Io { path: path.to_owned(), op, reason: reason.to_owned() });
         }
         Ok(())

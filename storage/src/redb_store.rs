@@ -205,7 +205,7 @@ impl OrderedStore for RedbStore {
                 engine.close();
                 // Now, so that no read waits for it; the next one tries again if it fails.
                 if let Err(error) = engine.with(|_| Ok(())) {
-                    tracing::warn!(%error, "store not open after a full disk");
+                    tracing::warn!(%error, "the store could not be reopened after the disk filled up");
                 }
             }
             Err(error) => {

@@ -25,13 +25,13 @@ pub enum StoreError {
     #[error("store: {0}")]
     Disk(#[from] DiskError),
     /// A value's checksum does not match: the disk id must be retired.
-    #[error("store: table {table}: a value fails its checksum")]
+    #[error("store: table {table}: value checksum mismatch")]
     Corrupt {
         /// The table it was found in.
         table: u8,
     },
     /// An earlier commit failed; nothing more is written until the store is opened again.
-    #[error("store: poisoned by an earlier failure")]
+    #[error("store: unusable after an earlier failure; restart to recover")]
     Poisoned,
     /// The engine failed in another way.
     #[error("store: {0}")]

@@ -102,7 +102,7 @@ pub enum BindError {
     #[error("transport configuration")]
     Config(#[from] ConfigError),
     /// Somebody listens there already. Stop it, or choose another port.
-    #[error("address {addr} is in use: stop what listens there, or choose another port")]
+    #[error("address {addr} is in use: stop the process that listens on it, or choose another port")]
     InUse {
         /// The address asked for.
         addr: SocketAddr,

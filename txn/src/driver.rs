@@ -117,7 +117,7 @@ pub enum StartError {
     NoResource,
     /// The resource does not say whether it holds a branch it had prepared. Wait until it is well, then start again:
     /// without the branch's locks others would be let in.
-    #[error("the resource does not take up {txn}: {source}")]
+    #[error("the resource could not restore {txn}: {source}")]
     Resource {
         /// Of which transaction.
         txn: TxnId,
@@ -125,7 +125,7 @@ pub enum StartError {
         source: ResourceError,
     },
     /// The system gives no thread.
-    #[error("no thread for the driver")]
+    #[error("cannot start the driver thread")]
     Thread(#[from] std::io::Error),
 }
 

@@ -35,7 +35,7 @@ pub enum DriverExit {
 #[non_exhaustive]
 pub enum RequestError<R> {
     /// The queue is full. Shed load, or wait with [`DriverHandle::request_wait`].
-    #[error("too many requests wait")]
+    #[error("too many pending requests; retry later")]
     Busy(R),
     /// The driver is stopping or has ended. Give up.
     #[error("the driver has stopped")]
@@ -138,7 +138,7 @@ impl<R: Send + 'static> DriverHandle<R> {
         let mut exited = self.exited.clone();
         match exited.wait_for(Option::is_some).await {
             Ok(exit) => exit.clone().unwrap_or(DriverExit::StoppedEarly),
-            Err(_) => DriverExit::Panicked("the machine thread ended without a word".to_owned()),
+            Err(_) => DriverExit::Panicked("the driver thread exited without reporting a reason".to_owned()),
         }
     }
 

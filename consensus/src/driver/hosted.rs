@@ -23,10 +23,10 @@ pub enum CallError {
     #[error(transparent)]
     Refused(#[from] RefusedError),
     /// The command was lost with its leader, and is not applied. Propose it again.
-    #[error("lost with its leader")]
+    #[error("the command was dropped in a leader change; retry it")]
     Lost,
     /// The command may or may not have been applied.
-    #[error("nobody knows whether it was applied")]
+    #[error("outcome unknown: the command may or may not have been applied")]
     Unknown,
     /// The question was not let through. Ask again.
     #[error(transparent)]

@@ -79,7 +79,7 @@ impl LogHere {
         match self.try_write(batches, releases) {
             Ok(()) => Written::Done,
             Err(error) => {
-                tracing::error!(%error, "the log failed; nothing is written any more");
+                tracing::error!(%error, "log write failed; all further writes are rejected");
                 self.failed = Some(error);
                 Written::Failed
             }

@@ -203,7 +203,7 @@ impl Worker {
             Err(end) => end,
         };
         if matches!(end, LogEnd::Failed(_) | LogEnd::Panicked(_)) {
-            tracing::error!(?end, "the log failed; nothing is written any more");
+            tracing::error!(?end, "log write failed; all further writes are rejected");
             (self.deliver)(Completion::IoFailed);
         }
         end
@@ -302,11 +302,11 @@ impl Worker {
         self.space = space;
         match space {
             Space::Reserve => {
-                tracing::warn!("no space left for the log; it goes on in its reserve");
+                tracing::warn!("the disk is full; the log is using its reserved space");
                 (self.deliver)(Completion::NoSpace);
             }
             Space::Ordinary => {
-                tracing::info!("the log has ordinary space again");
+                tracing::info!("disk space is available again; the log has stopped using its reserve");
                 (self.deliver)(Completion::SpaceAgain);
             }
         }
@@ -353,5 +353,5 @@ pub(crate) fn batch_bytes(batch: &StreamBatch) -> usize {
 /// What a panic said.
 pub(crate) fn panic_words(panic: &(dyn Any + Send)) -> String {
     let words = panic.downcast_ref::<&str>().map(|words| (*words).to_owned());
-    words.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "a panic without words".to_owned())
+    words.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "panic without a message".to_owned())
 }

@@ -85,7 +85,7 @@ impl Progress {
         self.heard_at = now;
         match outcome {
             AppendOutcome::Matched(index) if index > last => {
-                tracing::warn!(peer = %from, "a peer confirms entries nobody sent it");
+                tracing::warn!(peer = %from, "a peer acknowledged entries beyond the end of the leader's log");
                 false
             }
             AppendOutcome::Matched(index) => self.confirm(index, now),

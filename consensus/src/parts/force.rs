@@ -67,7 +67,7 @@ pub(crate) fn force(
     let mark = from.applied;
     let applied = mark.as_ref().map_or(Index::ZERO, |mark| mark.position.index);
     if applied < log.base().index {
-        return Err(RecoverError::Inconsistent("the log starts after what is applied"));
+        return Err(RecoverError::Inconsistent("the log starts after the applied index"));
     }
     // A crash after a snapshot's install and before the log's reset: the state machine is ahead of the log.
     let ahead = mark.filter(|mark| !log.matches(mark.position));

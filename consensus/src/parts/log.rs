@@ -41,10 +41,10 @@ impl Log {
         let mut merged: VecDeque<Run> = VecDeque::with_capacity(runs.len());
         for run in runs {
             if run.first != last.index.next() || run.last < run.first {
-                return Err(RecoverError::Inconsistent("the log's runs leave a gap"));
+                return Err(RecoverError::Inconsistent("the log has a gap"));
             }
             if run.epoch < last.epoch {
-                return Err(RecoverError::Inconsistent("the log's epochs go back"));
+                return Err(RecoverError::Inconsistent("epochs decrease within the log"));
             }
             last = Position { epoch: run.epoch, index: run.last };
             match merged.back_mut() {

@@ -21,13 +21,13 @@ pub(crate) fn changed(
     match change {
         ConfigChange::AddLearner(node) => {
             if node.0 == 0 || config.contains(*node) {
-                return Err(AdminError::Invalid("the replica is there already"));
+                return Err(AdminError::Invalid("the replica is already a member"));
             }
             next.learners.insert(*node);
         }
         ConfigChange::Promote(node) => {
             if !next.learners.remove(node) {
-                return Err(AdminError::Invalid("the replica is no learner"));
+                return Err(AdminError::Invalid("the replica is not a learner"));
             }
             if !caught_up(*node) {
                 return Err(AdminError::LearnerLags);
@@ -36,18 +36,18 @@ pub(crate) fn changed(
         }
         ConfigChange::Remove(node) => {
             if !next.voters.remove(node) && !next.learners.remove(node) {
-                return Err(AdminError::Invalid("the replica is not there"));
+                return Err(AdminError::Invalid("the replica is not a member"));
             }
             if next.voters.is_empty() {
-                return Err(AdminError::Invalid("the last voter cannot go"));
+                return Err(AdminError::Invalid("the last voter cannot be removed"));
             }
         }
         ConfigChange::Replace { old, new } => {
             if !next.voters.remove(old) {
-                return Err(AdminError::Invalid("the replica to replace is no voter"));
+                return Err(AdminError::Invalid("the replica to replace is not a voter"));
             }
             if !next.learners.remove(new) {
-                return Err(AdminError::Invalid("the replacement is no learner"));
+                return Err(AdminError::Invalid("the replacement is not a learner"));
             }
             if !caught_up(*new) {
                 return Err(AdminError::LearnerLags);

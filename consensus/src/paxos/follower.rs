@@ -41,7 +41,7 @@ impl Paxos {
         }
         let other = self.role != Role::Follower || self.leader.is_some_and(|leader| leader != from);
         if ballot == self.promised && other {
-            tracing::error!(peer = %from, ?ballot, "P2: two proposers of one ballot");
+            tracing::error!(peer = %from, ?ballot, "P2: two proposers use the same ballot");
             return false;
         }
         self.become_follower(ballot.max(self.promised), Some(from), out);
@@ -49,7 +49,7 @@ impl Paxos {
         self.promise_silence();
         let held = self.mend.as_ref().map_or(self.log.last().index, Mend::upto);
         if held < matched && !self.amnesia {
-            tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had accepted");
+            tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had acknowledged");
             self.amnesia = true;
             out.push(Effect::Forgot);
         }
@@ -139,7 +139,7 @@ impl Paxos {
             return true;
         };
         if first <= self.decided || !entries.iter().skip(new).all(sound) {
-            tracing::error!(?first, decided = ?self.decided, "a leader's log contradicts what is decided, or itself");
+            tracing::error!(?first, decided = ?self.decided, "rejected entries that conflict with the decided log or contain an invalid configuration");
             return false;
         }
         self.cut_behind(first.prev());

@@ -84,7 +84,7 @@ impl Paxos {
     pub(super) fn end_mend(&mut self) {
         self.cut_damage();
         if self.mend.take().is_some() {
-            tracing::info!(node = %self.cfg.node, group = %self.cfg.group, last = ?self.log.last(), "the log is whole again");
+            tracing::info!(node = %self.cfg.node, group = %self.cfg.group, last = ?self.log.last(), "log repair complete");
             self.batch.state = true;
         }
     }

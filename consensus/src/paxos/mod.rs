@@ -243,12 +243,12 @@ impl Protocol for Paxos {
         let state = from.state.map(HardState::decode).transpose()?.unwrap_or_default();
         let mut log = Log::recover(base, runs)?;
         if fresh && log.last() != Position::ZERO && from.applied.is_none() {
-            return Err(RecoverError::Inconsistent("a log without a hard state"));
+            return Err(RecoverError::Inconsistent("the log has entries but the hard state is missing"));
         }
         let mark = from.applied;
         let applied = mark.as_ref().map_or(Index::ZERO, |mark| mark.position.index);
         if applied < log.base().index {
-            return Err(RecoverError::Inconsistent("the log starts after what is applied"));
+            return Err(RecoverError::Inconsistent("the log starts after the applied index"));
         }
         let mut batch = Batch::default();
         // A crash after a snapshot's install and before the log's reset: the state machine is ahead of the log.
@@ -277,10 +277,10 @@ impl Protocol for Paxos {
             configs.truncate_damaged(first)?;
         }
         if configs.latest().0 > log.last().index {
-            return Err(RecoverError::Inconsistent("a configuration beyond the log"));
+            return Err(RecoverError::Inconsistent("a configuration refers to an index beyond the end of the log"));
         }
         if log.last().epoch > state.promised && batch.reset.is_none() {
-            return Err(RecoverError::Inconsistent("an entry of a ballot that was never promised"));
+            return Err(RecoverError::Inconsistent("a log entry has a higher ballot than the promised one"));
         }
         let decided = state.decided.min(log.last().index).max(applied);
         let no_promise_before = if state.silence == Nanos::ZERO { Nanos::ZERO } else { now.after(state.silence) };
@@ -589,7 +589,10 @@ impl Paxos {
         assert!(self.batch.is_empty() || self.io.last() == self.io.durable(), "a step left its write behind");
         assert!(self.accepted <= self.promised, "P1: accepted above what was promised");
         assert!(self.log.last().epoch <= self.promised, "P1: an entry of a ballot that was not promised");
-        assert!(self.configs.latest().0 <= self.log.last().index, "a configuration beyond the log");
+        assert!(
+            self.configs.latest().0 <= self.log.last().index,
+            "a configuration refers to an index beyond the end of the log"
+        );
         assert_eq!(self.lead.is_some(), self.role == Role::Leader, "a leader's state without the role");
         assert_eq!(self.prepare.is_some(), self.role == Role::Candidate, "a candidate's state without the role");
         let (index, _) = self.configs.latest();

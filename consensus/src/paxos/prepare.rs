@@ -242,7 +242,7 @@ impl Paxos {
         }
         let upto = entries.last().map_or(prev, |entry| entry.position);
         if upto.index > last.index || !self.take_entries(entries) {
-            tracing::warn!(peer = %from, "a suffix contradicts itself");
+            tracing::warn!(peer = %from, "rejected an inconsistent log suffix from a peer");
             return;
         }
         if let Some(prepare) = self.prepare.as_mut() {

@@ -79,7 +79,7 @@ impl Raft {
     /// The log is whole again: it reaches as far as it ever did, or holds all that the leader's does. What of it is
     /// known to be the leader's, up to `verified`, is confirmed.
     fn end_mend(&mut self, leader: NodeId, verified: Index, out: &mut Effects<RaftMsg>) {
-        tracing::info!(node = %self.cfg.node, group = %self.cfg.group, last = ?self.log.last(), "the log is whole again");
+        tracing::info!(node = %self.cfg.node, group = %self.cfg.group, last = ?self.log.last(), "log repair complete");
         self.cut_damage();
         self.mend = None;
         self.batch.state = true;

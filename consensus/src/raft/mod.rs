@@ -227,12 +227,12 @@ impl Protocol for Raft {
         let state = from.state.map(HardState::decode).transpose()?;
         let mut log = Log::recover(base, runs)?;
         if fresh && log.last() != Position::ZERO && from.applied.is_none() {
-            return Err(RecoverError::Inconsistent("a log without a hard state"));
+            return Err(RecoverError::Inconsistent("the log has entries but the hard state is missing"));
         }
         let mark = from.applied;
         let applied = mark.as_ref().map_or(Index::ZERO, |mark| mark.position.index);
         if applied < log.base().index {
-            return Err(RecoverError::Inconsistent("the log starts after what is applied"));
+            return Err(RecoverError::Inconsistent("the log starts after the applied index"));
         }
         if let Some(formed) = from.formed.as_ref().filter(|formed| !formed.voters.is_empty()) {
             formed.validate()?;
@@ -263,10 +263,10 @@ impl Protocol for Raft {
             configs.truncate_damaged(first)?;
         }
         if configs.latest().0 > log.last().index {
-            return Err(RecoverError::Inconsistent("a configuration beyond the log"));
+            return Err(RecoverError::Inconsistent("a configuration refers to an index beyond the end of the log"));
         }
         if log.last().epoch > term && batch.reset.is_none() {
-            return Err(RecoverError::Inconsistent("an entry of a term that was never durable"));
+            return Err(RecoverError::Inconsistent("a log entry has a higher term than the hard state"));
         }
         let commit = hint.min(log.last().index).max(applied);
         let no_vote_before = if silence == Nanos::ZERO { Nanos::ZERO } else { now.after(silence) };
@@ -597,7 +597,10 @@ impl Raft {
         assert!(self.batch.is_empty() || self.io.last() == self.io.durable(), "a step left its write behind");
         self.apply.check_invariants(&self.log, self.commit);
         assert!(self.log.last().epoch <= self.term, "an entry of a later term");
-        assert!(self.configs.latest().0 <= self.log.last().index, "a configuration beyond the log");
+        assert!(
+            self.configs.latest().0 <= self.log.last().index,
+            "a configuration refers to an index beyond the end of the log"
+        );
         assert_eq!(self.lead.is_some(), self.role == Role::Leader, "a leader's state without the role");
         if self.role == Role::Leader {
             assert_eq!(self.leader, Some(self.cfg.node), "a leader follows nobody");

@@ -207,7 +207,7 @@ impl Raft {
         self.restart_election_timer();
         let held = self.mend.as_ref().map_or(self.log.last().index, Mend::upto);
         if held < matched && !self.amnesia {
-            tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had confirmed");
+            tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had acknowledged");
             self.amnesia = true;
             out.push(Effect::Forgot);
         }
@@ -286,7 +286,7 @@ impl Raft {
             return true;
         };
         if first <= self.commit || !entries.iter().skip(new).all(sound) {
-            tracing::error!(?first, commit = ?self.commit, "a leader's append contradicts what is committed, or itself");
+            tracing::error!(?first, commit = ?self.commit, "rejected entries that conflict with the committed log or are invalid");
             return false;
         }
         if first <= self.log.last().index {

@@ -32,7 +32,7 @@ impl Raft {
         match to.or_else(|| self.best_follower()) {
             Some(node) if self.config().is_witness(node) => Err(AdminError::Invalid("a witness cannot lead")),
             Some(node) if self.config().voters.contains(&node) => Ok(node),
-            _ => Err(AdminError::Invalid("the target is no voter")),
+            _ => Err(AdminError::Invalid("the target is not a voter")),
         }
     }
 

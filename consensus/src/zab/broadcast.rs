@@ -185,7 +185,7 @@ impl Zab {
         };
         peer.progress.heard_at = now;
         if index > last {
-            tracing::warn!(peer = %from, "a follower confirms entries nobody sent it");
+            tracing::warn!(peer = %from, "a follower acknowledged entries beyond the end of the leader's log");
             return;
         }
         if peer.progress.confirm(index, now) {
@@ -419,7 +419,7 @@ impl Zab {
             return;
         }
         if self.held_once() < matched && !self.amnesia && !self.receiver.is_installing() {
-            tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had confirmed");
+            tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had acknowledged");
             self.amnesia = true;
             out.push(Effect::Forgot);
         }
@@ -521,7 +521,7 @@ impl Zab {
         };
         let known = self.log.known(&entries);
         if !entries.iter().skip(known).all(sound) {
-            tracing::error!("a leader's entries contradict themselves");
+            tracing::error!("rejected invalid entries from the leader");
             return false;
         }
         entries.drain(..known);

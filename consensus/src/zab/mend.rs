@@ -46,7 +46,7 @@ impl Zab {
         mend.cut(&mut self.batch);
         self.batch.state = true;
         if whole {
-            tracing::info!(node = %self.cfg.node, group = %self.cfg.group, ?last, "the log is whole again");
+            tracing::info!(node = %self.cfg.node, group = %self.cfg.group, ?last, "log repair complete");
             self.mend = None;
         }
     }

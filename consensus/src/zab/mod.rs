@@ -336,12 +336,12 @@ impl Protocol for Zab {
         let state = from.state.map(HardState::decode).transpose()?.unwrap_or_default();
         let mut log = Log::recover(base, runs)?;
         if fresh && log.last() != Position::ZERO && from.applied.is_none() {
-            return Err(RecoverError::Inconsistent("a log without a hard state"));
+            return Err(RecoverError::Inconsistent("the log has entries but the hard state is missing"));
         }
         let mark = from.applied;
         let applied = mark.as_ref().map_or(Index::ZERO, |mark| mark.position.index);
         if applied < log.base().index {
-            return Err(RecoverError::Inconsistent("the log starts after what is applied"));
+            return Err(RecoverError::Inconsistent("the log starts after the applied index"));
         }
         let mut batch = Batch::default();
         // A crash after a snapshot's install and before the log's reset: the state machine is ahead of the log.
@@ -372,10 +372,10 @@ impl Protocol for Zab {
         // A mark that says no more than what is there would, once the history is cut, say that something is missing.
         batch.state |= mend.is_none() && state.mend > Index::ZERO;
         if configs.latest().0 > log.last().index {
-            return Err(RecoverError::Inconsistent("a configuration beyond the log"));
+            return Err(RecoverError::Inconsistent("a configuration refers to an index beyond the end of the log"));
         }
         if log.last().epoch > state.accepted && batch.reset.is_none() {
-            return Err(RecoverError::Inconsistent("an entry of an epoch that was never promised"));
+            return Err(RecoverError::Inconsistent("a log entry has a higher epoch than the promised one"));
         }
         configs.release(log.base().index);
         let commit = state.committed.min(log.last().index).max(applied);
@@ -824,7 +824,10 @@ impl Zab {
         assert!(self.batch.is_empty() || self.io.last() == self.io.durable(), "a step left its write behind");
         assert!(self.current <= self.accepted, "Z2: f.a beyond f.p");
         assert!(self.log.last().epoch <= self.accepted, "an entry of a later epoch");
-        assert!(self.configs.latest().0 <= self.log.last().index, "a configuration beyond the log");
+        assert!(
+            self.configs.latest().0 <= self.log.last().index,
+            "a configuration refers to an index beyond the end of the log"
+        );
         assert_eq!(self.lead.is_some(), matches!(self.role, Role::Candidate | Role::Leader), "a leader's state");
         assert_eq!(self.look.is_some(), self.role == Role::PreCandidate, "a looker's state");
         assert!(self.follow.is_none() || self.role == Role::Follower, "a follower's state");

@@ -228,7 +228,7 @@ impl Zab {
         self.note_moved();
         let cuts_committed = to.index < self.commit && !self.mutant_trunc_committed();
         if cuts_committed || !self.log.matches(to) {
-            tracing::error!(peer = %from, ?to, commit = ?self.commit, "Z8: a leader cuts what is committed, or is not here");
+            tracing::error!(peer = %from, ?to, commit = ?self.commit, "Z8: the leader requested truncation at a committed or unknown position");
             self.resync(out);
         } else if to < self.log.last() {
             self.truncate_from(to.index.next());

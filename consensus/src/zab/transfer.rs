@@ -38,7 +38,7 @@ impl Zab {
         }
         match to.or_else(|| self.best_follower()) {
             Some(node) if self.config().voters.contains(&node) => Ok(node),
-            _ => Err(AdminError::Invalid("the target is no voter")),
+            _ => Err(AdminError::Invalid("the target is not a voter")),
         }
     }
 

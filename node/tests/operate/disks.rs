@@ -117,7 +117,7 @@ fn a_damaged_log_is_repaired_from_the_leader_and_the_member_votes_again() {
         for endpoint in &endpoints {
             serving(&channel(endpoint)).await;
         }
-        let whole_again = |cluster: &Cluster| cluster.log_text(2).matches("the log is whole again").count();
+        let whole_again = |cluster: &Cluster| cluster.log_text(2).matches("log repair complete").count();
         let (number, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
         let mut writers = JoinSet::new();
         for _ in 0..16 {
@@ -358,7 +358,7 @@ fn a_member_of_dev_whose_disk_fails_leaves_the_others_serving_and_comes_back() {
         // Drives the first member's disk to its failing sync; a call there may fail when it comes.
         until("the first member's disk fails", || async {
             let _ = put(&second, "drive", b"1").await;
-            dev.log().contains("poisoned").then_some(())
+            dev.log().contains("unusable after").then_some(())
         })
         .await;
         // A leader that falls takes an election with it; from there on the other two serve.

@@ -82,7 +82,7 @@ pub enum Violation {
         reason: String,
     },
     /// An acknowledged write is not in the order.
-    #[error("lost write: {op} was acknowledged at revision {revision}, where stands {found}")]
+    #[error("lost write: {op} was acknowledged at revision {revision}, which contains {found}")]
     Lost {
         /// The operation.
         op: Described,
@@ -146,7 +146,7 @@ pub enum Violation {
         seen: i64,
     },
     /// A revision nobody asked for: an invented write, or one applied twice.
-    #[error("revision {revision} has no cause: {found}")]
+    #[error("no operation explains revision {revision}: {found}")]
     NoCause {
         /// The revision.
         revision: i64,

@@ -531,16 +531,16 @@ const EXPLAINED_SHOWN: usize = 8;
 impl<M: Model> fmt::Display for Counterexample<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let hidden = self.explained.len().saturating_sub(EXPLAINED_SHOWN);
-        writeln!(f, "explained, in this order ({hidden} before these):")?;
+        writeln!(f, "longest valid order ({hidden} earlier operations omitted):")?;
         for operation in self.explained.iter().skip(hidden) {
             writeln!(f, "  {}", Line(operation))?;
         }
-        writeln!(f, "state then: {:?}", self.state)?;
+        writeln!(f, "resulting state: {:?}", self.state)?;
         writeln!(f, "and none of these can come next:")?;
         for operation in &self.stuck {
             writeln!(f, "  {}", Line(operation))?;
         }
-        writeln!(f, "not even with those of unknown outcome:")?;
+        writeln!(f, "even with these operations of unknown outcome:")?;
         for operation in &self.unknown {
             writeln!(f, "  {}", Line(operation))?;
         }
@@ -552,7 +552,7 @@ impl<M: Model> fmt::Display for Verdict<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Linearizable { states } => write!(f, "linearizable ({states} states)"),
-            Self::CutShort { states } => write!(f, "cut short after {states} states: not decided"),
+            Self::CutShort { states } => write!(f, "inconclusive: search limit reached after {states} states"),
             Self::Violation(example) => write!(f, "NOT linearizable\n{example}"),
         }
     }

@@ -240,7 +240,7 @@ impl Device {
 
     fn writable(&self, file: &OpenFile, op: &'static str) -> Result<(), DiskError> {
         self.alive(file, op)?;
-        if file.writable { Ok(()) } else { Err(io(&file.path, op, "opened for reading")) }
+        if file.writable { Ok(()) } else { Err(io(&file.path, op, "the file is read-only")) }
     }
 
     fn fails(&mut self, op: DiskOp, by_chance: Ppm) -> bool {
@@ -285,4 +285,4 @@ impl Device {
 }
 
 const EIO: &str = "input/output error (simulated)";
-const GONE: &str = "the process that opened it is gone";
+const GONE: &str = "the process that opened the file has crashed";

@@ -215,7 +215,7 @@ impl fmt::Debug for SimFile {
 /// The trait's rule on paths: a path that leaves the data directory is the caller's bug, told as an error.
 fn check(path: &str, op: &'static str) -> Result<(), DiskError> {
     if path.split('/').any(|name| name == "..") {
-        return Err(io(path, op, "a path never leaves the data directory"));
+        return Err(io(path, op, "the path is outside the data directory"));
     }
     Ok(())
 }

@@ -309,7 +309,7 @@ impl DiskImage {
             let next = self.live.get(&at).and_then(|names| names.get(name)).copied();
             at = match next {
                 Some(ino) if self.live.contains_key(&ino) => ino,
-                Some(_) => return Err(io(dir, "create_dir_all", "a file is in the way")),
+                Some(_) => return Err(io(dir, "create_dir_all", "a path component is not a directory")),
                 None => {
                     let ino = self.new_ino();
                     self.live.insert(ino, Dir::new());

@@ -718,7 +718,7 @@ fn write_parts(segment: &Segment, position: u64, buf: &[u8], cuts: &[(usize, &[u
 
 fn validate(config: &WalConfig) -> Result<(), OpenError> {
     if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&config.segment_bytes) {
-        return Err(OpenError::Config("segment_bytes must lie between 8 KiB and 1 GiB"));
+        return Err(OpenError::Config("segment_bytes must be between 8 KiB and 1 GiB"));
     }
     if !config.segment_bytes.is_multiple_of(format::BLOCK as u64) {
         return Err(OpenError::Config("segment_bytes must be a multiple of 512"));

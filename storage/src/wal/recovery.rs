@@ -164,7 +164,7 @@ impl Replay {
         self.last_segment = opened.seq;
         self.tail = None;
         let Some(header) = opened.header else {
-            tracing::warn!(segment = opened.seq, "log segment without an intact header");
+            tracing::warn!(segment = opened.seq, "log segment header is damaged");
             self.lose(opened.seq, 1);
             return Ok(());
         };
@@ -289,13 +289,13 @@ impl Replay {
         }
         let frame = bytes.get(end - COMMIT..end).and_then(|b| CommitFrame::decode(b, segment.salt));
         self.chain = frame.filter(|f| f.seq == header.seq).map(|f| f.crc);
-        tracing::warn!(segment = segment.seq, batch = header.seq, "log batch is faulty");
+        tracing::warn!(segment = segment.seq, batch = header.seq, "log batch is damaged");
         end
     }
 
     /// Batches existed and are lost, and nobody knows whose writes they held.
     fn lose(&mut self, segment: u64, batches: u64) {
-        tracing::warn!(segment, batches, "log batches are faulty");
+        tracing::warn!(segment, batches, "log batches are damaged");
         self.count_faulty(segment, batches);
         self.clean = false;
         self.suspect_all();

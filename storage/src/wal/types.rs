@@ -137,7 +137,7 @@ pub enum OpenError {
     #[error("wal: {0}")]
     Disk(#[from] DiskError),
     /// A newer program wrote this log. Use that program.
-    #[error("wal: {path} has format version {found}, this program reads up to {supported}")]
+    #[error("wal: {path} has unsupported format version {found} (newest supported: {supported}); use a newer release")]
     Version {
         /// The segment.
         path: String,
@@ -163,7 +163,7 @@ pub enum WalError {
     #[error("wal: {0}")]
     Disk(#[source] DiskError),
     /// An earlier call failed. Stop and open again; a sync is never retried.
-    #[error("wal: poisoned by an earlier failure")]
+    #[error("wal: unusable after an earlier failure; restart to recover")]
     Poisoned,
     /// The batch is larger than the configuration or the format allows. Nothing was written: split it.
     #[error("wal: a batch of {bytes} bytes exceeds the limit of {bytes_max}")]
@@ -209,7 +209,7 @@ pub enum ReadError {
         base: Position,
     },
     /// The entry existed and is lost, or fails its checksum now. Repair from a peer; never treat it as missing.
-    #[error("wal: {stream:?}: entry {index:?} is faulty")]
+    #[error("wal: {stream:?}: entry {index:?} is damaged")]
     Faulty {
         /// The stream.
         stream: StreamId,
@@ -217,7 +217,7 @@ pub enum ReadError {
         index: Index,
     },
     /// There is no such entry yet.
-    #[error("wal: {stream:?}: no entry {index:?}, the last is {last:?}")]
+    #[error("wal: {stream:?}: entry {index:?} does not exist; the last entry is {last:?}")]
     Absent {
         /// The stream.
         stream: StreamId,

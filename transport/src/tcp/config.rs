@@ -64,10 +64,10 @@ pub struct TcpConfig {
 #[non_exhaustive]
 pub enum ConfigError {
     /// `local` is 0, which means nobody.
-    #[error("local node id is 0")]
+    #[error("the local node id must not be 0")]
     LocalIsNobody,
     /// A limit or a time is 0.
-    #[error("{0} is 0")]
+    #[error("{0} must be at least 1")]
     Zero(&'static str),
     /// `frame_bytes_max` does not fit the length field.
     #[error("frame_bytes_max is {0}, above 4 GiB")]

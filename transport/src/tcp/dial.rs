@@ -25,7 +25,7 @@ pub enum DialError {
     #[error("connection lost during the handshake")]
     Lost(#[source] io::Error),
     /// Connecting or the handshake took too long. Retry.
-    #[error("no answer in time")]
+    #[error("timed out waiting for the peer")]
     Timeout,
     /// The other end will not talk; who it is stands beside the reason. Mend the configuration, or retry when
     /// [`Refusal::Busy`].
@@ -37,7 +37,7 @@ pub enum DialError {
         by: Box<Hello>,
     },
     /// It answered, but is not the disk that was expected. The address is another member's.
-    #[error("expected node {expected}, met {} ({})", .met.name, .met.node)]
+    #[error("expected node {expected}, but reached {} ({})", .met.name, .met.node)]
     WrongNode {
         /// Whom we wanted.
         expected: NodeId,
@@ -45,10 +45,10 @@ pub enum DialError {
         met: Box<Hello>,
     },
     /// It is no peer of this protocol, or of another version.
-    #[error("not a peer")]
+    #[error("invalid handshake")]
     Hello(#[from] HelloError),
     /// Our own hello exceeds its limits. Never sent.
-    #[error("hello exceeds its limits")]
+    #[error("the handshake message exceeds the size limit")]
     TooLarge,
 }
 
@@ -94,7 +94,7 @@ pub async fn exchange(addr: &str, hello: &Hello, within: Duration) -> Result<Hel
 /// Resolves now, not at configuration time, and tries each address in turn.
 pub(super) async fn connect(addr: &str, each: Duration) -> Result<TcpStream, DialError> {
     let addrs = lookup_host(addr).await.map_err(DialError::Resolve)?;
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve to any address");
     for addr in addrs {
         match timeout(each, TcpStream::connect(addr)).await {
             Ok(Ok(stream)) => {

@@ -30,7 +30,7 @@ const SPACE_BYTES_MIN: usize = 4 << 10;
 #[non_exhaustive]
 pub enum FrameError {
     /// The length field exceeds the limit.
-    #[error("frame of {bytes} bytes, limit {bytes_max}")]
+    #[error("a frame of {bytes} bytes exceeds the limit of {bytes_max}")]
     TooLarge {
         /// What the header claims.
         bytes: usize,
@@ -38,10 +38,10 @@ pub enum FrameError {
         bytes_max: usize,
     },
     /// A frame version this build does not read.
-    #[error("frame version {0}, this build reads {FRAME_VERSION}")]
+    #[error("unsupported frame version {0}; expected {FRAME_VERSION}")]
     Version(u8),
     /// No such channel, or not one of this connection's lane, or reserved bits are set.
-    #[error("channel {0} on the wrong lane, or unknown")]
+    #[error("channel {0} is unknown or not allowed on this connection")]
     Channel(u8),
     /// The payload or header is not what was sent.
     #[error("frame checksum mismatch")]

@@ -171,16 +171,16 @@ pub enum HelloError {
     #[error("not a triune peer")]
     Magic,
     /// It speaks another version of it.
-    #[error("protocol version {theirs}, this build speaks {PROTOCOL_VERSION}")]
+    #[error("unsupported protocol version {theirs}; expected {PROTOCOL_VERSION}")]
     Version {
         /// What it speaks.
         theirs: u16,
     },
     /// The body would exceed [`HELLO_BODY_BYTES_MAX`].
-    #[error("hello of {0} bytes, limit {HELLO_BODY_BYTES_MAX}")]
+    #[error("a handshake message of {0} bytes exceeds the limit of {HELLO_BODY_BYTES_MAX}")]
     TooLarge(u32),
     /// The bytes are not what was sent.
-    #[error("hello checksum mismatch")]
+    #[error("handshake checksum mismatch")]
     Checksum,
     /// A field is missing, too long, left over or not UTF-8, or the code is unknown.
     #[error("malformed hello")]

@@ -96,7 +96,7 @@ pub(super) async fn accept_all(
                             let free = Arc::clone(&places).try_acquire_owned().ok();
                             let Some(place) = free.or_else(|| shared.silent.evict_oldest()) else {
                                 shared.stats.inbound_faults.add("too_many_connections");
-                                warn!(%from, limit = shared.config.inbound_max, "connection closed: too many");
+                                warn!(%from, limit = shared.config.inbound_max, "connection rejected: too many connections");
                                 continue;
                             };
                             accepted_count += 1;
@@ -137,16 +137,21 @@ async fn serve(
     };
     // Its place may have gone to another in the moment it spoke.
     let (Some(_place), Some(heard)) = (shared.silent.leave(number), heard) else {
-        return fault(shared, from, "handshake_evicted", "silent, and another wants its place");
+        return fault(
+            shared,
+            from,
+            "handshake_evicted",
+            "idle before the handshake; closed to admit another connection",
+        );
     };
     if let Err(error) = stream.set_nodelay(true) {
         debug!(%from, %error, "connection lost at once");
         return;
     }
     let (open, hello) = match heard {
-        Err(_) => return fault(shared, from, "handshake_timeout", "no handshake in time"),
+        Err(_) => return fault(shared, from, "handshake_timeout", "handshake timed out"),
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            return fault(shared, from, "handshake_truncated", "connection ended inside the handshake");
+            return fault(shared, from, "handshake_truncated", "connection closed during the handshake");
         }
         Ok(Err(error)) => return fault(shared, from, "handshake_io", error),
         Ok(Ok(Err(error @ HelloError::Version { .. }))) => {
@@ -155,7 +160,9 @@ async fn serve(
         }
         Ok(Ok(Err(error))) => return fault(shared, from, "handshake_garbage", error),
         Ok(Ok(Ok((Said::Open(open), hello)))) => (open, hello),
-        Ok(Ok(Ok(_))) => return fault(shared, from, "handshake_garbage", "an answer without a question"),
+        Ok(Ok(Ok(_))) => {
+            return fault(shared, from, "handshake_garbage", "received a handshake reply instead of a request");
+        }
     };
     if let Err(refusal) = hello.judge(open, shared.config.local, shared.cluster(), shared.config.require_cluster) {
         // While a cluster forms, those that are ready first knock in vain at the others for a moment.
@@ -224,7 +231,7 @@ async fn serve_link(
         End::Io(error) => info!(%peer, name, ?lane, session = session.0, %error, "link from peer lost"),
         End::Fault(error) => {
             shared.stats.inbound_faults.add(error.label());
-            warn!(%peer, name, ?lane, %from, %error, "link from peer closed for its fault");
+            warn!(%peer, name, ?lane, %from, %error, "link from peer closed after a protocol error");
         }
     }
     drop(stream);

@@ -80,7 +80,7 @@ impl fmt::Display for End {
         match self {
             Self::Closed => f.write_str("closed by the peer"),
             Self::Io(error) => error.fmt(f),
-            Self::Stalled => f.write_str("the peer takes no bytes"),
+            Self::Stalled => f.write_str("write timed out: the peer is not reading"),
             Self::Drained => f.write_str("drained"),
             Self::Ordered => f.write_str("peer moved, removed, or shutting down"),
         }
@@ -209,7 +209,7 @@ impl LaneTask {
         if soon || self.told == Some(error.label()) {
             debug!(peer = %self.peer.id, addr, %error, cause, "peer still not reached");
         } else {
-            warn!(peer = %self.peer.id, addr, %error, cause, "peer not reached, will keep trying");
+            warn!(peer = %self.peer.id, addr, %error, cause, "cannot reach peer; retrying");
             self.told = Some(error.label());
         }
         self.peer.note(Err(error));

@@ -44,7 +44,7 @@ pub enum WireError {
     #[error("message truncated")]
     Truncated,
     /// Bytes are left over behind the message.
-    #[error("{bytes} bytes behind the message")]
+    #[error("{bytes} trailing bytes after the message")]
     Trailing {
         /// How many.
         bytes: usize,
@@ -56,13 +56,13 @@ pub enum WireError {
         field: &'static str,
     },
     /// Made by a newer version.
-    #[error("message kind {kind} is unknown here")]
+    #[error("unknown message kind {kind}")]
     UnknownKind {
         /// The kind's number.
         kind: u8,
     },
     /// The frame is of a version this program does not read.
-    #[error("frame version {found} is unknown here")]
+    #[error("unsupported frame version {found}")]
     Version {
         /// Its version.
         found: u8,

@@ -247,7 +247,7 @@ impl<S: Stance> Cohort<S> {
         out: &mut Effects<M>,
     ) -> Taken {
         if from != Address::coordinator(txn.coordinator) {
-            out.event(Event::Misbehaved { from, txn, what: "prepares another's transaction" });
+            out.event(Event::Misbehaved { from, txn, what: "sent Prepare for another coordinator's transaction" });
             return Taken::Nothing;
         }
         self.raise_mark(txn.coordinator, mark);
@@ -270,7 +270,7 @@ impl<S: Stance> Cohort<S> {
                 let limits = &self.config.limits;
                 let is_full = body.len() > limits.request_bytes_max || self.live >= limits.transactions_max;
                 if !participants.contains(&self.config.node) || participants.len() > limits.participants_max {
-                    out.event(Event::Misbehaved { from, txn, what: "names participants it must not" });
+                    out.event(Event::Misbehaved { from, txn, what: "sent an invalid participant list" });
                 } else if is_full || !self.has_room(body.len()) {
                     self.refuse(now, txn, out);
                 } else {
@@ -339,7 +339,7 @@ impl<S: Stance> Cohort<S> {
         }
         let (stance, holds) = (stance.clone(), vote == Vote::Yes);
         if holds && !self.has_room(redo.len()) {
-            out.event(Event::Resource { txn, what: "needs more redo than there is room for" });
+            out.event(Event::Resource { txn, what: "returned a redo record above the size limit" });
             self.refuse(now, txn, out);
             return None;
         }
@@ -401,7 +401,7 @@ impl<S: Stance> Cohort<S> {
             }
             Standing::Finished(..) | Standing::Forgotten => {}
             Standing::Unheard | Standing::Working if outcome == Outcome::Commit => {
-                out.event(Event::Misbehaved { from, txn, what: "commits a branch that never promised" });
+                out.event(Event::Misbehaved { from, txn, what: "sent Commit for a branch that was never prepared" });
             }
             Standing::Unheard | Standing::Working | Standing::Prepared(_) => {
                 self.settle(now, txn, outcome, force, true, out);
@@ -422,7 +422,11 @@ impl<S: Stance> Cohort<S> {
         let (mut txns, mut after) = (Vec::new(), IoSeq::NONE);
         for (txn, outcome) in outcomes {
             if from != Address::coordinator(txn.coordinator) {
-                out.event(Event::Misbehaved { from, txn: *txn, what: "collects another's transaction" });
+                out.event(Event::Misbehaved {
+                    from,
+                    txn: *txn,
+                    what: "tried to collect another coordinator's transaction",
+                });
                 continue;
             }
             self.learn(now, from, *txn, *outcome, false, out);
@@ -465,7 +469,7 @@ impl<S: Stance> Cohort<S> {
                 }
                 Some(Stage::Finished(finished)) if !finished.told.is_carried => {
                     let (outcome, after) = (finished.told.outcome, IoSeq::NONE);
-                    out.event(Event::Resource { txn, what: "did not carry out the outcome in time" });
+                    out.event(Event::Resource { txn, what: "did not apply the outcome in time" });
                     out.resource(ResourceOp::Finish { txn, outcome }, after);
                     self.timers.arm(txn, now.after(self.config.resource_timeout));
                 }
@@ -713,7 +717,7 @@ impl<S: Stance> Cohort<S> {
         if !is_done {
             if !told.is_carried {
                 // It is told again when its timer falls due: at once would be a loop.
-                out.event(Event::Resource { txn, what: "could not carry out the outcome" });
+                out.event(Event::Resource { txn, what: "could not apply the outcome" });
             }
             return;
         }

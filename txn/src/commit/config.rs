@@ -158,7 +158,7 @@ pub enum ConfigError {
         min: usize,
     },
     /// Without a majority nothing is chosen; an even number tolerates no more than the odd one below it.
-    #[error("{count} acceptors: must be odd, each once")]
+    #[error("the acceptors must be distinct and odd in number; found {count}")]
     Acceptors {
         /// How many.
         count: usize,

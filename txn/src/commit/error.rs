@@ -20,10 +20,10 @@ pub enum Advice {
 #[non_exhaustive]
 pub enum CommitError {
     /// No participant is named. Give up.
-    #[error("the transaction names no participant")]
+    #[error("the transaction has no participants")]
     Empty,
     /// A participant is named twice. Give up; put its work into one branch.
-    #[error("participant {node} is named twice")]
+    #[error("participant {node} is listed twice")]
     Duplicate {
         /// Which.
         node: NodeId,
@@ -37,7 +37,7 @@ pub enum CommitError {
         count_max: usize,
     },
     /// Fewer participants than the protocol needs. Give up; use another protocol.
-    #[error("{count} participants are fewer than the {count_min} this protocol needs")]
+    #[error("this protocol needs at least {count_min} participants; found {count}")]
     TooFewParticipants {
         /// How many.
         count: usize,
@@ -54,13 +54,13 @@ pub enum CommitError {
     },
     /// As many transactions are under way as [`Limits::transactions_max`](crate::commit::Limits) lets. Nothing was
     /// begun: wait, then ask again.
-    #[error("{count_max} transactions are under way")]
+    #[error("the limit of {count_max} concurrent transactions is reached; retry later")]
     Busy {
         /// The limit.
         count_max: usize,
     },
     /// The id names another coordinator, or a boot that has not been. Give up; ask the coordinator it names.
-    #[error("the transaction is not this coordinator's")]
+    #[error("the transaction belongs to another coordinator")]
     Foreign,
     /// The same id came with other work. Give up; the first request stands. (A coordinator of two-phase commit that has
     /// crashed since knows ids and outcomes, no longer the work.)
@@ -90,7 +90,7 @@ impl CommitError {
 #[non_exhaustive]
 pub enum SettleError {
     /// Nothing is known of it here. Look at the other sites.
-    #[error("no such transaction here")]
+    #[error("unknown transaction")]
     Unknown,
     /// It is decided already, and that stands.
     #[error("already decided: {outcome:?}")]
@@ -99,10 +99,10 @@ pub enum SettleError {
         outcome: Outcome,
     },
     /// It is not in doubt: it may still be decided in the ordinary way. Wait.
-    #[error("not in doubt")]
+    #[error("the transaction is not in doubt")]
     NotInDoubt,
     /// This role settles nothing by hand: settle it at the participants.
-    #[error("nothing to settle at this role")]
+    #[error("this role cannot settle transactions")]
     NotHere,
 }
 
@@ -124,7 +124,7 @@ pub enum RecoverError {
     #[error("{0}")]
     Config(#[from] ConfigError),
     /// This protocol has no such role.
-    #[error("this protocol has no {role:?}")]
+    #[error("this protocol does not have the role {role:?}")]
     Role {
         /// Which.
         role: Role,
@@ -138,7 +138,7 @@ pub enum RecoverError {
         source: WireError,
     },
     /// Records contradict each other: the log is damaged. Do not start; bring the log back.
-    #[error("record {index} of the log contradicts those before it")]
+    #[error("log record {index} is inconsistent with earlier records")]
     Contradiction {
         /// Which record, from 0.
         index: usize,

@@ -40,10 +40,10 @@ pub enum DriverExit {
 #[non_exhaustive]
 pub enum HandleError {
     /// Too many requests wait. Nothing was asked: wait, then ask again.
-    #[error("too many requests wait")]
+    #[error("too many pending requests; retry later")]
     Busy,
     /// The driver has ended. Start it anew, then ask again under the same id.
-    #[error("the driver has ended")]
+    #[error("the driver has stopped")]
     Ended,
 }
 
@@ -67,7 +67,7 @@ pub enum CommitFailure {
     #[error("{0}")]
     Driver(#[from] HandleError),
     /// No outcome in the time given. The transaction goes on: ask again under the same id.
-    #[error("no outcome in time")]
+    #[error("timed out waiting for the outcome")]
     TimedOut,
 }
 

@@ -225,7 +225,7 @@ impl KvStore {
                 KvOp::Delete { key } => drop(writes.insert(key.clone(), None)),
                 KvOp::Expect { key, value } => {
                     if now(key)? != *value {
-                        return Err(refused("a key is not what was expected"));
+                        return Err(refused("a key does not have the expected value"));
                     }
                 }
                 KvOp::Add { key, delta, min } => {
@@ -264,7 +264,7 @@ impl State {
 
     fn lock(&mut self, txn: TxnId, keys: &[Bytes]) -> Result<(), ResourceError> {
         if keys.iter().any(|key| self.locks.get(key).is_some_and(|holder| *holder != txn)) {
-            return Err(refused("another transaction holds a key"));
+            return Err(refused("a key is locked by another transaction"));
         }
         self.locks.extend(keys.iter().map(|key| (key.clone(), txn)));
         Ok(())
@@ -283,7 +283,7 @@ impl Resource for KvStore {
             return Err(refused("prepared before"));
         }
         if keys.iter().any(|key| state.locks.contains_key(key)) {
-            return Err(refused("another transaction holds a key"));
+            return Err(refused("a key is locked by another transaction"));
         }
         let writes = self.compute(&state, &work)?;
         if keys.is_empty() {

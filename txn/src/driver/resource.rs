@@ -123,7 +123,7 @@ pub(super) fn ask(resource: Arc<dyn Resource>, op: ResourceOp) -> Asked {
                     Outcome::Abort => resource.abort(txn).await,
                 };
                 if let Err(error) = &result {
-                    tracing::warn!(%txn, ?outcome, %error, "the resource did not carry out an outcome");
+                    tracing::warn!(%txn, ?outcome, %error, "the resource failed to apply an outcome");
                 }
                 ResourceAnswer::Finished { txn, is_done: result.is_ok() }
             }

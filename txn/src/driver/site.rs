@@ -134,7 +134,7 @@ where
             writes = if self.log.commit(batch).is_ok() { rest } else { &[] };
         }
         if let (DriverExit::Stopped | DriverExit::TransportClosed, Err(error)) = (&exit, self.log.close()) {
-            tracing::warn!(%error, "the log could not be closed in good order");
+            tracing::warn!(%error, "cannot close the log cleanly");
         }
         exit
     }

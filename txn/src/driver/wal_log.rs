@@ -52,7 +52,7 @@ impl WalLog {
             let entries = reader.read(stream, next..=last, READ_BYTES);
             let entries = entries.map_err(|error| LogError::Damaged { what: error.to_string() })?;
             let Some(end) = entries.last().map(|entry| entry.position.index) else {
-                return Err(LogError::Damaged { what: format!("{stream:?}: entry {next:?} is not there") });
+                return Err(LogError::Damaged { what: format!("{stream:?}: entry {next:?} is missing") });
             };
             records.extend(entries.into_iter().map(|entry| entry.head));
             next = end.next();
@@ -72,7 +72,7 @@ impl DecisionLog for WalLog {
         let id = stream_of(role);
         let Some(found) = self.found.get(&id) else {
             if self.is_in_doubt {
-                return Err(LogError::Damaged { what: "the only writes of a stream may be lost".to_owned() });
+                return Err(LogError::Damaged { what: "an entire stream may be lost".to_owned() });
             }
             return Ok(Recovered { boot: self.boot, ..Recovered::default() });
         };

@@ -131,6 +131,6 @@ fn nothing_to_settle(txn: TxnId, out: &mut Effects<Msg>) {
 
 fn misbehaved(from: Address, msg: &Msg, out: &mut Effects<Msg>) {
     if let Some(txn) = msg.txn() {
-        out.event(Event::Misbehaved { from, txn, what: "said what its role does not say" });
+        out.event(Event::Misbehaved { from, txn, what: "sent a message that is invalid for its role" });
     }
 }

@@ -190,7 +190,7 @@ impl Participant {
         }
         match self.cohort.standing(txn) {
             Standing::Prepared(promise) if !promise.is_site(from, txn) => {
-                out.event(Event::Misbehaved { from, txn, what: "has no part in the transaction" });
+                out.event(Event::Misbehaved { from, txn, what: "is not a participant in the transaction" });
                 false
             }
             Standing::Prepared(_) => true,

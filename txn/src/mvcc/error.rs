@@ -47,7 +47,7 @@ pub enum RangeError {
         compacted: Revision,
     },
     /// It has not come yet. etcd: `etcdserver: mvcc: required revision is a future revision`.
-    #[error("the revision is a future one, the current is {current}")]
+    #[error("the revision is in the future; the current revision is {current}")]
     FutureRev {
         /// The current revision.
         current: Revision,
@@ -86,7 +86,7 @@ pub enum TxnError {
         compacted: Revision,
     },
     /// As [`RangeError::FutureRev`].
-    #[error("the revision is a future one, the current is {current}")]
+    #[error("the revision is in the future; the current revision is {current}")]
     FutureRev {
         /// The current revision.
         current: Revision,
@@ -104,7 +104,7 @@ pub enum CompactError {
         compacted: Revision,
     },
     /// etcd: `etcdserver: mvcc: required revision is a future revision`.
-    #[error("the revision is a future one, the current is {current}")]
+    #[error("the revision is in the future; the current revision is {current}")]
     FutureRev {
         /// The current revision.
         current: Revision,
@@ -122,7 +122,7 @@ pub enum LeaseGrantError {
     #[error("lease already exists")]
     LeaseExists,
     /// etcd: `etcdserver: too large lease TTL`.
-    #[error("too large lease time to live, at most {max} s")]
+    #[error("the lease TTL exceeds the limit of {max} s")]
     LeaseTtlTooLarge {
         /// The limit.
         max: i64,
@@ -167,7 +167,7 @@ pub enum OpenError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// Written by a later version; use that one.
-    #[error("mvcc: format {found} is newer than {known}")]
+    #[error("mvcc: unsupported format version {found} (newest supported: {known}); use a newer release")]
     Newer {
         /// What is there.
         found: u32,
@@ -175,7 +175,7 @@ pub enum OpenError {
         known: u32,
     },
     /// A row does not decode: retire the disk id and return as a replaced member.
-    #[error("mvcc: a row of table {table} does not decode")]
+    #[error("mvcc: cannot decode a row of table {table}")]
     Corrupt {
         /// The table.
         table: u8,

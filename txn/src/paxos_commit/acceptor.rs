@@ -178,7 +178,7 @@ impl Acceptor {
         out: &mut Effects<Msg>,
     ) {
         if !participants.contains(&from.node) {
-            out.event(Event::Misbehaved { from, txn, what: "votes in a transaction it has no part in" });
+            out.event(Event::Misbehaved { from, txn, what: "voted in a transaction without being a participant" });
             return;
         }
         let (is_faster, coordinator) = (self.config.paxos.faster, Address::coordinator(txn.coordinator));
@@ -275,7 +275,7 @@ impl Acceptor {
             return None;
         }
         if participants.len() > self.config.limits.participants_max {
-            out.event(Event::Misbehaved { from, txn, what: "names more participants than there may be" });
+            out.event(Event::Misbehaved { from, txn, what: "listed too many participants" });
             return None;
         }
         if !self.entries.contains_key(&txn) {
@@ -298,7 +298,7 @@ impl Acceptor {
         if entry.participants.is_empty() {
             entry.participants = participants;
         } else if !participants.is_empty() && entry.participants != participants {
-            out.event(Event::Misbehaved { from, txn, what: "names other participants than others do" });
+            out.event(Event::Misbehaved { from, txn, what: "sent a conflicting participant list" });
             return None;
         }
         Some(entry)

@@ -209,7 +209,7 @@ impl Leader {
             return;
         }
         if participants.len() > self.config.limits.participants_max {
-            out.event(Event::Misbehaved { from, txn, what: "names more participants than there may be" });
+            out.event(Event::Misbehaved { from, txn, what: "listed too many participants" });
             return;
         }
         if let Some(run) = self.runs.get_mut(&txn) {

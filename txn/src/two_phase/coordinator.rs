@@ -254,7 +254,7 @@ impl Coordinator {
     fn on_message(&mut self, now: Nanos, from: Address, msg: Msg, out: &mut Effects<Msg>) {
         let txn = msg.txn();
         if txn.coordinator != self.ledger.config.node || from.role != Role::Participant {
-            return out.event(Event::Misbehaved { from, txn, what: "a message for another coordinator" });
+            return out.event(Event::Misbehaved { from, txn, what: "sent a message meant for another coordinator" });
         }
         match msg {
             Msg::Vote { vote, .. } => self.on_vote(now, from.node, txn, vote, out),
@@ -262,7 +262,11 @@ impl Coordinator {
             Msg::Inquire { presumption, .. } => self.on_inquire(from, txn, presumption, out),
             Msg::Answer { answer, .. } => self.on_answer(now, from.node, txn, answer, out),
             Msg::Prepare { .. } | Msg::Decision { .. } => {
-                out.event(Event::Misbehaved { from, txn, what: "a participant's message to a coordinator" });
+                out.event(Event::Misbehaved {
+                    from,
+                    txn,
+                    what: "sent a coordinator a message meant for a participant",
+                });
             }
         }
     }
@@ -336,7 +340,11 @@ impl Coordinator {
         let (outcome, after) = match self.ledger.remembered(txn) {
             Some(known) => (known.outcome, known.after),
             None if txn.incarnation > self.ledger.boot || self.is_never_begun(txn) => {
-                return out.event(Event::Misbehaved { from, txn, what: "asks about a transaction never begun" });
+                return out.event(Event::Misbehaved {
+                    from,
+                    txn,
+                    what: "asked about a transaction that was never started",
+                });
             }
             None => (presume(&self.ledger, txn, presumption), IoSeq::NONE),
         };

@@ -295,7 +295,7 @@ impl Participant {
                     self.on_told(now, txn, outcome, out);
                 }
             }
-            _ => out.event(Event::Misbehaved { from, txn, what: "a message it has no right to" }),
+            _ => out.event(Event::Misbehaved { from, txn, what: "sent a message that it is not allowed to send" }),
         }
     }
 
@@ -363,7 +363,7 @@ impl Participant {
         let is_senseless = peers.len() > self.config.limits.participants_max || !peers.contains(&self.config.node);
         if is_busy || is_senseless {
             if is_senseless {
-                out.event(Event::Misbehaved { from, txn, what: "prepares without naming this participant" });
+                out.event(Event::Misbehaved { from, txn, what: "sent Prepare without listing this participant" });
             }
             return self.refuse_to(from, txn, mode, out);
         }
@@ -443,7 +443,7 @@ impl Participant {
             Fate::Decided(before) => before != outcome,
         };
         if is_contrary {
-            return out.event(Event::Misbehaved { from, txn, what: "decides what cannot be" });
+            return out.event(Event::Misbehaved { from, txn, what: "sent an impossible decision" });
         }
         if ack {
             let after = self.make_durable(txn, out);
@@ -477,7 +477,7 @@ impl Participant {
                 }
             }
             Outcome::Commit => {
-                out.event(Event::Misbehaved { from, txn, what: "commits what was never promised here" });
+                out.event(Event::Misbehaved { from, txn, what: "sent Commit for a branch that was never prepared" });
             }
         }
     }
@@ -488,7 +488,11 @@ impl Participant {
         let Some(live) = self.live.get_mut(&txn) else { return };
         match live.stage.clone() {
             Stage::Working if outcome == Outcome::Commit => {
-                out.event(Event::Misbehaved { from: coordinator, txn, what: "commits what was never promised here" });
+                out.event(Event::Misbehaved {
+                    from: coordinator,
+                    txn,
+                    what: "sent Commit for a branch that was never prepared",
+                });
             }
             Stage::Working => {
                 self.cancel(txn, ack, out);
@@ -508,7 +512,7 @@ impl Participant {
                 self.finish(now, txn, outcome, IoSeq::NONE, out);
             }
             Stage::Finishing { outcome: before, .. } if before != outcome => {
-                out.event(Event::Misbehaved { from: coordinator, txn, what: "decides what cannot be" });
+                out.event(Event::Misbehaved { from: coordinator, txn, what: "sent an impossible decision" });
             }
             Stage::Finishing { taken, .. } => {
                 if ack {
@@ -631,7 +635,7 @@ impl Participant {
             ResourceAnswer::Prepared { txn, vote, redo } => self.on_prepared(now, txn, vote, redo, out),
             ResourceAnswer::Finished { txn, is_done } => self.on_finished(now, txn, is_done, out),
             ResourceAnswer::Recovered { txn, is_held: false } => {
-                out.event(Event::Resource { txn, what: "has lost a branch it had prepared" });
+                out.event(Event::Resource { txn, what: "lost a prepared branch" });
                 if matches!(self.live.get(&txn), Some(Live { stage: Stage::Prepared { .. }, .. })) {
                     // As good as aborted by hand: if that contradicts, both ends hear of it.
                     self.settle(now, txn, Outcome::Abort, Bytes::from_static(LOST), out);
@@ -647,7 +651,7 @@ impl Participant {
         let Some(live) = self.live.get_mut(&txn) else {
             // Cancelled meanwhile: it was told to undo. Never asked: it must not keep what nobody wants.
             if !self.finished.contains_key(&txn) {
-                out.event(Event::Resource { txn, what: "answers for a transaction it was not asked about" });
+                out.event(Event::Resource { txn, what: "answered for an unknown transaction" });
                 out.resource(ResourceOp::Finish { txn, outcome: Outcome::Abort }, IoSeq::NONE);
             }
             return;
@@ -658,7 +662,7 @@ impl Participant {
         let mode = live.mode;
         if vote != Vote::No {
             if !self.has_room(redo.len()) {
-                out.event(Event::Resource { txn, what: "needs more redo than there is room for" });
+                out.event(Event::Resource { txn, what: "returned a redo record above the size limit" });
                 self.cancel(txn, mode.decides, out);
                 return self.refuse_again(txn, mode, out);
             }
@@ -717,7 +721,7 @@ impl Participant {
         if !is_done {
             // Told again when the timer is due.
             self.timers.arm(txn, now.after(self.config.resource_timeout));
-            return out.event(Event::Resource { txn, what: "could not carry out an outcome" });
+            return out.event(Event::Resource { txn, what: "could not apply an outcome" });
         }
         let Some(live) = self.live.get_mut(&txn) else { return };
         let mode = live.mode;
@@ -738,7 +742,7 @@ impl Participant {
                 }
             }
             Stage::Working | Stage::Prepared { .. } => {
-                out.event(Event::Resource { txn, what: "carried out an outcome it was not given" });
+                out.event(Event::Resource { txn, what: "applied an outcome that was not requested" });
             }
         }
     }
@@ -825,7 +829,7 @@ impl Participant {
             Stage::Finishing { outcome, after, taken, .. } => {
                 let after = if mode.decides { *after } else { IoSeq::NONE };
                 let outcome = taken.unwrap_or(*outcome);
-                out.event(Event::Resource { txn, what: "did not carry out an outcome in time" });
+                out.event(Event::Resource { txn, what: "did not apply an outcome in time" });
                 self.finish(now, txn, outcome, after, out);
             }
         }

@@ -150,7 +150,7 @@ fn run_as<P: Protocol>(seed: u64, plan: &Plan) -> Result<SeedRun, String> {
         Ok(Err(error)) => Err(world.explain(&error)),
         Err(payload) => {
             let text = payload.downcast_ref::<String>().map(String::as_str);
-            let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("a panic without words");
+            let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("panic without a message");
             Err(world.explain(text))
         }
     }

@@ -354,9 +354,9 @@ fn a_lost_write_names_itself() {
         text
     };
     let text = violation(&order(&[]));
-    assert!(text.ends_with("was acknowledged at revision 2, where stands nothing"), "{text}");
+    assert!(text.ends_with("was acknowledged at revision 2, which contains nothing"), "{text}");
     let text = violation(&order(&["y"]));
-    assert!(text.contains("was acknowledged at revision 2, where stands [Put(Kv"), "{text}");
+    assert!(text.contains("was acknowledged at revision 2, which contains [Put(Kv"), "{text}");
 }
 
 #[test]

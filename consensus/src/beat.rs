@@ -1,23 +1,23 @@
-//! The liveness of nodes, once for all groups: what lets idle groups sleep.
+//! Tracks node liveness once for all groups, so that idle groups can sleep.
 //!
-//! A group that sleeps ([`crate::Protocol::is_asleep`]) hears nothing of its leader. Whoever runs the replicas keeps one
-//! [`Beat`]: it notes when each node was last heard on any account, sends a node that minds us a frame of 8 bytes when
-//! nothing else was sent for a heartbeat, and says which groups to wake when a node falls silent or is back.
+//! A sleeping group ([`crate::Protocol::is_asleep`]) exchanges no heartbeats. The embedder keeps one [`Beat`] instead.
+//! It records when each node last sent any frame, sends an 8-byte heartbeat on links that are otherwise idle, and
+//! reports which groups to wake when a node goes silent or returns.
 //!
 //! ```text
 //!               heard                           silent for the shortest election timeout
 //!   silent ──────────────▶ heard of     ──────────────────────────────────────────────▶ silent
 //!             wake: Heard                                                     wake: Silent
 //! ```
-//! **Duties of its user**: [`Beat::heard`] for every frame that comes, before it is stepped, [`Beat::sent`] for every one
-//! that leaves; [`Beat::asleep`] and [`Beat::awake`] when a replica falls asleep and wakes; [`Beat::tick`] at
-//! [`Beat::next_deadline`]; each [`BeatEffect`] executed at once.
+//! **The embedder must** call [`Beat::heard`] before stepping each incoming frame, [`Beat::sent`] for each outgoing
+//! frame, [`Beat::asleep`] and [`Beat::awake`] when a replica changes state, and [`Beat::tick`] at
+//! [`Beat::next_deadline`]. It executes each [`BeatEffect`] immediately.
 //!
-//! 1. A follower that sleeps is woken at most one heartbeat of its own after its leader's node was silent for the
-//!    shortest election timeout; one that falls asleep under a node already silent, at once.
-//! 2. Who sleeps under whom is mutual: both send, so neither takes the other's sleep for its end.
-//! 3. A node that stays silent is said so once, until it is heard again.
-//! 4. Nothing here is a promise: a wrong wake costs a round of messages, a late one costs time, none costs safety.
+//! 1. A sleeping follower wakes at most one heartbeat after its leader's node has been silent for the minimum election
+//!    timeout. If that node is already silent, the follower wakes immediately.
+//! 2. Monitoring is mutual: both nodes send heartbeats, so neither mistakes sleep for a failure.
+//! 3. A silent node is reported once, until it is heard from again.
+//! 4. Safety does not depend on this module. A needless wake-up costs messages, and a late one costs time.
 //! 5. Without a sleeping group there is no timer and no frame.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,7 @@ const BEAT: u16 = 1;
 /// Nodes kept in mind. More are not watched, so no group sleeps under them.
 const PEERS_MAX: usize = 1_024;
 
-/// The frame that says only that its sender lives. On [`triune_transport::Channel::Heartbeat`].
+/// Returns the node-level heartbeat frame. Send it on [`triune_transport::Channel::Heartbeat`].
 pub fn beat_frame() -> Bytes {
     let mut buf = BytesMut::with_capacity(FRAME_HEADER_BYTES);
     buf.put_u16_le(FRAME_VERSION);
@@ -41,12 +41,12 @@ pub fn beat_frame() -> Bytes {
     buf.freeze()
 }
 
-/// Whether a frame is that one.
+/// Whether `frame` is a node-level heartbeat.
 pub fn is_beat(frame: &[u8]) -> bool {
     frame.len() == FRAME_HEADER_BYTES && frame.get(2..4) == Some(&BEAT.to_le_bytes()[..])
 }
 
-/// Whom a sleeping replica minds.
+/// The nodes that a sleeping replica monitors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Minds {
     /// A follower: its leader's node.
@@ -55,7 +55,7 @@ pub enum Minds {
     Peers(BTreeSet<NodeId>),
 }
 
-/// What to do.
+/// An action that the embedder must execute immediately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BeatEffect {
     /// Send [`beat_frame`] to this node.
@@ -73,7 +73,7 @@ struct Peer {
     minded: BTreeSet<GroupId>,
 }
 
-/// When nodes were heard, and which groups sleep under whom.
+/// Replaces the heartbeats of all sleeping groups with one heartbeat per node.
 #[derive(Clone, Debug)]
 pub struct Beat {
     heartbeat: Nanos,
@@ -83,7 +83,8 @@ pub struct Beat {
 }
 
 impl Beat {
-    /// Knows nobody. `heartbeat` and `patience` are the replicas' heartbeat and shortest election timeout.
+    /// Creates an empty batcher. `heartbeat` and `patience` are the replicas' heartbeat interval and minimum election
+    /// timeout.
     pub const fn new(heartbeat: Nanos, patience: Nanos) -> Self {
         Self { heartbeat, patience, peers: BTreeMap::new(), groups: BTreeMap::new() }
     }
@@ -93,7 +94,7 @@ impl Beat {
         self.groups.len()
     }
 
-    /// Something came from a node.
+    /// Records a frame received from a node.
     pub fn heard(&mut self, now: Nanos, node: NodeId, out: &mut Vec<BeatEffect>) {
         let Some(peer) = self.peer(node) else { return };
         peer.heard_at = Some(now);
@@ -102,14 +103,14 @@ impl Beat {
         }
     }
 
-    /// Something left for a node.
+    /// Records a frame sent to a node.
     pub fn sent(&mut self, now: Nanos, node: NodeId) {
         if let Some(peer) = self.peer(node) {
             peer.sent_at = Some(now);
         }
     }
 
-    /// A replica fell asleep.
+    /// Starts monitoring nodes for a replica that fell asleep.
     pub fn asleep(&mut self, now: Nanos, group: GroupId, minds: Minds, out: &mut Vec<BeatEffect>) {
         self.awake(group);
         let patience = self.patience;
@@ -128,7 +129,7 @@ impl Beat {
         self.groups.insert(group, minds);
     }
 
-    /// A replica woke, or is gone.
+    /// Stops monitoring for a replica that woke or was removed.
     pub fn awake(&mut self, group: GroupId) {
         let Some(minds) = self.groups.remove(&group) else { return };
         for node in minds.nodes() {
@@ -150,7 +151,7 @@ impl Beat {
             .min()
     }
 
-    /// Time has passed: who must be sent something, who is silent.
+    /// Sends the heartbeats that are due and detects silent nodes.
     pub fn tick(&mut self, now: Nanos, out: &mut Vec<BeatEffect>) {
         for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| !peer.minded.is_empty()) {
             if peer.sent_at.is_none_or(|at| now >= at.after(self.heartbeat)) {

@@ -1,6 +1,6 @@
-//! The driver: the one executor of effects. It runs any [`Machine`] on threads, a log and a network.
+//! The driver runs any [`Machine`] and executes its effects with threads, a log and a network.
 //!
-//! It decides nothing about a protocol. It owns the clock, the threads and the queues:
+//! It contains no protocol logic. It owns the clock, the threads and the queues:
 //!
 //! ```text
 //!  requests ──┐                    ┌── Persist ──▶ log thread: take all that waits, one append, one sync ──┐
@@ -10,17 +10,18 @@
 //!                  └──────────────────────────────── Fetched ─────────────────────────────────┴─ Persisted ┘
 //! ```
 //!
-//! A *turn* of the machine: take what waits (bounded), read the clock once, step each input, step a passed deadline,
-//! call [`Machine::idle`], hand all writes to the log thread as one, execute the rest in order. An idle machine is woken
-//! once per burst of inputs and the log thread once per turn, so a batch costs two wake-ups however many commands it holds.
+//! In one *turn* the driver dequeues a bounded number of inputs, reads the clock, steps each input and any expired
+//! deadline, and calls [`Machine::idle`]. It then passes all writes to the log thread as one batch and executes the
+//! other effects in order. A batch costs two wake-ups regardless of its size: one for the machine and one for the log
+//! thread.
 //!
-//! The machine runs on a thread of its own ([`Driver::start`]) or, if its turns are short, as a task of a runtime
-//! ([`Driver::start_on`]); a log that waits for nothing ([`LogWrite::is_immediate`]) is written where the machine runs.
+//! The machine runs on its own thread ([`Driver::start`]) or, if its turns are short, as a tokio task
+//! ([`Driver::start_on`]). A log that never blocks ([`LogWrite::is_immediate`]) is written inline.
 //!
-//! 1. `now` is read after the inputs of a turn were dequeued, so nothing a machine serves at `now` was asked later.
-//! 2. Writes reach the log in the order asked; [`MachineInput::Persisted`] is given only after the sync that covers it.
-//! 3. After a failed write or sync nothing is written any more: the machine hears [`MachineInput::IoFailed`], its last
-//!    outputs are delivered, the driver ends as [`DriverExit::Poisoned`].
+//! 1. `now` is read after the inputs of a turn are dequeued, so every input arrived before `now`.
+//! 2. Writes reach the log in request order. [`MachineInput::Persisted`] follows the sync that covers the write.
+//! 3. A failed write or sync stops all writing. The machine receives [`MachineInput::IoFailed`], its last outputs are
+//!    delivered, and the driver exits with [`DriverExit::Poisoned`].
 //! 4. A panic of the machine ends the driver as [`DriverExit::Panicked`]; no further write is begun.
 //! 5. Every queue is bounded, see [`DriverConfig`].
 
@@ -61,26 +62,27 @@ pub type ClockFn = Arc<dyn Fn() -> Nanos + Send + Sync>;
 /// Receives the duration of one append and sync of the log.
 pub type SyncObserver = Arc<dyn Fn(Duration) + Send + Sync>;
 
-/// Limits and habits of one driver.
+/// Queue limits and timing of one driver.
 #[derive(Clone)]
 pub struct DriverConfig {
     /// Names the threads: `<name>-machine`, `<name>-log`, `<name>-read`.
     pub name: String,
-    /// Requests that wait for the machine. When full, [`DriverHandle::request`] refuses with
-    /// [`RequestError::Busy`] and [`DriverHandle::request_wait`] waits. Default 65,536.
+    /// Maximum queued requests. At the limit, [`DriverHandle::request`] returns [`RequestError::Busy`] and
+    /// [`DriverHandle::request_wait`] waits. Default 65,536.
     pub requests_max: usize,
-    /// Frames from peers that wait for the machine; when full, the network is not read. Default 16,384.
+    /// Maximum queued frames from peers. At the limit, the network is not read. Default 16,384.
     pub frames_max: usize,
     /// Bytes of those frames; one frame may exceed it. Default 64 MiB.
     pub frame_bytes_max: usize,
-    /// Frames, and as many requests, taken in one turn. Larger: fewer syncs; smaller: an earlier deadline. Default 1024.
+    /// Maximum frames, and maximum requests, in one turn. Larger values save syncs; smaller values keep timers
+    /// accurate. Default 1024.
     pub turn_inputs_max: usize,
-    /// Payload bytes handed to the log and not yet durable. Above it the machine hears only completions and
-    /// deadlines, until the disk has caught up. Default 128 MiB.
+    /// Maximum payload bytes waiting to become durable. Above it, the machine receives only completions and timeouts
+    /// until the disk catches up. Default 128 MiB.
     pub log_bytes_max: usize,
-    /// Reads of old entries under way; above it likewise. Default 1024.
+    /// Maximum log reads in progress, with the same backpressure as `log_bytes_max`. Default 1024.
     pub fetches_max: usize,
-    /// How long a full disk is left alone before the next try. Default 250 ms.
+    /// Delay before retrying a write on a full disk. Default 250 ms.
     pub space_retry: Nanos,
     /// How long a stop waits for accepted requests and unsynced writes. Default 10 s.
     pub drain_max: Nanos,
@@ -115,12 +117,12 @@ impl fmt::Debug for DriverConfig {
     }
 }
 
-/// Takes a machine's outputs, on the machine thread. It must not block: everything waits for it.
+/// Receives a machine's outputs on the machine thread. It must not block.
 pub trait OutputSink<O>: Send + 'static {
-    /// Takes one output.
+    /// Called for each output, in order.
     fn output(&mut self, output: O);
 
-    /// Called after the last output of a turn: the place to wake somebody once for many.
+    /// Called after the last output of a turn. Use it to batch wake-ups.
     fn turn_end(&mut self) {}
 }
 
@@ -130,7 +132,7 @@ impl<O, F: FnMut(O) + Send + 'static> OutputSink<O> for F {
     }
 }
 
-/// A driver whose queues stand and whose threads do not run yet, so that a transport can be given its sink first.
+/// A driver that has queues but has not started, so that a transport can be given its sink first.
 pub struct Driver<M: Machine> {
     config: DriverConfig,
     inbox: Arc<inbox::Inbox<M::Request>>,
@@ -143,19 +145,19 @@ impl<M: Machine> fmt::Debug for Driver<M> {
 }
 
 impl<M: Machine + 'static> Driver<M> {
-    /// Makes the queues.
+    /// Creates the queues without starting any thread.
     pub fn new(config: DriverConfig) -> Self {
         let inbox = Arc::new(inbox::Inbox::new(&config));
         Self { config, inbox }
     }
 
-    /// Where a transport may push its events from its own tasks, instead of being asked by a pump.
+    /// Returns a sink that a transport can push events into from its own tasks, instead of being polled.
     pub fn event_sink(&self) -> EventSink {
         EventSink::new(Arc::clone(&self.inbox) as Arc<dyn inbox::PushEvent>)
     }
 
-    /// Sets what tells a pushing transport that there is room again, after [`EventSink::push_all`] said no. It is
-    /// called on the machine thread and must not block. The first one set counts.
+    /// Sets the callback that resumes a transport after [`EventSink::push_all`] reported a full queue. It runs on the
+    /// machine thread and must not block. Only the first call has an effect.
     pub fn on_room(&self, room: impl Fn() + Send + Sync + 'static) {
         self.inbox.on_room(inbox::RoomFn(Box::new(room)));
     }
@@ -163,7 +165,7 @@ impl<M: Machine + 'static> Driver<M> {
     /// Starts the threads. The embedder feeds [`Driver::event_sink`], or spawns [`DriverHandle::pump`] on a runtime.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// If a thread cannot be spawned.
     pub fn start(
         self,
         machine: M,
@@ -182,7 +184,7 @@ impl<M: Machine + 'static> Driver<M> {
     /// short and whose requests come from tasks there. Neither the machine nor `outputs` may block.
     ///
     /// # Errors
-    /// When the system gives no thread for the log.
+    /// If a log thread cannot be spawned.
     pub fn start_on(
         self,
         runtime: &tokio::runtime::Handle,
@@ -224,7 +226,7 @@ impl<M: Machine + 'static> Driver<M> {
     /// Makes the queues, starts the threads, and pumps `transport` on the current tokio runtime.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// If a thread cannot be spawned.
     ///
     /// # Panics
     /// Outside a tokio runtime.

@@ -1,10 +1,11 @@
-//! The durability gate: holds each effect until the write it waits for is durable, line by line.
+//! The durability gate holds each effect until the write it depends on is durable. Effects queue in independent
+//! *lines*.
 //!
 //! 1. An effect leaves the gate only when every write ≤ its `after` is durable.
 //! 2. Effects of one line leave in the order they came.
-//! 3. A waiting effect holds up no other line.
+//! 3. A waiting effect does not block other lines.
 //!
-//! It is pure, and the driver and every simulation run this one.
+//! The gate is pure. The driver and all simulations use the same implementation.
 
 use std::collections::VecDeque;
 
@@ -85,7 +86,7 @@ impl<M> Gate<M> {
         self.lines.insert(place, (line, VecDeque::from([first])));
     }
 
-    /// Notes that every write ≤ `seq` is durable; appends to `released` what that lets through.
+    /// Records that every write ≤ `seq` is durable, and appends the unblocked effects to `released`.
     pub fn persisted(&mut self, seq: IoSeq, released: &mut Vec<Effect<M>>) {
         if seq <= self.durable {
             return;

@@ -1,11 +1,11 @@
 //! Raft, Multi-Paxos and Zab as pure state machines behind one trait, with one driver.
 //!
-//! **Problem.** A program that replicates its state needs agreement it can trust, on a disk that may lie, over a
-//! network that loses; and it should not have to marry one algorithm, one runtime or one storage engine for it.
+//! Use this crate to replicate a state machine over unreliable disks and networks, without depending on one algorithm,
+//! runtime or storage engine.
 //!
-//! **What it is not.** No key-value store, no network, no disk: see `triune-transport` and `triune-storage`.
+//! It does not include a key-value store, a network or a disk format. See `triune-transport` and `triune-storage`.
 //!
-//! Three replicas wired by a loop (a disk that is done at once, a network that loses nothing):
+//! Three replicas connected by a loop, with instant writes and a reliable network:
 //!
 //! ```
 //! # #[cfg(feature = "raft")] {
@@ -34,14 +34,14 @@
 //!
 //! **Duties of the embedder**, if it runs replicas itself rather than with the driver:
 //! 1. Recover each replica from its disk: [`Recovered`].
-//! 2. Take `now` after the input was dequeued, then call [`Protocol::step`].
-//! 3. Execute the effects in order per line, each only when the write named by its `after` is durable; [`Gate`] does it.
+//! 2. Read `now` after dequeuing the input, then call [`Protocol::step`].
+//! 3. Execute effects in order, each only after the write in its `after` field is durable. [`Gate`] does this.
 //! 4. Call with [`Input::Timeout`] at [`Protocol::next_deadline`].
-//! 5. After a failed write: [`Input::IoFailed`], then end the replica. Never retry a sync.
+//! 5. After a failed write, step with [`Input::IoFailed`] and stop the replica. Never retry a sync.
 //!
-//! **Guarantees.** One order of commands on every replica; an acknowledged command survives every crash of a minority,
-//! and the loss of power by all; linearizable reads on any replica. **Not guaranteed:** progress without a quorum;
-//! that a proposal without an answer did not happen.
+//! **Guarantees.** All replicas apply commands in the same order. An acknowledged command survives the failure of a
+//! minority and a power loss on all members. Reads are linearizable on any replica. **Limits.** Progress needs a
+//! quorum. A proposal that got no response may still be applied.
 
 #![forbid(unsafe_code)]
 

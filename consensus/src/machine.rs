@@ -1,8 +1,8 @@
 //! The `Machine` trait: what the driver runs.
 //!
-//! A machine is any pure assembly of replicas: a single [`crate::Seat`] with a program's state machine, or a whole
-//! member with many groups. The driver owns the clock, the network, the log and the threads; the machine owns every
-//! decision. Effects come out already gated: the driver executes each at once, in order.
+//! A machine is a pure composition of replicas: one [`crate::Seat`] with a state machine, or a whole member with many
+//! groups. The driver owns the clock, network, log and threads; the machine makes all decisions. Its effects have
+//! passed the durability gate, so the driver executes them immediately, in order.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Index, IoSeq, StreamBatch};
@@ -10,7 +10,7 @@ use triune_transport::{Channel, GroupId, Lane, LinkSession, Nanos, NodeId};
 
 use crate::FetchId;
 
-/// What enters a machine.
+/// An event that the driver passes to a machine.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum MachineInput<R> {
@@ -18,18 +18,18 @@ pub enum MachineInput<R> {
     Frame {
         /// Who sent it.
         from: NodeId,
-        /// In which run of frames.
+        /// The link session that carried the frame.
         session: LinkSession,
         /// On which channel.
         channel: Channel,
         /// What.
         frame: Bytes,
     },
-    /// A run of frames from a peer began or ended.
+    /// A link session from a peer started or ended.
     Link {
         /// Whose.
         peer: NodeId,
-        /// On which of its connections.
+        /// Which of the peer's connections changed.
         lane: Lane,
         /// Which.
         session: LinkSession,
@@ -54,24 +54,24 @@ pub enum MachineInput<R> {
         /// `None`: they are gone.
         entries: Option<Vec<Entry>>,
     },
-    /// The disk is full: the log now writes into its reserve. Refuse what grows, let through what frees. When the
-    /// reserve is full too, the driver holds all further writes and tries again; nothing written is harmed.
+    /// The disk is full and the log is using its reserve. Reject commands that add data and allow those that free
+    /// space. If the reserve fills too, the driver holds further writes and retries.
     NoSpace,
     /// The disk takes ordinary writes again.
     SpaceAgain,
-    /// A write or sync failed for good. The machine stops; the embedder ends the member.
+    /// A write or sync failed permanently. The machine stops, and the embedder must stop the member.
     IoFailed,
-    /// The embedding program asks for something.
+    /// A request from the embedder.
     Request(R),
 }
 
-/// What a machine wants done.
+/// An action that the driver executes for a machine.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum MachineEffect<O> {
-    /// Append this to the log and sync; answer [`MachineInput::Persisted`]. In the order asked.
+    /// Append and sync in request order, then report [`MachineInput::Persisted`].
     Persist(StreamBatch),
-    /// Send now; a refusal is loss.
+    /// Send immediately. A rejected frame is treated as lost.
     Send {
         /// To whom.
         to: NodeId,
@@ -84,43 +84,42 @@ pub enum MachineEffect<O> {
     Fetch {
         /// The group.
         group: GroupId,
-        /// Comes back in the answer.
+        /// Identifies the response.
         req: FetchId,
         /// The first index.
         first: Index,
         /// The last index.
         last: Index,
-        /// Stop after so many payload bytes, but return at least one entry.
+        /// Payload limit. At least one entry is returned.
         bytes_max: usize,
     },
-    /// The group's log before and at this index may go.
+    /// The group's log can be discarded up to an index.
     Release {
         /// The group.
         group: GroupId,
-        /// The last index that may go.
+        /// The last index that can be discarded.
         upto: Index,
     },
-    /// Something for the embedding program.
+    /// An output for the embedder.
     Output(O),
 }
 
-/// A pure assembly of replicas.
+/// A pure composition of replicas that a driver can run.
 pub trait Machine: Send {
-    /// What the embedding program asks of it.
+    /// Input from the embedder.
     type Request: Send + 'static;
-    /// What it tells the embedding program.
+    /// Responses and events for the embedder.
     type Output: Send + 'static;
 
-    /// Takes one input; appends to `out` what must be done, at once and in order.
+    /// Handles one input and appends its effects to `out`.
     fn step(&mut self, now: Nanos, input: MachineInput<Self::Request>, out: &mut Vec<MachineEffect<Self::Output>>);
 
-    /// Called when no further input is at hand: the place to do what is cheaper for many inputs together.
+    /// Called when no more input is ready. Use it for batched work.
     fn idle(&mut self, now: Nanos, out: &mut Vec<MachineEffect<Self::Output>>) {
         let _ = (now, out);
     }
 
-    /// Takes back the entries of a [`MachineEffect::Persist`] that was carried out, emptied: to be filled again instead of
-    /// a new vector.
+    /// Receives the emptied entry vector of a completed [`MachineEffect::Persist`] for reuse.
     fn recycle(&mut self, group: GroupId, entries: Vec<Entry>) {
         let _ = (group, entries);
     }

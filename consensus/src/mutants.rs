@@ -1,7 +1,7 @@
-//! The bug museum: known bugs, chosen at run time. The seeded world must find each within its budget. Absent from
-//! production.
+//! Known bugs that can be enabled at run time. The simulator must find each within its seed budget. Production builds
+//! exclude them.
 //!
-//! Each stands here once, with its story and where it was met; `docs/known-bugs.md` is made from this table.
+//! `docs/known-bugs.md` is generated from the table below.
 
 /// Makes the enum, and the card of each bug, of one table.
 macro_rules! museum {
@@ -17,7 +17,7 @@ macro_rules! museum {
             /// Every mutant.
             pub const ALL: &'static [Self] = &[$(Self::$mutant),*];
 
-            /// What is known of it.
+            /// Returns the bug's description and seed budget.
             pub const fn card(self) -> Card {
                 match self {
                     $(Self::$mutant => Card { protocol: $protocol, source: $source, seeds_max: $seeds, story: $story },)*
@@ -27,14 +27,14 @@ macro_rules! museum {
     };
 }
 
-/// What the museum says of a bug.
+/// The description of a known bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Card {
     /// The protocol that can have it, by [`crate::Protocol::NAME`].
     pub protocol: &'static str,
-    /// Where it was met: an issue, a paper.
+    /// The issue or paper that reported it.
     pub source: &'static str,
-    /// Within so many seeds the seeded world must find it.
+    /// The simulator must find it within this many seeds.
     pub seeds_max: u64,
     /// What goes wrong.
     pub story: &'static str,

@@ -1,7 +1,7 @@
-//! The `Protocol` trait: one replica of one group, whichever algorithm agrees.
+//! The `Protocol` trait: one replica of one group, independent of the consensus algorithm.
 //!
-//! After each `step`, execute all its effects, in order per line, each only when the write named by its `after` is
-//! durable. Nothing else is asked of the embedder, and nothing less is safe.
+//! After each `step`, execute all effects in order per line, each only after the write in its `after` field is durable.
+//! Safety depends on this rule.
 
 use std::fmt;
 
@@ -16,7 +16,7 @@ pub trait Wire: Sized + Clone + fmt::Debug + PartialEq {
     /// Appends the encoding to `buf`.
     fn encode(&self, buf: &mut BytesMut);
 
-    /// About how many bytes [`Wire::encode`] will append: so much room is made at once.
+    /// Estimates how many bytes [`Wire::encode`] appends, so that the buffer is allocated once.
     fn encoded_len(&self) -> usize;
 
     /// Reads what [`Wire::encode`] wrote; payloads share `frame`'s memory. Entries go into the vector of `spare`.
@@ -28,23 +28,23 @@ pub trait Wire: Sized + Clone + fmt::Debug + PartialEq {
     /// As [`Wire::decode_into`], with a new vector.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Wire::decode_into`].
     fn decode(frame: Bytes) -> Result<Self, WireError> {
         Self::decode_into(frame, Vec::new)
     }
 
-    /// The vector of entries in it, if it has one, to be filled again.
+    /// Returns the message's entry vector, if any, for reuse.
     fn into_entries(self) -> Option<Vec<Entry>>;
 }
 
-/// Bytes from a peer that are not a message.
+/// Why a peer's message cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WireError {
     /// The bytes end before the message does.
     #[error("message truncated")]
     Truncated,
-    /// A field holds what it must not.
+    /// A field has an invalid value.
     #[error("malformed {field}")]
     Malformed {
         /// Which field.
@@ -60,12 +60,12 @@ pub enum WireError {
 
 /// One replica of one group: a pure state machine.
 ///
-/// It owns no file, socket, thread or clock. Time comes in as `now`, randomness as [`Config::boot`], and everything it
-/// wants done goes out as effects. `Clone` is for exhaustive search.
+/// It owns no file, socket, thread or clock. Time comes from `now` and randomness from [`Config::boot`]. All I/O is
+/// returned as effects. Exhaustive search needs `Clone`.
 pub trait Protocol: Sized + Clone {
-    /// What its replicas say to each other.
+    /// The messages that replicas exchange.
     type Msg: Wire;
-    /// What it shows of itself beyond [`View`]'s common part.
+    /// Protocol-specific status in a [`View`].
     type Detail: Clone + fmt::Debug;
 
     /// The name in configuration files and data directories: `raft`, `paxos`, `zab`.
@@ -74,17 +74,17 @@ pub trait Protocol: Sized + Clone {
     /// Rebuilds a replica from what its disk holds.
     ///
     /// # Errors
-    /// When the disk holds what this protocol cannot have written. The member must not start.
+    /// If the stored state is invalid for this protocol. The member must not start.
     fn recover(cfg: Config, now: Nanos, from: Recovered) -> Result<Self, RecoverError>;
 
-    /// Takes one input and appends what must be done to `out`. Never waits, never fails: bad messages are dropped.
+    /// Handles one input and appends its effects to `out`. Never blocks or fails; invalid messages are dropped.
     fn step(&mut self, now: Nanos, input: Input<Self::Msg>, out: &mut Effects<Self::Msg>);
 
     /// When to call `step(Timeout)` next, if nothing else happens. `None`: never.
     fn next_deadline(&self) -> Option<Nanos>;
 
-    /// Whether it is idle and asleep: it has no timer, and hears of its leader's node only by [`Input::Wake`], which
-    /// [`crate::beat::Beat`] gives. Never, where [`Config::sleep_after`] is 0.
+    /// Whether the replica is asleep. It then has no timer and relies on [`Input::Wake`] from [`crate::beat::Beat`].
+    /// Always false if [`Config::sleep_after`] is 0.
     fn is_asleep(&self) -> bool {
         false
     }
@@ -97,10 +97,10 @@ pub trait Protocol: Sized + Clone {
         self.view().lease
     }
 
-    /// What everybody may know of this replica. Cheap.
+    /// Returns the replica's current status.
     fn view(&self) -> View<Self::Detail>;
 
-    /// A hash of everything that decides what it does next, for exhaustive search: without timers, random state and
-    /// used-up numbers, moments as ages.
+    /// Hashes the state that determines future behaviour, for exhaustive search. Excludes timers, random state and
+    /// spent counters; hashes times as ages.
     fn fingerprint(&self) -> u128;
 }

@@ -1,38 +1,39 @@
-//! Which sets of voters decide: the quorum system of a configuration. It is a part of the replicated [`Configuration`], so
-//! that all replicas count alike, and changes through the log like everything else in it. Counts; never asks who is right.
+//! Quorum systems: which sets of voters can elect and commit. The quorum system is part of the replicated
+//! [`Configuration`] and changes through the log, so all replicas count in the same way.
 //!
-//! | question | who asks it | what it takes, in each half of the configuration |
+//! | check | used by | requirement in each half of the configuration |
 //! |--|--|--|
-//! | [`Configuration::is_election_quorum`] | Raft's votes, Paxos' phase 1, Zab's discovery | the weight that elects |
-//! | [`Configuration::is_commit_quorum`], [`Configuration::commit_index`] | Raft's commit, Paxos' phase 2, Zab's synchronization and broadcast; check-quorum, and whether a removal leaves enough | the weight that commits, from so many zones, with the payload at one voter at least |
-//! | [`Configuration::is_read_quorum`] | read rounds and leases | the weight that commits |
+//! | [`Configuration::is_election_quorum`] | Raft's votes, Paxos' phase 1, Zab's discovery | the election weight |
+//! | [`Configuration::is_commit_quorum`], [`Configuration::commit_index`] | commits, Zab's synchronization, check-quorum, member removal | the commit weight, enough zones, and at least one full voter |
+//! | [`Configuration::is_read_quorum`] | read rounds and leases | the commit weight |
 //!
 //! - **Majority**: the default; nothing is set.
 //! - **Joint**: each half counts by its own system, and both must agree ([`Configuration::outgoing`]).
-//! - **Flexible** (Howard, Malkhi, Spiegelman, *Flexible Paxos*, 2016): [`QuorumSystem::commit`] may be small where
-//!   [`QuorumSystem::election`] is large: only quorums of different phases must meet. Raft and Zab count one vote a voter
-//!   and epoch as well, so here two election quorums must meet too, whatever the protocol; Paxos alone would not need it.
+//! - **Flexible** (Howard, Malkhi, Spiegelman, *Flexible Paxos*, 2016): [`QuorumSystem::commit`] can be small if
+//!   [`QuorumSystem::election`] is large. Paxos only needs quorums of different phases to intersect. Raft and Zab also
+//!   need any two election quorums to intersect, so that is required for all protocols.
 //! - **Weighted** (Gifford, *Weighted Voting for Replicated Data*, 1979): sizes are sums of [`QuorumSystem::weights`].
-//! - **Zones**: a commit needs acknowledgements from so many zones besides, so that the loss of a zone loses nothing.
-//! - **Witness** (Pâris, *Voting with Witnesses*, 1986): votes and acknowledges positions, holds no payload. It keeps a
-//!   replica that lacks what was committed from office, as any voter does, and can itself neither lead nor hand entries
-//!   over. A commit counts only with the payload at a voter; a zone only by one that holds it. Paxos and Zab refuse them
-//!   ([`QuorumError::Witnesses`]): there a leader takes its log from whoever of its quorum has the best.
+//! - **Zones**: a commit also needs acknowledgements from a minimum number of zones, so that it survives the loss of
+//!   one.
+//! - **Witness** (Pâris, *Voting with Witnesses*, 1986): a voter that stores positions but no payload. It prevents an
+//!   outdated replica from winning, but cannot lead or supply entries. A commit needs at least one full voter, and only
+//!   full voters count for zones. Paxos and Zab reject witnesses ([`QuorumError::Witnesses`]) because a new leader may
+//!   need the log of any voter.
 //!
-//! **Reads and leases.** Whoever proves itself the only leader must hear a set that meets every *election* quorum: then
-//! nobody was elected behind its back, and what nobody led nobody committed. The weight that commits does (1), in a joint
-//! configuration in both halves, since a candidate that lacks the joint entry is elected by the old half alone. Zones and
-//! payload do not matter to that. What the round then confirms is the leader's own commit index, so it need meet no
-//! other commit quorum.
+//! **Reads and leases.** To prove that no other leader exists, a leader must hear from a set that intersects every
+//! *election* quorum. The commit weight is enough, by invariant 1. A joint configuration needs it in both halves,
+//! because the old half alone can elect a candidate that lacks the joint entry. Zones and payloads do not matter here.
+//! The round confirms the leader's own commit index, so it need not intersect other commit quorums.
 //!
 //! 1. Any two election quorums share a voter, and so do any election and any commit quorum: [`Configuration::validate`].
 //!    Two commit quorums need not.
-//! 2. A set that is a quorum stays one when it grows.
-//! 3. A single step from one configuration to the next keeps (1) across the two: only between plain majorities whose
-//!    voters differ by one, or where the count stays as it is. Everything else goes joint ([`Configuration::settled`]).
-//! 4. A voter never becomes a witness, and a witness never anything else while it is a member: an entry is withheld from
-//!    a replica exactly where the configuration below it in the log calls that replica a witness. Nor does its id ever
-//!    come back as something else; ids name disks, and its disk lacks what others hold.
+//! 2. A superset of a quorum is a quorum.
+//! 3. A single-step change preserves invariant 1 across both configurations. It is used only between plain majorities
+//!    that differ by one voter, or if counting is unchanged. All other changes use joint consensus
+//!    ([`Configuration::settled`]).
+//! 4. A member never changes between witness and full replica. An entry's payload is withheld exactly if the preceding
+//!    configuration lists the replica as a witness. A witness's id is never reused for a full replica, because its disk
+//!    lacks payloads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,26 +43,26 @@ use triune_transport::NodeId;
 
 use crate::{Configuration, WireError};
 
-/// A place whose replicas may fail together.
+/// A failure domain: its replicas may fail together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Zone(pub u16);
 
-/// How one half of a configuration counts. The default: each voter once, and more than half.
+/// The counting rules for one half of a configuration. The default is a simple majority.
 ///
-/// What is said of a learner holds once it votes; that it is a witness holds at once.
+/// Settings for a learner apply once it is promoted, except witness status, which applies immediately.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Hash, PartialOrd, Ord)]
 pub struct QuorumSystem {
-    /// The weight that elects. 0: the least that meets every commit quorum and every other election quorum.
+    /// The weight needed to elect. 0 selects the smallest weight that intersects every commit and election quorum.
     pub election: u32,
-    /// The weight that commits. 0: more than half.
+    /// The weight needed to commit. 0 means more than half.
     pub commit: u32,
-    /// From so many zones a commit is acknowledged, by a voter each that holds the payload. 0: zones do not matter.
+    /// The number of zones in which a full voter must acknowledge a commit. 0 ignores zones.
     pub commit_zones: u16,
-    /// What a voter weighs where that is not 1; never 0.
+    /// Voter weights other than the default of 1. Never 0.
     pub weights: BTreeMap<NodeId, u32>,
-    /// Where a voter is; one that is nowhere counts for no zone.
+    /// The zone of each voter. An unlisted voter does not count for any zone.
     pub zones: BTreeMap<NodeId, Zone>,
-    /// Those that hold no payload.
+    /// Members that store no payload.
     pub witnesses: BTreeSet<NodeId>,
 }
 
@@ -98,7 +99,7 @@ impl QuorumSystem {
         own
     }
 
-    /// `new` stands where `old` stood, except for what is said of it already.
+    /// Gives `new` the settings of `old`, except those that `new` already has.
     #[must_use]
     pub fn replaced(&self, old: NodeId, new: NodeId) -> Self {
         let mut next = self.clone();
@@ -198,7 +199,7 @@ impl Quorums {
         Self((!plain).then(|| Box::new([incoming, outgoing])))
     }
 
-    /// One system where nobody is outgoing.
+    /// Creates the quorums of a configuration that is not joint.
     pub fn of(system: QuorumSystem) -> Self {
         Self::new(system, QuorumSystem::default())
     }
@@ -218,7 +219,7 @@ impl Quorums {
         self.0.as_deref().map_or(&MAJORITY, |[_, outgoing]| outgoing)
     }
 
-    /// Both as bytes; none at all for majorities.
+    /// Encodes both halves. The result is empty for plain majorities.
     ///
     /// Layout, little-endian: version `u8` = 1, then each half: election `u32`, commit `u32`, zones needed `u16`, and
     /// three lists, ascending by node, each after its `u16` count: weights (`u64`, `u32`), zones (`u64`, `u16`),
@@ -234,7 +235,7 @@ impl Quorums {
     /// Reads what [`Quorums::encode`] wrote.
     ///
     /// # Errors
-    /// When the bytes are no quorum systems.
+    /// If the encoding is invalid.
     pub fn decode(mut bytes: Bytes) -> Result<Self, WireError> {
         if bytes.is_empty() {
             return Ok(Self::default());
@@ -258,17 +259,17 @@ impl Quorums {
     }
 }
 
-/// Why a quorum system does not fit its voters. Nothing was changed; ask for another.
+/// Why a quorum system is invalid for its voters. Nothing was changed; correct the settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum QuorumError {
-    /// Nobody votes.
+    /// The voter set is empty.
     #[error("at least one voter is required")]
     NoVoters,
     /// Every voter is a witness: nobody could lead.
     #[error("every voter is a witness")]
     NoPayload,
-    /// All voters together are too light for this size.
+    /// A quorum size exceeds the total weight.
     #[error("quorum size {size} exceeds the total voter weight of {total}")]
     Unreachable {
         /// What is asked for.
@@ -294,7 +295,7 @@ pub enum QuorumError {
         /// What all voters weigh.
         total: u64,
     },
-    /// The voters with payload are in fewer zones.
+    /// The full voters span too few zones.
     #[error("{wanted} zones are required, but the full voters span only {found}")]
     TooFewZones {
         /// What is asked for.
@@ -314,7 +315,7 @@ pub enum QuorumError {
         /// Who.
         node: NodeId,
     },
-    /// The protocol has no witnesses: make them voters, or take Raft.
+    /// The protocol does not support witnesses. Use full voters or Raft.
     #[error("this protocol does not support witnesses")]
     Witnesses,
     /// It would become a witness, or cease to be one. Add a fresh replica instead.
@@ -461,17 +462,17 @@ impl Configuration {
         !self.voters.is_empty() && self.halves().all(holds)
     }
 
-    /// Whether those for whom `has` holds can elect a leader (Raft's votes, Paxos' promises, Zab's discovery).
+    /// Whether the nodes selected by `has` can elect a leader (Raft's votes, Paxos' promises, Zab's discovery).
     pub fn is_election_quorum(&self, has: impl Fn(NodeId) -> bool) -> bool {
         self.in_each_half(|half| half.elects(&has))
     }
 
-    /// Whether what those hold for whom `has` holds is committed.
+    /// Whether the nodes selected by `has` can commit an entry.
     pub fn is_commit_quorum(&self, has: impl Fn(NodeId) -> bool) -> bool {
         self.in_each_half(|half| half.commits(&has))
     }
 
-    /// Whether no leader was elected without one of those for whom `has` holds: what a read round and a lease need.
+    /// Whether the nodes selected by `has` intersect every election quorum, as read rounds and leases require.
     pub fn is_read_quorum(&self, has: impl Fn(NodeId) -> bool) -> bool {
         self.in_each_half(|half| half.outweighs(&has))
     }
@@ -482,8 +483,8 @@ impl Configuration {
         self.halves().map(|half| half.commit_index(&held)).min().unwrap_or_default()
     }
 
-    /// Whether `node` is sent no commands: it applies none, and never leads. Where it lacks what the log has released, the
-    /// snapshot it takes is whole.
+    /// Whether `node` is a witness: it receives and applies no commands and never leads. If it needs a snapshot, it
+    /// receives a full one.
     pub fn is_witness(&self, node: NodeId) -> bool {
         !self.quorums.are_majorities()
             && [self.quorums.incoming(), self.quorums.outgoing()].iter().any(|s| s.witnesses.contains(&node))
@@ -495,10 +496,10 @@ impl Configuration {
         [self.quorums.incoming(), self.quorums.outgoing()].iter().any(|system| !system.witnesses.is_empty())
     }
 
-    /// Checks that quorums meet where they must, can be reached, and that nobody unknown is named.
+    /// Checks that quorums intersect, are attainable, and refer only to members.
     ///
     /// # Errors
-    /// The first thing that does not hold.
+    /// The first violated rule.
     pub fn validate(&self) -> Result<(), QuorumError> {
         let in_force = |node: &NodeId| self.voters.contains(node) || self.learners.contains(node);
         if let Some(node) = self.quorums.incoming().names().find(|node| !in_force(node)) {
@@ -507,11 +508,11 @@ impl Configuration {
         self.halves().try_for_each(Half::validate)
     }
 
-    /// What is to be put into the log to get from here to `next`: joint unless a single step does, with what was said of
-    /// members that go forgotten, and with the outgoing half counting as it did.
+    /// Returns the configuration to log in order to reach `next`. It is joint unless a single step is safe. Settings of
+    /// departing members are dropped; the outgoing half keeps its rules.
     ///
     /// # Errors
-    /// When `next` is not valid, or makes a witness of somebody who holds payload, or the other way round.
+    /// If `next` is invalid or changes a member's witness status.
     pub fn settled(&self, mut next: Self) -> Result<Self, QuorumError> {
         debug_assert!(!self.is_joint(), "a joint configuration is left before the next change");
         let mut system = next.quorums.incoming().clone();
@@ -542,7 +543,7 @@ impl Configuration {
         same || plain && self.voters.symmetric_difference(voters).count() <= 1
     }
 
-    /// The configuration behind a joint one: its new half.
+    /// Leaves a joint configuration: returns its new half.
     #[must_use]
     pub fn left(&self) -> Self {
         Self {

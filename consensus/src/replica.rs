@@ -1,8 +1,7 @@
-//! A replica with a program's state machine on top: the shortest way from an [`App`] to a replicated one.
+//! A replica combined with an application's state machine ([`App`]).
 //!
-//! It is a [`Machine`], so the driver runs it; it is pure, so a simulator does too. It keeps the program's state in
-//! memory and hands it out as one string of bytes, in chunks to peers and whole to the embedder; programs with more
-//! state than that assemble [`crate::Seat`]s themselves.
+//! It is a pure [`Machine`], so both the driver and a simulator can run it. The application's state lives in memory and
+//! is serialized as one byte string. Applications with larger state use [`crate::Seat`] directly.
 //!
 //! ```text
 //!  Propose ──▶ pending by id ──Accepted(position)──▶ pending by position ──apply──▶ Applied, or Lost
@@ -10,10 +9,10 @@
 //! ```
 //!
 //! 1. Each request is answered once, with its token; a proposal is answered from this replica's own apply.
-//! 2. `Refused` and `Lost` mean: not applied, never will be. `Unknown` means either.
-//! 3. Entries reach [`App::apply`] in log order, each once a life; a life begins with [`App::restore`] or an empty app.
-//! 4. The log is freed only behind a state the embedder has said to be saved.
-//! 5. A state received from a peer is handed out to be saved before anybody is answered from it.
+//! 2. After `Refused` or `Lost`, the command is never applied. After `Unknown`, it may have been.
+//! 3. Entries reach [`App::apply`] once each, in log order, starting from [`App::restore`] or an empty application.
+//! 4. The log is released only up to a state that the embedder has reported as saved.
+//! 5. A snapshot from a peer is output for saving before any request is answered from it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::error::Error;
@@ -31,37 +30,37 @@ use crate::{
 
 /// A program's state machine. Apply must be deterministic: same entries, same state, same answers.
 pub trait App: Send + 'static {
-    /// What applying a command answers its proposer.
+    /// The result of a command, returned to its proposer.
     type Response: Send + 'static;
-    /// A question about the state.
+    /// A read-only request.
     type Query: Send + 'static;
-    /// Its answer.
+    /// The result of a query.
     type Answer: Send + 'static;
 
-    /// Carries out one command: its head and sections are the proposal's.
+    /// Applies one command. The entry has the proposal's head and sections.
     fn apply(&mut self, entry: &Entry) -> Self::Response;
 
-    /// Answers from the state as it is.
+    /// Runs a query against the current state.
     fn query(&self, query: Self::Query) -> Self::Answer;
 
-    /// The whole state as bytes, from which [`App::restore`] makes an equal one.
+    /// Serializes the whole state for [`App::restore`].
     fn snapshot(&self) -> Bytes;
 
     /// Replaces the whole state.
     ///
     /// # Errors
-    /// When the bytes are no state of this program; the state must then be as before.
+    /// If the bytes are not a valid snapshot. The state must then be unchanged.
     fn restore(&mut self, state: Bytes) -> Result<(), AppError>;
 }
 
-/// Why a program does not take a state back.
+/// Why an application rejected a snapshot.
 pub type AppError = Box<dyn Error + Send + Sync>;
 
-/// The caller's name for a request; comes back in the answer.
+/// A caller-chosen request id, returned with the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
-/// What is asked of a replica.
+/// A request from the embedder.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ReplicaRequest<Q> {
@@ -74,14 +73,14 @@ pub enum ReplicaRequest<Q> {
         /// Its payload sections.
         sections: Vec<Bytes>,
     },
-    /// Answer from a state that holds everything acknowledged before this was asked.
+    /// Run a linearizable query.
     Read {
         /// Names the request.
         token: Token,
         /// The question.
         query: Q,
     },
-    /// Answer from this replica's state as it is, at once.
+    /// Run a query immediately against local state, which may be stale.
     Peek {
         /// Names the request.
         token: Token,
@@ -95,7 +94,7 @@ pub enum ReplicaRequest<Q> {
         /// What.
         op: AdminOp,
     },
-    /// Tell what everybody may know of the replica.
+    /// Report the replica's status.
     View {
         /// Names the request.
         token: Token,
@@ -104,7 +103,7 @@ pub enum ReplicaRequest<Q> {
     Saved,
 }
 
-/// What a replica answers.
+/// A response or event for the embedder.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ReplicaOutput<R, N, D> {
@@ -117,14 +116,14 @@ pub enum ReplicaOutput<R, N, D> {
         /// What the program answered.
         response: R,
     },
-    /// The command was not taken. It was not applied.
+    /// The command was rejected and not applied.
     Refused {
         /// Whose request.
         token: Token,
         /// Why.
         error: RefusedError,
     },
-    /// Another command stands where this one stood: it was lost with its leader, and is not applied. Propose it anew.
+    /// A new leader replaced the command's entry, so it was not applied. Propose it again.
     Lost {
         /// Whose request.
         token: Token,
@@ -134,11 +133,11 @@ pub enum ReplicaOutput<R, N, D> {
         /// Whose request.
         token: Token,
     },
-    /// An answer to a question.
+    /// The response to a read or peek.
     Answer {
         /// Whose request.
         token: Token,
-        /// What the program answers, or why it could not be asked.
+        /// The query result, or why the read was rejected.
         answer: Result<N, ReadError>,
     },
     /// An administrative request was carried out or refused.
@@ -148,7 +147,7 @@ pub enum ReplicaOutput<R, N, D> {
         /// `Ok`: carried out.
         outcome: Result<(), AdminError>,
     },
-    /// What everybody may know.
+    /// The replica's status.
     View {
         /// Whose request.
         token: Token,
@@ -157,9 +156,9 @@ pub enum ReplicaOutput<R, N, D> {
     },
     /// Role, leader or epoch changed.
     Role(RoleChange),
-    /// This disk lost what it had confirmed: end the replica, and come back under a new id.
+    /// The disk lost acknowledged entries. Stop the replica and rejoin with a new id.
     Forgot,
-    /// Keep this durably in place of the last, then say [`ReplicaRequest::Saved`], in the order asked; give it to
+    /// Durably replace the saved state with this one, then send [`ReplicaRequest::Saved`], in order. Pass it to
     /// [`Replica::recover`] at the next start. Only with [`ReplicaConfig::durable`].
     Save(Bytes),
 }
@@ -167,17 +166,17 @@ pub enum ReplicaOutput<R, N, D> {
 /// The outputs of a replica of protocol `P` with app `A`.
 pub type OutputOf<P, A> = ReplicaOutput<<A as App>::Response, <A as App>::Answer, <P as Protocol>::Detail>;
 
-/// Why a command was not taken.
+/// Why a command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RefusedError {
-    /// The protocol does not take it. See there.
+    /// The protocol rejected it; the inner error says what to do.
     #[error(transparent)]
     Protocol(#[from] ProposeError),
-    /// Too many commands wait here. Try again when some are answered.
+    /// Too many commands are pending. Retry when some have completed.
     #[error("too many pending commands; retry later")]
     Busy,
-    /// The disk is full. Free space; nothing is harmed.
+    /// The disk is full. Free space and retry.
     #[error("no space left for the log")]
     NoSpace,
 }
@@ -185,11 +184,11 @@ pub enum RefusedError {
 /// Limits of a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaConfig {
-    /// Commands and questions that may wait here, each. Default 65,536.
+    /// Maximum pending commands, and maximum pending queries. Default 65,536.
     pub pending_max: usize,
-    /// The largest state that is taken from a peer, in bytes. Default 1 GiB.
+    /// The largest snapshot accepted from a peer, in bytes. Default 1 GiB.
     pub snapshot_bytes_max: u64,
-    /// The state is saved and the log freed each so many entries; 0: never. Default 0.
+    /// Save the state and release the log after this many entries. 0, the default, disables it.
     pub save_every: u64,
     /// States are saved by the embedder ([`ReplicaOutput::Save`]). False for replicas that need not survive their
     /// process: then nothing is handed out, and a replica whose log was freed cannot be recovered. Default true.
@@ -213,13 +212,13 @@ impl ReplicaConfig {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReplicaError {
-    /// The protocol refuses what the log holds.
+    /// The protocol cannot recover from the log.
     #[error(transparent)]
     Recover(#[from] RecoverError),
     /// The saved state is damaged, or of another version.
     #[error("the saved state is malformed")]
     Malformed,
-    /// The program refuses the saved state.
+    /// The application rejected the saved state.
     #[error("the application rejected the saved state")]
     App(#[source] AppError),
 }
@@ -320,12 +319,12 @@ impl<P: Protocol, A: App> Replica<P, A> {
         })
     }
 
-    /// The program.
+    /// The application in its current local state.
     pub const fn app(&self) -> &A {
         &self.app
     }
 
-    /// What everybody may know of the replica.
+    /// Returns the replica's current status.
     pub fn view(&self) -> View<P::Detail> {
         self.seat.view()
     }

@@ -1,7 +1,7 @@
-//! A seat: one replica behind its durability gate, speaking frames instead of messages.
+//! A seat combines one replica with its durability gate and its frame codec, like `RawNode` in etcd's Raft library.
 //!
-//! This is what an executor holds per group, whether that executor is the shipped driver, a program's own pure machine
-//! or a simulator. It adds no decision: it decodes, steps, gates and encodes.
+//! A driver, machine or simulator holds one seat per group. The seat decodes, steps, gates and encodes; it contains no
+//! protocol logic.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_storage::IoSeq;
@@ -11,7 +11,7 @@ use crate::{
     Config, Effect, Effects, Entry, Gate, Input, Proposal, Protocol, RecoverError, Recovered, View, Wire, WireError,
 };
 
-/// The version of the frame header below; a frame of another is refused.
+/// The version of the frame header. Frames of other versions are rejected.
 pub const FRAME_VERSION: u16 = 1;
 
 /// Bytes before the message: version `u16`, reserved `u16`, group `u32`, little-endian.
@@ -75,12 +75,12 @@ impl<P: Protocol> Seat<P> {
         }
     }
 
-    /// Gives back the entries of a [`Effect::Persist`] or [`Effect::Apply`] that was carried out, to be filled again.
+    /// Returns the entry vector of a completed [`Effect::Persist`] or [`Effect::Apply`] for reuse.
     pub fn recycle(&mut self, entries: Vec<Entry>) {
         self.effects.recycle(entries);
     }
 
-    /// An empty vector for the next [`Input::Propose`], with room if there was one before.
+    /// Returns an empty vector for the next [`Input::Propose`], reusing an allocation if possible.
     pub fn spare_proposals(&mut self) -> Vec<Proposal> {
         self.effects.spare_proposals()
     }
@@ -121,7 +121,7 @@ impl<P: Protocol> Seat<P> {
         self.replica.lease()
     }
 
-    /// What everybody may know of the replica.
+    /// Returns the replica's current status.
     pub fn view(&self) -> View<P::Detail> {
         self.replica.view()
     }

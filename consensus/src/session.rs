@@ -1,7 +1,7 @@
-//! Sessions: the replicated half of "exactly once" (thesis 6.3), and the proposer's half.
+//! Client sessions: the replicated state that makes commands exactly-once (Raft thesis 6.3).
 //!
-//! A proposer that hears nothing sends its command again. So each command carries (session, seq), and apply asks the
-//! [`SessionTable`] whether it was applied before. The table is replicated state: same log, same table, same rows.
+//! A proposer resends a command if it gets no response. Each command therefore carries (session, seq), and the
+//! [`SessionTable`] detects duplicates at apply time. The table is a deterministic function of the log.
 //!
 //! ```text
 //!              acked_below          draws next
@@ -11,13 +11,13 @@
 //!                    still be sent
 //! ```
 //!
-//! A session's id is the index of the log entry that opened it, so no id is ever used twice, whatever is sent twice: a
-//! late copy of an older opening can only open yet another session and close the current one, whose proposer then
-//! opens anew. It can never revive marks that were forgotten.
+//! A session's id is the index of the entry that opened it, so ids are never reused. A late duplicate of an old open
+//! command only starts another session and closes the current one, whose proposer then reopens. It cannot make an old
+//! command valid again.
 //!
-//! 1. A (session, seq) is let through at most once, ever.
+//! 1. A (session, seq) is applied at most once.
 //! 2. A command of a session that is not open is refused.
-//! 3. A member has at most one session open; at most [`SESSIONS_MAX`] are open at all, the longest unused goes first.
+//! 3. A member has at most one open session. Beyond [`SESSIONS_MAX`], the least recently used session is closed.
 //! 4. Marks are kept from `acked_below` on, and never further ahead than [`WINDOW_MAX`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,16 +25,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_storage::Index;
 
-/// Sessions open at once.
+/// The maximum number of open sessions.
 pub const SESSIONS_MAX: usize = 4096;
 
 /// How far a seq may lie above its session's `acked_below`.
 pub const WINDOW_MAX: u64 = 1 << 20;
 
-/// Separate runs of marks a session may have; a proposer keeps so few in flight that it never comes near.
+/// The maximum number of disjoint ranges of applied seqs in a session. Proposers stay far below it.
 pub const RUNS_MAX: usize = 65_536;
 
-/// A session's name: the index of the entry that opened it. 0 names none.
+/// The index of the entry that opened the session. 0 means no session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct SessionId(pub u64);
 
@@ -42,12 +42,12 @@ pub struct SessionId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Seq(pub u64);
 
-/// What a command's envelope says of its proposer.
+/// Identifies a command for duplicate detection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct SessionTag {
-    /// Whose command it is.
+    /// The proposer's session.
     pub session: SessionId,
-    /// Which one.
+    /// The command's number in that session.
     pub seq: Seq,
     /// Every smaller seq was answered and is never sent again.
     pub acked_below: Seq,
@@ -57,25 +57,25 @@ pub struct SessionTag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {
-    /// Carry it out; it is marked.
+    /// Apply it. It is now recorded as applied.
     Fresh,
-    /// It was carried out before: skip it.
+    /// Skip it: it was already applied.
     Applied,
-    /// Its proposer has its answer and will not look at another: skip it.
+    /// Skip it: the proposer no longer waits for it.
     Stale,
-    /// The session is not open here: skip it. The proposer opens a new one and may propose anew, under a new seq.
+    /// Skip it: the session is not open. The proposer opens a new session and may propose again with a new seq.
     UnknownSession,
-    /// It lies more than [`WINDOW_MAX`] ahead, or leaves more than [`RUNS_MAX`] gaps: skip it. No proposer of ours
-    /// does that.
+    /// Skip it: it is more than [`WINDOW_MAX`] ahead or leaves more than [`RUNS_MAX`] gaps. A correct proposer never
+    /// causes this.
     TooFar,
 }
 
-/// What an opening did.
+/// The result of opening a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Opened {
     /// The session now open for that member and boot.
     pub session: SessionId,
-    /// What it closed: the member's older one, or the longest unused when there were too many.
+    /// The member's previous session, or the least recently used one if the table was full.
     pub closed: Vec<SessionId>,
 }
 
@@ -104,7 +104,7 @@ struct Session {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionRowError {
-    /// It ends too soon, or too late.
+    /// The row is too short or too long.
     #[error("session row of {bytes} bytes has the wrong length")]
     Length {
         /// Its length.
@@ -116,7 +116,7 @@ pub enum SessionRowError {
         /// Its version.
         found: u8,
     },
-    /// What it says cannot be.
+    /// The row conflicts with itself or another row.
     #[error("session rows are inconsistent")]
     Inconsistent,
 }
@@ -127,8 +127,8 @@ impl SessionTable {
         Self::default()
     }
 
-    /// Applies the command, at `index`, by which `boot` of `member` opens a session. A copy of the opening that is in
-    /// force changes nothing.
+    /// Applies the command at `index` that opens a session for `boot` of `member`. A duplicate for the current session
+    /// changes nothing.
     pub fn open(&mut self, index: Index, member: u64, boot: u64) -> Opened {
         let mut closed = Vec::new();
         if let Some(current) = self.by_member.get(&member).copied() {
@@ -161,7 +161,7 @@ impl SessionTable {
         true
     }
 
-    /// Asks whether the command `tag`, at `index`, is to be carried out, and marks it if so.
+    /// Decides whether to apply the command `tag` at `index`, and records it if so.
     pub fn check(&mut self, index: Index, tag: SessionTag) -> Verdict {
         let Some(session) = self.sessions.get_mut(&tag.session) else { return Verdict::UnknownSession };
         self.changed.insert(tag.session);
@@ -210,7 +210,7 @@ impl SessionTable {
     /// Rebuilds a table from its rows.
     ///
     /// # Errors
-    /// When a row is damaged: then the whole state is.
+    /// If a row is damaged. Treat the whole state as damaged.
     pub fn from_rows<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         rows: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Self, SessionRowError> {

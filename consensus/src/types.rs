@@ -1,4 +1,4 @@
-//! What goes into a replica and what comes out: the vocabulary all protocols share.
+//! The inputs, effects and settings that all protocols share.
 //!
 //! `after: IoSeq` on an effect is the safety contract. Writes are numbered densely per replica; an effect with
 //! `after = n` may be executed once every write ≤ n is durable, and 0 waits for nothing. Order holds per *line*: each
@@ -19,11 +19,11 @@ use crate::{QuorumError, QuorumSystem, Quorums, WireError};
 pub enum EntryKind {
     /// A command for the state machine.
     Command = 0,
-    /// A leader's first entry: carries nothing, is applied as nothing.
+    /// A no-op that a new leader appends first.
     Barrier = 1,
     /// A configuration: [`ConfigEntry`] as head.
     Config = 2,
-    /// A command as a witness holds it: without its head and payload, applied as nothing.
+    /// A command without head and payload, as stored by a witness. Applied as a no-op.
     Withheld = 3,
 }
 
@@ -40,7 +40,8 @@ impl EntryKind {
     }
 }
 
-/// Who votes, who learns, and how votes are counted. Joint while `outgoing` is not empty: then each half decides.
+/// The voters, learners and quorum rules of a group. While `outgoing` is not empty, the configuration is joint and both
+/// halves must agree.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Hash, PartialOrd, Ord)]
 pub struct Configuration {
     /// The voters (of the new configuration, while joint).
@@ -69,12 +70,12 @@ impl Configuration {
         self.voters.contains(&node) || self.outgoing.contains(&node)
     }
 
-    /// Whether `node` is in it at all.
+    /// Whether `node` is a voter or learner.
     pub fn contains(&self, node: NodeId) -> bool {
         self.is_voter(node) || self.learners.contains(&node)
     }
 
-    /// Everybody in it, ascending, each once.
+    /// Returns all voters and learners.
     pub fn members(&self) -> BTreeSet<NodeId> {
         self.voters.iter().chain(&self.outgoing).chain(&self.learners).copied().collect()
     }
@@ -131,11 +132,11 @@ impl Configuration {
 /// In the count of voters: a quorum system follows the sets.
 const QUORUMS_FOLLOW: u16 = 1 << 15;
 
-/// A change of the configuration, asked of the leader.
+/// A configuration change to request from the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConfigChange {
-    /// Adds a replica that learns.
+    /// Adds a non-voting replica.
     AddLearner(NodeId),
     /// Makes a learner a voter. Refused while it lags.
     Promote(NodeId),
@@ -148,17 +149,17 @@ pub enum ConfigChange {
         /// A learner that has caught up.
         new: NodeId,
     },
-    /// Counts the voters by another system from now on, in one joint step; also says where a learner will be, what it
-    /// will weigh, or that it holds no payload, before it is promoted.
+    /// Changes the quorum system in one joint step. Also sets a learner's zone, weight or witness status before
+    /// promotion.
     Quorums(Box<QuorumSystem>),
 }
 
-/// What a configuration entry's head says.
+/// The decoded head of a configuration entry.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ConfigEntry {
     /// The configuration from here on.
     pub config: Configuration,
-    /// The embedder's words about the change (names, addresses); opaque.
+    /// Opaque bytes from the embedder, such as names and addresses.
     pub context: Bytes,
 }
 
@@ -176,31 +177,30 @@ impl ConfigEntry {
     /// Reads what [`ConfigEntry::encode`] wrote.
     ///
     /// # Errors
-    /// When the bytes are no configuration.
+    /// If the encoding is invalid.
     pub fn decode(mut head: Bytes) -> Result<Self, WireError> {
         Ok(Self { config: Configuration::take(&mut head)?, context: head })
     }
 }
 
-/// How a replica behaves. Plain values; [`Config::validate`] says what cannot work.
+/// The settings of one replica. [`Config::validate`] checks them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// The group this replica is of.
+    /// The group that this replica belongs to.
     pub group: GroupId,
     /// Its own id: the disk id.
     pub node: NodeId,
     /// Random, new at every boot: seeds the timeouts and makes read-index ids of different boots differ.
     pub boot: u64,
-    /// How often a leader speaks when it has nothing to say. Default 100 ms.
+    /// The interval between a leader's heartbeats. Default 100 ms.
     pub heartbeat: Nanos,
-    /// Shortest silence before campaigning; more than 2 × heartbeat. Default 1 s.
+    /// The minimum election timeout; more than 2 × `heartbeat`. Default 1 s.
     pub election_min: Nanos,
-    /// Longest silence before campaigning; more than `election_min`, drawn anew each time. Default 2 s.
+    /// The maximum election timeout; more than `election_min`. Each timeout is random within the range. Default 2 s.
     pub election_max: Nanos,
-    /// How much it is wished that this replica leads, from 0 to 255. The less, the longer it waits before it campaigns: at
-    /// 0 by one election span (`election_max` - `election_min`) more, so that it comes after all of 255 that can be
-    /// heard. Who could lead is never refused for it, as in raft-rs, nor passed over: where only low priorities are left,
-    /// one of them leads that much later. Default 255: all alike.
+    /// The election priority, from 0 to 255. A replica with a lower value waits longer before it campaigns: at 0, by an
+    /// extra `election_max - election_min`. Priority never causes a vote to be refused, so a low-priority replica still
+    /// wins if no other is available. Default 255.
     pub priority: u8,
     /// Append messages in flight to one follower. Default 256.
     pub inflight_msgs_max: usize,
@@ -214,17 +214,17 @@ pub struct Config {
     pub cache_bytes_max: usize,
     /// Snapshot bytes in one message. Default 256 KiB.
     pub chunk_bytes_max: usize,
-    /// Snapshot bytes a leader sends in a second, to all followers together; 0: as fast as they are taken. Default 64 MiB.
+    /// Limits a leader's total snapshot traffic, in bytes per second. 0 means unlimited. Default 64 MiB.
     pub snapshot_bytes_per_s: u64,
     /// Entries a learner may lag behind the commit to count as caught up. Default 1,024.
     pub promote_lag_max: u64,
     /// Log entries kept for followers behind the index the embedder offers to compact. Default 10,000.
     pub keep_entries: u64,
-    /// The same in bytes: fewer entries are kept where they are heavier than this together; 0: no bound. Counts what was
-    /// appended since the start, to within 1 MiB. Default 512 MiB.
+    /// Limits the size of those retained entries. 0 means unlimited. Counts entries appended since startup, accurate to
+    /// 1 MiB. Default 512 MiB.
     pub keep_bytes: u64,
-    /// Heartbeats a leader waits, once its group is idle, before all of it goes to sleep; 0: never. Default 0: whoever
-    /// runs a replica that sleeps must tell it about its leader's node ([`crate::beat`]).
+    /// An idle group sleeps after this many heartbeats. 0, the default, disables sleep. If it is enabled, the embedder
+    /// must monitor nodes with [`crate::beat`].
     pub sleep_after: u32,
     /// How reads are served. Default [`ReadMode::ReadIndex`].
     pub read: ReadMode,
@@ -232,12 +232,12 @@ pub struct Config {
     pub zxid_counter_max: u64,
     /// Bound on the drift between two clocks' rates, in parts per million, for leases. Default 10,000 (1 %).
     pub drift_ppm: u32,
-    /// Bugs to run with; empty in production, and absent from it.
+    /// A known bug to enable in tests. Production builds do not have this field.
     #[cfg(feature = "mutants")]
     pub mutant: Option<crate::Mutant>,
 }
 
-/// How a linearizable read is made sure of.
+/// How a leader confirms a linearizable read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum ReadMode {
     /// One round of heartbeats, shared by all reads that wait.
@@ -247,20 +247,20 @@ pub enum ReadMode {
     Lease,
 }
 
-/// What a [`Config`] cannot be.
+/// Why a [`Config`] is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// An id of 0 names nobody.
+    /// Node id 0 is reserved.
     #[error("node id must not be 0")]
     NodeZero,
     /// Campaigns would start between two heartbeats.
     #[error("election timeout must exceed twice the heartbeat")]
     ElectionTooShort,
-    /// Nothing to draw from.
+    /// The timeout cannot be randomized.
     #[error("the longest election timeout must exceed the shortest")]
     ElectionRangeEmpty,
-    /// A limit of 0 stops everything.
+    /// A limit of 0 would prevent progress.
     #[error("{field} must be at least 1")]
     Zero {
         /// Which limit.
@@ -353,7 +353,7 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// What a log recovered of one stream; `applied` and `formed` are left to the embedder.
+    /// Converts one recovered log stream. The embedder fills in `applied` and `formed`.
     ///
     /// A stream whose hard state is lost or in doubt ([`RecoveredStream::is_doubtful`]) must not vote: check before. Holes
     /// alone are repaired from the leader.
@@ -373,7 +373,7 @@ impl Recovered {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
-    /// The configuration of the replica is impossible.
+    /// The replica's settings are invalid.
     #[error("{0}")]
     Config(#[from] ConfigError),
     /// The directory was written by another protocol.
@@ -385,10 +385,10 @@ pub enum RecoverError {
     /// The hard state does not decode.
     #[error("the hard state is malformed")]
     BadState,
-    /// The configuration the cluster was to be formed with cannot decide.
+    /// The initial configuration has an invalid quorum system.
     #[error("invalid quorum settings for these voters: {0}")]
     Quorums(#[from] QuorumError),
-    /// The log is damaged, and nobody could lead without this replica to repair it from.
+    /// The log is damaged, and the other replicas cannot elect a leader to repair it.
     #[error("log entries {first:?} to {last:?} are damaged")]
     Faulty {
         /// The first damaged index.
@@ -396,31 +396,31 @@ pub enum RecoverError {
         /// The last damaged index.
         last: Index,
     },
-    /// The pieces contradict each other.
+    /// The log, hard state and applied position do not agree.
     #[error("the data directory is inconsistent: {0}")]
     Inconsistent(&'static str),
 }
 
-/// A proposal's name between a proposer and its own replica; never on the wire.
+/// Identifies a proposal locally. It is never sent to peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId(pub u64);
 
-/// A read's name between a reader and its own replica; never on the wire.
+/// Identifies a read locally. It is never sent to peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(pub u64);
 
-/// An administrative request's name.
+/// Matches an administrative request to its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AdminId(pub u64);
 
-/// The name of a request for old entries or for a snapshot chunk.
+/// Matches a read of log entries or a snapshot chunk to its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FetchId(pub u64);
 
 /// A command to be put into the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// Comes back in the reply.
+    /// Returned with the outcome.
     pub id: ProposalId,
     /// The command's envelope and head.
     pub head: Bytes,
@@ -428,11 +428,11 @@ pub struct Proposal {
     pub sections: Vec<Bytes>,
 }
 
-/// What a replica is asked to do beside proposing and reading.
+/// An administrative operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AdminOp {
-    /// Hand the leadership over, to `to` or to the best follower; given up after one longest election timeout.
+    /// Transfer leadership to `to`, or to the best follower. Times out after the maximum election timeout.
     Transfer {
         /// The new leader.
         to: Option<NodeId>,
@@ -446,15 +446,15 @@ pub enum AdminOp {
     },
 }
 
-/// What enters a replica.
+/// An event that the embedder passes to a replica.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Input<M> {
-    /// A peer said something.
+    /// A message from a peer.
     Message {
         /// Who.
         from: NodeId,
-        /// In which run of frames.
+        /// The link session that carried the frame.
         link: LinkSession,
         /// What.
         msg: M,
@@ -463,11 +463,11 @@ pub enum Input<M> {
     Timeout,
     /// Commands to replicate, in this order.
     Propose(Vec<Proposal>),
-    /// Linearizable reads to be let through, on the leader or any other replica.
+    /// Linearizable reads to confirm. Any replica accepts them.
     Read(Vec<ReadId>),
     /// An administrative request.
     Admin {
-        /// Comes back in the reply.
+        /// Returned with the outcome.
         id: AdminId,
         /// What is asked.
         op: AdminOp,
@@ -479,12 +479,12 @@ pub enum Input<M> {
         /// The index applied.
         upto: Index,
     },
-    /// The state machine holds everything ≤ `upto` durably: the log before it may go.
+    /// The state machine has durably applied everything ≤ `upto`, so the log can be compacted.
     Compact {
-        /// The durable position, and the configuration there.
+        /// The last durably applied index.
         upto: Index,
     },
-    /// The same on a full disk: what is kept for followers is given up, but for what they are about to take.
+    /// Like `Compact`, on a full disk: keeps only the entries that followers are about to receive.
     Squeeze {
         /// The durable position.
         upto: Index,
@@ -496,9 +496,9 @@ pub enum Input<M> {
         /// Contiguous from the asked first index; possibly fewer than asked, never none. `None`: they are gone.
         entries: Option<Vec<Entry>>,
     },
-    /// Something happened to a snapshot.
+    /// The result of a [`SnapshotOp`].
     Snapshot(SnapshotEvent),
-    /// A run of frames from a peer began or ended.
+    /// A link session from a peer started or ended.
     Link {
         /// Whose.
         peer: NodeId,
@@ -507,29 +507,29 @@ pub enum Input<M> {
         /// Began or ended.
         up: bool,
     },
-    /// Something is known of a node that a sleeping replica minds. Harmless to one that is awake.
+    /// A monitored node went silent or returned. Harmless if the replica is awake.
     Wake(Wake),
-    /// A write failed: this replica says nothing more that needs a write, ever.
+    /// A write failed. The replica stops permanently.
     IoFailed,
 }
 
 /// Why a sleeping replica should wake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wake {
-    /// Nothing was heard of this node for the shortest election timeout, on account of any group.
+    /// This node sent no frame, for any group, during the minimum election timeout.
     Silent(NodeId),
-    /// This node, which was silent, is heard again.
+    /// A silent node sent a frame again.
     Heard(NodeId),
 }
 
-/// The name of a snapshot: what was applied, and under which configuration.
+/// Identifies a snapshot by its last position and configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct SnapshotMark {
     /// The last position it contains.
     pub position: Position,
     /// The configuration in force at that position.
     pub config: Configuration,
-    /// Where that configuration stands in the log.
+    /// The log index of that configuration.
     pub config_index: Index,
 }
 
@@ -544,7 +544,7 @@ pub struct SnapshotMeta {
     pub crc: u32,
 }
 
-/// What a replica wants done with snapshots. The embedder owns the bytes.
+/// A snapshot operation for the embedder, which stores the bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SnapshotOp {
@@ -555,13 +555,13 @@ pub enum SnapshotOp {
     },
     /// Read a chunk of the snapshot at `position`; answered by [`SnapshotEvent::Chunk`].
     Read {
-        /// Comes back in the answer.
+        /// Identifies the response.
         req: FetchId,
         /// Which snapshot.
         position: Position,
         /// From which byte.
         offset: u64,
-        /// At most so many bytes.
+        /// The maximum chunk size in bytes.
         len_max: usize,
     },
     /// Keep a received chunk; answered by [`SnapshotEvent::Written`]. Offset 0 of another snapshot discards the older.
@@ -578,7 +578,7 @@ pub enum SnapshotOp {
         /// Which snapshot.
         meta: SnapshotMeta,
     },
-    /// Nobody needs this snapshot any more.
+    /// The snapshot is no longer needed.
     Drop {
         /// Which.
         position: Position,
@@ -600,7 +600,7 @@ pub enum SnapshotEvent {
         /// The bytes.
         data: Option<Bytes>,
     },
-    /// Everything below `upto` of this snapshot is kept here.
+    /// All bytes below `upto` are stored.
     Written {
         /// Which snapshot.
         position: Position,
@@ -609,20 +609,20 @@ pub enum SnapshotEvent {
     },
     /// The state is now the snapshot's, durably.
     Installed(SnapshotMark),
-    /// Its bytes were wrong, or could not be kept; begin again.
+    /// The snapshot is corrupt or could not be stored. The transfer restarts.
     Failed {
         /// Which snapshot.
         position: Position,
     },
 }
 
-/// What a replica wants done.
+/// An action that the embedder must execute.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Effect<M> {
     /// Make this durable; answer [`Input::Persisted`]. Writes are made in the order they are asked.
     Persist(StreamBatch),
-    /// Say this to a peer.
+    /// Send a message to a peer.
     Send {
         /// To whom.
         to: NodeId,
@@ -640,7 +640,7 @@ pub enum Effect<M> {
         /// Not before this write is durable.
         after: IoSeq,
     },
-    /// Tell the proposer; clients are answered from apply.
+    /// Report whether a proposal entered the log. Clients get their result when it is applied.
     Reply {
         /// The proposal.
         id: ProposalId,
@@ -649,7 +649,7 @@ pub enum Effect<M> {
         /// Not before this write is durable.
         after: IoSeq,
     },
-    /// A read may be served, once everything ≤ `index` is applied here. Or it may not.
+    /// A read is confirmed or rejected. Serve a confirmed read once its index is applied locally.
     Read {
         /// The read.
         id: ReadId,
@@ -665,26 +665,26 @@ pub enum Effect<M> {
     },
     /// Entries `first ..= last` are needed from the log on disk; answer [`Input::Entries`].
     Fetch {
-        /// Comes back in the answer.
+        /// Identifies the response.
         req: FetchId,
         /// The first index.
         first: Index,
         /// The last index.
         last: Index,
-        /// Stop after so many payload bytes, but return at least one entry.
+        /// Payload limit. At least one entry is returned.
         bytes_max: usize,
     },
-    /// Something is to be done with a snapshot. Boxed: rare, and large beside what every command costs.
+    /// Execute a snapshot operation. Boxed because it is large and rare.
     Snapshot(Box<SnapshotOp>),
     /// The log before and at this index is no longer needed.
     Release {
-        /// The last index that may go.
+        /// The last index that can be discarded.
         upto: Index,
     },
     /// Role, leader or epoch changed.
     Role(RoleChange),
-    /// The leader knows of entries this disk confirmed and no longer holds (amnesia). The replica confirms nothing and
-    /// votes for nobody any more: retire the disk id, come back under a new one.
+    /// The disk lost entries that it had acknowledged (amnesia). The replica no longer acknowledges or votes. Retire
+    /// the disk id and rejoin with a new one.
     Forgot,
 }
 
@@ -697,7 +697,7 @@ impl<M> Effect<M> {
         }
     }
 
-    /// Something is to be done with a snapshot.
+    /// Boxes a snapshot operation as an effect.
     pub fn snapshot(op: SnapshotOp) -> Self {
         Self::Snapshot(Box::new(op))
     }
@@ -705,8 +705,8 @@ impl<M> Effect<M> {
 
 /// The caller-owned buffer `step` appends to, and the spare vectors it fills them from.
 ///
-/// Whoever gives back the vectors of carried-out effects ([`Effects::recycle`]) and takes the vector of the next
-/// proposals from [`Effects::spare_proposals`] lets a replica in steady state run without an allocation. Nobody must.
+/// Reuse is optional. With [`Effects::recycle`] and [`Effects::spare_proposals`], a replica in steady state does not
+/// allocate.
 #[derive(Clone, Debug)]
 pub struct Effects<M> {
     list: Vec<Effect<M>>,
@@ -763,7 +763,7 @@ impl<M> Effects<M> {
         }
     }
 
-    /// Gives back the entries of an effect that was carried out, to be filled again.
+    /// Returns the entry vector of a completed effect for reuse.
     pub fn recycle(&mut self, mut entries: Vec<Entry>) {
         if worth_keeping(&entries, &self.entries) {
             entries.clear();
@@ -771,12 +771,12 @@ impl<M> Effects<M> {
         }
     }
 
-    /// An empty vector for entries, with room if one was given back.
+    /// Returns an empty entry vector, reusing an allocation if possible.
     pub fn spare_entries(&mut self) -> Vec<Entry> {
         self.entries.pop().unwrap_or_default()
     }
 
-    /// Gives back the vector of proposals that were taken.
+    /// Returns a consumed proposal vector for reuse.
     pub fn recycle_proposals(&mut self, mut proposals: Vec<Proposal>) {
         if worth_keeping(&proposals, &self.proposals) {
             proposals.clear();
@@ -784,7 +784,7 @@ impl<M> Effects<M> {
         }
     }
 
-    /// An empty vector for the next [`Input::Propose`], with room if there was one before.
+    /// Returns an empty vector for the next [`Input::Propose`], reusing an allocation if possible.
     pub fn spare_proposals(&mut self) -> Vec<Proposal> {
         self.proposals.pop().unwrap_or_default()
     }
@@ -794,7 +794,7 @@ fn worth_keeping<T>(one: &Vec<T>, kept: &[Vec<T>]) -> bool {
     (1..=SPARE_ITEMS_MAX).contains(&one.capacity()) && kept.len() < SPARES_MAX
 }
 
-/// What became of a proposal, as far as its own replica knows.
+/// Whether a proposal entered the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ProposeOutcome {
@@ -804,14 +804,14 @@ pub enum ProposeOutcome {
     Rejected(ProposeError),
 }
 
-/// Why a proposal was not taken.
+/// Why a proposal was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
     /// Ask `leader`, if known.
     #[error("not the leader")]
     NotLeader {
-        /// Who leads, as far as known here.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
     /// Too many uncommitted bytes. Wait for some to commit, then try again.
@@ -820,19 +820,19 @@ pub enum ProposeError {
     /// The leadership is being handed over. Try again at the new leader.
     #[error("leadership is being transferred")]
     Transferring,
-    /// A write failed here; this replica serves no more.
+    /// The replica stopped after a failed write. Use another member.
     #[error("storage failed")]
     Stopped,
 }
 
-/// Why a read was not let through. Always safe to try again, under a new id.
+/// Why a read was rejected. A retry with a new id is always safe.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// No leader is known, or it could not prove itself within an election timeout.
+    /// No leader is known, or it could not confirm its leadership within an election timeout.
     #[error("no leader")]
     NoLeader,
-    /// Too many reads wait.
+    /// Too many reads are pending.
     #[error("too many pending reads; retry later")]
     Busy,
     /// This replica is a witness: it holds no state. Ask another.
@@ -847,7 +847,7 @@ pub enum AdminError {
     /// Ask `leader`, if known.
     #[error("not the leader")]
     NotLeader {
-        /// Who leads, as far as known here.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
     /// Another change or transfer is under way. Try again when it is done.
@@ -859,13 +859,13 @@ pub enum AdminError {
     /// The learner is too far behind. Try again when it has caught up.
     #[error("the learner has not caught up with the leader")]
     LearnerLags,
-    /// Without the replica to remove, too few voters are heard of for a quorum. Try again when they are back.
+    /// The removal would leave too few reachable voters for a quorum. Retry when they are back.
     #[error("the change would leave too few reachable voters for a quorum")]
     NoQuorum,
-    /// The quorum system would not fit the voters. Change it first, or ask for another.
+    /// The quorum system would be invalid for the new voters. Change it first.
     #[error("invalid quorum settings for the resulting voters: {0}")]
     Quorums(#[from] QuorumError),
-    /// The request names a replica that is not (or is already) there.
+    /// The request is impossible for the current members. Do not retry it.
     #[error("invalid change: {0}")]
     Invalid(&'static str),
     /// The transfer's deadline passed; the old leader goes on.
@@ -876,17 +876,17 @@ pub enum AdminError {
     Unknown,
 }
 
-/// The part a replica plays.
+/// A replica's role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Role {
     /// Receives the log, votes.
     #[default]
     Follower,
-    /// Asks whether it could win, changing nothing.
+    /// Runs a pre-vote, which changes no state.
     PreCandidate,
     /// Asks for votes.
     Candidate,
-    /// Leads.
+    /// Accepts proposals and replicates the log.
     Leader,
     /// Receives the log, does not vote.
     Learner,
@@ -895,28 +895,28 @@ pub enum Role {
 /// A change of role, leader or epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoleChange {
-    /// The part now played.
+    /// The role after the change.
     pub role: Role,
-    /// Who leads, as far as known here.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
-    /// In which epoch.
+    /// The term, ballot or epoch after the change.
     pub epoch: Epoch,
 }
 
-/// What everybody may know of a replica.
+/// The status of a replica.
 #[derive(Clone, Debug, PartialEq)]
 pub struct View<D> {
-    /// The part it plays.
+    /// The replica's role in the current epoch.
     pub role: Role,
-    /// Who leads, as far as known here.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
-    /// Its epoch.
+    /// The current term, ballot or epoch.
     pub epoch: Epoch,
-    /// Its last entry.
+    /// The position of the last log entry.
     pub last: Position,
-    /// Known committed.
+    /// The highest index known to be committed.
     pub commit: Index,
-    /// Applied.
+    /// The highest index that the state machine has applied.
     pub applied: Index,
     /// The log starts after this.
     pub base: Position,
@@ -924,6 +924,6 @@ pub struct View<D> {
     pub config: Configuration,
     /// No other leader can be elected before this time on the leader's clock. Kept in every [`ReadMode`].
     pub lease: Option<Nanos>,
-    /// What the protocol shows beyond.
+    /// Protocol-specific status.
     pub detail: D,
 }

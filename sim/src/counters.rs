@@ -1,7 +1,7 @@
-//! `sometimes` counters: proof that a simulation went where the bugs live.
+//! Coverage counters, which show that a simulation reached its rare cases.
 //!
-//! A run that never changed its leader has tested nothing about leader changes, however green it is. Counters are
-//! merged over seeds; a name that was required and stayed zero fails the run.
+//! A run without a leader change does not test leader changes. Counters are summed over all seeds, and a required
+//! counter that stays at zero fails the run.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,7 @@ pub struct Counters {
     counts: BTreeMap<&'static str, u64>,
 }
 
-/// Names that had to happen and did not.
+/// The required counters that stayed at zero.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("never happened: {}", .0.join(", "))]
 pub struct NeverHappened(pub Vec<&'static str>);
@@ -54,7 +54,7 @@ impl Counters {
     /// Checks that each of `names` happened.
     ///
     /// # Errors
-    /// Names those that did not: run more seeds, or find out why the world cannot get there.
+    /// Lists the missing names. Run more seeds, or find out why the simulation cannot reach them.
     pub fn require(&self, names: &[&'static str]) -> Result<(), NeverHappened> {
         let missing: Vec<_> = names.iter().copied().filter(|name| self.of(name) == 0).collect();
         if missing.is_empty() { Ok(()) } else { Err(NeverHappened(missing)) }

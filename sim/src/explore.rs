@@ -1,8 +1,8 @@
 //! Exhaustive search of a small world: every order of every action, breadth first, on the production code.
 //!
-//! Random seeds find what is likely; a search of a small scope finds everything in it, and says so. It is given a
-//! [`World`]: a value that can be cloned, names what may happen next, does one such action, and says whether it still
-//! keeps its promises. [`Explorer::run`] visits every state reachable from the roots once.
+//! Random seeds find likely bugs; exhaustive search finds every violation within a small scope. A [`World`] is a
+//! cloneable state that lists its enabled actions, applies one, and checks its invariants. [`Explorer::run`] visits
+//! each reachable state once.
 //!
 //! 1. States are told apart by [`World::fingerprint`] alone. Whatever can influence what happens later, or whether a
 //!    check holds, must be in it. [`Explorer::twins_every`] checks that on samples: two states with one fingerprint
@@ -12,18 +12,16 @@
 //! 3. A violation comes with a shortest trace to it. A panic inside an action or a check is a violation.
 //! 4. A run that meets a limit is [`Ended::Limit`], never [`Ended::Exhausted`].
 //!
-//! **Finite by construction.** A world bounds itself: so many crashes, elections, commands. The network is best a set
-//! of messages that were sent and stay deliverable for ever: a loss is a message never delivered, a duplicate one
-//! delivered twice, reordering is free, and the set only grows, so the search ends.
+//! **Termination.** A world must limit its crashes, elections and commands. Model the network as a growing set of sent
+//! messages that always remain deliverable. This covers loss, duplication and reordering with a finite state space.
 //!
 //! **Symmetry.** A world may return one fingerprint for all states that differ only in the names of its nodes (the
 //! least over all renamings, say); the search then visits one of each class. Traces stay real: each stored state was
 //! reached by the actions it names.
 //!
-//! **What can still happen.** With [`Explorer::graph`] the search also records who follows whom, and
-//! [`Explored::trapped`] tells how many states have no way to any [`World::is_goal`], by actions that are no
-//! [`World::is_fault`]: "from every state there is a continuation that decides" is `trapped.states == 0`, and a
-//! protocol that may block shows a trace to where it blocks.
+//! **Liveness.** With [`Explorer::graph`] the search records transitions. [`Explored::trapped`] then counts the states
+//! that cannot reach a goal ([`World::is_goal`]) without a fault ([`World::is_fault`]). A non-blocking protocol has
+//! none; a blocking one yields a trace to such a state.
 //!
 //! # Example
 //! Two processes take a lock in two steps: look whether it is free, then take it. Both may look before either takes.
@@ -77,7 +75,7 @@ use self::graph::Graph;
 use self::visited::{Id, Visited};
 use crate::{Counters, TraceHasher};
 
-/// A small world to be searched whole.
+/// A finite model for exhaustive search.
 pub trait World: Clone {
     /// Something that may happen. Small: one is made per transition.
     type Action: fmt::Debug;
@@ -88,13 +86,13 @@ pub trait World: Clone {
     /// Does one of [`World::actions`]. `seen` counts what happened on the way, once per transition.
     fn apply(&mut self, action: &Self::Action, seen: &mut Counters);
 
-    /// Names the state: equal for states that behave alike for ever, different (but for chance) for others.
+    /// Hashes the state. States with different future behaviour must hash differently, except by collision.
     fn fingerprint(&self) -> u128;
 
     /// Checks what must hold in every state.
     ///
     /// # Errors
-    /// Says what does not. A panic does as well.
+    /// Describes the violation. A panic also counts as one.
     fn check(&self) -> Result<(), String>;
 
     /// Checks what must hold where nothing more can happen. Holds by default.
@@ -110,13 +108,13 @@ pub trait World: Clone {
         false
     }
 
-    /// Whether this action is something that nobody can be relied on to do: a crash, a second proposal, a loss. It is
-    /// searched like any other, but is no way out for [`Explored::trapped`].
+    /// Whether progress must not depend on this action, such as a crash or a message loss. It is explored normally but
+    /// ignored for [`Explored::trapped`].
     fn is_fault(&self, _action: &Self::Action) -> bool {
         false
     }
 
-    /// What this state costs while it waits in the queue, for [`Explorer::bytes_max`]. Worlds with a heap say more.
+    /// The memory size of this state, for [`Explorer::bytes_max`]. Override it if the state owns heap memory.
     fn bytes(&self) -> usize {
         size_of::<Self>()
     }
@@ -147,18 +145,17 @@ pub fn fingerprint_of_bag(parts: impl IntoIterator<Item = u128>) -> u128 {
     hasher.finish128(count).0
 }
 
-/// How far to search.
+/// The limits and options of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explorer {
-    /// Give up beyond so many states. Default 20 million; at most 4 thousand million.
+    /// Stop after this many states. Default 20 million; at most 4 billion.
     pub states_max: u64,
-    /// Give up beyond so many bytes: the table of states, the graph, and what waits in the queue as
-    /// [`World::bytes`] says. Default 2 GiB.
+    /// The memory limit for visited states, the graph and the queue ([`World::bytes`]). Default 2 GiB.
     pub bytes_max: u64,
-    /// Record who follows whom, to tell [`Explored::trapped`]: 4 bytes a transition, and as many again at the end.
+    /// Record transitions for [`Explored::trapped`]. Costs 4 bytes per transition, and twice that at the end.
     pub graph: bool,
-    /// Compare the successors of two states with one fingerprint at every so-manieth meeting; 0 never. Each costs a
-    /// replay of the older one's trace. Default 1,000.
+    /// At every n-th revisit of a fingerprint, check that both states have the same successors. Each check replays a
+    /// trace. 0 disables it. Default 1,000.
     pub twins_every: u64,
 }
 
@@ -168,7 +165,7 @@ impl Default for Explorer {
     }
 }
 
-/// What a search came to.
+/// The result and statistics of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explored {
     /// How it ended.
@@ -177,7 +174,7 @@ pub struct Explored {
     pub states: u64,
     /// Actions done, those that led to a known state included.
     pub transitions: u64,
-    /// The length of the longest shortest way: how many actions the farthest state is from a root.
+    /// The greatest distance from a root to any state, in actions.
     pub depth: u64,
     /// States in which nothing more can happen.
     pub at_rest: u64,
@@ -187,7 +184,7 @@ pub struct Explored {
     pub twins: u64,
     /// The most states that ever waited in the queue.
     pub queue_max: u64,
-    /// The most bytes that ever counted.
+    /// The peak memory use, as counted for the limit.
     pub bytes_max: u64,
     /// What happened, per transition.
     pub counters: Counters,
@@ -200,7 +197,7 @@ pub struct Explored {
 pub enum Ended {
     /// Every reachable state was visited and held.
     Exhausted,
-    /// A state, or the way into it, broke a promise.
+    /// A state or transition violated an invariant.
     Violated(Counterexample),
     /// A limit was met with states still waiting. Nothing is proved: bound the world more tightly.
     Limit {
@@ -209,14 +206,14 @@ pub enum Ended {
     },
 }
 
-/// What was broken, and a shortest way there.
+/// A violation and a shortest trace to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counterexample {
     /// What does not hold.
     pub message: String,
     /// Which root it starts from.
     pub root: usize,
-    /// Every action, and behind it [`World::show`] of the state it led to.
+    /// Each action, followed by [`World::show`] of the resulting state.
     pub trace: Vec<String>,
     /// The same as indexes into [`World::actions`], for [`replay`].
     pub choices: Vec<usize>,
@@ -225,14 +222,13 @@ pub struct Counterexample {
 /// States from which no goal can be reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trapped {
-    /// How many.
+    /// The number of such states.
     pub states: u64,
-    /// A shortest way into one.
+    /// A shortest trace to one of them.
     pub first: Option<Counterexample>,
 }
 
-/// Goes from a root by the [`Counterexample::choices`] of a trace and returns where that leads, so that a test can look
-/// around there. Stops early where a choice is not open.
+/// Replays [`Counterexample::choices`] from a root and returns the final state. Stops early if a choice is not enabled.
 pub fn replay<W: World>(root: &W, choices: &[usize]) -> W {
     let (mut world, mut seen) = (root.clone(), Counters::new());
     for choice in choices {

@@ -1,14 +1,12 @@
-//! What goes wrong, when, and how much of it at once.
+//! Fault injection: which faults occur, when, and how many at once.
 //!
-//! *Swarm*: each seed draws which classes of fault are on and how strong they are, so that some seeds meet loss alone,
-//! some torn writes under a partition, some nothing. One fixed mix would hide what only a lone fault shows.
-//! *Atlas*: only survivable faults are drawn: whatever the classes, at most a minority of disks is damaged at a time.
-//! *Phases*: chaos first; then the faults end, wholly or but for a random core of exactly a quorum, and the world must
-//! make progress.
+//! *Swarm*: each seed selects its own fault classes and strengths, because a fixed mix hides bugs that need one fault
+//! in isolation. *Atlas*: only survivable faults are injected, so at most a minority of disks is damaged at a time.
+//! *Phases*: after the fault phase, either all nodes or a random quorum recover, and the system must make progress.
 //!
 //! 1. A node is damaged (flipped bit, misdirected write, lost disk, failed sync) only while the damaged ones, this one
 //!    included, are at most `(members - 1) / 2`; it counts until [`Chaos::repaired`].
-//! 2. What is undone in time (pause, clog, full disk, crash) is undone by a fault of its own, drawn with it.
+//! 2. A temporary fault (pause, clog, full disk, crash) is scheduled together with the event that ends it.
 //! 3. The draws depend on the seed and the times asked for, on nothing else.
 //!
 //! Source: Groce et al., "Swarm testing" (ISSTA 2012); the two phases and the atlas follow TigerBeetle's simulator.
@@ -171,7 +169,7 @@ impl fmt::Display for Swarm {
     }
 }
 
-/// One thing that goes wrong, or is made good again. The embedder carries it out.
+/// A fault, or the end of one, for the embedder to execute.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Fault {
@@ -183,7 +181,7 @@ pub enum Fault {
     Start(NodeId),
     /// The process stands still: it takes no input until [`Fault::Resume`].
     Pause(NodeId),
-    /// It goes on.
+    /// A paused process continues.
     Resume(NodeId),
     /// Frames are cut as the shape says (`Net::apply`).
     Partition(Topology),
@@ -279,7 +277,7 @@ impl Chaos {
         None
     }
 
-    /// How many faults were drawn, not counting those that make good.
+    /// The number of faults injected, excluding recovery events.
     pub const fn drawn(&self) -> u64 {
         self.drawn
     }
@@ -289,12 +287,12 @@ impl Chaos {
         &self.damaged
     }
 
-    /// The node's disk is whole again (repaired from peers, or replaced and caught up): others may be damaged now.
+    /// Reports that a node's disk was repaired or replaced, so that another can be damaged.
     pub fn repaired(&mut self, node: NodeId) {
         self.damaged.remove(&node);
     }
 
-    /// Members come or go; the atlas counts the new list.
+    /// Updates the member list that limits disk damage.
     pub fn set_members(&mut self, members: &[NodeId]) {
         self.members = members.to_vec();
         self.damaged.retain(|node| members.contains(node));

@@ -1,23 +1,22 @@
-//! The seeded world: a virtual clock, a network and disks with faults, processes that crash, and history checkers.
+//! Deterministic simulation: virtual time, faulty networks and disks, crashes, and history checkers.
 //!
-//! **Problem.** A replicated system fails when a message, a power cut and a slow disk meet in one order out of millions.
-//! Real time finds that order once a year and cannot repeat it. A world that is a function of one seed finds it in
-//! seconds and repeats it as often as it takes to understand it.
+//! Bugs in replicated systems often need one rare ordering of messages, crashes and disk delays. A simulation that
+//! depends only on a seed explores such orderings quickly and reproduces them exactly.
 //!
-//! **What it is not.** No runtime, no scheduler for threads or futures. It holds no nodes: it knows
-//! neither what a node is nor what it says. It is the parts of which a simulation is made, each pure and each alone.
+//! This crate is not a runtime or scheduler, and it does not define nodes or messages. It provides independent, pure
+//! components from which to build a simulation.
 //!
-//! | part | is |
+//! | component | purpose |
 //! |---|---|
-//! | [`Rng`] | the one source of randomness, stable for ever |
+//! | [`Rng`] | the only source of randomness, stable across releases |
 //! | [`EventQueue`], [`Clock`] | virtual time, true and as each node sees it |
-//! | [`Net`], [`Topology`] | the fate of frames, sessions of links, partitions whole and partial |
+//! | [`Net`], [`Topology`] | frame delay and loss, link sessions, full and partial partitions |
 //! | [`SimDisk`], [`DiskImage`] | live and durable bytes and names, power cuts, faults; a `storage::Disk` |
-//! | [`Swarm`], [`Chaos`], [`Fault`] | what goes wrong in this seed, and when, within what is survivable |
-//! | [`Trace`], [`Counters`] | what happened: a 128-bit hash, and proof that rare things did |
-//! | [`Plan`], [`Summary`] | many seeds in slices or on threads; the first failure and its one command |
+//! | [`Swarm`], [`Chaos`], [`Fault`] | a schedule of survivable faults for each seed |
+//! | [`Trace`], [`Counters`] | a 128-bit hash of all events, and coverage counters |
+//! | [`Plan`], [`Summary`] | runs many seeds and reports how to replay the first failure |
 //! | [`SimNetwork`], [`SimTransport`] | the async `Transport` trait on top, with a poll-only executor |
-//! | [`checker`] | linearizability by search, and everything against the order of a watch |
+//! | [`checker`] | checks histories for linearizability and against a watch's order |
 //! | [`explore`] | every state of a small world, breadth first, with a shortest trace to what breaks |
 //!
 //! **Duties of the embedder.**
@@ -26,15 +25,15 @@
 //! 2. Put every [`Delivery`] into the queue and hand it to [`Net::arrive`] when due; never look inside.
 //! 3. Give a machine its own [`Clock`]'s time, and set its timer at [`Clock::true_time_of`] its deadline.
 //! 4. Complete a write at the virtual time at which `sync` is called on its [`SimDisk`], not before.
-//! 5. Carry out every [`Fault`], and tell [`Chaos::repaired`] when a damaged node is whole again.
+//! 5. Execute every [`Fault`], and call [`Chaos::repaired`] when a damaged node has recovered.
 //! 6. Check invariants after every step; record every event in the [`Trace`].
 //!
-//! **Guarantees.** Equal seeds give equal traces, on any machine. Faults stay within the atlas. **Not guaranteed:** that
-//! a seed which found a bug still finds it after the code changed; keep the reduced script instead.
+//! **Guarantees.** Equal seeds give equal traces on any machine. At most a minority of disks is damaged at a time.
+//! **Limits.** A seed may stop reproducing a bug when the code changes, so also keep a reduced test.
 //!
 //! # Example
-//! A toy protocol with a bug: the leader counts acknowledgements, but not whose. With copied frames one follower's
-//! answer counts twice, and a write is called committed that only one follower has.
+//! This toy leader counts acknowledgements without checking their sender. A duplicated frame counts twice, so it
+//! commits a write that only one follower has.
 //! ```
 //! use triune_sim::{EventQueue, Net, NetConfig, NetEvent, Plan, Ppm, Rng, SeedRun, Trace};
 //! use triune_transport::{Channel, Nanos, NodeId};

@@ -77,9 +77,9 @@ impl Default for NetConfig {
 pub struct Delivery<F> {
     /// The true time at which it is due.
     pub at: Nanos,
-    /// Who sends.
+    /// The sending node.
     pub from: NodeId,
-    /// Who receives.
+    /// The receiving node.
     pub to: NodeId,
     carried: Carried<F>,
 }
@@ -105,11 +105,11 @@ impl<F> Delivery<F> {
 /// What a node receives.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Arrival<F> {
-    /// Who receives.
+    /// The receiving node.
     pub to: NodeId,
-    /// Who sent.
+    /// The sending node.
     pub from: NodeId,
-    /// What.
+    /// A frame or a session change.
     pub event: NetEvent<F>,
 }
 
@@ -130,7 +130,7 @@ pub enum NetEvent<F> {
         /// Its number.
         session: LinkSession,
     },
-    /// A frame.
+    /// A frame was delivered.
     Frame {
         /// On which channel.
         channel: Channel,
@@ -141,7 +141,7 @@ pub enum NetEvent<F> {
     },
 }
 
-/// Why a frame was not taken; it comes back.
+/// Why a frame was rejected. Each variant returns the frame.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused<F> {
     /// Too many frames are under way on this link and channel.
@@ -155,7 +155,7 @@ pub enum Refused<F> {
     Unknown(F),
 }
 
-/// What became of the frames so far.
+/// Frame and session counters since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NetStats {
     /// Frames taken by [`Net::send`].
@@ -244,7 +244,7 @@ impl Link {
 }
 
 impl Net {
-    /// A network without nodes. Its draws are its own: what else the world draws does not shift them.
+    /// Creates an empty network. Its random choices are independent of the rest of the simulation.
     pub fn new(config: NetConfig, seed: &Rng) -> Self {
         Self {
             config,
@@ -382,7 +382,7 @@ impl Net {
         &self.config
     }
 
-    /// What became of the frames so far.
+    /// Frame and session counters since the start.
     pub const fn stats(&self) -> NetStats {
         self.stats
     }

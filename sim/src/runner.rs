@@ -13,7 +13,7 @@ use crate::{Counters, TraceHash};
 /// Which seeds to run and how far.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// The first seed.
+    /// Seeds run consecutively from this one.
     pub first_seed: u64,
     /// How many seeds at most.
     pub seeds: u64,
@@ -23,7 +23,7 @@ pub struct Plan {
     pub replay: String,
 }
 
-/// What one seed that held did.
+/// The statistics of one passing seed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeedRun {
     /// Inputs given to machines, invariants checked after each.
@@ -32,32 +32,32 @@ pub struct SeedRun {
     pub faults: u64,
     /// The fingerprint of everything that happened.
     pub hash: TraceHash,
-    /// What was seen.
+    /// Coverage of rare events.
     pub counters: Counters,
 }
 
-/// A seed that did not hold.
+/// A failing seed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("seed {seed}: {message}\nreplay: {replay}")]
 pub struct SeedFailure {
-    /// The seed.
+    /// The value that reproduces the failure.
     pub seed: u64,
     /// What was violated.
     pub message: String,
-    /// The one command that shows it again.
+    /// The command that replays the failure.
     pub replay: String,
 }
 
-/// What a run of many seeds came to.
+/// The combined result of many seeds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Seeds that held.
+    /// The number of seeds that passed.
     pub seeds: u64,
-    /// Their steps.
+    /// Total steps of the passing seeds.
     pub steps: u64,
-    /// Their faults.
+    /// Total faults injected into them.
     pub faults: u64,
-    /// What they saw.
+    /// Their summed coverage counters.
     pub counters: Counters,
     /// The fingerprint of all of them, whatever their order.
     pub hash: TraceHash,

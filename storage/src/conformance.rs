@@ -1,8 +1,8 @@
 //! The suite that an implementation of [`Disk`] or [`OrderedStore`] should pass, power loss included.
 //!
-//! Give each check a closure that makes a fresh, empty thing; a check that fails returns a [`Violation`] that names the
-//! rule and the seed. The log itself is run over your disk too ([`log_survives_power_loss`]): what it promises holds
-//! only on a disk that passes.
+//! Pass each check a closure that creates an empty instance. A failed check returns a [`Violation`] with the rule and
+//! the seed. [`log_survives_power_loss`] runs the log on your disk; the log's guarantees hold only on a disk that
+//! passes.
 //!
 //! ```
 //! use triune_storage::conformance::{self, MemPower};
@@ -33,7 +33,7 @@ pub struct Violation {
 }
 
 impl Violation {
-    /// A broken rule; also for a factory that cannot make what it is asked for.
+    /// Creates a violation. A factory can also return one if it fails.
     pub fn new(rule: &'static str, detail: impl fmt::Display) -> Self {
         Self { rule, detail: detail.to_string() }
     }
@@ -47,7 +47,7 @@ pub trait PowerLoss {
     /// When it cannot be opened.
     fn disk(&mut self) -> Result<Arc<dyn Disk>, Violation>;
 
-    /// Cuts the power: every open file is dead, and of what was not synced any part may be gone, as `seed` decides.
+    /// Cuts the power. All open files become invalid, and `seed` selects which unsynced data is lost.
     fn cut(&mut self, seed: u64);
 }
 
@@ -145,8 +145,8 @@ pub fn disk_keeps_its_word(make: Make<'_, Arc<dyn Disk>>) -> Result<(), Violatio
     told(rule, disk.sync_dir(""))
 }
 
-/// What was synced, bytes and names, is there after power loss; a synced file under an unsynced rename has one of its
-/// two names. `seeds` rounds.
+/// Checks, for `seeds` rounds, that synced bytes and names survive a power loss, and that an unsynced rename leaves one
+/// of the two names.
 ///
 /// # Errors
 /// The first rule broken.
@@ -186,8 +186,8 @@ pub fn disk_survives_power_loss(make: Make<'_, Box<dyn PowerLoss>>, seeds: u64) 
     Ok(())
 }
 
-/// The log over this disk: each round writes, cuts the power somewhere, and opens again; what a returned `sync` covered
-/// must be there, in order, and nothing may be called faulty. `seeds` rounds.
+/// Runs the log on this disk for `seeds` rounds. Each round writes, cuts the power and reopens. All synced entries must
+/// be recovered in order, and none may be reported as faulty.
 ///
 /// # Errors
 /// The first rule broken.
@@ -293,8 +293,8 @@ pub fn store_keeps_its_word(make: Make<'_, Box<dyn OrderedStore>>) -> Result<(),
     Ok(())
 }
 
-/// A store over a disk whose power is cut: each committed batch is there whole, a later one whole or not at all.
-/// `open` opens the store that lives on the disk. `seeds` rounds.
+/// Checks, for `seeds` rounds, that committed batches survive a power loss and that later ones are atomic. `open` opens
+/// the store on the disk.
 ///
 /// # Errors
 /// The first rule broken.

@@ -5,8 +5,8 @@
 //! 1. A write is durable only after a later `sync` of the same file returned `Ok`. Until then a crash may keep any
 //!    subset of the written sectors.
 //! 2. A created, renamed or removed name is durable only after `sync_dir` of its directory returned `Ok`.
-//! 3. After a failed `sync` nothing is known of the unsynced bytes, and a later `sync` that succeeds proves nothing
-//!    about them. Callers poison themselves; nobody retries.
+//! 3. After a failed `sync`, the state of unsynced bytes is unknown, even if a later `sync` succeeds. Callers must stop
+//!    writing instead of retrying.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,17 +14,17 @@ use std::sync::Arc;
 /// How a file is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpenMode {
-    /// It must exist; it is not written.
+    /// Opens an existing file read-only.
     Read,
-    /// It must exist; it may be written.
+    /// Opens an existing file for writing.
     Write,
-    /// It is made if absent; it may be written.
+    /// Opens the file for writing, and creates it if needed.
     Create,
-    /// It must not exist; it is made.
+    /// Creates the file, and fails if it exists.
     CreateNew,
 }
 
-/// What a disk could not do.
+/// Why a disk operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiskError {
@@ -34,19 +34,19 @@ pub enum DiskError {
         /// The path as given.
         path: String,
     },
-    /// The file is there already.
+    /// The file already exists.
     #[error("{path}: exists")]
     Exists {
         /// The path as given.
         path: String,
     },
-    /// No space is left. Nothing written before is harmed; free space and try again.
+    /// The disk is full. Earlier writes are intact; free space and retry.
     #[error("{path}: no space left on device")]
     NoSpace {
         /// The path as given.
         path: String,
     },
-    /// The device failed (EIO and its kin). What was not synced is lost or unknown.
+    /// The device failed, for example with EIO. Unsynced data may be lost.
     #[error("{path}: {op}: {reason}")]
     Io {
         /// The path as given.
@@ -63,13 +63,13 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// The file's length in bytes.
     ///
     /// # Errors
-    /// When the device does not answer.
+    /// When the device fails.
     fn len(&self) -> Result<u64, DiskError>;
 
     /// Whether the file is empty.
     ///
     /// # Errors
-    /// When the device does not answer.
+    /// When the device fails.
     fn is_empty(&self) -> Result<bool, DiskError> {
         Ok(self.len()? == 0)
     }
@@ -118,10 +118,10 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn sync(&self) -> Result<(), DiskError>;
 }
 
-/// What a disk has for files, in bytes.
+/// The size and free space of a disk, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Taken and free.
+    /// Used and free space together.
     pub total: u64,
     /// Free for this process. Others may take it at any time.
     pub free: u64,
@@ -132,7 +132,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Opens a file.
     ///
     /// # Errors
-    /// [`DiskError::NotFound`], [`DiskError::Exists`] as the mode says, else the device's.
+    /// [`DiskError::NotFound`] or [`DiskError::Exists`], depending on the mode, or an I/O error.
     fn open(&self, path: &str, mode: OpenMode) -> Result<Arc<dyn DiskFile>, DiskError>;
 
     /// The names (not paths) of the files and directories in `dir`, sorted. An absent directory is empty.
@@ -150,13 +150,13 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Renames a file or directory, replacing a file at `to`.
     ///
     /// # Errors
-    /// [`DiskError::NotFound`], or the device's.
+    /// [`DiskError::NotFound`] or an I/O error.
     fn rename(&self, from: &str, to: &str) -> Result<(), DiskError>;
 
     /// Removes a file.
     ///
     /// # Errors
-    /// [`DiskError::NotFound`], or the device's.
+    /// [`DiskError::NotFound`] or an I/O error.
     fn remove(&self, path: &str) -> Result<(), DiskError>;
 
     /// Removes a directory and all below it; absent is fine.
@@ -165,10 +165,10 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// When the device fails.
     fn remove_dir_all(&self, dir: &str) -> Result<(), DiskError>;
 
-    /// How much there is; `None` where nobody knows, or there is no bound.
+    /// Returns the disk's capacity, or `None` if it is unknown or unlimited.
     ///
     /// # Errors
-    /// When the device does not answer.
+    /// When the device fails.
     fn space(&self) -> Result<Option<DiskSpace>, DiskError> {
         Ok(None)
     }

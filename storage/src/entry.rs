@@ -12,7 +12,7 @@ use crate::{Epoch, Index, IoSeq, Position, StreamId};
 pub struct Entry {
     /// Its epoch and index.
     pub position: Position,
-    /// What the protocol above says it is (command, configuration, no-op …); opaque here.
+    /// The protocol's entry type, such as command or configuration. Storage does not interpret it.
     pub kind: u8,
     /// The command's envelope and head.
     pub head: Bytes,
@@ -29,12 +29,12 @@ impl Entry {
 
 /// One replica's write: everything that must become durable together.
 ///
-/// Order of meaning: `reset`, then `truncate_from`, then `entries`, then `state`.
+/// The fields take effect in this order: `reset`, `truncate_from`, `entries`, `state`.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct StreamBatch {
-    /// Whose log.
+    /// The log to write to.
     pub stream: StreamId,
-    /// The number of this write in its replica, dense.
+    /// The replica's consecutive write number.
     pub seq: IoSeq,
     /// The writer's epoch, so that a late completion cannot confirm an overwritten suffix.
     pub epoch: Epoch,
@@ -42,7 +42,7 @@ pub struct StreamBatch {
     pub reset: Option<Position>,
     /// Forget entries from this index on.
     pub truncate_from: Option<Index>,
-    /// New entries, contiguous, the first directly behind what is left.
+    /// Contiguous entries that directly follow the remaining log.
     pub entries: Vec<Entry>,
     /// The protocol's hard state (term and vote, promises, epochs), replacing the old one; opaque here.
     pub state: Option<Bytes>,
@@ -64,7 +64,7 @@ pub struct Location {
 /// Which piece of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Section {
-    /// The head.
+    /// The bytes of [`Entry::head`].
     Head,
     /// A payload section, from 0.
     Payload(u16),
@@ -75,8 +75,8 @@ pub enum Section {
 pub struct Run {
     /// The epoch of all of them.
     pub epoch: Epoch,
-    /// The first index.
+    /// Inclusive lower bound.
     pub first: Index,
-    /// The last index.
+    /// Inclusive upper bound.
     pub last: Index,
 }

@@ -13,7 +13,7 @@ use rustix::fs::FallocateFlags;
 
 use crate::{Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout};
 
-/// A data directory on the real disk, locked while this lives.
+/// A data directory on the real disk, locked until this value is dropped.
 #[derive(Debug)]
 pub struct FileDisk {
     root: PathBuf,
@@ -21,11 +21,11 @@ pub struct FileDisk {
     _lock: File,
 }
 
-/// The data directory cannot be had.
+/// Why the data directory cannot be locked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
-    /// Another process has it. Stop that process, or choose another directory.
+    /// Another process is using it. Stop that process, or choose another directory.
     #[error("{path}: in use by another process")]
     InUse {
         /// The directory.
@@ -40,7 +40,7 @@ impl FileDisk {
     /// Makes `root` if needed, and locks it.
     ///
     /// # Errors
-    /// [`LockError::InUse`] when a living process has it; a dead one's lock is gone with it.
+    /// [`LockError::InUse`] if another process holds the lock. A lock is released when its process exits.
     pub fn open(root: impl AsRef<Path>) -> Result<Self, LockError> {
         let root = root.as_ref().to_path_buf();
         let shown = root.display().to_string();
@@ -55,7 +55,7 @@ impl FileDisk {
         }
     }
 
-    /// The directory.
+    /// The path of the locked data directory.
     pub fn root(&self) -> &Path {
         &self.root
     }

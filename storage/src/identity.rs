@@ -1,8 +1,8 @@
-//! The file `identity`: who this data directory is. A voter is (name, disk id); without this file it is nobody.
+//! The `identity` file, which ties a data directory to a voter: a name and a disk id.
 //!
-//! Written atomically (`identity.new`, sync, rename, sync of the directory), before the first vote, and again when
-//! formation says `listed` and `formed`. Nothing said is taken back: `disk` never changes in one directory, but where a
-//! lost majority forces a new cluster out of it, which the old one must never meet as itself.
+//! The file is replaced atomically (write `identity.new`, sync, rename, sync the directory) before the first vote and
+//! at the `listed` and `formed` steps of cluster formation. `disk` changes only when a new cluster is forced after the
+//! loss of a majority, so that the old cluster cannot mistake the directory for its member.
 //!
 //! ```text
 //! 0   8  magic "TRIUNEID"
@@ -17,7 +17,7 @@ use prost::Message;
 
 use crate::{Disk, DiskError, OpenMode, layout};
 
-/// Who a data directory is.
+/// The member and cluster that a data directory belongs to.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Identity {
     /// The member's name.
@@ -29,11 +29,11 @@ pub struct Identity {
     /// Hash of the list that formed the cluster; 0 before.
     #[prost(uint64, tag = "3")]
     pub cluster: u64,
-    /// L, sorted: what this member said `listed` of. Empty before.
+    /// The sorted member list that this member announced during formation. Empty until then.
     #[prost(message, repeated, tag = "4")]
     pub listed: Vec<ListedMember>,
-    /// Whether this member may vote: `listed` of one L was heard from all, or `formed` from one, or it joined a formed
-    /// cluster.
+    /// Whether this member may vote: all members announced the same list, one reported `formed`, or it joined an
+    /// existing cluster.
     #[prost(bool, tag = "5")]
     pub formed: bool,
     /// The disk id this one replaces (its data was set aside); 0 when there is none.
@@ -48,26 +48,24 @@ pub struct Identity {
     /// The salt of the log, where it is not `disk`: the disk id the log was made under. 0: `disk`.
     #[prost(uint64, tag = "9")]
     pub log_salt: u64,
-    /// A new cluster is being forced out of this directory: begun and not finished. Nothing else may start it.
+    /// Set while a new cluster is being forced from this directory. A normal start is not allowed until that finishes.
     #[prost(message, optional, tag = "10")]
     pub forcing: Option<Forcing>,
     /// The member was removed from its cluster: the directory must not start again.
     #[prost(bool, tag = "11")]
     pub removed: bool,
-    /// Peer addresses of the members, as of the last time this one joined or came back: whom to ask before it has
-    /// learned where they are now.
+    /// The peer addresses known at the last join or rejoin. Used until the current ones are learned.
     #[prost(string, repeated, tag = "12")]
     pub peers: Vec<String>,
-    /// What replicates the cluster's logs, as the member's settings write it. Empty: raft, of a directory made before
-    /// there was a choice.
+    /// The consensus protocols, as written in the settings. Empty in older directories, which use Raft.
     #[prost(string, tag = "13")]
     pub protocols: String,
-    /// How many groups the directory was started with; 0: it was made before that was noted.
+    /// The number of groups at the first start. 0 in older directories that did not record it.
     #[prost(uint32, tag = "14")]
     pub groups: u32,
 }
 
-/// Who a directory becomes when it is made a new cluster of one.
+/// The ids that a directory gets when it is forced into a new single-member cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Forcing {
     /// Its new disk id.
@@ -78,7 +76,7 @@ pub struct Forcing {
     pub cluster: u64,
 }
 
-/// One line of L.
+/// One member in the list that formed the cluster.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct ListedMember {
     /// The member's name.
@@ -96,7 +94,7 @@ pub enum IdentityError {
     /// The disk failed.
     #[error("identity: {0}")]
     Disk(#[from] DiskError),
-    /// A newer program made this directory. Use that program.
+    /// A newer release created this directory. Use that release.
     #[error("identity: unsupported format version {found} (newest supported: {supported}); use a newer release")]
     Version {
         /// The file's version.
@@ -104,7 +102,7 @@ pub enum IdentityError {
         /// Ours.
         supported: u16,
     },
-    /// The file is no identity, or damaged. Set the directory aside and let the member come back with a new disk id.
+    /// The file is damaged. Set the directory aside and rejoin with a new disk id.
     #[error("identity: the file is damaged; set the data directory aside and start with an empty one")]
     Damaged,
 }
@@ -113,7 +111,7 @@ impl Identity {
     /// A blank member's identity: a name and a fresh disk id.
     ///
     /// # Panics
-    /// When `disk` is 0, which names nobody.
+    /// If `disk` is 0, which is reserved.
     pub fn blank(name: &str, disk: u64) -> Self {
         assert!(disk != 0, "disk id 0 names nobody");
         Self { name: name.to_owned(), disk, ..Self::default() }
@@ -124,7 +122,7 @@ impl Identity {
         if self.log_salt == 0 { self.disk } else { self.log_salt }
     }
 
-    /// This directory as the only member of the new cluster: all of the log stays, nobody of the old cluster is known.
+    /// Returns the identity of the only member of the new cluster. It keeps the log and forgets the old peers.
     #[must_use]
     pub fn forced(&self, Forcing { disk, cluster }: Forcing) -> Self {
         assert!(disk != 0 && disk != self.disk, "the old cluster must not meet this disk as itself");
@@ -161,7 +159,7 @@ impl Identity {
     /// Writes it atomically; durable when this returns.
     ///
     /// # Errors
-    /// The disk's. The old identity is then still there, or the new one is.
+    /// If the disk fails. The file then contains either the old or the new identity.
     pub fn save(&self, disk: &dyn Disk) -> Result<(), DiskError> {
         let bytes = self.encode_file();
         let file = disk.open(layout::IDENTITY_NEW, OpenMode::Create)?;

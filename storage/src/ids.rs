@@ -1,4 +1,4 @@
-//! The numbers a log is made of. `Epoch` is the field's term, ballot or zxid epoch, whichever protocol wrote it.
+//! Identifiers for streams, writes and log entries.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ pub struct StreamId(pub u32);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct IoSeq(pub u64);
 
-/// A leader's reign: Raft's term, Paxos' ballot, Zab's epoch. Never falls.
+/// A period of leadership: Raft's term, Paxos' ballot or Zab's epoch. Never decreases.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Epoch(pub u64);
 
@@ -20,12 +20,12 @@ pub struct Epoch(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Index(pub u64);
 
-/// An entry's full name: no two different entries of one stream share it.
+/// Identifies an entry uniquely within its stream.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Position {
-    /// Under whose reign the entry was made.
+    /// The epoch of the leader that created the entry.
     pub epoch: Epoch,
-    /// Where it stands.
+    /// The entry's place in the log, from 1.
     pub index: Index,
 }
 
@@ -41,7 +41,7 @@ impl IoSeq {
 }
 
 impl Epoch {
-    /// Before the first reign.
+    /// Before the first election.
     pub const ZERO: Self = Self(0);
 
     /// The epoch after this one.

@@ -55,7 +55,7 @@ pub fn group_snapshots(id: u32) -> String {
 /// an identity without its log. Close all files before the call, and call again after an interruption.
 ///
 /// # Errors
-/// The disk's; call again.
+/// If the disk fails. Calling again is safe.
 pub fn retire(disk: &dyn Disk, disk_id: u64) -> Result<String, DiskError> {
     let target = format!("retired-{disk_id:016x}");
     disk.create_dir_all(&target)?;

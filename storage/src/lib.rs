@@ -1,15 +1,16 @@
-//! A segmented write-ahead log that tells torn from faulty, an ordered store, and the disk both stand on.
+//! A segmented write-ahead log that distinguishes torn writes from corruption, an ordered store, and a disk
+//! abstraction.
 //!
-//! **Problem.** Replicated systems lose acknowledged writes where a log guesses: a flipped bit is read as the end of
-//! the log, a failed fsync is retried, a blank disk votes under its old name. This log does not guess.
+//! Replicated systems lose acknowledged writes when a log treats a flipped bit as its end, retries a failed fsync, or
+//! lets an empty disk vote under its old identity. This crate is designed to prevent these failures.
 //!
-//! **What it is not.** No consensus, no replication, no query language.
+//! It does not include consensus, replication or a query language.
 //!
 //! **Duties of the embedder.**
-//! 1. Give each member a directory of its own, and open it once (the `LOCK` file says who has it).
+//! 1. Give each member its own directory and open it once. The `LOCK` file enforces this.
 //! 2. Act on a write only after its `sync` returned.
 //! 3. After any error of a write or sync: stop, and recover by opening again. Never retry.
-//! 4. Treat a *faulty* verdict as "existed": do not vote by that range.
+//! 4. Treat *faulty* entries as having existed. Do not vote as if they were missing.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -31,9 +32,9 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! **Guarantees.** What a returned `sync` covers is recovered or reported as faulty, never silently gone; what was cut
-//! never comes back; a batch is atomic over its streams. **Not:** the last batch before a power loss, when its bytes
-//! decay too, is taken for torn (policy `watermark`); a disk that lies about `sync` is not found out.
+//! **Guarantees.** Synced data is recovered or reported as faulty. Truncated data never reappears. A batch is atomic
+//! across its streams. **Limits.** Corruption in the last batch before a power loss is treated as a torn write (policy
+//! `watermark`). A disk that falsely reports a successful `sync` is not detected.
 //!
 //! **Features.** `file`: the real disk and the lossy one. `redb`: an ordered store on disk. `conformance`: the suite
 //! that an implementation of [`Disk`] or [`OrderedStore`] should pass.

@@ -1,14 +1,13 @@
-//! A disk that loses on `kill -9` what it would lose on power loss: bytes and names live in this process' memory until
-//! they are synced. For tests that kill processes; slow and hungry by design. Also home of the `--disk` modes.
+//! A test disk on which `kill -9` acts like a power loss: bytes and names stay in process memory until they are synced.
+//! It is slow and uses much memory. This module also defines the `--disk` modes.
 //!
 //! ```text
 //! write ──▶ unsynced pages ──sync──▶ file has a durable name? yes ─▶ real file + fdatasync
 //! (memory)                              no ─▶ synced pages (memory), until sync_dir makes the name
 //! names  ──▶ pending operations ──sync_dir──▶ real directory + fsync
 //! ```
-//! Space is asked for at the sync: a full disk shows there, not in `allocate`.
-//! Directories themselves are made at once: an empty directory that survives harms nobody. A renamed directory is
-//! settled first, then renamed at once.
+//! Space is allocated at sync time, so a full disk fails `sync` instead of `allocate`. Directories are created
+//! immediately. A directory is flushed before it is renamed, and the rename is immediate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,13 +23,13 @@ use crate::{Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout};
 pub struct DiskMode {
     /// Unsynced bytes and names live in process memory only.
     pub lossy: bool,
-    /// `sync` does nothing, but for the identity: for tests that must fail.
+    /// `sync` does nothing, except for the identity file. For tests that must detect data loss.
     pub nosync: bool,
     /// The `N`-th sync (from 1, files and directories) fails, as do all after it.
     pub fail_sync: Option<u64>,
 }
 
-/// A disk mode that cannot be read.
+/// A disk mode that cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown disk mode {word:?}; expected lossy, nosync (with lossy) or fail-sync=N")]
 pub struct DiskModeError {
@@ -61,7 +60,7 @@ impl FromStr for DiskMode {
 }
 
 impl DiskMode {
-    /// `disk` as this mode shows it.
+    /// Wraps `disk` with the faults of this mode.
     pub fn wrap(self, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
         if self == Self::default() {
             return disk;
@@ -70,7 +69,7 @@ impl DiskMode {
     }
 }
 
-/// A disk over another that holds back what is not synced. Clones share it.
+/// A disk wrapper that keeps unsynced writes in memory. Clones share it.
 #[derive(Clone)]
 pub struct LossyDisk {
     shared: Arc<Shared>,
@@ -133,7 +132,7 @@ struct Inode {
 }
 
 impl LossyDisk {
-    /// Holds back what `under` is not yet asked to sync.
+    /// Wraps `under`, which receives writes only when they are synced.
     pub fn new(under: Arc<dyn Disk>, mode: DiskMode) -> Self {
         let shared = Shared { under, mode, syncs: AtomicU64::new(0), names: Mutex::default() };
         Self { shared: Arc::new(shared) }

@@ -1,5 +1,5 @@
-//! A disk in memory that tells durable from pending, so that tests can cut the power at any operation and choose what
-//! of the unsynced bytes survives. It is not the simulator's disk: it has no clock, no seed and no faults of its own.
+//! An in-memory disk that separates durable from pending data. Tests can cut the power at any operation and choose
+//! which unsynced bytes survive. Unlike the simulator's disk, it has no clock, seed or random faults.
 //!
 //! Each file has a *current* image (what reads see), a *durable* one (what the last sync made sure of) and the list of
 //! writes between them. Names work the same way: the directory operations since `sync_dir` are pending.
@@ -23,9 +23,9 @@ pub const SECTOR: usize = 512;
 pub enum Fate {
     /// It never reached the device.
     Lost,
-    /// It did.
+    /// It reached the device completely.
     Kept,
-    /// Half of the sector did (a length change or directory operation: as `Kept`).
+    /// Half of the sector was written. For length changes and directory operations, the same as `Kept`.
     Torn,
 }
 
@@ -75,8 +75,8 @@ impl MemDisk {
         Self::default()
     }
 
-    /// The disk as the next start finds it after the power failed now: `fate` is asked once for each unsynced piece,
-    /// in the order written. This disk stays as it is.
+    /// Returns a copy of the disk as it would be after a power loss. `fate` is called for each unsynced piece, in write
+    /// order.
     #[must_use]
     pub fn power_loss(&self, fate: &mut dyn FnMut(u64) -> Fate) -> Self {
         let state = self.lock();
@@ -120,18 +120,18 @@ impl MemDisk {
         state.fail_at = Some(state.ops + n);
     }
 
-    /// Bytes that all files together may have; `None` for no bound.
+    /// Limits the total size of all files. `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.lock().capacity = bytes;
     }
 
-    /// Bytes that all files together have.
+    /// The total size of all files, in bytes.
     pub fn used(&self) -> u64 {
         let state = self.lock();
         state.names.values().filter_map(|&id| state.files.get(id)).map(|f| f.current.len() as u64).sum()
     }
 
-    /// Changes one byte of a file, current and durable, as a decaying medium would. `false` when there is none such.
+    /// Corrupts one byte of a file in both images. Returns `false` if the byte does not exist.
     pub fn flip(&self, path: &str, offset: usize, mask: u8) -> bool {
         let mut state = self.lock();
         let Some(&id) = state.names.get(path) else { return false };

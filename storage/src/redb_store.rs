@@ -3,10 +3,10 @@
 //!
 //! A stored value is `CRC32C(table, key, value) little-endian ‖ value`: a decayed page is reported, never served.
 //!
-//! 1. After a failed commit the store is poisoned, but for a full disk: an engine that met one reads nothing any more, so
-//!    it is closed and opened again in place (as after a crash), and the next commit is tried as usual.
+//! 1. A failed commit poisons the store, unless the disk was full. In that case redb can no longer read, so it is
+//!    reopened in place, as after a crash, and later commits proceed normally.
 //! 2. Reads see the last commit that returned `Ok`, or one that failed after it was durable.
-//! 3. A view goes on over an engine opened again, whose last commit is the same.
+//! 3. A view remains usable after such a reopen, because the last commit is the same.
 
 mod defrag;
 
@@ -49,10 +49,10 @@ pub struct RedbStore {
 }
 
 impl RedbStore {
-    /// Opens or makes the store in file `path`; the directory must be there. Its name is durable when this returns.
+    /// Opens or creates the store at `path`, in an existing directory. The file name is durable on return.
     ///
     /// # Errors
-    /// [`StoreError::Disk`]; [`StoreError::Engine`] when the file is no store.
+    /// [`StoreError::Disk`], or [`StoreError::Engine`] if the file is not a valid store.
     pub fn open(disk: &dyn Disk, path: &str, config: RedbConfig) -> Result<Self, StoreError> {
         let there = match disk.open(path, OpenMode::Read) {
             Ok(_) => true,
@@ -77,7 +77,7 @@ impl RedbStore {
     /// Bytes of the file.
     ///
     /// # Errors
-    /// The disk's.
+    /// If the disk fails.
     pub fn bytes(&self) -> Result<u64, StoreError> {
         Ok(self.engine().file.len()?)
     }

@@ -17,7 +17,7 @@ use crate::DiskError;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Table(pub u8);
 
-/// What a store could not do.
+/// Why a store operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
@@ -46,8 +46,8 @@ pub struct StoreBatch {
 }
 
 impl StoreBatch {
-    /// This write and `later` as one: of each key the last word alone, so that what came and went in between takes no
-    /// space on a disk that had none for this one.
+    /// Merges this batch with `later`, keeping only the last operation on each key. This saves space when a batch is
+    /// retried on a full disk.
     #[must_use]
     pub fn followed_by(self, later: Self) -> Self {
         let ops = self.ops.into_iter().chain(later.ops);
@@ -68,12 +68,12 @@ pub(crate) fn is_empty_range(range: &KeyRange<'_>) -> bool {
     }
 }
 
-/// A consistent picture of a store.
+/// A consistent read snapshot of a store.
 pub trait StoreView: Send {
     /// The value of `key`.
     ///
     /// # Errors
-    /// [`StoreError::Corrupt`] when its checksum fails, else the disk's.
+    /// [`StoreError::Corrupt`] on a checksum mismatch, or a disk error.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
     /// Calls `visit` with each pair of `range` in ascending order (descending if `reverse`) until it says `false`.
@@ -104,7 +104,7 @@ pub trait StoreView: Send {
 
 /// An ordered, transactional store. One writer at a time, any number of readers.
 pub trait OrderedStore: Send + Sync + fmt::Debug {
-    /// A picture of the last committed state; it does not change while it is held.
+    /// Returns an immutable view of the last committed state.
     ///
     /// # Errors
     /// When the disk fails.

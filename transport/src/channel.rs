@@ -54,6 +54,6 @@ pub enum Lane {
     Bulk,
 }
 
-/// The number of one unbroken run of frames from one peer on one lane. Rises with each new run; never 0.
+/// Identifies a gapless sequence of frames from one peer on one lane. Increases with each session; never 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct LinkSession(pub u64);

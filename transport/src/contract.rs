@@ -1,12 +1,12 @@
-//! What every [`Transport`] must do, as tests anybody can run on an implementation of their own.
+//! A conformance suite for [`Transport`] implementations.
 //!
 //! Implement [`World`] and run each case through [`transport_contract!`](crate::transport_contract), or all of them
 //! with [`all`]. A case names no runtime: it awaits [`Transport::recv`] and [`World::pause`], so a real network runs
 //! it under a runtime and a simulated one under a poll-only executor in virtual time.
 //!
-//! 1. No case waits by the clock: it polls for what it wants, pausing between looks, at most [`PAUSES_MAX`] times.
-//! 2. Every event of every case goes through one observer ([`Heard`]), which holds the order of sessions and frames.
-//! 3. A case panics on the first breach, naming it.
+//! 1. No case depends on a clock. It polls for its condition at most [`PAUSES_MAX`] times.
+//! 2. All events pass through one checker ([`Heard`]), which verifies the order of sessions and frames.
+//! 3. A case panics at the first violation.
 #![allow(clippy::panic, reason = "a test suite says what is wrong by panicking")]
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{Channel, Event, Lane, LinkSession, NodeId, SendError, Transport};
 
-/// How often a case looks for what it waits for before it gives up.
+/// How many times a case polls a condition before it fails.
 pub const PAUSES_MAX: usize = 20_000;
 
 /// The network under test. Each call of [`World::ends`] begins a new one.
@@ -28,13 +28,13 @@ pub trait World {
     /// One member's end.
     type End: Transport;
 
-    /// Ends 1, 2, … `n` of a new network without faults, each knowing all others, linked soon.
+    /// Creates a fault-free network with endpoints 1 to `n`, which connect to each other.
     async fn ends(&mut self, n: u64) -> Vec<Self::End>;
 
     /// Ends the sessions between two of the ends, both ways, until [`World::heal`].
     async fn cut(&mut self, ends: &[Self::End], a: NodeId, b: NodeId);
 
-    /// Lets the two find each other again.
+    /// Lets the two endpoints reconnect.
     async fn heal(&mut self, ends: &[Self::End], a: NodeId, b: NodeId);
 
     /// Lets the network work for a moment: about a millisecond.
@@ -157,7 +157,7 @@ pub async fn sessions_rise_across_cuts<W: World>(world: &mut W) {
     close(ends).await;
 }
 
-/// 2 does not receive; 1 sends until nothing more is taken; then 2 receives all that was.
+/// 1 sends until the queue is full. 2 then receives every accepted frame.
 pub async fn a_full_queue_hands_the_frame_back_and_loses_nothing<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
@@ -265,7 +265,7 @@ pub async fn a_shut_down_end_takes_and_gives_nothing<W: World>(world: &mut W) {
     close(ends).await;
 }
 
-/// A frame for nobody known, or for oneself, comes back.
+/// A frame for an unknown peer or the local id is rejected.
 pub async fn the_unknown_and_the_self_are_refused<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, _) = pair(&ends);
@@ -306,7 +306,7 @@ pub async fn a_cancelled_receive_loses_nothing<W: World>(world: &mut W) {
     close(ends).await;
 }
 
-/// What one end heard, held against the promises of [`Transport`].
+/// Checks one endpoint's events against the guarantees of [`Transport`].
 #[derive(Debug, Default)]
 pub struct Heard {
     /// Sessions that began on main lanes.
@@ -317,10 +317,10 @@ pub struct Heard {
 }
 
 impl Heard {
-    /// Holds one event against what was heard before; the payload of a frame is the caller's to judge.
+    /// Checks an event against earlier ones. The caller checks frame payloads.
     ///
     /// # Panics
-    /// When it breaks a promise.
+    /// If the event violates a guarantee.
     pub fn on_link(&mut self, event: &Event) {
         match event {
             Event::Up { peer, lane, session } => {
@@ -344,7 +344,7 @@ impl Heard {
     /// As [`Heard::on_link`], and a frame's number must be the next of its (sender, channel).
     ///
     /// # Panics
-    /// When it breaks a promise.
+    /// If the event violates a guarantee.
     pub fn on(&mut self, event: Event) {
         self.on_link(&event);
         if let Event::Frame { from, channel, frame, .. } = event {

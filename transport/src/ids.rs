@@ -1,7 +1,7 @@
 //! The ids every crate shares, and the unit of time.
 //!
-//! They live here, at the bottom of the crate graph, so that no two crates need an arrow between them to agree on
-//! what a node is. Each is a newtype: a node is never passed where a group is meant.
+//! They are defined at the bottom of the crate graph to avoid dependencies between the other crates. Each is a newtype,
+//! so ids of different kinds cannot be mixed up.
 
 use std::fmt;
 

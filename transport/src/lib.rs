@@ -1,9 +1,9 @@
 //! Opaque frames on numbered channels between the members of a cluster, and the ids all crates share.
 //!
-//! **Problem.** Consensus, transactions and caches all need to hand small messages to named peers without ever
-//! waiting, to learn when messages may have been lost, and to run unchanged over memory, TCP and a simulated network.
+//! Use this crate to send messages to known peers without blocking, and to learn when messages may have been lost. The
+//! same code runs over memory, TCP and a simulated network.
 //!
-//! **What it is not.** It is no RPC system: it names no message, matches no reply to a request, retries nothing.
+//! It is not an RPC system: it does not define messages, match replies to requests, or retry.
 //!
 //! **Duties of the embedder.**
 //! 1. Give every member the ids and addresses of its peers.
@@ -11,9 +11,9 @@
 //! 3. Treat [`SendError`] as loss: protocols must survive it.
 //! 4. Call [`Transport::shutdown`] before dropping.
 //!
-//! **Guarantees.** Per (peer, channel) the frames of one link session arrive in order, once, without gap; a session
-//! ends when that can no longer be promised. **Not guaranteed:** that a frame arrives at all; any order between
-//! channels; secrecy without TLS.
+//! **Guarantees.** Within a link session, the frames of each (peer, channel) arrive in order, once and without gaps.
+//! The session ends if a frame is lost. **Limits.** Delivery is not guaranteed, channels are not ordered relative to
+//! each other, and frames are not encrypted.
 //!
 //! # Example
 //! Two members in one process. Over TCP only the first two lines differ: see `tcp`.

@@ -1,4 +1,4 @@
-//! Links inside one process: a [`MemNetwork`] makes one [`MemTransport`] a member.
+//! In-process links: a [`MemNetwork`] creates one [`MemTransport`] per member.
 //!
 //! A frame goes straight into the receiver's inbox; there is no task, no copy and no clock, so any executor drives it.
 //! Every (sender, channel) has its own limit in the receiver's inbox, which is what the sender's queue is elsewhere.
@@ -53,7 +53,7 @@ impl MemNetwork {
         Self { hub: Arc::new(Hub { config, table: RwLock::default(), sessions: AtomicU64::new(0) }) }
     }
 
-    /// Makes the end of `id` and links it with every end that is there. `None` when `id` is 0 or already there.
+    /// Creates the endpoint of `id` and links it to all others. Returns `None` if `id` is 0 or already in use.
     pub fn join(&self, id: NodeId) -> Option<MemTransport> {
         let mut table = self.hub.table_mut();
         if id == NodeId(0) || matches!(table.ends.get(&id), Some(Some(_))) {
@@ -81,7 +81,7 @@ impl MemNetwork {
         self.cut_one_way(b, a);
     }
 
-    /// Breaks the link by which `to` hears `from`; the other way stays.
+    /// Breaks the link from `from` to `to` only.
     pub fn cut_one_way(&self, from: NodeId, to: NodeId) {
         let mut table = self.hub.table_mut();
         table.cut.insert((from, to));
@@ -90,7 +90,7 @@ impl MemNetwork {
         }
     }
 
-    /// Mends what [`MemNetwork::cut`] or [`MemNetwork::cut_one_way`] broke, both ways, under new sessions.
+    /// Restores a link in both directions, with new sessions, after [`MemNetwork::cut`] or [`MemNetwork::cut_one_way`].
     pub fn heal(&self, a: NodeId, b: NodeId) {
         let mut table = self.hub.table_mut();
         for (from, to) in [(a, b), (b, a)] {
@@ -108,16 +108,15 @@ impl MemTransport {
         end.inbox().links.get(&self.end.id).is_some_and(|l| l.up())
     }
 
-    /// From now on delivers events to `sink`, on the thread that sends them, instead of keeping them for
-    /// [`Transport::recv`]. The first one counts. What the sink refuses is kept, and offered again with the next event
-    /// and by [`MemTransport::resume`].
+    /// Delivers events to `sink` on the sender's thread, instead of through [`Transport::recv`]. Only the first call
+    /// has an effect. Rejected events are retried with the next event and by [`MemTransport::resume`].
     pub fn deliver_to(&self, sink: Arc<dyn EventSink>) {
         if self.end.sink.set(sink).is_ok() {
             self.resume();
         }
     }
 
-    /// Offers what the sink refused again.
+    /// Retries the events that the sink rejected.
     pub fn resume(&self) {
         self.end.hand_over(self.end.inbox());
     }

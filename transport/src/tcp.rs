@@ -6,14 +6,14 @@
 //!   m0 ◄───────────────────────────────────── main ──  m1      and a half-open one harms one direction
 //!   m0 ◄───────────────────────────────────── bulk ──  m1
 //! ```
-//! A connection opens with one [`Hello`] each way, which names cluster and disk on both ends, and then carries frames
-//! in one direction. [`exchange`] uses the same port for one question and one answer, for those who know an address but
-//! no disk id yet. Layouts: [`codec`].
+//! A connection starts with one [`Hello`] in each direction, carrying cluster and disk ids. It then carries frames one
+//! way. [`exchange`] uses the same port for a single request and response, when only an address is known. See [`codec`]
+//! for the formats.
 //!
 //! 1. Nothing here is global: many transports live in one process, each on the runtime it was bound in.
-//! 2. `send` takes one short lock and never waits. A lone small frame it writes itself, as far as the socket takes it at
-//!    once; everything else is written by the socket's own task.
-//! 3. Whatever arrives from outside can end the connection it came by, and nothing else.
+//! 2. `send` takes one short lock and never blocks. It writes a single small frame directly if the socket has room; the
+//!    socket's task writes everything else.
+//! 3. Invalid input closes only the connection that carried it.
 //! 4. Every queue is bounded: out by channel, in by events and bytes, connections and exchanges by number.
 //!
 //! ```
@@ -78,7 +78,7 @@ pub use self::hello::{HELLO_PAYLOAD_BYTES_MAX, HELLO_TEXT_BYTES_MAX, Hello, Hell
 pub use self::inbound::Exchange;
 pub use self::stats::TcpStats;
 
-/// The bytes on the wire, for those who write another end, a fuzzer or a benchmark.
+/// The wire format, for other implementations, fuzzers and benchmarks.
 pub mod codec {
     pub use super::frame::{FRAME_HEADER_BYTES, FRAME_VERSION, FrameDecoder, FrameError, READ_BYTES, encode_header};
     pub use super::hello::{HELLO_BODY_BYTES_MAX, HELLO_HEADER_BYTES, HelloHeader, Open, PROTOCOL_VERSION, Said};
@@ -94,14 +94,14 @@ pub struct TcpTransport {
     exchanges: tokio::sync::Mutex<mpsc::Receiver<Exchange>>,
 }
 
-/// Why there is no transport.
+/// Why the transport could not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BindError {
-    /// The configuration makes no sense. Mend it.
+    /// The configuration is invalid. Correct it.
     #[error("transport configuration")]
     Config(#[from] ConfigError),
-    /// Somebody listens there already. Stop it, or choose another port.
+    /// Another process is listening on the address. Stop it, or choose another port.
     #[error("address {addr} is in use: stop the process that listens on it, or choose another port")]
     InUse {
         /// The address asked for.
@@ -118,7 +118,7 @@ pub enum BindError {
     },
 }
 
-/// How it stands with one known peer.
+/// The connection status of one peer.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PeerStatus {
@@ -126,7 +126,7 @@ pub struct PeerStatus {
     pub peer: NodeId,
     /// Where it is dialled.
     pub addr: String,
-    /// Whether frames for it are taken now (main lane).
+    /// Whether the main lane is connected.
     pub connected: bool,
     /// Why the last dial failed; `None` since one succeeded.
     pub last_error: Option<Arc<DialError>>,
@@ -201,8 +201,8 @@ impl TcpTransport {
         self.shared.bound
     }
 
-    /// Makes a peer known, or moves it: it is dialled at `addr` (`host:port`, resolved at each dial) from now on. The
-    /// same address again changes nothing. The local id and 0 are ignored.
+    /// Adds a peer or changes its address. `addr` is `host:port` and is resolved at each dial. An unchanged address,
+    /// the local id and id 0 are ignored.
     pub fn set_peer(&self, peer: NodeId, addr: impl Into<String>) {
         let addr = addr.into();
         if peer == self.shared.config.local || peer == NodeId(0) {
@@ -241,8 +241,7 @@ impl TcpTransport {
         }
     }
 
-    /// Forgets a peer: its outbound connections end now, what waited for it is dropped. Its own connections to us are
-    /// its to end.
+    /// Removes a peer, closes the connections to it and drops its queued frames. Connections from it stay open.
     pub fn remove_peer(&self, peer: NodeId) {
         let removed = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner).remove(&peer);
         if let Some(removed) = removed {
@@ -250,13 +249,12 @@ impl TcpTransport {
         }
     }
 
-    /// Says, once formed, which cluster this member belongs to. Handshakes from now on carry and demand it; connections
-    /// that stand are kept.
+    /// Sets the cluster id after formation. Later handshakes carry and check it; existing connections stay open.
     pub fn set_cluster(&self, cluster: ClusterId) {
         self.shared.cluster.store(cluster.0, Ordering::Release);
     }
 
-    /// Whether frames for `peer` are taken now.
+    /// Whether the main lane to `peer` is connected.
     pub fn is_connected(&self, peer: NodeId) -> bool {
         self.shared.peer(peer).is_some_and(|peer| peer.main.is_open())
     }
@@ -287,13 +285,14 @@ impl TcpTransport {
         answer.unwrap_or(Err(DialError::Timeout)).map(|_| began.elapsed())
     }
 
-    /// What `peer` last said of itself: when it opened a link to us that still stands, else in answer to ours.
+    /// Returns the peer's hello from its open inbound link, or else its last reply to our hello.
     pub fn peer_hello(&self, peer: NodeId) -> Option<Hello> {
         let answered = || self.shared.peer(peer)?.met.lock().unwrap_or_else(PoisonError::into_inner).clone();
         self.shared.claims.hello(peer).or_else(answered)
     }
 
-    /// The next question asked by [`exchange`]; `None` after shutdown. Unasked-for, the askers hear "busy".
+    /// Receives the next [`exchange`] request, or `None` after shutdown. Requests that are not received are rejected as
+    /// busy.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -306,7 +305,7 @@ impl TcpTransport {
         self.shared.room.notify_waiters();
     }
 
-    /// A reading of the counters.
+    /// Returns the current counters.
     pub fn stats(&self) -> TcpStats {
         self.shared.stats.read()
     }

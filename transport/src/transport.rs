@@ -10,8 +10,8 @@
 //!
 //! 5. A frame for the local id, or for a peer never made known, is refused with [`SendError::Unknown`].
 //!
-//! Sessions are seen by the *receiver*: `Up`, frames, `Down`, `Up` with a larger session, … . Whoever needs loss
-//! detection (Zab, Sequence Paxos) resynchronises on a new session; Raft ignores them.
+//! The *receiver* observes sessions: `Up`, frames, `Down`, then `Up` with a higher number. Protocols that need loss
+//! detection (Zab, Sequence Paxos) resynchronise on a new session; Raft ignores them.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -65,14 +65,14 @@ pub trait EventSink: Send + Sync + 'static {
     fn deliver(&self, events: &mut Vec<Event>) -> bool;
 }
 
-/// Why a frame was not taken. The frame comes back: nothing is lost silently.
+/// Why a frame was rejected. Each variant returns the frame.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
     /// The peer's queue for this channel is at its limit. Retry later or drop; the session goes on.
     #[error("queue full")]
     Full(Bytes),
-    /// No connection to this peer now. One is being tried; send again after the peer speaks.
+    /// The peer is not connected. The transport keeps dialling; retry later.
     #[error("peer not connected")]
     NotConnected(Bytes),
     /// This transport does not know the peer's address. Tell it with the implementation's `set_peer`.

@@ -8,15 +8,15 @@
 //!                └────────────────────────── Persisted, resource's answer ◀──────────────────────────────┘
 //! ```
 //!
-//! It decides nothing about a protocol. One thread owns all machines of the node and their log; a turn takes what
-//! waits, steps each input, and writes everything with one sync, so many transactions share it.
+//! It contains no protocol logic. One thread owns the node's machines and their log. Each turn steps all queued inputs
+//! and writes the results with one sync.
 //!
 //! 1. An effect is executed only when the write it waits for is durable ([`Gate`](crate::commit::Gate)).
 //! 2. Operations on one transaction reach the resource one after the other; a panic or an error there is an answer,
 //!    and touches no other transaction.
 //! 3. After a failed write nothing is written any more: clients hear [`CommitError::Stopped`], the driver ends.
-//! 4. Every queue is bounded ([`DriverConfig`]). When writes of [`Limits::held_bytes_max`](crate::commit::Limits) wait
-//!    for a full disk, the node votes no; when twice as much does, it hears nobody until there is room.
+//! 4. Every queue is bounded ([`DriverConfig`]). When [`Limits::held_bytes_max`](crate::commit::Limits) bytes are
+//!    waiting for a full disk, the node votes no. At twice that, it stops processing messages until space is available.
 
 mod closures;
 mod handle;
@@ -45,7 +45,7 @@ pub use log::{DecisionLog, LogError, MemLog};
 pub use resource::{Promise, Resource, ResourceError};
 pub use wal_log::WalLog;
 
-/// Told what an operator should know. Must not block.
+/// Receives events for the operator. Must not block.
 pub type EventFn = Arc<dyn Fn(Role, &Event) + Send + Sync>;
 /// Reads a monotonic clock.
 pub type ClockFn = Arc<dyn Fn() -> Nanos + Send + Sync>;
@@ -59,12 +59,12 @@ pub struct DriverConfig {
     pub roles: Vec<Role>,
     /// Requests that wait for the machines; more are refused with [`HandleError::Busy`]. Default 16,384.
     pub requests_max: usize,
-    /// How long a record that only an acknowledgement waits for may wait for company, so that it costs no sync of its
-    /// own. Default 2 ms; well below `Config::resend`.
+    /// How long to delay a record that only an acknowledgement depends on, so that it can share a sync. Keep it well
+    /// below `Config::resend`. Default 2 ms.
     pub ack_delay: Nanos,
     /// How long a record nobody waits for may stay unwritten. Default 20 ms.
     pub lazy_flush: Nanos,
-    /// Who is told of [`Event`]s. Default: `tracing`, at `warn`.
+    /// Receives [`Event`]s. The default logs them at `warn`.
     pub on_event: EventFn,
     /// The machines' clock. Default: time since this configuration was made.
     pub clock: ClockFn,
@@ -96,7 +96,7 @@ impl fmt::Debug for DriverConfig {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// A machine could not be rebuilt from its log. Bring the log back, or mend the configuration.
+    /// A machine could not be rebuilt from its log. Restore the log or correct the configuration.
     #[error("{role:?}: {source}")]
     Recover {
         /// Whose.
@@ -115,8 +115,8 @@ pub enum StartError {
     /// A participant needs a resource. Give one, or leave the role out.
     #[error("a participant needs a resource")]
     NoResource,
-    /// The resource does not say whether it holds a branch it had prepared. Wait until it is well, then start again:
-    /// without the branch's locks others would be let in.
+    /// The resource could not confirm a prepared branch. Start again when it is healthy; running without the branch's
+    /// locks would be unsafe.
     #[error("the resource could not restore {txn}: {source}")]
     Resource {
         /// Of which transaction.
@@ -124,7 +124,7 @@ pub enum StartError {
         /// Why.
         source: ResourceError,
     },
-    /// The system gives no thread.
+    /// A thread could not be spawned.
     #[error("cannot start the driver thread")]
     Thread(#[from] std::io::Error),
 }
@@ -165,15 +165,14 @@ impl DriverStats {
     }
 }
 
-/// Starts the machines of one node on a thread of their own, each from its log. When it returns, the resource holds
-/// again what it had promised, and what the machines left is being resumed.
+/// Recovers one node's machines from the log and starts them on a new thread. On return, the resource has restored its
+/// prepared branches and unfinished transactions are resuming.
 ///
 /// The driver runs until it is stopped or every [`DriverHandle`] is dropped. `resource` is needed where
 /// [`Role::Participant`] is played; its futures are polled on that thread, in a tokio runtime of its own.
 ///
 /// # Errors
-/// When a log is damaged, or holds what the protocol cannot have written; when the resource does not take up what it
-/// had promised. [`StartError::advice`] says what to do.
+/// If the log is damaged or invalid, or the resource cannot restore a prepared branch. See [`StartError::advice`].
 pub async fn spawn<P>(
     config: DriverConfig,
     mut log: Box<dyn DecisionLog>,

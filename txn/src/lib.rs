@@ -1,18 +1,17 @@
 //! Atomic commit across resources, by the protocol of your choice; and a multi-version store with etcd's semantics.
 //!
-//! **Problem.** A program that changes two stores needs both changes or neither, whatever crashes in between. The
-//! protocols for that are known since 1978, each with a price and a place where it blocks or breaks; libraries offer
-//! one of them, tied to a server, a log or a runtime. Here each is a set of pure state machines behind one trait,
-//! [`commit::Protocol`], with a driver, a durable log and two resources ready to use. Beside it stands [`mvcc`], the
-//! state machine of a replicated store.
+//! A program that updates two stores needs both updates or neither, despite crashes. Each commit protocol has its own
+//! cost and failure modes. This crate implements them as pure state machines behind [`commit::Protocol`], with a
+//! driver, a durable log and two ready-made resources. It also provides [`mvcc`], the state machine of a replicated
+//! key-value store.
 //!
-//! **What it is not.** No consensus: a coordinator's log is on its own disk (Paxos Commit's acceptors excepted). No
-//! isolation: that is the resources' affair; they lock between promise and outcome.
+//! It does not replicate the coordinator's log, except through the acceptors of Paxos Commit. It does not provide
+//! isolation: resources hold their own locks from prepare to outcome.
 //!
 #![doc = include_str!("../../docs/commit-table.md")]
 //!
 //! # Commit
-//! Three machines wired by a loop (logs that are durable at once, a network that loses nothing):
+//! Three machines connected by a loop, with instant writes and a reliable network:
 //!
 //! ```
 //! # #[cfg(feature = "two-phase")] {
@@ -60,45 +59,43 @@
 //! coordinator's: see `examples/transfer.rs`, `examples/recovery.rs` and `examples/nonblocking.rs`.
 //!
 //! **Duties of the embedder**, if it runs machines itself rather than with the driver:
-//! 1. Recover each machine from its own log, and execute what recovery wants.
+//! 1. Recover each machine from its own log, and execute the resulting effects.
 //! 2. Take `now` after the input was dequeued, then call [`commit::Protocol::step`].
 //! 3. Execute the effects in order per line, each only when the write named by its `after` is durable;
 //!    [`commit::Gate`] does it.
 //! 4. Call with [`commit::Input::Timeout`] at [`commit::Protocol::next_deadline`].
-//! 5. Answer every question to the resource, for it if need be: an error or a panic is a no to *prepare*, and "not
-//!    done" to an outcome.
+//! 5. Respond to every resource call. Report an error or panic as a no vote for *prepare*, and as "not done" for an
+//!    outcome.
 //! 6. After a failed write: [`commit::Input::IoFailed`], then end the machine. Never retry a sync. While the log has no
 //!    space: [`commit::Input::NoSpace`] once, and try again.
-//! 7. Count openings of the log in [`commit::Recovered::boot`]: the coordinator's ids stand on it.
+//! 7. Increase [`commit::Recovered::boot`] each time the log is opened. Unique transaction ids depend on it.
 //!
-//! **Guarantees.** No transaction ends in two ways, unless an operator (or a heuristic that was configured) wills it:
-//! then it is reported, where it was done and (two-phase commit) at the coordinator, shown with who willed it, and kept
-//! until seen to. The same id is carried out once and answered the same,
-//! before and after crashes; or, below the low-water mark, with "no longer known". **Not guaranteed:** an end while
-//! somebody needed is away; see the table.
+//! **Guarantees.** A transaction has one outcome, unless an operator or a configured heuristic overrides it. An
+//! override is reported at that site and, in two-phase commit, at the coordinator, and is kept with its author until
+//! resolved. Each id is executed once and always returns the same outcome, or "no longer known" below the low-water
+//! mark. **Limits.** A transaction can block while a required site is down; see the table.
 //!
 //! # Store
-//! A replicated store must compute the same state on every member from the same log, answer reads of the
-//! past, tell watchers every change once and in order, and do all that while its disk is slow and its clients are
-//! slower. Existing servers weave this into their network and disk code. Here it is one pure state machine: [`mvcc`].
-//! An embedder brings the log, the time and the disk.
+//! A replicated store must compute the same state on every member, serve historical reads, and deliver each change to
+//! watchers once and in order, even with slow disks and clients. [`mvcc`] does this as one pure state machine. The
+//! embedder supplies the log, the clock and the disk.
 //!
 //! **Duties of its embedder.**
-//! 1. Check a request before it is proposed ([`mvcc::check_put`] and its siblings); raise a lease to the floor.
-//! 2. Apply entries in the order of their indices, on every member the same; after a refusal go on, after a store's
-//!    failure stop.
+//! 1. Validate each request before proposing it ([`mvcc::check_put`] and similar). Raise lease TTLs to the minimum.
+//! 2. Apply the same entries in index order on every member. Continue after a rejected request; stop after a storage
+//!    error.
 //! 3. Hand the events of each apply to the hub at once, [`mvcc::WatcherHub::notify`].
-//! 4. Take a batch between entries ([`mvcc::Store::take_flush`]), commit it elsewhere, say so
-//!    ([`mvcc::Store::flushed`]). Keep the log from [`mvcc::Store::durable`] on.
+//! 4. Between entries, take a batch ([`mvcc::Store::take_flush`]), commit it in the background, and report it
+//!    ([`mvcc::Store::flushed`]). Keep the log after [`mvcc::Store::durable`].
 //! 5. Drive [`mvcc::LeaseClock`] at the leader alone, and propose the revokes it asks for.
-//! 6. Poll streams when their clients can take more; read no more requests of one that does not read its answers.
+//! 6. Poll a stream when its client has room. Stop reading requests from a client that does not read its responses.
 //!
-//! **Its guarantees.** Same log, same state: answers, refusals, digest, quota bytes and hash are functions of the entries
-//! alone, whatever was flushed, swept or crashed (`tests/mvcc_model.rs`). What is on disk is the state after exactly
-//! one index. A watch sees every event of its range once, in order, a revision never split unless it agreed, or is
-//! told from where on it can (`tests/mvcc_watch.rs`). [`mvcc::Store::hash_kv`] gives etcd's number for etcd's history
-//! (`tests/mvcc_fine_points.rs`). **Not guaranteed:** that two members flush or sweep at the same time; an order among
-//! the watches of a stream.
+//! **Its guarantees.** Responses, errors, digest, quota bytes and hash depend only on the log, not on flushes, sweeps
+//! or crashes (`tests/mvcc_model.rs`). The disk holds the state after exactly one index. A watch receives every event
+//! in its range once and in order, or learns the oldest available revision; a revision is split only on request
+//! (`tests/mvcc_watch.rs`). [`mvcc::Store::hash_kv`] matches etcd for the same history (`tests/mvcc_fine_points.rs`).
+//! **Limits.** Members flush and sweep at different times. The watches of a stream are not ordered relative to each
+//! other.
 //!
 //! ```
 //! use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The embedder's end of a driver: requests in, the end reported.
+//! The embedder's handle to a driver: submits requests and reports the exit.
 
 use std::fmt;
 use std::pin::pin;
@@ -22,15 +22,15 @@ const PUMP_EVENTS: usize = 256;
 pub enum DriverExit {
     /// It was stopped, and everything accepted was stepped and made durable.
     Stopped,
-    /// It was aborted, or stopped and its drain time passed first. Nothing durable is harmed.
+    /// It was aborted, or the drain timeout expired. Durable state is intact.
     StoppedEarly,
-    /// The log failed. Nothing was written since; recover by opening the log again, in a process or member made anew.
+    /// The log failed, and nothing was written afterwards. Restart and reopen the log to recover.
     Poisoned(LogError),
-    /// The machine (or the log) panicked, with these words. As after a crash.
+    /// The machine or the log panicked with this message. Recover as after a crash.
     Panicked(String),
 }
 
-/// Why a request was not taken. It comes back.
+/// Why a request was rejected. The request is returned to the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError<R> {
@@ -42,7 +42,7 @@ pub enum RequestError<R> {
     Stopped(R),
 }
 
-/// A running driver. Clones name the same one; dropping them all does not stop it.
+/// A running driver. Clones share it; dropping all of them does not stop it.
 pub struct DriverHandle<R> {
     inbox: Arc<Inbox<R>>,
     exited: watch::Receiver<Option<DriverExit>>,
@@ -96,7 +96,7 @@ impl<R: Send + 'static> DriverHandle<R> {
         }
     }
 
-    /// Where a transport may push its events.
+    /// Returns a sink that a transport can push events into.
     pub fn event_sink(&self) -> EventSink {
         EventSink::new(Arc::clone(&self.inbox) as Arc<dyn PushEvent>)
     }
@@ -119,13 +119,13 @@ impl<R: Send + 'static> DriverHandle<R> {
         }
     }
 
-    /// Takes no further request or frame, lets the machine finish what it accepted and make it durable, and ends.
-    /// Returns at once; see [`DriverHandle::exited`].
+    /// Starts a graceful stop: rejects new input, finishes accepted work and makes it durable. Returns immediately; see
+    /// [`DriverHandle::exited`].
     pub fn stop(&self) {
         self.inbox.stop();
     }
 
-    /// Ends at once, as after a crash: what waits is forgotten, and after the write under way nothing is written.
+    /// Stops like a crash: queued input is dropped, and no write starts after the current one.
     pub fn abort(&self) {
         self.inbox.abort();
     }
@@ -147,7 +147,7 @@ impl<R: Send + 'static> DriverHandle<R> {
         self.exited.borrow().clone()
     }
 
-    /// What it has done so far.
+    /// Returns the current counters.
     pub fn stats(&self) -> DriverStats {
         self.stats.read()
     }

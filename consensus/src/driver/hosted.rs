@@ -1,4 +1,4 @@
-//! A replica on a driver whose answers are futures: the shortest way from a program's [`App`] to a replicated one.
+//! An async interface to a replica on a driver: the simplest way to replicate an [`App`].
 //!
 //! 1. Each call is answered once, also when the driver ends while it waits.
 //! 2. A dropped call is not undone: its command may be applied.
@@ -15,11 +15,11 @@ use super::{Driver, DriverConfig, DriverExit, DriverHandle, DriverLog};
 use crate::replica::{App, OutputOf, RefusedError, Replica, ReplicaOutput, ReplicaRequest, Token};
 use crate::{AdminError, AdminOp, Protocol, ReadError, RoleChange};
 
-/// Why a call was not answered as hoped.
+/// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// The command was not taken, and is not applied. Most often: ask the leader.
+    /// The command was rejected and not applied. Usually it must be sent to the leader instead.
     #[error(transparent)]
     Refused(#[from] RefusedError),
     /// The command was lost with its leader, and is not applied. Propose it again.
@@ -28,7 +28,7 @@ pub enum CallError {
     /// The command may or may not have been applied.
     #[error("outcome unknown: the command may or may not have been applied")]
     Unknown,
-    /// The question was not let through. Ask again.
+    /// The read was rejected. Retry it.
     #[error(transparent)]
     Read(#[from] ReadError),
     /// The change was not carried out.
@@ -39,10 +39,10 @@ pub enum CallError {
     Stopped,
 }
 
-/// A running replica. Clones name the same one; dropping them all does not stop it.
+/// A running replica. Clones share it; dropping all of them does not stop it.
 ///
-/// For replicas that keep no saved state ([`crate::replica::ReplicaConfig::durable`] is false); who saves states takes the
-/// outputs of a [`Replica`] himself.
+/// Only for replicas without saved state ([`crate::replica::ReplicaConfig::durable`] is false). To save state, handle
+/// the outputs of a [`Replica`] directly.
 pub struct Hosted<P: Protocol, A: App> {
     handle: DriverHandle<ReplicaRequest<A::Query>>,
     waiting: Arc<Mutex<Waiting<A>>>,
@@ -78,7 +78,7 @@ where
     /// Starts the replica's threads, and pumps `transport` on the current tokio runtime.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// If a thread cannot be spawned.
     ///
     /// # Panics
     /// Outside a tokio runtime.
@@ -104,7 +104,7 @@ where
         Ok(Self { handle, waiting, role, protocol: std::marker::PhantomData })
     }
 
-    /// Replicates a command and applies it here; what the program answers. Ask the leader ([`Hosted::leader`]).
+    /// Replicates a command, applies it locally and returns the response. Call it on the leader ([`Hosted::leader`]).
     ///
     /// # Errors
     /// [`CallError`] says whether it may have been applied.
@@ -117,10 +117,10 @@ where
         self.call(|waiting| &mut waiting.commands, request).await
     }
 
-    /// Asks the program, on any replica, from a state that holds everything acknowledged before.
+    /// Runs a linearizable query. Works on any replica.
     ///
     /// # Errors
-    /// When it was not let through. Always safe to ask again.
+    /// If the read is rejected. A retry is always safe.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -128,7 +128,7 @@ where
         self.call(|waiting| &mut waiting.questions, |token| ReplicaRequest::Read { token, query }).await
     }
 
-    /// Changes the configuration, or hands the leadership over.
+    /// Changes the configuration or transfers leadership.
     ///
     /// # Errors
     /// When it was refused, or its outcome is not known.
@@ -139,7 +139,7 @@ where
         self.call(|waiting| &mut waiting.changes, |token| ReplicaRequest::Admin { token, op }).await
     }
 
-    /// Waits until this replica knows who leads. It may be over when you ask there.
+    /// Waits until this replica knows a leader. The leader can change at any time afterwards.
     ///
     /// # Errors
     /// [`CallError::Stopped`].
@@ -158,7 +158,7 @@ where
         self.handle.exited().await
     }
 
-    /// The driver beneath.
+    /// The underlying driver.
     pub const fn handle(&self) -> &DriverHandle<ReplicaRequest<A::Query>> {
         &self.handle
     }

@@ -12,23 +12,23 @@ use triune_storage::{Entry, Index, StreamBatch, StreamId};
 /// Which space a write may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Space {
-    /// What everybody may use.
+    /// Free disk space, excluding the log's reserve.
     Ordinary,
     /// The log's reserve as well: the disk is full, and only what frees space is still proposed.
     Reserve,
 }
 
-/// What a log could not do.
+/// Why a log operation failed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogError {
-    /// No space. Nothing of this write is in the log, nothing before is harmed; the driver tries again later.
+    /// The disk is full. Nothing was written and the log is intact; the driver retries later.
     #[error("no space left for the log")]
     NoSpace,
     /// A write, sync or read failed. Nothing may be written any more; recover by opening the log again.
     #[error("log failed")]
     Failed(#[source] Arc<dyn Error + Send + Sync>),
-    /// An entry that existed does not read back: the disk lies. Its id must be retired.
+    /// A stored entry is corrupt. The disk id must be retired.
     #[error("log damaged")]
     Faulty(#[source] Arc<dyn Error + Send + Sync>),
 }
@@ -41,7 +41,7 @@ pub trait LogWrite: Send + 'static {
     /// [`LogError::NoSpace`]: nothing happened, the same call may be made again. Anything else: never call again.
     fn commit(&mut self, batches: &[StreamBatch], space: Space) -> Result<(), LogError>;
 
-    /// As [`LogWrite::commit`], of batches whose entries the caller needs no more: they may be moved out.
+    /// Like [`LogWrite::commit`], but may move the entries out of the batches.
     ///
     /// # Errors
     /// As [`LogWrite::commit`].
@@ -49,9 +49,8 @@ pub trait LogWrite: Send + 'static {
         self.commit(batches, space)
     }
 
-    /// Whether a commit waits for nothing, as in memory. Then the driver calls it where the machine runs, and a write
-    /// costs no hand-over to the log thread. Such a log has no space to run out of: it must not say
-    /// [`LogError::NoSpace`].
+    /// Whether commits never block, as in memory. The driver then commits inline instead of on the log thread. Such a
+    /// log must not return [`LogError::NoSpace`].
     fn is_immediate(&self) -> bool {
         false
     }
@@ -62,10 +61,10 @@ pub trait LogWrite: Send + 'static {
     /// As [`LogWrite::commit`].
     fn release(&mut self, stream: StreamId, upto: Index) -> Result<(), LogError>;
 
-    /// Called once after the last write of a driver that stops in good order.
+    /// Called once after the last write of a graceful stop.
     ///
     /// # Errors
-    /// When the end could not be marked; the next start recovers as after a crash.
+    /// If the clean-shutdown marker cannot be written. The next start recovers as after a crash.
     fn close(&mut self) -> Result<(), LogError> {
         Ok(())
     }
@@ -87,7 +86,7 @@ pub trait LogRead: Send + 'static {
     ) -> Result<Option<Vec<Entry>>, LogError>;
 }
 
-/// Both ends of one log. Made from a [`triune_storage::Wal`], a [`super::MemLog`], or whatever else has two ends.
+/// The writer and reader of one log, such as a [`triune_storage::Wal`] or a [`super::MemLog`].
 pub struct DriverLog {
     /// For the log thread.
     pub writer: Box<dyn LogWrite>,

@@ -1,7 +1,7 @@
 //! A log in memory: for tests, benches and programs whose state need not survive the process.
 //!
-//! It keeps a log's promises but durability: it may be opened again by a later driver of the same process, and then
-//! holds what was committed, so a test can crash a driver and recover its replica.
+//! It is not durable, but a later driver in the same process can reopen it. A test can therefore crash a driver and
+//! recover its replica.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -33,12 +33,12 @@ impl MemLog {
         Self::default()
     }
 
-    /// Both ends of it.
+    /// Returns a writer and a reader for a driver.
     pub fn open(&self) -> DriverLog {
         DriverLog { writer: Box::new(self.clone()), reader: Box::new(self.clone()) }
     }
 
-    /// What a replica of `stream` finds at start. `applied` and `formed` are left to the embedder.
+    /// Returns the stored state of `stream`. The embedder fills in `applied` and `formed`.
     pub fn recover(&self, stream: StreamId) -> Recovered {
         let streams = self.lock();
         let Some(stream) = streams.get(&stream) else { return Recovered::default() };

@@ -1,4 +1,4 @@
-//! Counters of a driver, for metrics and benches. They decide nothing.
+//! Driver counters for metrics and benchmarks.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -8,19 +8,19 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 pub struct DriverStats {
     /// Turns of the machine thread.
     pub turns: u64,
-    /// Inputs stepped in them.
+    /// Inputs passed to the machine.
     pub inputs: u64,
-    /// Frames the transport did not take.
+    /// Frames that the transport rejected.
     pub sends_refused: u64,
     /// Syncs of the log.
     pub syncs: u64,
-    /// Writes covered by them.
+    /// Writes made durable.
     pub writes: u64,
     /// Payload bytes written.
     pub write_bytes: u64,
     /// Nanoseconds spent in append and sync together.
     pub sync_nanos: u64,
-    /// The longest of them.
+    /// The longest append and sync, in nanoseconds.
     pub sync_nanos_max: u64,
 }
 

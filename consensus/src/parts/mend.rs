@@ -1,26 +1,24 @@
-//! A log that is damaged here and repaired from its leader: what of it still counts, and until when nothing does.
+//! Repair of a damaged log from the leader: finds the intact prefix and tracks the repair.
 //!
 //! ```text
 //!  base      applied          first hole          upto
 //!   │ ───────── │ ──── intact ──── │ ? ? │ ─ ? ─── │
 //!               held, and works    kept on disk, untouched, until the leader's entries replace it
 //! ```
-//! Damage at or below what the state machine durably holds is no damage: the log then begins above it, and is reset to it
-//! where the hole is around it. Everything else from the first hole on is asked of the leader, whose log is what a
-//! follower's must become anyway, and comes piece by piece. The first write of all, whatever it is for, cuts what stood there
-//! and bears the mark `upto`.
+//! Damage at or below the durably applied index needs no repair. The log then starts after that index, and is reset if
+//! the hole spans it. Otherwise the replica fetches everything from the first hole onwards from the leader, in pieces.
+//! Its first write of any kind truncates the damaged suffix and records `upto`, the former end of the log.
 //!
-//! 1. Faulty is never reported as missing (G12): until it holds everything ≤ `upto` again, or all that a leader of its
-//!    own epoch holds, the replica confirms nothing, votes for nobody and does not stand.
-//! 2. So whatever it acknowledged is not given up: a quorum that elects without it meets the quorum that committed in
-//!    somebody else, and the leader so elected has it.
-//! 3. The mark outlives a restart; nothing at and behind the first hole is ever applied, nor counts again at a later start:
-//!    the configurations that stood there are forgotten with it.
-//! 4. A leader's answer counts only if this boot asked for it: an old one may say that the log was shorter then.
+//! 1. Damaged entries are never reported as missing (G12). The replica does not acknowledge, vote or campaign until it
+//!    has all entries ≤ `upto` again, or the entire log of the leader of its epoch.
+//! 2. Committed entries therefore survive. An election quorum without this replica intersects the commit quorum in
+//!    another replica, so the new leader has them.
+//! 3. `upto` survives a restart. Entries from the first hole onwards are never applied or recovered, and neither are
+//!    the configurations among them.
+//! 4. A leader's response counts only if this boot requested it. An older response may describe a shorter log.
 //!
-//! Protocol-aware recovery (Alagappan and others, FAST 2018) tells a hole from the end of a log in the same way, and
-//! repairs each entry by index and epoch from whoever holds it, which needs no leader; here the leader's authority stands
-//! in for that, and a replica is whole again once there is one.
+//! Protocol-aware recovery (Alagappan and others, FAST 2018) distinguishes a hole from the end of the log in the same
+//! way. It repairs single entries from any peer; this implementation needs a leader.
 
 use triune_storage::{Index, Position, Run};
 use triune_transport::Nanos;

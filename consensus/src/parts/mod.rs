@@ -1,24 +1,24 @@
-//! What Raft, Multi-Paxos and Zab are made of: each part is one concern that no protocol owns.
+//! Components shared by Raft, Multi-Paxos and Zab.
 //!
-//! A part keeps its own state, is told what it needs, pushes effects and gives small answers. None knows which protocol
-//! it serves, and none decides what is committed or who leads.
+//! Each component owns its state, takes its context as arguments and emits effects. None depends on a protocol, decides
+//! commits or elects leaders.
 //!
-//! | part | keeps |
+//! | module | responsibility |
 //! |--|--|
 //! | `log`, `configs` | the entries' epochs, the recent entries, the configurations above the base |
 //! | `io` | what a step must make durable, and which write stands for which index |
 //! | `progress` | what a leader knows of a peer's log, and the windows to it |
-//! | `answer` | nothing: what a peer answers to entries, and what follows for `progress` |
+//! | `answer` | append responses and their effect on `progress` |
 //! | `uncommitted` | how much is proposed and not yet held by a quorum |
 //! | `apply` | what was handed to the state machine |
 //! | `reads` | which reads are linearizable, rounds and leases |
 //! | `snapshots` | how a replica far behind catches up |
-//! | `mend` | a damaged log, until it is whole again |
+//! | `mend` | recovery from a damaged log |
 //! | `membership` | what configuration follows from a change |
-//! | `force` | nothing: what makes a stopped replica a cluster of its own |
-//! | `transfer`, `timer` | a leadership on its way; when to campaign |
-//! | `voice` | with what a replica speaks in one step |
-//! | `explain` | nothing: the wording of the election logs |
+//! | `force` | turning a stopped replica into a single-member cluster |
+//! | `transfer`, `timer` | leadership transfer; the election timer |
+//! | `voice` | the context for sending messages in one step |
+//! | `explain` | the wording of the election logs |
 //! | `wire`, `hash` | the layout of messages; what an exhaustive search must know |
 
 #[cfg(any(feature = "raft", feature = "paxos"))]

@@ -1,4 +1,4 @@
-//! With what a replica speaks in one step: its settings, its time, its epoch, and the write that makes that durable.
+//! The context for sending messages in one step: settings, time, epoch, and the write that makes the epoch durable.
 
 use triune_storage::{Epoch, IoSeq};
 use triune_transport::{Channel, Nanos, NodeId};

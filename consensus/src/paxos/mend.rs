@@ -1,4 +1,4 @@
-//! Repair of a damaged log: what Paxos adds to `parts::mend`, which says what of a damaged log counts.
+//! The Paxos side of log repair. `parts::mend` determines which part of a damaged log is intact.
 //!
 //! ```text
 //!   replica with a hole                         leader of the ballot it promised
@@ -7,23 +7,24 @@
 //!   takes it, confirms nothing, asks on                 …
 //!   holds what it held, or accepts a higher ballot: whole. Confirms, promises, stands again
 //! ```
-//! **Why it is safe.** Call *shadow* the replica as it would be had the disk lost nothing, given the same messages and silent
-//! meanwhile. Silence is always allowed, so it is enough that the two are the same when the silence ends.
+//! **Why it is safe.** Let the *shadow* be this replica with an undamaged disk, receiving the same messages and sending
+//! nothing. A replica may always stay silent, so it is enough that both are in the same state when the repair ends.
 //!
-//! 1. What is left here is a prefix of the shadow's log, and stays one: entries that follow a position in both do the same to
-//!    both, and where they cut or extend the shadow's log, the two are equal from then on. (It may have forgotten what it
-//!    knew decided, and take from an old leader what the shadow would drop. Then it is as a shadow that was not told: decided
-//!    entries handed over count for no quorum. Where they ended a configuration, the ballot promised refuses that leader.)
-//! 2. So they are equal once this log reaches `upto`, where the shadow's ended, whoever the entries came from: the leader's
-//!    accepts, decided entries handed over, a snapshot.
-//! 3. They are equal as well when a higher ballot than the last is accepted. `AcceptSync` cuts what stands behind it; and
-//!    behind a stop-sign whose ground was not accepted before, nothing ever stood (P6). The shadow may hold decided
-//!    entries beyond the sync, but it has not acknowledged them: it would have accepted the ballot first (`follower`, 2).
-//! 4. Until then it promises nothing, confirms nothing and does not stand. An established leader may bring it up to date; a
-//!    candidate does without it. What it promised and confirmed before, the shadow did: that counts.
+//! 1. The intact log stays a prefix of the shadow's log. Entries after a common position have the same effect on both,
+//!    and if they truncate or extend the shadow's log, both logs become equal. (The replica may have forgotten
+//!    decisions and accept entries from an old leader that the shadow would drop. It then equals a shadow that never
+//!    learned them, since handed-over entries count towards no quorum. If they ended a configuration, the promised
+//!    ballot rejects that leader.)
+//! 2. So the logs are equal once this one reaches `upto`, the end of the shadow's log. The entries may come from
+//!    accepts, a handover or a snapshot.
+//! 3. The repair also ends when a higher ballot is accepted. `AcceptSync` truncates later entries, and no entry follows
+//!    a stop-sign whose ground ballot was not accepted (P6). The shadow may hold decided entries beyond the sync, but
+//!    it has not acknowledged them: it would have accepted the ballot first (`follower`, invariant 2).
+//! 4. Until then the replica does not promise, acknowledge or campaign. A leader can update it; a candidate proceeds
+//!    without it. Its earlier promises and acknowledgements remain valid.
 //!
-//! Late messages need no care: the shadow would have taken them too. Ballots promised and accepted are in the hard state,
-//! which is either whole or keeps the replica from starting.
+//! Late messages need no special handling, because the shadow would process them too. The promised and accepted ballots
+//! are in the hard state. A replica with a damaged hard state does not start.
 
 use triune_storage::{Entry, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};

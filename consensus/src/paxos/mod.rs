@@ -9,12 +9,12 @@
 //! | `prepare` | proposer, acceptor | phase 1: which log the new leader takes over | Sequence Paxos, Prepare |
 //! | `leader` | proposer | phase 2: what is accepted where, and so decided | Sequence Paxos, Accept |
 //! | `follower` | acceptor, learner | what it accepts, what it knows decided | |
-//! | `stop_sign` | everybody | who counts, from where on | Omni-Paxos 6 |
-//! | `handover` | everybody | how decided entries reach who missed a configuration's end | Omni-Paxos 6.1 |
-//! | `mend` | everybody | until when a damaged log counts for nothing | |
+//! | `stop_sign` | everybody | membership changes | Omni-Paxos 6 |
+//! | `handover` | everybody | catching up after a missed configuration change | Omni-Paxos 6.1 |
+//! | `mend` | everybody | recovery from a damaged log | |
 //! | `reads`, `snapshot`, `transfer` | | the services every protocol here has | |
 //! | `force` | | how a survivor of a lost quorum goes on alone | – |
-//! | `hard_state`, `wire`, `fingerprint` | | what is kept, said, searched | |
+//! | `hard_state`, `wire`, `fingerprint` | | durable state, messages, state hashing | |
 //! | [`synod`] | all three | one value, once: the algorithm alone | *The Part-Time Parliament* 2 |
 //!
 //! ```text
@@ -31,22 +31,24 @@
 //! |--|--|--|--|
 //! | Follower, not synced | the leader's ballot, or an unfinished one | below it | undecided suffix may be cut |
 //! | Follower, synced | the leader's ballot | the same | a prefix of the leader's |
-//! | Candidate | its own ballot | below it | still; grows only by what it pulls |
+//! | Candidate | its own ballot | below it | changes only by pulled entries |
 //! | Leader | its own ballot | the same | only grows |
 //!
-//! What differs from Raft: anybody quorum-connected may lead, since the leader takes the best log *from* the quorum (so
-//! constrained partitions heal without a pull rule, and who votes must hold payload: there are no witnesses); what was taken
-//! over is decided by being accepted again, not behind a new entry; a configuration takes effect when its stop-sign is
-//! decided, with a ballot of its own.
+//! There are three differences from Raft. Any quorum-connected replica can lead, because it adopts the best log in its
+//! quorum; every voter must therefore store payloads, and witnesses are not supported. Adopted entries are decided by
+//! being accepted again, without a new entry. A configuration takes effect when its stop-sign is decided, and has its
+//! own ballots.
 //!
-//! 1. (P1) `promised` never falls; nothing is accepted below it. A promise, and the log it names, are durable first.
+//! 1. (P1) `promised` never decreases, and lower ballots are not accepted. A promise and its log are durable before it
+//!    is sent.
 //! 2. (P2) A ballot has one proposer, and is used once.
-//! 3. (P3) A leader's log is that of the highest ballot accepted in a phase-1 quorum, the longest of these.
-//! 4. (P4) A stop-sign is decided by the old voters; whoever decided it has accepted the next configuration's ground.
-//! 5. (P5) Only an undecided suffix is ever cut; nothing is counted below the end of the log taken over.
-//! 6. (P6) Nothing is proposed behind an undecided stop-sign (α = 0).
-//! 7. (P7) Only who is quorum-connected leads.
-//! 8. (G12) A replica whose log is damaged promises and confirms nothing until it is whole.
+//! 3. (P3) A leader adopts the longest log of the highest accepted ballot in a phase-1 quorum.
+//! 4. (P4) The old voters decide a stop-sign. A replica that learns the decision accepts the *ground*: the lowest
+//!    ballot of the next configuration.
+//! 5. (P5) Only an undecided suffix is truncated. Acknowledgements below the end of the adopted log decide nothing.
+//! 6. (P6) Nothing is proposed after an undecided stop-sign (α = 0).
+//! 7. (P7) Only a quorum-connected replica leads.
+//! 8. (G12) A replica with a damaged log does not promise or acknowledge until it is repaired.
 //! 9. At most one `Persist` a step. `base ≤ applied ≤ handed ≤ decided ≤ last`.
 
 mod ballot;
@@ -82,7 +84,7 @@ pub(crate) use self::hard_state::PROTOCOL_TAG;
 use self::leader::{Held, Leader};
 use self::prepare::{Preparing, Pupil};
 pub use self::wire::{Accept, PaxosMsg};
-/// What an acceptor says to an [`Accept`].
+/// An acceptor's response to an [`Accept`].
 pub use crate::parts::AppendOutcome as AcceptOutcome;
 use crate::parts::{
     Applying, Batch, ConfigStack, Fetches, Intact, Io, Log, Mend, Reads, Receiver, StateHash, Transfer, Voice, intact,
@@ -145,30 +147,30 @@ pub struct Paxos {
     said: RoleChange,
 }
 
-/// A replica in a few numbers: what observers compare between steps.
+/// A compact summary of a replica, which invariant checks compare between steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct PaxosState {
-    /// The part it plays.
+    /// The replica's role in the current epoch.
     pub role: Role,
     /// The highest ballot it promised.
     pub promised: Epoch,
     /// The ballot whose log it accepted.
     pub accepted: Epoch,
-    /// Who leads, as far as known.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
-    /// Its last entry.
+    /// The position of the last log entry.
     pub last: Position,
-    /// Known decided.
+    /// The highest index known to be decided.
     pub decided: Index,
-    /// Applied.
+    /// The highest index that the state machine has applied.
     pub applied: Index,
     /// The log starts after this.
     pub base: Index,
-    /// Where the configuration in force stands.
+    /// The log index of the active configuration.
     pub config_index: Index,
 }
 
-/// What Paxos shows beyond [`View`].
+/// Paxos-specific status in a [`View`].
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct PaxosDetail {
     /// The ballot whose log is accepted.
@@ -177,11 +179,11 @@ pub struct PaxosDetail {
     pub durable: Index,
     /// It is connected to a quorum.
     pub connected: bool,
-    /// The leader knows of entries this disk no longer holds; the replica confirms nothing and must be replaced.
+    /// The disk lost acknowledged entries. The replica no longer acknowledges anything and must be replaced.
     pub amnesia: bool,
-    /// The log is damaged here and being repaired from the leader: up to this index it was held.
+    /// During a log repair: the last index that the log had before the damage.
     pub mending: Option<Index>,
-    /// Where the configuration in force stands in the log.
+    /// The log index of the active configuration.
     pub config_index: Index,
     /// A snapshot is being received.
     pub receiving_snapshot: bool,
@@ -192,7 +194,7 @@ pub struct PaxosDetail {
 /// What a leader knows of one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerDetail {
-    /// Which peer.
+    /// The peer's disk id.
     pub node: NodeId,
     /// Its log equals the leader's up to here, durably.
     pub matched: Index,
@@ -220,7 +222,7 @@ pub fn hard_state_of(bytes: &bytes::Bytes) -> Option<(Epoch, Epoch)> {
     HardState::decode(bytes.clone()).ok().map(|state| (state.promised, state.accepted))
 }
 
-/// Up to where a durable hard state says that the log was held before it was damaged; zero: it is whole.
+/// Reads the repair target from an encoded hard state. Zero means that no repair is in progress.
 #[cfg(feature = "check")]
 pub fn mending_of(bytes: &bytes::Bytes) -> Index {
     HardState::decode(bytes.clone()).map_or(Index::ZERO, |state| state.mend)
@@ -581,7 +583,7 @@ impl Paxos {
         bug.is_in(&self.cfg)
     }
 
-    /// Checks what must hold between any two steps. Panics where it does not.
+    /// Panics if an invariant that must hold between steps is violated.
     pub fn check_invariants(&self) {
         self.log.check_invariants();
         self.reads.check_invariants();
@@ -618,7 +620,7 @@ impl Paxos {
         }
     }
 
-    /// The replica in a few numbers. Cheap: no allocation.
+    /// Returns a compact summary without allocating.
     pub fn state(&self) -> PaxosState {
         PaxosState {
             role: self.role,
@@ -638,7 +640,7 @@ impl Paxos {
         self.log.epoch_at(index)
     }
 
-    /// The configuration in force, and where it stands in the log: the newest whose stop-sign is decided.
+    /// Returns the newest configuration whose stop-sign is decided, with its log index.
     pub fn configuration(&self) -> (Index, &Configuration) {
         let (index, config) = self.configs.at(self.decided);
         (*index, config)
@@ -649,12 +651,12 @@ impl Paxos {
         &self.configs.at(index.prev()).1
     }
 
-    /// Every write ≤ this is durable, as far as this replica was told.
+    /// The last write that was reported durable.
     pub const fn durable(&self) -> IoSeq {
         self.io.durable()
     }
 
-    /// Puts the state of this replica on one line, for scripts.
+    /// Formats the replica's state as one line, for test scripts.
     pub fn summary(&self) -> String {
         let leader = self.leader.map_or_else(|| "-".to_owned(), |node| format!("{node:?}"));
         format!(

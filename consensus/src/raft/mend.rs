@@ -1,4 +1,4 @@
-//! Repair of a damaged log from the leader: what Raft adds to `parts::mend`, which says why it is safe.
+//! The Raft side of log repair. `parts::mend` explains why it is safe.
 //!
 //! ```text
 //!   replica with a hole                            its leader
@@ -7,7 +7,7 @@
 //!   takes them; confirms nothing; asks on          …
 //!   holds all it held, or all the leader holds: whole. Confirms, votes, stands again
 //! ```
-//! Appends pass by unanswered meanwhile; heartbeats are answered, since they speak of the term alone.
+//! Appends are ignored during the repair. Heartbeats are answered, because the reply only confirms the term.
 
 use triune_storage::{Entry, Epoch, Index, Position};
 use triune_transport::{Nanos, NodeId};

@@ -5,23 +5,23 @@
 //! | `election` | who may lead | 3.4, 3.6.1, 6.2, 9.6 |
 //! | `replication` | what the log is, what is committed | 3.5, 3.6.2, 10.2.1 |
 //! | `read` | which reads are linearizable | 6.4 |
-//! | `membership` | who counts | 4 |
+//! | `membership` | configuration changes | 4 |
 //! | `snapshot` | how a replica far behind catches up | 5 |
 //! | `handover` | how a candidate with an older log gets the newer one | - |
 //! | `mend` | how a damaged log is repaired | - |
 //! | `transfer` | how a leader leaves | 3.10 |
 //! | `force` | a new cluster of one when the majority is lost | - |
 //! | `sleep` | when an idle group is silent | |
-//! | `hard_state`, `wire` | what is kept, and what is said | figure 2 |
+//! | `hard_state`, `wire` | durable state and messages | figure 2 |
 //! | `fingerprint` | what decides the next step, for exhaustive search | |
 //!
-//! Every input is one `step`: the handlers change the state and note in `batch` what must become durable; `finish`
-//! replicates, applies, and writes the batch as *one* record. `after_hard` and `Io::covers` name the write an effect
-//! waits for, so that nothing is said before it is durable.
+//! Each input is one `step`. Handlers update the state and collect changes in `batch`. `finish` then replicates,
+//! applies, and writes the batch as *one* record. `after_hard` and `Io::covers` return the write that an effect depends
+//! on.
 //!
 //! 1. At most one `Persist` a step; writes are numbered without gap.
 //! 2. `base ≤ applied ≤ applying ≤ commit ≤ last`.
-//! 3. Whatever speaks of this term waits until the term is durable.
+//! 3. A message that refers to the current term waits until the term is durable.
 //!
 //! Deviations from the thesis: read-index questions and heartbeats travel apart from appends; a leader sends before its
 //! own disk is done; a follower whose log is shorter than what its leader knows falls silent (its disk lost data).
@@ -149,24 +149,24 @@ impl Leader {
     }
 }
 
-/// A replica in a few numbers: what observers compare between steps.
+/// A compact summary of a replica, which invariant checks compare between steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct RaftState {
-    /// The part it plays.
+    /// The replica's role in the current epoch.
     pub role: Role,
     /// Its term.
     pub term: Epoch,
-    /// Who leads, as far as known.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
-    /// Its last entry.
+    /// The position of the last log entry.
     pub last: Position,
-    /// Known committed.
+    /// The highest index known to be committed.
     pub commit: Index,
-    /// Applied.
+    /// The highest index that the state machine has applied.
     pub applied: Index,
     /// The log starts after this.
     pub base: Index,
-    /// Where the configuration in force stands.
+    /// The log index of the active configuration.
     pub config_index: Index,
 }
 
@@ -176,24 +176,24 @@ pub fn hard_state_of(bytes: &bytes::Bytes) -> Option<(Epoch, Option<NodeId>)> {
     HardState::decode(bytes.clone()).ok().map(|state| (state.term, state.vote))
 }
 
-/// Up to where a durable hard state says that the log was held before it was damaged; zero: it is whole.
+/// Reads the repair target from an encoded hard state. Zero means that no repair is in progress.
 #[cfg(feature = "check")]
 pub fn mending_of(bytes: &bytes::Bytes) -> Index {
     HardState::decode(bytes.clone()).map_or(Index::ZERO, |state| state.mend)
 }
 
-/// What Raft shows beyond [`View`].
+/// Raft-specific status in a [`View`].
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct RaftDetail {
     /// Voted for in this term.
     pub vote: Option<NodeId>,
     /// The log is durable up to here.
     pub durable: Index,
-    /// The leader knows of entries this disk no longer holds; the replica confirms nothing and must be replaced.
+    /// The disk lost acknowledged entries. The replica no longer acknowledges anything and must be replaced.
     pub amnesia: bool,
-    /// The log is damaged here and being repaired from the leader: up to this index it was held.
+    /// During a log repair: the last index that the log had before the damage.
     pub mending: Option<Index>,
-    /// Where the configuration in force stands in the log.
+    /// The log index of the active configuration.
     pub config_index: Index,
     /// A snapshot is being received.
     pub receiving_snapshot: bool,
@@ -204,7 +204,7 @@ pub struct RaftDetail {
 /// What a leader knows of one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerDetail {
-    /// Which peer.
+    /// The peer's disk id.
     pub node: NodeId,
     /// Its log equals the leader's up to here, durably.
     pub matched: Index,
@@ -590,7 +590,7 @@ impl Raft {
         }
     }
 
-    /// Checks what must hold between any two steps. Panics where it does not.
+    /// Panics if an invariant that must hold between steps is violated.
     pub fn check_invariants(&self) {
         self.log.check_invariants();
         self.reads.check_invariants();
@@ -622,7 +622,7 @@ impl Raft {
         }
     }
 
-    /// The replica in a few numbers. Cheap: no allocation.
+    /// Returns a compact summary without allocating.
     pub fn state(&self) -> RaftState {
         RaftState {
             role: self.role,
@@ -641,18 +641,18 @@ impl Raft {
         self.log.epoch_at(index)
     }
 
-    /// The configuration in force, and where it stands in the log, committed or not.
+    /// Returns the active configuration, committed or not, with its log index.
     pub fn configuration(&self) -> (Index, &Configuration) {
         let (index, config) = self.configs.latest();
         (*index, config)
     }
 
-    /// Every write ≤ this is durable, as far as this replica was told.
+    /// The last write that was reported durable.
     pub const fn durable(&self) -> IoSeq {
         self.io.durable()
     }
 
-    /// Puts the state of this replica on one line, for scripts.
+    /// Formats the replica's state as one line, for test scripts.
     pub fn summary(&self) -> String {
         let vote = self.vote.map_or_else(|| "-".to_owned(), |node| format!("{node:?}"));
         let leader = self.leader.map_or_else(|| "-".to_owned(), |node| format!("{node:?}"));

@@ -1,7 +1,7 @@
-//! Repair of a damaged history from the leader: what Zab adds to `parts::mend`, which says what of it still counts.
+//! The Zab side of log repair. `parts::mend` determines which part of a damaged history is intact.
 //!
-//! The way back is the one that every latecomer takes (l.3.3), synchronization. Until its end the replica is an observer,
-//! whatever the configuration calls it, but for one thing: it promises epochs.
+//! The replica synchronizes like any late follower (l.3.3). Until then it acts as an observer, except that it still
+//! promises epochs.
 //!
 //! ```text
 //!   replica with a hole                            others
@@ -12,14 +12,15 @@
 //!                 ◀── NEWLEADER(e') ──             whole: f.a := e', and the mark goes, in one write
 //!                 ── ACK-LD ──▶                    counts from here on
 //! ```
-//! 1. It is whole with the history of an epoch it promised (Z4): what was committed before is in that, since who elected
-//!    its leader without this history met every quorum that commits (`discovery`, 4); what it acknowledged in that epoch
-//!    itself the same leader has, and sends.
-//! 2. It is whole, too, once its history is as long as it ever was: that is where any follower may be between TRUNC and
-//!    NEWLEADER. What it acknowledged and was committed is a prefix of every later leader's history, and so of this.
-//! 3. f.p and f.a are not damaged: a hard state that is lost or in doubt is no matter of repair. So its promises hold.
-//! 4. Nothing new is committed here before NEWLEADER, so nothing behind a hole is applied.
-//! 5. A replica that could commit alone anywhere in the lost part has nobody to repair it, and does not start.
+//! 1. The repair ends when it has the history of an epoch that it promised (Z4). That history contains all earlier
+//!    commits, because the leader was elected without the damaged history by a set that intersects every commit quorum
+//!    (`discovery`, 4). The same leader resends entries that were acknowledged in its own epoch.
+//! 2. The repair also ends when the history reaches its former length. Any follower can be in that state between TRUNC
+//!    and NEWLEADER. Committed entries that it acknowledged are a prefix of every later leader's history, and so of
+//!    this one.
+//! 3. f.p and f.a are intact, so its promises remain valid. A lost or doubtful hard state cannot be repaired.
+//! 4. Nothing new is committed here before NEWLEADER, so no entry after a hole is applied.
+//! 5. A replica that could commit alone anywhere in the lost range cannot be repaired and does not start.
 
 use triune_storage::Index;
 

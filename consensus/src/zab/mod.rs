@@ -7,13 +7,13 @@
 //! | `discovery` | the epoch, and the best history | phase 1 |
 //! | `synchronization` | that a quorum has the leader's history | phase 2 |
 //! | `broadcast` | what is proposed and committed | phase 3 |
-//! | `observer` | what learners are told | ZooKeeper |
-//! | `reconfig` | who counts | ATC 2012 |
+//! | `observer` | replication to learners | ZooKeeper |
+//! | `reconfig` | configuration changes | ATC 2012 |
 //! | `snapshot` | how a replica far behind catches up | ZooKeeper's SNAP |
-//! | `mend` | until when a damaged history counts for nothing | – |
+//! | `mend` | recovery from a damaged history | – |
 //! | `reads`, `transfer` | which reads are linearizable; how a leader leaves | – |
 //! | `peer` | what a leader knows of a peer | |
-//! | `zxid`, `hard_state`, `wire` | how transactions are named; what is kept, and what is said | section 4 |
+//! | `zxid`, `hard_state`, `wire` | transaction ids, durable state and messages | section 4 |
 //! | `force` | how a survivor of a lost quorum goes on alone | – |
 //! | `fingerprint` | what decides the next step, for exhaustive search | |
 //!
@@ -29,16 +29,16 @@
 //!                 Promised              e'                  ≤ e'         becomes the leader's
 //!                 Synced, Broadcast     e'                  e'           a prefix of the leader's
 //! ```
-//! Every input is one `step`: the handlers change the state and note in `batch` what must become durable; `finish` says
-//! what comes next to every peer, applies, and writes the batch as *one* record.
+//! Each input is one `step`. Handlers update the state and collect changes in `batch`. `finish` then sends each peer
+//! its next messages, applies, and writes the batch as *one* record.
 //!
 //! 1. At most one `Persist` a step; writes are numbered without gap.
 //! 2. `base ≤ applied ≤ handed ≤ commit ≤ last`.
-//! 3. f.a ≤ f.p, and neither goes back (Z2). What speaks of either waits until it is durable.
+//! 3. f.a ≤ f.p, and neither decreases (Z2). A message that refers to either waits until it is durable.
 //!
-//! Deviations from the paper: histories travel as differences; a synchronization has a name, so that links which lose
-//! frames are no danger and only cost another one; a leader that learns of an epoch later than its own begins a new one
-//! itself; a follower whose history is shorter than what its leader knows falls silent (its disk lost data).
+//! Deviations from the paper: histories are sent as differences. Each synchronization has an id, so a lost frame only
+//! causes another synchronization. A leader that sees a later epoch starts a new one itself. A follower whose disk lost
+//! acknowledged entries stops responding.
 
 mod broadcast;
 mod bugs;
@@ -242,26 +242,26 @@ impl Leader {
     }
 }
 
-/// A replica in a few numbers: what observers compare between steps.
+/// A compact summary of a replica, which invariant checks compare between steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct ZabState {
-    /// The part it plays.
+    /// The replica's role in the current epoch.
     pub role: Role,
-    /// f.p.
+    /// The last promised epoch (f.p in the paper).
     pub accepted: Epoch,
-    /// f.a.
+    /// The last epoch whose history was accepted (f.a in the paper).
     pub current: Epoch,
-    /// Who leads, as far as known.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
-    /// Its last entry.
+    /// The position of the last log entry.
     pub last: Position,
-    /// Known committed.
+    /// The highest index known to be committed.
     pub commit: Index,
-    /// Applied.
+    /// The highest index that the state machine has applied.
     pub applied: Index,
     /// The log starts after this.
     pub base: Index,
-    /// Where the configuration in force stands.
+    /// The log index of the active configuration.
     pub config_index: Index,
 }
 
@@ -271,32 +271,32 @@ pub fn hard_state_of(bytes: &bytes::Bytes) -> Option<(Epoch, Option<NodeId>, Epo
     HardState::decode(bytes.clone()).ok().map(|state| (state.accepted, state.promised, state.current))
 }
 
-/// Up to where a durable hard state says that the history was held before it was damaged; zero: it is whole.
+/// Reads the repair target from an encoded hard state. Zero means that no repair is in progress.
 #[cfg(feature = "check")]
 pub fn mending_of(bytes: &bytes::Bytes) -> Index {
     HardState::decode(bytes.clone()).map_or(Index::ZERO, |state| state.mend)
 }
 
-/// What Zab shows beyond [`View`].
+/// Zab-specific status in a [`View`].
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ZabDetail {
     /// f.a: [`View::epoch`] is f.p.
     pub current: Epoch,
-    /// Whom that was promised.
+    /// The node that received the promise for f.p.
     pub promised: Option<NodeId>,
-    /// Where it stands: `looking`, `discovery`, `pulling`, `synchronization`, `broadcast`; `idle`: with nobody.
+    /// One of `looking`, `discovery`, `pulling`, `synchronization`, `broadcast`, or `idle` without a leader.
     pub phase: &'static str,
     /// The newest transaction it proposed, on a leader.
     pub zxid: Option<Zxid>,
     /// The log is durable up to here.
     pub durable: Index,
-    /// The leader knows of entries this disk no longer holds; the replica confirms nothing and must be replaced.
+    /// The disk lost acknowledged entries. The replica no longer acknowledges anything and must be replaced.
     pub amnesia: bool,
-    /// The history is damaged here and being repaired from the leader: up to this index it was held.
+    /// During a log repair: the last index that the history had before the damage.
     pub mending: Option<Index>,
-    /// Where the configuration in force stands in the log.
+    /// The log index of the active configuration.
     pub config_index: Index,
-    /// A change of the configuration that is not committed, with its place.
+    /// An uncommitted configuration and its log index.
     pub pending: Option<(Index, Configuration)>,
     /// A snapshot is being received.
     pub receiving_snapshot: bool,
@@ -307,11 +307,11 @@ pub struct ZabDetail {
 /// What a leader knows of one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerDetail {
-    /// Which peer.
+    /// The peer's disk id.
     pub node: NodeId,
     /// Its history equals the leader's up to here, durably.
     pub matched: Index,
-    /// It took the history of this epoch, so what it holds counts.
+    /// It has accepted this epoch's history, so its acknowledgements count.
     pub synced: bool,
     /// It is being sent a snapshot.
     pub snapshot: bool,
@@ -816,7 +816,7 @@ impl Zab {
         }
     }
 
-    /// Checks what must hold between any two steps. Panics where it does not.
+    /// Panics if an invariant that must hold between steps is violated.
     pub fn check_invariants(&self) {
         self.log.check_invariants();
         self.reads.check_invariants();
@@ -857,7 +857,7 @@ impl Zab {
         }
     }
 
-    /// The replica in a few numbers. Cheap: no allocation.
+    /// Returns a compact summary without allocating.
     pub fn state(&self) -> ZabState {
         ZabState {
             role: self.role,
@@ -877,7 +877,7 @@ impl Zab {
         self.log.epoch_at(index)
     }
 
-    /// The configuration in force, and where it stands in the log.
+    /// Returns the active configuration with its log index.
     pub fn configuration(&self) -> (Index, &Configuration) {
         let (index, config) = self.configs.at(self.commit);
         (*index, config)
@@ -891,18 +891,18 @@ impl Zab {
         std::iter::once(&before.1).chain(brought.map(|(_, config)| config))
     }
 
-    /// The name of the question who would follow, while it is out: what an answer must bear.
+    /// The id of the election round in progress. Replies must carry it.
     #[cfg(feature = "check")]
     pub fn question(&self) -> Option<RoundId> {
         self.look.as_ref().map(|look| look.round)
     }
 
-    /// Every write ≤ this is durable, as far as this replica was told.
+    /// The last write that was reported durable.
     pub const fn durable(&self) -> IoSeq {
         self.io.durable()
     }
 
-    /// Puts the state of this replica on one line, for scripts.
+    /// Formats the replica's state as one line, for test scripts.
     pub fn summary(&self) -> String {
         let name = |node: Option<NodeId>| node.map_or_else(|| "-".to_owned(), |node| format!("{node:?}"));
         let mends = self.mend.as_ref().map_or_else(String::new, |mend| format!(" mends={}", mend.upto().0));

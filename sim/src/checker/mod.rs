@@ -1,5 +1,5 @@
-//! Judges what clients saw: [`wgl`] asks whether *some* order explains it, [`order`] whether *the* order does that a
-//! watch from the first revision gave.
+//! History checkers. [`wgl`] searches for any linearization. [`order`] checks a history against the order reported by a
+//! watch from the first revision.
 //!
 //! Both take times from one clock that all clients share (virtual time, or one machine's monotonic clock), and both
 //! know the outcome "unknown": such an operation took effect once, at any time after its call, or never.
@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 
 use triune_transport::Nanos;
 
-/// One call by one client, and what came of it.
+/// One client call and its result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<O, R> {
-    /// Who called. A client has one call open at a time; after an unknown outcome it may go on.
+    /// The caller. A client has one call in progress at a time, but may continue after an unknown outcome.
     pub client: u64,
-    /// When it called.
+    /// The invocation time.
     pub call: Nanos,
-    /// What it asked.
+    /// The request with its arguments.
     pub op: O,
     /// When the answer came and what it was; `None` if the outcome is unknown. An operation that is known *not* to have
     /// happened (refused before it was proposed) does not belong in a history.

@@ -1,7 +1,7 @@
 //! The write-ahead log of one member: many streams, one sequence of group commits, one sync for all that wait.
 //!
-//! It does not know what an entry means, and it starts no thread: whoever owns the [`Wal`] calls `append` and `sync`,
-//! while any number of [`WalReader`]s read, unsynced entries included.
+//! Entries are opaque to the log, and it starts no thread. The owner of the [`Wal`] calls `append` and `sync`. Any
+//! number of [`WalReader`]s can read concurrently, including unsynced entries.
 //!
 //! ```text
 //! append(batches) ─▶ one write ─▶ readable ─▶ sync() ─▶ durable ─▶ act on it
@@ -10,10 +10,10 @@
 //! ```
 //!
 //! 1. A batch is recovered whole or not at all, or it is reported as faulty.
-//! 2. A batch whose `sync` returned is recovered, or reported as faulty; the one exception is the last batch before a
-//!    power loss that damage hits too: policy `watermark` takes it for torn (DESIGN §3).
-//! 3. A batch that was cut at an opening never comes back.
-//! 4. A segment is freed only when a durable batch says that no stream needs it, and nobody pins it.
+//! 2. A synced batch is recovered or reported as faulty. The exception is corruption in the last batch before a power
+//!    loss, which policy `watermark` treats as a torn write.
+//! 3. A batch truncated during recovery never reappears.
+//! 4. A segment is freed only when it is not pinned and a durable batch records that no stream needs it.
 
 mod format;
 mod index;
@@ -43,9 +43,8 @@ use crate::{Disk, DiskError, Epoch, Index, IoSeq, Position, StreamBatch, StreamI
 
 /// The log's one writer.
 ///
-/// A batch is recovered whole or not at all, or reported as faulty; what [`sync`](Self::sync) covered is recovered or
-/// reported as faulty, but for the last batch before a power loss if damage hits it too (policy `watermark`); what an
-/// opening cut never comes back.
+/// Batches are atomic. After [`sync`](Self::sync), a batch is recovered or reported as faulty, except that corruption
+/// in the last batch before a power loss is treated as a torn write. A batch truncated during recovery never reappears.
 pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: String,
@@ -132,10 +131,10 @@ struct Content<'a> {
 }
 
 impl Wal {
-    /// Whether a log was made in `dir` and any of it is left. From the first [`open`](Self::open) on there always is.
+    /// Whether `dir` contains any part of a log. True after the first [`open`](Self::open).
     ///
     /// # Errors
-    /// The disk's.
+    /// If the disk fails.
     pub fn exists(disk: &dyn Disk, dir: &str) -> Result<bool, DiskError> {
         match disk.list(dir) {
             Ok(names) => Ok(names.iter().any(|name| recovery::segment_seq(name).is_some())),
@@ -144,7 +143,7 @@ impl Wal {
         }
     }
 
-    /// Opens the log in `dir`, or makes one, and says what was found.
+    /// Opens or creates the log in `dir` and returns the recovered state.
     ///
     /// When it returns, all it reports is durable, and covered by a watermark. Reads every live byte once.
     ///
@@ -247,8 +246,8 @@ impl Wal {
         })
     }
 
-    /// Writes `batches` as one group commit: recovered all or none. Readable at once, durable after
-    /// [`sync`](Self::sync). Without batches it writes only what [`release`](Self::release) left to say, if anything.
+    /// Writes `batches` as one atomic group commit. It is readable immediately and durable after [`sync`](Self::sync).
+    /// An empty call writes only pending [`release`](Self::release) records.
     ///
     /// # Errors
     /// See [`WalError`]. After `NoSpace`, `TooLarge` and `Gap` nothing has changed.
@@ -334,7 +333,7 @@ impl Wal {
         self.shared.read().segments.values().map(|segment| segment.size).sum()
     }
 
-    /// Writes a clean mark, syncs, and ends.
+    /// Writes a clean-shutdown marker, syncs and closes the log.
     ///
     /// # Errors
     /// As for [`sync`](Self::sync).

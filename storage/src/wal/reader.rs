@@ -36,12 +36,11 @@ impl WalReader {
         Self { shared }
     }
 
-    /// The entries of `range` that are there, as many as fit `bytes_max` of payload, but at least one; fewer also
-    /// before a hole. Two disk reads for each group commit they came in; payloads share those buffers.
+    /// Reads entries from `range`, up to `bytes_max` of payload but at least one. Stops before a hole. Costs two disk
+    /// reads per group commit; payloads share the read buffers.
     ///
     /// # Errors
-    /// When the first one cannot be had, see [`ReadError`]; [`ReadError::Disk`] and [`ReadError::Faulty`] also for a
-    /// later one that fails while it is read.
+    /// Any [`ReadError`] for the first entry; [`ReadError::Disk`] or [`ReadError::Faulty`] for a later one.
     pub fn read(
         &self,
         stream: StreamId,

@@ -1,4 +1,4 @@
-//! Reading a log back, and the verdict on every batch and entry: *ok*, *torn*, *faulty*, *absent* (DESIGN §3).
+//! Log recovery. Classifies every batch and entry as *ok*, *torn*, *faulty* or *absent*.
 //!
 //! The scan walks each segment batch by batch; a batch must chain to the one before (seq, commit CRC, boot). Where the
 //! walk breaks, behind batch `n`, everything further on in the segment is searched for **proof**: the highest
@@ -11,11 +11,10 @@
 //!   │  ok  │  ok  │           │ w=42 │           salvage records that are intact alone, go on behind.
 //! ```
 //!
-//! 1. What is cut can never come back: each opening writes a batch with a new boot number at the cut, so stale bytes
-//!    chain to nothing, and their watermarks lie below the cut.
-//! 2. A stream that may have lost a write of which nothing is left is in *doubt*, until its own write counter shows
-//!    that it lost none.
-//! 3. Damage below the first segment still needed is no news: tables and bases behind it say all there is to know.
+//! 1. Truncated data never reappears. Each open writes a batch with a new boot number at the truncation point, so stale
+//!    bytes do not chain and their watermarks are too low.
+//! 2. A stream that may have lost an entire write is in *doubt*, until its write counter shows that none is missing.
+//! 3. Damage before the first needed segment is ignored, because later tables and bases supersede it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! What goes into the log's `open` and what comes out: configuration, the recovered picture, errors.
+//! The log's settings, recovery results and errors.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,13 @@ pub struct WalConfig {
     pub segment_bytes: u64,
     /// Freed segments kept for reuse, so that the steady state allocates nothing. Default 2.
     pub spare_segments_max: usize,
-    /// Keep one segment in reserve, for [`Wal::append_reserved`](crate::Wal::append_reserved) on a full disk. While it
-    /// is in use and cannot be made anew, other appends get `NoSpace`. Default true.
+    /// Keep one segment for [`Wal::append_reserved`](crate::Wal::append_reserved) on a full disk. Once it is used,
+    /// other appends return `NoSpace` until it can be replaced. Default true.
     pub reserve: bool,
     /// Largest batch in bytes, all streams together; at most 1 GiB. Default 256 MiB.
     pub batch_bytes_max: u64,
-    /// Mixed into every checksum, so that bytes of another log, or bytes a client chose, never pass for ours. Give the
-    /// disk id. Must be the same at every open. Default 0.
+    /// Mixed into every checksum, so that bytes from another log or a client's value are not mistaken for records. Use
+    /// the disk id. It must never change. Default 0.
     pub salt: u64,
 }
 
@@ -39,7 +39,7 @@ pub struct Recovered {
     pub doubt: bool,
     /// How many batches and entries got which verdict.
     pub verdicts: Verdicts,
-    /// Whether the last owner closed the log in order ([`Wal::close`](crate::Wal::close)).
+    /// Whether the log was closed cleanly ([`Wal::close`](crate::Wal::close)).
     pub clean: bool,
     /// The number of this opening, from 1.
     pub boot: u64,
@@ -51,8 +51,7 @@ impl Recovered {
         self.doubt || self.streams.values().any(RecoveredStream::is_faulty)
     }
 
-    /// Whether more is lost than entries whose places are known: a hard state, or nobody knows what. Such a disk must not
-    /// vote any more.
+    /// Whether a hard state or unidentified data was lost. Such a disk must not vote again.
     pub fn is_doubtful(&self) -> bool {
         self.doubt || self.streams.values().any(RecoveredStream::is_doubtful)
     }
@@ -65,7 +64,7 @@ pub struct RecoveredStream {
     pub state: Option<Bytes>,
     /// The newest hard state existed and is lost. Do not vote.
     pub state_faulty: bool,
-    /// The log starts behind this position: released, or reset to a snapshot.
+    /// The log starts after this position, following a release or a snapshot.
     pub base: Position,
     /// The last entry, or `base` when there is none. A hole may be the last.
     pub last: Position,
@@ -73,7 +72,7 @@ pub struct RecoveredStream {
     pub runs: Vec<Run>,
     /// Entries that existed and are lost, ascending. Never treat them as missing.
     pub holes: Vec<Hole>,
-    /// A damaged batch may have held a write of this stream of which nothing is left.
+    /// A damaged batch may have contained an entire write of this stream.
     pub doubt: bool,
     /// The number of the newest recovered write, as its writer counted.
     pub last_seq: IoSeq,
@@ -87,8 +86,8 @@ impl RecoveredStream {
         self.is_doubtful() || !self.holes.is_empty()
     }
 
-    /// Whether more is lost than entries whose places are known. Holes alone are filled from a peer: a batch that truncates
-    /// from the first of them on and appends what belongs there replaces them, as one write.
+    /// Whether a hard state or unidentified data was lost. Holes alone can be repaired from a peer, by one batch that
+    /// truncates at the first hole and appends the correct entries.
     pub fn is_doubtful(&self) -> bool {
         self.state_faulty || self.doubt
     }
@@ -120,7 +119,7 @@ pub struct Verdicts {
     pub entries_faulty: u64,
 }
 
-/// What a successful append was.
+/// The result of a successful append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
     /// The number of the group commit.
@@ -133,7 +132,7 @@ pub struct Appended {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The disk failed. Nothing was decided; look at the device.
+    /// The disk failed during recovery. Check the device.
     #[error("wal: {0}")]
     Disk(#[from] DiskError),
     /// A newer program wrote this log. Use that program.
@@ -155,8 +154,8 @@ pub enum OpenError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WalError {
-    /// The disk is full. Nothing was written and nothing is harmed: free space and try again, or, for writes that free
-    /// space, use [`Wal::append_reserved`](crate::Wal::append_reserved).
+    /// The disk is full and nothing was written. Free space and retry, or use
+    /// [`Wal::append_reserved`](crate::Wal::append_reserved) for writes that free space.
     #[error("wal: no space left for another segment")]
     NoSpace,
     /// The device failed in this call; the log is poisoned from now on. Stop and open again.
@@ -168,7 +167,7 @@ pub enum WalError {
     /// The batch is larger than the configuration or the format allows. Nothing was written: split it.
     #[error("wal: a batch of {bytes} bytes exceeds the limit of {bytes_max}")]
     TooLarge {
-        /// What it would have taken.
+        /// The size that the batch needs.
         bytes: u64,
         /// The limit.
         bytes_max: u64,
@@ -181,7 +180,7 @@ pub enum WalError {
         /// The batch's last index.
         index: Index,
     },
-    /// Entries do not follow what the stream holds. Nothing was written: the caller has lost its place.
+    /// The entries do not continue the stream. Nothing was written; this is a bug in the caller.
     #[error("wal: {stream:?}: expected entry {expected:?}, got {got:?}")]
     Gap {
         /// The stream.
@@ -197,10 +196,10 @@ pub enum WalError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// The device failed. Try another replica; this one is unwell.
+    /// The device failed. Use another replica.
     #[error("wal: {0}")]
     Disk(#[from] DiskError),
-    /// The entry was released; a snapshot has what it did.
+    /// The entry was released. Use a snapshot instead.
     #[error("wal: {stream:?}: entries up to {base:?} are released")]
     Released {
         /// The stream.

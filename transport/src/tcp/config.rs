@@ -1,4 +1,4 @@
-//! What a [`TcpTransport`](super::TcpTransport) is told at its birth.
+//! The settings of a [`TcpTransport`](super::TcpTransport).
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -25,7 +25,7 @@ pub struct TcpConfig {
     pub listen: SocketAddr,
     /// Where peers can reach this member; empty for the address it listens on.
     pub advertise: String,
-    /// Said in every link's hello; opaque here.
+    /// Opaque bytes sent in every link's hello.
     pub hello_payload: Bytes,
     /// The largest frame, in bytes, sent or taken. Default 16 MiB; below 4 GiB.
     pub frame_bytes_max: usize,
@@ -37,8 +37,8 @@ pub struct TcpConfig {
     pub inbox_events_max: usize,
     /// Received bytes that may wait for `recv`, likewise. Default 64 MiB.
     pub inbox_bytes_max: usize,
-    /// Connections taken at once. One more is closed at once, or takes the place of the one that has longest not said
-    /// hello. Default 256.
+    /// Maximum inbound connections. At the limit, a new one replaces the oldest that has not sent a hello, or is
+    /// closed. Default 256.
     pub inbound_max: usize,
     /// Exchanges that may wait for [`recv_exchange`](super::TcpTransport::recv_exchange). Default 64.
     pub exchanges_max: usize,
@@ -50,8 +50,8 @@ pub struct TcpConfig {
     pub backoff_ms_min: u64,
     /// Longest pause, in ms. Half of each pause is drawn at random. Default 1,000.
     pub backoff_ms_max: u64,
-    /// Sent bytes that are not acknowledged for so long, or a socket that takes none, end the connection, in ms.
-    /// Default 5,000: beyond any election, well below TCP's own quarter of an hour.
+    /// Close a connection if sent bytes stay unacknowledged, or writes block, for this many ms. Default 5,000: longer
+    /// than an election and far shorter than TCP's own timeout.
     pub stall_ms: u64,
     /// Seeds the jitter.
     pub seed: u64,
@@ -59,11 +59,11 @@ pub struct TcpConfig {
     pub sink: Option<Arc<dyn EventSink>>,
 }
 
-/// Why a configuration makes no sense.
+/// Why a configuration is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// `local` is 0, which means nobody.
+    /// `local` is 0, which is reserved.
     #[error("the local node id must not be 0")]
     LocalIsNobody,
     /// A limit or a time is 0.
@@ -108,7 +108,7 @@ impl TcpConfig {
         }
     }
 
-    /// Checks what the types cannot.
+    /// Checks the ranges of the fields and their relations.
     ///
     /// # Errors
     /// The first thing found wrong, see [`ConfigError`].

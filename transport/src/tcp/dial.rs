@@ -1,4 +1,4 @@
-//! Connecting and introducing oneself: what links and exchanges have in common on the dialer's side.
+//! The dialer's side of connection setup and the handshake, shared by links and exchanges.
 
 use std::io;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use tokio::time::timeout;
 use super::hello::{HELLO_HEADER_BYTES, Hello, HelloError, HelloHeader, Open, Refusal, Said};
 use crate::NodeId;
 
-/// Why an address gave no conversation.
+/// Why a connection could not be established.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DialError {
-    /// The host name has no address now. Retry.
+    /// The host name did not resolve. Retry.
     #[error("cannot resolve the address")]
     Resolve(#[source] io::Error),
     /// No address answered. Retry.
@@ -27,13 +27,12 @@ pub enum DialError {
     /// Connecting or the handshake took too long. Retry.
     #[error("timed out waiting for the peer")]
     Timeout,
-    /// The other end will not talk; who it is stands beside the reason. Mend the configuration, or retry when
-    /// [`Refusal::Busy`].
+    /// The peer rejected the handshake. Retry after [`Refusal::Busy`]; otherwise correct the configuration.
     #[error("refused by {} ({}) of cluster {}: {refusal}", .by.name, .by.node, .by.cluster)]
     Refused {
         /// Its reason.
         refusal: Refusal,
-        /// What it said of itself.
+        /// The peer's own hello.
         by: Box<Hello>,
     },
     /// It answered, but is not the disk that was expected. The address is another member's.
@@ -44,7 +43,7 @@ pub enum DialError {
         /// Whom we met.
         met: Box<Hello>,
     },
-    /// It is no peer of this protocol, or of another version.
+    /// The peer uses another protocol or version.
     #[error("invalid handshake")]
     Hello(#[from] HelloError),
     /// Our own hello exceeds its limits. Never sent.
@@ -53,7 +52,7 @@ pub enum DialError {
 }
 
 impl DialError {
-    /// A short fixed word, for metrics and to tell one failure from the next.
+    /// A short, stable label for metrics and for detecting repeated failures.
     pub const fn label(&self) -> &'static str {
         match self {
             Self::Resolve(_) => "resolve",
@@ -69,11 +68,11 @@ impl DialError {
     }
 }
 
-/// Asks whoever listens at `addr` (`host:port`) one thing and returns its answer, in one connection.
+/// Sends one request to `addr` (`host:port`) on a new connection and returns the response.
 ///
-/// The question is `hello.payload`, the answer the payload of the returned [`Hello`], which also says who answered.
-/// Needs no transport of one's own: formation, joining members and command line tools use it. The other end serves it
-/// by [`TcpTransport::recv_exchange`](super::TcpTransport::recv_exchange).
+/// The request is `hello.payload`. The returned [`Hello`] carries the response and the responder's identity. The caller
+/// needs no transport, so formation, joining members and command-line tools use this. The peer serves it with
+/// [`TcpTransport::recv_exchange`](super::TcpTransport::recv_exchange).
 ///
 /// # Errors
 /// See [`DialError`]. After [`DialError::Lost`] and [`DialError::Timeout`] the other end may have acted on it.

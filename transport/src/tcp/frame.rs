@@ -25,7 +25,7 @@ pub const READ_BYTES: usize = 64 << 10;
 /// Below this much free space the buffer grows, so that no read is for a handful of bytes.
 const SPACE_BYTES_MIN: usize = 4 << 10;
 
-/// Why a byte stream is no stream of frames.
+/// Why a frame cannot be decoded. The connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
@@ -43,7 +43,7 @@ pub enum FrameError {
     /// No such channel, or not one of this connection's lane, or reserved bits are set.
     #[error("channel {0} is unknown or not allowed on this connection")]
     Channel(u8),
-    /// The payload or header is not what was sent.
+    /// The header or payload is corrupt.
     #[error("frame checksum mismatch")]
     Checksum,
     /// The stream ended inside a frame.

@@ -1,4 +1,4 @@
-//! The handshake's one message, said by both ends. Pure: bytes in, words out.
+//! The codec of the handshake message, which both ends send.
 //!
 //! ```text
 //!  0          8         10     11     12       16        20
@@ -9,8 +9,8 @@
 //! ```
 //!
 //! 1. The header keeps this layout in every version, so that two versions can always tell each other apart.
-//! 2. The dialer speaks first, with what it wants (`Open`); the acceptor answers once, with `Accepted` or a refusal,
-//!    and says who it is either way, so that the dialer's log can name what it met.
+//! 2. The dialer sends `Open` first. The acceptor replies once, with `Accepted` or a refusal, and always identifies
+//!    itself for the dialer's log.
 //! 3. The checksum covers the header up to itself and the body.
 
 use std::fmt;
@@ -23,9 +23,9 @@ use crate::{ClusterId, Lane, NodeId};
 pub const HELLO_HEADER_BYTES: usize = 20;
 /// The version of the handshake and of what follows it.
 pub const PROTOCOL_VERSION: u16 = 1;
-/// The most an embedder's payload may hold.
+/// The size limit of the embedder's payload.
 pub const HELLO_PAYLOAD_BYTES_MAX: usize = 64 << 10;
-/// The most a name or an address may hold.
+/// The size limit of a name or address.
 pub const HELLO_TEXT_BYTES_MAX: usize = 512;
 /// The largest body: payload, two texts, and the fixed fields.
 pub const HELLO_BODY_BYTES_MAX: usize = HELLO_PAYLOAD_BYTES_MAX + 2 * HELLO_TEXT_BYTES_MAX + 32;
@@ -33,24 +33,24 @@ pub const HELLO_BODY_BYTES_MAX: usize = HELLO_PAYLOAD_BYTES_MAX + 2 * HELLO_TEXT
 /// Ends in CR LF so that a link that rewrites line ends is found out at once.
 const MAGIC: [u8; 8] = *b"triune\r\n";
 
-/// Who speaks, and to whom it believes to be speaking.
+/// The sender's identity and the peer that it expects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hello {
-    /// The speaker's cluster; 0 before formation.
+    /// The sender's cluster; 0 before formation.
     pub cluster: ClusterId,
-    /// The speaker's disk id; 0 when it has none, as a command line tool.
+    /// The sender's disk id; 0 for a client such as a command-line tool.
     pub node: NodeId,
-    /// The disk id the speaker expects to meet; 0 for any.
+    /// The expected disk id of the receiver; 0 accepts any.
     pub expect: NodeId,
-    /// The speaker's name, for people. At most [`HELLO_TEXT_BYTES_MAX`] bytes.
+    /// The sender's display name. At most [`HELLO_TEXT_BYTES_MAX`] bytes.
     pub name: String,
-    /// Where the speaker's peers can reach it; empty when they cannot. At most [`HELLO_TEXT_BYTES_MAX`] bytes.
+    /// The sender's peer address, or empty. At most [`HELLO_TEXT_BYTES_MAX`] bytes.
     pub peer_addr: String,
-    /// Whatever the embedder wants to say. At most [`HELLO_PAYLOAD_BYTES_MAX`] bytes.
+    /// Opaque bytes from the embedder. At most [`HELLO_PAYLOAD_BYTES_MAX`] bytes.
     pub payload: Bytes,
 }
 
-/// What a dialer wants of the connection.
+/// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Open {
     /// To send frames on this lane.
@@ -59,7 +59,7 @@ pub enum Open {
     Exchange,
 }
 
-/// Why an acceptor will not talk. Sent back to the dialer.
+/// Why the acceptor rejected a handshake. Sent to the dialer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Refusal {
@@ -71,11 +71,11 @@ pub enum Refusal {
     BadVersion,
     /// Both ends have the same disk id: a copied data directory, or a member that dialled itself.
     SameNode,
-    /// Nobody took the exchange in time. Try again.
+    /// The exchange was not handled in time. Retry.
     Busy,
     /// One end has no cluster yet and the other insists on one.
     NoCluster,
-    /// The hello does not make sense, as a link from nobody.
+    /// The hello is invalid, for example a link request without a node id.
     BadHello,
 }
 
@@ -90,7 +90,7 @@ impl Refusal {
         Self::BadHello,
     ];
 
-    /// A short fixed word, for metrics.
+    /// A short, stable label for metrics.
     pub const fn label(self) -> &'static str {
         match self {
             Self::WrongCluster => "wrong_cluster",
@@ -130,14 +130,14 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// What a header says the message is.
+/// The type of a handshake message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Said {
-    /// The dialer's wish.
+    /// The dialer's request.
     Open(Open),
     /// The acceptor agrees.
     Accepted,
-    /// The acceptor does not.
+    /// The acceptor rejects the request.
     Refused(Refusal),
 }
 
@@ -163,7 +163,7 @@ impl Said {
     }
 }
 
-/// Why bytes are no hello.
+/// Why a hello cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HelloError {
@@ -179,7 +179,7 @@ pub enum HelloError {
     /// The body would exceed [`HELLO_BODY_BYTES_MAX`].
     #[error("a handshake message of {0} bytes exceeds the limit of {HELLO_BODY_BYTES_MAX}")]
     TooLarge(u32),
-    /// The bytes are not what was sent.
+    /// The message is corrupt.
     #[error("handshake checksum mismatch")]
     Checksum,
     /// A field is missing, too long, left over or not UTF-8, or the code is unknown.
@@ -187,7 +187,7 @@ pub enum HelloError {
     Malformed,
 }
 
-/// A header that made sense.
+/// A header with a valid magic number and length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HelloHeader {
     version: u16,
@@ -205,8 +205,8 @@ impl Hello {
             && self.payload.len() <= HELLO_PAYLOAD_BYTES_MAX
     }
 
-    /// Whether an acceptor, this disk in this cluster, talks to who said this. Cluster 0 on either side means "not
-    /// formed yet" and meets anybody, unless `require_cluster`, which binds links alone.
+    /// Decides whether the acceptor admits this hello. Cluster 0 means "not formed" and matches any cluster, unless
+    /// `require_cluster` is set. That setting applies only to links.
     ///
     /// # Errors
     /// The [`Refusal`] to send back.
@@ -227,7 +227,7 @@ impl Hello {
         }
     }
 
-    /// The whole message. Parts beyond their limits are cut; [`Hello::fits`] says beforehand.
+    /// Encodes the message, truncating oversized fields. Check [`Hello::fits`] first.
     pub fn encode(&self, said: Said) -> Vec<u8> {
         self.encode_as(PROTOCOL_VERSION, said)
     }

@@ -1,10 +1,10 @@
 //! The receiving half: accept, judge the hello, then read frames until the connection ends.
 //!
-//! 1. A fault of one connection ends that connection alone: it is logged, counted by reason, and nothing else moves.
+//! 1. An error closes only its own connection. It is logged and counted by reason.
 //! 2. At most one session of a (peer, lane) is open. A newer connection evicts the older one and waits for its `Down`.
 //! 3. A full receiver stops the reading of that connection, and of no other.
 //! 4. `Up`, the frames and `Down` of a session are delivered by one task, in that order.
-//! 5. Who says no hello keeps nobody out: when every place is taken, the oldest of the silent gives way.
+//! 5. Idle connections cannot lock out peers: at the limit, the oldest one without a hello is closed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,19 +28,19 @@ use super::hello::{Hello, HelloError, Open, Refusal, Said};
 use super::outbound::watch_for_death;
 use crate::{Event, Lane, LinkSession, NodeId};
 
-/// A question from an address; answer it with [`Exchange::reply`], or drop it and the asker hears "busy".
+/// A one-shot request. Answer it with [`Exchange::reply`]; dropping it rejects it as busy.
 #[derive(Debug)]
 pub struct Exchange {
-    /// Who asks, and in its payload what.
+    /// The sender's identity, with the request as its payload.
     pub hello: Hello,
-    /// Where the question came from.
+    /// The sender's socket address.
     pub from: SocketAddr,
     answer: oneshot::Sender<Bytes>,
 }
 
 impl Exchange {
-    /// Answers with `payload`, at most [`HELLO_PAYLOAD_BYTES_MAX`](super::HELLO_PAYLOAD_BYTES_MAX) bytes; a longer
-    /// one is cut. An asker that has gone hears nothing.
+    /// Sends `payload`, truncated to [`HELLO_PAYLOAD_BYTES_MAX`](super::HELLO_PAYLOAD_BYTES_MAX) bytes. Does nothing if
+    /// the sender has disconnected.
     pub fn reply(self, payload: Bytes) {
         let _asker_gone = self.answer.send(payload);
     }

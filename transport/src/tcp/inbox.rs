@@ -1,7 +1,8 @@
-//! The bounded queue between the readers' tasks and `recv`: the [`EventSink`] of who brought none.
+//! The default [`EventSink`]: a bounded queue between the reader tasks and `recv`.
 //!
-//! 1. A batch is taken whole or not at all, by what is held already: at most one batch a connection over the limits.
-//! 2. Whoever was refused is woken once half of the limits is free again, not by each event taken.
+//! 1. A batch is accepted or rejected as a whole, based on the current fill level. Each connection exceeds the limits
+//!    by at most one batch.
+//! 2. Blocked readers wake when the queue is half empty.
 //! 3. After `close` nothing is taken in; what is inside can still be taken out.
 
 use std::collections::VecDeque;

@@ -1,9 +1,9 @@
-//! The sending half: one task a peer's lane dials, introduces itself, writes batches, and starts over.
+//! The sending half. One task per peer and lane connects, performs the handshake, writes batches and reconnects.
 //!
 //! 1. One connection a lane at a time; a lane's frames leave in the order of [`LaneQueue::fill`].
 //! 2. The writer also reads, because an end of the stream is the only way to hear that the peer closed it.
-//! 3. Once told to drain, a lane takes no new dial but for frames already accepted, writes what waits, closes its
-//!    half, and waits for the peer's close: by then the peer has read everything.
+//! 3. A draining lane dials only for frames that it already accepted. It writes them, closes its half, and waits for
+//!    the peer to close, which shows that the peer has read everything.
 
 use std::collections::VecDeque;
 use std::fmt;

@@ -7,9 +7,9 @@
 //! 1. Frames are taken in while `Open`, and by the bulk lane also while `Parked` or `Dialing`.
 //! 2. A batch takes from every channel that has frames, in the order of the channels' numbers, up to a share each: an
 //!    urgent frame goes first in the next batch, and no channel starves.
-//! 3. While the writer is idle, nothing waits and nothing is half written: a small frame is then written by whoever
-//!    pushes it, as far as the socket takes it at once. That spares a lone frame the way through another thread.
-//! 4. The writer is woken by the frame that ends its idleness, by no other.
+//! 3. While the writer is idle, the queue is empty and no frame is partly written. The sender then writes a small frame
+//!    directly, which avoids a thread switch.
+//! 4. Only the first queued frame wakes the writer.
 //! 5. What is left when the connection ends is dropped: the session is over, and its receiver is told so.
 
 use std::collections::VecDeque;

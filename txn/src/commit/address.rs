@@ -1,22 +1,22 @@
-//! Who and which: roles, addresses, transaction ids and a coordinator's low-water mark.
+//! Roles, addresses, transaction ids and the coordinator's low-water mark.
 
 use std::fmt;
 
 use triune_transport::NodeId;
 
-/// The part a machine plays.
+/// A state machine's role in a commit protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Role {
     /// Begins transactions, asks for votes.
     Coordinator = 0,
-    /// Owns a resource, votes, is told.
+    /// Owns a resource, votes, and applies the outcome.
     Participant = 1,
     /// Finishes what a coordinator left (termination and recovery protocols), where that is a machine of its own.
     Recovery = 2,
     /// Remembers votes for others (Paxos Commit).
     Acceptor = 3,
-    /// Proposes for whoever is silent (Paxos Commit).
+    /// Proposes on behalf of unresponsive participants (Paxos Commit).
     Leader = 4,
 }
 
@@ -37,12 +37,12 @@ impl Role {
     }
 }
 
-/// A machine's address: the node, and the part it plays there.
+/// Identifies a state machine by node and role.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
-    /// The node.
+    /// The node that hosts the machine.
     pub node: NodeId,
-    /// The part.
+    /// Selects one of that node's machines.
     pub role: Role,
 }
 
@@ -73,12 +73,12 @@ impl Address {
     }
 }
 
-/// A transaction's name, for ever: never given twice, and it says who may presume.
+/// A transaction id. It is never reused and identifies the coordinator.
 ///
-/// Ids of one coordinator are ordered as they were given; ids of different coordinators are merely sorted.
+/// The ids of one coordinator sort in the order they were issued.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TxnId {
-    /// Who coordinates it. Only this coordinator presumes.
+    /// Only this node may presume the transaction's outcome.
     pub coordinator: NodeId,
     /// Which boot of it ([`Recovered::boot`](crate::commit::Recovered)); from 1.
     pub incarnation: u64,
@@ -98,14 +98,13 @@ impl TxnId {
     }
 }
 
-/// A coordinator's low-water mark: every transaction of it *below* is finished. It will ask nobody to prepare it, and
-/// needs nobody's memory of it.
+/// A coordinator's low-water mark. All its transactions *below* the mark are finished, and other sites can forget them.
 ///
-/// Invariant: within a boot the marks a coordinator says never fall. After a crash they may, which raises nobody's: what a
-/// mark has passed is over, and durably known to be so.
+/// The mark never decreases within a boot. After a crash the coordinator may announce a lower one, which has no effect:
+/// transactions below any announced mark are durably finished.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Mark {
-    /// Boot.
+    /// The coordinator's boot number.
     pub incarnation: u64,
     /// Transaction of that boot.
     pub seq: u64,

@@ -4,12 +4,12 @@ use triune_transport::{Nanos, NodeId};
 
 use super::{Branch, CommitError, Outcome};
 
-/// How a machine behaves. Plain values; [`Config::validate`] says what cannot work.
+/// The settings of a state machine. [`Config::validate`] checks them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// The node this machine is at.
     pub node: NodeId,
-    /// What may be asked of it.
+    /// Limits on request size, concurrency and memory.
     pub limits: Limits,
     /// How long to wait for an answer before asking again. Default 200 ms: many round trips and forced writes.
     pub resend: Nanos,
@@ -17,13 +17,13 @@ pub struct Config {
     pub vote_attempts: u32,
     /// How long a participant waits for a decision before it asks about it, and then between questions. Default 500 ms.
     pub inquire: Nanos,
-    /// How long a resource may take to prepare before the participant votes no for it, and to carry out an outcome
-    /// before it is told again. Default 5 s.
+    /// The timeout for resource calls. A late prepare counts as a no vote; a late commit or abort is retried. Default 5
+    /// s.
     pub resource_timeout: Nanos,
     /// Log records before a checkpoint is written. Default 4,096.
     pub checkpoint_records: usize,
-    /// Whether an in-doubt participant of two-phase commit settles by itself, and how. Default `None`: never. (The other
-    /// protocols end doubt without it; by hand any participant can be settled.)
+    /// Lets an in-doubt participant of two-phase commit decide by itself. Default `None`: never. An operator can settle
+    /// a participant of any protocol manually.
     pub heuristic: Option<Heuristic>,
     /// Two-phase commit's variants and shortcuts.
     pub two_phase: TwoPhaseOptions,
@@ -34,34 +34,34 @@ pub struct Config {
     pub mutant: Option<super::Mutant>,
 }
 
-/// What may be asked of a machine.
+/// Limits on request size, concurrency and memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Participants in one transaction; at most 1,024. Default 64.
     pub participants_max: usize,
     /// Bytes of work in one transaction, all participants together. Default 4 MiB.
     pub request_bytes_max: usize,
-    /// Transactions under way at one machine. Default 10,000. The same at the acceptors of Paxos Commit as at its
-    /// coordinators, or more: there each coordinator has room for twice as many, and for `remembered_max`.
+    /// Maximum concurrent transactions at one machine. Default 10,000. In Paxos Commit, acceptors need at least the
+    /// coordinators' value; they keep twice this many, plus `remembered_max`, per coordinator.
     pub transactions_max: usize,
     /// Outcomes a coordinator keeps for clients that ask again; its low-water mark follows. Default 65,536.
     pub remembered_max: usize,
-    /// Bytes of redo a participant keeps: of branches in doubt, and of those carried out that its resource has not made
-    /// durable. It asks the resource to flush when a quarter of that is new; beyond it, it refuses. At least
-    /// `request_bytes_max`, at most 96 MiB: a log's batch holds twice as much, and its checkpoint is one. Default 64 MiB.
+    /// Maximum redo bytes that a participant keeps for in-doubt branches and unflushed outcomes. It requests a flush
+    /// after each quarter of the limit and votes no above it. At least `request_bytes_max`; at most 96 MiB, so that a
+    /// checkpoint fits in one log batch. Default 64 MiB.
     pub held_bytes_max: usize,
 }
 
-/// A decision taken without the coordinator's, because waiting costs more. It may contradict; then it is reported.
+/// A participant's unilateral decision after a long wait. A conflict with the coordinator's decision is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heuristic {
-    /// After so many unanswered questions (`Config::inquire` apart).
+    /// Decide after this many unanswered inquiries, sent `Config::inquire` apart.
     pub inquiries: u32,
-    /// What is done.
+    /// The outcome to apply.
     pub outcome: Outcome,
 }
 
-/// What a coordinator without a record of a transaction says (Mohan, Lindsay, Obermarck 1986).
+/// The outcome that a coordinator reports for a transaction it has no record of (Mohan, Lindsay, Obermarck 1986).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(u8)]
 pub enum Presumption {
@@ -117,8 +117,8 @@ pub struct PaxosOptions {
     pub leaders: Vec<NodeId>,
     /// Whether acceptors tell the participants directly (section 5: faster Paxos Commit).
     pub faster: bool,
-    /// Ids a coordinator reserves by one forced write, so that it need not write when it begins; after a crash it closes
-    /// those it knows nothing of. At most 65,536. Default 64.
+    /// How many ids a coordinator reserves with one forced write, so that starting a transaction needs none. After a
+    /// crash it closes the reserved ids that it has no record of. At most 65,536. Default 64.
     pub reserve: u64,
 }
 
@@ -128,20 +128,20 @@ impl Default for PaxosOptions {
     }
 }
 
-/// What a [`Config`] cannot be.
+/// Why a [`Config`] is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
     /// An id of 0 names nobody.
     #[error("node id must not be 0")]
     NodeZero,
-    /// A limit or span of 0 stops everything.
+    /// A limit or duration of 0 would prevent progress.
     #[error("{field} must be at least 1")]
     Zero {
         /// Which.
         field: &'static str,
     },
-    /// A value beyond what the formats hold.
+    /// A value exceeds the limits of the formats.
     #[error("{field} must be at most {max}")]
     TooLarge {
         /// Which.
@@ -149,7 +149,7 @@ pub enum ConfigError {
         /// The bound.
         max: usize,
     },
-    /// A value below what another needs.
+    /// A value is smaller than another setting requires.
     #[error("{field} must be at least {min}")]
     TooSmall {
         /// Which.

@@ -52,25 +52,23 @@ pub enum CommitError {
         /// The limit.
         bytes_max: usize,
     },
-    /// As many transactions are under way as [`Limits::transactions_max`](crate::commit::Limits) lets. Nothing was
-    /// begun: wait, then ask again.
+    /// [`Limits::transactions_max`](crate::commit::Limits) is reached. Nothing was started; wait and retry.
     #[error("the limit of {count_max} concurrent transactions is reached; retry later")]
     Busy {
         /// The limit.
         count_max: usize,
     },
-    /// The id names another coordinator, or a boot that has not been. Give up; ask the coordinator it names.
+    /// The id belongs to another coordinator or a future boot. Send the request to its own coordinator.
     #[error("the transaction belongs to another coordinator")]
     Foreign,
-    /// The same id came with other work. Give up; the first request stands. (A coordinator of two-phase commit that has
-    /// crashed since knows ids and outcomes, no longer the work.)
+    /// The id was already used for different work. Give up; the first request remains valid. After a restart, a
+    /// two-phase coordinator remembers only ids and outcomes and cannot detect this.
     #[error("the id was used for another request")]
     Conflict,
-    /// The transaction, if it ever was, lies below the low-water mark: its outcome is no longer known here. Give up;
-    /// ask a participant.
+    /// The id is below the low-water mark, so its outcome is no longer stored here. Ask a participant.
     #[error("the outcome is no longer known here")]
     Forgotten,
-    /// A write failed: this machine serves no more. Wait for it to recover, then ask again under the same id.
+    /// The machine stopped after a failed write. Wait for it to recover, then retry with the same id.
     #[error("storage failed; the outcome is not known")]
     Stopped,
 }
@@ -92,7 +90,7 @@ pub enum SettleError {
     /// Nothing is known of it here. Look at the other sites.
     #[error("unknown transaction")]
     Unknown,
-    /// It is decided already, and that stands.
+    /// It is already decided, and the decision is final.
     #[error("already decided: {outcome:?}")]
     Decided {
         /// How.
@@ -120,7 +118,7 @@ impl SettleError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
-    /// The configuration is impossible.
+    /// The configuration is invalid.
     #[error("{0}")]
     Config(#[from] ConfigError),
     /// This protocol has no such role.
@@ -129,7 +127,7 @@ pub enum RecoverError {
         /// Which.
         role: Role,
     },
-    /// A record is none that this role writes: the log is damaged or another's. Do not start; bring the log back.
+    /// A record is damaged or belongs to another role. Restore the log before starting.
     #[error("record {index} of the log: {source}")]
     Record {
         /// Which record, from 0.
@@ -137,7 +135,7 @@ pub enum RecoverError {
         /// What is wrong with it.
         source: WireError,
     },
-    /// Records contradict each other: the log is damaged. Do not start; bring the log back.
+    /// The records are inconsistent. Restore the log before starting.
     #[error("log record {index} is inconsistent with earlier records")]
     Contradiction {
         /// Which record, from 0.

@@ -4,7 +4,7 @@
 //! 2. Effects of one line leave in the order they came; a line is (transaction, receiver).
 //! 3. A waiting effect holds up no other line, so no transaction waits for another's write.
 //!
-//! It is pure, and driver, simulator and model run this one.
+//! The gate is pure. The driver, simulator and model checker use the same implementation.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -62,7 +62,7 @@ impl<M> Gate<M> {
         }
     }
 
-    /// Notes that every write ≤ `seq` is durable; appends to `released` what that lets through.
+    /// Records that every write ≤ `seq` is durable, and appends the unblocked effects to `released`.
     pub fn persisted(&mut self, seq: IoSeq, released: &mut Vec<Effect<M>>) {
         if seq <= self.durable {
             return;

@@ -11,16 +11,16 @@
 //!  time   ── Input::Timeout ▶ └─────────────┘ Effect::Event ─▶ the operator
 //! ```
 //!
-//! **A new protocol plugs in thus.**
-//! 1. A module with a file a role (`coordinator.rs`, `participant.rs`, …), each opened by its state table, a `Msg` that
-//!    implements [`Wire`] with [`codec`], and an enum over the roles that implements [`Protocol`].
+//! **To add a protocol:**
+//! 1. Write a module with one file per role, each starting with its state table. Add a `Msg` that implements [`Wire`]
+//!    with [`codec`], and an enum of the roles that implements [`Protocol`].
 //! 2. A machine handles many transactions: one [`TxnId`] → one small state. It keeps one timer a transaction in
 //!    [`Timers`] and writes its log through a [`Journal`], which numbers writes and says when a checkpoint is due.
-//! 3. Whatever another must not learn before it is durable carries `after`: the [`IoSeq`] the journal returned.
-//! 4. Repeats are counted in attempts (`Config::vote_attempts`), never by comparing `now` with a remembered start: a
-//!    machine's future depends on what [`Protocol::digest`] shows and on nothing else, so clocks stay out of it.
-//! 5. Every `step` is total: a message that is late, doubled, foreign or senseless changes nothing (or earns an
-//!    [`Event::Misbehaved`]), and no transaction but its own.
+//! 3. Set `after` to the journal's [`IoSeq`] on every effect that must wait for a write.
+//! 4. Count retries in attempts (`Config::vote_attempts`), not in elapsed time. Future behaviour must depend only on
+//!    what [`Protocol::digest`] hashes.
+//! 5. Make `step` total. A late, duplicate, misdirected or invalid message changes nothing or emits
+//!    [`Event::Misbehaved`], and never affects another transaction.
 //!
 //! Sites are told apart by [`Address`]: a node and the role there. One node may play several roles; messages between
 //! them still go through `Send`, and the embedder delivers them.

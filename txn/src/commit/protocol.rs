@@ -1,7 +1,7 @@
 //! The `Protocol` trait: the machine of one role at one node, whichever protocol commits.
 //!
-//! After each `step`, execute all its effects, in order per line, each only when the write named by its `after` is
-//! durable. Nothing else is asked of the embedder, and nothing less is safe.
+//! After each `step`, execute all effects in order per line, each only after the write in its `after` field is durable.
+//! Safety depends on this rule.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use triune_transport::Nanos;
 
 use super::{Config, Digest, Effects, Input, RecoverError, Recovered, Role, View, Wire};
 
-/// The machine of one role: pure, and of many transactions at once.
+/// The pure state machine of one role. It handles many transactions concurrently.
 ///
 /// It owns no file, socket, thread or clock. Time comes in as `now`, and everything it wants done goes out as effects.
 /// `Clone` is for exhaustive search. Implemented by an enum over the roles, one file each.
 pub trait Protocol: Sized + Clone + fmt::Debug {
-    /// What its machines say to each other.
+    /// The messages that its machines exchange.
     type Msg: Wire;
 
     /// The name in logs, on command lines and in directories: `two-phase`, `three-phase`, `e3pc`, `paxos-commit`.
@@ -25,11 +25,11 @@ pub trait Protocol: Sized + Clone + fmt::Debug {
     /// The roles it has; one machine each.
     const ROLES: &'static [Role];
 
-    /// Rebuilds the machine of `role` from what its log holds. What must happen at once (ask about the undecided, tell
-    /// the untold) goes to `out`.
+    /// Rebuilds the machine of `role` from its log. Appends recovery actions, such as inquiries and resent decisions,
+    /// to `out`.
     ///
     /// # Errors
-    /// When the log holds what this protocol cannot have written, or there is no such role. The machine must not start.
+    /// If the log or the role is invalid for this protocol. The machine must not start.
     fn recover(
         role: Role,
         config: Arc<Config>,
@@ -38,20 +38,19 @@ pub trait Protocol: Sized + Clone + fmt::Debug {
         out: &mut Effects<Self::Msg>,
     ) -> Result<Self, RecoverError>;
 
-    /// The part it plays.
+    /// The role that this machine was recovered for.
     fn role(&self) -> Role;
 
-    /// Takes one input and appends what must be done to `out`. Never waits, never fails: senseless messages change
-    /// nothing.
+    /// Handles one input and appends its effects to `out`. Never blocks or fails; invalid messages change nothing.
     fn step(&mut self, now: Nanos, input: Input<Self::Msg>, out: &mut Effects<Self::Msg>);
 
     /// When to call `step(Timeout)` next, if nothing else happens. `None`: never.
     fn next_deadline(&self) -> Option<Nanos>;
 
-    /// What everybody may know of this machine: a line for each transaction it holds.
+    /// Returns the status of the machine and each of its transactions.
     fn view(&self) -> View;
 
-    /// Adds everything that influences the machine's future to a hash, but for clocks.
+    /// Hashes all state that determines future behaviour, excluding clocks.
     fn digest(&self, to: &mut Digest<'_>);
 
     /// Panics if an invariant of the machine does not hold. For tests, after every step.

@@ -1,4 +1,4 @@
-//! What goes into a machine and what comes out: the vocabulary all protocols share.
+//! The inputs and effects that all commit protocols share.
 //!
 //! `after: IoSeq` on an effect is the safety contract. Writes are numbered densely per machine; an effect with
 //! `after = n` may be executed once every write ≤ n is durable, and 0 waits for nothing. Order holds per *line*, which
@@ -13,9 +13,9 @@ use super::{Address, CommitError, LogWrite, Mark, Role, SettleError, TxnId};
 /// How a transaction ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Outcome {
-    /// Everywhere, or nowhere: nowhere.
+    /// No participant applies its branch.
     Abort,
-    /// Everywhere.
+    /// Every participant applies its branch.
     Commit,
 }
 
@@ -24,9 +24,9 @@ pub enum Outcome {
 pub enum Vote {
     /// It will not commit.
     No,
-    /// It can commit, and can abort, whatever happens, until told.
+    /// It is prepared: it can commit or abort, even after a crash.
     Yes,
-    /// It changed nothing and does not care.
+    /// It changed nothing and does not need the outcome.
     ReadOnly,
 }
 
@@ -37,22 +37,22 @@ pub type Redo = Bytes;
 /// The work of one participant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Branch {
-    /// Where.
+    /// The participant that executes the branch.
     pub node: NodeId,
-    /// What, in the resource's own words.
+    /// The work, in the resource's own encoding.
     pub body: Bytes,
 }
 
-/// A transaction to carry out. The same id always means the same request: asked again, it is not done again.
+/// A transaction to execute. Repeating a request with the same id does not execute it again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Its name; [`TxnId::incarnation`] and [`TxnId::seq`] as the coordinator's embedder counts.
+    /// The embedder assigns [`TxnId::incarnation`] and [`TxnId::seq`].
     pub txn: TxnId,
-    /// Who takes part.
+    /// One branch per participant.
     pub branches: Vec<Branch>,
 }
 
-/// What happens to a machine.
+/// An event that the embedder passes to a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Input<M> {
@@ -80,15 +80,15 @@ pub enum Input<M> {
         /// Who and why, for the audit; at most 1 KiB is kept.
         by: Bytes,
     },
-    /// An operator has seen to a heuristic outcome: it may be forgotten. Answered by [`Effect::Settled`].
+    /// An operator has resolved a heuristic outcome, so it can be forgotten. Answered by [`Effect::Settled`].
     Forget {
         /// Which.
         txn: TxnId,
     },
-    /// The log has no space for what is to be written, which waits. The machine makes a checkpoint as soon as it can: it
-    /// may use space kept for it, and frees more.
+    /// The log is full and writes are waiting. The machine writes a checkpoint as soon as possible, using reserved
+    /// space, to free the log.
     NoSpace,
-    /// A write or sync failed for good. The machine says and does nothing more.
+    /// A write or sync failed permanently. The machine stops.
     IoFailed,
 }
 
@@ -96,21 +96,21 @@ pub enum Input<M> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ResourceOp {
-    /// Do the work, keep it undone-able and redo-able, say how you vote.
+    /// Do the work so that it can still be committed or aborted, then vote.
     Prepare {
         /// For which transaction.
         txn: TxnId,
         /// What.
         body: Bytes,
     },
-    /// After a crash: this branch is prepared; hold what it holds.
+    /// Restore a prepared branch and its locks after a crash.
     Recover {
         /// Which.
         txn: TxnId,
         /// What its prepare gave.
         redo: Redo,
     },
-    /// Carry out an outcome. May come again; the second time changes nothing.
+    /// Apply an outcome. Must be idempotent.
     Finish {
         /// Of which transaction.
         txn: TxnId,
@@ -131,7 +131,7 @@ impl ResourceOp {
     }
 }
 
-/// What a resource answers. A resource that errs, hangs or panics is answered for by the embedder.
+/// A resource's response. The embedder responds on its behalf if it fails, hangs or panics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ResourceAnswer {
@@ -144,7 +144,7 @@ pub enum ResourceAnswer {
         /// For the log; only with [`Vote::Yes`].
         redo: Redo,
     },
-    /// To [`ResourceOp::Finish`]: carried out, or it must be told again.
+    /// The response to [`ResourceOp::Finish`]. A failure is retried.
     Finished {
         /// The transaction.
         txn: TxnId,
@@ -158,7 +158,7 @@ pub enum ResourceAnswer {
         /// Whether it holds it.
         is_held: bool,
     },
-    /// Unasked, after a start: branches it holds prepared, by its own memory.
+    /// Sent once after startup: the prepared branches that the resource itself has on record.
     Holds {
         /// Which.
         txns: Vec<TxnId>,
@@ -170,13 +170,13 @@ pub enum ResourceAnswer {
     },
 }
 
-/// What a machine wants done.
+/// An action that the embedder must execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Effect<M> {
     /// Write this to the machine's log; answer [`Input::Persisted`].
     Persist(LogWrite),
-    /// Say this to another machine, perhaps at the same node.
+    /// Send a message to another machine, possibly on the same node.
     Send {
         /// About which transaction.
         txn: TxnId,
@@ -187,7 +187,7 @@ pub enum Effect<M> {
         /// Not before this write is durable.
         after: IoSeq,
     },
-    /// Ask this of the resource; answer [`Input::Resource`].
+    /// Call the resource, and report the result as [`Input::Resource`].
     Resource {
         /// What.
         op: ResourceOp,
@@ -229,7 +229,7 @@ pub enum Event {
         /// Who and why; empty for the configured one.
         by: Bytes,
     },
-    /// A heuristic outcome contradicts the decision: the transaction is mixed, and somebody must mend it.
+    /// A heuristic outcome conflicts with the decision. An operator must repair the data.
     Damage {
         /// Which.
         txn: TxnId,
@@ -240,7 +240,7 @@ pub enum Event {
         /// What was decided.
         decided: Outcome,
     },
-    /// A machine said what it must not. Its message was dropped.
+    /// A peer violated the protocol. Its message was dropped.
     Misbehaved {
         /// Who.
         from: Address,
@@ -249,14 +249,14 @@ pub enum Event {
         /// What.
         what: &'static str,
     },
-    /// The resource erred, was late, or lied; what the machine made of it follows the protocol.
+    /// The resource failed, timed out or gave an invalid response.
     Resource {
         /// For which transaction.
         txn: TxnId,
         /// What it did.
         what: &'static str,
     },
-    /// A participant is in doubt and has asked in vain once.
+    /// A participant is in doubt and its first inquiry did not resolve it.
     InDoubt {
         /// Which.
         txn: TxnId,
@@ -305,20 +305,20 @@ impl<M> Effects<M> {
     }
 }
 
-/// Where a transaction stands at one machine, in words all protocols share.
+/// The state of a transaction at one machine, in terms common to all protocols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
     /// The resource is doing the work; or a coordinator has not yet begun to ask.
     Working,
     /// Votes are collected (coordinator), or promises (leader).
     Voting,
-    /// Voted yes, not told: in doubt.
+    /// Voted yes and waiting for the outcome: in doubt.
     Prepared,
     /// Voted yes and told that nobody voted no (3PC, E3PC): still in doubt.
     PreCommitted,
     /// Told that the quorum turns to abort (E3PC): still in doubt.
     PreAborted,
-    /// A termination or recovery protocol is asking around.
+    /// A termination or recovery protocol is running.
     Terminating,
     /// Decided; others are still to be told, or to acknowledge.
     Deciding,
@@ -327,7 +327,7 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// Whether a participant in this phase has promised and does not know.
+    /// Whether a participant in this phase has voted yes without knowing the outcome.
     pub const fn is_in_doubt(self) -> bool {
         matches!(self, Self::Prepared | Self::PreCommitted | Self::PreAborted | Self::Terminating)
     }
@@ -336,32 +336,32 @@ impl Phase {
 /// One transaction at one machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnView {
-    /// Which.
+    /// The id that the coordinator assigned.
     pub txn: TxnId,
-    /// Where it stands.
+    /// Its progress at this machine.
     pub phase: Phase,
     /// How it ended, if that is known here.
     pub outcome: Option<Outcome>,
     /// How it was settled here without the coordinator, if it was.
     pub heuristic: Option<Outcome>,
-    /// Who settled it by hand and why, as was said to [`Input::Settle`]. Empty: nobody did, or the configuration.
+    /// The operator and reason given to [`Input::Settle`]. Empty unless it was settled manually.
     pub settled_by: Bytes,
-    /// Whose answer is awaited. Empty: nobody's.
+    /// The machines whose responses are outstanding.
     pub waits_for: Vec<Address>,
     /// Since when it is in this phase, by this machine's clock.
     pub since: Nanos,
 }
 
-/// What everybody may know of a machine.
+/// The status of a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
-    /// The part it plays.
+    /// Which of the node's machines this describes.
     pub role: Role,
     /// Its transactions, by id.
     pub txns: Vec<TxnView>,
     /// The low-water mark it announces; a coordinator's.
     pub mark: Option<Mark>,
-    /// Whether a write failed: it says and does nothing more.
+    /// Whether it stopped after a failed write.
     pub is_stopped: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The embedder's end of a driver: begin, commit, look, settle, stop.
+//! The embedder's handle to a driver.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +25,7 @@ pub(super) enum Command {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum DriverExit {
-    /// It was asked to.
+    /// A stop was requested.
     Stopped,
     /// The transport was shut down.
     TransportClosed,
@@ -39,10 +39,10 @@ pub enum DriverExit {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandleError {
-    /// Too many requests wait. Nothing was asked: wait, then ask again.
+    /// The queue is full and the request was not submitted. Wait and retry.
     #[error("too many pending requests; retry later")]
     Busy,
-    /// The driver has ended. Start it anew, then ask again under the same id.
+    /// The driver has stopped. Restart it, then retry with the same id.
     #[error("the driver has stopped")]
     Ended,
 }
@@ -60,10 +60,10 @@ impl HandleError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CommitFailure {
-    /// The coordinator says why.
+    /// The coordinator rejected the request.
     #[error("{0}")]
     Refused(#[source] CommitError),
-    /// The driver does.
+    /// The driver is busy or has stopped.
     #[error("{0}")]
     Driver(#[from] HandleError),
     /// No outcome in the time given. The transaction goes on: ask again under the same id.
@@ -111,15 +111,15 @@ impl DriverHandle {
     /// A new transaction's id. Nothing is begun yet.
     ///
     /// # Panics
-    /// Where no coordinator runs.
+    /// If this node does not run a coordinator.
     #[expect(clippy::expect_used, reason = "a program that begins transactions runs a coordinator")]
     pub fn begin(&self) -> TxnId {
         let (node, boot) = self.coordinator.expect("this driver plays no coordinator");
         TxnId::new(node, boot, self.next.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Carries out `branches` as the transaction `txn`, or says how it ended if that was asked before: by this client
-    /// or another, in this run of the coordinator or an earlier one.
+    /// Executes `branches` as transaction `txn`. If any client already submitted this id, even before a restart,
+    /// returns that outcome instead.
     ///
     /// # Errors
     /// [`CommitFailure::advice`] says what to do; asking again under the same id never does the work twice.
@@ -149,7 +149,7 @@ impl DriverHandle {
     /// finds those that wait for somebody.
     ///
     /// # Errors
-    /// When the driver cannot be asked.
+    /// If the driver is busy or has stopped.
     pub async fn view(&self) -> Result<Vec<View>, HandleError> {
         let (reply, answer) = oneshot::channel();
         self.ask(Command::View { reply })?;
@@ -160,7 +160,7 @@ impl DriverHandle {
     /// coordinator's decision: then [`Event::Damage`](crate::commit::Event) is reported at both ends.
     ///
     /// # Errors
-    /// When the driver cannot be asked; within, when there is nothing to settle.
+    /// The outer error if the driver is unavailable; the inner one if there is nothing to settle.
     pub async fn settle(
         &self,
         role: Role,
@@ -174,18 +174,17 @@ impl DriverHandle {
         answer.await.map_err(|_| HandleError::Ended)
     }
 
-    /// Says that a heuristic outcome or its damage has been seen to: it may be forgotten.
+    /// Forgets a heuristic outcome after an operator has resolved it.
     ///
     /// # Errors
-    /// When the driver cannot be asked; within, when there is nothing to forget.
+    /// The outer error if the driver is unavailable; the inner one if there is nothing to forget.
     pub async fn forget(&self, role: Role, txn: TxnId) -> Result<Result<(), SettleError>, HandleError> {
         let (reply, answer) = oneshot::channel();
         self.ask(Command::Forget { role, txn, reply })?;
         answer.await.map_err(|_| HandleError::Ended)
     }
 
-    /// Stops the driver, as a crash would stop it, but closes the log in good order. What is under way is resumed at
-    /// the next start.
+    /// Stops the driver immediately and closes the log cleanly. Unfinished transactions resume at the next start.
     pub async fn stop(&self) -> DriverExit {
         let _ = self.requests.send(Command::Stop).await;
         self.exit().await
@@ -200,7 +199,7 @@ impl DriverHandle {
         }
     }
 
-    /// What it has done.
+    /// The driver's counters since it started.
     pub fn stats(&self) -> &DriverStats {
         &self.stats
     }

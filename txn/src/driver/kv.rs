@@ -4,7 +4,7 @@
 //! prepare: lock the keys, check the conditions, compute the values ──▶ redo
 //! commit:  values into the overlay, unlock        flush: overlay into the store, one commit
 //! ```
-//! 1. A key is locked by one transaction at a time; who comes second is refused at once, so there is no deadlock.
+//! 1. One transaction at a time locks a key. A conflicting one is rejected immediately, so deadlock is impossible.
 //! 2. Readers see committed values only.
 //! 3. The store holds the state after some prefix of the commits that were flushed; what came later is in the
 //!    participant's log, and done again after a crash in the same order.
@@ -20,7 +20,7 @@ use super::resource::{Promise, Resource, ResourceError};
 use crate::commit::codec::{Cursor, put_bytes, put_list, put_option};
 use crate::commit::{Redo, TxnId, Wire, WireError};
 
-/// One thing to do, or to be sure of.
+/// An update or a precondition.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum KvOp {
@@ -49,7 +49,7 @@ pub enum KvOp {
         key: Bytes,
         /// What to add.
         delta: i64,
-        /// The least it may become.
+        /// The lowest allowed result.
         min: i64,
     },
 }
@@ -57,12 +57,12 @@ pub enum KvOp {
 /// The work of one branch: operations in order, each seeing those before it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KvWork {
-    /// The operations.
+    /// Executed in this order.
     pub ops: Vec<KvOp>,
 }
 
 impl KvWork {
-    /// Nothing yet.
+    /// Creates an empty list of operations.
     pub fn new() -> Self {
         Self::default()
     }
@@ -81,7 +81,7 @@ impl KvWork {
         self
     }
 
-    /// Also makes sure of a key's value.
+    /// Adds a precondition on a key's value.
     #[must_use]
     pub fn expect(mut self, key: impl Into<Bytes>, value: Option<Bytes>) -> Self {
         self.ops.push(KvOp::Expect { key: key.into(), value });
@@ -148,7 +148,7 @@ impl Wire for KvWork {
 /// Values a transaction writes; `None` deletes.
 type Writes = BTreeMap<Bytes, Option<Bytes>>;
 
-/// The store.
+/// A transactional key-value resource with per-key locks.
 #[derive(Debug)]
 pub struct KvStore {
     store: Arc<dyn OrderedStore>,
@@ -182,7 +182,7 @@ impl KvStore {
     /// The committed value of `key`.
     ///
     /// # Errors
-    /// When the store under it fails.
+    /// If the underlying store fails.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let state = self.state();
         self.read(&state, key)
@@ -191,7 +191,7 @@ impl KvStore {
     /// The committed number under `key`; absent, or no number: 0.
     ///
     /// # Errors
-    /// When the store under it fails.
+    /// If the underlying store fails.
     pub fn number(&self, key: &[u8]) -> Result<i64, StoreError> {
         Ok(self.get(key)?.and_then(|value| number(&value)).unwrap_or(0))
     }

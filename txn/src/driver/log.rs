@@ -12,14 +12,14 @@ use crate::commit::{Advice, IoSeq, LogWrite, Recovered, Role};
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogError {
-    /// No space. Nothing of this write is in the log, nothing before is harmed; the driver tries again by and by.
+    /// The disk is full. Nothing was written and the log is intact; the driver retries later.
     #[error("no space left for the log")]
     NoSpace,
     /// A write, sync or read failed. Nothing may be written any more: open the log again.
     #[error("log failed: {0}")]
     Failed(#[source] Arc<dyn Error + Send + Sync>),
-    /// Records that were acknowledged are lost, so nobody knows what was promised. Do not start: bring the log back,
-    /// or retire the node's id and settle its transactions by hand at the other sites.
+    /// Acknowledged records are lost. Do not start. Restore the log, or retire the node's id and settle its
+    /// transactions manually at the other sites.
     #[error("log damaged: {what}")]
     Damaged {
         /// What is missing.
@@ -49,17 +49,17 @@ pub trait DecisionLog: Send + 'static {
     /// [`LogError::Damaged`] when records are lost.
     fn recover(&mut self, role: Role) -> Result<Recovered, LogError>;
 
-    /// Makes all `writes` durable, with one sync; those of one role come in their order. One that replaces comes alone:
-    /// on a full disk it may use space kept for it, and frees what it replaces.
+    /// Makes all `writes` durable with one sync, in order within each role. A checkpoint is passed alone; it may use
+    /// reserved space, and frees the records that it replaces.
     ///
     /// # Errors
     /// [`LogError::NoSpace`]: nothing happened, the same call may be made again. Anything else: never call again.
     fn commit(&mut self, writes: &[(Role, LogWrite)]) -> Result<(), LogError>;
 
-    /// Called once after the last write of a driver that stops in good order.
+    /// Called once after the last write of a graceful stop.
     ///
     /// # Errors
-    /// When the end could not be marked; the next start recovers as after a crash.
+    /// If the clean-shutdown marker cannot be written. The next start recovers as after a crash.
     fn close(&mut self) -> Result<(), LogError> {
         Ok(())
     }

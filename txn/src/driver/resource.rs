@@ -24,19 +24,19 @@ pub enum Promise {
     ReadOnly,
 }
 
-/// Why a resource did not do it.
+/// Why a resource call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ResourceError {
-    /// The work cannot be done: a condition does not hold, another transaction holds what it needs. The transaction
-    /// aborts; nothing of it is held any more.
+    /// The work was rejected, for example by a precondition or a lock conflict. The transaction aborts; the resource
+    /// holds nothing for it.
     #[error("refused: {why}")]
     Refused {
         /// In the resource's words.
         why: String,
     },
-    /// It failed, and may hold something. To prepare: the transaction aborts and it is told so. To commit or abort: it
-    /// is told again, until it does.
+    /// The call failed and the resource may still hold locks. A failed prepare is followed by an abort. A failed commit
+    /// or abort is retried until it succeeds.
     #[error("failed: {why}")]
     Failed {
         /// In the resource's words.
@@ -44,12 +44,11 @@ pub enum ResourceError {
     },
 }
 
-/// Something that can promise to commit. Called for many transactions at once; for one, one call after the other.
+/// A store that can prepare, commit and abort. Calls are concurrent across transactions and sequential within one.
 ///
-/// A call that does not return at once should yield, not block: blocking work belongs on a thread of its own
-/// ([`Closures`](super::Closures) does that). A call that panics counts as failed. One that hangs costs its own
-/// transaction alone; when as many hang as [`Limits::transactions_max`](crate::commit::Limits) lets, new work is
-/// refused until one comes back.
+/// Calls must not block; run blocking work on another thread, as [`Closures`](super::Closures) does. A panic counts as
+/// a failure. A hung call affects only its own transaction, until [`Limits::transactions_max`](crate::commit::Limits)
+/// calls hang and new work is rejected.
 #[async_trait]
 pub trait Resource: Send + Sync + 'static {
     /// Does the work so that it can still be undone, and promises.
@@ -58,8 +57,8 @@ pub trait Resource: Send + Sync + 'static {
     /// The participant votes no.
     async fn prepare(&self, txn: TxnId, body: Bytes) -> Result<Promise, ResourceError>;
 
-    /// After a crash: holds again what the promise held. Called for every promise that may not be carried out durably,
-    /// in the order in which they were decided, before anything else; those decided are then told their outcome.
+    /// Restores a prepared branch after a crash. Called before any other method, in decision order, for each branch
+    /// whose outcome may not be durable. Decided branches then receive their outcome.
     ///
     /// # Errors
     /// [`ResourceError::Refused`]: it has lost the branch. That counts as aborted by hand: the operator is told, and so
@@ -67,20 +66,20 @@ pub trait Resource: Send + Sync + 'static {
     /// not start.
     async fn recover(&self, txn: TxnId, redo: Redo) -> Result<(), ResourceError>;
 
-    /// Makes the work visible and lets go. May be called again, and for transactions it has forgotten: `Ok`.
+    /// Makes the work visible and releases its locks. Must return `Ok` for repeated calls and forgotten transactions.
     ///
     /// # Errors
     /// It is called again later.
     async fn commit(&self, txn: TxnId) -> Result<(), ResourceError>;
 
-    /// Undoes the work and lets go. May be called again, and for transactions it never knew: `Ok`.
+    /// Undoes the work and releases its locks. Must return `Ok` for repeated calls and unknown transactions.
     ///
     /// # Errors
     /// It is called again later.
     async fn abort(&self, txn: TxnId) -> Result<(), ResourceError>;
 
-    /// Makes every outcome carried out so far durable, so that the log may forget the redo. The provided form says
-    /// that they are durable already.
+    /// Makes all applied outcomes durable, so that the log can discard their redo. The default assumes that they
+    /// already are.
     ///
     /// # Errors
     /// The log keeps what it has; asked again later.
@@ -88,10 +87,10 @@ pub trait Resource: Send + Sync + 'static {
         Ok(())
     }
 
-    /// After a start: the branches it holds prepared by its own memory. Those nobody promised are aborted.
+    /// Lists the resource's own prepared branches at startup. Those without a logged yes vote are aborted.
     ///
     /// # Errors
-    /// Taken for none.
+    /// An error is treated as an empty list.
     async fn held(&self) -> Result<Vec<TxnId>, ResourceError> {
         Ok(Vec::new())
     }

@@ -5,8 +5,8 @@
 //! ```text
 //! state: | version u8 | upto u64 | length u32, record | length u32, record | …
 //! ```
-//! Entries up to `upto` are released once the checkpoint is durable; found again after a crash, they are skipped. On a
-//! full disk a checkpoint may use the log's reserve, for it frees more than it takes.
+//! Entries up to `upto` are released once the checkpoint is durable, and skipped if they reappear after a crash. On a
+//! full disk a checkpoint may use the log's reserve, because it frees more than it uses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -53,9 +53,9 @@ use crate::commit::{
 /// The machine of one role of E3PC.
 #[derive(Clone, Debug)]
 pub enum E3pc {
-    /// Begins, tells; a site.
+    /// Starts transactions and announces outcomes. Counts towards quorums.
     Coordinator(Coordinator),
-    /// Owns a resource; a site.
+    /// Owns a resource. Counts towards quorums.
     Participant(Participant),
 }
 

@@ -13,14 +13,14 @@ use super::outcome::{
 use super::store::{Store, Write};
 use super::write::{DeleteWrite, RevokeWrite, TxnWrite, WriteStep};
 
-/// What an apply answers.
+/// The result of applying a logged operation.
 pub type ApplyResult<T, E> = Result<Applied<T>, ApplyError<E>>;
 
 impl Store {
     /// Writes one key.
     ///
     /// # Errors
-    /// [`PutError`], and when the store under it fails.
+    /// [`PutError`], or a storage error.
     pub fn apply_put(&mut self, index: Index, op: &PutOp) -> ApplyResult<PutResult, PutError> {
         if let Err(refusal) = self.check_put_state(op) {
             self.refuse(index);
@@ -35,7 +35,7 @@ impl Store {
     /// Deletes a range in one call. [`DeleteWrite`] does it in slices.
     ///
     /// # Errors
-    /// When the store under it fails.
+    /// If the underlying store fails.
     pub fn apply_delete_range(
         &mut self,
         index: Index,
@@ -48,13 +48,13 @@ impl Store {
     /// Runs a transaction in one call. [`TxnWrite`] does it in slices.
     ///
     /// # Errors
-    /// [`TxnError`], and when the store under it fails.
+    /// [`TxnError`], or a storage error.
     pub fn apply_txn(&mut self, index: Index, op: &TxnOp) -> ApplyResult<TxnResult, TxnError> {
         let mut write = TxnWrite::new(self, index, op.clone());
         self.apply_whole(|store, budget| write.step(store, budget))
     }
 
-    /// Puts a compaction in force, at once; the removal follows with the flushes.
+    /// Makes a compaction effective immediately. Later flushes remove the rows.
     ///
     /// # Errors
     /// [`CompactError`].
@@ -106,7 +106,7 @@ impl Store {
         self.apply_whole(|store, budget| write.step(store, budget))
     }
 
-    /// Records the time leases have left; unknown ones are skipped, for a revoke may have come first.
+    /// Records the remaining time of leases. Unknown leases are skipped, because a revoke may have come first.
     ///
     /// # Errors
     /// None.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::error::RequestError;
 use super::op::{DeleteRangeOp, LeaseGrantOp, PutOp, RangeOp, Request, RequestOp, SortOrder, SortTarget, TxnOp};
 
-/// What a request may ask for.
+/// Limits checked before a request is proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestLimits {
     /// Steps in one branch, and compares, of a transaction; nested ones have what the outer left. Default 128.
@@ -76,7 +76,8 @@ pub fn check_txn(op: &TxnOp, limits: &RequestLimits) -> Result<(), RequestError>
     Ok(())
 }
 
-/// Raises a lease's time to the floor. The proposer does it, so that members with other settings apply the same.
+/// Raises a lease's TTL to the minimum. The proposer does this, so that members with different settings apply the same
+/// value.
 pub fn floor_ttl(op: &mut LeaseGrantOp, limits: &RequestLimits) {
     op.ttl_s = op.ttl_s.max(limits.lease_ttl_min_s);
 }

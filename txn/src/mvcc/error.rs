@@ -5,7 +5,7 @@ use triune_storage::StoreError;
 
 use super::op::Revision;
 
-/// A request that must not be proposed. All are the client's doing; sending it again does not help.
+/// An invalid client request. It must not be proposed, and a retry does not help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
@@ -52,7 +52,7 @@ pub enum RangeError {
         /// The current revision.
         current: Revision,
     },
-    /// The store under it failed. Stop.
+    /// The underlying store failed. Stop.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -138,14 +138,14 @@ pub enum LeaseRevokeError {
     LeaseNotFound,
 }
 
-/// Never: for operations that are not refused.
+/// The error type of operations that are never rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoRefusal {}
 
 /// Why an operation of the log had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError<E: std::error::Error + 'static> {
-    /// Every member refuses it alike. Answer the client; go on with the log.
+    /// Every member rejects it in the same way. Answer the client and continue with the log.
     #[error(transparent)]
     Refused(E),
     /// The store under it failed on this member. Stop; recover by opening again.

@@ -25,11 +25,11 @@ pub struct HashWalk {
 }
 
 impl Store {
-    /// Hashes the rows up to `revision` (0: the current one): CRC-32C over their keys and values in order of revision,
-    /// behind etcd's name of the table. Equal to etcd's for equal history. Reads all rows: half a second for a million.
+    /// Hashes the rows up to `revision` (0: the current one): CRC-32C of etcd's table name, then the keys and values in
+    /// revision order. Matches etcd for the same history. Reads all rows, about two million per second.
     ///
     /// # Errors
-    /// As a range at that revision, and when the store under it fails.
+    /// The errors of a range read at that revision.
     pub fn hash_kv(&self, revision: Revision) -> Result<HashKv, RangeError> {
         let mut walk = self.hash_begin(revision)?;
         loop {

@@ -18,13 +18,13 @@ use super::op::LeaseId;
 /// A lease, as every member sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Its number.
+    /// Unique among the live leases.
     pub id: LeaseId,
     /// Seconds granted.
     pub ttl_s: i64,
     /// Seconds left at the last checkpoint; 0 if there is none.
     pub remaining_s: i64,
-    /// The log index of its grant, which tells it from earlier leases of that number; 0: from before that was noted.
+    /// The log index of the grant, which distinguishes leases that reuse an id. 0 in older data.
     pub granted: u64,
     /// The keys attached to it.
     pub keys: BTreeSet<Bytes>,
@@ -144,19 +144,19 @@ impl LeaseTable {
     }
 }
 
-/// What a keep-alive found.
+/// The result of a keep-alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// Its time starts again; `checkpointed` asks for a checkpoint of 0 to be proposed, for the recorded one is old.
+    /// The TTL restarts. If `checkpointed` is set, propose a checkpoint of 0 to clear the outdated one.
     Renewed {
         /// Seconds granted, the answer to the client.
         ttl_s: i64,
         /// Whether a checkpoint is to be cleared.
         checkpointed: bool,
     },
-    /// It ran out and its revoke is under way: wait for that, then answer as for an unknown one.
+    /// The lease expired and is being revoked. Wait for that, then answer as for `NotFound`.
     Expired,
-    /// There is none, answered with a time to live of 0.
+    /// The lease does not exist. Answer with a TTL of 0.
     NotFound,
     /// This member does not lead; ask the leader.
     NotLeader,
@@ -196,8 +196,8 @@ impl LeaseClock {
         Self::default()
     }
 
-    /// Becomes the leader's: every lease gets `extend` (an election timeout, the time nobody could renew) plus its
-    /// whole time, and no more than [`LEASE_EXPIRIES_PER_S_MAX`] run out in one second.
+    /// Starts the clock on a new leader. Each lease gets its time plus `extend`, the election timeout during which
+    /// renewal was impossible. At most [`LEASE_EXPIRIES_PER_S_MAX`] leases expire per second.
     pub fn promote(&mut self, now: Nanos, table: &LeaseTable, extend: Nanos) {
         self.demote();
         self.leading = true;
@@ -218,7 +218,7 @@ impl LeaseClock {
         }
     }
 
-    /// Stops: another member's clock counts now.
+    /// Stops the clock when leadership is lost.
     pub fn demote(&mut self) {
         *self = Self::default();
     }
@@ -237,14 +237,14 @@ impl LeaseClock {
         self.queue = self.timers.iter().map(|(id, timer)| (timer.due, *id)).collect();
     }
 
-    /// A grant applied.
+    /// Starts tracking a lease after its grant is applied.
     pub fn granted(&mut self, now: Nanos, id: LeaseId, ttl_s: i64) {
         if self.leading {
             self.insert(id, Timer::starting(ttl_s, now.after(seconds(ttl_s)), false));
         }
     }
 
-    /// A revoke applied.
+    /// Stops tracking a lease after its revoke is applied.
     pub fn revoked(&mut self, id: LeaseId) {
         self.remove(id);
     }
@@ -276,8 +276,8 @@ impl LeaseClock {
         ids.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Up to `max` leases to propose revokes for. One that was offered is offered again after [`REVOKE_RETRY`], for
-    /// its proposal may have been lost.
+    /// Returns up to `max` expired leases to revoke. Each is returned again after [`REVOKE_RETRY`], in case its
+    /// proposal was lost.
     pub fn expired(&mut self, now: Nanos, max: usize) -> Vec<LeaseId> {
         let mut ids = Vec::new();
         while ids.len() < max

@@ -26,7 +26,7 @@ pub struct KeyValue {
     /// Changes since the key was created, from 1; 0 in a deletion.
     #[prost(int64, tag = "4")]
     pub version: i64,
-    /// The value.
+    /// Arbitrary bytes; may be empty.
     #[prost(bytes = "bytes", tag = "5")]
     pub value: Bytes,
     /// The lease the key is attached to; 0 for none.
@@ -40,13 +40,13 @@ pub struct PutOp {
     /// The key; not empty.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// The value.
+    /// Arbitrary bytes; may be empty.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: Bytes,
     /// The lease to attach; 0 detaches.
     #[prost(int64, tag = "3")]
     pub lease: LeaseId,
-    /// Whether the answer carries the pair as it was.
+    /// Whether to return the previous key-value pair.
     #[prost(bool, tag = "4")]
     pub prev_kv: bool,
     /// Keep the value; the key must exist.
@@ -73,7 +73,7 @@ pub enum SortOrder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum SortTarget {
-    /// The key.
+    /// [`KeyValue::key`].
     Key = 0,
     /// [`KeyValue::version`].
     Version = 1,
@@ -138,22 +138,22 @@ pub struct DeleteRangeOp {
     /// As [`RangeOp::range_end`].
     #[prost(bytes = "bytes", tag = "2")]
     pub range_end: Bytes,
-    /// Whether the answer carries the pairs as they were.
+    /// Whether to return the deleted key-value pairs.
     #[prost(bool, tag = "3")]
     pub prev_kv: bool,
 }
 
-/// How a compare relates what is stored to what was asked.
+/// The comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum CompareResult {
-    /// Stored = asked.
+    /// Stored value = operand.
     Equal = 0,
-    /// Stored > asked.
+    /// Stored value > operand.
     Greater = 1,
-    /// Stored < asked.
+    /// Stored value < operand.
     Less = 2,
-    /// Stored ≠ asked.
+    /// Stored value ≠ operand.
     NotEqual = 3,
 }
 
@@ -176,10 +176,10 @@ pub enum CompareTarget {
 /// A condition of a transaction. Over a range it must hold for every key.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Compare {
-    /// A [`CompareResult`]; an unknown one holds.
+    /// A [`CompareResult`]. An unknown operator evaluates to true.
     #[prost(enumeration = "CompareResult", tag = "1")]
     pub result: i32,
-    /// A [`CompareTarget`]; an unknown one finds stored and asked equal.
+    /// A [`CompareTarget`]. An unknown target compares as equal.
     #[prost(enumeration = "CompareTarget", tag = "2")]
     pub target: i32,
     /// The first key; not empty.
@@ -193,7 +193,7 @@ pub struct Compare {
     pub range_end: Bytes,
 }
 
-/// What a compare asks for.
+/// The value to compare with.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub enum CompareOperand {
     /// For [`CompareTarget::Version`].
@@ -216,7 +216,7 @@ pub enum CompareOperand {
 /// If all `compares` hold `success`, else `failure`; atomically, in at most one revision.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct TxnOp {
-    /// The conditions.
+    /// All must be true to select `success`.
     #[prost(message, repeated, tag = "1")]
     pub compares: Vec<Compare>,
     /// Done when all hold.
@@ -277,11 +277,11 @@ pub struct LeaseGrantOp {
 /// Ends a lease and deletes its keys, in one revision.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct LeaseRevokeOp {
-    /// Which.
+    /// The lease to revoke.
     #[prost(int64, tag = "1")]
     pub id: LeaseId,
-    /// Only if it was granted by this log entry ([`super::Lease::granted`]); 0: whichever has the number. An expiry names
-    /// the grant, or it would end what somebody granted anew under the same number meanwhile.
+    /// Revoke only the lease granted at this log index ([`super::Lease::granted`]); 0 matches any. An expiry sets it,
+    /// so that it cannot revoke a newer lease with the same id.
     #[prost(fixed64, tag = "2")]
     pub granted: u64,
 }
@@ -297,7 +297,7 @@ pub struct LeaseCheckpointOp {
 /// One lease's remaining time.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct LeaseCheckpoint {
-    /// Which lease.
+    /// The lease to update.
     #[prost(int64, tag = "1")]
     pub id: LeaseId,
     /// Seconds left; 0 clears the checkpoint (the full time counts again).

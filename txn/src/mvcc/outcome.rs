@@ -16,7 +16,7 @@ pub enum EventKind {
 /// One change of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Event {
-    /// What happened.
+    /// Whether the key was written or deleted.
     pub kind: EventKind,
     /// The pair as it is now.
     pub kv: KeyValue,
@@ -47,7 +47,7 @@ pub type Events = Arc<[Event]>;
 pub struct Applied<T> {
     /// The answer for the client.
     pub result: T,
-    /// For the watcher hub, at once and always; empty if nothing changed.
+    /// Pass these to the watcher hub immediately. Empty if nothing changed.
     pub events: Events,
 }
 
@@ -65,7 +65,7 @@ pub struct PutResult {
 pub struct RangeResult {
     /// The CURRENT revision, also for a read at an old one.
     pub revision: Revision,
-    /// The pairs.
+    /// The matching pairs, in the requested order.
     pub kvs: Vec<KeyValue>,
     /// Keys in the range, whatever limit and revision filters say.
     pub count: i64,
@@ -78,7 +78,7 @@ pub struct RangeResult {
 pub struct DeleteRangeResult {
     /// The revision of the deletion, or the current one if nothing was deleted.
     pub revision: Revision,
-    /// How many keys.
+    /// The number of keys deleted.
     pub deleted: i64,
     /// The pairs as they were, if asked for, by key.
     pub prev_kvs: Vec<KeyValue>,
@@ -120,7 +120,7 @@ pub struct CompactResult {
 pub struct LeaseGrantResult {
     /// The current revision.
     pub revision: Revision,
-    /// The lease.
+    /// The id of the new lease.
     pub id: LeaseId,
     /// Seconds granted.
     pub ttl_s: i64,

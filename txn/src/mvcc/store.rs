@@ -290,16 +290,14 @@ impl Store {
         self.applied = index;
     }
 
-    /// Whether everything the compaction in force made unreadable is gone from disk: what a client that asked for a
-    /// physical compaction waits for.
+    /// Whether all compacted rows are removed from disk. A physical compaction waits for this.
     #[must_use]
     pub const fn compaction_done(&self) -> bool {
         self.durable.swept >= self.compacted
     }
 
-    /// Whether [`Store::take_flush`] has a batch: something to write, or a compaction to sweep, be it that a slice found
-    /// nothing to remove. False while a batch is out. A sweep goes on with the calls, so go on calling while this holds,
-    /// be the store idle or not.
+    /// Whether [`Store::take_flush`] has changes to write or a compaction to sweep. False while a batch is outstanding.
+    /// Keep flushing while it is true, even if the store is idle, because flushes advance the sweep.
     #[must_use]
     pub fn wants_flush(&self) -> bool {
         let changed = self.tail.has_pending() || self.leases.is_dirty() || self.applied != self.durable.applied;
@@ -307,8 +305,8 @@ impl Store {
         self.in_flight.is_none() && (changed || sweeping)
     }
 
-    /// What a flusher has to commit, or `None` if there is nothing, or a batch is out. Ask between entries, never
-    /// between two operations of one, at most every 100 ms or so. Each batch also sweeps a slice of the compaction.
+    /// Returns the next batch to commit, or `None` if there is no work or a batch is outstanding. Call it only between
+    /// entries, at most about every 100 ms. Each batch also sweeps a slice of the compaction.
     ///
     /// # Panics
     /// If an entry is half applied.
@@ -353,7 +351,7 @@ impl Store {
     /// The batch of `mark` is durable. Until this call its changes stay in memory, and no other batch goes out.
     ///
     /// # Panics
-    /// If that batch is not the one that is out.
+    /// If `mark` does not belong to the outstanding batch.
     pub fn flushed(&mut self, mark: FlushMark) {
         assert_eq!(self.in_flight, Some(mark), "a batch is flushed once, in order");
         self.in_flight = None;
@@ -362,11 +360,11 @@ impl Store {
         self.tail.arrive(self.limits.cache_bytes_max);
     }
 
-    /// The batch of `mark` was refused for want of space, and nothing of it is on disk. The next one continues behind it,
-    /// so its rows must be committed with that one, before them ([`StoreBatch::followed_by`]).
+    /// Reports that the batch of `mark` was not written because the disk is full. Its rows must be committed with the
+    /// next batch, ahead of it ([`StoreBatch::followed_by`]).
     ///
     /// # Panics
-    /// If that batch is not the one that is out.
+    /// If `mark` does not belong to the outstanding batch.
     pub fn flush_refused(&mut self, mark: FlushMark) {
         assert_eq!(self.in_flight, Some(mark), "a batch is refused once, and only while it is out");
         self.in_flight = None;

@@ -57,7 +57,7 @@ use crate::commit::{Base, PaxosOptions};
 /// The machine of one role of Paxos Commit.
 #[derive(Clone, Debug)]
 pub enum PaxosCommit {
-    /// Begins, tells.
+    /// Starts transactions and announces outcomes.
     Coordinator(Coordinator),
     /// Owns a resource.
     Participant(Participant),

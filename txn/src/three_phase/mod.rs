@@ -1,10 +1,10 @@
 //! Three-phase commit (Skeen: Nonblocking Commit Protocols, 1981; Bernstein, Hadzilacos, Goodman: Concurrency Control and
 //! Recovery in Database Systems, 1987, 7.5) with its termination protocol in a file of its own.
 //!
-//! **Use it to learn, or where its model holds: sites fail by stopping, nothing is lost, delays are bounded, there is no
-//! partition.** Where a timeout strikes a site that lives, it mixes outcomes: two participants that have pre-committed,
-//! split from one that has not, commit while that one aborts (`tests/paper_three_phase.rs` shows it). Elsewhere take
-//! E3PC, at the price of one forced write more.
+//! **Use it only for study, or if sites fail by stopping, messages are not lost, delays are bounded and partitions
+//! cannot occur.** If a live site times out, outcomes can be mixed: two pre-committed participants commit while a
+//! third, partitioned from them, aborts (`tests/paper_three_phase.rs`). Otherwise use E3PC, which costs one more forced
+//! write.
 //!
 //! ```text
 //!  coordinator                participants (N)                    backup coordinator: a participant, when it is dead
@@ -25,13 +25,13 @@
 //!
 //! Acknowledgements of the outcome come later, many at a time ([`Base::Collect`](crate::commit::Base)).
 //!
-//! **Survives**, within the model: any sites, as long as one participant that has not crashed is left; when all have
-//! crashed, it waits until all are back. **Blocks** otherwise never. **Outside the model**: mixed outcomes; a site that
-//! learns of one reports [`Event::Damage`].
+//! **Within its model** it makes progress while one participant has not crashed. After a total failure it waits for all
+//! participants to return. **Outside the model** outcomes can be mixed; a site that detects this reports
+//! [`Event::Damage`].
 //!
-//! Deviations: the textbook writes no pre-commitment, since who has crashed asks; then a total failure loses a commit
-//! that a client has heard of, so here it is forced. The textbook's coordinator forces its decision; here what leads to
-//! it is durable at the participants (`coordinator`, 3). Who has crashed tells everybody at once, so nobody waits for it.
+//! Deviations from the textbook: the pre-commit record is forced, because a total failure could otherwise lose an
+//! acknowledged commit. The coordinator does not force its decision, which follows from durable state at the
+//! participants (`coordinator`, 3). A restarted site notifies the others immediately, so that they do not wait for it.
 
 mod coordinator;
 mod message;

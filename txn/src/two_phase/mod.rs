@@ -30,9 +30,9 @@ use crate::commit::{Config, Digest, Effects, Input, Protocol, RecoverError, Reco
 /// Two-phase commit: the machine of one of its roles.
 #[derive(Clone, Debug)]
 pub enum TwoPhase {
-    /// Begins, decides, tells.
+    /// Starts transactions, decides and announces outcomes.
     Coordinator(Box<Coordinator>),
-    /// Promises, is told.
+    /// Prepares, votes and applies the outcome.
     Participant(Box<Participant>),
 }
 

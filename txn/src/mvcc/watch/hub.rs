@@ -121,7 +121,7 @@ impl WatcherHub {
         key
     }
 
-    /// Ends a stream and all its watches; nothing more is said.
+    /// Closes a stream and its watches without further responses.
     pub fn close_stream(&mut self, stream: StreamKey) {
         let Some(closed) = self.streams.remove(&stream) else { return };
         self.ready.remove(&stream);
@@ -134,7 +134,7 @@ impl WatcherHub {
         }
     }
 
-    /// Begins a watch. The stream is told: created, or created and cancelled with the reason.
+    /// Creates a watch and queues the response: created, or created and cancelled with a reason.
     pub fn create(&mut self, stream: StreamKey, store: &Store, wish: &WatchCreate) {
         if !self.streams.contains_key(&stream) {
             return;
@@ -147,7 +147,7 @@ impl WatcherHub {
         self.say(stream, response);
     }
 
-    /// Ends a watch; the stream is told. An unknown one is passed over in silence, as by etcd.
+    /// Cancels a watch and queues the response. An unknown id is ignored, as in etcd.
     pub fn cancel(&mut self, stream: StreamKey, store: &Store, watch_id: WatchId) {
         if self.drop_watch(stream, watch_id) {
             let canceled = Some(CancelReason::Requested);
@@ -155,7 +155,7 @@ impl WatcherHub {
         }
     }
 
-    /// Ends all watches of a stream for `reason`; each is told.
+    /// Cancels all watches of a stream with `reason`.
     pub fn cancel_all(&mut self, stream: StreamKey, store: &Store, reason: CancelReason) {
         let ids: Vec<WatchId> =
             self.streams.get(&stream).map_or(Vec::new(), |state| state.watches.keys().copied().collect());
@@ -165,8 +165,8 @@ impl WatcherHub {
         }
     }
 
-    /// Hands in the events of an apply: after each one, before the next, for the pairs as they were are read from
-    /// the store now.
+    /// Publishes the events of an apply. Call it before the next apply, because it reads previous values from the
+    /// store.
     ///
     /// # Errors
     /// When the store fails.
@@ -196,8 +196,8 @@ impl WatcherHub {
         Ok(())
     }
 
-    /// The client asks how far the stream is. It is told once, with [`WATCH_ID_NONE`], as soon as all its watches
-    /// are live and past their start. A stream without watches is told nothing, as by etcd.
+    /// Requests one progress response with [`WATCH_ID_NONE`], sent when all watches of the stream are caught up and
+    /// past their start revision. A stream without watches gets none, as in etcd.
     pub fn request_progress(&mut self, stream: StreamKey) {
         if let Some(state) = self.streams.get_mut(&stream)
             && !state.watches.is_empty()
@@ -207,8 +207,8 @@ impl WatcherHub {
         }
     }
 
-    /// Tells the watches that asked for it, and had no event since the last tick, how far they are. Call every ten
-    /// minutes or so.
+    /// Sends progress to watches that requested it and had no event since the last tick. Call it about every ten
+    /// minutes.
     pub fn tick_progress(&mut self, store: &Store) {
         let mut due = Vec::new();
         for watcher in self.watchers.values_mut().filter(|watcher| watcher.progress_notify) {
@@ -248,7 +248,7 @@ impl WatcherHub {
         self.ready.contains(&stream)
     }
 
-    /// Answers waiting in a stream: read no more of its requests while they are many.
+    /// The number of queued control responses. Stop reading the stream's requests while it is high.
     #[must_use]
     pub fn control_len(&self, stream: StreamKey) -> usize {
         self.streams.get(&stream).map_or(0, |stream| stream.control.len())

@@ -15,7 +15,7 @@ pub type WatchId = i64;
 /// In a created response: the watch was refused. In a progress response: all watches of the stream.
 pub const WATCH_ID_NONE: WatchId = -1;
 
-/// A wish to watch.
+/// A request to create a watch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchCreate {
     /// The first key; empty means one zero byte, the least key there is.
@@ -38,11 +38,11 @@ pub struct WatchCreate {
     pub watch_id: WatchId,
 }
 
-/// Why a watch is no more, or never was.
+/// Why a watch was cancelled or rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CancelReason {
-    /// The client said so; etcd gives no text.
+    /// The client cancelled it. etcd sends no text.
     #[error("cancelled by the client")]
     Requested,
     /// The range holds no key. etcd: `mvcc: watcher range is empty`.
@@ -58,7 +58,7 @@ pub enum CancelReason {
     /// The stream asked for a leader and there is none. etcd: `etcdserver: no leader`.
     #[error("no leader")]
     NoLeader,
-    /// The stream has as many watches as it may. Open another stream.
+    /// The stream has reached its watch limit. Open another stream.
     #[error("too many watches in one stream")]
     TooMany,
 }
@@ -72,7 +72,7 @@ pub struct WatchResponse {
     pub revision: Revision,
     /// Answers a creation.
     pub created: bool,
-    /// Why there will be no more of this watch.
+    /// Set if this is the last response of the watch.
     pub canceled: Option<CancelReason>,
     /// With [`CancelReason::Compacted`]: the oldest revision that can be watched. Else 0.
     pub compact_revision: Revision,
@@ -90,7 +90,7 @@ impl WatchResponse {
     }
 }
 
-/// How much a hub holds.
+/// The memory and size limits of a hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchLimits {
     /// Bytes of events queued for one watch before it reads from the store instead. Default 1 MiB.

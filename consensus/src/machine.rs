@@ -13,43 +13,31 @@ use crate::FetchId;
 /// An event that the driver passes to a machine.
 #[derive(Debug)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum MachineInput<R> {
     /// A frame from a peer.
     Frame {
-        /// Who sent it.
         from: NodeId,
         /// The link session that carried the frame.
         session: LinkSession,
-        /// On which channel.
         channel: Channel,
-        /// What.
         frame: Bytes,
     },
     /// A link session from a peer started or ended.
     Link {
-        /// Whose.
         peer: NodeId,
         /// Which of the peer's connections changed.
         lane: Lane,
-        /// Which.
         session: LinkSession,
-        /// Began or ended.
         up: bool,
     },
     /// The deadline passed.
     Timeout,
     /// Every write ≤ `seq` of this group's replica is durable.
-    Persisted {
-        /// The group.
-        group: GroupId,
-        /// The number.
-        seq: IoSeq,
-    },
+    Persisted { group: GroupId, seq: IoSeq },
     /// An answer to [`MachineEffect::Fetch`].
     Fetched {
-        /// The group.
         group: GroupId,
-        /// The request.
         req: FetchId,
         /// `None`: they are gone.
         entries: Option<Vec<Entry>>,
@@ -68,34 +56,24 @@ pub enum MachineInput<R> {
 /// An action that the driver executes for a machine.
 #[derive(Debug)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum MachineEffect<O> {
     /// Append and sync in request order, then report [`MachineInput::Persisted`].
     Persist(StreamBatch),
     /// Send immediately. A rejected frame is treated as lost.
-    Send {
-        /// To whom.
-        to: NodeId,
-        /// On which channel.
-        channel: Channel,
-        /// What.
-        frame: Bytes,
-    },
+    Send { to: NodeId, channel: Channel, frame: Bytes },
     /// Read entries from the log; answer [`MachineInput::Fetched`].
     Fetch {
-        /// The group.
         group: GroupId,
         /// Identifies the response.
         req: FetchId,
-        /// The first index.
         first: Index,
-        /// The last index.
         last: Index,
         /// Payload limit. At least one entry is returned.
         bytes_max: usize,
     },
     /// The group's log can be discarded up to an index.
     Release {
-        /// The group.
         group: GroupId,
         /// The last index that can be discarded.
         upto: Index,

@@ -40,22 +40,17 @@ pub trait Wire: Sized + Clone + fmt::Debug + PartialEq {
 /// Why a peer's message cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum WireError {
     /// The bytes end before the message does.
     #[error("message truncated")]
     Truncated,
     /// A field has an invalid value.
     #[error("malformed {field}")]
-    Malformed {
-        /// Which field.
-        field: &'static str,
-    },
+    Malformed { field: &'static str },
     /// Made by a newer version.
     #[error("unknown message kind {kind}")]
-    UnknownKind {
-        /// The kind's number.
-        kind: u8,
-    },
+    UnknownKind { kind: u8 },
 }
 
 /// One replica of one group: a pure state machine.

@@ -262,6 +262,7 @@ impl Quorums {
 /// Why a quorum system is invalid for its voters. Nothing was changed; correct the settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum QuorumError {
     /// The voter set is empty.
     #[error("at least one voter is required")]
@@ -271,59 +272,28 @@ pub enum QuorumError {
     NoPayload,
     /// A quorum size exceeds the total weight.
     #[error("quorum size {size} exceeds the total voter weight of {total}")]
-    Unreachable {
-        /// What is asked for.
-        size: u64,
-        /// What there is.
-        total: u64,
-    },
+    Unreachable { size: u64, total: u64 },
     /// Two election quorums need not share a voter.
     #[error("election quorums may not intersect: weight {election} must exceed half of the total weight {total}")]
-    ElectionsApart {
-        /// The weight that elects.
-        election: u64,
-        /// What all voters weigh.
-        total: u64,
-    },
+    ElectionsApart { election: u64, total: u64 },
     /// An election quorum need not share a voter with a commit quorum.
     #[error("quorums may not intersect: election weight {election} plus commit weight {commit} must exceed {total}")]
-    PhasesApart {
-        /// The weight that elects.
-        election: u64,
-        /// The weight that commits.
-        commit: u64,
-        /// What all voters weigh.
-        total: u64,
-    },
+    PhasesApart { election: u64, commit: u64, total: u64 },
     /// The full voters span too few zones.
     #[error("{wanted} zones are required, but the full voters span only {found}")]
-    TooFewZones {
-        /// What is asked for.
-        wanted: u16,
-        /// What there is.
-        found: usize,
-    },
+    TooFewZones { wanted: u16, found: usize },
     /// A weight of 0: make it a learner.
     #[error("the weight of {node} must be at least 1")]
-    Weightless {
-        /// Who.
-        node: NodeId,
-    },
+    Weightless { node: NodeId },
     /// The system names a node that is not in the configuration.
     #[error("{node} is not in the configuration")]
-    Stranger {
-        /// Who.
-        node: NodeId,
-    },
+    Stranger { node: NodeId },
     /// The protocol does not support witnesses. Use full voters or Raft.
     #[error("this protocol does not support witnesses")]
     Witnesses,
     /// It would become a witness, or cease to be one. Add a fresh replica instead.
     #[error("{node} cannot change between witness and full replica")]
-    WitnessFixed {
-        /// Who.
-        node: NodeId,
-    },
+    WitnessFixed { node: NodeId },
 }
 
 /// One half of a configuration.

@@ -63,42 +63,18 @@ pub struct Token(pub u64);
 /// A request from the embedder.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ReplicaRequest<Q> {
     /// Replicate and apply a command.
-    Propose {
-        /// Names the request.
-        token: Token,
-        /// The command.
-        head: Bytes,
-        /// Its payload sections.
-        sections: Vec<Bytes>,
-    },
+    Propose { token: Token, head: Bytes, sections: Vec<Bytes> },
     /// Run a linearizable query.
-    Read {
-        /// Names the request.
-        token: Token,
-        /// The question.
-        query: Q,
-    },
+    Read { token: Token, query: Q },
     /// Run a query immediately against local state, which may be stale.
-    Peek {
-        /// Names the request.
-        token: Token,
-        /// The question.
-        query: Q,
-    },
+    Peek { token: Token, query: Q },
     /// Change the configuration, or hand the leadership over.
-    Admin {
-        /// Names the request.
-        token: Token,
-        /// What.
-        op: AdminOp,
-    },
+    Admin { token: Token, op: AdminOp },
     /// Report the replica's status.
-    View {
-        /// Names the request.
-        token: Token,
-    },
+    View { token: Token },
     /// The oldest state handed out by [`ReplicaOutput::Save`] and not yet answered is durable.
     Saved,
 }
@@ -106,54 +82,30 @@ pub enum ReplicaRequest<Q> {
 /// A response or event for the embedder.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ReplicaOutput<R, N, D> {
     /// The command was applied here.
-    Applied {
-        /// Whose request.
-        token: Token,
-        /// Where it stands.
-        position: Position,
-        /// What the program answered.
-        response: R,
-    },
+    Applied { token: Token, position: Position, response: R },
     /// The command was rejected and not applied.
-    Refused {
-        /// Whose request.
-        token: Token,
-        /// Why.
-        error: RefusedError,
-    },
+    Refused { token: Token, error: RefusedError },
     /// A new leader replaced the command's entry, so it was not applied. Propose it again.
-    Lost {
-        /// Whose request.
-        token: Token,
-    },
+    Lost { token: Token },
     /// The command may or may not have been applied: this replica skipped its place with a snapshot, or failed.
-    Unknown {
-        /// Whose request.
-        token: Token,
-    },
+    Unknown { token: Token },
     /// The response to a read or peek.
     Answer {
-        /// Whose request.
         token: Token,
         /// The query result, or why the read was rejected.
         answer: Result<N, ReadError>,
     },
     /// An administrative request was carried out or refused.
     Admin {
-        /// Whose request.
         token: Token,
         /// `Ok`: carried out.
         outcome: Result<(), AdminError>,
     },
     /// The replica's status.
-    View {
-        /// Whose request.
-        token: Token,
-        /// The view.
-        view: View<D>,
-    },
+    View { token: Token, view: View<D> },
     /// Role, leader or epoch changed.
     Role(RoleChange),
     /// The disk lost acknowledged entries. Stop the replica and rejoin with a new id.

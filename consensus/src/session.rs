@@ -103,19 +103,14 @@ struct Session {
 /// A row that does not decode.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SessionRowError {
     /// The row is too short or too long.
     #[error("session row of {bytes} bytes has the wrong length")]
-    Length {
-        /// Its length.
-        bytes: usize,
-    },
+    Length { bytes: usize },
     /// A newer program wrote it.
     #[error("session row has unsupported version {found}")]
-    Version {
-        /// Its version.
-        found: u8,
-    },
+    Version { found: u8 },
     /// The row conflicts with itself or another row.
     #[error("session rows are inconsistent")]
     Inconsistent,

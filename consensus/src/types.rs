@@ -372,16 +372,14 @@ impl Recovered {
 /// Why a replica cannot be rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum RecoverError {
     /// The replica's settings are invalid.
     #[error("{0}")]
     Config(#[from] ConfigError),
     /// The directory was written by another protocol.
     #[error("the directory was written by another protocol (tag {found})")]
-    OtherProtocol {
-        /// The tag found.
-        found: u8,
-    },
+    OtherProtocol { found: u8 },
     /// The hard state does not decode.
     #[error("the hard state is malformed")]
     BadState,
@@ -431,15 +429,12 @@ pub struct Proposal {
 /// An administrative operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum AdminOp {
     /// Transfer leadership to `to`, or to the best follower. Times out after the maximum election timeout.
-    Transfer {
-        /// The new leader.
-        to: Option<NodeId>,
-    },
+    Transfer { to: Option<NodeId> },
     /// Change the configuration.
     Change {
-        /// How.
         change: ConfigChange,
         /// Goes into the entry; opaque.
         context: Bytes,
@@ -449,14 +444,13 @@ pub enum AdminOp {
 /// An event that the embedder passes to a replica.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Input<M> {
     /// A message from a peer.
     Message {
-        /// Who.
         from: NodeId,
         /// The link session that carried the frame.
         link: LinkSession,
-        /// What.
         msg: M,
     },
     /// The deadline of [`crate::Protocol::next_deadline`] has passed (or not: a spurious one is harmless).
@@ -469,16 +463,12 @@ pub enum Input<M> {
     Admin {
         /// Returned with the outcome.
         id: AdminId,
-        /// What is asked.
         op: AdminOp,
     },
     /// Every write ≤ this number is durable.
     Persisted(IoSeq),
     /// The state machine has applied everything ≤ `upto`.
-    Applied {
-        /// The index applied.
-        upto: Index,
-    },
+    Applied { upto: Index },
     /// The state machine has durably applied everything ≤ `upto`, so the log can be compacted.
     Compact {
         /// The last durably applied index.
@@ -491,7 +481,6 @@ pub enum Input<M> {
     },
     /// An answer to [`Effect::Fetch`].
     Entries {
-        /// The request.
         req: FetchId,
         /// Contiguous from the asked first index; possibly fewer than asked, never none. `None`: they are gone.
         entries: Option<Vec<Entry>>,
@@ -499,14 +488,7 @@ pub enum Input<M> {
     /// The result of a [`SnapshotOp`].
     Snapshot(SnapshotEvent),
     /// A link session from a peer started or ended.
-    Link {
-        /// Whose.
-        peer: NodeId,
-        /// Which.
-        session: LinkSession,
-        /// Began or ended.
-        up: bool,
-    },
+    Link { peer: NodeId, session: LinkSession, up: bool },
     /// A monitored node went silent or returned. Harmless if the replica is awake.
     Wake(Wake),
     /// A write failed. The replica stops permanently.
@@ -547,6 +529,7 @@ pub struct SnapshotMeta {
 /// A snapshot operation for the embedder, which stores the bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SnapshotOp {
     /// Make a snapshot at or above this index available; answered by [`SnapshotEvent::Taken`]. Asked once at a time.
     Take {
@@ -557,7 +540,6 @@ pub enum SnapshotOp {
     Read {
         /// Identifies the response.
         req: FetchId,
-        /// Which snapshot.
         position: Position,
         /// From which byte.
         offset: u64,
@@ -566,69 +548,50 @@ pub enum SnapshotOp {
     },
     /// Keep a received chunk; answered by [`SnapshotEvent::Written`]. Offset 0 of another snapshot discards the older.
     Write {
-        /// Which snapshot.
         meta: SnapshotMeta,
         /// From which byte.
         offset: u64,
-        /// The bytes.
         data: Bytes,
     },
     /// All bytes are there: check them, replace the state durably, then answer [`SnapshotEvent::Installed`].
-    Install {
-        /// Which snapshot.
-        meta: SnapshotMeta,
-    },
+    Install { meta: SnapshotMeta },
     /// The snapshot is no longer needed.
-    Drop {
-        /// Which.
-        position: Position,
-    },
+    Drop { position: Position },
 }
 
 /// What happened to a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SnapshotEvent {
     /// A snapshot can be sent. `None`: it could not be made; ask again later.
     Taken(Option<SnapshotMeta>),
     /// A chunk to send. `data` is `None` when that snapshot is gone.
     Chunk {
-        /// The request.
         req: FetchId,
         /// From which byte.
         offset: u64,
-        /// The bytes.
         data: Option<Bytes>,
     },
     /// All bytes below `upto` are stored.
-    Written {
-        /// Which snapshot.
-        position: Position,
-        /// How many bytes.
-        upto: u64,
-    },
+    Written { position: Position, upto: u64 },
     /// The state is now the snapshot's, durably.
     Installed(SnapshotMark),
     /// The snapshot is corrupt or could not be stored. The transfer restarts.
-    Failed {
-        /// Which snapshot.
-        position: Position,
-    },
+    Failed { position: Position },
 }
 
 /// An action that the embedder must execute.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Effect<M> {
     /// Make this durable; answer [`Input::Persisted`]. Writes are made in the order they are asked.
     Persist(StreamBatch),
     /// Send a message to a peer.
     Send {
-        /// To whom.
         to: NodeId,
-        /// On which channel.
         channel: Channel,
-        /// What.
         msg: M,
         /// Not before this write is durable.
         after: IoSeq,
@@ -642,23 +605,19 @@ pub enum Effect<M> {
     },
     /// Report whether a proposal entered the log. Clients get their result when it is applied.
     Reply {
-        /// The proposal.
         id: ProposalId,
-        /// What became of it.
         outcome: ProposeOutcome,
         /// Not before this write is durable.
         after: IoSeq,
     },
     /// A read is confirmed or rejected. Serve a confirmed read once its index is applied locally.
     Read {
-        /// The read.
         id: ReadId,
         /// From which index on.
         outcome: Result<Index, ReadError>,
     },
     /// An administrative request was carried out or refused.
     Admin {
-        /// The request.
         id: AdminId,
         /// `Ok`: carried out (a configuration: committed).
         outcome: Result<(), AdminError>,
@@ -667,9 +626,7 @@ pub enum Effect<M> {
     Fetch {
         /// Identifies the response.
         req: FetchId,
-        /// The first index.
         first: Index,
-        /// The last index.
         last: Index,
         /// Payload limit. At least one entry is returned.
         bytes_max: usize,

@@ -172,6 +172,7 @@ impl fmt::Display for Swarm {
 /// A fault, or the end of one, for the embedder to execute.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Fault {
     /// The process dies; what it wrote stays in the page cache (`SimDisk::kill`).
     Kill(NodeId),
@@ -188,14 +189,7 @@ pub enum Fault {
     /// All cuts and clogs end (`Net::heal`).
     Heal,
     /// Frames of one direction wait (`Net::clog`).
-    Clog {
-        /// Who sends.
-        from: NodeId,
-        /// Who receives.
-        to: NodeId,
-        /// Until when.
-        until: Nanos,
-    },
+    Clog { from: NodeId, to: NodeId, until: Nanos },
     /// A bit flips on the platter (`SimDisk::flip_random`).
     FlipBit(NodeId),
     /// The next write lands elsewhere (`SimDisk::misdirect_next`).

@@ -115,30 +115,18 @@ pub struct Arrival<F> {
 
 /// The kinds of arrival: the twin of the transport's `Event`, generic over the frame.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum NetEvent<F> {
     /// A session begins.
     Up {
-        /// On which lane.
         lane: Lane,
         /// Its number, larger than every earlier one of this link.
         session: LinkSession,
     },
     /// A session ended.
-    Down {
-        /// On which lane.
-        lane: Lane,
-        /// Its number.
-        session: LinkSession,
-    },
+    Down { lane: Lane, session: LinkSession },
     /// A frame was delivered.
-    Frame {
-        /// On which channel.
-        channel: Channel,
-        /// In which session.
-        session: LinkSession,
-        /// What was sent.
-        frame: F,
-    },
+    Frame { channel: Channel, session: LinkSession, frame: F },
 }
 
 /// Why a frame was rejected. Each variant returns the frame.

@@ -27,35 +27,20 @@ pub enum OpenMode {
 /// Why a disk operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum DiskError {
     /// There is no such file or directory.
     #[error("{path}: not found")]
-    NotFound {
-        /// The path as given.
-        path: String,
-    },
+    NotFound { path: String },
     /// The file already exists.
     #[error("{path}: exists")]
-    Exists {
-        /// The path as given.
-        path: String,
-    },
+    Exists { path: String },
     /// The disk is full. Earlier writes are intact; free space and retry.
     #[error("{path}: no space left on device")]
-    NoSpace {
-        /// The path as given.
-        path: String,
-    },
+    NoSpace { path: String },
     /// The device failed, for example with EIO. Unsynced data may be lost.
     #[error("{path}: {op}: {reason}")]
-    Io {
-        /// The path as given.
-        path: String,
-        /// The operation that failed.
-        op: &'static str,
-        /// The system's words.
-        reason: String,
-    },
+    Io { path: String, op: &'static str, reason: String },
 }
 
 /// An open file. All methods may be called from any thread.

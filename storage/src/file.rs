@@ -24,13 +24,11 @@ pub struct FileDisk {
 /// Why the data directory cannot be locked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum LockError {
     /// Another process is using it. Stop that process, or choose another directory.
     #[error("{path}: in use by another process")]
-    InUse {
-        /// The directory.
-        path: String,
-    },
+    InUse { path: String },
     /// The directory cannot be made or opened.
     #[error(transparent)]
     Disk(#[from] DiskError),

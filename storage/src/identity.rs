@@ -90,18 +90,14 @@ pub struct ListedMember {
 /// The identity cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum IdentityError {
     /// The disk failed.
     #[error("identity: {0}")]
     Disk(#[from] DiskError),
     /// A newer release created this directory. Use that release.
     #[error("identity: unsupported format version {found} (newest supported: {supported}); use a newer release")]
-    Version {
-        /// The file's version.
-        found: u16,
-        /// Ours.
-        supported: u16,
-    },
+    Version { found: u16, supported: u16 },
     /// The file is damaged. Set the directory aside and rejoin with a new disk id.
     #[error("identity: the file is damaged; set the data directory aside and start with an empty one")]
     Damaged,

@@ -97,20 +97,17 @@ pub struct TcpTransport {
 /// Why the transport could not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum BindError {
     /// The configuration is invalid. Correct it.
     #[error("transport configuration")]
     Config(#[from] ConfigError),
     /// Another process is listening on the address. Stop it, or choose another port.
     #[error("address {addr} is in use: stop the process that listens on it, or choose another port")]
-    InUse {
-        /// The address asked for.
-        addr: SocketAddr,
-    },
+    InUse { addr: SocketAddr },
     /// The address cannot be listened on.
     #[error("cannot listen on {addr}")]
     Listen {
-        /// The address asked for.
         addr: SocketAddr,
         /// What the system said.
         #[source]

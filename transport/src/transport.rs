@@ -21,28 +21,24 @@ use crate::{Channel, Lane, LinkSession, NodeId};
 /// What a transport delivers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Event {
     /// Frames from `peer` on this lane begin, under a session larger than every earlier one of (peer, lane).
     Up {
-        /// Who sends.
         peer: NodeId,
         /// Which of the peer's two connections.
         lane: Lane,
-        /// The new session.
         session: LinkSession,
     },
     /// No further frame of this session will be delivered.
     Down {
-        /// Who sent.
         peer: NodeId,
         /// Which of the peer's two connections.
         lane: Lane,
-        /// The session that ended.
         session: LinkSession,
     },
     /// One frame, whole and checked.
     Frame {
-        /// Who sent it.
         from: NodeId,
         /// The session it belongs to; its `Up` was delivered before.
         session: LinkSession,

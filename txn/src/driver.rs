@@ -95,35 +95,21 @@ impl fmt::Debug for DriverConfig {
 /// Why a driver did not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum StartError {
     /// A machine could not be rebuilt from its log. Restore the log or correct the configuration.
     #[error("{role:?}: {source}")]
-    Recover {
-        /// Whose.
-        role: Role,
-        /// Why.
-        source: RecoverError,
-    },
+    Recover { role: Role, source: RecoverError },
     /// The log cannot be read.
     #[error("{role:?}: {source}")]
-    Log {
-        /// Whose.
-        role: Role,
-        /// Why.
-        source: LogError,
-    },
+    Log { role: Role, source: LogError },
     /// A participant needs a resource. Give one, or leave the role out.
     #[error("a participant needs a resource")]
     NoResource,
     /// The resource could not confirm a prepared branch. Start again when it is healthy; running without the branch's
     /// locks would be unsafe.
     #[error("the resource could not restore {txn}: {source}")]
-    Resource {
-        /// Of which transaction.
-        txn: TxnId,
-        /// Why.
-        source: ResourceError,
-    },
+    Resource { txn: TxnId, source: ResourceError },
     /// A thread could not be spawned.
     #[error("cannot start the driver thread")]
     Thread(#[from] std::io::Error),

@@ -50,6 +50,7 @@ pub struct Accept {
 /// What one replica says to another.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum PaxosMsg {
     /// Are you there? (`HBRequest`)
     BeatRequest {
@@ -69,14 +70,12 @@ pub enum PaxosMsg {
     },
     /// Phase 1a: promise me this ballot.
     Prepare {
-        /// The ballot.
         ballot: Epoch,
         /// The leader asked it to stand.
         transfer: bool,
     },
     /// Phase 1b: promised, durably; and the log it accepted.
     Promise {
-        /// The ballot promised.
         ballot: Epoch,
         /// The ballot whose log it accepted.
         accepted: Epoch,
@@ -85,7 +84,6 @@ pub enum PaxosMsg {
     },
     /// A higher ballot was promised here.
     NotAccepted {
-        /// That ballot.
         promised: Epoch,
         /// Its leader is heard.
         led: bool,
@@ -108,14 +106,12 @@ pub enum PaxosMsg {
     },
     /// The log of your promise, behind this position, please; or, to a leader, yours.
     Pull {
-        /// The ballot promised.
         ballot: Epoch,
         /// Decided at both; or where the asker's log ends, as far as it is intact.
         after: Position,
     },
     /// A piece of it.
     Suffix {
-        /// The ballot promised.
         ballot: Epoch,
         /// What stands before the first entry.
         prev: Position,
@@ -130,7 +126,6 @@ pub enum PaxosMsg {
     Accepted {
         /// The ballot it accepts.
         ballot: Epoch,
-        /// Taken or not.
         outcome: AppendOutcome,
     },
     /// I lead.
@@ -141,7 +136,6 @@ pub enum PaxosMsg {
         decided: Index,
         /// As in `Accept`.
         matched: Index,
-        /// The round.
         round: RoundId,
     },
     /// I have promised nothing above it.
@@ -154,17 +148,9 @@ pub enum PaxosMsg {
         silence: Nanos,
     },
     /// A follower asks from which index on its reads are linearizable.
-    ReadIndex {
-        /// The question's name.
-        ctx: RoundId,
-    },
+    ReadIndex { ctx: RoundId },
     /// The answer; silence means no.
-    ReadIndexReply {
-        /// The question's name.
-        ctx: RoundId,
-        /// From here on.
-        index: Index,
-    },
+    ReadIndexReply { ctx: RoundId, index: Index },
     /// Draw a ballot now.
     Lead {
         /// The leader's ballot.
@@ -174,25 +160,21 @@ pub enum PaxosMsg {
     Offer {
         /// The leader's ballot.
         ballot: Epoch,
-        /// The snapshot.
         meta: Box<SnapshotMeta>,
     },
     /// A piece of the offered snapshot.
     Chunk {
         /// The leader's ballot.
         ballot: Epoch,
-        /// Which snapshot.
         position: Position,
         /// From which byte.
         offset: u64,
-        /// The bytes.
         data: Bytes,
     },
     /// How much of a snapshot is kept.
     ChunkReply {
         /// The leader's ballot.
         ballot: Epoch,
-        /// Which snapshot.
         position: Position,
         /// Everything below this byte.
         upto: u64,

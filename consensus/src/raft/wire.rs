@@ -27,6 +27,7 @@ use crate::{SnapshotMeta, Wire, WireError};
 /// What one replica says to another.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum RaftMsg {
     /// Could I win in `term`? Changes nothing.
     PreVote {
@@ -39,7 +40,6 @@ pub enum RaftMsg {
     PreVoteReply {
         /// Granted: the term asked for; refused: the voter's own.
         term: Epoch,
-        /// Yes or no.
         granted: bool,
     },
     /// Vote for me.
@@ -55,7 +55,6 @@ pub enum RaftMsg {
     VoteReply {
         /// The voter's term.
         term: Epoch,
-        /// Yes or no.
         granted: bool,
     },
     /// Entries behind `prev`.
@@ -64,7 +63,6 @@ pub enum RaftMsg {
         term: Epoch,
         /// What the follower must hold before the first entry.
         prev: Position,
-        /// Known committed.
         commit: Index,
         /// What the follower has acknowledged to this leader: less than that in its log means it lost its disk.
         matched: Index,
@@ -75,7 +73,6 @@ pub enum RaftMsg {
     AppendReply {
         /// The follower's term.
         term: Epoch,
-        /// Taken or not.
         outcome: AppendOutcome,
     },
     /// I lead.
@@ -86,7 +83,6 @@ pub enum RaftMsg {
         commit: Index,
         /// As in `Append`.
         matched: Index,
-        /// The round.
         round: RoundId,
     },
     /// The answer. Also sent, with round zero, to tell a deposed leader the newer term.
@@ -99,17 +95,9 @@ pub enum RaftMsg {
         silence: Nanos,
     },
     /// A follower asks from which index on its reads are linearizable.
-    ReadIndex {
-        /// The question's name.
-        ctx: RoundId,
-    },
+    ReadIndex { ctx: RoundId },
     /// The answer; silence means no.
-    ReadIndexReply {
-        /// The question's name.
-        ctx: RoundId,
-        /// From here on.
-        index: Index,
-    },
+    ReadIndexReply { ctx: RoundId, index: Index },
     /// I go to sleep, with a log that ends here and is all committed; do so too if yours is the same.
     Sleep {
         /// The leader's term.
@@ -126,18 +114,15 @@ pub enum RaftMsg {
     Offer {
         /// The leader's term.
         term: Epoch,
-        /// The snapshot.
         meta: Box<SnapshotMeta>,
     },
     /// A piece of the offered snapshot.
     Chunk {
         /// The leader's term.
         term: Epoch,
-        /// Which snapshot.
         position: Position,
         /// From which byte.
         offset: u64,
-        /// The bytes.
         data: Bytes,
     },
     /// Entries for somebody who follows nobody, or whose log is damaged: what follows a place that both may hold.
@@ -157,7 +142,6 @@ pub enum RaftMsg {
     SuffixAsk {
         /// The sender's term.
         term: Epoch,
-        /// That place.
         at: Position,
         /// Comes back in the answer: the boot of a replica that repairs its log, else 0.
         ctx: u64,
@@ -166,7 +150,6 @@ pub enum RaftMsg {
     ChunkReply {
         /// The follower's term.
         term: Epoch,
-        /// Which snapshot.
         position: Position,
         /// Everything below this byte.
         upto: u64,

@@ -70,10 +70,10 @@ pub enum Standing {
 /// What one replica says to another.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ZabMsg {
     /// Would you follow me?
     Look {
-        /// The question's name.
         round: RoundId,
         /// The leader asked it to take over.
         transfer: bool,
@@ -96,7 +96,6 @@ pub enum ZabMsg {
     },
     /// I promise; durable before it is sent.
     AckEpoch {
-        /// The epoch.
         epoch: Epoch,
         /// Names the synchronization that may follow.
         sync: SyncId,
@@ -115,14 +114,12 @@ pub enum ZabMsg {
     },
     /// I lack what you have after this place.
     Pull {
-        /// The epoch promised.
         epoch: Epoch,
         /// The end of what the two histories share.
         after: Position,
     },
     /// A piece of the best history.
     History {
-        /// The epoch promised.
         epoch: Epoch,
         /// What stands before the first entry.
         prev: Position,
@@ -133,7 +130,6 @@ pub enum ZabMsg {
     Trunc {
         /// The leader's epoch.
         epoch: Epoch,
-        /// Which synchronization.
         sync: SyncId,
         /// The end of what the two histories share.
         to: Position,
@@ -142,7 +138,6 @@ pub enum ZabMsg {
     Diff {
         /// The leader's epoch.
         epoch: Epoch,
-        /// Which synchronization.
         sync: SyncId,
         /// What stands before the first entry.
         prev: Position,
@@ -153,9 +148,7 @@ pub enum ZabMsg {
     NewLeader {
         /// The leader's epoch.
         epoch: Epoch,
-        /// Which synchronization.
         sync: SyncId,
-        /// Where the history ends.
         last: Position,
         /// The newest round of pings when it left.
         round: u64,
@@ -164,29 +157,23 @@ pub enum ZabMsg {
     AckLeader {
         /// The leader's epoch.
         epoch: Epoch,
-        /// Which synchronization.
         sync: SyncId,
-        /// Where the history ends.
         last: Index,
     },
     /// A quorum took it: deliver.
     UpToDate {
         /// The leader's epoch.
         epoch: Epoch,
-        /// Which synchronization.
         sync: SyncId,
-        /// Known committed.
         commit: Index,
     },
     /// Transactions to accept, in this order.
     Propose {
         /// The leader's epoch.
         epoch: Epoch,
-        /// Which synchronization.
         sync: SyncId,
         /// What stands before the first.
         prev: Position,
-        /// Known committed.
         commit: Index,
         /// Contiguous behind `prev`.
         entries: Vec<Entry>,
@@ -195,7 +182,6 @@ pub enum ZabMsg {
     Inform {
         /// The leader's epoch.
         epoch: Epoch,
-        /// Which synchronization.
         sync: SyncId,
         /// What stands before the first.
         prev: Position,
@@ -206,18 +192,14 @@ pub enum ZabMsg {
     Ack {
         /// The leader's epoch.
         epoch: Epoch,
-        /// Which synchronization.
         sync: SyncId,
-        /// The last index.
         index: Index,
     },
     /// Everything up to here is committed.
     Commit {
         /// The leader's epoch.
         epoch: Epoch,
-        /// Which synchronization.
         sync: SyncId,
-        /// The last index.
         commit: Index,
     },
     /// I lead, or am about to.
@@ -226,7 +208,6 @@ pub enum ZabMsg {
         epoch: Epoch,
         /// How far it has come.
         standing: Standing,
-        /// The round.
         round: RoundId,
         /// The synchronization of this follower as the leader knows it; zero: none, begin one.
         sync: SyncId,
@@ -245,17 +226,9 @@ pub enum ZabMsg {
         commit: Index,
     },
     /// From which index on are my reads linearizable?
-    Sync {
-        /// The question's name.
-        ctx: RoundId,
-    },
+    Sync { ctx: RoundId },
     /// The answer; silence means no.
-    SyncReply {
-        /// The question's name.
-        ctx: RoundId,
-        /// From here on.
-        index: Index,
-    },
+    SyncReply { ctx: RoundId, index: Index },
     /// Take over now.
     Lead {
         /// The leader's epoch.
@@ -265,25 +238,21 @@ pub enum ZabMsg {
     Offer {
         /// The sender's epoch.
         epoch: Epoch,
-        /// The snapshot.
         meta: Box<SnapshotMeta>,
     },
     /// A piece of the offered snapshot.
     Chunk {
         /// The sender's epoch.
         epoch: Epoch,
-        /// Which snapshot.
         position: Position,
         /// From which byte.
         offset: u64,
-        /// The bytes.
         data: Bytes,
     },
     /// How much of a snapshot is kept.
     ChunkReply {
         /// The receiver's epoch.
         epoch: Epoch,
-        /// Which snapshot.
         position: Position,
         /// Everything below this byte.
         upto: u64,

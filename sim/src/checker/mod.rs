@@ -29,23 +29,15 @@ pub struct Operation<O, R> {
 /// A history that no run can produce: the recorder is at fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Malformed {
     /// An answer is older than its call.
     #[error("client {client}: answered at {ret:?}, before its call at {call:?}")]
-    AnsweredBeforeCall {
-        /// Whose.
-        client: u64,
-        /// The call.
-        call: Nanos,
-        /// The answer.
-        ret: Nanos,
-    },
+    AnsweredBeforeCall { client: u64, call: Nanos, ret: Nanos },
     /// A client called before its last call was answered.
     #[error("client {client}: calls at {call:?} while its last call is open until {open_until:?}")]
     Overlap {
-        /// Whose.
         client: u64,
-        /// The second call.
         call: Nanos,
         /// When the first was answered.
         open_until: Nanos,

@@ -55,6 +55,7 @@ pub struct Report {
 /// What is wrong. Operations are given by their number in the history.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Violation {
     /// The recorder is at fault.
     #[error(transparent)]
@@ -62,11 +63,8 @@ pub enum Violation {
     /// Two members showed different orders.
     #[error("{first} and {second} differ at revision {revision}: {left} against {right}")]
     MembersDiffer {
-        /// One member.
         first: String,
-        /// The other.
         second: String,
-        /// Where.
         revision: i64,
         /// What the first showed there.
         left: String,
@@ -75,16 +73,10 @@ pub enum Violation {
     },
     /// A revision that no store can have written.
     #[error("revision {revision}: {reason}")]
-    Impossible {
-        /// Which.
-        revision: i64,
-        /// Why not.
-        reason: String,
-    },
+    Impossible { revision: i64, reason: String },
     /// An acknowledged write is not in the order.
     #[error("lost write: {op} was acknowledged at revision {revision}, which contains {found}")]
     Lost {
-        /// The operation.
         op: Described,
         /// The revision it was told.
         revision: i64,
@@ -94,7 +86,6 @@ pub enum Violation {
     /// An answer from a revision that there is not.
     #[error("{op} was answered at revision {revision}, the order ends at {last}")]
     BeyondTheEnd {
-        /// The operation.
         op: Described,
         /// The revision it was told.
         revision: i64,
@@ -104,55 +95,36 @@ pub enum Violation {
     /// An acknowledged write had another effect than it must.
     #[error("{op} was acknowledged at revision {revision}, which shows {found} instead of {expected}")]
     WrongEffect {
-        /// The operation.
         op: Described,
         /// The revision it was told.
         revision: i64,
         /// What the model says it does there.
         expected: String,
-        /// What the order shows.
         found: String,
     },
     /// Two acknowledged writes claim one revision.
     #[error("{op} and {other} were both acknowledged at revision {revision}")]
-    ClaimedTwice {
-        /// One.
-        op: Described,
-        /// The other.
-        other: Described,
-        /// The revision.
-        revision: i64,
-    },
+    ClaimedTwice { op: Described, other: Described, revision: i64 },
     /// An answer differs from the model at its revision.
     #[error("{op} answered {found} at revision {revision}, where the model says {expected}")]
     WrongAnswer {
-        /// The operation.
         op: Described,
         /// The revision of the answer.
         revision: i64,
-        /// The model's answer.
         expected: String,
-        /// The answer.
         found: String,
     },
     /// Revisions run against real time.
     #[error("{op} was answered at revision {revision}, though revision {seen} had been seen before it was called")]
     AgainstTime {
-        /// The operation.
         op: Described,
-        /// Its revision.
         revision: i64,
         /// The revision answered before.
         seen: i64,
     },
     /// A revision nobody asked for: an invented write, or one applied twice.
     #[error("no operation explains revision {revision}: {found}")]
-    NoCause {
-        /// The revision.
-        revision: i64,
-        /// Its events.
-        found: String,
-    },
+    NoCause { revision: i64, found: String },
 }
 
 /// An operation as told in a violation.

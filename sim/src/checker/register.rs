@@ -19,16 +19,12 @@ pub struct Register<V>(PhantomData<V>);
 
 /// What can be asked of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum RegisterOp<V> {
     /// Sets it.
     Put(V),
     /// Sets it if it is as expected.
-    Cas {
-        /// What it must be.
-        expect: Expect<V>,
-        /// What it becomes.
-        value: V,
-    },
+    Cas { expect: Expect<V>, value: V },
     /// Removes it.
     Delete,
     /// Reads it.
@@ -50,15 +46,12 @@ pub enum Expect<V> {
 
 /// What can be answered. A revision that the door does not tell is `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum RegisterRet<V> {
     /// It was set, at this revision.
-    Put {
-        /// The write's revision.
-        revision: Option<i64>,
-    },
+    Put { revision: Option<i64> },
     /// Whether it was as expected; if so it was set.
     Cas {
-        /// Whether it was.
         succeeded: bool,
         /// The write's revision. Only looked at if it succeeded.
         revision: Option<i64>,

@@ -98,19 +98,14 @@ type HistoryOp<M> = Operation<<M as Model>::Op, <M as Model>::Ret>;
 
 /// What the search found.
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Verdict<M: Model> {
     /// There is an order.
-    Linearizable {
-        /// States tried.
-        states: usize,
-    },
+    Linearizable { states: usize },
     /// There is none.
     Violation(Box<Counterexample<M>>),
     /// The bound was reached first. Not a pass.
-    CutShort {
-        /// States tried.
-        states: usize,
-    },
+    CutShort { states: usize },
 }
 
 impl<M: Model> Verdict<M> {

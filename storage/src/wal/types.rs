@@ -131,20 +131,14 @@ pub struct Appended {
 /// The log cannot be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum OpenError {
     /// The disk failed during recovery. Check the device.
     #[error("wal: {0}")]
     Disk(#[from] DiskError),
     /// A newer program wrote this log. Use that program.
     #[error("wal: {path} has unsupported format version {found} (newest supported: {supported}); use a newer release")]
-    Version {
-        /// The segment.
-        path: String,
-        /// Its version.
-        found: u16,
-        /// Ours.
-        supported: u16,
-    },
+    Version { path: String, found: u16, supported: u16 },
     /// The configuration is out of its bounds.
     #[error("wal: {0}")]
     Config(&'static str),
@@ -153,6 +147,7 @@ pub enum OpenError {
 /// A write to the log failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum WalError {
     /// The disk is full and nothing was written. Free space and retry, or use
     /// [`Wal::append_reserved`](crate::Wal::append_reserved) for writes that free space.
@@ -182,47 +177,24 @@ pub enum WalError {
     },
     /// The entries do not continue the stream. Nothing was written; this is a bug in the caller.
     #[error("wal: {stream:?}: expected entry {expected:?}, got {got:?}")]
-    Gap {
-        /// The stream.
-        stream: StreamId,
-        /// What would fit.
-        expected: Index,
-        /// What was given.
-        got: Index,
-    },
+    Gap { stream: StreamId, expected: Index, got: Index },
 }
 
 /// A read from the log failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ReadError {
     /// The device failed. Use another replica.
     #[error("wal: {0}")]
     Disk(#[from] DiskError),
     /// The entry was released. Use a snapshot instead.
     #[error("wal: {stream:?}: entries up to {base:?} are released")]
-    Released {
-        /// The stream.
-        stream: StreamId,
-        /// Its base.
-        base: Position,
-    },
+    Released { stream: StreamId, base: Position },
     /// The entry existed and is lost, or fails its checksum now. Repair from a peer; never treat it as missing.
     #[error("wal: {stream:?}: entry {index:?} is damaged")]
-    Faulty {
-        /// The stream.
-        stream: StreamId,
-        /// The entry.
-        index: Index,
-    },
+    Faulty { stream: StreamId, index: Index },
     /// There is no such entry yet.
     #[error("wal: {stream:?}: entry {index:?} does not exist; the last entry is {last:?}")]
-    Absent {
-        /// The stream.
-        stream: StreamId,
-        /// What was asked for.
-        index: Index,
-        /// The last there is.
-        last: Index,
-    },
+    Absent { stream: StreamId, index: Index, last: Index },
 }

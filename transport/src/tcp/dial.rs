@@ -14,6 +14,7 @@ use crate::NodeId;
 /// Why a connection could not be established.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum DialError {
     /// The host name did not resolve. Retry.
     #[error("cannot resolve the address")]
@@ -30,19 +31,13 @@ pub enum DialError {
     /// The peer rejected the handshake. Retry after [`Refusal::Busy`]; otherwise correct the configuration.
     #[error("refused by {} ({}) of cluster {}: {refusal}", .by.name, .by.node, .by.cluster)]
     Refused {
-        /// Its reason.
         refusal: Refusal,
         /// The peer's own hello.
         by: Box<Hello>,
     },
     /// It answered, but is not the disk that was expected. The address is another member's.
     #[error("expected node {expected}, but reached {} ({})", .met.name, .met.node)]
-    WrongNode {
-        /// Whom we wanted.
-        expected: NodeId,
-        /// Whom we met.
-        met: Box<Hello>,
-    },
+    WrongNode { expected: NodeId, met: Box<Hello> },
     /// The peer uses another protocol or version.
     #[error("invalid handshake")]
     Hello(#[from] HelloError),

@@ -28,15 +28,11 @@ const SPACE_BYTES_MIN: usize = 4 << 10;
 /// Why a frame cannot be decoded. The connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum FrameError {
     /// The length field exceeds the limit.
     #[error("a frame of {bytes} bytes exceeds the limit of {bytes_max}")]
-    TooLarge {
-        /// What the header claims.
-        bytes: usize,
-        /// What this end takes.
-        bytes_max: usize,
-    },
+    TooLarge { bytes: usize, bytes_max: usize },
     /// A frame version this build does not read.
     #[error("unsupported frame version {0}; expected {FRAME_VERSION}")]
     Version(u8),

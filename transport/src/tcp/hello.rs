@@ -166,16 +166,14 @@ impl Said {
 /// Why a hello cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum HelloError {
     /// The other end does not speak this protocol at all.
     #[error("not a triune peer")]
     Magic,
     /// It speaks another version of it.
     #[error("unsupported protocol version {theirs}; expected {PROTOCOL_VERSION}")]
-    Version {
-        /// What it speaks.
-        theirs: u16,
-    },
+    Version { theirs: u16 },
     /// The body would exceed [`HELLO_BODY_BYTES_MAX`].
     #[error("a handshake message of {0} bytes exceeds the limit of {HELLO_BODY_BYTES_MAX}")]
     TooLarge(u32),

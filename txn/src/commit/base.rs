@@ -26,10 +26,10 @@ pub(crate) const COLLECT_MAX: usize = 256;
 
 /// What three protocols say alike.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Base {
     /// The work of one participant.
     Prepare {
-        /// Of which transaction.
         txn: TxnId,
         /// The coordinator's low-water mark.
         mark: Mark,
@@ -39,17 +39,12 @@ pub enum Base {
         body: Bytes,
     },
     /// This participant never promised, and never will.
-    Refused {
-        /// Which.
-        txn: TxnId,
-    },
+    Refused { txn: TxnId },
     /// How a transaction ends.
     Decide {
-        /// Which.
         txn: TxnId,
         /// The low-water mark of its coordinator as the sender knows it.
         mark: Mark,
-        /// How.
         outcome: Outcome,
     },
     /// How transactions ended, as far as this participant has not acknowledged.
@@ -60,20 +55,11 @@ pub enum Base {
         outcomes: Vec<(TxnId, Outcome)>,
     },
     /// These outcomes are durable here.
-    Done {
-        /// Which.
-        txns: Vec<TxnId>,
-    },
+    Done { txns: Vec<TxnId> },
     /// How did it end?
-    Inquire {
-        /// Which.
-        txn: TxnId,
-    },
+    Inquire { txn: TxnId },
     /// Below the low-water mark, and no record.
-    Forgotten {
-        /// Which.
-        txn: TxnId,
-    },
+    Forgotten { txn: TxnId },
 }
 
 impl Base {

@@ -39,34 +39,23 @@ pub trait Wire: Sized + Clone + fmt::Debug + Eq + Ord + Hash {
 /// Bytes from a peer or a log that are not what they should be.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum WireError {
     /// The bytes end before the message does.
     #[error("message truncated")]
     Truncated,
     /// Bytes are left over behind the message.
     #[error("{bytes} trailing bytes after the message")]
-    Trailing {
-        /// How many.
-        bytes: usize,
-    },
+    Trailing { bytes: usize },
     /// A field holds what it must not.
     #[error("malformed {field}")]
-    Malformed {
-        /// Which field.
-        field: &'static str,
-    },
+    Malformed { field: &'static str },
     /// Made by a newer version.
     #[error("unknown message kind {kind}")]
-    UnknownKind {
-        /// The kind's number.
-        kind: u8,
-    },
+    UnknownKind { kind: u8 },
     /// The frame is of a version this program does not read.
     #[error("unsupported frame version {found}")]
-    Version {
-        /// Its version.
-        found: u8,
-    },
+    Version { found: u8 },
 }
 
 /// Reads fields from the front of a buffer.

@@ -131,38 +131,23 @@ impl Default for PaxosOptions {
 /// Why a [`Config`] is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ConfigError {
     /// An id of 0 names nobody.
     #[error("node id must not be 0")]
     NodeZero,
     /// A limit or duration of 0 would prevent progress.
     #[error("{field} must be at least 1")]
-    Zero {
-        /// Which.
-        field: &'static str,
-    },
+    Zero { field: &'static str },
     /// A value exceeds the limits of the formats.
     #[error("{field} must be at most {max}")]
-    TooLarge {
-        /// Which.
-        field: &'static str,
-        /// The bound.
-        max: usize,
-    },
+    TooLarge { field: &'static str, max: usize },
     /// A value is smaller than another setting requires.
     #[error("{field} must be at least {min}")]
-    TooSmall {
-        /// Which.
-        field: &'static str,
-        /// The bound.
-        min: usize,
-    },
+    TooSmall { field: &'static str, min: usize },
     /// Without a majority nothing is chosen; an even number tolerates no more than the odd one below it.
     #[error("the acceptors must be distinct and odd in number; found {count}")]
-    Acceptors {
-        /// How many.
-        count: usize,
-    },
+    Acceptors { count: usize },
 }
 
 /// Bound of [`Limits::participants_max`]: lists are counted in 16 bits and searched linearly.

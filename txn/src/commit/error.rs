@@ -18,36 +18,27 @@ pub enum Advice {
 /// Why a request to commit has no outcome.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum CommitError {
     /// No participant is named. Give up.
     #[error("the transaction has no participants")]
     Empty,
     /// A participant is named twice. Give up; put its work into one branch.
     #[error("participant {node} is listed twice")]
-    Duplicate {
-        /// Which.
-        node: NodeId,
-    },
+    Duplicate { node: NodeId },
     /// More participants than [`Limits::participants_max`](crate::commit::Limits). Give up; split the transaction.
     #[error("{count} participants exceed the limit of {count_max}")]
     TooManyParticipants {
-        /// How many.
         count: usize,
         /// The limit.
         count_max: usize,
     },
     /// Fewer participants than the protocol needs. Give up; use another protocol.
     #[error("this protocol needs at least {count_min} participants; found {count}")]
-    TooFewParticipants {
-        /// How many.
-        count: usize,
-        /// The least.
-        count_min: usize,
-    },
+    TooFewParticipants { count: usize, count_min: usize },
     /// More bytes than [`Limits::request_bytes_max`](crate::commit::Limits). Give up; split the transaction.
     #[error("a request of {bytes} bytes exceeds the limit of {bytes_max}")]
     TooLarge {
-        /// How many.
         bytes: usize,
         /// The limit.
         bytes_max: usize,
@@ -86,16 +77,14 @@ impl CommitError {
 /// Why a transaction cannot be settled or forgotten by hand.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SettleError {
     /// Nothing is known of it here. Look at the other sites.
     #[error("unknown transaction")]
     Unknown,
     /// It is already decided, and the decision is final.
     #[error("already decided: {outcome:?}")]
-    Decided {
-        /// How.
-        outcome: Outcome,
-    },
+    Decided { outcome: Outcome },
     /// It is not in doubt: it may still be decided in the ordinary way. Wait.
     #[error("the transaction is not in doubt")]
     NotInDoubt,
@@ -117,16 +106,14 @@ impl SettleError {
 /// Why a machine cannot be rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum RecoverError {
     /// The configuration is invalid.
     #[error("{0}")]
     Config(#[from] ConfigError),
     /// This protocol has no such role.
     #[error("this protocol does not have the role {role:?}")]
-    Role {
-        /// Which.
-        role: Role,
-    },
+    Role { role: Role },
     /// A record is damaged or belongs to another role. Restore the log before starting.
     #[error("record {index} of the log: {source}")]
     Record {

@@ -55,14 +55,10 @@ pub struct Request {
 /// An event that the embedder passes to a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Input<M> {
     /// A message from another machine.
-    Message {
-        /// Who says it.
-        from: Address,
-        /// What.
-        msg: M,
-    },
+    Message { from: Address, msg: M },
     /// The deadline passed.
     Timeout,
     /// Every write ≤ this is durable.
@@ -73,18 +69,13 @@ pub enum Input<M> {
     Resource(ResourceAnswer),
     /// An operator settles an in-doubt transaction. Answered by [`Effect::Settled`], logged with `by`.
     Settle {
-        /// Which.
         txn: TxnId,
-        /// How.
         outcome: Outcome,
         /// Who and why, for the audit; at most 1 KiB is kept.
         by: Bytes,
     },
     /// An operator has resolved a heuristic outcome, so it can be forgotten. Answered by [`Effect::Settled`].
-    Forget {
-        /// Which.
-        txn: TxnId,
-    },
+    Forget { txn: TxnId },
     /// The log is full and writes are waiting. The machine writes a checkpoint as soon as possible, using reserved
     /// space, to free the log.
     NoSpace,
@@ -95,28 +86,14 @@ pub enum Input<M> {
 /// What a participant asks of its resource. For one transaction asked in order; answered by [`ResourceAnswer`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ResourceOp {
     /// Do the work so that it can still be committed or aborted, then vote.
-    Prepare {
-        /// For which transaction.
-        txn: TxnId,
-        /// What.
-        body: Bytes,
-    },
+    Prepare { txn: TxnId, body: Bytes },
     /// Restore a prepared branch and its locks after a crash.
-    Recover {
-        /// Which.
-        txn: TxnId,
-        /// What its prepare gave.
-        redo: Redo,
-    },
+    Recover { txn: TxnId, redo: Redo },
     /// Apply an outcome. Must be idempotent.
-    Finish {
-        /// Of which transaction.
-        txn: TxnId,
-        /// Which.
-        outcome: Outcome,
-    },
+    Finish { txn: TxnId, outcome: Outcome },
     /// Make every outcome carried out so far durable, so that the log may forget it.
     Flush,
 }
@@ -134,35 +111,25 @@ impl ResourceOp {
 /// A resource's response. The embedder responds on its behalf if it fails, hangs or panics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ResourceAnswer {
     /// To [`ResourceOp::Prepare`].
     Prepared {
-        /// The transaction.
         txn: TxnId,
-        /// The vote.
         vote: Vote,
         /// For the log; only with [`Vote::Yes`].
         redo: Redo,
     },
     /// The response to [`ResourceOp::Finish`]. A failure is retried.
     Finished {
-        /// The transaction.
         txn: TxnId,
         /// Whether it is carried out.
         is_done: bool,
     },
     /// To [`ResourceOp::Recover`]: it holds the branch again, or it has lost it.
-    Recovered {
-        /// The transaction.
-        txn: TxnId,
-        /// Whether it holds it.
-        is_held: bool,
-    },
+    Recovered { txn: TxnId, is_held: bool },
     /// Sent once after startup: the prepared branches that the resource itself has on record.
-    Holds {
-        /// Which.
-        txns: Vec<TxnId>,
-    },
+    Holds { txns: Vec<TxnId> },
     /// To [`ResourceOp::Flush`].
     Flushed {
         /// Whether everything finished before the question is durable.
@@ -173,30 +140,26 @@ pub enum ResourceAnswer {
 /// An action that the embedder must execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Effect<M> {
     /// Write this to the machine's log; answer [`Input::Persisted`].
     Persist(LogWrite),
     /// Send a message to another machine, possibly on the same node.
     Send {
-        /// About which transaction.
         txn: TxnId,
-        /// To whom.
         to: Address,
-        /// What.
         msg: M,
         /// Not before this write is durable.
         after: IoSeq,
     },
     /// Call the resource, and report the result as [`Input::Resource`].
     Resource {
-        /// What.
         op: ResourceOp,
         /// Not before this write is durable.
         after: IoSeq,
     },
     /// Tell every client that asked about this transaction.
     Reply {
-        /// Which.
         txn: TxnId,
         /// How it ended, or why there is no answer.
         result: Result<Outcome, CommitError>,
@@ -205,7 +168,6 @@ pub enum Effect<M> {
     },
     /// Tell the operator what came of [`Input::Settle`] or [`Input::Forget`].
     Settled {
-        /// Which.
         txn: TxnId,
         /// Done, or why not.
         result: Result<(), SettleError>,
@@ -219,48 +181,30 @@ pub enum Effect<M> {
 /// Something an operator should know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Event {
     /// A transaction was settled here without its coordinator: by hand, or by [`Config::heuristic`](super::Config).
     Heuristic {
-        /// Which.
         txn: TxnId,
-        /// How.
         outcome: Outcome,
         /// Who and why; empty for the configured one.
         by: Bytes,
     },
     /// A heuristic outcome conflicts with the decision. An operator must repair the data.
     Damage {
-        /// Which.
         txn: TxnId,
         /// Where the heuristic was taken.
         node: NodeId,
         /// What was done there.
         taken: Outcome,
-        /// What was decided.
         decided: Outcome,
     },
     /// A peer violated the protocol. Its message was dropped.
-    Misbehaved {
-        /// Who.
-        from: Address,
-        /// About which transaction.
-        txn: TxnId,
-        /// What.
-        what: &'static str,
-    },
+    Misbehaved { from: Address, txn: TxnId, what: &'static str },
     /// The resource failed, timed out or gave an invalid response.
-    Resource {
-        /// For which transaction.
-        txn: TxnId,
-        /// What it did.
-        what: &'static str,
-    },
+    Resource { txn: TxnId, what: &'static str },
     /// A participant is in doubt and its first inquiry did not resolve it.
-    InDoubt {
-        /// Which.
-        txn: TxnId,
-    },
+    InDoubt { txn: TxnId },
 }
 
 /// The caller-owned buffer `step` appends to.

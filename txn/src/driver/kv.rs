@@ -23,31 +23,17 @@ use crate::commit::{Redo, TxnId, Wire, WireError};
 /// An update or a precondition.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum KvOp {
     /// Sets a key.
-    Put {
-        /// The key.
-        key: Bytes,
-        /// Its new value.
-        value: Bytes,
-    },
+    Put { key: Bytes, value: Bytes },
     /// Deletes a key.
-    Delete {
-        /// The key.
-        key: Bytes,
-    },
+    Delete { key: Bytes },
     /// Refuses unless the key has this value (`None`: unless it is absent).
-    Expect {
-        /// The key.
-        key: Bytes,
-        /// What it must be.
-        value: Option<Bytes>,
-    },
+    Expect { key: Bytes, value: Option<Bytes> },
     /// Adds to a number written in decimal (absent: 0); refuses if the sum falls below `min`.
     Add {
-        /// The key.
         key: Bytes,
-        /// What to add.
         delta: i64,
         /// The lowest allowed result.
         min: i64,

@@ -11,6 +11,7 @@ use crate::commit::{Advice, IoSeq, LogWrite, Recovered, Role};
 /// What a log could not do.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum LogError {
     /// The disk is full. Nothing was written and the log is intact; the driver retries later.
     #[error("no space left for the log")]
@@ -21,10 +22,7 @@ pub enum LogError {
     /// Acknowledged records are lost. Do not start. Restore the log, or retire the node's id and settle its
     /// transactions manually at the other sites.
     #[error("log damaged: {what}")]
-    Damaged {
-        /// What is missing.
-        what: String,
-    },
+    Damaged { what: String },
 }
 
 impl LogError {

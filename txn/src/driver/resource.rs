@@ -27,21 +27,16 @@ pub enum Promise {
 /// Why a resource call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ResourceError {
     /// The work was rejected, for example by a precondition or a lock conflict. The transaction aborts; the resource
     /// holds nothing for it.
     #[error("refused: {why}")]
-    Refused {
-        /// In the resource's words.
-        why: String,
-    },
+    Refused { why: String },
     /// The call failed and the resource may still hold locks. A failed prepare is followed by an abort. A failed commit
     /// or abort is retried until it succeeds.
     #[error("failed: {why}")]
-    Failed {
-        /// In the resource's words.
-        why: String,
-    },
+    Failed { why: String },
 }
 
 /// A store that can prepare, commit and abort. Calls are concurrent across transactions and sequential within one.

@@ -38,26 +38,21 @@ impl State {
 
 /// A message of E3PC.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Msg {
     /// What three protocols say alike.
     Base(Base),
     /// Participant → coordinator: yes.
-    Voted {
-        /// Which.
-        txn: TxnId,
-    },
+    Voted { txn: TxnId },
     /// Recovering site → sites: elect me for this attempt, and say where you stand.
     Elect {
-        /// Which.
         txn: TxnId,
         /// The low-water mark of the coordinator as the sender knows it.
         mark: Mark,
-        /// The attempt.
         attempt: Attempt,
     },
     /// Site → recovering site: elected, and this is where it stands.
     Stands {
-        /// Which.
         txn: TxnId,
         /// The attempt it is elected for.
         attempt: Attempt,
@@ -68,7 +63,6 @@ pub enum Msg {
     },
     /// Site → coordinator or recovering site: another has been elected.
     Outdated {
-        /// Which.
         txn: TxnId,
         /// What it was asked about.
         attempt: Attempt,
@@ -77,20 +71,13 @@ pub enum Msg {
     },
     /// Coordinator or recovering site → sites: move to PC or PA.
     Move {
-        /// Which.
         txn: TxnId,
-        /// The attempt.
         attempt: Attempt,
         /// PC or PA.
         state: State,
     },
     /// Site → who moved it: done.
-    Moved {
-        /// Which.
-        txn: TxnId,
-        /// The attempt.
-        attempt: Attempt,
-    },
+    Moved { txn: TxnId, attempt: Attempt },
 }
 
 impl Msg {

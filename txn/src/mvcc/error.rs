@@ -38,6 +38,7 @@ pub enum RequestError {
 /// Why a revision cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum RangeError {
     /// It is below the compaction; read a later one.
     /// etcd: `etcdserver: mvcc: required revision has been compacted`.
@@ -48,10 +49,7 @@ pub enum RangeError {
     },
     /// It has not come yet. etcd: `etcdserver: mvcc: required revision is a future revision`.
     #[error("the revision is in the future; the current revision is {current}")]
-    FutureRev {
-        /// The current revision.
-        current: Revision,
-    },
+    FutureRev { current: Revision },
     /// The underlying store failed. Stop.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -72,6 +70,7 @@ pub enum PutError {
 /// Why a transaction was refused; nothing of it was done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum TxnError {
     /// As [`PutError::LeaseNotFound`].
     #[error("requested lease not found")]
@@ -87,28 +86,20 @@ pub enum TxnError {
     },
     /// As [`RangeError::FutureRev`].
     #[error("the revision is in the future; the current revision is {current}")]
-    FutureRev {
-        /// The current revision.
-        current: Revision,
-    },
+    FutureRev { current: Revision },
 }
 
 /// Why a compaction was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum CompactError {
     /// It is done already. etcd: `etcdserver: mvcc: required revision has been compacted`.
     #[error("already compacted at {compacted}")]
-    Compacted {
-        /// The compaction in force.
-        compacted: Revision,
-    },
+    Compacted { compacted: Revision },
     /// etcd: `etcdserver: mvcc: required revision is a future revision`.
     #[error("the revision is in the future; the current revision is {current}")]
-    FutureRev {
-        /// The current revision.
-        current: Revision,
-    },
+    FutureRev { current: Revision },
 }
 
 /// Why a lease was not granted.
@@ -162,22 +153,15 @@ impl<E: std::error::Error + 'static> From<StoreError> for ApplyError<E> {
 /// Why a store could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum OpenError {
     /// The store under it failed.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// Written by a later version; use that one.
     #[error("mvcc: unsupported format version {found} (newest supported: {known}); use a newer release")]
-    Newer {
-        /// What is there.
-        found: u32,
-        /// What this version reads.
-        known: u32,
-    },
+    Newer { found: u32, known: u32 },
     /// A row does not decode: retire the disk id and return as a replaced member.
     #[error("mvcc: cannot decode a row of table {table}")]
-    Corrupt {
-        /// The table.
-        table: u8,
-    },
+    Corrupt { table: u8 },
 }

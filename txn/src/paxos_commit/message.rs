@@ -51,26 +51,21 @@ impl Ballot {
 
 /// A message of Paxos Commit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Msg {
     /// What three protocols say alike.
     Base(Base),
     /// Participant → acceptors, phase 2a of ballot 0 of its own instance: prepared.
     Prepared {
-        /// Which.
         txn: TxnId,
         /// The coordinator's low-water mark as the participant knows it.
         mark: Mark,
-        /// All participants.
         participants: Vec<NodeId>,
     },
     /// Acceptor → coordinator (faster: and participants), phase 2b of ballot 0, all instances in one: prepared.
-    Accepted {
-        /// Which.
-        txn: TxnId,
-    },
+    Accepted { txn: TxnId },
     /// Anybody → leader: see to it that this is decided.
     Resolve {
-        /// Which.
         txn: TxnId,
         /// The coordinator's low-water mark as the sender knows it.
         mark: Mark,
@@ -79,29 +74,23 @@ pub enum Msg {
     },
     /// Leader → coordinator: decided, and this is who took part, as far as anybody knows.
     Resolved {
-        /// Which.
         txn: TxnId,
-        /// How.
         outcome: Outcome,
         /// All participants; empty if no acceptor ever heard of one.
         participants: Vec<NodeId>,
     },
     /// Leader → acceptors.
     Phase1a {
-        /// Which.
         txn: TxnId,
         /// The coordinator's low-water mark as the leader knows it.
         mark: Mark,
-        /// The ballot.
         ballot: Ballot,
         /// All participants; empty if the leader does not know them.
         participants: Vec<NodeId>,
     },
     /// Acceptor → leader: promised, and this is what it voted for.
     Phase1b {
-        /// Which.
         txn: TxnId,
-        /// The ballot.
         ballot: Ballot,
         /// All participants; empty if the acceptor does not know them.
         participants: Vec<NodeId>,
@@ -112,9 +101,7 @@ pub enum Msg {
     },
     /// Leader → acceptors, all instances in one.
     Phase2a {
-        /// Which.
         txn: TxnId,
-        /// The ballot.
         ballot: Ballot,
         /// All participants; empty if nobody knows them.
         participants: Vec<NodeId>,
@@ -122,15 +109,9 @@ pub enum Msg {
         outcome: Outcome,
     },
     /// Acceptor → leader.
-    Phase2b {
-        /// Which.
-        txn: TxnId,
-        /// The ballot.
-        ballot: Ballot,
-    },
+    Phase2b { txn: TxnId, ballot: Ballot },
     /// Acceptor → leader: it has promised another ballot.
     Preempted {
-        /// Which.
         txn: TxnId,
         /// The ballot it was asked about.
         ballot: Ballot,

@@ -20,58 +20,48 @@ pub enum State {
 
 /// A message of three-phase commit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Msg {
     /// What three protocols say alike.
     Base(Base),
     /// Participant → coordinator: yes.
-    Voted {
-        /// Which.
-        txn: TxnId,
-    },
+    Voted { txn: TxnId },
     /// Who leads → participant: everybody voted yes.
     PreCommit {
-        /// Which.
         txn: TxnId,
         /// Who leads.
         rank: Rank,
     },
     /// Participant → who leads: so it stands.
     PreCommitted {
-        /// Which.
         txn: TxnId,
         /// Who leads.
         rank: Rank,
     },
     /// Participant → participant: everybody below this rank is dead, so lead.
     Elected {
-        /// Which.
         txn: TxnId,
         /// The rank of the receiver.
         rank: Rank,
     },
     /// Backup coordinator → participants: where do you stand?
     StateReq {
-        /// Which.
         txn: TxnId,
         /// Who leads.
         rank: Rank,
     },
     /// Participant → backup coordinator.
     Stands {
-        /// Which.
         txn: TxnId,
         /// Who leads.
         rank: Rank,
-        /// Where it stands.
         state: State,
         /// Whether it has crashed since it promised: then its state is no evidence, and it leads nothing.
         has_crashed: bool,
     },
     /// A site that has crashed → every site: this is where it stood, how did it end?
     Recovered {
-        /// Which.
         txn: TxnId,
-        /// Where it stood.
         state: State,
         /// Whether it wants an answer.
         asks: bool,

@@ -42,14 +42,13 @@ pub enum Answer {
 /// What one machine says to another.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Msg {
     /// Do this work and promise.
     Prepare {
-        /// The transaction.
         txn: TxnId,
         /// Its coordinator's low-water mark.
         mark: Mark,
-        /// How it is run.
         mode: Mode,
         /// Every participant, the receiver included.
         peers: Vec<NodeId>,
@@ -58,43 +57,29 @@ pub enum Msg {
     },
     /// The promise, or its refusal.
     Vote {
-        /// The transaction.
         txn: TxnId,
         /// Yes, no or read-only.
         vote: Vote,
     },
     /// How it ended.
     Decision {
-        /// The transaction.
         txn: TxnId,
         /// Its coordinator's low-water mark.
         mark: Mark,
-        /// Commit or abort.
         outcome: Outcome,
         /// Whether the coordinator waits for the acknowledgement.
         ack: bool,
     },
     /// The decision is durable here.
     Ack {
-        /// The transaction.
         txn: TxnId,
         /// What was done here without the decision, if anything was.
         heuristic: Option<Outcome>,
     },
     /// How did it end?
-    Inquire {
-        /// The transaction.
-        txn: TxnId,
-        /// What its coordinator presumes.
-        presumption: Presumption,
-    },
+    Inquire { txn: TxnId, presumption: Presumption },
     /// What is known here.
-    Answer {
-        /// The transaction.
-        txn: TxnId,
-        /// What is known.
-        answer: Answer,
-    },
+    Answer { txn: TxnId, answer: Answer },
 }
 
 impl Msg {

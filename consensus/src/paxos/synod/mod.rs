@@ -99,15 +99,12 @@ impl<V> Default for Durable<V> {
 
 /// What one process says to another, or to itself.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SynodMsg<V> {
     /// Promise me this ballot (`prepare`, `NextBallot`).
-    Phase1a {
-        /// The ballot.
-        ballot: Ballot,
-    },
+    Phase1a { ballot: Ballot },
     /// Promised; and what was accepted before (`promise`, `LastVote`).
     Phase1b {
-        /// The ballot promised.
         ballot: Ballot,
         /// The vote in the highest ballot below it, if any.
         accepted: Option<Vote<V>>,
@@ -120,22 +117,19 @@ pub enum SynodMsg<V> {
 
 /// What enters a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SynodInput<V> {
     /// Try to have this value chosen, in a ballot above all seen. Another may be chosen instead.
     Propose(V),
     /// A message came. It may be late, or have come before.
-    Message {
-        /// Who says it.
-        from: NodeId,
-        /// What.
-        msg: SynodMsg<V>,
-    },
+    Message { from: NodeId, msg: SynodMsg<V> },
     /// Every write ≤ this is durable.
     Persisted(IoSeq),
 }
 
 /// What a process wants done.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SynodEffect<V> {
     /// Make this durable, in place of what was; then [`SynodInput::Persisted`].
     Persist {
@@ -146,9 +140,7 @@ pub enum SynodEffect<V> {
     },
     /// Say this, not before the write `after` is durable. A message to oneself is one too.
     Send {
-        /// To whom.
         to: NodeId,
-        /// What.
         msg: SynodMsg<V>,
         /// Zero: wait for nothing.
         after: IoSeq,

@@ -55,12 +55,12 @@ pub struct Revision {
 
 /// What can be asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Op {
     /// Compares, then does all of one branch at one revision. A plain put, delete or range is a branch of one.
     Txn {
         /// All must hold for `success`; none given always holds.
         compares: Vec<Compare>,
-        /// Done if they hold.
         success: Vec<Act>,
         /// Done if one does not.
         failure: Vec<Act>,
@@ -73,12 +73,11 @@ pub enum Op {
 
 /// A step of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Act {
     /// Sets a key.
     Put {
-        /// The key.
         key: Key,
-        /// The value.
         value: Bytes,
         /// The lease; 0 is none.
         lease: i64,
@@ -87,7 +86,6 @@ pub enum Act {
     Delete(KeyRange),
     /// Reads keys, at the operation's own revision or an older one.
     Range {
-        /// Which.
         range: KeyRange,
         /// At most this many; 0 is all.
         limit: usize,

@@ -1,4 +1,4 @@
-//! What must hold over a whole cluster, checked from outside after every step of a simulation.
+//! Cluster-wide invariants, checked after every step of a simulation.
 //!
 //! [`Observer`] checks what every protocol promises, and has the protocol's own [`Watch`] check the rest. A [`Model`] is
 //! the protocol's specification, of which every step must be an action.

@@ -1,8 +1,8 @@
 //! Refinement: a protocol's specification as a small state machine, and the demand that every step of every replica is one
 //! of its actions.
 //!
-//! Where the [`super::Observer`] says what must never be seen, a model says what may happen at all: a replica that reaches
-//! a good state by a way the paper does not have is caught on the way.
+//! The [`super::Observer`] rejects bad states; a model rejects bad transitions. It catches a replica that reaches a
+//! valid state by a step that the paper does not allow.
 
 use std::fmt;
 

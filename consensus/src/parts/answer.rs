@@ -1,8 +1,7 @@
-//! What a peer answers to a leader that sends it entries behind one it should have, and what the leader makes of it: the
-//! part of replication that Raft and Multi-Paxos share. (Zab's links are queues, so its followers refuse nothing.)
+//! Append responses and how a leader handles them. Shared by Raft and Multi-Paxos; Zab relies on ordered links instead.
 //!
-//! 1. A refusal of what was confirmed since, or of an older probe, is late and changes nothing.
-//! 2. `matched` never falls, whatever is answered.
+//! 1. A rejection of an already acknowledged index, or of an older probe, is stale and ignored.
+//! 2. `matched` never decreases.
 
 use bytes::{BufMut, BytesMut};
 use triune_storage::{Index, Position};

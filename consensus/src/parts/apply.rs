@@ -1,4 +1,4 @@
-//! The way of committed entries to the state machine: in order, a bounded amount ahead of it, none before it is durable.
+//! Passes committed entries to the state machine in order, with a bounded backlog, and only once they are durable.
 //!
 //! ```text
 //!        applied           handed            commit

@@ -1,7 +1,7 @@
 //! The configurations of a log: the one in force at its base, and those above.
 //!
-//! When one takes effect is each protocol's business: Raft at append, Paxos at the decision of the stop-sign, Zab at
-//! commit. The stack only keeps them in the order of the log, and takes back what a truncation cuts.
+//! Each protocol decides when a configuration takes effect: Raft at append, Paxos when the stop-sign is decided, Zab at
+//! commit. The stack keeps them in log order and removes truncated ones.
 
 use triune_storage::Index;
 

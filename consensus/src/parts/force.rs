@@ -1,15 +1,15 @@
-//! A new cluster of one out of a stopped replica whose majority is lost. Outside of every protocol: it breaks the rule
-//! that a configuration is decided by the quorum before it, and is sound only because the old quorum is gone for good
-//! and the new voter bears an id that the old cluster never knew.
+//! Turns a stopped replica into a single-member cluster after its majority is lost. This bypasses the rule that the
+//! previous quorum decides a configuration. It is safe only because that quorum is permanently gone and the new voter
+//! has an id unknown to the old cluster.
 //!
 //! ```text
 //! log     ─ … ─ entries nobody can decide any more ─│─ configuration {node} ─
 //! commit                                            ╰──────────────────────► here: all of it
 //! ```
-//! 1. No entry is dropped: whatever a lost majority acknowledged and this replica holds stays.
-//! 2. One write says it all, so that a crash leaves the old cluster or the new one; done twice, it is done once.
+//! 1. All entries in this replica's log are kept.
+//! 2. The change is one atomic, idempotent write. A crash leaves either the old cluster or the new one.
 //!
-//! A protocol says what its hard state knows, and which hard state leads alone from the new configuration on.
+//! Each protocol decodes its old hard state and supplies the new one.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, Position, StreamBatch, StreamId};

@@ -1,12 +1,12 @@
-//! What an exhaustive search must know of a replica: a hash of everything that decides what it does next.
+//! Hashes the state that determines a replica's future behaviour, for exhaustive search.
 //!
-//! - In it: all state, what waits in a step's batch, windows, reads, snapshots on their way; writes by their distance
-//!   from the newest durable one; moments as ages, all beyond the longest election timeout alike.
-//! - Not in it: when timers fire and what is drawn for them (the search decides that), the numbers already used up for
-//!   requests to the disk, and what was last said of the role (it is said again only when it changes).
-//! - Nodes go by the names the caller gives, so that states which differ only in who is who can be made equal.
+//! - Included: all protocol state, the pending batch, windows, reads and snapshot transfers. Writes are hashed relative
+//!   to the last durable one. Times are hashed as ages, capped at the maximum election timeout.
+//! - Excluded: timer deadlines and their randomness (the search controls them), spent request ids, and the last
+//!   reported role.
+//! - The caller can rename nodes, so that symmetric states hash equally.
 //!
-//! Every struct is taken apart by name: a field that nobody decided about does not compile.
+//! Every struct is destructured, so a new field does not compile until it is hashed or explicitly ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 

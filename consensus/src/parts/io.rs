@@ -1,8 +1,8 @@
 //! The writes of a replica: what one step must make durable, and which writes are under way.
 //!
 //! 1. At most one `Persist` a step; writes are numbered without gap.
-//! 2. [`Io::covers`] names the write that makes an index durable, so that nothing is said of it before. An index whose
-//!    entry was cut is covered only by the write that brings its successor.
+//! 2. [`Io::covers`] returns the write that makes an index durable. After a truncation, only the write of the
+//!    replacement entry covers the index.
 
 use std::collections::VecDeque;
 

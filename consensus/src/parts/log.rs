@@ -10,7 +10,7 @@
 //! 1. `runs` covers `base.index + 1 ..= last.index` without gap, epochs strictly rising, the first ≥ `base.epoch`.
 //! 2. `cache` is a suffix of the log: empty, or ending at `last`.
 //! 3. What is not yet durable is in the cache; only [`Log::evict`] forgets, and its caller says up to where.
-//! 4. `marks` weigh what was appended since the start: what stood there before weighs nothing, and goes first.
+//! 4. `marks` track the bytes appended since startup. Older entries count as zero bytes and are released first.
 
 use std::collections::VecDeque;
 

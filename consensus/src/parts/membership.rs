@@ -1,9 +1,8 @@
-//! What configuration follows from a change, and whether those in it could go on. When it takes effect, and what must
-//! be committed before, is each protocol's business.
+//! Computes and validates the configuration that results from a change. Each protocol decides when it takes effect.
 //!
-//! 1. No learner is promoted that lags, or that did not answer this leader lately: it would be a dead voter.
-//! 2. No voter is removed whose peers could not commit and elect without it, and no quorum system is chosen that those alive
-//!    are too few for: in force from its append on, it would stop the group until they are back.
+//! 1. A learner is promoted only if it has caught up and recently responded to this leader.
+//! 2. A removal or quorum change is rejected if the live voters could not commit and elect afterwards. It would stop
+//!    the group until the others return.
 
 use triune_transport::NodeId;
 

@@ -1,15 +1,14 @@
-//! Linearizable reads (Raft thesis 6.4): a round of heartbeats proves that nobody else leads, then the commit index of
-//! the round's start is a point no acknowledged write lies beyond.
+//! Linearizable reads (Raft thesis 6.4). A heartbeat round proves that no other leader exists. The commit index at the
+//! start of the round then covers every acknowledged write.
 //!
 //! - All reads that arrive while a round is out share the next one.
 //! - A follower asks its leader for the index, one question at a time, and serves the read itself.
-//! - Lease reads (6.4.1): a follower answers a round with the silence it keeps after it, its own shortest election
-//!   timeout. The round *left here* at t; until t + that silence, less the drift of two clocks, it helps nobody else into
-//!   office. So members may differ in their settings, and change them from start to start: a promise outlives the
-//!   restart.
+//! - Lease reads (6.4.1): a follower's reply carries its *silence*, which is its minimum election timeout. If the round
+//!   was *sent* at t, the follower votes for no other candidate until t + silence, less the clock drift. This promise
+//!   survives a restart, so members can use different timeouts and change them.
 //!
 //! 1. A round's name (boot, count) is never used again. 2. A round confirms only reads that arrived before it left.
-//! 3. No read is let through before the leader knows what is committed; the protocol says when that is.
+//! 3. Reads are confirmed only after the leader knows the commit index. The protocol decides when that is.
 
 use std::collections::VecDeque;
 

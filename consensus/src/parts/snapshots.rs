@@ -8,9 +8,8 @@
 //!                         ◄─ chunk_reply(upto) ──
 //!                                                  all kept, nothing being applied: Install ─► Installed
 //! ```
-//! 1. While one is being installed the log stands still; the protocol sees to it.
-//! 2. Bytes leave no faster than `snapshot_bytes_per_s`, to all peers together: one that catches up must not take the disk
-//!    and the network from those that commit.
+//! 1. The protocol does not change the log while a snapshot is being installed.
+//! 2. Total traffic is limited to `snapshot_bytes_per_s`, so that catch-up does not starve replication.
 //! 3. After a crash between the install and the log's reset, recovery finds the applied mark beyond the log.
 
 use bytes::Bytes;

@@ -1,7 +1,7 @@
-//! The election timer, and the core's only randomness: what is drawn for it.
+//! The randomized election timer, which is the core's only use of randomness.
 //!
-//! Two replicas that tie once do not tie for ever: each timeout is drawn anew. A replica of low priority waits longer, by
-//! at most the span that is drawn from ([`Config::priority`]); it refuses nobody and is refused by nobody.
+//! Each timeout is chosen independently, which breaks ties. A replica with a low [`Config::priority`] waits longer, by
+//! at most the width of the timeout range. Priority does not affect votes.
 
 use triune_transport::Nanos;
 

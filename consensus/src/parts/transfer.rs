@@ -1,7 +1,7 @@
-//! A leadership on its way to another replica: who asked, to whom it goes, and until when.
+//! A leadership transfer in progress: its request, target and deadline.
 //!
-//! It outlives the leadership, so that its asker learns how it ended. At the deadline it ends, whatever became of the
-//! target, and proposals are taken again.
+//! The state outlives the leadership, so that the outcome can be reported. At the deadline the transfer ends and
+//! proposals resume.
 
 use triune_transport::{Nanos, NodeId};
 

@@ -1,4 +1,4 @@
-//! What a leader proposed and a quorum does not yet hold, and how much of it there may be.
+//! Tracks and limits a leader's uncommitted bytes.
 
 use std::collections::VecDeque;
 

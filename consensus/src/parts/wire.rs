@@ -1,7 +1,7 @@
-//! The layout of what all protocols say and write: little-endian fields, entries, snapshots, configurations.
+//! Encodings shared by all protocols: little-endian fields, entries, snapshots and configurations.
 //!
-//! Payloads share the frame's memory. No length from outside is believed before the bytes behind it are seen, so
-//! decoding never allocates more than a small multiple of the frame.
+//! Payloads share the frame's memory. Lengths are checked against the remaining input, so decoding allocates at most a
+//! small multiple of the frame size.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, Index, Position};

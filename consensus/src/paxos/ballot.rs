@@ -4,13 +4,13 @@
 //!   63   62 ............ 44   43 ............ 8   7 ...... 0
 //!    0   configuration, from 1      n, from 1        rank
 //! ```
-//! A ballot is an [`Epoch`], so that logs, disks and leases compare it as they compare a term. The rank is the proposer's
-//! place among the sorted voters of its configuration: no two voters share one. Configurations are counted along the
-//! log, one up at each stop-sign, and the count stands above all else: a ballot of one configuration is below every
-//! ballot of the next, however often somebody drew who never learned of the stop-sign.
+//! A ballot is an [`Epoch`], so logs and leases compare it like a term. The rank is the proposer's position among the
+//! sorted voters, which makes it unique. The configuration number increases at each stop-sign and is the most
+//! significant part: every ballot of one configuration is lower than every ballot of the next.
 //!
-//! The ground of a configuration, n = 0, is nobody's: whoever decided the stop-sign before it has promised and accepted
-//! it, with exactly the log up to there. So a leader of the new configuration takes over nothing that ends before.
+//! The *ground* ballot of a configuration has n = 0 and no proposer. A replica promises and accepts it when it learns
+//! that the preceding stop-sign is decided. A leader of the new configuration therefore adopts a log that includes the
+//! stop-sign.
 
 use triune_storage::Epoch;
 use triune_transport::NodeId;

@@ -1,4 +1,4 @@
-//! The known bugs a simulated replica may run with. In production there are none: the question is constant.
+//! Known bugs that a simulated replica can enable. In production, every check is constant and false.
 
 use crate::Config;
 

@@ -1,27 +1,26 @@
-//! Ballot leader election (Omni-Paxos 5): who is connected to a quorum, and who of those should lead. Never looks at a
-//! log: whoever is elected takes the best one over from its quorum.
+//! Ballot leader election (Omni-Paxos 5) selects a quorum-connected replica. It ignores logs, because the winner adopts
+//! the best log in its quorum.
 //!
-//! Everybody asks every voter, four times in the shortest election timeout, and is answered with the other's ballot. An
-//! answer counts for as long as that timeout: it proves both directions. At each round:
+//! Each replica polls every voter for its ballot four times per minimum election timeout. A reply proves connectivity
+//! in both directions and is valid for that timeout. After each round:
 //!
-//! | seen | done | paper |
+//! | observation | action | paper |
 //! |--|--|--|
 //! | no quorum answers | it is not connected; a leader steps down | 5.2, `qc = false` |
-//! | a leader is heard, here or by so many that no quorum is without | nothing | – (pre-vote) |
-//! | a connected ballot above all known | that one is elected: wait for it, or, if it is one's own, stand | `checkLeader` |
-//! | none | draw a ballot above all known; later, if one is wished for less | `checkLeader` |
+//! | this replica, or a member of every quorum, hears a leader | nothing | – (pre-vote) |
+//! | a connected replica has a new highest ballot | wait for it, or campaign if it is this replica | `checkLeader` |
+//! | none of these | pick a higher ballot, after a delay if the priority is low | `checkLeader` |
 //!
-//! The second line is ours. In the paper whoever misses its leader draws, and deposes it, though all others hear it well:
-//! a single broken link moves the leadership. Here a ballot is only drawn where a quorum hears no leader, so the same
-//! promise of silence that makes leases safe keeps a leader in office; where a leader lost its quorum it steps down, and
-//! nobody hears it any more. A ballot that somebody promised all the same (it drew before) is outbid by the leader.
+//! The second row is an addition. In the paper, one broken link to the leader causes an election. Here a replica picks
+//! a new ballot only if a quorum hears no leader, so the promise that makes leases safe also keeps leadership stable. A
+//! leader that loses its quorum steps down. If a replica has promised a higher ballot anyway, the leader outbids it.
 //!
-//! Priorities ([`crate::Config::priority`]; the paper has them in the ballot) decide who draws first, not whose ballot is
-//! higher: who draws first stands before the others draw, and who is wished for less is not outbid once it leads.
+//! The paper puts priorities in the ballot. Here [`crate::Config::priority`] only decides which replica campaigns
+//! first, so an established low-priority leader is not replaced.
 //!
-//! 1. (P7) Only who is quorum-connected stands, and who is no longer, steps down.
-//! 2. While a leader was heard within the shortest election timeout, no other ballot is promised, unless that leader
-//!    asked; nor a ballot drawn.
+//! 1. (P7) Only a quorum-connected replica campaigns. A leader that loses its quorum steps down.
+//! 2. For the minimum election timeout after hearing a leader, a replica does not pick or promise another ballot,
+//!    unless that leader requests it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,4 @@
-//! A new cluster of one out of a stopped replica whose majority is lost (`parts::force` says why that is sound): Paxos'
-//! hard state before and after.
+//! The Paxos hard state for forcing a single-member cluster. See `parts::force`.
 //!
 //! ```text
 //! ballot   … c.n.r (promised, perhaps to who is lost) │ (c+1).0.1     │ (c+2).0.0
@@ -7,8 +6,8 @@
 //! ```
 //! 1. The stop-sign's ballot is above all that were ever promised here, and nobody can have drawn it: those drawn have
 //!    n ≥ 1. It belongs to the configuration after c, since the log may end with an undecided stop-sign of c (α = 0).
-//! 2. The stop-sign is decided in the same write, so the node stands on the ground behind it: promised and accepted (P4).
-//!    A start then draws the first ballot above.
+//! 2. The same write decides the stop-sign, so the node has promised and accepted the next ground ballot (P4). At
+//!    startup it campaigns with the first ballot above that.
 
 use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
@@ -21,7 +20,7 @@ use crate::{RecoverError, Recovered};
 /// Makes `node` the only voter of `group`, from what the stopped replica's disk holds. `context` goes into the entry.
 ///
 /// # Errors
-/// As [`crate::Protocol::recover`]: nothing is forced out of a log that is damaged or contradicts itself.
+/// As [`crate::Protocol::recover`]. A damaged or inconsistent log is rejected.
 pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: Bytes) -> Result<Forced, RecoverError> {
     let known = |bytes| {
         let HardState { promised, decided, mend, configs, .. } = HardState::decode(bytes)?;

@@ -1,5 +1,5 @@
-//! Handing decided entries over (Omni-Paxos 6.1): what is decided never changes, so whoever has it may give it, to whoever
-//! lacks it, whatever ballots either of them promised.
+//! Handover of decided entries (Omni-Paxos 6.1). They never change, so any replica can send them to any other,
+//! regardless of promises.
 //!
 //! ```text
 //!   behind                                      ahead
@@ -9,17 +9,17 @@
 //!   else ── Missing(after) ──►
 //!   ◄── Decided(prev, entries, decided) ──      in pieces, until nothing is missing
 //! ```
-//! This is how a configuration that nobody in it knows begins: the old leader may be removed by its own stop-sign, and be
-//! the only one to know that it is decided. Its voters cannot win in the old configuration any more, since it refuses; or
-//! they do not even know that they vote. So who does not vote and hears no leader tells the voters where the old one
-//! ended, unasked, with each beat, until a quorum of them has shown that it knows.
+//! This lets a configuration start when none of its voters knows about it. A leader removed by its own stop-sign may be
+//! the only replica that knows the decision. The others cannot win in the old configuration, or do not know that they
+//! are voters. So a non-voter that hears no leader announces the stop-sign in every election round, until a quorum of
+//! voters knows it.
 //!
-//! Where the log before is gone, a snapshot is handed over instead, as a leader would send it, in ballot zero: nobody leads
-//! with that. The same serves a candidate that is too far behind the log it must take over: it stands again once it has
-//! caught up.
+//! If the entries were released, the sender transfers a snapshot instead, using ballot zero, which no leader has. A
+//! candidate that is too far behind catches up in the same way and then campaigns again.
 //!
 //! 1. Only decided entries are handed over. What they replace here was never chosen.
-//! 2. They are accepted in no ballot: they count for no quorum, nor in phase 1 but by the ground of a stop-sign.
+//! 2. A handover does not accept a ballot, except the ground after a stop-sign. Its entries do not help to choose
+//!    anything.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What an acceptor must not forget: the ballot it promised, the ballot whose log it accepted, what is decided.
+//! An acceptor's durable state: the promised ballot, the accepted ballot and the decided index.
 //!
 //! Layout, little-endian: protocol tag `u8` = 2, version `u8` = 1, or 2 with `mend`, promised `u64`, accepted `u64`, decided
 //! `u64`, silence `u64` (nanoseconds), mend `u64` (in version 2), then `u16` configurations of: index `u64` and three sets

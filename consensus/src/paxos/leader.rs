@@ -7,9 +7,9 @@
 //!            `AcceptSync`       `Accept`
 //! ```
 //! 1. The leader only appends; its own accept runs beside the sends and counts when durable.
-//! 2. (P5) Nothing is decided by counting below `synced`: an acceptor has accepted this ballot once it holds all that was
-//!    taken over, and what an older ballot wrote is decided only so.
-//! 3. (P6) Behind a stop-sign nothing is proposed until it is decided; proposals wait, a bounded amount of them.
+//! 2. (P5) Acknowledgements below `synced` decide nothing. Entries of older ballots are decided only when a quorum has
+//!    the whole adopted log and has thereby accepted this ballot.
+//! 3. (P6) Nothing is proposed after an undecided stop-sign. Proposals wait in a bounded queue.
 
 use std::collections::{BTreeMap, VecDeque};
 

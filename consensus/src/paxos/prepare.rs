@@ -12,12 +12,12 @@
 //!   ◄── Suffix(b, entries) ──                 in pieces; refused once it promised more
 //!   all there: accepts b itself, leads
 //! ```
-//! Deviation: the paper's promise carries the suffix. Here it names the log, and only the best is fetched: one travels
-//! instead of a quorum of them, in bounded messages. While it is fetched, own entries that are not in it are cut; they
-//! were not chosen, since a phase-1 quorum's best log holds whatever was. What is copied stays under the old `accepted`:
-//! it counts for nothing until all is here.
+//! Deviation: in the paper, each promise carries a log suffix. Here a promise only identifies its log, and the proposer
+//! fetches the best one in bounded messages. Conflicting local entries are truncated; they cannot have been chosen,
+//! because the best log of a phase-1 quorum contains all chosen entries. `accepted` does not change until the copy is
+//! complete.
 //!
-//! 1. (P1) A promise is durable before it is said, and so is the log it names.
+//! 1. (P1) A promise and its log are durable before the promise is sent.
 //! 2. A proposer promises itself before it asks, or a restart could use its ballot twice (P2).
 
 use std::collections::BTreeMap;

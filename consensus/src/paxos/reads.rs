@@ -1,8 +1,8 @@
 //! Linearizable reads: what Paxos adds to `parts::reads`.
 //!
-//! A leader knows what is decided once all it took over is: no read is let through before. A round asks a quorum whether
-//! it has promised a higher ballot; if it has not, nobody else can have decided anything when the round left. The silence
-//! an acceptor keeps after a round is its promise to promise nobody else: the lease.
+//! A leader confirms reads only after its whole adopted log is decided. A heartbeat round checks that a quorum has not
+//! promised a higher ballot, so no other leader had decided anything when the round was sent. The lease is the time
+//! after a round during which acceptors refuse other candidates.
 
 use triune_storage::Index;
 use triune_transport::{Channel, Nanos, NodeId};

@@ -1,8 +1,9 @@
-//! Snapshots: what Paxos adds to `parts::snapshots`, which draws the conversation.
+//! The Paxos side of snapshot transfer. `parts::snapshots` shows the message flow.
 //!
 //! 1. A snapshot is never installed at or below what is decided here, nor while entries are being applied.
-//! 2. While one is being installed the log stands still: no accept, no promise, no ballot.
-//! 3. It stands for a decided log, so what it replaces and does not match was never chosen; the ballot accepted stays.
+//! 2. During an install, the replica does not accept, promise or campaign.
+//! 3. A snapshot represents decided entries, so conflicting local entries were never chosen. Installing it does not
+//!    accept the leader's ballot.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};

@@ -6,19 +6,19 @@
 //!                           │ decided by configuration 1
 //!                           └─ whoever knows: has promised and accepted ballot 2.0 (the ground of 2)
 //! ```
-//! - Every change is one, a learner's too: it is rare, one rule derives the configuration's number from the log alone, and
-//!   it costs a phase 1, during which proposals wait.
+//! - Every change uses a stop-sign, even for a learner, so that the log alone determines the configuration number. It
+//!   costs one phase 1, during which proposals wait.
 //! - The leader goes on at once with a ballot of the next configuration, if it votes there; else it names a successor.
-//! - The log goes on: there is one, and one state machine. New voters come from the learners, which have been sent the log
-//!   before, so a new configuration can decide as soon as it stands.
+//! - The log and state machine continue across configurations. New voters are promoted learners that already have the
+//!   log, so the new configuration can decide immediately.
 //!
-//! 1. (P6) Nothing is proposed behind an undecided stop-sign (α = 0), so nothing of the old configuration is behind it.
-//! 2. (P4) Old and new quorums need not meet: who knows the decision has accepted the ground of the new configuration,
-//!    above every ballot of the old, and only who knows it draws there. So a phase 1 there takes over a log that holds
-//!    the stop-sign and all before it, whoever promises.
+//! 1. (P6) Nothing is proposed after an undecided stop-sign (α = 0), so it is the last entry of its configuration.
+//! 2. (P4) Old and new quorums need not intersect. Only a replica that knows the decision campaigns in the new
+//!    configuration, and it has accepted the ground ballot, which exceeds all old ballots. Its phase 1 therefore adopts
+//!    a log that includes the stop-sign.
 //! 3. The decision is durable with the ground, so that a restart does not fall back to the old configuration.
 //! 4. There are no witnesses.
-//! 5. No voter is removed whose peers could not decide without it, as far as the leader hears of them.
+//! 5. A voter is removed only if the remaining reachable voters form a quorum.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Index, Position};

@@ -1,4 +1,4 @@
-//! What Multi-Paxos replicas say, and its bytes.
+//! Multi-Paxos messages and their encoding.
 //!
 //! | message | channel | named in | deviation |
 //! |--|--|--|--|
@@ -28,50 +28,50 @@ use crate::parts::{
 };
 use crate::{SnapshotMeta, Wire, WireError};
 
-/// Phase 2a: accept these entries behind `prev`.
+/// Phase 2a: accept these entries after `prev`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Accept {
     /// The leader's ballot.
     pub ballot: Epoch,
-    /// The log that the leader took over ends here: who holds it has accepted the ballot.
+    /// The end of the log that the leader adopted. An acceptor that reaches it accepts the ballot.
     pub synced: Index,
     /// What the acceptor must hold before the first entry.
     pub prev: Position,
     /// Known decided.
     pub decided: Index,
-    /// What the acceptor has accepted of this leader: less than that in its log means that it lost its disk.
+    /// The last index that the acceptor acknowledged. A shorter log means that its disk lost data.
     pub matched: Index,
-    /// Wants an answer, entries or not.
+    /// Requests a response even if there are no entries.
     pub probe: bool,
-    /// Contiguous behind `prev`.
+    /// Contiguous entries after `prev`.
     pub entries: Vec<Entry>,
 }
 
-/// What one replica says to another.
+/// A message between Multi-Paxos replicas.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum PaxosMsg {
-    /// Are you there? (`HBRequest`)
+    /// A connectivity probe for leader election (`HBRequest`).
     BeatRequest {
         /// Comes back in the reply.
         round: RoundId,
     },
-    /// I am. (`HBReply`)
+    /// The reply to a connectivity probe (`HBReply`).
     BeatReply {
         /// The round it answers.
         round: RoundId,
         /// The highest ballot it drew.
         ballot: Epoch,
-        /// It was connected to a quorum when last it looked.
+        /// The sender was quorum-connected in its last round.
         connected: bool,
-        /// It hears a leader, to whom it keeps its promise of silence.
+        /// The sender hears a leader and refuses other candidates.
         led: bool,
     },
     /// Phase 1a: promise me this ballot.
     Prepare {
         ballot: Epoch,
-        /// The leader asked it to stand.
+        /// The leader requested this campaign.
         transfer: bool,
     },
     /// Phase 1b: promised, durably; and the log it accepted.
@@ -90,30 +90,30 @@ pub enum PaxosMsg {
         /// A configuration ends here: all up to it is decided.
         stopped: Position,
     },
-    /// What is decided behind this, please; here all up to it is.
+    /// Requests the decided entries after the sender's own.
     Missing {
         /// Decided at the asker.
         after: Position,
     },
     /// Decided entries.
     Decided {
-        /// What stands before the first.
+        /// The position before the first entry.
         prev: Position,
         /// Known decided at the sender.
         decided: Index,
         /// Contiguous behind `prev`.
         entries: Vec<Entry>,
     },
-    /// The log of your promise, behind this position, please; or, to a leader, yours.
+    /// Requests a log suffix from an acceptor that promised, or from the leader during a repair.
     Pull {
         ballot: Epoch,
         /// Decided at both; or where the asker's log ends, as far as it is intact.
         after: Position,
     },
-    /// A piece of it.
+    /// One piece of the requested suffix.
     Suffix {
         ballot: Epoch,
-        /// What stands before the first entry.
+        /// The position before the first entry.
         prev: Position,
         /// The end of the log.
         last: Position,
@@ -128,7 +128,7 @@ pub enum PaxosMsg {
         ballot: Epoch,
         outcome: AppendOutcome,
     },
-    /// I lead.
+    /// Asserts leadership and starts a read round.
     Heartbeat {
         /// The leader's ballot.
         ballot: Epoch,
@@ -138,25 +138,25 @@ pub enum PaxosMsg {
         matched: Index,
         round: RoundId,
     },
-    /// I have promised nothing above it.
+    /// Confirms that the sender has not promised a higher ballot.
     HeartbeatReply {
         /// The leader's ballot.
         ballot: Epoch,
         /// The round it answers.
         round: RoundId,
-        /// For how long after hearing that round it promises nobody else.
+        /// How long after this round the sender refuses other candidates.
         silence: Nanos,
     },
-    /// A follower asks from which index on its reads are linearizable.
+    /// A follower requests a read index.
     ReadIndex { ctx: RoundId },
-    /// The answer; silence means no.
+    /// The confirmed read index. A rejected request gets no reply.
     ReadIndexReply { ctx: RoundId, index: Index },
-    /// Draw a ballot now.
+    /// Asks the receiver to campaign immediately.
     Lead {
         /// The leader's ballot.
         ballot: Epoch,
     },
-    /// Do you need this snapshot, and from which byte on?
+    /// Offers a snapshot. The receiver replies with the offset that it needs.
     Offer {
         /// The leader's ballot.
         ballot: Epoch,

@@ -8,8 +8,8 @@
 //! ```
 //! 1. One vote per term, durable before it is sent; one's own is counted only when durable.
 //! 2. Terms never go back. Pre-vote changes neither term nor vote.
-//! 3. While a leader was heard within the shortest election timeout, no vote is given, unless that leader asked; not to
-//!    oneself either.
+//! 3. For the minimum election timeout after hearing a leader, a replica does not vote, even for itself, unless that
+//!    leader requests it.
 
 use triune_storage::{Entry, Epoch, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};

@@ -1,4 +1,4 @@
-//! Log entries from one replica to another that is no follower of it. Not in the thesis.
+//! Log transfer outside normal leader replication. Not in the thesis.
 //!
 //! **The pull rule.** A voter that refuses a candidate for its older log hands it the entries it lacks, terms unchanged.
 //! Without it a group is stuck where the one replica that is connected to a quorum holds an older log than those around
@@ -15,13 +15,13 @@
 //! ```
 //! **Repair.** A replica whose disk lost entries asks its leader for them by the same two messages (`mend`).
 //!
-//! 1. Leaders never pull, and nobody who knows a leader does. Who hears a leader hands nothing over, unless it leads.
-//! 2. Only a newer log is pulled, by the order in which votes are given (3.6.1). It holds whatever a quorum acknowledged
-//!    of the older: its last term had a leader, who held that by leader completeness, and every log that ends in a term
-//!    is a prefix of that leader's. So no piece of it cuts anything committed, however late it arrives.
-//! 3. Who pulls confirms nothing of it to anybody; a leader of a later term counts it once it replicated past it.
-//! 4. What is to be cut may have been confirmed to a leader of this term: a pull that cuts goes to a new term first, and
-//!    that leader's count of this replica is void (R9).
+//! 1. Only a replica without a known leader pulls. A follower that hears its leader does not serve pulls.
+//! 2. Only a more up-to-date log (3.6.1) is pulled. It is a prefix of the log of its last term's leader, which by
+//!    leader completeness has every committed entry of the older log. So even a late piece never truncates a committed
+//!    entry.
+//! 3. Pulled entries are not acknowledged. A later leader counts them once it has replicated past them.
+//! 4. Entries to be truncated may have been acknowledged in the current term. The replica therefore moves to a new term
+//!    first, which invalidates that leader's match index (R9).
 
 use triune_storage::{Entry, Epoch, Position};
 use triune_transport::{Channel, NodeId};

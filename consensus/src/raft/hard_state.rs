@@ -1,4 +1,4 @@
-//! What Raft must not forget (figure 2, "persistent state").
+//! Raft's durable state (figure 2, "persistent state").
 //!
 //! The configurations above the log's base are kept with term and vote so that a start never scans the log for configurations.
 //!

@@ -4,9 +4,9 @@
 //! 2. At most one configuration is uncommitted, and none is proposed before this leader committed in its own term
 //!    (the 2015 single-server bug).
 //! 3. While joint, both halves decide everything; when the joint entry commits, the leader leaves it by itself.
-//! 4. No removal and no quorum system is appended that the voters it leaves could not commit, as far as this leader hears
-//!    of them: in force from its append on, it would stop the group until they are back.
-//! 5. A removed replica keeps receiving the log until its removal commits, and that commit is the last it is told.
+//! 4. A removal or quorum change is appended only if the reachable voters could commit it. It takes effect at append,
+//!    so it would otherwise stop the group.
+//! 5. A removed replica receives the log up to and including the commit of its removal.
 
 use std::collections::BTreeSet;
 

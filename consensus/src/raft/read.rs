@@ -1,7 +1,7 @@
 //! Linearizable reads (thesis 6.4): what Raft adds to `parts::reads`.
 //!
-//! A leader knows what is committed once it committed an entry of its own term: no read is let through before. A round is
-//! one of heartbeats; the silence that a follower keeps after it (6.4.1) is its promise to vote for nobody else.
+//! A leader confirms reads only after it has committed an entry of its own term. The lease (6.4.1) is the time after a
+//! heartbeat round during which followers refuse to vote for other candidates.
 
 use triune_storage::Index;
 use triune_transport::{Channel, Nanos, NodeId};

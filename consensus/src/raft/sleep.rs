@@ -8,16 +8,16 @@
 //!   follower awake ── Sleep(term, last), whole log here, all of it committed ──▶ asleep
 //!           asleep ── its leader speaks, or campaigns; its leader's node silent or back; a read here ──▶ awake
 //! ```
-//! 1. Safety never depends on it: asleep is a replica whose timer does not run. What it knows and promised stays.
+//! 1. Safety does not depend on sleep. It only stops the timer; state and promises are unchanged.
 //! 2. A sleeping leader has no lease and confirms nothing: a read or proposal wakes it first. Once awake it has the
 //!    shortest election timeout to hear a quorum, as a new leader has.
-//! 3. A sleeping follower gives no vote: as far as it knows, its leader lives. Whoever runs the replica must say when
-//!    that node falls silent; then the follower campaigns as if it had heard its last heartbeat that long ago, so a
-//!    lost leader is replaced within the same bound as that of a group that is awake.
-//! 4. Who goes to sleep alone is woken: a leader by the follower that still runs its timer and campaigns, a follower by
-//!    its leader's next heartbeat. A lost `Sleep` costs that, and nothing else.
-//! 5. A peer not heard for the longest election timeout keeps nobody awake. It is brought up to date when it is back:
-//!    its node is heard again, its link is new, or it campaigns, or knocks if it cannot.
+//! 3. A sleeping follower assumes that its leader is alive and does not vote. The embedder must report when the
+//!    leader's node goes silent. The follower then counts that time towards its election timeout, so failover is as
+//!    fast as in a group that is awake.
+//! 4. A replica that sleeps alone is woken: a leader by a follower's campaign, a follower by the next heartbeat. That
+//!    is the only cost of a lost `Sleep`.
+//! 5. A peer that has been silent for the maximum election timeout does not keep the group awake. It catches up when
+//!    its node is heard again, its link reconnects, or it campaigns or probes the leader.
 
 use triune_storage::{Epoch, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};

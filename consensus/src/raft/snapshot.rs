@@ -1,7 +1,7 @@
-//! Snapshots (thesis 5; figure 5.3): what Raft adds to `parts::snapshots`, which draws the conversation.
+//! The Raft side of snapshot transfer (thesis 5, figure 5.3). `parts::snapshots` shows the message flow.
 //!
 //! 1. A snapshot is never installed at or below the commit (R10), nor while entries are being applied.
-//! 2. While one is being installed the log stands still: no append, no commit, no campaign.
+//! 2. During an install, the replica does not append, commit or campaign.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};

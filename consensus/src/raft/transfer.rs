@@ -2,7 +2,7 @@
 //!
 //! 1. From `TimeoutNow` on this leader serves no lease read in its term: that message lifts the voters' promise, and
 //!    it may arrive late, even after the transfer was given up.
-//! 2. At the deadline the transfer ends, whatever became of the target, and proposals are taken again.
+//! 2. At the deadline the transfer ends and proposals resume.
 
 use triune_storage::IoSeq;
 use triune_transport::{Channel, Nanos, NodeId};

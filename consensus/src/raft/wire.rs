@@ -24,25 +24,25 @@ use crate::parts::{
 };
 use crate::{SnapshotMeta, Wire, WireError};
 
-/// What one replica says to another.
+/// A message between Raft replicas.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum RaftMsg {
-    /// Could I win in `term`? Changes nothing.
+    /// Asks whether the sender could win in `term`, without changing state.
     PreVote {
         /// The term the candidate would campaign in.
         term: Epoch,
         /// The end of its log.
         last: Position,
     },
-    /// The answer.
+    /// Grants or refuses a pre-vote.
     PreVoteReply {
         /// Granted: the term asked for; refused: the voter's own.
         term: Epoch,
         granted: bool,
     },
-    /// Vote for me.
+    /// Requests a vote (`RequestVote`).
     Vote {
         /// The candidate's term.
         term: Epoch,
@@ -57,7 +57,7 @@ pub enum RaftMsg {
         term: Epoch,
         granted: bool,
     },
-    /// Entries behind `prev`.
+    /// Replicates entries after `prev` (`AppendEntries`).
     Append {
         /// The leader's term.
         term: Epoch,
@@ -66,7 +66,8 @@ pub enum RaftMsg {
         commit: Index,
         /// What the follower has acknowledged to this leader: less than that in its log means it lost its disk.
         matched: Index,
-        /// Contiguous behind `prev`; empty only to tell the commit, and then not answered unless refused.
+        /// Contiguous entries after `prev`. If empty, the message only carries the commit index and is answered only on
+        /// a mismatch.
         entries: Vec<Entry>,
     },
     /// The answer; what it confirms is durable.
@@ -75,7 +76,7 @@ pub enum RaftMsg {
         term: Epoch,
         outcome: AppendOutcome,
     },
-    /// I lead.
+    /// Asserts leadership and starts a read round.
     Heartbeat {
         /// The leader's term.
         term: Epoch,
@@ -91,14 +92,14 @@ pub enum RaftMsg {
         term: Epoch,
         /// The round it answers.
         round: RoundId,
-        /// For how long after hearing that round the follower helps nobody else into office.
+        /// How long after this round the follower refuses other candidates.
         silence: Nanos,
     },
-    /// A follower asks from which index on its reads are linearizable.
+    /// A follower requests a read index.
     ReadIndex { ctx: RoundId },
-    /// The answer; silence means no.
+    /// The confirmed read index. A rejected request gets no reply.
     ReadIndexReply { ctx: RoundId, index: Index },
-    /// I go to sleep, with a log that ends here and is all committed; do so too if yours is the same.
+    /// The leader is going to sleep with a fully committed log. A follower with the same log sleeps too.
     Sleep {
         /// The leader's term.
         term: Epoch,
@@ -110,7 +111,7 @@ pub enum RaftMsg {
         /// The leader's term.
         term: Epoch,
     },
-    /// Do you need this snapshot, and from which byte on?
+    /// Offers a snapshot. The receiver replies with the offset that it needs.
     Offer {
         /// The leader's term.
         term: Epoch,
@@ -125,20 +126,20 @@ pub enum RaftMsg {
         offset: u64,
         data: Bytes,
     },
-    /// Entries for somebody who follows nobody, or whose log is damaged: what follows a place that both may hold.
+    /// Entries for a replica that has no leader or is repairing its log.
     Suffix {
         /// The sender's term.
         term: Epoch,
         /// The end of its log.
         last: Position,
-        /// What the question bore; 0: nobody asked.
+        /// Copied from the request; 0 if unsolicited.
         ctx: u64,
         /// What the receiver must hold before the first entry.
         prev: Position,
-        /// Contiguous behind `prev`, in the terms they were made in.
+        /// Contiguous entries after `prev`, with their original terms.
         entries: Vec<Entry>,
     },
-    /// Send me what your log holds behind a place where mine ends, or can agree with yours.
+    /// Requests the entries after a position where both logs may match.
     SuffixAsk {
         /// The sender's term.
         term: Epoch,

@@ -1,9 +1,9 @@
-//! The seeded world of replicas: network, disks, clocks and processes that fail, clients that write, read, move the
-//! leadership and change the membership; every promise is checked after every step.
+//! A seeded cluster simulation. Networks, disks, clocks and processes fail while clients write, read, transfer
+//! leadership and change membership. Invariants are checked after every step.
 //!
-//! A seed draws its own cluster (1, 2, 3 or 5 voters and two spares), limits and fault mix, runs to its number of
-//! steps, then the faults end and the cluster must elect, commit and converge; at last the clients' history of the
-//! registers must be linearizable. It knows no protocol: whatever is a [`Subject`] runs in it.
+//! The seed selects the cluster (1, 2, 3 or 5 voters and two spares), its limits and the fault mix. After the planned
+//! steps the faults stop, and the cluster must elect, commit and converge. The client history must be linearizable. Any
+//! [`Subject`] can run here.
 //!
 //! | file | is |
 //! |--|--|
@@ -16,13 +16,13 @@
 //! | `sleep` | what keeps idle groups asleep and wakes them |
 //! | `settle` | the end: faults off, then progress |
 //! | `wire` | what happens to a message on its way |
-//! | `lab` | partial partitions under a stopwatch |
-//! | `talk` | the conversation, for who wants to read it |
+//! | `lab` | recovery time under partial partitions |
+//! | `talk` | a readable trace |
 //!
 //! 1. A run is a function of its seed and its [`Plan`]: equal ones give equal traces, on any machine.
 //! 2. Links are what the transport gives: with sessions, frames of one session and channel arrive in order and once; a
 //!    frame lost ends its session. Replicas that need none are tried without as well.
-//! 3. A panic anywhere is a broken promise: of the cluster, or of this world.
+//! 3. Any panic is a failure, of either the protocol or the simulator.
 
 mod clients;
 mod faults;

@@ -14,10 +14,10 @@
 //! | `on_proposal`, `on_commit` | f.3.2, f.3.3 |
 //! | `on_ack`, `advance_commit` | l.3.2 |
 //!
-//! 1. PROPOSE and COMMIT travel on one line, so no commit comes before what it commits (f.3.3). Where a frame is refused
-//!    the next one shows the gap, and the follower synchronises anew.
+//! 1. PROPOSE and COMMIT share one ordered channel, so a commit never overtakes its proposal (f.3.3). A follower that
+//!    sees a gap synchronises again.
 //! 2. The leader's own acknowledgement counts when its write is durable, like any other.
-//! 3. A counter at its end begins a new epoch: the leader asks for promises again and keeps its history (Z9).
+//! 3. When the counter is exhausted, the leader starts a new epoch and keeps its history (Z9).
 //! 4. An acknowledgement counts only in the synchronization it was made in (Z10).
 
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};

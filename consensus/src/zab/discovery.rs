@@ -20,19 +20,20 @@
 //! | `choose` | Candidate: asks on, pulls, or begins to synchronise |
 //! | `on_pull`, `on_history` | Follower gives, Candidate takes |
 //!
-//! 1. One epoch is promised to one leader, durably before it is said; one's own promise counts when durable (Z1, Z2).
+//! 1. A replica promises an epoch to one leader, durably before it replies. A leader's own promise counts once durable
+//!    (Z1, Z2).
 //! 2. The best history has the greatest (f.a, last zxid), in this order (l.1.2; Z3). f.a first: a history that ends with a
 //!    later zxid may be the remains of an older leader.
-//! 3. Taking over a better history piece by piece is safe at every crash: f.a stays what it was until all of it is here,
-//!    so the replica claims less than it has; what it cut to do so no quorum holds, or the best history would have it.
-//! 4. A damaged history (`mend`) is not chosen and speaks for nothing, but its replica's promise counts: it keeps older
-//!    leaders from committing and rivals from this epoch. So two things are asked of the answers: that promises are an
-//!    election quorum, and that those who did not say what they held could not have committed anything by themselves. Who
-//!    never held what a configuration counts, all that stands from its own place on, lost nothing of that. Where no
-//!    history is damaged the second follows from the first.
-//! 5. Whoever leads knows of every configuration that may be in force: promises come from a quorum of the newest that
-//!    anybody knows committed, and of each above it in the best history. A change that committed unknown to the leader
-//!    was acknowledged by a quorum of the one before, so it is in the best history (reconfiguration paper, section 4).
+//! 3. A crash while copying a better history is safe. f.a changes only when the copy is complete, so the replica never
+//!    claims more than it has. Truncated entries were not on a quorum, or the best history would contain them.
+//! 4. A damaged history (`mend`) is never chosen, but its replica's promise counts: it blocks older leaders and rivals
+//!    for this epoch. Two conditions must hold. The promises form an election quorum, and the replicas with unknown
+//!    histories could not have committed anything alone. A replica whose history never reached a configuration lost
+//!    nothing under it. Without damage, the first condition implies the second.
+//! 5. A leader knows every configuration that may be active. It needs promises from a quorum of the newest one known to
+//!    be committed, and of each later one in the best history. A change that committed without its knowledge was
+//!    acknowledged by a quorum of the previous configuration, so it is in the best history (reconfiguration paper,
+//!    section 4).
 //!
 //! Deviations: ACK-E carries the ends of the history and not all of it; the follower remembers whom it promised.
 

@@ -1,5 +1,5 @@
-//! Election: which replica becomes the prospective leader. The paper leaves it to an oracle (section 4, "phase 0"); this
-//! one asks who is reached, not who is newest.
+//! Elects the prospective leader. The paper leaves this to an oracle (section 4, "phase 0"). This one selects by
+//! connectivity, not by history.
 //!
 //! ZooKeeper's fast leader election lets only the newest history lead, so where the one replica that reaches a quorum has
 //! an older one, nobody leads. Here it leads all the same, and discovery hands it the best history (the pull rule).
@@ -17,12 +17,12 @@
 //! | `on_cepoch` | PreCandidate → Candidate |
 //! | `on_ping`, `on_new_epoch` | any → Follower |
 //!
-//! 1. Looking changes nothing, here or elsewhere: no epoch, no promise. So a replica that reaches no quorum deposes nobody.
+//! 1. Looking changes no epoch or promise, so a replica without a quorum cannot disrupt the leader.
 //! 2. While a leader was heard within the shortest election timeout no other is answered, unless that leader hands over.
-//! 3. Who looks learns of newer configurations first: it asks for no promise that those could not complete, since each
-//!    binds its giver.
-//! 4. Each timeout is drawn anew, and is longer the less it is wished that the replica leads ([`crate::Config::priority`]).
-//!    Nobody is refused for that, nor for an older history.
+//! 3. A looking replica learns newer configurations first. Promises are binding, so it requests them only if they can
+//!    form a quorum in those configurations.
+//! 4. Each timeout is random, and longer for a lower [`crate::Config::priority`]. A low priority or an older history
+//!    never causes a refusal.
 
 use std::collections::BTreeMap;
 

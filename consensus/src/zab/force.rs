@@ -1,5 +1,4 @@
-//! A new cluster of one out of a stopped replica whose majority is lost (`parts::force` says why that is sound): Zab's
-//! hard state before and after.
+//! The Zab hard state for forcing a single-member cluster. See `parts::force`.
 //!
 //! The new configuration is the first transaction of an epoch later than every one promised here, and its node the
 //! leader of that epoch: f.p, the history with that transaction, and f.a become durable in one write, so that f.a never
@@ -17,7 +16,7 @@ use crate::{RecoverError, Recovered};
 /// Makes `node` the only voter of `group`, from what the stopped replica's disk holds. `context` goes into the entry.
 ///
 /// # Errors
-/// As [`crate::Protocol::recover`]: nothing is forced out of a log that is damaged or contradicts itself.
+/// As [`crate::Protocol::recover`]. A damaged or inconsistent log is rejected.
 pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: Bytes) -> Result<Forced, RecoverError> {
     let known = |bytes| {
         let HardState { accepted, committed, mend, configs, .. } = HardState::decode(bytes)?;

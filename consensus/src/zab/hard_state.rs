@@ -1,4 +1,4 @@
-//! What Zab must not forget (paper, section 4: f.p and f.a), and the configurations above the log's base.
+//! Zab's durable state: f.p and f.a (paper, section 4), and the configurations above the log's base.
 //!
 //! Layout, little-endian: protocol tag `u8` = 3, version `u8` = 1, or 2 with `mend`, accepted epoch `u64`, promised to `u64`
 //! (0: nobody), current epoch `u64`, committed `u64`, silence `u64` (nanoseconds), mend `u64` (in version 2), then the

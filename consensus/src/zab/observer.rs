@@ -7,9 +7,9 @@
 //!                ── INFORM(committed entries) ──▶      appends and delivers
 //!                ◀── ACK ──                            for the window, and to tell how far it lags
 //! ```
-//! 1. An observer is told nothing that is not committed: it synchronises only with an established leader.
-//! 2. Who votes in a change that is not yet committed is no observer: it is sent proposals like every voter, since the
-//!    change needs its acknowledgement (`reconfig`).
+//! 1. An observer receives only committed entries and synchronises only with an established leader.
+//! 2. A voter in an uncommitted configuration is not an observer. It receives proposals, because the change needs its
+//!    acknowledgement (`reconfig`).
 
 use triune_storage::{Entry, Epoch, Index, Position};
 use triune_transport::NodeId;

@@ -5,10 +5,9 @@
 //!    ▲                                                                                                            │
 //!    └──────────────── a new link session, nothing acknowledged for long: `lose` ◀────────────────────────────────┘
 //! ```
-//! 1. What a peer holds counts for a quorum only once it took the history of this epoch (ACK-LD): before, its f.a is older,
-//!    and a later discovery would not find what it holds.
-//! 2. Once taken it stays taken for the epoch, and what it acknowledged stays held: unless the peer says that its history
-//!    was damaged, and has it again (`mend`).
+//! 1. A peer counts towards a quorum only after ACK-LD. Before that its f.a is older, so a later discovery could miss
+//!    its entries.
+//! 2. Its acknowledgements remain valid for the whole epoch, unless it reports a damaged history (`mend`).
 
 use triune_storage::Index;
 use triune_transport::Nanos;

@@ -1,14 +1,13 @@
-//! Linearizable reads: a round of pings proves that nobody else leads, then the commit of the round's start is a point no
-//! acknowledged transaction lies beyond. The rules are those of all protocols (`parts::reads`).
+//! The Zab side of linearizable reads (`parts::reads`). A ping round proves that no other leader exists.
 //!
-//! ZooKeeper's `sync` only flushes the line from the leader, and the leader answers it unproved. `Sync` here asks the
-//! leader for an index that its round of pings proves.
+//! ZooKeeper's `sync` only flushes the channel from the leader, without confirming leadership. Here `Sync` returns an
+//! index that a ping round has confirmed.
 //!
 //! 1. Only an established leader answers: it knows what is committed.
 //! 2. A follower answers a ping only while it promised no later epoch, so a quorum of answers to a round that left after
 //!    the read came means that no later leader committed anything before it.
-//! 3. The lease: a follower that heard the round promises no epoch to another, and looks for none, for as long as it said;
-//!    that promise is durable before it is made.
+//! 3. The lease: after a round, a follower does not campaign or promise another leader for the time in its reply. That
+//!    commitment is durable before the reply is sent.
 
 use triune_storage::Index;
 use triune_transport::{Channel, Nanos, NodeId};

@@ -10,20 +10,18 @@
 //! |--|--|
 //! | `on_change` | proposes it, if the one before is committed |
 //! | `note_config` | a change enters the history |
-//! | `on_configs_committed` | it is in force: who is gone is told, a leader that is gone hands over |
+//! | `on_configs_committed` | activates it, notifies removed members, and transfers leadership if needed |
 //!
-//! 1. In force is the newest configuration at or below the commit. At most one above it, in the history of the leader
-//!    that proposes.
+//! 1. The newest committed configuration is active. A proposing leader has at most one uncommitted configuration.
 //! 2. A change needs no joint configuration: its own transaction is the joint step.
-//! 3. What is proposed behind a change commits only after it, counted by the new configuration.
+//! 3. Proposals after a change commit only after it, by quorums of the new configuration.
 //! 4. A prospective leader asks a quorum of every configuration that may be in force (`discovery`, 5).
-//! 5. No change is proposed that the voters of the new configuration could not commit, as far as this leader hears of them.
-//! 6. The commit of a change is written with the hard state: a restart knows who counts.
-//! 7. A leader that is removed is the first to know, and no vote of its is needed any more: it leads on, and its own state
-//!    machine, whose owner may end with the removal, does not hear of it, until a quorum of the new configuration has it
-//!    in force. Those alone could otherwise wait for ever for a quorum of the old one.
-//! 8. There are no witnesses: a prospective leader takes the best history *from* its followers, and a witness that had it
-//!    could not hand its payload over. A witness whose promise did not count would be an observer.
+//! 5. A change is proposed only if the reachable voters of the new configuration could commit it.
+//! 6. The commit of a change is stored in the hard state, so it survives a restart.
+//! 7. A removed leader keeps leading until a quorum of the new configuration has activated it. It does not apply its
+//!    removal before then, because its embedder may stop it. Otherwise the new voters could wait indefinitely for a
+//!    quorum of the old configuration.
+//! 8. Witnesses are not supported: a prospective leader may need the payloads of any voter.
 
 use std::collections::BTreeSet;
 

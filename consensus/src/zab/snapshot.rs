@@ -1,4 +1,4 @@
-//! SNAP: a follower so far behind that its leader released what it lacks is sent the state instead (`parts::snapshots`).
+//! SNAP: a follower that needs released entries receives a snapshot instead (`parts::snapshots`).
 //!
 //! ```text
 //!   leader: peer in SNAP ── Offer, Chunk … ──▶   follower, stage Promised: Write …, Install
@@ -6,11 +6,11 @@
 //!                        ◀── ACK(mark) ──
 //!   DIFF from the mark on, NEWLEADER: f.a is written only there (Z4, Z8)
 //! ```
-//! In discovery the same goes the other way: a prospective leader so far behind that the follower with the best history
-//! released what it lacks is sent that follower's state, and pulls the rest.
+//! Discovery uses it in reverse: a prospective leader that needs released entries receives a snapshot from the follower
+//! with the best history, then pulls the rest.
 //!
 //! 1. Nothing is installed at or below the commit, nor while entries are being applied.
-//! 2. While it is being installed the history stands still: nothing is promised, accepted, committed.
+//! 2. During an install, the replica does not promise, accept or commit.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Position};

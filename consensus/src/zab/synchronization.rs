@@ -1,5 +1,5 @@
-//! Phase 2, synchronization (paper, section 4: steps l.2.1 to f.2.2; l.3.3 and l.3.4 for who comes later): followers take
-//! the leader's history, and the leader's epoch with it.
+//! Phase 2, synchronization (paper, section 4: l.2.1 to f.2.2; l.3.3 and l.3.4 for late followers). Followers adopt the
+//! leader's history and epoch.
 //!
 //! ```text
 //!   leader                                              follower: stage Promised
@@ -29,8 +29,8 @@
 //! 2. TRUNC never cuts what is committed (Z8), and the DIFF begins where the follower's history ends.
 //! 3. NEWLEADER, and every proposal made since the synchronization began, follow the DIFF on its line, in order (Z7).
 //! 4. The leader commits its initial history when a quorum of every configuration concerned sent ACK-LD, itself included.
-//! 5. A follower takes only what continues its history; at a gap it begins again. An older synchronization is known by its
-//!    name.
+//! 5. A follower accepts only entries that continue its history, and restarts at a gap. Messages of an older
+//!    synchronization are recognised by their id.
 
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};

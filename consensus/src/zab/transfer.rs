@@ -9,7 +9,7 @@
 //! ```
 //! 1. From `Lead` on this leader serves no lease read in its epoch: that message lifts the promises of silence, and it may
 //!    arrive late, even after the transfer was given up.
-//! 2. At the deadline the transfer ends, whatever became of the target, and proposals are taken again.
+//! 2. At the deadline the transfer ends and proposals resume.
 
 use triune_storage::{Epoch, IoSeq};
 use triune_transport::{Channel, NodeId};

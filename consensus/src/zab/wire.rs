@@ -19,8 +19,8 @@
 //! | `Sync`, `SyncReply` | heartbeat | ZooKeeper's sync | |
 //! | `Lead` | vote | – | the leader hands over |
 //!
-//! `sync` names one synchronization of one follower, drawn by it with its `AckEpoch`: what belongs to an older one is
-//! told apart whatever the links do.
+//! `sync` identifies one synchronization of one follower. The follower chooses it in `AckEpoch`, so stale messages can
+//! always be recognised.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, Index, Position, Run};
@@ -32,14 +32,14 @@ use crate::parts::{
 };
 use crate::{Configuration, RoundId, SnapshotMeta, Wire, WireError};
 
-/// The name of one synchronization: never used twice, not even by another boot of the same follower.
+/// Identifies one synchronization. It is never reused, even after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct SyncId(pub RoundId);
 
 /// Runs of a history that a [`Claim`] names at most.
 pub(super) const CLAIM_RUNS_MAX: usize = 64;
 
-/// What a follower says of its history (f.1.2: f.a and h_f).
+/// A follower's summary of its history (f.1.2: f.a and h_f).
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Claim {
     /// f.a: the epoch of the newest leader whose history it took.
@@ -54,7 +54,7 @@ pub struct Claim {
     pub configs: Vec<(Index, Configuration)>,
 }
 
-/// How far a leader has come.
+/// The phase that a leader has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(u8)]
 pub enum Standing {
@@ -67,18 +67,18 @@ pub enum Standing {
     Established = 2,
 }
 
-/// What one replica says to another.
+/// A message between Zab replicas.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ZabMsg {
-    /// Would you follow me?
+    /// Asks whether the receiver would follow the sender, like a pre-vote.
     Look {
         round: RoundId,
         /// The leader asked it to take over.
         transfer: bool,
     },
-    /// I would follow you.
+    /// Agrees to follow (CEPOCH).
     Cepoch {
         /// The question it answers; zero: it answers a `Ping`.
         round: RoundId,
@@ -91,18 +91,19 @@ pub enum ZabMsg {
     NewEpoch {
         /// Later than every epoch a quorum had promised.
         epoch: Epoch,
-        /// No promise of silence stands against it: the leader hands over, or a quorum promised this epoch already.
+        /// Overrides the follower's lease promise: the old leader is transferring, or a quorum already promised this
+        /// epoch.
         lifted: bool,
     },
-    /// I promise; durable before it is sent.
+    /// Promises the epoch (ACK-E). Durable before it is sent.
     AckEpoch {
         epoch: Epoch,
         /// Names the synchronization that may follow.
         sync: SyncId,
         /// The epoch is promised to the one who asks; false: to another, so it counts for no quorum of promises.
         promised: bool,
-        /// Up to here it held a history of which a part is lost; zero: it is whole. Programs that know of no repair refuse a
-        /// message that says so.
+        /// During a repair, the last index before the damage; otherwise zero. Releases without repair support reject a
+        /// non-zero value.
         mends: Index,
         /// What history the follower has.
         claim: Box<Claim>,
@@ -112,7 +113,7 @@ pub enum ZabMsg {
         /// The later epoch.
         accepted: Epoch,
     },
-    /// I lack what you have after this place.
+    /// Requests the history after a position.
     Pull {
         epoch: Epoch,
         /// The end of what the two histories share.
@@ -121,12 +122,12 @@ pub enum ZabMsg {
     /// A piece of the best history.
     History {
         epoch: Epoch,
-        /// What stands before the first entry.
+        /// The position before the first entry.
         prev: Position,
-        /// Contiguous behind `prev`, never empty.
+        /// Contiguous entries after `prev`; never empty.
         entries: Vec<Entry>,
     },
-    /// Cut your history behind this place.
+    /// Truncate the history after this position (TRUNC).
     Trunc {
         /// The leader's epoch.
         epoch: Epoch,
@@ -134,17 +135,17 @@ pub enum ZabMsg {
         /// The end of what the two histories share.
         to: Position,
     },
-    /// Take this into your history.
+    /// Append these entries to the history (DIFF).
     Diff {
         /// The leader's epoch.
         epoch: Epoch,
         sync: SyncId,
-        /// What stands before the first entry.
+        /// The position before the first entry.
         prev: Position,
         /// Contiguous behind `prev`.
         entries: Vec<Entry>,
     },
-    /// Your history is mine now: take it.
+    /// The histories now match; accept the epoch (NEWLEADER).
     NewLeader {
         /// The leader's epoch.
         epoch: Epoch,
@@ -153,14 +154,14 @@ pub enum ZabMsg {
         /// The newest round of pings when it left.
         round: u64,
     },
-    /// Taken; history and epoch are durable.
+    /// The history and epoch are durable (ACK-LD).
     AckLeader {
         /// The leader's epoch.
         epoch: Epoch,
         sync: SyncId,
         last: Index,
     },
-    /// A quorum took it: deliver.
+    /// A quorum accepted the history; deliver it (COMMIT-LD).
     UpToDate {
         /// The leader's epoch.
         epoch: Epoch,
@@ -172,7 +173,7 @@ pub enum ZabMsg {
         /// The leader's epoch.
         epoch: Epoch,
         sync: SyncId,
-        /// What stands before the first.
+        /// The position before the first entry.
         prev: Position,
         commit: Index,
         /// Contiguous behind `prev`.
@@ -183,7 +184,7 @@ pub enum ZabMsg {
         /// The leader's epoch.
         epoch: Epoch,
         sync: SyncId,
-        /// What stands before the first.
+        /// The position before the first entry.
         prev: Position,
         /// Contiguous behind `prev`.
         entries: Vec<Entry>,
@@ -202,11 +203,11 @@ pub enum ZabMsg {
         sync: SyncId,
         commit: Index,
     },
-    /// I lead, or am about to.
+    /// A heartbeat from a leader or prospective leader.
     Ping {
         /// The leader's epoch.
         epoch: Epoch,
-        /// How far it has come.
+        /// The phase that the sender has reached.
         standing: Standing,
         round: RoundId,
         /// The synchronization of this follower as the leader knows it; zero: none, begin one.
@@ -214,27 +215,27 @@ pub enum ZabMsg {
         /// What the follower acknowledged in this epoch: less than that in its log means it lost its disk.
         matched: Index,
     },
-    /// Heard.
+    /// The reply to a ping.
     Pong {
         /// The leader's epoch.
         epoch: Epoch,
         /// The round it answers.
         round: RoundId,
-        /// For how long after hearing that round the follower helps nobody else into office.
+        /// How long after this round the follower refuses other candidates.
         silence: Nanos,
         /// What the follower knows committed.
         commit: Index,
     },
-    /// From which index on are my reads linearizable?
+    /// A follower requests a read index.
     Sync { ctx: RoundId },
-    /// The answer; silence means no.
+    /// The confirmed read index. A rejected request gets no reply.
     SyncReply { ctx: RoundId, index: Index },
     /// Take over now.
     Lead {
         /// The leader's epoch.
         epoch: Epoch,
     },
-    /// Do you need this snapshot, and from which byte on?
+    /// Offers a snapshot. The receiver replies with the offset that it needs.
     Offer {
         /// The sender's epoch.
         epoch: Epoch,
@@ -260,7 +261,7 @@ pub enum ZabMsg {
 }
 
 impl ZabMsg {
-    /// The epoch that the sender takes part in by saying this; `None`: it promises nothing.
+    /// The epoch that this message commits its sender to, if any.
     pub const fn epoch(&self) -> Option<Epoch> {
         match self {
             Self::Look { .. } | Self::Sync { .. } | Self::SyncReply { .. } => None,

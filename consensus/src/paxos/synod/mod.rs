@@ -15,16 +15,16 @@
 //!   Phase2a(b, v) ───► accept ────┐
 //!                                 Phase2b(b, v) ──► a majority in one ballot: v is chosen
 //! ```
-//! [`Synod`] is one process in all three roles, a pure machine: it takes messages and completed writes, and tells what to
-//! write and to send. Multi-Paxos ([`super::Paxos`]) is this, for a growing log under one ballot: its phase 1 is said once
-//! for all entries to come, and a log takes the value's place.
+//! [`Synod`] is a pure state machine with all three roles. It takes messages and write completions, and returns writes
+//! and messages. Multi-Paxos ([`super::Paxos`]) replaces the single value with a log and runs phase 1 once for all
+//! future entries.
 //!
 //! 1. (P1) An acceptor accepts a ballot if and only if it promised none above it.
 //! 2. (P2c) A proposer proposes in ballot b the value of the highest ballot below b that anybody of a majority accepted.
-//! 3. A promise, an accept and a drawn ballot are durable before anything is said of them: `after`.
+//! 3. Promises, votes and new ballots are durable before any message refers to them (`after`).
 //!
-//! Not here: who should propose, and when to try again. Two proposers may outbid each other for ever (2.4); the embedder
-//! proposes again after a while, on one process if it can.
+//! It does not elect a proposer or retry. Two proposers can outbid each other indefinitely (2.4), so the embedder
+//! retries after a delay, preferably on one process.
 //!
 //! ```
 //! use std::collections::VecDeque;
@@ -62,12 +62,12 @@ use self::acceptor::Acceptor;
 use self::learner::Learner;
 use self::proposer::Proposer;
 
-/// A ballot: its number, then who drew it. No two processes draw the same.
+/// A unique ballot, ordered by number and then by proposer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Ballot {
     /// From 1; zero is below all that are drawn.
     pub n: u64,
-    /// Who drew it.
+    /// Breaks ties between equal numbers.
     pub proposer: NodeId,
 }
 
@@ -80,7 +80,7 @@ pub struct Vote<V> {
     pub value: V,
 }
 
-/// What a process must not forget.
+/// The state that must survive a restart.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Durable<V> {
     /// The highest ballot it drew (*Paxos Made Simple* 2.5).
@@ -97,7 +97,7 @@ impl<V> Default for Durable<V> {
     }
 }
 
-/// What one process says to another, or to itself.
+/// A message between processes. A process also sends them to itself.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SynodMsg<V> {
@@ -111,11 +111,11 @@ pub enum SynodMsg<V> {
     },
     /// Accept this value (`accept`, `BeginBallot`).
     Phase2a(Vote<V>),
-    /// Accepted (`accepted`, `Voted`). Said to everybody: all learn.
+    /// Reports a vote to all learners (`accepted`, `Voted`).
     Phase2b(Vote<V>),
 }
 
-/// What enters a process.
+/// An event that the embedder passes to a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SynodInput<V> {
@@ -127,7 +127,7 @@ pub enum SynodInput<V> {
     Persisted(IoSeq),
 }
 
-/// What a process wants done.
+/// An action that the embedder must execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SynodEffect<V> {
@@ -135,17 +135,17 @@ pub enum SynodEffect<V> {
     Persist {
         /// Numbered without gap.
         seq: IoSeq,
-        /// All there is to remember.
+        /// The complete durable state.
         state: Durable<V>,
     },
-    /// Say this, not before the write `after` is durable. A message to oneself is one too.
+    /// Send a message, possibly to this process, once the write `after` is durable.
     Send {
         to: NodeId,
         msg: SynodMsg<V>,
         /// Zero: wait for nothing.
         after: IoSeq,
     },
-    /// This value is chosen. Told once.
+    /// This value is chosen. Reported once.
     Chosen(V),
 }
 
@@ -164,7 +164,7 @@ pub struct Synod<V> {
 }
 
 impl<V: Clone + Ord> Synod<V> {
-    /// A process that begins, one of `members`.
+    /// Creates a process without earlier state. It must be one of `members`.
     pub fn new(me: NodeId, members: impl IntoIterator<Item = NodeId>) -> Self {
         Self::recover(me, members, Durable::default())
     }
@@ -187,7 +187,7 @@ impl<V: Clone + Ord> Synod<V> {
         }
     }
 
-    /// Takes one input; what is to be done, in order.
+    /// Handles one input and returns its effects in order.
     pub fn step(&mut self, input: SynodInput<V>) -> Vec<SynodEffect<V>> {
         let mut out = Vec::new();
         match input {

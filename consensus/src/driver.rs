@@ -28,8 +28,8 @@
 mod handle;
 mod hosted;
 mod inbox;
+mod inline_log;
 mod log;
-mod log_here;
 mod log_thread;
 mod machine_task;
 mod machine_thread;
@@ -213,10 +213,10 @@ impl<M: Machine + 'static> Driver<M> {
         let deliver: log_thread::Deliver = Arc::new(move |completion| completions.complete(completion.into()));
         let (tell, count) = (Arc::clone(&deliver), Arc::clone(&stats));
         let log_side = if log.writer.is_immediate() {
-            log_here::LogSide::Here(log_here::LogHere::new(log.writer, count, inbox.aborted()))
+            inline_log::LogSide::Here(inline_log::InlineLog::new(log.writer, count, inbox.aborted()))
         } else {
             let thread = log_thread::LogThread::spawn(&config, log.writer, tell, count, inbox.aborted())?;
-            log_here::LogSide::Thread(thread)
+            inline_log::LogSide::Thread(thread)
         };
         let reads = read_thread::ReadThread::spawn(&config, log.reader, deliver)?;
         let outputs = Box::new(outputs);

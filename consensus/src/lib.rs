@@ -45,10 +45,10 @@
 
 #![forbid(unsafe_code)]
 
-pub mod beat;
 #[cfg(feature = "driver")]
 pub mod driver;
 mod gate;
+pub mod heartbeat;
 #[cfg(feature = "check")]
 pub mod invariants;
 mod machine;
@@ -72,7 +72,7 @@ pub mod zab;
 #[cfg(feature = "mutants")]
 mod mutants;
 #[cfg(feature = "mutants")]
-pub use mutants::{Card, Mutant};
+pub use mutants::{Mutant, MutantSpec};
 
 pub use gate::Gate;
 pub use machine::{Machine, MachineEffect, MachineInput};

@@ -4,7 +4,7 @@
 //! `docs/known-bugs.md` is generated from the table below.
 
 /// Makes the enum, and the card of each bug, of one table.
-macro_rules! museum {
+macro_rules! known_bugs {
     ($($mutant:ident { protocol: $protocol:literal, source: $source:literal, seeds: $seeds:literal, story: $story:literal })*) => {
         /// A bug to run with.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -18,9 +18,9 @@ macro_rules! museum {
             pub const ALL: &'static [Self] = &[$(Self::$mutant),*];
 
             /// Returns the bug's description and seed budget.
-            pub const fn card(self) -> Card {
+            pub const fn spec(self) -> MutantSpec {
                 match self {
-                    $(Self::$mutant => Card { protocol: $protocol, source: $source, seeds_max: $seeds, story: $story },)*
+                    $(Self::$mutant => MutantSpec { protocol: $protocol, source: $source, seeds_max: $seeds, story: $story },)*
                 }
             }
         }
@@ -29,7 +29,7 @@ macro_rules! museum {
 
 /// The description of a known bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Card {
+pub struct MutantSpec {
     /// The protocol that can have it, by [`crate::Protocol::NAME`].
     pub protocol: &'static str,
     /// The issue or paper that reported it.
@@ -59,7 +59,7 @@ impl Mutant {
     }
 }
 
-museum! {
+known_bugs! {
     VoteBeforeDurable {
         protocol: "raft", source: "hashicorp/raft#661, sofa-jraft#1241", seeds: 3_000,
         story: "A vote is sent before it is durable: after a crash the voter votes again in the same term."

@@ -78,7 +78,7 @@ pub trait Protocol: Sized + Clone {
     /// When to call `step(Timeout)` next, if nothing else happens. `None`: never.
     fn next_deadline(&self) -> Option<Nanos>;
 
-    /// Whether the replica is asleep. It then has no timer and relies on [`Input::Wake`] from [`crate::beat::Beat`].
+    /// Whether the replica is asleep. It then has no timer and relies on [`Input::Wake`] from [`crate::heartbeat::HeartbeatBatcher`].
     /// Always false if [`Config::sleep_after`] is 0.
     fn is_asleep(&self) -> bool {
         false

@@ -224,7 +224,7 @@ pub struct Config {
     /// 1 MiB. Default 512 MiB.
     pub keep_bytes: u64,
     /// An idle group sleeps after this many heartbeats. 0, the default, disables sleep. If it is enabled, the embedder
-    /// must monitor nodes with [`crate::beat`].
+    /// must monitor nodes with [`crate::heartbeat`].
     pub sleep_after: u32,
     /// How reads are served. Default [`ReadMode::ReadIndex`].
     pub read: ReadMode,
@@ -300,7 +300,7 @@ impl Config {
 
     /// How much longer than others it waits before it campaigns.
     #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
-    pub(crate) fn deference(&self) -> Nanos {
+    pub(crate) fn priority_delay(&self) -> Nanos {
         let span = self.election_max.since(self.election_min).0;
         Nanos(span / u64::from(u8::MAX) * u64::from(u8::MAX - self.priority))
     }

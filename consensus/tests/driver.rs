@@ -36,7 +36,7 @@ enum Ask {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Said {
+enum Output {
     Durable(u64),
     Fetched(Option<Vec<String>>),
     Frame(String),
@@ -57,9 +57,9 @@ struct Parrot {
 
 impl Machine for Parrot {
     type Request = Ask;
-    type Output = Said;
+    type Output = Output;
 
-    fn step(&mut self, now: Nanos, input: MachineInput<Ask>, out: &mut Vec<MachineEffect<Said>>) {
+    fn step(&mut self, now: Nanos, input: MachineInput<Ask>, out: &mut Vec<MachineEffect<Output>>) {
         let said = match input {
             MachineInput::Request(Ask::Append(text)) => {
                 self.seq += 1;
@@ -80,30 +80,30 @@ impl Machine for Parrot {
                 return out.push(MachineEffect::Send { to, channel: Channel::Log, frame });
             }
             MachineInput::Request(Ask::Wake { after }) => return self.deadline = Some(now.after(after)),
-            MachineInput::Request(Ask::Say(n)) => Said::Echo(n),
+            MachineInput::Request(Ask::Say(n)) => Output::Echo(n),
             MachineInput::Request(Ask::Release(upto)) => {
                 return out.push(MachineEffect::Release { group: GROUP, upto: Index(upto) });
             }
             MachineInput::Request(Ask::Panic) => panic!("told to"),
             MachineInput::Persisted { group, seq } => {
                 assert_eq!(group, GROUP);
-                Said::Durable(seq.0)
+                Output::Durable(seq.0)
             }
-            MachineInput::Fetched { entries, .. } => Said::Fetched(entries.map(|entries| texts(&entries))),
+            MachineInput::Fetched { entries, .. } => Output::Fetched(entries.map(|entries| texts(&entries))),
             MachineInput::Frame { frame, .. } if frame == "panic" => panic!("told to by a peer"),
-            MachineInput::Frame { frame, .. } => Said::Frame(String::from_utf8(frame.to_vec()).unwrap()),
-            MachineInput::Link { lane: Lane::Main, up, .. } => Said::Link(up),
+            MachineInput::Frame { frame, .. } => Output::Frame(String::from_utf8(frame.to_vec()).unwrap()),
+            MachineInput::Link { lane: Lane::Main, up, .. } => Output::Link(up),
             MachineInput::Timeout => {
                 self.deadline = None;
-                Said::Woken
+                Output::Woken
             }
-            MachineInput::NoSpace => Said::NoSpace,
-            MachineInput::SpaceAgain => Said::SpaceAgain,
+            MachineInput::NoSpace => Output::NoSpace,
+            MachineInput::SpaceAgain => Output::SpaceAgain,
             MachineInput::IoFailed => {
                 // A machine may still want to write; the driver must not.
                 self.seq += 1;
                 out.push(MachineEffect::Persist(batch(self.seq, "after the failure")));
-                Said::IoFailed
+                Output::IoFailed
             }
             _ => return,
         };
@@ -212,7 +212,7 @@ impl LogWrite for MoodyLog {
 
 struct Bench {
     handle: DriverHandle<Ask>,
-    said: mpsc::Receiver<Said>,
+    said: mpsc::Receiver<Output>,
     log: MoodyLog,
 }
 
@@ -226,8 +226,8 @@ impl Bench {
         mood: Mood,
         config: DriverConfig,
         transport: Arc<dyn Transport>,
-        said: mpsc::Receiver<Said>,
-        outputs: impl OutputSink<Said>,
+        said: mpsc::Receiver<Output>,
+        outputs: impl OutputSink<Output>,
     ) -> Self {
         let log = MoodyLog::new(mood);
         let handle = Driver::new(config).start(Parrot::default(), log.open(), transport, outputs).unwrap();
@@ -238,7 +238,7 @@ impl Bench {
         self.handle.request(ask).unwrap();
     }
 
-    fn expect(&self, expected: Said) {
+    fn expect(&self, expected: Output) {
         assert_eq!(self.said.recv_timeout(PATIENCE).unwrap(), expected);
     }
 
@@ -272,10 +272,10 @@ fn writes_that_wait_share_one_sync() {
     }
     // An answer to the last request proves that all before it were stepped.
     bench.ask(Ask::Say(1));
-    bench.expect(Said::Echo(1));
+    bench.expect(Output::Echo(1));
     bench.log.set(Mood::Well);
-    bench.expect(Said::Durable(1));
-    bench.expect(Said::Durable(101));
+    bench.expect(Output::Durable(1));
+    bench.expect(Output::Durable(101));
     assert_eq!(bench.log.commits(), vec![1, 100]);
     bench.stop();
     let stats = bench.handle.stats();
@@ -288,20 +288,20 @@ fn nothing_is_reported_durable_before_the_sync_returns() {
     bench.ask(Ask::Append("a"));
     bench.log.await_calls(1);
     bench.ask(Ask::Say(1));
-    bench.expect(Said::Echo(1));
+    bench.expect(Output::Echo(1));
     assert!(bench.said.try_recv().is_err());
     bench.log.set(Mood::Well);
-    bench.expect(Said::Durable(1));
+    bench.expect(Output::Durable(1));
 }
 
 #[test]
 fn a_failed_write_poisons_for_good() {
     let bench = Bench::start(Mood::Well, DriverConfig::default());
     bench.ask(Ask::Append("kept"));
-    bench.expect(Said::Durable(1));
+    bench.expect(Output::Durable(1));
     bench.log.set(Mood::Broken);
     bench.ask(Ask::Append("lost"));
-    bench.expect(Said::IoFailed);
+    bench.expect(Output::IoFailed);
     bench.log.set(Mood::Well);
     assert!(matches!(bench.exit(), DriverExit::Poisoned(LogError::Failed(_))));
     assert_eq!(bench.log.entries(), vec!["kept"]);
@@ -312,7 +312,7 @@ fn a_failed_write_poisons_for_good() {
 fn a_panic_of_the_machine_ends_the_driver_with_its_words() {
     let bench = Bench::start(Mood::Well, DriverConfig::default());
     bench.ask(Ask::Append("kept"));
-    bench.expect(Said::Durable(1));
+    bench.expect(Output::Durable(1));
     bench.ask(Ask::Panic);
     assert!(matches!(bench.exit(), DriverExit::Panicked(words) if words == "told to"));
     assert_eq!(bench.log.entries(), vec!["kept"]);
@@ -323,18 +323,18 @@ fn a_full_disk_goes_on_in_the_reserve_and_back() {
     let config = DriverConfig { space_retry: Nanos::from_millis(1), ..DriverConfig::default() };
     let bench = Bench::start(Mood::OrdinaryFull, config);
     bench.ask(Ask::Append("a"));
-    bench.expect(Said::NoSpace);
-    bench.expect(Said::Durable(1));
+    bench.expect(Output::NoSpace);
+    bench.expect(Output::Durable(1));
     bench.ask(Ask::Append("b"));
-    bench.expect(Said::Durable(2));
+    bench.expect(Output::Durable(2));
     bench.log.set(Mood::Full);
     bench.ask(Ask::Append("c"));
     let calls = bench.log.calls.load(SeqCst);
     bench.log.await_calls(calls + 4);
     assert!(bench.said.try_recv().is_err(), "a write that is held is not reported");
     bench.log.set(Mood::Well);
-    bench.expect(Said::SpaceAgain);
-    bench.expect(Said::Durable(3));
+    bench.expect(Output::SpaceAgain);
+    bench.expect(Output::Durable(3));
     assert_eq!(bench.log.entries(), vec!["a", "b", "c"]);
     bench.stop();
 }
@@ -343,7 +343,7 @@ fn a_full_disk_goes_on_in_the_reserve_and_back() {
 fn a_stop_does_not_wait_for_a_disk_that_is_full_to_the_last() {
     let bench = Bench::start(Mood::Full, DriverConfig { drain_max: Nanos::from_millis(1), ..DriverConfig::default() });
     bench.ask(Ask::Append("a"));
-    bench.expect(Said::NoSpace);
+    bench.expect(Output::NoSpace);
     bench.handle.stop();
     assert!(matches!(bench.exit(), DriverExit::StoppedEarly));
 }
@@ -357,8 +357,8 @@ fn a_stop_finishes_what_was_accepted() {
     bench.handle.stop();
     assert!(matches!(bench.handle.request(Ask::Append("c")), Err(RequestError::Stopped(_))));
     bench.log.set(Mood::Well);
-    bench.expect(Said::Durable(1));
-    bench.expect(Said::Durable(2));
+    bench.expect(Output::Durable(1));
+    bench.expect(Output::Durable(2));
     assert!(matches!(bench.exit(), DriverExit::Stopped));
     assert_eq!(bench.log.entries(), vec!["a", "b"]);
 }
@@ -370,7 +370,7 @@ fn an_abort_writes_nothing_more() {
     bench.log.await_calls(1);
     bench.ask(Ask::Append("waiting"));
     bench.ask(Ask::Say(1));
-    bench.expect(Said::Echo(1));
+    bench.expect(Output::Echo(1));
     bench.handle.abort();
     // The machine waits for nothing; the log thread for the write under way.
     bench.log.set(Mood::Well);
@@ -383,32 +383,32 @@ fn old_entries_come_back_and_released_ones_do_not() {
     let bench = Bench::start(Mood::Well, DriverConfig::default());
     for (n, text) in ["a", "b", "c"].into_iter().enumerate() {
         bench.ask(Ask::Append(text));
-        bench.expect(Said::Durable(n as u64 + 1));
+        bench.expect(Output::Durable(n as u64 + 1));
     }
     bench.ask(Ask::Fetch { first: 2, last: 3 });
-    bench.expect(Said::Fetched(Some(vec!["b".into(), "c".into()])));
+    bench.expect(Output::Fetched(Some(vec!["b".into(), "c".into()])));
     bench.ask(Ask::Release(2));
     // The next write is made behind the release.
     bench.ask(Ask::Append("d"));
-    bench.expect(Said::Durable(4));
+    bench.expect(Output::Durable(4));
     bench.ask(Ask::Append("e"));
-    bench.expect(Said::Durable(5));
+    bench.expect(Output::Durable(5));
     bench.ask(Ask::Fetch { first: 2, last: 3 });
-    bench.expect(Said::Fetched(None));
+    bench.expect(Output::Fetched(None));
     bench.ask(Ask::Fetch { first: 3, last: 3 });
-    bench.expect(Said::Fetched(Some(vec!["c".into()])));
+    bench.expect(Output::Fetched(Some(vec!["c".into()])));
 }
 
 #[test]
 fn a_deadline_wakes_a_machine_that_hears_nothing() {
     let bench = Bench::start(Mood::Well, DriverConfig::default());
     bench.ask(Ask::Wake { after: Nanos::from_millis(5) });
-    bench.expect(Said::Woken);
+    bench.expect(Output::Woken);
     bench.stop();
 }
 
 /// Blocks the machine thread at each output until told to go on.
-fn stuck_sink() -> (impl OutputSink<Said>, mpsc::Sender<()>, mpsc::Receiver<Said>) {
+fn stuck_sink() -> (impl OutputSink<Output>, mpsc::Sender<()>, mpsc::Receiver<Output>) {
     let (go, wait) = mpsc::channel::<()>();
     let (tell, said) = mpsc::channel();
     let sink = move |output| {
@@ -424,7 +424,7 @@ fn a_full_queue_refuses_and_its_waiters_are_served_in_order() {
     let config = DriverConfig { requests_max: 2, ..DriverConfig::default() };
     let bench = Bench::start_with(Mood::Well, config, transport(), said, sink);
     bench.ask(Ask::Say(0));
-    bench.expect(Said::Echo(0));
+    bench.expect(Output::Echo(0));
     bench.ask(Ask::Say(1));
     bench.ask(Ask::Say(2));
     assert!(matches!(bench.handle.request(Ask::Say(9)), Err(RequestError::Busy(Ask::Say(9)))));
@@ -440,7 +440,7 @@ fn a_full_queue_refuses_and_its_waiters_are_served_in_order() {
         fourth.await.unwrap();
     });
     for n in 1..=4 {
-        bench.expect(Said::Echo(n));
+        bench.expect(Output::Echo(n));
     }
 }
 
@@ -450,14 +450,14 @@ fn a_thread_outside_any_runtime_can_wait_for_room() {
     let config = DriverConfig { requests_max: 1, ..DriverConfig::default() };
     let bench = Bench::start_with(Mood::Well, config, transport(), said, sink);
     bench.ask(Ask::Say(0));
-    bench.expect(Said::Echo(0));
+    bench.expect(Output::Echo(0));
     bench.ask(Ask::Say(1));
     let handle = bench.handle.clone();
     let waiter = std::thread::spawn(move || handle.request_blocking(Ask::Say(2)));
     drop(go);
     waiter.join().unwrap().unwrap();
-    bench.expect(Said::Echo(1));
-    bench.expect(Said::Echo(2));
+    bench.expect(Output::Echo(1));
+    bench.expect(Output::Echo(2));
     bench.stop();
     assert!(matches!(bench.handle.request_blocking(Ask::Say(3)), Err(RequestError::Stopped(_))));
 }
@@ -481,7 +481,7 @@ fn a_pushing_transport_is_refused_when_frames_wait_and_told_of_room() {
     driver.on_room(move || room.lock().unwrap().send(()).unwrap_or_default());
     let handle = driver.start(Parrot::default(), MemLog::new().open(), transport(), sink).unwrap();
     handle.request(Ask::Say(0)).unwrap();
-    assert_eq!(said.recv_timeout(PATIENCE).unwrap(), Said::Echo(0));
+    assert_eq!(said.recv_timeout(PATIENCE).unwrap(), Output::Echo(0));
     let mut three = (0..3).map(frame).collect::<Vec<_>>();
     assert!(events.push_all(&mut three), "an empty queue takes any batch");
     assert!(three.is_empty());
@@ -493,7 +493,7 @@ fn a_pushing_transport_is_refused_when_frames_wait_and_told_of_room() {
     has_room.recv_timeout(PATIENCE).unwrap();
     assert!(events.push_all(&mut more));
     for n in 0..4 {
-        assert_eq!(said.recv_timeout(PATIENCE).unwrap(), Said::Frame(format!("frame {n}")));
+        assert_eq!(said.recv_timeout(PATIENCE).unwrap(), Output::Frame(format!("frame {n}")));
     }
     handle.stop();
 }
@@ -515,8 +515,8 @@ fn a_disk_that_falls_behind_stops_requests_but_not_completions() {
     bench.log.set(Mood::Well);
     // Which of the two it hears first is open once the disk has caught up.
     let mut said = [bench.said.recv_timeout(PATIENCE).unwrap(), bench.said.recv_timeout(PATIENCE).unwrap()];
-    said.sort_by_key(|said| matches!(said, Said::Echo(_)));
-    assert_eq!(said, [Said::Durable(1), Said::Echo(1)]);
+    said.sort_by_key(|said| matches!(said, Output::Echo(_)));
+    assert_eq!(said, [Output::Durable(1), Output::Echo(1)]);
     bench.stop();
 }
 
@@ -535,10 +535,10 @@ async fn frames_cross_from_one_driver_to_another() {
         heard.push(said);
     }
     handles[0].request(Ask::Send { to: NodeId(2), text: "hello" }).unwrap();
-    assert_eq!(heard[1].recv().await, Some(Said::Link(true)));
-    assert_eq!(heard[1].recv().await, Some(Said::Frame("hello".into())));
+    assert_eq!(heard[1].recv().await, Some(Output::Link(true)));
+    assert_eq!(heard[1].recv().await, Some(Output::Frame("hello".into())));
     ends[0].shutdown(0).await;
-    assert_eq!(heard[1].recv().await, Some(Said::Link(false)));
+    assert_eq!(heard[1].recv().await, Some(Output::Link(false)));
     for handle in &handles {
         handle.stop();
         assert!(matches!(handle.exited().await, DriverExit::Stopped));
@@ -550,7 +550,7 @@ fn start_task(
     end: &Arc<MemTransport>,
     log: DriverLog,
     config: DriverConfig,
-) -> (DriverHandle<Ask>, tokio::sync::mpsc::UnboundedReceiver<Said>) {
+) -> (DriverHandle<Ask>, tokio::sync::mpsc::UnboundedReceiver<Output>) {
     let (tell, said) = tokio::sync::mpsc::unbounded_channel();
     let outputs = move |output| drop(tell.send(output));
     let driver = Driver::new(config);
@@ -568,24 +568,24 @@ async fn tasks_give_each_other_frames_and_write_where_they_run() {
     let ends = [1, 2].map(|id| Arc::new(join(&network, id)));
     let [(one, _), (two, mut heard)] =
         [&ends[0], &ends[1]].map(|end| start_task(end, MemLog::new().open(), DriverConfig::default()));
-    assert_eq!(heard.recv().await, Some(Said::Link(true)));
+    assert_eq!(heard.recv().await, Some(Output::Link(true)));
     for _ in 0..200 {
         one.request(Ask::Send { to: NodeId(2), text: "hello" }).unwrap();
-        assert_eq!(heard.recv().await, Some(Said::Frame("hello".into())));
+        assert_eq!(heard.recv().await, Some(Output::Frame("hello".into())));
     }
     for seq in 1..=200 {
         two.request(Ask::Append("text")).unwrap();
-        assert_eq!(heard.recv().await, Some(Said::Durable(seq)));
+        assert_eq!(heard.recv().await, Some(Output::Durable(seq)));
     }
     two.request(Ask::Wake { after: Nanos::from_millis(1) }).unwrap();
-    assert_eq!(heard.recv().await, Some(Said::Woken));
+    assert_eq!(heard.recv().await, Some(Output::Woken));
     for number in 0..500 {
         two.request(Ask::Say(number)).unwrap();
     }
     two.stop();
     assert!(matches!(two.exited().await, DriverExit::Stopped));
     for number in 0..500 {
-        assert_eq!(heard.recv().await, Some(Said::Echo(number)), "what was accepted is stepped");
+        assert_eq!(heard.recv().await, Some(Output::Echo(number)), "what was accepted is stepped");
     }
     one.abort();
     assert!(matches!(one.exited().await, DriverExit::StoppedEarly));
@@ -601,7 +601,7 @@ async fn a_task_ends_with_a_panics_words_and_with_a_failed_log() {
     let log = DriverLog { writer: Box::new(Broken), reader: memory.reader };
     let (fails, mut said) = start_task(&ends[1], log, DriverConfig::default());
     fails.request(Ask::Append("lost")).unwrap();
-    assert_eq!(said.recv().await, Some(Said::IoFailed));
+    assert_eq!(said.recv().await, Some(Output::IoFailed));
     assert!(matches!(fails.exited().await, DriverExit::Poisoned(_)));
     assert_eq!(said.recv().await, None, "nothing is reported durable, and nothing after the failure");
 }
@@ -613,7 +613,7 @@ async fn a_task_that_panics_in_a_neighbours_hands_steps_nothing_more() {
     let one_each = || DriverConfig { turn_inputs_max: 1, ..DriverConfig::default() };
     let [(one, _), (two, mut heard)] =
         [&ends[0], &ends[1]].map(|end| start_task(end, MemLog::new().open(), one_each()));
-    assert_eq!(heard.recv().await, Some(Said::Link(true)));
+    assert_eq!(heard.recv().await, Some(Output::Link(true)));
     // The first one's turns follow each other before the second one's task hears how its machine ended.
     for text in ["panic", "after"] {
         one.request(Ask::Send { to: NodeId(2), text }).unwrap();

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use triune_consensus::invariants::Subject;
 use triune_consensus::world::{self, Plan};
-use triune_consensus::{Card, Mutant};
+use triune_consensus::{Mutant, MutantSpec};
 use triune_sim::Plan as Seeds;
 
 const STEPS: u64 = 5_000;
@@ -18,7 +18,7 @@ const THREADS: usize = 2;
 
 /// The seed that finds the bug. An error names a survivor, or a seed that fails for another reason.
 fn find<S: Subject>(mutant: Mutant) -> Result<u64, String> {
-    let Card { seeds_max, .. } = mutant.card();
+    let MutantSpec { seeds_max, .. } = mutant.spec();
     let seeds = std::env::var("TRIUNE_MUTANT_SEEDS").map_or(seeds_max, |text| text.parse().expect("a number"));
     let sick = Plan { mutant: Some(mutant), ..Plan::of(STEPS) };
     let plan = Seeds { first_seed: 1, seeds, steps_max: 0, replay: "{seed}".to_owned() };
@@ -40,7 +40,7 @@ fn find_all<S: Subject>() {
     std::panic::set_hook(Box::new(|_| ()));
     let named = std::env::var("TRIUNE_MUTANT").ok();
     let wanted = |mutant: &&Mutant| named.as_ref().is_none_or(|name| *name == mutant.name());
-    let mutants = Mutant::ALL.iter().filter(|mutant| mutant.card().protocol == S::NAME).filter(wanted);
+    let mutants = Mutant::ALL.iter().filter(|mutant| mutant.spec().protocol == S::NAME).filter(wanted);
     let failed: Vec<String> = mutants.filter_map(|mutant| find::<S>(*mutant).err()).collect();
     assert!(failed.is_empty(), "{}", failed.join("\n"));
 }
@@ -82,7 +82,7 @@ One seed with a bug, told step by step:
 fn page() -> String {
     let mut page = WORDS.to_owned();
     for mutant in Mutant::ALL {
-        let Card { protocol, source, seeds_max, story } = mutant.card();
+        let MutantSpec { protocol, source, seeds_max, story } = mutant.spec();
         writeln!(page, "| `{}` | {protocol} | {story} | {source} | {seeds_max} |", mutant.name()).unwrap();
     }
     page
@@ -102,8 +102,8 @@ fn the_page_of_the_book_lists_every_known_bug() {
 fn every_bug_has_a_name_of_its_own_and_a_protocol() {
     for mutant in Mutant::ALL {
         assert_eq!(Mutant::named(&mutant.name()), Some(*mutant));
-        assert!(["raft", "paxos", "zab"].contains(&mutant.card().protocol), "{mutant:?}");
-        assert!(mutant.card().seeds_max > 0, "{mutant:?} is looked for");
+        assert!(["raft", "paxos", "zab"].contains(&mutant.spec().protocol), "{mutant:?}");
+        assert!(mutant.spec().seeds_max > 0, "{mutant:?} is looked for");
     }
     assert_eq!(Mutant::CommitOlderTerm.name(), "commit-older-term");
 }

@@ -6,7 +6,7 @@ mod pump;
 
 use bytes::Bytes;
 use triune_consensus::paxos::{AcceptOutcome, Paxos, PaxosMsg, force_sole_voter};
-use triune_consensus::world::{self, Shape, Told, value_of};
+use triune_consensus::world::{self, Notification, Shape, value_of};
 use triune_consensus::{
     AdminError, AdminOp, ConfigChange, Configuration, Epoch, Index, Input, ProposalId, ProposeError, ProposeOutcome,
     ReadMode, Role,
@@ -64,19 +64,21 @@ fn part_all(pump: &mut Pump) {
 
 fn values(pump: &Pump, id: NodeId) -> Vec<u64> {
     let applied = pump.told.iter().filter(|(node, _)| *node == id);
-    applied.filter_map(|(_, told)| if let Told::Applied(entry) = told { value_of(entry) } else { None }).collect()
+    applied
+        .filter_map(|(_, told)| if let Notification::Applied(entry) = told { value_of(entry) } else { None })
+        .collect()
 }
 
 fn outcome(pump: &Pump, id: ProposalId) -> Option<ProposeOutcome> {
     pump.told.iter().rev().find_map(|(_, told)| match told {
-        Told::Reply(reply, outcome) if *reply == id => Some(outcome.clone()),
+        Notification::Reply(reply, outcome) if *reply == id => Some(outcome.clone()),
         _ => None,
     })
 }
 
 fn admin(pump: &Pump, id: triune_consensus::AdminId) -> Option<Result<(), AdminError>> {
     pump.told.iter().rev().find_map(|(_, told)| match told {
-        Told::Admin(reply, outcome) if *reply == id => Some(outcome.clone()),
+        Notification::Admin(reply, outcome) if *reply == id => Some(outcome.clone()),
         _ => None,
     })
 }
@@ -309,7 +311,7 @@ fn a_lost_disk_is_noticed_and_silent() {
     pump.nodes.insert(C, fresh);
     pump.pass(Nanos::from_millis(300));
     assert!(pump.view(C).detail.amnesia);
-    assert!(pump.told.iter().any(|(node, told)| *node == C && matches!(told, Told::Forgot)));
+    assert!(pump.told.iter().any(|(node, told)| *node == C && matches!(told, Notification::Forgot)));
     stand(&mut pump, C);
     assert_eq!(pump.role(C), Role::Follower);
 }
@@ -503,7 +505,7 @@ fn a_leader_reads_only_what_it_knows_decided() {
     pump.settle();
     let answered = |pump: &Pump| {
         pump.told.iter().find_map(|(_, told)| match told {
-            Told::Read(id, outcome) if *id == read => Some(outcome.clone()),
+            Notification::Read(id, outcome) if *id == read => Some(outcome.clone()),
             _ => None,
         })
     };
@@ -577,7 +579,7 @@ fn who_is_far_behind_gets_a_snapshot() {
     pump.settle();
     pump.cut.clear();
     pump.pass(Nanos(2 * T.0));
-    assert!(pump.told.iter().any(|(node, told)| *node == C && matches!(told, Told::Installed(_))));
+    assert!(pump.told.iter().any(|(node, told)| *node == C && matches!(told, Notification::Installed(_))));
     assert_eq!(pump.view(C).commit, pump.view(A).commit);
 }
 

@@ -6,7 +6,7 @@
 mod common;
 mod pump;
 
-use common::Told;
+use common::Notification;
 use triune_consensus::raft::{AppendOutcome, Raft, RaftMsg};
 use triune_consensus::{Config, Entry, EntryKind, Epoch, Index, Input, Position, Role};
 use triune_transport::{LinkSession, Nanos, NodeId};
@@ -242,7 +242,7 @@ fn a_log_that_does_not_reach_back_is_not_handed_over() {
     pump.elect();
     assert_eq!(pump.leader(), Some(NodeId(2)));
     pump.pass(Nanos::from_secs(3));
-    assert!(pump.told.iter().any(|(id, told)| *id == NodeId(3) && matches!(told, Told::Installed(_))));
+    assert!(pump.told.iter().any(|(id, told)| *id == NodeId(3) && matches!(told, Notification::Installed(_))));
 }
 
 /// A leader that lost its followers' count by a pull is not told of what they cut.

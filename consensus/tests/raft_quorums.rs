@@ -6,7 +6,7 @@ mod common;
 mod pump;
 
 use bytes::Bytes;
-use common::Told;
+use common::Notification;
 use triune_consensus::raft::Raft;
 use triune_consensus::{
     AdminError, AdminOp, ConfigChange, Configuration, EntryKind, Protocol, QuorumError, QuorumSystem, ReadError,
@@ -50,7 +50,7 @@ fn change(pump: &mut Pump, leader: NodeId, change: ConfigChange) -> Option<Resul
     let id = pump.admin(leader, AdminOp::Change { change, context: Bytes::new() });
     pump.settle();
     pump.told.iter().find_map(|(_, told)| match told {
-        Told::Admin(of, outcome) if *of == id => Some(outcome.clone()),
+        Notification::Admin(of, outcome) if *of == id => Some(outcome.clone()),
         _ => None,
     })
 }
@@ -83,12 +83,15 @@ fn a_read_round_is_answered_by_a_commit_quorum() {
     isolate(&mut pump, [3, 4, 5]);
     pump.read(leader);
     pump.settle();
-    assert!(pump.told.iter().any(|(_, told)| matches!(told, Told::Read(_, Ok(_)))));
+    assert!(pump.told.iter().any(|(_, told)| matches!(told, Notification::Read(_, Ok(_)))));
     isolate(&mut pump, [2]);
     let before = pump.told.len();
     pump.read(leader);
     pump.settle();
-    assert!(!pump.told[before..].iter().any(|(_, told)| matches!(told, Told::Read(..))), "alone it knows nothing");
+    assert!(
+        !pump.told[before..].iter().any(|(_, told)| matches!(told, Notification::Read(..))),
+        "alone it knows nothing"
+    );
 }
 
 /// Gifford 1979: the sum of the weights decides.
@@ -114,7 +117,7 @@ fn a_commit_waits_for_every_zone_asked_for_and_a_read_does_not() {
     assert!(!commits(&mut pump, leader), "three of five, all in one zone");
     pump.read(leader);
     pump.settle();
-    assert!(pump.told.iter().any(|(_, told)| matches!(told, Told::Read(_, Ok(_)))));
+    assert!(pump.told.iter().any(|(_, told)| matches!(told, Notification::Read(_, Ok(_)))));
     pump.cut.retain(|(a, b)| *a == NodeId(5) || *b == NodeId(5));
     pump.pass(Nanos::from_millis(600));
     let view = pump.view(leader);
@@ -153,7 +156,8 @@ fn a_witness_acknowledges_votes_and_never_campaigns() {
     pump.pass(Nanos::from_secs(10));
     assert_eq!(pump.leader(), None, "2 lacks what the witness acknowledged, and the witness has nothing to lead with");
     let roles = |id| pump.told.iter().filter(move |(node, _)| *node == NodeId(id));
-    let campaigned = |told: &Told| matches!(told, Told::Role(change) if change.role == Role::PreCandidate);
+    let campaigned =
+        |told: &Notification| matches!(told, Notification::Role(change) if change.role == Role::PreCandidate);
     assert!(!roles(3).any(|(_, told)| campaigned(told)));
     assert!(roles(2).any(|(_, told)| campaigned(told)));
     pump.restart(leader);
@@ -179,7 +183,7 @@ fn a_witness_holds_no_payload_and_serves_no_read() {
     assert_eq!(pump.nodes[&NodeId(3)].machine.values[0], 0);
     let read = pump.read(NodeId(3));
     pump.settle();
-    assert!(pump.told.contains(&(NodeId(3), Told::Read(read, Err(ReadError::Witness)))));
+    assert!(pump.told.contains(&(NodeId(3), Notification::Read(read, Err(ReadError::Witness)))));
 }
 
 #[test]
@@ -189,7 +193,7 @@ fn leadership_is_handed_to_no_witness() {
     pump.put(leader, 0, 1);
     pump.settle();
     let id = pump.admin(leader, AdminOp::Transfer { to: Some(NodeId(3)) });
-    let refused = Told::Admin(id, Err(AdminError::Invalid("a witness cannot lead")));
+    let refused = Notification::Admin(id, Err(AdminError::Invalid("a witness cannot lead")));
     assert!(pump.told.iter().any(|(_, told)| *told == refused), "{:?}", pump.told);
     pump.admin(leader, AdminOp::Transfer { to: None });
     pump.settle();

@@ -1,4 +1,4 @@
-//! Idle groups asleep (`raft/sleep.rs`, `beat.rs`): one claim a test, in virtual time, three replicas wired by a loop.
+//! Idle groups asleep (`raft/sleep.rs`, `heartbeat.rs`): one claim a test, in virtual time, three replicas wired by a loop.
 #![cfg(all(feature = "raft", feature = "check"))]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs, reason = "tests")]
 
@@ -6,14 +6,14 @@ mod common;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use triune_consensus::beat::{Beat, BeatEffect, Minds};
+use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored};
 use triune_consensus::raft::RaftMsg;
 use triune_consensus::{
     AdminId, AdminOp, Config, ConfigChange, Input, Proposal, ProposalId, Protocol, ReadId, ReadMode, Role, Wake,
 };
 use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
 
-use common::{Node, Output, Told};
+use common::{Node, Notification, Output};
 
 const G: GroupId = GroupId(0);
 
@@ -34,13 +34,13 @@ enum Frame {
 struct Cluster {
     now: Nanos,
     nodes: BTreeMap<NodeId, Node>,
-    beats: BTreeMap<NodeId, (Beat, bool)>,
+    beats: BTreeMap<NodeId, (HeartbeatBatcher, bool)>,
     net: VecDeque<(Nanos, NodeId, NodeId, Frame)>,
     down: BTreeSet<NodeId>,
     cut: BTreeSet<(NodeId, NodeId)>,
     /// Frames sent, beats among them.
     sent: usize,
-    told: Vec<(NodeId, Told)>,
+    told: Vec<(NodeId, Notification)>,
     tune: fn(&mut Config),
 }
 
@@ -73,7 +73,7 @@ impl Cluster {
         let mut cfg = common::config(id, 100 + id);
         cfg.sleep_after = 5;
         (self.tune)(&mut cfg);
-        self.beats.insert(NodeId(id), (Beat::new(cfg.heartbeat, cfg.election_min), false));
+        self.beats.insert(NodeId(id), (HeartbeatBatcher::new(cfg.heartbeat, cfg.election_min), false));
         let node = Node::new(cfg, formed.then(|| common::voters(1..=3)), self.now);
         self.nodes.insert(NodeId(id), node);
     }
@@ -115,10 +115,10 @@ impl Cluster {
         while let Some(input) = self.nodes.get_mut(&id).unwrap().local.pop_front() {
             self.step(id, input);
         }
-        self.lull(id);
+        self.track_sleep(id);
     }
 
-    fn lull(&mut self, id: NodeId) {
+    fn track_sleep(&mut self, id: NodeId) {
         let raft = self.nodes[&id].up();
         let (asleep, leader) = (raft.is_asleep(), raft.state().leader);
         let members = raft.configuration().1.members();
@@ -129,19 +129,22 @@ impl Cluster {
         let mut effects = Vec::new();
         match leader {
             _ if !asleep => beat.awake(G),
-            Some(leader) if leader != id => beat.asleep(self.now, G, Minds::Leader(leader), &mut effects),
-            _ => {
-                beat.asleep(self.now, G, Minds::Peers(members.into_iter().filter(|n| *n != id).collect()), &mut effects)
-            }
+            Some(leader) if leader != id => beat.asleep(self.now, G, Monitored::Leader(leader), &mut effects),
+            _ => beat.asleep(
+                self.now,
+                G,
+                Monitored::Peers(members.into_iter().filter(|n| *n != id).collect()),
+                &mut effects,
+            ),
         }
         self.carry_out(id, effects);
     }
 
-    fn carry_out(&mut self, id: NodeId, effects: Vec<BeatEffect>) {
+    fn carry_out(&mut self, id: NodeId, effects: Vec<HeartbeatEffect>) {
         for effect in effects {
             match effect {
-                BeatEffect::Send(to) => self.send(id, to, Frame::Beat),
-                BeatEffect::Wake(_, wake) => self.step(id, Input::Wake(wake)),
+                HeartbeatEffect::Send(to) => self.send(id, to, Frame::Beat),
+                HeartbeatEffect::Wake(_, wake) => self.step(id, Input::Wake(wake)),
             }
         }
     }
@@ -261,7 +264,8 @@ fn a_read_on_a_sleeping_follower_is_proven_by_a_round() {
     let follower = c.others(c.leader().unwrap())[0];
     c.step(follower, Input::Read(vec![ReadId(7)]));
     c.run_for(ms(10));
-    let answered = |(id, told): &(NodeId, Told)| *id == follower && matches!(told, Told::Read(ReadId(7), Ok(_)));
+    let answered =
+        |(id, told): &(NodeId, Notification)| *id == follower && matches!(told, Notification::Read(ReadId(7), Ok(_)));
     assert!(c.told.iter().any(answered));
 }
 
@@ -277,7 +281,7 @@ fn a_sleeping_leader_has_no_lease_and_asks_before_it_answers() {
     c.cut.extend(rest.iter().flat_map(|other| [(leader, *other), (*other, leader)]));
     c.step(leader, Input::Read(vec![ReadId(9)]));
     c.run_for(ms(900));
-    assert!(!c.told.iter().any(|(_, told)| matches!(told, Told::Read(ReadId(9), Ok(_)))));
+    assert!(!c.told.iter().any(|(_, told)| matches!(told, Notification::Read(ReadId(9), Ok(_)))));
 }
 
 #[test]
@@ -375,7 +379,7 @@ fn a_restarted_member_starts_awake_and_the_group_sleeps_again_under_the_same_lea
         let node = c.nodes.get_mut(&id).unwrap();
         node.crash(0);
         node.restart(c.now, 900 + id.0).unwrap();
-        c.beats.insert(id, (Beat::new(ms(100), ms(1_000)), false));
+        c.beats.insert(id, (HeartbeatBatcher::new(ms(100), ms(1_000)), false));
         assert!(!c.nodes[&id].up().is_asleep());
         c.run_for(ms(5_000));
         assert!(c.all_asleep(), "{}", c.states());
@@ -390,7 +394,7 @@ fn a_leader_that_restarts_is_not_waited_for() {
     let node = c.nodes.get_mut(&leader).unwrap();
     node.crash(0);
     node.restart(c.now, 900).unwrap();
-    c.beats.insert(leader, (Beat::new(ms(100), ms(1_000)), false));
+    c.beats.insert(leader, (HeartbeatBatcher::new(ms(100), ms(1_000)), false));
     c.run_until(Nanos(T.0 * 2), |c| c.leader().is_some());
     c.run_for(ms(4_000));
     assert!(c.all_asleep(), "{}", c.states());
@@ -422,7 +426,7 @@ fn a_learner_that_restarts_under_a_sleeping_leader_knocks() {
     let learner = c.nodes.get_mut(&NodeId(4)).unwrap();
     learner.crash(0);
     learner.restart(c.now, 901).unwrap();
-    c.beats.insert(NodeId(4), (Beat::new(ms(100), ms(1_000)), false));
+    c.beats.insert(NodeId(4), (HeartbeatBatcher::new(ms(100), ms(1_000)), false));
     c.run_for(ms(5_000));
     assert_eq!(c.nodes[&NodeId(4)].up().state().leader, Some(leader));
     assert!(c.all_asleep(), "{}", c.states());

@@ -7,7 +7,7 @@ mod pump;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use triune_consensus::world::Told;
+use triune_consensus::world::Notification;
 use triune_consensus::zab::{SyncId, Zab, ZabMsg, Zxid, force_sole_voter};
 use triune_consensus::{
     AdminError, AdminOp, Config, ConfigChange, Configuration, Epoch, Index, Input, Position, ProposalId, ProposeError,
@@ -48,7 +48,7 @@ fn current(pump: &Pump, id: NodeId) -> Epoch {
 fn applied_values(pump: &Pump, id: NodeId) -> Vec<u64> {
     let applied = pump.told.iter().filter(|(node, _)| *node == id);
     let values = applied.filter_map(|(_, told)| match told {
-        Told::Applied(entry) => triune_consensus::world::value_of(entry),
+        Notification::Applied(entry) => triune_consensus::world::value_of(entry),
         _ => None,
     });
     values.collect()
@@ -56,7 +56,7 @@ fn applied_values(pump: &Pump, id: NodeId) -> Vec<u64> {
 
 fn outcome(pump: &Pump, id: ProposalId) -> Option<ProposeOutcome> {
     pump.told.iter().rev().find_map(|(_, told)| match told {
-        Told::Reply(reply, outcome) if *reply == id => Some(outcome.clone()),
+        Notification::Reply(reply, outcome) if *reply == id => Some(outcome.clone()),
         _ => None,
     })
 }
@@ -375,7 +375,7 @@ fn snap_comes_where_the_leader_released_what_is_lacking() {
     assert_eq!(pump.view(A).base.index, Index(4));
     pump.cut.clear();
     pump.pass(T);
-    assert!(pump.told.iter().any(|(id, told)| *id == C && matches!(told, Told::Installed(_))));
+    assert!(pump.told.iter().any(|(id, told)| *id == C && matches!(told, Notification::Installed(_))));
     pump.put(A, 0, 5);
     pump.settle();
     assert_eq!((last(&pump, C), commit(&pump, C)), (Position::new(1, 5), Index(5)));
@@ -705,7 +705,7 @@ fn one_change_at_a_time() {
     pump.slow.extend([B, C, D]);
     pump.change(A, ConfigChange::Promote(D));
     let second = pump.change(A, ConfigChange::Remove(C));
-    assert!(pump.told.contains(&(A, Told::Admin(second, Err(AdminError::InProgress)))));
+    assert!(pump.told.contains(&(A, Notification::Admin(second, Err(AdminError::InProgress)))));
 }
 
 #[test]
@@ -731,7 +731,7 @@ fn a_leader_that_is_removed_hands_over() {
     let mut pump = led_by(3, 1);
     let asked = pump.change(A, ConfigChange::Remove(A));
     pump.settle();
-    assert!(pump.told.contains(&(A, Told::Admin(asked, Ok(())))));
+    assert!(pump.told.contains(&(A, Notification::Admin(asked, Ok(())))));
     let place = pump.view(A).commit;
     assert_eq!(pump.leader(), Some(A), "B and C have not said yet that they know");
     assert!(pump.view(A).applied < place, "its owner would end");
@@ -765,13 +765,13 @@ fn a_transfer_goes_to_who_holds_everything_and_ends_at_its_deadline() {
     let asked = pump.admin(A, AdminOp::Transfer { to: Some(C) });
     pump.settle();
     assert_eq!((pump.leader(), pump.view(C).epoch), (Some(C), Epoch(2)));
-    assert!(pump.told.contains(&(A, Told::Admin(asked, Ok(())))));
+    assert!(pump.told.contains(&(A, Notification::Admin(asked, Ok(())))));
     pump.isolate(A);
     let asked = pump.admin(C, AdminOp::Transfer { to: Some(A) });
     let refused = pump.put(C, 0, 2);
     assert_eq!(outcome(&pump, refused), Some(ProposeOutcome::Rejected(ProposeError::Transferring)));
     pump.pass(T);
-    assert!(pump.told.contains(&(C, Told::Admin(asked, Err(AdminError::TimedOut)))));
+    assert!(pump.told.contains(&(C, Notification::Admin(asked, Err(AdminError::TimedOut)))));
     pump.put(C, 0, 3);
     pump.settle();
     assert_eq!(applied_values(&pump, B), [1, 3]);
@@ -784,14 +784,17 @@ fn a_read_waits_for_a_round_of_pings_and_a_followers_read_for_its_leaders() {
     pump.settle();
     for id in [A, B] {
         let read = pump.read(id);
-        assert!(!pump.told.iter().any(|(_, told)| matches!(told, Told::Read(r, _) if *r == read)), "unproved");
+        assert!(!pump.told.iter().any(|(_, told)| matches!(told, Notification::Read(r, _) if *r == read)), "unproved");
         pump.settle();
-        assert!(pump.told.contains(&(id, Told::Read(read, Ok(Index(1))))));
+        assert!(pump.told.contains(&(id, Notification::Read(read, Ok(Index(1))))));
     }
     pump.isolate(A);
     let read = pump.read(A);
     pump.settle();
-    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Told::Read(r, Ok(_)) if *r == read)), "nobody answers");
+    assert!(
+        !pump.told.iter().any(|(_, told)| matches!(told, Notification::Read(r, Ok(_)) if *r == read)),
+        "nobody answers"
+    );
 }
 
 #[test]
@@ -802,7 +805,7 @@ fn a_lease_lasts_as_long_as_a_quorum_promised_its_silence() {
     let until = pump.view(A).lease.expect("a quorum answered");
     assert!(until > pump.now);
     let read = pump.read(A);
-    assert!(pump.told.iter().any(|(_, told)| matches!(told, Told::Read(r, Ok(_)) if *r == read)), "at once");
+    assert!(pump.told.iter().any(|(_, told)| matches!(told, Notification::Read(r, Ok(_)) if *r == read)), "at once");
     pump.isolate(A);
     // Who promised its silence helps nobody before it is over, after a restart neither.
     for id in [B, C] {
@@ -832,7 +835,7 @@ fn a_disk_that_lost_what_it_confirmed_is_found_out() {
     lost.cfg.boot += 9;
     pump.nodes.insert(B, lost);
     pump.pass(T);
-    assert!(pump.told.contains(&(B, Told::Forgot)));
+    assert!(pump.told.contains(&(B, Notification::Forgot)));
     pump.crash(A, 0);
     pump.pass(Nanos(T.0 * 4));
     assert_eq!(pump.leader(), None, "it gives no promise and takes no history any more");
@@ -858,7 +861,7 @@ fn recovers(pump: &mut Pump, links: &[(NodeId, NodeId)]) -> NodeId {
                 value += 1;
                 pump.put(id, 0, value);
                 pump.settle();
-                let done = |(_, told): &(NodeId, Told)| matches!(told, Told::Applied(e) if triune_consensus::world::value_of(e) == Some(value));
+                let done = |(_, told): &(NodeId, Notification)| matches!(told, Notification::Applied(e) if triune_consensus::world::value_of(e) == Some(value));
                 if pump.told[before..].iter().any(done) {
                     return id;
                 }
@@ -988,5 +991,5 @@ fn witnesses_are_refused() {
     let system = QuorumSystem { witnesses: [D].into(), ..system };
     let id = pump.change(A, ConfigChange::Quorums(Box::new(system)));
     let refused = AdminError::Quorums(QuorumError::Witnesses);
-    assert!(pump.told.iter().any(|(_, told)| *told == Told::Admin(id, Err(refused.clone()))));
+    assert!(pump.told.iter().any(|(_, told)| *told == Notification::Admin(id, Err(refused.clone()))));
 }

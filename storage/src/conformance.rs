@@ -6,7 +6,7 @@
 //!
 //! ```
 //! use triune_storage::conformance::{self, MemPower};
-//! conformance::disk_keeps_its_word(&mut || Ok(MemPower::new().disk_arc()))?;
+//! conformance::check_disk_contract(&mut || Ok(MemPower::new().disk_arc()))?;
 //! conformance::disk_survives_power_loss(&mut || Ok(Box::new(MemPower::new())), 20)?;
 //! # Ok::<(), conformance::Violation>(())
 //! ```
@@ -90,7 +90,7 @@ type Make<'a, T> = &'a mut dyn FnMut() -> Result<T, Violation>;
 ///
 /// # Errors
 /// The first rule broken.
-pub fn disk_keeps_its_word(make: Make<'_, Arc<dyn Disk>>) -> Result<(), Violation> {
+pub fn check_disk_contract(make: Make<'_, Arc<dyn Disk>>) -> Result<(), Violation> {
     let disk = make()?;
     let rule = "open modes";
     expect(rule, matches!(disk.open("a", OpenMode::Read), Err(DiskError::NotFound { .. })), "read of an absent file")?;
@@ -243,7 +243,7 @@ pub fn log_survives_power_loss(make: Make<'_, Box<dyn PowerLoss>>, seeds: u64) -
 ///
 /// # Errors
 /// The first rule broken.
-pub fn store_keeps_its_word(make: Make<'_, Box<dyn OrderedStore>>) -> Result<(), Violation> {
+pub fn check_store_contract(make: Make<'_, Box<dyn OrderedStore>>) -> Result<(), Violation> {
     let store = make()?;
     let (t1, t2) = (Table(1), Table(2));
     let rule = "a batch is applied in order, tables are apart";

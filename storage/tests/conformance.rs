@@ -68,12 +68,12 @@ fn redb(disk: &dyn Disk) -> Result<Box<dyn OrderedStore>, Violation> {
 
 #[test]
 fn disks_keep_their_word() {
-    conformance::disk_keeps_its_word(&mut || Ok(Arc::new(MemDisk::new()))).unwrap();
+    conformance::check_disk_contract(&mut || Ok(Arc::new(MemDisk::new()))).unwrap();
     let dir = TestDir::new();
-    conformance::disk_keeps_its_word(&mut || Ok(Arc::new(FileDisk::open(&dir.0).unwrap()))).unwrap();
-    conformance::disk_keeps_its_word(&mut || LossyPower::on_memory("lossy").disk()).unwrap();
+    conformance::check_disk_contract(&mut || Ok(Arc::new(FileDisk::open(&dir.0).unwrap()))).unwrap();
+    conformance::check_disk_contract(&mut || LossyPower::on_memory("lossy").disk()).unwrap();
     let mut lossy = LossyPower::on_files("lossy");
-    conformance::disk_keeps_its_word(&mut || lossy.disk()).unwrap();
+    conformance::check_disk_contract(&mut || lossy.disk()).unwrap();
 }
 
 #[test]
@@ -92,8 +92,8 @@ fn the_log_survives_power_loss_on_each_disk() {
 
 #[test]
 fn stores_keep_their_word() {
-    conformance::store_keeps_its_word(&mut || Ok(Box::new(MemStore::new()))).unwrap();
-    conformance::store_keeps_its_word(&mut || redb(&MemDisk::new())).unwrap();
+    conformance::check_store_contract(&mut || Ok(Box::new(MemStore::new()))).unwrap();
+    conformance::check_store_contract(&mut || redb(&MemDisk::new())).unwrap();
 }
 
 #[test]

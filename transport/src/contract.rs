@@ -5,7 +5,7 @@
 //! it under a runtime and a simulated one under a poll-only executor in virtual time.
 //!
 //! 1. No case depends on a clock. It polls for its condition at most [`PAUSES_MAX`] times.
-//! 2. All events pass through one checker ([`Heard`]), which verifies the order of sessions and frames.
+//! 2. All events pass through one checker ([`EventChecker`]), which verifies the order of sessions and frames.
 //! 3. A case panics at the first violation.
 #![allow(clippy::panic, reason = "a test suite says what is wrong by panicking")]
 
@@ -95,7 +95,7 @@ pub async fn frames_arrive_in_order_once_without_gap<W: World>(world: &mut W) {
     const FRAMES: u64 = 1_000;
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let mut heard = Heard::default();
+    let mut heard = EventChecker::default();
     let mut next = BTreeMap::from([(Channel::Heartbeat, 0), (Channel::Log, 0), (Channel::Forward, 0)]);
     let mut tries = 0;
     while next.values().any(|n| *n < FRAMES) {
@@ -129,7 +129,7 @@ pub async fn every_channel_carries_frames_of_any_size<W: World>(world: &mut W) {
     let max = world.frame_bytes_max();
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let mut heard = Heard::default();
+    let mut heard = EventChecker::default();
     for channel in Channel::ALL {
         for bytes in [0, 1, max] {
             let frame = Bytes::from(vec![channel as u8; bytes]);
@@ -145,7 +145,7 @@ pub async fn every_channel_carries_frames_of_any_size<W: World>(world: &mut W) {
 pub async fn sessions_rise_across_cuts<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let mut heard = Heard::default();
+    let mut heard = EventChecker::default();
     for round in 0..3 {
         heard.await_up(b, a.local()).await;
         send(world, a, b.local(), Channel::Log, numbered(round, 8)).await;
@@ -161,12 +161,12 @@ pub async fn sessions_rise_across_cuts<W: World>(world: &mut W) {
 pub async fn a_full_queue_hands_the_frame_back_and_loses_nothing<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let accepted = stuff(world, a, b.local()).await;
-    let frame = numbered(accepted, STUFF_BYTES);
+    let accepted = fill_queue(world, a, b.local()).await;
+    let frame = numbered(accepted, FILL_BYTES);
     assert_eq!(a.send(b.local(), Channel::Log, frame.clone()), Err(SendError::Full(frame)), "the frame comes back");
-    let mut heard = Heard::default();
+    let mut heard = EventChecker::default();
     heard.await_frames(b, a.local(), Channel::Log, accepted).await;
-    send(world, a, b.local(), Channel::Log, numbered(accepted, STUFF_BYTES)).await;
+    send(world, a, b.local(), Channel::Log, numbered(accepted, FILL_BYTES)).await;
     heard.await_frames(b, a.local(), Channel::Log, accepted + 1).await;
     assert_eq!(heard.ups, 1, "a full queue ends no session");
     close(ends).await;
@@ -176,11 +176,11 @@ pub async fn a_full_queue_hands_the_frame_back_and_loses_nothing<W: World>(world
 pub async fn a_full_log_queue_does_not_hold_up_heartbeats<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let logs = stuff(world, a, b.local()).await;
+    let logs = fill_queue(world, a, b.local()).await;
     for channel in [Channel::Heartbeat, Channel::Vote, Channel::Forward] {
         assert_eq!(a.send(b.local(), channel, numbered(0, 8)), Ok(()), "{channel:?} beside a full log queue");
     }
-    let mut heard = Heard::default();
+    let mut heard = EventChecker::default();
     for channel in [Channel::Heartbeat, Channel::Vote, Channel::Forward] {
         heard.await_frames(b, a.local(), channel, 1).await;
     }
@@ -192,8 +192,8 @@ pub async fn a_full_log_queue_does_not_hold_up_heartbeats<W: World>(world: &mut 
 pub async fn a_blocked_peer_does_not_hold_up_another<W: World>(world: &mut W) {
     let ends = world.ends(3).await;
     let [a, b, c] = &ends[..] else { panic!("three ends were asked for") };
-    let stuffed = stuff(world, a, b.local()).await;
-    let (mut at_a, mut at_b, mut at_c) = (Heard::default(), Heard::default(), Heard::default());
+    let stuffed = fill_queue(world, a, b.local()).await;
+    let (mut at_a, mut at_b, mut at_c) = (EventChecker::default(), EventChecker::default(), EventChecker::default());
     for n in 0..100 {
         send(world, a, c.local(), Channel::Log, numbered(n, 8)).await;
         at_c.await_frames(c, a.local(), Channel::Log, n + 1).await;
@@ -208,7 +208,7 @@ pub async fn a_blocked_peer_does_not_hold_up_another<W: World>(world: &mut W) {
 pub async fn links_come_back_after_a_cut<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let (mut at_a, mut at_b) = (Heard::default(), Heard::default());
+    let (mut at_a, mut at_b) = (EventChecker::default(), EventChecker::default());
     for n in 0..2 {
         send(world, a, b.local(), Channel::Vote, numbered(n, 8)).await;
         at_b.await_frames(b, a.local(), Channel::Vote, n + 1).await;
@@ -240,7 +240,7 @@ pub async fn an_end_that_shuts_down_delivers_what_it_accepted<W: World>(world: &
         send(world, a, b.local(), Channel::Log, numbered(n, 256)).await;
     }
     a.shutdown(60_000).await;
-    let mut heard = Heard::default();
+    let mut heard = EventChecker::default();
     heard.await_frames(b, a.local(), Channel::Log, FRAMES).await;
     heard.await_down(b, a.local()).await;
     close(ends).await;
@@ -250,7 +250,7 @@ pub async fn an_end_that_shuts_down_delivers_what_it_accepted<W: World>(world: &
 pub async fn a_shut_down_end_takes_and_gives_nothing<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let mut heard = Heard::default();
+    let mut heard = EventChecker::default();
     send(world, b, a.local(), Channel::Log, numbered(0, 8)).await;
     heard.await_frames(a, b.local(), Channel::Log, 1).await;
     a.shutdown(60_000).await;
@@ -281,7 +281,7 @@ pub async fn too_large_a_frame_is_refused_alone<W: World>(world: &mut W) {
     let large = Bytes::from(vec![0; world.frame_bytes_max() + 1]);
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let mut heard = Heard::default();
+    let mut heard = EventChecker::default();
     send(world, a, b.local(), Channel::Log, numbered(0, 8)).await;
     assert_eq!(a.send(b.local(), Channel::Log, large.clone()), Err(SendError::TooLarge(large)));
     send(world, a, b.local(), Channel::Log, numbered(1, 8)).await;
@@ -295,7 +295,7 @@ pub async fn a_cancelled_receive_loses_nothing<W: World>(world: &mut W) {
     const FRAMES: u64 = 200;
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let mut heard = Heard::default();
+    let mut heard = EventChecker::default();
     for n in 0..FRAMES {
         send(world, a, b.local(), Channel::Log, numbered(n, 8)).await;
         if let Some(event) = polled_once(b.recv()).await.flatten() {
@@ -308,7 +308,7 @@ pub async fn a_cancelled_receive_loses_nothing<W: World>(world: &mut W) {
 
 /// Checks one endpoint's events against the guarantees of [`Transport`].
 #[derive(Debug, Default)]
-pub struct Heard {
+pub struct EventChecker {
     /// Sessions that began on main lanes.
     pub ups: usize,
     open: BTreeMap<(NodeId, Lane), LinkSession>,
@@ -316,7 +316,7 @@ pub struct Heard {
     frames: BTreeMap<(NodeId, Channel), u64>,
 }
 
-impl Heard {
+impl EventChecker {
     /// Checks an event against earlier ones. The caller checks frame payloads.
     ///
     /// # Panics
@@ -341,7 +341,7 @@ impl Heard {
         }
     }
 
-    /// As [`Heard::on_link`], and a frame's number must be the next of its (sender, channel).
+    /// As [`EventChecker::on_link`], and a frame's number must be the next of its (sender, channel).
     ///
     /// # Panics
     /// If the event violates a guarantee.
@@ -421,18 +421,18 @@ async fn send<W: World>(world: &mut W, from: &W::End, to: NodeId, channel: Chann
     panic!("{} could not send to {to}", from.local());
 }
 
-const STUFF_BYTES: usize = 4 << 10;
+const FILL_BYTES: usize = 4 << 10;
 /// Beyond what any queue and the sockets under it may hold.
-const STUFF_FRAMES_MAX: u64 = 64 << 10;
+const FILL_FRAMES_MAX: u64 = 64 << 10;
 
 /// Fills the log queue from `from` to an end that does not receive, until it stays full. Returns the frames taken.
-async fn stuff<W: World>(world: &mut W, from: &W::End, to: NodeId) -> u64 {
+async fn fill_queue<W: World>(world: &mut W, from: &W::End, to: NodeId) -> u64 {
     let (mut accepted, mut full, mut unlinked) = (0, 0, 0);
     while full < 50 {
-        match from.send(to, Channel::Log, numbered(accepted, STUFF_BYTES)) {
+        match from.send(to, Channel::Log, numbered(accepted, FILL_BYTES)) {
             Ok(()) => {
                 (accepted, full) = (accepted + 1, 0);
-                assert!(accepted < STUFF_FRAMES_MAX, "a queue without a limit");
+                assert!(accepted < FILL_FRAMES_MAX, "a queue without a limit");
                 continue;
             }
             Err(SendError::Full(_)) => full += 1,

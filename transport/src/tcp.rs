@@ -57,7 +57,7 @@ use tracing::{Instrument as _, warn};
 
 use self::inbound::{Claims, Silent, accept_all};
 use self::inbox::Inbox;
-use self::outbound::{LaneTask, Orders, Peer, Stop};
+use self::outbound::{LaneControl, LaneTask, Peer, Stop};
 use self::queue::LaneQueue;
 use self::stats::Counters;
 use crate::{Channel, ClusterId, Event, Lane, NodeId, SendError, Transport};
@@ -81,7 +81,7 @@ pub use self::stats::TcpStats;
 /// The wire format, for other implementations, fuzzers and benchmarks.
 pub mod codec {
     pub use super::frame::{FRAME_HEADER_BYTES, FRAME_VERSION, FrameDecoder, FrameError, READ_BYTES, encode_header};
-    pub use super::hello::{HELLO_BODY_BYTES_MAX, HELLO_HEADER_BYTES, HelloHeader, Open, PROTOCOL_VERSION, Said};
+    pub use super::hello::{HELLO_BODY_BYTES_MAX, HELLO_HEADER_BYTES, HelloHeader, HelloKind, Open, PROTOCOL_VERSION};
 }
 
 /// One member's end of a TCP network.
@@ -210,9 +210,9 @@ impl TcpTransport {
             return;
         }
         if let Some(known) = peers.get(&peer) {
-            known.orders.send_if_modified(|orders| {
-                let moved = orders.addr != addr;
-                orders.addr = addr;
+            known.control.send_if_modified(|control| {
+                let moved = control.addr != addr;
+                control.addr = addr;
                 moved
             });
             return;
@@ -221,7 +221,7 @@ impl TcpTransport {
         let queue = |lane| LaneQueue::new(lane, config.queue_frames_max, config.queue_bytes_max);
         let made = Arc::new(Peer {
             id: peer,
-            orders: watch::Sender::new(Orders { addr, stop: Stop::No }),
+            control: watch::Sender::new(LaneControl { addr, stop: Stop::No }),
             main: queue(Lane::Main),
             bulk: queue(Lane::Bulk),
             met: Mutex::default(),
@@ -242,7 +242,7 @@ impl TcpTransport {
     pub fn remove_peer(&self, peer: NodeId) {
         let removed = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner).remove(&peer);
         if let Some(removed) = removed {
-            removed.orders.send_modify(|orders| orders.stop = Stop::Now);
+            removed.control.send_modify(|control| control.stop = Stop::Now);
         }
     }
 
@@ -261,7 +261,7 @@ impl TcpTransport {
         let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
         let status = |peer: &Arc<Peer>| PeerStatus {
             peer: peer.id,
-            addr: peer.orders.borrow().addr.clone(),
+            addr: peer.control.borrow().addr.clone(),
             connected: peer.main.is_open(),
             sends_failed: peer.sends_failed.load(Ordering::Relaxed),
             last_error: peer.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone(),
@@ -375,7 +375,7 @@ impl Transport for TcpTransport {
             let peers = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner);
             self.shared.closing.store(true, Ordering::Release);
             for peer in peers.values() {
-                peer.orders.send_modify(|orders| orders.stop = Stop::Drained);
+                peer.control.send_modify(|control| control.stop = Stop::Drained);
             }
         }
         let tasks = std::mem::take(&mut *self.tasks());

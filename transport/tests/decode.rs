@@ -11,7 +11,9 @@ use std::cell::Cell;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use triune_transport::tcp::codec::{FrameDecoder, HELLO_HEADER_BYTES, HelloHeader, READ_BYTES, Said, encode_header};
+use triune_transport::tcp::codec::{
+    FrameDecoder, HELLO_HEADER_BYTES, HelloHeader, HelloKind, READ_BYTES, encode_header,
+};
 use triune_transport::tcp::{Hello, HelloError};
 use triune_transport::{Channel, Lane, NodeId};
 
@@ -73,7 +75,7 @@ fn decode(wire: &[u8], step: usize) -> (Vec<(Channel, usize)>, bool) {
     (frames, decoder.finish().is_err())
 }
 
-fn decode_hello(wire: &[u8]) -> Result<(Said, Hello), HelloError> {
+fn decode_hello(wire: &[u8]) -> Result<(HelloKind, Hello), HelloError> {
     let (head, body) = wire.split_first_chunk::<HELLO_HEADER_BYTES>().ok_or(HelloError::Malformed)?;
     let header = HelloHeader::decode(head)?;
     header.decode_body(body.get(..header.body_bytes()).ok_or(HelloError::Malformed)?)
@@ -143,6 +145,6 @@ proptest! {
     #[test]
     fn a_hello_survives_the_wire(node in any::<u64>(), name in ".{0,100}", payload in vec(any::<u8>(), 0..2000)) {
         let hello = Hello { node: NodeId(node), name, payload: payload.into(), ..Hello::default() };
-        prop_assert_eq!(decode_hello(&hello.encode(Said::Accepted)), Ok((Said::Accepted, hello)));
+        prop_assert_eq!(decode_hello(&hello.encode(HelloKind::Accepted)), Ok((HelloKind::Accepted, hello)));
     }
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
-use triune_transport::tcp::codec::{HELLO_HEADER_BYTES, HelloHeader, Open, Said, encode_header};
+use triune_transport::tcp::codec::{HELLO_HEADER_BYTES, HelloHeader, HelloKind, Open, encode_header};
 use triune_transport::tcp::{
     BindError, DialError, EventSink, Hello, HelloError, Refusal, TcpConfig, TcpTransport, exchange,
 };
@@ -41,12 +41,12 @@ fn faults(end: &TcpTransport, reason: &str) -> u64 {
 async fn raw_link(to: &TcpTransport, id: NodeId) -> TcpStream {
     let mut stream = TcpStream::connect(to.local_addr()).await.unwrap();
     let hello = Hello { node: id, expect: LOCAL, ..Hello::default() };
-    stream.write_all(&hello.encode(Said::Open(Open::Link(Lane::Main)))).await.unwrap();
-    assert_eq!(raw_answer(&mut stream).await.unwrap().0, Said::Accepted);
+    stream.write_all(&hello.encode(HelloKind::Open(Open::Link(Lane::Main)))).await.unwrap();
+    assert_eq!(raw_answer(&mut stream).await.unwrap().0, HelloKind::Accepted);
     stream
 }
 
-async fn raw_answer(stream: &mut TcpStream) -> Result<(Said, Hello), HelloError> {
+async fn raw_answer(stream: &mut TcpStream) -> Result<(HelloKind, Hello), HelloError> {
     let mut head = [0; HELLO_HEADER_BYTES];
     stream.read_exact(&mut head).await.unwrap();
     let header = HelloHeader::decode(&head)?;
@@ -112,7 +112,7 @@ async fn garbage_closes_its_own_connection_and_no_other() {
     closed(&mut short).await;
     assert_eq!(faults(&end, "handshake_truncated"), 1);
 
-    let mut large = Hello::default().encode(Said::Open(Open::Exchange));
+    let mut large = Hello::default().encode(HelloKind::Open(Open::Exchange));
     large[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
     let mut stream = TcpStream::connect(end.local_addr()).await.unwrap();
     stream.write_all(&large).await.unwrap();
@@ -190,18 +190,18 @@ async fn another_disk_at_the_address_is_refused_by_name() {
     let copy = bind(LOCAL, |_| {}).await;
     let mut stream = TcpStream::connect(copy.local_addr()).await.unwrap();
     let hello = Hello { node: LOCAL, ..Hello::default() };
-    stream.write_all(&hello.encode(Said::Open(Open::Link(Lane::Main)))).await.unwrap();
-    assert_eq!(raw_answer(&mut stream).await.unwrap().0, Said::Refused(Refusal::SameNode));
+    stream.write_all(&hello.encode(HelloKind::Open(Open::Link(Lane::Main)))).await.unwrap();
+    assert_eq!(raw_answer(&mut stream).await.unwrap().0, HelloKind::Refused(Refusal::SameNode));
 }
 
 #[tokio::test]
 async fn another_version_is_told_so() {
     let end = bind(LOCAL, |_| {}).await;
-    let mut hello = Hello { node: PEER, ..Hello::default() }.encode(Said::Open(Open::Link(Lane::Main)));
+    let mut hello = Hello { node: PEER, ..Hello::default() }.encode(HelloKind::Open(Open::Link(Lane::Main)));
     hello[8] = 9;
     let mut stream = TcpStream::connect(end.local_addr()).await.unwrap();
     stream.write_all(&hello).await.unwrap();
-    assert_eq!(raw_answer(&mut stream).await.unwrap().0, Said::Refused(Refusal::BadVersion));
+    assert_eq!(raw_answer(&mut stream).await.unwrap().0, HelloKind::Refused(Refusal::BadVersion));
     closed(&mut stream).await;
     assert_eq!(faults(&end, "bad_version"), 1);
 }
@@ -343,9 +343,9 @@ async fn a_peer_that_takes_no_bytes_is_dialled_anew() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let accept = async || {
         let (mut stream, _) = listener.accept().await.unwrap();
-        assert_eq!(raw_answer(&mut stream).await.unwrap().0, Said::Open(Open::Link(Lane::Main)));
+        assert_eq!(raw_answer(&mut stream).await.unwrap().0, HelloKind::Open(Open::Link(Lane::Main)));
         let hello = Hello { node: LOCAL, ..Hello::default() };
-        stream.write_all(&hello.encode(Said::Accepted)).await.unwrap();
+        stream.write_all(&hello.encode(HelloKind::Accepted)).await.unwrap();
         stream
     };
     let dialer = bind(PEER, |c| c.stall_ms = 100).await;

@@ -126,17 +126,18 @@ fn watches(c: &mut Criterion) {
         group.throughput(Throughput::Elements(watches));
         let mut world = World::filled();
         let mut hub = WatcherHub::new(WatchLimits::default());
-        let wish = WatchCreate { key: key(1), ..WatchCreate::default() };
+        let watch_request = WatchCreate { key: key(1), ..WatchCreate::default() };
         let streams: Vec<_> = (0..watches).map(|_| hub.open_stream()).collect();
         for stream in &streams {
-            hub.create(*stream, &world.store, &wish);
+            hub.create(*stream, &world.store, &watch_request);
         }
         // Watches elsewhere, which must not cost.
         let elsewhere = hub.open_stream();
         for n in 0..10_000 {
             let range_end = Bytes::from(format!("other/{:08}", n + 1));
-            let wish = WatchCreate { key: format!("other/{n:08}").into(), range_end, ..WatchCreate::default() };
-            hub.create(elsewhere, &world.store, &wish);
+            let watch_request =
+                WatchCreate { key: format!("other/{n:08}").into(), range_end, ..WatchCreate::default() };
+            hub.create(elsewhere, &world.store, &watch_request);
         }
         hub.poll(elsewhere, &world.store, usize::MAX);
         group.bench_function(format!("notify and poll {watches} of one key"), |b| {

@@ -122,9 +122,9 @@ impl World {
         self.store.range(op).unwrap().kvs.iter().map(|kv| text(&kv.key)).collect()
     }
 
-    fn watch(&mut self, wish: &WatchCreate) -> StreamKey {
+    fn watch(&mut self, watch_request: &WatchCreate) -> StreamKey {
         let stream = self.hub.open_stream();
-        self.hub.create(stream, &self.store, wish);
+        self.hub.create(stream, &self.store, watch_request);
         stream
     }
 
@@ -181,7 +181,7 @@ fn compare(target: CompareTarget, result: CompareResult, key: &str, operand: Com
     }
 }
 
-fn wish(key: &str, end: &str, start_revision: i64) -> WatchCreate {
+fn watch_request(key: &str, end: &str, start_revision: i64) -> WatchCreate {
     WatchCreate { key: bytes(key), range_end: bytes(end), start_revision, ..WatchCreate::default() }
 }
 
@@ -218,7 +218,7 @@ fn a_transaction_takes_one_revision_however_many_keys() {
 #[test]
 fn events_of_a_transaction_come_in_the_order_of_its_steps() {
     let mut world = World::new();
-    let stream = world.watch(&wish("\0", "\0", 0));
+    let stream = world.watch(&watch_request("\0", "\0", 0));
     let puts = ["c", "a", "b"].map(|key| Request::Put(put(key, "v"))).to_vec();
     world.txn(&success(puts)).unwrap();
     assert_eq!(events(&world.poll(stream)), ["+c@2", "+a@2", "+b@2"]);
@@ -475,7 +475,7 @@ fn the_compacted_revision_itself_can_be_read_and_watched() {
         let at = |revision| RangeOp { revision, ..range("a", "") };
         assert_eq!(text(&world.store.range(&at(3)).unwrap().kvs[0].value), "2");
         assert_eq!(world.store.range(&at(2)), Err(RangeError::Compacted { compacted: 3 }));
-        let stream = world.watch(&wish("a", "", 3));
+        let stream = world.watch(&watch_request("a", "", 3));
         assert_eq!(events(&world.poll(stream)), ["+a@3", "+a@4"]);
     }
 }
@@ -489,7 +489,7 @@ fn a_deletion_at_the_compacted_revision_is_still_watched() {
     world.compact(3).unwrap();
     world.flush();
     for span in ["", "\0"] {
-        let stream = world.watch(&wish("a", span, 3));
+        let stream = world.watch(&watch_request("a", span, 3));
         assert_eq!(events(&world.poll(stream))[0], "-a@3");
     }
     world.compact(4).unwrap();
@@ -504,7 +504,7 @@ fn a_watch_below_the_compaction_is_created_then_cancelled() {
         world.put("a", "1");
     }
     world.compact(4).unwrap();
-    let stream = world.watch(&wish("a", "", 2));
+    let stream = world.watch(&watch_request("a", "", 2));
     let told = world.poll(stream);
     assert_eq!(told.len(), 2);
     assert!(told[0].created && told[0].canceled.is_none());
@@ -515,7 +515,7 @@ fn a_watch_below_the_compaction_is_created_then_cancelled() {
 #[test]
 fn a_watch_that_fell_behind_is_cancelled_by_a_later_compaction() {
     let mut world = World::with(WatchLimits { queue_bytes_max: 300, ..WatchLimits::default() });
-    let stream = world.watch(&wish("a", "", 0));
+    let stream = world.watch(&watch_request("a", "", 0));
     assert!(world.poll(stream)[0].created);
     for _ in 0..20 {
         world.put("a", "a longer value than most");
@@ -661,7 +661,7 @@ fn a_revoke_deletes_its_keys_in_one_revision_by_key() {
     world.delete("b", "");
     world.flush();
     world.store = open(&world.disk);
-    let stream = world.watch(&wish("\0", "\0", 0));
+    let stream = world.watch(&watch_request("\0", "\0", 0));
     assert_eq!(world.revoke(1), Ok((6, 2)));
     assert_eq!(events(&world.poll(stream)), ["-a@6", "-c@6"]);
 }
@@ -671,8 +671,11 @@ fn a_revoke_deletes_its_keys_in_one_revision_by_key() {
 #[test]
 fn an_empty_key_is_the_least_one_and_a_zero_end_is_no_end() {
     let mut world = World::new();
-    let (least, endless, prefix) =
-        (world.watch(&wish("", "", 0)), world.watch(&wish("", "\0", 0)), world.watch(&wish("b", "c", 0)));
+    let (least, endless, prefix) = (
+        world.watch(&watch_request("", "", 0)),
+        world.watch(&watch_request("", "\0", 0)),
+        world.watch(&watch_request("b", "c", 0)),
+    );
     world.put("\0", "1");
     world.put("b1", "2");
     world.put("c", "2");
@@ -684,11 +687,11 @@ fn an_empty_key_is_the_least_one_and_a_zero_end_is_no_end() {
 #[test]
 fn refused_watches_are_created_and_cancelled_at_once_without_a_number() {
     let mut world = World::new();
-    let stream = world.watch(&WatchCreate { watch_id: 5, ..wish("a", "", 0) });
-    world.hub.create(stream, &world.store, &WatchCreate { watch_id: 5, ..wish("b", "", 0) });
-    world.hub.create(stream, &world.store, &wish("b", "a", 0));
-    world.hub.create(stream, &world.store, &wish("b", "b", 0));
-    world.hub.create(stream, &world.store, &wish("a", "", -1));
+    let stream = world.watch(&WatchCreate { watch_id: 5, ..watch_request("a", "", 0) });
+    world.hub.create(stream, &world.store, &WatchCreate { watch_id: 5, ..watch_request("b", "", 0) });
+    world.hub.create(stream, &world.store, &watch_request("b", "a", 0));
+    world.hub.create(stream, &world.store, &watch_request("b", "b", 0));
+    world.hub.create(stream, &world.store, &watch_request("a", "", -1));
     let told = world.poll(stream);
     assert!(told.iter().all(|response| response.created));
     assert_eq!(told.iter().map(|response| response.watch_id).collect::<Vec<_>>(), [5, -1, -1, -1, -1]);
@@ -700,9 +703,9 @@ fn refused_watches_are_created_and_cancelled_at_once_without_a_number() {
 #[test]
 fn numbers_left_to_the_stream_pass_over_taken_ones() {
     let mut world = World::new();
-    let stream = world.watch(&WatchCreate { watch_id: 1, ..wish("a", "", 0) });
+    let stream = world.watch(&WatchCreate { watch_id: 1, ..watch_request("a", "", 0) });
     for _ in 0..3 {
-        world.hub.create(stream, &world.store, &wish("a", "", 0));
+        world.hub.create(stream, &world.store, &watch_request("a", "", 0));
     }
     let ids: Vec<_> = world.poll(stream).iter().map(|response| response.watch_id).collect();
     assert_eq!(ids, [1, 0, 2, 3]);
@@ -712,7 +715,7 @@ fn numbers_left_to_the_stream_pass_over_taken_ones() {
 fn a_watch_of_the_future_waits_and_says_nothing_before() {
     let mut world = World::new();
     world.put("a", "1");
-    let stream = world.watch(&WatchCreate { progress_notify: true, ..wish("a", "", 5) });
+    let stream = world.watch(&WatchCreate { progress_notify: true, ..watch_request("a", "", 5) });
     assert!(world.poll(stream)[0].created);
     world.hub.request_progress(stream);
     world.hub.tick_progress(&world.store);
@@ -729,7 +732,7 @@ fn a_watch_of_the_future_waits_and_says_nothing_before() {
 fn a_future_watch_stays_in_the_future_over_a_snapshot() {
     let mut world = World::new();
     world.put("a", "1");
-    let stream = world.watch(&wish("a", "", 5));
+    let stream = world.watch(&watch_request("a", "", 5));
     world.poll(stream);
     let mut later = World::new();
     for value in ["1", "2", "3"] {
@@ -745,7 +748,7 @@ fn a_future_watch_stays_in_the_future_over_a_snapshot() {
 #[test]
 fn a_quiet_watch_is_not_cancelled_by_a_compaction_that_came_with_a_snapshot() {
     let mut world = World::new();
-    let stream = world.watch(&wish("a", "", 0));
+    let stream = world.watch(&watch_request("a", "", 0));
     world.poll(stream);
     for _ in 0..5 {
         world.put("b", "1");
@@ -761,8 +764,8 @@ fn a_quiet_watch_is_not_cancelled_by_a_compaction_that_came_with_a_snapshot() {
 #[test]
 fn filters_leave_out_a_kind() {
     let mut world = World::new();
-    let no_put = world.watch(&WatchCreate { no_put: true, ..wish("a", "", 0) });
-    let no_delete = world.watch(&WatchCreate { no_delete: true, ..wish("a", "", 0) });
+    let no_put = world.watch(&WatchCreate { no_put: true, ..watch_request("a", "", 0) });
+    let no_delete = world.watch(&WatchCreate { no_delete: true, ..watch_request("a", "", 0) });
     world.put("a", "1");
     world.delete("a", "");
     assert_eq!(events(&world.poll(no_put)), ["-a@3"]);
@@ -772,8 +775,10 @@ fn filters_leave_out_a_kind() {
 #[test]
 fn the_pair_as_it_was_comes_to_who_asked() {
     let mut world = World::new();
-    let (with, without) =
-        (world.watch(&WatchCreate { prev_kv: true, ..wish("a", "", 0) }), world.watch(&wish("a", "", 0)));
+    let (with, without) = (
+        world.watch(&WatchCreate { prev_kv: true, ..watch_request("a", "", 0) }),
+        world.watch(&watch_request("a", "", 0)),
+    );
     world.put("a", "1");
     world.put("a", "2");
     world.delete("a", "");
@@ -788,8 +793,10 @@ fn the_pair_as_it_was_comes_to_who_asked() {
 #[test]
 fn a_revision_is_split_only_for_who_allowed_it() {
     let mut world = World::with(WatchLimits { fragment_bytes: 300, ..WatchLimits::default() });
-    let (whole, split) =
-        (world.watch(&wish("\0", "\0", 0)), world.watch(&WatchCreate { fragment: true, ..wish("\0", "\0", 0) }));
+    let (whole, split) = (
+        world.watch(&watch_request("\0", "\0", 0)),
+        world.watch(&WatchCreate { fragment: true, ..watch_request("\0", "\0", 0) }),
+    );
     let puts = (0..10).map(|n| Request::Put(put(&format!("k{n}"), "value"))).collect();
     world.txn(&success(puts)).unwrap();
     let parts = |responses: &[WatchResponse]| -> Vec<(usize, bool)> {
@@ -805,8 +812,8 @@ fn progress_is_told_once_and_only_when_all_watches_are_level() {
     for _ in 0..10 {
         world.put("a", "1");
     }
-    let stream = world.watch(&wish("b", "", 0));
-    world.hub.create(stream, &world.store, &wish("a", "", 2));
+    let stream = world.watch(&watch_request("b", "", 0));
+    world.hub.create(stream, &world.store, &watch_request("a", "", 2));
     world.hub.request_progress(stream);
     world.hub.request_progress(stream);
     let told = world.poll(stream);
@@ -822,8 +829,10 @@ fn progress_is_told_once_and_only_when_all_watches_are_level() {
 #[test]
 fn periodic_progress_goes_to_the_quiet_watches_that_asked() {
     let mut world = World::new();
-    let (asked, silent) =
-        (world.watch(&WatchCreate { progress_notify: true, ..wish("a", "", 0) }), world.watch(&wish("a", "", 0)));
+    let (asked, silent) = (
+        world.watch(&WatchCreate { progress_notify: true, ..watch_request("a", "", 0) }),
+        world.watch(&watch_request("a", "", 0)),
+    );
     world.put("a", "1");
     world.poll(asked);
     world.poll(silent);
@@ -838,7 +847,7 @@ fn periodic_progress_goes_to_the_quiet_watches_that_asked() {
 #[test]
 fn a_cancelled_watch_is_told_so_and_an_unknown_one_is_passed_over() {
     let mut world = World::new();
-    let stream = world.watch(&wish("a", "", 0));
+    let stream = world.watch(&watch_request("a", "", 0));
     world.put("a", "1");
     world.hub.cancel(stream, &world.store, 0);
     world.hub.cancel(stream, &world.store, 0);
@@ -846,7 +855,7 @@ fn a_cancelled_watch_is_told_so_and_an_unknown_one_is_passed_over() {
     let told = world.poll(stream);
     assert_eq!(told.len(), 2);
     assert_eq!(told[1].canceled, Some(CancelReason::Requested));
-    let stream = world.watch(&wish("a", "", 0));
+    let stream = world.watch(&watch_request("a", "", 0));
     world.hub.cancel_all(stream, &world.store, CancelReason::NoLeader);
     assert_eq!(world.poll(stream)[1].canceled, Some(CancelReason::NoLeader));
     world.hub.close_stream(stream);
@@ -858,7 +867,7 @@ fn a_cancelled_watch_is_told_so_and_an_unknown_one_is_passed_over() {
 fn a_slow_watch_holds_little_and_loses_nothing() {
     let limits = WatchLimits { queue_bytes_max: 10_000, ..WatchLimits::default() };
     let mut world = World::with(limits);
-    let stream = world.watch(&wish("k", "l", 0));
+    let stream = world.watch(&watch_request("k", "l", 0));
     let mut expected = Vec::new();
     for n in 0..2000 {
         let key = format!("k{}", n % 7);
@@ -877,7 +886,7 @@ fn a_slow_watch_holds_little_and_loses_nothing() {
 #[test]
 fn a_hundred_watches_of_a_key_share_its_events() {
     let mut world = World::new();
-    let streams: Vec<_> = (0..100).map(|_| world.watch(&wish("a", "", 0))).collect();
+    let streams: Vec<_> = (0..100).map(|_| world.watch(&watch_request("a", "", 0))).collect();
     world.put("a", "1");
     let told: Vec<_> = streams.iter().map(|stream| world.poll(*stream).pop().unwrap().events).collect();
     assert!(told.iter().all(|events| Arc::ptr_eq(events, &told[0])));

@@ -72,7 +72,7 @@ struct Seen {
     checked: u64,
 }
 
-fn wish(rng: &mut Rng, model: &Model) -> WatchCreate {
+fn watch_request(rng: &mut Rng, model: &Model) -> WatchCreate {
     let start_revision = match rng.below(10) {
         0..4 => 0,
         4..7 => rng.below(model.revision as u64 + 1) as i64,
@@ -100,14 +100,14 @@ impl Client {
             seen.events += response.events.len() as u64;
             seen.fragments += u64::from(response.fragment);
             if response.created {
-                let (wish, created_at) = self.asked.remove(0);
+                let (watch_request, created_at) = self.asked.remove(0);
                 if let Some(reason) = response.canceled {
                     assert_eq!(response.watch_id, WATCH_ID_NONE, "a refused watch has no number");
                     let refused = [CancelReason::Compacted, CancelReason::EmptyRange, CancelReason::DuplicateId];
                     assert!(refused.contains(&reason));
                     seen.refused += 1;
                 } else {
-                    let record = Recorded { wish, created_at, responses: Vec::new() };
+                    let record = Recorded { watch_request, created_at, responses: Vec::new() };
                     assert!(self.open.insert(response.watch_id, record).is_none(), "numbers are unique");
                 }
             } else if response.watch_id == WATCH_ID_NONE {
@@ -200,9 +200,9 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
         let client = &mut clients[at];
         match rng.below(20) {
             0 => {
-                let wish = wish(&mut rng, &model);
-                hub.create(client.stream, &store, &wish);
-                client.asked.push((wish, store.revision()));
+                let watch_request = watch_request(&mut rng, &model);
+                hub.create(client.stream, &store, &watch_request);
+                client.asked.push((watch_request, store.revision()));
             }
             1 if rng.chance(30) => {
                 if let Some(id) = client.open.keys().next().copied() {

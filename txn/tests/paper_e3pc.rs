@@ -196,7 +196,7 @@ fn an_outdated_attempt_is_told_so() {
         let from_1 = move |letter: &&Letter<Msg>| letter.from == p(1) && letter.to == to;
         world.wire.iter().filter(from_1).map(|letter| letter.msg.clone()).collect::<Vec<_>>()
     };
-    let stands = Msg::Stands { txn: txn(1), attempt: Attempt(5), state: State::Wait, last_attempt: Attempt(0) };
+    let stands = Msg::Report { txn: txn(1), attempt: Attempt(5), state: State::Wait, last_attempt: Attempt(0) };
     assert_eq!(answers(p(2)), vec![stands]);
     let outdated = |attempt| Msg::Outdated { txn: txn(1), attempt: Attempt(attempt), last_elected: Attempt(5) };
     assert_eq!(answers(p(3)), vec![outdated(4), outdated(5)]);
@@ -219,7 +219,7 @@ fn nothing_is_told_before_it_is_durable() {
     world.arrive(Letter { from: p(2), to: p(1), msg });
     assert!(world.wire.is_empty());
     world.sync(p(1));
-    assert_eq!(world.take(|letter| matches!(letter.msg, Msg::Stands { .. })).len(), 1);
+    assert_eq!(world.take(|letter| matches!(letter.msg, Msg::Report { .. })).len(), 1);
     world.arrive(Letter {
         from: p(2),
         to: p(1),

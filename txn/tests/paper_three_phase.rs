@@ -496,7 +496,7 @@ fn senseless_messages_change_nothing() {
         Msg::Voted { txn: id },
         Msg::Voted { txn: unheard },
         Msg::PreCommitted { txn: id, rank: Rank(9) },
-        Msg::Stands { txn: id, rank: Rank(1), state: State::Wait, has_crashed: false },
+        Msg::Report { txn: id, rank: Rank(1), state: State::Wait, has_crashed: false },
         Msg::Base(Base::Forgotten { txn: id }),
         Msg::Base(Base::Done { txns: vec![unheard] }),
         Msg::Base(Base::Decide { txn: unheard, mark: Mark::default(), outcome: Outcome::Commit }),

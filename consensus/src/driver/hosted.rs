@@ -89,10 +89,10 @@ where
         config: DriverConfig,
     ) -> std::io::Result<Self> {
         let waiting: Arc<Mutex<Waiting<A>>> = Arc::default();
-        let (tell_role, role) = watch::channel(None);
+        let (report_role, role) = watch::channel(None);
         let answers = Arc::clone(&waiting);
         let sink = move |output: OutputOf<P, A>| match output {
-            ReplicaOutput::Role(change) => drop(tell_role.send(Some(change))),
+            ReplicaOutput::Role(change) => drop(report_role.send(Some(change))),
             output => lock(&answers).answer(output),
         };
         let handle = Driver::spawn(replica, log, transport, sink, config)?;

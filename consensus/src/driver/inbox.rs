@@ -109,7 +109,7 @@ impl<R> fmt::Debug for Inbox<R> {
 
 /// How much a turn may take.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Appetite {
+pub(crate) struct TurnLimit {
     /// At most so many frames, and so many requests.
     pub(crate) each_max: usize,
 }
@@ -170,7 +170,7 @@ impl<R: Send + 'static> Inbox<R> {
             return Err(request);
         }
         state.requests.push_back(request);
-        self.rouse(state);
+        self.unlock_and_wake(state);
         Ok(())
     }
 
@@ -179,7 +179,7 @@ impl<R: Send + 'static> Inbox<R> {
         let mut state = self.lock();
         if state.phase != Phase::Closed {
             state.completions.push_back(input);
-            self.rouse(state);
+            self.unlock_and_wake(state);
         }
     }
 
@@ -197,7 +197,7 @@ impl<R: Send + 'static> Inbox<R> {
     fn end(&self, phase: Phase) {
         let mut state = self.lock();
         state.phase = state.phase.max(phase);
-        self.rouse(state);
+        self.unlock_and_wake(state);
         self.places.close();
         self.frames_taken.notify_one();
     }
@@ -216,33 +216,33 @@ impl<R: Send + 'static> Inbox<R> {
         drop(forgotten);
     }
 
-    /// Moves what waits to `batch`: all completions, then frames and requests as far as `appetite` goes (`None`: it
-    /// does not). Sleeps up to `patience` if there is nothing to take.
+    /// Moves what waits to `batch`: all completions, then frames and requests as far as `turn_limit` goes (`None`: it
+    /// does not). Sleeps up to `timeout` if there is nothing to take.
     pub(crate) fn take(
         &self,
-        appetite: Option<Appetite>,
-        patience: Option<Duration>,
+        turn_limit: Option<TurnLimit>,
+        timeout: Option<Duration>,
         batch: &mut Vec<MachineInput<R>>,
     ) -> Phase {
         let mut state = self.lock();
         let phase = state.phase;
-        if state.is_bare(appetite) && phase == Phase::Open && patience != Some(Duration::ZERO) {
-            state = self.sleep(state, patience);
+        if state.is_bare(turn_limit) && phase == Phase::Open && timeout != Some(Duration::ZERO) {
+            state = self.sleep(state, timeout);
         }
-        self.take_from(state, appetite, batch).0
+        self.take_from(state, turn_limit, batch).0
     }
 
     /// As [`Inbox::take`] for a task: it does not wait, but says who is to be woken. With `pause` it takes nothing the
     /// first time there is something.
     pub(crate) fn take_or_sleep(
         &self,
-        appetite: Option<Appetite>,
+        turn_limit: Option<TurnLimit>,
         sleeper: impl FnOnce() -> Sleeper,
         pause: &mut bool,
         batch: &mut Vec<MachineInput<R>>,
     ) -> Taken {
         let mut state = self.lock();
-        if state.is_bare(appetite) && state.phase == Phase::Open {
+        if state.is_bare(turn_limit) && state.phase == Phase::Open {
             state.sleeper = Some(sleeper());
             return Taken::Nothing;
         }
@@ -250,7 +250,7 @@ impl<R: Send + 'static> Inbox<R> {
         if std::mem::take(pause) {
             return Taken::Paused;
         }
-        let (phase, requests) = self.take_from(state, appetite, batch);
+        let (phase, requests) = self.take_from(state, turn_limit, batch);
         Taken::Inputs { phase, requests }
     }
 
@@ -267,11 +267,11 @@ impl<R: Send + 'static> Inbox<R> {
     fn take_from(
         &self,
         mut state: MutexGuard<'_, State<R>>,
-        appetite: Option<Appetite>,
+        turn_limit: Option<TurnLimit>,
         batch: &mut Vec<MachineInput<R>>,
     ) -> (Phase, usize) {
         batch.extend(state.completions.drain(..));
-        let Some(Appetite { each_max }) = appetite else { return (state.phase, 0) };
+        let Some(TurnLimit { each_max }) = turn_limit else { return (state.phase, 0) };
         let frames = state.frames.len().min(each_max);
         for _ in 0..frames {
             let Some(event) = state.frames.pop_front() else { break };
@@ -301,11 +301,11 @@ impl<R: Send + 'static> Inbox<R> {
         state.completions.is_empty() && state.frames.is_empty() && state.requests.is_empty()
     }
 
-    /// Sleeps until a completion comes, at most `patience`: while the machine drains.
-    pub(crate) fn wait_completion(&self, patience: Duration) {
+    /// Sleeps until a completion comes, at most `timeout`: while the machine drains.
+    pub(crate) fn wait_completion(&self, timeout: Duration) {
         let state = self.lock();
         if state.completions.is_empty() {
-            drop(self.sleep(state, Some(patience)));
+            drop(self.sleep(state, Some(timeout)));
         }
     }
 
@@ -313,23 +313,17 @@ impl<R: Send + 'static> Inbox<R> {
         state.frames.len() >= self.frames_max || state.frame_bytes >= self.frame_bytes_max
     }
 
-    fn sleep<'a>(
-        &'a self,
-        mut state: MutexGuard<'a, State<R>>,
-        patience: Option<Duration>,
-    ) -> MutexGuard<'a, State<R>> {
+    fn sleep<'a>(&'a self, mut state: MutexGuard<'a, State<R>>, timeout: Option<Duration>) -> MutexGuard<'a, State<R>> {
         state.sleeper = Some(Sleeper::Thread);
-        let mut state = match patience {
-            Some(patience) => {
-                self.wake.wait_timeout(state, patience).map_or_else(|e| e.into_inner().0, |woken| woken.0)
-            }
+        let mut state = match timeout {
+            Some(timeout) => self.wake.wait_timeout(state, timeout).map_or_else(|e| e.into_inner().0, |woken| woken.0),
             None => self.wake.wait(state).unwrap_or_else(PoisonError::into_inner),
         };
         state.sleeper = None;
         state
     }
 
-    fn rouse(&self, mut state: MutexGuard<'_, State<R>>) {
+    fn unlock_and_wake(&self, mut state: MutexGuard<'_, State<R>>) {
         let (sleeper, small) = (state.sleeper.take(), state.frame_bytes <= NEIGHBOUR_BYTES_MAX);
         drop(state);
         match sleeper {
@@ -351,8 +345,8 @@ impl<R: Send + 'static> Inbox<R> {
 }
 
 impl<R> State<R> {
-    fn is_bare(&self, appetite: Option<Appetite>) -> bool {
-        self.completions.is_empty() && (appetite.is_none() || (self.frames.is_empty() && self.requests.is_empty()))
+    fn is_bare(&self, turn_limit: Option<TurnLimit>) -> bool {
+        self.completions.is_empty() && (turn_limit.is_none() || (self.frames.is_empty() && self.requests.is_empty()))
     }
 }
 
@@ -393,7 +387,7 @@ impl<R: Send + 'static> PushEvent for Inbox<R> {
         }
         state.frame_bytes += events.iter().map(event_bytes).sum::<usize>();
         state.frames.extend(events.drain(..));
-        self.rouse(state);
+        self.unlock_and_wake(state);
         true
     }
 

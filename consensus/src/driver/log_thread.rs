@@ -97,7 +97,7 @@ impl LogThread {
             let released = queue.releases.entry(stream).or_default();
             *released = upto.max(*released);
         }
-        self.shared.rouse(queue);
+        self.shared.unlock_and_wake(queue);
     }
 
     /// Payload bytes handed over and not yet durable.
@@ -113,18 +113,18 @@ impl LogThread {
     /// Ends the thread: after its queue (`finish`), or after the write under way. Waits for it.
     pub(crate) fn end(&mut self, finish: bool) -> LogEnd {
         let mut queue = self.shared.lock();
-        queue.orders = if finish { Orders::Finish } else { Orders::Abandon };
-        self.shared.rouse(queue);
+        queue.run_mode = if finish { RunMode::Finish } else { RunMode::Abandon };
+        self.shared.unlock_and_wake(queue);
         match self.thread.take().map(JoinHandle::join) {
             Some(Ok(end)) => end,
-            Some(Err(panic)) => LogEnd::Panicked(panic_words(panic.as_ref())),
+            Some(Err(panic)) => LogEnd::Panicked(panic_message(panic.as_ref())),
             None => LogEnd::Abandoned,
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Orders {
+enum RunMode {
     #[default]
     Serve,
     /// Write what waits, close, end.
@@ -147,7 +147,7 @@ struct Queue {
     batches: Vec<StreamBatch>,
     /// The highest per stream; a lower one says nothing more.
     releases: BTreeMap<StreamId, Index>,
-    orders: Orders,
+    run_mode: RunMode,
     asleep: bool,
     /// Emptied vectors of writes made, on their way back to the machine. At most [`SPENT_MAX`].
     spent: Vec<(StreamId, Vec<Entry>)>,
@@ -161,7 +161,7 @@ impl Shared {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn rouse(&self, mut queue: MutexGuard<'_, Queue>) {
+    fn unlock_and_wake(&self, mut queue: MutexGuard<'_, Queue>) {
         let asleep = std::mem::take(&mut queue.asleep);
         drop(queue);
         if asleep {
@@ -169,13 +169,11 @@ impl Shared {
         }
     }
 
-    /// Sleeps until roused, at most `patience`.
-    fn sleep<'a>(&'a self, mut queue: MutexGuard<'a, Queue>, patience: Option<Duration>) -> MutexGuard<'a, Queue> {
+    /// Sleeps until roused, at most `timeout`.
+    fn sleep<'a>(&'a self, mut queue: MutexGuard<'a, Queue>, timeout: Option<Duration>) -> MutexGuard<'a, Queue> {
         queue.asleep = true;
-        let mut queue = match patience {
-            Some(patience) => {
-                self.wake.wait_timeout(queue, patience).map_or_else(|e| e.into_inner().0, |woken| woken.0)
-            }
+        let mut queue = match timeout {
+            Some(timeout) => self.wake.wait_timeout(queue, timeout).map_or_else(|e| e.into_inner().0, |woken| woken.0),
             None => self.wake.wait(queue).unwrap_or_else(PoisonError::into_inner),
         };
         queue.asleep = false;
@@ -197,7 +195,7 @@ struct Worker {
 impl Worker {
     fn run(mut self) -> LogEnd {
         let end = catch_unwind(AssertUnwindSafe(|| self.serve()))
-            .unwrap_or_else(|panic| Err(LogEnd::Panicked(panic_words(panic.as_ref()))));
+            .unwrap_or_else(|panic| Err(LogEnd::Panicked(panic_message(panic.as_ref()))));
         let end = match end {
             Ok(never) => never,
             Err(end) => end,
@@ -213,21 +211,21 @@ impl Worker {
         let mut batches = Vec::new();
         loop {
             let mut queue = self.shared.lock();
-            while queue.batches.is_empty() && queue.releases.is_empty() && queue.orders == Orders::Serve {
+            while queue.batches.is_empty() && queue.releases.is_empty() && queue.run_mode == RunMode::Serve {
                 queue = self.shared.sleep(queue, None);
             }
-            let orders = queue.orders;
+            let run_mode = queue.run_mode;
             std::mem::swap(&mut queue.batches, &mut batches);
             let releases = std::mem::take(&mut queue.releases);
             drop(queue);
-            match orders {
-                Orders::Abandon => return Ok(LogEnd::Abandoned),
-                Orders::Finish if batches.is_empty() => {
+            match run_mode {
+                RunMode::Abandon => return Ok(LogEnd::Abandoned),
+                RunMode::Finish if batches.is_empty() => {
                     self.release(releases)?;
                     self.writer.close().map_err(LogEnd::Failed)?;
                     return Ok(LogEnd::Closed);
                 }
-                Orders::Serve | Orders::Finish => {}
+                RunMode::Serve | RunMode::Finish => {}
             }
             let mut rest = batches.as_slice();
             while !rest.is_empty() {
@@ -315,12 +313,12 @@ impl Worker {
     /// The disk is full to the last: waits, then frees what may be freed.
     fn hold(&mut self) -> Result<(), LogEnd> {
         let mut queue = self.shared.lock();
-        if queue.releases.is_empty() && queue.orders == Orders::Serve {
+        if queue.releases.is_empty() && queue.run_mode == RunMode::Serve {
             queue = self.shared.sleep(queue, Some(self.space_retry));
         }
         let releases = std::mem::take(&mut queue.releases);
         // What waits on a full disk was never acknowledged: a stop need not wait for space.
-        let stopped = queue.orders != Orders::Serve;
+        let stopped = queue.run_mode != RunMode::Serve;
         drop(queue);
         self.release(releases)?;
         if stopped { Err(LogEnd::Abandoned) } else { Ok(()) }
@@ -351,7 +349,7 @@ pub(crate) fn batch_bytes(batch: &StreamBatch) -> usize {
 }
 
 /// What a panic said.
-pub(crate) fn panic_words(panic: &(dyn Any + Send)) -> String {
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
     let words = panic.downcast_ref::<&str>().map(|words| (*words).to_owned());
     words.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "panic without a message".to_owned())
 }

@@ -32,7 +32,7 @@ use super::turn::{Buffers, Next, Runner, Turns, TurnsEnd};
 use crate::Machine;
 
 /// For so many turns after one that took several requests, others speak first.
-const CROWD_TURNS: u32 = 32;
+const CONTENDED_TURNS: u32 = 32;
 
 /// After so many turns others speak first in any case, to see whether there is a crowd, and to hold up no other task.
 const TURNS_MAX: u32 = 64;
@@ -50,7 +50,7 @@ pub(crate) fn spawn<M: Machine + 'static>(
         running: Some((runner, exit)),
         ended: None,
         buffers: Buffers::new(),
-        crowd: Crowd::default(),
+        yield_policy: YieldPolicy::default(),
         alarm: Alarm::default(),
     };
     let task = Task(Arc::new(Shared { core: Mutex::new(core), inbox }));
@@ -89,12 +89,12 @@ struct Core<M: Machine> {
     /// How the turns ended, until the task hears it.
     ended: Option<Turns>,
     buffers: Buffers<M>,
-    crowd: Crowd,
+    yield_policy: YieldPolicy,
     alarm: Alarm,
 }
 
 /// What became of an attempt at a turn.
-enum Went {
+enum TurnOutcome {
     /// It was made, and another may follow.
     On,
     /// There was nothing to take: the machine sleeps.
@@ -116,18 +116,20 @@ impl<M: Machine + 'static> Shared<M> {
     fn poll(self: &Arc<Self>, cx: &mut Context<'_>) -> Poll<Turns> {
         let neighbours = Neighbours::gather();
         let mut core = self.lock();
-        let mut pause = core.crowd.is_expected();
+        let mut pause = core.yield_policy.is_expected();
         for _ in 0..TURNS_MAX {
             let rang = match core.turn(self, cx.waker(), &mut pause) {
-                Went::On => Poll::Ready(()),
-                Went::Asleep if core.has_backlog() => {
+                TurnOutcome::On => Poll::Ready(()),
+                TurnOutcome::Asleep if core.has_backlog() => {
                     core.run(Phase::Open);
                     Poll::Ready(())
                 }
-                Went::Asleep => core.poll_alarm(cx),
-                Went::Look(patience) if self.inbox.poll_completion(cx).is_pending() => core.alarm.poll_in(cx, patience),
-                Went::Look(_) | Went::Ended => Poll::Ready(()),
-                Went::Paused => return Poll::Pending,
+                TurnOutcome::Asleep => core.poll_alarm(cx),
+                TurnOutcome::Look(timeout) if self.inbox.poll_completion(cx).is_pending() => {
+                    core.alarm.poll_in(cx, timeout)
+                }
+                TurnOutcome::Look(_) | TurnOutcome::Ended => Poll::Ready(()),
+                TurnOutcome::Paused => return Poll::Pending,
             };
             if let Some(turns) = core.ended.take() {
                 return Poll::Ready(turns);
@@ -149,34 +151,34 @@ impl<M: Machine + 'static> Shared<M> {
 
 impl<M: Machine + 'static> Core<M> {
     /// Takes what waits and steps it, or falls asleep.
-    fn turn(&mut self, shared: &Arc<Shared<M>>, waker: &Waker, pause: &mut bool) -> Went {
-        let (Some((runner, _)), None) = (&self.running, &self.ended) else { return Went::Ended };
-        let appetite = runner.appetite();
+    fn turn(&mut self, shared: &Arc<Shared<M>>, waker: &Waker, pause: &mut bool) -> TurnOutcome {
+        let (Some((runner, _)), None) = (&self.running, &self.ended) else { return TurnOutcome::Ended };
+        let turn_limit = runner.turn_limit();
         let sleeper = || Sleeper::Task { waker: waker.clone(), help: Arc::clone(shared) as Arc<dyn Help> };
-        match shared.inbox.take_or_sleep(appetite, sleeper, pause, &mut self.buffers.inputs) {
-            Taken::Nothing => Went::Asleep,
+        match shared.inbox.take_or_sleep(turn_limit, sleeper, pause, &mut self.buffers.inputs) {
+            Taken::Nothing => TurnOutcome::Asleep,
             Taken::Paused => {
-                self.crowd.paused = true;
+                self.yield_policy.paused = true;
                 waker.wake_by_ref();
-                Went::Paused
+                TurnOutcome::Paused
             }
             Taken::Inputs { phase, requests } => {
-                self.crowd.met(requests);
+                self.yield_policy.met(requests);
                 self.run(phase)
             }
         }
     }
 
-    fn run(&mut self, phase: Phase) -> Went {
-        let Some((runner, _)) = &mut self.running else { return Went::Ended };
+    fn run(&mut self, phase: Phase) -> TurnOutcome {
+        let Some((runner, _)) = &mut self.running else { return TurnOutcome::Ended };
         let ended = match guarded(|| runner.turn(phase, &mut self.buffers)) {
-            Ok(Next::Turn) => return Went::On,
-            Ok(Next::Look(patience)) => return Went::Look(patience),
+            Ok(Next::Turn) => return TurnOutcome::On,
+            Ok(Next::Look(timeout)) => return TurnOutcome::Look(timeout),
             Ok(Next::End(end)) => Ok(end),
             Err(panic) => Err(panic),
         };
         self.ended = Some(ended);
-        Went::Ended
+        TurnOutcome::Ended
     }
 
     /// Waits for the deadline, and makes the turn it asks for.
@@ -217,9 +219,9 @@ impl<M: Machine + 'static> Help for Shared<M> {
         if let Ok(mut core) = self.core.try_lock() {
             for _ in 0..HELP_TURNS_MAX {
                 match core.turn(&self, &waker, &mut false) {
-                    Went::On => {}
-                    Went::Asleep if !core.is_early() => return,
-                    Went::Asleep | Went::Paused | Went::Look(_) | Went::Ended => break,
+                    TurnOutcome::On => {}
+                    TurnOutcome::Asleep if !core.is_early() => return,
+                    TurnOutcome::Asleep | TurnOutcome::Paused | TurnOutcome::Look(_) | TurnOutcome::Ended => break,
                 }
             }
         }
@@ -234,7 +236,7 @@ fn guarded<T>(work: impl FnOnce() -> T) -> std::thread::Result<T> {
 
 /// Whether others who are ready should speak before the next turn.
 #[derive(Default)]
-struct Crowd {
+struct YieldPolicy {
     /// Turns for which it is still taken to be there.
     turns_left: u32,
     turns_since_pause: u32,
@@ -242,7 +244,7 @@ struct Crowd {
     paused: bool,
 }
 
-impl Crowd {
+impl YieldPolicy {
     /// Asked once each time the task runs.
     const fn is_expected(&mut self) -> bool {
         if self.paused {
@@ -258,7 +260,7 @@ impl Crowd {
     }
 
     const fn met(&mut self, requests: usize) {
-        self.turns_left = if requests > 1 { CROWD_TURNS } else { self.turns_left.saturating_sub(1) };
+        self.turns_left = if requests > 1 { CONTENDED_TURNS } else { self.turns_left.saturating_sub(1) };
     }
 }
 
@@ -289,9 +291,9 @@ impl Alarm {
         rang
     }
 
-    /// Goes off after `patience`, whatever it was set for.
-    fn poll_in(&mut self, cx: &mut Context<'_>, patience: Duration) -> Poll<()> {
-        let mut sleep = Box::pin(tokio::time::sleep(patience));
+    /// Goes off after `timeout`, whatever it was set for.
+    fn poll_in(&mut self, cx: &mut Context<'_>, timeout: Duration) -> Poll<()> {
+        let mut sleep = Box::pin(tokio::time::sleep(timeout));
         let rang = sleep.as_mut().poll(cx);
         (self.sleep, self.at) = (Some(sleep), None);
         rang

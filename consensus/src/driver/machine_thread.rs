@@ -24,10 +24,10 @@ pub(crate) fn spawn<M: Machine + 'static>(
 fn turns<M: Machine>(runner: &mut Runner<M>) -> TurnsEnd {
     let mut buffers = Buffers::new();
     loop {
-        let phase = runner.inbox.take(runner.appetite(), runner.patience(), &mut buffers.inputs);
+        let phase = runner.inbox.take(runner.turn_limit(), runner.timeout(), &mut buffers.inputs);
         match runner.turn(phase, &mut buffers) {
             Next::Turn => {}
-            Next::Look(patience) => runner.inbox.wait_completion(patience),
+            Next::Look(timeout) => runner.inbox.wait_completion(timeout),
             Next::End(end) => return end,
         }
     }

@@ -16,7 +16,7 @@ use triune_storage::{Index, StreamId};
 use triune_transport::GroupId;
 
 use super::log::{LogError, LogRead};
-use super::log_thread::{Deliver, panic_words};
+use super::log_thread::{Deliver, panic_message};
 use super::{Completion, DriverConfig};
 use crate::FetchId;
 
@@ -83,7 +83,7 @@ impl ReadThread {
         self.shared.wake.notify_one();
         match self.thread.take()?.join() {
             Ok(end) => end,
-            Err(panic) => Some(ReadEnd::Panicked(panic_words(panic.as_ref()))),
+            Err(panic) => Some(ReadEnd::Panicked(panic_message(panic.as_ref()))),
         }
     }
 }
@@ -117,7 +117,7 @@ struct Worker {
 impl Worker {
     fn run(mut self) -> Option<ReadEnd> {
         let end = catch_unwind(AssertUnwindSafe(|| self.serve().err().map(ReadEnd::Failed)))
-            .unwrap_or_else(|panic| Some(ReadEnd::Panicked(panic_words(panic.as_ref()))));
+            .unwrap_or_else(|panic| Some(ReadEnd::Panicked(panic_message(panic.as_ref()))));
         if let Some(end) = &end {
             tracing::error!(?end, "reading the log failed");
             (self.deliver)(Completion::IoFailed);

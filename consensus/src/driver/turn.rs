@@ -11,9 +11,9 @@ use triune_storage::{Entry, Index, IoSeq, StreamBatch, StreamId};
 use triune_transport::{GroupId, Nanos, Transport};
 
 use super::handle::DriverExit;
-use super::inbox::{Appetite, Inbox, Phase};
-use super::log_here::{LogSide, Written};
-use super::log_thread::{LogEnd, panic_words};
+use super::inbox::{Inbox, Phase, TurnLimit};
+use super::inline_log::{LogSide, Written};
+use super::log_thread::{LogEnd, panic_message};
 use super::read_thread::{Fetch, ReadEnd, ReadThread};
 use super::stats::Counters;
 use super::{DriverConfig, OutputSink};
@@ -100,7 +100,7 @@ impl<M: Machine> Runner<M> {
         if now >= until {
             return Next::End(TurnsEnd::DrainTimedOut);
         }
-        if self.appetite().is_none() || self.inbox.is_empty() {
+        if self.turn_limit().is_none() || self.inbox.is_empty() {
             return Next::Look(DRAIN_LOOK.min(until.since(now).into()));
         }
         Next::Turn
@@ -208,14 +208,14 @@ impl<M: Machine> Runner<M> {
     }
 
     /// What the next turn may take beside completions: nothing while the disk is behind.
-    pub(crate) fn appetite(&self) -> Option<Appetite> {
+    pub(crate) fn turn_limit(&self) -> Option<TurnLimit> {
         let behind =
             self.log.backlog_bytes() > self.config.log_bytes_max || self.reads.backlog() > self.config.fetches_max;
-        (!behind).then_some(Appetite { each_max: self.config.turn_inputs_max.max(1) })
+        (!behind).then_some(TurnLimit { each_max: self.config.turn_inputs_max.max(1) })
     }
 
     /// How long the machine may sleep. `None`: until an input comes.
-    pub(crate) fn patience(&self) -> Option<Duration> {
+    pub(crate) fn timeout(&self) -> Option<Duration> {
         let deadline = self.machine.next_deadline()?;
         let now: Nanos = (self.config.clock)();
         Some(deadline.since(now).into())
@@ -233,11 +233,11 @@ impl<M: Machine> Runner<M> {
         // The embedder's drops may panic too: they must not hide how it ended.
         let dropped = catch_unwind(AssertUnwindSafe(move || drop((machine, outputs))));
         let end = match (turns, log, reads) {
-            (Err(panic), _, _) => DriverExit::Panicked(panic_words(panic.as_ref())),
+            (Err(panic), _, _) => DriverExit::Panicked(panic_message(panic.as_ref())),
             (_, LogEnd::Panicked(words), _) | (_, _, Some(ReadEnd::Panicked(words))) => DriverExit::Panicked(words),
             (_, LogEnd::Failed(error), _) | (_, _, Some(ReadEnd::Failed(error))) => DriverExit::Poisoned(error),
             (_, LogEnd::Closed | LogEnd::Abandoned, None) => match dropped {
-                Err(panic) => DriverExit::Panicked(panic_words(panic.as_ref())),
+                Err(panic) => DriverExit::Panicked(panic_message(panic.as_ref())),
                 Ok(()) if finish => DriverExit::Stopped,
                 Ok(()) => DriverExit::StoppedEarly,
             },

@@ -115,9 +115,12 @@ impl<S: Subject> Observer<S> {
 
     /// The image of `node` just became `image`.
     pub fn durable(&mut self, node: NodeId, image: &Image) {
-        let mends = image.state.as_ref().is_some_and(|state| S::mending(state) > Index::ZERO);
+        let repairing = image.state.as_ref().is_some_and(|state| S::repairing(state) > Index::ZERO);
         let left = image.damaged.range(image.applied.index.next()..).next();
-        assert!(!mends || left.is_none(), "G12: {node} writes on and leaves a hole at {left:?}, and what is behind it");
+        assert!(
+            !repairing || left.is_none(),
+            "G12: {node} writes on and leaves a hole at {left:?}, and what is behind it"
+        );
         self.own.durable(node, image);
     }
 
@@ -305,7 +308,7 @@ fn epoch_before<S: Subject>(replica: &S, entry: &Entry, batch: &StreamBatch) -> 
 
 /// Whether this disk keeps a committed position from being forgotten: it holds it, or says that it did and must again.
 pub(super) fn answers_for<S: Subject>(image: &Image, position: Position) -> bool {
-    image.holds(position) || image.state.as_ref().is_some_and(|state| S::mending(state) >= position.index)
+    image.holds(position) || image.state.as_ref().is_some_and(|state| S::repairing(state) >= position.index)
 }
 
 fn hold_logs<S: Subject>(nodes: &[NodeId], cluster: &impl Cluster<S>) {

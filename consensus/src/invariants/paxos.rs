@@ -20,7 +20,7 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position, StreamBatch};
 use triune_transport::NodeId;
 
 use super::{Claim, Cluster, Image, Ledger, PaxosModel, State, Subject, Watch, observer::answers_for};
-use crate::paxos::{AcceptOutcome, Paxos, PaxosMsg, PaxosState, config_of, hard_state_of, mending_of};
+use crate::paxos::{AcceptOutcome, Paxos, PaxosMsg, PaxosState, config_of, hard_state_of, repair_target_of};
 use crate::{Configuration, EntryKind, Protocol, Role, StateHash};
 
 impl Subject for Paxos {
@@ -75,8 +75,8 @@ impl Subject for Paxos {
         hard_state_of(state).unwrap_or_default().0
     }
 
-    fn mending(state: &Bytes) -> Index {
-        mending_of(state)
+    fn repairing(state: &Bytes) -> Index {
+        repair_target_of(state)
     }
 }
 
@@ -119,11 +119,11 @@ impl Watch<Paxos> for PaxosWatch {
             PaxosMsg::Accepted { ballot, outcome: AcceptOutcome::Matched(index) } => {
                 confirmed(from, to, *ballot, *index, cluster);
             }
-            PaxosMsg::Accept(accept) => speaks_as_leader(from, accept.ballot, ledger),
-            PaxosMsg::Heartbeat { ballot, .. } => speaks_as_leader(from, *ballot, ledger),
+            PaxosMsg::Accept(accept) => assert_is_leader(from, accept.ballot, ledger),
+            PaxosMsg::Heartbeat { ballot, .. } => assert_is_leader(from, *ballot, ledger),
             // Ballot zero: handed over by one that does not lead.
             PaxosMsg::Offer { ballot, .. } | PaxosMsg::Chunk { ballot, .. } if *ballot > Epoch::ZERO => {
-                speaks_as_leader(from, *ballot, ledger);
+                assert_is_leader(from, *ballot, ledger);
             }
             _ => {}
         }
@@ -159,7 +159,7 @@ impl Watch<Paxos> for PaxosWatch {
     }
 }
 
-fn speaks_as_leader(from: NodeId, ballot: Epoch, ledger: &Ledger) {
+fn assert_is_leader(from: NodeId, ballot: Epoch, ledger: &Ledger) {
     assert_eq!(ledger.leader_of(ballot), Some(from), "P2: {from} speaks as leader of {ballot:?}");
 }
 

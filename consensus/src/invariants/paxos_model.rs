@@ -20,7 +20,7 @@
 //! | `Learn` | its log agrees with the decided prefix so far | its decided mark |
 //! | `Ground` | a stop-sign is decided here, and always then (P4) | promised and accepted, at least the next configuration's |
 //! | `Restart` | any time | what its disk holds, up to the first hole above what is applied |
-//! | `Mend` | while it holds less than it did | what the hole left on its disk is cut |
+//! | `Repair` | while it holds less than it did | what the hole left on its disk is cut |
 //!
 //! Who lost part of its log is as it was before, only that it promises nothing: what it accepted counts, and what is left of
 //! its log is in no phase-1 quorum.
@@ -31,7 +31,7 @@ use triune_storage::{Entry, Epoch, Index, Position, StreamBatch};
 use triune_transport::NodeId;
 
 use super::{Image, Model};
-use crate::paxos::{Paxos, PaxosState, config_of, ground_after, hard_state_of, mending_of};
+use crate::paxos::{Paxos, PaxosState, config_of, ground_after, hard_state_of, repair_target_of};
 use crate::{EntryKind, Role, SnapshotMark};
 
 /// The specification's state.
@@ -126,7 +126,7 @@ impl Model<Paxos> for PaxosModel {
         let (last, _) = image.ends();
         let Some(state) = image.state.as_ref() else { return };
         let Some((promised, accepted)) = hard_state_of(state) else { return };
-        if accepted < promised && mending_of(state) == Index::ZERO {
+        if accepted < promised && repair_target_of(state) == Index::ZERO {
             let (promises, promise) = (self.promises.entry(promised).or_default(), (node, Promise { accepted, last }));
             if !promises.contains(&promise) {
                 promises.push(promise);

@@ -16,7 +16,7 @@ use triune_storage::{Epoch, Index, IoSeq, Position, StreamBatch};
 use triune_transport::NodeId;
 
 use super::{Claim, Cluster, Image, Ledger, RaftModel, State, Subject, Watch, observer::answers_for};
-use crate::raft::{AppendOutcome, Raft, RaftMsg, RaftState, hard_state_of, mending_of};
+use crate::raft::{AppendOutcome, Raft, RaftMsg, RaftState, hard_state_of, repair_target_of};
 use crate::{Configuration, Protocol, Role, StateHash};
 
 impl Subject for Raft {
@@ -85,8 +85,8 @@ impl Subject for Raft {
         hard_state_of(state).unwrap_or_default().0
     }
 
-    fn mending(state: &Bytes) -> Index {
-        mending_of(state)
+    fn repairing(state: &Bytes) -> Index {
+        repair_target_of(state)
     }
 }
 

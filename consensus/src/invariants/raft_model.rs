@@ -16,7 +16,7 @@
 //! | `AdvanceCommit` | leader of t; an entry of t is on the disks of a quorum | the committed prefix |
 //! | `LearnCommit` | its log agrees with the committed prefix so far | its commit |
 //! | `Restart` | any time | what its disk holds, up to the first hole above what is applied |
-//! | `Mend` | with any write, while it holds less than it did | what the hole left on its disk is cut |
+//! | `Repair` | with any write, while it holds less than it did | what the hole left on its disk is cut |
 //!
 //! Who lost part of its log still counts as holding it, since it elects nobody until it does again: a leader may have
 //! counted it before.
@@ -27,7 +27,7 @@ use triune_storage::{Epoch, Index, Position, StreamBatch};
 use triune_transport::NodeId;
 
 use super::{Image, Model};
-use crate::raft::{Raft, RaftState, hard_state_of, mending_of};
+use crate::raft::{Raft, RaftState, hard_state_of, repair_target_of};
 use crate::{Role, SnapshotMark};
 
 /// The specification's state.
@@ -57,13 +57,13 @@ struct Server {
 
 impl Server {
     /// Whether it holds less than it did.
-    fn mends(&self) -> bool {
+    fn repairing(&self) -> bool {
         self.intact != self.durable
     }
 
-    /// From where on a write cuts a log that ends at `last`; what `Mend` cuts is no part of it.
+    /// From where on a write cuts a log that ends at `last`; what `Repair` cuts is no part of it.
     fn cut(&self, last: Position, write: &StreamBatch) -> Option<Index> {
-        write.truncate_from.filter(|first| *first <= last.index || !self.mends())
+        write.truncate_from.filter(|first| *first <= last.index || !self.repairing())
     }
 }
 
@@ -101,7 +101,7 @@ impl Model<Raft> for RaftModel {
         let (written, intact) = image.ends();
         server.intact = intact;
         // What it held before counts until its own mark says that all of it is there again.
-        if image.state.as_ref().is_none_or(|state| mending_of(state) == Index::ZERO) {
+        if image.state.as_ref().is_none_or(|state| repair_target_of(state) == Index::ZERO) {
             server.durable = written;
         }
         if let Some((term, Some(vote))) = image.state.as_ref().and_then(hard_state_of) {
@@ -111,8 +111,8 @@ impl Model<Raft> for RaftModel {
 
     fn installed(&mut self, node: NodeId, mark: &SnapshotMark) -> Result<(), String> {
         let server = self.servers.entry(node).or_default();
-        // A snapshot does not remove damaged entries from the log. The next write does, as the action `Mend`.
-        if !server.mends() && mark.position.index > server.intact.index {
+        // A snapshot does not remove damaged entries from the log. The next write does, as the action `Repair`.
+        if !server.repairing() && mark.position.index > server.intact.index {
             server.intact = mark.position;
         }
         if mark.position.index > server.durable.index {

@@ -107,7 +107,7 @@ pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
 
     /// Up to where, by a durable hard state, its replica once held the log that it is repairing: until it does again it
     /// helps nobody into office who may lack what it held. Zero: it repairs nothing.
-    fn mending(state: &Bytes) -> Index {
+    fn repairing(state: &Bytes) -> Index {
         let _ = state;
         Index::ZERO
     }

@@ -21,7 +21,7 @@ use triune_transport::NodeId;
 
 use super::zab_model::Model;
 use super::{Claim, Cluster, Image, Ledger, State, Subject, Watch, observer::answers_for};
-use crate::zab::{SyncId, Zab, ZabMsg, ZabState, hard_state_of, mending_of};
+use crate::zab::{SyncId, Zab, ZabMsg, ZabState, hard_state_of, repair_target_of};
 use crate::{Config, Configuration, Entry, Protocol, Role, StateHash};
 
 impl Subject for Zab {
@@ -37,7 +37,7 @@ impl Subject for Zab {
 
     fn wire_version(msg: &ZabMsg) -> u16 {
         match msg {
-            ZabMsg::AckEpoch { mends, .. } if *mends > Index::ZERO => 2,
+            ZabMsg::AckEpoch { repairing, .. } if *repairing > Index::ZERO => 2,
             _ => 1,
         }
     }
@@ -91,8 +91,8 @@ impl Subject for Zab {
         hard_state_of(state).map_or(Epoch::ZERO, |(accepted, _, _)| accepted)
     }
 
-    fn mending(state: &Bytes) -> Index {
-        mending_of(state)
+    fn repairing(state: &Bytes) -> Index {
+        repair_target_of(state)
     }
 }
 
@@ -161,8 +161,8 @@ impl Watch<Zab> for ZabWatch {
             }
             ZabMsg::AckLeader { epoch, last, .. } => {
                 let image = cluster.image(from).expect("a sender has a disk");
-                let mending = image.state.as_ref().map_or(Index::ZERO, mending_of);
-                assert_eq!(mending, Index::ZERO, "G12: {from} says ACK-LD, its disk's history is damaged");
+                let repairing = image.state.as_ref().map_or(Index::ZERO, repair_target_of);
+                assert_eq!(repairing, Index::ZERO, "G12: {from} says ACK-LD, its disk's history is damaged");
                 let current = self.epochs.get(&from).map(|(_, current)| *current);
                 assert!(current >= Some(*epoch), "Z4: {from} says ACK-LD, its disk's f.a is {current:?}");
                 let held = image.last().index.max(image.applied.index);

@@ -10,9 +10,9 @@
 //! | take (f.2.1) | f.a → e | f.p = e, and I_e is a prefix of h, h one of I_e ∘ β_e |
 //! | accept (f.3.2) | h grows | f.a = f.p = e, and h stays a prefix of I_e ∘ β_e |
 //! | install (SNAP) | h → nothing after a mark | the mark is committed (checked where it is installed) |
-//! | mend | h → what was left of it, and grows | it was damaged, and its own mark says so until it is whole |
+//! | repair | h → what was left of it, and grows | it was damaged, and its own mark says so until it is whole |
 //!
-//! Several may be one write. While it is mended, h still counts as it was. What this leaves out: who is a quorum (checked
+//! Several may be one write. While it is repaired, h still counts as it was. What this leaves out: who is a quorum (checked
 //! where something is committed).
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use triune_transport::NodeId;
 
 use super::Image;
 use crate::StateHash;
-use crate::zab::{Zab, hard_state_of, mending_of};
+use crate::zab::{Zab, hard_state_of, repair_target_of};
 
 /// All disks, and all epochs that were born.
 #[derive(Clone, Debug, Default)]
@@ -37,7 +37,7 @@ struct Disk {
     accepted: Epoch,
     /// f.a.
     current: Epoch,
-    /// The end of h; while that is mended, where it ended before.
+    /// The end of h; while that is repaired, where it ended before.
     last: Position,
 }
 
@@ -83,11 +83,11 @@ impl Model {
             return;
         };
         let before = self.disks.get(&node).copied().unwrap_or_default();
-        let mends = image.state.as_ref().is_some_and(|state| mending_of(state) > Index::ZERO);
-        let last = if mends { before.last } else { image.last().max(image.applied) };
+        let repairing = image.state.as_ref().is_some_and(|state| repair_target_of(state) > Index::ZERO);
+        let last = if repairing { before.last } else { image.last().max(image.applied) };
         let after = Disk { accepted, current, last };
         assert!(accepted >= before.accepted, "promise: f.p of {node} goes back");
-        if mends || after.last != before.last || current != before.current {
+        if repairing || after.last != before.last || current != before.current {
             self.became(node, &before, &after, image);
         }
         self.disks.insert(node, after);

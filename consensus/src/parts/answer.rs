@@ -105,8 +105,8 @@ impl Progress {
     /// Begins again where nothing was confirmed for so long that what is out seems lost: a probe soon, a window later.
     pub(crate) fn probe_if_stalled(&mut self, now: Nanos, cfg: &Config) {
         let quick = Nanos(cfg.heartbeat.0 * 2);
-        let patience = if self.state == State::Probe { quick } else { Nanos(cfg.election_min.0 / 2).max(quick) };
-        if self.stalled(now, patience) {
+        let timeout = if self.state == State::Probe { quick } else { Nanos(cfg.election_min.0 / 2).max(quick) };
+        if self.stalled(now, timeout) {
             let next = if self.state == State::Probe { self.next } else { self.matched.next() };
             self.probe(next);
         }

@@ -253,8 +253,8 @@ impl Log {
         sending: impl Iterator<Item = Position>,
     ) -> Option<Index> {
         let mut target = self.beyond_keep(cfg, upto).0;
-        let patience = cfg.keep_entries.max(SENDING_KEEP_ENTRIES_MIN).saturating_mul(8);
-        for position in sending.filter(|position| upto.0 - position.index.0.min(upto.0) <= patience) {
+        let lag_max = cfg.keep_entries.max(SENDING_KEEP_ENTRIES_MIN).saturating_mul(8);
+        for position in sending.filter(|position| upto.0 - position.index.0.min(upto.0) <= lag_max) {
             target = target.min(position.index.0);
         }
         Some(Index(target)).filter(|target| *target > self.base.index)

@@ -57,12 +57,12 @@ pub(crate) fn changed(
         ConfigChange::Quorums(system) => next.quorums = Quorums::of((**system).clone()),
     }
     let next = config.settled(next)?;
-    let counts_anew = match change {
+    let changes_quorums = match change {
         ConfigChange::Remove(node) => config.voters.contains(node),
         ConfigChange::Quorums(_) => true,
         _ => false,
     };
-    if counts_anew && !(next.is_commit_quorum(&alive) && next.is_election_quorum(&alive)) {
+    if changes_quorums && !(next.is_commit_quorum(&alive) && next.is_election_quorum(&alive)) {
         return Err(AdminError::NoQuorum);
     }
     Ok(next)

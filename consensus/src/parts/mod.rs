@@ -13,11 +13,11 @@
 //! | `apply` | what was handed to the state machine |
 //! | `reads` | which reads are linearizable, rounds and leases |
 //! | `snapshots` | how a replica far behind catches up |
-//! | `mend` | recovery from a damaged log |
+//! | `repair` | recovery from a damaged log |
 //! | `membership` | what configuration follows from a change |
 //! | `force` | turning a stopped replica into a single-member cluster |
 //! | `transfer`, `timer` | leadership transfer; the election timer |
-//! | `voice` | the context for sending messages in one step |
+//! | `send_context` | the context for sending messages in one step |
 //! | `explain` | the wording of the election logs |
 //! | `wire`, `hash` | the layout of messages; what an exhaustive search must know |
 
@@ -32,16 +32,16 @@ mod hash;
 mod io;
 mod log;
 mod membership;
-#[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
-mod mend;
 mod progress;
 mod reads;
+#[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
+mod repair;
+mod send_context;
 mod snapshots;
 #[cfg(any(feature = "raft", feature = "zab"))]
 mod timer;
 mod transfer;
 mod uncommitted;
-mod voice;
 mod wire;
 
 #[cfg(any(feature = "raft", feature = "paxos"))]
@@ -56,16 +56,16 @@ pub use hash::{Hashed, StateHash};
 pub(crate) use io::{Batch, Fetches, Io};
 pub(crate) use log::{Log, cost};
 pub(crate) use membership::changed;
-#[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
-pub(crate) use mend::{Intact, Mend, intact};
 pub(crate) use progress::{Progress, Sending, State};
-pub(crate) use reads::{Question, ReadMsg, Reads, Rounds, Standing, by_own_clock, lease_until};
+pub(crate) use reads::{ReadAction, ReadMsg, ReadRole, Reads, Rounds, by_own_clock, lease_until};
+#[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
+pub(crate) use repair::{Intact, Repair, intact};
+pub(crate) use send_context::{SendContext, report_role};
 pub(crate) use snapshots::{Receiver, SnapshotMsg, Snapshots};
 #[cfg(any(feature = "raft", feature = "zab"))]
 pub(crate) use timer::ElectionTimer;
 pub(crate) use transfer::Transfer;
 pub(crate) use uncommitted::{Uncommitted, refuse, refuse_stopped};
-pub(crate) use voice::{Voice, say_role};
 pub use wire::RoundId;
 pub(crate) use wire::{
     Cursor, SMALL_BYTES_MAX, decode_tagged, entries_len, put_bytes, put_configs, put_entries, put_head, put_meta,

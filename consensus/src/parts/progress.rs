@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use triune_storage::{Entry, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
-use super::{Fetches, Log, RoundId, Rounds, StateHash, Voice, cost};
+use super::{Fetches, Log, RoundId, Rounds, SendContext, StateHash, cost};
 use crate::{Config, Effect, Effects, FetchId, SnapshotMeta};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -63,7 +63,7 @@ pub(crate) struct Progress {
     /// Entries for it being read from our disk.
     pub(crate) fetch: Option<FetchId>,
     /// The commit it was last told.
-    pub(crate) commit_told: Index,
+    pub(crate) commit_sent: Index,
     pub(crate) sending: Option<Sending>,
 }
 
@@ -81,7 +81,7 @@ impl Progress {
             round: 0,
             silent_until: Nanos::ZERO,
             fetch: None,
-            commit_told: Index::ZERO,
+            commit_sent: Index::ZERO,
             sending: None,
         }
     }
@@ -181,11 +181,11 @@ impl Progress {
         self.sending = None;
     }
 
-    /// Whether what was sent seems lost: nothing confirmed for `patience` though something is out.
-    pub(crate) fn stalled(&self, now: Nanos, patience: Nanos) -> bool {
+    /// Whether what was sent seems lost: nothing confirmed for `timeout` though something is out.
+    pub(crate) fn stalled(&self, now: Nanos, timeout: Nanos) -> bool {
         match self.state {
-            State::Probe => self.probed_at.is_some_and(|at| now.since(at) >= patience),
-            State::Replicate => !self.inflight.is_empty() && now.since(self.moved_at) >= patience,
+            State::Probe => self.probed_at.is_some_and(|at| now.since(at) >= timeout),
+            State::Replicate => !self.inflight.is_empty() && now.since(self.moved_at) >= timeout,
             State::Snapshot => false,
         }
     }
@@ -195,13 +195,13 @@ impl Progress {
     pub(crate) fn fill<M>(
         &mut self,
         node: NodeId,
-        voice: &Voice<'_>,
+        send_context: &SendContext<'_>,
         log: &Log,
         fetches: &mut Fetches,
         append: impl Fn(&mut Self, Position, Vec<Entry>) -> M,
         out: &mut Effects<M>,
     ) {
-        self.fill_upto(log.last().index, node, voice, log, fetches, append, out);
+        self.fill_upto(log.last().index, node, send_context, log, fetches, append, out);
     }
 
     /// As [`Progress::fill`], and nothing beyond `last`.
@@ -210,26 +210,26 @@ impl Progress {
         &mut self,
         last: Index,
         node: NodeId,
-        voice: &Voice<'_>,
+        send_context: &SendContext<'_>,
         log: &Log,
         fetches: &mut Fetches,
         append: impl Fn(&mut Self, Position, Vec<Entry>) -> M,
         out: &mut Effects<M>,
     ) {
-        while self.next <= last && self.may_send(voice.cfg) {
+        while self.next <= last && self.may_send(send_context.cfg) {
             let Some(prev) = log.position_at(self.next.prev()) else {
                 self.snapshot();
                 return;
             };
             let mut entries = out.spare_entries();
-            match log.cached(self.next, last, voice.cfg.append_bytes_max, &mut entries) {
-                Some(bytes) => self.append(node, voice, (prev, entries, bytes), &append, out),
+            match log.cached(self.next, last, send_context.cfg.append_bytes_max, &mut entries) {
+                Some(bytes) => self.append(node, send_context, (prev, entries, bytes), &append, out),
                 None => {
                     out.recycle(entries);
                     let req = fetches.next();
                     self.fetch = Some(req);
                     let (first, last) = (self.next, log.cache_first().prev().min(last));
-                    out.push(Effect::Fetch { req, first, last, bytes_max: voice.cfg.append_bytes_max });
+                    out.push(Effect::Fetch { req, first, last, bytes_max: send_context.cfg.append_bytes_max });
                     return;
                 }
             }
@@ -240,7 +240,7 @@ impl Progress {
     pub(crate) fn on_fetched<M>(
         &mut self,
         node: NodeId,
-        voice: &Voice<'_>,
+        send_context: &SendContext<'_>,
         log: &Log,
         entries: Option<Vec<Entry>>,
         append: impl Fn(&mut Self, Position, Vec<Entry>) -> M,
@@ -249,28 +249,28 @@ impl Progress {
         self.fetch = None;
         if let Some(entries) = entries
             && log.confirms(self.next, &entries)
-            && self.may_send(voice.cfg)
+            && self.may_send(send_context.cfg)
             && let Some(prev) = log.position_at(self.next.prev())
         {
             let bytes = entries.iter().map(cost).sum();
-            self.append(node, voice, (prev, entries, bytes), &append, out);
+            self.append(node, send_context, (prev, entries, bytes), &append, out);
         }
     }
 
     fn append<M>(
         &mut self,
         node: NodeId,
-        voice: &Voice<'_>,
+        send_context: &SendContext<'_>,
         (prev, entries, bytes): (Position, Vec<Entry>, usize),
         append: &impl Fn(&mut Self, Position, Vec<Entry>) -> M,
         out: &mut Effects<M>,
     ) {
         debug_assert_eq!(prev.index.next(), self.next, "an append starts where the peer's log is thought to end");
         if let Some(last) = entries.last() {
-            self.sent(last.position.index, bytes, voice.now);
+            self.sent(last.position.index, bytes, send_context.now);
         }
         let msg = append(self, prev, entries);
-        voice.send_after(node, Channel::Log, msg, IoSeq::NONE, out);
+        send_context.send_after(node, Channel::Log, msg, IoSeq::NONE, out);
     }
 
     /// What a peer that takes entries as they come holds already.
@@ -296,7 +296,7 @@ impl Progress {
             round,
             silent_until,
             fetch,
-            commit_told,
+            commit_sent,
             sending,
         } = self;
         hash.index(*matched);
@@ -312,7 +312,7 @@ impl Progress {
         hash.number(*round);
         hash.until(*silent_until);
         hash.option(*fetch, |hash, req| hash.number(req.0));
-        hash.index(*commit_told);
+        hash.index(*commit_sent);
         hash.option(sending.as_ref(), |hash, Sending { meta, kept, sent, reading, moved_at }| {
             hash.meta(meta);
             hash.option(*kept, StateHash::number);

@@ -31,7 +31,7 @@ pub(crate) trait ReadMsg: Sized {
 
 /// Where a replica stands, as far as its reads go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum ReadRole {
     /// It leads and knows what is committed. `at_once`: no round is needed (the only voter, or a lease).
     Leader { commit: Index, at_once: bool },
     /// It follows.
@@ -42,7 +42,7 @@ pub(crate) enum Standing {
 
 /// What is to be said for the reads to go on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Question {
+pub(crate) enum ReadAction {
     /// Send this round of heartbeats.
     Round(u64),
     /// Ask the leader.
@@ -167,29 +167,29 @@ impl Reads {
     /// Moves waiting reads on: into a round (leader) or a question (follower), which the caller sends.
     pub(crate) fn drive<M: ReadMsg>(
         &mut self,
-        standing: Standing,
+        read_role: ReadRole,
         now: Nanos,
         reused: bool,
         out: &mut Effects<M>,
-    ) -> Option<Question> {
-        if self.asked.is_some() || self.waiting.is_empty() || standing == Standing::Nobody {
+    ) -> Option<ReadAction> {
+        if self.asked.is_some() || self.waiting.is_empty() || read_role == ReadRole::Nobody {
             return None;
         }
         let batch = std::mem::take(&mut self.waiting);
-        if let Standing::Leader { commit, at_once: true } = standing {
+        if let ReadRole::Leader { commit, at_once: true } = read_role {
             batch.let_through(commit, out);
             return None;
         }
         let round = self.next_round(reused);
-        let index = if let Standing::Leader { commit, .. } = standing { commit } else { Index::ZERO };
+        let index = if let ReadRole::Leader { commit, .. } = read_role { commit } else { Index::ZERO };
         self.asked = Some(Asked { batch, round, index, sent_at: now });
-        match standing {
-            Standing::Follower(leader) => {
+        match read_role {
+            ReadRole::Follower(leader) => {
                 let held = self.asked.as_ref().is_some_and(|asked| !asked.batch.remote.is_empty());
                 debug_assert!(!held, "only a leader holds others' questions");
-                Some(Question::Ask(leader, self.id(round)))
+                Some(ReadAction::Ask(leader, self.id(round)))
             }
-            _ => Some(Question::Round(round)),
+            _ => Some(ReadAction::Round(round)),
         }
     }
 
@@ -229,8 +229,8 @@ impl Reads {
     }
 
     /// Gives up reads that waited for too long.
-    pub(crate) fn expire<M>(&mut self, now: Nanos, patience: Nanos, out: &mut Effects<M>) {
-        let late = |batch: &Batch| !batch.is_empty() && now.since(batch.since) >= patience;
+    pub(crate) fn expire<M>(&mut self, now: Nanos, timeout: Nanos, out: &mut Effects<M>) {
+        let late = |batch: &Batch| !batch.is_empty() && now.since(batch.since) >= timeout;
         let asked = self.asked.take_if(|asked| late(&asked.batch)).map(|asked| asked.batch);
         let waiting = late(&self.waiting).then(|| std::mem::take(&mut self.waiting));
         asked.into_iter().chain(waiting).for_each(|batch| batch.give_up(out));
@@ -244,27 +244,27 @@ impl Reads {
     }
 
     /// A follower's question that seems lost, to be asked again.
-    pub(crate) fn repeat(&mut self, leader: NodeId, now: Nanos, cfg: &Config, reused: bool) -> Option<Question> {
-        if self.asked.as_ref().is_none_or(|asked| now.since(asked.sent_at) < question_patience(cfg)) {
+    pub(crate) fn repeat(&mut self, leader: NodeId, now: Nanos, cfg: &Config, reused: bool) -> Option<ReadAction> {
+        if self.asked.as_ref().is_none_or(|asked| now.since(asked.sent_at) < read_index_timeout(cfg)) {
             return None;
         }
         let round = self.next_round(reused);
         if let Some(asked) = self.asked.as_mut() {
             (asked.round, asked.sent_at) = (round, now);
         }
-        Some(Question::Ask(leader, self.id(round)))
+        Some(ReadAction::Ask(leader, self.id(round)))
     }
 
     /// When a follower's question is repeated.
     pub(crate) fn question_deadline(&self, cfg: &Config) -> Option<Nanos> {
-        self.asked.as_ref().map(|asked| asked.sent_at.after(question_patience(cfg)))
+        self.asked.as_ref().map(|asked| asked.sent_at.after(read_index_timeout(cfg)))
     }
 
     /// When the oldest read gives up.
-    pub(crate) fn deadline(&self, patience: Nanos) -> Option<Nanos> {
+    pub(crate) fn deadline(&self, timeout: Nanos) -> Option<Nanos> {
         let asked = self.asked.as_ref().map(|asked| &asked.batch);
         let batches = asked.into_iter().chain(Some(&self.waiting));
-        batches.filter(|batch| !batch.is_empty()).map(|batch| batch.since.after(patience)).min()
+        batches.filter(|batch| !batch.is_empty()).map(|batch| batch.since.after(timeout)).min()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -292,7 +292,7 @@ impl Reads {
     }
 }
 
-const fn question_patience(cfg: &Config) -> Nanos {
+const fn read_index_timeout(cfg: &Config) -> Nanos {
     Nanos(cfg.heartbeat.0 * 3)
 }
 

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
-use super::{Fetches, Progress, Sending, State, StateHash, Voice};
+use super::{Fetches, Progress, SendContext, Sending, State, StateHash};
 use crate::{Config, Effect, Effects, FetchId, SnapshotMark, SnapshotMeta, SnapshotOp};
 
 /// Chunks in flight to one follower.
@@ -70,7 +70,7 @@ impl Snapshots {
     /// Moves one peer's snapshot on, if it needs one; `base` is where the log starts.
     pub(crate) fn drive<M: SnapshotMsg>(
         &mut self,
-        voice: &Voice<'_>,
+        send_context: &SendContext<'_>,
         node: NodeId,
         peer: &mut Progress,
         base: Index,
@@ -80,23 +80,23 @@ impl Snapshots {
         if peer.state != State::Snapshot {
             return;
         }
-        let now = voice.now;
+        let now = send_context.now;
         let Some(sending) = peer.sending.as_ref() else {
-            self.begin(voice, node, peer, base, out);
+            self.begin(send_context, node, peer, base, out);
             return;
         };
-        if now.since(sending.moved_at) >= voice.cfg.election_min {
-            offer(voice, node, peer, out);
+        if now.since(sending.moved_at) >= send_context.cfg.election_min {
+            offer(send_context, node, peer, out);
         }
-        if self.pace.may_send(now, voice.cfg.heartbeat) {
-            read_chunk(voice.cfg, peer, fetches, out);
+        if self.pace.may_send(now, send_context.cfg.heartbeat) {
+            read_chunk(send_context.cfg, peer, fetches, out);
         }
     }
 
     /// Offers the snapshot there is, or asks for one.
     fn begin<M: SnapshotMsg>(
         &mut self,
-        voice: &Voice<'_>,
+        send_context: &SendContext<'_>,
         node: NodeId,
         peer: &mut Progress,
         base: Index,
@@ -105,10 +105,10 @@ impl Snapshots {
         match &self.meta {
             Some(meta) if meta.mark.position.index >= base => {
                 let meta = meta.clone();
-                peer.sending = Some(Sending { meta, kept: None, sent: 0, reading: None, moved_at: voice.now });
-                offer(voice, node, peer, out);
+                peer.sending = Some(Sending { meta, kept: None, sent: 0, reading: None, moved_at: send_context.now });
+                offer(send_context, node, peer, out);
             }
-            _ if !self.taking && voice.now >= self.ask_at => {
+            _ if !self.taking && send_context.now >= self.ask_at => {
                 self.taking = true;
                 out.push(Effect::snapshot(SnapshotOp::Take { at_least: base }));
             }
@@ -117,9 +117,9 @@ impl Snapshots {
     }
 
     /// A snapshot can be sent, or could not be made.
-    pub(crate) fn on_taken(&mut self, voice: &Voice<'_>, meta: Option<SnapshotMeta>) {
+    pub(crate) fn on_taken(&mut self, send_context: &SendContext<'_>, meta: Option<SnapshotMeta>) {
         self.taking = false;
-        self.ask_at = voice.now.after(voice.cfg.heartbeat);
+        self.ask_at = send_context.now.after(send_context.cfg.heartbeat);
         // An earlier leadership of this replica may have asked for one as well.
         if let Some(meta) = meta {
             let position = meta.mark.position;
@@ -131,7 +131,7 @@ impl Snapshots {
     /// A chunk came from our disk.
     pub(crate) fn on_chunk_read<'p, M: SnapshotMsg>(
         &mut self,
-        voice: &Voice<'_>,
+        send_context: &SendContext<'_>,
         mut peers: impl Iterator<Item = (NodeId, &'p mut Progress)>,
         (req, offset, data): (FetchId, u64, Option<Bytes>),
         out: &mut Effects<M>,
@@ -148,8 +148,8 @@ impl Snapshots {
         match data {
             Some(data) if !data.is_empty() && offset == sending.sent => {
                 sending.sent += data.len() as u64;
-                self.pace.sent(voice.now, data.len(), voice.cfg.snapshot_bytes_per_s);
-                voice.send(node, Channel::Bulk, M::chunk(voice.epoch, position, offset, data), out);
+                self.pace.sent(send_context.now, data.len(), send_context.cfg.snapshot_bytes_per_s);
+                send_context.send(node, Channel::Bulk, M::chunk(send_context.epoch, position, offset, data), out);
             }
             Some(data) if !data.is_empty() => {}
             _ => {
@@ -164,7 +164,7 @@ impl Snapshots {
 
     /// The peer said how much it keeps.
     pub(crate) fn on_chunk_reply<M: SnapshotMsg>(
-        voice: &Voice<'_>,
+        send_context: &SendContext<'_>,
         from: NodeId,
         peer: &mut Progress,
         (position, upto): (Position, u64),
@@ -175,13 +175,13 @@ impl Snapshots {
         };
         match sending.kept {
             _ if upto > sending.meta.bytes => {}
-            None => (sending.kept, sending.sent, sending.moved_at) = (Some(upto), upto, voice.now),
+            None => (sending.kept, sending.sent, sending.moved_at) = (Some(upto), upto, send_context.now),
             Some(kept) if upto > kept => {
-                (sending.kept, sending.moved_at) = (Some(upto), voice.now);
+                (sending.kept, sending.moved_at) = (Some(upto), send_context.now);
                 sending.sent = sending.sent.max(upto);
             }
             // It lost what it kept.
-            Some(kept) if upto < kept => offer(voice, from, peer, out),
+            Some(kept) if upto < kept => offer(send_context, from, peer, out),
             Some(_) => {}
         }
     }
@@ -224,10 +224,10 @@ impl Snapshots {
 }
 
 /// Asks the peer from which byte on it needs the snapshot.
-fn offer<M: SnapshotMsg>(voice: &Voice<'_>, node: NodeId, peer: &mut Progress, out: &mut Effects<M>) {
+fn offer<M: SnapshotMsg>(send_context: &SendContext<'_>, node: NodeId, peer: &mut Progress, out: &mut Effects<M>) {
     if let Some(sending) = peer.sending.as_mut() {
-        (sending.kept, sending.reading, sending.moved_at) = (None, None, voice.now);
-        voice.send(node, Channel::Bulk, M::offer(voice.epoch, sending.meta.clone()), out);
+        (sending.kept, sending.reading, sending.moved_at) = (None, None, send_context.now);
+        send_context.send(node, Channel::Bulk, M::offer(send_context.epoch, sending.meta.clone()), out);
     }
 }
 
@@ -276,7 +276,7 @@ impl Receiver {
     /// Answers an offer of what is being received already; whether it was that.
     pub(crate) fn answer<M: SnapshotMsg>(
         &self,
-        voice: &Voice<'_>,
+        send_context: &SendContext<'_>,
         from: NodeId,
         meta: &SnapshotMeta,
         out: &mut Effects<M>,
@@ -284,15 +284,15 @@ impl Receiver {
         let Some(incoming) = self.0.as_ref().filter(|incoming| incoming.meta == *meta) else {
             return false;
         };
-        let reply = M::chunk_reply(voice.epoch, meta.mark.position, incoming.asked);
-        voice.send(from, Channel::Bulk, reply, out);
+        let reply = M::chunk_reply(send_context.epoch, meta.mark.position, incoming.asked);
+        send_context.send(from, Channel::Bulk, reply, out);
         true
     }
 
     /// Takes an offer that is needed, in place of what was being received.
     pub(crate) fn accept<M: SnapshotMsg>(
         &mut self,
-        voice: &Voice<'_>,
+        send_context: &SendContext<'_>,
         from: NodeId,
         meta: SnapshotMeta,
         out: &mut Effects<M>,
@@ -304,7 +304,7 @@ impl Receiver {
         if empty {
             self.write(Bytes::new(), out);
         }
-        voice.send(from, Channel::Bulk, M::chunk_reply(voice.epoch, position, 0), out);
+        send_context.send(from, Channel::Bulk, M::chunk_reply(send_context.epoch, position, 0), out);
     }
 
     /// A piece came: it is kept if it is the next of what is being received.
@@ -330,7 +330,7 @@ impl Receiver {
     /// The embedder keeps everything below `upto`; the leader is told.
     pub(crate) fn on_written<M: SnapshotMsg>(
         &mut self,
-        voice: &Voice<'_>,
+        send_context: &SendContext<'_>,
         leader: Option<NodeId>,
         (position, upto): (Position, u64),
         out: &mut Effects<M>,
@@ -340,14 +340,14 @@ impl Receiver {
         };
         incoming.kept = incoming.kept.max(upto.min(incoming.asked));
         if let Some(leader) = leader {
-            voice.send(leader, Channel::Bulk, M::chunk_reply(voice.epoch, position, incoming.kept), out);
+            send_context.send(leader, Channel::Bulk, M::chunk_reply(send_context.epoch, position, incoming.kept), out);
         }
     }
 
     /// Its bytes were wrong, or could not be kept: the leader begins again.
     pub(crate) fn on_failed<M: SnapshotMsg>(
         &mut self,
-        voice: &Voice<'_>,
+        send_context: &SendContext<'_>,
         leader: Option<NodeId>,
         position: Position,
         out: &mut Effects<M>,
@@ -355,7 +355,7 @@ impl Receiver {
         if self.0.take_if(|incoming| incoming.meta.mark.position == position).is_some()
             && let Some(leader) = leader
         {
-            voice.send(leader, Channel::Bulk, M::chunk_reply(voice.epoch, position, 0), out);
+            send_context.send(leader, Channel::Bulk, M::chunk_reply(send_context.epoch, position, 0), out);
         }
     }
 

@@ -32,12 +32,12 @@ impl ElectionTimer {
     pub(crate) fn restart(&mut self, now: Nanos, cfg: &Config) {
         let span = cfg.election_max.since(cfg.election_min).0;
         let extra = self.random() % span.max(1);
-        self.at = now.after(cfg.election_min).after(Nanos(extra)).after(cfg.deference());
+        self.at = now.after(cfg.election_min).after(Nanos(extra)).after(cfg.priority_delay());
     }
 
     /// The silence lasted the shortest timeout already: only what is drawn beyond it is left.
     #[cfg(feature = "raft")]
-    pub(crate) fn hasten(&mut self, now: Nanos, cfg: &Config) {
+    pub(crate) fn skip_min_timeout(&mut self, now: Nanos, cfg: &Config) {
         self.restart(now, cfg);
         self.at = Nanos(self.at.0 - cfg.election_min.0);
     }

@@ -37,7 +37,7 @@ impl Transfer {
     }
 
     /// The target, while it was not told to campaign.
-    pub(crate) fn untold(&self) -> Option<NodeId> {
+    pub(crate) fn unnotified_target(&self) -> Option<NodeId> {
         self.0.as_ref().filter(|asked| !asked.told).map(|asked| asked.target)
     }
 

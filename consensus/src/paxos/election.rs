@@ -47,7 +47,7 @@ pub(super) struct Connectivity {
     /// Since when nobody leads that a quorum hears. Kept only by who lets others draw first.
     vacant_since: Option<Nanos>,
     round: u64,
-    heard: BTreeMap<NodeId, Heard>,
+    heard: BTreeMap<NodeId, LastReply>,
     /// Who is known to know the configuration in force.
     knows: BTreeSet<NodeId>,
     /// The next round.
@@ -56,7 +56,7 @@ pub(super) struct Connectivity {
 
 /// What a voter last answered.
 #[derive(Clone, Copy, Debug)]
-struct Heard {
+struct LastReply {
     at: Nanos,
     ballot: Epoch,
     connected: bool,
@@ -115,13 +115,13 @@ impl Connectivity {
         self.knows.clear();
     }
 
-    fn answered(&self, node: NodeId, now: Nanos, patience: Nanos) -> Option<&Heard> {
-        self.heard.get(&node).filter(|heard| now.since(heard.at) < patience)
+    fn answered(&self, node: NodeId, now: Nanos, timeout: Nanos) -> Option<&LastReply> {
+        self.heard.get(&node).filter(|heard| now.since(heard.at) < timeout)
     }
 
-    /// Whether a voter answered within `patience`.
-    pub(super) fn hears(&self, node: NodeId, now: Nanos, patience: Nanos) -> bool {
-        self.answered(node, now, patience).is_some()
+    /// Whether a voter answered within `timeout`.
+    pub(super) fn hears(&self, node: NodeId, now: Nanos, timeout: Nanos) -> bool {
+        self.answered(node, now, timeout).is_some()
     }
 
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
@@ -133,7 +133,7 @@ impl Connectivity {
         hash.age(*elected_at);
         hash.option(*vacant_since, StateHash::age);
         hash.number(*round);
-        hash.by_node(heard, |hash, Heard { at, ballot, connected, led }| {
+        hash.by_node(heard, |hash, LastReply { at, ballot, connected, led }| {
             hash.age(*at);
             hash.epoch(*ballot);
             hash.flag(*connected);
@@ -156,8 +156,8 @@ impl Paxos {
     }
 
     /// Whether this replica may lead: a voter of the configuration in force that holds what it held.
-    pub(super) fn may_stand(&self) -> bool {
-        let whole = !self.amnesia && self.mend.is_none();
+    pub(super) fn may_campaign(&self) -> bool {
+        let whole = !self.amnesia && self.repair.is_none();
         self.config().voters.contains(&self.cfg.node) && whole && !self.receiver.is_installing()
     }
 
@@ -181,7 +181,7 @@ impl Paxos {
             self.connectivity.connected || self.role == Role::Follower,
             "P7: it leads or stands, and hears no quorum"
         );
-        self.tell_stopped(out);
+        self.announce_stop_sign(out);
         self.connectivity.round += 1;
         let round = RoundId { boot: self.cfg.boot, count: self.connectivity.round };
         if self.config().voters.contains(&self.cfg.node) {
@@ -193,7 +193,7 @@ impl Paxos {
 
     pub(super) fn on_beat_request(&self, from: NodeId, round: RoundId, out: &mut Effects<PaxosMsg>) {
         let (ballot, led) = (self.connectivity.ballot, self.is_led());
-        let connected = self.connectivity.connected && self.may_stand();
+        let connected = self.connectivity.connected && self.may_campaign();
         let msg = PaxosMsg::BeatReply { round, ballot, connected, led };
         self.send(from, Channel::Heartbeat, msg, IoSeq::NONE, out);
     }
@@ -202,15 +202,15 @@ impl Paxos {
         // An answer to what was asked longer ago says little of now.
         let lately = round.boot == self.cfg.boot && round.count + ROUNDS_PER_TIMEOUT > self.connectivity.round;
         if lately && self.config().is_voter(from) {
-            self.connectivity.heard.insert(from, Heard { at: self.now, ballot, connected, led });
+            self.connectivity.heard.insert(from, LastReply { at: self.now, ballot, connected, led });
         }
     }
 
     /// `checkLeader`: what the answers of the last rounds say.
     fn check_leader(&mut self, out: &mut Effects<PaxosMsg>) {
-        let (me, now, patience) = (self.cfg.node, self.now, self.cfg.election_min);
-        let answered = |node: NodeId| self.connectivity.answered(node, now, patience);
-        let connected = self.may_stand() && self.is_quorum(|node| node == me || answered(node).is_some());
+        let (me, now, timeout) = (self.cfg.node, self.now, self.cfg.election_min);
+        let answered = |node: NodeId| self.connectivity.answered(node, now, timeout);
+        let connected = self.may_campaign() && self.is_quorum(|node| node == me || answered(node).is_some());
         self.connectivity.connected = connected;
         if !connected {
             self.log_disconnected();
@@ -230,7 +230,7 @@ impl Paxos {
             return;
         }
         let silent = explain::voters(self.config(), |node| node != self.cfg.node && !self.hears(node));
-        if !self.may_stand() {
+        if !self.may_campaign() {
             tracing::debug!(reason = self.log_problem().unwrap_or(explain::NOT_A_VOTER), "not campaigning");
         } else if self.role == Role::Follower {
             tracing::debug!(?silent, "no quorum: too few voters answer to start a campaign");
@@ -240,7 +240,7 @@ impl Paxos {
     }
 
     pub(super) fn log_problem(&self) -> Option<&'static str> {
-        explain::log_problem(self.amnesia, self.mend.is_some(), self.receiver.is_installing())
+        explain::log_problem(self.amnesia, self.repair.is_some(), self.receiver.is_installing())
     }
 
     /// Not connected to a quorum: it leads nobody, and forgets whom it no longer hears.
@@ -254,13 +254,13 @@ impl Paxos {
     }
 
     fn elect(&mut self, out: &mut Effects<PaxosMsg>) {
-        let (me, now, patience) = (self.cfg.node, self.now, self.cfg.election_min);
+        let (me, now, timeout) = (self.cfg.node, self.now, self.cfg.election_min);
         if self.is_led() {
             self.connectivity.wait_again();
             return;
         }
         self.leader = None;
-        let answered = |node: NodeId| self.connectivity.answered(node, now, patience);
+        let answered = |node: NodeId| self.connectivity.answered(node, now, timeout);
         if !self.config().is_election_quorum(|node| node == me || answered(node).is_some_and(|heard| !heard.led)) {
             tracing::debug!(
                 voters = ?explain::voters(self.config(), |node| answered(node).is_some_and(|heard| heard.led)),
@@ -284,7 +284,7 @@ impl Paxos {
             if own {
                 self.become_candidate(false, false, out);
             }
-        } else if now.since(self.connectivity.elected_at) >= Nanos(patience.0 / 2) && !self.defers() {
+        } else if now.since(self.connectivity.elected_at) >= Nanos(timeout.0 / 2) && !self.defers() {
             if ballot::config_of(self.connectivity.elected) > self.config_number() {
                 // Who stood in a configuration unknown here would have taught it by now. It may have lost it.
                 self.connectivity.elected = self.promised;
@@ -298,8 +298,8 @@ impl Paxos {
 
     /// Whether those that are wished for more may still draw first.
     fn defers(&mut self) -> bool {
-        let (now, deference) = (self.now, self.cfg.deference());
-        deference > Nanos::ZERO && now.since(*self.connectivity.vacant_since.get_or_insert(now)) < deference
+        let (now, priority_delay) = (self.now, self.cfg.priority_delay());
+        priority_delay > Nanos::ZERO && now.since(*self.connectivity.vacant_since.get_or_insert(now)) < priority_delay
     }
 
     /// Draws a ballot above all that were promised or elected here; whether it may.

@@ -31,19 +31,19 @@ impl Hashed for Paxos {
             batch,
             fetches: _,
             prepare,
-            pupil,
+            recipient,
             lead,
-            teaching,
+            snapshot_handover,
             source,
             held,
             change,
             reads,
             transfer,
             receiver,
-            mend,
+            repair,
             stopped,
             amnesia,
-            said: _,
+            reported_role: _,
         } = self;
         hash.begin(*now, cfg.election_max, io.durable());
         hash.node(cfg.node);
@@ -69,9 +69,9 @@ impl Hashed for Paxos {
         io.hash_into(hash);
         batch.hash_into(hash);
         hash.option(prepare.as_deref(), |hash, prepare| prepare.hash_into(hash));
-        hash.option(pupil.as_ref(), |hash, pupil| pupil.hash_into(hash));
+        hash.option(recipient.as_ref(), |hash, recipient| recipient.hash_into(hash));
         hash.option(lead.as_deref(), |hash, lead| lead.hash_into(hash));
-        hash.option(teaching.as_deref(), |hash, teaching| teaching.hash_into(hash));
+        hash.option(snapshot_handover.as_deref(), |hash, snapshot_handover| snapshot_handover.hash_into(hash));
         hash.option(*source, |hash, (node, ballot)| {
             hash.node(node);
             hash.epoch(ballot);
@@ -84,7 +84,7 @@ impl Hashed for Paxos {
         reads.hash_into(hash);
         transfer.hash_into(hash);
         receiver.hash_into(hash);
-        hash.option(mend.as_ref(), |hash, mend| mend.hash_into(hash));
+        hash.option(repair.as_ref(), |hash, repair| repair.hash_into(hash));
         hash.flag(*stopped);
         hash.flag(*amnesia);
     }
@@ -210,12 +210,12 @@ impl Hashed for PaxosMsg {
 #[cfg(feature = "check")]
 pub(crate) fn hash_hard_state(state: &Bytes, hash: &mut StateHash<'_>) {
     match HardState::decode(state.clone()) {
-        Ok(HardState { promised, accepted, decided, silence, mend, configs }) => {
+        Ok(HardState { promised, accepted, decided, silence, repair, configs }) => {
             hash.epoch(promised);
             hash.epoch(accepted);
             hash.index(decided);
             hash.number(silence.0);
-            hash.index(mend);
+            hash.index(repair);
             hash.configs(&configs);
         }
         Err(_) => hash.bytes(state),

@@ -21,7 +21,7 @@ use super::{
     AcceptOutcome, Bug, Paxos,
     wire::{Accept, PaxosMsg},
 };
-use crate::parts::{Fetched, Mend, Progress, RoundId, release};
+use crate::parts::{Fetched, Progress, Repair, RoundId, release};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Role};
 
 impl Paxos {
@@ -47,7 +47,7 @@ impl Paxos {
         self.become_follower(ballot.max(self.promised), Some(from), out);
         self.leader_heard = Some((from, self.now));
         self.promise_silence();
-        let held = self.mend.as_ref().map_or(self.log.last().index, Mend::upto);
+        let held = self.repair.as_ref().map_or(self.log.last().index, Repair::upto);
         if held < matched && !self.amnesia {
             tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had acknowledged");
             self.amnesia = true;
@@ -81,7 +81,7 @@ impl Paxos {
         if decided <= matched && !self.receiver.is_installing() {
             self.decide_to(decided.min(self.log.last().index), out);
         }
-        self.drive_mend(out);
+        self.drive_repair(out);
         let msg = PaxosMsg::HeartbeatReply { ballot, round, silence: self.cfg.election_min };
         self.send(from, Channel::Heartbeat, msg, self.after_hard(), out);
     }
@@ -114,13 +114,13 @@ impl Paxos {
         if asked {
             self.confirm_to(from, ballot, last_new, out);
         }
-        self.mend_on(out);
+        self.continue_repair(out);
     }
 
     /// Entries follow a place that is not in this log: says where the two may agree.
     fn reject(&mut self, from: NodeId, ballot: Epoch, prev: Position, out: &mut Effects<PaxosMsg>) {
-        if self.mend.is_some() {
-            self.mend_before(prev, out);
+        if self.repair.is_some() {
+            self.repair_after_mismatch(prev, out);
             return;
         }
         let hint = self.log.last_at_most(prev.index, prev.epoch);
@@ -151,7 +151,7 @@ impl Paxos {
         } else {
             self.batch.entries.append(&mut entries);
         }
-        self.check_mended();
+        self.check_repaired();
         true
     }
 
@@ -181,7 +181,7 @@ impl Paxos {
     /// that ends in an entry of this ballot is a prefix of the leader's log and extends beyond `synced`.
     pub(super) fn confirm_decided(&mut self, leader: NodeId, ballot: Epoch, out: &mut Effects<PaxosMsg>) {
         let in_snapshot = self.decided == self.log.base().index;
-        if self.mend.is_none() && !in_snapshot && self.log.last().epoch == ballot {
+        if self.repair.is_none() && !in_snapshot && self.log.last().epoch == ballot {
             self.accept_log(ballot);
         }
         self.confirm_to(leader, ballot, self.decided, out);
@@ -190,7 +190,7 @@ impl Paxos {
     /// Tells the leader that everything ≤ `index` is accepted, as soon as that is durable. Nothing, while the log is
     /// damaged.
     fn confirm_to(&self, leader: NodeId, ballot: Epoch, index: Index, out: &mut Effects<PaxosMsg>) {
-        if self.mend.is_some() {
+        if self.repair.is_some() {
             return;
         }
         let msg = PaxosMsg::Accepted { ballot, outcome: AcceptOutcome::Matched(index) };
@@ -230,8 +230,8 @@ impl Paxos {
             Fetched::Gone => return self.on_io_failed(out),
             Fetched::NotAsked(entries) => entries,
         };
-        if self.pupil.is_some_and(|pupil| pupil.is_for(req)) {
-            self.on_pupil_fetched(req, entries.unwrap_or_default(), out);
+        if self.recipient.is_some_and(|recipient| recipient.is_for(req)) {
+            self.on_suffix_fetched(req, entries.unwrap_or_default(), out);
             return;
         }
         let Some(mut lead) = self.lead.take() else {
@@ -240,7 +240,7 @@ impl Paxos {
         if let Some((&node, peer)) = lead.peers.iter_mut().find(|(_, peer)| peer.fetch == Some(req)) {
             let synced = lead.synced;
             let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries, false);
-            peer.on_fetched(node, &self.voice(), &self.log, entries, append, out);
+            peer.on_fetched(node, &self.send_context(), &self.log, entries, append, out);
         }
         self.lead = Some(lead);
     }
@@ -249,9 +249,10 @@ impl Paxos {
     pub(super) fn on_compact(&mut self, upto: Index, out: &mut Effects<PaxosMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
-        let pupils = self.teaching.iter().flat_map(|teaching| teaching.pupils.values());
+        let recipients =
+            self.snapshot_handover.iter().flat_map(|snapshot_handover| snapshot_handover.recipients.values());
         let target =
-            self.log.release_target(&self.cfg, upto, peers.chain(pupils).filter_map(Progress::sending_position));
+            self.log.release_target(&self.cfg, upto, peers.chain(recipients).filter_map(Progress::sending_position));
         release(&mut self.log, &mut self.configs, target, out);
     }
 

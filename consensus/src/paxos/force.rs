@@ -23,8 +23,8 @@ use crate::{RecoverError, Recovered};
 /// As [`crate::Protocol::recover`]. A damaged or inconsistent log is rejected.
 pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: Bytes) -> Result<Forced, RecoverError> {
     let known = |bytes| {
-        let HardState { promised, decided, mend, configs, .. } = HardState::decode(bytes)?;
-        Ok(Known { epoch: ballot::ground(ballot::config_of(promised) + 1), committed: decided, held: mend, configs })
+        let HardState { promised, decided, repair, configs, .. } = HardState::decode(bytes)?;
+        Ok(Known { epoch: ballot::ground(ballot::config_of(promised) + 1), committed: decided, held: repair, configs })
     };
     force(group, from, node, context, known, |at, configs| {
         let ground = ballot::ground(ballot::config_of(at.epoch) + 1);
@@ -68,7 +68,7 @@ mod tests {
             accepted: drawn(1, 4, 0),
             decided: Index(6),
             silence: Nanos::from_secs(1),
-            mend: Index::ZERO,
+            repair: Index::ZERO,
             configs: vec![(Index(0), before), (Index(9), after)],
         };
         Recovered {
@@ -162,7 +162,7 @@ mod tests {
         let refused = force_sole_voter(GROUP, holed, NEW, Bytes::new());
         assert_eq!(refused, Err(RecoverError::Faulty { first: Index(3), last: Index(9) }));
         let mut state = HardState::decode(survivor().state.unwrap()).unwrap();
-        state.mend = Index(12);
+        state.repair = Index(12);
         let half = Recovered { state: Some(state.encode()), ..survivor() };
         let refused = force_sole_voter(GROUP, half, NEW, Bytes::new());
         assert_eq!(refused, Err(RecoverError::Faulty { first: Index(10), last: Index(12) }), "its repair is not done");

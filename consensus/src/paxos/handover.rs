@@ -26,21 +26,21 @@ use std::collections::BTreeMap;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, NodeId};
 
-use super::{Paxos, prepare::Pupil, wire::PaxosMsg};
-use crate::parts::{Progress, Snapshots, StateHash, Voice};
+use super::{Paxos, prepare::SuffixFetch, wire::PaxosMsg};
+use crate::parts::{Progress, SendContext, Snapshots, StateHash};
 use crate::{Effect, Effects, Role};
 
 /// Those who are handed a snapshot by one that does not lead.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Teaching {
-    pub(super) pupils: BTreeMap<NodeId, Progress>,
+pub(super) struct SnapshotHandover {
+    pub(super) recipients: BTreeMap<NodeId, Progress>,
     pub(super) snapshots: Snapshots,
 }
 
-impl Teaching {
+impl SnapshotHandover {
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { pupils, snapshots } = self;
-        hash.by_node(pupils, |hash, pupil| pupil.hash_into(hash));
+        let Self { recipients, snapshots } = self;
+        hash.by_node(recipients, |hash, recipient| recipient.hash_into(hash));
         snapshots.hash_into(hash);
     }
 }
@@ -70,7 +70,7 @@ impl Paxos {
     }
 
     /// A round passed: who does not vote in the configuration it knows tells those who do, while nobody leads them.
-    pub(super) fn tell_stopped(&self, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn announce_stop_sign(&self, out: &mut Effects<PaxosMsg>) {
         let config = self.config();
         let knows = |node: NodeId| self.connectivity.knows(node);
         if config.voters.contains(&self.cfg.node) || self.is_led() || config.is_election_quorum(knows) {
@@ -101,10 +101,10 @@ impl Paxos {
     /// Somebody lacks what is decided behind `after`.
     pub(super) fn on_missing(&mut self, from: NodeId, after: Position, out: &mut Effects<PaxosMsg>) {
         if after.index < self.log.base().index {
-            self.teach(from);
+            self.start_snapshot_handover(from);
             return;
         }
-        self.stop_teaching(from);
+        self.stop_snapshot_handover(from);
         if after.index >= self.decided || !self.log.matches(after) {
             return;
         }
@@ -116,50 +116,50 @@ impl Paxos {
         }
         out.recycle(entries);
         let req = self.fetches.next();
-        self.pupil = Some(Pupil::new(from, after, req, true));
+        self.recipient = Some(SuffixFetch::new(from, after, req, true));
         let last = last.min(self.log.cache_first().prev());
         out.push(Effect::Fetch { req, first, last, bytes_max });
     }
 
     /// Somebody lacks more than this log still has.
-    pub(super) fn teach(&mut self, node: NodeId) {
+    pub(super) fn start_snapshot_handover(&mut self, node: NodeId) {
         let (now, last) = (self.now, self.log.last().index);
-        let pupil = self.teaching.get_or_insert_default().pupils.entry(node).or_insert_with(|| {
-            let mut pupil = Progress::new(last, now);
-            pupil.snapshot();
-            pupil
+        let recipient = self.snapshot_handover.get_or_insert_default().recipients.entry(node).or_insert_with(|| {
+            let mut recipient = Progress::new(last, now);
+            recipient.snapshot();
+            recipient
         });
-        pupil.heard_at = now;
+        recipient.heard_at = now;
     }
 
-    fn stop_teaching(&mut self, node: NodeId) {
-        if let Some(teaching) = self.teaching.as_mut() {
-            teaching.pupils.remove(&node);
+    fn stop_snapshot_handover(&mut self, node: NodeId) {
+        if let Some(snapshot_handover) = self.snapshot_handover.as_mut() {
+            snapshot_handover.recipients.remove(&node);
         }
     }
 
     /// Moves the snapshots on that are handed over here.
-    pub(super) fn drive_teaching(&mut self, out: &mut Effects<PaxosMsg>) {
-        let Some(mut teaching) = self.teaching.take() else {
+    pub(super) fn drive_snapshot_handover(&mut self, out: &mut Effects<PaxosMsg>) {
+        let Some(mut snapshot_handover) = self.snapshot_handover.take() else {
             return;
         };
-        let (base, now, patience) = (self.log.base().index, self.now, self.cfg.election_max);
-        let Teaching { pupils, snapshots } = &mut *teaching;
+        let (base, now, timeout) = (self.log.base().index, self.now, self.cfg.election_max);
+        let SnapshotHandover { recipients, snapshots } = &mut *snapshot_handover;
         // Leading, it serves them as a leader does.
-        pupils.retain(|_, pupil| self.lead.is_none() && now.since(pupil.heard_at) < patience);
-        if pupils.is_empty() {
-            let Teaching { snapshots, .. } = *teaching;
+        recipients.retain(|_, recipient| self.lead.is_none() && now.since(recipient.heard_at) < timeout);
+        if recipients.is_empty() {
+            let SnapshotHandover { snapshots, .. } = *snapshot_handover;
             snapshots.drop_all(out);
             return;
         }
         let mut fetches = std::mem::take(&mut self.fetches);
-        let voice = Voice { epoch: Epoch::ZERO, ..self.voice() };
-        for (&node, pupil) in pupils.iter_mut() {
-            snapshots.drive(&voice, node, pupil, base, &mut fetches, out);
+        let send_context = SendContext { epoch: Epoch::ZERO, ..self.send_context() };
+        for (&node, recipient) in recipients.iter_mut() {
+            snapshots.drive(&send_context, node, recipient, base, &mut fetches, out);
         }
-        snapshots.tidy(pupils.values(), base, out);
+        snapshots.tidy(recipients.values(), base, out);
         self.fetches = fetches;
-        self.teaching = Some(teaching);
+        self.snapshot_handover = Some(snapshot_handover);
     }
 
     pub(super) fn send_decided(

@@ -1,7 +1,7 @@
 //! An acceptor's durable state: the promised ballot, the accepted ballot and the decided index.
 //!
-//! Layout, little-endian: protocol tag `u8` = 2, version `u8` = 1, or 2 with `mend`, promised `u64`, accepted `u64`, decided
-//! `u64`, silence `u64` (nanoseconds), mend `u64` (in version 2), then `u16` configurations of: index `u64` and three sets
+//! Layout, little-endian: protocol tag `u8` = 2, version `u8` = 1, or 2 with `repair`, promised `u64`, accepted `u64`, decided
+//! `u64`, silence `u64` (nanoseconds), repair `u64` (in version 2), then `u16` configurations of: index `u64` and three sets
 //! (voters, outgoing, learners), each `u16` + `u64`s.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -15,7 +15,7 @@ use crate::{Configuration, RecoverError, WireError};
 pub(crate) const PROTOCOL_TAG: u8 = 2;
 const VERSION: u8 = 1;
 /// Written while a log is repaired, and only then: a program that does not know of repair must not take it for whole.
-const VERSION_MENDING: u8 = 2;
+const VERSION_REPAIRING: u8 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct HardState {
@@ -27,7 +27,7 @@ pub(super) struct HardState {
     /// The longest silence it may still owe a leader after a restart.
     pub(super) silence: Nanos,
     /// Up to here the log was held before it was damaged; 0: it is whole.
-    pub(super) mend: Index,
+    pub(super) repair: Index,
     pub(super) configs: Vec<(Index, Configuration)>,
 }
 
@@ -35,14 +35,14 @@ impl HardState {
     pub(super) fn encode(&self) -> Bytes {
         let mut buf = BytesMut::with_capacity(128);
         buf.put_u8(PROTOCOL_TAG);
-        let version = if self.mend == Index::ZERO { VERSION } else { VERSION_MENDING };
+        let version = if self.repair == Index::ZERO { VERSION } else { VERSION_REPAIRING };
         buf.put_u8(version);
         buf.put_u64_le(self.promised.0);
         buf.put_u64_le(self.accepted.0);
         buf.put_u64_le(self.decided.0);
         buf.put_u64_le(self.silence.0);
-        if version == VERSION_MENDING {
-            buf.put_u64_le(self.mend.0);
+        if version == VERSION_REPAIRING {
+            buf.put_u64_le(self.repair.0);
         }
         put_configs(&mut buf, &self.configs);
         buf.freeze()
@@ -55,17 +55,17 @@ impl HardState {
     /// What follows the tag.
     fn decode_body(cursor: &mut Cursor) -> Result<Self, WireError> {
         let version = cursor.u8()?;
-        if ![VERSION, VERSION_MENDING].contains(&version) {
+        if ![VERSION, VERSION_REPAIRING].contains(&version) {
             return Err(WireError::Malformed { field: "hard state version" });
         }
         let (promised, accepted, decided) = (cursor.epoch()?, cursor.epoch()?, cursor.index()?);
         let silence = Nanos(cursor.u64()?);
-        let mend = if version == VERSION_MENDING { cursor.index()? } else { Index::ZERO };
+        let repair = if version == VERSION_REPAIRING { cursor.index()? } else { Index::ZERO };
         let configs = cursor.configs()?;
         if accepted > promised {
             return Err(WireError::Malformed { field: "accepted ballot" });
         }
-        Ok(Self { promised, accepted, decided, silence, mend, configs })
+        Ok(Self { promised, accepted, decided, silence, repair, configs })
     }
 }
 
@@ -81,15 +81,15 @@ mod tests {
             accepted: Epoch(7),
             decided: Index(40),
             silence: Nanos::from_secs(1),
-            mend: Index::ZERO,
+            repair: Index::ZERO,
             configs: vec![(Index(0), Configuration::of([NodeId(1)])), (Index(41), Configuration::of([NodeId(2)]))],
         }
     }
 
     #[test]
     fn what_is_written_is_read_back() {
-        for mend in [Index(0), Index(50)] {
-            let state = HardState { mend, ..state() };
+        for repair in [Index(0), Index(50)] {
+            let state = HardState { repair, ..state() };
             assert_eq!(HardState::decode(state.encode()), Ok(state));
         }
     }

@@ -216,16 +216,16 @@ impl Paxos {
         let Leader { peers, snapshots, synced, .. } = &mut *lead;
         let (base, last, synced) = (self.log.base().index, self.log.last().index, *synced);
         let mut fetches = std::mem::take(&mut self.fetches);
-        let voice = self.voice();
+        let send_context = self.send_context();
         for (&node, peer) in peers.iter_mut() {
             if peer.next <= last {
                 let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries, false);
-                peer.fill(node, &voice, &self.log, &mut fetches, append, out);
+                peer.fill(node, &send_context, &self.log, &mut fetches, append, out);
             } else {
                 self.sync_empty(node, peer, synced, out);
             }
-            self.tell_decided(node, peer, synced, out);
-            snapshots.drive(&voice, node, peer, base, &mut fetches, out);
+            self.send_decide(node, peer, synced, out);
+            snapshots.drive(&send_context, node, peer, base, &mut fetches, out);
         }
         self.fetches = fetches;
         self.lead = Some(lead);
@@ -251,15 +251,15 @@ impl Paxos {
         entries: Vec<Entry>,
         probe: bool,
     ) -> PaxosMsg {
-        peer.commit_told = self.decided;
+        peer.commit_sent = self.decided;
         let (ballot, decided, matched) = (self.promised, self.decided, peer.matched);
         PaxosMsg::Accept(Accept { ballot, synced, prev, decided, matched, probe, entries })
     }
 
     /// `Decide`, as an `Accept` without entries.
-    pub(super) fn tell_decided(&self, node: NodeId, peer: &mut Progress, synced: Index, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn send_decide(&self, node: NodeId, peer: &mut Progress, synced: Index, out: &mut Effects<PaxosMsg>) {
         if peer.state == State::Replicate
-            && peer.commit_told < self.decided
+            && peer.commit_sent < self.decided
             && let Some(prev) = self.log.position_at(peer.next.prev())
         {
             let msg = self.accept_msg(peer, synced, prev, Vec::new(), false);

@@ -11,7 +11,7 @@
 //! | `follower` | acceptor, learner | what it accepts, what it knows decided | |
 //! | `stop_sign` | everybody | membership changes | Omni-Paxos 6 |
 //! | `handover` | everybody | catching up after a missed configuration change | Omni-Paxos 6.1 |
-//! | `mend` | everybody | recovery from a damaged log | |
+//! | `repair` | everybody | recovery from a damaged log | |
 //! | `reads`, `snapshot`, `transfer` | | the services every protocol here has | |
 //! | `force` | | how a survivor of a lost quorum goes on alone | – |
 //! | `hard_state`, `wire`, `fingerprint` | | durable state, messages, state hashing | |
@@ -60,9 +60,9 @@ mod force;
 mod handover;
 mod hard_state;
 mod leader;
-mod mend;
 mod prepare;
 mod reads;
+mod repair;
 mod snapshot;
 mod stop_sign;
 pub mod synod;
@@ -77,18 +77,18 @@ use self::election::Connectivity;
 #[cfg(feature = "check")]
 pub(crate) use self::fingerprint::hash_hard_state;
 pub use self::force::{Forced, force_sole_voter};
-use self::handover::Teaching;
+use self::handover::SnapshotHandover;
 use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
 use self::leader::{Held, Leader};
-use self::prepare::{Preparing, Pupil};
+use self::prepare::{Preparing, SuffixFetch};
 pub use self::wire::{Accept, PaxosMsg};
 /// An acceptor's response to an [`Accept`].
 pub use crate::parts::AppendOutcome as AcceptOutcome;
 use crate::parts::{
-    Applying, Batch, ConfigStack, Fetches, Intact, Io, Log, Mend, Reads, Receiver, StateHash, Transfer, Voice, intact,
-    refuse_stopped, say_role,
+    Applying, Batch, ConfigStack, Fetches, Intact, Io, Log, Reads, Receiver, Repair, SendContext, StateHash, Transfer,
+    intact, refuse_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -125,10 +125,10 @@ pub struct Paxos {
     fetches: Fetches,
     prepare: Option<Box<Preparing>>,
     /// A candidate whose takeover of our log waits for our disk.
-    pupil: Option<Pupil>,
+    recipient: Option<SuffixFetch>,
     lead: Option<Box<Leader>>,
     /// Who is handed a snapshot though this replica does not lead.
-    teaching: Option<Box<Teaching>>,
+    snapshot_handover: Option<Box<SnapshotHandover>>,
     /// Who sends the snapshot being received, and in which ballot; zero: it is handed over.
     source: Option<(NodeId, Epoch)>,
     /// Proposals that wait for phase 1, or for a stop-sign.
@@ -139,12 +139,12 @@ pub struct Paxos {
     transfer: Transfer,
     receiver: Receiver,
     /// What the log held is not all there: nothing is promised or confirmed.
-    mend: Option<Mend>,
+    repair: Option<Repair>,
     /// A write failed: nothing more is said.
     stopped: bool,
     /// The leader knows of entries this disk no longer holds: nothing more is promised or accepted.
     amnesia: bool,
-    said: RoleChange,
+    reported_role: RoleChange,
 }
 
 /// A compact summary of a replica, which invariant checks compare between steps.
@@ -182,7 +182,7 @@ pub struct PaxosDetail {
     /// The disk lost acknowledged entries. The replica no longer acknowledges anything and must be replaced.
     pub amnesia: bool,
     /// During a log repair: the last index that the log had before the damage.
-    pub mending: Option<Index>,
+    pub repairing: Option<Index>,
     /// The log index of the active configuration.
     pub config_index: Index,
     /// A snapshot is being received.
@@ -224,8 +224,8 @@ pub fn hard_state_of(bytes: &bytes::Bytes) -> Option<(Epoch, Epoch)> {
 
 /// Reads the repair target from an encoded hard state. Zero means that no repair is in progress.
 #[cfg(feature = "check")]
-pub fn mending_of(bytes: &bytes::Bytes) -> Index {
-    HardState::decode(bytes.clone()).map_or(Index::ZERO, |state| state.mend)
+pub fn repair_target_of(bytes: &bytes::Bytes) -> Index {
+    HardState::decode(bytes.clone()).map_or(Index::ZERO, |state| state.repair)
 }
 
 impl Protocol for Paxos {
@@ -264,7 +264,7 @@ impl Protocol for Paxos {
             None if state.configs.is_empty() => ConfigStack::new(Index::ZERO, from.formed.unwrap_or_default()),
             None => ConfigStack::recover(state.configs)?,
         };
-        let mend = Mend::found(lost, state.mend, log.last().index);
+        let repair = Repair::found(lost, state.repair, log.last().index);
         if let Some((first, last)) = lost {
             // What was decided last, and that a configuration began with it, nobody else need know whose quorums all need
             // this replica.
@@ -306,23 +306,23 @@ impl Protocol for Paxos {
             batch,
             fetches: Fetches::default(),
             prepare: None,
-            pupil: None,
+            recipient: None,
             lead: None,
-            teaching: None,
+            snapshot_handover: None,
             source: None,
             held: Held::default(),
             change: None,
             reads: Reads::new(cfg.boot),
             transfer: Transfer::default(),
             receiver: Receiver::default(),
-            mend,
+            repair,
             stopped: false,
             amnesia: false,
-            said: RoleChange { role: Role::Follower, leader: None, epoch: Epoch::ZERO },
+            reported_role: RoleChange { role: Role::Follower, leader: None, epoch: Epoch::ZERO },
             cfg,
         };
         paxos.configs.release(paxos.log.base().index);
-        paxos.stand_on_ground();
+        paxos.accept_ground_ballot();
         paxos.begin_beats();
         Ok(paxos)
     }
@@ -455,20 +455,20 @@ impl Paxos {
         self.leader = None;
         self.transfer.settle(None, out);
         self.reads.abandon(out);
-        self.say_role(out);
+        self.report_role(out);
     }
 
     /// The end of every step: replicate, apply, write.
     fn finish(&mut self, out: &mut Effects<PaxosMsg>) {
         self.replicate(out);
-        self.drive_teaching(out);
+        self.drive_snapshot_handover(out);
         self.drive_install(out);
         self.emit_applies(out);
         self.flush(out);
         let durable = self.io.durable_last();
         let evictable = if self.lead.is_some() { self.decided.min(durable) } else { durable };
         self.log.evict(evictable, self.cfg.cache_bytes_max);
-        self.say_role(out);
+        self.report_role(out);
     }
 
     /// Writes the step's batch as one record.
@@ -476,27 +476,27 @@ impl Paxos {
         if !self.batch.is_empty() {
             self.cut_damage();
         }
-        let Self { cfg, promised, accepted, decided, silence, configs, log, io, batch, mend, .. } = self;
-        let mend = mend.as_ref().map_or(Index::ZERO, Mend::upto);
+        let Self { cfg, promised, accepted, decided, silence, configs, log, io, batch, repair, .. } = self;
+        let repair = repair.as_ref().map_or(Index::ZERO, Repair::upto);
         let state = || {
             let (configs, silence) = (configs.to_vec(), *silence);
-            HardState { promised: *promised, accepted: *accepted, decided: *decided, silence, mend, configs }.encode()
+            HardState { promised: *promised, accepted: *accepted, decided: *decided, silence, repair, configs }.encode()
         };
         io.flush(batch, cfg.group, *promised, log.last().index, state, out);
     }
 
-    fn say_role(&mut self, out: &mut Effects<PaxosMsg>) {
+    fn report_role(&mut self, out: &mut Effects<PaxosMsg>) {
         let change = RoleChange { role: self.shown_role(), leader: self.leader, epoch: self.promised };
-        say_role(&self.cfg, &mut self.said, change, out);
+        report_role(&self.cfg, &mut self.reported_role, change, out);
     }
 
     fn send(&self, to: NodeId, channel: Channel, msg: PaxosMsg, after: IoSeq, out: &mut Effects<PaxosMsg>) {
-        self.voice().send_after(to, channel, msg, after, out);
+        self.send_context().send_after(to, channel, msg, after, out);
     }
 
     /// With what it speaks now.
-    const fn voice(&self) -> Voice<'_> {
-        Voice { cfg: &self.cfg, now: self.now, epoch: self.promised, after: self.after_hard() }
+    const fn send_context(&self) -> SendContext<'_> {
+        SendContext { cfg: &self.cfg, now: self.now, epoch: self.promised, after: self.after_hard() }
     }
 
     /// The write after which the ballots and the configurations are durable.
@@ -548,7 +548,7 @@ impl Paxos {
             self.accepted = ballot;
             self.accepted_write = self.io.next();
             self.batch.state = true;
-            self.end_mend();
+            self.finish_repair();
         }
     }
 
@@ -572,7 +572,7 @@ impl Paxos {
             durable: self.io.durable_last(),
             connected: self.connectivity.is_connected(),
             amnesia: self.amnesia,
-            mending: self.mend.as_ref().map(Mend::upto),
+            repairing: self.repair.as_ref().map(Repair::upto),
             config_index: self.configuration().0,
             receiving_snapshot: self.receiver.is_receiving(),
             peers: peers.collect(),
@@ -607,9 +607,9 @@ impl Paxos {
             assert_eq!(self.promised, self.connectivity.ballot(), "P2: a leader leads with its own ballot");
             assert!(!self.receiver.is_installing(), "a leader installs no snapshot");
         }
-        if let Some(mend) = &self.mend {
+        if let Some(repair) = &self.repair {
             assert_eq!(self.role, Role::Follower, "G12: a replica whose log is damaged stands or leads");
-            assert!(self.log.last().index < mend.upto(), "a log that is whole is still being repaired");
+            assert!(self.log.last().index < repair.upto(), "a log that is whole is still being repaired");
         }
         if self.role == Role::Candidate {
             assert_eq!(self.leader, None, "a candidate knows no leader");

@@ -76,14 +76,14 @@ impl Preparing {
 /// Who is being served a part of our log, while our disk reads: a candidate that takes it over, or one that lacks what
 /// is decided.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pupil {
+pub(super) struct SuffixFetch {
     node: NodeId,
     after: Position,
     req: FetchId,
     decided: bool,
 }
 
-impl Pupil {
+impl SuffixFetch {
     pub(super) const fn new(node: NodeId, after: Position, req: FetchId, decided: bool) -> Self {
         Self { node, after, req, decided }
     }
@@ -313,7 +313,7 @@ impl Paxos {
             self.refuse_ballot(from, out);
             return;
         }
-        if self.mend.is_some() && !self.has(Bug::HolePromises) {
+        if self.repair.is_some() && !self.has(Bug::HolePromises) {
             tracing::debug!(candidate = %from, ?ballot, reason = self.log_problem(), "vote refused");
             // Where nobody can lead without this one, what is decided may make it whole.
             self.ask_for_missing(from, out);
@@ -363,13 +363,13 @@ impl Paxos {
         if ballot != self.promised || self.role != Role::Follower || self.amnesia {
             return;
         }
-        if self.mend.is_some() {
+        if self.repair.is_some() {
             // What was promised is not there any more: the candidate does without.
             self.refuse_ballot(from, out);
             return;
         }
         if after.index < self.log.base().index {
-            self.teach(from);
+            self.start_snapshot_handover(from);
         }
         if !self.log.matches(after) {
             return;
@@ -383,14 +383,15 @@ impl Paxos {
         }
         out.recycle(entries);
         let req = self.fetches.next();
-        self.pupil = Some(Pupil::new(from, after, req, false));
+        self.recipient = Some(SuffixFetch::new(from, after, req, false));
         let last = last.min(self.log.cache_first().prev());
         out.push(Effect::Fetch { req, first, last, bytes_max });
     }
 
     /// Entries for who takes them over came from our disk.
-    pub(super) fn on_pupil_fetched(&mut self, req: FetchId, entries: Vec<Entry>, out: &mut Effects<PaxosMsg>) {
-        let Some(Pupil { node, after, decided, .. }) = self.pupil.take_if(|pupil| pupil.req == req) else {
+    pub(super) fn on_suffix_fetched(&mut self, req: FetchId, entries: Vec<Entry>, out: &mut Effects<PaxosMsg>) {
+        let Some(SuffixFetch { node, after, decided, .. }) = self.recipient.take_if(|recipient| recipient.req == req)
+        else {
             return;
         };
         if !self.log.matches(after) || !self.log.confirms(after.index.next(), &entries) {

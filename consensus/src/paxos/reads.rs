@@ -8,7 +8,7 @@ use triune_storage::Index;
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Bug, Paxos, wire::PaxosMsg};
-use crate::parts::{Question, ReadMsg, RoundId, Standing, by_own_clock, lease_until};
+use crate::parts::{ReadAction, ReadMsg, ReadRole, RoundId, by_own_clock, lease_until};
 use crate::{Effect, Effects, ReadId, ReadMode, Role};
 
 impl ReadMsg for PaxosMsg {
@@ -45,13 +45,13 @@ impl Paxos {
         })
     }
 
-    fn standing(&self) -> Standing {
+    fn read_role(&self) -> ReadRole {
         match (self.role, self.leader) {
             (Role::Leader, _) if self.is_ready() => {
-                Standing::Leader { commit: self.decided, at_once: self.may_read_at_once() }
+                ReadRole::Leader { commit: self.decided, at_once: self.may_read_at_once() }
             }
-            (Role::Follower, Some(leader)) => Standing::Follower(leader),
-            _ => Standing::Nobody,
+            (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
+            _ => ReadRole::Nobody,
         }
     }
 
@@ -60,14 +60,14 @@ impl Paxos {
         if self.reads.is_empty() {
             return;
         }
-        let question = self.reads.drive(self.standing(), self.now, self.has(Bug::ReadIdReused), out);
+        let question = self.reads.drive(self.read_role(), self.now, self.has(Bug::ReadIdReused), out);
         self.put_question(question, out);
     }
 
-    fn put_question(&mut self, question: Option<Question>, out: &mut Effects<PaxosMsg>) {
+    fn put_question(&mut self, question: Option<ReadAction>, out: &mut Effects<PaxosMsg>) {
         match question {
-            Some(Question::Round(count)) => self.send_heartbeats(count, out),
-            Some(Question::Ask(leader, ctx)) => {
+            Some(ReadAction::Round(count)) => self.send_heartbeats(count, out),
+            Some(ReadAction::Ask(leader, ctx)) => {
                 self.send(leader, Channel::Heartbeat, PaxosMsg::ReadIndex { ctx }, self.after_hard(), out);
             }
             None => {}

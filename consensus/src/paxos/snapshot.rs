@@ -9,8 +9,8 @@ use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
 use triune_transport::NodeId;
 
-use super::{Leader, Paxos, Teaching, wire::PaxosMsg};
-use crate::parts::{Applying, ConfigStack, SnapshotMsg, Snapshots, Voice};
+use super::{Leader, Paxos, SnapshotHandover, wire::PaxosMsg};
+use crate::parts::{Applying, ConfigStack, SendContext, SnapshotMsg, Snapshots};
 use crate::{Effect, Effects, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
 
 impl SnapshotMsg for PaxosMsg {
@@ -38,15 +38,15 @@ impl Paxos {
         out: &mut Effects<PaxosMsg>,
     ) {
         let (now, promised) = (self.now, self.promised);
-        let voice = Voice { cfg: &self.cfg, now, epoch: ballot, after: self.io.after_hard(&self.batch) };
-        let pupil = if ballot == Epoch::ZERO {
-            self.teaching.as_mut().and_then(|teaching| teaching.pupils.get_mut(&from))
+        let send_context = SendContext { cfg: &self.cfg, now, epoch: ballot, after: self.io.after_hard(&self.batch) };
+        let recipient = if ballot == Epoch::ZERO {
+            self.snapshot_handover.as_mut().and_then(|snapshot_handover| snapshot_handover.recipients.get_mut(&from))
         } else {
             self.lead.as_mut().filter(|_| ballot == promised).and_then(|lead| lead.peers.get_mut(&from))
         };
-        if let Some(pupil) = pupil {
-            pupil.heard_at = now;
-            Snapshots::on_chunk_reply(&voice, from, pupil, (position, upto), out);
+        if let Some(recipient) = recipient {
+            recipient.heard_at = now;
+            Snapshots::on_chunk_reply(&send_context, from, recipient, (position, upto), out);
         }
     }
 
@@ -79,12 +79,14 @@ impl Paxos {
             self.receiver.drop_upto(self.decided, out);
             return;
         }
-        let voice = Voice { cfg: &self.cfg, now: self.now, epoch: ballot, after: self.io.after_hard(&self.batch) };
-        if self.receiver.answer(&voice, from, &meta, out) {
+        let send_context =
+            SendContext { cfg: &self.cfg, now: self.now, epoch: ballot, after: self.io.after_hard(&self.batch) };
+        if self.receiver.answer(&send_context, from, &meta, out) {
             return;
         }
-        let voice = Voice { cfg: &self.cfg, now: self.now, epoch: ballot, after: self.io.after_hard(&self.batch) };
-        self.receiver.accept(&voice, from, meta, out);
+        let send_context =
+            SendContext { cfg: &self.cfg, now: self.now, epoch: ballot, after: self.io.after_hard(&self.batch) };
+        self.receiver.accept(&send_context, from, meta, out);
     }
 
     /// Whether the log already holds what the snapshot stands for; then its sender is told so. What stands above the mark
@@ -141,7 +143,7 @@ impl Paxos {
             self.become_follower(self.promised, None, out);
         }
         self.apply.forget_fetch();
-        self.pupil = None;
+        self.recipient = None;
         self.receiver.install(out);
     }
 
@@ -151,7 +153,7 @@ impl Paxos {
         }
         assert!(mark.position.index > self.decided, "P5: a snapshot at or below what is decided was installed");
         self.rebase(&mark);
-        self.check_mended();
+        self.check_repaired();
         self.confirm_to_source(out);
     }
 
@@ -168,39 +170,40 @@ impl Paxos {
         self.batch.truncate_from = None;
         self.batch.state = true;
         self.promise(position.epoch.max(self.promised));
-        self.stand_on_ground();
+        self.accept_ground_ballot();
     }
 
     pub(super) fn on_snapshot_event(&mut self, event: SnapshotEvent, out: &mut Effects<PaxosMsg>) {
         let (now, after) = (self.now, self.after_hard());
         let (source, ballot) = self.source.unzip();
-        let voice = Voice { cfg: &self.cfg, now, epoch: ballot.unwrap_or_default(), after };
+        let send_context = SendContext { cfg: &self.cfg, now, epoch: ballot.unwrap_or_default(), after };
         match event {
             SnapshotEvent::Taken(meta) => self.on_taken(meta, out),
             SnapshotEvent::Chunk { req, offset, data } => {
-                let leading = Voice { epoch: self.promised, ..voice };
-                let handing = Voice { epoch: Epoch::ZERO, ..voice };
+                let leading = SendContext { epoch: self.promised, ..send_context };
+                let handing = SendContext { epoch: Epoch::ZERO, ..send_context };
                 if let Some(Leader { peers, snapshots, .. }) = self.lead.as_deref_mut() {
                     let peers = peers.iter_mut().map(|(node, peer)| (*node, peer));
                     snapshots.on_chunk_read(&leading, peers, (req, offset, data), out);
-                } else if let Some(Teaching { pupils, snapshots }) = self.teaching.as_deref_mut() {
-                    let pupils = pupils.iter_mut().map(|(node, pupil)| (*node, pupil));
-                    snapshots.on_chunk_read(&handing, pupils, (req, offset, data), out);
+                } else if let Some(SnapshotHandover { recipients, snapshots }) = self.snapshot_handover.as_deref_mut() {
+                    let recipients = recipients.iter_mut().map(|(node, recipient)| (*node, recipient));
+                    snapshots.on_chunk_read(&handing, recipients, (req, offset, data), out);
                 }
             }
             SnapshotEvent::Written { position, upto } => {
-                self.receiver.on_written(&voice, source, (position, upto), out);
+                self.receiver.on_written(&send_context, source, (position, upto), out);
             }
             SnapshotEvent::Installed(mark) => self.on_installed(mark, out),
-            SnapshotEvent::Failed { position } => self.receiver.on_failed(&voice, source, position, out),
+            SnapshotEvent::Failed { position } => self.receiver.on_failed(&send_context, source, position, out),
         }
     }
 
     fn on_taken(&mut self, meta: Option<SnapshotMeta>, out: &mut Effects<PaxosMsg>) {
-        let voice = Voice { cfg: &self.cfg, now: self.now, epoch: self.promised, after: self.io.hard() };
+        let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.promised, after: self.io.hard() };
         let lead = self.lead.as_mut().map(|lead| &mut lead.snapshots);
-        match (lead.or(self.teaching.as_mut().map(|teaching| &mut teaching.snapshots)), meta) {
-            (Some(snapshots), meta) => snapshots.on_taken(&voice, meta),
+        match (lead.or(self.snapshot_handover.as_mut().map(|snapshot_handover| &mut snapshot_handover.snapshots)), meta)
+        {
+            (Some(snapshots), meta) => snapshots.on_taken(&send_context, meta),
             (None, Some(meta)) => out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.mark.position })),
             (None, None) => {}
         }

@@ -55,7 +55,7 @@ impl Paxos {
     }
 
     /// Promises and accepts the ground of the configuration in force.
-    pub(super) fn stand_on_ground(&mut self) {
+    pub(super) fn accept_ground_ballot(&mut self) {
         let number = self.config_number();
         if number > 1 {
             let ground = ballot::ground(number);
@@ -127,12 +127,12 @@ impl Paxos {
     pub(super) fn on_stop_sign_decided(&mut self, out: &mut Effects<PaxosMsg>) {
         tracing::debug!(config = ?self.config(), "configuration change decided");
         match self.role {
-            Role::Leader => self.tell_everybody(out),
+            Role::Leader => self.broadcast_decide(out),
             // Its ballot belongs to the configuration that ended. It stands again in this one.
             Role::Candidate => self.become_follower(self.promised, None, out),
             _ => {}
         }
-        self.stand_on_ground();
+        self.accept_ground_ballot();
         self.connectivity.forget_knows();
         if self.role != Role::Leader {
             return;
@@ -148,13 +148,13 @@ impl Paxos {
     }
 
     /// Tells all of the old configuration what is decided, in the ballot that decided it. Once: nobody depends on it.
-    fn tell_everybody(&mut self, out: &mut Effects<PaxosMsg>) {
+    fn broadcast_decide(&mut self, out: &mut Effects<PaxosMsg>) {
         let Some(mut lead) = self.lead.take() else {
             return;
         };
         let synced = lead.synced;
         for (&node, peer) in &mut lead.peers {
-            self.tell_decided(node, peer, synced, out);
+            self.send_decide(node, peer, synced, out);
         }
         self.lead = Some(lead);
     }

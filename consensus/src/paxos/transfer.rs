@@ -47,7 +47,7 @@ impl Paxos {
 
     /// Tells the target to draw a ballot as soon as it holds the whole log.
     pub(super) fn drive_transfer(&mut self, out: &mut Effects<PaxosMsg>) {
-        let (Some(lead), Some(target)) = (self.lead.as_mut(), self.transfer.untold()) else {
+        let (Some(lead), Some(target)) = (self.lead.as_mut(), self.transfer.unnotified_target()) else {
             return;
         };
         if lead.peers.get(&target).is_some_and(|peer| peer.matched == self.log.last().index) {
@@ -59,7 +59,7 @@ impl Paxos {
     }
 
     pub(super) fn on_lead(&mut self, ballot: Epoch, out: &mut Effects<PaxosMsg>) {
-        if self.role == Role::Follower && self.promised <= ballot && self.may_stand() && self.draw() {
+        if self.role == Role::Follower && self.promised <= ballot && self.may_campaign() && self.draw() {
             self.become_candidate(true, false, out);
         }
     }

@@ -25,8 +25,8 @@ impl Raft {
     }
 
     /// The silence lasted the shortest timeout already: only what is drawn beyond it is left.
-    pub(super) fn hasten_election(&mut self) {
-        self.election.hasten(self.now, &self.cfg);
+    pub(super) fn shorten_election_timeout(&mut self) {
+        self.election.skip_min_timeout(self.now, &self.cfg);
     }
 
     /// Whether this replica may campaign: a voter of the configuration in force, or of the one before while the
@@ -59,8 +59,8 @@ impl Raft {
         } else {
             // A learner, or a replica in no configuration: it only forgets whom it no longer hears.
             self.leader = None;
-            self.knock_at_all(out);
-            self.mend_by_anybody(out);
+            self.probe_all_voters(out);
+            self.request_repair_from_all(out);
         }
     }
 
@@ -76,7 +76,7 @@ impl Raft {
             );
         }
         if tracing::enabled!(tracing::Level::DEBUG) && !self.may_campaign() {
-            let problem = explain::log_problem(self.amnesia, self.mend.is_some(), self.receiver.is_installing());
+            let problem = explain::log_problem(self.amnesia, self.repair.is_some(), self.receiver.is_installing());
             tracing::debug!(reason = problem.unwrap_or(explain::NOT_A_VOTER), "not campaigning");
         }
     }
@@ -87,7 +87,7 @@ impl Raft {
 
     /// Why a candidate whose log ends at `last` was refused. For the log only.
     fn refusal_reason(&self, stale_term: bool, sticky: bool, last: Position) -> &'static str {
-        match explain::log_problem(self.amnesia, self.mend.is_some(), false) {
+        match explain::log_problem(self.amnesia, self.repair.is_some(), false) {
             Some(problem) => problem,
             None if stale_term => "the candidate's term is out of date",
             None if sticky => explain::LEADER_ACTIVE,

@@ -37,10 +37,10 @@ impl Hashed for Raft {
             transfer,
             receiver,
             handing,
-            mend,
+            repair,
             stopped,
             amnesia,
-            said: _,
+            reported_role: _,
         } = self;
         hash.begin(*now, cfg.election_max, io.durable());
         hash.node(cfg.node);
@@ -67,7 +67,7 @@ impl Hashed for Raft {
         transfer.hash_into(hash);
         receiver.hash_into(hash);
         hash.option(*handing, |hash, handing| handing.hash_into(hash));
-        hash.option(mend.as_ref(), |hash, mend| mend.hash_into(hash));
+        hash.option(repair.as_ref(), |hash, repair| repair.hash_into(hash));
         hash.flag(*stopped);
         hash.flag(*amnesia);
         hash.flag(*asleep);
@@ -213,8 +213,8 @@ impl Hashed for RaftMsg {
 #[cfg(feature = "check")]
 pub(crate) fn hash_hard_state(state: &Bytes, hash: &mut StateHash<'_>) {
     match HardState::decode(state.clone()) {
-        Ok(HardState { term, vote, commit, silence, mend, configs }) => {
-            hash.index(mend);
+        Ok(HardState { term, vote, commit, silence, repair, configs }) => {
+            hash.index(repair);
             hash.epoch(term);
             hash.option(vote, StateHash::node);
             hash.index(commit);

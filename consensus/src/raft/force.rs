@@ -15,13 +15,13 @@ use crate::{RecoverError, Recovered};
 /// As [`crate::Protocol::recover`]. A damaged or inconsistent log is rejected.
 pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: Bytes) -> Result<Forced, RecoverError> {
     let known = |bytes| {
-        let HardState { term, commit, mend, configs, .. } = HardState::decode(bytes)?;
-        Ok(Known { epoch: term, committed: commit, held: mend, configs })
+        let HardState { term, commit, repair, configs, .. } = HardState::decode(bytes)?;
+        Ok(Known { epoch: term, committed: commit, held: repair, configs })
     };
     force(group, from, node, context, known, |at, configs| {
         let (term, vote, commit) = (at.epoch, Some(node), at.index);
         // Whom the old disk promised its silence is of the cluster that ended.
-        HardState { term, vote, commit, silence: Some(Nanos::ZERO), mend: Index::ZERO, configs }.encode()
+        HardState { term, vote, commit, silence: Some(Nanos::ZERO), repair: Index::ZERO, configs }.encode()
     })
 }
 
@@ -50,7 +50,7 @@ mod tests {
             vote: Some(NodeId(2)),
             commit: Index(6),
             silence: Some(Nanos::from_secs(1)),
-            mend: Index::ZERO,
+            repair: Index::ZERO,
             configs,
         };
         Recovered {

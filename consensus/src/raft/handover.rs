@@ -13,7 +13,7 @@
 //!                              ◄───────────────    Suffix
 //!   holds all of it: stands in a new term
 //! ```
-//! **Repair.** A replica whose disk lost entries asks its leader for them by the same two messages (`mend`).
+//! **Repair.** A replica whose disk lost entries asks its leader for them by the same two messages (`repair`).
 //!
 //! 1. Only a replica without a known leader pulls. A follower that hears its leader does not serve pulls.
 //! 2. Only a more up-to-date log (3.6.1) is pulled. It is a prefix of the log of its last term's leader, which by
@@ -32,7 +32,7 @@ use crate::{Effect, Effects, FetchId, Role};
 
 /// Entries being read from our disk for somebody who asked.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Handing {
+pub(super) struct SuffixFetch {
     req: FetchId,
     to: NodeId,
     ctx: u64,
@@ -40,7 +40,7 @@ pub(super) struct Handing {
     prev: Position,
 }
 
-impl Handing {
+impl SuffixFetch {
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
         // Named by whom it is for: one at a time is read.
         let Self { req: _, to, ctx, prev } = self;
@@ -110,7 +110,7 @@ impl Raft {
         }
         out.recycle(entries);
         let req = self.fetches.next();
-        self.handing = Some(Handing { req, to, ctx, prev });
+        self.handing = Some(SuffixFetch { req, to, ctx, prev });
         let last = self.log.cache_first().prev();
         out.push(Effect::Fetch { req, first, last, bytes_max: self.cfg.append_bytes_max });
     }
@@ -128,7 +128,7 @@ impl Raft {
         entries: &mut Option<Vec<Entry>>,
         out: &mut Effects<RaftMsg>,
     ) -> bool {
-        let Some(Handing { to, ctx, prev, .. }) = self.handing.take_if(|handing| handing.req == req) else {
+        let Some(SuffixFetch { to, ctx, prev, .. }) = self.handing.take_if(|handing| handing.req == req) else {
             return false;
         };
         let held = |entries: &Vec<Entry>| self.log.matches(prev) && self.log.confirms(prev.index.next(), entries);
@@ -143,7 +143,7 @@ impl Raft {
 impl Raft {
     /// Whether its log is all it ever confirmed.
     pub(super) const fn holds_its_log(&self) -> bool {
-        self.mend.is_none() && !self.amnesia
+        self.repair.is_none() && !self.amnesia
     }
 
     pub(super) fn on_suffix(
@@ -155,8 +155,8 @@ impl Raft {
         entries: Vec<Entry>,
         out: &mut Effects<RaftMsg>,
     ) {
-        if self.mend.is_some() {
-            self.mend_by(from, (term, last), ctx, prev, entries, out);
+        if self.repair.is_some() {
+            self.on_repair_suffix(from, (term, last), ctx, prev, entries, out);
         } else if self.may_pull(from, last) {
             self.pull(from, last, prev, entries, out);
         }

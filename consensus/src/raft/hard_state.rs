@@ -2,8 +2,8 @@
 //!
 //! The configurations above the log's base are kept with term and vote so that a start never scans the log for configurations.
 //!
-//! Layout, little-endian: protocol tag `u8` = 1, version `u8` = 2, or 3 with `mend`, term `u64`, vote `u64` (0: nobody), commit
-//! `u64`, silence `u64` (nanoseconds; absent in version 1), mend `u64` (in version 3), then `u16` configurations of: index `u64` and three sets (voters,
+//! Layout, little-endian: protocol tag `u8` = 1, version `u8` = 2, or 3 with `repair`, term `u64`, vote `u64` (0: nobody), commit
+//! `u64`, silence `u64` (nanoseconds; absent in version 1), repair `u64` (in version 3), then `u16` configurations of: index `u64` and three sets (voters,
 //! outgoing, learners), each `u16` + `u64`s.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -17,7 +17,7 @@ use crate::{Configuration, RecoverError, WireError};
 pub(crate) const PROTOCOL_TAG: u8 = 1;
 const VERSION: u8 = 2;
 /// Written while a log is repaired, and only then: a program that does not know of repair must not take it for whole.
-const VERSION_MENDING: u8 = 3;
+const VERSION_REPAIRING: u8 = 3;
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct HardState {
@@ -28,7 +28,7 @@ pub(super) struct HardState {
     /// The longest silence it may still owe a leader after a restart; `None`: written by a version that did not say.
     pub(super) silence: Option<Nanos>,
     /// Up to here the log was held before it was damaged; 0: it is whole.
-    pub(super) mend: Index,
+    pub(super) repair: Index,
     pub(super) configs: Vec<(Index, Configuration)>,
 }
 
@@ -36,14 +36,14 @@ impl HardState {
     pub(super) fn encode(&self) -> Bytes {
         let mut buf = BytesMut::with_capacity(128);
         buf.put_u8(PROTOCOL_TAG);
-        let version = if self.mend == Index::ZERO { VERSION } else { VERSION_MENDING };
+        let version = if self.repair == Index::ZERO { VERSION } else { VERSION_REPAIRING };
         buf.put_u8(version);
         buf.put_u64_le(self.term.0);
         buf.put_u64_le(self.vote.map_or(0, |node| node.0));
         buf.put_u64_le(self.commit.0);
         buf.put_u64_le(self.silence.unwrap_or(Nanos::MAX).0);
-        if version == VERSION_MENDING {
-            buf.put_u64_le(self.mend.0);
+        if version == VERSION_REPAIRING {
+            buf.put_u64_le(self.repair.0);
         }
         put_configs(&mut buf, &self.configs);
         buf.freeze()
@@ -56,7 +56,7 @@ impl HardState {
     /// What follows the tag.
     fn decode_body(cursor: &mut Cursor) -> Result<Self, WireError> {
         let version = cursor.u8()?;
-        if ![1, VERSION, VERSION_MENDING].contains(&version) {
+        if ![1, VERSION, VERSION_REPAIRING].contains(&version) {
             return Err(WireError::Malformed { field: "hard state version" });
         }
         let term = cursor.epoch()?;
@@ -64,9 +64,9 @@ impl HardState {
         let commit = Index(cursor.u64()?);
         let silence = if version == 1 { Nanos::MAX } else { Nanos(cursor.u64()?) };
         let silence = Some(silence).filter(|silence| *silence != Nanos::MAX);
-        let mend = if version == VERSION_MENDING { cursor.index()? } else { Index::ZERO };
+        let repair = if version == VERSION_REPAIRING { cursor.index()? } else { Index::ZERO };
         let configs = cursor.configs()?;
-        Ok(Self { term, vote, commit, silence, mend, configs })
+        Ok(Self { term, vote, commit, silence, repair, configs })
     }
 }
 
@@ -86,7 +86,7 @@ mod tests {
             vote: Some(NodeId(3)),
             commit: Index(40),
             silence: Some(Nanos::from_secs(1)),
-            mend: Index(0),
+            repair: Index(0),
             configs: vec![(Index(0), Configuration::of([NodeId(1)])), (Index(41), joint)],
         }
     }

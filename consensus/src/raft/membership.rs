@@ -113,7 +113,7 @@ impl Raft {
 
     /// The commit passed a configuration: leave joint, answer, step down where removed.
     pub(super) fn on_config_committed(&mut self, out: &mut Effects<RaftMsg>) {
-        self.tell_leaving(out);
+        self.notify_removed(out);
         self.follow_configuration();
         let (index, config) = self.configs.latest();
         let (index, joint, voter) = (*index, config.is_joint(), config.is_voter(self.cfg.node));
@@ -137,12 +137,12 @@ impl Raft {
     }
 
     /// Tells those whose removal just committed so, that they campaign no more. Once: nobody depends on it.
-    fn tell_leaving(&mut self, out: &mut Effects<RaftMsg>) {
+    fn notify_removed(&mut self, out: &mut Effects<RaftMsg>) {
         let Some(mut lead) = self.lead.take() else {
             return;
         };
         for (&node, peer) in lead.peers.iter_mut().filter(|(node, _)| !self.config().contains(**node)) {
-            self.tell_commit(node, peer, out);
+            self.send_commit(node, peer, out);
         }
         self.lead = Some(lead);
     }

@@ -8,7 +8,7 @@
 //! | `membership` | configuration changes | 4 |
 //! | `snapshot` | how a replica far behind catches up | 5 |
 //! | `handover` | how a candidate with an older log gets the newer one | - |
-//! | `mend` | how a damaged log is repaired | - |
+//! | `repair` | how a damaged log is repaired | - |
 //! | `transfer` | how a leader leaves | 3.10 |
 //! | `force` | a new cluster of one when the majority is lost | - |
 //! | `sleep` | when an idle group is silent | |
@@ -32,8 +32,8 @@ mod force;
 mod handover;
 mod hard_state;
 mod membership;
-mod mend;
 mod read;
+mod repair;
 mod replication;
 mod sleep;
 mod snapshot;
@@ -48,15 +48,15 @@ use triune_transport::{Channel, Nanos, NodeId};
 #[cfg(feature = "check")]
 pub(crate) use self::fingerprint::hash_hard_state;
 pub use self::force::{Forced, force_sole_voter};
-use self::handover::Handing;
+use self::handover::SuffixFetch;
 use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
 pub use self::wire::RaftMsg;
 pub use crate::parts::{AppendOutcome, RoundId, StateHash};
 use crate::parts::{
-    Applying, Batch, ConfigStack, ElectionTimer, Fetches, Intact, Io, Log, Mend, Progress, Reads, Receiver, Rounds,
-    Snapshots, State, Transfer, Uncommitted, Voice, explain, intact, refuse_stopped, say_role,
+    Applying, Batch, ConfigStack, ElectionTimer, Fetches, Intact, Io, Log, Progress, Reads, Receiver, Repair, Rounds,
+    SendContext, Snapshots, State, Transfer, Uncommitted, explain, intact, refuse_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -98,14 +98,14 @@ pub struct Raft {
     transfer: Transfer,
     receiver: Receiver,
     /// Entries being read for somebody who follows nobody.
-    handing: Option<Handing>,
+    handing: Option<SuffixFetch>,
     /// What the log held is not all there: nothing is confirmed, and nobody is voted for.
-    mend: Option<Mend>,
+    repair: Option<Repair>,
     /// A write failed: nothing more is said.
     stopped: bool,
     /// The leader knows of entries this disk no longer holds: nothing more is confirmed.
     amnesia: bool,
-    said: RoleChange,
+    reported_role: RoleChange,
 }
 
 /// What only a leader has.
@@ -178,8 +178,8 @@ pub fn hard_state_of(bytes: &bytes::Bytes) -> Option<(Epoch, Option<NodeId>)> {
 
 /// Reads the repair target from an encoded hard state. Zero means that no repair is in progress.
 #[cfg(feature = "check")]
-pub fn mending_of(bytes: &bytes::Bytes) -> Index {
-    HardState::decode(bytes.clone()).map_or(Index::ZERO, |state| state.mend)
+pub fn repair_target_of(bytes: &bytes::Bytes) -> Index {
+    HardState::decode(bytes.clone()).map_or(Index::ZERO, |state| state.repair)
 }
 
 /// Raft-specific status in a [`View`].
@@ -192,7 +192,7 @@ pub struct RaftDetail {
     /// The disk lost acknowledged entries. The replica no longer acknowledges anything and must be replaced.
     pub amnesia: bool,
     /// During a log repair: the last index that the log had before the damage.
-    pub mending: Option<Index>,
+    pub repairing: Option<Index>,
     /// The log index of the active configuration.
     pub config_index: Index,
     /// A snapshot is being received.
@@ -237,7 +237,7 @@ impl Protocol for Raft {
         if let Some(formed) = from.formed.as_ref().filter(|formed| !formed.voters.is_empty()) {
             formed.validate()?;
         }
-        let HardState { term, vote, commit: hint, silence, mend, configs: stack } =
+        let HardState { term, vote, commit: hint, silence, repair, configs: stack } =
             state.unwrap_or(HardState { silence: Some(Nanos::ZERO), ..HardState::default() });
         let silence = silence.unwrap_or(cfg.election_min);
         let mut batch = Batch::default();
@@ -252,7 +252,7 @@ impl Protocol for Raft {
             None if stack.is_empty() => ConfigStack::new(Index::ZERO, from.formed.unwrap_or_default()),
             None => ConfigStack::recover(stack)?,
         };
-        let mend = Mend::found(lost, mend, log.last().index);
+        let repair = Repair::found(lost, repair, log.last().index);
         if let Some((first, last)) = lost {
             // Where a repair is under way somebody leads, whatever the configuration that came with it so far.
             let (me, config) = (cfg.node, &configs.latest().1);
@@ -295,10 +295,10 @@ impl Protocol for Raft {
             transfer: Transfer::default(),
             receiver: Receiver::default(),
             handing: None,
-            mend,
+            repair,
             stopped: false,
             amnesia: false,
-            said: RoleChange { role: Role::Follower, leader: None, epoch: Epoch::ZERO },
+            reported_role: RoleChange { role: Role::Follower, leader: None, epoch: Epoch::ZERO },
             cfg,
         };
         raft.configs.release(raft.log.base().index);
@@ -319,7 +319,7 @@ impl Protocol for Raft {
             return;
         }
         if self.asleep {
-            self.rouse(&input);
+            self.wake_on_input(&input);
         }
         match input {
             Input::Message { from, link: _, msg } => self.on_message(from, msg, out),
@@ -475,7 +475,7 @@ impl Raft {
     /// A new run of frames: what was in flight on the old one may be lost.
     fn on_link(&mut self, peer: NodeId, up: bool, out: &mut Effects<RaftMsg>) {
         if up && self.leader.is_none() && !self.may_campaign() {
-            self.knock(peer, out);
+            self.probe_leader(peer, out);
         }
         let progress = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&peer));
         if let Some(progress) = progress.filter(|_| up)
@@ -495,7 +495,7 @@ impl Raft {
         self.leader = None;
         self.transfer.settle(self.leader, out);
         self.reads.abandon(out);
-        self.say_role(out);
+        self.report_role(out);
     }
 
     /// The end of every step: replicate, apply, write.
@@ -507,7 +507,7 @@ impl Raft {
         let durable = self.io.durable_last();
         let evictable = if self.lead.is_some() { self.commit.min(durable) } else { durable };
         self.log.evict(evictable, self.cfg.cache_bytes_max);
-        self.say_role(out);
+        self.report_role(out);
     }
 
     /// Writes the step's batch as one record.
@@ -515,18 +515,18 @@ impl Raft {
         if !self.batch.is_empty() {
             self.cut_damage();
         }
-        let Self { cfg, term, vote, commit, silence, configs, log, io, batch, mend, .. } = self;
-        let mend = mend.as_ref().map_or(Index::ZERO, Mend::upto);
+        let Self { cfg, term, vote, commit, silence, configs, log, io, batch, repair, .. } = self;
+        let repair = repair.as_ref().map_or(Index::ZERO, Repair::upto);
         let state = || {
             let (configs, silence) = (configs.to_vec(), Some(*silence));
-            HardState { term: *term, vote: *vote, commit: *commit, silence, mend, configs }.encode()
+            HardState { term: *term, vote: *vote, commit: *commit, silence, repair, configs }.encode()
         };
         io.flush(batch, cfg.group, *term, log.last().index, state, out);
     }
 
-    fn say_role(&mut self, out: &mut Effects<RaftMsg>) {
+    fn report_role(&mut self, out: &mut Effects<RaftMsg>) {
         let change = RoleChange { role: self.shown_role(), leader: self.leader, epoch: self.term };
-        say_role(&self.cfg, &mut self.said, change, out);
+        report_role(&self.cfg, &mut self.reported_role, change, out);
     }
 
     /// What a leader leaves behind when it steps down.
@@ -550,8 +550,8 @@ impl Raft {
     }
 
     /// With what it speaks now.
-    const fn voice(&self) -> Voice<'_> {
-        Voice { cfg: &self.cfg, now: self.now, epoch: self.term, after: self.after_hard() }
+    const fn send_context(&self) -> SendContext<'_> {
+        SendContext { cfg: &self.cfg, now: self.now, epoch: self.term, after: self.after_hard() }
     }
 
     /// The write after which the term, the vote and the configurations are durable.
@@ -583,7 +583,7 @@ impl Raft {
             vote: self.vote,
             durable: self.io.durable_last(),
             amnesia: self.amnesia,
-            mending: self.mend.as_ref().map(Mend::upto),
+            repairing: self.repair.as_ref().map(Repair::upto),
             config_index: self.configs.latest().0,
             receiving_snapshot: self.receiver.is_receiving(),
             peers: peers.collect(),
@@ -606,9 +606,9 @@ impl Raft {
             assert_eq!(self.leader, Some(self.cfg.node), "a leader follows nobody");
             assert!(!self.receiver.is_installing(), "a leader installs no snapshot");
         }
-        if let Some(mend) = &self.mend {
+        if let Some(repair) = &self.repair {
             assert_eq!(self.role, Role::Follower, "G12: a replica whose log is damaged stands or leads");
-            assert!(self.log.last().index < mend.upto(), "a log that is whole is still being repaired");
+            assert!(self.log.last().index < repair.upto(), "a log that is whole is still being repaired");
         }
         if matches!(self.role, Role::Candidate | Role::PreCandidate) {
             assert_eq!(self.leader, None, "a candidate knows no leader");

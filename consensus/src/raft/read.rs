@@ -7,7 +7,7 @@ use triune_storage::Index;
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Raft, wire::RaftMsg};
-use crate::parts::{Question, ReadMsg, RoundId, Standing, by_own_clock, lease_until};
+use crate::parts::{ReadAction, ReadMsg, ReadRole, RoundId, by_own_clock, lease_until};
 use crate::{Effect, Effects, ReadError, ReadId, ReadMode, Role};
 
 impl ReadMsg for RaftMsg {
@@ -50,13 +50,13 @@ impl Raft {
         })
     }
 
-    fn standing(&self) -> Standing {
+    fn read_role(&self) -> ReadRole {
         match (self.role, self.leader) {
             (Role::Leader, _) if self.has_committed_in_term() => {
-                Standing::Leader { commit: self.commit, at_once: self.may_read_at_once() }
+                ReadRole::Leader { commit: self.commit, at_once: self.may_read_at_once() }
             }
-            (Role::Follower, Some(leader)) => Standing::Follower(leader),
-            _ => Standing::Nobody,
+            (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
+            _ => ReadRole::Nobody,
         }
     }
 
@@ -65,14 +65,14 @@ impl Raft {
         if self.reads.is_empty() {
             return;
         }
-        let question = self.reads.drive(self.standing(), self.now, self.mutant_read_id_reused(), out);
+        let question = self.reads.drive(self.read_role(), self.now, self.mutant_read_id_reused(), out);
         self.put_question(question, out);
     }
 
-    fn put_question(&mut self, question: Option<Question>, out: &mut Effects<RaftMsg>) {
+    fn put_question(&mut self, question: Option<ReadAction>, out: &mut Effects<RaftMsg>) {
         match question {
-            Some(Question::Round(count)) => self.send_heartbeats(count, out),
-            Some(Question::Ask(leader, ctx)) => {
+            Some(ReadAction::Round(count)) => self.send_heartbeats(count, out),
+            Some(ReadAction::Ask(leader, ctx)) => {
                 self.send(leader, Channel::Heartbeat, RaftMsg::ReadIndex { ctx }, self.after_hard(), out);
             }
             None => {}

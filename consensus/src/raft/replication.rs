@@ -9,7 +9,7 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Leader, Raft, wire::RaftMsg};
-use crate::parts::{AppendOutcome, Fetched, Mend, Progress, RoundId, State, refuse, release};
+use crate::parts::{AppendOutcome, Fetched, Progress, Repair, RoundId, State, refuse, release};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Proposal, ProposeError, Role};
 
 // The leader.
@@ -62,14 +62,14 @@ impl Raft {
         };
         let Leader { peers, snapshots, .. } = &mut *lead;
         let (base, mut fetches) = (self.log.base().index, std::mem::take(&mut self.fetches));
-        let voice = self.voice();
+        let send_context = self.send_context();
         for (&node, peer) in peers.iter_mut() {
             if peer.next <= self.log.last().index {
                 let append = |peer: &mut Progress, prev, entries| self.append_msg(node, peer, prev, entries);
-                peer.fill(node, &voice, &self.log, &mut fetches, append, out);
+                peer.fill(node, &send_context, &self.log, &mut fetches, append, out);
             }
-            self.tell_commit(node, peer, out);
-            snapshots.drive(&voice, node, peer, base, &mut fetches, out);
+            self.send_commit(node, peer, out);
+            snapshots.drive(&send_context, node, peer, base, &mut fetches, out);
         }
         self.fetches = fetches;
         self.lead = Some(lead);
@@ -77,14 +77,14 @@ impl Raft {
 
     /// Entries behind `prev`, and the commit.
     fn append_msg(&self, node: NodeId, peer: &mut Progress, prev: Position, mut entries: Vec<Entry>) -> RaftMsg {
-        peer.commit_told = self.commit;
+        peer.commit_sent = self.commit;
         self.withhold(node, &mut entries);
         RaftMsg::Append { term: self.term, prev, commit: self.commit, matched: peer.matched, entries }
     }
 
-    pub(super) fn tell_commit(&self, node: NodeId, peer: &mut Progress, out: &mut Effects<RaftMsg>) {
+    pub(super) fn send_commit(&self, node: NodeId, peer: &mut Progress, out: &mut Effects<RaftMsg>) {
         if peer.state == State::Replicate
-            && peer.commit_told < self.commit
+            && peer.commit_sent < self.commit
             && let Some(prev) = self.log.position_at(peer.next.prev())
         {
             let msg = self.append_msg(node, peer, prev, Vec::new());
@@ -205,7 +205,7 @@ impl Raft {
         self.leader_heard_at = Some(self.now);
         self.promise_silence();
         self.restart_election_timer();
-        let held = self.mend.as_ref().map_or(self.log.last().index, Mend::upto);
+        let held = self.repair.as_ref().map_or(self.log.last().index, Repair::upto);
         if held < matched && !self.amnesia {
             tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had acknowledged");
             self.amnesia = true;
@@ -230,7 +230,7 @@ impl Raft {
         if commit <= matched && !self.receiver.is_installing() {
             self.commit_to(commit.min(self.log.last().index), out);
         }
-        self.drive_mend(out);
+        self.drive_repair(out);
         let msg = RaftMsg::HeartbeatReply { term: self.term, round, silence: self.cfg.election_min };
         self.send(from, Channel::Heartbeat, msg, self.after_hard(), out);
     }
@@ -249,8 +249,8 @@ impl Raft {
         if !self.hear_leader(from, term, matched, out) || self.receiver.is_installing() {
             return;
         }
-        if self.mend.is_some() {
-            self.drive_mend(out);
+        if self.repair.is_some() {
+            self.drive_repair(out);
             return;
         }
         if prev.index < self.commit {
@@ -318,7 +318,7 @@ impl Raft {
 
     /// Tells the leader that everything ≤ `index` is here, as soon as it is durable. Nothing, while the log is damaged.
     pub(super) fn confirm_to(&self, leader: NodeId, index: Index, out: &mut Effects<RaftMsg>) {
-        if self.mend.is_some() {
+        if self.repair.is_some() {
             return;
         }
         let msg = RaftMsg::AppendReply { term: self.term, outcome: AppendOutcome::Matched(index) };
@@ -371,7 +371,7 @@ impl Raft {
         };
         if let Some((&node, peer)) = lead.peers.iter_mut().find(|(_, peer)| peer.fetch == Some(req)) {
             let append = |peer: &mut Progress, prev, entries| self.append_msg(node, peer, prev, entries);
-            peer.on_fetched(node, &self.voice(), &self.log, entries, append, out);
+            peer.on_fetched(node, &self.send_context(), &self.log, entries, append, out);
         }
         self.lead = Some(lead);
     }

@@ -1,5 +1,5 @@
 //! Idle groups asleep: a group in which nothing happens sends nothing and has no timer. Not in the thesis; the idea is
-//! CockroachDB's quiescence, with the liveness of nodes told apart from that of groups ([`crate::beat`]).
+//! CockroachDB's quiescence, with the liveness of nodes told apart from that of groups ([`crate::heartbeat`]).
 //!
 //! ```text
 //!                 idle for `sleep_after` heartbeats: Sleep(term, last) to all that hold the whole log
@@ -75,7 +75,7 @@ impl Raft {
 
     /// The leader rests, and so may this replica if it lacks nothing.
     pub(super) fn on_sleep(&mut self, from: NodeId, term: Epoch, last: Position, out: &mut Effects<RaftMsg>) {
-        let whole = self.hear_leader(from, term, last.index, out) && self.mend.is_none();
+        let whole = self.hear_leader(from, term, last.index, out) && self.repair.is_none();
         if !whole || self.receiver.is_installing() || self.log.last() != last {
             return;
         }
@@ -86,10 +86,10 @@ impl Raft {
     }
 
     /// An input comes to a sleeping replica: wakes it if it concerns more than itself.
-    pub(super) fn rouse(&mut self, input: &Input<RaftMsg>) {
+    pub(super) fn wake_on_input(&mut self, input: &Input<RaftMsg>) {
         debug_assert!(self.asleep, "only who sleeps is woken");
         let leads = self.lead.is_some();
-        let minds = |node: &NodeId| match &self.lead {
+        let monitored = |node: &NodeId| match &self.lead {
             Some(lead) => lead.peers.contains_key(node),
             None => self.leader == Some(*node),
         };
@@ -97,12 +97,12 @@ impl Raft {
             Input::Propose(_) | Input::Admin { .. } => leads,
             Input::Read(_) => true,
             Input::Message { .. } | Input::Link { .. } | Input::Wake(_) if leads && self.mutant_sleep_deaf() => false,
-            Input::Link { peer, up, .. } => (*up || !leads) && minds(peer),
+            Input::Link { peer, up, .. } => (*up || !leads) && monitored(peer),
             Input::Wake(Wake::Silent(_)) if !leads && self.mutant_sleep_through_silence() => false,
-            Input::Wake(Wake::Silent(node) | Wake::Heard(node)) => minds(node),
+            Input::Wake(Wake::Silent(node) | Wake::Heard(node)) => monitored(node),
             // Whoever asks is answered, a former peer too.
             Input::Message { msg: RaftMsg::ReadIndex { .. }, .. } => leads,
-            Input::Message { from, msg, .. } => minds(from) && self.is_rousing(msg),
+            Input::Message { from, msg, .. } => monitored(from) && self.ends_sleep(msg),
             _ => false,
         };
         if !wakes {
@@ -111,12 +111,12 @@ impl Raft {
         self.wake();
         if let (Input::Wake(Wake::Silent(_)), false) = (input, leads) {
             // The silence lasted the shortest timeout already: what is left is what is drawn beyond it.
-            self.hasten_election();
+            self.shorten_election_timeout();
         }
     }
 
     /// Whether a message from its leader, or to a leader from its peer, ends the sleep.
-    fn is_rousing(&self, msg: &RaftMsg) -> bool {
+    fn ends_sleep(&self, msg: &RaftMsg) -> bool {
         match msg {
             RaftMsg::PreVote { .. } | RaftMsg::Vote { .. } | RaftMsg::SuffixAsk { .. } => true,
             // Late answers to what was said before falling asleep are not news.
@@ -150,7 +150,7 @@ impl Raft {
     }
 
     /// A learner without a leader asks for word: it cannot campaign, and the leader may be asleep.
-    pub(super) fn knock(&self, to: NodeId, out: &mut Effects<RaftMsg>) {
+    pub(super) fn probe_leader(&self, to: NodeId, out: &mut Effects<RaftMsg>) {
         if self.cfg.sleep_after > 0 {
             let msg = RaftMsg::HeartbeatReply { term: self.term, round: RoundId::default(), silence: Nanos::ZERO };
             self.send(to, Channel::Heartbeat, msg, self.after_hard(), out);
@@ -158,10 +158,10 @@ impl Raft {
     }
 
     /// The same at every voter it knows.
-    pub(super) fn knock_at_all(&self, out: &mut Effects<RaftMsg>) {
+    pub(super) fn probe_all_voters(&self, out: &mut Effects<RaftMsg>) {
         if self.config().learners.contains(&self.cfg.node) {
             let voters = self.config().members().into_iter().filter(|node| self.config().is_voter(*node));
-            voters.filter(|node| *node != self.cfg.node).for_each(|node| self.knock(node, out));
+            voters.filter(|node| *node != self.cfg.node).for_each(|node| self.probe_leader(node, out));
         }
     }
 

@@ -8,7 +8,7 @@ use triune_storage::{Epoch, Index, Position};
 use triune_transport::NodeId;
 
 use super::{Leader, Raft, wire::RaftMsg};
-use crate::parts::{Applying, ConfigStack, SnapshotMsg, Snapshots, Voice};
+use crate::parts::{Applying, ConfigStack, SendContext, SnapshotMsg, Snapshots};
 use crate::{Effect, Effects, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
 
 impl SnapshotMsg for RaftMsg {
@@ -40,7 +40,7 @@ impl Raft {
         };
         if let Some(peer) = lead.peers.get_mut(&from) {
             peer.heard_at = self.now;
-            Snapshots::on_chunk_reply(&self.voice(), from, peer, (position, upto), out);
+            Snapshots::on_chunk_reply(&self.send_context(), from, peer, (position, upto), out);
         }
         self.lead = Some(lead);
     }
@@ -57,14 +57,16 @@ impl Raft {
 // The follower.
 impl Raft {
     pub(super) fn on_offer(&mut self, from: NodeId, term: Epoch, meta: SnapshotMeta, out: &mut Effects<RaftMsg>) {
-        if !self.hear_leader(from, term, Index::ZERO, out) || self.receiver.answer(&self.voice(), from, &meta, out) {
+        if !self.hear_leader(from, term, Index::ZERO, out)
+            || self.receiver.answer(&self.send_context(), from, &meta, out)
+        {
             return;
         }
         if self.receiver.is_installing() || self.decline(Some(from), &meta.mark, out) {
             return;
         }
         let mut receiver = std::mem::take(&mut self.receiver);
-        receiver.accept(&self.voice(), from, meta, out);
+        receiver.accept(&self.send_context(), from, meta, out);
         self.receiver = receiver;
     }
 
@@ -119,7 +121,7 @@ impl Raft {
         }
         assert!(mark.position.index > self.commit, "R10: a snapshot at or below the commit was installed");
         self.rebase(&mark);
-        self.mend_by_snapshot(mark.position.index);
+        self.repair_by_snapshot(mark.position.index);
         if let Some(leader) = self.leader {
             self.confirm_to(leader, mark.position.index, out);
         }
@@ -141,24 +143,24 @@ impl Raft {
 
     pub(super) fn on_snapshot_event(&mut self, event: SnapshotEvent, out: &mut Effects<RaftMsg>) {
         let (leader, after) = (self.leader, self.after_hard());
-        let voice = Voice { cfg: &self.cfg, now: self.now, epoch: self.term, after };
+        let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.term, after };
         match event {
             SnapshotEvent::Taken(meta) => match (self.lead.as_mut(), meta) {
-                (Some(lead), meta) => lead.snapshots.on_taken(&voice, meta),
+                (Some(lead), meta) => lead.snapshots.on_taken(&send_context, meta),
                 (None, Some(meta)) => out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.mark.position })),
                 (None, None) => {}
             },
             SnapshotEvent::Chunk { req, offset, data } => {
                 if let Some(Leader { peers, snapshots, .. }) = self.lead.as_deref_mut() {
                     let peers = peers.iter_mut().map(|(node, peer)| (*node, peer));
-                    snapshots.on_chunk_read(&voice, peers, (req, offset, data), out);
+                    snapshots.on_chunk_read(&send_context, peers, (req, offset, data), out);
                 }
             }
             SnapshotEvent::Written { position, upto } => {
-                self.receiver.on_written(&voice, leader, (position, upto), out);
+                self.receiver.on_written(&send_context, leader, (position, upto), out);
             }
             SnapshotEvent::Installed(mark) => self.on_installed(mark, out),
-            SnapshotEvent::Failed { position } => self.receiver.on_failed(&voice, leader, position, out),
+            SnapshotEvent::Failed { position } => self.receiver.on_failed(&send_context, leader, position, out),
         }
     }
 }

@@ -47,7 +47,7 @@ impl Raft {
 
     /// Tells the target to campaign as soon as it holds the whole log.
     pub(super) fn drive_transfer(&mut self, out: &mut Effects<RaftMsg>) {
-        let (Some(lead), Some(target)) = (self.lead.as_mut(), self.transfer.untold()) else {
+        let (Some(lead), Some(target)) = (self.lead.as_mut(), self.transfer.unnotified_target()) else {
             return;
         };
         if lead.peers.get(&target).is_some_and(|peer| peer.matched == self.log.last().index) {

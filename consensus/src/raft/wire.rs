@@ -9,7 +9,7 @@
 //! | `Append` | log | figure 2 | carries the match the leader knows, to find lost disks |
 //! | `Heartbeat` | heartbeat | thesis 6.4 | apart from `Append`, so that it waits behind no entry |
 //! | `ReadIndex` | heartbeat | thesis 6.4 | |
-//! | `Suffix`, `SuffixAsk` | log | none (`handover`, `mend`) | |
+//! | `Suffix`, `SuffixAsk` | log | none (`handover`, `repair`) | |
 //! | `Offer`, `Chunk` | bulk | figure 3.13 | the receiver says from where on it needs the bytes |
 //!
 //! The layout of the fields is that of all protocols: `parts::wire`.

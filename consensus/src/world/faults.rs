@@ -4,7 +4,7 @@ use triune_sim::Fault;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{Event, Member, World, talk};
-use crate::beat::Beat;
+use crate::heartbeat::HeartbeatBatcher;
 use crate::invariants::{Image, Model, Subject};
 use crate::{Config, Configuration, Index};
 
@@ -15,8 +15,8 @@ const DRIFT_SCALE: i32 = 4;
 impl<S: Subject> World<S> {
     pub(super) fn on_fault(&mut self, fault: Fault) {
         self.trace.event(self.now, NodeId(0), "fault", &fault);
-        if let Some(teller) = &mut self.teller {
-            teller(talk::fault(self.now, &fault));
+        if let Some(trace_sink) = &mut self.trace_sink {
+            trace_sink(talk::fault(self.now, &fault));
         }
         let mut deliveries = Vec::new();
         match fault {
@@ -80,7 +80,7 @@ impl<S: Subject> World<S> {
     pub(super) fn is_whole(&self, id: NodeId) -> bool {
         self.members.0.get(&id).is_some_and(|member| {
             let Image { damaged, state, .. } = &member.node.image;
-            damaged.is_empty() && state.as_ref().is_none_or(|state| S::mending(state) == Index::ZERO)
+            damaged.is_empty() && state.as_ref().is_none_or(|state| S::repairing(state) == Index::ZERO)
         })
     }
 
@@ -111,11 +111,12 @@ impl<S: Subject> World<S> {
         self.make_durable(id, kept as usize);
         let member = self.members.at_mut(id);
         member.node.crash(0);
-        (member.beat, member.asleep) = (Beat::new(member.node.cfg.heartbeat, member.node.cfg.election_min), false);
+        (member.beat, member.asleep) =
+            (HeartbeatBatcher::new(member.node.cfg.heartbeat, member.node.cfg.election_min), false);
         member.life += 1;
         (member.timer_at, member.syncing, member.locals, member.paused) = (None, false, 0, false);
         member.deferred.clear();
-        member.ripening.clear();
+        member.reads_awaiting_apply.clear();
         self.reads.retain(|_, (node, _)| *node != id);
         self.placed.retain(|(node, _), _| *node != id);
         let mut deliveries = Vec::new();

@@ -46,12 +46,12 @@ use triune_sim::{
 use triune_transport::{Lane, Nanos, NodeId};
 
 pub use lab::{Outage, Shape, outage};
-pub use node::{Node, Output, Told};
+pub use node::{Node, Notification, Output};
 pub use registers::{KEYS, Registers, put, value_of};
 use setup::Setup;
 pub use talk::Line;
 
-use crate::beat::Beat;
+use crate::heartbeat::HeartbeatBatcher;
 use crate::invariants::{Cluster, Image, Observer, Subject};
 use crate::{Config, Configuration, Index, Input, Position, QuorumSystem, ReadId};
 
@@ -153,7 +153,7 @@ pub fn run<S: Subject>(seed: u64, plan: &Plan) -> Result<SeedRun, String> {
 /// As [`run`].
 pub fn watch<S: Subject>(seed: u64, plan: &Plan, told: impl FnMut(Line) + 'static) -> Result<SeedRun, String> {
     let mut world = World::<S>::new(seed, plan);
-    world.teller = Some(Box::new(told));
+    world.trace_sink = Some(Box::new(told));
     world.play(plan)
 }
 
@@ -176,7 +176,7 @@ enum Event<M> {
 
 struct Member<S: Subject> {
     node: Node<S>,
-    beat: Beat,
+    beat: HeartbeatBatcher,
     asleep: bool,
     clock: Clock,
     /// Rises with each boot: events of an older one are void.
@@ -187,7 +187,7 @@ struct Member<S: Subject> {
     paused: bool,
     deferred: Vec<Event<S::Msg>>,
     /// Reads let through, waiting for the state machine.
-    ripening: Vec<(Index, Op)>,
+    reads_awaiting_apply: Vec<(Index, Op)>,
     /// The version of messages that it knows.
     version: u16,
 }
@@ -268,11 +268,11 @@ struct World<S: Subject> {
     /// Clients want nothing any more.
     still: bool,
     out: Output<S::Msg>,
-    teller: Option<Teller>,
+    trace_sink: Option<TraceSink>,
 }
 
 /// Whoever reads the conversation.
-type Teller = Box<dyn FnMut(Line)>;
+type TraceSink = Box<dyn FnMut(Line)>;
 
 impl<S: Subject> World<S> {
     fn new(seed: u64, plan: &Plan) -> Self {
@@ -316,7 +316,7 @@ impl<S: Subject> World<S> {
             mixed: setup.mixed,
             still: false,
             out: Output::default(),
-            teller: None,
+            trace_sink: None,
         };
         world.counters.hit(if setup.net.sessions { "networks with sessions" } else { "networks without sessions" });
         if setup.quorums != QuorumSystem::default() {
@@ -347,7 +347,7 @@ impl<S: Subject> World<S> {
         self.differ(&mut cfg);
         let skew = self.rng.span(Nanos::ZERO, Nanos::from_secs(1_000));
         let clock = Clock::new(skew, 0);
-        let beat = Beat::new(cfg.heartbeat, cfg.election_min);
+        let beat = HeartbeatBatcher::new(cfg.heartbeat, cfg.election_min);
         let member = Member {
             node: Node::new(cfg, formed, clock.now_at(self.now)),
             beat,
@@ -359,7 +359,7 @@ impl<S: Subject> World<S> {
             locals: 0,
             paused: false,
             deferred: Vec::new(),
-            ripening: Vec::new(),
+            reads_awaiting_apply: Vec::new(),
             version: self.version(),
         };
         self.members.0.insert(id, member);

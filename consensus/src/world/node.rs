@@ -24,7 +24,7 @@ use crate::{
 
 /// What a member says to the outside.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Told {
+pub enum Notification {
     /// What became of a proposal.
     Reply(ProposalId, ProposeOutcome),
     /// A read is let through, or not.
@@ -49,7 +49,7 @@ pub struct Output<M> {
     /// Messages, in order.
     pub sends: Vec<(NodeId, Channel, M)>,
     /// Words to the outside, in order.
-    pub told: Vec<Told>,
+    pub told: Vec<Notification>,
     /// Writes asked for, in order; they are in [`Node::pending`] as well.
     pub writes: Vec<StreamBatch>,
 }
@@ -227,23 +227,23 @@ impl<S: Subject> Node<S> {
             Effect::Apply { entries, .. } => {
                 for entry in entries {
                     self.machine.apply(&entry);
-                    out.told.push(Told::Applied(entry));
+                    out.told.push(Notification::Applied(entry));
                 }
                 self.local.push_back(Input::Applied { upto: self.machine.mark.position.index });
             }
-            Effect::Reply { id, outcome, .. } => out.told.push(Told::Reply(id, outcome)),
-            Effect::Read { id, outcome } => out.told.push(Told::Read(id, outcome)),
-            Effect::Admin { id, outcome } => out.told.push(Told::Admin(id, outcome)),
+            Effect::Reply { id, outcome, .. } => out.told.push(Notification::Reply(id, outcome)),
+            Effect::Read { id, outcome } => out.told.push(Notification::Read(id, outcome)),
+            Effect::Admin { id, outcome } => out.told.push(Notification::Admin(id, outcome)),
             Effect::Fetch { req, first, last, bytes_max } => {
                 self.local.push_back(Input::Entries { req, entries: self.image.read(first, last, bytes_max) });
             }
             Effect::Snapshot(op) => self.snapshot(*op, out),
             Effect::Release { upto } => {
                 self.image.release(upto);
-                out.told.push(Told::Released(upto));
+                out.told.push(Notification::Released(upto));
             }
-            Effect::Role(change) => out.told.push(Told::Role(change)),
-            Effect::Forgot => out.told.push(Told::Forgot),
+            Effect::Role(change) => out.told.push(Notification::Role(change)),
+            Effect::Forgot => out.told.push(Notification::Forgot),
         }
     }
 
@@ -292,7 +292,7 @@ impl<S: Subject> Node<S> {
         self.machine = Registers::decode(meta.mark.clone(), bytes.into());
         self.durable_machine = self.machine.clone();
         self.image.applied = self.machine.mark.position;
-        out.told.push(Told::Installed(meta.mark.clone()));
+        out.told.push(Notification::Installed(meta.mark.clone()));
         self.local.push_back(Input::Snapshot(SnapshotEvent::Installed(meta.mark.clone())));
     }
 }

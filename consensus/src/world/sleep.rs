@@ -4,13 +4,13 @@ use triune_sim::Delivery;
 use triune_transport::{Channel, GroupId, NodeId};
 
 use super::{Frame, World};
-use crate::beat::{BeatEffect, Minds};
+use crate::heartbeat::{HeartbeatEffect, Monitored};
 use crate::invariants::Subject;
 use crate::{Input, Role};
 
 impl<S: Subject> World<S> {
     /// Keeps the beat up with whether the replica sleeps.
-    pub(super) fn lull(&mut self, id: NodeId, woken_by: Option<&'static str>) {
+    pub(super) fn track_sleep(&mut self, id: NodeId, woken_by: Option<&'static str>) {
         let member = self.members.at_mut(id);
         let Some(replica) = member.node.replica.as_ref() else { return };
         let asleep = replica.is_asleep();
@@ -23,13 +23,13 @@ impl<S: Subject> World<S> {
             return;
         }
         let state = replica.state();
-        let minds = match state.leader {
-            Some(leader) if leader != id => Minds::Leader(leader),
-            _ => Minds::Peers(replica.configuration().1.members().into_iter().filter(|node| *node != id).collect()),
+        let monitored = match state.leader {
+            Some(leader) if leader != id => Monitored::Leader(leader),
+            _ => Monitored::Peers(replica.configuration().1.members().into_iter().filter(|node| *node != id).collect()),
         };
         self.counters.hit(if state.role == Role::Leader { "leaders that slept" } else { "followers that slept" });
         let mut effects = Vec::new();
-        member.beat.asleep(member.clock.now_at(self.now), GroupId(0), minds, &mut effects);
+        member.beat.asleep(member.clock.now_at(self.now), GroupId(0), monitored, &mut effects);
         self.carry_out(id, effects);
     }
 
@@ -52,14 +52,14 @@ impl<S: Subject> World<S> {
         self.carry_out(id, effects);
     }
 
-    fn carry_out(&mut self, id: NodeId, effects: Vec<BeatEffect>) {
+    fn carry_out(&mut self, id: NodeId, effects: Vec<HeartbeatEffect>) {
         let mut deliveries: Vec<Delivery<Frame<S::Msg>>> = Vec::new();
         for effect in effects {
             match effect {
-                BeatEffect::Send(to) => {
+                HeartbeatEffect::Send(to) => {
                     let _ = self.net.send(self.now, id, to, Channel::Heartbeat, Frame::Beat, &mut deliveries);
                 }
-                BeatEffect::Wake(_, wake) => self.step(id, Input::Wake(wake)),
+                HeartbeatEffect::Wake(_, wake) => self.step(id, Input::Wake(wake)),
             }
         }
         self.schedule(deliveries);

@@ -4,7 +4,7 @@ use triune_sim::Refused;
 use triune_sim::checker::register::{RegisterOp, RegisterRet, Seen};
 use triune_transport::{Nanos, NodeId};
 
-use super::{Call, Event, Frame, Told, World, talk, value_of};
+use super::{Call, Event, Frame, Notification, World, talk, value_of};
 use crate::invariants::{Cluster, Model, Subject};
 use crate::{AdminError, AdminId, AdminOp, Entry, Input, IoSeq, ProposalId, ProposeOutcome, Role, SnapshotMark, Wake};
 
@@ -15,8 +15,8 @@ impl<S: Subject> World<S> {
         };
         self.steps += 1;
         let (kind, woken_by) = (kind_of(&input), woken_by(&input));
-        if let Some(teller) = &mut self.teller {
-            teller(talk::taken(self.now, id, kind, &input));
+        if let Some(trace_sink) = &mut self.trace_sink {
+            trace_sink(talk::taken(self.now, id, kind, &input));
         }
         let was = member.node.up().state();
         let mut out = std::mem::take(&mut self.out);
@@ -24,8 +24,8 @@ impl<S: Subject> World<S> {
         let replica = member.node.up();
         let is = replica.state();
         self.trace.event(self.now, id, kind, &(is.epoch, is.last, is.commit, is.applied));
-        if let Some(teller) = &mut self.teller {
-            talk::came_of(self.now, id, &out).for_each(teller);
+        if let Some(trace_sink) = &mut self.trace_sink {
+            talk::came_of(self.now, id, &out).for_each(trace_sink);
         }
         if is.role == Role::Leader && was.role != Role::Leader {
             self.counters.hit("leader changes");
@@ -41,7 +41,7 @@ impl<S: Subject> World<S> {
         }
         // An install shows before the replica hears of it.
         for told in &out.told {
-            if let Told::Installed(mark) = told {
+            if let Notification::Installed(mark) = told {
                 self.on_installed(id, mark);
             }
         }
@@ -50,7 +50,7 @@ impl<S: Subject> World<S> {
         explained.unwrap_or_else(|words| panic!("refinement: {id}: {words}"));
         out.writes.clear();
         for told in out.told.drain(..) {
-            self.on_told(id, told);
+            self.on_notification(id, told);
         }
         let mut deliveries = Vec::new();
         for (to, channel, msg) in out.sends.drain(..) {
@@ -67,8 +67,8 @@ impl<S: Subject> World<S> {
         }
         self.schedule(deliveries);
         self.out = out;
-        self.ripen(id);
-        self.lull(id, woken_by);
+        self.serve_applied_reads(id);
+        self.track_sleep(id, woken_by);
         self.arm(id);
     }
 
@@ -119,37 +119,40 @@ impl<S: Subject> World<S> {
         }
     }
 
-    fn on_told(&mut self, id: NodeId, told: Told) {
+    fn on_notification(&mut self, id: NodeId, told: Notification) {
         match told {
-            Told::Applied(entry) => self.on_applied(id, &entry),
-            Told::Reply(ProposalId(op), ProposeOutcome::Accepted(position)) => {
+            Notification::Applied(entry) => self.on_applied(id, &entry),
+            Notification::Reply(ProposalId(op), ProposeOutcome::Accepted(position)) => {
                 self.placed.insert((id, position.index), (position, op));
             }
-            Told::Reply(ProposalId(op), _) => {
+            Notification::Reply(ProposalId(op), _) => {
                 self.history.remove(&op);
             }
-            Told::Read(read, Ok(index)) => {
+            Notification::Read(read, Ok(index)) => {
                 let (_, op) = self.reads.remove(&read).expect("a read is answered once");
                 self.observer.read(id, op.began_at, index);
-                self.members.at_mut(id).ripening.push((index, op));
+                self.members.at_mut(id).reads_awaiting_apply.push((index, op));
                 if self.members.replica(id).is_some_and(|replica| replica.state().role != Role::Leader) {
                     self.counters.hit("reads served by followers");
                 }
             }
-            Told::Read(read, Err(_)) => {
+            Notification::Read(read, Err(_)) => {
                 self.reads.remove(&read).expect("a read is answered once");
             }
-            Told::Admin(AdminId(kind), Ok(())) => {
+            Notification::Admin(AdminId(kind), Ok(())) => {
                 let change = self.asked.remove(&kind);
                 self.counters.hit(change.unwrap_or("transfers"));
             }
-            Told::Admin(AdminId(kind), Err(AdminError::NoQuorum)) => {
+            Notification::Admin(AdminId(kind), Err(AdminError::NoQuorum)) => {
                 self.asked.remove(&kind);
                 self.counters.hit("removals refused for want of a quorum");
             }
             // No disk of this world forgets what was durable: a replica that believes so is wrong.
-            Told::Forgot => panic!("{id:?} believes that its disk forgot"),
-            Told::Role(_) | Told::Admin(..) | Told::Installed(_) | Told::Released(_) => {}
+            Notification::Forgot => panic!("{id:?} believes that its disk forgot"),
+            Notification::Role(_)
+            | Notification::Admin(..)
+            | Notification::Installed(_)
+            | Notification::Released(_) => {}
         }
     }
 
@@ -178,13 +181,13 @@ impl<S: Subject> World<S> {
     }
 
     /// Serves reads whose index is applied.
-    fn ripen(&mut self, id: NodeId) {
+    fn serve_applied_reads(&mut self, id: NodeId) {
         let member = self.members.at_mut(id);
         let machine = &member.node.machine;
         let applied = machine.mark.position.index;
         let first = *self.digests.entry(applied).or_insert(machine.digest);
         assert_eq!(first, machine.digest, "G8: {id} differs from another that has applied {applied:?}");
-        for (_, op) in member.ripening.extract_if(.., |(index, _)| *index <= applied) {
+        for (_, op) in member.reads_awaiting_apply.extract_if(.., |(index, _)| *index <= applied) {
             let value = machine.value(op.key);
             let seen = (value != 0).then_some(Seen { value, mod_revision: None, version: None });
             let call = Call {

@@ -6,7 +6,7 @@ use triune_sim::Fault;
 use triune_storage::StreamBatch;
 use triune_transport::{Nanos, NodeId};
 
-use super::{Output, Told, value_of};
+use super::{Notification, Output, value_of};
 use crate::{Entry, EntryKind, Input, SnapshotEvent};
 
 /// Something that happened in the world.
@@ -93,16 +93,16 @@ pub(super) fn came_of<M: fmt::Debug>(at: Nanos, node: NodeId, out: &Output<M>) -
     let own = move |kind, detail| Line { at, node: Some(node), kind, peer: None, detail };
     let writes = out.writes.iter().map(move |batch| own("write", written(batch)));
     let told = out.told.iter().map(move |told| match told {
-        Told::Applied(entry) => own("apply", applied(entry)),
-        Told::Role(change) => {
+        Notification::Applied(entry) => own("apply", applied(entry)),
+        Notification::Role(change) => {
             own("role", format!("{:?} of {:?}, leader {:?}", change.role, change.epoch, change.leader))
         }
-        Told::Installed(mark) => own("install", format!("{:?}", mark.position)),
-        Told::Released(index) => own("release", format!("up to {index:?}")),
-        Told::Reply(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
-        Told::Read(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
-        Told::Admin(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
-        Told::Forgot => own("forgot", String::new()),
+        Notification::Installed(mark) => own("install", format!("{:?}", mark.position)),
+        Notification::Released(index) => own("release", format!("up to {index:?}")),
+        Notification::Reply(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
+        Notification::Read(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
+        Notification::Admin(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
+        Notification::Forgot => own("forgot", String::new()),
     });
     let sends = out.sends.iter().map(move |(to, channel, msg)| Line {
         at,

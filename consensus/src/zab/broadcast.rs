@@ -25,9 +25,9 @@ use triune_transport::{Channel, Nanos, NodeId};
 
 use super::observer::inform;
 use super::synchronization::diff;
-use super::wire::{Standing, SyncId, ZabMsg};
+use super::wire::{LeaderPhase, SyncId, ZabMsg};
 use super::{Following, Leader, Phase, Stage, Zab, peer::Peer, zxid::Zxid};
-use crate::parts::{Progress, State, Voice, refuse};
+use crate::parts::{Progress, SendContext, State, refuse};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, Proposal, ProposeError, Role, RoundId};
 
 // The leader.
@@ -109,8 +109,8 @@ impl Zab {
             }
             if peer.progress.state == State::Snapshot {
                 let after = self.after_hard();
-                let voice = Voice { cfg: &self.cfg, now: self.now, epoch, after };
-                snapshots.drive(&voice, node, &mut peer.progress, self.log.base().index, &mut self.fetches, out);
+                let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after };
+                snapshots.drive(&send_context, node, &mut peer.progress, self.log.base().index, &mut self.fetches, out);
             }
         }
         self.lead = Some(lead);
@@ -125,11 +125,11 @@ impl Zab {
             return;
         }
         let after = self.after_hard();
-        let voice = Voice { cfg: &self.cfg, now: self.now, epoch, after };
+        let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after };
         let commit = if peer.up_to_date { self.commit } else { Index::ZERO };
         let propose = propose(epoch, sync, commit);
-        peer.progress.fill(node, &voice, &self.log, &mut self.fetches, propose, out);
-        self.tell_commit(node, peer, epoch, out);
+        peer.progress.fill(node, &send_context, &self.log, &mut self.fetches, propose, out);
+        self.send_commit(node, peer, epoch, out);
     }
 
     /// Entries for a peer came from our disk: they go where they are needed by now.
@@ -141,31 +141,31 @@ impl Zab {
         entries: Option<Vec<Entry>>,
         out: &mut Effects<ZabMsg>,
     ) {
-        let voice = self.voice(epoch);
+        let send_context = self.send_context(epoch);
         let commit = if peer.up_to_date { self.commit } else { Index::ZERO };
         match peer.sync {
             None => peer.progress.fetch = None,
             Some(sync) if !peer.announced => {
-                peer.progress.on_fetched(node, &voice, &self.log, entries, diff(epoch, sync, false), out);
+                peer.progress.on_fetched(node, &send_context, &self.log, entries, diff(epoch, sync, false), out);
             }
             Some(sync) if self.is_voter_in_question(node) => {
-                peer.progress.on_fetched(node, &voice, &self.log, entries, propose(epoch, sync, commit), out);
+                peer.progress.on_fetched(node, &send_context, &self.log, entries, propose(epoch, sync, commit), out);
             }
-            Some(sync) => peer.progress.on_fetched(node, &voice, &self.log, entries, inform(epoch, sync), out),
+            Some(sync) => peer.progress.on_fetched(node, &send_context, &self.log, entries, inform(epoch, sync), out),
         }
     }
 
     /// COMMIT, if the follower was told less and everything up to there is on its line already.
-    pub(super) fn tell_commit(&self, node: NodeId, peer: &mut Peer, epoch: Epoch, out: &mut Effects<ZabMsg>) {
+    pub(super) fn send_commit(&self, node: NodeId, peer: &mut Peer, epoch: Epoch, out: &mut Effects<ZabMsg>) {
         let commit = self.commit.min(peer.progress.next.prev());
         let overtakes = self.mutant_commit_overtakes();
         let commit = if overtakes { self.commit } else { commit };
         if let Some(sync) = peer.sync
             && peer.up_to_date
             && peer.progress.state == State::Replicate
-            && peer.progress.commit_told < commit
+            && peer.progress.commit_sent < commit
         {
-            peer.progress.commit_told = commit;
+            peer.progress.commit_sent = commit;
             let channel = if overtakes { Channel::Heartbeat } else { Channel::Log };
             self.send(node, channel, ZabMsg::Commit { epoch, sync, commit }, IoSeq::NONE, out);
         }
@@ -303,7 +303,7 @@ impl Zab {
         out: &mut Effects<ZabMsg>,
     ) {
         let now = self.now;
-        let patience = Nanos(self.cfg.election_min.0 / 2).max(Nanos(self.cfg.heartbeat.0 * 2));
+        let timeout = Nanos(self.cfg.election_min.0 / 2).max(Nanos(self.cfg.heartbeat.0 * 2));
         let Some(lead) = self.lead.as_mut().filter(|lead| lead.epoch == epoch) else {
             return;
         };
@@ -313,8 +313,8 @@ impl Zab {
         *known = commit.max(*known);
         progress.heard_round(round, silence, &lead.rounds, now, &self.cfg);
         // A commit that was refused by the way is said again, on its line.
-        progress.commit_told = progress.commit_told.min(commit);
-        if progress.stalled(now, patience) && progress.state != State::Snapshot {
+        progress.commit_sent = progress.commit_sent.min(commit);
+        if progress.stalled(now, timeout) && progress.state != State::Snapshot {
             self.lose_peer(from);
         }
         self.confirm_reads(out);
@@ -333,7 +333,7 @@ impl Zab {
 fn propose(epoch: Epoch, sync: SyncId, commit: Index) -> impl Fn(&mut Progress, Position, Vec<Entry>) -> ZabMsg {
     move |peer, prev, entries| {
         let commit = commit.min(Index(prev.index.0 + entries.len() as u64));
-        peer.commit_told = peer.commit_told.max(commit);
+        peer.commit_sent = peer.commit_sent.max(commit);
         ZabMsg::Propose { epoch, sync, prev, commit, entries }
     }
 }
@@ -388,7 +388,7 @@ impl Zab {
     pub(super) fn learn_commit(&mut self, commit: Index, out: &mut Effects<ZabMsg>) {
         let now = self.now;
         if let Some(follow) = self.follow.as_mut() {
-            (follow.stage, follow.standing, follow.moved_at) = (Stage::Broadcast, Standing::Established, now);
+            (follow.stage, follow.standing, follow.moved_at) = (Stage::Broadcast, LeaderPhase::Established, now);
         }
         self.commit_to(commit, out);
         self.on_leader_known(out);
@@ -409,7 +409,7 @@ impl Zab {
         &mut self,
         from: NodeId,
         epoch: Epoch,
-        standing: Standing,
+        standing: LeaderPhase,
         round: RoundId,
         sync: SyncId,
         matched: Index,
@@ -426,16 +426,16 @@ impl Zab {
         if self.amnesia {
             return;
         }
-        if standing >= Standing::Elected {
+        if standing >= LeaderPhase::Elected {
             self.promise_silence();
         }
-        let silence = if standing >= Standing::Elected { self.cfg.election_min } else { Nanos::ZERO };
+        let silence = if standing >= LeaderPhase::Elected { self.cfg.election_min } else { Nanos::ZERO };
         if epoch == self.accepted {
             let msg = ZabMsg::Pong { epoch, round, silence, commit: self.commit };
             self.send(from, Channel::Heartbeat, msg, self.after_hard(), out);
         }
         self.look_after_sync(round, sync, out);
-        if standing == Standing::Established {
+        if standing == LeaderPhase::Established {
             // Whoever leads by now knows of every configuration that was in force before.
             self.withheld = None;
             self.on_leader_known(out);
@@ -443,7 +443,7 @@ impl Zab {
     }
 
     /// Whether the ping is of the leader followed. A leader not followed yet is, where its epoch allows it.
-    fn hear_leader(&mut self, from: NodeId, epoch: Epoch, standing: Standing, out: &mut Effects<ZabMsg>) -> bool {
+    fn hear_leader(&mut self, from: NodeId, epoch: Epoch, standing: LeaderPhase, out: &mut Effects<ZabMsg>) -> bool {
         if epoch < self.accepted {
             self.answer_older_leader(from, standing, out);
             return false;
@@ -453,7 +453,7 @@ impl Zab {
             self.hear(from);
             return true;
         }
-        if standing == Standing::Prospective || self.receiver.is_installing() {
+        if standing == LeaderPhase::Prospective || self.receiver.is_installing() {
             return false;
         }
         // A quorum promised it this epoch: whatever else goes on here is over.
@@ -465,11 +465,14 @@ impl Zab {
         true
     }
 
-    fn answer_older_leader(&mut self, from: NodeId, standing: Standing, out: &mut Effects<ZabMsg>) {
-        let newer = self.follow.as_ref().is_some_and(|f| f.leader != from && f.standing >= Standing::Elected);
+    fn answer_older_leader(&mut self, from: NodeId, standing: LeaderPhase, out: &mut Effects<ZabMsg>) {
+        let newer = self.follow.as_ref().is_some_and(|f| f.leader != from && f.standing >= LeaderPhase::Elected);
         if newer || self.is_elected() {
             self.send(from, Channel::Vote, ZabMsg::Outdated { accepted: self.accepted }, self.after_hard(), out);
-        } else if standing >= Standing::Elected && self.lead.is_none() && !self.is_loyal_against(from) && !self.amnesia
+        } else if standing >= LeaderPhase::Elected
+            && self.lead.is_none()
+            && !self.has_other_active_leader(from)
+            && !self.amnesia
         {
             // The later epoch came to nothing: this leader must begin a new one to be followed.
             self.want_to_follow(from, out);
@@ -477,11 +480,11 @@ impl Zab {
     }
 
     /// Begins to follow a leader that a quorum promised its epoch.
-    fn follow_elected(&mut self, from: NodeId, epoch: Epoch, standing: Standing, out: &mut Effects<ZabMsg>) {
+    fn follow_elected(&mut self, from: NodeId, epoch: Epoch, standing: LeaderPhase, out: &mut Effects<ZabMsg>) {
         if self.lead.is_some() {
             tracing::debug!(leader = %from, ?epoch, "stepping down: another replica was elected");
         }
-        self.leave_office(out);
+        self.clear_leader_state(out);
         self.role = Role::Follower;
         self.look = None;
         self.stop_following(out);
@@ -492,18 +495,18 @@ impl Zab {
 
     /// A follower that is not where its leader believes it, or gets no further, begins its synchronization again.
     fn look_after_sync(&mut self, round: RoundId, sync: SyncId, out: &mut Effects<ZabMsg>) {
-        let (now, patience) = (self.now, self.sync_patience());
+        let (now, timeout) = (self.now, self.sync_timeout());
         let Some(follow) = self.follow.as_ref() else {
             return;
         };
         let waited = now.since(follow.moved_at);
         let again = match follow.stage {
             Stage::Asked => waited >= Nanos(self.cfg.heartbeat.0 * 2),
-            Stage::Promised => waited >= patience && !self.receiver.is_installing(),
+            Stage::Promised => waited >= timeout && !self.receiver.is_installing(),
             // A ping older than NEWLEADER does not know of it.
             Stage::Synced | Stage::Broadcast => round.count > follow.round && follow.sync != sync,
         };
-        let stuck = follow.stage == Stage::Synced && waited >= patience;
+        let stuck = follow.stage == Stage::Synced && waited >= timeout;
         if again || stuck {
             self.resync(out);
         }

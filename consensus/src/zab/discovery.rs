@@ -26,7 +26,7 @@
 //!    later zxid may be the remains of an older leader.
 //! 3. A crash while copying a better history is safe. f.a changes only when the copy is complete, so the replica never
 //!    claims more than it has. Truncated entries were not on a quorum, or the best history would contain them.
-//! 4. A damaged history (`mend`) is never chosen, but its replica's promise counts: it blocks older leaders and rivals
+//! 4. A damaged history (`repair`) is never chosen, but its replica's promise counts: it blocks older leaders and rivals
 //!    for this epoch. Two conditions must hold. The promises form an election quorum, and the replicas with unknown
 //!    histories could not have committed anything alone. A replica whose history never reached a configuration lost
 //!    nothing under it. Without damage, the first condition implies the second.
@@ -42,9 +42,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
-use super::wire::{CLAIM_RUNS_MAX, Claim, Standing, SyncId, ZabMsg};
+use super::wire::{CLAIM_RUNS_MAX, Claim, LeaderPhase, SyncId, ZabMsg};
 use super::{Following, Leader, Phase, Stage, Zab, zxid::last_common};
-use crate::parts::{Mend, explain};
+use crate::parts::{Repair, explain};
 use crate::{Configuration, Effect, Effects, FetchId, Role, RoundId};
 
 /// What a follower said with its ACK-E.
@@ -54,7 +54,7 @@ pub(super) struct Claimed {
     /// It promised this leader the epoch.
     pub(super) promised: bool,
     /// Up to here it held a history of which a part is lost; zero: it is whole.
-    pub(super) mends: Index,
+    pub(super) repairing: Index,
     pub(super) claim: Claim,
 }
 
@@ -80,7 +80,7 @@ impl Zab {
     /// l.1.1: asks for promises of an epoch that nobody was heard to have promised.
     pub(super) fn become_prospective(&mut self, epoch: Epoch, lifted: bool, out: &mut Effects<ZabMsg>) {
         assert!(epoch > self.accepted, "Z2: an epoch is promised once");
-        self.leave_office(out);
+        self.clear_leader_state(out);
         tracing::debug!(?epoch, last = ?self.log.last(), "campaigning: requesting promises");
         self.role = Role::Candidate;
         self.look = None;
@@ -166,12 +166,12 @@ impl Zab {
         if let Some(peer) = lead.peers.get_mut(&from) {
             peer.progress.heard_at = self.now;
         }
-        let mends = claimed.mends > Index::ZERO;
+        let repairing = claimed.repairing > Index::ZERO;
         lead.claims.insert(from, claimed);
         match lead.phase {
             Phase::Discovery => self.choose(out),
             // The best history is damaged where it lies: whoever stands next counts without it.
-            Phase::Pulling(Pulling { source, .. }) if source == from && mends => {
+            Phase::Pulling(Pulling { source, .. }) if source == from && repairing => {
                 tracing::debug!(peer = %from, "campaign abandoned: the newest history is damaged");
                 self.become_follower_of_none(out);
             }
@@ -192,7 +192,7 @@ impl Zab {
         let me = self.cfg.node;
         let promised: BTreeMap<NodeId, &Claim> =
             lead.claims.iter().filter(|(_, c)| c.promised).map(|(node, c)| (*node, &c.claim)).collect();
-        let whole = promised.iter().filter(|(node, _)| self.mends_of(**node) == Index::ZERO);
+        let whole = promised.iter().filter(|(node, _)| self.repairing_of(**node) == Index::ZERO);
         let best = whole.max_by_key(|(node, claim)| (rank(claim), **node));
         let best = best.filter(|(_, claim)| rank(claim) > rank(&own)).map(|(node, claim)| (*node, *claim));
         let history = best.map_or(&own, |(_, claim)| claim);
@@ -206,8 +206,8 @@ impl Zab {
         }
         let has = |node: NodeId| node == me || promised.contains_key(&node);
         let suffices = |(place, config): &(Index, Configuration)| {
-            let untold = |node| !has(node) || self.mends_of(node) >= (*place).max(Index(1));
-            config.is_election_quorum(has) && !config.is_commit_quorum(untold)
+            let unnotified_target = |node| !has(node) || self.repairing_of(node) >= (*place).max(Index(1));
+            config.is_election_quorum(has) && !config.is_commit_quorum(unnotified_target)
         };
         if !needed.iter().all(suffices) {
             let voters: BTreeSet<NodeId> =
@@ -222,9 +222,9 @@ impl Zab {
     }
 
     /// Up to where this follower held a history of which a part is lost; zero: it is whole.
-    fn mends_of(&self, node: NodeId) -> Index {
+    fn repairing_of(&self, node: NodeId) -> Index {
         let lead = self.lead.as_ref().filter(|_| !self.mutant_hole_counts());
-        lead.and_then(|lead| lead.claims.get(&node)).map_or(Index::ZERO, |claimed| claimed.mends)
+        lead.and_then(|lead| lead.claims.get(&node)).map_or(Index::ZERO, |claimed| claimed.repairing)
     }
 
     /// Asks voters of a configuration that only the answers told of.
@@ -335,7 +335,7 @@ impl Zab {
             return;
         }
         if epoch > self.accepted {
-            if lifted || !self.is_loyal_against(from) {
+            if lifted || !self.has_other_active_leader(from) {
                 tracing::debug!(candidate = %from, ?epoch, "vote granted");
                 self.accept_epoch(epoch, from);
                 self.become_follower(from, epoch, out);
@@ -376,13 +376,13 @@ impl Zab {
         if self.lead.is_some() {
             tracing::debug!(%leader, ?epoch, "stepping down: following another candidate");
         }
-        self.leave_office(out);
+        self.clear_leader_state(out);
         self.role = Role::Follower;
         self.look = None;
         let sync = SyncId(self.next_round());
         self.hear(leader);
         let standing = self.follow.as_ref().filter(|f| f.leader == leader && f.epoch == epoch).map(|f| f.standing);
-        let standing = standing.unwrap_or(Standing::Prospective);
+        let standing = standing.unwrap_or(LeaderPhase::Prospective);
         self.stop_following(out);
         self.follow =
             Some(Following { stage: Stage::Promised, sync, standing, ..Following::new(leader, epoch, self.now) });
@@ -394,8 +394,8 @@ impl Zab {
             return;
         };
         let promised = self.promised == Some(leader) || self.mutant_promise_twice();
-        let mends = self.mend.as_ref().map_or(Index::ZERO, Mend::upto);
-        let msg = ZabMsg::AckEpoch { epoch, sync, promised, mends, claim: Box::new(self.claim()) };
+        let repairing = self.repair.as_ref().map_or(Index::ZERO, Repair::upto);
+        let msg = ZabMsg::AckEpoch { epoch, sync, promised, repairing, claim: Box::new(self.claim()) };
         self.send(leader, Channel::Vote, msg, self.after_all(), out);
     }
 

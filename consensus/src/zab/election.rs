@@ -56,7 +56,7 @@ impl Zab {
         self.log_election_timeout();
         self.timer.restart(self.now, &self.cfg);
         if self.may_lead() {
-            self.become_looker(false, out);
+            self.start_looking(false, out);
         } else {
             tracing::debug!(reason = self.log_problem().unwrap_or(explain::NOT_A_VOTER), "not campaigning");
             // An observer, or a replica in no configuration: it only forgets whom it no longer hears.
@@ -72,7 +72,7 @@ impl Zab {
             );
         } else if let Some(lead) = &self.lead {
             let promised = |node| node == self.cfg.node || lead.claims.get(&node).is_some_and(|claim| claim.promised);
-            let damaged = |node| lead.claims.get(&node).is_some_and(|claim| claim.mends > Index::ZERO);
+            let damaged = |node| lead.claims.get(&node).is_some_and(|claim| claim.repairing > Index::ZERO);
             tracing::debug!(
                 silent = ?explain::voters(self.config(), |node| !promised(node)),
                 damaged = ?explain::voters(self.config(), damaged),
@@ -84,7 +84,7 @@ impl Zab {
     }
 
     pub(super) fn log_problem(&self) -> Option<&'static str> {
-        explain::log_problem(self.amnesia, self.mend.is_some(), self.receiver.is_installing())
+        explain::log_problem(self.amnesia, self.repair.is_some(), self.receiver.is_installing())
     }
 
     /// Until when this replica helps no new leader into office, as far as it promised.
@@ -94,7 +94,7 @@ impl Zab {
     }
 
     /// Whether a leader other than `node` was heard so recently that `node` is not helped into office.
-    pub(super) fn is_loyal_against(&self, node: NodeId) -> bool {
+    pub(super) fn has_other_active_leader(&self, node: NodeId) -> bool {
         let other = self.heard.is_some_and(|(leader, at)| leader != node && self.now.since(at) < self.cfg.election_min);
         other || self.is_elected() || self.now < self.no_promise_before
     }
@@ -102,12 +102,12 @@ impl Zab {
     /// Whether this replica may lead: a voter of the configuration in force, or of one that may be in force already.
     pub(super) fn may_lead(&self) -> bool {
         let voter = self.configs_in_question().any(|(_, config)| config.is_voter(self.cfg.node));
-        voter && !self.amnesia && self.mend.is_none() && !self.receiver.is_installing()
+        voter && !self.amnesia && self.repair.is_none() && !self.receiver.is_installing()
     }
 
-    pub(super) fn become_looker(&mut self, transfer: bool, out: &mut Effects<ZabMsg>) {
+    pub(super) fn start_looking(&mut self, transfer: bool, out: &mut Effects<ZabMsg>) {
         assert!(!self.is_elected(), "a leader looks for none");
-        self.leave_office(out);
+        self.clear_leader_state(out);
         tracing::debug!(epoch = ?self.accepted, last = ?self.log.last(), transfer, "campaigning: requesting pre-votes");
         self.role = Role::PreCandidate;
         self.stop_following(out);
@@ -129,10 +129,10 @@ impl Zab {
             self.ping_one(from, out);
             return;
         }
-        let loyal = self.is_loyal_against(from) && !transfer;
+        let other_leader_active = self.has_other_active_leader(from) && !transfer;
         let discovering = self.lead.is_some() && !self.is_elected();
-        if loyal || discovering || self.amnesia || self.receiver.is_installing() {
-            let reason = || match (loyal, discovering) {
+        if other_leader_active || discovering || self.amnesia || self.receiver.is_installing() {
+            let reason = || match (other_leader_active, discovering) {
                 (true, _) => Some(explain::LEADER_ACTIVE),
                 (_, true) => Some("this replica is a candidate itself"),
                 _ => self.log_problem(),

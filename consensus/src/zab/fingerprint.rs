@@ -37,11 +37,11 @@ impl Hashed for Zab {
             transfer,
             receiver,
             serving,
-            upward,
-            mend,
+            upload,
+            repair,
             stopped,
             amnesia,
-            said: _, // said again only when it changes
+            reported_role: _, // said again only when it changes
         } = self;
         hash.begin(*now, cfg.election_max, io.durable());
         hash.epoch(*accepted);
@@ -71,8 +71,8 @@ impl Hashed for Zab {
             hash.number(req.0);
             hash.position(after);
         });
-        hash.option(upward.as_deref(), |hash, upward| upward.hash_into(hash));
-        hash.option(mend.as_ref(), |hash, mend| mend.hash_into(hash));
+        hash.option(upload.as_deref(), |hash, upload| upload.hash_into(hash));
+        hash.option(repair.as_ref(), |hash, repair| repair.hash_into(hash));
         hash.flag(*stopped);
         hash.flag(*amnesia);
     }
@@ -133,10 +133,10 @@ fn hash_leader(hash: &mut StateHash<'_>, lead: &Leader) {
     hash.write(*promised);
     hash.write(*own);
     hash.age(*since);
-    hash.by_node(claims, |hash, Claimed { sync, promised, mends, claim }| {
+    hash.by_node(claims, |hash, Claimed { sync, promised, repairing, claim }| {
         hash.round(sync.0);
         hash.flag(*promised);
-        hash.index(*mends);
+        hash.index(*repairing);
         hash_claim(hash, claim);
     });
     hash.nodes(asked);
@@ -193,10 +193,10 @@ impl Hashed for ZabMsg {
                 hash.epoch(*epoch);
                 hash.flag(*lifted);
             }
-            Self::AckEpoch { epoch, sync, promised, mends, claim } => {
+            Self::AckEpoch { epoch, sync, promised, repairing, claim } => {
                 synced(hash, 4, *epoch, sync);
                 hash.flag(*promised);
-                hash.index(*mends);
+                hash.index(*repairing);
                 hash_claim(hash, claim);
             }
             Self::Outdated { accepted } => {
@@ -307,13 +307,13 @@ impl Hashed for ZabMsg {
 #[cfg(feature = "check")]
 pub(crate) fn hash_hard_state(bytes: &Bytes, hash: &mut StateHash<'_>) {
     match HardState::decode(bytes.clone()) {
-        Ok(HardState { accepted, promised, current, committed, silence, mend, configs }) => {
+        Ok(HardState { accepted, promised, current, committed, silence, repair, configs }) => {
             hash.epoch(accepted);
             hash.option(promised, StateHash::node);
             hash.epoch(current);
             hash.index(committed);
             hash.number(silence.0);
-            hash.index(mend);
+            hash.index(repair);
             hash.configs(&configs);
         }
         Err(_) => hash.bytes(bytes),

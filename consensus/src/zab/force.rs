@@ -19,8 +19,8 @@ use crate::{RecoverError, Recovered};
 /// As [`crate::Protocol::recover`]. A damaged or inconsistent log is rejected.
 pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: Bytes) -> Result<Forced, RecoverError> {
     let known = |bytes| {
-        let HardState { accepted, committed, mend, configs, .. } = HardState::decode(bytes)?;
-        Ok(Known { epoch: accepted, committed, held: mend, configs })
+        let HardState { accepted, committed, repair, configs, .. } = HardState::decode(bytes)?;
+        Ok(Known { epoch: accepted, committed, held: repair, configs })
     };
     force(group, from, node, context, known, |at, configs| {
         let (accepted, promised, current) = (at.epoch, Some(node), at.epoch);
@@ -58,7 +58,7 @@ mod tests {
             current: Epoch(4),
             committed: Index(6),
             silence: Nanos::from_secs(1),
-            mend: Index::ZERO,
+            repair: Index::ZERO,
             configs,
         };
         Recovered {
@@ -138,7 +138,7 @@ mod tests {
         let refused = force_sole_voter(GROUP, holed, NEW, Bytes::new());
         assert_eq!(refused, Err(RecoverError::Faulty { first: Index(3), last: Index(9) }));
         let mut state = HardState::decode(survivor().state.unwrap()).unwrap();
-        state.mend = Index(12);
+        state.repair = Index(12);
         let half = Recovered { state: Some(state.encode()), ..survivor() };
         let refused = force_sole_voter(GROUP, half, NEW, Bytes::new());
         assert_eq!(refused, Err(RecoverError::Faulty { first: Index(10), last: Index(12) }), "its repair is not done");

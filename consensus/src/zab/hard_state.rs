@@ -1,7 +1,7 @@
 //! Zab's durable state: f.p and f.a (paper, section 4), and the configurations above the log's base.
 //!
-//! Layout, little-endian: protocol tag `u8` = 3, version `u8` = 1, or 2 with `mend`, accepted epoch `u64`, promised to `u64`
-//! (0: nobody), current epoch `u64`, committed `u64`, silence `u64` (nanoseconds), mend `u64` (in version 2), then the
+//! Layout, little-endian: protocol tag `u8` = 3, version `u8` = 1, or 2 with `repair`, accepted epoch `u64`, promised to `u64`
+//! (0: nobody), current epoch `u64`, committed `u64`, silence `u64` (nanoseconds), repair `u64` (in version 2), then the
 //! configurations.
 //!
 //! Deviation: the replica also remembers *whom* it promised the accepted epoch, so that an answer that was lost can be
@@ -18,7 +18,7 @@ use crate::{Configuration, RecoverError, WireError};
 pub(crate) const PROTOCOL_TAG: u8 = 3;
 const VERSION: u8 = 1;
 /// Written while a history is repaired, and only then: a program that does not know of repair must not take it for whole.
-const VERSION_MENDING: u8 = 2;
+const VERSION_REPAIRING: u8 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct HardState {
@@ -33,7 +33,7 @@ pub(super) struct HardState {
     /// The longest silence it may still owe a leader after a restart.
     pub(super) silence: Nanos,
     /// Up to here the history was held before it was damaged; 0: it is whole.
-    pub(super) mend: Index,
+    pub(super) repair: Index,
     pub(super) configs: Vec<(Index, Configuration)>,
 }
 
@@ -41,15 +41,15 @@ impl HardState {
     pub(super) fn encode(&self) -> Bytes {
         let mut buf = BytesMut::with_capacity(128);
         buf.put_u8(PROTOCOL_TAG);
-        let version = if self.mend == Index::ZERO { VERSION } else { VERSION_MENDING };
+        let version = if self.repair == Index::ZERO { VERSION } else { VERSION_REPAIRING };
         buf.put_u8(version);
         buf.put_u64_le(self.accepted.0);
         buf.put_u64_le(self.promised.map_or(0, |node| node.0));
         buf.put_u64_le(self.current.0);
         buf.put_u64_le(self.committed.0);
         buf.put_u64_le(self.silence.0);
-        if version == VERSION_MENDING {
-            buf.put_u64_le(self.mend.0);
+        if version == VERSION_REPAIRING {
+            buf.put_u64_le(self.repair.0);
         }
         put_configs(&mut buf, &self.configs);
         buf.freeze()
@@ -62,7 +62,7 @@ impl HardState {
     /// What follows the tag.
     fn decode_body(cursor: &mut Cursor) -> Result<Self, WireError> {
         let version = cursor.u8()?;
-        if ![VERSION, VERSION_MENDING].contains(&version) {
+        if ![VERSION, VERSION_REPAIRING].contains(&version) {
             return Err(WireError::Malformed { field: "hard state version" });
         }
         let accepted = cursor.epoch()?;
@@ -73,9 +73,9 @@ impl HardState {
         }
         let committed = Index(cursor.u64()?);
         let silence = Nanos(cursor.u64()?);
-        let mend = if version == VERSION_MENDING { cursor.index()? } else { Index::ZERO };
+        let repair = if version == VERSION_REPAIRING { cursor.index()? } else { Index::ZERO };
         let configs = cursor.configs()?;
-        Ok(Self { accepted, promised, current, committed, silence, mend, configs })
+        Ok(Self { accepted, promised, current, committed, silence, repair, configs })
     }
 }
 
@@ -90,7 +90,7 @@ mod tests {
             current: Epoch(5),
             committed: Index(40),
             silence: Nanos::from_secs(1),
-            mend: Index::ZERO,
+            repair: Index::ZERO,
             configs: vec![
                 (Index(0), Configuration::of([NodeId(1)])),
                 (Index(41), Configuration::of([NodeId(1), NodeId(2)])),
@@ -100,8 +100,8 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read_back() {
-        let mending = HardState { mend: Index(44), ..state() };
-        for state in [state(), mending] {
+        let repairing = HardState { repair: Index(44), ..state() };
+        for state in [state(), repairing] {
             assert_eq!(HardState::decode(state.encode()), Ok(state));
         }
     }
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn only_a_program_that_repairs_reads_a_history_under_repair() {
         assert_eq!(state().encode()[1], 1, "a whole one is written as ever");
-        assert_eq!(HardState { mend: Index(44), ..state() }.encode()[1], 2);
+        assert_eq!(HardState { repair: Index(44), ..state() }.encode()[1], 2);
     }
 
     #[test]

@@ -10,7 +10,7 @@
 //! | `observer` | replication to learners | ZooKeeper |
 //! | `reconfig` | configuration changes | ATC 2012 |
 //! | `snapshot` | how a replica far behind catches up | ZooKeeper's SNAP |
-//! | `mend` | recovery from a damaged history | – |
+//! | `repair` | recovery from a damaged history | – |
 //! | `reads`, `transfer` | which reads are linearizable; how a leader leaves | – |
 //! | `peer` | what a leader knows of a peer | |
 //! | `zxid`, `hard_state`, `wire` | transaction ids, durable state and messages | section 4 |
@@ -47,11 +47,11 @@ mod election;
 mod fingerprint;
 mod force;
 mod hard_state;
-mod mend;
 mod observer;
 mod peer;
 mod reads;
 mod reconfig;
+mod repair;
 mod snapshot;
 mod synchronization;
 mod transfer;
@@ -73,12 +73,13 @@ use self::hard_state::HardState;
 pub(crate) use self::hard_state::PROTOCOL_TAG;
 use self::peer::Peer;
 use self::reconfig::refuse_witnesses;
-use self::snapshot::Upward;
-pub use self::wire::{Claim, Standing, SyncId, ZabMsg};
+use self::snapshot::SnapshotUpload;
+pub use self::wire::{Claim, LeaderPhase, SyncId, ZabMsg};
 pub use self::zxid::Zxid;
 use crate::parts::{
-    Applying, Batch, ConfigStack, ElectionTimer, Fetches, Intact, Io, Log, Mend, Reads, Receiver, Rounds, Snapshots,
-    State, StateHash, Transfer, Uncommitted, Voice, explain, intact, refuse_stopped, release, say_role,
+    Applying, Batch, ConfigStack, ElectionTimer, Fetches, Intact, Io, Log, Reads, Receiver, Repair, Rounds,
+    SendContext, Snapshots, State, StateHash, Transfer, Uncommitted, explain, intact, refuse_stopped, release,
+    report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -124,15 +125,15 @@ pub struct Zab {
     receiver: Receiver,
     serving: Option<Serving>,
     /// Invariant: only of a Follower, towards the leader it promised.
-    upward: Option<Box<Upward>>,
+    upload: Option<Box<SnapshotUpload>>,
     /// What the history held is not all there: it counts for nothing. Invariant: only of a Follower, never of one in a
     /// leader's history.
-    mend: Option<Mend>,
+    repair: Option<Repair>,
     /// A write failed: nothing more is said.
     stopped: bool,
     /// The leader knows of entries this disk no longer holds: nothing more is confirmed.
     amnesia: bool,
-    said: RoleChange,
+    reported_role: RoleChange,
 }
 
 /// Where a follower is with its leader.
@@ -157,7 +158,7 @@ struct Following {
     /// The synchronization under way, and what is broadcast after it.
     sync: SyncId,
     /// How far the leader has come, as far as it said.
-    standing: Standing,
+    standing: LeaderPhase,
     /// When the synchronization last got further.
     moved_at: Nanos,
     /// Pings up to this round left before NEWLEADER.
@@ -166,7 +167,7 @@ struct Following {
 
 impl Following {
     fn new(leader: NodeId, epoch: Epoch, now: Nanos) -> Self {
-        let (sync, standing) = (SyncId::default(), Standing::default());
+        let (sync, standing) = (SyncId::default(), LeaderPhase::default());
         Self { leader, epoch, stage: Stage::Asked, sync, standing, moved_at: now, round: 0 }
     }
 }
@@ -233,11 +234,11 @@ impl Leader {
         }
     }
 
-    const fn standing(&self) -> Standing {
+    const fn standing(&self) -> LeaderPhase {
         match self.phase {
-            Phase::Discovery => Standing::Prospective,
-            Phase::Pulling(_) | Phase::Synchronization => Standing::Elected,
-            Phase::Broadcast => Standing::Established,
+            Phase::Discovery => LeaderPhase::Prospective,
+            Phase::Pulling(_) | Phase::Synchronization => LeaderPhase::Elected,
+            Phase::Broadcast => LeaderPhase::Established,
         }
     }
 }
@@ -273,8 +274,8 @@ pub fn hard_state_of(bytes: &bytes::Bytes) -> Option<(Epoch, Option<NodeId>, Epo
 
 /// Reads the repair target from an encoded hard state. Zero means that no repair is in progress.
 #[cfg(feature = "check")]
-pub fn mending_of(bytes: &bytes::Bytes) -> Index {
-    HardState::decode(bytes.clone()).map_or(Index::ZERO, |state| state.mend)
+pub fn repair_target_of(bytes: &bytes::Bytes) -> Index {
+    HardState::decode(bytes.clone()).map_or(Index::ZERO, |state| state.repair)
 }
 
 /// Zab-specific status in a [`View`].
@@ -293,7 +294,7 @@ pub struct ZabDetail {
     /// The disk lost acknowledged entries. The replica no longer acknowledges anything and must be replaced.
     pub amnesia: bool,
     /// During a log repair: the last index that the history had before the damage.
-    pub mending: Option<Index>,
+    pub repairing: Option<Index>,
     /// The log index of the active configuration.
     pub config_index: Index,
     /// An uncommitted configuration and its log index.
@@ -368,9 +369,9 @@ impl Protocol for Zab {
             // Those at and behind the damage come again with what replaces it.
             configs.truncate_damaged(first)?;
         }
-        let mend = Mend::found(lost, state.mend, log.last().index);
+        let repair = Repair::found(lost, state.repair, log.last().index);
         // A mark that says no more than what is there would, once the history is cut, say that something is missing.
-        batch.state |= mend.is_none() && state.mend > Index::ZERO;
+        batch.state |= repair.is_none() && state.repair > Index::ZERO;
         if configs.latest().0 > log.last().index {
             return Err(RecoverError::Inconsistent("a configuration refers to an index beyond the end of the log"));
         }
@@ -407,11 +408,11 @@ impl Protocol for Zab {
             transfer: Transfer::default(),
             receiver: Receiver::default(),
             serving: None,
-            upward: None,
-            mend,
+            upload: None,
+            repair,
             stopped: false,
             amnesia: false,
-            said: RoleChange { role: Role::Follower, leader: None, epoch: Epoch::ZERO },
+            reported_role: RoleChange { role: Role::Follower, leader: None, epoch: Epoch::ZERO },
             cfg,
         };
         zab.withhold_removal();
@@ -498,8 +499,8 @@ impl Zab {
             ZabMsg::Look { round, transfer } => self.on_look(from, round, transfer, out),
             ZabMsg::Cepoch { round, accepted, in_force } => self.on_cepoch(from, round, accepted, *in_force, out),
             ZabMsg::NewEpoch { epoch, lifted } => self.on_new_epoch(from, epoch, lifted, out),
-            ZabMsg::AckEpoch { epoch, sync, promised, mends, claim } => {
-                self.on_ack_epoch(from, epoch, Claimed { sync, promised, mends, claim: *claim }, out);
+            ZabMsg::AckEpoch { epoch, sync, promised, repairing, claim } => {
+                self.on_ack_epoch(from, epoch, Claimed { sync, promised, repairing, claim: *claim }, out);
             }
             ZabMsg::Outdated { accepted } => self.on_outdated(accepted, out),
             ZabMsg::Pull { epoch, after } => self.on_pull(from, epoch, after, out),
@@ -611,13 +612,13 @@ impl Zab {
     fn on_io_failed(&mut self, out: &mut Effects<ZabMsg>) {
         self.stopped = true;
         self.batch = Batch::default();
-        self.leave_office(out);
+        self.clear_leader_state(out);
         self.role = Role::Follower;
         self.look = None;
         self.stop_following(out);
         self.settle_transfer(out);
         self.reads.abandon(out);
-        self.say_role(out);
+        self.report_role(out);
     }
 
     /// The state machine holds everything ≤ `upto` durably. Keeps what lagging followers are likely to need.
@@ -625,7 +626,7 @@ impl Zab {
         let upto = upto.min(self.applying.applied()).min(self.io.durable_last());
         let sending = self.lead.iter().flat_map(|lead| lead.peers.values());
         let sending = sending.filter_map(|peer| peer.progress.sending_position());
-        let sending = sending.chain(self.upward.iter().filter_map(|upward| upward.sending_position()));
+        let sending = sending.chain(self.upload.iter().filter_map(|upload| upload.sending_position()));
         let target = self.log.release_target(&self.cfg, upto, sending);
         release(&mut self.log, &mut self.configs, target, out);
     }
@@ -635,8 +636,8 @@ impl Zab {
         let upto = upto.min(self.applying.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| &peer.progress);
         let heard = peers.filter(|progress| self.now.since(progress.heard_at) < self.cfg.election_max);
-        let upward = self.upward.iter().filter_map(|upward| upward.sending_position());
-        let in_step = heard.filter_map(|progress| progress.in_step()).chain(upward.map(|position| position.index));
+        let upload = self.upload.iter().filter_map(|upload| upload.sending_position());
+        let in_step = heard.filter_map(|progress| progress.in_step()).chain(upload.map(|position| position.index));
         let target = self.log.squeeze_target(&self.cfg, upto, in_step);
         release(&mut self.log, &mut self.configs, target, out);
     }
@@ -650,32 +651,33 @@ impl Zab {
             let upto = self.withheld.map_or(self.commit, |removal| self.commit.min(removal.prev()));
             self.applying.emit(&self.log, &self.io, upto, &mut self.fetches, false, out);
         }
-        self.drive_mend();
+        self.drive_repair();
         self.flush(out);
         let durable = self.io.durable_last();
         let evictable = if self.lead.is_some() { self.commit.min(durable) } else { durable };
         self.log.evict(evictable, self.cfg.cache_bytes_max);
-        self.say_role(out);
+        self.report_role(out);
     }
 
     fn flush(&mut self, out: &mut Effects<ZabMsg>) {
         let last = self.log.last().index;
         let (accepted, promised, current) = (self.accepted, self.promised, self.current);
         let (committed, silence, configs) = (self.commit, self.silence, &self.configs);
-        let mend = self.mend.as_ref().map_or(Index::ZERO, Mend::upto);
-        let state =
-            || HardState { accepted, promised, current, committed, silence, mend, configs: configs.to_vec() }.encode();
+        let repair = self.repair.as_ref().map_or(Index::ZERO, Repair::upto);
+        let state = || {
+            HardState { accepted, promised, current, committed, silence, repair, configs: configs.to_vec() }.encode()
+        };
         self.io.flush(&mut self.batch, self.cfg.group, accepted, last, state, out);
     }
 
-    fn say_role(&mut self, out: &mut Effects<ZabMsg>) {
+    fn report_role(&mut self, out: &mut Effects<ZabMsg>) {
         let change = RoleChange { role: self.shown_role(), leader: self.leader(), epoch: self.accepted };
-        say_role(&self.cfg, &mut self.said, change, out);
+        report_role(&self.cfg, &mut self.reported_role, change, out);
     }
 
     /// Follows nobody, leads nobody: until a leader is heard, or the timer runs out.
     fn become_follower_of_none(&mut self, out: &mut Effects<ZabMsg>) {
-        self.leave_office(out);
+        self.clear_leader_state(out);
         self.role = Role::Follower;
         self.look = None;
         self.stop_following(out);
@@ -689,7 +691,7 @@ impl Zab {
     }
 
     /// What a leader, prospective or not, leaves behind.
-    fn leave_office(&mut self, out: &mut Effects<ZabMsg>) {
+    fn clear_leader_state(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(lead) = self.lead.take() else {
             return;
         };
@@ -726,7 +728,7 @@ impl Zab {
         if self.role == Role::Leader {
             return Some(self.cfg.node);
         }
-        self.follow.as_ref().filter(|follow| follow.standing == Standing::Established).map(|follow| follow.leader)
+        self.follow.as_ref().filter(|follow| follow.standing == LeaderPhase::Established).map(|follow| follow.leader)
     }
 
     /// Whether a quorum promised this replica its epoch.
@@ -739,8 +741,8 @@ impl Zab {
         out.push(Effect::Send { to, channel, msg, after });
     }
 
-    fn voice(&self, epoch: Epoch) -> Voice<'_> {
-        Voice { cfg: &self.cfg, now: self.now, epoch, after: self.after_hard() }
+    fn send_context(&self, epoch: Epoch) -> SendContext<'_> {
+        SendContext { cfg: &self.cfg, now: self.now, epoch, after: self.after_hard() }
     }
 
     /// The write after which the hard state is durable.
@@ -808,7 +810,7 @@ impl Zab {
             zxid: leads.map(|lead| Zxid::at(lead.epoch, lead.initial, self.log.last().index)),
             durable: self.io.durable_last(),
             amnesia: self.amnesia,
-            mending: self.mend.as_ref().map(Mend::upto),
+            repairing: self.repair.as_ref().map(Repair::upto),
             config_index: self.configs.at(self.commit).0,
             pending: Some(self.configs.latest().clone()).filter(|(index, _)| *index > self.commit),
             receiving_snapshot: self.receiver.is_receiving(),
@@ -831,14 +833,14 @@ impl Zab {
         assert_eq!(self.lead.is_some(), matches!(self.role, Role::Candidate | Role::Leader), "a leader's state");
         assert_eq!(self.look.is_some(), self.role == Role::PreCandidate, "a looker's state");
         assert!(self.follow.is_none() || self.role == Role::Follower, "a follower's state");
-        assert!(self.upward.is_none() || self.follow.is_some(), "a follower's state");
+        assert!(self.upload.is_none() || self.follow.is_some(), "a follower's state");
         if let Some(follow) = self.follow.as_ref() {
             assert!(follow.stage == Stage::Asked || follow.epoch == self.accepted, "Z2: follows an epoch not promised");
             assert!(follow.stage < Stage::Synced || self.current == follow.epoch, "Z4: ACK-LD before f.a");
         }
-        if let Some(mend) = &self.mend {
+        if let Some(repair) = &self.repair {
             assert_eq!(self.role, Role::Follower, "G12: a replica whose history is damaged stands or leads");
-            assert!(self.log.last().index < mend.upto(), "a history that is whole is still being repaired");
+            assert!(self.log.last().index < repair.upto(), "a history that is whole is still being repaired");
             let taken = self.follow.as_ref().is_some_and(|follow| follow.stage >= Stage::Synced);
             assert!(!taken, "G12: ACK-LD of a damaged history");
         }
@@ -905,9 +907,10 @@ impl Zab {
     /// Formats the replica's state as one line, for test scripts.
     pub fn summary(&self) -> String {
         let name = |node: Option<NodeId>| node.map_or_else(|| "-".to_owned(), |node| format!("{node:?}"));
-        let mends = self.mend.as_ref().map_or_else(String::new, |mend| format!(" mends={}", mend.upto().0));
+        let repairing =
+            self.repair.as_ref().map_or_else(String::new, |repair| format!(" repairing={}", repair.upto().0));
         format!(
-            "{:?} ({}) accepted={:?} promised={} current={:?} leader={} last={:?} commit={} applied={}{mends}",
+            "{:?} ({}) accepted={:?} promised={} current={:?} leader={} last={:?} commit={} applied={}{repairing}",
             self.shown_role(),
             self.phase(),
             self.accepted,

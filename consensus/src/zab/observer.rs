@@ -17,7 +17,7 @@ use triune_transport::NodeId;
 use super::wire::{SyncId, ZabMsg};
 use super::{Stage, Zab, peer::Peer};
 use crate::Effects;
-use crate::parts::{Progress, Voice};
+use crate::parts::{Progress, SendContext};
 
 // The leader.
 impl Zab {
@@ -31,16 +31,16 @@ impl Zab {
         out: &mut Effects<ZabMsg>,
     ) {
         let after = self.after_hard();
-        let voice = Voice { cfg: &self.cfg, now: self.now, epoch, after };
+        let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after };
         let inform = inform(epoch, sync);
-        peer.progress.fill_upto(self.commit, node, &voice, &self.log, &mut self.fetches, inform, out);
+        peer.progress.fill_upto(self.commit, node, &send_context, &self.log, &mut self.fetches, inform, out);
     }
 }
 
 /// How committed transactions are worded.
 pub(super) fn inform(epoch: Epoch, sync: SyncId) -> impl Fn(&mut Progress, Position, Vec<Entry>) -> ZabMsg {
     move |peer, prev, entries| {
-        peer.commit_told = entries.last().map_or(peer.commit_told, |entry| entry.position.index);
+        peer.commit_sent = entries.last().map_or(peer.commit_sent, |entry| entry.position.index);
         ZabMsg::Inform { epoch, sync, prev, entries }
     }
 }

@@ -13,7 +13,7 @@ use triune_storage::Index;
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Zab, wire::ZabMsg};
-use crate::parts::{Question, ReadMsg, Standing, by_own_clock, lease_until};
+use crate::parts::{ReadAction, ReadMsg, ReadRole, by_own_clock, lease_until};
 use crate::{Effects, ReadId, ReadMode, Role, RoundId};
 
 impl ReadMsg for ZabMsg {
@@ -33,25 +33,25 @@ impl Zab {
         if self.reads.is_empty() {
             return;
         }
-        let question = self.reads.drive(self.read_standing(), self.now, self.mutant_read_id_reused(), out);
+        let question = self.reads.drive(self.read_role(), self.now, self.mutant_read_id_reused(), out);
         self.ask(question, out);
     }
 
-    fn ask(&mut self, question: Option<Question>, out: &mut Effects<ZabMsg>) {
+    fn ask(&mut self, question: Option<ReadAction>, out: &mut Effects<ZabMsg>) {
         match question {
-            Some(Question::Round(count)) => self.send_pings(count, out),
-            Some(Question::Ask(leader, ctx)) => {
+            Some(ReadAction::Round(count)) => self.send_pings(count, out),
+            Some(ReadAction::Ask(leader, ctx)) => {
                 self.send(leader, Channel::Heartbeat, ZabMsg::Sync { ctx }, self.after_hard(), out);
             }
             None => {}
         }
     }
 
-    fn read_standing(&self) -> Standing {
+    fn read_role(&self) -> ReadRole {
         match (self.role, self.leader()) {
-            (Role::Leader, _) => Standing::Leader { commit: self.commit, at_once: self.may_read_at_once() },
-            (Role::Follower, Some(leader)) => Standing::Follower(leader),
-            _ => Standing::Nobody,
+            (Role::Leader, _) => ReadRole::Leader { commit: self.commit, at_once: self.may_read_at_once() },
+            (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
+            _ => ReadRole::Nobody,
         }
     }
 
@@ -113,7 +113,7 @@ impl Zab {
     /// Gives up reads that waited for an election timeout; repeats a follower's question that seems lost.
     pub(super) fn expire_reads(&mut self, out: &mut Effects<ZabMsg>) {
         self.reads.expire(self.now, self.cfg.election_max, out);
-        if let Standing::Follower(leader) = self.read_standing() {
+        if let ReadRole::Follower(leader) = self.read_role() {
             let question = self.reads.repeat(leader, self.now, &self.cfg, self.mutant_read_id_reused());
             self.ask(question, out);
         }
@@ -122,8 +122,8 @@ impl Zab {
 
     /// When a follower's question is repeated.
     pub(super) fn question_deadline(&self) -> Option<Nanos> {
-        match self.read_standing() {
-            Standing::Follower(_) => self.reads.question_deadline(&self.cfg),
+        match self.read_role() {
+            ReadRole::Follower(_) => self.reads.question_deadline(&self.cfg),
             _ => None,
         }
     }

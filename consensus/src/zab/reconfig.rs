@@ -132,7 +132,7 @@ impl Zab {
         if self.lead.is_some() {
             self.withhold_removal();
         }
-        self.tell_leaving(out);
+        self.notify_removed(out);
         self.follow_configuration();
         if self.role != Role::Leader {
             return;
@@ -146,13 +146,13 @@ impl Zab {
     }
 
     /// Tells those whose removal just committed so, that they look for no leader more. Once: nobody depends on it.
-    fn tell_leaving(&mut self, out: &mut Effects<ZabMsg>) {
+    fn notify_removed(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(mut lead) = self.lead.take() else {
             return;
         };
         let epoch = lead.epoch;
         for (&node, peer) in lead.peers.iter_mut().filter(|(node, _)| !self.is_in_question(**node)) {
-            self.tell_commit(node, peer, epoch, out);
+            self.send_commit(node, peer, epoch, out);
         }
         self.lead = Some(lead);
     }

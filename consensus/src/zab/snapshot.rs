@@ -18,7 +18,7 @@ use triune_transport::NodeId;
 
 use super::discovery::Pulling;
 use super::{Batch, Leader, Phase, Stage, Zab, wire::ZabMsg};
-use crate::parts::{Applying, ConfigStack, Fetched, Progress, SnapshotMsg, Snapshots, StateHash, Voice};
+use crate::parts::{Applying, ConfigStack, Fetched, Progress, SendContext, SnapshotMsg, Snapshots, StateHash};
 use crate::{Effect, Effects, Entry, FetchId, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
 
 impl SnapshotMsg for ZabMsg {
@@ -37,13 +37,13 @@ impl SnapshotMsg for ZabMsg {
 
 /// A snapshot on its way from a follower to its prospective leader.
 #[derive(Clone, Debug)]
-pub(super) struct Upward {
+pub(super) struct SnapshotUpload {
     to: NodeId,
     progress: Progress,
     snapshots: Snapshots,
 }
 
-impl Upward {
+impl SnapshotUpload {
     pub(super) fn sending_position(&self) -> Option<Position> {
         self.progress.sending_position()
     }
@@ -60,25 +60,25 @@ impl Upward {
 impl Zab {
     /// The prospective leader lacks what this follower released.
     pub(super) fn send_upward(&mut self, to: NodeId, out: &mut Effects<ZabMsg>) {
-        if self.upward.as_ref().is_none_or(|upward| upward.to != to) {
+        if self.upload.as_ref().is_none_or(|upload| upload.to != to) {
             self.drop_upward(out);
             let mut progress = Progress::new(self.log.last().index, self.now);
             progress.snapshot();
-            self.upward = Some(Box::new(Upward { to, progress, snapshots: Snapshots::default() }));
+            self.upload = Some(Box::new(SnapshotUpload { to, progress, snapshots: Snapshots::default() }));
         }
     }
 
     pub(super) fn drop_upward(&mut self, out: &mut Effects<ZabMsg>) {
-        if let Some(upward) = self.upward.take() {
-            upward.snapshots.drop_all(out);
+        if let Some(upload) = self.upload.take() {
+            upload.snapshots.drop_all(out);
         }
     }
 
     pub(super) fn drive_upward(&mut self, out: &mut Effects<ZabMsg>) {
         let after = self.after_hard();
-        if let Some(Upward { to, progress, snapshots }) = self.upward.as_deref_mut() {
-            let voice = Voice { cfg: &self.cfg, now: self.now, epoch: self.accepted, after };
-            snapshots.drive(&voice, *to, progress, self.log.base().index, &mut self.fetches, out);
+        if let Some(SnapshotUpload { to, progress, snapshots }) = self.upload.as_deref_mut() {
+            let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.accepted, after };
+            snapshots.drive(&send_context, *to, progress, self.log.base().index, &mut self.fetches, out);
         }
     }
 
@@ -90,11 +90,11 @@ impl Zab {
         upto: u64,
         out: &mut Effects<ZabMsg>,
     ) {
-        if let Some(mut upward) = self.upward.take() {
-            if upward.to == from && epoch == self.accepted {
-                Snapshots::on_chunk_reply(&self.voice(epoch), from, &mut upward.progress, (position, upto), out);
+        if let Some(mut upload) = self.upload.take() {
+            if upload.to == from && epoch == self.accepted {
+                Snapshots::on_chunk_reply(&self.send_context(epoch), from, &mut upload.progress, (position, upto), out);
             }
-            self.upward = Some(upward);
+            self.upload = Some(upload);
         }
         let Some(mut lead) = self.lead.take() else {
             return;
@@ -103,17 +103,17 @@ impl Zab {
             && let Some(peer) = lead.peers.get_mut(&from)
         {
             peer.progress.heard_at = self.now;
-            Snapshots::on_chunk_reply(&self.voice(epoch), from, &mut peer.progress, (position, upto), out);
+            Snapshots::on_chunk_reply(&self.send_context(epoch), from, &mut peer.progress, (position, upto), out);
         }
         self.lead = Some(lead);
     }
 
     fn on_taken(&mut self, meta: Option<SnapshotMeta>, out: &mut Effects<ZabMsg>) {
         let after = self.after_hard();
-        let voice = Voice { cfg: &self.cfg, now: self.now, epoch: self.accepted, after };
+        let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.accepted, after };
         let sender = self.lead.as_deref_mut().map(|lead| &mut lead.snapshots);
-        match (sender.or(self.upward.as_deref_mut().map(|upward| &mut upward.snapshots)), meta) {
-            (Some(snapshots), meta) => snapshots.on_taken(&voice, meta),
+        match (sender.or(self.upload.as_deref_mut().map(|upload| &mut upload.snapshots)), meta) {
+            (Some(snapshots), meta) => snapshots.on_taken(&send_context, meta),
             (None, Some(meta)) => out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.mark.position })),
             (None, None) => {}
         }
@@ -121,12 +121,12 @@ impl Zab {
 
     fn on_chunk_read(&mut self, req: FetchId, offset: u64, data: Option<Bytes>, out: &mut Effects<ZabMsg>) {
         let after = self.after_hard();
-        let voice = Voice { cfg: &self.cfg, now: self.now, epoch: self.accepted, after };
+        let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.accepted, after };
         if let Some(Leader { snapshots, peers, .. }) = self.lead.as_deref_mut() {
             let peers = peers.iter_mut().map(|(node, peer)| (*node, &mut peer.progress));
-            snapshots.on_chunk_read(&voice, peers, (req, offset, data), out);
-        } else if let Some(Upward { to, progress, snapshots }) = self.upward.as_deref_mut() {
-            snapshots.on_chunk_read(&voice, std::iter::once((*to, progress)), (req, offset, data), out);
+            snapshots.on_chunk_read(&send_context, peers, (req, offset, data), out);
+        } else if let Some(SnapshotUpload { to, progress, snapshots }) = self.upload.as_deref_mut() {
+            snapshots.on_chunk_read(&send_context, std::iter::once((*to, progress)), (req, offset, data), out);
         }
     }
 
@@ -163,15 +163,15 @@ impl Zab {
             return;
         }
         self.note_moved();
-        let voice = self.voice(epoch);
-        if self.receiver.answer(&voice, from, &meta, out) || self.receiver.is_installing() {
+        let send_context = self.send_context(epoch);
+        if self.receiver.answer(&send_context, from, &meta, out) || self.receiver.is_installing() {
             return;
         }
         if self.decline(&meta.mark, out) {
             return;
         }
         let mut receiver = std::mem::take(&mut self.receiver);
-        receiver.accept(&self.voice(epoch), from, meta, out);
+        receiver.accept(&self.send_context(epoch), from, meta, out);
         self.receiver = receiver;
     }
 
@@ -251,10 +251,12 @@ impl Zab {
     pub(super) fn on_snapshot_event(&mut self, event: SnapshotEvent, out: &mut Effects<ZabMsg>) {
         let leader = self.follow.as_ref().map(|follow| follow.leader).or_else(|| self.pulls_from());
         let mut receiver = std::mem::take(&mut self.receiver);
-        let voice = self.voice(self.accepted);
+        let send_context = self.send_context(self.accepted);
         match &event {
-            SnapshotEvent::Written { position, upto } => receiver.on_written(&voice, leader, (*position, *upto), out),
-            SnapshotEvent::Failed { position } => receiver.on_failed(&voice, leader, *position, out),
+            SnapshotEvent::Written { position, upto } => {
+                receiver.on_written(&send_context, leader, (*position, *upto), out)
+            }
+            SnapshotEvent::Failed { position } => receiver.on_failed(&send_context, leader, *position, out),
             _ => {}
         }
         self.receiver = receiver;

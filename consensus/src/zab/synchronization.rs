@@ -36,9 +36,9 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::discovery::Claimed;
-use super::wire::{Standing, SyncId, ZabMsg};
+use super::wire::{LeaderPhase, SyncId, ZabMsg};
 use super::{Following, Phase, Stage, Zab, peer::Peer, zxid::last_common};
-use crate::parts::{Progress, State, Voice};
+use crate::parts::{Progress, SendContext, State};
 use crate::{Effects, Role, RoundId};
 
 // The leader.
@@ -77,10 +77,10 @@ impl Zab {
         };
         if let Some(peer) = lead.peers.get_mut(&node)
             && (participates || established)
-            && let Some(Claimed { sync, mends, claim, .. }) = lead.claims.remove(&node)
+            && let Some(Claimed { sync, repairing, claim, .. }) = lead.claims.remove(&node)
             && peer.may_begin(sync)
         {
-            if mends > Index::ZERO {
+            if repairing > Index::ZERO {
                 peer.forget();
             }
             let common = last_common(&self.log, claim.committed, &claim.runs);
@@ -108,9 +108,9 @@ impl Zab {
         };
         let hole = self.mutant_hole_in_diff();
         let after = self.after_hard();
-        let voice = Voice { cfg: &self.cfg, now: self.now, epoch, after };
+        let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after };
         let diff = diff(epoch, sync, hole);
-        peer.progress.fill_upto(peer.goal, node, &voice, &self.log, &mut self.fetches, diff, out);
+        peer.progress.fill_upto(peer.goal, node, &send_context, &self.log, &mut self.fetches, diff, out);
         let whole = peer.progress.state == State::Replicate && peer.progress.next > peer.goal;
         // A snapshot, or what an observer kept of a change that came to nothing, may end beyond the goal.
         if whole && let Some(last) = self.log.position_at(peer.progress.next.prev()) {
@@ -142,20 +142,20 @@ impl Zab {
         peer.progress.confirm(last, now);
         peer.took_history = true;
         if established {
-            self.tell_up_to_date(from, sync, commit, out);
+            self.send_up_to_date(from, sync, commit, out);
         }
         self.advance_commit(out);
         self.drive_transfer(out);
     }
 
     /// l.2.2, l.3.4: COMMIT-LD, with the newest commit that the follower can know.
-    pub(super) fn tell_up_to_date(&mut self, node: NodeId, sync: SyncId, commit: Index, out: &mut Effects<ZabMsg>) {
+    pub(super) fn send_up_to_date(&mut self, node: NodeId, sync: SyncId, commit: Index, out: &mut Effects<ZabMsg>) {
         let Some((epoch, peer)) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&node).map(|peer| (l.epoch, peer)))
         else {
             return;
         };
         let commit = commit.min(peer.progress.next.prev());
-        (peer.up_to_date, peer.progress.commit_told) = (true, commit);
+        (peer.up_to_date, peer.progress.commit_sent) = (true, commit);
         self.send(node, Channel::Log, ZabMsg::UpToDate { epoch, sync, commit }, IoSeq::NONE, out);
     }
 
@@ -174,7 +174,7 @@ impl Zab {
         self.follow_configuration();
         let peers: Vec<(NodeId, SyncId)> = self.peers_that_took_history();
         for (node, sync) in peers {
-            self.tell_up_to_date(node, sync, index, out);
+            self.send_up_to_date(node, sync, index, out);
         }
         let observers: Vec<NodeId> = self.lead.iter().flat_map(|lead| lead.claims.keys().copied()).collect();
         for node in observers {
@@ -288,7 +288,7 @@ impl Zab {
         self.note_moved();
         if let Some(follow) = self.follow.as_mut() {
             (follow.stage, follow.round) = (Stage::Synced, round);
-            follow.standing = follow.standing.max(Standing::Elected);
+            follow.standing = follow.standing.max(LeaderPhase::Elected);
         }
         let after = if self.mutant_ack_before_history() { IoSeq::NONE } else { self.after_all() };
         self.send(from, Channel::Log, ZabMsg::AckLeader { epoch, sync, last: last.index }, after, out);
@@ -311,7 +311,7 @@ impl Zab {
     }
 
     /// How long nothing may come before a follower that is not yet up to date begins again.
-    pub(super) const fn sync_patience(&self) -> Nanos {
+    pub(super) const fn sync_timeout(&self) -> Nanos {
         Nanos(self.cfg.election_min.0 / 2)
     }
 }

@@ -54,7 +54,7 @@ impl Zab {
     /// Tells the target to take over as soon as it holds the whole history.
     pub(super) fn drive_transfer(&mut self, out: &mut Effects<ZabMsg>) {
         let last = self.log.last().index;
-        let (Some(lead), Some(target)) = (self.lead.as_mut(), self.transfer.untold()) else {
+        let (Some(lead), Some(target)) = (self.lead.as_mut(), self.transfer.unnotified_target()) else {
             return;
         };
         if lead.peers.get(&target).is_some_and(|peer| peer.took_history && peer.held() == last) {
@@ -69,7 +69,7 @@ impl Zab {
     pub(super) fn on_lead(&mut self, from: NodeId, epoch: Epoch, out: &mut Effects<ZabMsg>) {
         let led = self.follow.as_ref().is_some_and(|follow| follow.leader == from && follow.epoch == epoch);
         if led && epoch == self.accepted && self.may_lead() {
-            self.become_looker(true, out);
+            self.start_looking(true, out);
         }
     }
 

@@ -57,7 +57,7 @@ pub struct Claim {
 /// The phase that a leader has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(u8)]
-pub enum Standing {
+pub enum LeaderPhase {
     /// It asks for promises of its epoch.
     #[default]
     Prospective = 0,
@@ -104,7 +104,7 @@ pub enum ZabMsg {
         promised: bool,
         /// During a repair, the last index before the damage; otherwise zero. Releases without repair support reject a
         /// non-zero value.
-        mends: Index,
+        repairing: Index,
         /// What history the follower has.
         claim: Box<Claim>,
     },
@@ -208,7 +208,7 @@ pub enum ZabMsg {
         /// The leader's epoch.
         epoch: Epoch,
         /// The phase that the sender has reached.
-        standing: Standing,
+        standing: LeaderPhase,
         round: RoundId,
         /// The synchronization of this follower as the leader knows it; zero: none, begin one.
         sync: SyncId,
@@ -336,13 +336,13 @@ impl Wire for ZabMsg {
                 put_head(buf, NEW_EPOCH, *epoch);
                 buf.put_u8(u8::from(*lifted));
             }
-            Self::AckEpoch { epoch, sync, promised, mends, claim } => {
+            Self::AckEpoch { epoch, sync, promised, repairing, claim } => {
                 put_head(buf, ACK_EPOCH, *epoch);
                 put_round(buf, sync.0);
-                let damaged = *mends > Index::ZERO;
+                let damaged = *repairing > Index::ZERO;
                 buf.put_u8(u8::from(*promised) | if damaged { 2 } else { 0 });
                 if damaged {
-                    buf.put_u64_le(mends.0);
+                    buf.put_u64_le(repairing.0);
                 }
                 put_claim(buf, claim);
             }
@@ -472,13 +472,13 @@ fn decode_epoch(kind: u8, cursor: &mut Cursor, spare: impl FnOnce() -> Vec<Entry
         }
         NEW_EPOCH => ZabMsg::NewEpoch { epoch, lifted: cursor.bool("lifted")? },
         ACK_EPOCH => {
-            let (sync, said) = (SyncId(cursor.round()?), cursor.u8()?);
-            if said > 3 {
+            let (sync, reported_role) = (SyncId(cursor.round()?), cursor.u8()?);
+            if reported_role > 3 {
                 return Err(WireError::Malformed { field: "promised" });
             }
-            let promised = said & 1 != 0;
-            let mends = if said & 2 == 0 { Index::ZERO } else { cursor.index()? };
-            ZabMsg::AckEpoch { epoch, sync, promised, mends, claim: Box::new(take_claim(cursor)?) }
+            let promised = reported_role & 1 != 0;
+            let repairing = if reported_role & 2 == 0 { Index::ZERO } else { cursor.index()? };
+            ZabMsg::AckEpoch { epoch, sync, promised, repairing, claim: Box::new(take_claim(cursor)?) }
         }
         OUTDATED => ZabMsg::Outdated { accepted: epoch },
         PULL => ZabMsg::Pull { epoch, after: cursor.position()? },
@@ -525,17 +525,17 @@ fn decode_synced(kind: u8, cursor: &mut Cursor, spare: impl FnOnce() -> Vec<Entr
         COMMIT => ZabMsg::Commit { epoch, sync, commit: cursor.index()? },
         PING => {
             let (matched, round) = (cursor.index()?, cursor.round()?);
-            ZabMsg::Ping { epoch, standing: take_standing(cursor)?, round, sync, matched }
+            ZabMsg::Ping { epoch, standing: take_leader_phase(cursor)?, round, sync, matched }
         }
         kind => return Err(WireError::UnknownKind { kind }),
     })
 }
 
-fn take_standing(cursor: &mut Cursor) -> Result<Standing, WireError> {
+fn take_leader_phase(cursor: &mut Cursor) -> Result<LeaderPhase, WireError> {
     match cursor.u8()? {
-        0 => Ok(Standing::Prospective),
-        1 => Ok(Standing::Elected),
-        2 => Ok(Standing::Established),
+        0 => Ok(LeaderPhase::Prospective),
+        1 => Ok(LeaderPhase::Elected),
+        2 => Ok(LeaderPhase::Established),
         _ => Err(WireError::Malformed { field: "standing" }),
     }
 }
@@ -633,7 +633,7 @@ mod tests {
     fn claim() -> impl Strategy<Value = ZabMsg> {
         let runs = prop::collection::vec((0..9_u64, 1..9_u64), 0..6);
         (position(), runs, sync(), (any::<bool>(), 0..3_u64), prop::collection::vec(config(), 1..3)).prop_map(
-            |(committed, runs, sync, (promised, mends), configs)| {
+            |(committed, runs, sync, (promised, repairing), configs)| {
                 let mut last = committed;
                 let runs = runs.into_iter().map(|(later, more)| {
                     let run = Run {
@@ -651,7 +651,7 @@ mod tests {
                     epoch: last.epoch.next(),
                     sync,
                     promised,
-                    mends: Index(mends),
+                    repairing: Index(repairing),
                     claim: Box::new(claim),
                 }
             },
@@ -685,7 +685,7 @@ mod tests {
                     9 => ZabMsg::Ack { epoch, sync, index },
                     10 => ZabMsg::Commit { epoch, sync, commit: index },
                     11 => {
-                        let standing = if flag { Standing::Established } else { Standing::Elected };
+                        let standing = if flag { LeaderPhase::Established } else { LeaderPhase::Elected };
                         ZabMsg::Ping { epoch, standing, round, sync, matched: index }
                     }
                     12 => ZabMsg::Pong { epoch, round, silence: Nanos(n), commit: index },

@@ -7,7 +7,7 @@ use triune_consensus::world;
 use triune_consensus::{Config, Configuration};
 use triune_transport::{GroupId, NodeId};
 
-pub use world::{Registers, Told, put, value_of};
+pub use world::{Notification, Registers, put, value_of};
 
 pub type Node = world::Node<Raft>;
 pub type Output = world::Output<RaftMsg>;

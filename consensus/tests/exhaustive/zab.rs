@@ -4,7 +4,7 @@
 //! deposed leader comes back. Every other ping says that its leader lives, or bids again.
 
 use triune_consensus::invariants::State;
-use triune_consensus::zab::{Standing, SyncId, Zab, ZabMsg};
+use triune_consensus::zab::{LeaderPhase, SyncId, Zab, ZabMsg};
 use triune_consensus::{Input, Role, RoundId};
 use triune_storage::Epoch;
 use triune_transport::{LinkSession, NodeId};
@@ -17,7 +17,7 @@ impl Explored for Zab {
             ZabMsg::Look { .. } => Weight::Rehearsal,
             // One with round zero is no answer to a `Look`: it asks a leader to be taken in.
             ZabMsg::Cepoch { round, .. } if *round != RoundId::default() => Weight::Rehearsal,
-            ZabMsg::Ping { sync, standing: Standing::Elected, .. } if *sync == SyncId::default() => Weight::Word,
+            ZabMsg::Ping { sync, standing: LeaderPhase::Elected, .. } if *sync == SyncId::default() => Weight::Word,
             ZabMsg::Ping { .. } | ZabMsg::Pong { .. } => Weight::Beat,
             _ => Weight::Word,
         }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use triune_consensus::invariants::Subject;
-use triune_consensus::world::{self, Node, Output, Told};
+use triune_consensus::world::{self, Node, Notification, Output};
 use triune_consensus::{
     AdminId, AdminOp, Config, ConfigChange, Configuration, Input, Proposal, ProposalId, ReadId, Role, View,
 };
@@ -25,7 +25,7 @@ pub struct Pump<S: Subject> {
     pub now: Nanos,
     pub nodes: BTreeMap<NodeId, Node<S>>,
     pub net: VecDeque<Flying<S::Msg>>,
-    pub told: Vec<(NodeId, Told)>,
+    pub told: Vec<(NodeId, Notification)>,
     /// Directions that deliver nothing.
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// Members whose disk does not finish.

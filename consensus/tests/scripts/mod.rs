@@ -36,7 +36,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use triune_consensus::invariants::Subject;
-use triune_consensus::world::{Node, Output, Told};
+use triune_consensus::world::{Node, Notification, Output};
 use triune_consensus::{
     AdminId, AdminOp, Config, ConfigChange, ConfigEntry, Configuration, Entry, EntryKind, Epoch, Index, Input,
     Position, Proposal, ProposalId, ProposeOutcome, ReadId, ReadMode, Role, StreamBatch, View,
@@ -334,7 +334,8 @@ impl<S: Spoken> World<S> {
             let leader = *self.leaders.entry(view.epoch.0).or_insert(id);
             assert_eq!(leader, id, "two leaders in {} {}", S::EPOCH, view.epoch.0);
         }
-        let (roles, others): (Vec<_>, Vec<_>) = out.told.into_iter().partition(|told| matches!(told, Told::Role(_)));
+        let (roles, others): (Vec<_>, Vec<_>) =
+            out.told.into_iter().partition(|told| matches!(told, Notification::Role(_)));
         roles.iter().for_each(|told| self.tell(id, told));
         for batch in writes {
             self.say(&describe_write(id, &batch, &S::describe_state(&view)));
@@ -346,26 +347,26 @@ impl<S: Spoken> World<S> {
         }
     }
 
-    fn tell(&mut self, id: u64, told: &Told) {
+    fn tell(&mut self, id: u64, told: &Notification) {
         let line = match told {
-            Told::Role(change) => {
+            Notification::Role(change) => {
                 let leader = change.leader.map_or_else(|| "nobody".to_owned(), |leader| leader.0.to_string());
                 format!("{id} is {} in {} {}, led by {leader}", role(change.role), S::EPOCH, number_of(change.epoch))
             }
-            Told::Forgot => format!("{id} has lost what it confirmed, and says nothing more"),
-            Told::Reply(_, ProposeOutcome::Accepted(position)) => format!("{id} takes {}", place(*position)),
-            Told::Reply(_, outcome) => format!("{id} refuses: {outcome:?}"),
-            Told::Read(read, Ok(index)) => format!("{id} may serve read {} from index {}", read.0, index.0),
-            Told::Read(read, Err(error)) => format!("{id} gives up read {}: {error}", read.0),
-            Told::Admin(_, Ok(())) => format!("{id} has carried the request out"),
-            Told::Admin(_, Err(error)) => format!("{id} could not carry the request out: {error}"),
-            Told::Applied(entry) => {
+            Notification::Forgot => format!("{id} has lost what it confirmed, and says nothing more"),
+            Notification::Reply(_, ProposeOutcome::Accepted(position)) => format!("{id} takes {}", place(*position)),
+            Notification::Reply(_, outcome) => format!("{id} refuses: {outcome:?}"),
+            Notification::Read(read, Ok(index)) => format!("{id} may serve read {} from index {}", read.0, index.0),
+            Notification::Read(read, Err(error)) => format!("{id} gives up read {}: {error}", read.0),
+            Notification::Admin(_, Ok(())) => format!("{id} has carried the request out"),
+            Notification::Admin(_, Err(error)) => format!("{id} could not carry the request out: {error}"),
+            Notification::Applied(entry) => {
                 let known = self.applied.entry(entry.position.index).or_insert_with(|| entry.clone());
                 assert_eq!(known, entry, "two replicas apply different entries");
                 format!("{id} applies {}", describe_entry(entry))
             }
-            Told::Installed(mark) => format!("{id} installs the snapshot at {}", place(mark.position)),
-            Told::Released(upto) => format!("{id} lets the log go up to {}", upto.0),
+            Notification::Installed(mark) => format!("{id} installs the snapshot at {}", place(mark.position)),
+            Notification::Released(upto) => format!("{id} lets the log go up to {}", upto.0),
         };
         self.say(&line);
     }

@@ -233,7 +233,7 @@ impl<V: Clone + Eq + Hash + fmt::Debug> Model for Register<V> {
     /// A value that nobody read or compared with is as good as any other such. A write without an answer, whose value
     /// somebody read at a revision and nobody else wrote, has that revision.
     fn hindsight(&self, history: &[(&Self::Op, Option<&Self::Ret>)]) -> Vec<Hindsight<Self::Op>> {
-        let sightings = Sightings::of(history);
+        let sightings = ObservedValues::of(history);
         let told = |(op, ret): &(&Self::Op, Option<&Self::Ret>)| Hindsight {
             op: sightings.blurred(op),
             order: match ret {
@@ -249,7 +249,7 @@ impl<V: Clone + Eq + Hash + fmt::Debug> Model for Register<V> {
 type ByValue<'a, V, T> = HashMap<&'a V, T, BuildHasherDefault<TraceHasher>>;
 
 /// What became of values.
-struct Sightings<'a, V> {
+struct ObservedValues<'a, V> {
     /// How often each was to be written.
     writers: ByValue<'a, V, usize>,
     /// Those that somebody read or compared with, at the revision it was read at, if that was told.
@@ -258,7 +258,7 @@ struct Sightings<'a, V> {
     unseen: Option<&'a V>,
 }
 
-impl<'a, V: Clone + Eq + Hash> Sightings<'a, V> {
+impl<'a, V: Clone + Eq + Hash> ObservedValues<'a, V> {
     fn of(history: &[(&'a RegisterOp<V>, Option<&'a RegisterRet<V>>)]) -> Self {
         let mut sightings = Self { writers: HashMap::default(), seen: HashMap::default(), unseen: None };
         for (op, ret) in history {

@@ -166,10 +166,10 @@ impl Wal {
         }
         let mut wal = Self::from_replay(disk, dir, config, &replay)?;
         if let Some((tail, bytes)) = replay.tail.as_ref().and_then(|tail| Some((tail, tail.nameless.as_ref()?))) {
-            wal.name_anew(&tail.segment, bytes)?;
+            wal.rewrite_segment(&tail.segment, bytes)?;
             wal.pool = Pool::open(Arc::clone(&wal.disk), dir, &wal.config, replay.first_segment)?;
         }
-        wal.say_open()?;
+        wal.write_open_marker()?;
         wal.pool.fill_reserve()?;
         Ok((wal, recovered))
     }
@@ -226,7 +226,7 @@ impl Wal {
 
     /// Puts `bytes`, all that `segment` holds, under its name once more. The sync of the directory may have failed
     /// when it was made, and a later one that succeeds proves nothing of that name; a batch behind the checkpoint does.
-    fn name_anew(&mut self, segment: &Segment, bytes: &[u8]) -> Result<(), DiskError> {
+    fn rewrite_segment(&mut self, segment: &Segment, bytes: &[u8]) -> Result<(), DiskError> {
         let (path, file) = self.pool.take(segment.size, true)?;
         file.write_at(0, bytes)?;
         let Segment { seq, size, salt, .. } = *segment;
@@ -238,7 +238,7 @@ impl Wal {
     }
 
     /// Marks this opening, durably: whatever was cut can no longer chain to anything.
-    fn say_open(&mut self) -> Result<(), OpenError> {
+    fn write_open_marker(&mut self) -> Result<(), OpenError> {
         let content = Content { flags: FLAG_OPEN, batches: &[], bases: false, tables: false };
         self.put(content, true).and_then(|_| self.sync()).map_err(|error| match error {
             WalError::Disk(error) => OpenError::Disk(error),

@@ -65,7 +65,7 @@ pub struct TcpConfig {
 pub enum ConfigError {
     /// `local` is 0, which is reserved.
     #[error("the local node id must not be 0")]
-    LocalIsNobody,
+    LocalIdZero,
     /// A limit or a time is 0.
     #[error("{0} must be at least 1")]
     Zero(&'static str),
@@ -114,7 +114,7 @@ impl TcpConfig {
     /// The first thing found wrong, see [`ConfigError`].
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.local == NodeId(0) {
-            return Err(ConfigError::LocalIsNobody);
+            return Err(ConfigError::LocalIdZero);
         }
         let positive = [
             ("frame_bytes_max", self.frame_bytes_max as u64),

@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-use super::hello::{HELLO_HEADER_BYTES, Hello, HelloError, HelloHeader, Open, Refusal, Said};
+use super::hello::{HELLO_HEADER_BYTES, Hello, HelloError, HelloHeader, HelloKind, Open, Refusal};
 use crate::NodeId;
 
 /// Why a connection could not be established.
@@ -104,23 +104,23 @@ pub(super) async fn connect(addr: &str, each: Duration) -> Result<TcpStream, Dia
 
 /// Says hello and judges the answer. The caller sets the time limit.
 pub(super) async fn introduce(stream: &mut TcpStream, hello: &Hello, open: Open) -> Result<Hello, DialError> {
-    stream.write_all(&hello.encode(Said::Open(open))).await.map_err(DialError::Lost)?;
-    let (said, theirs) = match read_hello(stream).await.map_err(DialError::Lost)? {
+    stream.write_all(&hello.encode(HelloKind::Open(open))).await.map_err(DialError::Lost)?;
+    let (hello_kind, theirs) = match read_hello(stream).await.map_err(DialError::Lost)? {
         Ok(heard) => heard,
         Err(error) => return Err(error.into()),
     };
-    match said {
-        Said::Refused(refusal) => Err(DialError::Refused { refusal, by: Box::new(theirs) }),
-        Said::Open(_) => Err(HelloError::Malformed.into()),
-        Said::Accepted if hello.expect != NodeId(0) && theirs.node != hello.expect => {
+    match hello_kind {
+        HelloKind::Refused(refusal) => Err(DialError::Refused { refusal, by: Box::new(theirs) }),
+        HelloKind::Open(_) => Err(HelloError::Malformed.into()),
+        HelloKind::Accepted if hello.expect != NodeId(0) && theirs.node != hello.expect => {
             Err(DialError::WrongNode { expected: hello.expect, met: Box::new(theirs) })
         }
-        Said::Accepted => Ok(theirs),
+        HelloKind::Accepted => Ok(theirs),
     }
 }
 
 /// Reads one hello. The outer error is the socket's, the inner one what the bytes are not.
-pub(super) async fn read_hello<R>(stream: &mut R) -> io::Result<Result<(Said, Hello), HelloError>>
+pub(super) async fn read_hello<R>(stream: &mut R) -> io::Result<Result<(HelloKind, Hello), HelloError>>
 where
     R: AsyncRead + Unpin,
 {
@@ -140,7 +140,7 @@ where
 }
 
 /// One answer of an acceptor.
-pub(super) fn answer(mut ours: Hello, said: Said, payload: Bytes) -> Vec<u8> {
+pub(super) fn answer(mut ours: Hello, hello_kind: HelloKind, payload: Bytes) -> Vec<u8> {
     ours.payload = payload;
-    ours.encode(said)
+    ours.encode(hello_kind)
 }

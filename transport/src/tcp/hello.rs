@@ -132,7 +132,7 @@ impl fmt::Display for Refusal {
 
 /// The type of a handshake message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Said {
+pub enum HelloKind {
     /// The dialer's request.
     Open(Open),
     /// The acceptor agrees.
@@ -141,7 +141,7 @@ pub enum Said {
     Refused(Refusal),
 }
 
-impl Said {
+impl HelloKind {
     const fn code(self) -> u8 {
         match self {
             Self::Open(Open::Link(Lane::Main)) => 0,
@@ -226,11 +226,11 @@ impl Hello {
     }
 
     /// Encodes the message, truncating oversized fields. Check [`Hello::fits`] first.
-    pub fn encode(&self, said: Said) -> Vec<u8> {
-        self.encode_as(PROTOCOL_VERSION, said)
+    pub fn encode(&self, hello_kind: HelloKind) -> Vec<u8> {
+        self.encode_as(PROTOCOL_VERSION, hello_kind)
     }
 
-    fn encode_as(&self, version: u16, said: Said) -> Vec<u8> {
+    fn encode_as(&self, version: u16, hello_kind: HelloKind) -> Vec<u8> {
         let mut body = Vec::with_capacity(64 + self.payload.len());
         body.put_u64_le(self.cluster.0);
         body.put_u64_le(self.node.0);
@@ -244,7 +244,7 @@ impl Hello {
         let mut wire = Vec::with_capacity(HELLO_HEADER_BYTES + body.len());
         wire.put_slice(&MAGIC);
         wire.put_u16_le(version);
-        wire.put_u8(said.code());
+        wire.put_u8(hello_kind.code());
         wire.put_u8(0);
         wire.put_u32_le(u32::try_from(body.len()).unwrap_or(0));
         wire.put_u32_le(crc32c::crc32c_append(crc32c::crc32c(&wire), &body));
@@ -286,16 +286,16 @@ impl HelloHeader {
     ///
     /// # Errors
     /// [`HelloError::Version`], [`HelloError::Checksum`], [`HelloError::Malformed`].
-    pub fn decode_body(&self, body: &[u8]) -> Result<(Said, Hello), HelloError> {
+    pub fn decode_body(&self, body: &[u8]) -> Result<(HelloKind, Hello), HelloError> {
         if self.version != PROTOCOL_VERSION {
             return Err(HelloError::Version { theirs: self.version });
         }
         if crc32c::crc32c_append(self.sum_head, body) != self.sum {
             return Err(HelloError::Checksum);
         }
-        let said = Said::from_code(self.code).ok_or(HelloError::Malformed)?;
+        let hello_kind = HelloKind::from_code(self.code).ok_or(HelloError::Malformed)?;
         let hello = parse_body(body).ok_or(HelloError::Malformed)?;
-        Ok((said, hello))
+        Ok((hello_kind, hello))
     }
 }
 
@@ -349,17 +349,17 @@ mod tests {
         }
     }
 
-    fn decode(wire: &[u8]) -> Result<(Said, Hello), HelloError> {
+    fn decode(wire: &[u8]) -> Result<(HelloKind, Hello), HelloError> {
         let (head, body) = wire.split_first_chunk().ok_or(HelloError::Malformed)?;
         HelloHeader::decode(head)?.decode_body(body)
     }
 
     #[test]
     fn every_code_survives_the_wire() {
-        let opens = [Open::Link(Lane::Main), Open::Link(Lane::Bulk), Open::Exchange].map(Said::Open);
-        let all = opens.into_iter().chain([Said::Accepted]).chain(Refusal::ALL.map(Said::Refused));
-        for said in all {
-            assert_eq!(decode(&sample().encode(said)), Ok((said, sample())));
+        let opens = [Open::Link(Lane::Main), Open::Link(Lane::Bulk), Open::Exchange].map(HelloKind::Open);
+        let all = opens.into_iter().chain([HelloKind::Accepted]).chain(Refusal::ALL.map(HelloKind::Refused));
+        for hello_kind in all {
+            assert_eq!(decode(&sample().encode(hello_kind)), Ok((hello_kind, sample())));
         }
     }
 
@@ -387,14 +387,14 @@ mod tests {
 
     #[test]
     fn another_version_is_told_apart_whatever_its_body() {
-        let wire = sample().encode_as(9, Said::Accepted);
+        let wire = sample().encode_as(9, HelloKind::Accepted);
         assert_eq!(decode(&wire), Err(HelloError::Version { theirs: 9 }));
         assert_eq!(decode(&wire[..HELLO_HEADER_BYTES]), Err(HelloError::Version { theirs: 9 }));
     }
 
     #[test]
     fn each_flipped_bit_and_each_cut_is_noticed() {
-        let good = sample().encode(Said::Accepted);
+        let good = sample().encode(HelloKind::Accepted);
         for bit in 0..good.len() * 8 {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
@@ -407,7 +407,7 @@ mod tests {
 
     #[test]
     fn a_body_over_the_limit_is_refused_by_its_header() {
-        let mut wire = sample().encode(Said::Accepted);
+        let mut wire = sample().encode(HelloKind::Accepted);
         wire[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
         assert_eq!(decode(&wire), Err(HelloError::TooLarge(u32::MAX)));
     }
@@ -416,7 +416,7 @@ mod tests {
     fn text_beyond_the_limit_is_cut_at_a_character() {
         let hello = Hello { name: "ß".repeat(HELLO_TEXT_BYTES_MAX), ..sample() };
         assert!(!hello.fits());
-        let (_, got) = decode(&hello.encode(Said::Accepted)).unwrap();
+        let (_, got) = decode(&hello.encode(HelloKind::Accepted)).unwrap();
         assert_eq!(got.name, "ß".repeat(HELLO_TEXT_BYTES_MAX / 2));
     }
 }

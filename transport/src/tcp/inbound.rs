@@ -24,7 +24,7 @@ use tracing::{Instrument as _, debug, info, warn};
 use super::Shared;
 use super::dial::{answer, read_hello};
 use super::frame::{FrameDecoder, FrameError};
-use super::hello::{Hello, HelloError, Open, Refusal, Said};
+use super::hello::{Hello, HelloError, HelloKind, Open, Refusal};
 use super::outbound::watch_for_death;
 use crate::{Event, Lane, LinkSession, NodeId};
 
@@ -156,10 +156,11 @@ async fn serve(
         Ok(Err(error)) => return fault(shared, from, "handshake_io", error),
         Ok(Ok(Err(error @ HelloError::Version { .. }))) => {
             fault(shared, from, Refusal::BadVersion.label(), error);
-            return say(shared, &mut stream, Said::Refused(Refusal::BadVersion), Bytes::new(), within).await;
+            return send_hello(shared, &mut stream, HelloKind::Refused(Refusal::BadVersion), Bytes::new(), within)
+                .await;
         }
         Ok(Ok(Err(error))) => return fault(shared, from, "handshake_garbage", error),
-        Ok(Ok(Ok((Said::Open(open), hello)))) => (open, hello),
+        Ok(Ok(Ok((HelloKind::Open(open), hello)))) => (open, hello),
         Ok(Ok(Ok(_))) => {
             return fault(shared, from, "handshake_garbage", "received a handshake reply instead of a request");
         }
@@ -175,7 +176,7 @@ async fn serve(
             );
         }
         shared.stats.inbound_faults.add(refusal.label());
-        return say(shared, &mut stream, Said::Refused(refusal), Bytes::new(), within).await;
+        return send_hello(shared, &mut stream, HelloKind::Refused(refusal), Bytes::new(), within).await;
     }
     match open {
         Open::Exchange => serve_exchange(shared, stream, from, hello, exchanges, within).await,
@@ -193,14 +194,14 @@ async fn serve_exchange(
 ) {
     let (answer, answered) = oneshot::channel();
     let queued = exchanges.try_send(Exchange { hello, from, answer }).is_ok();
-    let (said, payload) = match timeout(within, answered).await {
-        Ok(Ok(payload)) if queued => (Said::Accepted, payload),
+    let (hello_kind, payload) = match timeout(within, answered).await {
+        Ok(Ok(payload)) if queued => (HelloKind::Accepted, payload),
         _ => {
             shared.stats.inbound_faults.add(Refusal::Busy.label());
-            (Said::Refused(Refusal::Busy), Bytes::new())
+            (HelloKind::Refused(Refusal::Busy), Bytes::new())
         }
     };
-    say(shared, &mut stream, said, payload, within).await;
+    send_hello(shared, &mut stream, hello_kind, payload, within).await;
 }
 
 async fn serve_link(
@@ -213,7 +214,7 @@ async fn serve_link(
 ) {
     watch_for_death(&stream, Duration::from_millis(shared.config.stall_ms));
     let (peer, name) = (hello.node, hello.name.clone());
-    say(shared, &mut stream, Said::Accepted, shared.config.hello_payload.clone(), within).await;
+    send_hello(shared, &mut stream, HelloKind::Accepted, shared.config.hello_payload.clone(), within).await;
 
     let (token, turn, mut evicted) = shared.claims.claim(peer, lane, hello);
     // Our own drop of the registry entry also ends the wait: whoever replaced us goes on.
@@ -299,8 +300,8 @@ async fn deliver(shared: &Shared, events: &mut Vec<Event>) {
 }
 
 /// Answers a hello. An asker that does not listen is left alone.
-async fn say(shared: &Shared, stream: &mut TcpStream, said: Said, payload: Bytes, within: Duration) {
-    let wire = answer(shared.hello(NodeId(0)), said, payload);
+async fn send_hello(shared: &Shared, stream: &mut TcpStream, hello_kind: HelloKind, payload: Bytes, within: Duration) {
+    let wire = answer(shared.hello(NodeId(0)), hello_kind, payload);
     if let Ok(Err(error)) = timeout(within, stream.write_all(&wire)).await {
         debug!(%error, "answer to a handshake not heard");
     }

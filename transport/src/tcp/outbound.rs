@@ -39,7 +39,7 @@ const SLICES_MAX: usize = 64;
 /// One known peer: where it is, what waits for it, what went wrong last.
 pub(super) struct Peer {
     pub(super) id: NodeId,
-    pub(super) orders: watch::Sender<Orders>,
+    pub(super) control: watch::Sender<LaneControl>,
     pub(super) main: LaneQueue,
     pub(super) bulk: LaneQueue,
     pub(super) met: Mutex<Option<Hello>>,
@@ -49,7 +49,7 @@ pub(super) struct Peer {
 
 /// What a peer's two lanes are told.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Orders {
+pub(super) struct LaneControl {
     pub(super) addr: String,
     pub(super) stop: Stop,
 }
@@ -112,7 +112,7 @@ pub(super) struct LaneTask {
     shared: Arc<Shared>,
     peer: Arc<Peer>,
     lane: Lane,
-    orders: watch::Receiver<Orders>,
+    control: watch::Receiver<LaneControl>,
     jitter: Jitter,
     failures: u32,
     /// The last failure told to the operator; the same one again is told quietly.
@@ -121,14 +121,14 @@ pub(super) struct LaneTask {
 
 impl LaneTask {
     pub(super) fn new(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) -> Self {
-        let orders = peer.orders.subscribe();
+        let control = peer.control.subscribe();
         let jitter = Jitter(shared.config.seed ^ peer.id.0.rotate_left(17) ^ (lane as u64));
-        Self { shared, peer, lane, orders, jitter, failures: 0, told: None }
+        Self { shared, peer, lane, control, jitter, failures: 0, told: None }
     }
 
     pub(super) async fn run(mut self) {
         loop {
-            let now = self.orders.borrow_and_update().clone();
+            let now = self.control.borrow_and_update().clone();
             let over = match now.stop {
                 Stop::No => false,
                 Stop::Drained => !self.queue().has_frames(),
@@ -165,7 +165,7 @@ impl LaneTask {
             let queue = self.peer.queue(self.lane);
             tokio::select! {
                 () = queue.ready.notified() => {}
-                () = ordered(&mut self.orders, addr, Heed::Drain) => return false,
+                () = interrupted(&mut self.control, addr, StopOn::Drain) => return false,
             }
         }
         self.queue().enter(Phase::Dialing);
@@ -175,9 +175,9 @@ impl LaneTask {
     async fn dial_and_write(&mut self, addr: &str) -> End {
         let dialled = tokio::select! {
             dialled = dial(&self.shared, self.peer.id, self.lane, addr) => dialled,
-            () = ordered(&mut self.orders, addr, match self.lane {
-                Lane::Main => Heed::Drain,
-                Lane::Bulk => Heed::NowOnly,
+            () = interrupted(&mut self.control, addr, match self.lane {
+                Lane::Main => StopOn::Drain,
+                Lane::Bulk => StopOn::NowOnly,
             }) => return End::Ordered,
         };
         let stream = match dialled {
@@ -227,7 +227,7 @@ impl LaneTask {
             let queue = self.peer.queue(self.lane);
             let rest = queue.fill(&mut taken);
             if taken.is_empty() && rest.is_none() {
-                if self.orders.borrow().stop == Stop::Drained {
+                if self.control.borrow().stop == Stop::Drained {
                     queue.let_go();
                     return close(writer, reader.read(&mut probe)).await;
                 }
@@ -238,8 +238,8 @@ impl LaneTask {
                         Ok(_) => return End::Closed,
                         Err(error) => return End::Io(error),
                     },
-                    () = ordered(&mut self.orders, addr, Heed::Drain) => {
-                        if self.orders.borrow().stop != Stop::Drained {
+                    () = interrupted(&mut self.control, addr, StopOn::Drain) => {
+                        if self.control.borrow().stop != Stop::Drained {
                             return End::Ordered;
                         }
                     }
@@ -255,7 +255,7 @@ impl LaneTask {
                     self.shared.stats.frames_dropped.add(frames);
                     return end;
                 },
-                () = ordered(&mut self.orders, addr, Heed::NowOnly) => {
+                () = interrupted(&mut self.control, addr, StopOn::NowOnly) => {
                     self.shared.stats.frames_dropped.add(frames);
                     return End::Ordered;
                 }
@@ -272,7 +272,7 @@ impl LaneTask {
         let pause = self.jitter.half_of(doubled.min(config.backoff_ms_max));
         tokio::select! {
             () = sleep(Duration::from_millis(pause)) => {}
-            () = ordered(&mut self.orders, addr, Heed::Drain) => {}
+            () = interrupted(&mut self.control, addr, StopOn::Drain) => {}
         }
     }
 }
@@ -303,26 +303,26 @@ pub(super) fn watch_for_death(stream: &TcpStream, within: Duration) {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Heed {
+enum StopOn {
     Drain,
     NowOnly,
 }
 
 /// Returns when the orders no longer are: serve `addr`. Cancel safe: it looks again each time.
-async fn ordered(orders: &mut watch::Receiver<Orders>, addr: &str, heed: Heed) {
+async fn interrupted(control: &mut watch::Receiver<LaneControl>, addr: &str, stop_on: StopOn) {
     loop {
         {
-            let now = orders.borrow_and_update();
+            let now = control.borrow_and_update();
             let stop = match now.stop {
                 Stop::No => false,
-                Stop::Drained => heed == Heed::Drain,
+                Stop::Drained => stop_on == StopOn::Drain,
                 Stop::Now => true,
             };
             if stop || now.addr != addr {
                 return;
             }
         }
-        if orders.changed().await.is_err() {
+        if control.changed().await.is_err() {
             return;
         }
     }

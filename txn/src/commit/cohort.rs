@@ -1,5 +1,5 @@
 //! The half of a participant that three-phase commit, E3PC and Paxos Commit share: the resource, the log, what is
-//! finished. What a promise is worth, and who is asked about it, is the protocol's [`Stance`].
+//! finished. What a promise is worth, and who is asked about it, is the protocol's [`BranchState`].
 //!
 //! ```text
 //!            yes, forced          told, asked, or agreed
@@ -30,7 +30,7 @@ use super::{
 };
 
 /// What a protocol keeps about a branch that works or has promised.
-pub(crate) trait Stance: Clone + fmt::Debug + Eq {
+pub(crate) trait BranchState: Clone + fmt::Debug + Eq {
     /// Appends what must survive a crash.
     fn encode(&self, buf: &mut BytesMut);
     /// Reads what `encode` wrote.
@@ -50,9 +50,9 @@ pub(crate) struct Cohort<S> {
     pub(crate) marks: Marks,
     branches: BTreeMap<TxnId, Branch<S>>,
     /// What the resource was told of branches that are forgotten, and has perhaps not made durable.
-    unflushed: BTreeMap<TxnId, Told>,
+    unflushed: BTreeMap<TxnId, Completion>,
     /// Numbers outcomes as the resource carries them out: the order in which they must be carried out again.
-    told_count: u64,
+    completion_count: u64,
     /// Who settled by hand, and why; kept until the operator has seen to it.
     by_hand: BTreeMap<TxnId, Bytes>,
     /// Branches that are not finished. Invariant: their number.
@@ -80,10 +80,10 @@ enum Stage<S> {
     Working(S),
     /// `by_hand`: what an operator had the resource do; the promise goes on as if nobody had.
     Prepared {
-        stance: S,
+        branch_state: S,
         redo: Redo,
         holds: bool,
-        by_hand: Option<Told>,
+        by_hand: Option<Completion>,
     },
     Finished(Finished),
 }
@@ -94,33 +94,33 @@ struct Finished {
     outcome: Outcome,
     /// The write that says so.
     after: IoSeq,
-    told: Told,
+    told: Completion,
     /// Whether an operator had told the resource before there was an outcome, perhaps otherwise.
     is_by_hand: bool,
 }
 
 /// What the resource was told to do.
 #[derive(Clone, Debug)]
-struct Told {
+struct Completion {
     outcome: Outcome,
     /// What it needs to do it again; `None` when it has made it durable, or never held anything.
     redo: Option<Redo>,
     /// Whether it has carried it out.
-    is_carried: bool,
+    is_applied: bool,
     /// Whether the flush under way covers it.
     is_covered: bool,
     /// The order among what it carried out; 0: not yet.
     number: u64,
 }
 
-impl Told {
+impl Completion {
     const fn new(outcome: Outcome, redo: Option<Redo>) -> Self {
-        Self { outcome, is_carried: redo.is_none(), redo, is_covered: false, number: 0 }
+        Self { outcome, is_applied: redo.is_none(), redo, is_covered: false, number: 0 }
     }
 }
 
 impl<S> Stage<S> {
-    const fn told(&self) -> Option<&Told> {
+    const fn told(&self) -> Option<&Completion> {
         match self {
             Self::Working(_) => None,
             Self::Prepared { by_hand, .. } => by_hand.as_ref(),
@@ -138,7 +138,7 @@ impl<S> Stage<S> {
         }
     }
 
-    const fn told_mut(&mut self) -> Option<&mut Told> {
+    const fn completion_mut(&mut self) -> Option<&mut Completion> {
         match self {
             Self::Working(_) => None,
             Self::Prepared { by_hand, .. } => by_hand.as_mut(),
@@ -149,7 +149,7 @@ impl<S> Stage<S> {
 
 /// Where a branch stands.
 #[derive(Debug)]
-pub(crate) enum Standing<'a, S> {
+pub(crate) enum BranchStatus<'a, S> {
     /// Nothing is known, and it may yet come.
     Unheard,
     /// Nothing is known, and the mark says that it is over.
@@ -171,7 +171,7 @@ pub(crate) enum Taken {
     Again,
 }
 
-impl<S: Stance> Cohort<S> {
+impl<S: BranchState> Cohort<S> {
     /// Rebuilds the branches from the log. Promised ones are returned for the protocol to go on with.
     pub(crate) fn recover<M>(
         config: Arc<Config>,
@@ -188,7 +188,7 @@ impl<S: Stance> Cohort<S> {
             marks: Marks::default(),
             branches: BTreeMap::new(),
             unflushed: BTreeMap::new(),
-            told_count: 0,
+            completion_count: 0,
             by_hand: BTreeMap::new(),
             live: 0,
             held_bytes: 0,
@@ -208,22 +208,22 @@ impl<S: Stance> Cohort<S> {
     }
 
     /// Where `txn` stands here.
-    pub(crate) fn standing(&mut self, txn: TxnId) -> Standing<'_, S> {
+    pub(crate) fn standing(&mut self, txn: TxnId) -> BranchStatus<'_, S> {
         if !self.branches.contains_key(&txn) && self.marks.covers(txn) {
-            return Standing::Forgotten;
+            return BranchStatus::Forgotten;
         }
         match self.branches.get_mut(&txn).map(|branch| &mut branch.stage) {
-            None => Standing::Unheard,
-            Some(Stage::Working(_)) => Standing::Working,
-            Some(Stage::Prepared { stance, .. }) => Standing::Prepared(stance),
-            Some(Stage::Finished(finished)) => Standing::Finished(finished.outcome, finished.after),
+            None => BranchStatus::Unheard,
+            Some(Stage::Working(_)) => BranchStatus::Working,
+            Some(Stage::Prepared { branch_state, .. }) => BranchStatus::Prepared(branch_state),
+            Some(Stage::Finished(finished)) => BranchStatus::Finished(finished.outcome, finished.after),
         }
     }
 
     /// The stance of a branch that has promised.
     pub(crate) fn promised(&mut self, txn: TxnId) -> Option<&mut S> {
         match self.standing(txn) {
-            Standing::Prepared(stance) => Some(stance),
+            BranchStatus::Prepared(branch_state) => Some(branch_state),
             _ => None,
         }
     }
@@ -232,18 +232,18 @@ impl<S: Stance> Cohort<S> {
     #[cfg(any(feature = "three-phase", feature = "e3pc"))]
     pub(crate) fn promises(&self) -> impl Iterator<Item = &S> {
         self.branches.values().filter_map(|branch| match &branch.stage {
-            Stage::Prepared { stance, .. } => Some(stance),
+            Stage::Prepared { branch_state, .. } => Some(branch_state),
             _ => None,
         })
     }
 
-    /// Work comes from the coordinator. `stance` is what the branch begins with.
+    /// Work comes from the coordinator. `branch_state` is what the branch begins with.
     pub(crate) fn on_prepare<M: From<Base>>(
         &mut self,
         now: Nanos,
         from: Address,
         (txn, mark, participants, body): (TxnId, Mark, &[NodeId], Bytes),
-        stance: S,
+        branch_state: S,
         out: &mut Effects<M>,
     ) -> Taken {
         if from != Address::coordinator(txn.coordinator) {
@@ -253,20 +253,22 @@ impl<S: Stance> Cohort<S> {
         self.raise_mark(txn.coordinator, mark);
         #[cfg(feature = "mutants")]
         if self.config.has(super::Mutant::LatePrepareJoins)
-            && matches!(self.standing(txn), Standing::Finished(..) | Standing::Forgotten)
+            && matches!(self.standing(txn), BranchStatus::Finished(..) | BranchStatus::Forgotten)
         {
             self.branches.remove(&txn);
-            self.begin(now, txn, body, stance, out);
+            self.begin(now, txn, body, branch_state, out);
             return Taken::Nothing;
         }
         match self.standing(txn) {
-            Standing::Working | Standing::Forgotten | Standing::Finished(Outcome::Commit, _) => Taken::Nothing,
-            Standing::Prepared(_) => Taken::Again,
-            Standing::Finished(Outcome::Abort, after) => {
+            BranchStatus::Working | BranchStatus::Forgotten | BranchStatus::Finished(Outcome::Commit, _) => {
+                Taken::Nothing
+            }
+            BranchStatus::Prepared(_) => Taken::Again,
+            BranchStatus::Finished(Outcome::Abort, after) => {
                 out.send(txn, from, Base::Refused { txn }.into(), after);
                 Taken::Nothing
             }
-            Standing::Unheard => {
+            BranchStatus::Unheard => {
                 let limits = &self.config.limits;
                 let is_full = body.len() > limits.request_bytes_max || self.live >= limits.transactions_max;
                 if !participants.contains(&self.config.node) || participants.len() > limits.participants_max {
@@ -274,15 +276,15 @@ impl<S: Stance> Cohort<S> {
                 } else if is_full || !self.has_room(body.len()) {
                     self.refuse(now, txn, out);
                 } else {
-                    self.begin(now, txn, body, stance, out);
+                    self.begin(now, txn, body, branch_state, out);
                 }
                 Taken::Nothing
             }
         }
     }
 
-    fn begin<M>(&mut self, now: Nanos, txn: TxnId, body: Bytes, stance: S, out: &mut Effects<M>) {
-        self.branches.insert(txn, Branch { stage: Stage::Working(stance), since: now });
+    fn begin<M>(&mut self, now: Nanos, txn: TxnId, body: Bytes, branch_state: S, out: &mut Effects<M>) {
+        self.branches.insert(txn, Branch { stage: Stage::Working(branch_state), since: now });
         self.live += 1;
         self.timers.arm(txn, now.after(self.config.resource_timeout));
         out.resource(ResourceOp::Prepare { txn, body }, IoSeq::NONE);
@@ -300,7 +302,7 @@ impl<S: Stance> Cohort<S> {
             ResourceAnswer::Finished { txn, is_done } => self.on_carried(txn, is_done, out),
             ResourceAnswer::Recovered { txn, is_held: false } => {
                 out.event(Event::Resource { txn, what: "lost a prepared branch" });
-                if matches!(self.standing(txn), Standing::Prepared(_)) {
+                if matches!(self.standing(txn), BranchStatus::Prepared(_)) {
                     // As good as aborted by hand: if that contradicts, the operator hears of it.
                     self.become_settled(now, txn, Outcome::Abort, Bytes::from_static(LOST), out);
                 }
@@ -326,7 +328,7 @@ impl<S: Stance> Cohort<S> {
             out.resource(ResourceOp::Finish { txn, outcome: Outcome::Abort }, IoSeq::NONE);
             return None;
         };
-        let Stage::Working(stance) = &branch.stage else {
+        let Stage::Working(branch_state) = &branch.stage else {
             if matches!(branch.stage, Stage::Prepared { .. }) {
                 out.event(Event::Resource { txn, what: "prepared twice" });
             }
@@ -334,10 +336,10 @@ impl<S: Stance> Cohort<S> {
         };
         if vote == Vote::No {
             self.settle(now, txn, Outcome::Abort, true, false, out);
-            self.tell_refusal(txn, out);
+            self.send_refusal(txn, out);
             return None;
         }
-        let (stance, holds) = (stance.clone(), vote == Vote::Yes);
+        let (branch_state, holds) = (branch_state.clone(), vote == Vote::Yes);
         if holds && !self.has_room(redo.len()) {
             out.event(Event::Resource { txn, what: "returned a redo record above the size limit" });
             self.refuse(now, txn, out);
@@ -345,8 +347,8 @@ impl<S: Stance> Cohort<S> {
         }
         self.held_bytes += if holds { redo.len() } else { 0 };
         let branch = self.branches.get_mut(&txn)?;
-        let record = Record::Prepared { txn, redo: redo.clone(), holds, stance: stance.clone() };
-        branch.stage = Stage::Prepared { stance, redo, holds, by_hand: None };
+        let record = Record::Prepared { txn, redo: redo.clone(), holds, branch_state: branch_state.clone() };
+        branch.stage = Stage::Prepared { branch_state, redo, holds, by_hand: None };
         branch.since = now;
         let after = self.journal.force(record.to_bytes(), out);
         self.timers.arm(txn, now.after(self.config.inquire));
@@ -357,9 +359,9 @@ impl<S: Stance> Cohort<S> {
 
     /// Writes the stance of a promised branch.
     #[cfg(any(feature = "three-phase", feature = "e3pc"))]
-    pub(crate) fn force_stance<M>(&mut self, txn: TxnId, out: &mut Effects<M>) -> IoSeq {
-        let Some(stance) = self.promised(txn).cloned() else { return IoSeq::NONE };
-        self.journal.force(Record::Moved { txn, stance }.to_bytes(), out)
+    pub(crate) fn force_branch_state<M>(&mut self, txn: TxnId, out: &mut Effects<M>) -> IoSeq {
+        let Some(branch_state) = self.promised(txn).cloned() else { return IoSeq::NONE };
+        self.journal.force(Record::Moved { txn, branch_state }.to_bytes(), out)
     }
 
     /// Refuses a branch that has not promised: it never will. Returns the write the refusal waits for.
@@ -370,16 +372,16 @@ impl<S: Stance> Cohort<S> {
             if let Some(Branch { stage: Stage::Finished(finished), .. }) = self.branches.get_mut(&txn) {
                 finished.after = IoSeq::NONE;
             }
-            self.tell_refusal(txn, out);
+            self.send_refusal(txn, out);
             return IoSeq::NONE;
         }
         let after = self.settle(now, txn, Outcome::Abort, true, true, out);
-        self.tell_refusal(txn, out);
+        self.send_refusal(txn, out);
         after
     }
 
-    fn tell_refusal<M: From<Base>>(&mut self, txn: TxnId, out: &mut Effects<M>) {
-        if let Standing::Finished(Outcome::Abort, after) = self.standing(txn) {
+    fn send_refusal<M: From<Base>>(&mut self, txn: TxnId, out: &mut Effects<M>) {
+        if let BranchStatus::Finished(Outcome::Abort, after) = self.standing(txn) {
             out.send(txn, Address::coordinator(txn.coordinator), Base::Refused { txn }.into(), after);
         }
     }
@@ -396,14 +398,14 @@ impl<S: Stance> Cohort<S> {
     ) {
         let node = self.config.node;
         match self.standing(txn) {
-            Standing::Finished(taken, _) if taken != outcome => {
+            BranchStatus::Finished(taken, _) if taken != outcome => {
                 out.event(Event::Damage { txn, node, taken, decided: outcome });
             }
-            Standing::Finished(..) | Standing::Forgotten => {}
-            Standing::Unheard | Standing::Working if outcome == Outcome::Commit => {
+            BranchStatus::Finished(..) | BranchStatus::Forgotten => {}
+            BranchStatus::Unheard | BranchStatus::Working if outcome == Outcome::Commit => {
                 out.event(Event::Misbehaved { from, txn, what: "sent Commit for a branch that was never prepared" });
             }
-            Standing::Unheard | Standing::Working | Standing::Prepared(_) => {
+            BranchStatus::Unheard | BranchStatus::Working | BranchStatus::Prepared(_) => {
                 self.settle(now, txn, outcome, force, true, out);
             }
         }
@@ -431,8 +433,8 @@ impl<S: Stance> Cohort<S> {
             }
             self.learn(now, from, *txn, *outcome, false, out);
             match self.standing(*txn) {
-                Standing::Finished(_, write) => after = after.max(write),
-                Standing::Forgotten => {}
+                BranchStatus::Finished(_, write) => after = after.max(write),
+                BranchStatus::Forgotten => {}
                 _ => continue,
             }
             txns.push(*txn);
@@ -458,7 +460,7 @@ impl<S: Stance> Cohort<S> {
                     self.settle(now, txn, Outcome::Abort, false, true, out);
                 }
                 Some(Stage::Prepared { by_hand, .. }) => {
-                    if let Some(Told { outcome, is_carried: false, .. }) = by_hand {
+                    if let Some(Completion { outcome, is_applied: false, .. }) = by_hand {
                         out.resource(ResourceOp::Finish { txn, outcome: *outcome }, IoSeq::NONE);
                     }
                     return Some(txn);
@@ -467,7 +469,7 @@ impl<S: Stance> Cohort<S> {
                     out.event(Event::Resource { txn, what: "did not prepare in time" });
                     self.refuse(now, txn, out);
                 }
-                Some(Stage::Finished(finished)) if !finished.told.is_carried => {
+                Some(Stage::Finished(finished)) if !finished.told.is_applied => {
                     let (outcome, after) = (finished.told.outcome, IoSeq::NONE);
                     out.event(Event::Resource { txn, what: "did not apply the outcome in time" });
                     out.resource(ResourceOp::Finish { txn, outcome }, after);
@@ -495,8 +497,8 @@ impl<S: Stance> Cohort<S> {
         }
         (self.is_flushing, self.carried, self.carried_bytes) = (true, 0, 0);
         self.unflushed.values_mut().for_each(|told| told.is_covered = true);
-        for told in self.branches.values_mut().filter_map(|branch| branch.stage.told_mut()) {
-            told.is_covered = told.is_carried;
+        for told in self.branches.values_mut().filter_map(|branch| branch.stage.completion_mut()) {
+            told.is_covered = told.is_applied;
         }
         out.resource(ResourceOp::Flush, IoSeq::NONE);
     }
@@ -530,11 +532,11 @@ impl<S: Stance> Cohort<S> {
         let view = |(txn, branch): (&TxnId, &Branch<S>)| {
             let (phase, outcome, waits_for) = match &branch.stage {
                 Stage::Working(_) => (Phase::Working, None, Vec::new()),
-                Stage::Prepared { stance, by_hand, .. } => {
-                    let (phase, waits_for) = stance.show(*txn);
+                Stage::Prepared { branch_state, by_hand, .. } => {
+                    let (phase, waits_for) = branch_state.show(*txn);
                     (if by_hand.is_some() { Phase::Finished } else { phase }, None, waits_for)
                 }
-                Stage::Finished(f) if f.told.is_carried => (Phase::Finished, Some(f.outcome), Vec::new()),
+                Stage::Finished(f) if f.told.is_applied => (Phase::Finished, Some(f.outcome), Vec::new()),
                 Stage::Finished(f) => (Phase::Deciding, Some(f.outcome), Vec::new()),
             };
             let settled_by = self.by_hand.get(txn).cloned().unwrap_or_default();
@@ -569,13 +571,13 @@ impl<S: Stance> Cohort<S> {
         to.unordered(&self.branches, |to, (txn, branch)| {
             to.txn(*txn);
             match &branch.stage {
-                Stage::Working(stance) => {
+                Stage::Working(branch_state) => {
                     to.u64(0);
-                    stance.digest(&self.journal, to);
+                    branch_state.digest(&self.journal, to);
                 }
-                Stage::Prepared { stance, redo, holds, .. } => {
+                Stage::Prepared { branch_state, redo, holds, .. } => {
                     to.u64(1);
-                    stance.digest(&self.journal, to);
+                    branch_state.digest(&self.journal, to);
                     to.bytes(redo);
                     to.bool(*holds);
                 }
@@ -588,7 +590,7 @@ impl<S: Stance> Cohort<S> {
             to.outcome(branch.stage.heuristic());
             if let Some(told) = branch.stage.told() {
                 to.bool(told.redo.is_some());
-                to.bool(told.is_carried);
+                to.bool(told.is_applied);
                 to.bool(told.is_covered);
             }
         });
@@ -600,13 +602,13 @@ impl<S: Stance> Cohort<S> {
         assert_eq!(live, self.live, "live branches are counted");
         assert!(self.count_held() <= self.held_bytes, "what is kept is counted");
         for (txn, branch) in &self.branches {
-            let is_over = matches!(&branch.stage, Stage::Finished(finished) if finished.told.is_carried);
+            let is_over = matches!(&branch.stage, Stage::Finished(finished) if finished.told.is_applied);
             assert_eq!(is_over, !self.timers.is_armed(*txn), "what is not over has a timer: {txn:?}");
             if let Stage::Finished(finished) = &branch.stage {
                 assert!(finished.after <= self.journal.last(), "an end waits for a write that was asked for");
             }
             if let Some(told) = branch.stage.told() {
-                assert!(told.is_carried || told.redo.is_some(), "what is to be carried out can be: {txn:?}");
+                assert!(told.is_applied || told.redo.is_some(), "what is to be carried out can be: {txn:?}");
             }
             let is_by_hand = branch.stage.heuristic().is_some();
             assert_eq!(is_by_hand, self.by_hand.contains_key(txn), "what was done by hand says by whose: {txn:?}");
@@ -637,15 +639,15 @@ impl<S: Stance> Cohort<S> {
         let record = Record::<S>::Finished { txn, outcome }.to_bytes();
         let after = if force { self.journal.force(record, out) } else { self.journal.lazy(record, out) };
         let is_by_hand = by_hand.is_some();
-        let told = by_hand.unwrap_or_else(|| Told::new(outcome, redo));
+        let told = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
         if told.outcome != outcome {
             out.event(Event::Damage { txn, node: self.config.node, taken: told.outcome, decided: outcome });
         }
-        let (is_carried, tell) = (told.is_carried, told.outcome);
+        let (is_applied, tell) = (told.is_applied, told.outcome);
         let finished = Finished { outcome, after, told, is_by_hand };
         self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
         self.timers.disarm(txn);
-        if !is_carried {
+        if !is_applied {
             out.resource(ResourceOp::Finish { txn, outcome: tell }, if force { after } else { IoSeq::NONE });
             self.timers.arm(txn, now.after(self.config.resource_timeout));
         }
@@ -679,15 +681,15 @@ impl<S: Stance> Cohort<S> {
     fn become_settled<M>(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, by: Bytes, out: &mut Effects<M>) {
         let Some(branch) = self.branches.get_mut(&txn) else { return };
         let Stage::Prepared { redo, holds, by_hand, .. } = &mut branch.stage else { return };
-        let told = Told::new(outcome, holds.then(|| redo.clone()));
-        let is_carried = told.is_carried;
+        let told = Completion::new(outcome, holds.then(|| redo.clone()));
+        let is_applied = told.is_applied;
         *by_hand = Some(told);
         branch.since = now;
         let record = Record::<S>::Settled { txn, outcome, by: by.clone(), is_flushed: false };
         let after = self.journal.force(record.to_bytes(), out);
         self.by_hand.insert(txn, by.clone());
         out.event(Event::Heuristic { txn, outcome, by });
-        if !is_carried {
+        if !is_applied {
             out.resource(ResourceOp::Finish { txn, outcome }, after);
         }
     }
@@ -713,22 +715,22 @@ impl<S: Stance> Cohort<S> {
     fn on_carried<M>(&mut self, txn: TxnId, is_done: bool, out: &mut Effects<M>) {
         let Some(branch) = self.branches.get_mut(&txn) else { return }; // one it held by itself
         let is_finished = matches!(branch.stage, Stage::Finished(_));
-        let Some(told) = branch.stage.told_mut() else { return };
+        let Some(told) = branch.stage.completion_mut() else { return };
         if !is_done {
-            if !told.is_carried {
+            if !told.is_applied {
                 // It is told again when its timer falls due: at once would be a loop.
                 out.event(Event::Resource { txn, what: "could not apply the outcome" });
             }
             return;
         }
-        if !told.is_carried {
+        if !told.is_applied {
             self.carried += 1;
             self.carried_bytes += told.redo.as_ref().map_or(0, Bytes::len);
         }
-        told.is_carried = true;
+        told.is_applied = true;
         if told.number == 0 {
-            self.told_count += 1;
-            told.number = self.told_count;
+            self.completion_count += 1;
+            told.number = self.completion_count;
         }
         if is_finished {
             self.timers.disarm(txn);
@@ -743,18 +745,18 @@ impl<S: Stance> Cohort<S> {
     fn on_holds<M>(&mut self, now: Nanos, txns: &[TxnId], out: &mut Effects<M>) {
         for txn in txns.iter().copied() {
             match self.standing(txn) {
-                Standing::Working | Standing::Prepared(_) => continue,
-                Standing::Unheard | Standing::Forgotten => {
+                BranchStatus::Working | BranchStatus::Prepared(_) => continue,
+                BranchStatus::Unheard | BranchStatus::Forgotten => {
                     self.settle(now, txn, Outcome::Abort, true, false, out);
                 }
-                Standing::Finished(..) => {}
+                BranchStatus::Finished(..) => {}
             }
-            let told = self.branches.get_mut(&txn).and_then(|branch| branch.stage.told_mut());
-            let Some(Told { outcome, redo, is_carried, is_covered, .. }) = told else { continue };
+            let told = self.branches.get_mut(&txn).and_then(|branch| branch.stage.completion_mut());
+            let Some(Completion { outcome, redo, is_applied, is_covered, .. }) = told else { continue };
             let outcome = *outcome;
             redo.get_or_insert_default();
             // A flush that is under way covers what was carried out before, not what is to be carried out anew.
-            (*is_carried, *is_covered) = (false, false);
+            (*is_applied, *is_covered) = (false, false);
             out.resource(ResourceOp::Finish { txn, outcome }, IoSeq::NONE);
             self.timers.arm(txn, now.after(self.config.resource_timeout));
         }
@@ -764,7 +766,7 @@ impl<S: Stance> Cohort<S> {
         if !std::mem::take(&mut self.is_flushing) {
             return;
         }
-        for told in self.branches.values_mut().filter_map(|branch| branch.stage.told_mut()) {
+        for told in self.branches.values_mut().filter_map(|branch| branch.stage.completion_mut()) {
             if std::mem::take(&mut told.is_covered) && is_done {
                 told.redo = None;
             }
@@ -784,7 +786,7 @@ impl<S: Stance> Cohort<S> {
         let Mark { incarnation, seq } = self.marks.of(coordinator);
         let (first, end) = (TxnId::new(coordinator, 0, 0), TxnId::new(coordinator, incarnation, seq));
         let is_over =
-            |branch: &Branch<S>| matches!(&branch.stage, Stage::Finished(f) if f.told.is_carried && !f.is_by_hand);
+            |branch: &Branch<S>| matches!(&branch.stage, Stage::Finished(f) if f.told.is_applied && !f.is_by_hand);
         let over = self.branches.range(first..end).filter(|(_, branch)| is_over(branch)).map(|(txn, _)| *txn);
         for txn in over.collect::<Vec<_>>() {
             let Some(Branch { stage: Stage::Finished(finished), .. }) = self.branches.remove(&txn) else { continue };
@@ -800,7 +802,7 @@ impl<S: Stance> Cohort<S> {
         let mut records: Vec<Bytes> = Vec::with_capacity(self.branches.len() * 2);
         records.extend(self.marks.iter().map(|(node, mark)| Record::<S>::Mark { node, mark }.to_bytes()));
         let number =
-            |told: Option<&Told>| told.map(|told| told.number).filter(|number| *number > 0).unwrap_or(u64::MAX);
+            |told: Option<&Completion>| told.map(|told| told.number).filter(|number| *number > 0).unwrap_or(u64::MAX);
         let branches = self.branches.iter().map(|(txn, branch)| (number(branch.stage.told()), *txn));
         let unflushed = self.unflushed.iter().map(|(txn, told)| (number(Some(told)), *txn));
         let mut order: Vec<(u64, TxnId)> = branches.chain(unflushed).collect();
@@ -813,9 +815,9 @@ impl<S: Stance> Cohort<S> {
             let Some(branch) = self.branches.get(&txn) else { continue };
             match &branch.stage {
                 Stage::Working(_) => {}
-                Stage::Prepared { stance, redo, holds, .. } => {
-                    let (stance, redo) = (stance.clone(), redo.clone());
-                    records.push(Record::Prepared { txn, redo, holds: *holds, stance }.to_bytes());
+                Stage::Prepared { branch_state, redo, holds, .. } => {
+                    let (branch_state, redo) = (branch_state.clone(), redo.clone());
+                    records.push(Record::Prepared { txn, redo, holds: *holds, branch_state }.to_bytes());
                 }
                 Stage::Finished(Finished { outcome, told, is_by_hand, .. }) => {
                     records.extend(told.redo.clone().map(|redo| Record::<S>::Held { txn, redo }.to_bytes()));
@@ -839,20 +841,20 @@ impl<S: Stance> Cohort<S> {
     /// Takes one record of the log in; `None` when it contradicts those before.
     fn replay(&mut self, now: Nanos, record: Record<S>) -> Option<()> {
         match record {
-            Record::Prepared { txn, redo, holds, stance } => {
+            Record::Prepared { txn, redo, holds, branch_state } => {
                 if self.branches.contains_key(&txn) {
                     return None;
                 }
-                let stage = Stage::Prepared { stance, redo, holds, by_hand: None };
+                let stage = Stage::Prepared { branch_state, redo, holds, by_hand: None };
                 self.branches.insert(txn, Branch { stage, since: now });
                 self.live += 1;
             }
-            Record::Moved { txn, stance } => match &mut self.branches.get_mut(&txn)?.stage {
-                Stage::Prepared { stance: before, .. } => *before = stance,
+            Record::Moved { txn, branch_state } => match &mut self.branches.get_mut(&txn)?.stage {
+                Stage::Prepared { branch_state: before, .. } => *before = branch_state,
                 _ => return None,
             },
             Record::Held { txn, redo } => {
-                let (outcome, told) = (Outcome::Abort, Told::new(Outcome::Abort, Some(redo)));
+                let (outcome, told) = (Outcome::Abort, Completion::new(Outcome::Abort, Some(redo)));
                 let finished = Finished { outcome, after: IoSeq::NONE, told, is_by_hand: false };
                 self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
             }
@@ -869,7 +871,7 @@ impl<S: Stance> Cohort<S> {
                     Some(Stage::Working(_)) => return None,
                 };
                 let is_by_hand = by_hand.is_some();
-                let told = by_hand.unwrap_or_else(|| Told::new(outcome, redo));
+                let told = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
                 let finished = Finished { outcome, after: IoSeq::NONE, told, is_by_hand };
                 self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
                 self.number(txn);
@@ -878,7 +880,7 @@ impl<S: Stance> Cohort<S> {
                 match &mut self.branches.get_mut(&txn)?.stage {
                     Stage::Working(_) => return None,
                     Stage::Prepared { redo, holds, by_hand, .. } => {
-                        *by_hand = Some(Told::new(outcome, (*holds && !is_flushed).then(|| redo.clone())));
+                        *by_hand = Some(Completion::new(outcome, (*holds && !is_flushed).then(|| redo.clone())));
                     }
                     Stage::Finished(finished) => {
                         finished.is_by_hand = true;
@@ -903,10 +905,10 @@ impl<S: Stance> Cohort<S> {
 
     /// Gives what the resource is to carry out again its place.
     fn number(&mut self, txn: TxnId) {
-        let Some(told) = self.branches.get_mut(&txn).and_then(|branch| branch.stage.told_mut()) else { return };
+        let Some(told) = self.branches.get_mut(&txn).and_then(|branch| branch.stage.completion_mut()) else { return };
         if told.redo.is_some() && told.number == 0 {
-            self.told_count += 1;
-            told.number = self.told_count;
+            self.completion_count += 1;
+            told.number = self.completion_count;
         }
     }
 
@@ -944,9 +946,9 @@ impl<S: Stance> Cohort<S> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Record<S> {
     /// Promised.
-    Prepared { txn: TxnId, redo: Redo, holds: bool, stance: S },
+    Prepared { txn: TxnId, redo: Redo, holds: bool, branch_state: S },
     /// The protocol's word about a promise changed.
-    Moved { txn: TxnId, stance: S },
+    Moved { txn: TxnId, branch_state: S },
     /// In checkpoints, before the end of a branch that the resource has not made durable.
     Held { txn: TxnId, redo: Redo },
     /// Over.
@@ -959,21 +961,21 @@ enum Record<S> {
     Mark { node: NodeId, mark: Mark },
 }
 
-impl<S: Stance> Record<S> {
+impl<S: BranchState> Record<S> {
     fn to_bytes(&self) -> Bytes {
         let mut buf = BytesMut::with_capacity(64);
         match self {
-            Self::Prepared { txn, redo, holds, stance } => {
+            Self::Prepared { txn, redo, holds, branch_state } => {
                 buf.put_u8(0);
                 put_txn(&mut buf, *txn);
                 put_bytes(&mut buf, redo);
                 buf.put_u8(u8::from(*holds));
-                stance.encode(&mut buf);
+                branch_state.encode(&mut buf);
             }
-            Self::Moved { txn, stance } => {
+            Self::Moved { txn, branch_state } => {
                 buf.put_u8(1);
                 put_txn(&mut buf, *txn);
-                stance.encode(&mut buf);
+                branch_state.encode(&mut buf);
             }
             Self::Held { txn, redo } => {
                 buf.put_u8(2);
@@ -1010,9 +1012,9 @@ impl<S: Stance> Record<S> {
         let record = match cursor.u8()? {
             0 => {
                 let (txn, redo, holds) = (cursor.txn()?, cursor.bytes()?, cursor.bool("holds")?);
-                Self::Prepared { txn, redo, holds, stance: S::decode(&mut cursor)? }
+                Self::Prepared { txn, redo, holds, branch_state: S::decode(&mut cursor)? }
             }
-            1 => Self::Moved { txn: cursor.txn()?, stance: S::decode(&mut cursor)? },
+            1 => Self::Moved { txn: cursor.txn()?, branch_state: S::decode(&mut cursor)? },
             2 => Self::Held { txn: cursor.txn()?, redo: cursor.bytes()? },
             3 => Self::Finished { txn: cursor.txn()?, outcome: cursor.outcome()? },
             4 => Self::Mark { node: cursor.node()?, mark: cursor.mark()? },

@@ -28,7 +28,7 @@ use super::{
 };
 
 /// What a protocol's coordinator keeps about an undecided transaction.
-pub(crate) trait Course: Clone + fmt::Debug + Eq {
+pub(crate) trait CoordinatorState: Clone + fmt::Debug + Eq {
     /// Appends what must survive a crash.
     fn encode(&self, buf: &mut BytesMut);
     /// Reads what `encode` wrote.
@@ -94,7 +94,7 @@ pub(crate) enum Admission {
     Lost,
 }
 
-impl<C: Course> Ledger<C> {
+impl<C: CoordinatorState> Ledger<C> {
     /// Rebuilds the ledger from the log. Undecided transactions are returned for the protocol to go on with.
     pub(crate) fn recover(
         config: Arc<Config>,
@@ -146,7 +146,7 @@ impl<C: Course> Ledger<C> {
 
     /// The timer of what a boot must find out; no transaction has this id.
     #[cfg(feature = "paxos-commit")]
-    pub(crate) fn inquest(&self) -> TxnId {
+    pub(crate) fn recovery_scan(&self) -> TxnId {
         TxnId::new(self.config.node, 0, 1)
     }
 
@@ -687,7 +687,7 @@ enum End<C> {
     Ended(Outcome),
 }
 
-impl<C: Course> Record<C> {
+impl<C: CoordinatorState> Record<C> {
     fn to_bytes(&self) -> Bytes {
         let mut buf = BytesMut::with_capacity(96);
         match self {

@@ -39,7 +39,7 @@ type Client = oneshot::Sender<Result<Outcome, CommitError>>;
 
 /// Clients that asked for the same work under the same id. The machine answers one asking at a time, so that who asks
 /// for other work under a used id hears of the conflict, and nobody else does.
-struct Asking {
+struct PendingRequest {
     branches: Vec<Branch>,
     clients: Vec<Client>,
 }
@@ -80,7 +80,7 @@ pub(super) struct Site<P: Protocol> {
     /// Operations under way at the resource, and those behind them, by transaction.
     under_way: BTreeMap<Option<TxnId>, VecDeque<ResourceOp>>,
     /// Invariant: no queue is empty; the machine has been asked for the front of each.
-    clients: BTreeMap<TxnId, VecDeque<Asking>>,
+    clients: BTreeMap<TxnId, VecDeque<PendingRequest>>,
     operators: BTreeMap<(Role, TxnId), VecDeque<Operator>>,
     /// Scratch.
     out: Effects<P::Msg>,
@@ -154,7 +154,7 @@ where
             tokio::select! {
                 biased;
                 _ = completions.recv_many(&mut done, TURN_INPUTS_MAX) => {}
-                count = transport.recv_many(&mut frames, TURN_INPUTS_MAX), if !self.is_choked() => {
+                count = transport.recv_many(&mut frames, TURN_INPUTS_MAX), if !self.is_backlog_full() => {
                     if count == 0 {
                         return DriverExit::TransportClosed;
                     }
@@ -338,12 +338,12 @@ where
     }
 
     fn on_reply(&mut self, txn: TxnId, result: &Result<Outcome, CommitError>) {
-        let Some(askings) = self.clients.get_mut(&txn) else { return };
-        for client in askings.pop_front().into_iter().flat_map(|asking| asking.clients) {
+        let Some(pending_requests) = self.clients.get_mut(&txn) else { return };
+        for client in pending_requests.pop_front().into_iter().flat_map(|pending_request| pending_request.clients) {
             let _ = client.send(result.clone());
         }
-        match askings.front() {
-            Some(Asking { branches, .. }) => {
+        match pending_requests.front() {
+            Some(PendingRequest { branches, .. }) => {
                 let request = Request { txn, branches: branches.clone() };
                 self.inputs.push_back((Role::Coordinator, Input::Commit(request)));
             }
@@ -373,8 +373,8 @@ where
         let now = (self.config.clock)();
         let roles: Vec<Role> = self.hosts.keys().copied().collect();
         roles.into_iter().for_each(|role| self.step(now, role, Input::IoFailed));
-        let askings = std::mem::take(&mut self.clients).into_values().flatten();
-        for client in askings.flat_map(|asking| asking.clients) {
+        let pending_requests = std::mem::take(&mut self.clients).into_values().flatten();
+        for client in pending_requests.flat_map(|pending_request| pending_request.clients) {
             let _ = client.send(Err(CommitError::Stopped));
         }
         DriverExit::LogFailed(error)
@@ -399,20 +399,22 @@ where
             let _ = reply.send(Err(CommitError::Foreign));
             return;
         }
-        if self.is_choked() {
+        if self.is_backlog_full() {
             let _ = reply.send(Err(CommitError::Busy { count_max: self.config.machine.limits.transactions_max }));
             return;
         }
-        let askings = self.clients.entry(request.txn).or_default();
-        if askings.iter().map(|asking| asking.clients.len()).sum::<usize>() >= WAITERS_MAX {
+        let pending_requests = self.clients.entry(request.txn).or_default();
+        if pending_requests.iter().map(|pending_request| pending_request.clients.len()).sum::<usize>() >= WAITERS_MAX {
             let _ = reply.send(Err(CommitError::Busy { count_max: WAITERS_MAX }));
             return;
         }
-        if let Some(asking) = askings.iter_mut().find(|asking| asking.branches == request.branches) {
-            return asking.clients.push(reply);
+        if let Some(pending_request) =
+            pending_requests.iter_mut().find(|pending_request| pending_request.branches == request.branches)
+        {
+            return pending_request.clients.push(reply);
         }
-        askings.push_back(Asking { branches: request.branches.clone(), clients: vec![reply] });
-        if askings.len() == 1 {
+        pending_requests.push_back(PendingRequest { branches: request.branches.clone(), clients: vec![reply] });
+        if pending_requests.len() == 1 {
             self.inputs.push_back((Role::Coordinator, Input::Commit(request)));
         }
     }
@@ -452,7 +454,7 @@ where
     }
 
     /// Whether so much waits for a full disk that not even refusals may be added.
-    fn is_choked(&self) -> bool {
+    fn is_backlog_full(&self) -> bool {
         self.holds_back(self.held_back_max() * 2)
     }
 

@@ -28,7 +28,7 @@ use super::message::{Msg, State};
 use super::recovery::{self, Sites};
 use super::site::{FIRST, Site};
 use crate::commit::codec::Cursor;
-use crate::commit::ledger::{Admission, Course, Ledger};
+use crate::commit::ledger::{Admission, CoordinatorState, Ledger};
 use crate::commit::{
     Address, Base, Branch, Config, Digest, Effects, Input, IoSeq, Journal, Mark, Outcome, Phase, RecoverError,
     Recovered, Request, Role, TxnId, View, WireError,
@@ -37,14 +37,14 @@ use crate::commit::{
 /// The coordinator's machine.
 #[derive(Clone, Debug)]
 pub struct Coordinator {
-    ledger: Ledger<Standing>,
+    ledger: Ledger<OpenTxn>,
     /// Writes about attempts that this site leads, in the order of their numbers.
     own_writes: Vec<(IoSeq, TxnId)>,
 }
 
 /// A transaction without a decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Standing {
+struct OpenTxn {
     site: Site,
     /// While votes are collected.
     voting: Option<Voting>,
@@ -153,8 +153,8 @@ impl Coordinator {
                 self.ledger.learn(now, from, txn, outcome, is_leading, out);
             }
             Msg::Moved { attempt, .. } => recovery::on_moved(self, now, from, txn, attempt, out),
-            Msg::Stands { attempt, state, last_attempt, .. } => {
-                recovery::on_stands(self, now, from, txn, (attempt, state, last_attempt), out);
+            Msg::Report { attempt, state, last_attempt, .. } => {
+                recovery::on_report(self, now, from, txn, (attempt, state, last_attempt), out);
             }
             Msg::Outdated { attempt, last_elected, .. } => recovery::on_outdated(self, txn, attempt, last_elected),
             Msg::Elect { .. } | Msg::Move { .. } | Msg::Base(Base::Inquire { .. }) => {
@@ -192,7 +192,7 @@ impl Coordinator {
             Admission::New => {
                 let site = Site::new(self.me());
                 let voting = Voting { branches: request.branches.clone(), attempts: 0, voted: BTreeSet::new() };
-                let after = self.ledger.open(now, &request, Standing { site, voting: Some(voting) }, true, out);
+                let after = self.ledger.open(now, &request, OpenTxn { site, voting: Some(voting) }, true, out);
                 if let Some(standing) = self.ledger.course(txn) {
                     standing.site.after = after;
                 }
@@ -208,7 +208,7 @@ impl Coordinator {
         let is_twice_mutant = self.ledger.config.has(crate::commit::Mutant::VoteCountedTwice);
         #[cfg(feature = "mutants")]
         let participants = self.ledger.participants(txn).to_vec();
-        let Some(Standing { site, voting }) = self.ledger.course(txn) else { return };
+        let Some(OpenTxn { site, voting }) = self.ledger.course(txn) else { return };
         let Some(Voting { voted, .. }) = voting else { return };
         #[cfg(feature = "mutants")]
         if is_twice_mutant && voted.contains(&from.node) {
@@ -272,7 +272,7 @@ impl Coordinator {
     fn prepare(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let (mark, resend) = (self.ledger.mark(), self.ledger.config.resend);
         let participants = self.ledger.participants(txn).to_vec();
-        let Some(Standing { site, voting: Some(voting) }) = self.ledger.course(txn) else { return };
+        let Some(OpenTxn { site, voting: Some(voting) }) = self.ledger.course(txn) else { return };
         voting.attempts += 1;
         for Branch { node, body } in voting.branches.iter().filter(|branch| !voting.voted.contains(&branch.node)) {
             let (participants, body) = (participants.clone(), body.clone());
@@ -319,7 +319,7 @@ impl Sites for Coordinator {
     }
 }
 
-impl Course for Standing {
+impl CoordinatorState for OpenTxn {
     fn encode(&self, buf: &mut BytesMut) {
         self.site.encode(buf);
     }

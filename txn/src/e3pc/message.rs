@@ -52,7 +52,7 @@ pub enum Msg {
         attempt: Attempt,
     },
     /// Site → recovering site: elected, and this is where it stands.
-    Stands {
+    Report {
         txn: TxnId,
         /// The attempt it is elected for.
         attempt: Attempt,
@@ -87,7 +87,7 @@ impl Msg {
             Self::Base(base) => base.txn(),
             Self::Voted { txn }
             | Self::Elect { txn, .. }
-            | Self::Stands { txn, .. }
+            | Self::Report { txn, .. }
             | Self::Outdated { txn, .. }
             | Self::Move { txn, .. }
             | Self::Moved { txn, .. } => Some(*txn),
@@ -115,8 +115,8 @@ impl Wire for Msg {
                 put_mark(buf, *mark);
                 buf.put_u32_le(attempt.0);
             }
-            Self::Stands { txn, attempt, state, last_attempt } => {
-                head(buf, STANDS, *txn);
+            Self::Report { txn, attempt, state, last_attempt } => {
+                head(buf, REPORT, *txn);
                 buf.put_u32_le(attempt.0);
                 buf.put_u8(*state as u8);
                 buf.put_u32_le(last_attempt.0);
@@ -150,9 +150,9 @@ impl Wire for Msg {
         let msg = match kind {
             VOTED => Self::Voted { txn },
             ELECT => Self::Elect { txn, mark: c.mark()?, attempt: Attempt(c.u32()?) },
-            STANDS => {
+            REPORT => {
                 let (attempt, state) = (Attempt(c.u32()?), State::decode(c)?);
-                Self::Stands { txn, attempt, state, last_attempt: Attempt(c.u32()?) }
+                Self::Report { txn, attempt, state, last_attempt: Attempt(c.u32()?) }
             }
             OUTDATED => Self::Outdated { txn, attempt: Attempt(c.u32()?), last_elected: Attempt(c.u32()?) },
             MOVE => match (Attempt(c.u32()?), State::decode(c)?) {
@@ -180,7 +180,7 @@ impl Wire for Msg {
 
 const VOTED: u8 = OWN_KINDS;
 const ELECT: u8 = OWN_KINDS + 1;
-const STANDS: u8 = OWN_KINDS + 2;
+const REPORT: u8 = OWN_KINDS + 2;
 const OUTDATED: u8 = OWN_KINDS + 3;
 const MOVE: u8 = OWN_KINDS + 4;
 const MOVED: u8 = OWN_KINDS + 5;

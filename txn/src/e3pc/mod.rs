@@ -10,7 +10,7 @@
 //!      │ force PC ├── Move (PC) ────▶│ force PC                                     │
 //!      │◀─────────────────── Moved ──┤◀──────────── Elect, Move (PC or PA) ─────────┤
 //!      ├── Decide, at a quorum ─────▶│ resource: commit                             │
-//!      │                             ├──────────── Stands, Moved ──────────────────▶│ Decide, at a quorum
+//!      │                             ├──────────── Report, Moved ──────────────────▶│ Decide, at a quorum
 //! ```
 //!
 //! **Failure-free commit**, coordinator and N participants in processes of their own, to the last release, from the two

@@ -7,7 +7,7 @@
 //! | WORKING | resource: no, or nothing in time | force *refused*, then `Refused` to the coordinator | finished |
 //! | –, WORKING | `Elect` | force *refused*, then `Decide` abort to who asks | finished |
 //! | W, PC, PA | `Move` to PC or PA, not outdated | force it, then `Moved` | PC, PA |
-//! | W, PC, PA | `Elect`, not outdated | force the election, then `Stands` | same |
+//! | W, PC, PA | `Elect`, not outdated | force the election, then `Report` | same |
 //! | W, PC, PA | `Decide` | write the outcome, resource carries it out | finished |
 //! | W, PC, PA | `inquire` passed | first `Inquire` to the coordinator, then recovery | same |
 //! | finished | `Elect`, `Move` | `Decide` | finished |
@@ -27,7 +27,7 @@ use super::message::{Msg, State};
 use super::recovery::{self, Sites};
 use super::site::Site;
 use crate::commit::codec::{Cursor, put_nodes};
-use crate::commit::cohort::{Cohort, Stance, Standing, Taken};
+use crate::commit::cohort::{BranchState, BranchStatus, Cohort, Taken};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Mark, Outcome, Phase, RecoverError,
     Recovered, Role, TxnId, View, WireError, is_set,
@@ -168,8 +168,8 @@ impl Participant {
                     recovery::on_move(self, now, from, txn, (attempt, state), out);
                 }
             }
-            Msg::Stands { txn, attempt, state, last_attempt } if self.is_other_site(from, txn) => {
-                recovery::on_stands(self, now, from, txn, (attempt, state, last_attempt), out);
+            Msg::Report { txn, attempt, state, last_attempt } if self.is_other_site(from, txn) => {
+                recovery::on_report(self, now, from, txn, (attempt, state, last_attempt), out);
             }
             Msg::Moved { txn, attempt } if self.is_other_site(from, txn) => {
                 recovery::on_moved(self, now, from, txn, attempt, out);
@@ -185,24 +185,24 @@ impl Participant {
     /// decided, whoever asks is told.
     fn is_open_to(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
-        if matches!(self.cohort.standing(txn), Standing::Unheard | Standing::Working) {
+        if matches!(self.cohort.standing(txn), BranchStatus::Unheard | BranchStatus::Working) {
             self.cohort.refuse(now, txn, out);
         }
         match self.cohort.standing(txn) {
-            Standing::Prepared(promise) if !promise.is_site(from, txn) => {
+            BranchStatus::Prepared(promise) if !promise.is_site(from, txn) => {
                 out.event(Event::Misbehaved { from, txn, what: "is not a participant in the transaction" });
                 false
             }
-            Standing::Prepared(_) => true,
-            Standing::Finished(outcome, after) => {
+            BranchStatus::Prepared(_) => true,
+            BranchStatus::Finished(outcome, after) => {
                 out.send(txn, from, Base::Decide { txn, mark, outcome }.into(), after);
                 false
             }
-            Standing::Forgotten => {
+            BranchStatus::Forgotten => {
                 out.send(txn, from, Base::Forgotten { txn }.into(), IoSeq::NONE);
                 false
             }
-            Standing::Unheard | Standing::Working => false,
+            BranchStatus::Unheard | BranchStatus::Working => false,
         }
     }
 
@@ -255,7 +255,7 @@ impl Sites for Participant {
     }
 
     fn force(&mut self, txn: TxnId, out: &mut Effects<Msg>) -> IoSeq {
-        let after = self.cohort.force_stance(txn, out);
+        let after = self.cohort.force_branch_state(txn, out);
         self.own_writes.push((after, txn));
         after
     }
@@ -285,7 +285,7 @@ impl Promise {
     }
 }
 
-impl Stance for Promise {
+impl BranchState for Promise {
     fn encode(&self, buf: &mut BytesMut) {
         buf.put_u8(1);
         put_nodes(buf, &self.participants);

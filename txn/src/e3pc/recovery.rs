@@ -1,7 +1,7 @@
 //! The recovery procedure of E3PC, the same at every site, coordinator or participant (Keidar, Dolev 1998, 5.2, 5.3).
 //!
 //! ```text
-//!  in doubt too long ── elect myself, forced ──▶ Elect ──▶ a quorum Stands ── decide, forced ──▶ Move
+//!  in doubt too long ── elect myself, forced ──▶ Elect ──▶ a quorum Report ── decide, forced ──▶ Move
 //!        ▲                                                                                        │
 //!        ╰── overtaken: wait the longer the higher the number and the place, then higher ◀── or a quorum Moved: decided
 //! ```
@@ -57,7 +57,7 @@ pub(super) fn on_elect<S: Sites>(
     }
     let Some(site) = sites.site(txn) else { return };
     let (state, last_attempt, after) = (site.state, site.last_attempt, site.after);
-    out.send(txn, from, Msg::Stands { txn, attempt, state, last_attempt }, after);
+    out.send(txn, from, Msg::Report { txn, attempt, state, last_attempt }, after);
 }
 
 /// The coordinator or a recovering site moves this one.
@@ -88,7 +88,7 @@ pub(super) fn on_move<S: Sites>(
 }
 
 /// A site answers `Elect`.
-pub(super) fn on_stands<S: Sites>(
+pub(super) fn on_report<S: Sites>(
     sites: &mut S,
     now: Nanos,
     from: Address,
@@ -98,7 +98,7 @@ pub(super) fn on_stands<S: Sites>(
 ) {
     let quorum = quorum_of(sites.participants(txn).len());
     let Some(site) = sites.site(txn) else { return };
-    let next = site.on_stands(from, attempt, (state, last_attempt), quorum);
+    let next = site.on_report(from, attempt, (state, last_attempt), quorum);
     go_on(sites, now, txn, next, out);
 }
 

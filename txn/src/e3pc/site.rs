@@ -3,10 +3,10 @@
 //!
 //! | the site | on | does |
 //! |--|--|--|
-//! | any | `Elect` above what it elected | `last_elected` := it, forced, then `Stands` |
+//! | any | `Elect` above what it elected | `last_elected` := it, forced, then `Report` |
 //! | any | `Move` not below what it elected | `last_elected`, `last_attempt` := it, state := PC or PA, forced, then `Moved` |
 //! | any | either, below | `Outdated` |
-//! | leads, collecting | `Stands` of a quorum, its own included | attempts what the rule says: see [`decide`] |
+//! | leads, collecting | `Report` of a quorum, its own included | attempts what the rule says: see [`decide`] |
 //! | leads, moving | `Moved` of a quorum, its own included | commit from PC, abort from PA |
 //! | leads | elects another | leads no more |
 //!
@@ -132,7 +132,7 @@ impl Site {
     }
 
     /// A site has elected this one.
-    pub(super) fn on_stands(
+    pub(super) fn on_report(
         &mut self,
         from: Address,
         attempt: Attempt,
@@ -180,7 +180,7 @@ impl Site {
             None => Next::Nothing,
             Some(Lead { attempt, stage: Stage::Collecting(_), .. }) => {
                 let attempt = *attempt;
-                self.on_stands(me, attempt, stands, quorum)
+                self.on_report(me, attempt, stands, quorum)
             }
             Some(Lead { attempt, stage: Stage::Moving(..), .. }) => {
                 let attempt = *attempt;

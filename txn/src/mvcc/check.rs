@@ -41,7 +41,7 @@ struct Past {
 #[derive(Clone, Debug, Default)]
 pub struct Recorded {
     /// What it asked for.
-    pub wish: WatchCreate,
+    pub watch_request: WatchCreate,
     /// The current revision when it was created.
     pub created_at: Revision,
     /// What came.
@@ -145,7 +145,7 @@ impl History {
 
     /// Compares what came with what should have come: filter, reliable, resumable, prev-kv, is-create, complete.
     fn check_events(&self, record: &Recorded, known: Known) -> Result<(), Violation> {
-        let start = match record.wish.start_revision {
+        let start = match record.watch_request.start_revision {
             0 => record.created_at + 1,
             start => start,
         };
@@ -190,8 +190,8 @@ fn check_one(record: &Recorded, event: &Event, expected: &Past, known: Known) ->
     // A key made in this revision has no pair to show, whatever was there before it.
     let may_miss = revision - 1 < known.compacted || event.is_create();
     let right = match &event.prev_kv {
-        Some(prev) => record.wish.prev_kv && Some(prev) == before,
-        None => !record.wish.prev_kv || before.is_none() || may_miss,
+        Some(prev) => record.watch_request.prev_kv && Some(prev) == before,
+        None => !record.watch_request.prev_kv || before.is_none() || may_miss,
     };
     if right { Ok(()) } else { Err(Violation::PrevKv(revision)) }
 }
@@ -201,17 +201,17 @@ fn came(record: &Recorded) -> impl Iterator<Item = &Event> {
 }
 
 fn wanted(record: &Recorded, event: &Event) -> bool {
-    let wish = &record.wish;
-    let from: &[u8] = if wish.key.is_empty() { b"\0" } else { &wish.key };
+    let watch_request = &record.watch_request;
+    let from: &[u8] = if watch_request.key.is_empty() { b"\0" } else { &watch_request.key };
     let key = &*event.kv.key;
-    let inside = match &*wish.range_end {
+    let inside = match &*watch_request.range_end {
         [] => key == from,
         [0] => key >= from,
         end => from <= key && key < end,
     };
     let refused = match event.kind {
-        EventKind::Put => wish.no_put,
-        EventKind::Delete => wish.no_delete,
+        EventKind::Put => watch_request.no_put,
+        EventKind::Delete => watch_request.no_delete,
     };
     inside && !refused
 }
@@ -236,7 +236,7 @@ fn check_atomic(record: &Recorded) -> Result<(), Violation> {
         if first == last && !fragments {
             return Err(Violation::Atomic(first));
         }
-        if response.fragment && !record.wish.fragment {
+        if response.fragment && !record.watch_request.fragment {
             return Err(Violation::Atomic(first));
         }
         last = response.events.last().map_or(0, |event| event.kv.mod_revision);
@@ -287,13 +287,13 @@ mod tests {
         history.push(&[put("a", 3, 2), put("b", 3, 3)]);
         history.push(&[put("a", 4, 2)]);
         history.push(&[put("x", 5, 5)]);
-        let wish = WatchCreate {
+        let watch_request = WatchCreate {
             key: Bytes::from_static(b"a"),
             range_end: Bytes::from_static(b"c"),
             start_revision: 2,
             ..WatchCreate::default()
         };
-        let record = Recorded { wish, created_at: 1, responses: responses.to_vec() };
+        let record = Recorded { watch_request, created_at: 1, responses: responses.to_vec() };
         assert_eq!(history.check(&record, Known { compacted: -1, complete_to: 5 }), expected);
     }
 
@@ -328,9 +328,9 @@ mod tests {
         // History itself is inconsistent here: the second put claims to create what is there.
         history.push(&[put("a", 2, 2)]);
         history.push(&[put("a", 3, 3)]);
-        let wish = WatchCreate { key: Bytes::from_static(b"a"), start_revision: 2, ..WatchCreate::default() };
+        let watch_request = WatchCreate { key: Bytes::from_static(b"a"), start_revision: 2, ..WatchCreate::default() };
         let responses = vec![response(2, &[put("a", 2, 2)]), response(3, &[put("a", 3, 3)])];
-        let record = Recorded { wish, created_at: 1, responses };
+        let record = Recorded { watch_request, created_at: 1, responses };
         assert_eq!(history.check(&record, Known::default()), Err(Violation::IsCreate(3)));
     }
 }

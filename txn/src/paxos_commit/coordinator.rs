@@ -34,7 +34,7 @@ use triune_transport::{Nanos, NodeId};
 use super::message::Msg;
 use crate::commit::codec::Cursor;
 use crate::commit::cohort::digest_write;
-use crate::commit::ledger::{Admission, Course, Ledger};
+use crate::commit::ledger::{Admission, CoordinatorState, Ledger};
 use crate::commit::{
     Address, Base, Branch, Config, Digest, Effects, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
     Request, Role, TxnId, View, WireError,
@@ -49,7 +49,7 @@ pub struct Coordinator {
     /// Ids of earlier boots that may have been begun. Invariant: none has an entry in the ledger, which knows the first.
     closing: BTreeSet<TxnId>,
     /// The same, and those closed meanwhile that the mark has not passed: acceptors remember these too.
-    inquest: VecDeque<TxnId>,
+    recovery_scan: VecDeque<TxnId>,
     /// The last of them that was asked about, and whom to ask.
     asked: Option<TxnId>,
     turn: usize,
@@ -81,9 +81,9 @@ impl Coordinator {
     ) -> Result<Self, RecoverError> {
         let (mut ledger, open) = Ledger::recover(config, now, from)?;
         let closing = ledger.lost();
-        let inquest = closing.iter().copied().collect();
+        let recovery_scan = closing.iter().copied().collect();
         ledger.set_lost(&closing);
-        let mut coordinator = Self { ledger, reserved: BTreeMap::new(), closing, inquest, asked: None, turn: 0 };
+        let mut coordinator = Self { ledger, reserved: BTreeMap::new(), closing, recovery_scan, asked: None, turn: 0 };
         coordinator.reserve(0, out);
         for txn in open {
             coordinator.resolve(now, txn, out);
@@ -130,8 +130,8 @@ impl Coordinator {
         self.ledger.digest(to);
         to.ordered(self.reserved.keys(), |to, block| to.u64(*block));
         to.ordered(&self.closing, |to, txn| to.txn(*txn));
-        to.u64(self.inquest.len() as u64);
-        to.u64(self.inquest.iter().filter(|txn| Some(**txn) <= self.asked).count() as u64);
+        to.u64(self.recovery_scan.len() as u64);
+        to.u64(self.recovery_scan.iter().filter(|txn| Some(**txn) <= self.asked).count() as u64);
         to.u64(self.turn as u64);
     }
 
@@ -141,7 +141,7 @@ impl Coordinator {
         assert!(self.closing.iter().all(|txn| self.ledger.is_unheard(*txn)), "what is closed has no entry");
         assert_eq!(self.ledger.unknown(), self.closing.first().copied(), "the mark waits for what is closed");
         let is_listed =
-            self.closing.first().is_none_or(|first| self.inquest.front().is_some_and(|front| front <= first));
+            self.closing.first().is_none_or(|first| self.recovery_scan.front().is_some_and(|front| front <= first));
         assert!(is_listed, "what is closed is counted until the mark passes it");
     }
 
@@ -247,11 +247,11 @@ impl Coordinator {
     }
 
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
-        let (collection, inquest) = (self.ledger.collection(), self.ledger.inquest());
+        let (collection, recovery_scan) = (self.ledger.collection(), self.ledger.recovery_scan());
         while let Some(txn) = self.ledger.timers.pop_due(now) {
             if txn == collection {
                 self.ledger.on_collection_timeout(now, out);
-            } else if txn == inquest {
+            } else if txn == recovery_scan {
                 self.turn = (self.turn + 1) % self.ledger.config.paxos.leaders.len().max(1);
                 self.close(now, out);
             } else {
@@ -305,7 +305,7 @@ impl Coordinator {
             return;
         }
         let (mark, config) = (self.ledger.mark(), Arc::clone(&self.ledger.config));
-        let oldest = self.inquest.iter().copied().take(self.closing_max());
+        let oldest = self.recovery_scan.iter().copied().take(self.closing_max());
         if let Some(leader) = config.paxos.leaders.get(self.turn) {
             for txn in oldest.filter(|txn| self.closing.contains(txn)) {
                 let msg = Msg::Resolve { txn, mark, participants: Vec::new() };
@@ -313,8 +313,8 @@ impl Coordinator {
                 self.asked = Some(txn);
             }
         }
-        let inquest = self.ledger.inquest();
-        self.ledger.timers.arm(inquest, now.after(config.resend));
+        let recovery_scan = self.ledger.recovery_scan();
+        self.ledger.timers.arm(recovery_scan, now.after(config.resend));
     }
 
     /// What may have been begun is known.
@@ -323,23 +323,23 @@ impl Coordinator {
             self.ledger.set_lost(&self.closing);
         }
         if self.closing.is_empty() {
-            let inquest = self.ledger.inquest();
-            self.ledger.timers.disarm(inquest);
+            let recovery_scan = self.ledger.recovery_scan();
+            self.ledger.timers.disarm(recovery_scan);
         }
     }
 
     /// What lies below the mark no acceptor need remember: others may be closed in its place.
     fn pass(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         let mark = self.ledger.mark();
-        if self.inquest.front().is_none_or(|txn| txn.mark() >= mark) {
+        if self.recovery_scan.front().is_none_or(|txn| txn.mark() >= mark) {
             return;
         }
-        while self.inquest.front().is_some_and(|txn| txn.mark() < mark) {
-            self.inquest.pop_front();
+        while self.recovery_scan.front().is_some_and(|txn| txn.mark() < mark) {
+            self.recovery_scan.pop_front();
         }
-        if self.inquest.is_empty() {
+        if self.recovery_scan.is_empty() {
             self.ledger.close(out);
-        } else if self.inquest.iter().take(self.closing_max()).next_back().copied() > self.asked {
+        } else if self.recovery_scan.iter().take(self.closing_max()).next_back().copied() > self.asked {
             self.close(now, out);
         }
     }
@@ -385,7 +385,7 @@ impl Coordinator {
     }
 }
 
-impl Course for Voting {
+impl CoordinatorState for Voting {
     fn encode(&self, _: &mut BytesMut) {}
 
     fn decode(_: &mut Cursor) -> Result<Self, WireError> {

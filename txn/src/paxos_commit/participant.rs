@@ -30,7 +30,7 @@ use triune_transport::{Nanos, NodeId};
 
 use super::message::{Msg, known_set};
 use crate::commit::codec::{Cursor, put_nodes};
-use crate::commit::cohort::{Cohort, Stance, Standing, Taken, digest_write};
+use crate::commit::cohort::{BranchState, BranchStatus, Cohort, Taken, digest_write};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
     Role, TxnId, View, WireError,
@@ -171,13 +171,13 @@ impl Participant {
     fn on_accepted(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         let majority = self.cohort.config.paxos.acceptors.len() / 2 + 1;
         match self.cohort.standing(txn) {
-            Standing::Prepared(promise) => {
+            BranchStatus::Prepared(promise) => {
                 promise.accepted.insert(from.node);
                 if promise.accepted.len() >= majority {
                     self.cohort.learn(now, from, txn, Outcome::Commit, false, out);
                 }
             }
-            Standing::Finished(Outcome::Commit, _) | Standing::Forgotten => {}
+            BranchStatus::Finished(Outcome::Commit, _) | BranchStatus::Forgotten => {}
             _ => super::misbehaved(from, &Msg::Accepted { txn }, out),
         }
     }
@@ -213,7 +213,7 @@ impl Promise {
     }
 }
 
-impl Stance for Promise {
+impl BranchState for Promise {
     fn encode(&self, buf: &mut BytesMut) {
         put_nodes(buf, &self.participants);
     }

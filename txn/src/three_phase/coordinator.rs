@@ -26,7 +26,7 @@ use triune_transport::{Nanos, NodeId};
 use super::message::{Msg, Rank, State};
 use crate::commit::codec::Cursor;
 use crate::commit::cohort::digest_write;
-use crate::commit::ledger::{Admission, Course, Ledger};
+use crate::commit::ledger::{Admission, CoordinatorState, Ledger};
 use crate::commit::{
     Address, Base, Branch, Config, Digest, Effects, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
     Request, Role, TxnId, View, WireError,
@@ -310,7 +310,7 @@ impl Undecided {
     }
 }
 
-impl Course for Undecided {
+impl CoordinatorState for Undecided {
     fn encode(&self, _: &mut BytesMut) {}
 
     /// Only a crash reads it back.

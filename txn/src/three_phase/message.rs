@@ -51,7 +51,7 @@ pub enum Msg {
         rank: Rank,
     },
     /// Participant → backup coordinator.
-    Stands {
+    Report {
         txn: TxnId,
         /// Who leads.
         rank: Rank,
@@ -78,7 +78,7 @@ impl Msg {
             | Self::PreCommitted { txn, .. }
             | Self::Elected { txn, .. }
             | Self::StateReq { txn, .. }
-            | Self::Stands { txn, .. }
+            | Self::Report { txn, .. }
             | Self::Recovered { txn, .. } => Some(*txn),
         }
     }
@@ -117,8 +117,8 @@ impl Wire for Msg {
             Self::PreCommitted { txn, rank } => ranked(buf, PRE_COMMITTED, *txn, *rank),
             Self::Elected { txn, rank } => ranked(buf, ELECTED, *txn, *rank),
             Self::StateReq { txn, rank } => ranked(buf, STATE_REQ, *txn, *rank),
-            Self::Stands { txn, rank, state, has_crashed } => {
-                ranked(buf, STANDS, *txn, *rank);
+            Self::Report { txn, rank, state, has_crashed } => {
+                ranked(buf, REPORT, *txn, *rank);
                 buf.put_u8(state.to_u8());
                 buf.put_u8(u8::from(*has_crashed));
             }
@@ -146,9 +146,9 @@ impl Wire for Msg {
             PRE_COMMITTED => Self::PreCommitted { txn, rank: Rank(c.u32()?) },
             ELECTED => Self::Elected { txn, rank: Rank(c.u32()?) },
             STATE_REQ => Self::StateReq { txn, rank: Rank(c.u32()?) },
-            STANDS => {
+            REPORT => {
                 let (rank, state) = (Rank(c.u32()?), State::decode(c)?);
-                Self::Stands { txn, rank, state, has_crashed: c.bool("has_crashed")? }
+                Self::Report { txn, rank, state, has_crashed: c.bool("has_crashed")? }
             }
             RECOVERED => Self::Recovered { txn, state: State::decode(c)?, asks: c.bool("asks")? },
             kind => return Err(WireError::UnknownKind { kind }),
@@ -174,5 +174,5 @@ const PRE_COMMIT: u8 = OWN_KINDS + 1;
 const PRE_COMMITTED: u8 = OWN_KINDS + 2;
 const ELECTED: u8 = OWN_KINDS + 3;
 const STATE_REQ: u8 = OWN_KINDS + 4;
-const STANDS: u8 = OWN_KINDS + 5;
+const REPORT: u8 = OWN_KINDS + 5;
 const RECOVERED: u8 = OWN_KINDS + 6;

@@ -12,7 +12,7 @@
 //!      ├── Prepare ─────────────────▶│ resource: yes; force prepared (w)            │
 //!      │◀─────────────────── Voted ──┤                                              │
 //!      ├── PreCommit ───────────────▶│ force pre-committed (p)  ◀─── StateReq ──────┤
-//!      │◀──────────── PreCommitted ──┤ ─────────────────────────────── Stands ─────▶│
+//!      │◀──────────── PreCommitted ──┤ ─────────────────────────────── Report ─────▶│
 //!      ├── Decide, when all did ────▶│ resource: commit         ◀─── PreCommit, Decide
 //! ```
 //!

@@ -10,7 +10,7 @@
 //! | w, p | `Decide` | write the outcome, resource carries it out | a, c |
 //! | w, p | timeout | `Inquire` of who leads, then the next is elected: see `termination` | w, p |
 //! | w, p | `Elected` | leads: see `termination` | w, p |
-//! | w, p | `StateReq`, of whom it follows or of a higher rank | `Stands` | w, p |
+//! | w, p | `StateReq`, of whom it follows or of a higher rank | `Report` | w, p |
 //! | w, p, recovered | – | `Recovered` to every site; leads nothing | w, p |
 //! | a, c | anything asked | `Decide` | a, c |
 //! | a, c | `Collect` | `Done`, when the outcome is durable | a, c |
@@ -27,7 +27,7 @@ use triune_transport::{Nanos, NodeId};
 use super::message::{Msg, Rank, State};
 use super::termination::{Lead, Rule, Stage, Termination, leader_of};
 use crate::commit::codec::{Cursor, put_nodes};
-use crate::commit::cohort::{Cohort, Stance, Standing, Taken};
+use crate::commit::cohort::{BranchState, BranchStatus, Cohort, Taken};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
     Role, TxnId, View, WireError, is_set,
@@ -62,7 +62,7 @@ impl Participant {
         let (cohort, prepared) = Cohort::recover(config, now, from, out)?;
         let mut participant = Self { cohort };
         for txn in prepared {
-            participant.say_recovered(now, txn, out);
+            participant.announce_recovery(now, txn, out);
         }
         Ok(participant)
     }
@@ -144,9 +144,9 @@ impl Participant {
             Msg::PreCommitted { txn, rank } if from.role == Role::Participant => {
                 self.on_pre_committed(now, from, txn, rank, out);
             }
-            Msg::Stands { txn, rank, state, has_crashed } if from.role == Role::Participant => {
+            Msg::Report { txn, rank, state, has_crashed } if from.role == Role::Participant => {
                 let stands = (!has_crashed).then_some(state);
-                self.on_stands(now, from, txn, rank, stands, out);
+                self.on_report(now, from, txn, rank, stands, out);
             }
             Msg::PreCommit { txn, .. }
             | Msg::Elected { txn, .. }
@@ -167,24 +167,24 @@ impl Participant {
     /// decided, whoever asks is told.
     fn is_open_to(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
-        if matches!(self.cohort.standing(txn), Standing::Unheard | Standing::Working) {
+        if matches!(self.cohort.standing(txn), BranchStatus::Unheard | BranchStatus::Working) {
             self.cohort.refuse(now, txn, out);
         }
         match self.cohort.standing(txn) {
-            Standing::Prepared(promise) if !promise.is_site(from) => {
+            BranchStatus::Prepared(promise) if !promise.is_site(from) => {
                 out.event(Event::Misbehaved { from, txn, what: "is not a participant in the transaction" });
                 false
             }
-            Standing::Prepared(_) => true,
-            Standing::Finished(outcome, after) => {
+            BranchStatus::Prepared(_) => true,
+            BranchStatus::Finished(outcome, after) => {
                 out.send(txn, from, Base::Decide { txn, mark, outcome }.into(), after);
                 false
             }
-            Standing::Forgotten => {
+            BranchStatus::Forgotten => {
                 out.send(txn, from, Base::Forgotten { txn }.into(), IoSeq::NONE);
                 false
             }
-            Standing::Unheard | Standing::Working => false,
+            BranchStatus::Unheard | BranchStatus::Working => false,
         }
     }
 
@@ -267,7 +267,7 @@ impl Participant {
         }
     }
 
-    fn on_stands(
+    fn on_report(
         &mut self,
         now: Nanos,
         from: Address,
@@ -321,7 +321,7 @@ impl Participant {
         let (leader, after) = (promise.leader(), promise.termination.after);
         let termination = &mut promise.termination;
         if termination.has_crashed {
-            self.say_recovered(now, txn, out);
+            self.announce_recovery(now, txn, out);
         } else if let Some(lead) = &termination.lead {
             let are_dead = lead.attempts >= attempts_max;
             self.go_on(now, txn, are_dead, out);
@@ -413,7 +413,7 @@ impl Participant {
             return;
         }
         promise.termination.state = State::PreCommit;
-        let after = self.cohort.force_stance(txn, out);
+        let after = self.cohort.force_branch_state(txn, out);
         if let Some(promise) = self.cohort.promised(txn) {
             promise.termination.after = after;
         }
@@ -425,7 +425,7 @@ impl Participant {
         let Some(promise) = self.cohort.promised(txn) else { return };
         let (me, others) = (promise.address(), promise.others());
         self.cohort.learn(now, me, txn, outcome, true, out);
-        if let Standing::Finished(outcome, after) = self.cohort.standing(txn) {
+        if let BranchStatus::Finished(outcome, after) = self.cohort.standing(txn) {
             for to in others {
                 out.send(txn, to, Base::Decide { txn, mark, outcome }.into(), after);
             }
@@ -433,7 +433,7 @@ impl Participant {
     }
 
     /// After a crash: says where it stood, and asks.
-    fn say_recovered(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
+    fn announce_recovery(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
         let Some(promise) = self.cohort.promised(txn) else { return };
         let (state, after) = (promise.termination.state, promise.termination.after);
@@ -478,11 +478,11 @@ impl Promise {
 
     fn stands(&self, txn: TxnId, to: Address, rank: Rank, out: &mut Effects<Msg>) {
         let Termination { state, has_crashed, after, .. } = self.termination;
-        out.send(txn, to, Msg::Stands { txn, rank, state, has_crashed }, after);
+        out.send(txn, to, Msg::Report { txn, rank, state, has_crashed }, after);
     }
 }
 
-impl Stance for Promise {
+impl BranchState for Promise {
     fn encode(&self, buf: &mut BytesMut) {
         buf.put_u64_le(self.coordinator.0);
         buf.put_u64_le(self.me.0);

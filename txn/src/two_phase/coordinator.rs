@@ -199,7 +199,7 @@ impl Coordinator {
         }
         let limits = &self.ledger.config.limits;
         limits.check(&request.branches)?;
-        let under_way = self.live.len() + self.recovery.len() + self.ledger.telling_count();
+        let under_way = self.live.len() + self.recovery.len() + self.ledger.unacked_count();
         if under_way >= limits.transactions_max || self.ledger.is_full() {
             return Err(CommitError::Busy { count_max: limits.transactions_max });
         }
@@ -408,7 +408,7 @@ impl Coordinator {
         }
         if !self.recovery.on_timeout(&mut self.ledger, now, txn, out) {
             let mark = self.mark();
-            self.ledger.on_telling_timeout(now, txn, mark, out);
+            self.ledger.on_ack_timeout(now, txn, mark, out);
         }
     }
 

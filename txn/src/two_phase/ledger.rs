@@ -33,8 +33,8 @@ pub(super) struct Ledger {
     pub(super) journal: Journal,
     pub(super) timers: Timers,
     /// Decisions somebody has still to acknowledge.
-    telling: BTreeMap<TxnId, Telling>,
-    /// How transactions ended, for whoever asks again. Holds every key of `telling`.
+    unacked_decisions: BTreeMap<TxnId, UnackedDecision>,
+    /// How transactions ended, for whoever asks again. Holds every key of `unacked_decisions`.
     remembered: BTreeMap<TxnId, Remembered>,
     /// Below this, what is not remembered is forgotten. Invariant: never falls within a boot.
     horizon: Mark,
@@ -47,7 +47,7 @@ pub(super) struct Ledger {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Telling {
+struct UnackedDecision {
     presumption: Presumption,
     outcome: Outcome,
     /// Invariant: not empty.
@@ -122,7 +122,7 @@ impl Ledger {
             boot: from.boot,
             journal,
             timers: Timers::default(),
-            telling: BTreeMap::new(),
+            unacked_decisions: BTreeMap::new(),
             remembered: BTreeMap::new(),
             horizon: Mark::default(),
             unsure: BTreeMap::new(),
@@ -144,8 +144,8 @@ impl Ledger {
     }
 
     /// How many decisions are still to be acknowledged.
-    pub(super) fn telling_count(&self) -> usize {
-        self.telling.len()
+    pub(super) fn unacked_count(&self) -> usize {
+        self.unacked_decisions.len()
     }
 
     /// Whether so much is remembered that nothing new may be begun: an old transaction holds the mark.
@@ -163,8 +163,9 @@ impl Ledger {
 
     /// The oldest transaction that the mark must not pass.
     fn oldest(&self, undecided: Option<TxnId>) -> Option<TxnId> {
-        let (telling, unsure) = (self.telling.keys().next().copied(), self.unsure.keys().next().copied());
-        [undecided, telling, unsure].into_iter().flatten().min()
+        let (unacked_decisions, unsure) =
+            (self.unacked_decisions.keys().next().copied(), self.unsure.keys().next().copied());
+        [undecided, unacked_decisions, unsure].into_iter().flatten().min()
     }
 
     /// Every write up to `seq` is durable.
@@ -233,20 +234,20 @@ impl Ledger {
         let ack = ack && !self.config.has(crate::commit::Mutant::ForgottenBeforeAcks);
         if participants.is_empty() {
             // Nobody to hear from, and perhaps nothing written (a lone participant): there is no end to write either.
-            self.telling.remove(&txn);
+            self.unacked_decisions.remove(&txn);
             self.timers.disarm(txn);
             return;
         }
         if !ack {
             return self.end(txn, presumption, out);
         }
-        self.telling.insert(txn, Telling { presumption, outcome, unacked: participants, since: now });
+        self.unacked_decisions.insert(txn, UnackedDecision { presumption, outcome, unacked: participants, since: now });
         self.timers.arm(txn, now.after(self.config.resend));
     }
 
     /// Nobody needs to be told any more.
     fn end(&mut self, txn: TxnId, presumption: Presumption, out: &mut Effects<Msg>) {
-        self.telling.remove(&txn);
+        self.unacked_decisions.remove(&txn);
         self.timers.disarm(txn);
         let Some(known) = self.remembered.get(&txn) else { return };
         if is_acknowledged(presumption, known.outcome) && known.is_written {
@@ -281,10 +282,10 @@ impl Ledger {
                 self.on_damage(txn, Damage { node: from, taken, decided }, out);
             }
         }
-        let Some(telling) = self.telling.get_mut(&txn) else { return };
-        telling.unacked.remove(&from);
-        if telling.unacked.is_empty() {
-            let presumption = telling.presumption;
+        let Some(unacked_decisions) = self.unacked_decisions.get_mut(&txn) else { return };
+        unacked_decisions.unacked.remove(&from);
+        if unacked_decisions.unacked.is_empty() {
+            let presumption = unacked_decisions.presumption;
             self.end(txn, presumption, out);
         }
     }
@@ -325,11 +326,11 @@ impl Ledger {
     }
 
     /// Tells those who have not acknowledged once more.
-    pub(super) fn on_telling_timeout(&mut self, now: Nanos, txn: TxnId, mark: Mark, out: &mut Effects<Msg>) {
-        let Some(telling) = self.telling.get(&txn) else { return };
+    pub(super) fn on_ack_timeout(&mut self, now: Nanos, txn: TxnId, mark: Mark, out: &mut Effects<Msg>) {
+        let Some(unacked_decisions) = self.unacked_decisions.get(&txn) else { return };
         let after = self.remembered.get(&txn).map_or(IoSeq::NONE, |known| known.after);
-        for node in &telling.unacked {
-            let msg = Msg::Decision { txn, mark, outcome: telling.outcome, ack: true };
+        for node in &unacked_decisions.unacked {
+            let msg = Msg::Decision { txn, mark, outcome: unacked_decisions.outcome, ack: true };
             out.send(txn, Address::participant(*node), msg, after);
         }
         self.timers.arm(txn, now.after(self.config.resend));
@@ -339,12 +340,12 @@ impl Ledger {
     pub(super) fn checkpoint(&self, records: &mut Vec<CoordinatorRecord>) {
         records.push(CoordinatorRecord::Horizon { mark: self.horizon });
         for (txn, known) in &self.remembered {
-            let telling = self.telling.get(txn);
-            if !known.is_logged && telling.is_none() {
+            let unacked_decisions = self.unacked_decisions.get(txn);
+            if !known.is_logged && unacked_decisions.is_none() {
                 continue;
             }
-            let participants = telling.map(|t| t.unacked.iter().copied().collect()).unwrap_or_default();
-            let presumption = telling.map_or(Presumption::Abort, |t| t.presumption);
+            let participants = unacked_decisions.map(|t| t.unacked.iter().copied().collect()).unwrap_or_default();
+            let presumption = unacked_decisions.map_or(Presumption::Abort, |t| t.presumption);
             records.push(CoordinatorRecord::Decided { txn: *txn, presumption, outcome: known.outcome, participants });
         }
         for (txn, (outcome, by)) in &self.by_hand {
@@ -365,17 +366,17 @@ impl Ledger {
 
     pub(super) fn view(&self, txns: &mut Vec<TxnView>) {
         for (txn, known) in &self.remembered {
-            let telling = self.telling.get(txn);
+            let unacked_decisions = self.unacked_decisions.get(txn);
             txns.push(TxnView {
                 txn: *txn,
-                phase: if telling.is_some() { Phase::Deciding } else { Phase::Finished },
+                phase: if unacked_decisions.is_some() { Phase::Deciding } else { Phase::Finished },
                 outcome: Some(known.outcome),
                 heuristic: self.heuristic(*txn),
                 settled_by: self.settled_by(*txn),
-                waits_for: telling
+                waits_for: unacked_decisions
                     .map(|t| t.unacked.iter().map(|n| Address::participant(*n)).collect())
                     .unwrap_or_default(),
-                since: telling.map_or(Nanos::ZERO, |t| t.since),
+                since: unacked_decisions.map_or(Nanos::ZERO, |t| t.since),
             });
         }
         // What somebody has still to see to is shown below the horizon too.
@@ -409,11 +410,11 @@ impl Ledger {
         to.u64(self.boot);
         to.mark(self.horizon);
         self.timers.digest(to);
-        to.ordered(&self.telling, |to, (txn, telling)| {
+        to.ordered(&self.unacked_decisions, |to, (txn, unacked_decisions)| {
             to.txn(*txn);
-            to.u64(telling.presumption as u64);
-            to.outcome(Some(telling.outcome));
-            to.unordered(&telling.unacked, |to, node| to.node(*node));
+            to.u64(unacked_decisions.presumption as u64);
+            to.outcome(Some(unacked_decisions.outcome));
+            to.unordered(&unacked_decisions.unacked, |to, node| to.node(*node));
         });
         to.ordered(&self.remembered, |to, (txn, known)| {
             to.txn(*txn);
@@ -432,10 +433,10 @@ impl Ledger {
     }
 
     pub(super) fn check_invariants(&self) {
-        for (txn, telling) in &self.telling {
+        for (txn, unacked_decisions) in &self.unacked_decisions {
             let known = self.remembered.get(txn).map(|known| known.outcome);
-            assert_eq!(known, Some(telling.outcome), "{txn:?}: told otherwise than remembered");
-            assert!(!telling.unacked.is_empty(), "{txn:?}: nobody is left to tell");
+            assert_eq!(known, Some(unacked_decisions.outcome), "{txn:?}: told otherwise than remembered");
+            assert!(!unacked_decisions.unacked.is_empty(), "{txn:?}: nobody is left to tell");
         }
     }
 

@@ -124,7 +124,7 @@ enum Stage {
 /// How a transaction ended here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Finished {
-    fate: Fate,
+    fate: Resolution,
     /// The write that says so.
     after: IoSeq,
     /// What was done without being told.
@@ -132,7 +132,7 @@ struct Finished {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Fate {
+enum Resolution {
     /// It never promised and never will.
     Refused,
     /// It dropped out.
@@ -335,12 +335,14 @@ impl Participant {
                 return self.work(now, txn, (mode, peers, body), out);
             }
             return match (fate, mode.decides) {
-                (Fate::Decided(outcome), true) => self.answer(txn, from, Answer::Decided(outcome), after, out),
-                (Fate::Refused, true) => self.on_inquire(from, txn, out),
-                (Fate::ReadOnly, false) => self.vote(txn, Vote::ReadOnly, IoSeq::NONE, out),
-                (Fate::Refused | Fate::Decided(Outcome::Abort), false) => self.vote(txn, Vote::No, IoSeq::NONE, out),
+                (Resolution::Decided(outcome), true) => self.answer(txn, from, Answer::Decided(outcome), after, out),
+                (Resolution::Refused, true) => self.on_inquire(from, txn, out),
+                (Resolution::ReadOnly, false) => self.vote(txn, Vote::ReadOnly, IoSeq::NONE, out),
+                (Resolution::Refused | Resolution::Decided(Outcome::Abort), false) => {
+                    self.vote(txn, Vote::No, IoSeq::NONE, out)
+                }
                 // A copy that comes late: the coordinator has this participant's vote.
-                (Fate::Decided(Outcome::Commit), false) | (Fate::ReadOnly, true) => {}
+                (Resolution::Decided(Outcome::Commit), false) | (Resolution::ReadOnly, true) => {}
             };
         }
         #[cfg(feature = "mutants")]
@@ -360,9 +362,9 @@ impl Participant {
         let limits = &self.config.limits;
         let is_full = self.live.len() >= limits.transactions_max || body.len() > limits.request_bytes_max;
         let is_busy = is_full || !self.has_room(body.len());
-        let is_senseless = peers.len() > self.config.limits.participants_max || !peers.contains(&self.config.node);
-        if is_busy || is_senseless {
-            if is_senseless {
+        let is_invalid = peers.len() > self.config.limits.participants_max || !peers.contains(&self.config.node);
+        if is_busy || is_invalid {
+            if is_invalid {
                 out.event(Event::Misbehaved { from, txn, what: "sent Prepare without listing this participant" });
             }
             return self.refuse_to(from, txn, mode, out);
@@ -417,7 +419,7 @@ impl Participant {
     fn refuse(&mut self, txn: TxnId, force: bool, out: &mut Effects<Msg>) -> IoSeq {
         let record = ParticipantRecord::Refused { txn }.to_bytes();
         let after = if force { self.journal.force(record, out) } else { self.journal.lazy(record, out) };
-        self.finished.insert(txn, Finished { fate: Fate::Refused, after, heuristic: None });
+        self.finished.insert(txn, Finished { fate: Resolution::Refused, after, heuristic: None });
         after
     }
 
@@ -438,9 +440,9 @@ impl Participant {
             return self.on_decision_unheard_of(txn, from, outcome, ack, out);
         };
         let is_contrary = match finished.fate {
-            Fate::Refused => outcome == Outcome::Commit,
-            Fate::ReadOnly => false,
-            Fate::Decided(before) => before != outcome,
+            Resolution::Refused => outcome == Outcome::Commit,
+            Resolution::ReadOnly => false,
+            Resolution::Decided(before) => before != outcome,
         };
         if is_contrary {
             return out.event(Event::Misbehaved { from, txn, what: "sent an impossible decision" });
@@ -536,7 +538,7 @@ impl Participant {
                 }
                 self.live.remove(&txn);
                 self.timers.disarm(txn);
-                let finished = Finished { fate: Fate::Decided(outcome), after, heuristic: Some(taken) };
+                let finished = Finished { fate: Resolution::Decided(outcome), after, heuristic: Some(taken) };
                 self.finished.insert(txn, finished);
             }
         }
@@ -562,9 +564,9 @@ impl Participant {
         let Some(finished) = self.finished.get_mut(&txn) else { return IoSeq::NONE };
         if !self.journal.is_forced(finished.after) {
             let record = match finished.fate {
-                Fate::Refused => ParticipantRecord::Refused { txn },
-                Fate::Decided(outcome) => ParticipantRecord::Decided { txn, outcome },
-                Fate::ReadOnly => return IoSeq::NONE,
+                Resolution::Refused => ParticipantRecord::Refused { txn },
+                Resolution::Decided(outcome) => ParticipantRecord::Decided { txn, outcome },
+                Resolution::ReadOnly => return IoSeq::NONE,
             };
             finished.after = self.journal.force(record.to_bytes(), out);
         }
@@ -588,14 +590,14 @@ impl Participant {
             None => {}
         }
         match self.finished.get(&txn).copied() {
-            Some(Finished { fate: Fate::ReadOnly, .. }) => {
+            Some(Finished { fate: Resolution::ReadOnly, .. }) => {
                 return self.answer(txn, from, Answer::Unknown, IoSeq::NONE, out);
             }
-            Some(Finished { fate: Fate::Decided(outcome), .. }) => {
+            Some(Finished { fate: Resolution::Decided(outcome), .. }) => {
                 // Made elsewhere, or here before the resource was told: durable either way.
                 return self.answer(txn, from, Answer::Decided(outcome), IoSeq::NONE, out);
             }
-            Some(Finished { fate: Fate::Refused, .. }) => {}
+            Some(Finished { fate: Resolution::Refused, .. }) => {}
             // A coordinator asks only whom it lets decide, and who decides never drops out read-only.
             None if self.marks.covers(txn) || (self.sealed.covers(txn) && from.role == Role::Participant) => {
                 return self.answer(txn, from, Answer::Unknown, IoSeq::NONE, out);
@@ -713,7 +715,7 @@ impl Participant {
             self.reserved_after = self.journal.force(record.to_bytes(), out);
         }
         let after = self.reserved_after;
-        self.finished.insert(txn, Finished { fate: Fate::ReadOnly, after, heuristic: None });
+        self.finished.insert(txn, Finished { fate: Resolution::ReadOnly, after, heuristic: None });
         self.vote(txn, Vote::ReadOnly, after, out);
     }
 
@@ -731,7 +733,7 @@ impl Participant {
                 self.timers.disarm(txn);
                 self.note_done(txn, mode, redo, taken.unwrap_or(outcome));
                 if !self.marks.covers(txn) || taken.is_some() {
-                    let finished = Finished { fate: Fate::Decided(outcome), after, heuristic: taken };
+                    let finished = Finished { fate: Resolution::Decided(outcome), after, heuristic: taken };
                     self.finished.insert(txn, finished);
                 }
             }
@@ -765,8 +767,8 @@ impl Participant {
                 continue;
             }
             let outcome = match self.finished.get(&txn).map(|finished| finished.fate) {
-                Some(Fate::Decided(outcome)) => outcome,
-                Some(Fate::Refused | Fate::ReadOnly) => Outcome::Abort,
+                Some(Resolution::Decided(outcome)) => outcome,
+                Some(Resolution::Refused | Resolution::ReadOnly) => Outcome::Abort,
                 None => {
                     // Work that comes late must not meet it.
                     if !self.marks.covers(txn) {
@@ -791,7 +793,7 @@ impl Participant {
             let outcome = match (self.unflushed.get(&txn), self.finished.get(&txn)) {
                 (Some(unflushed), _) => unflushed.outcome,
                 (None, Some(Finished { heuristic: Some(taken), .. })) => *taken,
-                (None, Some(Finished { fate: Fate::Decided(outcome), .. })) => *outcome,
+                (None, Some(Finished { fate: Resolution::Decided(outcome), .. })) => *outcome,
                 (None, Some(_) | None) => Outcome::Abort,
             };
             return out.resource(ResourceOp::Finish { txn, outcome }, IoSeq::NONE);
@@ -978,7 +980,7 @@ impl Participant {
             let (mode, redo) = (*mode, redo.clone());
             records.push(ParticipantRecord::Prepared { txn, mode, peers: Vec::new(), redo });
             // Forgotten below the mark, and yet the resource may have to carry it out again.
-            let forgotten = Finished { fate: Fate::Decided(*outcome), after: IoSeq::NONE, heuristic: None };
+            let forgotten = Finished { fate: Resolution::Decided(*outcome), after: IoSeq::NONE, heuristic: None };
             let Finished { fate, heuristic, .. } = self.finished.get(&txn).copied().unwrap_or(forgotten);
             let decided = fate.outcome().unwrap_or(*outcome);
             // Settled by hand, against the decision, and seen to since: what the resource did then, it must do again.
@@ -991,14 +993,14 @@ impl Participant {
         for (txn, finished) in self.finished.iter().filter(|(txn, _)| !self.unflushed.contains_key(txn)) {
             let txn = *txn;
             match (finished.fate, finished.heuristic) {
-                (Fate::Refused, _) => records.push(ParticipantRecord::Refused { txn }),
-                (Fate::Decided(outcome), None) => records.push(ParticipantRecord::Decided { txn, outcome }),
-                (Fate::Decided(outcome), Some(taken)) => {
+                (Resolution::Refused, _) => records.push(ParticipantRecord::Refused { txn }),
+                (Resolution::Decided(outcome), None) => records.push(ParticipantRecord::Decided { txn, outcome }),
+                (Resolution::Decided(outcome), Some(taken)) => {
                     records.push(ParticipantRecord::Decided { txn, outcome });
                     records.push(self.settled(txn, taken, true));
                 }
                 // Known by its reservation.
-                (Fate::ReadOnly, _) => {}
+                (Resolution::ReadOnly, _) => {}
             }
         }
         for (txn, live) in self.live.iter().filter(|(txn, _)| !self.unflushed.contains_key(txn)) {
@@ -1057,7 +1059,7 @@ impl Participant {
                 if self.live.contains_key(&txn) {
                     return None;
                 }
-                let refused = Finished { fate: Fate::Refused, after: IoSeq::NONE, heuristic: None };
+                let refused = Finished { fate: Resolution::Refused, after: IoSeq::NONE, heuristic: None };
                 self.finished.insert(txn, refused);
             }
             ParticipantRecord::Settled { txn, outcome: taken, by, is_flushed } => {
@@ -1098,11 +1100,11 @@ impl Participant {
     }
 
     fn replay_decided(&mut self, txn: TxnId, outcome: Outcome) -> Option<()> {
-        let decided = |heuristic| Finished { fate: Fate::Decided(outcome), after: IoSeq::NONE, heuristic };
+        let decided = |heuristic| Finished { fate: Resolution::Decided(outcome), after: IoSeq::NONE, heuristic };
         let Some(Live { mode, stage, .. }) = self.live.remove(&txn) else {
             // Known by a checkpoint, or said twice.
             let known = self.finished.entry(txn).or_insert_with(|| decided(None));
-            return (known.fate == Fate::Decided(outcome)).then_some(());
+            return (known.fate == Resolution::Decided(outcome)).then_some(());
         };
         let heuristic = match stage {
             Stage::Prepared { redo, .. } => {
@@ -1180,7 +1182,7 @@ impl Live {
     }
 }
 
-impl Fate {
+impl Resolution {
     const fn outcome(self) -> Option<Outcome> {
         match self {
             Self::Refused => Some(Outcome::Abort),

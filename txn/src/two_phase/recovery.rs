@@ -30,11 +30,11 @@ use crate::commit::{
 /// The transactions of earlier boots whose decision lies with another.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Recovery {
-    asking: BTreeMap<TxnId, Asking>,
+    asking: BTreeMap<TxnId, AgentInquiry>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Asking {
+struct AgentInquiry {
     agent: NodeId,
     /// Who is prepared and waits.
     others: BTreeSet<NodeId>,
@@ -92,7 +92,13 @@ impl Recovery {
             }
             Left::Delegated { presumption, agent, others } => {
                 let others = others.into_iter().collect();
-                self.ask(ledger, now, txn, Asking { agent, others, presumption, is_logged: true, since: now }, out);
+                self.ask(
+                    ledger,
+                    now,
+                    txn,
+                    AgentInquiry { agent, others, presumption, is_logged: true, since: now },
+                    out,
+                );
             }
             Left::Decided { presumption, outcome, participants } => {
                 ledger.remember_written(txn, outcome);
@@ -107,8 +113,8 @@ impl Recovery {
         }
     }
 
-    fn ask(&mut self, ledger: &mut Ledger, now: Nanos, txn: TxnId, asking: Asking, out: &mut Effects<Msg>) {
-        let Asking { agent, presumption, .. } = asking;
+    fn ask(&mut self, ledger: &mut Ledger, now: Nanos, txn: TxnId, asking: AgentInquiry, out: &mut Effects<Msg>) {
+        let AgentInquiry { agent, presumption, .. } = asking;
         out.send(txn, Address::participant(agent), Msg::Inquire { txn, presumption }, IoSeq::NONE);
         ledger.timers.arm(txn, now.after(ledger.config.resend));
         self.asking.insert(txn, asking);
@@ -133,13 +139,13 @@ impl Recovery {
         if let Err(error) = limits.check(&request.branches) {
             return out.reply(txn, Err(error), IoSeq::NONE);
         }
-        if self.asking.len() + ledger.telling_count() >= limits.transactions_max {
+        if self.asking.len() + ledger.unacked_count() >= limits.transactions_max {
             return out.reply(txn, Err(CommitError::Busy { count_max: limits.transactions_max }), IoSeq::NONE);
         }
         if let [lone] = request.branches.as_slice() {
             let presumption = ledger.config.two_phase.presumption;
             let others = BTreeSet::new();
-            let asking = Asking { agent: lone.node, others, presumption, is_logged: false, since: now };
+            let asking = AgentInquiry { agent: lone.node, others, presumption, is_logged: false, since: now };
             return self.ask(ledger, now, txn, asking, out);
         }
         let outcome = presume(ledger, txn, ledger.config.two_phase.presumption);
@@ -192,7 +198,7 @@ impl Recovery {
         out: &mut Effects<Msg>,
     ) {
         let mark = ledger.mark(self.asking.keys().next().copied());
-        let Some(Asking { others, presumption, is_logged, .. }) = self.asking.remove(&txn) else { return };
+        let Some(AgentInquiry { others, presumption, is_logged, .. }) = self.asking.remove(&txn) else { return };
         ledger.timers.disarm(txn);
         let decision = Decision { txn, presumption, outcome, participants: others, request: None };
         ledger.decide(now, decision, if is_logged { logged } else { Logged::Never }, mark, out);
@@ -221,7 +227,7 @@ impl Recovery {
 
     pub(super) fn checkpoint(&self, records: &mut Vec<CoordinatorRecord>) {
         for (txn, asking) in self.asking.iter().filter(|(_, asking)| asking.is_logged) {
-            let Asking { agent, presumption, .. } = *asking;
+            let AgentInquiry { agent, presumption, .. } = *asking;
             let others = asking.others.iter().copied().collect();
             records.push(CoordinatorRecord::Delegated { txn: *txn, presumption, agent, others });
         }

@@ -237,7 +237,7 @@ fn three_phase_scope(bounds: Bounds) -> Scope<three_phase::ThreePhase> {
         adds_up: |msg| {
             use three_phase::Msg;
             let heard =
-                matches!(msg, Msg::Voted { .. } | Msg::PreCommitted { .. } | Msg::Stands { has_crashed: false, .. });
+                matches!(msg, Msg::Voted { .. } | Msg::PreCommitted { .. } | Msg::Report { has_crashed: false, .. });
             heard || matches!(msg, Msg::Base(Base::Done { .. }))
         },
         asks: |_| false,

@@ -48,7 +48,8 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
     let entry = Entry { position: prev, kind: 0, head: PAYLOAD.into(), sections: vec![PAYLOAD.into()] };
     let entries = || vec![entry.clone(); 2];
     let claim = Claim { runs: vec![run(1, 4)], configs: vec![(Index(1), weighted())], ..Claim::default() };
-    let ack = ZabMsg::AckEpoch { epoch, sync: SyncId::default(), promised: true, mends: Index(1), claim: claim.into() };
+    let ack =
+        ZabMsg::AckEpoch { epoch, sync: SyncId::default(), promised: true, repairing: Index(1), claim: claim.into() };
     let mut seeds = vec![
         with_selector(0, encode(&RaftMsg::Suffix { term: epoch, last: prev, ctx: 1, prev, entries: entries() })),
         with_selector(1, encode(&PaxosMsg::Decided { prev, decided: Index(1), entries: entries() })),

@@ -2,7 +2,7 @@
 
 use triune_transport::tcp::Hello;
 use triune_transport::tcp::codec::{
-    FRAME_HEADER_BYTES, FrameDecoder, FrameError, HELLO_HEADER_BYTES, HelloHeader, Open, Said, encode_header,
+    FRAME_HEADER_BYTES, FrameDecoder, FrameError, HELLO_HEADER_BYTES, HelloHeader, HelloKind, Open, encode_header,
 };
 use triune_transport::{Channel, Lane};
 
@@ -14,18 +14,18 @@ pub(super) fn connection(input: &[u8]) -> bool {
     let (read_bytes, wire) = select(input);
     let mut wire = wire.to_vec();
     seal_connection(&mut wire);
-    let Some((said, hello, frames)) = Cap::BINARY.check(wire.len(), || read_hello(&wire)) else { return false };
-    assert_eq!(read_hello(&hello.encode(said)), Some((said, hello, &[][..])));
-    let Said::Open(Open::Link(lane)) = said else { return true };
+    let Some((hello_kind, hello, frames)) = Cap::BINARY.check(wire.len(), || read_hello(&wire)) else { return false };
+    assert_eq!(read_hello(&hello.encode(hello_kind)), Some((hello_kind, hello, &[][..])));
+    let HelloKind::Open(Open::Link(lane)) = hello_kind else { return true };
     Cap::BUFFERED.check(frames.len(), || read_frames(frames, lane, usize::from(read_bytes) + 1)).is_ok()
 }
 
-fn read_hello(wire: &[u8]) -> Option<(Said, Hello, &[u8])> {
+fn read_hello(wire: &[u8]) -> Option<(HelloKind, Hello, &[u8])> {
     let (header, rest) = wire.split_first_chunk()?;
     let header = HelloHeader::decode(header).ok()?;
     let (body, rest) = rest.split_at_checked(header.body_bytes())?;
-    let (said, hello) = header.decode_body(body).ok()?;
-    Some((said, hello, rest))
+    let (hello_kind, hello) = header.decode_body(body).ok()?;
+    Some((hello_kind, hello, rest))
 }
 
 fn read_frames(wire: &[u8], lane: Lane, read_bytes: usize) -> Result<(), FrameError> {
@@ -57,7 +57,7 @@ fn seal_connection(mut wire: &mut [u8]) -> Option<()> {
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let hello = Hello { name: "m1".into(), peer_addr: "m1:2380".into(), payload: PAYLOAD.into(), ..Hello::default() };
     let link = |channel: Channel| {
-        let hello = hello.encode(Said::Open(Open::Link(channel.lane())));
+        let hello = hello.encode(HelloKind::Open(Open::Link(channel.lane())));
         with_selector(4, [hello, frame(channel, PAYLOAD.as_bytes()), frame(channel, &[])].concat())
     };
     Channel::ALL.map(link).into()

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
 use bytes::{Bytes, BytesMut};
-use triune_consensus::beat::{Beat, BeatEffect, Minds, beat_frame, is_beat};
+use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored, heartbeat_frame, is_heartbeat};
 use triune_consensus::{Effect, Index, Input, MachineEffect, RoleChange, View};
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
@@ -37,8 +37,8 @@ pub(super) struct Order {
     rejected: BTreeMap<(Option<NodeId>, GroupId), Rejections>,
     links: BTreeMap<NodeId, LinkSession>,
     /// One heartbeat for each peer, on behalf of all sleeping groups.
-    beat: Beat,
-    beat_frame: Bytes,
+    beat: HeartbeatBatcher,
+    heartbeat_frame: Bytes,
     factory: Factory,
     placement: Placement,
     clock: LeaderClock,
@@ -76,8 +76,8 @@ impl Order {
             gathered: BTreeSet::new(),
             rejected: BTreeMap::new(),
             links: BTreeMap::new(),
-            beat: Beat::new(factory.config.heartbeat, factory.config.election_min),
-            beat_frame: beat_frame(),
+            beat: HeartbeatBatcher::new(factory.config.heartbeat, factory.config.election_min),
+            heartbeat_frame: heartbeat_frame(),
             factory,
             placement: Placement::default(),
             clock,
@@ -190,7 +190,7 @@ impl Order {
 
     fn on_frame(&mut self, turn: &mut Turn<'_>, from: NodeId, session: LinkSession, frame: Bytes) {
         self.step_beat(turn, |beat, now, effects| beat.heard(now, from, effects));
-        if is_beat(&frame) {
+        if is_heartbeat(&frame) {
             return;
         }
         let Ok(group) = triune_consensus::frame_group(&frame) else {
@@ -221,23 +221,27 @@ impl Order {
             self.deadlines.iter().take_while(|(at, _)| *at <= turn.now).map(|(_, group)| *group).collect();
         due.into_iter().for_each(|group| self.input(turn, group, Input::Timeout));
         if self.beat.next_deadline().is_some_and(|at| at <= turn.now) {
-            self.step_beat(turn, Beat::tick);
+            self.step_beat(turn, HeartbeatBatcher::tick);
         }
     }
 
-    fn step_beat(&mut self, turn: &mut Turn<'_>, step: impl FnOnce(&mut Beat, Nanos, &mut Vec<BeatEffect>)) {
+    fn step_beat(
+        &mut self,
+        turn: &mut Turn<'_>,
+        step: impl FnOnce(&mut HeartbeatBatcher, Nanos, &mut Vec<HeartbeatEffect>),
+    ) {
         let mut effects = Vec::new();
         step(&mut self.beat, turn.now, &mut effects);
         for effect in effects {
             match effect {
-                BeatEffect::Send(to) => {
+                HeartbeatEffect::Send(to) => {
                     turn.out.push(MachineEffect::Send {
                         to,
                         channel: Channel::Heartbeat,
-                        frame: self.beat_frame.clone(),
+                        frame: self.heartbeat_frame.clone(),
                     });
                 }
-                BeatEffect::Wake(group, wake) => self.input(turn, group, Input::Wake(wake)),
+                HeartbeatEffect::Wake(group, wake) => self.input(turn, group, Input::Wake(wake)),
             }
         }
     }
@@ -328,8 +332,8 @@ impl Order {
         };
         slot.asleep = true;
         let watched = match slot.role.leader {
-            Some(leader) if leader != self.node => Minds::Leader(leader),
-            _ => Minds::Peers(
+            Some(leader) if leader != self.node => Monitored::Leader(leader),
+            _ => Monitored::Peers(
                 slot.replica.view().config.members().into_iter().filter(|node| *node != self.node).collect(),
             ),
         };

@@ -135,23 +135,23 @@ impl WatcherHub {
     }
 
     /// Creates a watch and queues the response: created, or created and cancelled with a reason.
-    pub fn create(&mut self, stream: StreamKey, store: &Store, wish: &WatchCreate) {
+    pub fn create(&mut self, stream: StreamKey, store: &Store, watch_request: &WatchCreate) {
         if !self.streams.contains_key(&stream) {
             return;
         }
-        let (watch_id, canceled) = match self.admit(stream, store, wish) {
+        let (watch_id, canceled) = match self.admit(stream, store, watch_request) {
             Ok(id) => (id, None),
             Err(reason) => (WATCH_ID_NONE, Some(reason)),
         };
         let response = WatchResponse { created: true, canceled, ..quiet(watch_id, store.revision()) };
-        self.say(stream, response);
+        self.queue_response(stream, response);
     }
 
     /// Cancels a watch and queues the response. An unknown id is ignored, as in etcd.
     pub fn cancel(&mut self, stream: StreamKey, store: &Store, watch_id: WatchId) {
         if self.drop_watch(stream, watch_id) {
             let canceled = Some(CancelReason::Requested);
-            self.say(stream, WatchResponse { canceled, ..quiet(watch_id, store.revision()) });
+            self.queue_response(stream, WatchResponse { canceled, ..quiet(watch_id, store.revision()) });
         }
     }
 
@@ -161,7 +161,7 @@ impl WatcherHub {
             self.streams.get(&stream).map_or(Vec::new(), |state| state.watches.keys().copied().collect());
         for id in ids {
             self.drop_watch(stream, id);
-            self.say(stream, WatchResponse { canceled: Some(reason), ..quiet(id, store.revision()) });
+            self.queue_response(stream, WatchResponse { canceled: Some(reason), ..quiet(id, store.revision()) });
         }
     }
 
@@ -218,7 +218,7 @@ impl WatcherHub {
             }
         }
         for (stream, id) in due {
-            self.say(stream, quiet(id, store.revision()));
+            self.queue_response(stream, quiet(id, store.revision()));
         }
     }
 
@@ -276,26 +276,32 @@ impl WatcherHub {
         out
     }
 
-    fn admit(&mut self, stream: StreamKey, store: &Store, wish: &WatchCreate) -> Result<WatchId, CancelReason> {
-        if wish.start_revision < 0 {
+    fn admit(
+        &mut self,
+        stream: StreamKey,
+        store: &Store,
+        watch_request: &WatchCreate,
+    ) -> Result<WatchId, CancelReason> {
+        if watch_request.start_revision < 0 {
             return Err(CancelReason::Compacted);
         }
         // Copies: what the client sent may be a slice of something large.
-        let key = Bytes::copy_from_slice(if wish.key.is_empty() { b"\0" } else { &wish.key });
-        let end = Bytes::copy_from_slice(&wish.range_end);
+        let key = Bytes::copy_from_slice(if watch_request.key.is_empty() { b"\0" } else { &watch_request.key });
+        let end = Bytes::copy_from_slice(&watch_request.range_end);
         let span = KeySpan::new(key, end).ok_or(CancelReason::EmptyRange)?;
         let state = self.streams.entry(stream).or_default();
         if state.watches.len() >= self.limits.stream_watches_max {
             return Err(CancelReason::TooMany);
         }
-        let id = match wish.watch_id {
+        let id = match watch_request.watch_id {
             0 => state.draw_id(),
             taken if state.watches.contains_key(&taken) => return Err(CancelReason::DuplicateId),
             chosen => chosen,
         };
         self.seen = self.seen.max(store.revision());
-        let live = wish.start_revision == 0 || wish.start_revision > store.revision();
-        let next = if live { wish.start_revision.max(store.revision() + 1) } else { wish.start_revision };
+        let live = watch_request.start_revision == 0 || watch_request.start_revision > store.revision();
+        let next =
+            if live { watch_request.start_revision.max(store.revision() + 1) } else { watch_request.start_revision };
         self.watchers_made += 1;
         let key = WatcherKey(self.watchers_made);
         state.watches.insert(id, key);
@@ -308,15 +314,15 @@ impl WatcherHub {
             stream,
             id,
             span,
-            prev_kv: wish.prev_kv,
-            no_put: wish.no_put,
-            no_delete: wish.no_delete,
-            fragment: wish.fragment,
-            progress_notify: wish.progress_notify,
+            prev_kv: watch_request.prev_kv,
+            no_put: watch_request.no_put,
+            no_delete: watch_request.no_delete,
+            fragment: watch_request.fragment,
+            progress_notify: watch_request.progress_notify,
             quiet: true,
             live,
             dense: false,
-            start: wish.start_revision,
+            start: watch_request.start_revision,
             next,
             queue: VecDeque::new(),
             queued_bytes: 0,
@@ -346,7 +352,7 @@ impl WatcherHub {
     }
 
     /// Queues an answer.
-    fn say(&mut self, stream: StreamKey, response: WatchResponse) {
+    fn queue_response(&mut self, stream: StreamKey, response: WatchResponse) {
         self.seq += 1;
         if let Some(state) = self.streams.get_mut(&stream) {
             state.control.push_back((self.seq, response));

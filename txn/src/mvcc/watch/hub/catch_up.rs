@@ -139,7 +139,7 @@ impl WatcherHub {
             let (stream, id) = (watcher.stream, watcher.id);
             let (canceled, compact_revision) = (Some(CancelReason::Compacted), store.compacted());
             self.drop_watch(stream, id);
-            self.say(stream, WatchResponse { canceled, compact_revision, ..quiet(id, store.revision()) });
+            self.queue_response(stream, WatchResponse { canceled, compact_revision, ..quiet(id, store.revision()) });
         } else if let Some(points) = self.few_changes(watcher, store) {
             let mut reader = store.reader();
             let changes: Result<Vec<_>, _> = points.into_iter().map(|point| reader.charged(point, budget)).collect();

@@ -6,7 +6,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 use crate::{Config, Effect, Effects, RoleChange};
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Voice<'a> {
+pub(crate) struct SendContext<'a> {
     pub(crate) cfg: &'a Config,
     pub(crate) now: Nanos,
     pub(crate) epoch: Epoch,
@@ -14,7 +14,7 @@ pub(crate) struct Voice<'a> {
     pub(crate) after: IoSeq,
 }
 
-impl Voice<'_> {
+impl SendContext<'_> {
     /// Says what speaks of the epoch.
     pub(crate) fn send<M>(&self, to: NodeId, channel: Channel, msg: M, out: &mut Effects<M>) {
         self.send_after(to, channel, msg, self.after, out);
@@ -28,7 +28,7 @@ impl Voice<'_> {
 }
 
 /// Says the part played now, if it is not the one last said.
-pub(crate) fn say_role<M>(cfg: &Config, said: &mut RoleChange, change: RoleChange, out: &mut Effects<M>) {
+pub(crate) fn report_role<M>(cfg: &Config, said: &mut RoleChange, change: RoleChange, out: &mut Effects<M>) {
     if change != *said {
         tracing::debug!(node = %cfg.node, group = %cfg.group, from = ?said.role, ?change, "role changed");
         said.clone_from(&change);

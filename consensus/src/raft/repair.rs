@@ -1,4 +1,4 @@
-//! The Raft side of log repair. `parts::mend` explains why it is safe.
+//! The Raft side of log repair. `parts::repair` explains why it is safe.
 //!
 //! ```text
 //!   replica with a hole                            its leader
@@ -14,30 +14,30 @@ use triune_transport::{Nanos, NodeId};
 
 use super::{Raft, wire::RaftMsg};
 use crate::Effects;
-use crate::parts::Mend;
+use crate::parts::Repair;
 
 impl Raft {
     /// Asks the leader for what follows the part that is intact, unless it was just asked.
-    pub(super) fn drive_mend(&mut self, out: &mut Effects<RaftMsg>) {
-        let patience = Nanos(self.cfg.heartbeat.0 * 2);
+    pub(super) fn drive_repair(&mut self, out: &mut Effects<RaftMsg>) {
+        let timeout = Nanos(self.cfg.heartbeat.0 * 2);
         let Some(leader) = self.leader.filter(|_| !self.receiver.is_installing()) else {
             return;
         };
-        if self.mend.as_mut().is_some_and(|mend| mend.ask(self.now, patience)) {
+        if self.repair.as_mut().is_some_and(|repair| repair.ask(self.now, timeout)) {
             self.ask_for_suffix(leader, self.log.last(), self.cfg.boot, out);
         }
     }
 
     /// Nobody leads that is heard of: a leader that sleeps is asked where it may be.
-    pub(super) fn mend_by_anybody(&self, out: &mut Effects<RaftMsg>) {
-        if self.mend.is_some() {
+    pub(super) fn request_repair_from_all(&self, out: &mut Effects<RaftMsg>) {
+        if self.repair.is_some() {
             let others = self.config().members().into_iter().filter(|node| *node != self.cfg.node);
             others.for_each(|node| self.ask_for_suffix(node, self.log.last(), self.cfg.boot, out));
         }
     }
 
     /// What the leader has in place of what is damaged here.
-    pub(super) fn mend_by(
+    pub(super) fn on_repair_suffix(
         &mut self,
         from: NodeId,
         (term, last): (Epoch, Position),
@@ -58,38 +58,38 @@ impl Raft {
         if !self.take_entries(entries) {
             return;
         }
-        let whole = self.mend.as_ref().is_none_or(|mend| self.log.last().index >= mend.upto());
+        let whole = self.repair.as_ref().is_none_or(|repair| self.log.last().index >= repair.upto());
         if whole || self.log.matches(last) {
-            self.end_mend(from, verified, out);
+            self.finish_repair(from, verified, out);
             return;
         }
         if !self.batch.entries.is_empty() {
-            self.mend.iter_mut().for_each(Mend::answered);
+            self.repair.iter_mut().for_each(Repair::answered);
         }
-        self.drive_mend(out);
+        self.drive_repair(out);
     }
 
     /// Lets this step's write replace what the disk still holds of the damaged part.
     pub(super) fn cut_damage(&mut self) {
-        if let Some(mend) = self.mend.as_mut() {
-            mend.cut(&mut self.batch);
+        if let Some(repair) = self.repair.as_mut() {
+            repair.cut(&mut self.batch);
         }
     }
 
     /// The log is whole again: it reaches as far as it ever did, or holds all that the leader's does. What of it is
     /// known to be the leader's, up to `verified`, is confirmed.
-    fn end_mend(&mut self, leader: NodeId, verified: Index, out: &mut Effects<RaftMsg>) {
+    fn finish_repair(&mut self, leader: NodeId, verified: Index, out: &mut Effects<RaftMsg>) {
         tracing::info!(node = %self.cfg.node, group = %self.cfg.group, last = ?self.log.last(), "log repair complete");
         self.cut_damage();
-        self.mend = None;
+        self.repair = None;
         self.batch.state = true;
         self.confirm_to(leader, verified, out);
     }
 
     /// A snapshot took the place of the log up to `index`.
-    pub(super) fn mend_by_snapshot(&mut self, index: Index) {
+    pub(super) fn repair_by_snapshot(&mut self, index: Index) {
         self.cut_damage();
-        self.mend.iter_mut().for_each(Mend::answered);
-        self.mend.take_if(|mend| index >= mend.upto());
+        self.repair.iter_mut().for_each(Repair::answered);
+        self.repair.take_if(|repair| index >= repair.upto());
     }
 }

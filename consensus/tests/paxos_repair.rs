@@ -6,7 +6,7 @@
 mod pump;
 
 use triune_consensus::paxos::{AcceptOutcome, Paxos, PaxosMsg};
-use triune_consensus::world::Told;
+use triune_consensus::world::Notification;
 use triune_consensus::{
     AdminError, ConfigChange, Configuration, Epoch, Index, Input, Protocol as _, QuorumError, QuorumSystem,
     RecoverError, Role, SnapshotMark, SnapshotMeta, View,
@@ -52,8 +52,8 @@ fn damage(pump: &mut Pump, id: NodeId, first: u64, last: u64) {
     pump.nodes.get_mut(&id).unwrap().image.damage(Index(first), Index(last));
 }
 
-fn mending(pump: &Pump, id: NodeId) -> Option<Index> {
-    pump.view(id).detail.mending
+fn repairing(pump: &Pump, id: NodeId) -> Option<Index> {
+    pump.view(id).detail.repairing
 }
 
 /// The member is as the leader is, and its disk holds all of it.
@@ -61,11 +61,11 @@ fn assert_whole(pump: &mut Pump, id: NodeId) {
     pump.pass(Nanos::from_secs(2));
     let leader = pump.leader().unwrap();
     let node = &pump.nodes[&id];
-    assert_eq!(mending(pump, id), None, "{}", node.up().summary());
+    assert_eq!(repairing(pump, id), None, "{}", node.up().summary());
     assert_eq!(node.machine, pump.nodes[&leader].machine);
     assert_eq!(node.image.last(), pump.view(leader).last);
     assert!(node.image.recovered(None, None).holes.is_empty());
-    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Told::Forgot)), "it is no lost disk");
+    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Notification::Forgot)), "it is no lost disk");
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn a_hole_is_filled_by_the_leader() {
         let mut pump = written(|_| {});
         damage(&mut pump, B, first, last);
         pump.restart(B);
-        assert_eq!(mending(&pump, B), Some(Index(10)), "whatever is left behind it");
+        assert_eq!(repairing(&pump, B), Some(Index(10)), "whatever is left behind it");
         assert_whole(&mut pump, B);
     }
 }
@@ -95,7 +95,7 @@ fn it_comes_in_pieces_and_goes_on_after_a_crash() {
     let image = &pump.nodes[&B].image;
     assert!(image.last().index < Index(10) && image.recovered(None, None).holes.is_empty(), "{:?}", image.last());
     pump.restart(B);
-    assert_eq!(mending(&pump, B), Some(Index(10)), "the mark is there though the hole is not");
+    assert_eq!(repairing(&pump, B), Some(Index(10)), "the mark is there though the hole is not");
     assert_whole(&mut pump, B);
 }
 
@@ -112,7 +112,7 @@ fn until_it_is_whole_it_neither_promises_nor_stands() {
     pump.restart(B);
     pump.pass(Nanos::from_secs(20));
     assert_eq!(pump.leader(), None, "C lacks what A and B accepted");
-    assert_eq!((mending(&pump, B), pump.role(B)), (Some(Index(11)), Role::Follower));
+    assert_eq!((repairing(&pump, B), pump.role(B)), (Some(Index(11)), Role::Follower));
     pump.restart(A);
     pump.elect();
     assert_whole(&mut pump, B);
@@ -150,7 +150,7 @@ fn what_only_the_leader_has_is_handed_over_undecided() {
     pump.restart(B);
     pump.pass(Nanos::from_millis(500));
     assert_eq!((pump.view(A).commit, pump.view(B).last.index), (Index(10), Index(14)));
-    assert_eq!(mending(&pump, B), None);
+    assert_eq!(repairing(&pump, B), None);
     pump.slow.clear();
     assert_whole(&mut pump, B);
     assert_eq!(pump.nodes[&B].machine.values[0], 14);
@@ -164,7 +164,7 @@ fn damage_below_what_is_applied_needs_nobody() {
     damage(&mut pump, B, 3, 8);
     pump.isolate(B);
     pump.restart(B);
-    assert_eq!(mending(&pump, B), None);
+    assert_eq!(repairing(&pump, B), None);
     assert_eq!(pump.view(B).base.index, Index(10));
     pump.cut.clear();
     pump.put(A, 0, 11);
@@ -181,10 +181,10 @@ fn a_hole_at_what_is_applied_costs_nothing_later() {
     pump.restart(B);
     pump.put(A, 0, 11);
     pump.pass(Nanos::from_millis(300));
-    assert_eq!((pump.view(B).last.index, mending(&pump, B)), (Index(11), None));
+    assert_eq!((pump.view(B).last.index, repairing(&pump, B)), (Index(11), None));
     pump.crash(B, 0);
     pump.restart(B);
-    assert_eq!((pump.view(B).last.index, mending(&pump, B)), (Index(11), None));
+    assert_eq!((pump.view(B).last.index, repairing(&pump, B)), (Index(11), None));
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
     pump.restart(B);
     pump.put(A, 0, 12);
     assert_whole(&mut pump, B);
-    assert!(pump.told.iter().any(|(id, told)| *id == B && matches!(told, Told::Installed(_))));
+    assert!(pump.told.iter().any(|(id, told)| *id == B && matches!(told, Notification::Installed(_))));
 }
 
 /// Entries that nobody decided, and of which a later leader has none: its log takes the place of them.
@@ -209,7 +209,7 @@ fn what_a_higher_ballot_does_without_is_not_waited_for() {
     pump.settle();
     damage(&mut pump, A, 3, 3);
     pump.restart(A);
-    assert_eq!(mending(&pump, A), Some(Index(21)));
+    assert_eq!(repairing(&pump, A), Some(Index(21)));
     pump.elect();
     pump.cut.clear();
     assert_whole(&mut pump, A);
@@ -261,7 +261,7 @@ fn who_lost_the_configuration_it_stood_in_keeps_nobody_from_leading() {
     pump.net.clear();
     damage(&mut pump, A, 11, 11);
     pump.restart(A);
-    assert_eq!((pump.view(A).commit, mending(&pump, A)), (Index(10), Some(Index(11))));
+    assert_eq!((pump.view(A).commit, repairing(&pump, A)), (Index(10), Some(Index(11))));
     pump.elect();
     assert_whole(&mut pump, A);
     assert_eq!(pump.view(A).commit, Index(11));
@@ -331,7 +331,7 @@ fn a_late_accept_repairs_nothing() {
     };
     hear(&mut pump, A, B, PaxosMsg::Accept(accept));
     pump.settle();
-    assert_eq!(mending(&pump, B), Some(Index(10)));
+    assert_eq!(repairing(&pump, B), Some(Index(10)));
 }
 
 /// B leads a new ballot and decides entry 11. C gets that entry from A by handover. Returns B's `AcceptSync` for C, which
@@ -368,7 +368,7 @@ fn a_late_sync_does_not_end_the_repair_of_an_acknowledged_entry() {
     damage(&mut pump, C, 11, 11);
     pump.restart(C);
     hear(&mut pump, B, C, sync);
-    assert_eq!(mending(&pump, C), Some(Index(11)));
+    assert_eq!(repairing(&pump, C), Some(Index(11)));
     assert_whole(&mut pump, C);
 }
 
@@ -393,7 +393,7 @@ fn an_entry_acknowledged_by_declining_a_snapshot_is_repaired() {
     damage(&mut pump, C, 11, 11);
     pump.restart(C);
     hear(&mut pump, B, C, sync);
-    assert_eq!(mending(&pump, C), Some(Index(11)));
+    assert_eq!(repairing(&pump, C), Some(Index(11)));
     assert_whole(&mut pump, C);
 }
 
@@ -433,7 +433,7 @@ fn any_minority_is_repaired() {
         pump.pass(Nanos::from_secs(4));
         for node in pump.nodes.values() {
             assert_eq!(node.machine.values[0], 12, "seed {seed}");
-            assert_eq!(node.up().view().detail.mending, None);
+            assert_eq!(node.up().view().detail.repairing, None);
         }
     }
 }
@@ -454,5 +454,5 @@ fn a_witness_is_refused() {
     pump.settle();
     let asked = pump.change(A, ConfigChange::Quorums(Box::new(stranger)));
     pump.settle();
-    assert!(pump.told.contains(&(A, Told::Admin(asked, Err(AdminError::Quorums(QuorumError::Witnesses))))));
+    assert!(pump.told.contains(&(A, Notification::Admin(asked, Err(AdminError::Quorums(QuorumError::Witnesses))))));
 }

@@ -1,6 +1,6 @@
 //! Tracks node liveness once for all groups, so that idle groups can sleep.
 //!
-//! A sleeping group ([`crate::Protocol::is_asleep`]) exchanges no heartbeats. The embedder keeps one [`Beat`] instead.
+//! A sleeping group ([`crate::Protocol::is_asleep`]) exchanges no heartbeats. The embedder keeps one [`HeartbeatBatcher`] instead.
 //! It records when each node last sent any frame, sends an 8-byte heartbeat on links that are otherwise idle, and
 //! reports which groups to wake when a node goes silent or returns.
 //!
@@ -9,9 +9,9 @@
 //!   silent ──────────────▶ heard of     ──────────────────────────────────────────────▶ silent
 //!             wake: Heard                                                     wake: Silent
 //! ```
-//! **The embedder must** call [`Beat::heard`] before stepping each incoming frame, [`Beat::sent`] for each outgoing
-//! frame, [`Beat::asleep`] and [`Beat::awake`] when a replica changes state, and [`Beat::tick`] at
-//! [`Beat::next_deadline`]. It executes each [`BeatEffect`] immediately.
+//! **The embedder must** call [`HeartbeatBatcher::heard`] before stepping each incoming frame, [`HeartbeatBatcher::sent`] for each outgoing
+//! frame, [`HeartbeatBatcher::asleep`] and [`HeartbeatBatcher::awake`] when a replica changes state, and [`HeartbeatBatcher::tick`] at
+//! [`HeartbeatBatcher::next_deadline`]. It executes each [`HeartbeatEffect`] immediately.
 //!
 //! 1. A sleeping follower wakes at most one heartbeat after its leader's node has been silent for the minimum election
 //!    timeout. If that node is already silent, the follower wakes immediately.
@@ -33,7 +33,7 @@ const BEAT: u16 = 1;
 const PEERS_MAX: usize = 1_024;
 
 /// Returns the node-level heartbeat frame. Send it on [`triune_transport::Channel::Heartbeat`].
-pub fn beat_frame() -> Bytes {
+pub fn heartbeat_frame() -> Bytes {
     let mut buf = BytesMut::with_capacity(FRAME_HEADER_BYTES);
     buf.put_u16_le(FRAME_VERSION);
     buf.put_u16_le(BEAT);
@@ -42,13 +42,13 @@ pub fn beat_frame() -> Bytes {
 }
 
 /// Whether `frame` is a node-level heartbeat.
-pub fn is_beat(frame: &[u8]) -> bool {
+pub fn is_heartbeat(frame: &[u8]) -> bool {
     frame.len() == FRAME_HEADER_BYTES && frame.get(2..4) == Some(&BEAT.to_le_bytes()[..])
 }
 
 /// The nodes that a sleeping replica monitors.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Minds {
+pub enum Monitored {
     /// A follower: its leader's node.
     Leader(NodeId),
     /// A leader: the nodes of its peers.
@@ -57,8 +57,8 @@ pub enum Minds {
 
 /// An action that the embedder must execute immediately.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum BeatEffect {
-    /// Send [`beat_frame`] to this node.
+pub enum HeartbeatEffect {
+    /// Send [`heartbeat_frame`] to this node.
     Send(NodeId),
     /// Step the group's replica with [`crate::Input::Wake`].
     Wake(GroupId, Wake),
@@ -70,23 +70,23 @@ struct Peer {
     sent_at: Option<Nanos>,
     /// Invariant: no group that minds it sleeps as a follower while it is set.
     silent: bool,
-    minded: BTreeSet<GroupId>,
+    monitored_by: BTreeSet<GroupId>,
 }
 
 /// Replaces the heartbeats of all sleeping groups with one heartbeat per node.
 #[derive(Clone, Debug)]
-pub struct Beat {
+pub struct HeartbeatBatcher {
     heartbeat: Nanos,
-    patience: Nanos,
+    timeout: Nanos,
     peers: BTreeMap<NodeId, Peer>,
-    groups: BTreeMap<GroupId, Minds>,
+    groups: BTreeMap<GroupId, Monitored>,
 }
 
-impl Beat {
-    /// Creates an empty batcher. `heartbeat` and `patience` are the replicas' heartbeat interval and minimum election
+impl HeartbeatBatcher {
+    /// Creates an empty batcher. `heartbeat` and `timeout` are the replicas' heartbeat interval and minimum election
     /// timeout.
-    pub const fn new(heartbeat: Nanos, patience: Nanos) -> Self {
-        Self { heartbeat, patience, peers: BTreeMap::new(), groups: BTreeMap::new() }
+    pub const fn new(heartbeat: Nanos, timeout: Nanos) -> Self {
+        Self { heartbeat, timeout, peers: BTreeMap::new(), groups: BTreeMap::new() }
     }
 
     /// How many groups sleep.
@@ -95,11 +95,11 @@ impl Beat {
     }
 
     /// Records a frame received from a node.
-    pub fn heard(&mut self, now: Nanos, node: NodeId, out: &mut Vec<BeatEffect>) {
+    pub fn heard(&mut self, now: Nanos, node: NodeId, out: &mut Vec<HeartbeatEffect>) {
         let Some(peer) = self.peer(node) else { return };
         peer.heard_at = Some(now);
         if std::mem::take(&mut peer.silent) {
-            out.extend(peer.minded.iter().map(|group| BeatEffect::Wake(*group, Wake::Heard(node))));
+            out.extend(peer.monitored_by.iter().map(|group| HeartbeatEffect::Wake(*group, Wake::Heard(node))));
         }
     }
 
@@ -111,56 +111,56 @@ impl Beat {
     }
 
     /// Starts monitoring nodes for a replica that fell asleep.
-    pub fn asleep(&mut self, now: Nanos, group: GroupId, minds: Minds, out: &mut Vec<BeatEffect>) {
+    pub fn asleep(&mut self, now: Nanos, group: GroupId, monitored: Monitored, out: &mut Vec<HeartbeatEffect>) {
         self.awake(group);
-        let patience = self.patience;
-        for node in minds.nodes() {
-            let follows = matches!(minds, Minds::Leader(_));
+        let timeout = self.timeout;
+        for node in monitored.nodes() {
+            let follows = matches!(monitored, Monitored::Leader(_));
             let Some(peer) = self.peer(node) else {
-                out.extend(follows.then_some(BeatEffect::Wake(group, Wake::Silent(node))));
+                out.extend(follows.then_some(HeartbeatEffect::Wake(group, Wake::Silent(node))));
                 continue;
             };
-            peer.minded.insert(group);
-            peer.silent = peer.is_overdue(now, patience);
+            peer.monitored_by.insert(group);
+            peer.silent = peer.is_overdue(now, timeout);
             if peer.silent && follows {
-                out.push(BeatEffect::Wake(group, Wake::Silent(node)));
+                out.push(HeartbeatEffect::Wake(group, Wake::Silent(node)));
             }
         }
-        self.groups.insert(group, minds);
+        self.groups.insert(group, monitored);
     }
 
     /// Stops monitoring for a replica that woke or was removed.
     pub fn awake(&mut self, group: GroupId) {
-        let Some(minds) = self.groups.remove(&group) else { return };
-        for node in minds.nodes() {
+        let Some(monitored) = self.groups.remove(&group) else { return };
+        for node in monitored.nodes() {
             if let Some(peer) = self.peers.get_mut(&node) {
-                peer.minded.remove(&group);
+                peer.monitored_by.remove(&group);
             }
         }
     }
 
-    /// When to call [`Beat::tick`] next. `None`: nothing sleeps.
+    /// When to call [`HeartbeatBatcher::tick`] next. `None`: nothing sleeps.
     pub fn next_deadline(&self) -> Option<Nanos> {
-        let minded = self.peers.values().filter(|peer| !peer.minded.is_empty());
-        minded
+        let monitored_by = self.peers.values().filter(|peer| !peer.monitored_by.is_empty());
+        monitored_by
             .map(|peer| {
                 let send = peer.sent_at.map_or(Nanos::ZERO, |at| at.after(self.heartbeat));
-                let silence = peer.heard_at.filter(|_| !peer.silent).map(|at| at.after(self.patience));
+                let silence = peer.heard_at.filter(|_| !peer.silent).map(|at| at.after(self.timeout));
                 silence.map_or(send, |at| at.min(send))
             })
             .min()
     }
 
     /// Sends the heartbeats that are due and detects silent nodes.
-    pub fn tick(&mut self, now: Nanos, out: &mut Vec<BeatEffect>) {
-        for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| !peer.minded.is_empty()) {
+    pub fn tick(&mut self, now: Nanos, out: &mut Vec<HeartbeatEffect>) {
+        for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| !peer.monitored_by.is_empty()) {
             if peer.sent_at.is_none_or(|at| now >= at.after(self.heartbeat)) {
                 peer.sent_at = Some(now);
-                out.push(BeatEffect::Send(*node));
+                out.push(HeartbeatEffect::Send(*node));
             }
-            if !peer.silent && peer.is_overdue(now, self.patience) {
+            if !peer.silent && peer.is_overdue(now, self.timeout) {
                 peer.silent = true;
-                out.extend(peer.minded.iter().map(|group| BeatEffect::Wake(*group, Wake::Silent(*node))));
+                out.extend(peer.monitored_by.iter().map(|group| HeartbeatEffect::Wake(*group, Wake::Silent(*node))));
             }
         }
     }
@@ -170,18 +170,18 @@ impl Beat {
         if full && !self.peers.contains_key(&node) {
             return None;
         }
-        let blank = || Peer { heard_at: None, sent_at: None, silent: true, minded: BTreeSet::new() };
+        let blank = || Peer { heard_at: None, sent_at: None, silent: true, monitored_by: BTreeSet::new() };
         Some(self.peers.entry(node).or_insert_with(blank))
     }
 }
 
 impl Peer {
-    fn is_overdue(&self, now: Nanos, patience: Nanos) -> bool {
-        self.heard_at.is_none_or(|at| now >= at.after(patience))
+    fn is_overdue(&self, now: Nanos, timeout: Nanos) -> bool {
+        self.heard_at.is_none_or(|at| now >= at.after(timeout))
     }
 }
 
-impl Minds {
+impl Monitored {
     fn nodes(&self) -> Vec<NodeId> {
         match self {
             Self::Leader(node) => vec![*node],
@@ -201,15 +201,19 @@ mod tests {
         Nanos::from_millis(n)
     }
 
-    fn beat() -> Beat {
-        Beat::new(ms(100), ms(1_000))
+    fn beat() -> HeartbeatBatcher {
+        HeartbeatBatcher::new(ms(100), ms(1_000))
     }
 
-    fn peers(nodes: &[NodeId]) -> Minds {
-        Minds::Peers(nodes.iter().copied().collect())
+    fn peers(nodes: &[NodeId]) -> Monitored {
+        Monitored::Peers(nodes.iter().copied().collect())
     }
 
-    fn at(beat: &mut Beat, now: Nanos, what: impl FnOnce(&mut Beat, Nanos, &mut Vec<BeatEffect>)) -> Vec<BeatEffect> {
+    fn at(
+        beat: &mut HeartbeatBatcher,
+        now: Nanos,
+        what: impl FnOnce(&mut HeartbeatBatcher, Nanos, &mut Vec<HeartbeatEffect>),
+    ) -> Vec<HeartbeatEffect> {
         let mut out = Vec::new();
         what(beat, now, &mut out);
         out
@@ -217,9 +221,9 @@ mod tests {
 
     #[test]
     fn a_beat_is_told_from_a_replicas_frame() {
-        assert!(is_beat(&beat_frame()));
-        assert!(!is_beat(&[1, 0, 0, 0, 0, 0, 0, 0]));
-        assert!(!is_beat(&[1, 0, 1, 0, 0, 0, 0, 0, 9]) && !is_beat(&[]));
+        assert!(is_heartbeat(&heartbeat_frame()));
+        assert!(!is_heartbeat(&[1, 0, 0, 0, 0, 0, 0, 0]));
+        assert!(!is_heartbeat(&[1, 0, 1, 0, 0, 0, 0, 0, 9]) && !is_heartbeat(&[]));
     }
 
     #[test]
@@ -227,7 +231,7 @@ mod tests {
         let mut beat = beat();
         assert_eq!(at(&mut beat, ms(5), |b, now, out| b.heard(now, A, out)), []);
         assert_eq!(beat.next_deadline(), None);
-        assert_eq!(at(&mut beat, ms(9_000), Beat::tick), []);
+        assert_eq!(at(&mut beat, ms(9_000), HeartbeatBatcher::tick), []);
     }
 
     #[test]
@@ -235,19 +239,19 @@ mod tests {
         let mut beat = beat();
         at(&mut beat, ms(1_000), |b, now, out| b.heard(now, A, out));
         for group in 1..200 {
-            at(&mut beat, ms(1_000), |b, now, out| b.asleep(now, GroupId(group), Minds::Leader(A), out));
+            at(&mut beat, ms(1_000), |b, now, out| b.asleep(now, GroupId(group), Monitored::Leader(A), out));
         }
         let mut frames = 0;
         for n in 0..50 {
             let now = ms(1_000 + n * 100);
             at(&mut beat, now, |b, now, out| b.heard(now, A, out));
-            frames += at(&mut beat, now, Beat::tick).len();
+            frames += at(&mut beat, now, HeartbeatBatcher::tick).len();
         }
         assert_eq!(frames, 50);
         // What was sent anyway counts.
         beat.sent(ms(6_050), A);
         at(&mut beat, ms(6_050), |b, now, out| b.heard(now, A, out));
-        assert_eq!(at(&mut beat, ms(6_100), Beat::tick), []);
+        assert_eq!(at(&mut beat, ms(6_100), HeartbeatBatcher::tick), []);
         assert_eq!(beat.next_deadline(), Some(ms(6_150)));
     }
 
@@ -256,17 +260,21 @@ mod tests {
         let mut beat = beat();
         at(&mut beat, ms(1_000), |b, now, out| b.heard(now, A, out));
         at(&mut beat, ms(1_000), |b, now, out| b.heard(now, B, out));
-        at(&mut beat, ms(1_000), |b, now, out| b.asleep(now, GroupId(1), Minds::Leader(A), out));
+        at(&mut beat, ms(1_000), |b, now, out| b.asleep(now, GroupId(1), Monitored::Leader(A), out));
         at(&mut beat, ms(1_000), |b, now, out| b.asleep(now, GroupId(2), peers(&[A, B]), out));
         at(&mut beat, ms(1_900), |b, now, out| b.heard(now, B, out));
-        let wakes = |effects: Vec<BeatEffect>| {
-            let wake = |effect| if let BeatEffect::Wake(group, wake) = effect { Some((group.0, wake)) } else { None };
+        let wakes = |effects: Vec<HeartbeatEffect>| {
+            let wake =
+                |effect| if let HeartbeatEffect::Wake(group, wake) = effect { Some((group.0, wake)) } else { None };
             effects.into_iter().filter_map(wake).collect::<Vec<_>>()
         };
-        assert_eq!(wakes(at(&mut beat, ms(1_999), Beat::tick)), []);
-        assert_eq!(wakes(at(&mut beat, ms(2_000), Beat::tick)), [(1, Wake::Silent(A)), (2, Wake::Silent(A))]);
+        assert_eq!(wakes(at(&mut beat, ms(1_999), HeartbeatBatcher::tick)), []);
+        assert_eq!(
+            wakes(at(&mut beat, ms(2_000), HeartbeatBatcher::tick)),
+            [(1, Wake::Silent(A)), (2, Wake::Silent(A))]
+        );
         beat.awake(GroupId(1));
-        assert_eq!(wakes(at(&mut beat, ms(2_500), Beat::tick)), [], "said once");
+        assert_eq!(wakes(at(&mut beat, ms(2_500), HeartbeatBatcher::tick)), [], "said once");
         at(&mut beat, ms(2_500), |b, now, out| b.heard(now, B, out));
         assert_eq!(wakes(at(&mut beat, ms(2_600), |b, now, out| b.heard(now, A, out))), [(2, Wake::Heard(A))]);
         assert_eq!(wakes(at(&mut beat, ms(2_700), |b, now, out| b.heard(now, A, out))), []);
@@ -277,10 +285,10 @@ mod tests {
         let mut beat = beat();
         at(&mut beat, ms(1_000), |b, now, out| b.heard(now, A, out));
         assert_eq!(at(&mut beat, ms(3_000), |b, now, out| b.asleep(now, GroupId(1), peers(&[A, B]), out)), []);
-        let woken = [BeatEffect::Wake(GroupId(2), Wake::Silent(A))];
-        assert_eq!(at(&mut beat, ms(3_000), |b, now, out| b.asleep(now, GroupId(2), Minds::Leader(A), out)), woken);
+        let woken = [HeartbeatEffect::Wake(GroupId(2), Wake::Silent(A))];
+        assert_eq!(at(&mut beat, ms(3_000), |b, now, out| b.asleep(now, GroupId(2), Monitored::Leader(A), out)), woken);
         // Back from the dead: the leader has something to tell it.
         let back = at(&mut beat, ms(3_100), |b, now, out| b.heard(now, B, out));
-        assert_eq!(back, [BeatEffect::Wake(GroupId(1), Wake::Heard(B))]);
+        assert_eq!(back, [HeartbeatEffect::Wake(GroupId(1), Wake::Heard(B))]);
     }
 }

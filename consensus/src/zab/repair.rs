@@ -1,4 +1,4 @@
-//! The Zab side of log repair. `parts::mend` determines which part of a damaged history is intact.
+//! The Zab side of log repair. `parts::repair` determines which part of a damaged history is intact.
 //!
 //! The replica synchronizes like any late follower (l.3.3). Until then it acts as an observer, except that it still
 //! promises epochs.
@@ -6,7 +6,7 @@
 //! ```text
 //!   replica with a hole                            others
 //!   does not stand
-//!                 ── ACK-E(mends) ──▶            a prospective leader counts the promise, and not the history
+//!                 ── ACK-E(repairs) ──▶            a prospective leader counts the promise, and not the history
 //!                                                  an elected one forgets what was acknowledged in its epoch
 //!                 ◀── TRUNC, DIFF or SNAP ──       the first write cuts what the hole left, and bears the mark
 //!                 ◀── NEWLEADER(e') ──             whole: f.a := e', and the mark goes, in one write
@@ -25,30 +25,30 @@
 use triune_storage::Index;
 
 use super::{Stage, Zab};
-use crate::parts::Mend;
+use crate::parts::Repair;
 
 impl Zab {
     /// Everything ≤ this was held here, and is or will be again.
     pub(super) fn held_once(&self) -> Index {
-        self.mend.as_ref().map_or(self.log.last().index, Mend::upto)
+        self.repair.as_ref().map_or(self.log.last().index, Repair::upto)
     }
 
     /// Before the step's write: whether the history is whole now, and what the write must cut of the damaged part.
-    pub(super) fn drive_mend(&mut self) {
+    pub(super) fn drive_repair(&mut self) {
         let taken = self.follow.as_ref().is_some_and(|follow| follow.stage >= Stage::Synced);
         let last = self.log.last().index;
-        let Some(mend) = self.mend.as_mut() else {
+        let Some(repair) = self.repair.as_mut() else {
             return;
         };
-        let whole = taken || last >= mend.upto();
+        let whole = taken || last >= repair.upto();
         if !whole && self.batch.is_empty() {
             return;
         }
-        mend.cut(&mut self.batch);
+        repair.cut(&mut self.batch);
         self.batch.state = true;
         if whole {
             tracing::info!(node = %self.cfg.node, group = %self.cfg.group, ?last, "log repair complete");
-            self.mend = None;
+            self.repair = None;
         }
     }
 }

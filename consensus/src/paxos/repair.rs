@@ -1,4 +1,4 @@
-//! The Paxos side of log repair. `parts::mend` determines which part of a damaged log is intact.
+//! The Paxos side of log repair. `parts::repair` determines which part of a damaged log is intact.
 //!
 //! ```text
 //!   replica with a hole                         leader of the ballot it promised
@@ -31,20 +31,20 @@ use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{
     Paxos,
-    prepare::Pupil,
+    prepare::SuffixFetch,
     wire::{Accept, PaxosMsg},
 };
-use crate::parts::Mend;
+use crate::parts::Repair;
 use crate::{Effect, Effects};
 
 // Who lacks entries.
 impl Paxos {
     /// Asks the leader for what follows the part that is intact, unless it was just asked.
-    pub(super) fn drive_mend(&mut self, out: &mut Effects<PaxosMsg>) {
-        let patience = Nanos(self.cfg.heartbeat.0 * 2);
+    pub(super) fn drive_repair(&mut self, out: &mut Effects<PaxosMsg>) {
+        let timeout = Nanos(self.cfg.heartbeat.0 * 2);
         if self.leader.is_some()
             && !self.receiver.is_installing()
-            && self.mend.as_mut().is_some_and(|mend| mend.ask(self.now, patience))
+            && self.repair.as_mut().is_some_and(|repair| repair.ask(self.now, timeout))
         {
             self.ask_leader_behind(self.log.last(), out);
         }
@@ -58,33 +58,33 @@ impl Paxos {
 
     /// An accept does not follow what is here. One beyond the end is the leader's going on; one that differs is answered
     /// with where the logs may agree.
-    pub(super) fn mend_before(&mut self, prev: Position, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn repair_after_mismatch(&mut self, prev: Position, out: &mut Effects<PaxosMsg>) {
         if prev.index > self.log.last().index {
-            self.drive_mend(out);
+            self.drive_repair(out);
         } else {
             self.ask_leader_behind(self.log.last_at_most(prev.index, prev.epoch), out);
         }
     }
 
     /// An accept was taken: if that was news, the next piece is due.
-    pub(super) fn mend_on(&mut self, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn continue_repair(&mut self, out: &mut Effects<PaxosMsg>) {
         if !self.batch.entries.is_empty() {
-            self.mend.iter_mut().for_each(Mend::answered);
+            self.repair.iter_mut().for_each(Repair::answered);
         }
-        self.drive_mend(out);
+        self.drive_repair(out);
     }
 
     /// The log got longer, or another: it may be as long as it ever was.
-    pub(super) fn check_mended(&mut self) {
-        if self.mend.as_ref().is_some_and(|mend| self.log.last().index >= mend.upto()) {
-            self.end_mend();
+    pub(super) fn check_repaired(&mut self) {
+        if self.repair.as_ref().is_some_and(|repair| self.log.last().index >= repair.upto()) {
+            self.finish_repair();
         }
     }
 
     /// The log is whole again.
-    pub(super) fn end_mend(&mut self) {
+    pub(super) fn finish_repair(&mut self) {
         self.cut_damage();
-        if self.mend.take().is_some() {
+        if self.repair.take().is_some() {
             tracing::info!(node = %self.cfg.node, group = %self.cfg.group, last = ?self.log.last(), "log repair complete");
             self.batch.state = true;
         }
@@ -92,8 +92,8 @@ impl Paxos {
 
     /// Lets this step's write replace what the disk still holds of the damaged part.
     pub(super) fn cut_damage(&mut self) {
-        if let Some(mend) = self.mend.as_mut() {
-            mend.cut(&mut self.batch);
+        if let Some(repair) = self.repair.as_mut() {
+            repair.cut(&mut self.batch);
         }
     }
 }
@@ -121,7 +121,7 @@ impl Paxos {
         }
         out.recycle(entries);
         let req = self.fetches.next();
-        self.pupil = Some(Pupil::new(to, prev, req, false));
+        self.recipient = Some(SuffixFetch::new(to, prev, req, false));
         let last = last.min(self.log.cache_first().prev());
         out.push(Effect::Fetch { req, first, last, bytes_max: self.cfg.append_bytes_max });
     }

@@ -69,7 +69,7 @@ pub(crate) fn intact(from: &Recovered) -> Intact {
 
 /// A log that is being repaired.
 #[derive(Clone, Debug)]
-pub(crate) struct Mend {
+pub(crate) struct Repair {
     upto: Index,
     /// From here on the disk still holds what is to be replaced.
     stale_from: Option<Index>,
@@ -77,7 +77,7 @@ pub(crate) struct Mend {
     asked_at: Option<Nanos>,
 }
 
-impl Mend {
+impl Repair {
     /// Everything ≤ `upto` was held; from `stale_from` on the disk holds it no more, or not all of it.
     const fn new(upto: Index, stale_from: Option<Index>) -> Self {
         Self { upto, stale_from, asked_at: None }
@@ -106,10 +106,10 @@ impl Mend {
         }
     }
 
-    /// Whether to ask now; noted as asked then. `patience`: how long an answer may take.
+    /// Whether to ask now; noted as asked then. `timeout`: how long an answer may take.
     #[cfg(any(feature = "raft", feature = "paxos"))]
-    pub(crate) fn ask(&mut self, now: Nanos, patience: Nanos) -> bool {
-        let due = self.asked_at.is_none_or(|at| now.since(at) >= patience);
+    pub(crate) fn ask(&mut self, now: Nanos, timeout: Nanos) -> bool {
+        let due = self.asked_at.is_none_or(|at| now.since(at) >= timeout);
         if due {
             self.asked_at = Some(now);
         }

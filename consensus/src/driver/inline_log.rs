@@ -17,7 +17,7 @@ use super::stats::Counters;
 #[derive(Debug)]
 pub(crate) enum LogSide {
     Thread(LogThread),
-    Here(LogHere),
+    Here(InlineLog),
 }
 
 impl LogSide {
@@ -56,7 +56,7 @@ pub(crate) enum Written {
     Failed,
 }
 
-pub(crate) struct LogHere {
+pub(crate) struct InlineLog {
     writer: Box<dyn LogWrite>,
     stats: Arc<Counters>,
     /// Set by an abort: no further write is begun.
@@ -64,7 +64,7 @@ pub(crate) struct LogHere {
     failed: Option<LogError>,
 }
 
-impl LogHere {
+impl InlineLog {
     pub(crate) fn new(writer: Box<dyn LogWrite>, stats: Arc<Counters>, aborted: Arc<AtomicBool>) -> Self {
         Self { writer, stats, aborted, failed: None }
     }
@@ -112,7 +112,7 @@ impl LogHere {
     }
 }
 
-impl fmt::Debug for LogHere {
+impl fmt::Debug for InlineLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LogHere").field("failed", &self.failed).finish_non_exhaustive()
     }

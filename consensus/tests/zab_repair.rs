@@ -6,7 +6,7 @@
 mod common;
 mod pump;
 
-use common::Told;
+use common::Notification;
 use triune_consensus::zab::{Zab, ZabMsg};
 use triune_consensus::{Config, ConfigChange, Epoch, Index, Input, Protocol, QuorumSystem, RecoverError, Role};
 use triune_transport::{Nanos, NodeId};
@@ -31,8 +31,8 @@ fn damage(pump: &mut Pump, id: u64, first: u64, last: u64) {
     pump.nodes.get_mut(&NodeId(id)).unwrap().image.damage(Index(first), Index(last));
 }
 
-fn mending(pump: &Pump, id: u64) -> Option<Index> {
-    pump.view(NodeId(id)).detail.mending
+fn repairing(pump: &Pump, id: u64) -> Option<Index> {
+    pump.view(NodeId(id)).detail.repairing
 }
 
 /// The member is as the leader is, and its disk holds all of it.
@@ -40,11 +40,11 @@ fn assert_whole(pump: &mut Pump, id: u64) {
     pump.pass(Nanos::from_secs(2));
     let leader = pump.leader().unwrap();
     let node = &pump.nodes[&NodeId(id)];
-    assert_eq!(mending(pump, id), None, "{}", node.up().summary());
+    assert_eq!(repairing(pump, id), None, "{}", node.up().summary());
     assert_eq!(node.machine, pump.nodes[&leader].machine);
     assert_eq!(node.image.last(), pump.view(leader).last);
     assert!(node.image.recovered(None, None).holes.is_empty());
-    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Told::Forgot)), "it is no lost disk");
+    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Notification::Forgot)), "it is no lost disk");
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn a_hole_is_filled_by_the_leader_of_the_same_epoch() {
         let mut pump = written(10, |_| {});
         damage(&mut pump, 2, first, last);
         pump.restart(NodeId(2));
-        assert_eq!(mending(&pump, 2), Some(Index(10)), "whatever is left behind it");
+        assert_eq!(repairing(&pump, 2), Some(Index(10)), "whatever is left behind it");
         assert_whole(&mut pump, 2);
         assert_eq!(pump.view(NodeId(1)).epoch, Epoch(1), "nobody had to be elected for it");
     }
@@ -82,7 +82,7 @@ fn it_comes_in_pieces_and_goes_on_after_a_crash() {
     let image = &pump.nodes[&NodeId(2)].image;
     assert!(image.last().index < Index(20) && image.recovered(None, None).holes.is_empty(), "{:?}", image.last());
     pump.restart(NodeId(2));
-    assert_eq!(mending(&pump, 2), Some(Index(20)), "the mark is there though the hole is not");
+    assert_eq!(repairing(&pump, 2), Some(Index(20)), "the mark is there though the hole is not");
     assert_whole(&mut pump, 2);
 }
 
@@ -99,7 +99,7 @@ fn until_it_is_whole_it_speaks_for_nothing_and_does_not_stand() {
     pump.restart(NodeId(2));
     pump.pass(Nanos::from_secs(20));
     assert_eq!(pump.leader(), None, "3 lacks what 1 and 2 acknowledged");
-    assert_eq!((mending(&pump, 2), pump.role(NodeId(2))), (Some(Index(6)), Role::Follower));
+    assert_eq!((repairing(&pump, 2), pump.role(NodeId(2))), (Some(Index(6)), Role::Follower));
     pump.restart(NodeId(1));
     pump.elect();
     assert_whole(&mut pump, 2);
@@ -152,7 +152,7 @@ fn damage_below_what_is_applied_needs_nobody() {
     damage(&mut pump, 2, 3, 8);
     pump.isolate(NodeId(2));
     pump.restart(NodeId(2));
-    assert_eq!(mending(&pump, 2), None);
+    assert_eq!(repairing(&pump, 2), None);
     assert_eq!(pump.view(NodeId(2)).base.index, Index(10));
     pump.cut.clear();
     pump.put(NodeId(1), 0, 11);
@@ -169,7 +169,7 @@ fn a_history_that_does_not_reach_back_is_replaced_by_a_snapshot() {
     pump.restart(NodeId(2));
     pump.put(NodeId(1), 0, 12);
     assert_whole(&mut pump, 2);
-    assert!(pump.told.iter().any(|(id, told)| *id == NodeId(2) && matches!(told, Told::Installed(_))));
+    assert!(pump.told.iter().any(|(id, told)| *id == NodeId(2) && matches!(told, Notification::Installed(_))));
 }
 
 /// Entries that nobody committed, and of which a later leader has none: its history is the measure.
@@ -184,7 +184,7 @@ fn what_the_leader_never_had_is_not_waited_for() {
     pump.net.clear();
     damage(&mut pump, 1, 3, 3);
     pump.restart(NodeId(1));
-    assert_eq!(mending(&pump, 1), Some(Index(14)));
+    assert_eq!(repairing(&pump, 1), Some(Index(14)));
     pump.elect();
     pump.cut.clear();
     assert_whole(&mut pump, 1);
@@ -271,7 +271,7 @@ fn any_minority_is_repaired() {
         pump.pass(Nanos::from_secs(4));
         for node in pump.nodes.values() {
             assert_eq!(node.machine.values[0], 12, "seed {seed}");
-            assert_eq!(node.up().view().detail.mending, None);
+            assert_eq!(node.up().view().detail.repairing, None);
         }
     }
 }

@@ -198,6 +198,48 @@ fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
     assert!(pump.told.iter().any(|(id, told)| *id == B && matches!(told, Notification::Installed(_))));
 }
 
+#[test]
+fn a_repair_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
+    let mut pump = written(|cfg| cfg.keep_entries = 0);
+    pump.checkpoint(A);
+    let base = pump.view(A).base.index;
+    pump.put(A, 0, 77);
+    pump.settle_until(|flying| flying.to == A);
+    pump.net.retain(|flying| flying.from == C);
+    damage(&mut pump, B, 3, 3);
+    pump.restart(B);
+    pump.now = pump.now.after(Nanos::from_millis(100));
+    pump.step(A, Input::Timeout);
+    pump.settle_until(|flying| flying.from == C);
+    assert_eq!((pump.view(B).last.index, repairing(&pump, B)), (base, Some(base.next())));
+    pump.settle();
+    pump.nodes.get_mut(&A).unwrap().squeeze();
+    pump.finish_all_io(A);
+    assert_eq!(pump.view(A).base.index, base.next());
+    assert_whole(&mut pump, B);
+}
+
+#[test]
+fn a_handover_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
+    let mut pump = written(|cfg| cfg.keep_entries = 0);
+    pump.cut.extend([(A, C), (C, A)]);
+    pump.put(A, 0, 11);
+    pump.pass(Nanos::from_secs(2));
+    pump.checkpoint(B);
+    let request = |flying: &pump::Flying<PaxosMsg>| matches!(flying.msg, PaxosMsg::Missing { .. });
+    let after = pump.view(C).last;
+    hear(&mut pump, C, B, PaxosMsg::Missing { after });
+    pump.settle_until(request);
+    pump.put(A, 0, 12);
+    pump.settle_until(request);
+    pump.nodes.get_mut(&B).unwrap().squeeze();
+    pump.finish_all_io(B);
+    assert_eq!((pump.view(C).commit, pump.view(B).base.index), (Index(11), Index(12)));
+    pump.pass(Nanos::from_secs(3));
+    assert_eq!(pump.view(C).commit, Index(12));
+    assert!(pump.nodes[&B].outgoing.is_empty());
+}
+
 /// Entries that nobody decided, and of which a later leader has none: its log takes the place of them.
 #[test]
 fn what_a_higher_ballot_does_without_is_not_waited_for() {

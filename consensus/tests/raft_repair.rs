@@ -209,6 +209,28 @@ fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
     assert!(pump.told.iter().any(|(id, told)| *id == NodeId(2) && matches!(told, Notification::Installed(_))));
 }
 
+#[test]
+fn a_repair_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
+    let [leader, damaged, other] = [1, 2, 3].map(NodeId);
+    let mut pump = written(10, |cfg| cfg.keep_entries = 0);
+    pump.checkpoint(leader);
+    let base = pump.view(leader).base.index;
+    pump.put(leader, 0, 77);
+    pump.settle_until(|flying| flying.to == leader);
+    pump.net.retain(|flying| flying.from == other);
+    damage(&mut pump, 2, 3, 3);
+    pump.restart(damaged);
+    pump.now = pump.now.after(Nanos::from_millis(100));
+    pump.step(leader, Input::Timeout);
+    pump.settle_until(|flying| flying.from == other);
+    assert_eq!((pump.view(damaged).last.index, repairing(&pump, 2)), (base, Some(base.next())));
+    pump.settle();
+    pump.nodes.get_mut(&leader).unwrap().squeeze();
+    pump.finish_all_io(leader);
+    assert_eq!(pump.view(leader).base.index, base.next());
+    assert_whole(&mut pump, 2);
+}
+
 /// Entries that nobody committed, and of which a later leader has none: its log is the measure.
 #[test]
 fn what_the_leader_never_had_is_not_waited_for() {

@@ -19,5 +19,5 @@ fn one_seed_gives_one_trace() {
 
 #[test]
 fn seeds_that_failed_once_hold() {
-    seeds::hold_where_they_failed::<Paxos>(&[498_468_192, 498_480_697, 498_501_997, 1_224_076_384]);
+    seeds::hold_where_they_failed::<Paxos>(&[498_468_192, 498_480_697, 498_501_997, 1_224_076_384, 1_226_048_033]);
 }

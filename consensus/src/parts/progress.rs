@@ -165,10 +165,14 @@ impl Progress {
         self.state = State::Snapshot;
     }
 
-    /// What it lacks is released: a snapshot, unless one is on its way.
+    /// The peer requests the entries after `after`, which are released. Starts a snapshot unless a useful one is in flight.
+    ///
+    /// A peer that repairs its log or receives a handover never acknowledges a snapshot. If the log was released beyond
+    /// that snapshot in the meantime, this request is the only sign that the peer needs a newer one.
     #[cfg(any(feature = "raft", feature = "paxos"))]
-    pub(crate) fn need_snapshot(&mut self) {
-        if self.state != State::Snapshot {
+    pub(crate) fn need_snapshot(&mut self, after: Index) {
+        let outdated = self.sending_position().is_some_and(|position| position.index <= after);
+        if self.state != State::Snapshot || outdated {
             self.snapshot();
         }
     }

@@ -101,7 +101,7 @@ impl Paxos {
     /// Somebody lacks what is decided behind `after`.
     pub(super) fn on_missing(&mut self, from: NodeId, after: Position, out: &mut Effects<PaxosMsg>) {
         if after.index < self.log.base().index {
-            self.start_snapshot_handover(from);
+            self.start_snapshot_handover(from, after.index);
             return;
         }
         self.stop_snapshot_handover(from);
@@ -121,14 +121,12 @@ impl Paxos {
         out.push(Effect::Fetch { req, first, last, bytes_max });
     }
 
-    /// Somebody lacks more than this log still has.
-    pub(super) fn start_snapshot_handover(&mut self, node: NodeId) {
+    /// `node` needs the entries after `after`, which this log has released.
+    pub(super) fn start_snapshot_handover(&mut self, node: NodeId, after: Index) {
         let (now, last) = (self.now, self.log.last().index);
-        let recipient = self.snapshot_handover.get_or_insert_default().recipients.entry(node).or_insert_with(|| {
-            let mut recipient = Progress::new(last, now);
-            recipient.snapshot();
-            recipient
-        });
+        let recipients = &mut self.snapshot_handover.get_or_insert_default().recipients;
+        let recipient = recipients.entry(node).or_insert_with(|| Progress::new(last, now));
+        recipient.need_snapshot(after);
         recipient.heard_at = now;
     }
 

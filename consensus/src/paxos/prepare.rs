@@ -369,7 +369,7 @@ impl Paxos {
             return;
         }
         if after.index < self.log.base().index {
-            self.start_snapshot_handover(from);
+            self.start_snapshot_handover(from, after.index);
         }
         if !self.log.matches(after) {
             return;

@@ -109,7 +109,7 @@ impl Paxos {
         };
         peer.heard_at = now;
         if after.index < base {
-            peer.need_snapshot();
+            peer.need_snapshot(after.index);
             return;
         }
         let prev = self.log.last_at_most(after.index, after.epoch);

@@ -89,7 +89,7 @@ impl Raft {
         };
         peer.heard_at = self.now;
         if at.index < base {
-            peer.need_snapshot();
+            peer.need_snapshot(at.index);
         } else {
             self.hand_over(from, at, ctx, out);
         }

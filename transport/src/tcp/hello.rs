@@ -21,8 +21,10 @@ use crate::{ClusterId, Lane, NodeId};
 
 /// Bytes before the body.
 pub const HELLO_HEADER_BYTES: usize = 20;
-/// The version of the handshake and of what follows it.
-pub const PROTOCOL_VERSION: u16 = 1;
+/// The version of the handshake and of everything sent after it. Peers with any other version are rejected.
+///
+/// Version 2 changed the frames that members forward to a leader.
+pub const PROTOCOL_VERSION: u16 = 2;
 /// The size limit of the embedder's payload.
 pub const HELLO_PAYLOAD_BYTES_MAX: usize = 64 << 10;
 /// The size limit of a name or address.
@@ -67,7 +69,7 @@ pub enum Refusal {
     WrongCluster,
     /// The acceptor is not the disk the dialer expected: it was replaced, or the address is another member's.
     WrongNode,
-    /// The two ends speak different protocol versions. Upgrade the older.
+    /// The two ends use different protocol versions. Upgrade all members together.
     BadVersion,
     /// Both ends have the same disk id: a copied data directory, or a member that dialled itself.
     SameNode,
@@ -121,7 +123,7 @@ impl fmt::Display for Refusal {
         f.write_str(match self {
             Self::WrongCluster => "wrong cluster",
             Self::WrongNode => "wrong node",
-            Self::BadVersion => "bad protocol version",
+            Self::BadVersion => "incompatible protocol version; upgrade all members together",
             Self::SameNode => "same node id on both ends",
             Self::Busy => "busy",
             Self::NoCluster => "not in a cluster yet",
@@ -172,7 +174,7 @@ pub enum HelloError {
     #[error("not a triune peer")]
     Magic,
     /// It speaks another version of it.
-    #[error("unsupported protocol version {theirs}; expected {PROTOCOL_VERSION}")]
+    #[error("the peer uses protocol version {theirs}, not {PROTOCOL_VERSION}; upgrade all members together")]
     Version { theirs: u16 },
     /// The body would exceed [`HELLO_BODY_BYTES_MAX`].
     #[error("a handshake message of {0} bytes exceeds the limit of {HELLO_BODY_BYTES_MAX}")]
@@ -387,9 +389,9 @@ mod tests {
 
     #[test]
     fn another_version_is_told_apart_whatever_its_body() {
-        let wire = sample().encode_as(9, HelloKind::Accepted);
-        assert_eq!(decode(&wire), Err(HelloError::Version { theirs: 9 }));
-        assert_eq!(decode(&wire[..HELLO_HEADER_BYTES]), Err(HelloError::Version { theirs: 9 }));
+        let wire = sample().encode_as(1, HelloKind::Accepted);
+        assert_eq!(decode(&wire), Err(HelloError::Version { theirs: 1 }));
+        assert_eq!(decode(&wire[..HELLO_HEADER_BYTES]), Err(HelloError::Version { theirs: 1 }));
     }
 
     #[test]

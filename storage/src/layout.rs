@@ -42,8 +42,8 @@ pub fn group_state(id: u32) -> String {
     format!("{GROUPS}/{id}/state")
 }
 
-/// The store file of the groups whose whole state is one row.
-pub const LIGHT_STATE: &str = "groups/light";
+/// The store file that all groups except group 0 share. The path is kept so that older directories still open.
+pub const SHARED_STATE: &str = "groups/light";
 
 /// The snapshot directory of group `id`.
 pub fn group_snapshots(id: u32) -> String {

@@ -281,7 +281,7 @@ pub(super) fn open_main_store(disk: &Arc<dyn Disk>) -> Result<Arc<MainStore>, St
 
 /// Opens the store file of the groups other than 0.
 pub(super) fn open_shared(disk: &Arc<dyn Disk>) -> Result<Arc<dyn OrderedStore>, End> {
-    let file = open_store(disk, layout::LIGHT_STATE).map_err(store_failed)?;
+    let file = open_store(disk, layout::SHARED_STATE).map_err(store_failed)?;
     shared::upgrade(&file).map_err(state_failed)?;
     Ok(file)
 }

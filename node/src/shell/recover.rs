@@ -319,7 +319,7 @@ mod tests {
     fn every_group_is_forced_from_its_own_state() {
         let disk = survivor_with::<Raft>(&[data_dir::GROUP, GroupId(1), GroupId(2)]);
         let mark = SnapshotMark { position: Position::new(1, 20), ..SnapshotMark::default() };
-        let shared = data_dir::open_store(&dyn_disk(&disk), layout::LIGHT_STATE).unwrap();
+        let shared = data_dir::open_store(&dyn_disk(&disk), layout::SHARED_STATE).unwrap();
         let row = Mark { position: mark.position, config: mark.config.into(), ..Mark::default() }.row();
         crate::member::shared::commit(&shared, &[(GroupId(2), triune_storage::StoreBatch { ops: vec![row] })]).unwrap();
         drop(shared);

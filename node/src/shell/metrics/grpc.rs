@@ -22,6 +22,7 @@ use tonic::codegen::Service;
 
 use super::Metrics;
 use super::page::Page;
+use crate::pb::METHODS;
 
 /// Wraps the service of the client port and records its gRPC calls.
 #[derive(Clone, Debug)]
@@ -193,9 +194,6 @@ impl Drop for OpenCall {
         }
     }
 }
-
-/// The path and `grpc_type` of every method, from `build.rs`. The frequent KV methods come first.
-const METHODS: &[(&str, &str)] = &include!(concat!(env!("OUT_DIR"), "/grpc_methods.rs"));
 
 /// The status codes in numeric order, spelled as in grpc-go.
 const CODES: [&str; 17] = [

@@ -12,41 +12,35 @@
 //! Deadlines (`grpc-timeout`) are enforced by the member, not here.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::service::{Service as _, service_fn};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
 use hyper::{Request, Response};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
-use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
-use tonic::body::Body;
 use tonic::codegen::{Service, StdError};
 
+use super::calls::{Calls, Executor};
 use super::pacing::{Pacer, SLICE_BYTES};
 
 /// Serves until the client disconnects. After `stop` it accepts no new call and ends with the last running one.
 pub(super) async fn serve<T, S, B>(socket: T, routes: S, mut stop: watch::Receiver<bool>)
 where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    S: Service<Request<Body>, Response = Response<B>, Error: Into<StdError>, Future: Send> + Clone + Send + 'static,
+    S: Service<Request<Incoming>, Response = Response<B>, Error: Into<StdError>, Future: Send> + Send + 'static,
     B: hyper::body::Body<Data: Send, Error: Into<StdError>> + Send + 'static,
 {
-    let pacer = Arc::new(Pacer::default());
-    let (routes, calls) = (TowerToHyperService::new(routes), Arc::clone(&pacer));
-    let service = service_fn(move |request: Request<hyper::body::Incoming>| {
-        // An HTTP/1 request runs inside the connection's task, which must not wait for it.
-        let unstarted = (request.version() == hyper::Version::HTTP_2).then(|| calls.admit());
-        let response = routes.call(request.map(Body::new));
-        async move {
-            drop(unstarted);
-            response.await
-        }
-    });
-    let settings = settings();
-    let mut connection = pin!(settings.serve_connection(TokioIo::new(pacer.socket(socket)), service));
+    let (pacer, socket) = Pacer::wrap(socket);
+    let calls = Calls::default();
+    // The routes are always ready, so `poll_ready` is not needed.
+    let routes = Mutex::new(routes);
+    let service = service_fn(move |request| routes.lock().call(request));
+    let settings = settings(calls.executor());
+    let mut connection = pin!(settings.serve_connection(TokioIo::new(socket), service));
     let serving = async {
         tokio::select! {
             result = connection.as_mut() => return result,
@@ -55,19 +49,20 @@ where
         connection.as_mut().graceful_shutdown();
         connection.await
     };
-    match pacer.drive(serving).await {
+    match pacer.drive(serving, calls).await.unwrap_or_else(|error| Err(error.into())) {
         Ok(()) => tracing::debug!("client connection closed"),
         Err(error) => tracing::debug!(?error, "client connection failed"),
     }
 }
 
-fn settings() -> Builder<TokioExecutor> {
-    let mut builder = Builder::new(TokioExecutor::new());
+fn settings(executor: Executor) -> Builder<Executor> {
+    let mut builder = Builder::new(executor);
     // The timer enables the default time limit for reading request headers.
     builder.http1().timer(TokioTimer::new());
     builder
         .http2()
         .timer(TokioTimer::new())
+        .auto_date_header(false)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .max_concurrent_streams(CALLS_MAX)
@@ -96,12 +91,12 @@ const EARLY_CANCELS_MAX: usize = 2 * SLICE_BYTES / 13;
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::{Arc, LazyLock};
 
     use axum::routing::post;
     use bytes::Bytes;
     use h2::client::{ResponseFuture, SendRequest};
     use tokio::io::{DuplexStream, duplex};
-    use tonic::service::Routes;
 
     use super::*;
 
@@ -129,19 +124,21 @@ mod tests {
         str::from_utf8(&body).unwrap().parse().unwrap()
     }
 
-    /// Delay is measured in calls served first, and memory in live tasks. Neither depends on the machine.
+    /// Delay is measured in calls served first, and memory in live calls. Neither depends on the machine.
     #[tokio::test(start_paused = true)]
     async fn a_backlog_of_cancelled_calls_neither_accumulates_nor_delays_another_connection() {
         const CALLS: usize = 20_000;
         static STARTED: AtomicUsize = AtomicUsize::new(0);
-        static TASKS_MAX: AtomicUsize = AtomicUsize::new(0);
+        static ALIVE_MAX: AtomicUsize = AtomicUsize::new(0);
+        static ALIVE: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
         let wait = || async {
             STARTED.fetch_add(1, Ordering::Relaxed);
-            TASKS_MAX.fetch_max(tokio::runtime::Handle::current().metrics().num_alive_tasks(), Ordering::Relaxed);
+            let alive = Arc::clone(&ALIVE);
+            ALIVE_MAX.fetch_max(Arc::strong_count(&alive), Ordering::Relaxed);
             std::future::pending::<()>().await;
         };
         let started = || async { STARTED.load(Ordering::Relaxed).to_string() };
-        let routes = Routes::from(axum::Router::new().route("/wait", post(wait)).route("/started", post(started)));
+        let routes = axum::Router::new().route("/wait", post(wait)).route("/started", post(started));
 
         let ((busy, busy_socket), (other, other_socket)) = (connect().await, connect().await);
         for _ in 0..CALLS / 100 {
@@ -158,6 +155,6 @@ mod tests {
         assert!(served_first < CALLS / 8, "the other connection waited for {served_first} calls");
         settle().await;
         assert_eq!(count(begin(&busy, "/started")).await, CALLS);
-        assert!(TASKS_MAX.load(Ordering::Relaxed) < CALLS / 8, "{TASKS_MAX:?} tasks were alive at once");
+        assert!(ALIVE_MAX.load(Ordering::Relaxed) < CALLS / 8, "{ALIVE_MAX:?} calls were alive at once");
     }
 }

@@ -15,6 +15,7 @@ pub mod admin;
 mod authority;
 mod auto_compaction;
 mod bootstrap;
+mod calls;
 mod connection;
 mod data_dir;
 mod defrag;

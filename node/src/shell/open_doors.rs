@@ -43,7 +43,7 @@ impl Doors<'_> {
             shared_settings: self.config.shared_settings().into(),
         };
         let routes = EtcdDoor::new(Arc::clone(self.bridge), door).routes();
-        let routes = Measured::new(pages::beside(routes, &self.exporter).prepare(), Arc::clone(&self.exporter.metrics));
+        let routes = Measured::new(pages::beside(routes, &self.exporter), Arc::clone(&self.exporter.metrics));
         self.tasks.spawn(listen::serve_grpc(listener, routes, self.config.etcd.connections_max, self.closing.clone()));
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Paces the input of one connection, so that a burst delays only the client that sent it.
+//! Paces the input of one connection, so that a burst delays only the client that sent it, and batches its output.
 //!
 //! The HTTP/2 library parses everything the socket holds before it starts a call or lets another task run. A
 //! [`Pacer`] gives it the input in slices. The rest waits in the socket, where TCP slows the sender down.
@@ -7,134 +7,145 @@
 //! 2. The next slice is granted only after every call of the previous one has started. A call that is already
 //!    cancelled ends when it starts, so cancelled calls do not accumulate.
 //! 3. No slice is granted while the client accepts no output, because input causes output that would have to be queued.
+//! 4. Output is collected, and written when the connection has nothing more to do or [`OUTPUT_BYTES_MAX`] are waiting.
+//!    The library itself makes a system call for every message of 256 bytes or more.
 
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::task::{Context, Poll, ready};
 
+use bytes::{Buf as _, BytesMut};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::yield_now;
 
+use super::calls::Calls;
+
 /// Two full HTTP/2 frames, or a few hundred small calls.
 pub(super) const SLICE_BYTES: usize = 32 << 10;
+const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
-/// The state shared by a connection's task, its socket and its calls.
-#[derive(Debug, Default)]
-pub(super) struct Pacer {
+/// Drives one connection. The lock is never contended: the pacer and its socket are used by the same task.
+pub(super) struct Pacer<T>(Arc<Mutex<State<T>>>);
+
+/// A socket that appears empty once the current slice has been read, and that only its [`Pacer`] flushes.
+pub(super) struct PacedSocket<T>(Arc<Mutex<State<T>>>);
+
+struct State<T> {
+    socket: T,
+    output: BytesMut,
     /// Bytes read of the current slice.
-    read_bytes: AtomicUsize,
-    unstarted_calls: AtomicUsize,
-    /// Whether the most recent write found the socket full.
-    write_blocked: AtomicBool,
+    read_bytes: usize,
     /// Whether any write succeeded during the current slice. A slow link is often full, but it makes progress.
-    wrote: AtomicBool,
+    wrote: bool,
 }
 
-impl Pacer {
-    /// Wraps the connection's socket. Only the future passed to [`Pacer::drive`] may read it.
-    pub(super) fn socket<T>(self: &Arc<Self>, inner: T) -> PacedSocket<T> {
-        PacedSocket { inner, pacer: Arc::clone(self) }
+impl<T: AsyncWrite + Unpin> Pacer<T> {
+    /// Wraps a socket. Only the future passed to [`Pacer::drive`] may use the result.
+    pub(super) fn wrap(socket: T) -> (Self, PacedSocket<T>) {
+        let state = Arc::new(Mutex::new(State { socket, output: BytesMut::new(), read_bytes: 0, wrote: false }));
+        (Self(Arc::clone(&state)), PacedSocket(state))
     }
 
-    /// Counts a call as unstarted until the returned guard is dropped.
-    pub(super) fn admit(self: &Arc<Self>) -> UnstartedCall {
-        self.unstarted_calls.fetch_add(1, Relaxed);
-        UnstartedCall(Arc::clone(self))
-    }
-
-    /// Runs `connection` to its end and grants it one slice after another.
-    pub(super) async fn drive<F: Future>(&self, connection: F) -> F::Output {
+    /// Runs `connection` and its calls, one slice after another, until it ends or a write fails.
+    pub(super) async fn drive<F: Future>(self, connection: F, mut calls: Calls) -> io::Result<F::Output> {
         let mut connection = pin!(connection);
         loop {
-            let slice = poll_fn(|cx| match connection.as_mut().poll(cx) {
-                Poll::Pending if self.is_slice_due() => Poll::Ready(None),
-                other => other.map(Some),
-            });
-            if let Some(output) = slice.await {
-                return output;
+            if let Some(output) = poll_fn(|cx| self.poll_slice(cx, connection.as_mut(), &mut calls)).await? {
+                return Ok(output);
             }
             yield_now().await;
-            // These calls wait only for the scheduler, so the loop is short.
-            while self.unstarted_calls.load(Relaxed) > 0 {
-                yield_now().await;
+        }
+    }
+
+    /// Ready with the connection's result, or with `None` when the next slice has been granted.
+    fn poll_slice<F: Future>(
+        &self,
+        cx: &mut Context<'_>,
+        connection: Pin<&mut F>,
+        calls: &mut Calls,
+    ) -> Poll<io::Result<Option<F::Output>>> {
+        // Answers first, so that the connection finds them. Then the calls that the connection has just accepted.
+        calls.poll(cx);
+        let ended = connection.poll(cx);
+        calls.poll(cx);
+        let mut state = self.0.lock();
+        let drained = state.poll_drain(cx)?.is_ready();
+        if ended.is_pending() && state.read_bytes == SLICE_BYTES && calls.all_started() && (drained || state.wrote) {
+            (state.read_bytes, state.wrote) = (0, false);
+            return Poll::Ready(Ok(None));
+        }
+        ended.map(|output| Ok(Some(output)))
+    }
+}
+
+impl<T: AsyncWrite + Unpin> State<T> {
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.output.is_empty() {
+            match ready!(Pin::new(&mut self.socket).poll_write(cx, &self.output))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.output.advance(written),
             }
-            self.read_bytes.store(0, Relaxed);
-            self.wrote.store(false, Relaxed);
+            self.wrote = true;
         }
+        // An idle connection keeps no buffer.
+        self.output = BytesMut::new();
+        Pin::new(&mut self.socket).poll_flush(cx)
     }
-
-    fn is_slice_due(&self) -> bool {
-        self.read_bytes.load(Relaxed) == SLICE_BYTES && (self.wrote.load(Relaxed) || !self.write_blocked.load(Relaxed))
-    }
-
-    fn record_write<T>(&self, result: Poll<T>) -> Poll<T> {
-        self.write_blocked.store(result.is_pending(), Relaxed);
-        if result.is_ready() {
-            self.wrote.store(true, Relaxed);
-        }
-        result
-    }
-}
-
-/// A call whose task has not run yet.
-pub(super) struct UnstartedCall(Arc<Pacer>);
-
-impl Drop for UnstartedCall {
-    fn drop(&mut self) {
-        self.0.unstarted_calls.fetch_sub(1, Relaxed);
-    }
-}
-
-/// A socket that appears empty once the current slice has been read.
-pub(super) struct PacedSocket<T> {
-    inner: T,
-    pacer: Arc<Pacer>,
 }
 
 impl<T: AsyncRead + Unpin> AsyncRead for PacedSocket<T> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let left = SLICE_BYTES - self.pacer.read_bytes.load(Relaxed);
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.0.lock();
+        let left = SLICE_BYTES - state.read_bytes;
         if left == 0 {
             // No waker is needed: `drive` polls again when it grants the next slice.
             return Poll::Pending;
         }
         let before = buf.filled().len();
-        let limited = tokio::io::AsyncReadExt::take(&mut self.inner, left as u64);
+        let limited = tokio::io::AsyncReadExt::take(&mut state.socket, left as u64);
         ready!(pin!(limited).poll_read(cx, buf))?;
-        self.pacer.read_bytes.fetch_add(buf.filled().len() - before, Relaxed);
+        state.read_bytes += buf.filled().len() - before;
         Poll::Ready(Ok(()))
     }
 }
 
 impl<T: AsyncWrite + Unpin> AsyncWrite for PacedSocket<T> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let result = Pin::new(&mut self.inner).poll_write(cx, buf);
-        self.pacer.record_write(result)
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        bufs: &[io::IoSlice<'_>],
+        bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let result = Pin::new(&mut self.inner).poll_write_vectored(cx, bufs);
-        self.pacer.record_write(result)
+        let mut state = self.0.lock();
+        if state.output.len() == OUTPUT_BYTES_MAX {
+            ready!(state.poll_drain(cx))?;
+        }
+        let before = state.output.len();
+        for buf in bufs {
+            let room = OUTPUT_BYTES_MAX - state.output.len();
+            state.output.extend_from_slice(buf.get(..room).unwrap_or(buf));
+        }
+        Poll::Ready(Ok(state.output.len() - before))
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.inner.is_write_vectored()
+        true
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_flush(cx)
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_shutdown(cx)
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.0.lock();
+        ready!(state.poll_drain(cx))?;
+        Pin::new(&mut state.socket).poll_shutdown(cx)
     }
 }
 
@@ -147,15 +158,34 @@ mod tests {
 
     use super::*;
 
+    #[tokio::test]
+    async fn output_is_held_until_the_connection_waits_and_is_complete_at_shutdown() {
+        let (mut client, server) = duplex(1_024);
+        let (pacer, mut socket) = Pacer::wrap(server);
+        let large: Vec<u8> = (0..251).cycle().take(3 * OUTPUT_BYTES_MAX + 2_000).collect();
+        let connection = async {
+            socket.write_u8(7).await.unwrap();
+            socket.flush().await.unwrap();
+            assert!(futures_util::FutureExt::now_or_never(client.read_u8()).is_none());
+            assert_eq!(client.read_u8().await.unwrap(), 7);
+            let mut received = Vec::new();
+            let send = async { socket.write_all(&large).await.and(socket.shutdown().await) };
+            tokio::try_join!(send, client.read_to_end(&mut received)).unwrap();
+            received
+        };
+        assert!(pacer.drive(connection, Calls::default()).await.unwrap() == large);
+    }
+
     /// The clock is virtual: the timeout expires only when no task can make progress.
     #[tokio::test(start_paused = true)]
     async fn input_pauses_while_the_client_accepts_no_output() {
         let (client, server) = duplex(1_024);
         tokio::spawn(async move {
-            let pacer = Arc::new(Pacer::default());
-            let (mut input, mut output) = split(pacer.socket(server));
+            let (pacer, socket) = Pacer::wrap(server);
+            let (mut input, mut output) = split(socket);
             let (mut discard, mut answers) = (sink(), repeat(0).take(1 << 20));
-            pacer.drive(async { tokio::join!(copy(&mut input, &mut discard), copy(&mut answers, &mut output)) }).await
+            let connection = async { tokio::join!(copy(&mut input, &mut discard), copy(&mut answers, &mut output)) };
+            pacer.drive(connection, Calls::default()).await
         });
         let (mut answers, mut requests) = split(client);
         let bytes = vec![0; 3 * SLICE_BYTES];

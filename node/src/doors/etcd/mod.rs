@@ -5,12 +5,14 @@ mod commit;
 mod convert;
 mod decoding;
 mod errors;
+mod framing;
 pub mod fuzz;
 mod health;
 mod kv;
 mod large;
 mod lease;
 mod maintenance;
+mod router;
 mod streams;
 mod watch;
 
@@ -19,8 +21,6 @@ use std::time::Instant;
 
 use tokio::sync::Semaphore;
 use tonic::Request;
-use tonic::codec::CompressionEncoding;
-use tonic::service::Routes;
 use triune_transport::Nanos;
 
 use crate::doors::Bridge;
@@ -29,6 +29,7 @@ use crate::pb::etcdserverpb as pb;
 
 pub use errors::status_of;
 pub(crate) use maintenance::minor_version;
+pub use router::Router;
 
 /// The version reported in `Status`. Clients enable features according to it.
 pub const ETCD_VERSION: &str = "3.5.21";
@@ -69,31 +70,8 @@ impl EtcdDoor {
     }
 
     /// All its services.
-    pub fn routes(&self) -> Routes {
-        use crate::pb::health::health_server::HealthServer;
-        use pb::cluster_server::ClusterServer;
-        use pb::kv_server::KvServer;
-        use pb::lease_server::LeaseServer;
-        use pb::maintenance_server::MaintenanceServer;
-        use pb::watch_server::WatchServer;
-        // As in etcd, gRPC accepts 512 KiB more than the limit, and the member rejects what lies in between.
-        let message_bytes_max = self.config.request_bytes_max + (512 << 10);
-        // The generated servers have the same methods but no common trait.
-        macro_rules! service {
-            ($server:ident) => {
-                decoding::Translated(
-                    $server::new(self.clone())
-                        .accept_compressed(CompressionEncoding::Gzip)
-                        .max_decoding_message_size(message_bytes_max),
-                )
-            };
-        }
-        Routes::new(large::LargeAnswers(service!(KvServer)))
-            .add_service(service!(WatchServer))
-            .add_service(service!(LeaseServer))
-            .add_service(service!(ClusterServer))
-            .add_service(service!(MaintenanceServer))
-            .add_service(service!(HealthServer))
+    pub fn routes(&self) -> Router {
+        Router(Arc::new(self.clone()))
     }
 
     /// Calls the member with the deadline and the leader requirement from the request's metadata.

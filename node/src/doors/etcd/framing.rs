@@ -1,0 +1,129 @@
+//! Converts between HTTP bodies and gRPC messages.
+//!
+//! A message has a prefix of five bytes: a flag for compression, and its length. Most requests are one uncompressed
+//! message in one HTTP/2 frame, which is decoded in place. tonic reads all others and produces their errors.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::{Buf as _, Bytes};
+use hyper::body::{Body as _, Frame};
+use prost::Message;
+use tonic::body::Body;
+use tonic::codec::{CompressionEncoding, DecodeBuf, Decoder, EncodeBody};
+use tonic::codegen::http::{self, Extensions, HeaderMap, header};
+use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap, MetadataValue};
+use tonic::{Request, Response, Status, Streaming};
+use tonic_prost::{ProstDecoder, ProstEncoder};
+
+use super::large::Encoded;
+use super::streams::Responses;
+
+/// A request whose body has not been read.
+pub(super) struct Incoming {
+    pub(super) headers: HeaderMap,
+    pub(super) body: Body,
+    pub(super) message_bytes_max: usize,
+}
+
+impl Incoming {
+    /// Reads the only message of the request, and decompresses it if necessary.
+    pub(super) async fn message(mut self) -> Result<Request<Bytes>, Status> {
+        let compression = self.compression()?;
+        let first = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await.transpose()?;
+        let message = match first.as_ref().and_then(Frame::data_ref).and_then(whole_message) {
+            Some(message) if self.body.is_end_stream() && message.len() <= self.message_bytes_max => message,
+            _ => {
+                let body = Rewound { first, rest: self.body };
+                let mut messages = Streaming::new_request(Undecoded, body, compression, Some(self.message_bytes_max));
+                let message = messages.message().await?.ok_or_else(|| Status::internal("Missing request message."))?;
+                messages.trailers().await?;
+                message
+            }
+        };
+        Ok(request(self.headers, message))
+    }
+
+    pub(super) fn stream<M: Message + Default + 'static>(self) -> Result<Request<Streaming<M>>, Status> {
+        let (compression, limit) = (self.compression()?, Some(self.message_bytes_max));
+        Ok(request(self.headers, Streaming::new_request(ProstDecoder::default(), self.body, compression, limit)))
+    }
+
+    fn compression(&self) -> Result<Option<CompressionEncoding>, Status> {
+        match self.headers.get("grpc-encoding").map(http::HeaderValue::as_bytes) {
+            None | Some(b"identity") => Ok(None),
+            Some(b"gzip") => Ok(Some(CompressionEncoding::Gzip)),
+            Some(other) => {
+                let text = format!("Content is compressed with `{}` which isn't supported", other.escape_ascii());
+                let mut status = Status::unimplemented(text);
+                status.metadata_mut().insert("grpc-accept-encoding", MetadataValue::from_static("gzip,identity"));
+                Err(status)
+            }
+        }
+    }
+}
+
+pub(super) fn decode<M: Message + Default>(mut request: Request<Bytes>) -> Result<Request<M>, Status> {
+    let message = M::decode(std::mem::take(request.get_mut())).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(request.map(|_| message))
+}
+
+pub(super) fn unary<M: Message>(answer: Response<M>) -> Result<http::Response<Body>, Status> {
+    let (metadata, message, mut extensions) = answer.into_parts();
+    let encoded = extensions.remove().map_or_else(|| Encoded::whole(&message), Ok)?;
+    Ok(response(metadata, Body::new(encoded)))
+}
+
+pub(super) fn streaming<M: Message + 'static>(answer: Response<Responses<M>>) -> http::Response<Body> {
+    let (metadata, messages, _) = answer.into_parts();
+    let body = EncodeBody::new_server(ProstEncoder::default(), messages, None, Default::default(), None);
+    response(metadata, Body::new(body))
+}
+
+fn request<T>(headers: HeaderMap, message: T) -> Request<T> {
+    Request::from_parts(MetadataMap::from_headers(headers), Extensions::new(), message)
+}
+
+fn response(metadata: MetadataMap, body: Body) -> http::Response<Body> {
+    let mut response = http::Response::new(body);
+    *response.headers_mut() = metadata.into_headers();
+    response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response
+}
+
+/// Returns the message if `frame` holds exactly one, and it is not compressed.
+fn whole_message(frame: &Bytes) -> Option<Bytes> {
+    let ([0, length @ ..], message) = frame.split_first_chunk::<5>()? else { return None };
+    (u32::from_be_bytes(*length) as usize == message.len()).then(|| frame.slice_ref(message))
+}
+
+/// A body with its first frame put back.
+struct Rewound {
+    first: Option<Frame<Bytes>>,
+    rest: Body,
+}
+
+impl hyper::body::Body for Rewound {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        match self.first.take() {
+            Some(frame) => Poll::Ready(Some(Ok(frame))),
+            None => Pin::new(&mut self.rest).poll_frame(cx),
+        }
+    }
+}
+
+/// Yields messages as bytes, so that all methods share one reader.
+struct Undecoded;
+
+impl Decoder for Undecoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(message.copy_to_bytes(message.remaining())))
+    }
+}

@@ -1,0 +1,145 @@
+//! Dispatches a gRPC request to its handler.
+//!
+//! The handlers implement the service traits that tonic generates. This table replaces the generated servers, which
+//! compile their own copy of the framing code for each method and allocate two 8 KiB buffers for each call.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::codegen::{BoxFuture, Service};
+
+use super::EtcdDoor;
+use super::decoding::translate;
+use super::framing::{Incoming, decode, streaming, unary};
+use crate::pb::etcdserverpb::cluster_server::Cluster as _;
+use crate::pb::etcdserverpb::kv_server::Kv as _;
+use crate::pb::etcdserverpb::lease_server::Lease as _;
+use crate::pb::etcdserverpb::maintenance_server::Maintenance as _;
+use crate::pb::etcdserverpb::watch_server::Watch;
+use crate::pb::health::health_server::Health;
+
+/// All gRPC services of a door as one HTTP service.
+#[derive(Clone, Debug)]
+pub struct Router(pub(super) Arc<EtcdDoor>);
+
+impl Service<Request<Body>> for Router {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let door = Arc::clone(&self.0);
+        let (head, body) = request.into_parts();
+        let message_bytes_max = door.config.request_bytes_max + SLACK_BYTES;
+        let incoming = Incoming { headers: head.headers, body, message_bytes_max };
+        Box::pin(async move {
+            let result = dispatch(&door, head.uri.path(), incoming).await;
+            Ok(result.unwrap_or_else(|status| translate(status).into_http()))
+        })
+    }
+}
+
+async fn dispatch(door: &EtcdDoor, path: &str, incoming: Incoming) -> Result<Response<Body>, Status> {
+    let request = match path {
+        "/etcdserverpb.Watch/Watch" => return Watch::watch(door, incoming.stream()?).await.map(streaming),
+        "/etcdserverpb.Lease/LeaseKeepAlive" => return door.lease_keep_alive(incoming.stream()?).await.map(streaming),
+        _ => incoming.message().await?,
+    };
+    match path {
+        "/etcdserverpb.KV/Range" => door.range(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.KV/RangeStream" => door.range_stream(decode(request)?).await.map(streaming),
+        "/etcdserverpb.KV/Put" => door.put(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.KV/DeleteRange" => door.delete_range(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.KV/Txn" => door.txn(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.KV/Compact" => door.compact(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Lease/LeaseGrant" => door.lease_grant(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Lease/LeaseRevoke" => door.lease_revoke(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Lease/LeaseTimeToLive" => door.lease_time_to_live(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Lease/LeaseLeases" => door.lease_leases(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Cluster/MemberAdd" => door.member_add(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Cluster/MemberRemove" => door.member_remove(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Cluster/MemberUpdate" => door.member_update(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Cluster/MemberList" => door.member_list(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Cluster/MemberPromote" => door.member_promote(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/Alarm" => door.alarm(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/Status" => door.status(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/Defragment" => door.defragment(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/Hash" => door.hash(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/HashKV" => door.hash_kv(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/Snapshot" => door.snapshot(decode(request)?).await.map(streaming),
+        "/etcdserverpb.Maintenance/MoveLeader" => door.move_leader(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/Downgrade" => door.downgrade(decode(request)?).await.and_then(unary),
+        "/grpc.health.v1.Health/Check" => door.check(decode(request)?).await.and_then(unary),
+        "/grpc.health.v1.Health/Watch" => Health::watch(door, decode(request)?).await.map(streaming),
+        _ => Err(Status::unimplemented(format!("unknown method {path}"))),
+    }
+}
+
+/// As in etcd, gRPC accepts this much more than the request limit, and the member rejects what lies in between.
+const SLACK_BYTES: usize = 512 << 10;
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use tonic::Code;
+
+    use super::*;
+    use crate::doors::etcd::EtcdConfig;
+    use crate::pb::METHODS;
+
+    /// Returns the status of a call that fails before its first response. The body arrives in frames of `frame_bytes`.
+    async fn failure(path: &str, encoding: &str, body: &'static [u8], frame_bytes: usize) -> Option<Status> {
+        let frames = body.chunks(frame_bytes).map(|frame| Ok::<_, Infallible>(Bytes::from_static(frame)));
+        let body = if frame_bytes >= body.len() {
+            axum::body::Body::from(body)
+        } else {
+            axum::body::Body::from_stream(futures_util::stream::iter(frames))
+        };
+        let request = Request::post(path).header("grpc-encoding", encoding).body(Body::new(body)).unwrap();
+        let response = EtcdDoor::new(Arc::default(), EtcdConfig::default()).routes().call(request).await.unwrap();
+        Status::from_header_map(response.headers())
+    }
+
+    #[tokio::test]
+    async fn every_method_of_the_proto_files_has_a_handler() {
+        let is_unknown = async |path| {
+            failure(path, "identity", &[0; 5], 5)
+                .await
+                .is_some_and(|status| status.message().contains("unknown method"))
+        };
+        for (path, _) in METHODS {
+            assert!(!is_unknown(*path).await, "{path}");
+        }
+        assert!(is_unknown("/etcdserverpb.KV/Other").await);
+    }
+
+    #[tokio::test]
+    async fn the_status_of_a_request_does_not_depend_on_its_frames() {
+        // A health check for the service "x" is `NotFound`, which shows that the message was decoded.
+        let cases: [(&str, &[u8], Code); 9] = [
+            ("identity", b"\0\0\0\0\x03\x0a\x01x", Code::NotFound),
+            ("gzip", b"\0\0\0\0\x03\x0a\x01x", Code::NotFound),
+            ("snappy", b"\0\0\0\0\x03\x0a\x01x", Code::Unimplemented),
+            ("identity", b"\x01\0\0\0\x03\x0a\x01x", Code::Internal),
+            ("identity", b"\0\0\0\0\x04\x0a\x01x", Code::Internal),
+            ("identity", b"\0\0\0\0\x03\x0a\x02x", Code::Internal),
+            ("identity", b"\0\0\0\0\x03\x0a\x01x\0", Code::Internal),
+            ("identity", b"\0\x01\0\0\0", Code::ResourceExhausted),
+            ("identity", b"", Code::Internal),
+        ];
+        for (encoding, body, code) in cases {
+            for frame_bytes in 1..10 {
+                let status = failure("/grpc.health.v1.Health/Check", encoding, body, frame_bytes).await.unwrap();
+                assert_eq!(status.code(), code, "{encoding}, {body:?} in frames of {frame_bytes}: {status}");
+            }
+        }
+    }
+}

@@ -7,6 +7,7 @@ mod dev;
 mod member;
 mod queue;
 mod settings;
+#[cfg(feature = "sim")]
 mod sim;
 mod start_command;
 
@@ -33,6 +34,7 @@ pub fn run() -> ExitCode {
         Action::Produce(options) => queue::finish(queue::produce::run(options)),
         Action::Consume(options) => queue::finish(queue::consume::run(options)),
         Action::Bench(BenchAction::Etcd(options)) => bench::run(options),
+        #[cfg(feature = "sim")]
         Action::Sim(options) => sim::run(&options),
     }
 }
@@ -98,6 +100,7 @@ enum Action {
     #[command(subcommand)]
     Bench(BenchAction),
     /// Run a protocol in a deterministic simulation with faults, and check its invariants at every step
+    #[cfg(feature = "sim")]
     Sim(sim::Options),
 }
 

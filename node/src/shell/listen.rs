@@ -7,21 +7,17 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::BytesMut;
-use futures_util::stream::{self, Stream, StreamExt as _};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
-use tracing::Instrument as _;
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::doors::{Acceptor, ConnectionLimit};
 
@@ -36,8 +32,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const FIRST_BYTES: usize = 24 + 9;
 /// Bytes read at once while a connection's first request is looked at.
 const PIECE_BYTES: usize = 4 << 10;
-/// Pause after the system could give no connection (no file descriptors left), so that it is not asked in a loop.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Connections of the admin port; a scraper needs one.
 const ADMIN_CONNECTIONS_MAX: usize = 64;
 
@@ -56,22 +50,10 @@ pub(super) async fn serve_grpc(
     listener: TcpListener,
     routes: Measured<Routes>,
     connections_max: usize,
-    mut stop: watch::Receiver<bool>,
+    stop: watch::Receiver<bool>,
 ) {
-    let mut incoming = Box::pin(incoming(listener, connections_max));
-    let mut connections = JoinSet::new();
-    loop {
-        let socket = tokio::select! {
-            _ = stop.wait_for(|stop| *stop) => break,
-            Some(_ended) = connections.join_next() => continue,
-            Some(socket) = incoming.next() => socket,
-        };
-        let span = tracing::debug_span!("client", addr = socket.stream.peer_addr().ok().map(tracing::field::display));
-        connections.spawn(connection::serve(socket, routes.clone(), stop.clone()).instrument(span));
-    }
-    // Close the port first, so that new clients are refused and try another member.
-    drop(incoming);
-    while connections.join_next().await.is_some() {}
+    let serve = |stream, _client| connection::serve(DoorStream::new(stream), routes.clone(), stop.clone());
+    Acceptor::new(listener, ConnectionLimit::new(connections_max, b"")).serve(stop.clone(), serve).await;
 }
 
 /// Serves HTTP/1 until `stop`, then until the last answer is written.
@@ -93,35 +75,6 @@ pub(super) async fn serve_http(listener: TcpListener, router: axum::Router, stop
     Acceptor::new(listener, ConnectionLimit::new(ADMIN_CONNECTIONS_MAX, b"")).serve(stop.clone(), serve).await;
 }
 
-/// The next connection; never gives up.
-async fn accept(listener: &TcpListener) -> TcpStream {
-    loop {
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                let _slower = stream.set_nodelay(true);
-                return stream;
-            }
-            Err(error) => {
-                tracing::warn!(%error, "no connection accepted");
-                sleep(ACCEPT_PAUSE).await;
-            }
-        }
-    }
-}
-
-fn incoming(listener: TcpListener, connections_max: usize) -> impl Stream<Item = DoorStream> + Send + 'static {
-    let places = Arc::new(Semaphore::new(connections_max));
-    stream::unfold((listener, places), async |(listener, places)| {
-        loop {
-            let stream = accept(&listener).await;
-            match Arc::clone(&places).try_acquire_owned() {
-                Ok(place) => return Some((DoorStream::new(stream, place), (listener, places))),
-                Err(_) => tracing::warn!("too many connections, one is closed"),
-            }
-        }
-    })
-}
-
 /// A client's socket, with the handshake timeout and the repair of `:authority`.
 struct DoorStream {
     stream: TcpStream,
@@ -131,13 +84,12 @@ struct DoorStream {
     mender: Mender,
     /// Read and mended, and not yet taken.
     ahead: BytesMut,
-    _place: OwnedSemaphorePermit,
 }
 
 impl DoorStream {
-    fn new(stream: TcpStream, place: OwnedSemaphorePermit) -> Self {
+    fn new(stream: TcpStream) -> Self {
         let until = Box::pin(sleep_until(Instant::now() + HANDSHAKE_TIMEOUT));
-        Self { stream, owed: FIRST_BYTES, until, mender: Mender::default(), ahead: BytesMut::new(), _place: place }
+        Self { stream, owed: FIRST_BYTES, until, mender: Mender::default(), ahead: BytesMut::new() }
     }
 
     /// Reads through the mender until there is something to hand on, or the client has ended.
@@ -195,12 +147,8 @@ mod tests {
 
     async fn connect(listener: &TcpListener) -> (TcpStream, TcpStream) {
         let addr = listener.local_addr().unwrap();
-        let (here, there) = tokio::join!(TcpStream::connect(addr), accept(listener));
-        (here.unwrap(), there)
-    }
-
-    fn place() -> OwnedSemaphorePermit {
-        Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap()
+        let (here, there) = tokio::join!(TcpStream::connect(addr), listener.accept());
+        (here.unwrap(), there.unwrap().0)
     }
 
     /// Time is the runtime's own: it moves on as soon as everybody waits.
@@ -209,31 +157,13 @@ mod tests {
         let listener = bind("etcd", SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
         for (words, ended) in [(&b"P"[..], true), (&[7; FIRST_BYTES][..], false)] {
             let (mut client, server) = connect(&listener).await;
-            let mut door = DoorStream::new(server, place());
+            let mut door = DoorStream::new(server);
             client.write_all(words).await.unwrap();
             // One byte more than was sent; what is held back to be mended counts as not begun.
             let mut heard = vec![0; words.len() + 1];
             let more = tokio::time::timeout(HANDSHAKE_TIMEOUT * 3, door.read_exact(&mut heard)).await;
             assert_eq!(more.is_ok_and(|read| read.is_err()), ended, "{} bytes", words.len());
         }
-    }
-
-    #[tokio::test]
-    async fn beyond_the_limit_a_connection_is_closed_and_a_freed_place_is_taken() {
-        let listener = bind("etcd", SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
-        let addr = listener.local_addr().unwrap();
-        let mut incoming = Box::pin(incoming(listener, 1));
-        let _first = TcpStream::connect(addr).await.unwrap();
-        let taken = incoming.next().await.unwrap();
-        let mut second = TcpStream::connect(addr).await.unwrap();
-        let closed = async { second.read(&mut [0; 1]).await };
-        tokio::select! {
-            read = closed => assert!(read.is_ok_and(|read| read == 0), "closed at once"),
-            _ = incoming.next() => panic!("there is no place for a second"),
-        }
-        drop(taken);
-        let _third = TcpStream::connect(addr).await.unwrap();
-        assert!(incoming.next().await.is_some());
     }
 
     #[tokio::test]

@@ -82,7 +82,7 @@ fn session_on(mut cluster: Cluster, member: usize) -> String {
 }
 
 fn await_health(cluster: &mut Cluster, endpoints: &str) {
-    let patience = Instant::now() + Duration::from_secs(30);
+    let patience = Instant::now() + Duration::from_secs(90);
     loop {
         let health = run(Command::new("etcdctl")
             .env("ETCDCTL_API", "3")

@@ -13,9 +13,10 @@
 mod site;
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long a cluster may take to become quiet.
@@ -48,8 +49,7 @@ impl Cluster {
         let dir = std::env::temp_dir().join(format!("triune-txn-{}-{name}", std::process::id()));
         let _ = std::fs::remove_dir_all(&dir);
         let sites = site::sites(protocol);
-        let listeners: Vec<_> = (0..sites).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let ports = listeners.iter().map(|listener| listener.local_addr().unwrap().port()).collect();
+        let ports = (0..sites).map(|_| free_port()).collect();
         Self { dir, ports, disk, protocol, processes: (0..sites).map(|_| None).collect() }
     }
 
@@ -119,18 +119,17 @@ impl Cluster {
         self.nodes().for_each(|node| self.bury(node));
     }
 
-    /// Starts whoever is dead, without orders to die; returns how many were.
-    fn revive(&mut self) -> usize {
+    /// Starts whoever is dead, without orders to die.
+    fn revive(&mut self) {
         let dead = self.nodes().filter(|node| match &mut self.processes[*node as usize - 1] {
             Some(process) => process.child.try_wait().unwrap().is_some(),
             None => true,
         });
         let dead: Vec<u64> = dead.collect();
-        for node in dead.iter().copied() {
+        for node in dead {
             self.bury(node);
             self.start(node, 0);
         }
-        dead.len()
     }
 
     /// Moves 10 from node 1 to every other, asking under one id until there is an outcome.
@@ -196,6 +195,14 @@ impl Drop for Cluster {
     }
 }
 
+/// A port below the ephemeral range, so that nothing else takes it while its site is down.
+fn free_port() -> u16 {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    let next =
+        |_| 10_000 + ((std::process::id() % 1_000 * 8_403 + NEXT.fetch_add(1, Ordering::Relaxed)) % 22_000) as u16;
+    (0..1_000).map(next).find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err()).unwrap()
+}
+
 fn remove(dir: &Path) {
     if !std::thread::panicking() {
         let _ = std::fs::remove_dir_all(dir);
@@ -211,16 +218,13 @@ fn kill_at_each_step(victim: u64, disk: &'static str, protocol: &'static str) ->
         }
         let outcome = cluster.transfer();
         let before = if outcome == "commit" { 10 } else { 0 };
-        // The victim may die behind the outcome too, or, if it survived, is left behind with its orders.
-        let died = {
-            let limit = Instant::now() + Duration::from_millis(150);
-            loop {
-                match cluster.revive() {
-                    0 if Instant::now() < limit => std::thread::sleep(Duration::from_millis(10)),
-                    dead => break dead > 0 || cluster.died_before(victim, die_at),
-                }
-            }
-        };
+        cluster.moved();
+        // The victim may still die while it cleans up. Missing such a step ends the series early but fails nothing.
+        let limit = Instant::now() + Duration::from_millis(150);
+        while !cluster.died_before(victim, die_at) && Instant::now() < limit {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        let died = cluster.died_before(victim, die_at);
         assert_eq!(cluster.moved(), before, "{victim} died at step {die_at}, heard {outcome}");
         if !died {
             return die_at - 1;
@@ -250,7 +254,6 @@ fn everybody(disk: &'static str, protocol: &'static str) {
 }
 
 #[test]
-#[ignore = "half a minute: .ci/run has it, optimised"]
 fn two_phase_killed_at_each_step_loses_and_mixes_nothing() {
     everybody("plain", "two-phase");
 }
@@ -261,19 +264,16 @@ fn two_phase_killed_at_each_step_on_a_disk_that_forgets_what_was_not_synced() {
 }
 
 #[test]
-#[ignore = "half a minute: .ci/run has it, optimised"]
 fn presumed_commit_killed_at_each_step_on_a_disk_that_forgets() {
     everybody("lossy", "presumed-commit");
 }
 
 #[test]
-#[ignore = "half a minute: .ci/run has it, optimised"]
 fn three_phase_killed_at_each_step_loses_and_mixes_nothing() {
     everybody("plain", "three-phase");
 }
 
 #[test]
-#[ignore = "half a minute: .ci/run has it, optimised"]
 fn three_phase_killed_at_each_step_on_a_disk_that_forgets() {
     everybody("lossy", "three-phase");
 }
@@ -284,25 +284,21 @@ fn e3pc_killed_at_each_step_loses_and_mixes_nothing() {
 }
 
 #[test]
-#[ignore = "half a minute: .ci/run has it, optimised"]
 fn e3pc_killed_at_each_step_on_a_disk_that_forgets() {
     everybody("lossy", "e3pc");
 }
 
 #[test]
-#[ignore = "half a minute: .ci/run has it, optimised"]
 fn paxos_commit_killed_at_each_step_loses_and_mixes_nothing() {
     everybody("plain", "paxos-commit");
 }
 
 #[test]
-#[ignore = "half a minute: .ci/run has it, optimised"]
 fn paxos_commit_killed_at_each_step_on_a_disk_that_forgets() {
     everybody("lossy", "paxos-commit");
 }
 
 #[test]
-#[ignore = "half a minute: .ci/run has it, optimised"]
 fn faster_paxos_commit_killed_at_each_step_on_a_disk_that_forgets() {
     everybody("lossy", "paxos-commit-faster");
 }

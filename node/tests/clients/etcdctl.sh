@@ -44,9 +44,9 @@ run() {
   [ "$code" = 0 ] || echo "exit $code"
 }
 
-# await SECONDS COMMAND...: polls until the command succeeds.
+# await COMMAND...: polls until the command succeeds, for at most a minute.
 await() {
-  local until=$((SECONDS + $1)); shift
+  local until=$((SECONDS + 60))
   until "$@"; do
     [ $SECONDS -lt $until ] || { echo "TIMEOUT: $*"; return 1; }
     read -r -t 0.05 <> <(:) || :
@@ -62,7 +62,7 @@ watched() {
   echo "\$ watch $*"
   : > "$SCRATCH/watch"
   away watch "$@" > "$SCRATCH/watch" 2>&1 & local pid=$!
-  await 10 lines "$SCRATCH/watch" "$count"
+  await lines "$SCRATCH/watch" "$count"
   kill "$pid"; wait "$pid" 2>/dev/null
   normal < "$SCRATCH/watch"
 }
@@ -232,9 +232,9 @@ mkfifo "$SCRATCH/in"
 away watch -i > "$SCRATCH/out" 2>&1 < "$SCRATCH/in" & WATCH=$!
 exec 7> "$SCRATCH/in"
 echo "watch w/end --rev=$((R + 7))" >&7
-await 10 lines "$SCRATCH/out" 3
+await lines "$SCRATCH/out" 3
 echo progress >&7
-await 10 holds "$SCRATCH/out" progress
+await holds "$SCRATCH/out" progress
 kill $WATCH; wait $WATCH 2>/dev/null; exec 7>&-
 normal < "$SCRATCH/out"
 
@@ -246,8 +246,8 @@ N=0
 until [ -s "$SCRATCH/now" ] || [ $N -ge 200 ]; do N=$((N + 1)); ctl put n/probe x > /dev/null; done
 [ -s "$SCRATCH/now" ] && echo 'the watch stands'
 ctl put n/1 first > /dev/null; ctl del n/1 > /dev/null; ctl put n/last last > /dev/null
-await 10 holds "$SCRATCH/now" n/last
-await 10 holds "$SCRATCH/now" '^last$'
+await holds "$SCRATCH/now" n/last
+await holds "$SCRATCH/now" '^last$'
 kill $WATCH; wait $WATCH 2>/dev/null
 sed '1,/^first$/{/^first$/!d}' "$SCRATCH/now" | normal
 # From here on revisions depend on how many puts that took: they are shown as words.
@@ -257,10 +257,8 @@ title lease
 run lease list
 run lease grant 100
 LEASE=$(ctl lease grant 3600 | awk '{print $2}')
-SHORT=$(ctl lease grant 2 | awk '{print $2}')
 run put l/1 x --lease="$LEASE"
 run put l/2 y --lease="$LEASE"
-run put l/short z --lease="$SHORT"
 run put l/3 z --lease=12345
 run put l/1 other --ignore-lease
 run get l/1 -w fields | revisions
@@ -276,30 +274,33 @@ run lease revoke "$LEASE"
 run lease revoke "$LEASE"
 run lease timetolive "$LEASE"
 run put l/4 x --lease="$LEASE"
-await 20 gone l/short && echo 'the short lease ran out'
+# Only one command has to run before a short lease expires.
+SHORT=$(ctl lease grant 3 | awk '{print $2}')
+run put l/short z --lease="$SHORT"
+await gone l/short && echo 'the short lease ran out'
 run get l/ --prefix
 run lease timetolive "$SHORT"
 run lease keep-alive "$SHORT" --once
 run lease grant 0
 run lease grant 9000000001
 run lease grant x
-KEPT=$(ctl lease grant 2 | awk '{print $2}')
+KEPT=$(ctl lease grant 4 | awk '{print $2}')
 ctl put l/kept x --lease="$KEPT" > /dev/null
 : > "$SCRATCH/kept"; away lease keep-alive "$KEPT" > "$SCRATCH/kept" 2>&1 & KEEP=$!
-await 20 lines "$SCRATCH/kept" 4
+await lines "$SCRATCH/kept" 5
 run get l/kept
 sort -u "$SCRATCH/kept" | normal
 kill $KEEP; wait $KEEP 2>/dev/null
-await 20 gone l/kept && echo 'not kept any more, it ran out'
+await gone l/kept && echo 'not kept any more, it ran out'
 
 title lock
 echo '$ lock K'
 : > "$SCRATCH/lock"; mkfifo "$SCRATCH/let-go"
 away lock K -- sh -c 'echo "first holds it"; read x < "$0"; echo "first lets go"' "$SCRATCH/let-go" > "$SCRATCH/lock" 2>&1 & FIRST=$!
-await 10 holds "$SCRATCH/lock" holds
+await holds "$SCRATCH/lock" holds
 away lock K echo 'second holds it' >> "$SCRATCH/lock" 2>&1 & SECOND=$!
 queued() { [ "$(ctl get K/ --prefix --keys-only | grep -c K/)" = 2 ]; }
-await 10 queued
+await queued
 run get K/ --prefix --keys-only
 echo > "$SCRATCH/let-go"
 wait $FIRST; echo "first: exit $?"
@@ -313,22 +314,22 @@ run get K/ --prefix
 title elect
 : > "$SCRATCH/alpha"; : > "$SCRATCH/beta"; : > "$SCRATCH/listen"
 away elect E alpha > "$SCRATCH/alpha" 2>&1 & ALPHA=$!
-await 10 lines "$SCRATCH/alpha" 2
+await lines "$SCRATCH/alpha" 2
 normal < "$SCRATCH/alpha"
 away elect E -l > "$SCRATCH/listen" 2>&1 & LISTEN=$!
-await 10 lines "$SCRATCH/listen" 2
+await lines "$SCRATCH/listen" 2
 away elect E beta > "$SCRATCH/beta" 2>&1 & BETA=$!
 candidates() { [ "$(ctl get E/ --prefix --keys-only | grep -c E/)" = 2 ]; }
-await 10 candidates
+await candidates
 run get E/ --prefix --print-value-only --sort-by=CREATE
 kill -TERM $ALPHA; wait $ALPHA; echo "alpha resigned: exit $?"
-await 10 lines "$SCRATCH/beta" 2
+await lines "$SCRATCH/beta" 2
 normal < "$SCRATCH/beta"
-await 10 lines "$SCRATCH/listen" 4
+await lines "$SCRATCH/listen" 4
 kill -TERM $BETA; wait $BETA; echo "beta resigned: exit $?"
 kill $LISTEN; wait $LISTEN 2>/dev/null
 normal < "$SCRATCH/listen"
-await 10 gone E/
+await gone E/
 run get E/ --prefix
 
 title compaction
@@ -380,7 +381,7 @@ timeout 30 etcdctl --endpoints "$LEADER_AT" move-leader 1234 2>&1 | normal
 echo '$ move-leader'
 timeout 30 etcdctl --endpoints "$ALL" move-leader "$OTHER" 2>&1 | normal
 moved() { [ "$(leader)" = "$OTHER" ]; }
-await 10 moved && echo 'the other leads'
+await moved && echo 'the other leads'
 run put after/move ok
 run get after/move
 
@@ -400,7 +401,7 @@ run member update "$VOTER" --peer-urls="$PEER"
 # etcd refuses until its members have seen each other for 5 s.
 added() { ctl member add learner --learner --peer-urls=http://127.0.0.1:1 > "$SCRATCH/added" 2>&1; }
 echo '$ member add learner --learner'
-await 15 added
+await added
 normal < "$SCRATCH/added" | tr ',"' '\n\n' | sort
 LEARNER=$(id_at http://127.0.0.1:1)
 run member list | sort

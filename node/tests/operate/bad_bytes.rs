@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::cluster::{Cluster, Server};
-use super::{GoodClient, channel, put, runtime, serving};
+use super::{GoodClient, PATIENCE, channel, put, runtime, serving};
 
 /// What is thrown at each port: noise, the beginnings of protocols, and lengths that promise gigabytes.
 fn rubbish() -> Vec<Vec<u8>> {
@@ -61,7 +61,7 @@ fn bad_bytes_on_every_port_harm_nobody_else() {
         let silent = cluster
             .peer_addrs()
             .into_iter()
-            .map(|addr| tokio::spawn(async move { throw(&addr, b"triune", Duration::from_secs(20)).await }));
+            .map(|addr| tokio::spawn(async move { throw(&addr, b"triune", PATIENCE).await }));
         for silent in silent.collect::<Vec<_>>() {
             assert!(silent.await.unwrap(), "a connection without a handshake stays open");
         }

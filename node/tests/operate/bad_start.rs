@@ -3,7 +3,6 @@
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
-use std::time::Duration;
 
 use super::cluster::{Cluster, Server};
 use super::{channel, runtime, serving, until};
@@ -20,6 +19,10 @@ fn refused(args: &[&str], words: &[&str]) {
     for word in words {
         assert!(text.contains(word), "{args:?} does not say {word:?} but:\n{text}");
     }
+}
+
+fn free_addr() -> String {
+    format!("127.0.0.1:{}", super::cluster::free_port())
 }
 
 fn scratch(name: &str) -> PathBuf {
@@ -49,7 +52,6 @@ fn a_port_in_use_is_named() {
     let addr = taken.local_addr().unwrap().to_string();
     let dir = scratch("port-in-use");
     let data = dir.join("d");
-    let free = |_: u8| TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     refused(
         &[
             "start",
@@ -58,7 +60,7 @@ fn a_port_in_use_is_named() {
             "--doors",
             "etcd",
             "--peer-addr",
-            &free(0),
+            &free_addr(),
             "--etcd-addr",
             &addr,
         ],
@@ -74,7 +76,7 @@ fn a_port_in_use_is_named() {
             "--peer-addr",
             &addr,
             "--etcd-addr",
-            &free(1),
+            &free_addr(),
         ],
         &[&addr, "in use"],
     );
@@ -103,8 +105,7 @@ fn a_directory_of_another_member_or_of_another_format_is_refused() {
         }
         let data = cluster.data(0);
         let start = |name: &str| {
-            let port = |_: u8| TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-            let (peer, etcd) = (port(0), port(1));
+            let (peer, etcd) = (free_addr(), free_addr());
             let args = ["start", "--name", name, "--data-dir", data.to_str().unwrap(), "--doors", "etcd"];
             triune(&[&args[..], &["--peer-addr", &peer, "--etcd-addr", &etcd]].concat())
         };
@@ -131,8 +132,7 @@ fn a_member_that_nobody_added_is_told_so() {
         }
         let dir = scratch("never-added");
         let data = dir.join("d");
-        let port = |_: u8| TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-        let (peer, etcd, join) = (port(0), port(1), cluster.peer_addrs().join(","));
+        let (peer, etcd, join) = (free_addr(), free_addr(), cluster.peer_addrs().join(","));
         let start = ["start", "--name", "m9", "--data-dir", data.to_str().unwrap(), "--doors", "etcd", "--log-level"];
         let rest = ["warn", "--peer-addr", &peer, "--etcd-addr", &etcd, "--join", &join];
         refused(&[&start[..], &rest[..]].concat(), &["request of m9 to join", "triune member add"]);
@@ -143,6 +143,5 @@ fn a_member_that_nobody_added_is_told_so() {
 /// Kills the cluster's processes, runs `then` on their directories, then removes these.
 fn drop_but_keep(mut cluster: Cluster, then: impl FnOnce(&Cluster)) {
     cluster.kill_all();
-    std::thread::sleep(Duration::from_millis(100)); // locks of killed processes go with them; let the kernel finish
     then(&cluster);
 }

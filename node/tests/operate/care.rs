@@ -44,8 +44,8 @@ fn history_is_forgotten_by_itself_and_health_is_told_by_http() {
             }
         })
         .await;
-        let told = (0..3).any(|at| cluster.log_text(at).contains("auto-compaction"));
-        assert!(told, "the leader says that it did it");
+        let is_logged = || (0..3).any(|at| cluster.log_text(at).contains("auto-compaction"));
+        until("the leader logs the compaction", || async { is_logged().then_some(()) }).await;
 
         cluster.kill(1);
         cluster.kill(2);

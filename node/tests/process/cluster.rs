@@ -5,11 +5,13 @@
 //! for each member.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
-    net::TcpListener,
+    net::TcpStream,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
-    sync::atomic::{AtomicU16, AtomicU32, Ordering},
+    sync::Mutex,
+    sync::atomic::{AtomicU32, Ordering},
 };
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -328,29 +330,33 @@ pub fn scratch() -> PathBuf {
 }
 
 /// A loopback port nobody listens on, and which this process hands out once.
-fn free_port() -> u16 {
-    (0..PORTS).map(|_| next_port(1)).find(|port| is_free(*port)).expect("a free loopback port")
+pub fn free_port() -> u16 {
+    (0..PORTS).map(|_| next_port()).find(|port| claim(*port)).expect("a free loopback port")
 }
 
-fn is_free(port: u16) -> bool {
-    TcpListener::bind(("127.0.0.1", port)).is_ok()
+/// Reserves a port for the caller, so that no other test takes it while its member is down.
+fn claim(port: u16) -> bool {
+    static CLAIMED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    // Binding as a probe would leak the socket into any child that another thread is starting at that moment.
+    port < PORT_FIRST + PORTS
+        && CLAIMED.lock().unwrap().insert(port)
+        && TcpStream::connect(("127.0.0.1", port)).is_err()
 }
 
-/// The first of `count` ports that this process hands out once.
-fn next_port(count: u16) -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let spread = u16::try_from(std::process::id() % 1_000).expect("below a thousand") * 20;
-    PORT_FIRST + (spread + NEXT.fetch_add(count, Ordering::Relaxed)) % PORTS
+fn next_port() -> u16 {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    // Processes with neighbouring ids start far apart.
+    let at = std::process::id() % 1_000 * 8_403 + NEXT.fetch_add(1, Ordering::Relaxed);
+    PORT_FIRST + (at % u32::from(PORTS)) as u16
 }
 
 /// A `--port-offset` under which every port of a `dev` of three members is free.
 #[allow(dead_code, reason = "shared with the operate tests")]
 pub fn free_ports_offset() -> u16 {
     let ports = |n: u16| [2_379 + 100 * n, 2_380 + 100 * n, 8_379 + 100 * n, 6_379 + n, 7_000 + n, 9_092 + n];
-    // The Redis and Kafka ports of the three members are adjacent, so closer offsets would overlap.
-    (0..100)
-        .map(|_| next_port(3) - 1_000)
-        .find(|offset| (0..3).flat_map(ports).all(|port| is_free(port + offset)))
+    (0..PORTS)
+        .map(|_| PORT_FIRST + next_port() % (PORTS / 2))
+        .find(|offset| (0..3).flat_map(ports).all(|port| claim(port + offset)))
         .expect("a free range of ports")
 }
 

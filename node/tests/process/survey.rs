@@ -138,7 +138,7 @@ fn mod_revision(event: &Event) -> i64 {
 const POLL: Duration = Duration::from_millis(50);
 const READ_MAX: Duration = Duration::from_secs(3);
 /// Progress: a cluster whose members all run serves again within this.
-const SERVICE_MAX: Duration = Duration::from_secs(30);
+const SERVICE_MAX: Duration = Duration::from_secs(90);
 /// The time to live, two elections, and a machine that is busy.
-const EXPIRY_MAX: Duration = Duration::from_secs(30);
+const EXPIRY_MAX: Duration = Duration::from_secs(90);
 const SURVEY_MAX: Duration = Duration::from_secs(60);

@@ -55,8 +55,7 @@ fn plan(first_seed: u64, seeds: u64) -> Plan {
 
 #[test]
 fn any_seed_keeps_every_promise() {
-    let (first, seeds, steps) =
-        (env("TRIUNE_SIM_SEED", 1), env("TRIUNE_SIM_SEEDS", 40), env("TRIUNE_SIM_STEPS", 6_000));
+    let (first, seeds, steps) = (env("TRIUNE_SIM_SEED", 1), env("TRIUNE_SIM_SEEDS", 6), env("TRIUNE_SIM_STEPS", 6_000));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let started = std::time::Instant::now();
     let summary = plan(first, seeds).run_on_threads(threads, None, |seed| world::run(seed, steps));

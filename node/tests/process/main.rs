@@ -1,7 +1,7 @@
 //! Three real processes under `kill -9`, SIGSTOP and the death of all at once, while 32 clients write: nothing that
 //! was acknowledged is lost, and what everybody saw fits into one order.
 //!
-//! Raft's short form runs in every `cargo test`, all of it in `.ci/run`; `TRIUNE_FULL=1` runs 55,000 requests and 20 faults. With
+//! `cargo test --test process` runs Raft's short form, `.ci/run` all of it; `TRIUNE_FULL=1` runs 55,000 requests and 20 faults. With
 //! `TRIUNE_PROCESS_SERVER=etcd` the same runs against Debian's etcd, which proves the test on a server known to be
 //! good. `TRIUNE_SEED` repeats the choice of requests and faults; what the machine interleaves it does not repeat.
 

@@ -3,7 +3,7 @@
 //!
 //! **Use it only for study, or if sites fail by stopping, messages are not lost, delays are bounded and partitions
 //! cannot occur.** If a live site times out, outcomes can be mixed: two pre-committed participants commit while a
-//! third, partitioned from them, aborts (`tests/paper_three_phase.rs`). Otherwise use E3PC, which costs one more forced
+//! third, partitioned from them, aborts (`tests/claims/paper_three_phase.rs`). Otherwise use E3PC, which costs one more forced
 //! write.
 //!
 //! ```text

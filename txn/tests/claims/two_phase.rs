@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
-mod hand;
+use crate::hand;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

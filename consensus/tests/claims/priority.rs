@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(any(feature = "raft", feature = "zab"), feature = "check"))]
 
-mod common;
-mod pump;
+use crate::common;
+use crate::pump;
 
 use pump::Pump;
 use triune_consensus::Config;

@@ -2,7 +2,7 @@
 //! `docs/commit-table.md` is what this test prints. `TRIUNE_TABLE_WRITE=1` writes it anew.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "tests")]
 
-mod hand;
+use crate::hand;
 
 use std::fmt::Write as _;
 
@@ -316,6 +316,6 @@ fn the_page_says_what_is_measured() {
     }
     assert!(
         made == page || std::env::var("TRIUNE_TABLE_WRITE").is_ok(),
-        "the page differs; write it anew: TRIUNE_TABLE_WRITE=1 cargo test -p triune-txn --test table"
+        "the page differs; write it anew: TRIUNE_TABLE_WRITE=1 cargo test -p triune-txn --test claims table::"
     );
 }

@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "raft", feature = "check"))]
 
-mod common;
-mod pump;
+use crate::common;
+use crate::pump;
 
 use common::Notification;
 use triune_consensus::raft::{AppendOutcome, Raft, RaftMsg};

@@ -11,7 +11,7 @@
     reason = "test code: a panic is the failure report, and the shared module serves two tests"
 )]
 
-mod common;
+use crate::common;
 
 use std::ops::Bound;
 use std::sync::Arc;

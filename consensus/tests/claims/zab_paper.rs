@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs, reason = "tests")]
 #![cfg(all(feature = "zab", feature = "world"))]
 
-mod pump;
+use crate::pump;
 
 use std::collections::BTreeSet;
 

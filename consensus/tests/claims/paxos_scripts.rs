@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "tests")]
 #![cfg(all(feature = "paxos", feature = "world"))]
 
-mod scripts;
+use crate::scripts;
 
 use scripts::{Spoken, describe_entry, number_of as number, place};
 use triune_consensus::paxos::{Accept, AcceptOutcome, Paxos, PaxosDetail, PaxosMsg};

@@ -4,7 +4,7 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
-mod hand;
+use crate::hand;
 
 use hand::{COORDINATOR, Choices, Letter, World, c, node, p, request, txn};
 use triune_txn::commit::{

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs, reason = "tests")]
 #![cfg(all(feature = "paxos", feature = "world"))]
 
-mod pump;
+use crate::pump;
 
 use bytes::Bytes;
 use triune_consensus::paxos::{AcceptOutcome, Paxos, PaxosMsg, force_sole_voter};

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
-mod hand;
+use crate::hand;
 
 use hand::{COORDINATOR, Choices, Faults, Letter, World, c, chaos, node, p, request, txn};
 use triune_txn::commit::{

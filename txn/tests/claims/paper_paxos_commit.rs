@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
-mod hand;
+use crate::hand;
 
 use hand::{COORDINATOR, Choices, Faults, World, a, c, chaos, l, node, p, request, txn};
 use triune_transport::NodeId;

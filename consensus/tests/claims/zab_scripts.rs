@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "tests")]
 #![cfg(all(feature = "zab", feature = "world"))]
 
-mod scripts;
+use crate::scripts;
 
 use scripts::{Spoken, describe_entry, place};
 use triune_consensus::zab::{SyncId, Zab, ZabDetail, ZabMsg};

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "paxos", feature = "world"))]
 
-mod pump;
+use crate::pump;
 
 use triune_consensus::Config;
 use triune_consensus::paxos::Paxos;

@@ -1,0 +1,22 @@
+//! Claims of the papers and of our extensions, as hand-driven scenarios and as scripts.
+//!
+//! The files share one binary, so that their common code is compiled and linked once.
+
+mod common;
+mod paxos_paper;
+mod paxos_priority;
+mod paxos_repair;
+mod paxos_scripts;
+mod priority;
+mod pump;
+mod raft_paper;
+mod raft_pull;
+mod raft_quorums;
+mod raft_repair;
+mod raft_scripts;
+mod raft_sleep;
+mod replica;
+mod scripts;
+mod zab_paper;
+mod zab_repair;
+mod zab_scripts;

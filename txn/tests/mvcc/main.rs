@@ -1,0 +1,8 @@
+//! The multi-version store against a model, etcd's fine points and the watch guarantees.
+//!
+//! The files share one binary, so that their common code is compiled and linked once.
+
+mod common;
+mod mvcc_fine_points;
+mod mvcc_model;
+mod mvcc_watch;

@@ -173,6 +173,8 @@ pub enum Flow {
     Open,
     /// Commands wait for room in the output. Call [`Server::receive`](super::Server::receive), even without new bytes.
     Resume,
+    /// Write the output, but read nothing until the next [`Effect::Wake`]: enough commands are waiting.
+    Pause,
     /// Write the output, then close.
     Finish,
     /// Close at once.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use triune_transport::Nanos;
 
-use super::calls::Progress;
+use super::calls::{Progress, Target};
 use super::interests::Kind;
 use super::{Client, ConnectionId, Flow};
 use crate::{Batch, Command, Parser, Protocol, Watch, Writer};
@@ -86,6 +86,16 @@ impl Connection {
 
     pub(super) fn is_open(&self) -> bool {
         matches!(self.flow, Flow::Open | Flow::Resume)
+    }
+
+    /// Slows a bulk load down to the speed of the owner or the log. A held or blocked client is still read, because
+    /// its hang-up must be noticed.
+    pub(super) fn has_enough_input(&self) -> bool {
+        const READ_AHEAD_BYTES: usize = 1 << 20;
+        let Self { input, progress, .. } = self;
+        input.len() > READ_AHEAD_BYTES + progress.pipeline.iter().sum::<usize>()
+            && !progress.blocking
+            && (progress.waits_for(Target::Owner) || progress.waits_for(Target::Log))
     }
 
     pub(super) fn user(&self) -> &str {

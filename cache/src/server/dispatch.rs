@@ -179,6 +179,13 @@ impl Server {
 
     /// Makes the checks whose failure also fails an open `MULTI`.
     fn admit(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<&'static Command, Stop> {
+        if matches!(args, [name, _, ..] if name.eq_ignore_ascii_case(b"exec")) {
+            conn.multi = None;
+            conn.unwatch();
+            return Err(
+                "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command".into()
+            );
+        }
         let command = Command::resolve(args)?;
         let name = command.name;
         conn.last_command = name;

@@ -70,6 +70,9 @@ impl Interests {
                 out.bulk(channel);
                 out.count(counts.into_iter().flatten().map(|(_, count)| *count as usize).sum());
             }
+        } else if operands.len() > 1 {
+            let name = name.trim_start_matches("pubsub|");
+            out.error(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try PUBSUB HELP."));
         } else {
             let wanted = |name: &&Bytes| operands.first().is_none_or(|pattern| glob_match(pattern, name));
             out.array(names(kind).filter(wanted).count());

@@ -136,14 +136,15 @@ impl Server {
         self.settle(clock);
     }
 
-    /// Swaps the connection's output into `buffer`. If `buffer` is not empty, this only checks for [`Flow::Abort`].
+    /// Swaps the connection's output into `buffer` if that is empty, and returns what to do next.
     pub fn take_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>) -> Flow {
         let Some(Some(conn)) = self.connections.get_mut(&id) else { return Flow::Abort };
+        let open = if conn.has_enough_input() { Flow::Pause } else { Flow::Open };
         if conn.flow != Flow::Abort && (!buffer.is_empty() || conn.progress.withholds_output) {
-            return Flow::Open;
+            return open;
         }
         mem::swap(&mut conn.output, buffer);
-        conn.flow
+        if conn.flow == Flow::Open { open } else { conn.flow }
     }
 
     /// Handles one event.

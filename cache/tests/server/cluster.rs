@@ -127,11 +127,12 @@ impl Cluster {
         self.send_bytes(conn, format!("{commands};").replace(';', "\r\n").as_bytes());
     }
 
-    /// Returns the output with spaces for line ends, followed by `CLOSED` if the server closes the connection.
+    /// Returns the output with spaces for line ends, followed by `PAUSED` or `CLOSED` if the server stops reading.
     pub(crate) fn output(&mut self, conn: Conn) -> String {
         let mut bytes = Vec::new();
         match self.nodes[conn.0].server.take_output(conn.1, &mut bytes) {
             Flow::Open => {}
+            Flow::Pause => bytes.extend(b"PAUSED"),
             Flow::Resume => self.send_bytes(conn, b""),
             Flow::Finish => bytes.extend(b"CLOSED"),
             Flow::Abort => bytes = b"CLOSED".to_vec(),

@@ -97,6 +97,17 @@ fn a_client_that_does_not_read_gets_bounded_output() {
 }
 
 #[test]
+fn a_bulk_load_is_read_no_faster_than_the_owner_takes_it() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(1);
+    let mut set = Vec::new();
+    triune_cache::encode_request(&[b"SET", b"k", &vec![0; 600_000]], &mut set);
+    cluster.send_bytes(conn, &set.repeat(3));
+    assert_eq!(cluster.output(conn), "PAUSED");
+    cluster.expect(conn, "+OK +OK +OK");
+}
+
+#[test]
 fn the_cluster_port_redirects_and_refuses_several_slots() {
     let mut cluster = Cluster::new();
     let [owner, other] = [0, 1].map(|member| cluster.connect_as(member, Mode::Cluster));

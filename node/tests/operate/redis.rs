@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
 use triune_node::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use triune_node::pb::etcdserverpb::{MoveLeaderRequest, StatusRequest};
+use triune_node::pb::etcdserverpb::{AlarmRequest, MoveLeaderRequest, StatusRequest};
 
 use crate::cluster::{Cluster, Server};
 use crate::{PATIENCE, channel, runtime};
@@ -192,6 +192,19 @@ fn a_limit_refuses_the_excess_and_keeps_the_connection() {
     redis.send(format!("*3\r\n$3\r\nSET\r\n$1\r\nc\r\n${}\r\n{value}\r\n", value.len()));
     assert!(redis.reply().starts_with("-ERR request is too large"));
     assert_eq!(redis.call("GET c"), "$1 1");
+}
+
+#[test]
+fn the_nospace_alarm_refuses_only_what_adds_durable_data() {
+    let (cluster, addr) = one_member(&[]);
+    let mut redis = Redis::connect(&addr);
+    redis.call("SELECT 8;SET a 1");
+    runtime().block_on(async {
+        let activate_nospace = AlarmRequest { action: 1, member_id: 1, alarm: 1 };
+        MaintenanceClient::new(channel(&cluster.endpoints()[0])).alarm(activate_nospace).await.unwrap();
+    });
+    assert!(redis.call("SET a 2").starts_with("-MISCONF"));
+    assert_eq!(redis.call("GET a;DEL a;SELECT 0;SET a 2"), "$1 1 :1 +OK +OK");
 }
 
 #[test]

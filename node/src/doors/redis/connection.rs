@@ -1,7 +1,7 @@
 //! Moves bytes between one client's stream and the server. The stream need not be TCP.
 //!
 //! A task reads once and then yields before it writes. No client can monopolize the thread, and as in Redis, all ready
-//! clients are read before any is answered. Reading goes on while a command waits, so that a hang-up is noticed.
+//! clients are read before any is answered. Reading goes on while a command is held, so that a hang-up is noticed.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -97,7 +97,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
             Flow::Resume => self.door.drive(|server, clock| server.receive(clock, self.id, &[])),
             _ => {}
         }
-        let has_read = !self.input_ended && self.poll_read(cx)?.is_ready();
+        let has_read = !self.input_ended && flow != Flow::Pause && self.poll_read(cx)?.is_ready();
         if has_read || flushed && (had_backlog || flow == Flow::Resume) {
             cx.waker().wake_by_ref();
         }

@@ -6,7 +6,7 @@ use triune_transport::Nanos;
 pub(super) const TICK: Nanos = Nanos::from_millis(50);
 /// An unanswered message is repeated after this. For a command, the interval then doubles up to three times.
 pub(super) const RESEND_FIRST: Nanos = Nanos::from_millis(500);
-/// The leader drops a peer's question that has not been repeated for this long.
+/// The leader drops a peer's question that has waited this long. The peer repeats it.
 pub(super) const PEER_WAIT_MAX: Nanos = Nanos::from_secs(3);
 /// The time limit of calls and commands that belong to no store, in addition to two election timeouts.
 pub(super) const WAIT_MAX: Nanos = Nanos::from_secs(5);

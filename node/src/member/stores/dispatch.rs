@@ -162,13 +162,12 @@ impl Stores {
     }
 
     /// A question that does not decode is answered with `Retry`: it may come from a newer version.
-    pub(crate) fn request(&mut self, outbox: &mut Outbox, ticket: Ticket, question: &Question) -> LeaderReply<Bytes> {
+    pub(crate) fn request(&mut self, outbox: &mut Outbox, question: &Question) -> LeaderReply<Bytes> {
         each_store!(E => if question.store == E::ID
             && let Ok(request) = <E as LeaderState>::Request::decode(question.body.clone())
         {
-            return match self.with(outbox, |store, cx| E::request(store, cx, ticket, request)) {
+            return match self.with(outbox, |store, cx| E::request(store, cx, request)) {
                 Some(LeaderReply::Now(response)) => LeaderReply::Now(response.encode_to_vec().into()),
-                Some(LeaderReply::Deferred) => LeaderReply::Deferred,
                 Some(LeaderReply::Retry) | None => LeaderReply::Retry,
             };
         });
@@ -213,7 +212,6 @@ fn lift<A: Into<Reply>>(outcome: Option<Outcome<A>>) -> Outcome<Reply> {
 fn lift_effects<E: Listed>(cx: Context<E>, outbox: &mut Outbox) {
     outbox.effects.extend(cx.effects.into_iter().map(|effect| match effect {
         Effect::Answer(ticket, result) => Effect::Answer(ticket, result.map(Into::into)),
-        Effect::Respond(ticket, response) => Effect::Respond(ticket, response),
         Effect::Emit(event) => Effect::Emit(E::event(event)),
         Effect::Propose(op) => Effect::Propose(op.into()),
         Effect::Prepared(id, op) => Effect::Prepared(id, op.into()),

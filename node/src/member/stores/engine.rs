@@ -119,23 +119,18 @@ pub(crate) trait Engine: Sized + fmt::Debug + Send {
 /// What only a group's leader holds of a store, such as lease clocks. It starts blank in every term.
 #[expect(unused_variables, reason = "default methods name their parameters for the reader")]
 pub(crate) trait LeaderState: Engine {
-    /// A question that only the leader can answer. It may arrive twice, but not while its response is deferred.
+    /// A question that only the leader can answer. It may arrive more than once.
     type Request: prost::Message + Default + Clone;
     type Response: prost::Message + Default + Into<Self::Answer>;
 
     /// This member leads and has applied everything that earlier leaders committed.
     fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {}
-    /// The term is over. Deferred requests go to the next leader, and prepared commands get no `conclude`.
+    /// The term is over. Prepared commands get no `conclude`.
     /// They may still be applied, but only before the next `begin` on any member.
     fn end(&mut self, cx: &mut Context<Self>) {}
 
     /// Answers a request. A quorum has confirmed the leadership since the request arrived.
-    fn request(
-        &mut self,
-        cx: &mut Context<Self>,
-        ticket: Ticket,
-        request: Self::Request,
-    ) -> LeaderReply<Self::Response> {
+    fn request(&mut self, cx: &mut Context<Self>, request: Self::Request) -> LeaderReply<Self::Response> {
         LeaderReply::Retry
     }
     /// When `tick` must run next.
@@ -239,8 +234,6 @@ pub(crate) enum Failure {
 #[derive(Debug, PartialEq)]
 pub(crate) enum LeaderReply<R> {
     Now(R),
-    /// The response follows through [`Context::respond`].
-    Deferred,
     /// The request is sent again shortly.
     Retry,
 }
@@ -256,7 +249,6 @@ pub(crate) struct Context<E: Engine> {
 #[derive(Debug, PartialEq)]
 pub(crate) enum Effect<A, O, V> {
     Answer(Ticket, Result<A, Refusal>),
-    Respond(Ticket, Bytes),
     Emit(V),
     Propose(O),
     Prepared(CommandId, O),
@@ -291,11 +283,6 @@ impl<E: Engine> Context<E> {
 }
 
 impl<E: LeaderState> Context<E> {
-    /// Gives a deferred response.
-    pub(crate) fn respond(&mut self, ticket: Ticket, response: &E::Response) {
-        self.effects.push(Effect::Respond(ticket, prost::Message::encode_to_vec(response).into()));
-    }
-
     /// Proposes an operation in this term or not at all. The store learns of success only by applying it.
     pub(crate) fn propose(&mut self, op: E::Op) {
         self.effects.push(Effect::Propose(op));

@@ -187,7 +187,7 @@ impl Group {
         match (ticket, result) {
             (Some(ticket), Some(result)) => self.answer(turn, ticket, result),
             (Some(ticket), None) => {
-                self.deferred.insert(ticket, None);
+                self.deferred.insert(ticket);
                 turn.push_lane(self.id, ToLane::Deferred(command));
             }
             (None, _) => {}

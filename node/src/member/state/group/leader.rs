@@ -56,10 +56,6 @@ impl Group {
         self.preparations.clear();
         self.stores.end(&mut self.outbox);
         self.execute_effects(turn);
-        let questions: Vec<_> = self.deferred.extract_if(.., |_, question| question.is_some()).collect();
-        for read in questions.into_iter().filter_map(|(_, question)| question) {
-            self.respond(turn, *read, None);
-        }
     }
 
     pub(super) fn prepare(&mut self, turn: &mut Turn<'_>, from: Option<NodeId>, command: Command) {

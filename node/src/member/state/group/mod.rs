@@ -7,7 +7,7 @@ mod leader;
 mod reads;
 mod rows;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use triune_consensus::Index;
 use triune_consensus::session::{SessionId, SessionTable};
@@ -54,8 +54,8 @@ pub(crate) struct Group {
     paused: Option<RunningEntry>,
     /// Reads that wait until their index is applied.
     reads: BTreeMap<Index, Vec<Read>>,
-    /// The answers that stores owe. A question to the leader is kept, so that the next leader can be asked.
-    deferred: BTreeMap<Ticket, Option<Box<Read>>>,
+    /// The answers that stores owe.
+    deferred: BTreeSet<Ticket>,
     /// When expired reads are looked for next.
     sweep_at: Option<Nanos>,
     preparations: BTreeMap<CommandId, Preparation>,
@@ -77,7 +77,7 @@ impl Group {
             established: false,
             paused: None,
             reads: BTreeMap::new(),
-            deferred: BTreeMap::new(),
+            deferred: BTreeSet::new(),
             sweep_at: None,
             preparations: BTreeMap::new(),
             outbox: Outbox::default(),
@@ -128,7 +128,7 @@ impl Group {
     /// Ends all streams and refuses all reads. The edge answers the commands.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
         let waiting = std::mem::take(&mut self.reads).into_values().flatten().map(|read| read.ticket);
-        for ticket in waiting.chain(std::mem::take(&mut self.deferred).into_keys()) {
+        for ticket in waiting.chain(std::mem::take(&mut self.deferred)) {
             self.answer(turn, ticket, Err(Refusal::Stopped));
         }
         self.notice(Notice::Stopping);
@@ -163,13 +163,8 @@ impl Group {
         for effect in effects.drain(..) {
             match effect {
                 Effect::Answer(ticket, result) => {
-                    if self.deferred.remove(&ticket).is_some() {
+                    if self.deferred.remove(&ticket) {
                         self.answer(turn, ticket, result);
-                    }
-                }
-                Effect::Respond(ticket, response) => {
-                    if let Some(Some(read)) = self.deferred.remove(&ticket) {
-                        self.respond(turn, *read, Some(response));
                     }
                 }
                 Effect::Emit(event) => turn.output(Output::Store { group: self.id, header: self.header(), event }),

@@ -1,7 +1,6 @@
 //! Reads and questions to the leader: waiting for their index, passing them to a store, and routing the answer.
 //!
-//! A read has a deadline until a store takes it. From then on it ends with its answer or when its client leaves. A peer
-//! shows that it still waits by repeating its question.
+//! A read has a deadline until a store takes it. From then on it ends with its answer or when its client leaves.
 
 use std::collections::BTreeSet;
 
@@ -50,7 +49,7 @@ impl Group {
     }
 
     /// Returns the leader's response to the member that asked. `None` makes it ask again.
-    pub(super) fn respond(&self, turn: &mut Turn<'_>, read: Read, response: Option<Bytes>) {
+    fn respond(&self, turn: &mut Turn<'_>, read: Read, response: Option<Bytes>) {
         match (read.ticket, &read.kind, response) {
             (Ticket::Peer { node, req }, _, response) => turn.send(node, self.id, &Forward::Response { req, response }),
             (ticket, ReadKind::Question(question), Some(response)) => {
@@ -62,24 +61,23 @@ impl Group {
 
     pub(in super::super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.reads.values_mut().for_each(|reads| reads.retain(|read| !tickets.contains(&read.ticket)));
-        if !self.deferred.is_empty() && tickets.iter().filter_map(|ticket| self.deferred.remove(ticket)).count() > 0 {
+        if !self.deferred.is_empty() && tickets.iter().filter(|ticket| self.deferred.remove(ticket)).count() > 0 {
             self.stores.cancel(tickets);
         }
     }
 
     /// Drops the deferred answers of commands, which the edge has given up.
     pub(super) fn cancel_commands(&mut self) {
-        self.cancel(&self.deferred.keys().copied().filter(|ticket| matches!(ticket, Ticket::Command(_))).collect());
+        self.cancel(&self.deferred.iter().copied().filter(|ticket| matches!(ticket, Ticket::Command(_))).collect());
     }
 
     pub(super) fn expire_reads(&mut self, turn: &mut Turn<'_>) {
-        let of_peers = self.deferred.values().flatten().filter(|read| matches!(read.ticket, Ticket::Peer { .. }));
-        let waiting = self.reads.values().flatten().chain(of_peers.map(Box::as_ref));
-        let (expired, rest): (Vec<_>, Vec<_>) = waiting.partition(|read| read.deadline <= turn.now);
-        self.sweep_at = (!rest.is_empty()).then(|| turn.now.after(SWEEP_EVERY));
-        expired.iter().for_each(|read| self.answer(turn, read.ticket, Err(Refusal::TimedOut)));
-        self.cancel(&expired.iter().map(|read| read.ticket).collect());
+        let expired = self.reads.values_mut().flat_map(|reads| reads.extract_if(.., |read| read.deadline <= turn.now));
+        for ticket in expired.map(|read| read.ticket).collect::<Vec<_>>() {
+            self.answer(turn, ticket, Err(Refusal::TimedOut));
+        }
         self.reads.retain(|_, reads| !reads.is_empty());
+        self.sweep_at = (!self.reads.is_empty()).then(|| turn.now.after(SWEEP_EVERY));
     }
 
     fn read(&mut self, turn: &mut Turn<'_>, read: Read) -> Result<(), Fatal> {
@@ -87,27 +85,19 @@ impl Group {
         match read.kind {
             ReadKind::Query(query) => match self.stores.read(&mut self.outbox, ticket, query) {
                 Ok(Some(reply)) => self.answer(turn, ticket, Ok(reply)),
-                Ok(None) => drop(self.deferred.insert(ticket, None)),
+                Ok(None) => _ = self.deferred.insert(ticket),
                 Err(Failure::Refused(refusal)) => self.answer(turn, ticket, Err(refusal)),
                 Err(Failure::Store(error)) => return Err(Fatal::of_store(&error, self.id)),
             },
             ReadKind::Question(_) if !self.established => self.respond(turn, read, None),
-            // A repetition only renews the deadline.
-            ReadKind::Question(_) if self.deferred.contains_key(&ticket) => self.defer_question(turn.now, read),
-            ReadKind::Question(ref question) => match self.stores.request(&mut self.outbox, ticket, question) {
+            ReadKind::Question(ref question) => match self.stores.request(&mut self.outbox, question) {
                 LeaderReply::Now(response) => self.respond(turn, read, Some(response)),
                 LeaderReply::Retry => self.respond(turn, read, None),
-                LeaderReply::Deferred => self.defer_question(turn.now, read),
             },
             ReadKind::Health => self.answer(turn, ticket, Ok(Reply::Health)),
             ReadKind::Digest => self.answer(turn, ticket, Ok(Reply::Digest(self.digest()))),
         }
         Ok(())
-    }
-
-    fn defer_question(&mut self, now: Nanos, read: Read) {
-        self.sweep_at.get_or_insert(now.after(SWEEP_EVERY));
-        self.deferred.insert(read.ticket, Some(Box::new(read)));
     }
 }
 

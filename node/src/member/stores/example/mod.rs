@@ -147,7 +147,7 @@ impl LeaderState for Counter {
         self.leader = Leader::default();
     }
 
-    fn request(&mut self, cx: &mut Context<Self>, _: Ticket, surcharge: i64) -> LeaderReply<Answer> {
+    fn request(&mut self, cx: &mut Context<Self>, surcharge: i64) -> LeaderReply<Answer> {
         self.leader.surcharge = Some(surcharge);
         for (id, op) in self.leader.waiting.drain(..) {
             cx.prepared(id, Op { amount: op.amount + surcharge, ..op });

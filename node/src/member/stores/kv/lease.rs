@@ -10,7 +10,6 @@ use triune_txn::mvcc::{self, LeaseId, Renewal};
 
 use super::KvStore;
 use super::messages::{Answer, Op};
-use crate::member::ids::Ticket;
 use crate::member::stores::engine::{Context, LeaderReply, LeaderState};
 
 /// A question about a lease.
@@ -68,7 +67,7 @@ impl LeaderState for KvStore {
         self.lease_clock.demote();
     }
 
-    fn request(&mut self, cx: &mut Context<Self>, _: Ticket, request: Request) -> LeaderReply<Response> {
+    fn request(&mut self, cx: &mut Context<Self>, request: Request) -> LeaderReply<Response> {
         let Request { id, renew, keys } = request;
         if !renew {
             return LeaderReply::Now(self.time_to_live(cx.now, id, keys));

@@ -14,6 +14,7 @@ use super::messages::Answer;
 use crate::member::error::{KvError, Refusal};
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost every transaction an allocation")]
 pub(super) enum SlicedWrite {
     Delete(mvcc::DeleteWrite),
     Txn(mvcc::TxnWrite),
@@ -23,6 +24,7 @@ pub(super) enum SlicedWrite {
 }
 
 /// The outcome of one slice.
+#[expect(clippy::large_enum_variant, reason = "a box would cost every transaction an allocation")]
 pub(super) enum Sliced {
     Done(Result<Answer, Refusal>),
     Paused(SlicedWrite),

@@ -123,7 +123,7 @@ impl LeaderState for MqStore {
         self.groups.timers = None;
     }
 
-    fn request(&mut self, cx: &mut Context<Self>, _: Ticket, request: Request) -> LeaderReply<Response> {
+    fn request(&mut self, cx: &mut Context<Self>, request: Request) -> LeaderReply<Response> {
         let Some(timers) = &mut self.groups.timers else { return LeaderReply::Retry };
         let Request { group_id, generation_id, member_id, group_instance_id } = request;
         let heartbeat = HeartbeatRequest { group_id, generation_id, member_id, group_instance_id };

@@ -3,7 +3,6 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(any(feature = "raft", feature = "zab"), feature = "check"))]
 
-use crate::common;
 use crate::pump;
 
 use pump::Pump;

@@ -2,6 +2,7 @@
 //!
 //! The files share one binary, so that their common code is compiled and linked once.
 
+#[allow(clippy::unwrap_used, clippy::indexing_slicing, unreachable_pub, reason = "tests")]
 mod common;
 mod mvcc_fine_points;
 mod mvcc_model;

@@ -5,6 +5,7 @@
 //! another aborts, and no client is told otherwise.
 
 #![allow(dead_code, reason = "each test file uses its part")]
+#![allow(clippy::indexing_slicing, reason = "tests")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -307,11 +307,6 @@ impl Model {
         }
         TxnResult { revision: 0, succeeded, responses }
     }
-
-    /// The pair of an event's key just before it.
-    pub fn before(&self, event: &Event) -> Option<KeyValue> {
-        self.state_at(event.kv.mod_revision - 1).remove(&event.kv.key)
-    }
 }
 
 fn relates(compare: &Compare, kv: &KeyValue) -> bool {

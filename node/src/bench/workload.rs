@@ -22,6 +22,8 @@ pub enum Workload {
     GetSerializable,
     /// Transactions with one successful compare and one put
     Txn,
+    /// The same transactions with an entry in cache database 8 and a record in the topic "bench"; Triune only
+    Commit,
     /// Linearizable reads and puts, see --read-percent
     Mixed,
     /// One put of every key, in scattered order; see --txn-ops
@@ -90,7 +92,8 @@ impl Source {
             Workload::Resume => Call::Resume { watchers: self.watchers, keys: self.keys },
             Workload::Get => range(key, false),
             Workload::GetSerializable => range(key, true),
-            Workload::Txn => self.txn(key),
+            Workload::Txn => self.txn(key, &[]),
+            Workload::Commit => self.txn(key, &[".triune/cache/8/", ".triune/mq/bench//"]),
             Workload::Mixed if self.random.below(100) < self.read_percent => range(key, false),
             Workload::Mixed => self.put(key),
         }
@@ -113,7 +116,7 @@ impl Source {
     }
 
     /// The compare always succeeds: even a missing key has a create revision (0) above -1.
-    fn txn(&self, key: Bytes) -> Call {
+    fn txn(&self, key: Bytes, other_stores: &[&str]) -> Call {
         let compare = Compare {
             result: CompareResult::Greater.into(),
             target: CompareTarget::Create.into(),
@@ -121,8 +124,9 @@ impl Source {
             target_union: Some(TargetUnion::CreateRevision(-1)),
             range_end: Bytes::new(),
         };
-        let put = PutRequest { key, value: self.value.clone(), ..PutRequest::default() };
-        let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
+        let keys = other_stores.iter().map(|prefix| [prefix.as_bytes(), &key].concat().into()).chain([key.clone()]);
+        let puts = keys.map(|key| PutRequest { key, value: self.value.clone(), ..PutRequest::default() });
+        let success = puts.map(|put| RequestOp { request: Some(Request::RequestPut(put)) }).collect();
         Call::Txn(frame(&TxnRequest { compare: vec![compare], success, failure: Vec::new() }))
     }
 }

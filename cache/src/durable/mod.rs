@@ -22,7 +22,7 @@ use crate::error::{Error, FormatError};
 use crate::hash::{Hasher, Rng};
 use crate::keyspace::{Class, DATABASES, Keyspace, Policy, RowLoader};
 use crate::number::parse_int;
-use crate::resp::{Parser, Protocol, Writer};
+use crate::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
 
 /// One replica of databases 8 to 15. It never evicts.
 #[derive(Debug)]
@@ -117,6 +117,7 @@ impl Durable {
         let mut seeds = Rng(Hasher(stamp.seed).long(b"commands"));
         let ceiling = if batch.bytes_max == 0 { 0 } else { batch.bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };
         let blocked = batch.try_for_each(|args| {
+            let start = replies.bytes.len();
             let mut out = Writer::new(&mut replies.bytes, protocol);
             // Each command has its own seed, so a skipped read does not shift the choices of a later write.
             self.keyspace.rng = Rng(seeds.next());
@@ -137,6 +138,11 @@ impl Durable {
             }
             if !replies_wanted {
                 replies.bytes.clear();
+            }
+            // The command must still run, because the other replicas skip reads and have shorter replies.
+            if start > BULK_BYTES_MAX {
+                replies.bytes.truncate(start);
+                Writer::new(&mut replies.bytes, protocol).error("ERR the command ran, but the replies exceed 512 MiB");
             }
             replies.ends.push(replies.bytes.len());
             ControlFlow::Continue(())

@@ -1,5 +1,7 @@
 //! What the families share: lengths, scans, random elements, and popping from the first of several keys.
 
+use std::collections::BTreeSet;
+
 use super::args::{Options, at_least, exactly, int, int_within, keyword, leading, timeout_ms};
 use super::{Args, Context};
 use crate::command::Flags;
@@ -9,6 +11,24 @@ use crate::hash::Rng;
 use crate::resp::{BULK_BYTES_MAX, Writer};
 use crate::table::{Item, Table};
 use crate::value::{Side, Variant};
+
+/// A short command that names one large collection many times would otherwise run for hours.
+pub(super) fn limit_repeats(keys: Args) -> Result<Args> {
+    const REPEATS_MAX: usize = 16;
+    if keys.len() > REPEATS_MAX && keys.len() - keys.iter().collect::<BTreeSet<_>>().len() > REPEATS_MAX {
+        return Err(Error::new("ERR more than 16 repeated keys"));
+    }
+    Ok(keys)
+}
+
+/// Writes one value of a reply that began at `start`. A request can name the same large value many times.
+pub(super) fn write_bounded(out: &mut Writer<'_>, start: usize, value: Option<&[u8]>) -> Result {
+    if out.buffer.len() - start > BULK_BYTES_MAX {
+        return Err(Error::new("ERR the reply exceeds 512 MiB"));
+    }
+    out.optional(value);
+    Ok(())
+}
 
 pub(super) fn len<T: Variant>(cx: &mut Context, args: Args) -> Result {
     let [key] = exactly(args)?;

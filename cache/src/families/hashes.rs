@@ -48,8 +48,8 @@ pub(crate) fn hmget(cx: &mut Context, args: Args) -> Result {
     let ([key], names) = leading(args)?;
     let hash = cx.db.get::<Hash>(key)?;
     cx.out.array(names.0.len());
-    names.0.iter().for_each(|name| cx.out.optional(hash.and_then(|hash| hash.get(name))));
-    Ok(())
+    let start = cx.out.buffer.len();
+    names.0.iter().try_for_each(|name| common::write_bounded(&mut cx.out, start, hash.and_then(|hash| hash.get(name))))
 }
 
 pub(crate) fn hgetall(cx: &mut Context, args: Args) -> Result {

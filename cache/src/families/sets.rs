@@ -125,7 +125,7 @@ pub(crate) fn sintercard(cx: &mut Context, args: Args) -> Result {
 }
 
 fn inputs<'a>(db: &'a mut View, keys: Args) -> Result<Vec<Option<&'a Set>>> {
-    db.entries(keys).into_iter().map(|entry| entry.map(Entry::downcast).transpose()).collect()
+    db.entries(common::limit_repeats(keys)?).into_iter().map(|entry| entry.map(Entry::downcast).transpose()).collect()
 }
 
 fn evaluate(sets: Vec<Option<&Set>>, operator: Operator) -> Vec<&Member> {

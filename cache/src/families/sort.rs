@@ -72,6 +72,10 @@ impl<'a> Sort<'a> {
         if sort.get.is_empty() {
             sort.get.push(b"#");
         }
+        // Every pattern is expanded for every element.
+        if sort.by.iter().chain(&sort.get).map(|pattern| pattern.len() + 1).sum::<usize>() > 4 << 10 {
+            return Err(Error::new("ERR the patterns of SORT exceed 4 KiB"));
+        }
         Ok(sort)
     }
 

@@ -1,6 +1,7 @@
 //! String commands.
 
 use super::args::{Options, absolute, exactly, index_range, int, leading, pairs};
+use super::common::write_bounded;
 use super::expiry::TimeUnit;
 use super::{Args, Context};
 use crate::error::{Error, Result};
@@ -77,8 +78,8 @@ pub(crate) fn getex(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn mget(cx: &mut Context, keys: Args) -> Result {
     cx.out.array(keys.len());
-    keys.iter().for_each(|key| cx.out.optional(cx.db.string(key).unwrap_or(None)));
-    Ok(())
+    let start = cx.out.buffer.len();
+    keys.iter().try_for_each(|key| write_bounded(&mut cx.out, start, cx.db.string(key).unwrap_or(None)))
 }
 
 pub(crate) fn mset(cx: &mut Context, args: Args) -> Result {

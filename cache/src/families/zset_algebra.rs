@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use super::args::{Options, int, keyword, leading, upper_bound};
+use super::common::limit_repeats;
 use super::sets::Operator;
 use super::zsets::{store_members, write_member};
 use super::{Args, Context};
@@ -63,7 +64,7 @@ impl<'a> Query<'a> {
         let key_count @ 1.. = int(key_count)? else {
             return Err(format!("ERR at least 1 input key is needed for '{}' command", command.name).into());
         };
-        let inputs = db.entries(options.values(key_count as usize)?).into_iter().map(Input::new);
+        let inputs = db.entries(limit_repeats(options.values(key_count as usize)?)?).into_iter().map(Input::new);
         Ok((Self { inputs: inputs.collect::<Result<_>>()?, aggregate: sum, with_scores: false }, options))
     }
 

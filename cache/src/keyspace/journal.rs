@@ -13,6 +13,8 @@ pub(super) struct Journal {
     pub(super) keys: BTreeSet<(u8, Vec<u8>)>,
     /// By collection id and row name.
     pub(super) elements: BTreeMap<(u64, Vec<u8>), Option<Vec<u8>>>,
+    /// Collections with a higher id have no rows outside the journal.
+    pub(super) taken_id: u64,
     pub(super) buckets: BTreeSet<u16>,
     /// A hash chain over the effects of all commands. It shows when two replicas run a command differently.
     pub(super) digest: u64,
@@ -31,7 +33,12 @@ impl Journal {
         if let Some(value) = &row.value {
             self.chain(value);
         }
-        self.elements.insert((id, row.name), row.value);
+        // Deletions of short-lived collections would pile up here, outside `maxmemory`.
+        if row.value.is_none() && id > self.taken_id {
+            self.elements.remove(&(id, row.name));
+        } else {
+            self.elements.insert((id, row.name), row.value);
+        }
     }
 
     pub(super) fn all_elements_changed(&mut self, entry: &Entry, exist: bool) {

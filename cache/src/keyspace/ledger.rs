@@ -1,7 +1,7 @@
 //! Everything that must follow a change to an entry: bytes, deadlines, versions, eviction queues and rows.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as MapEntry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -25,6 +25,8 @@ pub(super) struct Ledger {
     pub(super) eviction: Eviction,
     /// Keys that a blocked client may wait for. `None` while they are not tracked.
     pub(super) ready: Option<Vec<(u8, Bytes)>>,
+    /// The same keys, so that each is listed once.
+    pub(super) ready_set: BTreeSet<(u8, Bytes)>,
     /// `None` in the memory class.
     pub(super) journal: Option<Journal>,
 }
@@ -51,7 +53,10 @@ impl Ledger {
     pub(super) fn added(&mut self, db: u8, entry: &mut Entry) {
         self.changed(db, entry, Footprint::default());
         if let (Some(ready), Some(Value::List(_) | Value::SortedSet(_))) = (&mut self.ready, entry.value()) {
-            ready.push((db, Bytes::copy_from_slice(entry.name())));
+            let key = (db, Bytes::copy_from_slice(entry.name()));
+            if self.ready_set.insert(key.clone()) {
+                ready.push(key);
+            }
         }
     }
 

@@ -162,11 +162,13 @@ impl Keyspace {
 
     /// Starts or stops collecting keys for [`Self::take_ready`].
     pub fn track_ready(&mut self, on: bool) {
-        self.ledger.ready = on.then(|| self.take_ready());
+        let ready = self.take_ready();
+        self.ledger.ready = on.then_some(ready);
     }
 
     /// Returns the lists and sorted sets that have appeared since the last call. Only they can unblock a command.
     pub fn take_ready(&mut self) -> Vec<(u8, Bytes)> {
+        self.ledger.ready_set.clear();
         self.ledger.ready.as_mut().map(std::mem::take).unwrap_or_default()
     }
 

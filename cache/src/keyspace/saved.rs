@@ -111,7 +111,7 @@ impl Keyspace {
     pub(crate) fn take_rows(&mut self, clock_ms: u64, mut put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
         let digest = self.digest();
         let Some(journal) = &mut self.ledger.journal else { return };
-        let journal = mem::replace(journal, Journal { digest, ..Journal::default() });
+        let journal = mem::replace(journal, Journal { digest, taken_id: self.ledger.counter, ..Journal::default() });
         let header = Header { seed: self.hasher.0, counter: self.ledger.counter, clock_ms, digest };
         put(vec![HEADER], Some(header.encode_to_vec()));
         for bucket in journal.buckets {
@@ -144,6 +144,7 @@ impl RowLoader {
                 let header = Header::decode(value).map_err(|_| FormatError("header"))?;
                 let mut keyspace = Keyspace::with_journal(header.seed, header.digest);
                 keyspace.ledger.counter = header.counter;
+                keyspace.ledger.journal.iter_mut().for_each(|journal| journal.taken_id = header.counter);
                 self.state = Some((keyspace, header.clock_ms));
             }
             (&[TOMBSTONE, high, low], Some((keyspace, _))) => {

@@ -6,6 +6,7 @@ mod commands;
 mod differential;
 mod durable;
 mod grammar;
+mod limits;
 mod memory;
 mod txn;
 

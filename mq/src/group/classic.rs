@@ -244,8 +244,11 @@ impl Group {
         };
         let others = || self.active().filter(|(id, _)| Some(*id) != previous_id);
         let is_common = |name| others().all(|(_, other)| other.metadata(name).is_some());
+        let mut names =
+            request.protocols.iter().map(|offer| &*offer.name).chain([&*request.protocol_type]).chain(instance_id);
         if request.protocol_type.is_empty()
             || (others().next().is_some() && request.protocol_type != self.header.protocol_type)
+            || names.any(|name| name.len() > NAME_BYTES_MAX)
             || request.protocols.len() > PROTOCOLS_MAX
             || !request.protocols.iter().any(|offer| is_common(&offer.name))
         {
@@ -396,3 +399,5 @@ const SESSION_TIMEOUT_MS: RangeInclusive<i32> = 6_000..=1_800_000;
 /// A join costs time in proportion to the members and their protocols.
 const MEMBERS_MAX: usize = 1_000;
 const PROTOCOLS_MAX: usize = 16;
+/// For protocols and instance ids, which are compared with those of all members. Kafka's client has the same limit for ids.
+const NAME_BYTES_MAX: usize = 249;

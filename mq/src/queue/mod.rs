@@ -196,6 +196,11 @@ impl Queue {
                 return Ok(Appended { partition: id.index, base_offset, log_start_offset: 0 });
             }
             self.producers.record(id, sequence, span, now_ms);
+            // An id from another cluster must never be issued here: its new owner's batches would pass for duplicates.
+            if (self.totals.next_producer_id..i64::MAX / 2).contains(&sequence.producer_id) {
+                self.totals.next_producer_id = sequence.producer_id + 1;
+                self.totals.remembered_from = self.totals.next_producer_id;
+            }
             let dropped = self.producers.expire(now_ms);
             self.note_dropped(dropped);
         }

@@ -70,6 +70,15 @@ fn search(queue: &mut Queue, partition: i32, target: OffsetTarget) -> Result<(i6
 }
 
 #[test]
+fn a_producer_id_from_another_cluster_is_not_issued() {
+    let (mut queue, _) = setup();
+    let foreign = queue.init_producer() + 1;
+    send(&mut queue, (foreign, 0, 0), 0).unwrap();
+    let issued = queue.init_producer();
+    assert_eq!(send(&mut queue, (issued, 0, 0), 0), Ok(2));
+}
+
+#[test]
 fn topics_respect_names_and_limits() {
     let (mut queue, _) = setup();
     for name in ["", ".", "..", "a/b", "ä", &"x".repeat(250)] {

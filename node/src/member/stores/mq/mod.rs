@@ -36,6 +36,8 @@ pub(crate) struct MqStore {
     polls: Polls<Ticket>,
     /// Answers to producers that wait for a flush.
     throttled: BTreeMap<Ticket, Answer>,
+    /// They are released at this time at the latest. A timeout would make producers repeat records that are stored.
+    release_at: Option<Nanos>,
     /// `take_rows` cannot fail, so the next turn reports this.
     sweep_error: Option<StoreError>,
 }
@@ -68,7 +70,15 @@ impl Engine for MqStore {
 
     fn new((queue, coordinator): Self::Stored, limits: &Limits, _: &Setup) -> Self {
         let groups = ConsumerGroups::new(coordinator);
-        Self { queue, groups, limits: *limits, polls: Polls::default(), throttled: BTreeMap::new(), sweep_error: None }
+        Self {
+            queue,
+            groups,
+            limits: *limits,
+            polls: Polls::default(),
+            throttled: BTreeMap::new(),
+            release_at: None,
+            sweep_error: None,
+        }
     }
 
     fn install(&mut self, cx: &mut Context<Self>, (queue, coordinator): Self::Stored) {
@@ -81,6 +91,9 @@ impl Engine for MqStore {
     fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
         match op {
             Op::CreateTopics(topics) => limits.fill_in_partitions(topics),
+            Op::DeleteTopics(names) if names.len() > DELETIONS_MAX => {
+                return Err(Refusal::Invalid(format!("one request can delete at most {DELETIONS_MAX} topics").into()));
+            }
             Op::Group(op) => groups::admit(op)?,
             Op::Txn(txn) => txn.partitions_default = limits.partitions_default,
             _ => {}
@@ -150,11 +163,14 @@ impl Engine for MqStore {
 
     fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
         self.wake_polls(cx, cx.now);
+        if self.release_at.is_some_and(|at| at <= cx.now) {
+            self.release_producers(cx);
+        }
         self.sweep_error.take().map_or(Ok(()), Err)
     }
 
     fn next_turn(&self) -> Option<Nanos> {
-        self.polls.next_deadline()
+        self.polls.next_deadline().into_iter().chain(self.release_at).min()
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
@@ -189,6 +205,7 @@ impl MqStore {
     fn throttle(&mut self, cx: &mut Context<Self>, origin: &Origin, answer: Answer) -> Step<Answer> {
         let Some(ticket) = origin.ticket.filter(|_| self.is_backlogged()) else { return Step::Done(answer) };
         self.throttled.insert(ticket, answer);
+        self.release_at.get_or_insert(cx.now.after(THROTTLE_MAX));
         cx.request_flush(true);
         Step::Deferred
     }
@@ -198,6 +215,7 @@ impl MqStore {
     }
 
     fn release_producers(&mut self, cx: &mut Context<Self>) {
+        self.release_at = None;
         for (ticket, answer) in std::mem::take(&mut self.throttled) {
             cx.answer(ticket, Ok(answer));
         }
@@ -215,3 +233,7 @@ fn refusal(failed: TxnError) -> Refusal {
 
 #[cfg(test)]
 mod tests;
+
+const THROTTLE_MAX: Nanos = Nanos::from_secs(4);
+/// Each deleted topic visits every consumer group.
+const DELETIONS_MAX: usize = 1_000;

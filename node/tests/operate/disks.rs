@@ -359,7 +359,7 @@ fn a_member_of_dev_whose_disk_fails_leaves_the_others_serving_and_comes_back() {
         // Drives the first member's disk to its failing sync; a call there may fail when it comes.
         until("the first member's disk fails", || async {
             let _ = put(&second, "drive", b"1").await;
-            dev.log().contains("unusable after").then_some(())
+            dev.log().contains("storage failed, and the member stopped writing").then_some(())
         })
         .await;
         // A leader that falls takes an election with it; from there on the other two serve.

@@ -95,6 +95,7 @@ fn a_compare_in_one_store_selects_the_branch_of_all() {
 fn a_refusal_in_one_store_changes_no_store() {
     let mut c = Cluster::ready(1);
     assert_eq!(c.call(0, commit("k", 99, add(1))), Err(KvError::LeaseNotFound.into()));
+    assert!(matches!(c.call(0, commit(".triune/queue/t//", 0, add(1))), Err(Refusal::Invalid(_))));
     assert!(matches!(c.call(0, commit("k", 0, add(-1))), Err(Refusal::Invalid(_))));
     assert!(matches!(c.call(0, Call::commit(vec![add(1).into(), add(1).into()])), Err(Refusal::Invalid(_))));
     assert_eq!((counter(&mut c, 0, 0), c.member(0).store().revision()), (0, 1));

@@ -28,12 +28,12 @@ fn when(key: &'static str, target: CompareTarget, result: CompareResult, operand
 #[test]
 fn each_key_goes_to_its_store_and_may_contain_slashes() {
     let leased = PutOp { lease: 7, ..put(".triune/cache/8/a/b") };
-    let txn = then([put(".triune/mq/t//"), leased, put(".triune/other"), put(".triune/mq/t/3/a/b")].map(Request::Put));
+    let txn = then([put(".triune/mq/t//"), leased, put("row"), put(".triune/mq/t/3/a/b")].map(Request::Put));
     let (ops, _) = split(txn, &[(7, 60_000)].into()).unwrap();
     let [Op::Kv(kv::Op::Txn(kv)), Op::Cache(cache::Op::Txn(cache)), Op::Mq(mq::Op::Txn(queue))] = &ops[..] else {
         panic!("{ops:?}")
     };
-    assert_eq!(*kv, then([Request::Put(put(".triune/other"))]));
+    assert_eq!(*kv, then([Request::Put(put("row"))]));
     assert_eq!(cache.success, [Step::set(8, "a/b".into(), "v".into(), Some(60_000))]);
     let places: Vec<_> = queue.success.iter().map(|record| (record.partition, record.key.clone())).collect();
     assert_eq!(places, [(None, None), (Some(3), Some("a/b".into()))]);

@@ -183,7 +183,7 @@ impl Operation for Op {
 impl Op {
     pub(super) fn admit(&mut self, limits: &Limits, rng: &mut Rng) -> Result<(), Refusal> {
         match self {
-            Self::Put(op) => mvcc::check_put(op).map_err(refusal).and_then(|()| check_key(&op.key)),
+            Self::Put(op) => mvcc::check_put(op).map_err(refusal).and_then(|()| check_new_key(&op.key)),
             Self::DeleteRange(op) => mvcc::check_delete_range(op).map_err(refusal).and_then(|()| check_key(&op.key)),
             Self::Txn(op) => check_txn(op, limits),
             Self::LeaseGrant(op) => {
@@ -228,6 +228,17 @@ pub(super) fn check_key(key: &[u8]) -> Result<(), Refusal> {
     Ok(())
 }
 
+/// A mistyped store name must not become an ordinary key: the commit would succeed without its cache entry or event.
+fn check_new_key(key: &[u8]) -> Result<(), Refusal> {
+    check_key(key)?;
+    if key.starts_with(b".triune/") {
+        return Err(Refusal::Invalid(
+            format!("a key under .triune/ must begin with {CACHE_PREFIX} or {QUEUE_PREFIX}").into(),
+        ));
+    }
+    Ok(())
+}
+
 fn check_txn(txn: &mvcc::TxnOp, limits: &Limits) -> Result<(), Refusal> {
     mvcc::check_txn(txn, &limits.of_requests()).map_err(refusal)?;
     check_txn_keys(txn)
@@ -237,7 +248,7 @@ fn check_txn_keys(txn: &mvcc::TxnOp) -> Result<(), Refusal> {
     txn.compares.iter().try_for_each(|compare| check_key(&compare.key))?;
     txn.success.iter().chain(&txn.failure).try_for_each(|step| match &step.request {
         Some(mvcc::Request::Range(op)) => check_key(&op.key),
-        Some(mvcc::Request::Put(op)) => check_key(&op.key),
+        Some(mvcc::Request::Put(op)) => check_new_key(&op.key),
         Some(mvcc::Request::DeleteRange(op)) => check_key(&op.key),
         Some(mvcc::Request::Txn(op)) => check_txn_keys(op),
         None => Ok(()),

@@ -83,6 +83,7 @@ impl Client {
         for addr in self.addrs.clone() {
             match connect(&addr).and_then(|stream| round_trip(self.stream.insert(stream), request)) {
                 Ok(response) => return Ok(response),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => failures.push(format!("{addr}: timed out")),
                 Err(error) => failures.push(format!("{addr}: {error}")),
             }
             self.addrs.rotate_left(1);

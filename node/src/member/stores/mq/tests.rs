@@ -127,6 +127,15 @@ fn producers_wait_until_the_backlog_is_flushed() {
 }
 
 #[test]
+fn a_producer_is_answered_before_its_timeout_even_if_no_flush_ends() {
+    let (mut store, mut cx) = store_with_topic();
+    assert!(!produce(&mut store, &mut cx, 1) && produce(&mut store, &mut cx, 2));
+    cx.now = store.next_turn().filter(|at| at.since(cx.now) < MqStore::WAIT_MAX).unwrap();
+    store.turn(&mut cx).unwrap();
+    assert_eq!(answered(&mut cx), [Ticket::Command(2)]);
+}
+
+#[test]
 fn a_snapshot_answers_waiting_consumers_and_producers() {
     let ((mut store, mut cx), poll) = (store_with_topic(), Ticket::Call(RequestId(1)));
     assert!(!produce(&mut store, &mut cx, 1) && produce(&mut store, &mut cx, 2));

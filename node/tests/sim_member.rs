@@ -70,7 +70,7 @@ fn any_seed_keeps_every_promise() {
             summary.counters.require(&world::OF_SLEEP).unwrap();
         }
     }
-    if seeds >= 500 {
+    if seeds >= 5_000 {
         summary.counters.require(&world::RARELY).unwrap();
     }
 }

@@ -72,7 +72,7 @@ pub const SOMETIMES: [&str; 34] = [
 /// What they must have seen where the protocol lets idle groups sleep: Raft alone.
 pub const OF_SLEEP: [&str; 2] = ["group fell asleep", "group woken"];
 
-/// What some hundred seeds together must have seen as well.
+/// What some thousand seeds together must have seen as well.
 pub const RARELY: [&str; 4] = ["outcome unknown", "timed out", "flush refused", "flush of the other groups refused"];
 
 const FAULTS: [FaultClass; 14] = [

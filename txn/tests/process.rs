@@ -119,7 +119,7 @@ impl Cluster {
         self.nodes().for_each(|node| self.bury(node));
     }
 
-    /// Starts whoever is dead, without orders to die.
+    /// Restarts every stopped site, without a planned crash.
     fn revive(&mut self) {
         let dead = self.nodes().filter(|node| match &mut self.processes[*node as usize - 1] {
             Some(process) => process.child.try_wait().unwrap().is_some(),

@@ -12,7 +12,7 @@
 //! | install (SNAP) | h → nothing after a mark | the mark is committed (checked where it is installed) |
 //! | repair | h → what was left of it, and grows | it was damaged, and its own mark says so until it is whole |
 //!
-//! Several may be one write. While it is repaired, h still counts as it was. What this leaves out: who is a quorum (checked
+//! Several may be one write. While it is repaired, h still counts as it was. Not modelled: quorum membership (checked
 //! where something is committed).
 
 use std::collections::BTreeMap;

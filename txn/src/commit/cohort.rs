@@ -1,5 +1,5 @@
 //! The half of a participant that three-phase commit, E3PC and Paxos Commit share: the resource, the log, what is
-//! finished. What a promise is worth, and who is asked about it, is the protocol's [`BranchState`].
+//! finished. The protocol's [`BranchState`] defines what a vote guarantees and which sites are queried.
 //!
 //! ```text
 //!            yes, forced          told, asked, or agreed

@@ -34,7 +34,7 @@ pub(super) struct Ledger {
     pub(super) timers: Timers,
     /// Decisions somebody has still to acknowledge.
     unacked_decisions: BTreeMap<TxnId, UnackedDecision>,
-    /// How transactions ended, for whoever asks again. Holds every key of `unacked_decisions`.
+    /// The outcomes of transactions, for repeated queries. Holds every key of `unacked_decisions`.
     remembered: BTreeMap<TxnId, Remembered>,
     /// Below this, what is not remembered is forgotten. Invariant: never falls within a boot.
     horizon: Mark,

@@ -316,6 +316,6 @@ fn the_page_says_what_is_measured() {
     }
     assert!(
         made == page || std::env::var("TRIUNE_TABLE_WRITE").is_ok(),
-        "the page differs; write it anew: TRIUNE_TABLE_WRITE=1 cargo test -p triune-txn --test claims table::"
+        "the page differs; regenerate it: TRIUNE_TABLE_WRITE=1 cargo test -p triune-txn --test claims table::"
     );
 }

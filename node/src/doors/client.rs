@@ -1,6 +1,7 @@
 //! Who is at the other end of a connection. Commands see this instead of the socket.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 /// The identity and addresses of one client connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,7 +18,9 @@ pub struct Client {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum User {
-    /// A client that has not logged in: Redis's `default` and Kafka's `ANONYMOUS`. It has full access.
+    /// A client that has not logged in: Redis's `default` and Kafka's `ANONYMOUS`.
     #[default]
     Anonymous,
+    /// The common name of a verified client certificate.
+    Certificate(Arc<str>),
 }

@@ -61,6 +61,7 @@ impl Door {
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(door: &Door, stream: S, client: &Client, mode: Mode) {
     let user = match client.user {
         User::Anonymous => None,
+        User::Certificate(_) => None,
     };
     let (remote, local) = (client.remote.to_string(), client.local.to_string());
     let id = door.server.borrow_mut().connect(server::Client { mode, user, remote, local });

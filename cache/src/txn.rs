@@ -146,6 +146,17 @@ impl Txn {
         self.all_keys().filter_map(move |(db, key)| Some((in_class(db, class)?, key)))
     }
 
+    /// Iterates over the keys whose content the client can learn, in the compares and both branches.
+    pub fn keys_read(&self) -> impl Iterator<Item = &Bytes> {
+        let steps = self.success.iter().chain(&self.failure).filter(|step| step.reads);
+        self.compares.iter().map(|compare| &compare.key).chain(steps.map(|step| &step.key))
+    }
+
+    /// Iterates over the keys that either branch sets or deletes.
+    pub fn keys_written(&self) -> impl Iterator<Item = &Bytes> {
+        self.success.iter().chain(&self.failure).filter(|step| step.writes).map(|step| &step.key)
+    }
+
     /// Whether a branch sets a key.
     pub fn adds_data(&self) -> bool {
         self.success.iter().chain(&self.failure).any(|step| step.value.is_some())

@@ -16,7 +16,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use triune_transport::{Nanos, NodeId};
 use triune_txn::mvcc;
 
+use super::auth::{self, AuthSettings, Logins};
 use crate::member::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, StreamId};
+use crate::member::stores::auth::Accounts;
 use crate::member::stores::kv::WatchRequest;
 use crate::member::stores::{Event, kv, system};
 
@@ -98,6 +100,7 @@ pub struct Topology {
 pub struct Bridge {
     port: OnceLock<Box<dyn Port>>,
     next: AtomicU64,
+    pub(super) auth: auth::State,
     topology: watch::Sender<Topology>,
     calls: Mutex<HashMap<u64, oneshot::Sender<Answer>>>,
     streams: Mutex<HashMap<u64, mpsc::UnboundedSender<WatchItem>>>,
@@ -122,7 +125,13 @@ impl Default for Bridge {
 impl Bridge {
     /// A bridge to no member yet: calls are refused with [`Refusal::Stopped`] until [`Bridge::connect`].
     pub fn new() -> Self {
+        Self::with_auth(AuthSettings::default())
+    }
+
+    /// Like [`Bridge::new`], with other settings for logins.
+    pub fn with_auth(settings: AuthSettings) -> Self {
         Self {
+            auth: auth::State::new(settings),
             port: OnceLock::new(),
             next: AtomicU64::new(1),
             topology: watch::Sender::default(),
@@ -141,6 +150,16 @@ impl Bridge {
     /// Subscribes to the members and the leader.
     pub fn topology(&self) -> watch::Receiver<Topology> {
         self.topology.subscribe()
+    }
+
+    /// Subscribes to the users and roles.
+    pub fn accounts(&self) -> watch::Receiver<Arc<Accounts>> {
+        self.auth.accounts.subscribe()
+    }
+
+    /// Checks passwords and changes the user table.
+    pub const fn logins(&self) -> Logins<'_> {
+        Logins(self)
     }
 
     pub(crate) fn update_topology(&self, update: impl FnOnce(&mut Topology)) {
@@ -248,6 +267,10 @@ impl Bridge {
             }
             Output::Store { event: Event::Kv(kv::Event::End { stream, refusal }), .. } => {
                 self.push(stream, WatchItem::End(refusal));
+                None
+            }
+            Output::Store { event: Event::Auth(event), .. } => {
+                self.auth.deliver(event);
                 None
             }
             other => Some(other),

@@ -3,6 +3,7 @@
 //! A door decodes a request, calls the [`Bridge`] and encodes the reply. The stores' rules are in their own crates.
 
 mod accept;
+pub mod auth;
 mod bridge;
 mod client;
 pub mod etcd;

@@ -7,11 +7,12 @@ use triune_storage::StoreBatch;
 use triune_transport::{GroupId, Nanos, NodeId};
 use triune_txn::mvcc;
 
-pub use super::error::{Fatal, KvError, Refusal};
+pub use super::error::{AuthError, Fatal, KvError, Refusal};
 pub use super::ids::{CommandId, FIRST_GROUP, RequestId, StreamId};
 pub use super::status::{AlarmKind, GroupStatus, Header, Status};
 use super::stored::StoredState;
 pub use super::stores::Reply;
+use super::stores::auth::Principal;
 use super::stores::system::MemberRecord;
 use super::stores::{Event, Input, LeaderRequest, Op, Ops, Query, kv};
 
@@ -61,6 +62,9 @@ pub enum Call {
     Read { group: GroupId, query: Query, linearizable: bool },
     /// Answered by the group's leader.
     Ask { group: GroupId, request: LeaderRequest },
+    /// Like `call`, but a write or read of group 0 is refused unless `principal` has the rights. For any other call,
+    /// the door must check them.
+    By { principal: Principal, call: Box<Self> },
     /// Raises, clears or lists alarms. Member 0 selects all members, and `None` all kinds.
     Alarm { action: AlarmAction, member: u64, alarm: Option<AlarmKind> },
     /// Answered locally, even during a shutdown.
@@ -115,6 +119,12 @@ impl Call {
     /// Asks the leader.
     pub const fn ask(request: LeaderRequest) -> Self {
         Self::Ask { group: FIRST_GROUP, request }
+    }
+
+    /// Makes the member check the rights of `principal`. See [`Call::By`].
+    #[must_use]
+    pub fn by(self, principal: Principal) -> Self {
+        Self::By { principal, call: Box::new(self) }
     }
 
     /// Runs a key-value transaction: as a write if any branch writes, and otherwise as a read.

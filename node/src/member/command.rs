@@ -5,7 +5,8 @@
 //! │ver │flags│ group │ session │ seq │ acked below │ stamp ms │ seed │ head …        little-endian
 //! ```
 //! The sender fills in everything but stamp and seed, which the leader sets. The head is a list of protobuf fields.
-//! Each field numbered 16 or higher is an operation, and its number selects the store.
+//! Each field numbered 16 or higher is an operation, and its number selects the store. Field 15, if present, comes
+//! first and names the principal whose rights the operations need.
 //!
 //! 1. A command keeps its `(session, seq)` when it is sent again.
 //! 2. An operation's number is never reused. A member that meets an unknown number stops instead of skipping it.
@@ -90,6 +91,13 @@ impl Body {
         self.head.reserve_exact(message::encoded_len(number, op));
         message::encode(number, op, &mut self.head);
     }
+}
+
+/// Decodes the principal of a head. A command without one comes from the member itself, or was checked by its door.
+pub(crate) fn principal<P: Message + Default>(head: &Bytes) -> Result<Option<P>, CommandError> {
+    let mut rest = &head[..];
+    let is_present = decode_key(&mut rest)?.0 == PRINCIPAL;
+    Ok(is_present.then(|| P::decode_length_delimited(head.slice_ref(rest))).transpose()?)
 }
 
 /// The sections of an entry that no operation has taken yet.
@@ -179,6 +187,7 @@ pub(crate) struct Probe {
 
 pub(crate) const ENVELOPE_BYTES: usize = 48;
 const VERSION: u16 = 1;
+pub(crate) const PRINCIPAL: u32 = 15;
 const OP_NUMBER_MIN: u32 = 16;
 const OPEN_SESSION: u32 = 16;
 const CONFIG_SETTLED: u32 = 26;

@@ -82,6 +82,9 @@ pub enum Refusal {
     /// The request breaks a rule of the key-value store.
     #[error(transparent)]
     Kv(#[from] KvError),
+    /// The caller lacks a right, or a change of users or roles is not possible.
+    #[error(transparent)]
+    Auth(#[from] AuthError),
     /// There is no leader, and the client does not want to wait.
     #[error("no leader")]
     NoLeader,
@@ -178,6 +181,49 @@ pub enum Refusal {
     /// The key addresses another store, and the request cannot be passed on to it.
     #[error("keys under {prefix} are reserved for {store}; watches and nested transactions cannot use them")]
     Reserved { store: &'static str, prefix: &'static str },
+}
+
+/// Why a login, an access or a change of the user table failed. The messages are etcd's, and its clients compare them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum AuthError {
+    /// The client has not logged in, or a new user has no name.
+    #[error("user name is empty")]
+    UserEmpty,
+    #[error("authentication failed, invalid user ID or password")]
+    Failed,
+    /// The login has expired or is void. Log in again.
+    #[error("invalid auth token")]
+    InvalidToken,
+    #[error("permission denied")]
+    PermissionDenied,
+    #[error("authentication is not enabled")]
+    NotEnabled,
+    #[error("root user does not exist")]
+    NoRootUser,
+    #[error("root user does not have root role")]
+    NoRootRole,
+    #[error("user name already exists")]
+    UserExists,
+    #[error("user name not found")]
+    UserNotFound,
+    #[error("role name is empty")]
+    RoleEmpty,
+    #[error("role name already exists")]
+    RoleExists,
+    #[error("role name not found")]
+    RoleNotFound,
+    #[error("role is not granted to the user")]
+    RoleNotGranted,
+    #[error("permission is not granted to the role")]
+    PermissionNotGranted,
+    /// The change would lock `root` out, or a permission is malformed.
+    #[error("invalid auth management")]
+    InvalidChange,
+    /// The record was changed concurrently. Read it again and retry.
+    #[error("revision of auth store is old")]
+    Conflict,
 }
 
 /// The errors of all key-value operations, collected from [`mvcc`].

@@ -167,8 +167,8 @@ fn corrupt() -> StateError {
 }
 
 pub(crate) const MARK_KEY: &[u8] = b"mark";
-/// 2 added removed and unstarted members. 3 added sessions and stores in every group.
-const FORMAT: u32 = 3;
+/// 2 added removed and unstarted members. 3 added sessions and stores in every group. 4 added users.
+const FORMAT: u32 = 4;
 
 #[cfg(test)]
 mod tests {

@@ -248,6 +248,11 @@ impl Member {
         self.state.kv()
     }
 
+    /// The users and roles at [`Self::position`].
+    pub fn accounts(&self) -> Arc<stores::auth::Accounts> {
+        self.state.first().stores.get::<stores::auth::AuthStore>().map(|auth| auth.accounts.clone()).unwrap_or_default()
+    }
+
     /// Returns the member table, by ordinal.
     pub fn members(&self) -> impl Iterator<Item = &MemberRecord> {
         self.state.system().tables.members.values()

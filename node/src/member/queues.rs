@@ -23,6 +23,7 @@ use super::command::Command;
 use super::forward::{self, Forward, Rejection};
 use super::ids::{CommandId, Ticket};
 use super::stored::StoredState;
+use super::stores::auth::Principal;
 use super::stores::system::MemberRecord;
 use super::stores::{Input, Op, Query, Question};
 
@@ -282,7 +283,7 @@ pub(super) struct Read {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum ReadKind {
-    Query(Query),
+    Query(Query, Option<Principal>),
     Question(Question),
     Health,
     Digest,

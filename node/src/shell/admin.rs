@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::{FromRef, Path, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use triune_transport::{ClusterId, Nanos};
 
+use super::page_access::{Authorized, Guard};
 use crate::doors::{Bridge, CallError};
 use crate::member::api::{Call, GroupStatus, Header, Refusal, Reply, Status};
 
@@ -65,10 +66,16 @@ impl Admin {
         match self.status().await {
             None => Some("the member does not answer"),
             Some(status) if status.leader == 0 => Some("no leader"),
-            Some(status) if !status.caught_up => Some("catching up"),
+            Some(status) if !status.caught_up || !self.bridge.logins().is_ready() => Some("catching up"),
             Some(_) if !(self.open)() => Some("shutting down"),
             Some(_) => None,
         }
+    }
+}
+
+impl FromRef<Arc<Admin>> for Guard {
+    fn from_ref(admin: &Arc<Admin>) -> Self {
+        Self(Arc::clone(&admin.bridge))
     }
 }
 
@@ -80,7 +87,7 @@ async fn readyz(State(admin): State<Arc<Admin>>) -> Response {
 }
 
 /// Lists this member's view of every group as a JSON array, one group per line.
-async fn groups(State(admin): State<Arc<Admin>>) -> Response {
+async fn groups(_: Authorized, State(admin): State<Arc<Admin>>) -> Response {
     match admin.bridge.call(Call::Groups, Some(Nanos::from(STATUS_TIMEOUT)), false).await {
         Ok((_, Reply::Groups(groups))) => {
             let lines: Vec<String> = groups.iter().map(group_json).collect();
@@ -102,7 +109,7 @@ fn group_json(status: &GroupStatus) -> String {
 }
 
 /// Sends a command that changes nothing through a group's log; answers when it is applied here.
-async fn probe(State(admin): State<Arc<Admin>>, Path(group): Path<u32>) -> Response {
+async fn probe(_: Authorized, State(admin): State<Arc<Admin>>, Path(group): Path<u32>) -> Response {
     match admin.bridge.call(Call::Probe { group }, Some(Nanos::from(PROBE_TIMEOUT)), false).await {
         Ok((_, Reply::Probe { index, .. })) => {
             let text = format!("{{\"group\":{group},\"index\":{index}}}\n");

@@ -220,6 +220,7 @@ impl Lifecycle {
         let (cluster_id, node) = (identity.cluster, NodeId(identity.disk));
         self.bridge.update_topology(|topology| (topology.cluster_id, topology.node) = (cluster_id, node));
         let member = Member::recover(member_config, clock()).map_err(|error| member_failed(&error, self.alone))?;
+        self.bridge.logins().load(member.accounts());
 
         let stores = Stores { disk: Arc::clone(&self.disk), main: store, shared };
         let store =
@@ -244,6 +245,8 @@ impl Lifecycle {
         self.tasks.spawn(send_wall_clock(self.port.clone(), peers));
         let (metrics, transport) = (Arc::clone(&self.metrics), Arc::clone(&self.transport));
         self.tasks.spawn(async move { metrics.peers.probe(&transport).await });
+        let bridge = Arc::clone(&self.bridge);
+        self.tasks.spawn(async move { bridge.logins().run().await });
         self.tasks.spawn(auto_compaction::run(Arc::clone(&self.bridge), config.etcd.auto_compaction, boot_time));
         Ok(())
     }

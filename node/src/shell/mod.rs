@@ -32,6 +32,7 @@ mod metrics;
 mod open_doors;
 mod outputs;
 mod pacing;
+mod page_access;
 mod pages;
 mod peers;
 mod port;

@@ -3,10 +3,13 @@
 
 use tonic::{Code, Status};
 
-use crate::member::api::{KvError, Refusal};
+use crate::member::api::{AuthError, KvError, Refusal};
 
 /// The status a client of etcd expects for this refusal.
 pub fn status_of(refusal: &Refusal) -> Status {
+    if let Refusal::Auth(error) = refusal {
+        return Status::from(*error);
+    }
     if let Refusal::Reserved { .. } | Refusal::Invalid(_) | Refusal::NoSuchGroup { .. } = refusal {
         return Status::invalid_argument(format!("etcdserver: {refusal}"));
     }
@@ -18,6 +21,25 @@ pub fn status_of(refusal: &Refusal) -> Status {
     }
     let (code, text) = entry(refusal);
     Status::new(code, text)
+}
+
+impl From<Refusal> for Status {
+    fn from(refusal: Refusal) -> Self {
+        status_of(&refusal)
+    }
+}
+
+impl From<AuthError> for Status {
+    fn from(error: AuthError) -> Self {
+        use AuthError::{Conflict, Failed, InvalidChange, InvalidToken, PermissionDenied, RoleEmpty, UserEmpty};
+        let code = match error {
+            InvalidToken => Code::Unauthenticated,
+            PermissionDenied => Code::PermissionDenied,
+            UserEmpty | RoleEmpty | Failed | InvalidChange | Conflict => Code::InvalidArgument,
+            _ => Code::FailedPrecondition,
+        };
+        Self::new(code, format!("etcdserver: {error}"))
+    }
 }
 
 fn entry(refusal: &Refusal) -> (Code, &'static str) {

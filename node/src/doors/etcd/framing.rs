@@ -23,6 +23,7 @@ use super::streams::Responses;
 /// A request whose body has not been read.
 pub(super) struct Incoming {
     pub(super) headers: HeaderMap,
+    pub(super) extensions: Extensions,
     pub(super) body: Body,
     pub(super) message_bytes_max: usize,
 }
@@ -42,12 +43,16 @@ impl Incoming {
                 message
             }
         };
-        Ok(request(self.headers, message))
+        Ok(request(self.headers, self.extensions, message))
     }
 
     pub(super) fn stream<M: Message + Default + 'static>(self) -> Result<Request<Streaming<M>>, Status> {
         let (compression, limit) = (self.compression()?, Some(self.message_bytes_max));
-        Ok(request(self.headers, Streaming::new_request(ProstDecoder::default(), self.body, compression, limit)))
+        Ok(request(
+            self.headers,
+            self.extensions,
+            Streaming::new_request(ProstDecoder::default(), self.body, compression, limit),
+        ))
     }
 
     fn compression(&self) -> Result<Option<CompressionEncoding>, Status> {
@@ -81,8 +86,8 @@ pub(super) fn streaming<M: Message + 'static>(answer: Response<Responses<M>>) ->
     response(metadata, Body::new(body))
 }
 
-fn request<T>(headers: HeaderMap, message: T) -> Request<T> {
-    Request::from_parts(MetadataMap::from_headers(headers), Extensions::new(), message)
+fn request<T>(headers: HeaderMap, extensions: Extensions, message: T) -> Request<T> {
+    Request::from_parts(MetadataMap::from_headers(headers), extensions, message)
 }
 
 fn response(metadata: MetadataMap, body: Body) -> http::Response<Body> {

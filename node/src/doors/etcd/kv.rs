@@ -2,13 +2,14 @@
 
 use std::pin::Pin;
 
-use futures_util::Stream;
+use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
 use triune_txn::mvcc::{self, KeyValue, OpResult, SortOrder, SortTarget, TxnResult};
 
 use super::large::{self, Encoded};
 use super::{CallOptions, EtcdDoor, commit, convert, header, mismatch};
 use crate::member::api::{Call, Reply};
+use crate::member::stores::auth::{Access, Resource};
 use crate::member::stores::kv;
 use crate::pb::etcdserverpb as pb;
 
@@ -47,6 +48,7 @@ impl pb::kv_server::Kv for EtcdDoor {
         if request.get_ref().sort_target() != SortTarget::Key || request.get_ref().sort_order() == SortOrder::Descend {
             return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
         }
+        let (principal, range) = (CallOptions::of(&request).principal, request.get_ref().clone());
         let start = (self.clone(), CallOptions::of(&request), Some(range_call(request.into_inner())));
         // A chunk is read only when HTTP/2 flow control asks for it.
         let chunks = futures_util::stream::try_unfold(start, |(door, options, call)| async move {
@@ -61,7 +63,13 @@ impl pb::kv_server::Kv for EtcdDoor {
                 (door, CallOptions::default(), rest.map(|rest| Call::read(kv::Query::RangeRest(rest), false))),
             )))
         });
-        Ok(Response::new(Box::pin(chunks)))
+        // The member checks the rights only for the first chunk.
+        let accounts = self.bridge.accounts();
+        Ok(Response::new(Box::pin(chunks.map(move |chunk| {
+            let keys = Resource::Keys(&range.key, &range.range_end);
+            accounts.borrow().authorize(&principal, |account| account.allows(Access::Read, keys))?;
+            chunk
+        }))))
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {

@@ -8,6 +8,7 @@ use triune_txn::mvcc::{LeaseGrantOp, LeaseRevokeOp};
 use super::streams::{self, Responder, Responses, retry_busy};
 use super::{CallOptions, EtcdDoor, decoding, header, mismatch};
 use crate::member::api::{Call, Reply};
+use crate::member::stores::auth::{self, Access, Account, Resource};
 use crate::member::stores::{LeaderRequest, kv};
 use crate::pb::etcdserverpb as pb;
 
@@ -45,8 +46,8 @@ impl pb::lease_server::Lease for EtcdDoor {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let (door, needs_leader) = (self.clone(), CallOptions::of(&request).needs_leader);
-        Ok(Response::new(streams::spawn(BATCH_MAX, |out| door.keep_alive(request.into_inner(), needs_leader, out))))
+        let (door, options) = (self.clone(), CallOptions::of(&request));
+        Ok(Response::new(streams::spawn(BATCH_MAX, |out| door.keep_alive(request.into_inner(), options, out))))
     }
 
     async fn lease_time_to_live(
@@ -57,6 +58,9 @@ impl pb::lease_server::Lease for EtcdDoor {
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         match self.ask(&options, Call::ask(LeaderRequest::Kv(kv::Request::time_to_live(id, keys)))).await? {
             (h, Reply::Kv(kv::Answer::LeaseTimeToLive { id, ttl, granted, keys })) => {
+                let may_read =
+                    |account: &Account| keys.iter().all(|key| account.allows(Access::Read, Resource::Keys(key, &[])));
+                self.bridge.logins().accounts().authorize(&options.principal, may_read)?;
                 Ok(Response::new(pb::LeaseTimeToLiveResponse {
                     header: header(h),
                     id,
@@ -88,7 +92,7 @@ impl EtcdDoor {
     async fn keep_alive(
         self,
         requests: Streaming<pb::LeaseKeepAliveRequest>,
-        needs_leader: bool,
+        options: CallOptions,
         out: Responder<pb::LeaseKeepAliveResponse>,
     ) -> Result<(), Status> {
         let mut batches = requests.ready_chunks(BATCH_MAX);
@@ -96,7 +100,7 @@ impl EtcdDoor {
             // The first renewal needs no permit, so a client with one lease never waits behind another client's burst.
             let ahead = u32::try_from(batch.len() - 1).expect("a batch is small");
             let permits = self.renewals_ahead.acquire_many(ahead).await.expect("the semaphore is never closed");
-            let responses = join_all(batch.into_iter().map(|request| self.renew(request, needs_leader))).await;
+            let responses = join_all(batch.into_iter().map(|request| self.renew(request, &options))).await;
             // A client that does not read must not hold permits.
             drop(permits);
             for response in responses {
@@ -109,12 +113,16 @@ impl EtcdDoor {
     async fn renew(
         &self,
         request: Result<pb::LeaseKeepAliveRequest, Status>,
-        needs_leader: bool,
+        options: &CallOptions,
     ) -> Result<pb::LeaseKeepAliveResponse, Status> {
         let id = request.map_err(decoding::translate)?.id;
+        if self.bridge.logins().accounts().authorize(&options.principal, |_| false).is_err() {
+            let check = || Call::read(auth::Query::CheckLease(Access::Write, id), true).by(options.principal.clone());
+            retry_busy(|| self.bridge.call(check(), None, options.needs_leader).map_err(|error| error.refusal)).await?;
+        }
         let attempt = || {
             self.bridge
-                .call(Call::ask(LeaderRequest::Kv(kv::Request::keep_alive(id))), None, needs_leader)
+                .call(Call::ask(LeaderRequest::Kv(kv::Request::keep_alive(id))), None, options.needs_leader)
                 .map_err(|error| error.refusal)
         };
         match retry_busy(attempt).await? {

@@ -1,5 +1,7 @@
 //! The etcd v3 door: KV, Watch, Lease, Cluster, Maintenance and health on tonic, with etcd 3.5's codes and texts.
 
+mod access;
+mod auth;
 mod cluster;
 mod commit;
 mod convert;
@@ -15,6 +17,7 @@ mod maintenance;
 mod router;
 mod streams;
 mod watch;
+mod watched;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -25,8 +28,10 @@ use triune_transport::Nanos;
 
 use crate::doors::Bridge;
 use crate::member::api::{Call, Header, Refusal, Reply};
+use crate::member::stores::auth::Principal;
 use crate::pb::etcdserverpb as pb;
 
+pub(crate) use access::{Audience, remote_ip};
 pub use errors::status_of;
 pub(crate) use maintenance::minor_version;
 pub use router::Router;
@@ -74,15 +79,16 @@ impl EtcdDoor {
         Router(Arc::new(self.clone()))
     }
 
-    /// Calls the member with the deadline and the leader requirement from the request's metadata.
+    /// Calls the member with the options of a request, on behalf of its caller.
     ///
     /// A timeout with an unknown outcome is `UNAVAILABLE`, unless the client's own deadline has passed.
     async fn ask(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), tonic::Status> {
         let limit = options.within.map(|within| (Instant::now(), within));
-        let refusal = match self.bridge.call(call, options.within, options.needs_leader).await {
-            Ok(answer) => return Ok(answer),
-            Err(error) => error.refusal,
-        };
+        let refusal =
+            match self.bridge.call(call.by(options.principal.clone()), options.within, options.needs_leader).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error.refusal,
+            };
         if refusal == Refusal::TimedOut && limit.is_some_and(|(start, within)| Nanos::from(start.elapsed()) >= within) {
             return Err(tonic::Status::deadline_exceeded("context deadline exceeded"));
         }
@@ -96,9 +102,10 @@ impl EtcdDoor {
     }
 }
 
-/// The deadline and the leader requirement from a request's metadata.
-#[derive(Clone, Copy, Debug, Default)]
+/// The caller, the deadline and the leader requirement of a request.
+#[derive(Clone, Debug, Default)]
 struct CallOptions {
+    principal: Principal,
     within: Option<Nanos>,
     needs_leader: bool,
 }
@@ -107,6 +114,7 @@ impl CallOptions {
     fn of<T>(request: &Request<T>) -> Self {
         let metadata = request.metadata();
         Self {
+            principal: request.extensions().get().cloned().unwrap_or_default(),
             within: metadata.get("grpc-timeout").and_then(|t| t.to_str().ok()).and_then(grpc_timeout),
             needs_leader: metadata.get("hasleader").is_some_and(|v| v.as_bytes() == b"true"),
         }
@@ -184,7 +192,10 @@ mod tests {
             let bridge = Arc::new(Bridge::new());
             bridge.connect(Box::new(Stalled { bridge: Arc::downgrade(&bridge), refusal }));
             let door = EtcdDoor::new(bridge, EtcdConfig::default());
-            assert_eq!(door.ask(&CallOptions { within, needs_leader: false }, call).await.unwrap_err().code(), code);
+            assert_eq!(
+                door.ask(&CallOptions { within, ..CallOptions::default() }, call).await.unwrap_err().code(),
+                code
+            );
         }
     }
 

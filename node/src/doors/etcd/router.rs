@@ -12,9 +12,10 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 
-use super::EtcdDoor;
 use super::decoding::translate;
 use super::framing::{Incoming, decode, streaming, unary};
+use super::{Audience, CallOptions, EtcdDoor};
+use crate::member::stores::auth::Principal;
 use crate::pb::etcdserverpb::cluster_server::Cluster as _;
 use crate::pb::etcdserverpb::kv_server::Kv as _;
 use crate::pb::etcdserverpb::lease_server::Lease as _;
@@ -39,7 +40,7 @@ impl Service<Request<Body>> for Router {
         let door = Arc::clone(&self.0);
         let (head, body) = request.into_parts();
         let message_bytes_max = door.config.request_bytes_max + SLACK_BYTES;
-        let incoming = Incoming { headers: head.headers, body, message_bytes_max };
+        let incoming = Incoming { headers: head.headers, extensions: head.extensions, body, message_bytes_max };
         Box::pin(async move {
             let result = dispatch(&door, head.uri.path(), incoming).await;
             Ok(result.unwrap_or_else(|status| translate(status).into_http()))
@@ -47,12 +48,32 @@ impl Service<Request<Body>> for Router {
     }
 }
 
-async fn dispatch(door: &EtcdDoor, path: &str, incoming: Incoming) -> Result<Response<Body>, Status> {
+async fn dispatch(door: &EtcdDoor, path: &str, mut incoming: Incoming) -> Result<Response<Body>, Status> {
+    let (audience, logins) = (Audience::of(path), door.bridge.logins());
+    match audience.admit(logins, &incoming.headers, &incoming.extensions).await {
+        Ok(None) => {}
+        Ok(Some(principal)) => _ = incoming.extensions.insert(principal),
+        Err(error) if audience == Audience::Anyone => _ = incoming.extensions.insert(error),
+        Err(error) => return Err(error.into()),
+    }
+    if audience == Audience::Anyone
+        && incoming.extensions.get::<Principal>().is_none()
+        && logins.accounts().is_enabled()
+    {
+        incoming.message_bytes_max = ANONYMOUS_BYTES_MAX;
+    }
     let request = match path {
         "/etcdserverpb.Watch/Watch" => return Watch::watch(door, incoming.stream()?).await.map(streaming),
         "/etcdserverpb.Lease/LeaseKeepAlive" => return door.lease_keep_alive(incoming.stream()?).await.map(streaming),
         _ => incoming.message().await?,
     };
+    // A client can delay its message until after a revocation. The member repeats the check only for keys and leases.
+    if audience != Audience::Anyone && !path.starts_with("/etcdserverpb.KV/") {
+        logins.accounts().authorize(&CallOptions::of(&request).principal, |_| audience == Audience::Users)?;
+    }
+    if let Some(method) = path.strip_prefix("/etcdserverpb.Auth/") {
+        return Box::pin(door.auth(method, request)).await;
+    }
     match path {
         "/etcdserverpb.KV/Range" => door.range(decode(request)?).await.and_then(unary),
         "/etcdserverpb.KV/RangeStream" => door.range_stream(decode(request)?).await.map(streaming),
@@ -83,6 +104,8 @@ async fn dispatch(door: &EtcdDoor, path: &str, incoming: Incoming) -> Result<Res
     }
 }
 
+/// The largest message from a client that has to log in first.
+const ANONYMOUS_BYTES_MAX: usize = 16 << 10;
 /// As in etcd, gRPC accepts this much more than the request limit, and the member rejects what lies in between.
 const SLACK_BYTES: usize = 512 << 10;
 

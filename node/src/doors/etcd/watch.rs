@@ -4,6 +4,7 @@
 //!    therefore delays only itself.
 //! 2. At most [`REQUESTS_AHEAD`] of a client's requests on one stream wait in the member's inbox.
 //! 3. Watches continue after the client closes its sending side, until the call is cancelled.
+//! 4. A stream ends when its user loses the right to any of its ranges, before any later event. etcd keeps it open.
 
 use std::future::ready;
 
@@ -12,9 +13,10 @@ use triune_txn::mvcc;
 
 use super::errors::status_of;
 use super::streams::{self, Responder, Responses, retry_busy};
+use super::watched::Watched;
 use super::{CallOptions, EtcdDoor, convert, decoding, header};
 use crate::doors::{WatchItem, WatchStream};
-use crate::member::api::{Header, Refusal};
+use crate::member::api::{AuthError, Header, Refusal};
 use crate::member::stores::kv::WatchRequest;
 use crate::pb::etcdserverpb as pb;
 
@@ -31,27 +33,57 @@ impl pb::watch_server::Watch for EtcdDoor {
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let needs_leader = CallOptions::of(&request).needs_leader;
+        let CallOptions { principal, needs_leader, .. } = CallOptions::of(&request);
+        let (logins, watched) = (self.bridge.logins(), Watched::new(principal));
+        if watched.check_all(&logins.accounts()).is_err()
+            && let Err(error) = watched.check_all(&*logins.catch_up().await)
+        {
+            let error = request.extensions().get().copied().unwrap_or(error);
+            return Ok(Response::new(streams::spawn(1, |out| refuse(request.into_inner(), error, out))));
+        }
         let stream = retry_busy(|| ready(self.bridge.watch(needs_leader))).await?;
-        Ok(Response::new(streams::spawn(RESPONSES_AHEAD, |out| run(self.clone(), stream, request.into_inner(), out))))
+        Ok(Response::new(streams::spawn(RESPONSES_AHEAD, |out| {
+            run(self.clone(), stream, watched, request.into_inner(), out)
+        })))
     }
+}
+
+/// Serves a client without a valid login. As in etcd, it learns the reason when it creates a watch.
+async fn refuse(
+    mut requests: Streaming<pb::WatchRequest>,
+    error: AuthError,
+    out: Responder<pb::WatchResponse>,
+) -> Result<(), Status> {
+    while let Some(request) = requests.message().await.map_err(decoding::translate)? {
+        let Some(WatchRequest::Create(_)) = decode(request) else { return Err(error.into()) };
+        out.send(refusal(error)).await?;
+    }
+    Ok(())
 }
 
 /// Relays in both directions until the stream fails.
 async fn run(
     door: EtcdDoor,
     mut stream: WatchStream,
+    mut watched: Watched,
     mut requests: Streaming<pb::WatchRequest>,
     out: Responder<pb::WatchResponse>,
 ) -> Result<(), Status> {
     let (mut half_closed, mut forwarded) = (false, 0_u64);
+    let mut accounts = door.bridge.accounts();
+    accounts.mark_changed();
     loop {
-        // Both branches are cancel safe: a message is taken whole or not at all.
+        // All branches are cancel safe: a message is taken whole or not at all.
         tokio::select! {
+            _ = accounts.changed() => watched.check_all(&door.bridge.logins().accounts())?,
             request = requests.message(), if !half_closed => {
                 let request = request.map_err(decoding::translate)?;
                 half_closed = request.is_none();
                 let Some(request) = request.and_then(decode) else { continue };
+                if let WatchRequest::Create(create) = &request && !admit(&door, &mut watched, create).await {
+                    send_refusals(&mut watched, &out).await?;
+                    continue;
+                }
                 retry_busy(|| ready(stream.send(request.clone()))).await?;
                 forwarded += 1;
                 // Counting responses would not work, because some requests have none.
@@ -64,14 +96,50 @@ async fn run(
             }
             item = stream.next() => match item.unwrap_or(WatchItem::End(Refusal::Stopped)) {
                 WatchItem::Responses { header: h, responses, bytes } => {
+                    // The member publishes a change of the table before the events that follow it.
+                    if accounts.borrow_and_update().has_changed() {
+                        watched.check_all(&door.bridge.logins().accounts())?;
+                    }
                     for response in responses {
+                        watched.on_response(&response);
                         out.send(encode(h, response)).await?;
+                        send_refusals(&mut watched, &out).await?;
                     }
                     stream.taken(bytes).await;
                 }
                 WatchItem::End(refusal) => return Err(status_of(&refusal)),
             },
         }
+    }
+}
+
+/// Returns whether the user may create this watch.
+async fn admit(door: &EtcdDoor, watched: &mut Watched, create: &mvcc::WatchCreate) -> bool {
+    let mut verdict = watched.check(&door.bridge.logins().accounts(), create);
+    if verdict.is_err() {
+        verdict = watched.check(&*door.bridge.logins().catch_up().await, create);
+    }
+    watched.on_request(create, verdict);
+    verdict.is_ok()
+}
+
+async fn send_refusals(watched: &mut Watched, out: &Responder<pb::WatchResponse>) -> Result<(), Status> {
+    while let Some(error) = watched.next_refusal() {
+        out.send(refusal(error)).await?;
+    }
+    Ok(())
+}
+
+/// The reason is the text of a Go gRPC error, which etcd's clients compare.
+fn refusal(error: AuthError) -> pb::WatchResponse {
+    let status = Status::from(error);
+    pb::WatchResponse {
+        header: header(Header::default()),
+        watch_id: -1,
+        created: true,
+        canceled: true,
+        cancel_reason: format!("rpc error: code = {:?} desc = {}", status.code(), status.message()),
+        ..pb::WatchResponse::default()
     }
 }
 

@@ -10,6 +10,7 @@ use crate::member::api::{AlarmAction, Call, FIRST_GROUP, Refusal, Reply, Request
 use crate::member::command::{ControlOp, Probe};
 use crate::member::ids::Ticket;
 use crate::member::queues::{Read, ReadKind, ToGroup, ToOrder, ToState, Turn};
+use crate::member::stores::auth::Principal;
 use crate::member::stores::engine::Weight;
 use crate::member::stores::system::op::{AlarmOp, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberJoin};
 use crate::member::stores::system::{self, Intent, MemberRecord, alarm_number};
@@ -25,13 +26,20 @@ pub(super) struct Caller {
 
 impl Edge {
     pub(super) fn on_call(&mut self, turn: &mut Turn<'_>, caller: Caller, call: Call) -> Result<(), Refusal> {
+        let (principal, call) = match call {
+            Call::By { principal, call } => (Some(principal), *call),
+            call => (None, call),
+        };
         self.check_serving(caller, &call)?;
         let now = turn.now;
         match self.to_store_call(call)? {
-            Call::Write { group, ops } => self.write(now, caller, group, ops)?,
+            Call::Write { group, ops } => {
+                let command = self.admit(now, caller, ops, principal.as_ref())?;
+                self.enqueue(group, command)?;
+            }
             Call::Read { group, query, linearizable } => {
                 query.admit(&self.config.limits.stores, self.state.corrupt)?;
-                let read = self.new_read(now, caller, query.wait_max(), ReadKind::Query(query));
+                let read = self.new_read(now, caller, query.wait_max(), ReadKind::Query(query, principal));
                 self.read(turn, group, read, linearizable)?;
             }
             Call::Ask { group, request } => self.ask(now, caller, group, &request)?,
@@ -49,6 +57,7 @@ impl Edge {
             Call::Status => turn.queues.order.push_back(ToOrder::Status(caller.id, Box::new(self.status()))),
             Call::Groups => turn.queues.order.push_back(ToOrder::GroupList(caller.id)),
             Call::Defragment => turn.queues.state.push_back(ToState::Defragment(caller.id)),
+            Call::By { .. } => return Err(Refusal::Invalid("a call has at most one principal".into())),
             call => unreachable!("{call:?} is a call to the system tables"),
         }
         Ok(())
@@ -110,11 +119,11 @@ impl Edge {
         Ok(record.map(MemberRecord::standing_disks).unwrap_or_default())
     }
 
-    fn write(&mut self, now: Nanos, caller: Caller, group: GroupId, mut ops: Ops) -> Result<(), Refusal> {
+    fn admit(&mut self, now: Nanos, caller: Caller, mut ops: Ops, by: Option<&Principal>) -> Result<Pending, Refusal> {
         let limits = &self.config.limits;
         ops.admit(&limits.stores, &mut self.rng)?;
         let (weight, deadline) = (ops.weight(), self.deadline(now, caller, ops.wait_max()));
-        let pending = Pending::of(Waiter::Call(caller.id), ops, deadline);
+        let pending = Pending::of(Waiter::Call(caller.id), ops, by, deadline);
         let head_bytes = pending.command.head.len();
         check_size(head_bytes, limits.request_bytes_max)?;
         if !pending.command.sections.is_empty() {
@@ -128,7 +137,7 @@ impl Edge {
             self.duties.needs_alarm |= !self.state.no_space;
             return Err(Refusal::NoSpace);
         }
-        self.enqueue(group, pending)
+        Ok(pending)
     }
 
     fn enqueue(&mut self, group: GroupId, pending: Pending) -> Result<(), Refusal> {

@@ -86,7 +86,7 @@ impl Edge {
     }
 
     pub(super) fn propose_system(&mut self, now: Nanos, duty: Duty, op: system::Op) {
-        self.propose_duty(now, duty, Ops::One(op.into()).encode());
+        self.propose_duty(now, duty, Ops::One(op.into()).encode(None));
     }
 
     /// Does nothing while an earlier command for the same duty is pending.

@@ -183,7 +183,8 @@ impl Edge {
             ToLane::Propose { epoch, op } if lane.role.leads_in(epoch) => {
                 let ops = Ops::One(op);
                 let deadline = turn.now.after(self.time_limit(ops.wait_max()));
-                self.lane(group).push(Pending { only_in: Some(epoch), ..Pending::of(Waiter::Nobody, ops, deadline) });
+                self.lane(group)
+                    .push(Pending { only_in: Some(epoch), ..Pending::of(Waiter::Nobody, ops, None, deadline) });
             }
             ToLane::Propose { .. } => {}
         }

@@ -15,6 +15,7 @@ use triune_transport::Nanos;
 
 use crate::member::command::{Body, Command, Envelope};
 use crate::member::ids::RequestId;
+use crate::member::stores::auth::Principal;
 use crate::member::stores::{Op, Ops};
 
 /// A command without an answer.
@@ -38,9 +39,9 @@ impl Pending {
         Self { waiter, command, deadline, sent_at: Nanos::ZERO, tries: 0, rejected: false, only_in: None }
     }
 
-    pub(super) fn of(waiter: Waiter, ops: Ops, deadline: Nanos) -> Self {
+    pub(super) fn of(waiter: Waiter, ops: Ops, principal: Option<&Principal>, deadline: Nanos) -> Self {
         let needs_prepare = ops.as_slice().iter().any(Op::needs_prepare);
-        let mut pending = Self::new(waiter, ops.encode(), deadline);
+        let mut pending = Self::new(waiter, ops.encode(principal), deadline);
         pending.command.envelope.needs_prepare = needs_prepare;
         pending
     }

@@ -4,9 +4,10 @@ use bytes::Bytes;
 use prost::Message as _;
 use triune_transport::Nanos;
 
+use super::auth::Principal;
 use super::engine::{Engine, LeaderState, Operation, Weight};
 use super::{LeaderRequest, Limits, Listed, Op, Query, Reply};
-use crate::member::command::{Body, CommandError, Payload, take_field};
+use crate::member::command::{Body, CommandError, PRINCIPAL, Payload, take_field};
 use crate::member::error::Refusal;
 use crate::member::rng::Rng;
 
@@ -54,8 +55,9 @@ impl Ops {
         self.as_slice().iter().map(|op| match_store!(Op(_) = op, E => E::WAIT_MAX)).fold(Nanos::MAX, Nanos::min)
     }
 
-    pub(crate) fn encode(self) -> Body {
+    pub(crate) fn encode(self, principal: Option<&Principal>) -> Body {
         let mut body = Body::default();
+        principal.inspect(|principal| body.put_field(PRINCIPAL, *principal));
         let mut put = |op| match_store!(Op(op) = op, _E => Operation::encode(op, &mut body));
         match self {
             Self::One(op) => put(op),

@@ -3,6 +3,7 @@
 //! To add a store, copy the folder `example`, implement the traits of `engine.rs`, and add the module and one line to
 //! the list. The rules of a store belong in its own crate; its folder here only connects that crate to the member.
 
+pub mod auth;
 pub mod cache;
 #[cfg(test)]
 pub mod example;
@@ -18,10 +19,12 @@ stores! {
     kv: Kv(kv::KvStore),
     cache: Cache(cache::Cache),
     mq: Mq(mq::MqStore),
+    auth: Auth(auth::AuthStore),
     #[cfg(test)]
     example: Example(example::Counter),
 }
 
+mod authorize;
 #[cfg(test)]
 mod conformance;
 mod dispatch;

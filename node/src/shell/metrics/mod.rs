@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{FromRef, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -28,6 +28,7 @@ use triune_mq::QueueStats;
 use triune_transport::tcp::TcpTransport;
 
 use self::page::Page;
+use super::page_access::{Authorized, Guard};
 use super::port::MemberPort;
 use crate::doors::etcd::{ETCD_VERSION, minor_version};
 use crate::doors::kafka::KafkaMetrics;
@@ -111,12 +112,19 @@ impl Exporter {
         self.metrics.grpc.export(&mut page);
         kafka::export(&mut page, &self.metrics.kafka);
         cache::export(&mut page, &self.cache.figures());
+        page.counter("triune_login_failures", "Failed logins on all ports", self.bridge.logins().failures());
         process::export(&mut page);
         page.encode()
     }
 }
 
-async fn scrape(State(exporter): State<Exporter>) -> Response {
+impl FromRef<Exporter> for Guard {
+    fn from_ref(exporter: &Exporter) -> Self {
+        Self(Arc::clone(&exporter.bridge))
+    }
+}
+
+async fn scrape(_: Authorized, State(exporter): State<Exporter>) -> Response {
     let status = exporter.bridge.call(Call::Status, Some(STATUS_WITHIN.into()), false);
     let member = match tokio::time::timeout(STATUS_WITHIN, status).await {
         Ok(Ok((header, Reply::Status(status)))) => Some((header, status)),

@@ -4,8 +4,8 @@
 //! entry ─┬─ barrier
 //!        ├─ configuration ─▶ mark, system tables
 //!        └─ command ─ session ─┬─ duplicate or closed ─▶ skipped
-//!                              └─ alarms ─┬─ one operation ──▶ apply
-//!                                         └─ several ─▶ all compare ─▶ all check ─▶ all execute
+//!                              └─ rights ─ alarms ─┬─ one operation ──▶ apply
+//!                                                  └─ several ─▶ all compare ─▶ all check ─▶ all execute
 //! ```
 //! 1. A `(session, seq)` is executed at most once, in every group.
 //! 2. Every entry advances the mark by one, whatever its result.
@@ -21,9 +21,10 @@ use triune_consensus::{ConfigEntry, Entry, EntryKind, Index, Position};
 
 use super::{Group, Urgency};
 use crate::member::api::{AlarmKind, FIRST_GROUP, Fatal, Refusal, Reply};
-use crate::member::command::{CommandError, ControlOp, Envelope, OpenSession};
+use crate::member::command::{CommandError, ControlOp, Envelope, OpenSession, principal};
 use crate::member::ids::Ticket;
 use crate::member::queues::{ToGroup, ToLane, ToReplica, ToState, Turn};
+use crate::member::stores::auth::Principal;
 use crate::member::stores::engine::{Failure, Origin, Outcome, Step, Weight};
 use crate::member::stores::system::SystemStore;
 use crate::member::stores::system::op::ConfigContext;
@@ -131,13 +132,19 @@ impl Group {
         let mut entry = RunningEntry { position, origin, store: 0, commit: None };
         let outcome = match control {
             Some(op) => Ok(Step::Done(self.apply_control(turn, index, op))),
-            None => self.begin(&mut entry, Ops::decode(head, sections).map_err(|error| self.unreadable(error))?),
+            None => {
+                let principal = principal(&head).map_err(|error| self.unreadable(error))?;
+                self.begin(&mut entry, principal, Ops::decode(head, sections).map_err(|error| self.unreadable(error))?)
+            }
         };
         self.proceed(turn, entry, outcome)
     }
 
     /// Runs the entry's checks and its first operation.
-    fn begin(&mut self, entry: &mut RunningEntry, ops: Ops) -> Outcome<Reply> {
+    fn begin(&mut self, entry: &mut RunningEntry, principal: Option<Principal>, ops: Ops) -> Outcome<Reply> {
+        if let Some(principal) = &principal {
+            self.stores.authorize_ops(principal, ops.as_slice())?;
+        }
         self.check_alarms(&ops).inspect_err(|_| self.chain(CHAIN_ALARMED))?;
         match ops {
             Ops::One(op) => {

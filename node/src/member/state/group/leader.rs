@@ -12,10 +12,11 @@
 use triune_transport::NodeId;
 
 use super::Group;
-use crate::member::command::{Command, Envelope};
+use crate::member::command::{Command, Envelope, principal};
 use crate::member::forward::Rejection;
 use crate::member::ids::CommandId;
 use crate::member::queues::{RoleState, ToReplica, Turn};
+use crate::member::stores::auth::Principal;
 use crate::member::stores::engine::Notice;
 use crate::member::stores::{Op, Ops};
 
@@ -24,6 +25,7 @@ use crate::member::stores::{Op, Ops};
 pub(super) struct Preparation {
     from: Option<NodeId>,
     envelope: Envelope,
+    principal: Option<Principal>,
     /// Each store's operation, or `None` while the store prepares it. Empty once the command is proposed.
     ops: Vec<(u32, Option<Op>)>,
     /// The stores that are owed a `conclude`.
@@ -68,15 +70,17 @@ impl Group {
             let why = if self.established { Rejection::Busy } else { Rejection::NotLeader };
             return turn.push_replica(self.id, ToReplica::Reject { from, id, why });
         }
-        let ops = match Ops::decode(head, sections) {
-            Ok(ops) => ops.into_vec(),
-            Err(error) => return tracing::warn!(?from, %error, "dropped a command that cannot be decoded"),
+        let (principal, ops) = match (principal(&head), Ops::decode(head, sections)) {
+            (Ok(principal), Ok(ops)) => (principal, ops.into_vec()),
+            (Err(error), _) | (_, Err(error)) => {
+                return tracing::warn!(?from, %error, "dropped a command that cannot be decoded");
+            }
         };
         let preparers = ops.iter().filter(|op| op.needs_prepare()).map(Op::store).collect();
         let mut prepare =
             |op: Op| if op.needs_prepare() { self.stores.prepare(&mut self.outbox, id, op) } else { Some(op) };
         let ops = ops.into_iter().map(|op| (op.store(), prepare(op))).collect();
-        self.preparations.insert(id, Preparation { from, envelope, ops, preparers });
+        self.preparations.insert(id, Preparation { from, envelope, principal, ops, preparers });
         self.propose_if_ready(turn, id);
     }
 
@@ -96,9 +100,12 @@ impl Group {
     }
 
     fn propose_if_ready(&mut self, turn: &mut Turn<'_>, id: CommandId) {
-        let Some(Preparation { from, envelope, ops, .. }) = self.preparations.get_mut(&id) else { return };
+        let Some(Preparation { from, envelope, principal, ops, .. }) = self.preparations.get_mut(&id) else { return };
         if ops.iter().all(|(_, op)| op.is_some()) {
-            let command = Command::new(*envelope, Ops::All(ops.drain(..).filter_map(|(_, op)| op).collect()).encode());
+            let command = Command::new(
+                *envelope,
+                Ops::All(ops.drain(..).filter_map(|(_, op)| op).collect()).encode(principal.as_ref()),
+            );
             turn.push_replica(self.id, ToReplica::Prepared { from: *from, command, epoch: self.role.epoch });
         }
     }

@@ -82,8 +82,14 @@ impl Group {
 
     fn read(&mut self, turn: &mut Turn<'_>, read: Read) -> Result<(), Fatal> {
         let ticket = read.ticket;
+        if let ReadKind::Query(query, Some(principal)) = &read.kind
+            && let Err(refusal) = self.stores.authorize_query(principal, query)
+        {
+            self.answer(turn, ticket, Err(refusal));
+            return Ok(());
+        }
         match read.kind {
-            ReadKind::Query(query) => match self.stores.read(&mut self.outbox, ticket, query) {
+            ReadKind::Query(query, _) => match self.stores.read(&mut self.outbox, ticket, query) {
                 Ok(Some(reply)) => self.answer(turn, ticket, Ok(reply)),
                 Ok(None) => _ = self.deferred.insert(ticket),
                 Err(Failure::Refused(refusal)) => self.answer(turn, ticket, Err(refusal)),

@@ -1,0 +1,79 @@
+//! Finds out who sent a gRPC request, and rejects what that caller may not ask at all.
+//!
+//! Rights to keys and leases are not checked here. The member checks them in the order of the log.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use tonic::codegen::http::{Extensions, HeaderMap, HeaderName, header};
+
+use crate::doors::auth::Logins;
+use crate::doors::{Client, User};
+use crate::member::api::AuthError;
+use crate::member::stores::auth::{Accounts, Principal};
+
+/// Who may call a method while authentication is enabled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Audience {
+    /// The handler deals with callers that are not logged in.
+    Anyone,
+    Users,
+    Root,
+}
+
+impl Audience {
+    /// The same as in etcd 3.7. A method that is not listed needs the role `root`.
+    pub(super) fn of(path: &str) -> Self {
+        match path.rsplit_once('/').unwrap_or_default() {
+            ("/etcdserverpb.KV", "Range" | "RangeStream" | "Put" | "DeleteRange" | "Txn")
+            | ("/etcdserverpb.Lease" | "/v3lockpb.Lock" | "/v3electionpb.Election", _)
+            | ("/etcdserverpb.Cluster", "MemberList")
+            | ("/etcdserverpb.Maintenance", "Status" | "Alarm")
+            | ("/etcdserverpb.Auth", "UserGet" | "RoleGet") => Self::Users,
+            ("/etcdserverpb.Watch" | "/grpc.health.v1.Health", _)
+            | ("/etcdserverpb.Auth", "Authenticate" | "AuthStatus") => Self::Anyone,
+            _ => Self::Root,
+        }
+    }
+
+    /// Returns the caller, or `None` if it is anonymous or authentication is off.
+    pub(crate) async fn admit(
+        self,
+        logins: Logins<'_>,
+        headers: &HeaderMap,
+        extensions: &Extensions,
+    ) -> Result<Option<Principal>, AuthError> {
+        let identify = |accounts: &Accounts| {
+            let principal = match (token(headers), client(extensions).map(|client| &client.user)) {
+                // This member may not have applied the entry that enabled authentication yet.
+                (Some(token), _) => logins.find_token(token).ok_or(AuthError::InvalidToken)?,
+                (None, Some(User::Certificate(name))) => Principal::of_certificate(name),
+                _ if accounts.is_enabled() && self != Self::Anyone => return Err(AuthError::UserEmpty),
+                _ => return Ok(None),
+            };
+            accounts.authorize(&principal, |_| self != Self::Root)?;
+            Ok(Some(principal))
+        };
+        if let Ok(principal) = identify(&logins.accounts()) {
+            return Ok(principal);
+        }
+        // Boxed, so that the future of an ordinary request stays small.
+        let accounts = Box::pin(logins.catch_up()).await;
+        identify(&accounts).or_else(|error| if accounts.is_enabled() { Err(error) } else { Ok(None) })
+    }
+}
+
+/// The address that a request came from.
+pub(crate) fn remote_ip(extensions: &Extensions) -> IpAddr {
+    client(extensions).map_or(Ipv4Addr::UNSPECIFIED.into(), |client| client.remote.ip())
+}
+
+fn client(extensions: &Extensions) -> Option<&Arc<Client>> {
+    extensions.get()
+}
+
+fn token(headers: &HeaderMap) -> Option<&[u8]> {
+    static TOKEN: HeaderName = HeaderName::from_static("token");
+    let value = headers.get(&TOKEN).or_else(|| headers.get(header::AUTHORIZATION))?.as_bytes();
+    Some(value.strip_prefix(b"Bearer ").unwrap_or(value)).filter(|token| !token.is_empty())
+}

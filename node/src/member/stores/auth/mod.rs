@@ -1,0 +1,182 @@
+//! The users and roles of all ports. The table exists only in group 0.
+//!
+//! It never sees a password: the doors hash and verify those. Each change is published as an immutable [`Accounts`]
+//! before any later answer leaves the member, so a door can check rights without a call.
+
+mod accounts;
+mod records;
+mod rights;
+mod rows;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_storage::{Index, OrderedStore, StoreBatch, Table};
+
+use super::engine::{
+    Context, Deferrable, Engine, Failure, LeaderState, Operation, Origin, Outcome, Setup, Step, Weight,
+};
+use crate::member::command::{Body, CommandError, Payload};
+use crate::member::error::{Refusal, StateError};
+use crate::member::ids::Ticket;
+use accounts::RowKey;
+pub use accounts::{Account, Accounts};
+pub use records::{Op, Password, Permission, Principal, ROOT, Role, Scram, Token, User};
+pub use rights::{Access, Namespace, Resource};
+pub use rows::TABLE;
+
+/// A read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Query {
+    /// Returns the table.
+    Accounts,
+    /// Reads nothing, but is refused unless the caller has this access to every key of this lease.
+    CheckLease(Access, i64),
+}
+
+/// The result of an operation or a query.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Answer {
+    /// Answers [`Query::Accounts`].
+    Accounts(Arc<Accounts>),
+    /// Answers everything else.
+    Done,
+}
+
+/// A message for the doors.
+#[derive(Debug)]
+pub enum Event {
+    /// The table has changed.
+    Accounts(Arc<Accounts>),
+    /// Some member issued this token at this time, in ms since 1970.
+    Token(Token, u64),
+}
+
+/// The leader holds nothing of its own.
+pub type Request = ();
+/// The table takes no one-way messages.
+pub type Input = Infallible;
+/// The table has no local settings.
+pub type Limits = ();
+
+#[derive(Debug)]
+pub(crate) struct AuthStore {
+    pub(crate) accounts: Arc<Accounts>,
+    changed: BTreeSet<RowKey>,
+}
+
+impl Engine for AuthStore {
+    type Op = Op;
+    type Query = Query;
+    type Answer = Answer;
+    type Input = Input;
+    type Event = Event;
+    type Limits = Limits;
+    type Stored = Accounts;
+
+    const TABLES: &'static [Table] = &[TABLE];
+    const IN_EVERY_GROUP: bool = false;
+
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<Accounts, StateError> {
+        Accounts::read(&*rows.view()?)
+    }
+
+    fn new(accounts: Accounts, (): &Limits, _: &Setup) -> Self {
+        Self { accounts: Arc::new(accounts), changed: BTreeSet::new() }
+    }
+
+    fn install(&mut self, cx: &mut Context<Self>, accounts: Accounts) {
+        self.changed.clear();
+        if accounts.revision() != self.accounts.revision() {
+            self.publish(cx, accounts);
+        }
+    }
+
+    /// An operator must be able to log in while an alarm is active, in order to clear it.
+    fn admit_query(_: &Query, (): &Limits, _corrupt: bool) -> Result<(), Refusal> {
+        Ok(())
+    }
+
+    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<Answer> {
+        if let Op::IssueToken(token) = op {
+            cx.emit(Event::Token(token, origin.stamp_ms));
+        } else {
+            let (accounts, changes) = self.accounts.after(op)?;
+            self.changed.extend(changes);
+            self.publish(cx, accounts);
+            // A member that restarts without a quorum enforces the table on its disk.
+            cx.request_flush(true);
+        }
+        Ok(Step::Done(Answer::Done))
+    }
+
+    fn check(&self, _: &Origin, _: &Op, _: bool) -> Result<(), Failure> {
+        Err(Refusal::Invalid("a change of users or roles cannot be part of a transaction".into()).into())
+    }
+
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: bool) -> Outcome<Answer> {
+        unreachable!("`check` accepts nothing")
+    }
+
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Query) -> Deferrable<Answer> {
+        Ok(Some(match query {
+            Query::Accounts => Answer::Accounts(Arc::clone(&self.accounts)),
+            Query::CheckLease(..) => Answer::Done,
+        }))
+    }
+
+    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
+        batch.ops.extend(std::mem::take(&mut self.changed).iter().map(|key| self.accounts.row(key)));
+    }
+
+    fn digest(&self) -> u64 {
+        self.accounts.revision() << 1 | u64::from(self.accounts.is_enabled())
+    }
+}
+
+impl AuthStore {
+    fn publish(&mut self, cx: &mut Context<Self>, accounts: Accounts) {
+        self.accounts = Arc::new(accounts);
+        cx.emit(Event::Accounts(Arc::clone(&self.accounts)));
+    }
+}
+
+impl LeaderState for AuthStore {
+    type Request = Request;
+    type Response = ();
+}
+
+impl From<()> for Answer {
+    fn from((): ()) -> Self {
+        Self::Done
+    }
+}
+
+#[derive(Message)]
+struct Encoded {
+    #[prost(oneof = "Op", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    op: Option<Op>,
+}
+
+impl Operation for Op {
+    const NUMBERS: RangeInclusive<u32> = 128..=128;
+
+    fn encode(self, body: &mut Body) {
+        body.put_field(*Self::NUMBERS.start(), &Encoded { op: Some(self) });
+    }
+
+    fn decode(number: u32, field: Bytes, _: &mut Payload) -> Result<Self, CommandError> {
+        // Decoding from a slice copies, so that a long-lived token does not pin the log's buffer.
+        Encoded::decode(&field[..])?.op.ok_or(CommandError::Unknown { op: number })
+    }
+
+    fn weight(&self) -> Weight {
+        Weight::Essential
+    }
+}

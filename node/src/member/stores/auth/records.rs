@@ -1,0 +1,166 @@
+//! Users, roles and the operations on them, as they are stored in rows and in the log. No record holds a password.
+
+use std::fmt;
+
+use bytes::Bytes;
+use prost::Message;
+
+/// The name of the user that must exist while authentication is enabled, and of the role that has every right.
+pub const ROOT: &str = "root";
+
+/// One identity for all ports.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct User {
+    /// From 1 to 1,024 bytes.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Any of them is accepted. A user without one can log in only with a client certificate.
+    #[prost(message, repeated, tag = "2")]
+    pub passwords: Vec<Password>,
+    /// Sorted. Each role exists, except that [`ROOT`] need not.
+    #[prost(string, repeated, tag = "3")]
+    pub roles: Vec<String>,
+    /// A disabled user cannot log in and has no rights.
+    #[prost(bool, tag = "4")]
+    pub disabled: bool,
+    /// The user's own rights in the cache, in the syntax of `ACL SETUSER`.
+    #[prost(string, tag = "5")]
+    pub redis_rules: String,
+    /// The table's revision at the last change of this user. The table sets it.
+    #[prost(uint64, tag = "6")]
+    pub revision: u64,
+    /// Logins before this revision are void: the user was created or disabled then, or lost a password.
+    #[prost(uint64, tag = "7")]
+    pub logins_since: u64,
+}
+
+/// The salted verifiers of one password. One that arrived as a hash has only the verifiers that the hash allows.
+#[derive(Clone, PartialEq, Eq, Message)]
+#[prost(skip_debug)]
+pub struct Password {
+    /// etcd's verifier, in the modular crypt format, or empty.
+    #[prost(string, tag = "1")]
+    pub bcrypt: String,
+    /// For SCRAM-SHA-256, and for logins that send the password itself.
+    #[prost(message, optional, tag = "2")]
+    pub scram_sha256: Option<Scram>,
+    /// For SCRAM-SHA-512.
+    #[prost(message, optional, tag = "3")]
+    pub scram_sha512: Option<Scram>,
+    /// A SCRAM-SHA-256 verifier of the password's SHA-256 digest, which is how Redis clients may name a password.
+    #[prost(message, optional, tag = "4")]
+    pub digest: Option<Scram>,
+}
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Password").finish_non_exhaustive()
+    }
+}
+
+/// What a SCRAM server stores (RFC 5802, section 3).
+#[derive(Clone, PartialEq, Eq, Message)]
+#[expect(missing_docs, reason = "the names of the RFC")]
+pub struct Scram {
+    #[prost(bytes, tag = "1")]
+    pub salt: Vec<u8>,
+    #[prost(uint32, tag = "2")]
+    pub iterations: u32,
+    #[prost(bytes, tag = "3")]
+    pub stored_key: Vec<u8>,
+    #[prost(bytes, tag = "4")]
+    pub server_key: Vec<u8>,
+}
+
+/// A named set of permissions. It has the encoding of etcd's `authpb.Role`.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Role {
+    /// From 1 to 1,024 bytes.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Sorted by key.
+    #[prost(message, repeated, tag = "2")]
+    pub permissions: Vec<Permission>,
+}
+
+/// The right to read or write a range of keys: etcd's `authpb.Permission`. Keys under `.triune/` name other resources.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Permission {
+    /// [`Self::READ`], [`Self::WRITE`] or [`Self::READ_WRITE`].
+    #[prost(int32, tag = "1")]
+    pub kind: i32,
+    /// The first key. Not empty.
+    #[prost(bytes, tag = "2")]
+    pub key: Vec<u8>,
+    /// The first key after the range. Empty for `key` alone, and one zero byte for no bound.
+    #[prost(bytes, tag = "3")]
+    pub range_end: Vec<u8>,
+}
+
+#[expect(missing_docs, reason = "etcd's numbers")]
+impl Permission {
+    pub const READ: i32 = 0;
+    pub const WRITE: i32 = 1;
+    pub const READ_WRITE: i32 = 2;
+}
+
+/// A user who has logged in, or by default an anonymous client.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Principal {
+    /// Empty if anonymous.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: Bytes,
+    /// The table's revision when the password was checked. 0 for a client certificate, which no change makes void.
+    #[prost(uint64, tag = "2")]
+    pub login_revision: u64,
+}
+
+impl Principal {
+    /// The owner of a verified client certificate with this common name.
+    pub fn of_certificate(name: &str) -> Self {
+        Self { name: Bytes::copy_from_slice(name.as_bytes()), login_revision: 0 }
+    }
+}
+
+/// A change of the table. It cannot share an entry with other operations.
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+pub enum Op {
+    /// Turns authentication on or off for all ports.
+    #[prost(bool, tag = "1")]
+    Enable(bool),
+    /// If authentication is off: gives [`ROOT`] this password and its role, and turns authentication on.
+    #[prost(message, tag = "2")]
+    Bootstrap(Box<Password>),
+    /// Replaces the user if its [`User::revision`] is still this one, or creates it if that is 0.
+    #[prost(message, tag = "3")]
+    PutUser(Box<User>),
+    /// Also ends the user's logins.
+    #[prost(string, tag = "4")]
+    DeleteUser(String),
+    /// Creates a role without permissions.
+    #[prost(string, tag = "5")]
+    AddRole(String),
+    /// Also takes the role from its users.
+    #[prost(string, tag = "6")]
+    DeleteRole(String),
+    /// Adds these permissions to the role. Each replaces any for the same range.
+    #[prost(message, tag = "7")]
+    Grant(Role),
+    /// Removes the role's permissions for these ranges.
+    #[prost(message, tag = "8")]
+    Revoke(Role),
+    /// Announces a token to all running members. The table does not change.
+    #[prost(message, tag = "9")]
+    IssueToken(Token),
+}
+
+/// A simple token of the etcd port. The log holds only its digest.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Token {
+    /// SHA-256.
+    #[prost(bytes, tag = "1")]
+    pub digest: Vec<u8>,
+    /// The login that the token stands for.
+    #[prost(message, required, tag = "2")]
+    pub principal: Principal,
+}

@@ -3,29 +3,22 @@
 //! Bytes fields are [`bytes::Bytes`], so that keys and values go from the socket to the log without a copy. Names
 //! and numbers are etcd's own: a stock client cannot tell the difference.
 
-/// Keys, values and events.
-#[allow(
+#![allow(
     missing_docs,
     unused_qualifications,
     clippy::all,
     clippy::use_self,
     clippy::allow_attributes_without_reason,
-    reason = "generated from proto/kv.proto"
+    reason = "generated code"
 )]
+
+/// Keys, values and events.
 pub mod mvccpb {
     include!("../proto/generated/mvccpb.rs");
     pub use triune_txn::mvcc::KeyValue;
 }
 
 /// KV, Watch, Lease, Cluster and Maintenance.
-#[allow(
-    missing_docs,
-    unused_qualifications,
-    clippy::all,
-    clippy::use_self,
-    clippy::allow_attributes_without_reason,
-    reason = "generated from proto/rpc.proto"
-)]
 pub mod etcdserverpb {
     include!("../proto/generated/etcdserverpb.rs");
     pub use triune_txn::mvcc::{DeleteRangeOp as DeleteRangeRequest, PutOp as PutRequest, RangeOp as RangeRequest};
@@ -36,15 +29,17 @@ pub mod etcdserverpb {
     }
 }
 
+/// The Lock service.
+pub mod v3lockpb {
+    include!("../proto/generated/v3lockpb.rs");
+}
+
+/// The Election service.
+pub mod v3electionpb {
+    include!("../proto/generated/v3electionpb.rs");
+}
+
 /// gRPC health.
-#[allow(
-    missing_docs,
-    unused_qualifications,
-    clippy::all,
-    clippy::use_self,
-    clippy::allow_attributes_without_reason,
-    reason = "generated from proto/health.proto"
-)]
 pub mod health {
     include!("../proto/generated/grpc.health.v1.rs");
 }

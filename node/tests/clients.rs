@@ -17,6 +17,8 @@
 mod cluster;
 #[path = "clients/first_run.rs"]
 mod first_run;
+#[path = "clients/gateway.rs"]
+mod gateway;
 #[path = "clients/go_client.rs"]
 mod go_client;
 #[path = "clients/maintenance.rs"]

@@ -1,4 +1,4 @@
-//! The HTTP pages that etcd serves beside gRPC on its client port: health checks, `/metrics` and `/version`.
+//! Routes the requests of the etcd port: gRPC, its JSON gateway, health checks, `/metrics` and `/version`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, StdError};
 
 use super::health;
-use super::metrics::Exporter;
-use crate::doors::etcd::{self, ETCD_VERSION, minor_version};
+use super::metrics::{Exporter, Measured, Metrics};
+use crate::doors::etcd::{self, ETCD_VERSION, gateway, minor_version};
 use crate::pb::METHODS;
 
 /// Everything that the client port serves.
@@ -23,6 +23,20 @@ use crate::pb::METHODS;
 pub(super) struct Routes {
     grpc: etcd::Router,
     pages: axum::Router,
+    metrics: Arc<Metrics>,
+}
+
+impl Routes {
+    /// As in etcd, the metrics count a request to the gateway as a gRPC call.
+    fn call_gateway(&self, request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
+        match gateway::translate_request(request) {
+            Ok((method, request)) => {
+                let response = Measured::new(self.clone(), Arc::clone(&self.metrics)).call(request);
+                Box::pin(async move { Ok(gateway::translate_response(method, response.await?.map(Body::new)).await) })
+            }
+            Err(rejection) => Box::pin(std::future::ready(Ok(*rejection))),
+        }
+    }
 }
 
 impl<B: hyper::body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static> Service<Request<B>> for Routes {
@@ -38,6 +52,8 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static>
         let path = request.uri().path();
         if METHODS.iter().any(|(method, _)| *method == path) {
             self.grpc.call(request.map(Body::new))
+        } else if gateway::is_gateway_path(path) {
+            self.call_gateway(request.map(Body::new))
         } else {
             Box::pin(self.pages.call(request).map_ok(|page| page.map(Body::new)))
         }
@@ -47,7 +63,7 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static>
 /// Adds the pages to the door's gRPC services.
 pub(super) fn beside(grpc: etcd::Router, exporter: &Exporter) -> Routes {
     let pages = health::routes(Arc::clone(&exporter.bridge)).merge(exporter.routes()).route("/version", get(version));
-    Routes { grpc, pages: pages.fallback(absent) }
+    Routes { grpc, pages: pages.fallback(not_found), metrics: Arc::clone(&exporter.metrics) }
 }
 
 pub(super) fn json(code: StatusCode, body: String) -> Response {
@@ -55,14 +71,15 @@ pub(super) fn json(code: StatusCode, body: String) -> Response {
 }
 
 /// Answers an unknown path. A gRPC error has the HTTP status 200, so other clients get a 404 instead.
-async fn absent(uri: Uri, headers: HeaderMap) -> Response {
+async fn not_found(uri: Uri, headers: HeaderMap) -> Response {
     let is_grpc =
         headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
     let path = uri.path();
     if is_grpc {
-        return Status::unimplemented(format!("{path} is not built yet")).into_http();
+        return Status::unimplemented(format!("unknown method {path}")).into_http();
     }
-    let text = format!("{path} not found: this port serves gRPC, /health, /livez, /readyz, /metrics and /version\n");
+    let text =
+        format!("{path} not found: this port serves gRPC, /v3/, /health, /livez, /readyz, /metrics and /version\n");
     (StatusCode::NOT_FOUND, text).into_response()
 }
 

@@ -20,6 +20,7 @@ mod disks;
 mod election_logs;
 mod kafka;
 mod large_requests;
+mod locks;
 mod member_add;
 mod monitoring;
 mod ranges;

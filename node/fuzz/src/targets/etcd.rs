@@ -1,9 +1,9 @@
-//! The etcd port: every request type with its validation, and the `:authority` rewriter in front of HTTP/2.
+//! The etcd port: every request type with its validation, the JSON gateway, and the `:authority` rewriter.
 
 use bytes::Bytes;
 use prost::Message;
 use triune_node::doors::etcd::fuzz;
-use triune_node::pb::{etcdserverpb as pb, health};
+use triune_node::pb::{etcdserverpb as pb, health, v3electionpb, v3lockpb};
 use triune_node::shell::fuzz::rewrite_authority;
 use triune_txn::mvcc::{self, RequestLimits};
 
@@ -40,6 +40,12 @@ const REQUESTS: &[(Cap, Decoder)] = &[
     (Cap::BINARY, decodes::<pb::MoveLeaderRequest>),
     (Cap::BINARY, decodes::<pb::DowngradeRequest>),
     (Cap::BINARY, decodes::<health::HealthCheckRequest>),
+    (Cap::BINARY, decodes::<v3lockpb::LockRequest>),
+    (Cap::BINARY, decodes::<v3lockpb::UnlockRequest>),
+    (Cap::BINARY, decodes::<v3electionpb::CampaignRequest>),
+    (Cap::BINARY, decodes::<v3electionpb::ProclaimRequest>),
+    (Cap::BINARY, decodes::<v3electionpb::LeaderRequest>),
+    (Cap::BINARY, decodes::<v3electionpb::ResignRequest>),
 ];
 
 pub(super) fn request(input: &[u8]) -> bool {
@@ -79,6 +85,20 @@ pub(super) fn field(tag: u32, body: impl AsRef<[u8]>) -> Vec<u8> {
     let mut out = Vec::new();
     prost::encoding::bytes::encode(tag, &body.as_ref().to_vec(), &mut out);
     out
+}
+
+/// The first byte selects the path.
+pub(super) fn json(input: &[u8]) -> bool {
+    let (route, body) = select(input);
+    Cap::BINARY.check(body.len(), || fuzz::json_request(route.into(), &body))
+}
+
+pub(super) fn json_seeds() -> Vec<Vec<u8>> {
+    // Each request type ignores the fields of the others.
+    const BODY: &str = r#"{"key":"YQ==","limit":1e1,"ID":"7","prevKv":true,"lease":null,"peerURLs":["\"}\u00e9"],
+        "compare":[{"target":"MOD","mod_revision":-1}],"success":[{"request_txn":{"failure":[{"request_put":{}}]}}],
+        "create_request":{"filters":["NOPUT",1]},"name":"-_8"}"#;
+    (0..=u8::MAX).map(|route| with_selector(route, BODY)).filter(|input| json(input)).collect()
 }
 
 /// The first byte sets the size of each read from the socket. An input counts as valid if it was rewritten.

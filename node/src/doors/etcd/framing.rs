@@ -122,7 +122,7 @@ impl hyper::body::Body for Rewound {
 }
 
 /// Yields messages as bytes, so that all methods share one reader.
-struct Undecoded;
+pub(super) struct Undecoded;
 
 impl Decoder for Undecoded {
     type Item = Bytes;

@@ -2,6 +2,7 @@
 
 use triune_txn::mvcc::TxnOp;
 
+pub use super::gateway::fuzz::json_request;
 use crate::pb::etcdserverpb as pb;
 
 /// Converts a transaction request into the store's operation.

@@ -120,14 +120,36 @@ impl pb::maintenance_server::Maintenance for EtcdDoor {
         }
     }
 
-    async fn downgrade(&self, _: Request<pb::DowngradeRequest>) -> Result<Response<pb::DowngradeResponse>, Status> {
-        Err(Status::unimplemented("etcdserver: Downgrade is not supported"))
+    /// The data has no format of an older etcd to return to, so no target is valid and there is nothing to cancel.
+    async fn downgrade(
+        &self,
+        request: Request<pb::DowngradeRequest>,
+    ) -> Result<Response<pb::DowngradeResponse>, Status> {
+        let pb::DowngradeRequest { action, version } = request.get_ref();
+        match pb::downgrade_request::DowngradeAction::try_from(*action) {
+            Ok(pb::downgrade_request::DowngradeAction::Cancel) => {
+                let (h, _) = self.ask(&CallOptions::of(&request), Call::Status).await?;
+                let version = minor_version().trim_end_matches(".0").to_owned();
+                Ok(Response::new(pb::DowngradeResponse { header: header(h), version }))
+            }
+            Ok(_) if is_version(version) => {
+                Err(Status::invalid_argument("etcdserver: invalid downgrade target version"))
+            }
+            Ok(_) => Err(Status::invalid_argument("etcdserver: wrong downgrade target version format")),
+            Err(_) => Err(Status::unknown("etcdserver: unknown method")),
+        }
     }
 }
 
 /// [`ETCD_VERSION`] with the patch level 0, which is how etcd reports its cluster and storage versions.
 pub(crate) fn minor_version() -> String {
     format!("{}.0", ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor))
+}
+
+/// Whether `text` is `MAJOR.MINOR` or a semantic version.
+fn is_version(text: &str) -> bool {
+    let mut numbers = text.split_once(['-', '+']).map_or(text, |(numbers, _)| numbers).split('.');
+    matches!(numbers.clone().count(), 2 | 3) && numbers.all(|number| number.parse::<u64>().is_ok())
 }
 
 fn alarm_member(member_id: u64, kind: AlarmKind) -> pb::AlarmMember {

@@ -1,14 +1,16 @@
-//! The etcd v3 door: KV, Watch, Lease, Cluster, Maintenance and health on tonic, with etcd 3.5's codes and texts.
+//! The etcd v3 door: its gRPC services and their JSON gateway, with etcd's codes and texts.
 
 mod access;
 mod auth;
 mod cluster;
 mod commit;
+mod concurrency;
 mod convert;
 mod decoding;
 mod errors;
 mod framing;
 pub mod fuzz;
+pub(crate) mod gateway;
 mod health;
 mod kv;
 mod large;

@@ -1,6 +1,6 @@
 //! Dispatches a gRPC request to its handler.
 //!
-//! The handlers implement the service traits that tonic generates. This table replaces the generated servers, which
+//! The handlers implement the service traits from `proto/generate`. This table replaces tonic's servers, which
 //! compile their own copy of the framing code for each method and allocate two 8 KiB buffers for each call.
 
 use std::convert::Infallible;
@@ -14,7 +14,7 @@ use tonic::codegen::{BoxFuture, Service};
 
 use super::decoding::translate;
 use super::framing::{Incoming, decode, streaming, unary};
-use super::{Audience, CallOptions, EtcdDoor};
+use super::{Audience, CallOptions, EtcdDoor, concurrency, gateway};
 use crate::member::stores::auth::Principal;
 use crate::pb::etcdserverpb::cluster_server::Cluster as _;
 use crate::pb::etcdserverpb::kv_server::Kv as _;
@@ -22,6 +22,8 @@ use crate::pb::etcdserverpb::lease_server::Lease as _;
 use crate::pb::etcdserverpb::maintenance_server::Maintenance as _;
 use crate::pb::etcdserverpb::watch_server::Watch;
 use crate::pb::health::health_server::Health;
+use crate::pb::v3electionpb::election_server::Election as _;
+use crate::pb::v3lockpb::lock_server::Lock as _;
 
 /// All gRPC services of a door as one HTTP service.
 #[derive(Clone, Debug)]
@@ -43,7 +45,7 @@ impl Service<Request<Body>> for Router {
         let incoming = Incoming { headers: head.headers, extensions: head.extensions, body, message_bytes_max };
         Box::pin(async move {
             let result = dispatch(&door, head.uri.path(), incoming).await;
-            Ok(result.unwrap_or_else(|status| translate(status).into_http()))
+            Ok(result.unwrap_or_else(|status| concurrency::error(head.uri.path(), translate(status)).into_http()))
         })
     }
 }
@@ -62,6 +64,7 @@ async fn dispatch(door: &EtcdDoor, path: &str, mut incoming: Incoming) -> Result
     {
         incoming.message_bytes_max = ANONYMOUS_BYTES_MAX;
     }
+    gateway::translate_body(&mut incoming);
     let request = match path {
         "/etcdserverpb.Watch/Watch" => return Watch::watch(door, incoming.stream()?).await.map(streaming),
         "/etcdserverpb.Lease/LeaseKeepAlive" => return door.lease_keep_alive(incoming.stream()?).await.map(streaming),
@@ -98,6 +101,13 @@ async fn dispatch(door: &EtcdDoor, path: &str, mut incoming: Incoming) -> Result
         "/etcdserverpb.Maintenance/Snapshot" => door.snapshot(decode(request)?).await.map(streaming),
         "/etcdserverpb.Maintenance/MoveLeader" => door.move_leader(decode(request)?).await.and_then(unary),
         "/etcdserverpb.Maintenance/Downgrade" => door.downgrade(decode(request)?).await.and_then(unary),
+        "/v3lockpb.Lock/Lock" => door.lock(decode(request)?).await.and_then(unary),
+        "/v3lockpb.Lock/Unlock" => door.unlock(decode(request)?).await.and_then(unary),
+        "/v3electionpb.Election/Campaign" => door.campaign(decode(request)?).await.and_then(unary),
+        "/v3electionpb.Election/Proclaim" => door.proclaim(decode(request)?).await.and_then(unary),
+        "/v3electionpb.Election/Leader" => door.leader(decode(request)?).await.and_then(unary),
+        "/v3electionpb.Election/Observe" => door.observe(decode(request)?).await.map(streaming),
+        "/v3electionpb.Election/Resign" => door.resign(decode(request)?).await.and_then(unary),
         "/grpc.health.v1.Health/Check" => door.check(decode(request)?).await.and_then(unary),
         "/grpc.health.v1.Health/Watch" => Health::watch(door, decode(request)?).await.map(streaming),
         _ => Err(Status::unimplemented(format!("unknown method {path}"))),

@@ -1,0 +1,19 @@
+//! The JSON gateway, locks and elections answer as those of the current etcd do. The cases are in `etcd/gateway.py`.
+
+use std::process::Command;
+
+use super::cluster::{Cluster, Server};
+use super::go_client::stdout;
+use super::{assert_equal, await_health};
+
+#[test]
+fn a_json_client_sees_no_difference() {
+    let session = |mut cluster: Cluster| {
+        let endpoints = cluster.endpoints();
+        await_health(&mut cluster, &endpoints.join(","));
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/etcd/gateway.py");
+        stdout(Command::new("python3").args([script, &endpoints[0]]))
+    };
+    let expected = session(Cluster::start_current_etcd());
+    assert_equal("Triune", &expected, &session(Cluster::start(Server::Triune { disk: "real" })));
+}

@@ -20,6 +20,7 @@ use crate::shell::recover::Recover;
 use crate::{bench, shell};
 
 use settings::StartSettings;
+pub(crate) use start_command::shell_quote;
 
 /// Parses the arguments of this process and runs the command.
 #[must_use]
@@ -143,7 +144,7 @@ mod tests {
 
     use super::*;
     use crate::config::Layers;
-    use crate::config::keys::{KEYS, Scope};
+    use crate::config::keys::KEYS;
 
     fn parse(line: &str) -> Result<Action, clap::Error> {
         Cli::try_parse_from(line.split_whitespace()).map(|cli| cli.command)
@@ -207,18 +208,11 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_of_a_part_not_built_is_refused_by_name() {
-        let Ok(Action::Start(settings)) = parse("triune start --tls-cert x") else { panic!("known by name") };
-        let error = Layers::read(None, std::iter::empty(), settings.flags).expect_err("refused");
-        assert!(error.to_string().contains("tls.cert"));
-    }
-
-    #[test]
-    fn help_lists_only_what_is_built() {
+    fn help_lists_the_settings_that_apply() {
         let help = |name: &str| Cli::command().find_subcommand_mut(name).unwrap().render_long_help().to_string();
         let start = help("start");
         for key in KEYS {
-            assert_eq!(start.contains(&format!("--{}", key.flag)), key.scope != Scope::NotBuilt, "{}", key.flag);
+            assert!(start.contains(&format!("--{}", key.flag)), "{}", key.flag);
         }
         let dev = help("dev");
         assert!(dev.contains("--port-offset") && dev.contains("--disk") && !dev.contains("--initial-cluster"));

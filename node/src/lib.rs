@@ -7,7 +7,9 @@
 pub mod bench;
 pub mod cli;
 pub mod config;
+mod credentials;
 pub mod doors;
 pub mod member;
 pub mod pb;
 pub mod shell;
+pub mod tls;

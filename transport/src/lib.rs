@@ -13,7 +13,7 @@
 //!
 //! **Guarantees.** Within a link session, the frames of each (peer, channel) arrive in order, once and without gaps.
 //! The session ends if a frame is lost. **Limits.** Delivery is not guaranteed, channels are not ordered relative to
-//! each other, and frames are not encrypted.
+//! each other, and frames are encrypted only if TLS is configured.
 //!
 //! # Example
 //! Two members in one process. Over TCP only the first two lines differ: see `tcp`.
@@ -39,6 +39,7 @@
 //! |---|---|
 //! | `mem` | `mem`: links inside one process |
 //! | `tcp` | `tcp`: framed, checksummed TCP with a handshake and reconnect |
+//! | `tls` | `tcp::Security::Tls`: mutual TLS through rustls, whose types it exposes |
 //! | `contract` | `contract`: what every implementation must do, as tests to run on your own |
 
 #![forbid(unsafe_code)]

@@ -8,10 +8,10 @@
 //! ```
 //! A connection starts with one [`Hello`] in each direction, carrying cluster and disk ids. It then carries frames one
 //! way. [`exchange`] uses the same port for a single request and response, when only an address is known. See [`codec`]
-//! for the formats.
+//! for the formats. With TLS (see [`Security`]), all of this follows the TLS handshake.
 //!
 //! 1. Nothing here is global: many transports live in one process, each on the runtime it was bound in.
-//! 2. `send` takes one short lock and never blocks. It writes a single small frame directly if the socket has room; the
+//! 2. `send` takes only short locks and never blocks. It writes a single small frame directly if the socket has room; the
 //!    socket's task writes everything else.
 //! 3. Invalid input closes only the connection that carried it.
 //! 4. Every queue is bounded: out by channel, in by events and bytes, connections and exchanges by number.
@@ -70,13 +70,20 @@ mod inbound;
 mod inbox;
 mod outbound;
 mod queue;
+mod socket;
 mod stats;
+mod stream;
+#[cfg(feature = "tls")]
+mod tls;
 
 pub use self::config::{ConfigError, EventSink, TcpConfig};
 pub use self::dial::{DialError, exchange};
 pub use self::hello::{HELLO_PAYLOAD_BYTES_MAX, HELLO_TEXT_BYTES_MAX, Hello, HelloError, Refusal};
 pub use self::inbound::Exchange;
 pub use self::stats::TcpStats;
+pub use self::stream::{Security, Stream, starts_tls};
+#[cfg(feature = "tls")]
+pub use self::tls::{PeerTls, server_name};
 
 /// The wire format, for other implementations, fuzzers and benchmarks.
 pub mod codec {
@@ -276,7 +283,7 @@ impl TcpTransport {
     /// See [`DialError`].
     pub async fn round_trip(&self, peer: &PeerStatus, within: Duration) -> Result<Duration, DialError> {
         let hello = Hello { payload: Bytes::new(), ..self.shared.hello(peer.peer) };
-        let mut stream = dial::connect(&peer.addr, within).await?;
+        let mut stream = dial::connect(&peer.addr, &self.shared.config.security, within).await?;
         let began = Instant::now();
         let answer = timeout_at(began + within, dial::introduce(&mut stream, &hello, hello::Open::Exchange)).await;
         answer.unwrap_or(Err(DialError::Timeout)).map(|_| began.elapsed())

@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use triune_transport::tcp::codec::{HELLO_HEADER_BYTES, HelloHeader, HelloKind, Open, encode_header};
 use triune_transport::tcp::{
-    BindError, DialError, EventSink, Hello, HelloError, Refusal, TcpConfig, TcpTransport, exchange,
+    BindError, DialError, EventSink, Hello, HelloError, Refusal, Security, TcpConfig, TcpTransport, exchange,
 };
 use triune_transport::{Channel, ClusterId, Event, Lane, LinkSession, NodeId, SendError, Transport};
 
@@ -238,7 +238,7 @@ async fn one_question_gets_one_answer_from_an_address() {
     let at = addr(&end);
     let ask = |cluster| Hello { cluster: ClusterId(cluster), payload: Bytes::from_static(b"who?"), ..Hello::default() };
     let (unformed, formed) = (ask(0), ask(7));
-    let (answer, ()) = tokio::join!(exchange(&at, &unformed, 10 * SECOND), async {
+    let (answer, ()) = tokio::join!(exchange(&at, &Security::Plain, &unformed, 10 * SECOND), async {
         let question = end.recv_exchange().await.unwrap();
         assert_eq!(question.hello.payload, "who?");
         question.reply(Bytes::from_static(b"a member"));
@@ -246,18 +246,18 @@ async fn one_question_gets_one_answer_from_an_address() {
     let answer = answer.unwrap();
     assert_eq!((answer.node, answer.cluster, &answer.payload[..]), (LOCAL, ClusterId(7), &b"a member"[..]));
 
-    let wrong = exchange(&at, &ask(8), 10 * SECOND).await;
+    let wrong = exchange(&at, &Security::Plain, &ask(8), 10 * SECOND).await;
     assert!(matches!(wrong, Err(DialError::Refused { refusal: Refusal::WrongCluster, .. })), "{wrong:?}");
-    let (dropped, ()) = tokio::join!(exchange(&at, &formed, 10 * SECOND), async {
+    let (dropped, ()) = tokio::join!(exchange(&at, &Security::Plain, &formed, 10 * SECOND), async {
         drop(end.recv_exchange().await.unwrap());
     });
     assert!(matches!(dropped, Err(DialError::Refused { refusal: Refusal::Busy, .. })), "{dropped:?}");
     let large = Hello { payload: Bytes::from(vec![0; (64 << 10) + 1]), ..Hello::default() };
-    assert!(matches!(exchange(&at, &large, SECOND).await, Err(DialError::TooLarge)));
+    assert!(matches!(exchange(&at, &Security::Plain, &large, SECOND).await, Err(DialError::TooLarge)));
 
     end.shutdown(0).await;
     assert!(end.recv_exchange().await.is_none(), "the acceptor has gone");
-    assert!(matches!(exchange(&at, &ask(0), 10 * SECOND).await, Err(DialError::Connect(_))));
+    assert!(matches!(exchange(&at, &Security::Plain, &ask(0), 10 * SECOND).await, Err(DialError::Connect(_))));
 }
 
 #[tokio::test]
@@ -265,7 +265,7 @@ async fn who_answers_an_exchange_with_noise_is_no_peer() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap().to_string();
     let hello = Hello::default();
-    let (answer, ()) = tokio::join!(exchange(&at, &hello, 10 * SECOND), async {
+    let (answer, ()) = tokio::join!(exchange(&at, &Security::Plain, &hello, 10 * SECOND), async {
         let (mut stream, _) = listener.accept().await.unwrap();
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
         let _ = stream.read(&mut [0; 512]).await;

@@ -80,7 +80,7 @@ struct Shared {
 async fn connect(options: &Options) -> anyhow::Result<Vec<Rc<Connection>>> {
     let mut connections = Vec::new();
     for endpoint in options.endpoints.iter().cycle().take(options.connections() as usize) {
-        let opened = Connection::open(endpoint).await;
+        let opened = Connection::open(options.credentials.dialer(endpoint)?).await;
         connections.push(Rc::new(opened.with_context(|| format!("cannot connect to {endpoint}"))?));
     }
     Ok(connections)

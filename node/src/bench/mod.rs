@@ -20,6 +20,8 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::Args;
 
+use crate::credentials::Credentials;
+
 pub use workload::Workload;
 
 /// The options of `triune bench etcd`.
@@ -73,6 +75,8 @@ pub struct Options {
     /// Print the report as JSON
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    credentials: Credentials,
 }
 
 impl Options {

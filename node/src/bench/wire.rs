@@ -1,7 +1,7 @@
 //! gRPC calls on bare HTTP/2 streams: one header block, one frame out, frames in, a status in the trailers.
 //!
 //! A general gRPC client needs two to three times the CPU per call, and the benchmark shares its cores with the
-//! servers. This one supports neither compression nor TLS.
+//! servers. This one does not support compression.
 
 use std::{cell::RefCell, time::Duration};
 
@@ -9,6 +9,8 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use h2::{RecvStream, SendStream, client::SendRequest};
 use prost::Message;
 use tonic::codegen::http::{HeaderMap, Request, Uri, header};
+
+use crate::credentials::Dialer;
 
 /// Why a call failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -32,15 +34,14 @@ impl From<h2::Error> for CallError {
 
 /// A connection that is reopened after a failure.
 pub(super) struct Connection {
-    address: String,
+    dialer: Dialer,
     sender: RefCell<Option<SendRequest<Bytes>>>,
 }
 
 impl Connection {
-    pub(super) async fn open(address: &str) -> Result<Self, CallError> {
-        let address = address.strip_prefix("http://").unwrap_or(address).to_owned();
-        let sender = connect(&address).await?;
-        Ok(Self { address, sender: RefCell::new(Some(sender)) })
+    pub(super) async fn open(dialer: Dialer) -> Result<Self, CallError> {
+        let sender = connect(&dialer).await?;
+        Ok(Self { dialer, sender: RefCell::new(Some(sender)) })
     }
 
     /// Calls a method that takes one message and answers one.
@@ -77,12 +78,12 @@ impl Connection {
         let sender = match sender {
             Some(sender) => sender,
             None => {
-                let sender = connect(&self.address).await?;
+                let sender = connect(&self.dialer).await?;
                 *self.sender.borrow_mut() = Some(sender.clone());
                 sender
             }
         };
-        let opened = call(sender, &self.address, method, message, only).await;
+        let opened = call(sender, &self.dialer, method, message, only).await;
         if let Err(CallError::Connection(_)) = opened {
             *self.sender.borrow_mut() = None;
         }
@@ -90,11 +91,10 @@ impl Connection {
     }
 }
 
-async fn connect(address: &str) -> Result<SendRequest<Bytes>, CallError> {
+async fn connect(dialer: &Dialer) -> Result<SendRequest<Bytes>, CallError> {
     let broken = |error: std::io::Error| CallError::Connection(error.to_string());
-    let socket = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect(address)).await;
+    let socket = tokio::time::timeout(CONNECT_TIMEOUT, dialer.dial()).await;
     let socket = socket.map_err(|_| CallError::Connection("no answer in 5 s".to_owned()))?.map_err(broken)?;
-    socket.set_nodelay(true).map_err(broken)?;
     let (sender, connection) = h2::client::Builder::new()
         .enable_push(false)
         .initial_window_size(WINDOW_BYTES)
@@ -109,12 +109,12 @@ async fn connect(address: &str) -> Result<SendRequest<Bytes>, CallError> {
 /// Sends the headers and one message. `only` also ends the request stream.
 async fn call(
     sender: SendRequest<Bytes>,
-    address: &str,
+    dialer: &Dialer,
     method: &'static str,
     message: Bytes,
     only: bool,
 ) -> Result<(SendStream<Bytes>, Frames), CallError> {
-    let uri = Uri::builder().scheme("http").authority(address).path_and_query(method).build();
+    let uri = Uri::builder().scheme(dialer.scheme()).authority(dialer.addr.as_str()).path_and_query(method).build();
     let request = Request::post(uri.map_err(|_| CallError::Malformed("address"))?)
         .header(header::CONTENT_TYPE, "application/grpc")
         .header(header::TE, "trailers")

@@ -1,17 +1,25 @@
 //! `triune status`, and what all client commands share: connecting, errors and tables.
 
-use std::{process::ExitCode, time::Duration};
+use std::io;
+use std::process::ExitCode;
+use std::task::{Context, Poll};
+use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use clap::Args;
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::codegen::{BoxFuture, Service};
+use tonic::transport::{Endpoint, Uri};
+use triune_transport::tcp::Stream;
 
+use crate::credentials::{Credentials, Dialer, handshake_failed};
 use crate::pb::etcdserverpb::{StatusRequest, StatusResponse, maintenance_client::MaintenanceClient};
 
+pub(super) type Channel = tonic::transport::Channel;
+
 /// The servers that a command connects to.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(super) struct Target {
     /// Comma-separated client addresses (host:port) of the members
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', default_value = "127.0.0.1:2379")]
@@ -19,6 +27,8 @@ pub(super) struct Target {
     /// Seconds to wait for each response
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]
     timeout: u64,
+    #[command(flatten)]
+    credentials: Credentials,
 }
 
 impl Target {
@@ -29,6 +39,43 @@ impl Target {
     /// In seconds.
     pub(super) const fn timeout(&self) -> u64 {
         self.timeout
+    }
+
+    pub(super) fn with_timeout(&self, timeout: u64) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    pub(super) async fn connect(&self, endpoint: &str) -> anyhow::Result<Channel> {
+        let dialer = self.credentials.dialer(endpoint)?;
+        let timeout = Duration::from_secs(self.timeout.max(1));
+        let built = Endpoint::from_shared(format!("{}://{}", dialer.scheme(), dialer.addr))
+            .with_context(|| format!("{endpoint} is not a valid host:port"))?;
+        let probed = tokio::time::timeout(timeout, wrong_protocol(&dialer)).await;
+        match probed.ok().with_context(|| format!("{endpoint} did not answer within {timeout:?}"))? {
+            Ok(None) => {}
+            Ok(Some(hint)) => {
+                bail!("{endpoint} {hint}. Pass a member's etcd address (--etcd-addr, port 2379 by default)")
+            }
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => bail!("cannot connect to {endpoint}: {error}"),
+            Err(error) => bail!("cannot connect to {endpoint}: {error}; check that a member is running there"),
+        }
+        let connected = built.connect_timeout(timeout).timeout(timeout).connect_with_connector(dialer).await;
+        connected.with_context(|| format!("cannot connect to {endpoint}"))
+    }
+}
+
+impl Service<Uri> for Dialer {
+    type Response = TokioIo<Stream>;
+    type Error = io::Error;
+    type Future = BoxFuture<Self::Response, io::Error>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Uri) -> Self::Future {
+        let dialer = self.clone();
+        Box::pin(async move { dialer.dial().await.map(TokioIo::new) })
     }
 }
 
@@ -50,7 +97,7 @@ pub(super) async fn status(target: Target) -> anyhow::Result<ExitCode> {
         Table::new(&["ENDPOINT", "MEMBER", "VERSION", "ROLE", "TERM", "INDEX", "APPLIED", "REVISION", "SIZE"]);
     let mut code = ExitCode::SUCCESS;
     for endpoint in &target.endpoints {
-        match ask_status(endpoint, target.timeout).await {
+        match ask_status(&target, endpoint).await {
             Ok(status) => table.push(status_row(endpoint, &status)),
             Err(error) => {
                 code = ExitCode::FAILURE;
@@ -62,42 +109,37 @@ pub(super) async fn status(target: Target) -> anyhow::Result<ExitCode> {
     Ok(code)
 }
 
-async fn ask_status(endpoint: &str, timeout_s: u64) -> anyhow::Result<StatusResponse> {
-    let mut client = MaintenanceClient::new(connect(endpoint, timeout_s).await?);
+async fn ask_status(target: &Target, endpoint: &str) -> anyhow::Result<StatusResponse> {
+    let mut client = MaintenanceClient::new(target.connect(endpoint).await?);
     Ok(client.status(StatusRequest {}).await.map_err(|status| refused(endpoint, &status))?.into_inner())
-}
-
-pub(super) async fn connect(endpoint: &str, timeout_s: u64) -> anyhow::Result<Channel> {
-    let bare = endpoint.strip_prefix("http://").unwrap_or(endpoint);
-    let timeout = Duration::from_secs(timeout_s.max(1));
-    let built = Endpoint::from_shared(format!("http://{bare}"))
-        .with_context(|| format!("{endpoint} is not a valid host:port"))?;
-    let built = built.connect_timeout(timeout).timeout(timeout);
-    let checked = tokio::time::timeout(timeout, wrong_protocol(bare.trim_end_matches('/'))).await;
-    if let Some(hint) = checked.ok().with_context(|| format!("{endpoint} did not answer within {timeout:?}"))? {
-        anyhow::bail!("{endpoint} {hint}. Pass a member's etcd address (--etcd-addr, port 2379 by default)");
-    }
-    let connected = built.connect().await.map_err(anyhow::Error::new);
-    // Only the root cause is informative; the outer errors say "transport error".
-    connected.map_err(|error| {
-        anyhow::anyhow!("cannot connect to {endpoint}: {}; check that a member is running there", error.root_cause())
-    })
 }
 
 /// Starts an HTTP/2 handshake and describes the server if it speaks another protocol. A member has six ports, and
 /// gRPC reports only "transport error" for five of them.
-async fn wrong_protocol(addr: &str) -> Option<&'static str> {
+async fn wrong_protocol(dialer: &Dialer) -> io::Result<Option<&'static str>> {
     const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     const SETTINGS_FRAME: u8 = 4;
-    let mut stream = TcpStream::connect(addr).await.ok()?;
-    stream.write_all(PREFACE_AND_SETTINGS).await.ok()?;
-    match stream.read_u32().await.map(u32::to_be_bytes) {
-        Ok([0, _, _, SETTINGS_FRAME]) => None,
-        Ok([b'-', ..]) => Some("speaks the Redis protocol"),
+    let mut stream = dialer.dial().await?;
+    // If the server has closed the connection, the read finds the reason.
+    let _closed = stream.write_all(PREFACE_AND_SETTINGS).await.and(stream.flush().await);
+    let mut reply = Vec::with_capacity(256);
+    while reply.len() < 4 {
+        match stream.read_buf(&mut reply).await {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(handshake_failed(error)),
+            Ok(0) | Err(_) => break,
+            Ok(_) => {}
+        }
+    }
+    if reply.ends_with(b"HTTPS server.\n") {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the port uses TLS; pass --cacert"));
+    }
+    Ok(match reply.as_slice() {
+        [0, _, _, SETTINGS_FRAME, ..] => None,
+        [b'-', ..] => Some("speaks the Redis protocol"),
         _ => {
             Some("did not accept a gRPC connection; it may be a Kafka, peer or admin port, or at its connection limit")
         }
-    }
+    })
 }
 
 pub(super) fn refused(endpoint: &str, status: &tonic::Status) -> anyhow::Error {

@@ -22,6 +22,9 @@ pub(super) struct Options {
     /// Number of members, 1 to 5
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=5))]
     members: u16,
+    /// Use TLS on all ports, with throwaway certificates in the directory tls under --data-dir
+    #[arg(long)]
+    tls: bool,
     /// Print the addresses and all other settings of each member; for logs, use --log-level info
     #[arg(long)]
     show_settings: bool,
@@ -29,14 +32,14 @@ pub(super) struct Options {
     settings: DevSettings,
 }
 
-pub(super) fn run(Options { fresh, members, show_settings, settings }: Options) -> Result<ExitCode, ConfigError> {
+pub(super) fn run(Options { fresh, members, tls, show_settings, settings }: Options) -> Result<ExitCode, ConfigError> {
     let layers = settings.layers()?;
-    let dev = Dev::resolve(&layers, fresh, members)?;
+    let dev = Dev::resolve(&layers, fresh, members, tls)?;
     if show_settings {
         dev.members.iter().for_each(print_settings);
     }
     if let Some(port) = port_in_use(&dev) {
-        let advice = working_command(layers, members).map(|command| format!(", or run:\n\n  {command}\n"));
+        let advice = working_command(layers, members, tls).map(|command| format!(", or run:\n\n  {command}\n"));
         eprintln!("triune: {port} is in use. Stop the process that uses it{}", advice.unwrap_or_default());
         return Ok(ExitCode::FAILURE);
     }
@@ -55,11 +58,11 @@ fn port_in_use(dev: &Dev) -> Option<String> {
 }
 
 /// This process's command line with the next port offset at which all ports are free.
-fn working_command(mut layers: Layers, members: u16) -> Option<String> {
+fn working_command(mut layers: Layers, members: u16, tls: bool) -> Option<String> {
     let current: u16 = layers.find("node.port_offset").map_or(Ok(0), |written| written.text.parse()).ok()?;
     let (offset, dev) = (current..=u16::MAX).step_by(OFFSET_STEP).skip(1).find_map(|offset| {
         layers.set_flag("node.port_offset", offset.to_string());
-        let dev = Dev::resolve(&layers, false, members).ok()?;
+        let dev = Dev::resolve(&layers, false, members, tls).ok()?;
         port_in_use(&dev).is_none().then_some((offset, dev))
     })?;
     let mut args: Vec<_> = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();

@@ -8,7 +8,6 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tonic::Code;
-use tonic::transport::Channel;
 
 use crate::config::HostPort;
 use crate::doors::etcd::SETTING_HEADER;
@@ -19,7 +18,7 @@ use crate::pb::etcdserverpb::{
     ResponseHeader, StatusRequest,
 };
 
-use super::client::{Table, Target, connect, print_line, refused};
+use super::client::{Channel, Table, Target, print_line, refused};
 use super::start_command::{NewMember, StartCommand};
 
 #[derive(Debug, Subcommand)]
@@ -88,7 +87,7 @@ pub(super) async fn run(action: MemberAction) -> anyhow::Result<ExitCode> {
 async fn list(common: CommonOptions) -> anyhow::Result<()> {
     let server = common.target.first().await?;
     let (header, members) = server.members().await?;
-    let all_progress = all_progress(&members, common.target.timeout()).await;
+    let all_progress = all_progress(&members, &common.target).await;
     if common.json {
         let members: Vec<Value> =
             members.iter().zip(&all_progress).map(|(member, progress)| member_json(member, Some(progress))).collect();
@@ -120,11 +119,12 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
              with its usual command and an empty --data-dir"
         );
     }
-    let request = MemberAddRequest { peer_ur_ls: vec![format!("http://{peer_addr}")], is_learner: learner };
+    let request = MemberAddRequest { peer_ur_ls: vec![peer_url(peer_addr, before.first())], is_learner: learner };
     let response = server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
     let settings: Vec<_> =
         response.metadata().get_all(SETTING_HEADER).iter().filter_map(|value| value.to_str().ok()).collect();
     let start = StartCommand::new(&new, &before, &settings);
+    let uses_tls = settings.iter().any(|setting| setting.starts_with("tls."));
     let answer = response.into_inner();
     let member = answer.member.unwrap_or_default();
     if common.json {
@@ -136,6 +136,9 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
         "member {} added; it becomes a voter {when}. Start it with:\n\n  {start}\n",
         id_text(member.id)
     ));
+    if uses_tls {
+        print_line("The file paths are those of an existing member. Put the new member's own certificate there first.");
+    }
     if start.insecure {
         print_line("With --insecure, anyone who can reach these addresses can read and write all data.");
     }
@@ -170,10 +173,16 @@ async fn promote(Change { member, common }: Change) -> anyhow::Result<()> {
 async fn update(Update { change: Change { member, common }, peer_addr }: Update) -> anyhow::Result<()> {
     let server = common.target.first().await?;
     let member = server.find(&member).await?;
-    let request = MemberUpdateRequest { id: member.id, peer_ur_ls: vec![format!("http://{peer_addr}")] };
+    let request = MemberUpdateRequest { id: member.id, peer_ur_ls: vec![peer_url(&peer_addr, Some(&member))] };
     let answer = server.client().member_update(request).await.map_err(|status| server.refused(&status))?.into_inner();
     let message = format!("member {} {}now has the peer address {peer_addr}", id_text(member.id), named(&member));
     common.report(answer.header, &answer.members, &message)
+}
+
+/// Uses the scheme of an existing member.
+fn peer_url(addr: &HostPort, existing: Option<&Member>) -> String {
+    let parts = existing.and_then(|member| member.peer_ur_ls.first()?.split_once("://"));
+    format!("{}://{addr}", parts.map_or("http", |(scheme, _)| scheme))
 }
 
 /// Parses an address that others connect to, which rules out 0.0.0.0 and its IPv6 equivalent.
@@ -206,7 +215,7 @@ impl Target {
     async fn first(&self) -> anyhow::Result<Server> {
         let mut last = anyhow::anyhow!("no endpoint given");
         for endpoint in self.endpoints() {
-            match connect(endpoint, self.timeout()).await {
+            match self.connect(endpoint).await {
                 Ok(channel) => return Ok(Server { endpoint: endpoint.clone(), channel }),
                 Err(error) => last = error,
             }
@@ -291,14 +300,15 @@ impl Progress {
 }
 
 /// Requests the status of all members concurrently.
-async fn all_progress(members: &[Member], timeout_s: u64) -> Vec<Progress> {
+async fn all_progress(members: &[Member], target: &Target) -> Vec<Progress> {
     let mut requests = JoinSet::new();
     for (at, member) in members.iter().enumerate() {
+        let target = target.with_timeout(target.timeout().min(STATUS_TIMEOUT_S));
         let urls = member.client_ur_ls.clone();
         requests.spawn(async move {
             let mut status = None;
             for url in urls {
-                let Ok(channel) = connect(&host_port(&url), timeout_s.min(STATUS_TIMEOUT_S)).await else { continue };
+                let Ok(channel) = target.connect(&url).await else { continue };
                 let answer = MaintenanceClient::new(channel).status(StatusRequest {}).await;
                 status = status.or_else(|| answer.ok().map(tonic::Response::into_inner));
             }

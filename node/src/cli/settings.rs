@@ -43,7 +43,7 @@ impl<const IS_START: bool> Args for Settings<IS_START> {
             let applies = key.scope == Scope::Both || (IS_START && key.scope == Scope::Start);
             let arg = Arg::new(key.path).long(key.flag).help(help).help_heading(key.heading()).hide(!applies);
             command = command.arg(if key.default == Some("false") {
-                arg.num_args(0..=1).require_equals(true).default_missing_value("true").value_name("BOOL")
+                arg.num_args(0..=1).require_equals(true).default_missing_value("true").value_name(key.value_name())
             } else {
                 arg.action(ArgAction::Set).value_name(key.value_name())
             });

@@ -39,7 +39,7 @@ pub(super) struct NewMember {
 /// Displays as one line for a POSIX shell.
 pub(super) struct StartCommand {
     flags: Vec<(String, String)>,
-    /// Whether the member will listen on an address that other machines can reach.
+    /// Whether the member will open an unprotected port to other machines.
     pub(super) insecure: bool,
 }
 
@@ -57,7 +57,10 @@ impl StartCommand {
             let (path, value) = setting.split_once('=').filter(|(path, _)| keys::SHARED.contains(path))?;
             Some((keys::find(path)?.flag.to_owned(), value.to_owned()))
         }));
-        Self { flags, insecure: addrs.iter().any(|(_, addr)| !addr.is_loopback()) }
+        Self {
+            flags,
+            insecure: addrs.iter().any(|(listener, addr)| !addr.is_loopback() && !is_protected(*listener, settings)),
+        }
     }
 }
 
@@ -65,7 +68,9 @@ impl fmt::Display for StartCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("triune start")?;
         for (flag, value) in &self.flags {
-            let separator = if value.starts_with('-') { '=' } else { ' ' };
+            // A switch takes a value only after `=`.
+            let is_switch = keys::KEYS.iter().any(|key| key.flag == flag && key.default == Some("false"));
+            let separator = if is_switch || value.starts_with('-') { '=' } else { ' ' };
             write!(f, " --{flag}{separator}{}", shell_quote(value))?;
         }
         f.write_str(if self.insecure { " --insecure" } else { "" })
@@ -122,12 +127,20 @@ impl NewMember {
     }
 }
 
+fn is_protected(listener: Listener, settings: &[&str]) -> bool {
+    let is_set = |key: &str| Some(!settings.iter().find_map(|setting| setting.strip_prefix(key))?.is_empty());
+    match listener {
+        Listener::Peer => is_set("tls.peer_ca=").or_else(|| is_set("tls.ca=")) == Some(true),
+        _ => [is_set("tls.cert="), is_set("auth.root_password_file=")] == [Some(true); 2],
+    }
+}
+
 fn can_listen(addr: &HostPort) -> bool {
     parse_bind(addr.as_str()).is_ok_and(|addr| TcpListener::bind(addr).is_ok())
 }
 
 /// IPv6 addresses look like file patterns to a shell, and values that come from the server could contain anything.
-pub(super) fn shell_quote(value: &str) -> String {
+pub(crate) fn shell_quote(value: &str) -> String {
     let is_plain = !value.is_empty() && value.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-/:,=".contains(&b));
     if is_plain { value.to_owned() } else { format!("'{}'", value.replace('\'', r"'\''")) }
 }
@@ -175,6 +188,17 @@ mod tests {
         assert_eq!(resolved.kafka.advertise.as_str(), "203.0.113.2:9092");
         assert_eq!(resolved.redis.advertise.as_str(), "127.0.0.1:6379");
         assert_eq!(resolved.admin.addr.to_string(), "127.0.0.1:8379");
+    }
+
+    #[test]
+    fn insecure_is_added_only_for_an_unprotected_port() {
+        let is_insecure = |more: &[&str]| {
+            let settings = [&["tls.cert=c", "tls.key=k", "tls.ca=a", "tls.client_auth=optional"], more].concat();
+            resolve(&command("203.0.113.2:2380", "h:1", &settings)).node.insecure
+        };
+        assert!(!is_insecure(&[]));
+        assert!(is_insecure(&["exposed=etcd"]));
+        assert!(!is_insecure(&["exposed=etcd", "auth.root_password_file=p"]));
     }
 
     #[test]

@@ -19,9 +19,9 @@ pub enum ConfigError {
     /// Fix the spelling.
     #[error("unknown setting {key} ({origin}){}", nearest.map(|n| format!("; did you mean {n}?")).unwrap_or_default())]
     UnknownKey { key: String, origin: Origin, nearest: Option<&'static str> },
-    /// Remove the setting: it would have no effect.
-    #[error("{key} ({origin}) belongs to a feature that is not implemented yet; remove it")]
-    NotBuilt { key: String, origin: Origin },
+    /// Add the second setting, or remove the first.
+    #[error("{key} requires {required}; set both or neither")]
+    Requires { key: &'static str, required: &'static str },
     /// Write a string, an integer, a boolean or a list of strings.
     #[error("{key} ({origin}) must be a string, an integer, a boolean or a list of strings")]
     BadForm { key: String, origin: Origin },
@@ -34,13 +34,13 @@ pub enum ConfigError {
     /// Change one of the two conflicting settings.
     #[error("{left} must be {relation} {right}")]
     Contradiction { left: String, relation: &'static str, right: String },
-    /// Listen on loopback, or confirm that the network is trusted.
+    /// Protect the port, listen on loopback, or confirm that the network is trusted.
     #[error(
-        "{} = {addr} is reachable from other machines without TLS or authentication; listen on 127.0.0.1, or add \
-         --insecure to give everyone who can reach it full access",
+        "{} = {addr} is reachable from other machines and needs {missing}. Alternatively, listen on 127.0.0.1, or add \
+         --insecure if you trust everyone on the network",
         listener.addr_key()
     )]
-    Exposed { listener: Listener, addr: SocketAddr },
+    Exposed { listener: Listener, addr: SocketAddr, missing: &'static str },
     /// Set the advertised address: others cannot connect to a wildcard address.
     #[error(
         "{} = {addr} is a wildcard address; set --{}-advertise to the host:port that others connect to",

@@ -27,8 +27,6 @@ pub enum Scope {
     Both,
     /// Only `start`; `dev` chooses it for each of its members.
     Start,
-    /// A security feature that is not implemented. It is rejected, because ignoring it would be dangerous.
-    NotBuilt,
 }
 
 impl Key {
@@ -43,9 +41,11 @@ impl Key {
     pub fn value_name(&self) -> &'static str {
         let name = self.path.split_once('.').map_or(self.path, |(_, name)| name);
         match name {
-            "name" => "NAME",
+            "name" | "peer_name" => "NAME",
+            "ca" | "cert" | "key" | "peer_ca" | "peer_cert" | "peer_key" | "root_password_file" => "FILE",
             "data_dir" => "DIR",
             "doors" => "DOORS",
+            "insecure" => "BOOL",
             "initial_cluster" => "NAME=HOST:PORT,...",
             "join" => "HOST:PORT,...",
             "port_offset" => "K",
@@ -59,7 +59,7 @@ impl Key {
             "drift_ppm" => "PPM",
             "protocol" => "PROTOCOL",
             "priority" => "PRIORITY",
-            "read" | "auto_compaction_mode" => "MODE",
+            "read" | "client_auth" | "auto_compaction_mode" => "MODE",
             _ if name.contains("bytes") => "SIZE",
             _ if name.contains("_ms") => "MS",
             _ if name.contains("_s") && !name.contains("entries") => "SECONDS",
@@ -75,6 +75,7 @@ impl Key {
             "redis" | "cache" => "Cache",
             "kafka" | "mq" => "Queue",
             "storage" | "consensus" => "Storage and replication",
+            "tls" | "auth" => "Security",
             _ => "Member",
         }
     }
@@ -122,8 +123,8 @@ fn distance(a: &str, b: &str) -> usize {
     row.last().copied().unwrap_or(0)
 }
 
-/// Sections in which every key is rejected; see [`Scope::NotBuilt`].
-pub const SECTIONS_NOT_BUILT: &[&str] = &["tls", "auth"];
+/// The default of `tls.peer_name`. It has no dot, so no wildcard matches it and no public CA issues it.
+pub const PEER_NAME: &str = "triune-member";
 
 /// Settings that a new member copies from its cluster. The first two must be equal on all members. The others should
 /// be, so that clients see the same behaviour everywhere.
@@ -144,6 +145,15 @@ pub const SHARED: &[&str] = &[
     "cache.maxmemory",
     "cache.maxmemory_policy",
     "mq.partitions_default",
+    "tls.cert",
+    "tls.key",
+    "tls.ca",
+    "tls.client_auth",
+    "tls.peer_ca",
+    "tls.peer_cert",
+    "tls.peer_key",
+    "tls.peer_name",
+    "auth.root_password_file",
 ];
 
 const fn both(path: &'static str, flag: &'static str, default: &'static str, help: &'static str) -> Key {
@@ -152,10 +162,6 @@ const fn both(path: &'static str, flag: &'static str, default: &'static str, hel
 
 const fn start(path: &'static str, flag: &'static str, default: Option<&'static str>, help: &'static str) -> Key {
     Key { path, flag, default, help, scope: Scope::Start }
-}
-
-const fn not_built(path: &'static str, flag: &'static str) -> Key {
-    Key { path, flag, default: None, help: "", scope: Scope::NotBuilt }
 }
 
 /// All settings, in the order of `--help`.
@@ -334,11 +340,36 @@ pub const KEYS: &[Key] = &[
         "64MiB",
         "Maximum snapshot data sent per second, to all members together; 0 means no limit",
     ),
-    not_built("tls.ca", "tls-ca"),
-    not_built("tls.cert", "tls-cert"),
-    not_built("tls.key", "tls-key"),
-    not_built("tls.client_auth", "tls-client-auth"),
-    not_built("auth.enabled", "auth-enabled"),
+    start("tls.cert", "tls-cert", None, "Certificate chain in PEM format; enables TLS on all client ports"),
+    start("tls.key", "tls-key", None, "Private key of --tls-cert"),
+    start("tls.ca", "tls-ca", None, "CA certificates that sign the certificates of clients and members"),
+    both(
+        "tls.client_auth",
+        "tls-client-auth",
+        "false",
+        "Require client certificates signed by --tls-ca: true, false or optional. The common name is the user",
+    ),
+    start(
+        "tls.peer_ca",
+        "tls-peer-ca",
+        None,
+        "CA certificates for mutual TLS between members; empty disables it [default: --tls-ca]",
+    ),
+    start("tls.peer_cert", "tls-peer-cert", None, "Certificate chain shown to other members [default: --tls-cert]"),
+    start("tls.peer_key", "tls-peer-key", None, "Private key of --tls-peer-cert [default: --tls-key]"),
+    start(
+        "tls.peer_name",
+        "tls-peer-name",
+        Some(PEER_NAME),
+        "DNS name that only the certificates of members contain; may be empty if --tls-peer-ca signs no others",
+    ),
+    Key {
+        path: "auth.root_password_file",
+        flag: "root-password-file",
+        default: None,
+        help: "File with the password of the user root; enables authentication on all client ports",
+        scope: Scope::Both,
+    },
 ];
 
 #[cfg(test)]
@@ -352,13 +383,6 @@ mod tests {
         let paths: BTreeSet<_> = KEYS.iter().map(|key| key.path).collect();
         let flags: BTreeSet<_> = KEYS.iter().map(|key| key.flag).collect();
         assert_eq!((paths.len(), flags.len()), (KEYS.len(), KEYS.len()));
-    }
-
-    #[test]
-    fn every_key_of_a_part_not_built_is_marked_so() {
-        for key in KEYS.iter().filter(|key| SECTIONS_NOT_BUILT.contains(&key.section())) {
-            assert_eq!(key.scope, Scope::NotBuilt, "{}", key.path);
-        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, path::PathBuf};
 
 use super::{
     ConfigError,
-    keys::{self, KEYS, Key, SECTIONS_NOT_BUILT, Scope},
+    keys::{self, KEYS, Key},
 };
 
 /// Where a value was written.
@@ -66,11 +66,11 @@ impl Layers {
             environment.filter(|(name, _)| name.starts_with("TRIUNE_")).collect();
         for key in KEYS {
             if let Some(text) = environment.get(&key.env()) {
-                layers.insert(key, text.clone(), Origin::Environment)?;
+                layers.insert(key, text.clone(), Origin::Environment);
             }
         }
         for (key, text) in flags {
-            layers.insert(key, text, Origin::Flag)?;
+            layers.insert(key, text, Origin::Flag);
         }
         Ok(layers)
     }
@@ -98,12 +98,8 @@ impl Layers {
         self.values.keys().filter_map(|path| keys::find(path))
     }
 
-    fn insert(&mut self, key: &'static Key, text: String, origin: Origin) -> Result<(), ConfigError> {
-        if key.scope == Scope::NotBuilt {
-            return Err(ConfigError::NotBuilt { key: key.path.to_owned(), origin });
-        }
+    fn insert(&mut self, key: &'static Key, text: String, origin: Origin) {
         self.values.insert(key.path, Written { text, origin });
-        Ok(())
     }
 
     fn read_file(&mut self, path: PathBuf) -> Result<(), ConfigError> {
@@ -114,16 +110,13 @@ impl Layers {
             .map_err(|source| ConfigError::FileMalformed { path: path.clone(), source: Box::new(source) })?;
         let origin = Origin::File(path);
         for (section, body) in table {
-            if SECTIONS_NOT_BUILT.contains(&section.as_str()) {
-                return Err(ConfigError::NotBuilt { key: section, origin });
-            }
             let toml::Value::Table(body) = body else { return Err(unknown(&section, origin)) };
             for (name, value) in body {
                 let written = format!("{section}.{name}");
                 let key = keys::find(&written).ok_or_else(|| unknown(&written, origin.clone()))?;
                 let text =
                     flatten(value).ok_or_else(|| ConfigError::BadForm { key: written, origin: origin.clone() })?;
-                self.insert(key, text, origin.clone())?;
+                self.insert(key, text, origin.clone());
             }
         }
         Ok(())
@@ -131,8 +124,8 @@ impl Layers {
 }
 
 fn unknown(written: &str, origin: Origin) -> ConfigError {
-    let built = KEYS.iter().filter(|key| key.scope != Scope::NotBuilt).map(|key| key.path);
-    ConfigError::UnknownKey { key: written.to_owned(), origin, nearest: keys::nearest(written, built) }
+    let paths = KEYS.iter().map(|key| key.path);
+    ConfigError::UnknownKey { key: written.to_owned(), origin, nearest: keys::nearest(written, paths) }
 }
 
 /// Converts a TOML value to text. Returns `None` for types that no setting has.
@@ -208,13 +201,6 @@ mod tests {
         assert!(refused("near", "[etcd]\nadr = 'x'\n").contains("did you mean etcd.addr?"));
         assert!(refused("section", "[etdc]\naddr = 'x'\n").contains("did you mean etcd.addr?"));
         assert!(refused("top", "name = 'x'\n").contains("unknown setting name"));
-    }
-
-    #[test]
-    fn keys_of_parts_not_built_are_refused_by_name() {
-        assert!(refused("tls", "[tls]\nanything = 1\n").contains("not implemented"));
-        let variables = environment(&[("TRIUNE_TLS_CERT", "cert.pem")]);
-        assert!(matches!(Layers::read(None, variables, []), Err(ConfigError::NotBuilt { .. })));
     }
 
     #[test]

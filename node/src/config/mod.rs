@@ -21,5 +21,7 @@ pub use error::{ConfigError, InitialClusterProblem};
 pub use layers::{Layers, Origin, Written};
 pub use listener::{Door, Listener};
 pub use resolve::{Dev, Resolved, Setting};
-pub use sections::{Admin, Cache, Consensus, Etcd, Kafka, Mq, Node, Peer, Redis, Storage};
+pub use sections::{
+    Admin, Auth, Cache, ClientAuth, ClientTls, Consensus, Etcd, Kafka, Mq, Node, Peer, PeerTls, Redis, Storage, Tls,
+};
 pub use value::{AutoCompaction, DiskMode, HostPort, InitialMember, LogFormat, parse_bind, parse_bytes, parse_name};

@@ -6,13 +6,13 @@ use triune_consensus::ReadMode;
 
 use crate::member::{Protocols, sizes::REQUEST_BYTES_CEILING};
 
-use super::keys::{self, KEYS, Scope};
+use super::keys::{self, KEYS};
 use super::machine::Machine;
 use super::value::{parse_log_level, parse_memory};
 use super::{
-    Admin, AutoCompaction, Cache, ConfigError, Consensus, Door, Etcd, HostPort, InitialClusterProblem, InitialMember,
-    Kafka, Layers, Listener, Mq, Node, Origin, Peer, Redis, Resolved, Setting, Storage, parse_bind, parse_bytes,
-    parse_name,
+    Admin, Auth, AutoCompaction, Cache, ClientAuth, ClientTls, ConfigError, Consensus, Door, Etcd, HostPort,
+    InitialClusterProblem, InitialMember, Kafka, Layers, Listener, Mq, Node, Origin, Peer, PeerTls, Redis, Resolved,
+    Setting, Storage, Tls, parse_bind, parse_bytes, parse_name,
 };
 
 /// Reads the settings of one member and records the origin of each.
@@ -42,6 +42,8 @@ impl<'a> Reader<'a> {
             admin: Admin { addr: self.value("admin.addr", "", parse_bind)? },
             storage: self.storage()?,
             consensus: self.consensus(node.groups)?,
+            tls: self.tls()?,
+            auth: self.auth()?,
             node,
             peer,
             settings: self.settings,
@@ -62,7 +64,7 @@ impl<'a> Reader<'a> {
         parse: impl FnOnce(&str) -> Result<T, &'static str>,
     ) -> Result<T, ConfigError> {
         let key = keys::find(path);
-        debug_assert!(key.is_some_and(|key| key.scope != Scope::NotBuilt), "{path} is in the table of settings");
+        debug_assert!(key.is_some(), "{path} is in the table of settings");
         let (text, origin) = match self.layers.find(path) {
             Some(written) => (written.text.clone(), written.origin.clone()),
             None => {
@@ -91,6 +93,12 @@ impl<'a> Reader<'a> {
             let number: u64 = text.parse().map_err(|_| expected)?;
             if number < min { Err(expected) } else { T::try_from(number).map_err(|_| "a smaller number") }
         })
+    }
+
+    /// An empty value means no file.
+    fn file(&mut self, path: &'static str, default: Option<&PathBuf>) -> Result<Option<PathBuf>, ConfigError> {
+        let default = default.map(|file| file.to_string_lossy()).unwrap_or_default();
+        self.value(path, &default, |text| Ok((!text.is_empty()).then(|| text.into())))
     }
 
     fn node(&mut self, machine: &Machine, peer: &Peer) -> Result<Node, ConfigError> {
@@ -220,6 +228,52 @@ impl<'a> Reader<'a> {
             _ => Err("an integer from 1 to 10000"),
         })?;
         Ok(Mq { partitions_default })
+    }
+
+    fn tls(&mut self) -> Result<Tls, ConfigError> {
+        let requires = |key, required| Err(ConfigError::Requires { key, required });
+        let (cert, key, ca) = (self.file("tls.cert", None)?, self.file("tls.key", None)?, self.file("tls.ca", None)?);
+        let client_auth = self.value("tls.client_auth", "", |text| match (text, ca.clone()) {
+            ("false", _) => Ok(ClientAuth::Off),
+            ("optional", Some(ca)) => Ok(ClientAuth::Optional { ca }),
+            ("true", Some(ca)) => Ok(ClientAuth::Required { ca }),
+            (_, Some(_)) => Err("true, false or optional"),
+            (_, None) => Err("false, because tls.ca is not set"),
+        })?;
+        let clients = match (cert, key) {
+            (Some(cert), Some(key)) => Some(ClientTls { cert, key, client_auth }),
+            (Some(_), None) => return requires("tls.cert", "tls.key"),
+            (None, Some(_)) => return requires("tls.key", "tls.cert"),
+            (None, None) if ca.is_some() => return requires("tls.ca", "tls.cert"),
+            (None, None) => None,
+        };
+        Ok(Tls { peers: self.peer_tls(clients.as_ref(), ca)?, clients })
+    }
+
+    fn peer_tls(
+        &mut self,
+        clients: Option<&ClientTls>,
+        client_ca: Option<PathBuf>,
+    ) -> Result<Option<PeerTls>, ConfigError> {
+        let requires = |key, required| Err(ConfigError::Requires { key, required });
+        let ca = self.file("tls.peer_ca", client_ca.as_ref())?;
+        let defaults = clients.filter(|_| ca.is_some());
+        let cert = self.file("tls.peer_cert", defaults.map(|tls| &tls.cert))?;
+        let key = self.file("tls.peer_key", defaults.map(|tls| &tls.key))?;
+        let name = self.value("tls.peer_name", "", |text| {
+            (!text.is_empty()).then(|| text.to_owned().try_into().or(Err("a DNS name"))).transpose()
+        })?;
+        match (ca, cert, key) {
+            (Some(ca), Some(cert), Some(key)) => Ok(Some(PeerTls { ca, cert, key, name, client_ca })),
+            (None, None, None) => Ok(None),
+            (Some(_), None, _) => requires("tls.peer_ca", "tls.peer_cert"),
+            (_, Some(_), None) => requires("tls.peer_cert", "tls.peer_key"),
+            (None, _, Some(_)) => requires("tls.peer_key", "tls.peer_ca"),
+        }
+    }
+
+    fn auth(&mut self) -> Result<Auth, ConfigError> {
+        Ok(Auth { root_password_file: self.file("auth.root_password_file", None)? })
     }
 
     fn storage(&mut self) -> Result<Storage, ConfigError> {

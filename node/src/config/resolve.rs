@@ -6,9 +6,10 @@ use super::keys::{self, Scope};
 use super::machine::Machine;
 use super::reader::Reader;
 use super::{
-    Admin, Cache, ConfigError, Consensus, Etcd, HostPort, InitialClusterProblem, Kafka, Layers, Listener, Mq, Node,
-    Origin, Peer, Redis, Storage,
+    Admin, Auth, Cache, ConfigError, Consensus, Etcd, HostPort, InitialClusterProblem, Kafka, Layers, Listener, Mq,
+    Node, Origin, Peer, Redis, Storage, Tls,
 };
+use crate::tls::Throwaway;
 
 /// All settings of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +25,8 @@ pub struct Resolved {
     pub admin: Admin,
     pub storage: Storage,
     pub consensus: Consensus,
+    pub tls: Tls,
+    pub auth: Auth,
     pub(super) settings: Vec<Setting>,
 }
 
@@ -101,6 +104,12 @@ impl Resolved {
         })
     }
 
+    /// The scheme of the port's URL in etcd's member list.
+    #[must_use]
+    pub fn scheme(&self, listener: Listener) -> &'static str {
+        if self.has_tls(listener) { "https" } else { "http" }
+    }
+
     /// The ports that this member opens.
     pub fn listeners(&self) -> impl Iterator<Item = (Listener, SocketAddr)> {
         Listener::ALL.into_iter().filter_map(|listener| Some((listener, self.bind_addr(listener)?)))
@@ -121,10 +130,28 @@ impl Resolved {
         Ok(resolved)
     }
 
+    fn has_tls(&self, listener: Listener) -> bool {
+        if listener == Listener::Peer { self.tls.peers.is_some() } else { self.tls.clients.is_some() }
+    }
+
+    /// What the port needs before other machines may reach it.
+    fn missing_protection(&self, listener: Listener) -> Option<&'static str> {
+        match (listener, self.has_tls(listener), self.auth.root_password_file.is_some()) {
+            (Listener::Peer, true, _) | (_, true, true) => None,
+            (Listener::Peer, false, _) => Some("mutual TLS (--tls-ca, --tls-cert, --tls-key)"),
+            (_, false, false) => Some("TLS (--tls-cert, --tls-key) and users (--root-password-file)"),
+            (_, false, true) => Some("TLS (--tls-cert, --tls-key)"),
+            (_, true, false) => Some("users (--root-password-file)"),
+        }
+    }
+
     fn check_listeners(&self) -> Result<(), ConfigError> {
         for (index, (listener, addr)) in self.listeners().enumerate() {
-            if !addr.ip().is_loopback() && !self.node.insecure {
-                return Err(ConfigError::Exposed { listener, addr });
+            if !addr.ip().is_loopback()
+                && !self.node.insecure
+                && let Some(missing) = self.missing_protection(listener)
+            {
+                return Err(ConfigError::Exposed { listener, addr, missing });
             }
             if let Some((first, _)) = self.listeners().take(index).find(|(_, other)| *other == addr) {
                 return Err(ConfigError::SameAddress { first, second: listener, addr });
@@ -139,10 +166,11 @@ impl Dev {
     pub const MEMBERS_MAX: u16 = 5;
 
     /// Resolves `count` members on loopback. Member n adds n-1 to the Redis and Kafka ports and 100·(n-1) to the rest.
+    /// With `tls`, they use throwaway certificates, which the caller must create.
     ///
     /// # Errors
     /// Reports the first invalid setting.
-    pub fn resolve(layers: &Layers, fresh: bool, count: u16) -> Result<Self, ConfigError> {
+    pub fn resolve(layers: &Layers, fresh: bool, count: u16, tls: bool) -> Result<Self, ConfigError> {
         if !(1..=Self::MEMBERS_MAX).contains(&count) {
             return Err(InitialClusterProblem::Count(count.into()).into());
         }
@@ -159,6 +187,11 @@ impl Dev {
             let data_dir = format!("{root}/{name}");
             let mut layers = layers.clone();
             layers.replace_text("node.data_dir", &data_dir);
+            if tls {
+                for (key, file) in [("tls.ca", "ca"), ("tls.cert", "member"), ("tls.key", "member-key")] {
+                    layers.set_flag(key, Throwaway::under(root).path(file));
+                }
+            }
             let defaults = vec![
                 ("node.name", name),
                 ("node.data_dir", data_dir),

@@ -4,6 +4,7 @@
 
 use std::{net::SocketAddr, path::PathBuf};
 
+use rustls::pki_types::ServerName;
 use triune_consensus::ReadMode;
 
 use crate::member::Protocols;
@@ -96,4 +97,40 @@ pub struct Consensus {
     pub snapshot_bytes_per_s: u64,
     pub read: ReadMode,
     pub drift_ppm: u32,
+}
+
+/// `None` means plain connections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tls {
+    pub clients: Option<ClientTls>,
+    pub peers: Option<PeerTls>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClientTls {
+    pub cert: PathBuf,
+    pub key: PathBuf,
+    pub client_auth: ClientAuth,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ClientAuth {
+    Off,
+    Optional { ca: PathBuf },
+    Required { ca: PathBuf },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerTls {
+    pub ca: PathBuf,
+    pub cert: PathBuf,
+    pub key: PathBuf,
+    pub name: Option<ServerName<'static>>,
+    /// Without `name`, it must differ from `ca`.
+    pub client_ca: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Auth {
+    pub root_password_file: Option<PathBuf>,
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::keys::{KEYS, Scope, find};
+use super::keys::{KEYS, find};
 use super::machine::Machine;
 use super::*;
 
@@ -40,9 +40,9 @@ fn the_default_is_one_member_on_loopback() {
     assert_eq!(resolved.etcd.request_bytes_max, 1_572_864);
     assert_eq!((resolved.etcd.txn_ops_max, resolved.etcd.quota_bytes), (128, 2 << 30));
     assert!(resolved.settings().iter().all(|setting| setting.origin == Origin::Default));
-    let built = KEYS.iter().filter(|key| key.scope != Scope::NotBuilt).map(|key| key.path);
+    let all = KEYS.iter().map(|key| key.path);
     let printed = resolved.settings().iter().map(|setting| setting.key);
-    assert!(printed.eq(built), "every setting is resolved and printed, in the order of the table");
+    assert!(printed.eq(all), "every setting is resolved and printed, in the order of the table");
 }
 
 #[test]
@@ -135,8 +135,8 @@ fn a_closed_door_exposes_nothing() {
 
 #[test]
 fn dev_gives_each_member_its_own_ports_and_directory() {
-    let dev =
-        Dev::resolve(&layers(&[("node.data_dir", "d"), ("node.port_offset", "10000")]).unwrap(), true, 3).unwrap();
+    let dev = Dev::resolve(&layers(&[("node.data_dir", "d"), ("node.port_offset", "10000")]).unwrap(), true, 3, false)
+        .unwrap();
     let third = dev.members.last().unwrap();
     let ports: Vec<_> = third.listeners().map(|(_, addr)| addr.port()).collect();
     assert_eq!(ports, [12580, 12579, 16381, 17002, 19094, 18579]);
@@ -147,8 +147,8 @@ fn dev_gives_each_member_its_own_ports_and_directory() {
 #[test]
 fn dev_refuses_what_it_chooses_itself() {
     let named = layers(&[("node.name", "x")]).expect("read");
-    assert!(matches!(Dev::resolve(&named, false, 3), Err(ConfigError::NotInDev { key: "node.name", .. })));
+    assert!(matches!(Dev::resolve(&named, false, 3, false), Err(ConfigError::NotInDev { key: "node.name", .. })));
     let none = layers(&[]).expect("read");
-    assert!(Dev::resolve(&none, false, 0).is_err());
-    assert!(Dev::resolve(&none, false, 6).is_err());
+    assert!(Dev::resolve(&none, false, 0, false).is_err());
+    assert!(Dev::resolve(&none, false, 6, false).is_err());
 }

@@ -2,6 +2,7 @@
 //!
 //! 1. A connection beyond the limit is closed at once. Existing connections are not affected.
 //! 2. No connection is accepted after the stop signal.
+//! 3. The TLS handshake runs in the connection's own task, so a stalled client does not delay others.
 
 use std::io::{self, Write as _};
 use std::sync::Arc;
@@ -12,14 +13,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
+use triune_transport::tcp::Stream;
 
 use super::{Client, User};
+use crate::tls::{PortTls, common_name};
 
 /// A listening port with a connection limit.
 #[derive(Debug)]
 pub struct Acceptor {
     listener: TcpListener,
     limit: ConnectionLimit,
+    tls: Option<Arc<PortTls>>,
     warned_at: Option<Instant>,
 }
 
@@ -33,16 +37,31 @@ pub struct ConnectionLimit {
 /// A connection that was accepted within the limit.
 #[derive(Debug)]
 pub struct Connection {
-    /// The socket, with Nagle's algorithm turned off.
-    pub stream: TcpStream,
-    /// Starts as [`User::Anonymous`].
-    pub client: Client,
-    /// The connection counts against the limit until this is dropped.
-    pub slot: OwnedSemaphorePermit,
+    socket: TcpStream,
+    client: Client,
+    tls: Option<Arc<PortTls>>,
+    slot: OwnedSemaphorePermit,
+}
+
+impl Connection {
+    /// Completes the TLS handshake if the port has one, then runs `handle`. Both count against the limit.
+    pub async fn serve<F: Future<Output = ()>>(self, handle: impl FnOnce(Stream, Client) -> F) {
+        let Self { socket, mut client, tls, slot } = self;
+        let stream = match tls {
+            Some(tls) => tls.accept(socket, client.remote).await,
+            None => Some(socket.into()),
+        };
+        let Some(stream) = stream else { return };
+        if let Some(name) = stream.peer_certificate().and_then(|certificate| common_name(certificate)) {
+            client.user = User::Certificate(name.into());
+        }
+        handle(stream, client).await;
+        drop(slot);
+    }
 }
 
 impl ConnectionLimit {
-    /// Allows `connections_max` connections. Further clients are sent `rejection`, which may be empty.
+    /// Allows `connections_max` connections. Further clients of a plain port are sent `rejection`.
     #[must_use]
     pub fn new(connections_max: usize, rejection: &'static [u8]) -> Self {
         Self { slots: Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS))), rejection }
@@ -52,32 +71,29 @@ impl ConnectionLimit {
 impl Acceptor {
     /// Takes over a bound port.
     #[must_use]
-    pub fn new(listener: TcpListener, limit: ConnectionLimit) -> Self {
-        Self { listener, limit, warned_at: None }
+    pub fn new(listener: TcpListener, limit: ConnectionLimit, tls: Option<Arc<PortTls>>) -> Self {
+        Self { listener, limit, tls, warned_at: None }
     }
 
     /// Runs `handle` in a task for each connection. After `stop`, closes the port and waits for those tasks.
     ///
     /// # Cancel safety
     /// Dropping the future aborts all connections.
-    pub async fn serve<F>(mut self, mut stop: watch::Receiver<bool>, mut handle: impl FnMut(TcpStream, Client) -> F)
+    pub async fn serve<H, F>(mut self, mut stop: watch::Receiver<bool>, handle: H)
     where
+        H: FnOnce(Stream, Client) -> F + Clone + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
         let mut tasks = JoinSet::new();
         loop {
-            let Connection { stream, client, slot } = tokio::select! {
+            let connection = tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => break,
                 Some(_ended) = tasks.join_next() => continue,
                 connection = self.accept() => connection,
             };
-            let span = tracing::debug_span!("client", addr = %client.remote);
-            let serving = handle(stream, client).instrument(span);
-            tasks.spawn(async move {
-                serving.await;
-                drop(slot);
-            });
+            let span = tracing::debug_span!("client", addr = %connection.client.remote);
+            tasks.spawn(connection.serve(handle.clone()).instrument(span));
         }
         // Close the port first, so that new clients are refused and try another member.
         drop(self);
@@ -104,13 +120,15 @@ impl Acceptor {
     async fn try_accept(&self) -> io::Result<Option<Connection>> {
         let (stream, remote) = self.listener.accept().await?;
         let Ok(slot) = Arc::clone(&self.limit.slots).try_acquire_owned() else {
-            // The socket is non-blocking and its send buffer is empty, so one write is enough.
-            let _best_effort = stream.into_std()?.write(self.limit.rejection);
+            if self.tls.is_none() {
+                // The socket is non-blocking and its send buffer is empty, so one write is enough.
+                let _best_effort = stream.into_std()?.write(self.limit.rejection);
+            }
             return Ok(None);
         };
         let _best_effort = stream.set_nodelay(true);
         let client = Client { user: User::Anonymous, remote, local: stream.local_addr()? };
-        Ok(Some(Connection { stream, client, slot }))
+        Ok(Some(Connection { socket: stream, client, tls: self.tls.clone(), slot }))
     }
 
     fn warn(&mut self, reason: &str) {
@@ -138,7 +156,7 @@ mod tests {
     async fn listen(limit: &ConnectionLimit) -> (Acceptor, SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        (Acceptor::new(listener, limit.clone()), addr)
+        (Acceptor::new(listener, limit.clone(), None), addr)
     }
 
     #[tokio::test]

@@ -3,12 +3,12 @@
 //! etcd ignores the value, and its clients rely on that: etcdctl 3.4 sends `http://host:port`, and clientv3 3.5.0 sends
 //! `#initially=[host:port;…]`. The library rejects such requests as malformed, as RFC 9113 8.3.1 allows.
 //!
-//! Pure: bytes in, bytes out. A connection whose first request is well formed is never looked at again.
+//! The rewriter does no I/O. If the first request of a connection is valid, the rest is not inspected.
 //!
-//! 1. Nothing but the value of a literal `:authority` (HPACK static index 1) ever changes.
-//! 2. The replacement is never longer, so this end's header table never evicts an entry sooner than the client believes
-//!    (RFC 7541 4.4), and an index into it names what the client means.
-//! 3. At most one HEADERS frame is held back; what cannot be understood passes unchanged, for HTTP/2 to judge.
+//! 1. Only the value of a literal `:authority` (HPACK static index 1) changes.
+//! 2. The replacement is never longer, so this end's header table never evicts an entry sooner than the client expects
+//!    (RFC 7541 4.4), and the client's indexes stay valid.
+//! 3. At most one HEADERS frame is buffered. Input that cannot be parsed passes unchanged to the library.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use hyper::http::uri::Authority;
@@ -19,47 +19,47 @@ const HEADERS: u8 = 1;
 const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
-/// A larger HEADERS frame passes unseen. HTTP/2's default limit of a frame.
+/// HTTP/2's default frame size limit. A larger HEADERS frame is not inspected.
 const HEADERS_BYTES_MAX: usize = 16 << 10;
 /// Replaces an invalid value of at least this length.
 const REPLACEMENT: &[u8] = b"localhost";
 
 /// The state of one connection.
 #[derive(Debug, Default)]
-pub(super) struct Mender {
+pub(super) struct AuthorityRewriter {
     state: State,
     held: BytesMut,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 enum State {
-    /// Nothing came yet.
+    /// Waiting for the connection preface.
     #[default]
     Preface,
     /// Between two frames.
     Frame {
-        /// The first HEADERS was mended: the next ones are looked at too.
-        mending: bool,
+        /// The first HEADERS frame was rewritten, so later ones are inspected too.
+        rewriting: bool,
     },
-    /// In the payload of a frame that passes.
-    Skip { left: usize, mending: bool },
-    /// All passes from here on.
+    /// In the payload of a frame that is not inspected.
+    Skip { left: usize, rewriting: bool },
+    /// All further input passes unchanged.
     Off,
 }
 
-impl Mender {
-    /// Whether all that comes passes unchanged, so that [`Mender::push`] need not be called.
+impl AuthorityRewriter {
+    /// Whether all further input passes unchanged, so that [`Self::push`] need not be called.
     pub(super) fn is_off(&self) -> bool {
         self.state == State::Off && self.held.is_empty()
     }
 
-    /// Takes bytes from the client; appends to `out` what may be read on.
+    /// Consumes bytes from the client, and appends those that are ready to `out`.
     pub(super) fn push(&mut self, bytes: &[u8], out: &mut BytesMut) {
         self.held.extend_from_slice(bytes);
         while self.advance(out) {}
     }
 
-    /// One step; whether there may be another.
+    /// Makes one state transition. Returns `false` if it needs more input.
     fn advance(&mut self, out: &mut BytesMut) -> bool {
         match self.state {
             State::Off => {
@@ -75,29 +75,29 @@ impl Mender {
                     return false;
                 }
                 out.put(self.held.split_to(PREFACE.len()));
-                self.state = State::Frame { mending: false };
+                self.state = State::Frame { rewriting: false };
                 true
             }
-            State::Skip { left, mending } => {
+            State::Skip { left, rewriting } => {
                 let take = left.min(self.held.len());
                 out.put(self.held.split_to(take));
                 let left = left - take;
-                self.state = if left == 0 { State::Frame { mending } } else { State::Skip { left, mending } };
+                self.state = if left == 0 { State::Frame { rewriting } } else { State::Skip { left, rewriting } };
                 left == 0
             }
-            State::Frame { mending } => self.frame(mending, out),
+            State::Frame { rewriting } => self.frame(rewriting, out),
         }
     }
 
-    fn frame(&mut self, mending: bool, out: &mut BytesMut) -> bool {
+    fn frame(&mut self, rewriting: bool, out: &mut BytesMut) -> bool {
         let Some(header) = self.held.get(..FRAME_HEADER_BYTES) else { return false };
         let (mut header, mut kind) = header.split_at(3);
         let len = usize::try_from(header.get_uint(3)).unwrap_or(usize::MAX);
         let (kind, flags) = (kind.get_u8(), kind.get_u8());
         if kind != HEADERS || flags & END_HEADERS == 0 || len > HEADERS_BYTES_MAX {
             out.put(self.held.split_to(FRAME_HEADER_BYTES));
-            // A first request that is not one HEADERS frame is nothing a Go client sends.
-            self.state = if kind == HEADERS && !mending { State::Off } else { State::Skip { left: len, mending } };
+            // The affected Go clients send their first request in a single HEADERS frame.
+            self.state = if kind == HEADERS && !rewriting { State::Off } else { State::Skip { left: len, rewriting } };
             return true;
         }
         if self.held.len() < FRAME_HEADER_BYTES + len {
@@ -105,25 +105,25 @@ impl Mender {
         }
         let mut frame = self.held.split_to(FRAME_HEADER_BYTES + len).freeze();
         let header = frame.split_to(FRAME_HEADER_BYTES);
-        match mended(&frame, flags) {
+        match rewritten(&frame, flags) {
             None => {
                 out.put(header);
                 out.put(frame);
-                self.state = if mending { State::Frame { mending } } else { State::Off };
+                self.state = if rewriting { State::Frame { rewriting } } else { State::Off };
             }
             Some(payload) => {
                 out.put_uint(payload.len() as u64, 3);
                 out.put(header.get(3..).unwrap_or_default());
                 out.put(payload);
-                self.state = State::Frame { mending: true };
+                self.state = State::Frame { rewriting: true };
             }
         }
         true
     }
 }
 
-/// The payload of a HEADERS frame with its `:authority` replaced; `None` when it is well formed, or not understood.
-fn mended(payload: &Bytes, flags: u8) -> Option<BytesMut> {
+/// The payload of a HEADERS frame with its `:authority` replaced; `None` if it is valid or cannot be parsed.
+fn rewritten(payload: &Bytes, flags: u8) -> Option<BytesMut> {
     let before = usize::from(flags & PADDED != 0) + if flags & PRIORITY != 0 { 5 } else { 0 };
     let padding = if flags & PADDED != 0 { usize::from(*payload.first()?) } else { 0 };
     let end = payload.len().checked_sub(padding)?;
@@ -137,7 +137,7 @@ fn mended(payload: &Bytes, flags: u8) -> Option<BytesMut> {
     (out.len() <= payload.len()).then_some(out)
 }
 
-/// Where the literal value (its length included) of a malformed `:authority` stands in a header block.
+/// The offset and size of an invalid `:authority` value in a header block, including its length prefix.
 fn bad_authority(block: &[u8]) -> Option<(usize, usize)> {
     let mut at = 0;
     while let Some(first) = block.get(at).copied() {
@@ -167,7 +167,7 @@ fn bad_authority(block: &[u8]) -> Option<(usize, usize)> {
     None
 }
 
-/// An integer with a prefix of so many bits (RFC 7541 5.1), and how many bytes it takes.
+/// Decodes an integer with a prefix of `bits` bits (RFC 7541 5.1). Also returns its encoded size.
 fn integer(bytes: &[u8], bits: u32) -> Option<(usize, usize)> {
     let mask = (1_usize << bits) - 1;
     let mut value = usize::from(*bytes.first()?) & mask;
@@ -183,7 +183,7 @@ fn integer(bytes: &[u8], bits: u32) -> Option<(usize, usize)> {
     None
 }
 
-/// A string (RFC 7541 5.2): how many bytes it takes with its length, its bytes, and whether they are Huffman's.
+/// Returns the encoded size of a string (RFC 7541 5.2), its contents, and whether they are Huffman-coded.
 fn string(bytes: &[u8]) -> Option<(usize, &[u8], bool)> {
     let huffman = bytes.first()? & 0x80 != 0;
     let (len, taken) = integer(bytes, 7)?;
@@ -239,7 +239,7 @@ const SYMBOLS_BY_CODE_BITS: [&[u8]; 16] = [
 mod tests {
     use super::*;
 
-    /// What grpc-go's encoder makes of `:authority: http://127.0.0.1:2379`: literal with indexing, name 1, Huffman.
+    /// grpc-go's encoding of `:authority: http://127.0.0.1:2379`: literal with indexing, name 1, Huffman.
     fn literal_huffman() -> Vec<u8> {
         // 1 00001, 2 00010, 7 011101, 0 00000, . 010111, 3 011001, 9 011111, : 1011100
         let code = "100111 01001 01001 101011 1011100 011000 011000 00001 00010 011101 010111 00000 010111 00000 010111 \
@@ -267,12 +267,12 @@ mod tests {
         [PREFACE, &frame(4, 0, &[]), &frame(HEADERS, END_HEADERS, &block), &frame(0, 1, b"data")].concat()
     }
 
-    /// The same result, however the bytes are cut.
-    fn mend(bytes: &[u8]) -> (Vec<u8>, bool) {
+    /// Also checks that the result is the same for every read size.
+    fn rewrite(bytes: &[u8]) -> (Vec<u8>, bool) {
         let mut results = (1..=bytes.len()).map(|cut| {
-            let (mut mender, mut out) = (Mender::default(), BytesMut::new());
-            bytes.chunks(cut).for_each(|piece| mender.push(piece, &mut out));
-            (out.to_vec(), mender.is_off())
+            let (mut rewriter, mut out) = (AuthorityRewriter::default(), BytesMut::new());
+            bytes.chunks(cut).for_each(|piece| rewriter.push(piece, &mut out));
+            (out.to_vec(), rewriter.is_off())
         });
         let first = results.next().unwrap();
         assert!(results.all(|other| other == first));
@@ -282,16 +282,16 @@ mod tests {
     #[test]
     fn a_url_is_replaced_and_nothing_else_changes() {
         for authority in [literal_huffman(), literal_raw("http://127.0.0.1:2379"), literal_raw("https://[::1]:2379")] {
-            let (mended, off) = mend(&conversation(&authority));
-            assert_eq!(mended, conversation(&literal_raw("localhost")));
-            assert!(!off, "the next request may say it again");
+            let (rewritten, off) = rewrite(&conversation(&authority));
+            assert_eq!(rewritten, conversation(&literal_raw("localhost")));
+            assert!(!off, "the next request may repeat the value");
         }
     }
 
     #[test]
     fn a_list_of_endpoints_is_replaced() {
         for list in ["#initially=[127.0.0.1:2379;127.0.0.1:2479]", "10.0.0.1:2379,10.0.0.2:2379", "a:2379%2Cb:2379"] {
-            assert_eq!(mend(&conversation(&literal_raw(list))).0, conversation(&literal_raw("localhost")), "{list}");
+            assert_eq!(rewrite(&conversation(&literal_raw(list))).0, conversation(&literal_raw("localhost")), "{list}");
         }
     }
 
@@ -308,32 +308,32 @@ mod tests {
     #[test]
     fn a_well_formed_connection_passes_and_is_left_alone() {
         for authority in [literal_raw("127.0.0.1:2379"), literal_raw("httpd:80"), vec![0xc0]] {
-            let said = conversation(&authority);
-            assert_eq!(mend(&said), (said, true));
+            let input = conversation(&authority);
+            assert_eq!(rewrite(&input), (input, true));
         }
     }
 
     #[test]
-    fn a_later_request_that_says_it_again_is_mended_again() {
+    fn later_requests_are_rewritten_too() {
         let block = [&[0x83][..], &literal_huffman()].concat();
-        let said = [conversation(&literal_huffman()), frame(HEADERS, END_HEADERS, &block)].concat();
-        let (mended, _) = mend(&said);
-        assert_eq!(mended.windows(9).filter(|w| *w == b"localhost").count(), 2);
+        let input = [conversation(&literal_huffman()), frame(HEADERS, END_HEADERS, &block)].concat();
+        let (rewritten, _) = rewrite(&input);
+        assert_eq!(rewritten.windows(9).filter(|w| *w == b"localhost").count(), 2);
     }
 
     #[test]
     fn padding_and_priority_stay_where_they_are() {
         let block = [&[3, 0, 0, 0, 0, 9][..], &literal_huffman(), &[0, 0, 0]].concat();
-        let said = [PREFACE, &frame(HEADERS, END_HEADERS | PADDED | PRIORITY, &block)].concat();
+        let input = [PREFACE, &frame(HEADERS, END_HEADERS | PADDED | PRIORITY, &block)].concat();
         let block = [&[3, 0, 0, 0, 0, 9][..], &literal_raw("localhost"), &[0, 0, 0]].concat();
-        assert_eq!(mend(&said).0, [PREFACE, &frame(HEADERS, END_HEADERS | PADDED | PRIORITY, &block)].concat());
+        assert_eq!(rewrite(&input).0, [PREFACE, &frame(HEADERS, END_HEADERS | PADDED | PRIORITY, &block)].concat());
     }
 
     #[test]
-    fn bytes_that_are_no_http2_pass_unchanged() {
+    fn invalid_http2_passes_unchanged() {
         let mut noise = b"GET / HTTP/1.1\r\n\r\n".to_vec();
-        assert_eq!(mend(&noise), (noise.clone(), true));
+        assert_eq!(rewrite(&noise), (noise.clone(), true));
         noise = [PREFACE, &frame(HEADERS, END_HEADERS, &[0x41, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff])].concat();
-        assert_eq!(mend(&noise).0, noise);
+        assert_eq!(rewrite(&noise).0, noise);
     }
 }

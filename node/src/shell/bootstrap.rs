@@ -2,7 +2,7 @@
 //!
 //! `member::formation` has the rules. This module sends the messages and saves the identity.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use triune_storage::{Disk, Identity, ListedMember};
-use triune_transport::tcp::{Hello, TcpTransport, exchange};
+use triune_transport::tcp::{Hello, Security, TcpTransport, exchange};
 use triune_transport::{ClusterId, NodeId};
 
 use crate::config::Resolved;
@@ -155,6 +155,7 @@ impl Responder {
 /// Brings this member into a cluster.
 pub(super) struct Bootstrap<'a> {
     pub(super) config: &'a Resolved,
+    pub(super) security: Security,
     pub(super) disk: &'a Arc<dyn Disk>,
     pub(super) responder: &'a Responder,
     pub(super) stop: watch::Receiver<bool>,
@@ -185,6 +186,7 @@ impl Bootstrap<'_> {
         }
         let mut formation = Formation::new(identity.clone(), names);
         let mut pending = JoinSet::new();
+        let mut errors = BTreeMap::new();
         let mut in_flight = BTreeSet::new();
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -208,7 +210,8 @@ impl Bootstrap<'_> {
                 Step::Rejoin { cluster } => return self.rejoin(identity, cluster).await,
                 Step::Wait { missing } if logged.elapsed() >= LOG_INTERVAL => {
                     logged = Instant::now();
-                    tracing::info!(missing = missing.join(", "), "waiting for all members before forming the cluster");
+                    let missing = missing.join(", ");
+                    tracing::info!(missing, ?errors, "waiting for all members before forming the cluster");
                 }
                 Step::Wait { .. } => {}
             }
@@ -223,6 +226,10 @@ impl Bootstrap<'_> {
                 Some(answer) = pending.join_next(), if !pending.is_empty() => {
                     let Ok((name, response)) = answer else { continue };
                     in_flight.remove(&name);
+                    match &response {
+                        Ok(_) => errors.remove(&name),
+                        Err(error) => errors.insert(name, format!("{error:#}")),
+                    };
                     if let Ok(Response::Formation(remote)) = response {
                         formation.receive(remote).map_err(|error| End::Refused(error.into()))?;
                     }
@@ -231,7 +238,8 @@ impl Bootstrap<'_> {
                     for (name, addr) in self.peers(&identity) {
                         if in_flight.insert(name.clone()) {
                             let hello = self.hello(&identity, Request::Formation(formation.announcement()));
-                            pending.spawn(async move { (name, send(&addr, &hello).await) });
+                            let security = self.security.clone();
+                            pending.spawn(async move { (name, send(&addr, &security, &hello).await) });
                         }
                     }
                 }
@@ -257,7 +265,7 @@ impl Bootstrap<'_> {
                 let hello = self.hello(&identity, Request::Replace(request));
                 let answer = tokio::select! {
                     _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
-                    answer = send(&addr, &hello) => answer,
+                    answer = send(&addr, &self.security, &hello) => answer,
                 };
                 let reason = match answer {
                     Ok(Response::Members(Members { members, .. })) => {
@@ -319,13 +327,14 @@ impl Bootstrap<'_> {
     }
 
     async fn ask_to_join(&self, identity: &Identity, addr: &str) -> JoinOutcome {
-        let remote = match send(addr, &self.hello(identity, Request::Formation(announcement(identity)))).await {
-            Ok(Response::Formation(remote)) if remote.formed => remote,
-            Ok(Response::Formation(_)) => return JoinOutcome::Retry("it has not joined a cluster yet".to_owned()),
-            Ok(Response::Retry(reason)) => return JoinOutcome::Retry(reason),
-            Ok(_) => return JoinOutcome::Retry("unexpected response".to_owned()),
-            Err(error) => return JoinOutcome::Retry(format!("{error:#}")),
-        };
+        let remote =
+            match send(addr, &self.security, &self.hello(identity, Request::Formation(announcement(identity)))).await {
+                Ok(Response::Formation(remote)) if remote.formed => remote,
+                Ok(Response::Formation(_)) => return JoinOutcome::Retry("it has not joined a cluster yet".to_owned()),
+                Ok(Response::Retry(reason)) => return JoinOutcome::Retry(reason),
+                Ok(_) => return JoinOutcome::Retry("unexpected response".to_owned()),
+                Err(error) => return JoinOutcome::Retry(format!("{error:#}")),
+            };
         if remote.protocols() != protocols(identity) {
             return JoinOutcome::Denied(format!("the cluster uses {0}; start with --protocol {0}", remote.protocols()));
         }
@@ -339,7 +348,7 @@ impl Bootstrap<'_> {
             disk: identity.disk,
             peer_addr: self.config.peer.advertise.to_string(),
         };
-        match send(addr, &self.hello(identity, Request::Join(request))).await {
+        match send(addr, &self.security, &self.hello(identity, Request::Join(request))).await {
             Ok(Response::Members(Members { members, cluster })) => JoinOutcome::Accepted { cluster, members },
             Ok(Response::Denied(reason)) => JoinOutcome::Denied(reason),
             Ok(Response::Retry(reason)) => JoinOutcome::Retry(reason),
@@ -401,8 +410,8 @@ enum JoinOutcome {
     Retry(String),
 }
 
-async fn send(addr: &str, hello: &Hello) -> anyhow::Result<Response> {
-    let answer = exchange(addr, hello, REQUEST_TIMEOUT + REQUEST_TIMEOUT / 2).await?;
+async fn send(addr: &str, security: &Security, hello: &Hello) -> anyhow::Result<Response> {
+    let answer = exchange(addr, security, hello, REQUEST_TIMEOUT + REQUEST_TIMEOUT / 2).await?;
     let response = ResponseFrame::decode(answer.payload)?.response;
     response.ok_or_else(|| anyhow::anyhow!("this version does not support the response"))
 }

@@ -3,7 +3,6 @@
 //! Each member has its own runtime, threads, ports and lock; they share only the log output. A member that fails is
 //! dropped without another write and restarted from its disk, while the others keep serving.
 
-use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -11,12 +10,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use triune_transport::ClusterId;
 
-use crate::config::{Dev, Listener, Resolved};
+use crate::config::{Dev, Resolved};
+use crate::tls::Throwaway;
 
 use super::end::End;
 use super::lifecycle::run_member;
 use super::start::{fail, on_signals};
-use super::{data_dir, dev_dirs, logs};
+use super::{data_dir, dev_dirs, dev_examples, logs};
 
 /// The delay before a failed member is restarted. It doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -55,6 +55,11 @@ pub fn run(dev: Dev) -> ExitCode {
         Ok(()) => {}
         Err(End::Stopped) => return ExitCode::SUCCESS,
         Err(end) => return fail(&anyhow::anyhow!("{end}")),
+    }
+    if first.tls.clients.is_some()
+        && let Err(error) = Throwaway::under(&dev.root).create()
+    {
+        return fail(&error.context(format!("cannot create certificates in {}", dev.root)));
     }
     let (end, stop) = watch::channel(false);
     let end_on_signal = end.clone();
@@ -105,7 +110,7 @@ fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, end: &watch::Sender<bool
                     code = fail(&different_clusters(dev, &clusters));
                     end.send_replace(true);
                 } else {
-                    print_examples(dev);
+                    dev_examples::print(dev);
                 }
             }
             Report::Refused(name, error) => {
@@ -205,24 +210,3 @@ fn wait(stop: &watch::Receiver<bool>, pause: Duration) -> bool {
     let mut stop = stop.clone();
     runtime.block_on(async { tokio::time::timeout(pause, stop.wait_for(|stop| *stop)).await.is_ok() })
 }
-
-/// Prints a command to try for each store and one for a transaction. A shell can run the output as it is.
-fn print_examples(dev: &Dev) {
-    let Some(member) = dev.members.first() else { return };
-    let etcdctl = member.advertised(Listener::Etcd).map(|addr| format!("etcdctl --endpoints {addr}"));
-    let kcat = member.advertised(Listener::Kafka).map(|addr| format!("kcat -b {addr} -t hello"));
-    let lines = [
-        etcdctl.as_ref().map(|etcdctl| format!("{etcdctl} put hello world\n")),
-        member.advertised(Listener::Redis).map(|addr| format!("redis-cli -p {} set hello world\n", addr.port())),
-        kcat.map(|kcat| format!("echo world | {kcat} -P && {kcat} -C -e -q\n")),
-        etcdctl.map(|etcdctl| format!("printf '{EXAMPLE_TXN}' | {etcdctl} txn\n")),
-    ];
-    let mut stdout = std::io::stdout().lock();
-    let heading = if stdout.is_terminal() { "Triune is ready. Try these in another terminal:\n" } else { "" };
-    let text: String = lines.into_iter().flatten().collect();
-    // The members keep serving if stdout is closed.
-    let _unread = write!(stdout, "{heading}{text}").and_then(|()| stdout.flush());
-}
-
-/// The input of `etcdctl txn`: no compares, one write to each store, and an empty failure branch.
-const EXAMPLE_TXN: &str = r"\nput hello txn\nput .triune/cache/0/hello txn\nput .triune/mq/hello// txn\n\n\n";

@@ -2,11 +2,11 @@
 
 use bytes::BytesMut;
 
-use super::authority::Mender;
+use super::authority::AuthorityRewriter;
 
 /// Returns what the HTTP/2 server receives after these reads from a new connection.
 pub fn rewrite_authority<'a>(reads: impl IntoIterator<Item = &'a [u8]>) -> BytesMut {
-    let (mut rewriter, mut out) = (Mender::default(), BytesMut::new());
+    let (mut rewriter, mut out) = (AuthorityRewriter::default(), BytesMut::new());
     for read in reads {
         rewriter.push(read, &mut out);
     }

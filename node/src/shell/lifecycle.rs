@@ -26,6 +26,7 @@ use crate::config::Resolved;
 use crate::doors::{Bridge, Port as _, redis};
 use crate::member::Member;
 use crate::member::api::{Fatal, Request};
+use crate::tls::Certificates;
 
 use super::admin::Admin;
 use super::auto_compaction;
@@ -74,6 +75,7 @@ struct Lifecycle {
     alone: bool,
     bridge: Arc<Bridge>,
     transport: Arc<TcpTransport>,
+    certificates: Arc<Certificates>,
     cache: redis::Handle,
     cache_thread: Option<redis::Thread>,
     doors: JoinSet<()>,
@@ -93,6 +95,7 @@ impl Lifecycle {
         stop: watch::Receiver<bool>,
         ready: impl FnOnce(ClusterId) + Send + 'static,
     ) -> Result<Self, End> {
+        let certificates = Arc::new(Certificates::load(config).map_err(End::Refused)?);
         let disk = data_dir::with_disk_mode(data_dir::lock(&config.node.data_dir, &stop).await?, config);
         let identity = data_dir::identity(&*disk, config)?;
         let bridge = Arc::new(Bridge::new());
@@ -104,7 +107,7 @@ impl Lifecycle {
         let (cache, inbox) = redis::Handle::new(boot_time, wall_ms);
         let sink = PeerSink { driver: driver.event_sink(), cache: cache.clone() };
         let settings = cache_settings(config, &identity, data_dir::random_id().map_err(End::Refused)?);
-        let transport = bind_peers(config, &identity, sink).await.map_err(End::Refused)?;
+        let transport = bind_peers(config, &identity, certificates.for_peers(), sink).await.map_err(End::Refused)?;
         let cache_thread = redis::Thread::spawn(settings, inbox, Arc::clone(&bridge), transport.clone());
         let room = Arc::downgrade(&transport);
         driver.on_room(move || {
@@ -119,6 +122,7 @@ impl Lifecycle {
             alone: false,
             bridge,
             transport,
+            certificates,
             cache,
             cache_thread: Some(cache_thread.map_err(End::Refused)?),
             doors: JoinSet::new(),
@@ -149,9 +153,12 @@ impl Lifecycle {
         let admin = self.open_doors(config).await.map_err(End::Refused)?;
         let (responder, mut announcements) = Responder::new(&identity, Arc::clone(&self.bridge));
         self.tasks.spawn(Arc::clone(&responder).serve(Arc::clone(&self.transport)));
+        self.tasks.spawn(Arc::clone(&self.certificates).watch());
         self.tasks.spawn(watch_ready(admin, Arc::clone(&self.transport), ready));
 
-        let bootstrap = Bootstrap { config, disk: &self.disk, responder: &responder, stop: self.stop.clone() };
+        let security = self.certificates.for_peers();
+        let bootstrap =
+            Bootstrap { config, security, disk: &self.disk, responder: &responder, stop: self.stop.clone() };
         let formed = if identity.formed {
             Formed { identity, members: Vec::new() }
         } else if config.node.join.is_empty() {
@@ -182,6 +189,7 @@ impl Lifecycle {
             bridge: Arc::clone(&self.bridge),
             cache: self.cache.clone(),
             port: self.port.clone(),
+            certificates: Arc::clone(&self.certificates),
             transport: Arc::downgrade(&self.transport),
         };
         let open = Arc::clone(&self.open);

@@ -1,27 +1,31 @@
-//! Accepts connections for the doors, limits their number and shuts them down gracefully.
+//! Serves HTTP on the etcd and admin ports.
 //!
-//! 1. A connection beyond the limit is closed at once. Existing connections are not affected.
+//! 1. Every request carries its connection's `Arc<Client>` as an extension.
 //! 2. A connection that does not complete its handshake within [`HANDSHAKE_TIMEOUT`] is closed.
 //! 3. After the stop signal no connection is accepted. Running requests may finish until the owner drops the task.
 
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::BytesMut;
+use hyper::Request;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep_until};
+use tonic::codegen::Service;
+use triune_transport::tcp::Stream;
 
-use crate::doors::{Acceptor, ConnectionLimit};
+use crate::doors::{Acceptor, Client};
 
-use super::authority::Mender;
+use super::authority::AuthorityRewriter;
 use super::connection;
 use super::metrics::Measured;
 use super::pages::Routes;
@@ -30,36 +34,28 @@ use super::pages::Routes;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// HTTP/2's preface and the header of the settings that follow it.
 const FIRST_BYTES: usize = 24 + 9;
-/// Bytes read at once while a connection's first request is looked at.
+/// The size of a read while the rewriter is active.
 const PIECE_BYTES: usize = 4 << 10;
-/// Connections of the admin port; a scraper needs one.
-const ADMIN_CONNECTIONS_MAX: usize = 64;
 
-/// Listens for a door.
-///
-/// # Errors
-/// With what to do about it.
 pub(super) async fn bind(door: &str, addr: SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(addr).await.with_context(|| {
-        format!("{door} door: cannot listen on {addr}: stop what listens there, or choose another --{door}-addr")
+        format!("{door} door: cannot listen on {addr}: stop the process that uses it, or choose another --{door}-addr")
     })
 }
 
-/// Serves gRPC, and HTTP/1 where the routes have pages, until `stop`, then until the last request has ended.
-pub(super) async fn serve_grpc(
-    listener: TcpListener,
-    routes: Measured<Routes>,
-    connections_max: usize,
-    stop: watch::Receiver<bool>,
-) {
-    let serve = |stream, _client| connection::serve(DoorStream::new(stream), routes.clone(), stop.clone());
-    Acceptor::new(listener, ConnectionLimit::new(connections_max, b"")).serve(stop.clone(), serve).await;
+/// Serves gRPC and HTTP/1 pages. After `stop`, returns when the last request has ended.
+pub(super) async fn serve_grpc(acceptor: Acceptor, routes: Measured<Routes>, stop: watch::Receiver<bool>) {
+    let closing = stop.clone();
+    let serve =
+        move |stream, client| connection::serve(DoorStream::new(stream), WithClient(routes, Arc::new(client)), stop);
+    acceptor.serve(closing, serve).await;
 }
 
-/// Serves HTTP/1 until `stop`, then until the last answer is written.
-pub(super) async fn serve_http(listener: TcpListener, router: axum::Router, stop: watch::Receiver<bool>) {
-    let serve = |stream, _client| {
-        let (service, mut stop) = (TowerToHyperService::new(router.clone()), stop.clone());
+/// Serves HTTP/1. After `stop`, returns when the last response has been written.
+pub(super) async fn serve_http(acceptor: Acceptor, router: axum::Router, mut stop: watch::Receiver<bool>) {
+    let closing = stop.clone();
+    let serve = move |stream, client| {
+        let service = TowerToHyperService::new(WithClient(router, Arc::new(client)));
         async move {
             let mut http = hyper::server::conn::http1::Builder::new();
             http.timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
@@ -72,28 +68,52 @@ pub(super) async fn serve_http(listener: TcpListener, router: axum::Router, stop
             let _ended = serving.await;
         }
     };
-    Acceptor::new(listener, ConnectionLimit::new(ADMIN_CONNECTIONS_MAX, b"")).serve(stop.clone(), serve).await;
+    acceptor.serve(closing, serve).await;
+}
+
+#[derive(Clone)]
+struct WithClient<S>(S, Arc<Client>);
+
+impl<S: Service<Request<B>>, B> Service<Request<B>> for WithClient<S> {
+    type Response = S::Response;
+    type Error = S::Error;
+    type Future = S::Future;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.0.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: Request<B>) -> S::Future {
+        request.extensions_mut().insert(Arc::clone(&self.1));
+        self.0.call(request)
+    }
 }
 
 /// A client's socket, with the handshake timeout and the repair of `:authority`.
 struct DoorStream {
-    stream: TcpStream,
-    /// Bytes still to come before [`HANDSHAKE_TIMEOUT`] is over; then 0.
-    owed: usize,
-    until: Pin<Box<Sleep>>,
-    mender: Mender,
-    /// Read and mended, and not yet taken.
+    stream: Stream,
+    /// Bytes that must still arrive before the deadline.
+    missing_bytes: usize,
+    deadline: Pin<Box<Sleep>>,
+    rewriter: AuthorityRewriter,
+    /// Output of the rewriter that has not been read yet.
     ahead: BytesMut,
 }
 
 impl DoorStream {
-    fn new(stream: TcpStream) -> Self {
-        let until = Box::pin(sleep_until(Instant::now() + HANDSHAKE_TIMEOUT));
-        Self { stream, owed: FIRST_BYTES, until, mender: Mender::default(), ahead: BytesMut::new() }
+    fn new(stream: Stream) -> Self {
+        let deadline = Box::pin(sleep_until(Instant::now() + HANDSHAKE_TIMEOUT));
+        Self {
+            stream,
+            missing_bytes: FIRST_BYTES,
+            deadline,
+            rewriter: AuthorityRewriter::default(),
+            ahead: BytesMut::new(),
+        }
     }
 
-    /// Reads through the mender until there is something to hand on, or the client has ended.
-    fn poll_mended(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    /// Reads until the rewriter produces output or the stream ends.
+    fn poll_rewritten(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         while self.ahead.is_empty() {
             let mut piece = [0; PIECE_BYTES];
             let mut piece = ReadBuf::new(&mut piece);
@@ -101,7 +121,7 @@ impl DoorStream {
             if piece.filled().is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            self.mender.push(piece.filled(), &mut self.ahead);
+            self.rewriter.push(piece.filled(), &mut self.ahead);
         }
         let taken = self.ahead.len().min(buf.remaining());
         buf.put_slice(&self.ahead.split_to(taken));
@@ -112,15 +132,15 @@ impl DoorStream {
 impl AsyncRead for DoorStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        if self.owed > 0 && self.until.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "no handshake in time")));
+        if self.missing_bytes > 0 && self.deadline.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "handshake timed out")));
         }
-        if self.mender.is_off() && self.ahead.is_empty() {
+        if self.rewriter.is_off() && self.ahead.is_empty() {
             ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         } else {
-            ready!(self.poll_mended(cx, buf))?;
+            ready!(self.poll_rewritten(cx, buf))?;
         }
-        self.owed = self.owed.saturating_sub(buf.filled().len() - before);
+        self.missing_bytes = self.missing_bytes.saturating_sub(buf.filled().len() - before);
         Poll::Ready(Ok(()))
     }
 }
@@ -142,34 +162,35 @@ impl AsyncWrite for DoorStream {
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
 
     use super::*;
 
     async fn connect(listener: &TcpListener) -> (TcpStream, TcpStream) {
         let addr = listener.local_addr().unwrap();
-        let (here, there) = tokio::join!(TcpStream::connect(addr), listener.accept());
-        (here.unwrap(), there.unwrap().0)
+        let (client, server) = tokio::join!(TcpStream::connect(addr), listener.accept());
+        (client.unwrap(), server.unwrap().0)
     }
 
-    /// Time is the runtime's own: it moves on as soon as everybody waits.
+    /// The clock is virtual and advances when all tasks are idle.
     #[tokio::test(start_paused = true)]
-    async fn a_connection_that_does_not_begin_is_ended_and_one_that_did_is_not() {
+    async fn only_an_incomplete_handshake_times_out() {
         let listener = bind("etcd", SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
-        for (words, ended) in [(&b"P"[..], true), (&[7; FIRST_BYTES][..], false)] {
+        for (text, ended) in [(&b"P"[..], true), (&[7; FIRST_BYTES][..], false)] {
             let (mut client, server) = connect(&listener).await;
-            let mut door = DoorStream::new(server);
-            client.write_all(words).await.unwrap();
-            // One byte more than was sent; what is held back to be mended counts as not begun.
-            let mut heard = vec![0; words.len() + 1];
-            let more = tokio::time::timeout(HANDSHAKE_TIMEOUT * 3, door.read_exact(&mut heard)).await;
-            assert_eq!(more.is_ok_and(|read| read.is_err()), ended, "{} bytes", words.len());
+            let mut door = DoorStream::new(server.into());
+            client.write_all(text).await.unwrap();
+            // Ask for one byte more than was sent, so that the read waits.
+            let mut received = vec![0; text.len() + 1];
+            let more = tokio::time::timeout(HANDSHAKE_TIMEOUT * 3, door.read_exact(&mut received)).await;
+            assert_eq!(more.is_ok_and(|read| read.is_err()), ended, "{} bytes", text.len());
         }
     }
 
     #[tokio::test]
     async fn a_port_in_use_is_named_with_its_flag() {
         let taken = bind("etcd", SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
-        let words = format!("{:#}", bind("admin", taken.local_addr().unwrap()).await.unwrap_err());
-        assert!(words.contains("--admin-addr"), "{words}");
+        let text = format!("{:#}", bind("admin", taken.local_addr().unwrap()).await.unwrap_err());
+        assert!(text.contains("--admin-addr"), "{text}");
     }
 }

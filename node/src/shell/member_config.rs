@@ -83,7 +83,10 @@ pub(super) fn member_config(
         boot,
         formed,
         peer_addr: config.peer.advertise.to_string(),
-        client_urls: serves_etcd.then(|| format!("http://{}", config.etcd.advertise)).into_iter().collect(),
+        client_urls: serves_etcd
+            .then(|| format!("{}://{}", config.scheme(Listener::Etcd), config.etcd.advertise))
+            .into_iter()
+            .collect(),
         addrs: system::ClientAddrs {
             kafka: advertised(Listener::Kafka),
             redis: advertised(Listener::Redis),

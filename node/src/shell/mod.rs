@@ -21,6 +21,7 @@ mod data_dir;
 mod defrag;
 pub mod dev;
 pub(crate) mod dev_dirs;
+mod dev_examples;
 mod end;
 pub mod fuzz;
 mod health;

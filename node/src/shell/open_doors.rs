@@ -41,10 +41,12 @@ impl Doors<'_> {
             request_bytes_max: self.config.etcd.request_bytes_max,
             txn_ops_max: self.config.etcd.txn_ops_max,
             shared_settings: self.config.shared_settings().into(),
+            peer_scheme: self.config.scheme(Listener::Peer),
         };
         let routes = EtcdDoor::new(Arc::clone(self.bridge), door).routes();
         let routes = Measured::new(pages::beside(routes, &self.exporter), Arc::clone(&self.exporter.metrics));
-        self.tasks.spawn(listen::serve_grpc(listener, routes, self.config.etcd.connections_max, self.closing.clone()));
+        let acceptor = self.acceptor(listener, Listener::Etcd, self.config.etcd.connections_max);
+        self.tasks.spawn(listen::serve_grpc(acceptor, routes, self.closing.clone()));
         Ok(())
     }
 
@@ -53,11 +55,12 @@ impl Doors<'_> {
         let (settings, closing) = (&self.config.kafka, self.closing.clone());
         let (peers, metrics) = (self.exporter.transport.clone(), Arc::clone(&self.exporter.metrics.kafka));
         let door = Arc::new(KafkaDoor::new(Arc::clone(self.bridge), peers, settings.advertise.clone(), metrics));
-        let acceptor = Acceptor::new(listener, ConnectionLimit::new(settings.connections_max, b""));
+        let acceptor = self.acceptor(listener, Listener::Kafka, settings.connections_max);
         self.tasks.spawn(async move {
-            let serve = |stream, client| Arc::clone(&door).serve(stream, client, closing.clone());
+            let (server, stop) = (Arc::clone(&door), closing.clone());
+            let serve = move |stream, client| server.serve(stream, client, stop);
             tokio::select! {
-                () = acceptor.serve(closing.clone(), serve) => {}
+                () = acceptor.serve(closing, serve) => {}
                 () = door.watch_leader() => {}
             }
         });
@@ -67,9 +70,10 @@ impl Doors<'_> {
     async fn redis(&self) -> anyhow::Result<()> {
         let limit = ConnectionLimit::new(self.config.redis.connections_max, redis::TOO_MANY_CLIENTS);
         for (listener, mode) in [(Listener::Redis, Mode::Standalone), (Listener::RedisCluster, Mode::Cluster)] {
+            let tls = self.exporter.certificates.for_port(listener);
             let Some(listener) = self.bind(listener).await? else { continue };
             let (listener, closing) = (listener.into_std()?, self.closing.clone());
-            self.exporter.cache.listen(redis::Port { listener, mode, limit: limit.clone(), closing });
+            self.exporter.cache.listen(redis::Port { listener, mode, limit: limit.clone(), tls, closing });
         }
         Ok(())
     }
@@ -77,8 +81,13 @@ impl Doors<'_> {
     async fn admin(&mut self, admin: &Arc<Admin>) -> anyhow::Result<()> {
         let Some(listener) = self.bind(Listener::Admin).await? else { return Ok(()) };
         let routes = Arc::clone(admin).routes().merge(self.exporter.routes());
-        self.tasks.spawn(listen::serve_http(listener, routes, self.closing.clone()));
+        let acceptor = self.acceptor(listener, Listener::Admin, ADMIN_CONNECTIONS_MAX);
+        self.tasks.spawn(listen::serve_http(acceptor, routes, self.closing.clone()));
         Ok(())
+    }
+
+    fn acceptor(&self, socket: TcpListener, listener: Listener, connections_max: usize) -> Acceptor {
+        Acceptor::new(socket, ConnectionLimit::new(connections_max, b""), self.exporter.certificates.for_port(listener))
     }
 
     /// Returns `None` if the listener's door is disabled.
@@ -87,3 +96,6 @@ impl Doors<'_> {
         listen::bind(listener.name(), addr).await.map(Some)
     }
 }
+
+/// A metrics scraper needs one.
+const ADMIN_CONNECTIONS_MAX: usize = 64;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use triune_consensus::driver::EventSink;
 use triune_storage::Identity;
-use triune_transport::tcp::{TcpConfig, TcpTransport};
+use triune_transport::tcp::{Security, TcpConfig, TcpTransport};
 use triune_transport::{ClusterId, Event, NodeId};
 
 use crate::config::Resolved;
@@ -112,6 +112,7 @@ impl triune_transport::tcp::EventSink for PeerSink {
 pub(super) async fn bind_peers(
     config: &Resolved,
     identity: &Identity,
+    security: Security,
     sink: PeerSink,
 ) -> anyhow::Result<Arc<TcpTransport>> {
     let mut tcp = TcpConfig::new(NodeId(identity.disk));
@@ -122,6 +123,7 @@ pub(super) async fn bind_peers(
     tcp.advertise = config.peer.advertise.to_string();
     tcp.frame_bytes_max = MESSAGE_BYTES_MAX;
     tcp.queue_bytes_max += MESSAGE_BYTES_MAX;
+    tcp.security = security;
     tcp.seed = data_dir::random_id()?;
     tcp.sink = Some(Arc::new(sink));
     Ok(Arc::new(TcpTransport::bind(tcp).await?))

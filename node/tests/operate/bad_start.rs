@@ -40,7 +40,7 @@ fn wrong_flags_and_keys_are_refused_by_name() {
     std::fs::write(&file, "[etcd]\nadress = \"127.0.0.1:1\"\n").unwrap();
     refused(&["start", "--config", file.to_str().unwrap()], &["adress", "etcd.addr"]);
     std::fs::write(&file, "[tls]\ncert = \"cert.pem\"\n").unwrap();
-    refused(&["start", "--config", file.to_str().unwrap()], &["tls", "not implemented"]);
+    refused(&["start", "--config", file.to_str().unwrap()], &["tls.cert requires tls.key"]);
     refused(&["start", "--etcd-addr", "0.0.0.0:2379"], &["--etcd-advertise"]);
     refused(&["start", "--etcd-addr", "0.0.0.0:2379", "--etcd-advertise", "h:2379"], &["--insecure"]);
     let _ = std::fs::remove_dir_all(dir);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::Security;
 use super::hello::Hello;
 pub use crate::EventSink;
 use crate::{ClusterId, NodeId};
@@ -25,6 +26,8 @@ pub struct TcpConfig {
     pub listen: SocketAddr,
     /// Where peers can reach this member; empty for the address it listens on.
     pub advertise: String,
+    /// Applies to links and exchanges, in both directions. Default: plain TCP.
+    pub security: Security,
     /// Opaque bytes sent in every link's hello.
     pub hello_payload: Bytes,
     /// The largest frame, in bytes, sent or taken. Default 16 MiB; below 4 GiB.
@@ -44,7 +47,7 @@ pub struct TcpConfig {
     pub exchanges_max: usize,
     /// A connection that has not finished its handshake by then is closed, in ms. Default 10,000.
     pub handshake_ms: u64,
-    /// How long one address may take to connect, in ms. Default 2,000.
+    /// How long one address may take to connect, and then for the TLS handshake, in ms. Default 2,000.
     pub connect_ms: u64,
     /// First pause before dialling again, in ms; doubles with each failure. Default 50.
     pub backoff_ms_min: u64,
@@ -90,6 +93,7 @@ impl TcpConfig {
             name: String::new(),
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
             advertise: String::new(),
+            security: Security::Plain,
             hello_payload: Bytes::new(),
             frame_bytes_max: 16 << 20,
             queue_frames_max: 4096,

@@ -9,6 +9,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use super::hello::{HELLO_HEADER_BYTES, Hello, HelloError, HelloHeader, HelloKind, Open, Refusal};
+use super::{Security, Stream};
 use crate::NodeId;
 
 /// Why a connection could not be established.
@@ -22,6 +23,9 @@ pub enum DialError {
     /// No address answered. Retry.
     #[error("cannot connect")]
     Connect(#[source] io::Error),
+    /// Check the certificates, and that the peer uses TLS.
+    #[error("TLS handshake failed")]
+    Tls(#[source] io::Error),
     /// The connection was lost during the handshake. Retry.
     #[error("connection lost during the handshake")]
     Lost(#[source] io::Error),
@@ -52,6 +56,7 @@ impl DialError {
         match self {
             Self::Resolve(_) => "resolve",
             Self::Connect(_) => "connect",
+            Self::Tls(_) => "tls",
             Self::Lost(_) => "lost",
             Self::Timeout => "timeout",
             Self::Refused { refusal, .. } => refusal.label(),
@@ -74,26 +79,27 @@ impl DialError {
 ///
 /// # Cancel safety
 /// Cancelling closes the connection; the other end may have acted on it.
-pub async fn exchange(addr: &str, hello: &Hello, within: Duration) -> Result<Hello, DialError> {
+pub async fn exchange(addr: &str, security: &Security, hello: &Hello, within: Duration) -> Result<Hello, DialError> {
     if !hello.fits() {
         return Err(DialError::TooLarge);
     }
     let talk = async {
-        let mut stream = connect(addr, within).await?;
+        let mut stream = connect(addr, security, within).await?;
         introduce(&mut stream, hello, Open::Exchange).await
     };
     timeout(within, talk).await.unwrap_or(Err(DialError::Timeout))
 }
 
 /// Resolves now, not at configuration time, and tries each address in turn.
-pub(super) async fn connect(addr: &str, each: Duration) -> Result<TcpStream, DialError> {
+pub(super) async fn connect(addr: &str, security: &Security, each: Duration) -> Result<Stream, DialError> {
     let addrs = lookup_host(addr).await.map_err(DialError::Resolve)?;
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve to any address");
-    for addr in addrs {
-        match timeout(each, TcpStream::connect(addr)).await {
+    for resolved in addrs {
+        match timeout(each, TcpStream::connect(resolved)).await {
             Ok(Ok(stream)) => {
                 stream.set_nodelay(true).map_err(DialError::Connect)?;
-                return Ok(stream);
+                let secured = timeout(each, security.connect(stream, addr)).await;
+                return secured.map_err(|_| DialError::Timeout)?.map_err(DialError::Tls);
             }
             Ok(Err(error)) => last = error,
             Err(_) => last = io::ErrorKind::TimedOut.into(),
@@ -103,8 +109,9 @@ pub(super) async fn connect(addr: &str, each: Duration) -> Result<TcpStream, Dia
 }
 
 /// Says hello and judges the answer. The caller sets the time limit.
-pub(super) async fn introduce(stream: &mut TcpStream, hello: &Hello, open: Open) -> Result<Hello, DialError> {
+pub(super) async fn introduce(stream: &mut Stream, hello: &Hello, open: Open) -> Result<Hello, DialError> {
     stream.write_all(&hello.encode(HelloKind::Open(open))).await.map_err(DialError::Lost)?;
+    stream.flush().await.map_err(DialError::Lost)?;
     let (hello_kind, theirs) = match read_hello(stream).await.map_err(DialError::Lost)? {
         Ok(heard) => heard,
         Err(error) => return Err(error.into()),

@@ -173,6 +173,9 @@ pub enum HelloError {
     /// The other end does not speak this protocol at all.
     #[error("not a triune peer")]
     Magic,
+    /// Configure TLS on both ends or on neither.
+    #[error("the other end uses TLS, but this member does not")]
+    Tls,
     /// It speaks another version of it.
     #[error("the peer uses protocol version {theirs}, not {PROTOCOL_VERSION}; upgrade all members together")]
     Version { theirs: u16 },
@@ -264,7 +267,7 @@ impl HelloHeader {
         let (head, [w, x, y, z]) = wire.split_last_chunk::<4>().ok_or(HelloError::Malformed)?;
         let [magic @ .., v0, v1, code, _zero, l0, l1, l2, l3] = head else { return Err(HelloError::Malformed) };
         if magic != MAGIC {
-            return Err(HelloError::Magic);
+            return Err(if super::starts_tls(magic) { HelloError::Tls } else { HelloError::Magic });
         }
         let body_bytes = u32::from_le_bytes([*l0, *l1, *l2, *l3]);
         if body_bytes as usize > HELLO_BODY_BYTES_MAX {

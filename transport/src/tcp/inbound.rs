@@ -21,11 +21,11 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{Instrument as _, debug, info, warn};
 
-use super::Shared;
 use super::dial::{answer, read_hello};
 use super::frame::{FrameDecoder, FrameError};
 use super::hello::{Hello, HelloError, HelloKind, Open, Refusal};
 use super::outbound::watch_for_death;
+use super::{Shared, Stream};
 use crate::{Event, Lane, LinkSession, NodeId};
 
 /// A one-shot request. Answer it with [`Exchange::reply`]; dropping it rejects it as busy.
@@ -125,14 +125,18 @@ async fn stopped(stop: &mut watch::Receiver<bool>) {
 
 async fn serve(
     shared: &Shared,
-    mut stream: TcpStream,
+    socket: TcpStream,
     from: SocketAddr,
     (number, evicted): (u64, oneshot::Receiver<()>),
     exchanges: &mpsc::Sender<Exchange>,
 ) {
     let within = Duration::from_millis(shared.config.handshake_ms);
+    let handshake = async {
+        let mut stream = shared.config.security.accept(socket).await?;
+        read_hello(&mut stream).await.map(|hello| (stream, hello))
+    };
     let heard = tokio::select! {
-        heard = timeout(within, read_hello(&mut stream)) => Some(heard),
+        heard = timeout(within, handshake) => Some(heard),
         _ = evicted => None,
     };
     // Its place may have gone to another in the moment it spoke.
@@ -144,24 +148,23 @@ async fn serve(
             "idle before the handshake; closed to admit another connection",
         );
     };
-    if let Err(error) = stream.set_nodelay(true) {
-        debug!(%from, %error, "connection lost at once");
-        return;
-    }
-    let (open, hello) = match heard {
+    let (mut stream, hello) = match heard {
         Err(_) => return fault(shared, from, "handshake_timeout", "handshake timed out"),
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             return fault(shared, from, "handshake_truncated", "connection closed during the handshake");
         }
         Ok(Err(error)) => return fault(shared, from, "handshake_io", error),
-        Ok(Ok(Err(error @ HelloError::Version { .. }))) => {
+        Ok(Ok(heard)) => heard,
+    };
+    let (open, hello) = match hello {
+        Err(error @ HelloError::Version { .. }) => {
             fault(shared, from, Refusal::BadVersion.label(), error);
             return send_hello(shared, &mut stream, HelloKind::Refused(Refusal::BadVersion), Bytes::new(), within)
                 .await;
         }
-        Ok(Ok(Err(error))) => return fault(shared, from, "handshake_garbage", error),
-        Ok(Ok(Ok((HelloKind::Open(open), hello)))) => (open, hello),
-        Ok(Ok(Ok(_))) => {
+        Err(error) => return fault(shared, from, "handshake_garbage", error),
+        Ok((HelloKind::Open(open), hello)) => (open, hello),
+        Ok(_) => {
             return fault(shared, from, "handshake_garbage", "received a handshake reply instead of a request");
         }
     };
@@ -186,7 +189,7 @@ async fn serve(
 
 async fn serve_exchange(
     shared: &Shared,
-    mut stream: TcpStream,
+    mut stream: Stream,
     from: SocketAddr,
     hello: Hello,
     exchanges: &mpsc::Sender<Exchange>,
@@ -204,15 +207,8 @@ async fn serve_exchange(
     send_hello(shared, &mut stream, hello_kind, payload, within).await;
 }
 
-async fn serve_link(
-    shared: &Shared,
-    mut stream: TcpStream,
-    from: SocketAddr,
-    hello: Hello,
-    lane: Lane,
-    within: Duration,
-) {
-    watch_for_death(&stream, Duration::from_millis(shared.config.stall_ms));
+async fn serve_link(shared: &Shared, mut stream: Stream, from: SocketAddr, hello: Hello, lane: Lane, within: Duration) {
+    watch_for_death(stream.socket(), Duration::from_millis(shared.config.stall_ms));
     let (peer, name) = (hello.node, hello.name.clone());
     send_hello(shared, &mut stream, HelloKind::Accepted, shared.config.hello_payload.clone(), within).await;
 
@@ -243,7 +239,7 @@ async fn serve_link(
 
 async fn read_until_end(
     shared: &Shared,
-    stream: &mut TcpStream,
+    stream: &mut Stream,
     peer: NodeId,
     lane: Lane,
     session: LinkSession,
@@ -300,9 +296,13 @@ async fn deliver(shared: &Shared, events: &mut Vec<Event>) {
 }
 
 /// Answers a hello. An asker that does not listen is left alone.
-async fn send_hello(shared: &Shared, stream: &mut TcpStream, hello_kind: HelloKind, payload: Bytes, within: Duration) {
+async fn send_hello(shared: &Shared, stream: &mut Stream, hello_kind: HelloKind, payload: Bytes, within: Duration) {
     let wire = answer(shared.hello(NodeId(0)), hello_kind, payload);
-    if let Ok(Err(error)) = timeout(within, stream.write_all(&wire)).await {
+    let sending = async {
+        stream.write_all(&wire).await?;
+        stream.flush().await
+    };
+    if let Ok(Err(error)) = timeout(within, sending).await {
         debug!(%error, "answer to a handshake not heard");
     }
 }

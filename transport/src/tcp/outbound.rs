@@ -14,19 +14,17 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use socket2::SockRef;
-use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::watch;
-use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-use super::Shared;
 use super::dial::{DialError, connect, introduce};
 use super::frame::{FRAME_HEADER_BYTES, encode_header};
 use super::hello::{Hello, Open};
 use super::queue::{LaneQueue, Phase};
+use super::socket::SharedSocket;
+use super::{Shared, Stream};
 use crate::{Channel, Lane, NodeId};
 
 /// Frames below this are copied beside their headers; larger ones are written from where they lie.
@@ -215,29 +213,23 @@ impl LaneTask {
         self.peer.note(Err(error));
     }
 
-    async fn write_until_end(&mut self, stream: TcpStream, addr: &str) -> End {
+    async fn write_until_end(&mut self, stream: Stream, addr: &str) -> End {
         let stall = Duration::from_millis(self.shared.config.stall_ms);
-        let (mut reader, writer) = stream.into_split();
-        let writer = Arc::new(writer);
-        self.queue().open(&writer);
+        let socket = Arc::new(SharedSocket::new(stream));
+        self.queue().open(&socket);
         let mut taken = Vec::new();
         let mut batch = Batch::default();
-        let mut probe = [0; 64];
         loop {
             let queue = self.peer.queue(self.lane);
             let rest = queue.fill(&mut taken);
             if taken.is_empty() && rest.is_none() {
                 if self.control.borrow().stop == Stop::Drained {
                     queue.let_go();
-                    return close(writer, reader.read(&mut probe)).await;
+                    return socket.close().await.map_or_else(End::Io, |()| End::Drained);
                 }
                 tokio::select! {
                     () = queue.ready.notified() => {}
-                    heard = reader.read(&mut probe) => match heard {
-                        // The peer has nothing to say here: an end, or a fault of its own.
-                        Ok(_) => return End::Closed,
-                        Err(error) => return End::Io(error),
-                    },
+                    closed = socket.closed() => return closed.map_or_else(End::Io, |()| End::Closed),
                     () = interrupted(&mut self.control, addr, StopOn::Drain) => {
                         if self.control.borrow().stop != Stop::Drained {
                             return End::Ordered;
@@ -251,7 +243,7 @@ impl LaneTask {
             let bytes = batch.remaining();
             tokio::select! {
                 biased;
-                written = write(&writer, &mut batch, stall) => if let Err(end) = written {
+                written = write(&socket, &mut batch, stall) => if let Err(end) = written {
                     self.shared.stats.frames_dropped.add(frames);
                     return end;
                 },
@@ -277,9 +269,9 @@ impl LaneTask {
     }
 }
 
-async fn dial(shared: &Shared, peer: NodeId, lane: Lane, addr: &str) -> Result<(TcpStream, Hello), DialError> {
-    let mut stream = connect(addr, Duration::from_millis(shared.config.connect_ms)).await?;
-    watch_for_death(&stream, Duration::from_millis(shared.config.stall_ms));
+async fn dial(shared: &Shared, peer: NodeId, lane: Lane, addr: &str) -> Result<(Stream, Hello), DialError> {
+    let mut stream = connect(addr, &shared.config.security, Duration::from_millis(shared.config.connect_ms)).await?;
+    watch_for_death(stream.socket(), Duration::from_millis(shared.config.stall_ms));
     let hello = shared.hello(peer);
     let within = Duration::from_millis(shared.config.handshake_ms);
     let theirs = timeout(within, introduce(&mut stream, &hello, Open::Link(lane))).await;
@@ -328,34 +320,17 @@ async fn interrupted(control: &mut watch::Receiver<LaneControl>, addr: &str, sto
     }
 }
 
-/// Closes our half, which nobody else holds any more, and waits for the peer to close its own.
-async fn close(writer: Arc<OwnedWriteHalf>, heard: impl Future<Output = io::Result<usize>>) -> End {
-    debug_assert_eq!(Arc::strong_count(&writer), 1, "the last handle shuts the half down");
-    drop(writer);
-    match heard.await {
-        Ok(_) => End::Drained,
-        Err(error) => End::Io(error),
-    }
-}
-
-async fn write(writer: &OwnedWriteHalf, batch: &mut Batch, stall: Duration) -> Result<(), End> {
-    // A peer that takes everything at once must not keep this thread to itself.
-    consume_budget().await;
+async fn write(socket: &SharedSocket, batch: &mut Batch, stall: Duration) -> Result<(), End> {
     while batch.has_remaining() {
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let filled = batch.chunks_vectored(&mut slices);
-        match writer.try_write_vectored(slices.get(..filled).unwrap_or_default()) {
-            Ok(0) => return Err(End::Io(io::ErrorKind::WriteZero.into())),
-            Ok(written) => batch.advance(written),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => match timeout(stall, writer.writable()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => return Err(End::Io(error)),
-                Err(_) => return Err(End::Stalled),
-            },
-            Err(error) => return Err(End::Io(error)),
+        let written = timeout(stall, socket.write(slices.get(..filled).unwrap_or_default())).await;
+        match written.map_err(|_| End::Stalled)?.map_err(End::Io)? {
+            0 => return Err(End::Io(io::ErrorKind::WriteZero.into())),
+            written => batch.advance(written),
         }
     }
-    Ok(())
+    timeout(stall, socket.flush()).await.map_err(|_| End::Stalled)?.map_err(End::Io)
 }
 
 /// What one vectored write is made of: headers with the small frames beside them, and large frames where they lie.
@@ -370,7 +345,7 @@ impl Batch {
     /// Takes in the `rest` of a frame, then whole frames.
     fn load(&mut self, rest: Option<Bytes>, frames: &mut Vec<(Channel, Bytes)>) {
         debug_assert!(self.pieces.is_empty());
-        self.pieces.extend(rest);
+        self.pieces.extend(rest.filter(|rest| !rest.is_empty()));
         let copy = |frame: &Bytes| if frame.len() < COPY_BYTES_MAX { frame.len() } else { 0 };
         self.copied.reserve(frames.iter().map(|(_, f)| FRAME_HEADER_BYTES + copy(f)).sum());
         for (channel, frame) in frames.drain(..) {

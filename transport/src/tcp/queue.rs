@@ -17,10 +17,10 @@ use std::io::IoSlice;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
-use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::Notify;
 
 use super::frame::{FRAME_HEADER_BYTES, encode_header};
+use super::socket::SharedSocket;
 use crate::{Channel, Lane, SendError};
 
 /// Bytes one channel may put into one batch; one frame at least.
@@ -50,7 +50,7 @@ struct State {
     /// The writer found nothing and waits for `ready`.
     idle: bool,
     /// The open connection, for frames that find the writer idle.
-    socket: Option<Arc<OwnedWriteHalf>>,
+    socket: Option<Arc<SharedSocket>>,
     /// What the socket did not take of such a frame: to be written before anything else. Never while `idle`.
     rest: Option<Bytes>,
     waiting: [Waiting; Channel::ALL.len()],
@@ -77,13 +77,13 @@ impl LaneQueue {
     }
 
     /// Enters [`Phase::Open`]: frames may go straight to `socket`.
-    pub(super) fn open(&self, socket: &Arc<OwnedWriteHalf>) {
+    pub(super) fn open(&self, socket: &Arc<SharedSocket>) {
         let mut state = self.state();
         state.phase = Phase::Open;
         state.socket = Some(Arc::clone(socket));
     }
 
-    /// Lets go of the socket: from now on only the writer's own handle keeps it open.
+    /// Ends direct writes, so that the writer can close the socket.
     pub(super) fn let_go(&self) {
         self.state().socket = None;
     }
@@ -187,19 +187,19 @@ impl LaneQueue {
 enum Written {
     /// All of it is with the system, so many bytes.
     Whole(usize),
-    /// This is left.
+    /// This is left. It is empty if TLS accepted the whole frame but still needs a flush.
     Part(Bytes),
     /// Nothing was: the socket is full, or broken, which its writer will find out.
     Nothing,
 }
 
-fn write_now(socket: &OwnedWriteHalf, channel: Channel, frame: &Bytes) -> Written {
+fn write_now(socket: &SharedSocket, channel: Channel, frame: &Bytes) -> Written {
     let header = encode_header(channel, frame);
     let whole = FRAME_HEADER_BYTES + frame.len();
-    match socket.try_write_vectored(&[IoSlice::new(&header), IoSlice::new(frame)]) {
-        Ok(written) if written == whole => Written::Whole(whole),
-        Ok(0) | Err(_) => Written::Nothing,
-        Ok(written) => {
+    match socket.try_write(&[IoSlice::new(&header), IoSlice::new(frame)]) {
+        Ok((written, true)) if written == whole => Written::Whole(whole),
+        Ok((0, _)) | Err(_) => Written::Nothing,
+        Ok((written, _)) => {
             let mut rest = BytesMut::with_capacity(whole);
             rest.extend_from_slice(&header);
             rest.extend_from_slice(frame);

@@ -1,17 +1,22 @@
 //! A blocking Kafka client with one connection. It relies on every member serving every partition.
 
 use std::collections::VecDeque;
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use triune_mq::wire::{
     Api, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic, MetadataRequest, MetadataRequestTopic,
     MetadataResponseTopic, Writer, decode_response,
 };
+use triune_transport::tcp::server_name;
+
+use crate::credentials::{Credentials, handshake_failed};
 
 #[derive(Debug, Args)]
 pub(super) struct Brokers {
@@ -25,17 +30,25 @@ pub(super) struct Brokers {
         default_value = "127.0.0.1:9092"
     )]
     brokers: Vec<String>,
+    #[command(flatten)]
+    credentials: Credentials,
 }
 
 pub(super) struct Client {
     /// The first is in use.
     addrs: VecDeque<String>,
-    stream: Option<TcpStream>,
+    credentials: Credentials,
+    stream: Option<Box<dyn Stream>>,
 }
 
+/// A plain or encrypted connection.
+trait Stream: Read + Write {}
+
+impl<S: Read + Write> Stream for S {}
+
 impl Client {
-    pub(super) fn new(Brokers { brokers }: Brokers) -> Self {
-        Self { addrs: brokers.into(), stream: None }
+    pub(super) fn new(Brokers { brokers, credentials }: Brokers) -> Self {
+        Self { addrs: brokers.into(), credentials, stream: None }
     }
 
     /// Sends a request in the newest version. If the connection fails, it tries each known member once.
@@ -79,16 +92,21 @@ impl Client {
             return Ok(response);
         }
         self.addrs.rotate_left(self.stream.take().is_some().into());
+        let tls = self.credentials.tls()?.map(Arc::new);
         let mut failures = Vec::new();
         for addr in self.addrs.clone() {
-            match connect(&addr).and_then(|stream| round_trip(self.stream.insert(stream), request)) {
+            match connect(&addr, tls.clone()).and_then(|stream| round_trip(self.stream.insert(stream), request)) {
                 Ok(response) => return Ok(response),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => failures.push(format!("{addr}: timed out")),
                 Err(error) => failures.push(format!("{addr}: {error}")),
             }
             self.addrs.rotate_left(1);
         }
-        bail!("no member answers ({}); check that --brokers names a running Kafka port", failures.join("; "))
+        let failures = failures.join("; ");
+        bail!(
+            "no member answers ({failures}); check that --brokers names a running Kafka port, and whether it needs \
+             --cacert or --user"
+        )
     }
 }
 
@@ -100,20 +118,24 @@ pub(super) fn select_partitions(topic: &MetadataResponseTopic, chosen: Option<u1
     Ok(first..chosen.map_or(count, |_| first + 1))
 }
 
-fn connect(addr: &str) -> io::Result<TcpStream> {
+fn connect(addr: &str, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Stream>> {
     let mut stream = Err(io::ErrorKind::AddrNotAvailable.into());
     for resolved in addr.to_socket_addrs()? {
         stream = stream.or_else(|_| TcpStream::connect_timeout(&resolved, TIMEOUT));
     }
-    let stream = stream?;
+    let mut stream = stream?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
-    Ok(stream)
+    let Some(config) = tls else { return Ok(Box::new(stream)) };
+    let mut session = ClientConnection::new(config, server_name(addr)?).map_err(io::Error::other)?;
+    session.complete_io(&mut stream).map_err(handshake_failed)?;
+    Ok(Box::new(StreamOwned::new(session, stream)))
 }
 
-fn round_trip(stream: &mut TcpStream, request: &[u8]) -> io::Result<Vec<u8>> {
+fn round_trip(stream: &mut dyn Stream, request: &[u8]) -> io::Result<Vec<u8>> {
     stream.write_all(request)?;
+    stream.flush()?;
     let mut size = [0; 4];
     stream.read_exact(&mut size)?;
     let size = u32::from_be_bytes(size) as usize;

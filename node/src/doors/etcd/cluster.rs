@@ -27,8 +27,8 @@ impl pb::cluster_server::Cluster for EtcdDoor {
         };
         let mut response = Response::new(pb::MemberAddResponse {
             header: bare(h),
-            member: Some(member(*added)),
-            members: list(members),
+            member: Some(member(*added, self.config.peer_scheme)),
+            members: list(members, self.config.peer_scheme),
         });
         for setting in self.config.shared_settings.iter().filter_map(|setting| setting.parse().ok()) {
             response.metadata_mut().append(SETTING_HEADER, setting);
@@ -86,7 +86,9 @@ impl EtcdDoor {
         call: Call,
     ) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
         match self.ask(options, call).await? {
-            (h, Reply::System(system::Answer::MemberList(members))) => Ok((bare(h), list(members))),
+            (h, Reply::System(system::Answer::MemberList(members))) => {
+                Ok((bare(h), list(members, self.config.peer_scheme)))
+            }
             _ => Err(mismatch()),
         }
     }
@@ -98,19 +100,19 @@ const fn bare(h: Header) -> Option<pb::ResponseHeader> {
 }
 
 /// In the order of their ids, as etcd lists them.
-fn list(members: Vec<MemberRecord>) -> Vec<pb::Member> {
-    let mut members: Vec<pb::Member> = members.into_iter().map(member).collect();
+fn list(members: Vec<MemberRecord>, peer_scheme: &str) -> Vec<pb::Member> {
+    let mut members: Vec<pb::Member> = members.into_iter().map(|record| member(record, peer_scheme)).collect();
     members.sort_by_key(|member| member.id);
     members
 }
 
-fn member(record: MemberRecord) -> pb::Member {
+fn member(record: MemberRecord, peer_scheme: &str) -> pb::Member {
     let started = record.is_started();
     pb::Member {
         id: record.member_id,
         // An empty name is how etcd's clients know a member that has not started.
         name: if started { record.name } else { String::new() },
-        peer_ur_ls: vec![format!("http://{}", record.peer_addr)],
+        peer_ur_ls: vec![format!("{peer_scheme}://{}", record.peer_addr)],
         client_ur_ls: record.client_urls,
         // A member whose disk is being replaced is listed as a learner.
         is_learner: record.learner || record.joining_disk != 0,

@@ -53,11 +53,13 @@ pub struct EtcdConfig {
     pub txn_ops_max: usize,
     /// Settings that a new member should copy, each as `key=value`. Sent in [`SETTING_HEADER`].
     pub shared_settings: Arc<[String]>,
+    /// `https` if the members use TLS with each other, else `http`.
+    pub peer_scheme: &'static str,
 }
 
 impl Default for EtcdConfig {
     fn default() -> Self {
-        Self { request_bytes_max: 3 << 19, txn_ops_max: 128, shared_settings: Arc::default() }
+        Self { request_bytes_max: 3 << 19, txn_ops_max: 128, shared_settings: Arc::default(), peer_scheme: "http" }
     }
 }
 

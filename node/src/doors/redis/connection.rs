@@ -14,6 +14,7 @@ use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use triune_cache::server::{self, Clock, ConnectionId, Flow, Input, Mode, Server, Settings};
+use triune_transport::tcp::starts_tls;
 
 use super::handle::Shared;
 use crate::doors::{Client, User};
@@ -68,7 +69,8 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(door: &Door, stream
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     door.wakers.borrow_mut().insert(id, waker);
 
-    let mut connection = Connection { door, id, stream, output: Vec::new(), written: 0, input_ended: false };
+    let mut connection =
+        Connection { door, id, stream, output: Vec::new(), written: 0, input_began: false, input_ended: false };
     if let Err(error) = poll_fn(|cx| connection.poll(cx)).await {
         tracing::debug!(addr = %client.remote, %error, "Redis connection failed");
     }
@@ -82,6 +84,7 @@ struct Connection<'a, S> {
     stream: S,
     output: Vec<u8>,
     written: usize,
+    input_began: bool,
     input_ended: bool,
 }
 
@@ -123,6 +126,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         let mut buffer = self.door.read_buffer.borrow_mut();
         let mut buffer = ReadBuf::new(&mut buffer);
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer))?;
+        // Otherwise both sides would wait: the client for the handshake, and the server for the end of a command.
+        if !std::mem::replace(&mut self.input_began, true) && starts_tls(buffer.filled()) {
+            return Poll::Ready(Err(io::Error::other("the client uses TLS, but this port does not")));
+        }
         self.input_ended = buffer.filled().is_empty();
         self.door.drive(|server, clock| match buffer.filled() {
             [] => server.step(clock, Input::EndOfInput(self.id)),

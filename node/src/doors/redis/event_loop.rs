@@ -16,7 +16,7 @@ use triune_transport::{Channel, Nanos, Transport};
 use super::connection::{self, Door};
 use super::durable;
 use super::handle::{Figures, Inbox, Message, Port, with_header};
-use crate::doors::{Acceptor, Bridge, Connection};
+use crate::doors::{Acceptor, Bridge};
 use crate::member::api::{FIRST_GROUP, Request};
 use crate::member::stores::{self, cache};
 
@@ -117,19 +117,18 @@ impl EventLoop {
     }
 }
 
-async fn accept(door: Rc<Door>, Port { listener, mode, limit, mut closing }: Port) -> io::Result<Option<Input>> {
-    let mut acceptor = Acceptor::new(TcpListener::from_std(listener)?, limit);
+async fn accept(door: Rc<Door>, Port { listener, mode, limit, tls, mut closing }: Port) -> io::Result<Option<Input>> {
+    let mut acceptor = Acceptor::new(TcpListener::from_std(listener)?, limit, tls);
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             _ = closing.wait_for(|closing| *closing) => break,
             Some(ended) = connections.join_next() => ended?,
-            Connection { stream, client, slot } = acceptor.accept() => {
+            accepted = acceptor.accept() => {
                 let door = Rc::clone(&door);
-                connections.spawn_local(async move {
+                connections.spawn_local(accepted.serve(move |stream, client| async move {
                     connection::serve(&door, stream, &client, mode).await;
-                    drop(slot);
-                });
+                }));
             }
         }
     }

@@ -15,6 +15,7 @@ use crate::doors::ConnectionLimit;
 use crate::member::api::{FIRST_GROUP, Output};
 use crate::member::stores::system::MemberRecord;
 use crate::member::stores::{self, cache};
+use crate::tls::PortTls;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Handle {
@@ -49,6 +50,7 @@ pub(crate) struct Port {
     pub(crate) listener: TcpListener,
     pub(crate) mode: Mode,
     pub(crate) limit: ConnectionLimit,
+    pub(crate) tls: Option<Arc<PortTls>>,
     /// Closes the port. Open connections are served until the door stops.
     pub(crate) closing: watch::Receiver<bool>,
 }

@@ -34,6 +34,7 @@ use crate::doors::etcd::{ETCD_VERSION, minor_version};
 use crate::doors::kafka::KafkaMetrics;
 use crate::doors::{Bridge, redis};
 use crate::member::api::{AlarmKind, Call, Header, Reply, Status};
+use crate::tls::Certificates;
 
 pub(super) use self::grpc::Measured;
 
@@ -75,6 +76,7 @@ pub(super) struct Exporter {
     pub(super) bridge: Arc<Bridge>,
     pub(super) cache: redis::Handle,
     pub(super) port: MemberPort,
+    pub(super) certificates: Arc<Certificates>,
     pub(super) transport: Weak<TcpTransport>,
 }
 
@@ -113,6 +115,7 @@ impl Exporter {
         kafka::export(&mut page, &self.metrics.kafka);
         cache::export(&mut page, &self.cache.figures());
         page.counter("triune_login_failures", "Failed logins on all ports", self.bridge.logins().failures());
+        export_tls(&mut page, &self.certificates);
         process::export(&mut page);
         page.encode()
     }
@@ -182,6 +185,11 @@ fn export_queue(page: &mut Page, stats: &QueueStats) {
     page.gauge("triune_mq_stored_bytes", "Size of the record batches of all topics", stats.stored_bytes);
     page.gauge("triune_mq_unwritten_bytes", "Record batches not yet in segment files", stats.unwritten_bytes);
     page.counter("triune_mq_records", "Records appended since the cluster was formed", stats.records_total);
+}
+
+fn export_tls(page: &mut Page, tls: &Certificates) {
+    page.counter("triune_tls_handshake_failures", "Failed handshakes on the client ports", tls.failed_handshakes.get());
+    page.gauge("triune_tls_reload_failed", "Whether changed certificate files are unusable", u64::from(tls.is_stale()));
 }
 
 fn export_driver(page: &mut Page, stats: &DriverStats) {

@@ -1,0 +1,87 @@
+//! Rebuilds a TLS configuration when its files change. Open connections keep the one that they started with.
+//!
+//! 1. Contents are compared, not timestamps, so renames and swapped symbolic links are noticed.
+//! 2. Files are used only when two consecutive polls agree. A half-written chain can be valid by itself.
+//! 3. Unusable files leave the configuration as it is. They are retried, because a certificate may become valid later.
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::Files;
+
+/// Describes a configuration that is built from files.
+pub(super) trait Source {
+    type Config;
+    /// Names the ports in the log.
+    const PORTS: &str;
+
+    fn paths(&self) -> Vec<&Path>;
+    fn build(&self, files: &Files) -> anyhow::Result<Self::Config>;
+}
+
+pub(super) struct Reloading<S: Source> {
+    source: S,
+    current: Mutex<Arc<S::Config>>,
+    state: Mutex<State>,
+}
+
+struct State {
+    in_use: Files,
+    last_read: Files,
+    /// `last_read` is unusable, and that has been logged.
+    has_failed: bool,
+}
+
+impl<S: Source> Reloading<S> {
+    pub(super) fn new(source: S) -> anyhow::Result<Arc<Self>> {
+        let files = Files::read(source.paths());
+        let current = Mutex::new(Arc::new(source.build(&files)?));
+        let state = Mutex::new(State { in_use: files.clone(), last_read: files, has_failed: false });
+        Ok(Arc::new(Self { source, current, state }))
+    }
+
+    pub(super) fn current(&self) -> Arc<S::Config> {
+        Arc::clone(&self.current.lock())
+    }
+
+    pub(super) fn is_stale(&self) -> bool {
+        self.state.lock().has_failed
+    }
+
+    /// Reads the files, which can block.
+    pub(super) fn poll(&self) {
+        let files = Files::read(self.source.paths());
+        let mut state = self.state.lock();
+        if files != state.last_read {
+            (state.last_read, state.has_failed) = (files, false);
+        } else if files != state.in_use {
+            match self.source.build(&files) {
+                Ok(config) => {
+                    *self.current.lock() = Arc::new(config);
+                    (state.in_use, state.has_failed) = (files, false);
+                    tracing::info!(ports = S::PORTS, "TLS certificates reloaded");
+                }
+                Err(_) if state.has_failed => {}
+                Err(error) => {
+                    state.has_failed = true;
+                    let error = format!("{error:#}");
+                    tracing::warn!(
+                        ports = S::PORTS,
+                        error,
+                        "cannot reload TLS certificates; keeping the previous ones"
+                    );
+                }
+            }
+        }
+    }
+}
+
+/// Omits the contents of the files, which include a private key.
+impl<S: Source> fmt::Debug for Reloading<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.source.paths()).finish()
+    }
+}

@@ -1,0 +1,136 @@
+//! One type for plain and encrypted connections, so that the code above it is compiled once.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+
+#[cfg(feature = "tls")]
+use super::tls;
+
+/// How the connections between members are protected. Both ends must make the same choice.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub enum Security {
+    /// No encryption. Anyone who can reach the port can act as a member.
+    #[default]
+    Plain,
+    /// Mutual TLS.
+    #[cfg(feature = "tls")]
+    Tls(std::sync::Arc<dyn tls::PeerTls>),
+}
+
+impl Security {
+    pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<Stream> {
+        socket.set_nodelay(true)?;
+        match self {
+            Self::Plain => Ok(socket.into()),
+            #[cfg(feature = "tls")]
+            Self::Tls(tls) => Stream::accept_tls(socket, tls.server_config(), b"").await?.authorized_by(&**tls),
+        }
+    }
+
+    #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS checks the address"))]
+    pub(super) async fn connect(&self, socket: TcpStream, addr: &str) -> io::Result<Stream> {
+        match self {
+            Self::Plain => Ok(socket.into()),
+            #[cfg(feature = "tls")]
+            Self::Tls(tls) => Stream::connect_tls(socket, tls.client_config(), addr).await?.authorized_by(&**tls),
+        }
+    }
+}
+
+/// A TCP connection, with or without TLS.
+///
+/// Flush after writing: TLS keeps what the socket has no room for. The pieces of a vectored write share TLS records.
+///
+/// A close without TLS's `close_notify` reads as an ordinary end of the stream. The protocol on top must therefore
+/// detect truncated messages itself.
+#[derive(Debug)]
+pub struct Stream(pub(super) Kind);
+
+#[derive(Debug)]
+pub(super) enum Kind {
+    Plain(TcpStream),
+    #[cfg(feature = "tls")]
+    Tls(Box<tls::Session>),
+}
+
+impl Stream {
+    pub(super) fn socket(&self) -> &TcpStream {
+        match &self.0 {
+            Kind::Plain(socket) => socket,
+            #[cfg(feature = "tls")]
+            Kind::Tls(session) => &session.get_ref().0.socket,
+        }
+    }
+
+    /// Writes without waiting or flushing. After an error, no byte was accepted.
+    pub(super) fn try_write(&mut self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
+        match &mut self.0 {
+            Kind::Plain(socket) => socket.try_write_vectored(pieces),
+            #[cfg(feature = "tls")]
+            Kind::Tls(session) => tls::encrypt(session, pieces),
+        }
+    }
+
+    fn writer(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
+        Pin::new(match &mut self.0 {
+            Kind::Plain(socket) => socket,
+            #[cfg(feature = "tls")]
+            Kind::Tls(session) => session,
+        })
+    }
+}
+
+impl From<TcpStream> for Stream {
+    fn from(socket: TcpStream) -> Self {
+        Self(Kind::Plain(socket))
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match &mut self.0 {
+            Kind::Plain(socket) => Pin::new(socket).poll_read(cx, buf),
+            #[cfg(feature = "tls")]
+            Kind::Tls(session) => match Pin::new(session).poll_read(cx, buf) {
+                Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+                read => read,
+            },
+        }
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.writer().poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.writer().poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.writer().poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.writer().poll_shutdown(cx)
+    }
+}
+
+/// Whether the first bytes of a connection begin a TLS handshake (RFC 8446, section 5.1).
+pub fn starts_tls(first_bytes: &[u8]) -> bool {
+    matches!(first_bytes, [0x16] | [0x16, 0x03, ..])
+}

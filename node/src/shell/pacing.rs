@@ -9,23 +9,27 @@
 //! 3. No slice is granted while the client accepts no output, because input causes output that would have to be queued.
 //! 4. Output is collected, and written when the connection has nothing more to do or [`OUTPUT_BYTES_MAX`] are waiting.
 //!    The library itself makes a system call for every message of 256 bytes or more.
+//! 5. A client that accepts no output for [`STALL_MAX`] is disconnected. The library would wait to send its goodbye.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::yield_now;
+use tokio::time::{Sleep, sleep};
 
 use super::calls::Calls;
 
 /// Two full HTTP/2 frames, or a few hundred small calls.
 pub(super) const SLICE_BYTES: usize = 32 << 10;
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
+const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// Drives one connection. The lock is never contended: the pacer and its socket are used by the same task.
 pub(super) struct Pacer<T>(Arc<Mutex<State<T>>>);
@@ -40,12 +44,15 @@ struct State<T> {
     read_bytes: usize,
     /// Whether any write succeeded during the current slice. A slow link is often full, but it makes progress.
     wrote: bool,
+    /// Runs while output waits and no write succeeds.
+    stall: Option<Pin<Box<Sleep>>>,
 }
 
 impl<T: AsyncWrite + Unpin> Pacer<T> {
     /// Wraps a socket. Only the future passed to [`Pacer::drive`] may use the result.
     pub(super) fn wrap(socket: T) -> (Self, PacedSocket<T>) {
-        let state = Arc::new(Mutex::new(State { socket, output: BytesMut::new(), read_bytes: 0, wrote: false }));
+        let state =
+            Arc::new(Mutex::new(State { socket, output: BytesMut::new(), read_bytes: 0, wrote: false, stall: None }));
         (Self(Arc::clone(&state)), PacedSocket(state))
     }
 
@@ -73,6 +80,11 @@ impl<T: AsyncWrite + Unpin> Pacer<T> {
         calls.poll(cx);
         let mut state = self.0.lock();
         let drained = state.poll_drain(cx)?.is_ready();
+        if drained {
+            state.stall = None;
+        } else if state.stall.get_or_insert_with(|| Box::pin(sleep(STALL_MAX))).as_mut().poll(cx).is_ready() {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
         if ended.is_pending() && state.read_bytes == SLICE_BYTES && calls.all_started() && (drained || state.wrote) {
             (state.read_bytes, state.wrote) = (0, false);
             return Poll::Ready(Ok(None));
@@ -88,7 +100,7 @@ impl<T: AsyncWrite + Unpin> State<T> {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.output.advance(written),
             }
-            self.wrote = true;
+            (self.wrote, self.stall) = (true, None);
         }
         // An idle connection keeps no buffer.
         self.output = BytesMut::new();
@@ -151,8 +163,6 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for PacedSocket<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, duplex, repeat, sink, split};
     use tokio::time::timeout;
 
@@ -174,6 +184,15 @@ mod tests {
             received
         };
         assert!(pacer.drive(connection, Calls::default()).await.unwrap() == large);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_accepts_no_output_is_disconnected() {
+        let (_client, server) = duplex(1);
+        let (pacer, mut socket) = Pacer::wrap(server);
+        let connection = async { socket.write_u16(7).await.and(socket.shutdown().await) };
+        let result = timeout(2 * STALL_MAX, pacer.drive(connection, Calls::default())).await.unwrap();
+        assert_eq!(result.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     /// The clock is virtual: the timeout expires only when no task can make progress.

@@ -68,7 +68,7 @@ pub(crate) fn remote_ip(extensions: &Extensions) -> IpAddr {
     client(extensions).map_or(Ipv4Addr::UNSPECIFIED.into(), |client| client.remote.ip())
 }
 
-fn client(extensions: &Extensions) -> Option<&Arc<Client>> {
+pub(super) fn client(extensions: &Extensions) -> Option<&Arc<Client>> {
     extensions.get()
 }
 

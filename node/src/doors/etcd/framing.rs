@@ -6,6 +6,7 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use hyper::body::{Body as _, Frame};
@@ -17,8 +18,11 @@ use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap, MetadataValue};
 use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
+use super::access::client;
+use super::buffers::{Buffers, Owner};
 use super::large::Encoded;
 use super::streams::Responses;
+use crate::member::api::Refusal;
 
 /// A request whose body has not been read.
 pub(super) struct Incoming {
@@ -30,17 +34,17 @@ pub(super) struct Incoming {
 
 impl Incoming {
     /// Reads the only message of the request, and decompresses it if necessary.
-    pub(super) async fn message(mut self) -> Result<Request<Bytes>, Status> {
+    pub(super) async fn message(mut self, buffers: &Buffers) -> Result<Request<Bytes>, Status> {
         let compression = self.compression()?;
         let first = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await.transpose()?;
         let message = match first.as_ref().and_then(Frame::data_ref).and_then(whole_message) {
             Some(message) if self.body.is_end_stream() && message.len() <= self.message_bytes_max => message,
             _ => {
-                let body = Rewound { first, rest: self.body };
-                let mut messages = Streaming::new_request(Undecoded, body, compression, Some(self.message_bytes_max));
-                let message = messages.message().await?.ok_or_else(|| Status::internal("Missing request message."))?;
-                messages.trailers().await?;
-                message
+                let bytes = first.as_ref().and_then(Frame::data_ref).and_then(announced_bytes).unwrap_or(usize::MAX);
+                let _charge = buffers.charge(self.owner(), bytes.min(self.message_bytes_max)).ok_or(Refusal::Busy)?;
+                // The limit also applies to a surplus message, which is an error anyway.
+                let (body, limit) = (Rewound { first, rest: self.body }, bytes.min(self.message_bytes_max));
+                Box::pin(only_message(Streaming::new_request(Undecoded, body, compression, Some(limit)))).await?
             }
         };
         Ok(request(self.headers, self.extensions, message))
@@ -53,6 +57,10 @@ impl Incoming {
             self.extensions,
             Streaming::new_request(ProstDecoder::default(), self.body, compression, limit),
         ))
+    }
+
+    pub(super) fn owner(&self) -> Owner {
+        client(&self.extensions).map(|client| client.remote)
     }
 
     fn compression(&self) -> Result<Option<CompressionEncoding>, Status> {
@@ -97,10 +105,24 @@ fn response(metadata: MetadataMap, body: Body) -> http::Response<Body> {
     response
 }
 
+async fn only_message(mut messages: Streaming<Bytes>) -> Result<Bytes, Status> {
+    let reading = async {
+        let message = messages.message().await?.ok_or_else(|| Status::internal("Missing request message."))?;
+        messages.message().await?.map_or(Ok(message), |_| Err(Status::internal("more than one request message")))
+    };
+    let result = tokio::time::timeout(MESSAGE_TIMEOUT, reading).await;
+    result.map_err(|_| Status::deadline_exceeded("timed out reading the request"))?
+}
+
 /// Returns the message if `frame` holds exactly one, and it is not compressed.
 fn whole_message(frame: &Bytes) -> Option<Bytes> {
-    let ([0, length @ ..], message) = frame.split_first_chunk::<5>()? else { return None };
-    (u32::from_be_bytes(*length) as usize == message.len()).then(|| frame.slice_ref(message))
+    (announced_bytes(frame)? == frame.len() - PREFIX_BYTES).then(|| frame.slice(PREFIX_BYTES..))
+}
+
+/// Returns the length of the message that `frame` begins, unless it is compressed.
+fn announced_bytes(frame: &Bytes) -> Option<usize> {
+    let [0, length @ ..] = frame.first_chunk::<PREFIX_BYTES>()? else { return None };
+    Some(u32::from_be_bytes(*length) as usize)
 }
 
 /// A body with its first frame put back.
@@ -132,3 +154,6 @@ impl Decoder for Undecoded {
         Ok(Some(message.copy_to_bytes(message.remaining())))
     }
 }
+
+const PREFIX_BYTES: usize = 5;
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -6,7 +6,7 @@ use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
 use triune_txn::mvcc::{self, KeyValue, OpResult, SortOrder, SortTarget, TxnResult};
 
-use super::large::{self, Encoded};
+use super::large::{Encoded, LARGE_BYTES};
 use super::{CallOptions, EtcdDoor, commit, convert, header, mismatch};
 use crate::member::api::{Call, Reply};
 use crate::member::stores::auth::{Access, Resource};
@@ -25,7 +25,8 @@ impl pb::kv_server::Kv for EtcdDoor {
         }
         let (first, mut rest) = self.range_chunk(&options, range_call(request.into_inner())).await?;
         if rest.is_none() {
-            return Ok(Response::new(first));
+            let bytes = weight(&first.kvs);
+            return self.encoder.respond(first, bytes).await;
         }
         let mut encoded = Encoded::default();
         encoded.push(&first)?;
@@ -99,8 +100,8 @@ impl pb::kv_server::Kv for EtcdDoor {
         }
         match self.ask(&options, Call::write(kv::Op::DeleteRange(request.into_inner()))).await? {
             (h, Reply::Kv(kv::Answer::DeleteRange(result))) => {
-                let is_large = weight(&result.prev_kvs) >= LARGE_BYTES;
-                large::respond(convert::delete(Some(h), result), is_large).await
+                let bytes = weight(&result.prev_kvs);
+                self.encoder.respond(convert::delete(Some(h), result), bytes).await
             }
             _ => Err(mismatch()),
         }
@@ -118,8 +119,8 @@ impl pb::kv_server::Kv for EtcdDoor {
                 _ => return Err(mismatch()),
             }
         };
-        let is_large = txn_weight(&result) >= LARGE_BYTES;
-        large::respond(convert::txn_response(Some(h), result), is_large).await
+        let bytes = txn_weight(&result);
+        self.encoder.respond(convert::txn_response(Some(h), result), bytes).await
     }
 
     async fn compact(
@@ -177,6 +178,4 @@ fn txn_weight(result: &TxnResult) -> usize {
     result.responses.iter().map(step_weight).sum()
 }
 
-/// About half a millisecond of encoding.
-const LARGE_BYTES: usize = 2 << 20;
 const PAIR_WEIGHT: usize = 256;

@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use hyper::body::Frame;
+use hyper::body::{Frame, SizeHint};
 use prost::Message;
 use tonic::codegen::http;
 use tonic::{Response, Status};
@@ -24,16 +24,30 @@ pub(super) struct Encoded {
     trailers_sent: bool,
 }
 
-/// Makes a response, and encodes it on another thread if it is large.
-pub(super) async fn respond<M: Message + Default + 'static>(message: M, is_large: bool) -> Result<Response<M>, Status> {
-    if !is_large {
-        return Ok(Response::new(message));
+/// Keeps answers that are ready together from occupying the worker.
+#[derive(Debug, Default)]
+pub(super) struct Encoder(tokio::sync::Mutex<()>);
+
+impl Encoder {
+    /// Makes a response of about `bytes`. A medium one lets other tasks run first; a large one uses another thread.
+    pub(super) async fn respond<M: Message + Default + 'static>(
+        &self,
+        message: M,
+        bytes: usize,
+    ) -> Result<Response<M>, Status> {
+        if bytes >= LARGE_BYTES {
+            let encoding = tokio::task::spawn_blocking(move || {
+                let mut encoded = Encoded::default();
+                encoded.push(&message).map(|()| encoded.into_response())
+            });
+            return encoding.await.map_err(|error| Status::internal(error.to_string()))?;
+        }
+        if bytes >= MEDIUM_BYTES {
+            let _one_at_a_time = self.0.lock().await;
+            tokio::task::yield_now().await;
+        }
+        Ok(Response::new(message))
     }
-    let encoding = tokio::task::spawn_blocking(move || {
-        let mut encoded = Encoded::default();
-        encoded.push(&message).map(|()| encoded.into_response())
-    });
-    encoding.await.map_err(|error| Status::internal(error.to_string()))?
 }
 
 impl Encoded {
@@ -68,6 +82,13 @@ impl hyper::body::Body for Encoded {
     type Data = Bytes;
     type Error = Status;
 
+    /// Not exact, because that would add a `content-length` header.
+    fn size_hint(&self) -> SizeHint {
+        let mut hint = SizeHint::new();
+        hint.set_lower(self.pieces.iter().map(|piece| piece.len() as u64).sum());
+        hint
+    }
+
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if let Some(piece) = self.pieces.pop_front() {
             return Poll::Ready(Some(Ok(Frame::data(piece))));
@@ -90,3 +111,7 @@ const fn prefix(length: i32) -> [u8; 5] {
 fn too_large() -> Status {
     Status::resource_exhausted("the response exceeds 2 GiB; set a limit or use RangeStream")
 }
+
+/// About half a millisecond of encoding.
+pub(super) const LARGE_BYTES: usize = 2 << 20;
+const MEDIUM_BYTES: usize = 64 << 10;

@@ -2,6 +2,7 @@
 
 mod access;
 mod auth;
+mod buffers;
 mod cluster;
 mod commit;
 mod concurrency;
@@ -70,12 +71,15 @@ pub struct EtcdDoor {
     config: EtcdConfig,
     /// One permit for each lease renewal that is read ahead, shared by all streams.
     renewals_ahead: Arc<Semaphore>,
+    buffers: buffers::Buffers,
+    encoder: Arc<large::Encoder>,
 }
 
 impl EtcdDoor {
     /// A door to the member behind `bridge`.
     pub fn new(bridge: Arc<Bridge>, config: EtcdConfig) -> Self {
-        Self { bridge, config, renewals_ahead: Arc::new(Semaphore::new(lease::READ_AHEAD_MAX)) }
+        let renewals_ahead = Arc::new(Semaphore::new(lease::READ_AHEAD_MAX));
+        Self { bridge, config, renewals_ahead, buffers: buffers::Buffers::default(), encoder: Arc::default() }
     }
 
     /// All its services.

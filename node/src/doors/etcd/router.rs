@@ -44,7 +44,10 @@ impl Service<Request<Body>> for Router {
         let message_bytes_max = door.config.request_bytes_max + SLACK_BYTES;
         let incoming = Incoming { headers: head.headers, extensions: head.extensions, body, message_bytes_max };
         Box::pin(async move {
+            let owner = incoming.owner();
             let result = dispatch(&door, head.uri.path(), incoming).await;
+            let result =
+                result.and_then(|mut response| door.buffers.hold(owner, response.body_mut()).map(|()| response));
             Ok(result.unwrap_or_else(|status| concurrency::error(head.uri.path(), translate(status)).into_http()))
         })
     }
@@ -68,7 +71,7 @@ async fn dispatch(door: &EtcdDoor, path: &str, mut incoming: Incoming) -> Result
     let request = match path {
         "/etcdserverpb.Watch/Watch" => return Watch::watch(door, incoming.stream()?).await.map(streaming),
         "/etcdserverpb.Lease/LeaseKeepAlive" => return door.lease_keep_alive(incoming.stream()?).await.map(streaming),
-        _ => incoming.message().await?,
+        _ => incoming.message(&door.buffers).await?,
     };
     // A client can delay its message until after a revocation. The member repeats the check only for keys and leases.
     if audience != Audience::Anyone && !path.starts_with("/etcdserverpb.KV/") {
@@ -152,6 +155,23 @@ mod tests {
             assert!(!is_unknown(*path).await, "{path}");
         }
         assert!(is_unknown("/etcdserverpb.KV/Other").await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unfinished_requests_are_limited_and_time_out() {
+        use futures_util::{StreamExt as _, future, stream};
+        let mut router = EtcdDoor::new(Arc::default(), EtcdConfig::default()).routes();
+        let calls = (0..300).map(|_| {
+            let frames = stream::iter([Ok::<_, Infallible>(Bytes::from_static(&[0]))]).chain(stream::pending());
+            router.call(
+                Request::post("/etcdserverpb.KV/Put").body(Body::new(axum::body::Body::from_stream(frames))).unwrap(),
+            )
+        });
+        let responses = future::join_all(calls).await.into_iter().flatten();
+        let mut codes: Vec<_> =
+            responses.map(|response| Status::from_header_map(response.headers()).unwrap().code()).collect();
+        codes.dedup();
+        assert_eq!(codes, [Code::DeadlineExceeded, Code::ResourceExhausted]);
     }
 
     #[tokio::test]

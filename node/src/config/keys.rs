@@ -42,7 +42,8 @@ impl Key {
         let name = self.path.split_once('.').map_or(self.path, |(_, name)| name);
         match name {
             "name" | "peer_name" => "NAME",
-            "ca" | "cert" | "key" | "peer_ca" | "peer_cert" | "peer_key" | "root_password_file" => "FILE",
+            "ca" | "cert" | "key" | "peer_ca" | "peer_cert" | "peer_key" | "root_password_file" | "jwt_key" => "FILE",
+            "jwt_method" => "METHOD",
             "data_dir" => "DIR",
             "doors" => "DOORS",
             "insecure" => "BOOL",
@@ -154,6 +155,9 @@ pub const SHARED: &[&str] = &[
     "tls.peer_key",
     "tls.peer_name",
     "auth.root_password_file",
+    "auth.token_ttl_s",
+    "auth.jwt_key",
+    "auth.jwt_method",
 ];
 
 const fn both(path: &'static str, flag: &'static str, default: &'static str, help: &'static str) -> Key {
@@ -367,9 +371,23 @@ pub const KEYS: &[Key] = &[
         path: "auth.root_password_file",
         flag: "root-password-file",
         default: None,
-        help: "File with the password of the user root; enables authentication on all client ports",
+        help: "File with the first password of the user root; requires authentication on all client ports",
         scope: Scope::Both,
     },
+    both("auth.token_ttl_s", "auth-token-ttl-s", "300", "Lifetime of an etcd token; each use renews a simple token"),
+    Key {
+        path: "auth.jwt_key",
+        flag: "auth-jwt-key",
+        default: None,
+        help: "Private key or secret with which etcd logins get JWTs instead of simple tokens",
+        scope: Scope::Both,
+    },
+    both(
+        "auth.jwt_method",
+        "auth-jwt-method",
+        "RS256",
+        "Signature of JWTs: RS256, RS384, RS512, HS256, HS384, HS512, ES256, ES384 or EdDSA",
+    ),
 ];
 
 #[cfg(test)]

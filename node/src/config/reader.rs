@@ -273,7 +273,16 @@ impl<'a> Reader<'a> {
     }
 
     fn auth(&mut self) -> Result<Auth, ConfigError> {
-        Ok(Auth { root_password_file: self.file("auth.root_password_file", None)? })
+        let jwt_key = self.file("auth.jwt_key", None)?;
+        if jwt_key.is_none() && self.layers.find("auth.jwt_method").is_some() {
+            return Err(ConfigError::Requires { key: "auth.jwt_method", required: "auth.jwt_key" });
+        }
+        Ok(Auth {
+            root_password_file: self.file("auth.root_password_file", None)?,
+            token_ttl_s: self.number("auth.token_ttl_s", 1)?,
+            jwt_key,
+            jwt_method: self.value("auth.jwt_method", "", |text| Ok(text.to_owned()))?,
+        })
     }
 
     fn storage(&mut self) -> Result<Storage, ConfigError> {

@@ -133,4 +133,7 @@ pub struct PeerTls {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Auth {
     pub root_password_file: Option<PathBuf>,
+    pub token_ttl_s: u32,
+    pub jwt_key: Option<PathBuf>,
+    pub jwt_method: String,
 }

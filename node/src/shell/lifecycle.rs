@@ -33,7 +33,7 @@ use super::auto_compaction;
 use super::bootstrap::{Bootstrap, Formed, Responder};
 use super::data_dir::{self, Stored};
 use super::end::{End, member_failed, unrepairable, with_causes};
-use super::member_config::{cache_settings, member_config, wall_ms};
+use super::member_config::{auth_settings, cache_settings, member_config, wall_ms};
 use super::metrics::{Exporter, Metrics};
 use super::open_doors::Doors;
 use super::outputs::{Outputs, Signals};
@@ -96,9 +96,9 @@ impl Lifecycle {
         ready: impl FnOnce(ClusterId) + Send + 'static,
     ) -> Result<Self, End> {
         let certificates = Arc::new(Certificates::load(config).map_err(End::Refused)?);
+        let bridge = Arc::new(Bridge::with_auth(auth_settings(config).map_err(End::Refused)?));
         let disk = data_dir::with_disk_mode(data_dir::lock(&config.node.data_dir, &stop).await?, config);
         let identity = data_dir::identity(&*disk, config)?;
-        let bridge = Arc::new(Bridge::new());
         let port = MemberPort::connect(&bridge);
         let metrics = Arc::new(Metrics::default());
         let wal_sync = metrics.wal_sync.clone();

@@ -1,20 +1,45 @@
 //! Translates the settings and the recovered data into the configuration of the member's state machine.
 
+use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use anyhow::Context as _;
 use triune_consensus::{Config, Configuration, Recovered};
 use triune_storage::Identity;
 use triune_transport::{ClusterId, Nanos, NodeId};
 
 use crate::config::{Door, Listener, Resolved};
+use crate::doors::auth::{AuthSettings, JwtKey};
 use crate::member::sizes::{REQUEST_BYTES_CEILING, backlog_bytes_max};
 use crate::member::stores::Limits;
+use crate::member::stores::auth::Password;
 use crate::member::stores::system;
 use crate::member::stores::system::FormedMember;
 use crate::member::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
 
 use super::data_dir::{self, GROUP};
+
+/// Reads the files that the section `auth` names.
+pub(super) fn auth_settings(Resolved { auth, .. }: &Resolved) -> anyhow::Result<AuthSettings> {
+    let root_password = read_secret("--root-password-file", auth.root_password_file.as_deref(), |bytes| {
+        let password = str::from_utf8(bytes)?.trim_end_matches(['\r', '\n']);
+        anyhow::ensure!(password.lines().count() == 1, "the file must have one line with the password");
+        Ok(Password::hash(password.as_bytes()))
+    })?;
+    let jwt = read_secret("--auth-jwt-key", auth.jwt_key.as_deref(), |key| JwtKey::new(&auth.jwt_method, key))?;
+    Ok(AuthSettings { root_password, token_ttl: Duration::from_secs(auth.token_ttl_s.into()), jwt })
+}
+
+fn read_secret<T>(
+    flag: &str,
+    file: Option<&Path>,
+    parse: impl FnOnce(&[u8]) -> anyhow::Result<T>,
+) -> anyhow::Result<Option<T>> {
+    let Some(file) = file else { return Ok(None) };
+    let secret = std::fs::read(file).map_err(Into::into).and_then(|bytes| parse(&bytes));
+    secret.map(Some).with_context(|| format!("cannot use {flag} {}", file.display()))
+}
 
 pub(super) fn cache_settings(config: &Resolved, identity: &Identity, seed: u64) -> triune_cache::server::Settings {
     triune_cache::server::Settings {

@@ -26,6 +26,7 @@ mod monitoring;
 mod ranges;
 mod redis;
 mod requests;
+mod users;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -7,7 +7,7 @@ use triune_transport::Nanos;
 use super::auth::Principal;
 use super::engine::{Engine, LeaderState, Operation, Weight};
 use super::{LeaderRequest, Limits, Listed, Op, Query, Reply};
-use crate::member::command::{Body, CommandError, PRINCIPAL, Payload, take_field};
+use crate::member::command::{Body, CommandError, PRINCIPAL, Payload, principal, take_field};
 use crate::member::error::Refusal;
 use crate::member::rng::Rng;
 
@@ -68,6 +68,7 @@ impl Ops {
 
     /// Checks that a head consists of operations of listed stores, without decoding them.
     pub(crate) fn check_framing(mut head: Bytes) -> Result<(), CommandError> {
+        principal::<Principal>(&head)?;
         loop {
             let (number, mut is_listed) = (take_field(&mut head)?.0, false);
             each_store!(E => is_listed |= <E as Engine>::Op::NUMBERS.contains(&number));

@@ -131,16 +131,18 @@ impl Plan for FetchPlan {
     }
 
     fn finish(self) -> Vec<Result<Fetched, QueueError>> {
-        self.parts.into_iter().map(|part| part?.finish(&self.store)).collect()
+        let mut read_bytes = 0;
+        self.parts.into_iter().map(|part| part?.finish(&self.store, &mut read_bytes)).collect()
     }
 }
 
 impl Part {
-    fn finish(mut self, store: &Store) -> Result<Fetched, QueueError> {
-        if self.cursor.is_done() {
+    fn finish(mut self, store: &Store, read_bytes: &mut usize) -> Result<Fetched, QueueError> {
+        if self.cursor.is_done() || *read_bytes >= READ_BYTES_MAX {
             return Ok(self.fetched);
         }
         let read = store.read_until(self.id, self.cursor.offset, |chunk| {
+            *read_bytes += chunk.len();
             let part = self.cursor.take(chunk);
             self.fetched.records.extend(part.map(Bytes::copy_from_slice));
             part.is_none() || self.cursor.is_done()
@@ -159,3 +161,6 @@ fn size(records: &[Bytes]) -> usize {
 
 /// Bounds the memory that one slow consumer can hold.
 const FETCH_BYTES_MAX: usize = 16 << 20;
+
+/// A chunk is read whole, however little of it is wanted. After this much, the remaining partitions return nothing.
+const READ_BYTES_MAX: usize = 2 * FETCH_BYTES_MAX;

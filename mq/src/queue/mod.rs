@@ -94,11 +94,14 @@ struct Totals {
     next_topic: u64,
     #[prost(int64, tag = "3")]
     next_producer_id: i64,
-    /// No state of an issued producer id at or above this one was ever dropped.
+    /// No state of an issued producer id at or above this one has expired.
     #[prost(int64, tag = "4")]
     remembered_from: i64,
     #[prost(uint64, tag = "5")]
     records: u64,
+    /// No issued producer id at or above this one had state in a deleted topic.
+    #[prost(int64, tag = "6")]
+    undeleted_from: i64,
 }
 
 impl Queue {
@@ -144,13 +147,13 @@ impl Queue {
     /// # Errors
     /// If the name is invalid or taken, or the number of partitions is out of bounds.
     pub fn create_topic(&mut self, topic: &NewTopic, seed: u64) -> Result<TopicDescription, QueueError> {
-        let created = self.topics.create(topic, self.totals.next_topic, seed)?;
+        let created = self.topics.create(topic, &self.totals, seed)?;
         self.totals.next_topic += 1;
         self.chain([seed, crc32c::crc32c(topic.name.as_bytes()).into(), topic.partitions as u64]);
         Ok(created)
     }
 
-    /// Deletes a topic. Its name is free at once, and its disk space after [`Queue::sweep`].
+    /// Deletes a topic. Its name is free at once, and its segment files with the next checkpoint.
     ///
     /// # Errors
     /// If it does not exist.
@@ -158,7 +161,7 @@ impl Queue {
         let topic = self.topics.delete(name)?;
         self.partitions.delete_topic(topic.number);
         let dropped = self.producers.delete_topic(topic.number);
-        self.note_dropped(dropped);
+        self.totals.undeleted_from = self.totals.undeleted_from.max(self.id_above(dropped));
         self.chain([topic.number]);
         Ok(topic.describe())
     }
@@ -178,7 +181,8 @@ impl Queue {
     /// # Errors
     /// If the partition does not exist, or the batch is too large or out of sequence.
     pub fn append(&mut self, append: &Append, now_ms: u64) -> Result<Appended, QueueError> {
-        let id = self.topics.partition(&append.topic, append.partition)?;
+        let topic = self.topics.get(&append.topic).ok_or(QueueError::UnknownTopicOrPartition)?;
+        let id = topic.partition(append.partition)?;
         let batch = append.batch.view();
         let end_offset = self.partitions.get(id).end_offset();
         if batch.len() > BATCH_BYTES_MAX {
@@ -189,8 +193,8 @@ impl Queue {
             return Err(QueueError::OffsetOutOfRange);
         }
         if let Some(sequence) = batch.sequence() {
-            let remembered =
-                (self.totals.remembered_from..self.totals.next_producer_id).contains(&sequence.producer_id);
+            let remembered_from = self.totals.remembered_from.max(topic.remembered_from);
+            let remembered = (remembered_from..self.totals.next_producer_id).contains(&sequence.producer_id);
             let span = producers::Span::new(sequence, batch.last_offset_delta(), end_offset);
             if let Some(base_offset) = self.producers.check(id, sequence, span, remembered)? {
                 return Ok(Appended { partition: id.index, base_offset, log_start_offset: 0 });
@@ -202,7 +206,7 @@ impl Queue {
                 self.totals.remembered_from = self.totals.next_producer_id;
             }
             let dropped = self.producers.expire(now_ms);
-            self.note_dropped(dropped);
+            self.totals.remembered_from = self.totals.remembered_from.max(self.id_above(dropped));
         }
         Ok(self.push(id, batch))
     }
@@ -283,11 +287,8 @@ impl Queue {
         Appended { partition: id.index, base_offset: offsets.start, log_start_offset: 0 }
     }
 
-    fn note_dropped(&mut self, highest_producer_id: Option<i64>) {
-        if let Some(id) = highest_producer_id {
-            let above = id.saturating_add(1).min(self.totals.next_producer_id);
-            self.totals.remembered_from = self.totals.remembered_from.max(above);
-        }
+    fn id_above(&self, producer_id: Option<i64>) -> i64 {
+        producer_id.map_or(0, |id| id.saturating_add(1).min(self.totals.next_producer_id))
     }
 
     fn chain<const N: usize>(&mut self, words: [u64; N]) {
@@ -297,7 +298,7 @@ impl Queue {
     }
 }
 
-/// With full chunks, one sweep frees 512 MiB.
+/// Bounds the time that a sweep takes on the thread that owns the queue.
 const SWEEP_ROWS_MAX: usize = 4096;
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use prost::Message;
 use triune_storage::{StoreBatch, StoreError, StoreView};
 
+use super::Totals;
 use super::rows::{self, PartitionId};
 use crate::{QueueError, tables};
 
@@ -64,9 +65,17 @@ pub(super) struct Topic {
     /// The partition for the next record that has neither partition nor key.
     #[prost(int32, tag = "5")]
     round_robin: i32,
+    /// A producer with a lower id may continue its sequence from a deleted topic of the same name.
+    #[prost(int64, tag = "6")]
+    pub(super) remembered_from: i64,
 }
 
 impl Topic {
+    pub(super) fn partition(&self, index: i32) -> Result<PartitionId, QueueError> {
+        let exists = (0..self.partitions).contains(&index);
+        exists.then_some(PartitionId { topic: self.number, index }).ok_or(QueueError::UnknownTopicOrPartition)
+    }
+
     pub(super) fn describe(&self) -> TopicDescription {
         // Version 8 and the variant bits of RFC 9562. They also rule out 0 and 1, which Kafka reserves.
         let (high, low) = ((self.seed & !0xf000) | 0x8000, self.number | (1 << 63));
@@ -112,8 +121,7 @@ impl Topics {
     }
 
     pub(super) fn partition(&self, name: &str, index: i32) -> Result<PartitionId, QueueError> {
-        let topic = self.get(name).filter(|topic| (0..topic.partitions).contains(&index));
-        topic.map(|topic| PartitionId { topic: topic.number, index }).ok_or(QueueError::UnknownTopicOrPartition)
+        self.get(name).ok_or(QueueError::UnknownTopicOrPartition)?.partition(index)
     }
 
     /// `reserved` counts the partitions of other topics that will be created first.
@@ -130,9 +138,16 @@ impl Topics {
         }
     }
 
-    pub(super) fn create(&mut self, new: &NewTopic, number: u64, seed: u64) -> Result<TopicDescription, QueueError> {
+    pub(super) fn create(
+        &mut self,
+        new: &NewTopic,
+        totals: &Totals,
+        seed: u64,
+    ) -> Result<TopicDescription, QueueError> {
         self.check_new(&new.name, new.partitions, 0)?;
-        let topic = Topic { number, name: new.name.clone(), seed, partitions: new.partitions, round_robin: 0 };
+        let (number, remembered_from) = (totals.next_topic, totals.undeleted_from);
+        let topic =
+            Topic { number, name: new.name.clone(), seed, partitions: new.partitions, round_robin: 0, remembered_from };
         let description = topic.describe();
         self.changed_rows.insert(number, rows::encode(&topic));
         self.insert(topic);

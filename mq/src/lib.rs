@@ -5,7 +5,7 @@
 //! store and moves the records into append-only files. [`group`] coordinates consumer groups, and [`wire`] is the codec
 //! of the Kafka protocol.
 //!
-//! **What it is not.** The crate has no sockets, threads, clock or replication.
+//! **What it is not.** The crate has no sockets, background threads, clock or replication.
 //!
 //! **Duties of the embedder.**
 //! 1. Write each change to a log before applying it, or acknowledge it only after step 2.
@@ -61,3 +61,4 @@ pub use queue::topics::{NewTopic, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX, TopicDes
 pub use queue::txn::{Publish, Txn};
 pub use queue::{Append, Appended, Queue, QueueStats};
 pub use segments::SegmentStore;
+pub use segments::view::PinnedView;

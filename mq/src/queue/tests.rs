@@ -131,6 +131,33 @@ fn a_producer_continues_after_its_state_was_dropped() {
 }
 
 #[test]
+fn deleting_a_topic_keeps_the_first_batch_check_in_older_topics() {
+    let (mut queue, _) = setup();
+    let (bystander, producer_id) = (queue.init_producer(), queue.init_producer());
+    create(&mut queue, "scratch", 1).unwrap();
+    let batch = Batch::build(&[record(1)], Some(Sequence { producer_id, epoch: 0, first: 0 }));
+    queue.append(&Append { topic: "scratch".into(), partition: 0, batch }, 0).unwrap();
+    queue.delete_topic("scratch").unwrap();
+    restart(&mut queue);
+    assert_eq!(send(&mut queue, (bystander, 0, 2), 0), Err(QueueError::OutOfOrderSequence));
+}
+
+#[test]
+fn a_fetch_of_little_from_many_partitions_reads_a_bounded_amount() {
+    let (mut queue, disk) = setup();
+    queue.delete_topic("t").unwrap();
+    create(&mut queue, "t", 35).unwrap();
+    (0..35).for_each(|partition| _ = append(&mut queue, partition, &[record(1_000_000)]));
+    restart(&mut queue);
+    assert!(disk.flip("mq/000001-0000000034.log", 7, 1));
+    let last_from = |first| {
+        let from: Vec<_> = (first..35).map(|partition| (partition, 0)).collect();
+        counts(queue.fetch(&Fetch { bytes_max: 1 << 20, ..fetch(&from, 100) })).pop().unwrap()
+    };
+    assert_eq!([last_from(0), last_from(33)], [Ok(0), Err(QueueError::Storage)]);
+}
+
+#[test]
 fn only_the_first_batch_of_a_fetch_may_exceed_the_limits() {
     let (mut queue, _) = setup();
     for partition in [0, 0, 1, 1] {
@@ -221,7 +248,7 @@ fn a_deleted_topic_frees_its_space_across_restarts_and_rejected_rows() {
     restart(&mut queue);
     queue.delete_topic("t").unwrap();
     restart(&mut queue);
-    assert!(queue.needs_sweep() && disk.used() > 0);
+    assert!(queue.needs_sweep() && disk.used() == 0, "the files go before the last row");
 
     create(&mut queue, "t", 1).unwrap();
     append(&mut queue, 0, &[record(1)]);

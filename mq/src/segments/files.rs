@@ -1,6 +1,8 @@
 //! The directory of segment files: their names, and reads and writes of chunks.
 
+use std::panic::resume_unwind;
 use std::sync::Arc;
+use std::thread;
 
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -34,11 +36,11 @@ impl SegmentId {
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(super) struct Location {
     #[prost(uint64, tag = "1")]
-    pub(super) segment: u64,
+    segment: u64,
     #[prost(uint64, tag = "2")]
     position: u64,
     #[prost(uint64, tag = "3")]
-    len: u64,
+    pub(super) len: u64,
     /// Unlike the batches' own checksums, it covers their offsets and detects another partition's bytes.
     #[prost(fixed32, tag = "4")]
     crc: u32,
@@ -49,10 +51,14 @@ impl Location {
         Self { segment: id.number, position, len: chunk.len() as u64, crc: crc32c::crc32c(chunk) }
     }
 
-    pub(super) fn from_row(row: &[u8]) -> Result<Self, StoreError> {
-        Self::decode(row).map_err(|_| CORRUPT)
+    pub(super) fn from_row(key: &[u8], row: &[u8]) -> Result<(SegmentId, Self), StoreError> {
+        let location = Self::decode(row).map_err(|_| CORRUPT)?;
+        Ok((SegmentId { topic: topic_of(key), number: location.segment }, location))
     }
 }
+
+/// Chunks to write to a file, from this position on.
+pub(super) type Append<'a> = (SegmentId, u64, &'a [Bytes]);
 
 #[derive(Debug)]
 pub(super) struct Files {
@@ -70,15 +76,36 @@ impl Files {
         Ok(self.disk.list(&self.dir)?.iter().filter_map(|name| SegmentId::from_name(name)).collect())
     }
 
-    /// Writes and syncs. A new file also needs `sync_names`.
-    pub(super) fn append(&self, id: SegmentId, position: u64, chunks: &[Bytes]) -> Result<(), DiskError> {
+    /// Writes and syncs. Many files are synced concurrently, so that the file system can merge the waits.
+    pub(super) fn append_all(&self, appends: &[Append<'_>]) -> Result<(), DiskError> {
+        let run = |share: &[Append<'_>]| share.iter().try_for_each(|append| self.append(*append));
+        let mut shares = appends.chunks(appends.len().div_ceil(SYNC_THREADS_MAX).max(FILES_PER_THREAD_MIN));
+        let own = shares.next().unwrap_or_default();
+        let errors: Vec<DiskError> = thread::scope(|scope| {
+            let spawn = |share| thread::Builder::new().spawn_scoped(scope, move || run(share)).map_err(|_| share);
+            let others: Vec<_> = shares.map(spawn).collect();
+            let others = others.into_iter().map(|other| match other {
+                Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+                Err(not_started) => run(not_started),
+            });
+            [run(own)].into_iter().chain(others).filter_map(Result::err).collect()
+        });
+        // A full disk is retried, so it must not hide a failed sync.
+        match errors.into_iter().min_by_key(|error| matches!(error, DiskError::NoSpace { .. })) {
+            Some(error) => Err(error),
+            None if appends.iter().any(|(_, position, _)| *position == 0) => self.sync_names(),
+            None => Ok(()),
+        }
+    }
+
+    fn append(&self, (id, position, chunks): Append<'_>) -> Result<(), DiskError> {
         let file = self.disk.open(&self.path(id), if position == 0 { OpenMode::Create } else { OpenMode::Write })?;
         file.write_vectored_at(position, &chunks.iter().map(Bytes::as_ref).collect::<Vec<_>>())?;
         file.sync()
     }
 
     /// Makes the names of the files and of the directory itself durable.
-    pub(super) fn sync_names(&self) -> Result<(), DiskError> {
+    fn sync_names(&self) -> Result<(), DiskError> {
         self.disk.sync_dir(self.dir.rsplit_once('/').map_or("", |(parent, _)| parent))?;
         self.disk.sync_dir(&self.dir)
     }
@@ -125,10 +152,8 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Returns the chunk that a row of the inner store points to.
-    pub(super) fn read(&mut self, key: &[u8], row: &[u8]) -> Result<&[u8], StoreError> {
-        let Location { segment, position, len, crc } = Location::from_row(row)?;
-        let id = SegmentId { topic: topic_of(key), number: segment };
+    pub(super) fn read(&mut self, id: SegmentId, location: Location) -> Result<&[u8], StoreError> {
+        let Location { position, len, crc, .. } = location;
         let (_, file) = match self.open.take() {
             Some(open) if open.0 == id => self.open.insert(open),
             _ => self.open.insert((id, self.files.disk.open(&self.files.path(id), OpenMode::Read)?)),
@@ -146,5 +171,9 @@ impl Reader<'_> {
 pub(super) fn topic_of(mut key: &[u8]) -> u64 {
     key.try_get_u64().unwrap_or(0)
 }
+
+/// Also the most files that a commit has open.
+const SYNC_THREADS_MAX: usize = 64;
+const FILES_PER_THREAD_MIN: usize = 4;
 
 const CORRUPT: StoreError = StoreError::Corrupt { table: RECORDS.0 };

@@ -8,19 +8,22 @@
 //! commit: append chunks ─▶ sync files and directory ─▶ commit the inner store ─▶ remove unused files
 //! ```
 //! A topic's partitions share its files, so a commit costs one sync per topic, however many partitions it touches.
-//! No file stays open between calls.
+//! The syncs of many topics run concurrently. No file stays open between calls.
 //!
 //! 1. The inner store is the only commit point. Bytes and files that it does not list have no meaning, so a torn write
 //!    is never mistaken for damage.
 //! 2. Committed bytes are never overwritten, and a chunk is returned only if it matches its checksum.
-//! 3. A file is removed with its last chunk. An older view then fails to read that chunk.
+//! 3. A file is removed with its last chunk. An older view then fails to read that chunk, unless it is pinned.
 //! 4. A commit is atomic, with one exception: on a full disk, the removals in topics that gain no chunk are committed
 //!    first. Otherwise deleting a topic could not make room for the commit that deletes it.
+//! 5. A commit that empties a topic's row in [`TOPICS`] removes all its files at once. Its rows in [`RECORDS`] then
+//!    appear only in `scan_keys`, until the queue has swept them.
 //!
 //! Source: Lu et al., "WiscKey: Separating Keys from Values in SSD-conscious Storage" (FAST 2016).
 
 mod files;
-mod view;
+mod pins;
+pub(crate) mod view;
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::Bound;
@@ -32,14 +35,16 @@ use prost::Message;
 use triune_storage::{Disk, DiskError, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 
 use self::files::{Files, Location, SegmentId, topic_of};
-use self::view::SegmentView;
-use crate::tables::{RECORDS, SEGMENTS};
+use self::pins::Pins;
+use self::view::PinnedView;
+use crate::tables::{RECORDS, SEGMENTS, TOPICS};
 
 /// Wraps an ordered store and keeps the queue's records in files beside it. Other tables pass through.
 #[derive(Debug)]
 pub struct SegmentStore<S> {
     inner: S,
     files: Arc<Files>,
+    pins: Pins,
     next_segment: AtomicU64,
     poisoned: AtomicBool,
 }
@@ -63,6 +68,8 @@ struct Change {
     after: Segment,
     appended: Vec<Bytes>,
 }
+
+type Topics = BTreeSet<u64>;
 
 type Changes = BTreeMap<SegmentId, Change>;
 
@@ -88,6 +95,17 @@ impl<S: OrderedStore> SegmentStore<S> {
         Self::with_files(inner, Arc::clone(&self.files))
     }
 
+    /// Returns a view whose files stay on disk until it is dropped. Call it between commits, and read it on any thread.
+    ///
+    /// Its reads can still fail: a full disk, [`SegmentStore::clean_up`] and the end of this store remove the files.
+    ///
+    /// # Errors
+    /// If the inner store fails.
+    pub fn pinned_view(&self) -> Result<Box<PinnedView>, StoreError> {
+        let pin = self.pins.add(self.next_segment.load(Ordering::Relaxed));
+        Ok(Box::new(PinnedView { inner: self.inner.view()?, files: Arc::clone(&self.files), _pin: Some(pin) }))
+    }
+
     /// Removes the files and bytes that this store has not committed.
     ///
     /// # Errors
@@ -97,6 +115,7 @@ impl<S: OrderedStore> SegmentStore<S> {
         for (id, segment) in &committed {
             self.files.require(*id, segment.len)?;
         }
+        self.pins.release_files();
         for id in self.files.list()? {
             self.files.trim(id, committed.get(&id).map_or(0, |segment| segment.len))?;
         }
@@ -106,6 +125,7 @@ impl<S: OrderedStore> SegmentStore<S> {
     /// Rejects all later commits. Call it before a successor takes this store's place.
     pub fn poison(&self) {
         self.poisoned.store(true, Ordering::Release);
+        self.pins.release_files();
     }
 
     /// Returns the wrapped store, for maintenance that keeps its rows as they are.
@@ -115,54 +135,67 @@ impl<S: OrderedStore> SegmentStore<S> {
 
     fn with_files(inner: S, files: Arc<Files>) -> Result<Self, StoreError> {
         let next_segment = files.list()?.iter().map(|id| id.number.saturating_add(1)).max().unwrap_or(0);
-        Ok(Self { inner, files, next_segment: next_segment.into(), poisoned: false.into() })
+        Ok(Self { inner, files, pins: Pins::default(), next_segment: next_segment.into(), poisoned: false.into() })
     }
 
-    fn commit_making_room(&self, rows: StoreBatch, chunks: &Chunks) -> Result<(), StoreError> {
-        let full = match self.commit_atomically(rows.clone(), chunks) {
+    fn commit_making_room(&self, rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
+        let full = match self.commit_atomically(rows.clone(), chunks, deleted) {
             Err(error) if is_full(&error) => error,
             result => return result,
         };
         let puts = chunks.iter().filter(|(_, chunk)| chunk.is_some());
-        let growing: BTreeSet<u64> = puts.map(|(key, _)| topic_of(key)).collect();
+        let growing: Topics = puts.map(|(key, _)| topic_of(key)).collect();
         let (rest, removals): (Chunks, Chunks) =
             chunks.clone().into_iter().partition(|(key, _)| growing.contains(&topic_of(key)));
-        if removals.is_empty() {
+        if self.pins.is_empty() && removals.is_empty() && deleted.is_empty() {
             return Err(full);
         }
-        self.commit_atomically(StoreBatch::default(), &removals)?;
-        self.commit_atomically(rows, &rest)
+        self.pins.release_files();
+        self.commit_atomically(StoreBatch::default(), &removals, deleted)?;
+        self.pins.release_files();
+        self.commit_atomically(rows, &rest, deleted)
     }
 
-    fn commit_atomically(&self, mut rows: StoreBatch, chunks: &Chunks) -> Result<(), StoreError> {
-        let changes = self.place(chunks, &mut rows)?;
-        let result = self.write(&changes).and_then(|()| self.inner.commit(rows));
+    fn commit_atomically(&self, mut rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
+        let changes = self.place(chunks, deleted, &mut rows)?;
+        let grown = changes.iter().filter(|(_, change)| !change.appended.is_empty());
+        let appends: Vec<_> = grown.map(|(id, change)| (*id, change.len_before, change.appended.as_slice())).collect();
+        let result = self.files.append_all(&appends).map_err(Into::into).and_then(|()| self.inner.commit(rows));
         match &result {
-            Ok(()) => self.release(changes.iter().filter(|(_, change)| change.after.chunks == 0).map(|(id, _)| *id)),
-            Err(error) if is_full(error) => self.release(changes.into_keys()),
+            Ok(()) => {
+                let unused = changes.iter().filter(|(_, change)| change.len_before > 0 && change.after.chunks == 0);
+                unused.for_each(|(id, _)| self.pins.remove_when_unpinned(&self.files, *id));
+            }
+            Err(error) if is_full(error) => self.release(appends.iter().map(|(id, ..)| *id)),
             Err(_) => {}
         }
         result
     }
 
     /// Gives each new chunk a location, and adds the rows that describe the result.
-    fn place(&self, chunks: &Chunks, rows: &mut StoreBatch) -> Result<Changes, StoreError> {
+    fn place(&self, chunks: &Chunks, deleted: &Topics, rows: &mut StoreBatch) -> Result<Changes, StoreError> {
         let view = self.inner.view()?;
         let mut changes = Changes::new();
+        for topic in deleted {
+            for id in last_segments(&*view, *topic, usize::MAX)?.into_keys() {
+                change(&mut changes, &*view, id)?.after.chunks = 0;
+            }
+        }
         let mut active: Option<SegmentId> = None;
         for (key, chunk) in chunks {
             let topic = topic_of(key);
             if let Some(old) = view.get(RECORDS, key)? {
-                let id = SegmentId { topic, number: Location::from_row(&old)?.segment };
+                let (id, _) = Location::from_row(key, &old)?;
                 let segment = &mut change(&mut changes, &*view, id)?.after;
-                segment.chunks = segment.chunks.checked_sub(1).ok_or(CORRUPT)?;
+                // The segments of a deleted topic are already at 0.
+                segment.chunks = segment.chunks.saturating_sub(1);
             }
             let Some(chunk) = chunk else {
                 rows.ops.push((RECORDS, key.clone(), None));
                 continue;
             };
             if active.is_none_or(|id| id.topic != topic) {
-                active = last_segment(&*view, topic)?;
+                active = last_segments(&*view, topic, 1)?.into_keys().next();
             }
             let id = match active {
                 Some(id) if change(&mut changes, &*view, id)?.after.len < SEGMENT_BYTES => id,
@@ -175,18 +208,6 @@ impl<S: OrderedStore> SegmentStore<S> {
             rows.ops.push((SEGMENTS, id.key(), (after.chunks > 0).then(|| after.encode_to_vec().into())));
         }
         Ok(changes)
-    }
-
-    fn write(&self, changes: &Changes) -> Result<(), StoreError> {
-        let mut created = false;
-        for (id, change) in changes.iter().filter(|(_, change)| !change.appended.is_empty()) {
-            self.files.append(*id, change.len_before, &change.appended)?;
-            created |= change.len_before == 0;
-        }
-        if created {
-            self.files.sync_names()?;
-        }
-        Ok(())
     }
 
     /// Frees the space that these segments take beyond their committed state. The next `open` retries a failure.
@@ -202,7 +223,7 @@ impl<S: OrderedStore> SegmentStore<S> {
 
 impl<S: OrderedStore> OrderedStore for SegmentStore<S> {
     fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {
-        Ok(Box::new(SegmentView { inner: self.inner.view()?, files: Arc::clone(&self.files) }))
+        Ok(Box::new(PinnedView { inner: self.inner.view()?, files: Arc::clone(&self.files), _pin: None }))
     }
 
     fn commit(&self, mut batch: StoreBatch) -> Result<(), StoreError> {
@@ -211,7 +232,14 @@ impl<S: OrderedStore> OrderedStore for SegmentStore<S> {
         }
         let mut chunks = Chunks::new();
         chunks.extend(batch.ops.extract_if(.., |(table, ..)| *table == RECORDS).map(|(_, key, chunk)| (key, chunk)));
-        let result = if chunks.is_empty() { self.inner.commit(batch) } else { self.commit_making_room(batch, &chunks) };
+        let deleted =
+            batch.ops.iter().filter(|(table, _, row)| *table == TOPICS && row.as_ref().is_none_or(Bytes::is_empty));
+        let deleted: Topics = deleted.map(|(_, key, _)| topic_of(key)).collect();
+        let result = if chunks.is_empty() && deleted.is_empty() && self.pins.is_empty() {
+            self.inner.commit(batch)
+        } else {
+            self.commit_making_room(batch, &chunks, &deleted)
+        };
         result.inspect_err(|error| self.poisoned.store(!is_full(error), Ordering::Release))
     }
 
@@ -245,9 +273,13 @@ fn segment(view: &dyn StoreView, id: SegmentId) -> Result<Segment, StoreError> {
     Segment::decode(view.get(SEGMENTS, &id.key())?.unwrap_or_default()).map_err(|_| CORRUPT)
 }
 
-fn last_segment(view: &dyn StoreView, topic: u64) -> Result<Option<SegmentId>, StoreError> {
+fn last_segments(
+    view: &dyn StoreView,
+    topic: u64,
+    count_max: usize,
+) -> Result<BTreeMap<SegmentId, Segment>, StoreError> {
     let [first, last] = [0, u64::MAX].map(|number| SegmentId { topic, number }.key());
-    Ok(segments(view, (Bound::Included(&first), Bound::Included(&last)), 1)?.into_keys().next())
+    segments(view, (Bound::Included(&first), Bound::Included(&last)), count_max)
 }
 
 /// Reads the last `count_max` segments of `range`.

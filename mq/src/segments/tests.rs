@@ -1,7 +1,10 @@
 //! Segment files under power loss, full disks and damage. The inner store is in memory and survives every crash.
 
+use std::sync::{Condvar, Mutex};
+use std::time::Duration;
+
 use triune_sim::Rng;
-use triune_storage::{Fate, MemDisk, MemStore, OpenMode};
+use triune_storage::{DiskFile, Fate, MemDisk, MemStore, OpenMode};
 
 use super::*;
 
@@ -111,4 +114,81 @@ fn chunks_of_a_topic_share_a_file_until_it_is_full() {
     assert_eq!(disk.list("mq").unwrap().len(), 1);
     store.commit(batch(&[(0, 1000, 100), (0, 1001, 100)])).unwrap();
     assert_eq!(disk.list("mq").unwrap().len(), 2);
+}
+
+#[test]
+fn a_pinned_view_keeps_only_the_files_that_it_can_see() {
+    let (store, disk) = blank();
+    store.commit(batch(&[(0, 0, 100)])).unwrap();
+    let (first, second) = (store.pinned_view().unwrap(), store.pinned_view().unwrap());
+    store.commit(batch(&[(0, 0, 0), (1, 0, 50)])).unwrap();
+    store.commit(batch(&[(1, 0, 0)])).unwrap();
+    let _later = store.pinned_view().unwrap();
+    drop(first);
+    assert_eq!((second.get(RECORDS, &[0; 16]).unwrap().unwrap().len(), disk.used()), (100, 100));
+    drop(second);
+    assert_eq!(disk.used(), 0);
+}
+
+#[test]
+fn a_full_disk_is_left_by_a_topics_tombstone_even_if_it_is_pinned() {
+    let (store, disk) = blank();
+    store.commit(batch(&[(0, 0, 3000), (0, 1, 900)])).unwrap();
+    disk.set_capacity(Some(4000));
+    let (pinned, mut rows) = (store.pinned_view().unwrap(), batch(&[(1, 0, 2000)]));
+    rows.ops.push((TOPICS, vec![0; 8].into(), Some(Bytes::new())));
+    store.commit(rows).unwrap();
+    assert_eq!((disk.used(), contents(&store).unwrap().len()), (2000, 1));
+    assert!(pinned.get(RECORDS, &[0; 16]).is_err());
+    let mut lengths = Vec::new();
+    store.pinned_view().unwrap().scan_chunk_lengths(|_, len| lengths.push(len)).unwrap();
+    assert_eq!(lengths, [2000]);
+}
+
+/// Opens files only once 32 callers wait for one.
+#[derive(Debug)]
+struct Rendezvous(MemDisk, Mutex<usize>, Condvar);
+
+impl Disk for Rendezvous {
+    fn open(&self, path: &str, mode: OpenMode) -> Result<Arc<dyn DiskFile>, DiskError> {
+        let mut callers = self.1.lock().unwrap();
+        *callers += 1;
+        self.2.notify_all();
+        let waited = self.2.wait_timeout_while(callers, Duration::from_secs(60), |callers| *callers < 32).unwrap().1;
+        assert!(!waited.timed_out(), "the files are written one after the other");
+        self.0.open(path, mode)
+    }
+
+    fn list(&self, dir: &str) -> Result<Vec<String>, DiskError> {
+        self.0.list(dir)
+    }
+
+    fn create_dir_all(&self, dir: &str) -> Result<(), DiskError> {
+        self.0.create_dir_all(dir)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
+        self.0.rename(from, to)
+    }
+
+    fn remove(&self, path: &str) -> Result<(), DiskError> {
+        self.0.remove(path)
+    }
+
+    fn remove_dir_all(&self, dir: &str) -> Result<(), DiskError> {
+        self.0.remove_dir_all(dir)
+    }
+
+    fn sync_dir(&self, dir: &str) -> Result<(), DiskError> {
+        self.0.sync_dir(dir)
+    }
+}
+
+#[test]
+fn the_files_of_many_topics_are_synced_concurrently() {
+    let (inner, disk) = (Arc::new(MemStore::new()), MemDisk::new());
+    let rendezvous = Arc::new(Rendezvous(disk.clone(), Mutex::default(), Condvar::new()));
+    let store = SegmentStore::open(Arc::clone(&inner), rendezvous, "mq").unwrap();
+    store.commit(batch(&(0..300).map(|topic| (topic, 0, 10)).collect::<Vec<_>>())).unwrap();
+    assert_eq!(contents(&open(&inner, &disk.power_loss(&mut |_| Fate::Lost)).unwrap()).unwrap().len(), 300);
 }

@@ -1,24 +1,65 @@
 //! A view of the inner store that replaces each location with its chunk.
 
+use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_storage::{KeyRange, StoreError, StoreView, Table};
 
-use super::files::Files;
-use crate::tables::RECORDS;
+use super::files::{Files, Location, SegmentId};
+use super::pins::Pin;
+use crate::tables::{RECORDS, SEGMENTS};
 
-pub(super) struct SegmentView {
+/// The view that [`SegmentStore::pinned_view`](crate::SegmentStore::pinned_view) returns.
+pub struct PinnedView {
     pub(super) inner: Box<dyn StoreView>,
     pub(super) files: Arc<Files>,
+    /// `None` in an ordinary view, which is short-lived.
+    pub(super) _pin: Option<Arc<Pin>>,
 }
 
-impl StoreView for SegmentView {
+impl PinnedView {
+    /// Visits the key and the length of each value in [`RECORDS`], without reading a segment file.
+    ///
+    /// # Errors
+    /// If the inner store fails.
+    pub fn scan_chunk_lengths(&self, mut visit: impl FnMut(&[u8], u64)) -> Result<(), StoreError> {
+        self.scan_locations((Unbounded, Unbounded), false, &mut |key, _, location| {
+            visit(key, location.len);
+            Ok(true)
+        })
+    }
+
+    /// Skips the rows that a deleted topic has left behind.
+    fn scan_locations(&self, range: KeyRange<'_>, reverse: bool, visit: &mut Visit<'_>) -> Result<(), StoreError> {
+        let (mut more, mut listed) = (Ok(true), None);
+        self.inner.scan(RECORDS, range, reverse, &mut |key, row| {
+            more = Location::from_row(key, row).and_then(|(id, location)| {
+                if listed != Some(id) && self.inner.get(SEGMENTS, &id.key())?.is_none() {
+                    return Ok(true);
+                }
+                listed = Some(id);
+                visit(key, id, location)
+            });
+            more == Ok(true)
+        })?;
+        more.map(drop)
+    }
+}
+
+type Visit<'a> = dyn FnMut(&[u8], SegmentId, Location) -> Result<bool, StoreError> + 'a;
+
+impl StoreView for PinnedView {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        match self.inner.get(table, key)? {
-            Some(row) if table == RECORDS => Ok(Some(Bytes::copy_from_slice(self.files.reader().read(key, &row)?))),
-            value => Ok(value),
+        if table != RECORDS {
+            return self.inner.get(table, key);
         }
+        let mut found = None;
+        self.scan(table, (Included(key), Included(key)), false, &mut |_, chunk| {
+            found = Some(Bytes::copy_from_slice(chunk));
+            false
+        })?;
+        Ok(found)
     }
 
     fn scan(
@@ -32,12 +73,7 @@ impl StoreView for SegmentView {
             return self.inner.scan(table, range, reverse, visit);
         }
         let mut reader = self.files.reader();
-        let mut more = Ok(true);
-        self.inner.scan(table, range, reverse, &mut |key, row| {
-            more = reader.read(key, row).map(|chunk| visit(key, chunk));
-            more == Ok(true)
-        })?;
-        more.map(drop)
+        self.scan_locations(range, reverse, &mut |key, id, location| Ok(visit(key, reader.read(id, location)?)))
     }
 
     fn scan_keys(

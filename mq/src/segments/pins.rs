@@ -1,0 +1,73 @@
+//! Pins: they delay the removal of segment files for views that are read for a long time.
+//!
+//! A file that loses its last chunk is shared by the pins that can see it, and the last of them removes it.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use super::files::{Files, SegmentId};
+
+#[derive(Debug, Default)]
+pub(super) struct Pins(Mutex<Vec<Weak<Pin>>>);
+
+#[derive(Debug)]
+pub(super) struct Pin {
+    /// Files from this number on are newer than the view.
+    segments_below: u64,
+    kept: Mutex<Vec<Arc<Unused>>>,
+}
+
+/// A file that the store no longer lists. Dropping it removes the file.
+#[derive(Debug)]
+struct Unused {
+    files: Arc<Files>,
+    id: SegmentId,
+}
+
+impl Pins {
+    pub(super) fn add(&self, segments_below: u64) -> Arc<Pin> {
+        let pin = Arc::new(Pin { segments_below, kept: Mutex::default() });
+        let mut pins = lock(&self.0);
+        pins.retain(|pin| pin.strong_count() > 0);
+        pins.push(Arc::downgrade(&pin));
+        pin
+    }
+
+    pub(super) fn remove_when_unpinned(&self, files: &Arc<Files>, id: SegmentId) {
+        let unused = Arc::new(Unused { files: Arc::clone(files), id });
+        for pin in self.live().iter().filter(|pin| id.number < pin.segments_below) {
+            lock(&pin.kept).push(Arc::clone(&unused));
+        }
+    }
+
+    /// Removes the files that only pins keep.
+    pub(super) fn release_files(&self) {
+        self.live().iter().for_each(|pin| lock(&pin.kept).clear());
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.live().is_empty()
+    }
+
+    fn live(&self) -> Vec<Arc<Pin>> {
+        lock(&self.0).iter().filter_map(Weak::upgrade).collect()
+    }
+}
+
+impl Drop for Pins {
+    /// The next store in this directory may reuse the names.
+    fn drop(&mut self) {
+        self.release_files();
+    }
+}
+
+impl Drop for Unused {
+    fn drop(&mut self) {
+        if let Err(error) = self.files.trim(self.id, 0) {
+            tracing::warn!(%error, "cannot remove an unused segment file; the next start removes it");
+        }
+    }
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -10,10 +10,13 @@
 //! 1. A snapshot with a flipped, lost or added byte is refused as a whole.
 //! 2. Memory is allocated only for bytes that have arrived, and a length above [`ROW_BYTES_MAX`] is rejected.
 
-use std::ops::Bound;
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::ops::Bound::{Excluded, Unbounded};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_consensus::{SnapshotMark, SnapshotMeta};
+use triune_mq::{PinnedView, tables};
 use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 
 use super::error::StateError;
@@ -23,8 +26,12 @@ use super::stores::state_tables;
 /// A longer key or value means that the snapshot is corrupt: no request can create one.
 pub const ROW_BYTES_MAX: usize = super::sizes::MESSAGE_BYTES_MAX;
 
-/// The writer passes its buffer to the sink at this size.
-const PIECE_BYTES: usize = 256 << 10;
+/// A piece ends with the row that brings it to this size.
+const PIECE_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
+/// The pieces that a [`Stream`] keeps. They cover the chunks in flight to several receivers.
+const RECENT_PIECES: usize = 8;
+/// About the most that a [`Stream`] encodes again to reach an earlier offset.
+const RESTART_BYTES: u64 = 32 * PIECE_BYTES as u64;
 
 /// Why a snapshot was not written.
 #[derive(Debug, thiserror::Error)]
@@ -68,53 +75,147 @@ pub fn write<E: std::error::Error + 'static>(
     mut sink: impl FnMut(Bytes) -> Result<(), E>,
 ) -> Result<SnapshotMeta, WriteError<E>> {
     let mark = applied_mark(view)?.ok_or(WriteError::Blank)?;
-    let mut writer = Writer { buf: BytesMut::new(), bytes: 0, crc: 0, rows: 0 };
-    writer.buf.put_slice(MAGIC);
-    let mut failed = None;
-    for table in state_tables() {
-        let scanned = view.scan(table, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
-            writer.row(table, key, value);
-            if writer.buf.len() >= PIECE_BYTES {
-                failed = sink(writer.piece()).err();
-            }
-            failed.is_none()
-        });
-        if let Some(error) = failed {
-            return Err(WriteError::Sink(error));
-        }
-        scanned.map_err(|error: StoreError| WriteError::State(error.into()))?;
+    let mut cursor = Cursor::default();
+    while !cursor.ended {
+        sink(cursor.next_piece(view).map_err(StateError::from)?).map_err(WriteError::Sink)?;
     }
-    writer.buf.put_u8(END);
-    writer.buf.put_u64_le(writer.rows);
-    // The checksum covers all earlier bytes, including those still in the buffer.
-    let crc = crc32c::crc32c_append(writer.crc, &writer.buf);
-    writer.buf.put_u32_le(crc);
-    sink(writer.piece()).map_err(WriteError::Sink)?;
-    Ok(SnapshotMeta { mark, bytes: writer.bytes, crc: writer.crc })
+    Ok(SnapshotMeta { mark, bytes: cursor.offset, crc: cursor.crc })
 }
 
-struct Writer {
-    buf: BytesMut,
-    bytes: u64,
+/// Returns how many bytes [`write()`] produces. It visits every row, but reads no segment file.
+///
+/// # Errors
+/// When the store fails.
+pub fn length(view: &PinnedView) -> Result<u64, StoreError> {
+    let mut bytes = length_of(view, state_tables().into_iter().filter(|table| *table != tables::RECORDS))?;
+    view.scan_chunk_lengths(|key, len| bytes += (ROW_HEADER_BYTES + key.len()) as u64 + len)?;
+    Ok(bytes)
+}
+
+fn length_of(view: &dyn StoreView, tables: impl IntoIterator<Item = Table>) -> Result<u64, StoreError> {
+    let mut bytes = (MAGIC.len() + END_BYTES) as u64;
+    for table in tables {
+        view.scan(table, (Unbounded, Unbounded), false, &mut |key, value| {
+            bytes += (ROW_HEADER_BYTES + key.len() + value.len()) as u64;
+            true
+        })?;
+    }
+    Ok(bytes)
+}
+
+/// A snapshot that can be read at any offset, like a file, but is encoded from its view on demand.
+pub struct Stream {
+    view: Box<dyn StoreView>,
+    meta: SnapshotMeta,
+    /// The newest pieces, each with the cursor at its end.
+    recent: VecDeque<(Bytes, Cursor)>,
+    /// One cursor for each multiple of `RESTART_BYTES` that was passed.
+    restarts: BTreeMap<u64, Cursor>,
+}
+
+impl Stream {
+    /// Reads all rows once, to find the snapshot's length.
+    ///
+    /// # Errors
+    /// When the store fails, or there is no state yet.
+    pub fn new(view: Box<dyn StoreView>) -> Result<Self, WriteError<Infallible>> {
+        Self::with_length(length_of(&*view, state_tables()).map_err(StateError::from)?, view)
+    }
+
+    /// Like [`Stream::new`], but reads no segment file yet.
+    ///
+    /// # Errors
+    /// As [`Stream::new`].
+    pub fn pinned(view: Box<PinnedView>) -> Result<Self, WriteError<Infallible>> {
+        Self::with_length(length(&view).map_err(StateError::from)?, view)
+    }
+
+    /// Returns what [`write()`] would.
+    pub const fn meta(&self) -> &SnapshotMeta {
+        &self.meta
+    }
+
+    /// Returns up to `len_max` bytes. The result is empty only at the end.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub fn read(&mut self, offset: u64, len_max: usize) -> Result<Bytes, StoreError> {
+        loop {
+            for (piece, end) in &self.recent {
+                let start = end.offset - piece.len() as u64;
+                if (start..end.offset).contains(&offset) {
+                    let rest = piece.slice((offset - start) as usize..);
+                    return Ok(rest.slice(..rest.len().min(len_max)));
+                }
+            }
+            let mut cursor = self.cursor_before(offset);
+            if cursor.ended {
+                return Ok(Bytes::new());
+            }
+            let piece = cursor.next_piece(&*self.view)?;
+            self.restarts.entry(cursor.offset / RESTART_BYTES).or_insert_with(|| cursor.clone());
+            self.recent.truncate(RECENT_PIECES - 1);
+            self.recent.push_front((piece, cursor));
+        }
+    }
+
+    fn with_length(bytes: u64, view: Box<dyn StoreView>) -> Result<Self, WriteError<Infallible>> {
+        let meta = SnapshotMeta { mark: applied_mark(&*view)?.ok_or(WriteError::Blank)?, bytes, crc: CRC_RESIDUE };
+        Ok(Self { view, meta, recent: VecDeque::new(), restarts: BTreeMap::new() })
+    }
+
+    fn cursor_before(&self, offset: u64) -> Cursor {
+        let restarts = self.restarts.range(..=offset / RESTART_BYTES).rev().take(2).map(|(_, cursor)| cursor);
+        let known = restarts.chain(self.recent.iter().map(|(_, cursor)| cursor));
+        known.filter(|cursor| cursor.offset <= offset).max_by_key(|cursor| cursor.offset).cloned().unwrap_or_default()
+    }
+}
+
+/// The writer's state between two pieces.
+#[derive(Clone, Default)]
+struct Cursor {
+    offset: u64,
     crc: u32,
     rows: u64,
+    last_row: Option<(Table, Vec<u8>)>,
+    ended: bool,
 }
 
-impl Writer {
-    fn row(&mut self, table: Table, key: &[u8], value: &[u8]) {
-        self.buf.put_u8(table.0);
-        self.buf.put_u32_le(u32::try_from(key.len()).unwrap_or(u32::MAX));
-        self.buf.put_u32_le(u32::try_from(value.len()).unwrap_or(u32::MAX));
-        self.buf.put_slice(key);
-        self.buf.put_slice(value);
-        self.rows += 1;
+impl Cursor {
+    fn next_piece(&mut self, view: &dyn StoreView) -> Result<Bytes, StoreError> {
+        let mut piece = if self.offset == 0 { MAGIC.to_vec() } else { Vec::new() };
+        self.put_rows(view, &mut piece)?;
+        if self.last_row.is_none() {
+            piece.put_u8(END);
+            piece.put_u64_le(self.rows);
+            piece.put_u32_le(crc32c::crc32c_append(self.crc, &piece));
+            self.ended = true;
+        }
+        self.offset += piece.len() as u64;
+        self.crc = crc32c::crc32c_append(self.crc, &piece);
+        Ok(piece.into())
     }
 
-    fn piece(&mut self) -> Bytes {
-        let piece = self.buf.split().freeze();
-        self.bytes += piece.len() as u64;
-        self.crc = crc32c::crc32c_append(self.crc, &piece);
-        piece
+    /// Leaves `last_row` empty if the rows end before the piece is full.
+    fn put_rows(&mut self, view: &dyn StoreView, piece: &mut Vec<u8>) -> Result<(), StoreError> {
+        let (first, after) = self.last_row.take().unwrap_or((Table(END), Vec::new()));
+        for &table in state_tables().range(first..) {
+            let from = if table == first { Excluded(after.as_slice()) } else { Unbounded };
+            view.scan(table, (from, Unbounded), false, &mut |key, value| {
+                piece.put_u8(table.0);
+                piece.put_u32_le(u32::try_from(key.len()).unwrap_or(u32::MAX));
+                piece.put_u32_le(u32::try_from(value.len()).unwrap_or(u32::MAX));
+                piece.put_slice(key);
+                piece.put_slice(value);
+                self.rows += 1;
+                self.last_row = (piece.len() >= PIECE_BYTES).then(|| (table, key.to_vec()));
+                self.last_row.is_none()
+            })?;
+            if self.last_row.is_some() {
+                break;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -218,11 +319,11 @@ const MAGIC: &[u8] = b"TRIUNES1";
 const END: u8 = 0;
 const ROW_HEADER_BYTES: usize = 9;
 const END_BYTES: usize = 13;
+/// The CRC32C of any bytes that end with their own CRC32C. So a snapshot's checksum is known before it is read.
+const CRC_RESIDUE: u32 = 0x4867_4bc7;
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
     use triune_storage::{MemStore, OrderedStore};
 
     use super::*;
@@ -282,6 +383,18 @@ mod tests {
             assert!(is_whole(&*copy.view().unwrap(), &meta.mark).unwrap());
             assert_eq!(bytes_of(&copy), (meta.clone(), bytes.clone()));
         }
+    }
+
+    #[test]
+    fn a_stream_gives_the_same_bytes_in_any_order() {
+        let store = sample(1_000);
+        let ((meta, bytes), mut stream) = (bytes_of(&store), Stream::new(store.view().unwrap()).unwrap());
+        assert_eq!(*stream.meta(), meta);
+        for offset in (1..100).map(|n| n * n * 70_001 % bytes.len()).chain([0, bytes.len() - 1]) {
+            let read = stream.read(offset as u64, 700).unwrap();
+            assert!((1..=700).contains(&read.len()) && bytes[offset..].starts_with(&read), "at {offset}");
+        }
+        assert!(stream.read(meta.bytes, 700).unwrap().is_empty());
     }
 
     #[test]

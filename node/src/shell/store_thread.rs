@@ -1,15 +1,13 @@
-//! The store thread: commits flushes and moves snapshot bytes, off the member's thread.
+//! The store thread: commits flushes and installs snapshots, off the member's thread.
 //!
-//! One thread does both, in the order asked, so a snapshot is taken behind all flushes before it and an install can
-//! never meet a flush of the state it replaces. It decides nothing: what a snapshot holds is `member::snapshot`'s, when
-//! one is taken is the protocol's.
+//! One thread does both, in order, so an install never meets a flush of the state that it replaces. For a snapshot to
+//! send, it only opens a view behind the earlier flushes. The thread of `snapshot_sender` reads that view.
 //!
 //! ```text
 //! groups/<id>/state              the store
 //! groups/<id>/state.new          a snapshot being installed; renamed over `state` when whole
 //! groups/<id>/state.defrag       the copy that a defragmentation makes; renamed over `state` when complete
-//! groups/<id>/snap/<e>-<i>       a snapshot that can be sent
-//! groups/<id>/snap/incoming      one that is being received
+//! groups/<id>/snap/incoming      a snapshot that is being received
 //! groups/light                   the store of the groups beside 0
 //! mq/                            the queue's segment files; `state` lists the valid ones
 //! ```
@@ -25,14 +23,14 @@ use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use bytes::Bytes;
-use triune_consensus::{Position, SnapshotEvent, SnapshotMeta, SnapshotOp};
+use triune_consensus::{SnapshotEvent, SnapshotMeta, SnapshotOp};
 use triune_storage::{Disk, DiskError, DiskFile, OpenMode, OrderedStore, StoreBatch, StoreError, layout};
 use triune_transport::GroupId;
 
 use super::data_dir::{GROUP, MainStore, open_main_store, open_store};
 use super::defrag::{Caller, Defragmenter};
 use super::metrics::Metrics;
+use super::snapshot_sender::{self, SnapshotSender, View};
 use crate::doors::Port;
 use crate::member::api::{Flush, Request, StoreFile};
 use crate::member::shared::{self, GroupRows};
@@ -61,6 +59,10 @@ impl Stores {
 
     fn rows(&self, group: GroupId) -> Result<Arc<dyn OrderedStore>, StoreError> {
         Ok(if group == GROUP { self.main.clone() } else { Arc::new(GroupRows::open(self.shared(), group)?) })
+    }
+
+    fn view(&self, group: GroupId) -> Result<View, StoreError> {
+        Ok(if group == GROUP { View::Main(self.main.pinned_view()?) } else { View::Shared(self.rows(group)?.view()?) })
     }
 
     fn commit(&self, flush: &Flush) -> Result<(), StoreError> {
@@ -119,13 +121,14 @@ pub(super) enum Job {
 pub(super) struct StoreThread {
     jobs: Option<Jobs>,
     abandon: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+    threads: Vec<JoinHandle<()>>,
 }
 
 /// The way to the thread. It ends when the last of them is dropped.
 #[derive(Clone, Debug)]
 pub(super) struct Jobs {
     jobs: Sender<Job>,
+    sender: Sender<(GroupId, snapshot_sender::Job)>,
     waiting: Arc<AtomicUsize>,
 }
 
@@ -134,7 +137,11 @@ impl Jobs {
     /// are asked for again, like a lost message. A flush, an install, a snapshot to take are asked for once at a time
     /// and never dropped.
     pub(super) fn push(&self, job: Job) {
-        let again = matches!(&job, Job::Snapshot { op: SnapshotOp::Read { .. } | SnapshotOp::Write { .. }, .. });
+        if let Job::Snapshot { group, op: op @ SnapshotOp::Read { .. } } = job {
+            let _ended = self.sender.send((group, snapshot_sender::Job::Use(op)));
+            return;
+        }
+        let again = matches!(&job, Job::Snapshot { op: SnapshotOp::Write { .. }, .. });
         if again && self.waiting.load(Ordering::Relaxed) >= JOBS_MAX {
             return tracing::warn!("store thread is behind, a snapshot chunk is dropped");
         }
@@ -164,8 +171,12 @@ impl StoreThread {
         let (jobs, inbox) = channel();
         let waiting = Arc::new(AtomicUsize::new(0));
         let abandon = Arc::new(AtomicBool::new(false));
+        let (sender, sender_inbox) = channel();
+        let (snapshots, answers) = (SnapshotSender::new(Arc::clone(&metrics)), Arc::clone(&port));
+        let send = move || snapshots.run(&sender_inbox, |answer| answers.request_wait(answer).is_ok());
         let worker = Worker {
             stores,
+            sender: sender.clone(),
             snapshots: BTreeMap::new(),
             defragmenter: Defragmenter::default(),
             metrics,
@@ -173,12 +184,11 @@ impl StoreThread {
             abandon: Arc::clone(&abandon),
             waiting: Arc::clone(&waiting),
         };
-        let thread = std::thread::Builder::new().name(format!("{name}-store")).spawn(move || {
-            if catch_unwind(AssertUnwindSafe(|| worker.run(&inbox))).is_err() {
-                let _ended = port.request_wait(Request::StoreFailed { group: GroupId(0), corrupt: false });
-            }
-        })?;
-        Ok(Self { jobs: Some(Jobs { jobs, waiting }), abandon, thread: Some(thread) })
+        let threads = vec![
+            spawn_thread(format!("{name}-snapshot"), Arc::clone(&port), send)?,
+            spawn_thread(format!("{name}-store"), port, move || worker.run(&inbox))?,
+        ];
+        Ok(Self { jobs: Some(Jobs { jobs, sender, waiting }), abandon, threads })
     }
 
     /// The way to it.
@@ -194,16 +204,30 @@ impl StoreThread {
     pub(super) fn stop(&mut self, order: bool) {
         self.jobs = None;
         self.abandon.store(!order, Ordering::Release);
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the store thread panicked");
+        for thread in self.threads.drain(..) {
+            if thread.join().is_err() {
+                tracing::error!("the store thread panicked");
+            }
         }
     }
 }
 
+/// A panic in `work` stops the member.
+fn spawn_thread(
+    name: String,
+    port: Arc<dyn Port>,
+    work: impl FnOnce() + Send + 'static,
+) -> std::io::Result<JoinHandle<()>> {
+    std::thread::Builder::new().name(name).spawn(move || {
+        if catch_unwind(AssertUnwindSafe(work)).is_err() {
+            let _ended = port.request_wait(Request::StoreFailed { group: GROUP, corrupt: false });
+        }
+    })
+}
+
 struct Worker {
     stores: Stores,
+    sender: Sender<(GroupId, snapshot_sender::Job)>,
     snapshots: BTreeMap<GroupId, Snapshots>,
     defragmenter: Defragmenter,
     metrics: Arc<Metrics>,
@@ -269,15 +293,21 @@ impl Worker {
     }
 
     fn snapshot(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
+        let job = match op {
+            SnapshotOp::Take { at_least } => snapshot_sender::Job::Take { view: self.stores.view(group), at_least },
+            SnapshotOp::Drop { .. } => snapshot_sender::Job::Use(op),
+            _ => return self.receive(group, op),
+        };
+        let _ended = self.sender.send((group, job));
+        None
+    }
+
+    fn receive(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
         if group == GROUP && matches!(op, SnapshotOp::Install { .. }) {
             self.defragmenter.fail("the store is being replaced by a snapshot from the leader");
         }
-        let began = Instant::now();
         let snapshots = self.snapshots.entry(group).or_insert_with(|| Snapshots::new(group, &self.stores.disk));
         let event = snapshots.execute(&mut self.stores, op)?;
-        if let SnapshotEvent::Taken(Some(_)) = event {
-            self.metrics.snapshot.observe(began.elapsed().as_secs_f64());
-        }
         if !matches!(event, SnapshotEvent::Installed(_)) {
             return Some(Request::Snapshot { group, event, state: None });
         }
@@ -316,36 +346,23 @@ struct Incoming {
     upto: u64,
 }
 
-/// One group's snapshot files.
+/// Receives one group's snapshots.
 struct Snapshots {
     group: GroupId,
     disk: Arc<dyn Disk>,
     /// Created on first use.
     dir: String,
-    taken: BTreeMap<Position, Arc<dyn DiskFile>>,
     incoming: Option<Incoming>,
 }
 
 impl Snapshots {
     fn new(group: GroupId, disk: &Arc<dyn Disk>) -> Self {
         let dir = layout::group_snapshots(group.0);
-        Self { group, disk: Arc::clone(disk), dir, taken: BTreeMap::new(), incoming: None }
+        Self { group, disk: Arc::clone(disk), dir, incoming: None }
     }
 
     fn execute(&mut self, stores: &mut Stores, op: SnapshotOp) -> Option<SnapshotEvent> {
         match op {
-            SnapshotOp::Take { at_least } => Some(SnapshotEvent::Taken(match self.take(stores) {
-                Ok(meta) => (meta.mark.position.index >= at_least).then_some(meta),
-                Err(error) => {
-                    tracing::warn!(error = %format!("{error:#}"), "no snapshot was taken");
-                    // The partial copy may be what fills the disk.
-                    let _ = self.disk.remove(&format!("{}/making", self.dir));
-                    None
-                }
-            })),
-            SnapshotOp::Read { req, position, offset, len_max } => {
-                Some(SnapshotEvent::Chunk { req, offset, data: self.read(position, offset, len_max) })
-            }
             SnapshotOp::Write { meta, offset, data } => {
                 let position = meta.mark.position;
                 Some(match self.write(meta, offset, &data) {
@@ -368,50 +385,7 @@ impl Snapshots {
                     }
                 })
             }
-            SnapshotOp::Drop { position } => {
-                if self.taken.remove(&position).is_some() {
-                    let _ = self.disk.remove(&self.path(position));
-                }
-                None
-            }
             _ => None,
-        }
-    }
-
-    fn path(&self, position: Position) -> String {
-        format!("{}/{:016x}-{:016x}", self.dir, position.epoch.0, position.index.0)
-    }
-
-    /// Writes the store's state into a file of its own.
-    fn take(&mut self, stores: &Stores) -> anyhow::Result<SnapshotMeta> {
-        let making = format!("{}/making", self.dir);
-        self.disk.create_dir_all(&self.dir)?;
-        let file = self.disk.open(&making, OpenMode::Create)?;
-        file.set_len(0)?;
-        let mut at = 0;
-        let view = stores.rows(self.group)?.view()?;
-        let meta = snapshot::write(&*view, |piece: Bytes| {
-            file.write_at(at, &piece)?;
-            at += piece.len() as u64;
-            Ok::<(), DiskError>(())
-        })?;
-        self.disk.rename(&making, &self.path(meta.mark.position))?;
-        self.taken.insert(meta.mark.position, file);
-        Ok(meta)
-    }
-
-    fn read(&self, position: Position, offset: u64, len_max: usize) -> Option<Bytes> {
-        let file = self.taken.get(&position)?;
-        let mut buf = vec![0; len_max];
-        match file.read_at(offset, &mut buf) {
-            Ok(len) => {
-                buf.truncate(len);
-                Some(Bytes::from(buf))
-            }
-            Err(error) => {
-                tracing::warn!(%error, "a snapshot could not be read");
-                None
-            }
         }
     }
 
@@ -478,3 +452,6 @@ fn import(file: &dyn DiskFile, meta: &SnapshotMeta, store: &dyn OrderedStore) ->
     anyhow::ensure!(snapshot::is_whole(&*store.view()?, &meta.mark)?, "its contents do not match its position");
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

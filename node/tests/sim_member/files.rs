@@ -1,10 +1,8 @@
 //! A member's store files and snapshots in memory. This does the work of the shell's store thread.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use triune_consensus::{Position, SnapshotEvent, SnapshotMark, SnapshotOp};
 use triune_storage::{MemStore, OrderedStore, StoreBatch};
 use triune_transport::GroupId;
@@ -16,7 +14,7 @@ use super::member::{StoredState, snapshot};
 pub(crate) struct Files {
     pub(crate) first: Arc<dyn OrderedStore>,
     pub(crate) shared: Arc<dyn OrderedStore>,
-    taken: BTreeMap<(GroupId, Position), Bytes>,
+    taken: BTreeMap<(GroupId, Position), snapshot::Stream>,
     received: BTreeMap<GroupId, Vec<u8>>,
 }
 
@@ -45,19 +43,14 @@ impl Files {
     pub(crate) fn snapshot(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
         let event = match op {
             SnapshotOp::Take { .. } => {
-                let mut bytes = Vec::new();
-                let sink = |piece: Bytes| {
-                    bytes.extend_from_slice(&piece);
-                    Ok::<_, Infallible>(())
-                };
-                let meta = snapshot::write(&*self.rows(group).view().unwrap(), sink).unwrap();
-                self.taken.insert((group, meta.mark.position), bytes.into());
+                let stream = snapshot::Stream::new(self.rows(group).view().unwrap()).unwrap();
+                let meta = stream.meta().clone();
+                self.taken.insert((group, meta.mark.position), stream);
                 SnapshotEvent::Taken(Some(meta))
             }
             SnapshotOp::Read { req, position, offset, len_max } => {
-                let chunk =
-                    |all: &Bytes| all.slice(all.len().min(offset as usize)..all.len().min(offset as usize + len_max));
-                SnapshotEvent::Chunk { req, offset, data: self.taken.get(&(group, position)).map(chunk) }
+                let data = self.taken.get_mut(&(group, position)).map(|stream| stream.read(offset, len_max).unwrap());
+                SnapshotEvent::Chunk { req, offset, data }
             }
             SnapshotOp::Write { meta, offset, data } => self.receive(group, meta.mark.position, offset as usize, &data),
             SnapshotOp::Install { meta } => self.install(group, meta.mark),

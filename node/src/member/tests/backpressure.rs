@@ -1,6 +1,6 @@
 //! A member whose store file is slower than its log.
 
-use triune_transport::Nanos;
+use triune_transport::{Channel, Nanos};
 
 use super::kit::{Cluster, put};
 use crate::member::MemberLimits;
@@ -19,4 +19,22 @@ fn applying_stops_behind_a_slow_flush_and_continues_after_it() {
     assert!(c.nodes[0].answers.len() > 60);
     c.release_flushes();
     assert!(c.answer(0, waiting.expect("80 MiB were applied without a flush")).1.is_ok());
+}
+
+#[test]
+fn an_installed_snapshot_is_followed_by_a_flush() {
+    let mut c = Cluster::with(3, MemberLimits::default(), 2);
+    c.settle();
+    let (leader, follower) = (c.leader().unwrap(), c.a_follower());
+    c.stop(follower);
+    (0..20).for_each(|_| drop(c.call(leader, put("k", "v")).unwrap()));
+    c.run_for(Nanos::from_secs(5));
+    // Without a later entry, only the install itself can ask for the flush that shows that the disk has room.
+    c.mute = Some(Channel::Forward);
+    c.hold_flushes = true;
+    c.start(follower);
+    c.run_until(|c| c.nodes[follower].installs == 1);
+    let installed = c.member(follower).position();
+    c.run_until(|c| c.held_flushes() == 1);
+    assert!(c.flush_bytes(follower) > 0 && c.member(follower).position() == installed);
 }

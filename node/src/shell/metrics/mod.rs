@@ -205,7 +205,7 @@ fn export_disk(page: &mut Page, metrics: &Metrics) {
     page.gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the store's file", store_bytes.load(Ordering::Relaxed));
     page.histogram("etcd_disk_wal_fsync_duration_seconds", "Time to append to the log and sync it", wal_sync);
     page.histogram("etcd_disk_backend_commit_duration_seconds", "Time to commit a batch to the store", store_commit);
-    page.histogram("etcd_disk_backend_snapshot_duration_seconds", "Time to write a snapshot for a peer", snapshot);
+    page.histogram("etcd_disk_backend_snapshot_duration_seconds", "Time to prepare a snapshot for a peer", snapshot);
     page.histogram("etcd_disk_backend_defrag_duration_seconds", "Time to defragment the store", defragmentation);
 }
 

@@ -1,0 +1,101 @@
+//! Snapshots between two stores on disks in memory.
+
+use bytes::Bytes;
+use triune_consensus::{FetchId, Index};
+use triune_mq::tables::RECORDS;
+use triune_storage::{MemDisk, Table};
+
+use super::*;
+use crate::member::mark::Mark;
+use crate::shell::snapshot_sender::IDLE_MAX;
+
+fn chunk(topic: u64, bytes: usize) -> (Table, Bytes, Option<Bytes>) {
+    (RECORDS, Bytes::copy_from_slice(&topic.to_be_bytes()), (bytes > 0).then(|| vec![7; bytes].into()))
+}
+
+fn stores(topics: u64, bytes: usize) -> (Stores, MemDisk) {
+    let memory = MemDisk::new();
+    let disk: Arc<dyn Disk> = Arc::new(memory.clone());
+    disk.create_dir_all(&layout::group_dir(GROUP.0)).unwrap();
+    let main = open_main_store(&disk).unwrap();
+    let ops = (0..topics).map(|topic| chunk(topic, bytes)).chain([Mark::default().row()]).collect();
+    main.commit(StoreBatch { ops }).unwrap();
+    (Stores { disk, main, shared: None }, memory)
+}
+
+fn take(stores: &Stores) -> (SnapshotSender, SnapshotMeta) {
+    let mut sender = SnapshotSender::new(Arc::default());
+    let job = snapshot_sender::Job::Take { view: stores.view(GROUP), at_least: Index::ZERO };
+    let Some(SnapshotEvent::Taken(Some(meta))) = sender.execute(GROUP, job) else { panic!("no snapshot") };
+    (sender, meta)
+}
+
+fn read_all(sender: &mut SnapshotSender, meta: &SnapshotMeta) -> Option<Vec<u8>> {
+    let mut all = Vec::new();
+    while (all.len() as u64) < meta.bytes {
+        let (position, offset) = (meta.mark.position, all.len() as u64);
+        let job = snapshot_sender::Job::Use(SnapshotOp::Read { req: FetchId(0), position, offset, len_max: 1 << 20 });
+        let SnapshotEvent::Chunk { data, .. } = sender.execute(GROUP, job)? else { return None };
+        all.extend_from_slice(&data.filter(|data| !data.is_empty())?);
+    }
+    Some(all)
+}
+
+fn install(stores: &mut Stores, meta: SnapshotMeta, bytes: Vec<u8>) -> bool {
+    let mut snapshots = Snapshots::new(GROUP, &stores.disk);
+    snapshots.execute(stores, SnapshotOp::Write { meta: meta.clone(), offset: 0, data: bytes.into() });
+    matches!(snapshots.execute(stores, SnapshotOp::Install { meta }), Some(SnapshotEvent::Installed(_)))
+}
+
+fn flush(stores: &Stores, row: (Table, Bytes, Option<Bytes>)) {
+    stores.commit(&Flush { file: StoreFile::First, batches: vec![(GROUP, StoreBatch { ops: vec![row] })] }).unwrap();
+}
+
+fn sizes(stores: &Stores) -> [usize; 3] {
+    [0_u64, 1, 2].map(|topic| stores.main.get(RECORDS, &topic.to_be_bytes()).unwrap().unwrap_or_default().len())
+}
+
+#[test]
+fn a_snapshot_needs_no_disk_space_and_outlives_later_flushes() {
+    let ((leader, disk), (mut follower, _)) = (stores(2, 1000), stores(3, 5));
+    disk.set_capacity(Some(disk.used()));
+    let (mut sender, meta) = take(&leader);
+    disk.set_capacity(None);
+    flush(&leader, chunk(0, 0));
+    flush(&leader, chunk(2, 9));
+    let bytes = read_all(&mut sender, &meta).unwrap();
+    assert!(install(&mut follower, meta, bytes));
+    assert_eq!(sizes(&follower), [1000, 1000, 0]);
+    flush(&follower, chunk(2, 9));
+    assert_eq!((sizes(&follower), follower.disk.list(layout::MQ).unwrap().len()), ([1000, 1000, 9], 3));
+}
+
+#[test]
+fn taking_a_snapshot_reads_no_records() {
+    let (leader, disk) = stores(1, 1000);
+    assert!(disk.flip("mq/000000-0000000000.log", 3, 1));
+    let (mut sender, meta) = take(&leader);
+    assert_eq!(read_all(&mut sender, &meta), None);
+}
+
+#[test]
+fn a_snapshot_that_nobody_reads_releases_its_files() {
+    let (leader, disk) = stores(1, 1000);
+    let (mut sender, meta) = take(&leader);
+    flush(&leader, chunk(0, 0));
+    assert_eq!(disk.list(layout::MQ).unwrap().len(), 1);
+    sender.close_idle(Instant::now() + IDLE_MAX);
+    assert_eq!((disk.list(layout::MQ).unwrap().len(), read_all(&mut sender, &meta)), (0, None));
+}
+
+#[test]
+fn a_failed_import_leaves_the_old_store_and_no_other_files() {
+    let ((leader, _), (mut follower, disk)) = (stores(3, INSTALL_BATCH_BYTES / 2), stores(1, 5));
+    let (mut sender, meta) = take(&leader);
+    let (mut bytes, used) = (read_all(&mut sender, &meta).unwrap(), disk.used());
+    *bytes.last_mut().unwrap() ^= 1;
+    assert!(!install(&mut follower, meta, bytes));
+    assert_eq!(disk.used(), used);
+    flush(&follower, chunk(1, 9));
+    assert_eq!(sizes(&follower), [5, 9, 0]);
+}

@@ -40,8 +40,17 @@ impl Drop for Dev {
 
 #[test]
 fn dev_prints_only_commands_and_they_work_with_stock_clients() {
+    run_printed_commands("");
+}
+
+#[test]
+fn the_commands_of_dev_work_with_mutual_tls() {
+    run_printed_commands("--tls --tls-client-auth");
+}
+
+fn run_printed_commands(flags: &str) {
     let dir = scratch();
-    let dev = Dev::run(&dir, "log", &format!("'{TRIUNE}' dev --port-offset {}", free_ports_offset()));
+    let dev = Dev::run(&dir, "log", &format!("'{TRIUNE}' dev {flags} --port-offset {}", free_ports_offset()));
     assert_eq!(dev.stderr(), "");
     let run = |line: &str| {
         let mut shell = Command::new("timeout");

@@ -26,6 +26,7 @@ mod monitoring;
 mod ranges;
 mod redis;
 mod requests;
+mod tls;
 mod users;
 
 use std::sync::Arc;

@@ -5,6 +5,7 @@
 
 mod batch;
 pub(crate) mod cap;
+mod certificate;
 mod commit;
 mod consensus;
 mod etcd;
@@ -26,6 +27,7 @@ pub(crate) struct Target {
 
 pub(crate) const TARGETS: &[Target] = &[
     Target { name: "transport", run: transport::connection, seeds: transport::seeds },
+    Target { name: "certificate", run: certificate::common_name, seeds: certificate::seeds },
     Target { name: "consensus", run: consensus::message, seeds: consensus::message_seeds },
     Target { name: "hard-state", run: consensus::hard_state, seeds: consensus::hard_state_seeds },
     Target { name: "commit", run: commit::message, seeds: commit::message_seeds },

@@ -1,10 +1,10 @@
 //! The TLS and login options that all client commands share.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::{fmt, io};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use clap::Args;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
@@ -13,7 +13,7 @@ use triune_transport::tcp::Stream;
 use crate::tls::{Files, client_config};
 
 // A doc comment here would become the description of the commands.
-#[derive(Debug, Clone, Args)]
+#[derive(Clone, Args)]
 pub(crate) struct Credentials {
     /// Use TLS, and verify servers against the CA certificates in this PEM file
     #[arg(long, global = true, help_heading = HEADING, value_name = "FILE", env = "TRIUNE_CACERT")]
@@ -24,9 +24,23 @@ pub(crate) struct Credentials {
     /// Private key of the client certificate
     #[arg(long, global = true, help_heading = HEADING, value_name = "FILE", env = "TRIUNE_KEY")]
     key: Option<PathBuf>,
+    /// Log in as this user
+    #[arg(long, global = true, help_heading = HEADING, value_name = "NAME[:PASSWORD]")]
+    #[arg(env = "TRIUNE_USER", hide_env_values = true)]
+    user: Option<String>,
+    /// Password of --user. Prefer the variable: other local users can see command lines
+    #[arg(long, global = true, help_heading = HEADING, env = "TRIUNE_PASSWORD", hide_env_values = true)]
+    password: Option<String>,
 }
 
 impl Credentials {
+    /// The user's name and password. As in etcdctl, a name may contain a colon if the password is given separately.
+    pub(crate) fn login(&self) -> anyhow::Result<Option<(&str, &str)>> {
+        let Some(user) = self.user.as_deref() else { return Ok(None) };
+        let login = self.password.as_deref().map(|password| (user, password)).or_else(|| user.split_once(':'));
+        login.context("--user needs a password; set TRIUNE_PASSWORD or pass --password").map(Some)
+    }
+
     /// Reads the files. Returns `None` for plain connections.
     pub(crate) fn tls(&self) -> anyhow::Result<Option<ClientConfig>> {
         let Self { cacert, cert, key, .. } = self;
@@ -48,6 +62,13 @@ impl Credentials {
         ensure!(secure.is_none() || tls.is_some(), "{endpoint} uses TLS; pass its CA certificate with --cacert");
         let addr = secure.or_else(|| endpoint.strip_prefix("http://")).unwrap_or(endpoint);
         Ok(Dialer { addr: addr.trim_end_matches('/').to_owned(), tls })
+    }
+}
+
+/// Omits the password.
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").finish_non_exhaustive()
     }
 }
 

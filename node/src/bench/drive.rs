@@ -81,7 +81,11 @@ async fn connect(options: &Options) -> anyhow::Result<Vec<Rc<Connection>>> {
     let mut connections = Vec::new();
     for endpoint in options.endpoints.iter().cycle().take(options.connections() as usize) {
         let opened = Connection::open(options.credentials.dialer(endpoint)?).await;
-        connections.push(Rc::new(opened.with_context(|| format!("cannot connect to {endpoint}"))?));
+        let mut connection = opened.with_context(|| format!("cannot connect to {endpoint}"))?;
+        if let Some((user, password)) = options.credentials.login()? {
+            connection.log_in(user, password).await.with_context(|| format!("cannot log in as {user}"))?;
+        }
+        connections.push(Rc::new(connection));
     }
     Ok(connections)
 }

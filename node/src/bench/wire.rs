@@ -8,9 +8,10 @@ use std::{cell::RefCell, time::Duration};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use h2::{RecvStream, SendStream, client::SendRequest};
 use prost::Message;
-use tonic::codegen::http::{HeaderMap, Request, Uri, header};
+use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Uri, header};
 
 use crate::credentials::Dialer;
+use crate::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 
 /// Why a call failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -35,13 +36,22 @@ impl From<h2::Error> for CallError {
 /// A connection that is reopened after a failure.
 pub(super) struct Connection {
     dialer: Dialer,
+    token: Option<HeaderValue>,
     sender: RefCell<Option<SendRequest<Bytes>>>,
 }
 
 impl Connection {
     pub(super) async fn open(dialer: Dialer) -> Result<Self, CallError> {
         let sender = connect(&dialer).await?;
-        Ok(Self { dialer, sender: RefCell::new(Some(sender)) })
+        Ok(Self { dialer, token: None, sender: RefCell::new(Some(sender)) })
+    }
+
+    /// The token is not renewed, so a JWT must outlive the run.
+    pub(super) async fn log_in(&mut self, user: &str, password: &str) -> Result<(), CallError> {
+        let request = frame(&AuthenticateRequest { name: user.into(), password: password.into() });
+        let response: AuthenticateResponse = self.unary("/etcdserverpb.Auth/Authenticate", request).await?;
+        self.token = Some(response.token.parse().map_err(|_| CallError::Malformed("token"))?);
+        Ok(())
     }
 
     /// Calls a method that takes one message and answers one.
@@ -83,7 +93,7 @@ impl Connection {
                 sender
             }
         };
-        let opened = call(sender, &self.dialer, method, message, only).await;
+        let opened = call(sender, self, method, message, only).await;
         if let Err(CallError::Connection(_)) = opened {
             *self.sender.borrow_mut() = None;
         }
@@ -109,17 +119,20 @@ async fn connect(dialer: &Dialer) -> Result<SendRequest<Bytes>, CallError> {
 /// Sends the headers and one message. `only` also ends the request stream.
 async fn call(
     sender: SendRequest<Bytes>,
-    dialer: &Dialer,
+    Connection { dialer, token, .. }: &Connection,
     method: &'static str,
     message: Bytes,
     only: bool,
 ) -> Result<(SendStream<Bytes>, Frames), CallError> {
     let uri = Uri::builder().scheme(dialer.scheme()).authority(dialer.addr.as_str()).path_and_query(method).build();
-    let request = Request::post(uri.map_err(|_| CallError::Malformed("address"))?)
+    let mut request = Request::post(uri.map_err(|_| CallError::Malformed("address"))?)
         .header(header::CONTENT_TYPE, "application/grpc")
         .header(header::TE, "trailers")
         .body(())
         .map_err(|_| CallError::Malformed("request"))?;
+    if let Some(token) = token {
+        request.headers_mut().insert(header::HeaderName::from_static("token"), token.clone());
+    }
     let mut sender = sender.ready().await?;
     let (response, mut send) = sender.send_request(request, false)?;
     send.send_data(message, only)?;

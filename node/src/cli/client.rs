@@ -9,14 +9,32 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tonic::codegen::{BoxFuture, Service};
+use tonic::codegen::{BoxFuture, InterceptedService, Service};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
 use tonic::transport::{Endpoint, Uri};
+use tonic::{Request, Status};
 use triune_transport::tcp::Stream;
 
 use crate::credentials::{Credentials, Dialer, handshake_failed};
-use crate::pb::etcdserverpb::{StatusRequest, StatusResponse, maintenance_client::MaintenanceClient};
+use crate::pb::etcdserverpb::{
+    AuthenticateRequest, StatusRequest, StatusResponse, auth_client::AuthClient, maintenance_client::MaintenanceClient,
+};
 
-pub(super) type Channel = tonic::transport::Channel;
+pub(super) type Channel = InterceptedService<tonic::transport::Channel, Token>;
+
+/// Adds the result of a login to each call.
+#[derive(Clone)]
+pub(super) struct Token(Option<AsciiMetadataValue>);
+
+impl Interceptor for Token {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(token) = &self.0 {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        Ok(request)
+    }
+}
 
 /// The servers that a command connects to.
 #[derive(Debug, Clone, Args)]
@@ -60,7 +78,20 @@ impl Target {
             Err(error) => bail!("cannot connect to {endpoint}: {error}; check that a member is running there"),
         }
         let connected = built.connect_timeout(timeout).timeout(timeout).connect_with_connector(dialer).await;
-        connected.with_context(|| format!("cannot connect to {endpoint}"))
+        let channel = connected.with_context(|| format!("cannot connect to {endpoint}"))?;
+        let token = self.log_in(Channel::new(channel.clone(), Token(None))).await?;
+        Ok(Channel::new(channel, token))
+    }
+
+    async fn log_in(&self, channel: Channel) -> anyhow::Result<Token> {
+        let Some((user, password)) = self.credentials.login()? else { return Ok(Token(None)) };
+        let request = AuthenticateRequest { name: user.into(), password: password.into() };
+        match AuthClient::new(channel).authenticate(request).await {
+            Ok(response) => Ok(Token(Some(response.get_ref().token.parse()?))),
+            // As with etcdctl, a script works both before and after authentication is enabled.
+            Err(status) if status.message().ends_with("authentication is not enabled") => Ok(Token(None)),
+            Err(status) => bail!("cannot log in as {user}: {}", status.message()),
+        }
     }
 }
 
@@ -142,8 +173,9 @@ async fn wrong_protocol(dialer: &Dialer) -> io::Result<Option<&'static str>> {
     })
 }
 
-pub(super) fn refused(endpoint: &str, status: &tonic::Status) -> anyhow::Error {
-    anyhow::anyhow!("{endpoint} returned {:?}: {}", status.code(), status.message())
+pub(super) fn refused(endpoint: &str, status: &Status) -> anyhow::Error {
+    let advice = if status.message().ends_with("user name is empty") { "; log in with --user" } else { "" };
+    anyhow::anyhow!("{endpoint} returned {:?}: {}{advice}", status.code(), status.message())
 }
 
 fn status_row(endpoint: &str, status: &StatusResponse) -> Vec<String> {

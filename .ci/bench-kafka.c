@@ -1,6 +1,7 @@
 /* The load generator of .ci/bench-kafka: librdkafka producers in a closed loop.
  *
  * Usage: bench-kafka BROKERS TOPIC BYTES SECONDS SERVER_PID...
+ * The variable KAFKA_SETTINGS may hold further librdkafka settings, as NAME=VALUE separated by spaces.
  * Measures for SECONDS once every producer has had acknowledgements for half a second, and prints one JSON object.
  * Latency runs from the call that produces a message to its delivery report. Any failed message ends the program.
  */
@@ -67,6 +68,9 @@ static rd_kafka_t *new_client(struct producer *producer) {
     rd_kafka_conf_t *conf = rd_kafka_conf_new();
     for (size_t i = 0; i < sizeof settings / sizeof *settings; i++)
         if (rd_kafka_conf_set(conf, settings[i][0], settings[i][1], error, sizeof error)) fail(error);
+    char name[128], value[4096], *more = getenv("KAFKA_SETTINGS");
+    for (int used; more && sscanf(more, " %127[^=]=%4095s%n", name, value, &used) == 2; more += used)
+        if (rd_kafka_conf_set(conf, name, value, error, sizeof error)) fail(error);
     rd_kafka_conf_set_opaque(conf, producer);
     rd_kafka_conf_set_dr_msg_cb(conf, delivered);
     rd_kafka_t *client = rd_kafka_new(RD_KAFKA_PRODUCER, conf, error, sizeof error);

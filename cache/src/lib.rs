@@ -29,6 +29,7 @@
 //! | `value/`, `table.rs` | the collections, and the hash table under them |
 //! | `durable/` | [`Durable`]: a keyspace that is driven by a log |
 //! | `txn.rs` | the cache's part of a transaction over several stores |
+//! | `acl/` | [`acl::Rules`]: what a user may do |
 //! | `server/` | [`server::Server`]: connections, the owner and its lease, forwarding, publish and subscribe |
 //!
 //! To add a data command, write a function in `families/` and a row in `command/data.rs`. Byte accounting, `WATCH`
@@ -52,6 +53,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod acl;
 mod command;
 mod durable;
 mod error;

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::acl::Rules;
 use crate::durable::{Durable, Stamp};
 use crate::error::Error;
 use crate::keyspace::{Access, Class, DATABASES, Entry, Keyspace};
@@ -146,15 +147,16 @@ impl Txn {
         self.all_keys().filter_map(move |(db, key)| Some((in_class(db, class)?, key)))
     }
 
-    /// Iterates over the keys whose content the client can learn, in the compares and both branches.
-    pub fn keys_read(&self) -> impl Iterator<Item = &Bytes> {
-        let steps = self.success.iter().chain(&self.failure).filter(|step| step.reads);
-        self.compares.iter().map(|compare| &compare.key).chain(steps.map(|step| &step.key))
-    }
-
-    /// Iterates over the keys that either branch sets or deletes.
-    pub fn keys_written(&self) -> impl Iterator<Item = &Bytes> {
-        self.success.iter().chain(&self.failure).filter(|step| step.writes).map(|step| &step.key)
+    /// Whether the rules allow the `GET`, `SET` and `DEL` commands that the compares and both branches stand for.
+    pub fn is_allowed_by(&self, rules: &Rules) -> bool {
+        let may_read = |key: &[u8]| rules.allows(&[b"get", key]);
+        let may_write = |step: &Step| match &step.value {
+            Some(value) => rules.allows(&[b"set", &step.key, value]),
+            None => rules.allows(&[b"del", &step.key]),
+        };
+        let mut steps = self.success.iter().chain(&self.failure);
+        self.compares.iter().all(|compare| may_read(&compare.key))
+            && steps.all(|step| (!step.reads || may_read(&step.key)) && (!step.writes || may_write(step)))
     }
 
     /// Whether a branch sets a key.

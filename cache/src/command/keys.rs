@@ -34,27 +34,26 @@ impl Keys {
             Self::Range(..) => None,
             Self::Counted(at) => counted(at),
             Self::StoreCounted => counted(2),
-            Self::Sort => args.get(2..).and_then(sort_destination),
+            Self::Sort => {
+                sort_options(args).filter(|(option, _)| *keyword(option) == *b"store").last().map(|(_, key)| key)
+            }
         };
         fixed.iter().step_by(step.max(1) as usize).chain(movable.unwrap_or_default()).copied()
     }
 }
 
-fn sort_destination<'a, 'b>(mut options: &'b [&'a [u8]]) -> Option<&'b [&'a [u8]]> {
-    let mut destination = None;
-    while let [option, rest @ ..] = options {
-        let values = match &*keyword(option) {
-            b"store" => {
-                destination = rest.get(..1);
-                1
-            }
-            b"by" | b"get" => 1,
+/// Iterates over the options of a `SORT` request, each with its values.
+pub(super) fn sort_options<'a, 'b>(args: &'b [&'a [u8]]) -> impl Iterator<Item = (&'a [u8], &'b [&'a [u8]])> {
+    let mut rest = args.get(2..).unwrap_or_default();
+    std::iter::from_fn(move || {
+        let option = *rest.split_off_first()?;
+        let count = match &*keyword(option) {
+            b"store" | b"by" | b"get" => 1,
             b"limit" => 2,
             _ => 0,
         };
-        options = rest.get(values..)?;
-    }
-    destination
+        Some((option, rest.split_off(..count)?))
+    })
 }
 
 pub(super) const NONE: Keys = Keys::Range(0, 0, 0);

@@ -1,16 +1,20 @@
 //! The command table: the only source of names, arity, flags and key positions.
 
+mod category;
 mod data;
 mod execute;
 mod flags;
 mod keys;
+mod rights;
 mod server;
 
 use std::sync::LazyLock;
 
+pub(crate) use category::Category;
 pub use execute::{Call, Outcome};
 pub use flags::Flags;
 use keys::Keys;
+pub(crate) use rights::Rights;
 
 use crate::error::Error;
 use crate::families::Handler;
@@ -27,6 +31,8 @@ pub struct Command {
     /// Selected by the first argument.
     pub subcommands: &'static [Self],
     keys: Keys,
+    /// What a user needs for each key. The last item covers all further keys.
+    rights: &'static [Rights],
     group: Group,
     handler: Option<Handler>,
 }
@@ -47,14 +53,17 @@ enum Group {
 }
 
 /// Builds rows from `name arity [FLAGS] keys`, then optionally `=> family::function(extra arguments)` or `, SUBCOMMANDS`.
+///
+/// A write needs the right `W` for its keys and a read `R`, unless the row says otherwise: `[FLAGS; RIGHTS]`.
 macro_rules! commands {
     ($group:ident: $(
-        $name:literal $arity:literal [$($flag:ident)*] $keys:expr
+        $name:literal $arity:literal [$($flag:ident)* $(; $($right:ident)+)?] $keys:expr
         $(=> $family:ident::$function:ident($($extra:expr),*))? $(, $subcommands:ident)?;
     )*) => {
         &[$(Command {
             $(handler: Some(|cx, args| $family::$function(cx, args $(, $extra)*)),)?
             $(subcommands: $subcommands,)?
+            $(rights: &[$(super::Rights::$right),+],)?
             ..Command::new($name, $arity, Flags(0 $(| Flags::$flag.0)*), $keys, Group::$group)
         }),*]
     };
@@ -67,10 +76,7 @@ impl Command {
     /// # Errors
     /// Redis' reply for an unknown name or a wrong number of arguments.
     pub fn resolve(args: &[&[u8]]) -> Result<&'static Self, Error> {
-        let mut command = args.first().and_then(|name| Self::find(name)).ok_or_else(|| unknown_command(args))?;
-        if let ([_, ..], [_, name, ..]) = (command.subcommands, args) {
-            command = command.subcommand(name)?;
-        }
+        let command = Self::lookup(args)?;
         let needed = command.arity.unsigned_abs() as usize;
         let fits = if command.arity < 0 { args.len() >= needed } else { args.len() == needed };
         if fits { Ok(command) } else { Err(Error::arity(command.name)) }
@@ -90,6 +96,11 @@ impl Command {
     /// Iterates over the top-level commands.
     pub fn all() -> impl Iterator<Item = &'static Self> {
         data::COMMANDS.iter().chain(server::COMMANDS).copied().flatten()
+    }
+
+    /// Iterates over the commands and their subcommands.
+    pub fn rows() -> impl Iterator<Item = &'static Self> {
+        Self::all().flat_map(|command| [command].into_iter().chain(command.subcommands))
     }
 
     /// Whether [`Keyspace::execute`](crate::Keyspace::execute) runs it.
@@ -129,35 +140,28 @@ impl Command {
         }
     }
 
-    /// The ACL categories, such as `@read`, in Redis' order.
-    pub fn categories(&self) -> Vec<&'static str> {
-        let has = |flag| self.flags.contains(flag);
-        let is = |group| self.group == group && self.subcommands.is_empty();
-        let sorts = matches!(self.keys, Keys::Sort);
-        let categories = [
-            ("@keyspace", has(Flags::KEYSPACE) || (is(Group::Generic) && self.is_data() && !sorts)),
-            ("@read", has(Flags::READONLY)),
-            ("@write", has(Flags::WRITE)),
-            ("@set", is(Group::Set) || sorts),
-            ("@sortedset", is(Group::SortedSet) || sorts),
-            ("@list", is(Group::List) || sorts),
-            ("@hash", is(Group::Hash)),
-            ("@string", is(Group::String)),
-            ("@pubsub", has(Flags::PUBSUB)),
-            ("@admin", has(Flags::ADMIN)),
-            ("@fast", has(Flags::FAST)),
-            ("@slow", !has(Flags::FAST)),
-            ("@blocking", has(Flags::BLOCKING)),
-            ("@dangerous", has(Flags::DANGEROUS) || has(Flags::ADMIN)),
-            ("@connection", has(Flags::CONNECTION) || is(Group::Connection)),
-            ("@transaction", is(Group::Transactions)),
-        ];
-        categories.into_iter().filter_map(|(name, applies)| applies.then_some(name)).collect()
+    /// Like [`Self::resolve`], for any number of arguments.
+    #[inline]
+    pub(crate) fn lookup(args: &[&[u8]]) -> Result<&'static Self, Error> {
+        let command = args.first().and_then(|name| Self::find(name)).ok_or_else(|| unknown_command(args))?;
+        if let ([_, ..], [_, name, ..]) = (command.subcommands, args) { command.subcommand(name) } else { Ok(command) }
+    }
+
+    /// Like [`Self::find`], but also takes a name such as `client|id`.
+    pub(crate) fn find_row(name: &[u8]) -> Option<&'static Self> {
+        let mut parts = name.splitn(2, |byte| *byte == b'|');
+        let command = Self::find(parts.next()?)?;
+        parts.next().map_or(Some(command), |name| command.subcommand(name).ok())
+    }
+
+    pub(crate) fn has_keys(&self) -> bool {
+        !matches!(self.keys, Keys::Range(0, ..))
     }
 
     const fn new(name: &'static str, arity: i32, flags: Flags, keys: Keys, group: Group) -> Self {
         let flags = if matches!(keys, Keys::Range(..)) { flags } else { Flags(flags.0 | Flags::MOVABLEKEYS.0) };
-        Self { name, arity, flags, subcommands: &[], keys, group, handler: None }
+        let rights = if flags.contains(Flags::WRITE) { &[Rights::W] } else { &[Rights::R] };
+        Self { name, arity, flags, subcommands: &[], keys, rights, group, handler: None }
     }
 
     fn subcommand(&self, name: &[u8]) -> Result<&'static Self, Error> {

@@ -15,6 +15,7 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "select" 2 [LOADING STALE FAST] NONE;
     },
     commands! { Server:
+        "acl" -2 [] NONE, ACL;
         "command" -1 [LOADING STALE CONNECTION] NONE, COMMAND;
         "config" -2 [] NONE, CONFIG;
         "info" -1 [LOADING STALE DANGEROUS] NONE;
@@ -24,7 +25,7 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "multi" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
         "exec" 1 [NOSCRIPT LOADING STALE SKIP_SLOWLOG] NONE;
         "discard" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
-        "watch" -2 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] ALL;
+        "watch" -2 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY; ANY] ALL;
         "unwatch" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
     },
     commands! { PubSub:
@@ -45,6 +46,22 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "readwrite" 1 [LOADING STALE FAST CONNECTION] NONE;
     },
 ];
+
+const ACL: &[Command] = commands! { Server:
+    "acl|cat" -2 [NOSCRIPT LOADING STALE] NONE;
+    "acl|deluser" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "acl|dryrun" -4 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "acl|genpass" -2 [NOSCRIPT LOADING STALE] NONE;
+    "acl|getuser" 3 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "acl|help" 2 [LOADING STALE] NONE;
+    "acl|list" 2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "acl|load" 2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "acl|log" -2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "acl|save" 2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "acl|setuser" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "acl|users" 2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "acl|whoami" 2 [NOSCRIPT LOADING STALE] NONE;
+};
 
 const CLIENT: &[Command] = commands! { Connection:
     "client|getname" 2 [NOSCRIPT LOADING STALE] NONE;

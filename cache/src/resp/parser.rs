@@ -11,6 +11,8 @@ use crate::number::parse_int;
 /// The progress within one connection's current request.
 #[derive(Debug, Default)]
 pub struct Parser {
+    /// Applies Redis' limits for a client that has not logged in.
+    pub(crate) before_login: bool,
     /// Everything before this offset is parsed.
     parsed: usize,
     /// The line at `parsed` does not end within this many bytes.
@@ -50,6 +52,9 @@ pub enum ProtocolError {
     /// A quote is not closed, or is not followed by a space.
     #[error("ERR Protocol error: unbalanced quotes in request")]
     Quotes,
+    /// A client that has not logged in announces more than 10 arguments, or one above 16 KiB.
+    #[error("ERR Protocol error: unauthenticated {0} length")]
+    BeforeLogin(&'static str),
 }
 
 impl Parser {
@@ -85,6 +90,9 @@ impl Parser {
             let Some(line) = self.line(input, b"\r\n", "mbulk count string")? else { return Ok(false) };
             let count = line.get(1..).and_then(parse_int).and_then(|count| i32::try_from(count.max(0)).ok());
             self.announced = count.ok_or(ProtocolError::ArrayLength)? as usize;
+            if self.before_login && self.announced > LOGIN_ARGS_MAX {
+                return Err(ProtocolError::BeforeLogin("multibulk"));
+            }
             self.parsed = line.len() + 2;
         }
         while self.spans.len() < self.announced {
@@ -95,6 +103,9 @@ impl Parser {
             let len = parse_int(digits).filter(|len| (0..=BULK_BYTES_MAX as i64).contains(len));
             let start = self.parsed + line.len() + 2;
             let end = len.and_then(|len| u32::try_from(start + len as usize).ok()).ok_or(ProtocolError::BulkLength)?;
+            if self.before_login && end as usize - start > LOGIN_BULK_BYTES_MAX {
+                return Err(ProtocolError::BeforeLogin("bulk"));
+            }
             if input.len() < end as usize + 2 {
                 return Ok(false);
             }
@@ -142,6 +153,8 @@ impl<'a> Deref for Request<'a> {
 }
 
 const ARGS_ON_STACK: usize = 6;
+const LOGIN_ARGS_MAX: usize = 10;
+const LOGIN_BULK_BYTES_MAX: usize = 16 << 10;
 const SPANS_KEPT: usize = 1024;
 const LINE_BYTES_MAX: usize = 64 << 10;
 

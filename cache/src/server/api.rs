@@ -1,8 +1,11 @@
 //! What a [`Server`](super::Server) takes from its embedder, and what it asks for in return.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
+use crate::acl::{Password, Update, User, Users};
 use crate::txn::Txn;
 use crate::{Batch, Policy, Replies, Stats};
 
@@ -75,7 +78,7 @@ pub enum Mode {
 pub struct Client {
     /// Depends on the port that accepted it.
     pub mode: Mode,
-    /// The user that the byte stream has authenticated, or `None` for Redis' user `default`.
+    /// The name in a verified client certificate. It counts as a login while [`Users::login_required`] is set.
     pub user: Option<String>,
     /// The client's `host:port`.
     pub remote: String,
@@ -113,6 +116,10 @@ pub enum Input {
     Durable(u64, DurableResult),
     /// Lists or sorted sets have appeared at these durable keys. `None` means that any key may have changed.
     DurableReady(Option<Vec<(u8, Bytes)>>),
+    /// The user table has changed. It must precede the result of the request that changed it.
+    Users(Users),
+    /// The result of the [`Effect::User`] with this number.
+    User(u64, UserResult),
     /// The client has closed its side. Commands that it sent before still run, unless they have to wait.
     EndOfInput(ConnectionId),
     /// The connection is gone.
@@ -130,8 +137,10 @@ pub enum Effect {
     Send(NodeId, Bytes),
     /// Carry out the request and answer with [`Input::Durable`] under the same number.
     Durable(u64, DurableRequest),
-    /// Nobody waits for this durable request any more.
-    CancelDurable(u64),
+    /// Carry out the request and answer with [`Input::User`] under the same number.
+    User(u64, UserRequest),
+    /// Nobody waits for this durable or user request any more.
+    Cancel(u64),
     /// The keys are fenced and the transaction carries its evaluation. Propose it.
     Prepared(TxnId, Txn),
     /// This member leads but has given up its lease, as after a failed leadership transfer. Start a new term.
@@ -163,6 +172,39 @@ pub enum DurableResult {
     /// The request had no effect. The client gets this error, given without the leading `-`.
     Refused(String),
     /// The request may have taken effect. An error would be a lie, so the connection is closed.
+    Unknown,
+}
+
+/// Work for `AUTH` and `ACL` that needs the log, a slow hash or a secure random source.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the variants explain their fields")]
+pub enum UserRequest {
+    /// Check a password. `remote` is [`Client::remote`], for slowing down repeated failures.
+    LogIn { name: String, password: Password, remote: String },
+    /// Create or change a user. `by` is the client's user if it has shown a password or a certificate.
+    Update { update: Box<Update>, by: Option<Arc<User>> },
+    /// Remove those of these users that exist.
+    Delete { names: Vec<String>, by: Option<Arc<User>> },
+    /// Draw this many unpredictable bytes.
+    Random(usize),
+}
+
+/// The outcome of a [`UserRequest`].
+#[derive(Debug)]
+pub enum UserResult {
+    /// The password belongs to the user with this [`User::generation`].
+    Verified(u64),
+    /// The name or the password is wrong.
+    Rejected,
+    /// Answers `Update` and `Delete` with the number of users.
+    Changed(usize),
+    /// The user has another revision. The server computes the update again.
+    Conflict,
+    /// Answers `Random`.
+    Random(Vec<u8>),
+    /// See [`DurableResult::Refused`].
+    Refused(String),
+    /// See [`DurableResult::Unknown`].
     Unknown,
 }
 
@@ -198,4 +240,6 @@ pub struct Counters {
     pub protocol_errors: u64,
     /// Connections closed because their input or output buffer was full.
     pub overflows: u64,
+    /// Logins that failed, and commands that their user may not run.
+    pub denied: u64,
 }

@@ -15,7 +15,7 @@ use triune_transport::Nanos;
 use super::connection::Connection;
 use super::message::{Action, Job, Reply, Status, ToOwner};
 use super::routing::SUSPECT_AFTER;
-use super::{DurableRequest, Effect, Flow, Mode, Server, TICK};
+use super::{DurableRequest, Effect, Flow, Mode, Server, TICK, UserResult};
 use crate::Batch;
 
 /// Why a handler has not written a reply.
@@ -40,6 +40,7 @@ pub(super) struct Progress {
     pub(super) pipeline: Vec<usize>,
     from_owner: Option<Reply>,
     from_log: Option<Reply>,
+    pub(super) from_users: Option<UserResult>,
     pub(super) started_at: Option<Nanos>,
     /// Like `started_at`, but restarted when a blocked command loses its owner.
     held_since: Option<Nanos>,
@@ -57,7 +58,7 @@ pub(super) struct Progress {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingCall {
-    id: u64,
+    pub(super) id: u64,
     pub(super) target: Target,
     writes: bool,
 }
@@ -71,11 +72,18 @@ pub(super) enum Target {
     Log,
     /// An element at a durable key.
     Element,
+    /// The user table, or the check of a password.
+    Users,
 }
 
 impl Progress {
     pub(super) fn waits_for(&self, target: Target) -> bool {
         self.call.is_some_and(|call| call.target == target)
+    }
+
+    /// Whether the command, or a part of it, has taken effect and can no longer be refused.
+    pub(super) fn has_run(&self) -> bool {
+        self.from_owner.is_some() || self.from_log.is_some() || self.from_users.is_some() || self.withholds_output
     }
 
     pub(super) fn has_write_at_owner(&self) -> bool {
@@ -182,7 +190,7 @@ impl Server {
     pub(super) fn abandon_call(&mut self, conn: &mut Connection) {
         match self.end_call(conn) {
             Some(PendingCall { id, target: Target::Owner, .. }) => self.send_to_owner(ToOwner::Cancel(id)),
-            Some(PendingCall { id, target: Target::Log, .. }) => self.effects.push(Effect::CancelDurable(id)),
+            Some(PendingCall { id, target: Target::Log | Target::Users, .. }) => self.effects.push(Effect::Cancel(id)),
             _ => {}
         }
     }
@@ -233,7 +241,7 @@ impl Server {
                 !call.writes && silence >= SUSPECT_AFTER
             }
             // The log has a time limit of its own.
-            Target::Owner | Target::Log | Target::Element => false,
+            Target::Owner | Target::Log | Target::Element | Target::Users => false,
         };
         if refuse {
             conn.progress.overdue = true;

@@ -1,19 +1,23 @@
 //! The state of one client connection.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 use triune_transport::Nanos;
 
+use super::access::Login;
 use super::calls::{Progress, Target};
 use super::interests::Kind;
-use super::{Client, ConnectionId, Flow};
+use super::{ANONYMOUS_BYTES_MAX, Client, ConnectionId, Flow};
+use crate::acl::DEFAULT_USER;
 use crate::{Batch, Command, Parser, Protocol, Watch, Writer};
 
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) id: ConnectionId,
     pub(super) client: Client,
+    /// `None` until the client has logged in.
+    pub(super) login: Option<Login>,
     pub(super) opened_at: Nanos,
     pub(super) active_at: Nanos,
 
@@ -48,6 +52,10 @@ pub(super) struct Multi {
     pub(super) bytes: usize,
     /// A command was rejected, so `EXEC` fails.
     pub(super) failed: bool,
+    /// The user table has changed since `MULTI`.
+    pub(super) rights_changed: bool,
+    /// The positions of the commands that are no longer allowed, with the reason.
+    pub(super) denied: BTreeMap<usize, &'static str>,
 }
 
 #[derive(Debug, Default)]
@@ -58,10 +66,11 @@ pub(super) struct Subscriptions {
 }
 
 impl Connection {
-    pub(super) fn new(id: ConnectionId, client: Client, now: Nanos) -> Self {
+    pub(super) fn new(id: ConnectionId, client: Client, login: Option<Login>, now: Nanos) -> Self {
         Self {
             id,
             client,
+            login,
             opened_at: now,
             active_at: now,
             input: BytesMut::new(),
@@ -93,13 +102,16 @@ impl Connection {
     pub(super) fn has_enough_input(&self) -> bool {
         const READ_AHEAD_BYTES: usize = 1 << 20;
         let Self { input, progress, .. } = self;
+        if progress.waits_for(Target::Users) {
+            return input.len() > ANONYMOUS_BYTES_MAX;
+        }
         input.len() > READ_AHEAD_BYTES + progress.pipeline.iter().sum::<usize>()
             && !progress.blocking
             && (progress.waits_for(Target::Owner) || progress.waits_for(Target::Log))
     }
 
     pub(super) fn user(&self) -> &str {
-        self.client.user.as_deref().unwrap_or("default")
+        self.login.as_ref().map_or(DEFAULT_USER, |login| &login.user.name)
     }
 
     pub(super) fn reply(&mut self) -> Writer<'_> {

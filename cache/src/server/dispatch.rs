@@ -6,6 +6,7 @@ use std::mem;
 
 use bytes::{Buf as _, BytesMut};
 
+use super::access::{asks_users, needs_current_users};
 use super::calls::{Stop, Target};
 use super::commands::cluster::slot_of;
 use super::connection::Connection;
@@ -61,6 +62,7 @@ impl Server {
                 break;
             }
             conn.progress.overdue |= overdue;
+            parser.before_login = conn.login.is_none() && !conn.progress.has_run();
             let mut consumed = self.run_in_place(clock, conn, &mut parser, &input);
             if consumed == 0 && conn.progress.call.is_none() {
                 consumed = self.run_next(conn, &mut parser, &input);
@@ -85,7 +87,7 @@ impl Server {
 
     /// The hot path: runs memory-class commands straight from the input into the output. Returns the bytes consumed.
     fn run_in_place(&mut self, clock: &dyn Clock, conn: &mut Connection, parser: &mut Parser, input: &[u8]) -> usize {
-        let Some(owner) = &mut self.owner else { return 0 };
+        let (Some(owner), false) = (&mut self.owner, self.users.is_outdated) else { return 0 };
         if Class::of(conn.db) != Class::Memory || conn.multi.is_some() || conn.is_resp2_subscriber() {
             return 0;
         }
@@ -180,15 +182,20 @@ impl Server {
     /// Makes the checks whose failure also fails an open `MULTI`.
     fn admit(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<&'static Command, Stop> {
         if matches!(args, [name, _, ..] if name.eq_ignore_ascii_case(b"exec")) {
-            conn.multi = None;
-            conn.unwatch();
-            return Err(
-                "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command".into()
-            );
+            return Err(conn.abort_multi("wrong number of arguments for 'exec' command"));
         }
         let command = Command::resolve(args)?;
         let name = command.name;
         conn.last_command = name;
+        if let Err(error) = self.authorize(conn, command, args) {
+            return Err(if name == "exec" { conn.abort_multi(&error) } else { error.into() });
+        }
+        if self.users.is_outdated && needs_current_users(&self.users, command, args) {
+            self.require_leader(conn)?;
+        }
+        if conn.multi.is_some() && asks_users(command, args) {
+            return Err("ERR Command not allowed inside a transaction".into());
+        }
         if conn.is_resp2_subscriber() && !name.ends_with("subscribe") && !matches!(name, "ping" | "quit" | "reset") {
             let allowed = "(P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET";
             return Err(format!("ERR Can't execute '{name}': only {allowed} are allowed in this context").into());
@@ -243,12 +250,13 @@ impl Pipeline {
     }
 }
 
-/// Returns the command if it is valid, goes to `class` and never blocks.
+/// Returns the command if it is valid and allowed, goes to `class` and never blocks.
 fn batchable(conn: &Connection, class: Class, args: &[&[u8]]) -> Option<&'static Command> {
     args.first()?;
     Command::resolve(args).ok().filter(|command| {
         Route::of(command, conn.db, conn.client.mode) == Route::To(class)
             && !command.flags.contains(Flags::BLOCKING)
+            && conn.may_run(command, args)
             && (conn.client.mode == Mode::Standalone || slot_of(command, args).is_ok())
     })
 }

@@ -10,6 +10,7 @@
 //! A connection's state stays at the member that accepted it. The owner sees only self-contained jobs, so a change of
 //! owner loses nothing but the values. Read `dispatch`, `calls` and `owner` first.
 
+mod access;
 mod api;
 mod calls;
 mod commands;
@@ -29,10 +30,12 @@ use std::mem;
 
 use triune_transport::{Nanos, NodeId};
 
+use self::access::Login;
 pub use self::api::{
     Client, Clock, ConnectionId, Counters, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Member, Mode,
-    Reading, Settings, TxnId,
+    Reading, Settings, TxnId, UserRequest, UserResult,
 };
+use self::commands::acl_log;
 use self::connection::Connection;
 use self::interests::Topic;
 use self::link::Link;
@@ -41,6 +44,7 @@ use self::owner::Owner;
 use self::routing::Uplink;
 use self::waiters::Waiters;
 use crate::Stats;
+use crate::acl::Users;
 
 /// All Redis connections of one member and, while the member leads, the values of the memory class.
 ///
@@ -70,6 +74,10 @@ pub struct Server {
     memory_usage: Usage,
     durable_usage: Usage,
 
+    users: Users,
+    /// For `ACL LOG`, newest first.
+    refusals: VecDeque<acl_log::Entry>,
+
     members: Vec<Member>,
     leader: Option<NodeId>,
     /// The last term that had a known leader.
@@ -83,7 +91,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Creates a server that knows no leader yet.
+    /// Creates a server that knows no leader yet. It needs no login until [`Input::Users`] says so.
     pub fn new(settings: Settings, clock: &dyn Clock) -> Self {
         let time = clock.read();
         Self {
@@ -102,6 +110,8 @@ impl Server {
             durable_waiters: Waiters::default(),
             memory_usage: Usage::default(),
             durable_usage: Usage::default(),
+            users: Users::default().with_default(),
+            refusals: VecDeque::new(),
             members: Vec::new(),
             leader: None,
             epoch: 0,
@@ -116,7 +126,8 @@ impl Server {
     pub fn connect(&mut self, client: Client) -> ConnectionId {
         self.counters.connections += 1;
         let id = ConnectionId(self.counters.connections);
-        self.connections.insert(id, Some(Box::new(Connection::new(id, client, self.time.now))));
+        let login = Login::initial(&self.users, &client);
+        self.connections.insert(id, Some(Box::new(Connection::new(id, client, login, self.time.now))));
         id
     }
 
@@ -124,7 +135,10 @@ impl Server {
     pub fn receive(&mut self, clock: &dyn Clock, id: ConnectionId, bytes: &[u8]) {
         self.time = clock.read();
         self.with_connection(id, |server, conn| {
-            if conn.input.len() + conn.multi.as_ref().map_or(0, |multi| multi.bytes) > INPUT_BYTES_MAX {
+            // A pipeline may follow `AUTH`. Reading pauses while the password is checked.
+            let is_anonymous = conn.login.is_none() && conn.progress.call.is_none();
+            let bytes_max = if is_anonymous { ANONYMOUS_BYTES_MAX } else { INPUT_BYTES_MAX };
+            if conn.input.len() + conn.multi.as_ref().map_or(0, |multi| multi.bytes) > bytes_max {
                 server.counters.overflows += 1;
                 server.close(conn, Flow::Abort);
             } else if conn.is_open() {
@@ -161,6 +175,8 @@ impl Server {
             Input::Conclude(id, held) => self.with_owner(|owner, time| owner.conclude(time, id, held)),
             Input::Durable(call, result) => self.on_durable_result(call, result),
             Input::DurableReady(keys) => self.on_durable_ready(keys),
+            Input::Users(users) => self.set_users(users),
+            Input::User(call, result) => self.on_user_result(call, result),
             Input::EndOfInput(id) => self.with_connection(id, Self::on_end_of_input),
             Input::Closed(id) => {
                 self.with_connection(id, |server, conn| server.close(conn, Flow::Abort));
@@ -258,5 +274,7 @@ impl Server {
 const TICK: Nanos = Nanos::from_millis(100);
 /// Redis' default `client-query-buffer-limit`. Commands queued by `MULTI` count too.
 const INPUT_BYTES_MAX: usize = 1 << 30;
+/// The unprocessed input of a client that has not logged in.
+const ANONYMOUS_BYTES_MAX: usize = 192 << 10;
 /// A connection or a job runs no further command once it has produced this much unsent output.
 const OUTPUT_PAUSE_BYTES: usize = 64 << 10;

@@ -24,7 +24,7 @@ pub(super) struct Uplink {
 impl Server {
     /// The leader, if it is worth sending it a command. A command that is held instead has a definite outcome.
     pub(super) fn reachable_leader(&self) -> Option<NodeId> {
-        self.leader.filter(|_| self.uplink.as_ref().is_none_or(|uplink| uplink.connected))
+        self.leader.filter(|_| !self.users.is_outdated && self.uplink.as_ref().is_none_or(|uplink| uplink.connected))
     }
 
     /// How long an owner on another member has sent nothing. While calls wait, it is probed at every tick.

@@ -30,8 +30,7 @@ fn random_commands_get_the_replies_of_redis() {
 fn the_command_table_equals_that_of_redis() {
     let mut redis = Redis::start("table");
     let list = |names: Vec<&str>| names.iter().fold(format!("*{}", names.len()), |list, name| list + " +" + name);
-    let rows = Command::all().chain(Command::all().flat_map(|command| command.subcommands));
-    for command in rows.filter(|command| command.is_data()) {
+    for command in Command::rows().filter(|command| command.name != "client|setinfo") {
         let ((first, last, step), flags) = (command.key_range(), list(command.flags.names().collect()));
         let ours = format!(":{} {flags} :{first} :{last} :{step} {}", command.arity, list(command.categories()));
         let theirs = redis.call(&["COMMAND", "INFO", command.name])[3..].join(" ");
@@ -150,13 +149,13 @@ impl Leeway {
     }
 }
 
-struct Redis {
+pub(crate) struct Redis {
     server: Child,
     socket: BufReader<UnixStream>,
 }
 
 impl Redis {
-    fn start(name: &str) -> Self {
+    pub(crate) fn start(name: &str) -> Self {
         let path = std::env::temp_dir().join(format!("triune-redis-{name}-{}", process::id()));
         let mut command = process::Command::new("redis-server");
         command.args(["--port", "0", "--save", "", "--unixsocket"]).arg(&path).env("LC_ALL", "C");
@@ -168,7 +167,7 @@ impl Redis {
         Self { server, socket }
     }
 
-    fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Vec<String> {
+    pub(crate) fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Vec<String> {
         self.socket.get_mut().write_all(&request(words)).unwrap();
         read_reply(&mut self.socket)
     }
@@ -188,7 +187,7 @@ impl Drop for Redis {
 }
 
 /// Returns the lines of one reply. A bulk string, whose length is verified, becomes one item that begins with `"`.
-fn read_reply(input: &mut impl BufRead) -> Vec<String> {
+pub(crate) fn read_reply(input: &mut impl BufRead) -> Vec<String> {
     let mut read_line = || {
         let mut line = String::new();
         input.read_line(&mut line).unwrap();

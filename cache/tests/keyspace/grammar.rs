@@ -21,8 +21,7 @@ impl Grammar {
 
     /// One command in ten is damaged.
     pub(crate) fn command(&mut self) -> Vec<String> {
-        let mut words = Vec::new();
-        self.expand("command", &mut words);
+        let mut words = self.draw("command");
         let at = self.rng.index(words.len()).unwrap();
         match self.rng.below(30) {
             0 => words.truncate(at + 1),
@@ -30,6 +29,12 @@ impl Grammar {
             2 => words.push("junk".into()),
             _ => {}
         }
+        words
+    }
+
+    pub(crate) fn draw(&mut self, rule: &str) -> Vec<String> {
+        let mut words = Vec::new();
+        self.expand(rule, &mut words);
         words
     }
 
@@ -53,7 +58,7 @@ impl Grammar {
     fn word(&mut self, token: &str) -> String {
         match (token, token.split_once('~')) {
             ("%", _) => self.rng.below(3000).to_string(),
-            (_, Some((text, times))) => text.repeat(times.parse().unwrap()),
+            (_, Some((text, times))) if times.parse::<usize>().is_ok() => text.repeat(times.parse().unwrap()),
             _ => token.replace('"', ""),
         }
     }

@@ -20,7 +20,7 @@ pub(crate) struct Cluster {
 }
 
 pub(crate) struct Node {
-    server: Server,
+    pub(crate) server: Server,
     pub(crate) clock: TestClock,
     pub(crate) isolated: bool,
 }

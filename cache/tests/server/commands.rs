@@ -1,6 +1,6 @@
 //! Commands in a healthy cluster, at the owner and through other members.
 
-use triune_cache::server::{DurableResult, Effect, Input, Mode};
+use triune_cache::server::{DurableResult, Effect, Input, Mode, UserResult};
 use triune_cache::{Command, End, Replies};
 use triune_sim::Rng;
 
@@ -123,8 +123,7 @@ fn the_cluster_port_redirects_and_refuses_several_slots() {
 
 #[test]
 fn no_sequence_of_server_commands_leaves_a_connection_waiting() {
-    let commands = Command::all().flat_map(|command| [command].into_iter().chain(command.subcommands));
-    let mut names: Vec<_> = commands.filter(|command| !command.is_data()).map(|command| command.name).collect();
+    let mut names: Vec<_> = Command::rows().filter(|command| !command.is_data()).map(|command| command.name).collect();
     names.extend(["multi", "exec", "incr"].repeat(8));
     let words = ["0", "3", "-1", "a", "*", "id", "type", "auth", "get", "99999999999999999999", "''"];
     let (mut cluster, mut rng) = (Cluster::new(), Rng::new(1));
@@ -139,6 +138,11 @@ fn no_sequence_of_server_commands_leaves_a_connection_waiting() {
         cluster.send(conn, &format!("{script}QUIT"));
         let closed = (0..50).any(|_| {
             cluster.advance(100);
+            while let Some((member, effect)) = cluster.effects.pop() {
+                if let Effect::User(call, _) = effect {
+                    cluster.step(member, Input::User(call, UserResult::Refused("ERR no table".into())));
+                }
+            }
             cluster.output(conn).ends_with("CLOSED")
         });
         assert!(closed, "{script}");

@@ -25,6 +25,7 @@ mod member_add;
 mod monitoring;
 mod ranges;
 mod redis;
+mod redis_users;
 mod requests;
 mod tls;
 mod users;

@@ -18,7 +18,7 @@ impl Redis {
         retry("the cache serves", || Self::open(addr).and_then(|mut redis| redis.serves().then_some(redis)))
     }
 
-    fn open(addr: &str) -> Option<Self> {
+    pub fn open(addr: &str) -> Option<Self> {
         let stream = TcpStream::connect(addr).ok()?;
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         Some(Self(BufReader::new(stream)))
@@ -66,7 +66,7 @@ impl Redis {
     }
 }
 
-fn retry<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+pub fn retry<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
         if let Some(value) = attempt() {
@@ -78,7 +78,7 @@ fn retry<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
 }
 
 /// A single member has no elections, so it keeps its values however busy the machine is.
-fn one_member(flags: &[&'static str]) -> (Cluster, String) {
+pub fn one_member(flags: &[&'static str]) -> (Cluster, String) {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
     flags.iter().for_each(|flag| cluster.flag(flag));
     cluster.start_by(0, &[]);

@@ -81,7 +81,7 @@ impl Server {
         ids.len()
     }
 
-    fn describe(&self, conn: &Connection) -> String {
+    pub(super) fn describe(&self, conn: &Connection) -> String {
         let Connection { client, name, db, subscriptions, last_command, library, library_version, .. } = conn;
         let seconds_since = |time| self.time.now.since(time).as_millis() / 1000;
         let flags = [!subscriptions.is_empty(), conn.multi.is_some(), conn.progress.blocking, conn.readonly];
@@ -156,5 +156,11 @@ pub(super) fn client_name(what: &str, name: &[u8]) -> Result<String, String> {
     if !name.iter().all(u8::is_ascii_graphic) {
         return Err(format!("ERR {what} cannot contain spaces, newlines or special characters."));
     }
+    if name.len() > NAME_BYTES_MAX {
+        return Err(format!("ERR {what} cannot be longer than {NAME_BYTES_MAX} bytes."));
+    }
     Ok(String::from_utf8_lossy(name).into_owned())
 }
+
+/// Every entry of `ACL LOG` holds a copy.
+const NAME_BYTES_MAX: usize = 4096;

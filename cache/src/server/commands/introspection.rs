@@ -16,7 +16,7 @@ pub(super) fn command(subcommand: &str, operands: &[&[u8]], out: &mut Writer<'_>
         ("info", names) => {
             out.array(names.len());
             for name in names {
-                match with_subcommands().find(|command| name.eq_ignore_ascii_case(command.name.as_bytes())) {
+                match Command::find_row(name) {
                     Some(command) => describe(command, out),
                     None => out.null(),
                 }
@@ -52,13 +52,9 @@ pub(super) fn help(name: &str, out: &mut Writer<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-fn with_subcommands() -> impl Iterator<Item = &'static Command> {
-    Command::all().flat_map(|command| [command].into_iter().chain(command.subcommands))
-}
-
 fn list(out: &mut Writer<'_>, wanted: impl Fn(&&Command) -> bool) {
-    out.array(with_subcommands().filter(&wanted).count());
-    with_subcommands().filter(&wanted).for_each(|command| out.bulk(command.name.as_bytes()));
+    out.array(Command::rows().filter(&wanted).count());
+    Command::rows().filter(&wanted).for_each(|command| out.bulk(command.name.as_bytes()));
 }
 
 fn describe(command: &Command, out: &mut Writer<'_>) {

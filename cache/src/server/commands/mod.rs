@@ -1,5 +1,7 @@
 //! The commands that the member of the connection answers, one family in each file.
 
+mod acl;
+pub(super) mod acl_log;
 mod client;
 pub(super) mod cluster;
 mod info;
@@ -23,6 +25,7 @@ impl Server {
                 Err("ERR This instance has cluster support disabled".into())
             }
             _ if subcommand == "help" => introspection::help(name, &mut conn.reply()),
+            "acl" => self.acl(conn, subcommand, operands),
             "client" => self.client(conn, subcommand, operands),
             "cluster" => self.cluster(conn, subcommand, operands),
             "command" => introspection::command(subcommand, operands, &mut conn.reply()),

@@ -4,24 +4,26 @@
 //! the other class (`PUBLISH` beside durable keys, the other half of `FLUSHALL`) follows once that batch has succeeded.
 //! Connection commands run last, while the replies are put in order.
 
+use std::collections::BTreeMap;
 use std::mem;
 
 use bytes::Bytes;
 
 use super::cluster::common_slot;
 use super::session::database;
+use crate::acl::Denial;
 use crate::server::calls::Stop;
 use crate::server::connection::{Connection, Multi};
 use crate::server::dispatch::{Route, any_database, has_effect};
 use crate::server::message::{Action, Reply, Status};
-use crate::server::{DurableRequest, Mode, Server};
+use crate::server::{DurableRequest, Flow, Mode, Server};
 use crate::{Batch, Class, Command, Watch, encode_request, slot};
 
 /// A transaction divided by class.
 struct Plan {
     memory: Part,
     durable: Part,
-    /// For each queued command, its batch and its position there. `None` if it runs here.
+    /// For each queued command, its batch and its position there. `None` if it runs here or not at all.
     sources: Vec<Option<(Class, usize)>>,
     /// On the cluster port, the slots of all keys.
     slots: Vec<u16>,
@@ -55,6 +57,13 @@ pub(super) fn discard(conn: &mut Connection) -> Result<(), Stop> {
 }
 
 impl Connection {
+    /// Ends the transaction because `EXEC` itself was rejected, and returns the error.
+    pub(in crate::server) fn abort_multi(&mut self, reason: &str) -> Stop {
+        self.multi = None;
+        self.unwatch();
+        discarded(reason.into())
+    }
+
     /// Returns false if the command must run now.
     pub(in crate::server) fn queue_in_multi(&mut self, command: &'static Command, args: &[&[u8]]) -> bool {
         let Some(multi) = &mut self.multi else { return false };
@@ -90,6 +99,7 @@ impl Server {
     }
 
     pub(super) fn exec(&mut self, conn: &mut Connection) -> Result<(), Stop> {
+        self.authorize_queued(conn);
         let multi = conn.multi.as_ref().ok_or("ERR EXEC without MULTI")?;
         let result = if multi.failed {
             Err("EXECABORT Transaction discarded because of previous errors.".into())
@@ -102,6 +112,24 @@ impl Server {
             conn.unwatch();
         }
         result
+    }
+
+    /// Rights may have changed since the commands were queued. As in Redis, the other commands still run.
+    fn authorize_queued(&mut self, conn: &mut Connection) {
+        // The plan must stay the same once a part of it has run.
+        let (Some(multi), Some(login), false) = (&conn.multi, &conn.login, conn.progress.has_run()) else { return };
+        let mut denied = BTreeMap::new();
+        for (index, (command, args)) in multi.commands.iter().enumerate().filter(|_| multi.rights_changed) {
+            let Err(denial) = login.check(command, &slices(args)) else { continue };
+            self.log_denial(conn, command, denial);
+            let action = match denial {
+                Denial::Command => "execute the command or subcommand",
+                Denial::Key(..) | Denial::SortOption(_) => "touch the specified keys",
+                Denial::Channel(..) => "access one of the channels used as arguments",
+            };
+            denied.insert(index, action);
+        }
+        conn.multi.get_or_insert_default().denied = denied;
     }
 
     fn run_plan(&mut self, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
@@ -122,9 +150,13 @@ impl Server {
             Ok(()) => b"ERR the owner of the cache does not support this command".to_vec(),
         };
         // `multi` stays set, which tells the handlers that they must not wait.
-        let commands = conn.multi.as_mut().map(mem::take).unwrap_or_default().commands;
+        let Multi { commands, denied, .. } = conn.multi.as_mut().map(mem::take).unwrap_or_default();
         conn.reply().array(commands.len());
-        for ((command, args), source) in commands.iter().zip(mem::take(&mut plan.sources)) {
+        for (index, ((command, args), source)) in commands.iter().zip(mem::take(&mut plan.sources)).enumerate() {
+            if let Some(action) = denied.get(&index) {
+                conn.reply().error(format!("{RULES_CHANGED}: no permission to {action}"));
+                continue;
+            }
             match source.map(|(class, index)| plan.part(class).reply.part(index)) {
                 Some(Some(reply)) => conn.reply().raw(reply),
                 Some(None) => conn.reply().error(&late_error),
@@ -134,6 +166,10 @@ impl Server {
                     }
                 }
             }
+        }
+        // A `SUBSCRIBE` may have lost its right while the batch was in flight.
+        if !conn.may_keep_subscriptions() {
+            self.close(conn, Flow::Finish);
         }
         Ok(())
     }
@@ -159,7 +195,11 @@ impl Plan {
             part.has_keys = true;
         }
         let (mut db, mode) = (conn.db, conn.client.mode);
-        for (command, args) in &multi.commands {
+        for (index, (command, args)) in multi.commands.iter().enumerate() {
+            if multi.denied.contains_key(&index) {
+                plan.sources.push(None);
+                continue;
+            }
             let args = slices(args);
             if let ("select", [_, index]) = (command.name, &*args) {
                 db = database(mode, index).unwrap_or(db);
@@ -221,3 +261,5 @@ fn discarded(stop: Stop) -> Stop {
 }
 
 const BOTH_CLASSES: &str = "a transaction cannot use both memory databases (0 to 7) and durable databases (8 to 15)";
+const RULES_CHANGED: &str = "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC \
+    call. This command is no longer allowed for the following reason";

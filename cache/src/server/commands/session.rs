@@ -2,6 +2,8 @@
 
 use super::client::client_name;
 use super::{REDIS_VERSION, SYNTAX, integer, integer_field, keyword, printable, text_field};
+use crate::acl::DEFAULT_USER;
+use crate::server::access::Login;
 use crate::server::calls::Stop;
 use crate::server::connection::Connection;
 use crate::server::{Flow, Mode, Server};
@@ -30,6 +32,7 @@ impl Server {
                 self.unsubscribe_all(conn);
                 conn.unwatch();
                 conn.name.clear();
+                conn.login = Login::initial(&self.users, &conn.client);
                 (conn.multi, conn.protocol, conn.db, conn.readonly) = (None, Protocol::Resp2, 0, false);
                 conn.reply().simple("RESET");
             }
@@ -44,8 +47,13 @@ impl Server {
     fn change_state(&mut self, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
         match (name, operands) {
             ("select", [index]) => conn.db = database(conn.client.mode, index)?,
-            ("auth", [_password]) => return Err(NO_PASSWORD.into()),
-            ("auth", [user, _password]) => authenticate(conn, user)?,
+            ("auth", [password]) => {
+                if self.users.by_name.get(DEFAULT_USER).is_some_and(|user| !self.users.needs_password(user)) {
+                    return Err(NO_PASSWORD.into());
+                }
+                self.log_in(conn, DEFAULT_USER.as_bytes(), password)?;
+            }
+            ("auth", [user, password]) => self.log_in(conn, user, password)?,
             ("quit", _) => self.close(conn, Flow::Finish),
             ("unwatch", _) => conn.unwatch(),
             ("readonly" | "readwrite", _) => conn.readonly = name == "readonly",
@@ -56,7 +64,7 @@ impl Server {
         Ok(())
     }
 
-    fn hello(&self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
+    fn hello(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
         let protocol = match operands.first().map(|version| parse_int(version)) {
             None => conn.protocol,
             Some(Some(2)) => Protocol::Resp2,
@@ -65,18 +73,27 @@ impl Server {
             Some(None) => return Err("ERR Protocol version is not an integer or out of range".into()),
         };
         let mut options = operands.get(1..).unwrap_or_default();
+        let (mut credentials, mut new_name) = (None, None);
         while let [option, values @ ..] = options {
             options = match (keyword(option).as_str(), values) {
-                ("auth", [user, _password, rest @ ..]) => {
-                    authenticate(conn, user)?;
+                ("auth", [user, password, rest @ ..]) => {
+                    credentials = Some((user, password));
                     rest
                 }
                 ("setname", [name, rest @ ..]) => {
-                    conn.name = client_name("Client names", name)?;
+                    new_name = Some(client_name("Client names", name)?);
                     rest
                 }
                 _ => return Err(format!("ERR Syntax error in HELLO option '{}'", printable(option)).into()),
             };
+        }
+        match credentials {
+            Some((user, password)) => self.log_in(conn, user, password)?,
+            None if conn.login.is_none() => return Err(HELLO_NEEDS_LOGIN.into()),
+            None => {}
+        }
+        if let Some(name) = new_name {
+            conn.name = name;
         }
         conn.protocol = protocol;
         let (id, mode) = (conn.id, conn.client.mode);
@@ -104,11 +121,8 @@ pub(super) fn database(mode: Mode, index: &[u8]) -> Result<u8, &'static str> {
     u8::try_from(index).ok().filter(|db| *db < DATABASES).ok_or("ERR DB index is out of range")
 }
 
-/// There are no passwords. Like a Redis user with `nopass`, the connection's own user accepts any.
-fn authenticate(conn: &Connection, user: &[u8]) -> Result<(), &'static str> {
-    if user == conn.user().as_bytes() { Ok(()) } else { Err(WRONG_PASSWORD) }
-}
-
-const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
+const HELLO_NEEDS_LOGIN: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
+    HELLO AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at \
+    the same time";
 const NO_PASSWORD: &str = "ERR AUTH <password> called without any password configured for the default user. \
     Are you sure your configuration is correct?";

@@ -39,6 +39,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "batch", run: batch::produce, seeds: batch::seeds },
     Target { name: "kafka", run: kafka::requests, seeds: kafka::seeds },
     Target { name: "resp", run: resp::stream, seeds: resp::stream_seeds },
+    Target { name: "acl", run: resp::rules, seeds: resp::rules_seeds },
     Target { name: "cache-dump", run: resp::dump, seeds: resp::dump_seeds },
     Target { name: "etcd", run: etcd::request, seeds: etcd::request_seeds },
     Target { name: "gateway", run: etcd::json, seeds: etcd::json_seeds },

@@ -1,5 +1,6 @@
 //! Bytes from a Redis client, and the cache's saved forms.
 
+use triune_cache::acl::Rules;
 use triune_cache::{
     Batch, Call, Command, Durable, Keyspace, Loader, Parser, Protocol, ProtocolError, Stamp, Writer, encode_request,
 };
@@ -48,6 +49,24 @@ pub(super) fn stream_seeds() -> Vec<Vec<u8>> {
         .filter(|command| command.is_data())
         .map(|command| FILL.to_owned() + &with_keys(command).concat());
     inline.map(String::into_bytes).chain([normalize(FILL.as_bytes(), 1).0]).collect()
+}
+
+/// The stored text of ACL rules must parse again and mean the same.
+pub(super) fn rules(input: &[u8]) -> bool {
+    // An empty line of one byte becomes a selector of about 100.
+    let parse = || str::from_utf8(input).ok()?.parse::<Rules>().ok();
+    let Some(rules) = Cap::BUFFERED.check(16 * input.len(), parse) else { return false };
+    let stored: Rules = rules.to_string().parse().unwrap();
+    assert_eq!(stored.to_string(), rules.to_string());
+    for line in FILL.lines() {
+        let args: Vec<_> = line.split(' ').map(str::as_bytes).collect();
+        assert_eq!(stored.allows(&args), rules.allows(&args));
+    }
+    true
+}
+
+pub(super) fn rules_seeds() -> Vec<Vec<u8>> {
+    vec!["nopass ~s %R~* %W~[h-l] &a* +@write -set +select|0 +client|id\nallkeys allchannels +@all -@hash".into()]
 }
 
 pub(super) fn dump(input: &[u8]) -> bool {

@@ -3,7 +3,7 @@
 //! A task reads once and then yields before it writes. No client can monopolize the thread, and as in Redis, all ready
 //! clients are read before any is answered. Reading goes on while a command is held, so that a hang-up is noticed.
 
-use std::cell::RefCell;
+use std::cell::{RefCell, RefMut};
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
@@ -17,6 +17,7 @@ use triune_cache::server::{self, Clock, ConnectionId, Flow, Input, Mode, Server,
 use triune_transport::tcp::starts_tls;
 
 use super::handle::Shared;
+use super::users::UserFeed;
 use crate::doors::{Client, User};
 
 /// What the tasks of the door's thread share.
@@ -25,17 +26,19 @@ pub(super) struct Door {
     /// Wakes the event loop.
     pub(super) has_effects: Notify,
     clock: Arc<Shared>,
+    users: RefCell<UserFeed>,
     wakers: RefCell<HashMap<ConnectionId, Waker>>,
     /// One for all connections, so that an idle connection needs little memory.
     read_buffer: RefCell<Vec<u8>>,
 }
 
 impl Door {
-    pub(super) fn new(settings: Settings, clock: Arc<Shared>) -> Self {
+    pub(super) fn new(settings: Settings, clock: Arc<Shared>, users: UserFeed) -> Self {
         Self {
             server: RefCell::new(Server::new(settings, &*clock)),
             has_effects: Notify::new(),
             clock,
+            users: RefCell::new(users),
             wakers: RefCell::default(),
             read_buffer: RefCell::new(vec![0; READ_BYTES]),
         }
@@ -49,8 +52,18 @@ impl Door {
         self.wakers.borrow().len()
     }
 
-    fn drive(&self, work: impl FnOnce(&mut Server, &dyn Clock)) {
+    /// Borrows the server. A change of users that this member has acknowledged applies to whatever it does next.
+    pub(super) fn current_server(&self) -> RefMut<'_, Server> {
         let mut server = self.server.borrow_mut();
+        if let Some(users) = self.users.borrow_mut().poll() {
+            server.step(&*self.clock, Input::Users(users));
+            self.has_effects.notify_one();
+        }
+        server
+    }
+
+    fn drive(&self, work: impl FnOnce(&mut Server, &dyn Clock)) {
+        let mut server = self.current_server();
         work(&mut server, &*self.clock);
         if server.has_effects() {
             self.has_effects.notify_one();
@@ -60,12 +73,12 @@ impl Door {
 
 /// Serves the client until either side closes the connection.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(door: &Door, stream: S, client: &Client, mode: Mode) {
-    let user = match client.user {
+    let user = match &client.user {
         User::Anonymous => None,
-        User::Certificate(_) => None,
+        User::Certificate(name) => Some(name.to_string()),
     };
     let (remote, local) = (client.remote.to_string(), client.local.to_string());
-    let id = door.server.borrow_mut().connect(server::Client { mode, user, remote, local });
+    let id = door.current_server().connect(server::Client { mode, user, remote, local });
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     door.wakers.borrow_mut().insert(id, waker);
 
@@ -153,7 +166,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_may_write_its_whole_pipeline_to_a_narrow_stream_before_it_reads() {
-        let door = Door::new(Settings::default(), Handle::new(|| Nanos::ZERO, || 0).1.shared);
+        let door =
+            Door::new(Settings::default(), Handle::new(|| Nanos::ZERO, || 0).1.shared, UserFeed::new(Arc::default()));
         let addr = ([127, 0, 0, 1], 1).into();
         let client = Client { user: User::Anonymous, remote: addr, local: addr };
         let ((mut near, far), mut replies) = (duplex(100), String::new());

@@ -23,16 +23,19 @@ pub(super) async fn call(bridge: Arc<Bridge>, request: DurableRequest, now_ms: u
             Ok(Reply::Cache(Answer::Versions(versions))) => return DurableResult::Versions(versions),
             Ok(Reply::Cache(Answer::Stats(stats))) => return DurableResult::Stats(stats),
             Ok(other) => unreachable!("the cache answered {other:?}"),
-            Err(error) => return translate(&error.refusal, writes),
+            Err(error) => {
+                return error_text(&error.refusal, writes).map_or(DurableResult::Unknown, DurableResult::Refused);
+            }
         };
     }
 }
 
 /// Clients decide by the first word whether to retry. Each is the one that Redis uses in the same situation.
-fn translate(refusal: &Refusal, writes: bool) -> DurableResult {
+/// Returns `None` if a write may have taken effect.
+pub(super) fn error_text(refusal: &Refusal, writes: bool) -> Option<String> {
     use Refusal::{Busy, Corrupt, NeverProposed, NoLeader, NoSpace, NotLeader, Stopped, TimedOut, Unknown};
-    DurableResult::Refused(match refusal {
-        TimedOut | Unknown | Stopped if writes => return DurableResult::Unknown,
+    Some(match refusal {
+        TimedOut | Unknown | Stopped if writes => return None,
         TimedOut | Unknown | NoLeader | NotLeader | NeverProposed | Stopped => {
             "LOADING Redis is loading the dataset in memory".into()
         }
@@ -50,8 +53,8 @@ mod tests {
     #[test]
     fn an_unknown_outcome_is_an_error_only_for_a_read() {
         for refusal in [Refusal::TimedOut, Refusal::Unknown, Refusal::Stopped] {
-            assert!(matches!(translate(&refusal, true), DurableResult::Unknown));
-            assert!(matches!(translate(&refusal, false), DurableResult::Refused(_)));
+            assert!(error_text(&refusal, true).is_none());
+            assert!(error_text(&refusal, false).is_some());
         }
     }
 }

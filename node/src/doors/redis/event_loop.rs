@@ -16,6 +16,7 @@ use triune_transport::{Channel, Nanos, Transport};
 use super::connection::{self, Door};
 use super::durable;
 use super::handle::{Figures, Inbox, Message, Port, with_header};
+use super::users::{self, UserFeed};
 use crate::doors::{Acceptor, Bridge};
 use crate::member::api::{FIRST_GROUP, Request};
 use crate::member::stores::{self, cache};
@@ -27,13 +28,13 @@ pub(super) struct EventLoop {
     transport: Arc<dyn Transport>,
     /// A task that fails or panics ends the door, and with it the member.
     tasks: JoinSet<io::Result<Option<Input>>>,
-    durable_calls: HashMap<u64, AbortHandle>,
+    calls: HashMap<u64, AbortHandle>,
 }
 
 impl EventLoop {
     pub(super) fn new(settings: Settings, inbox: Inbox, bridge: Arc<Bridge>, transport: Arc<dyn Transport>) -> Self {
-        let door = Rc::new(Door::new(settings, Arc::clone(&inbox.shared)));
-        Self { door, inbox, bridge, transport, tasks: JoinSet::new(), durable_calls: HashMap::new() }
+        let door = Rc::new(Door::new(settings, Arc::clone(&inbox.shared), UserFeed::new(Arc::clone(&bridge))));
+        Self { door, inbox, bridge, transport, tasks: JoinSet::new(), calls: HashMap::new() }
     }
 
     pub(super) async fn run(mut self) -> io::Result<()> {
@@ -73,10 +74,10 @@ impl EventLoop {
     }
 
     fn step(&mut self, input: Input) {
-        if let Input::Durable(call, _) = &input {
-            self.durable_calls.remove(call);
+        if let Input::Durable(call, _) | Input::User(call, _) = &input {
+            self.calls.remove(call);
         }
-        self.door.server.borrow_mut().step(&*self.inbox.shared, input);
+        self.door.current_server().step(&*self.inbox.shared, input);
     }
 
     fn execute(&mut self, effect: Effect) {
@@ -88,9 +89,14 @@ impl EventLoop {
             Effect::Durable(call, request) => {
                 let result = durable::call(Arc::clone(&self.bridge), request, (self.inbox.shared.unix_ms)());
                 let task = self.tasks.spawn_local(async move { Ok(Some(Input::Durable(call, result.await))) });
-                self.durable_calls.insert(call, task);
+                self.calls.insert(call, task);
             }
-            Effect::CancelDurable(call) => self.durable_calls.remove(&call).iter().for_each(AbortHandle::abort),
+            Effect::User(call, request) => {
+                let result = users::call(Arc::clone(&self.bridge), request);
+                let task = self.tasks.spawn_local(async move { Ok(Some(Input::User(call, result.await))) });
+                self.calls.insert(call, task);
+            }
+            Effect::Cancel(call) => self.calls.remove(&call).iter().for_each(AbortHandle::abort),
             Effect::Prepared(id, txn) => self.tell_member(move || Request::Store {
                 group: FIRST_GROUP,
                 input: stores::Input::Cache(cache::Input::Prepared(id, txn.clone())),

@@ -12,6 +12,7 @@ mod connection;
 mod durable;
 mod event_loop;
 mod handle;
+mod users;
 
 use std::sync::Arc;
 use std::{io, thread};

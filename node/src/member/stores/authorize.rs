@@ -40,10 +40,7 @@ impl Checker<'_> {
             Op::Kv(kv::Op::Txn(op)) => self.txn(op),
             Op::Kv(kv::Op::LeaseGrant(_)) => true,
             Op::Kv(kv::Op::LeaseRevoke(op)) => self.lease(Write, op.id),
-            Op::Cache(cache::Op::Txn(txn)) => {
-                txn.keys_read().all(|key| self.account.allows(Read, Resource::CacheKey(key)))
-                    && txn.keys_written().all(|key| self.account.allows(Write, Resource::CacheKey(key)))
-            }
+            Op::Cache(cache::Op::Txn(txn)) => txn.is_allowed_by(self.account.cache_rules()),
             Op::Mq(mq::Op::Txn(txn)) => txn
                 .success
                 .iter()

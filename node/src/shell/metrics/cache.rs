@@ -11,6 +11,7 @@ pub(super) fn export(page: &mut Page, Figures { counters, clients, memory }: &Fi
     page.counter("triune_redis_commands", "Redis commands answered", counters.commands);
     page.counter("triune_redis_forwarded", "Batches of commands forwarded to the owner", counters.forwarded);
     page.counter("triune_redis_unavailable", "Commands refused because no owner served in time", counters.unavailable);
+    page.counter("triune_redis_denied", "Failed logins and commands that their user may not run", counters.denied);
     let closed = [
         ("unknown_outcome", counters.unknown_outcomes),
         ("protocol_error", counters.protocol_errors),

@@ -4,10 +4,11 @@
 //! 2. Every change raises the revision, so a login can be compared with the changes after it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use prost::Message;
+use triune_cache::acl::{Grant, Rules};
 use triune_cache::glob_match;
 
 use super::records::{Op, Password, Permission, Principal, ROOT, Role, User};
@@ -24,12 +25,14 @@ pub struct Accounts {
 }
 
 /// A user with the rights of its roles.
-#[derive(Debug, PartialEq)]
+#[derive(Debug)]
 pub struct Account {
     /// The stored record.
     pub user: User,
     is_root: bool,
     rights: Vec<Arc<Rights>>,
+    /// Built on first use, because a change of a role rebuilds the accounts of all its users.
+    cache_rules: OnceLock<Arc<Rules>>,
 }
 
 /// The rows that an operation has changed.
@@ -58,7 +61,6 @@ impl Account {
         let (namespace, name) = match resource {
             _ if self.is_root => return true,
             Resource::Keys(key, end) => return rights::cover(self.rights.iter().map(|r| r.grants(access)), key, end),
-            Resource::CacheKey(key) => (Namespace::Cache, key),
             Resource::Topic(name) => (Namespace::Topic, name.as_bytes()),
             Resource::Group(name) => (Namespace::Group, name.as_bytes()),
             Resource::TransactionalId(name) => (Namespace::TransactionalId, name.as_bytes()),
@@ -71,10 +73,31 @@ impl Account {
         self.is_root || rights::contain(self.rights.iter().map(|rights| rights.grants(access)), keys)
     }
 
+    /// The user's rights in the cache on every port: its own ACL rules and the patterns of its roles.
+    pub fn cache_rules(&self) -> &Arc<Rules> {
+        self.cache_rules.get_or_init(|| {
+            // Rules that this version does not understand allow nothing.
+            let mut rules: Rules = self.user.redis_rules.parse().unwrap_or_default();
+            for (namespace, channels) in [(Namespace::Cache, false), (Namespace::Channel, true)] {
+                for (access, read) in [(Access::Read, true), (Access::Write, false)] {
+                    let patterns = self.patterns(access, namespace);
+                    patterns.for_each(|pattern| rules.grant(Grant { pattern, channels, read, write: !read }));
+                }
+            }
+            Arc::new(rules)
+        })
+    }
+
     /// Lists what the user's roles grant, as Redis patterns. The role [`ROOT`] needs none.
     pub fn patterns(&self, access: Access, namespace: Namespace) -> impl Iterator<Item = &[u8]> {
         let patterns = self.rights.iter().flat_map(move |rights| &rights.grants(access).patterns);
         patterns.filter(move |(space, _)| *space == namespace).map(|(_, pattern)| &pattern[..])
+    }
+}
+
+impl PartialEq for Account {
+    fn eq(&self, other: &Self) -> bool {
+        self.user == other.user && self.rights == other.rights
     }
 }
 
@@ -264,7 +287,10 @@ impl Accounts {
     fn insert(&mut self, user: User) {
         let rights = user.roles.iter().filter_map(|role| self.roles.get(role.as_str())).cloned().collect();
         let is_root = user.roles.iter().any(|role| role == ROOT);
-        self.users.insert(user.name.as_bytes().into(), Arc::new(Account { user, is_root, rights }));
+        self.users.insert(
+            user.name.as_bytes().into(),
+            Arc::new(Account { user, is_root, rights, cache_rules: OnceLock::new() }),
+        );
     }
 }
 

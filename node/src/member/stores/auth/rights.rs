@@ -28,13 +28,12 @@ pub enum Access {
     Write,
 }
 
-/// Something that a permission can cover.
+/// Something that a permission can cover. The cache has [its own rules](super::Account::cache_rules).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each holds a name")]
 pub enum Resource<'a> {
     /// A key and a range end, as in etcd's requests.
     Keys(&'a [u8], &'a [u8]),
-    CacheKey(&'a [u8]),
     Topic(&'a str),
     Group(&'a str),
     TransactionalId(&'a str),

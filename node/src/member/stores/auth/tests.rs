@@ -83,10 +83,10 @@ fn rights_in_the_cache_and_the_queue_must_be_granted_by_name() {
         permission(Permission::WRITE, ".triune/mq/log-", ".triune/mq/log."),
         permission(Permission::READ, ".triune/group/a*", ""),
     ]]);
+    let requests: [[&[u8]; 2]; 3] = [[b"get", b"user:1"], [b"del", b"user:1"], [b"get", b"user:10"]];
+    assert_eq!(requests.map(|request| account.cache_rules().allows(&request)), [true, false, false]);
     for (resource, expected) in [
         (Resource::Keys(b"", b"\0"), [true, true]),
-        (Resource::CacheKey(b"user:1"), [true, false]),
-        (Resource::CacheKey(b"user:10"), [false, false]),
         (Resource::Topic("log-a"), [false, true]),
         (Resource::Topic("log"), [false, false]),
         (Resource::Group("a*"), [true, false]),

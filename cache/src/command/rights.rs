@@ -1,0 +1,45 @@
+//! What a user must be allowed to do with each key of a command.
+
+use super::Command;
+use super::keys::{Keys, sort_options};
+use crate::families::args::keyword;
+
+/// Redis' `%R` and `%W`. Reading means that stored data is returned or copied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Rights {
+    pub(crate) read: bool,
+    pub(crate) write: bool,
+}
+
+impl Rights {
+    /// Either right is enough, as for the length or the type of a value.
+    pub(crate) const ANY: Self = Self { read: false, write: false };
+    pub(crate) const R: Self = Self { read: true, write: false };
+    pub(crate) const W: Self = Self { read: false, write: true };
+    pub(crate) const RW: Self = Self { read: true, write: true };
+
+    pub(crate) fn union(self, other: Self) -> Self {
+        Self { read: self.read || other.read, write: self.write || other.write }
+    }
+}
+
+impl Command {
+    pub(crate) fn keys_with_rights<'a>(&self, args: &[&'a [u8]]) -> impl Iterator<Item = (&'a [u8], Rights)> {
+        let has_option = |from, name: &[u8]| args.iter().skip(from).any(|arg| arg.eq_ignore_ascii_case(name));
+        let rights = match self.name {
+            "set" if has_option(3, b"get") => &[Rights::RW],
+            _ => self.rights,
+        };
+        self.keys(args).zip(rights.iter().chain(rights.last().into_iter().cycle()).copied())
+    }
+
+    /// The first option through which `SORT` reads keys that it does not name.
+    pub(crate) fn option_with_key_pattern(&self, args: &[&[u8]]) -> Option<&'static str> {
+        let Keys::Sort = self.keys else { return None };
+        sort_options(args).find_map(|(option, values)| match (&*keyword(option), values) {
+            (b"by", [pattern]) if pattern.contains(&b'*') => Some("BY"),
+            (b"get", _) => Some("GET"),
+            _ => None,
+        })
+    }
+}

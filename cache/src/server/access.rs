@@ -1,0 +1,203 @@
+//! Who a connection acts as, and whether it may run a command.
+//!
+//! 1. Rights are checked at the member that holds the connection, before anything else looks at a command. The owner
+//!    and the log trust their doors.
+//! 2. A held or blocked command is checked again before each attempt, unless a part of it has run.
+//! 3. A connection keeps its user. Only a change of the table makes it look again.
+
+use std::sync::Arc;
+
+use super::calls::{Stop, Target};
+use super::connection::Connection;
+use super::message::ToOwner;
+use super::{Client, Effect, Flow, Server, UserRequest, UserResult};
+use crate::acl::{DEFAULT_USER, Denial, Password, User, Users};
+use crate::{Command, Flags, Parser};
+
+/// A user as one connection has it.
+#[derive(Clone, Debug)]
+pub(super) struct Login {
+    pub(super) user: Arc<User>,
+    /// The client has shown a password or a certificate.
+    proven: bool,
+    /// No command needs a check, except those that manage users.
+    unrestricted: bool,
+    may_manage_users: bool,
+}
+
+impl Login {
+    pub(super) fn new(users: &Users, user: &Arc<User>, proven: bool) -> Self {
+        let unrestricted = user.is_root || user.rules.allows_everything();
+        Self { user: Arc::clone(user), proven, unrestricted, may_manage_users: user.is_root || !users.login_required }
+    }
+
+    /// The login of a client that has not sent `AUTH`.
+    pub(super) fn initial(users: &Users, client: &Client) -> Option<Self> {
+        let user = if users.login_required {
+            users.by_name.get(client.user.as_ref()?)
+        } else {
+            users.by_name.get(DEFAULT_USER).filter(|user| !users.needs_password(user))
+        };
+        user.filter(|user| user.enabled).map(|user| Self::new(users, user, users.login_required))
+    }
+
+    #[inline]
+    pub(super) fn check<'a>(&self, command: &Command, args: &[&'a [u8]]) -> Result<(), Denial<'a>> {
+        // Users are shared with the other stores. `+@all` must not be enough to set the password of `root`.
+        if command.flags.contains(Flags::ADMIN) && command.name.starts_with("acl|") && !self.may_manage_users {
+            return Err(Denial::Command);
+        }
+        if self.unrestricted { Ok(()) } else { self.user.rules.check(command, args) }
+    }
+
+    /// Returns `None` if the login is no longer valid in the new table.
+    fn renewed(&self, users: &Users) -> Option<Self> {
+        let user = users.by_name.get(&self.user.name)?;
+        let proven = self.proven && user.enabled && user.generation == self.user.generation;
+        (proven || !users.login_required).then(|| Self::new(users, user, proven))
+    }
+}
+
+impl Connection {
+    #[inline]
+    pub(super) fn may_run(&self, command: &Command, args: &[&[u8]]) -> bool {
+        self.login.as_ref().is_some_and(|login| login.check(command, args).is_ok())
+    }
+
+    pub(super) fn proven_user(&self) -> Option<Arc<User>> {
+        self.login.as_ref().filter(|login| login.proven).map(|login| Arc::clone(&login.user))
+    }
+
+    pub(super) fn may_keep_subscriptions(&self) -> bool {
+        let Self { login: Some(login), subscriptions, .. } = self else { return self.subscriptions.is_empty() };
+        let allows = |name: &[u8], is_pattern| login.user.rules.allows_subscription(name, is_pattern);
+        login.unrestricted
+            || subscriptions.channels.iter().chain(&subscriptions.shards).all(|name| allows(name, false))
+                && subscriptions.patterns.iter().all(|name| allows(name, true))
+    }
+
+    fn may_run_first_command(&self) -> bool {
+        let mut parser = Parser::default();
+        let Ok(Some(args)) = parser.parse(&self.input) else { return false };
+        Command::resolve(&args).is_ok_and(|command| self.may_run(command, &args))
+    }
+}
+
+impl Server {
+    /// Returns the error for the client if the command is not allowed.
+    pub(super) fn authorize(&mut self, conn: &Connection, command: &Command, args: &[&[u8]]) -> Result<(), String> {
+        if command.flags.contains(Flags::NO_AUTH) || conn.progress.has_run() {
+            return Ok(());
+        }
+        let login = conn.login.as_ref().ok_or("NOAUTH Authentication required.")?;
+        let Err(denial) = login.check(command, args) else { return Ok(()) };
+        self.log_denial(conn, command, denial);
+        let action = match denial {
+            Denial::Command => &format!("run the '{}' command", command.name),
+            Denial::Key(..) => "access one of the keys used as arguments",
+            Denial::Channel(..) => "access one of the channels used as arguments",
+            Denial::SortOption(option) => {
+                return Err(format!("ERR {option} option of SORT denied due to insufficient ACL permissions."));
+            }
+        };
+        Err(format!("NOPERM this user has no permissions to {action}"))
+    }
+
+    /// A failed attempt leaves the connection with the user that it had.
+    pub(super) fn log_in(&mut self, conn: &mut Connection, name: &[u8], password: &[u8]) -> Result<(), Stop> {
+        let user = self.users.get(name).filter(|user| user.enabled).cloned();
+        let needs_password = user.as_ref().is_none_or(|user| self.users.needs_password(user));
+        let mut verified = None;
+        // An unknown name takes the same path, so that the delay does not reveal which users exist.
+        if needs_password {
+            let (name, remote) = (String::from_utf8_lossy(name).into_owned(), conn.client.remote.clone());
+            let request = UserRequest::LogIn { name, password: Password(password.to_vec()), remote };
+            if let UserResult::Verified(generation) = self.ask_users(conn, request)? {
+                verified = Some(generation);
+            }
+        }
+        let Some(user) = user.filter(|user| !needs_password || verified == Some(user.generation)) else {
+            self.log_failed_login(conn, name);
+            return Err("WRONGPASS invalid username-password pair or user is disabled.".into());
+        };
+        conn.login = Some(Login::new(&self.users, &user, needs_password));
+        // Otherwise a subscriber could escape the removal of its user by changing to another one.
+        if !conn.may_keep_subscriptions() {
+            self.close(conn, Flow::Finish);
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::ask_owner`], for the user table.
+    pub(super) fn ask_users(&mut self, conn: &mut Connection, request: UserRequest) -> Result<UserResult, Stop> {
+        match conn.progress.from_users.take() {
+            Some(UserResult::Refused(error)) => Err(error.into()),
+            Some(result) => Ok(result),
+            None => {
+                let call = self.start_call(conn, Target::Users, false);
+                self.effects.push(Effect::User(call, request));
+                Err(Stop::Wait)
+            }
+        }
+    }
+
+    pub(super) fn on_user_result(&mut self, call: u64, result: UserResult) {
+        self.with_caller(call, |server, conn| {
+            match result {
+                UserResult::Unknown => return server.close_in_doubt(conn),
+                UserResult::Conflict => {}
+                result => conn.progress.from_users = Some(result),
+            }
+            server.end_call(conn);
+            server.runnable.push_back(conn.id);
+        });
+    }
+
+    pub(super) fn set_users(&mut self, users: Users) {
+        self.users = users.with_default();
+        for id in self.other_connections().map(|conn| conn.id).collect::<Vec<_>>() {
+            self.with_connection(id, Self::renew_login);
+        }
+        self.retry_calls(Target::Leader);
+    }
+
+    fn renew_login(&mut self, conn: &mut Connection) {
+        // When authentication is turned on, an anonymous client stays connected and can log in.
+        let before = conn.login.take().filter(|login| login.proven || !self.users.login_required);
+        conn.login = match &before {
+            Some(login) => login.renewed(&self.users),
+            None => Login::initial(&self.users, &conn.client),
+        };
+        let has_ended = before.is_some() && conn.login.is_none();
+        if let Some(multi) = &mut conn.multi {
+            multi.rights_changed = true;
+        }
+        // A client that removes its own user still gets the reply.
+        if has_ended && !conn.progress.waits_for(Target::Users) || !conn.may_keep_subscriptions() {
+            return self.close(conn, Flow::Finish);
+        }
+        let Some(call) = conn.progress.call.filter(|_| conn.progress.blocking) else { return };
+        // The next attempt is refused. One that is in flight may still succeed, and its element must not be lost.
+        match call.target {
+            _ if conn.may_run_first_command() => {}
+            Target::Owner => self.send_to_owner(ToOwner::Cancel(call.id)),
+            Target::Element => self.retry_call(conn),
+            Target::Log | Target::Leader | Target::Users => conn.progress.signalled = true,
+        }
+    }
+}
+
+/// Whether the command may call [`Server::ask_users`]. A transaction cannot wait for that.
+pub(super) fn asks_users(command: &Command, args: &[&[u8]]) -> bool {
+    match command.name {
+        "hello" => args.iter().any(|arg| arg.eq_ignore_ascii_case(b"auth")),
+        name => matches!(name, "auth" | "acl|setuser" | "acl|deluser" | "acl|genpass"),
+    }
+}
+
+/// Whether the command has to wait while the table [is outdated](Users::is_outdated). Data commands always do.
+pub(super) fn needs_current_users(users: &Users, command: &Command, args: &[&[u8]]) -> bool {
+    command.flags.contains(Flags::ADMIN)
+        || matches!(command.group(), "cluster" | "pubsub")
+        || asks_users(command, args) && !users.login_required
+}

@@ -46,13 +46,15 @@ pub(super) struct Progress {
     held_since: Option<Nanos>,
     /// The hold limit has passed.
     pub(super) overdue: bool,
-    /// An earlier owner may have run this write.
-    in_doubt: bool,
+    /// This write, or a part of it, may have run.
+    pub(super) in_doubt: bool,
     pub(super) blocking: bool,
     /// A durable key that the command waits for has become ready.
     pub(super) signalled: bool,
     /// The command can do without the result and waits only briefly.
     pub(super) optional: bool,
+    /// The command must not share a batch with the following ones.
+    pub(super) travels_alone: bool,
     pub(super) withholds_output: bool,
 }
 
@@ -265,6 +267,13 @@ impl Server {
 
     fn answer_pipeline(&mut self, conn: &mut Connection, reply: &Reply) {
         let mut sizes = mem::take(&mut conn.progress.pipeline);
+        // A full disk refuses the whole entry, although reads and deletions would succeed.
+        if reply.status() == Status::Refused && reply.bytes.starts_with(b"MISCONF") && sizes.len() > 1 {
+            conn.progress.travels_alone = true;
+            return;
+        }
+        // While the server does not read, the client's silence is no sign of impatience.
+        conn.active_at = self.time.now;
         if reply.status() == Status::Refused {
             sizes.iter().for_each(|_| conn.reply().error(&reply.bytes));
         } else if reply.ends.is_empty() {

@@ -172,7 +172,7 @@ impl Server {
             if class == Class::Durable {
                 self.durable_waiters.insert(conn.id, awaited_keys(conn.db, command, args));
             }
-        } else if conn.client.mode == Mode::Standalone || self.owner.is_some() {
+        } else if !conn.progress.travels_alone && (conn.client.mode == Mode::Standalone || self.owner.is_some()) {
             pipeline.extend(conn, class, input.1);
         }
         conn.progress.pipeline = pipeline.sizes;
@@ -214,6 +214,7 @@ impl Server {
         let mut batch = conn.batch(commands);
         batch.db = any_database(Class::Durable).into();
         self.ask(conn, Class::Durable, batch.clone(), true)?;
+        conn.progress.in_doubt = true;
         batch.db = any_database(Class::Memory).into();
         let reply = self.ask(conn, Class::Memory, batch, true)?;
         conn.output.extend_from_slice(&reply.bytes);

@@ -6,11 +6,13 @@
 //! 1. Each message is delivered at most once and in order.
 //! 2. At most [`WINDOW_BYTES`] are in flight, so a large value cannot crowd out the consensus protocol.
 
+use std::collections::VecDeque;
+
 use bytes::{Buf, Bytes, BytesMut};
 use prost::Message;
 use triune_transport::Nanos;
 
-use super::message::Envelope;
+use super::message::{Envelope, ToDoor};
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Frame {
@@ -52,6 +54,9 @@ pub(super) struct Link {
     in_flight: usize,
     /// Ticks with bytes in flight and no acknowledgement.
     stalled_ticks: u32,
+    /// The end position and the size of each publication in `outgoing`, and the sum of the sizes.
+    publications: VecDeque<(u64, usize)>,
+    pub(super) publication_bytes: usize,
 
     incoming: BytesMut,
     received: u64,
@@ -68,6 +73,11 @@ impl Link {
 
     pub(super) fn send(&mut self, envelope: &Envelope) {
         envelope.encode_length_delimited(&mut self.outgoing).expect("the buffer grows");
+        if let Some(ToDoor::Publication(_)) = envelope.to_door {
+            let size = envelope.encoded_len();
+            self.publications.push_back((self.acknowledged + self.outgoing.len() as u64, size));
+            self.publication_bytes += size;
+        }
     }
 
     pub(super) fn probe(&mut self) {
@@ -136,6 +146,9 @@ impl Link {
             self.in_flight = self.in_flight.saturating_sub(count);
             self.stalled_ticks = 0;
         }
+        while let Some((_, size)) = self.publications.pop_front_if(|(end, _)| *end <= self.acknowledged) {
+            self.publication_bytes -= size;
+        }
     }
 
     fn next_message(&mut self) -> Option<Envelope> {
@@ -155,7 +168,7 @@ const RESEND_TICKS: u32 = 3;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::message::{Reply, ToDoor};
+    use crate::server::message::Reply;
 
     #[test]
     fn messages_larger_than_the_window_arrive_once_although_frames_are_lost_and_repeated() {

@@ -69,6 +69,8 @@ pub struct Server {
     /// The last number given to a call or a link.
     sequence: u64,
     subscribers: BTreeMap<Topic, BTreeSet<ConnectionId>>,
+    /// The last tick at which no subscriber could miss a message.
+    contact_at: Nanos,
     durable_waiters: Waiters<ConnectionId>,
     /// The last known figures, for `INFO`.
     memory_usage: Usage,
@@ -107,6 +109,7 @@ impl Server {
             calls: BTreeMap::new(),
             sequence: 0,
             subscribers: BTreeMap::new(),
+            contact_at: time.now,
             durable_waiters: Waiters::default(),
             memory_usage: Usage::default(),
             durable_usage: Usage::default(),

@@ -38,9 +38,10 @@ pub(super) struct Owner {
     /// Expired keys are left over from the last slice.
     expiry_due: bool,
 
-    /// With the time of arrival. The first `held` tasks could not run at the last attempt.
+    /// With the time of arrival.
     queue: VecDeque<(Nanos, Task)>,
-    held: usize,
+    /// Tasks that could not run at the last attempt. They are older than those in `queue`.
+    held: VecDeque<(Nanos, Task)>,
     /// One of the held tasks must not be overtaken by a transaction.
     txns_wait: bool,
     fences: Fences,
@@ -51,6 +52,8 @@ pub(super) struct Owner {
     /// Members that have not registered their subscriptions in this term. `PUBLISH` waits briefly for them.
     absent: BTreeSet<NodeId>,
     elected_at: Nanos,
+    /// Publications wait for a member that is alive. `PUBLISH` is held until it has caught up.
+    congested: bool,
 
     unconfirmed: Vec<(NodeId, ToDoor)>,
     outbox: Vec<(NodeId, ToDoor)>,
@@ -82,7 +85,7 @@ impl Owner {
             had_lease_at: now,
             expiry_due: false,
             queue: VecDeque::new(),
-            held: 0,
+            held: VecDeque::new(),
             txns_wait: false,
             fences: Fences::default(),
             blocked: BTreeMap::new(),
@@ -90,6 +93,7 @@ impl Owner {
             interests: Interests::default(),
             absent: others,
             elected_at: now,
+            congested: false,
             unconfirmed: Vec::new(),
             outbox: Vec::new(),
         }
@@ -117,6 +121,12 @@ impl Owner {
 
     pub(super) fn has_subscribers_at(&self, node: NodeId) -> bool {
         self.interests.has_member(node)
+    }
+
+    pub(super) fn set_congested(&mut self, congested: bool) {
+        if mem::replace(&mut self.congested, congested) && !congested {
+            self.retry_held();
+        }
     }
 
     /// Runs a data command that cannot block, unless it has to be held. The caller is responsible for invariant 2.
@@ -159,17 +169,22 @@ impl Owner {
     /// Hands back those of the callers' jobs that are held or blocked.
     fn cancel(&mut self, callers: impl RangeBounds<Caller> + Clone) {
         let mut cancelled: Vec<Caller> = self.blocked.range(callers.clone()).map(|(caller, _)| *caller).collect();
-        self.queue.retain(|(_, task)| match task {
+        let mut is_kept = |(_, task): &(Nanos, Task)| match task {
             Task::Job(node, job) if callers.contains(&(*node, job.call)) => {
                 cancelled.push((*node, job.call));
                 false
             }
             _ => true,
-        });
+        };
+        self.held.retain(&mut is_kept);
+        self.queue.retain(is_kept);
+        // Transactions may have waited behind one of these jobs.
+        if self.txns_wait && !cancelled.is_empty() {
+            self.retry_held();
+        }
         for caller in cancelled {
             self.unblock(caller);
             self.reply_now(caller, Reply::with_status(Status::NotRun));
-            self.retry_held();
         }
     }
 
@@ -189,12 +204,12 @@ impl Owner {
     }
 
     pub(super) fn conclude(&mut self, time: &Reading, id: TxnId, held: Option<bool>) {
+        self.retry_held();
         match (self.fences.remove(id), held) {
             (Some(txn), Some(held)) => self.keyspace.commit(&txn, held, time.unix_ms),
             (Some(_), None) => {}
             (None, _) => self.queue.retain(|(_, task)| !matches!(task, Task::Prepare(queued, _) if *queued == id)),
         }
-        self.retry_held();
     }
 
     pub(super) fn wake(&mut self, time: &Reading) {
@@ -220,17 +235,20 @@ impl Owner {
 
     /// Runs what can run, and returns the messages that may leave.
     pub(super) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToDoor)> {
-        if self.held < self.queue.len() {
+        if !self.queue.is_empty() {
             let time = clock.read();
-            while let Some((arrived, task)) = self.queue.remove(self.held) {
+            while let Some((arrived, task)) = self.queue.pop_front() {
                 if let Some(task) = self.start(&time, arrived, task, effects) {
                     self.txns_wait |= matches!(task, Task::Prepare(..))
                         || self.serves(&time) && time.now.since(arrived) >= STARVATION_WAIT;
-                    self.queue.insert(self.held, (arrived, task));
-                    self.held += 1;
+                    self.held.push_back((arrived, task));
                 }
             }
-            if self.begun && self.held > 0 && time.lease.is_none() && time.now.since(self.had_lease_at) >= RESIGN_WAIT {
+            if self.begun
+                && !self.held.is_empty()
+                && time.lease.is_none()
+                && time.now.since(self.had_lease_at) >= RESIGN_WAIT
+            {
                 self.had_lease_at = time.now;
                 effects.push(Effect::Resign);
             }
@@ -354,7 +372,7 @@ impl Owner {
     fn must_hold(&self, command: &Command, args: &[&[u8]]) -> bool {
         match command.name {
             "select" => false,
-            _ if command.group() == "pubsub" => !self.absent.is_empty(),
+            _ if command.group() == "pubsub" => self.congested || !self.absent.is_empty(),
             _ => self.fences.blocks_command(command, args),
         }
     }
@@ -398,7 +416,11 @@ impl Owner {
     }
 
     fn retry_held(&mut self) {
-        (self.held, self.txns_wait) = (0, false);
+        self.txns_wait = false;
+        if !self.held.is_empty() {
+            self.held.append(&mut self.queue);
+            mem::swap(&mut self.held, &mut self.queue);
+        }
     }
 
     /// For replies that reveal no value.

@@ -72,11 +72,12 @@ impl Server {
         }
         let Some(link) = self.downlinks.get_mut(&node) else { return };
         // Replies are bounded by one call for each connection. Publications are not.
-        if matches!(message, ToDoor::Publication(_)) && link.backlog_bytes() > BACKLOG_BYTES_MAX {
+        if matches!(message, ToDoor::Publication(_)) && link.publication_bytes > BACKLOG_BYTES_MAX {
             self.close_downlink(node);
         } else {
             link.send(&Envelope { to_owner: None, to_door: Some(message) });
         }
+        self.pace_publishers();
     }
 
     pub(super) fn on_frame(&mut self, from: NodeId, frame: Bytes) {
@@ -98,6 +99,7 @@ impl Server {
     }
 
     pub(super) fn tick_links(&mut self) {
+        self.check_contact();
         self.needs_flush = true;
         if let Some(Uplink { link, connected, .. }) = &mut self.uplink {
             link.tick();
@@ -118,6 +120,7 @@ impl Server {
             }
         }
         dead.into_iter().for_each(|node| self.close_downlink(node));
+        self.pace_publishers();
     }
 
     pub(super) fn flush_links(&mut self) {
@@ -126,6 +129,31 @@ impl Server {
             while let Some(frame) = link.next_frame() {
                 self.effects.push(Effect::Send(*node, frame));
             }
+        }
+    }
+
+    /// A publisher must not outrun the link to a living member. A dead member must not stop it.
+    fn pace_publishers(&mut self) {
+        let mut living = self.downlinks.values().filter(|link| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
+        let congested = living.any(|link| link.publication_bytes > CONGESTION_BYTES);
+        self.with_owner(|owner, _| owner.set_congested(congested));
+    }
+
+    /// The other members may have a new owner, which knows nothing of this member's subscribers.
+    fn check_contact(&mut self) {
+        if self.time.now.since(self.contact_at) >= CLOSE_AFTER {
+            self.close_subscribers();
+        }
+        if self.subscribers.is_empty() || self.owner.as_ref().is_some_and(|owner| owner.serves(&self.time)) {
+            self.contact_at = self.time.now;
+        } else if let Some(uplink) = self.uplink.as_ref().filter(|uplink| uplink.connected) {
+            self.contact_at = self.contact_at.max(uplink.link.heard_at);
+        }
+    }
+
+    fn close_subscribers(&mut self) {
+        for id in self.subscribers.values().flatten().copied().collect::<Vec<_>>() {
+            self.with_connection(id, |server, conn| server.close(conn, Flow::Finish));
         }
     }
 
@@ -166,6 +194,7 @@ impl Server {
         for message in link.receive(self.time.now, frame).into_iter().filter_map(|envelope| envelope.to_owner) {
             self.with_owner(|owner, time| owner.receive(time, from, message));
         }
+        self.pace_publishers();
     }
 
     fn on_frame_from_owner(&mut self, from: NodeId, frame: &Frame) {
@@ -191,9 +220,7 @@ impl Server {
                 server.close_in_doubt(conn);
             }
         });
-        for id in self.subscribers.values().flatten().copied().collect::<Vec<_>>() {
-            self.with_connection(id, |server, conn| server.close(conn, Flow::Finish));
-        }
+        self.close_subscribers();
         self.open_uplink(node);
         self.retry_calls(Target::Owner);
     }
@@ -211,3 +238,4 @@ pub(super) const SUSPECT_AFTER: Nanos = Nanos::from_secs(1);
 /// The silence after which the owner frees what it keeps for a member.
 const CLOSE_AFTER: Nanos = Nanos::from_secs(15);
 const BACKLOG_BYTES_MAX: usize = 256 << 20;
+const CONGESTION_BYTES: usize = 8 << 20;

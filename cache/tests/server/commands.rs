@@ -149,3 +149,33 @@ fn no_sequence_of_server_commands_leaves_a_connection_waiting() {
         cluster.step(conn.0, Input::Closed(conn.1));
     }
 }
+
+#[test]
+fn a_half_closed_bulk_load_runs_to_its_end_although_the_log_is_slow() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(1);
+    cluster.send(conn, "SELECT 8;INCR a;PING;INCR a");
+    for _ in 0..2 {
+        cluster.advance(500);
+        let Some((_, Effect::Durable(call, _))) = cluster.effects.pop() else { panic!("a command was dropped") };
+        let replies = Replies { bytes: b":1\r\n".to_vec(), ends: vec![4], end: End::Complete };
+        cluster.step(1, Input::Durable(call, DurableResult::Replies(replies)));
+        cluster.step(1, Input::EndOfInput(conn.1));
+    }
+    cluster.expect(conn, "+OK :1 +PONG :1 CLOSED");
+}
+
+#[test]
+fn a_publisher_waits_for_a_slow_link_but_not_for_the_replies_on_it() {
+    let mut cluster = Cluster::new();
+    let [publisher, subscriber, reader] = [0, 1, 1].map(|member| cluster.connect(member));
+    cluster.check(subscriber, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
+    cluster.send(reader, "SETRANGE big 9999999 x;GET big");
+    let (from, to, job) = cluster.frames.pop_front().unwrap();
+    cluster.step(to, Input::Frame(crate::cluster::id(from), job));
+    let mut publish = Vec::new();
+    triune_cache::encode_request(&[b"PUBLISH", b"ch", &vec![0; 5 << 20]], &mut publish);
+    cluster.send_bytes(publisher, &publish.repeat(3));
+    assert_eq!(cluster.output(publisher), ":1 :1");
+    cluster.expect(publisher, ":1");
+}

@@ -1,6 +1,6 @@
 //! Leases, elections, broken links and fences, one rule in each test.
 
-use triune_cache::server::{Effect, Input, Mode, TxnId};
+use triune_cache::server::{DurableResult, Effect, Input, Mode, TxnId};
 use triune_cache::txn::{Step, Txn};
 use triune_transport::Nanos;
 
@@ -166,4 +166,29 @@ fn a_fenced_key_waits_for_its_transaction_and_other_keys_do_not() {
     cluster.check(local, "GET a", "$1 1");
     cluster.step(0, Input::Conclude(TxnId(2), None));
     cluster.expect(local, "$1 1");
+}
+
+#[test]
+fn subscribers_learn_of_a_gap_that_spans_a_change_of_owner() {
+    let mut cluster = Cluster::new();
+    let [cut_off, healthy] = [0, 1].map(|member| cluster.connect(member));
+    [cut_off, healthy].into_iter().for_each(|conn| cluster.check(conn, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1"));
+    kill_owner(&mut cluster);
+    cluster.elect(2);
+    cluster.advance(16_000);
+    cluster.expect(cut_off, "CLOSED");
+    cluster.expect(healthy, "");
+}
+
+#[test]
+fn flushall_is_not_refused_after_its_durable_half_has_run() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(1);
+    cluster.send(conn, "FLUSHALL");
+    kill_owner(&mut cluster);
+    let Some((_, Effect::Durable(call, _))) = cluster.effects.pop() else { panic!("nothing was proposed") };
+    cluster.step(1, Input::Durable(call, DurableResult::Replies(Default::default())));
+    cluster.advance(5000);
+    cluster.elect(2);
+    cluster.expect(conn, "+OK");
 }

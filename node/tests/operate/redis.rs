@@ -204,6 +204,7 @@ fn the_nospace_alarm_refuses_only_what_adds_durable_data() {
         MaintenanceClient::new(channel(&cluster.endpoints()[0])).alarm(activate_nospace).await.unwrap();
     });
     assert!(redis.call("SET a 2").starts_with("-MISCONF"));
+    assert!(redis.call("GET a;DEL b;SET a 2").starts_with("$1 1 :0 -MISCONF"));
     assert_eq!(redis.call("GET a;DEL a;SELECT 0;SET a 2"), "$1 1 :1 +OK +OK");
 }
 

@@ -8,6 +8,7 @@ use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
@@ -127,6 +128,8 @@ impl Acceptor {
             return Ok(None);
         };
         let _best_effort = stream.set_nodelay(true);
+        // A client whose host has vanished would keep its slot forever, and its blocked pop would swallow an element.
+        let _best_effort = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER));
         let client = Client { user: User::Anonymous, remote, local: stream.local_addr()? };
         Ok(Some(Connection { socket: stream, client, tls: self.tls.clone(), slot }))
     }
@@ -140,6 +143,8 @@ impl Acceptor {
     }
 }
 
+/// Redis' default `tcp-keepalive`.
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(300);
 /// Prevents a busy loop while the process is out of file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Keeps clients that reconnect in a loop from flooding the log.

@@ -195,6 +195,37 @@ fn a_limit_refuses_the_excess_and_keeps_the_connection() {
 }
 
 #[test]
+fn the_metrics_count_what_clients_did() {
+    let (cluster, addr) = one_member(&[]);
+    let mut redis = Redis::connect(&addr);
+    redis.call("SET a 1;SET b 1 PX 1;GET a;GET a;GET none;AUTH nobody x");
+    Redis::connect(&addr).call("*x");
+    let expected = [
+        "redis_clients 1",
+        "redis_denied_total 1",
+        "redis_forwarded_total 0",
+        "redis_closed_total{reason=\"protocol_error\"} 1",
+        "cache_is_owner 1",
+        "cache_keys 1",
+        "cache_used_bytes 60",
+        "cache_hits_total 2",
+        "cache_misses_total 1",
+        "cache_expired_total 1",
+        "cache_evicted_total 0",
+    ];
+    let runtime = runtime();
+    let await_line = |line: &str| {
+        let page = || runtime.block_on(crate::care::http_get(&cluster.endpoints()[0], "/metrics"));
+        retry(line, || page().contains(&format!("\ntriune_{line}\n")).then_some(()));
+    };
+    expected.into_iter().for_each(await_line);
+    let stats = redis.call("INFO stats");
+    let total = |name| stats.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok()).unwrap();
+    await_line(&format!("redis_connections_total {}", total("total_connections_received:")));
+    await_line(&format!("redis_commands_total {}", total("total_commands_processed:") + 1));
+}
+
+#[test]
 fn the_nospace_alarm_refuses_only_what_adds_durable_data() {
     let (cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);

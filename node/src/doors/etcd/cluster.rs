@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn a_member_that_has_not_started_has_no_name_yet() {
         let record = MemberRecord { name: "m3".into(), member_id: 7, learner: true, ..MemberRecord::default() };
-        assert_eq!(member(record.clone()).name, "");
-        assert_eq!(member(MemberRecord { disk: 3, ..record }).name, "m3");
+        assert_eq!(member(record.clone(), "http").name, "");
+        assert_eq!(member(MemberRecord { disk: 3, ..record }, "http").name, "m3");
     }
 }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::offsets::Offsets;
 use super::op::{Answer, Expire, Join, Phase, Wait};
-use super::rows::{Key, Rows};
+use super::rows::{Budget, Key, Rows};
 use crate::wire::{
     DescribedGroup, DescribedGroupMember, ErrorCode, JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse,
     JoinGroupResponseMember, MemberIdentity, MemberResponse, OffsetCommitRequest, SyncGroupRequest, SyncGroupResponse,
@@ -257,9 +257,10 @@ impl Group {
         let size = |offers: &[JoinGroupRequestProtocol]| -> usize {
             offers.iter().map(|offer| offer.name.len() + offer.metadata.len()).sum()
         };
+        let has_room = !rows.are_full(&self.id, Budget::Members);
         let fits = match previous_id.and_then(|id| self.members.get(id)) {
-            Some(member) => !rows.are_full() || size(&request.protocols) <= size(&member.protocols),
-            None => !rows.are_full() && self.members.len() < MEMBERS_MAX,
+            Some(member) => has_room || size(&request.protocols) <= size(&member.protocols),
+            None => has_room && self.members.len() < MEMBERS_MAX,
         };
         if fits { Ok(previous_id.cloned()) } else { Err(ErrorCode::GROUP_MAX_SIZE_REACHED) }
     }
@@ -295,7 +296,7 @@ impl Group {
         let shares: BTreeMap<_, _> =
             request.assignments.iter().map(|share| (&share.member_id, share.assignment.as_ref())).collect();
         let bytes_before: usize = self.members.values().map(|member| member.assignment.len()).sum();
-        if rows.are_full() && bytes_before < shares.values().map(|share| share.len()).sum() {
+        if rows.are_full(&self.id, Budget::Members) && bytes_before < shares.values().map(|share| share.len()).sum() {
             return Err(ErrorCode::COORDINATOR_NOT_AVAILABLE);
         }
         for (id, member) in &mut self.members {

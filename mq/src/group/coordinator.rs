@@ -96,8 +96,8 @@ impl Coordinator {
     /// # Errors
     /// If the row is damaged or was written by a newer version.
     pub fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
-        self.rows.count(Bytes::copy_from_slice(key), value);
         let ((id, key), value) = (Key::decode(key)?, Bytes::copy_from_slice(value));
+        self.rows.count(id, key, &value);
         let group = self.groups.entry(id.to_owned()).or_insert_with(|| Group::new(id));
         match key {
             Key::Header => {

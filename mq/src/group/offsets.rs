@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::rows::{Key, Rows};
+use super::rows::{Budget, Key, Rows};
 use crate::wire::{
     ErrorCode, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitResponsePartition,
     OffsetCommitResponseTopic, OffsetFetchRequestTopic, OffsetFetchResponsePartition, OffsetFetchResponseTopic,
@@ -57,7 +57,9 @@ impl Offsets {
             if metadata.len() > METADATA_BYTES_MAX {
                 return ErrorCode::OFFSET_METADATA_TOO_LARGE;
             }
-            if rows.are_full() && self.get(topic, partition).is_none_or(|old| old.metadata.len() < metadata.len()) {
+            if rows.are_full(&request.group_id, Budget::Offsets)
+                && self.get(topic, partition).is_none_or(|old| old.metadata.len() < metadata.len())
+            {
                 return ErrorCode::INVALID_COMMIT_OFFSET_SIZE;
             }
             let new = Committed { offset: new.committed_offset, leader_epoch: new.committed_leader_epoch, metadata };

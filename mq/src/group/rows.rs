@@ -44,53 +44,101 @@ impl<'a> Key<'a> {
     }
 }
 
+/// Rows count against one of two limits, so that stored offsets cannot keep consumers from joining.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Budget {
+    /// Includes the groups' headers.
+    Members,
+    Offsets,
+}
+
+impl Budget {
+    /// For all groups together. Replicas must agree on it, so it is not a setting.
+    pub(super) const fn bytes_max(self) -> usize {
+        match self {
+            Self::Members => 256 << 20,
+            Self::Offsets => 128 << 20,
+        }
+    }
+}
+
+/// Bytes in each budget.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Usage {
+    pub(super) members: usize,
+    pub(super) offsets: usize,
+}
+
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Rows {
-    /// What each row adds to `digest` and `bytes`.
+    /// What each row adds to `digest` and `total`.
     shares: BTreeMap<Bytes, (u64, usize)>,
     pub(super) changed: BTreeMap<Bytes, Option<Bytes>>,
     pub(super) digest: u64,
-    pub(super) bytes: usize,
+    pub(super) total: Usage,
+    by_group: BTreeMap<String, Usage>,
 }
 
 impl Rows {
     pub(super) fn put(&mut self, group_id: &str, key: Key<'_>, value: &impl Wire) {
-        let (key, value) = (key.encode(group_id), to_stored(value));
-        self.count(key.clone(), &value);
+        let value = to_stored(value);
+        let key = self.count(group_id, key, &value);
         self.changed.insert(key, Some(value));
     }
 
     pub(super) fn delete(&mut self, group_id: &str, key: Key<'_>) {
-        let key = key.encode(group_id);
-        if let Some(share) = self.shares.remove(&key) {
-            self.subtract(share);
-            self.changed.insert(key, None);
+        let encoded = key.encode(group_id);
+        if let Some(share) = self.shares.remove(&encoded) {
+            self.replace(group_id, key, share, (0, 0));
+            self.changed.insert(encoded, None);
         }
     }
 
-    /// Includes a row in the digest and the size, in place of its previous value.
-    pub(super) fn count(&mut self, key: Bytes, value: &[u8]) {
-        let hash = crc32c::crc32c_append(crc32c::crc32c(&key), value).into();
-        let bytes = key.len() + value.len() + ROW_OVERHEAD_BYTES;
-        self.digest = self.digest.wrapping_add(hash);
-        self.bytes += bytes;
-        if let Some(previous) = self.shares.insert(key, (hash, bytes)) {
-            self.subtract(previous);
+    /// Includes a row in the digest and the sizes, in place of its previous value. Returns the encoded key.
+    pub(super) fn count(&mut self, group_id: &str, key: Key<'_>, value: &[u8]) -> Bytes {
+        let encoded = key.encode(group_id);
+        let hash = crc32c::crc32c_append(crc32c::crc32c(&encoded), value).into();
+        let share = (hash, encoded.len() + value.len() + ROW_OVERHEAD_BYTES);
+        let previous = self.shares.insert(encoded.clone(), share).unwrap_or_default();
+        self.replace(group_id, key, previous, share);
+        encoded
+    }
+
+    /// Whether the group's requests that add data must be refused. One request may overshoot the limit.
+    ///
+    /// A group gets at most a quarter of a budget, and the last quarter is reserved for small groups.
+    pub(super) fn are_full(&self, group_id: &str, budget: Budget) -> bool {
+        let usage = self.by_group.get(group_id).copied().unwrap_or_default();
+        let (own, total) = match budget {
+            Budget::Members => (usage.members, self.total.members),
+            // A new group also needs a header.
+            Budget::Offsets if usage.members == 0 && self.are_full(group_id, Budget::Members) => return true,
+            Budget::Offsets => (usage.offsets, self.total.offsets),
+        };
+        let quarter = budget.bytes_max() / 4;
+        own >= quarter || total >= quarter * if own < SMALL_GROUP_BYTES { 4 } else { 3 }
+    }
+
+    fn replace(&mut self, group_id: &str, key: Key<'_>, old: (u64, usize), new: (u64, usize)) {
+        self.digest = self.digest.wrapping_sub(old.0).wrapping_add(new.0);
+        if old.1 == new.1 {
+            return;
         }
-    }
-
-    /// Whether requests that add data must be refused. One request may overshoot the limit.
-    pub(super) const fn are_full(&self) -> bool {
-        self.bytes >= BYTES_MAX
-    }
-
-    fn subtract(&mut self, (hash, bytes): (u64, usize)) {
-        self.digest = self.digest.wrapping_sub(hash);
-        self.bytes -= bytes;
+        let group = self.by_group.entry(group_id.to_owned()).or_default();
+        for usage in [&mut *group, &mut self.total] {
+            let bytes = match key {
+                Key::Header | Key::Member(_) => &mut usage.members,
+                Key::Offset(..) => &mut usage.offsets,
+            };
+            *bytes = *bytes + new.1 - old.1;
+        }
+        if *group == Usage::default() {
+            self.by_group.remove(group_id);
+        }
     }
 }
 
-/// For all groups together. Replicas must agree on it, so it is not a setting.
-pub(super) const BYTES_MAX: usize = 256 << 20;
+/// About 200 offsets or 100 members.
+const SMALL_GROUP_BYTES: usize = 64 << 10;
 /// An estimate of the map entries that hold a row in memory.
 const ROW_OVERHEAD_BYTES: usize = 256;

@@ -228,8 +228,47 @@ fn an_unused_group_leaves_nothing_behind_after_the_retention() {
 fn a_full_coordinator_refuses_growth_and_serves_running_consumers() {
     let (mut broker, id) = Broker::with_member(join(""));
     broker.commit(&id, 1, 0, 3);
-    broker.coordinator.rows.bytes += rows::BYTES_MAX;
+    broker.coordinator.rows.total.members += rows::Budget::Members.bytes_max();
+    broker.coordinator.rows.total.offsets += rows::Budget::Offsets.bytes_max();
     assert_eq!(broker.apply(Op::Join(join(""))), Answer::Code(ErrorCode::GROUP_MAX_SIZE_REACHED));
     assert_eq!(broker.commit(&id, 1, 1, 4), ErrorCode::INVALID_COMMIT_OFFSET_SIZE);
     assert_eq!(broker.commit(&id, 1, 0, 4), ErrorCode::NONE);
+}
+
+#[test]
+fn large_groups_leave_room_for_the_members_and_offsets_of_others() {
+    let mut broker = Broker::new();
+    let mut accepted_mib = |group_id: &str| {
+        let committed_metadata = Some("m".repeat(3_800));
+        let blank = OffsetCommitRequestPartition { committed_metadata, ..Default::default() };
+        let partitions =
+            (0..9_000).map(|partition_index| OffsetCommitRequestPartition { partition_index, ..blank.clone() });
+        let topics = vec![OffsetCommitRequestTopic { name: "t".into(), partitions: partitions.collect() }];
+        let op = Op::Commit(OffsetCommitRequest { group_id: group_id.into(), topics, ..Default::default() });
+        broker.coordinator.apply(Entry { stamp_ms: 0, unique: 0, partition_exists: &|_, _| true }, &op);
+        broker.coordinator.rows.total.offsets >> 20
+    };
+    assert_eq!(["a", "b", "c", "d"].map(&mut accepted_mib), [32, 64, 96, 96]);
+    assert_eq!(broker.commit("", -1, 0, 3), ErrorCode::NONE);
+    broker.coordinator.rows.total.offsets += 1 << 30;
+    assert_eq!(joined(broker.apply(Op::Join(join("")))).generation_id, 1);
+}
+
+#[test]
+fn names_have_a_length_limit() {
+    type Field = fn(&mut JoinGroupRequest) -> &mut String;
+    let cases: [(Field, _, _); 4] = [
+        (|request| &mut request.group_id, 1024, ErrorCode::INVALID_GROUP_ID),
+        (|request| &mut request.protocol_type, 249, ErrorCode::INCONSISTENT_GROUP_PROTOCOL),
+        (|request| &mut request.protocols[0].name, 249, ErrorCode::INCONSISTENT_GROUP_PROTOCOL),
+        (|request| request.group_instance_id.get_or_insert_default(), 249, ErrorCode::INCONSISTENT_GROUP_PROTOCOL),
+    ];
+    for (field, bytes_max, code) in cases {
+        let [longest, too_long] = [bytes_max, bytes_max + 1].map(|bytes| {
+            let mut join = join("");
+            *field(&mut join.request) = "n".repeat(bytes);
+            Broker::new().apply(Op::Join(join))
+        });
+        assert_eq!((joined(longest).generation_id, too_long), (1, Answer::Code(code)));
+    }
 }

@@ -63,6 +63,7 @@ impl Fetched {
 pub struct FetchPlan {
     store: Store,
     parts: Vec<Result<Part, QueueError>>,
+    bytes_max: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,7 +87,7 @@ impl Queue {
         let bytes = fetch.bytes_max.min(FETCH_BYTES_MAX);
         let mut budget = Budget { bytes, at_least_one: true, served: BTreeSet::new() };
         let parts = fetch.partitions.iter().map(|wanted| self.fetch_partition(wanted, &mut budget)).collect();
-        FetchPlan { store: self.store.clone(), parts }
+        FetchPlan { store: self.store.clone(), parts, bytes_max: bytes - budget.bytes }
     }
 
     fn fetch_partition(&self, wanted: &FetchPartition, budget: &mut Budget) -> Result<Part, QueueError> {
@@ -111,6 +112,11 @@ impl Queue {
 }
 
 impl FetchPlan {
+    /// Returns the most that the records can take, apart from a first batch that exceeds the limits.
+    pub const fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
     /// The size of the result, if it reaches the end of every partition. Otherwise waiting would not improve it.
     pub(super) fn bytes_if_caught_up(&self) -> Option<usize> {
         let parts = self.parts.iter().map(|part| part.as_ref().ok());

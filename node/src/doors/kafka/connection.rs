@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
+use tokio::sync::{SemaphorePermit, watch};
 use tokio::time::Instant;
 use triune_mq::wire::{
     ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, ProduceRequest, Request, RequestHeader, Writer,
@@ -22,16 +22,24 @@ pub(super) struct Connection<'a, S> {
     door: &'a Arc<KafkaDoor>,
     client: Client,
     frames: Frames<'a, S>,
-    output: Writer,
+    output: Output<'a>,
     /// No request has been handled yet.
     is_new: bool,
     stop: watch::Receiver<bool>,
 }
 
+/// The responses that are not written yet.
+#[derive(Default)]
+struct Output<'a> {
+    writer: Writer,
+    /// Their share of the budget for fetched records.
+    room: Option<SemaphorePermit<'a>>,
+}
+
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     pub(super) fn new(door: &'a Arc<KafkaDoor>, stream: S, client: Client, stop: watch::Receiver<bool>) -> Self {
         let frames = Frames::new(stream, &door.large_frames);
-        Self { door, client, frames, output: Writer::default(), is_new: true, stop }
+        Self { door, client, frames, output: Output::default(), is_new: true, stop }
     }
 
     pub(super) async fn run(mut self) -> Result<Infallible, Closed> {
@@ -44,8 +52,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             };
             // Requests that precede a bad one are still answered.
             let outcome = self.handle(frame).await;
-            self.door.metrics.sent_bytes.inc_by(self.frames.write(&self.output).await? as u64);
-            self.output.clear();
+            let sent = self.frames.write(&self.output.writer, self.output.room.take()).await?;
+            self.door.metrics.sent_bytes.inc_by(sent as u64);
+            self.output.writer.clear();
             outcome?;
         }
     }
@@ -58,7 +67,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             // consumer crashes about 40 s later. One failed Fetch makes it look for the coordinator. Other clients open
             // each connection with ApiVersions.
             Ok((header, Request::Fetch(request))) if is_first && self.door.is_any_member_down() => {
-                self.output.response(&header, &self.door.refuse_fetch(request).await);
+                self.output.writer.response(&header, &self.door.refuse_fetch(request).await);
                 Ok(())
             }
             Ok((header, request)) => {
@@ -74,7 +83,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             Err(DecodeError::Unsupported { key, correlation_id, .. }) if key == ApiKey::ApiVersions as i16 => {
                 let header =
                     RequestHeader { key: ApiKey::ApiVersions, version: 0, correlation_id, client_id: Bytes::new() };
-                self.output.response(&header, &api_versions(ErrorCode::UNSUPPORTED_VERSION));
+                self.output.writer.response(&header, &api_versions(ErrorCode::UNSUPPORTED_VERSION));
                 Ok(())
             }
             Err(error) => Err(error.into()),
@@ -95,7 +104,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             });
         }
         let count = run.len();
-        let outcome = self.door.produce(run, &mut self.output).await;
+        let outcome = self.door.produce(run, &mut self.output.writer).await;
         self.door.metrics.served(ApiKey::Produce, count, began);
         outcome.and(decoded.map_err(Closed::from))
     }
@@ -106,12 +115,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     }
 }
 
-async fn dispatch(
-    door: &Arc<KafkaDoor>,
+async fn dispatch<'a>(
+    door: &'a Arc<KafkaDoor>,
     client: &Client,
     header: &RequestHeader,
     request: Request,
-    out: &mut Writer,
+    Output { writer: out, room }: &mut Output<'a>,
 ) -> Result<(), Closed> {
     let (began, version) = (Instant::now(), header.version);
     match request {
@@ -123,7 +132,7 @@ async fn dispatch(
         Request::DeleteTopics(request) => out.response(header, &door.delete_topics(request).await),
         Request::DescribeConfigs(request) => out.response(header, &door.describe_configs(request).await),
         Request::InitProducerId(request) => out.response(header, &door.init_producer_id(request).await),
-        Request::Fetch(request) => out.response(header, &door.fetch(request).await),
+        Request::Fetch(request) => out.response(header, &door.fetch(request, room).await),
         Request::ListOffsets(request) => out.response(header, &door.list_offsets(request).await),
         Request::JoinGroup(request) => out.response(header, &door.join_group(request, header, client).await),
         Request::SyncGroup(request) => out.response(header, &door.sync_group(request).await),

@@ -2,10 +2,15 @@
 //!
 //! Fetch reads the local replica: everything in it is committed, so lag only delays records. There are no fetch
 //! sessions, and both isolation levels see the same records.
+//!
+//! 1. A large request waits for room in a shared budget, and then waits only briefly for records.
+//! 2. A large response holds room in another budget until it is written. Without room, the response is made smaller, so
+//!    a client that does not read cannot block the others.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use tokio::sync::{Semaphore, SemaphorePermit};
 use triune_mq::wire::{
     ErrorCode, FetchPartitionResponse, FetchRequest, FetchResponse, FetchableTopicResponse,
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse, Records,
@@ -14,18 +19,44 @@ use triune_mq::{Fetch, FetchPartition, Fetched, FoundOffset, OffsetQuery, Offset
 use triune_transport::Nanos;
 
 use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
-use super::{KafkaDoor, unexpected};
+use super::{HOLD_MAX, KafkaDoor, unexpected};
 use crate::doors::segments::finish;
-use crate::member::api::Refusal;
+use crate::member::api::{Call, Refusal};
 use crate::member::stores::mq::{Answer, Query};
 
+/// The memory that the large fetches of all connections share. A permit is a byte.
+#[derive(Debug)]
+pub(super) struct FetchBudget {
+    requests: Semaphore,
+    responses: Semaphore,
+}
+
+impl Default for FetchBudget {
+    fn default() -> Self {
+        Self { requests: Semaphore::new(REQUESTS_BYTES_MAX), responses: Semaphore::new(RESPONSES_BYTES_MAX) }
+    }
+}
+
 impl KafkaDoor {
-    pub(super) async fn fetch(&self, request: FetchRequest) -> FetchResponse {
+    /// The caller keeps `room` until the response is written.
+    pub(super) async fn fetch<'a>(
+        &'a self,
+        mut request: FetchRequest,
+        room: &mut Option<SemaphorePermit<'a>>,
+    ) -> FetchResponse {
         if request.session_epoch > 0 {
             let error_code = self.metrics.count(ErrorCode::FETCH_SESSION_ID_NOT_FOUND);
             return FetchResponse { error_code, ..Default::default() };
         }
-        let results = self.fetch_partitions(&request).await;
+        drop_repeats(&mut request);
+        let bytes = memory_bytes(&request).min(REQUESTS_BYTES_MAX);
+        let _request_room = if bytes > SMALL_BYTES_MAX {
+            request.max_wait_ms = request.max_wait_ms.min(LARGE_WAIT_MS_MAX);
+            self.fetch_budget.requests.acquire_many(bytes as u32).await.ok()
+        } else {
+            None
+        };
+        let results = self.fetch_partitions(&request, room).await;
         self.fetch_response(request, results.into_iter())
     }
 
@@ -72,17 +103,30 @@ impl KafkaDoor {
         ListOffsetsResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
-    async fn fetch_partitions(&self, request: &FetchRequest) -> Results<Fetched> {
+    async fn fetch_partitions<'a>(
+        &'a self,
+        request: &FetchRequest,
+        room: &mut Option<SemaphorePermit<'a>>,
+    ) -> Results<Fetched> {
         let fetch = to_fetch(request);
         let count = fetch.partitions.len();
-        let mut results = finished(count, self.read_local(Query::Fetch(fetch)).await).await;
-        if results.iter().any(Result::is_err) {
-            // This replica may lag behind the one that the client used before. A wrong OFFSET_OUT_OF_RANGE would make
-            // the client reset its position, and skip or repeat records.
-            let fetch = Fetch { wait: Nanos::ZERO, ..to_fetch(request) };
-            results = finished(count, self.read(Query::Fetch(fetch)).await).await;
+        let mut answer = self.read_local(Query::Fetch(fetch)).await;
+        if let Ok(Answer::Fetch(plan)) = &answer
+            && plan.bytes_max() > SMALL_BYTES_MAX
+        {
+            *room = self.fetch_budget.responses.try_acquire_many(plan.bytes_max() as u32).ok();
+            if room.is_none() {
+                drop(answer);
+                self.metrics.shortened_fetches.inc();
+                let small = Fetch { bytes_max: SMALL_BYTES_MAX, wait: Nanos::ZERO, ..to_fetch(request) };
+                answer = self.read_local(Query::Fetch(small)).await;
+            }
         }
-        if results.iter().flatten().all(|fetched| fetched.records.is_empty()) {
+        let mut results = finished(count, answer).await;
+        if results.iter().any(may_be_lag) {
+            self.confirm_errors(request, &mut results).await;
+        }
+        if !has_records(&results) {
             if self.is_cut_off() {
                 results = all_refused(count, &Refusal::NoLeader, Kind::Read);
             }
@@ -91,6 +135,22 @@ impl KafkaDoor {
             }
         }
         results
+    }
+
+    /// This replica may lag behind the one that the client used before. A wrong OFFSET_OUT_OF_RANGE would make the client
+    /// reset its position, and skip or repeat records.
+    async fn confirm_errors(&self, request: &FetchRequest, results: &mut Results<Fetched>) {
+        let mut fetch = Fetch { bytes_max: 0, wait: Nanos::ZERO, ..to_fetch(request) };
+        let mut doubts = results.iter().map(may_be_lag);
+        fetch.partitions.retain(|_| doubts.next() == Some(true));
+        let count = fetch.partitions.len();
+        let hold = if results.iter().any(Result::is_ok) { CONFIRM_WAIT_MAX } else { HOLD_MAX };
+        let mut confirmed = finished(count, self.call(Call::read(Query::Fetch(fetch), true), hold).await).await;
+        if has_records(results) {
+            // The other partitions may have used up the request's limit.
+            confirmed.iter_mut().flatten().for_each(|fetched| fetched.records.clear());
+        }
+        results.iter_mut().filter(|result| may_be_lag(result)).zip(confirmed).for_each(|(slot, new)| *slot = new);
     }
 
     fn fetch_response(
@@ -124,6 +184,32 @@ impl KafkaDoor {
             Err(rejection) => FetchPartitionResponse { error_code: self.metrics.count(rejection.code), ..blank },
         }
     }
+}
+
+/// Like Kafka, answers a partition once.
+fn drop_repeats(request: &mut FetchRequest) {
+    let mut seen = BTreeMap::<&str, BTreeSet<i32>>::new();
+    for topic in &mut request.topics {
+        let seen = seen.entry(&topic.topic).or_default();
+        topic.partitions.retain(|wanted| seen.insert(wanted.partition));
+        topic.partitions.shrink_to_fit();
+    }
+}
+
+/// Estimates what a waiting request takes. The door and the member each copy the name for every partition.
+fn memory_bytes(request: &FetchRequest) -> usize {
+    request.topics.iter().map(|topic| topic.partitions.len() * (2 * lookup_name(&topic.topic).len() + 256)).sum()
+}
+
+fn may_be_lag(result: &Result<Fetched, Rejection>) -> bool {
+    matches!(
+        result,
+        Err(Rejection { code: ErrorCode::OFFSET_OUT_OF_RANGE | ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, .. })
+    )
+}
+
+fn has_records(results: &Results<Fetched>) -> bool {
+    results.iter().flatten().any(|fetched| !fetched.records.is_empty())
 }
 
 fn to_fetch(request: &FetchRequest) -> Fetch {
@@ -167,3 +253,11 @@ fn target(timestamp: i64) -> Result<OffsetTarget, Rejection> {
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 /// Bounds how long a consumer stays at a member that is cut off.
 const WAIT_MAX: Duration = Duration::from_secs(300);
+/// How long healthy partitions wait while the error of another one is confirmed.
+const CONFIRM_WAIT_MAX: Duration = Duration::from_millis(300);
+/// Up to this size, a request or a response needs no room in the budget. One batch can be as large.
+const SMALL_BYTES_MAX: usize = 1 << 20;
+const REQUESTS_BYTES_MAX: usize = 128 << 20;
+const RESPONSES_BYTES_MAX: usize = 256 << 20;
+/// The default of `fetch.max.wait.ms`. Other large requests may be waiting for the room.
+const LARGE_WAIT_MS_MAX: i32 = 500;

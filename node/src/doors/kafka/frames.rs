@@ -101,19 +101,20 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         elapsed.into()
     }
 
-    /// Returns the number of bytes written.
-    pub(super) async fn write(&mut self, output: &Writer) -> Result<usize, Closed> {
+    /// Returns the number of bytes written. A response that holds `room` in a shared budget times out sooner.
+    pub(super) async fn write(&mut self, output: &Writer, room: Option<SemaphorePermit<'_>>) -> Result<usize, Closed> {
+        let patience = if room.is_some() { STALL_MAX } else { IDLE_MAX };
         let mut slices: Vec<_> = output.slices().into_iter().map(IoSlice::new).collect();
         let (mut rest, mut total) = (slices.as_mut_slice(), 0);
         while !rest.is_empty() {
-            let written = timeout(IDLE_MAX, self.stream.write_vectored(rest)).await??;
+            let written = timeout(patience, self.stream.write_vectored(rest)).await??;
             if written == 0 {
                 return Err(Closed::ByClient);
             }
             IoSlice::advance_slices(&mut rest, written);
             total += written;
         }
-        timeout(IDLE_MAX, self.stream.flush()).await??;
+        timeout(patience, self.stream.flush()).await??;
         Ok(total)
     }
 
@@ -156,6 +157,15 @@ mod tests {
     use tokio::io::duplex;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unread_response_gives_its_room_back() {
+        let (budget, (_client, server), mut output) = (Semaphore::new(1), duplex(1), Writer::default());
+        triune_mq::wire::Wire::encode(&0_i32, &mut output);
+        let mut frames = Frames::new(server, &budget);
+        let written = timeout(2 * STALL_MAX, frames.write(&output, budget.try_acquire().ok())).await;
+        assert!(matches!(written, Ok(Err(Closed::TimedOut(_)))) && budget.available_permits() == 1);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_half_sent_frame_times_out_and_takes_only_the_memory_that_arrived() {

@@ -33,6 +33,7 @@ use tokio::time::{Instant, sleep, timeout};
 use triune_transport::tcp::TcpTransport;
 
 use self::connection::Connection;
+use self::fetch::FetchBudget;
 use super::{Bridge, Client};
 use crate::config::HostPort;
 use crate::member::api::{Call, Refusal, Reply};
@@ -49,6 +50,7 @@ pub(crate) struct KafkaDoor {
     metrics: Arc<KafkaMetrics>,
     /// One permit for each byte of the large requests that may be in memory together.
     large_frames: Semaphore,
+    fetch_budget: FetchBudget,
     /// No leader has been known for [`HOLD_MAX`].
     cut_off: AtomicBool,
     opened: Instant,
@@ -68,6 +70,7 @@ impl KafkaDoor {
             advertised,
             metrics,
             large_frames,
+            fetch_budget: FetchBudget::default(),
             cut_off: AtomicBool::new(false),
             opened: Instant::now(),
         }

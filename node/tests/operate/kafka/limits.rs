@@ -1,0 +1,109 @@
+//! Clients that ask for too much or do not read, and the metrics that show it.
+
+use std::io::{Read as _, Write as _};
+
+use triune_mq::wire::*;
+use triune_mq::{Batch, Sequence};
+
+use super::client::{Client, batch, eventually, fetch, produce, record, values};
+use crate::cluster::Cluster;
+
+struct Member {
+    cluster: Cluster,
+    at: usize,
+}
+
+impl Member {
+    fn connect(&self) -> Client {
+        super::connect(&self.cluster, self.at)
+    }
+
+    fn metric(&self, name: &str) -> usize {
+        let (mut http, mut page) = (Client::connect(&self.cluster.endpoints()[self.at]).0, String::new());
+        http.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+        http.read_to_string(&mut page).unwrap();
+        page.lines().find_map(|line| line.strip_prefix(&format!("triune_{name} "))?.parse().ok()).expect(name)
+    }
+}
+
+#[test]
+fn one_client_cannot_exhaust_or_block_the_port() {
+    let (cluster, at) = super::start();
+    let member = &mut Member { cluster, at };
+    let client = &mut member.connect();
+    metrics_follow_the_traffic(member, client);
+    a_large_fetch_does_not_stay_in_memory(client);
+    one_request_deletes_at_most_1000_topics(client);
+    unread_responses_are_bounded_and_block_nobody(member, client);
+    a_bad_partition_does_not_hold_back_the_others(member, client);
+}
+
+fn metrics_follow_the_traffic(member: &Member, client: &mut Client) {
+    let wide =
+        CreatableTopic { name: "wide".into(), num_partitions: 5_000, replication_factor: -1, ..Default::default() };
+    client.call(&CreateTopicsRequest { topics: vec![wide], ..Default::default() });
+    let producer_id = client.call(&InitProducerIdRequest::default()).producer_id;
+    let batch = Batch::build(&vec![record(vec![0; 50_000]); 3], Some(Sequence { producer_id, epoch: 0, first: 0 }));
+    client.produce(&produce("t", batch.bytes().clone())).unwrap();
+    (0..2).for_each(|_| drop(client.fetch("t", 0, 0)));
+    member.connect().0.write_all(b"garbage").unwrap();
+    for (name, expected) in [
+        ("mq_topics", 2),
+        ("mq_partitions", 5_001),
+        ("mq_producer_states", 1),
+        ("mq_records_total", 3),
+        ("mq_stored_bytes", batch.bytes().len()),
+        ("mq_unwritten_bytes", 0),
+        ("kafka_bad_requests_total", 1),
+        ("kafka_connections", 1),
+    ] {
+        eventually(&format!("{name} is {expected}"), || (member.metric(name) == expected).then_some(()));
+    }
+    let traffic = ["kafka_received_bytes_total", "kafka_sent_bytes_total"].map(|name| member.metric(name));
+    assert_eq!(traffic.map(|bytes| bytes / batch.bytes().len()), [1, 2]);
+}
+
+fn a_large_fetch_does_not_stay_in_memory(client: &mut Client) {
+    let mut request = fetch("wide", 0, 300_000);
+    let twice = (0..10_000).map(|n| FetchPartition { partition: n / 2, ..Default::default() });
+    request.topics[0].partitions = twice.collect();
+    assert_eq!(client.call(&request).responses[0].partitions.len(), 5_000);
+}
+
+fn one_request_deletes_at_most_1000_topics(client: &mut Client) {
+    for (count, code) in [(1_001, ErrorCode::INVALID_REQUEST), (1_000, ErrorCode::NONE)] {
+        let topic_names = ["wide".into()].into_iter().chain((1..count).map(|n| format!("t{n}"))).collect();
+        assert_eq!(client.call(&DeleteTopicsRequest { topic_names, timeout_ms: 0 }).responses[0].error_code, code);
+    }
+}
+
+fn unread_responses_are_bounded_and_block_nobody(member: &Member, client: &mut Client) {
+    client.create("large");
+    let megabyte = produce("large", batch(vec![0; 1_000_000]));
+    (0..16).for_each(|offset| assert_eq!(client.produce(&megabyte), Ok(offset)));
+    let mut request = fetch("large", 0, 0);
+    request.topics[0].partitions[0].partition_max_bytes = i32::MAX;
+    let stalled = [(); 16].map(|()| {
+        let mut client = member.connect();
+        client.send(&request);
+        client.0.peek(&mut [0]).unwrap();
+        client
+    });
+    let mut count = || values(client.call(&request)).unwrap().len();
+    assert_eq!((count(), member.metric("kafka_shortened_fetches_total")), (1, 1));
+    drop(stalled);
+    eventually("responses are large again", || (count() == 16).then_some(()));
+}
+
+fn a_bad_partition_does_not_hold_back_the_others(member: &mut Member, client: &mut Client) {
+    let mut request = fetch("t", 0, 0);
+    request.topics.extend(fetch("missing", 0, 0).topics);
+    let mut code_of_missing = || {
+        let response = client.call(&request);
+        assert_eq!(values(response.clone()).unwrap().len(), 3);
+        response.responses[1].partitions[0].error_code
+    };
+    eventually("the error is confirmed", || (code_of_missing() == ErrorCode::UNKNOWN_TOPIC_OR_PARTITION).then_some(()));
+    (1..3).for_each(|other| member.cluster.kill((member.at + other) % 3));
+    eventually("no quorum confirms it", || (code_of_missing() == ErrorCode::NOT_LEADER_OR_FOLLOWER).then_some(()));
+}

@@ -8,6 +8,7 @@ use super::cluster::*;
 use super::codec::{DecodeError, Reader, Wire, Writer};
 use super::groups::*;
 use super::records::*;
+use super::sasl::*;
 
 /// Ties the body of a request to its API.
 pub trait Api: Wire {
@@ -73,7 +74,7 @@ macro_rules! apis {
     };
 }
 
-// Key, name, versions, first flexible version, messages.
+// Key, name, versions, first flexible version (99 if none), messages.
 apis! {
      0 Produce         3..=11,  9, ProduceRequest => ProduceResponse;
      1 Fetch           4..=12, 12, FetchRequest => FetchResponse;
@@ -88,12 +89,16 @@ apis! {
     14 SyncGroup       0..=5,   4, SyncGroupRequest => SyncGroupResponse;
     15 DescribeGroups  0..=5,   5, DescribeGroupsRequest => DescribeGroupsResponse;
     16 ListGroups      0..=4,   3, ListGroupsRequest => ListGroupsResponse;
+    17 SaslHandshake   0..=1,  99, SaslHandshakeRequest => SaslHandshakeResponse;
     18 ApiVersions     0..=4,   3, ApiVersionsRequest => ApiVersionsResponse;
     19 CreateTopics    2..=7,   5, CreateTopicsRequest => CreateTopicsResponse;
     20 DeleteTopics    1..=5,   4, DeleteTopicsRequest => DeleteTopicsResponse;
     22 InitProducerId  0..=4,   2, InitProducerIdRequest => InitProducerIdResponse;
     32 DescribeConfigs 1..=4,   4, DescribeConfigsRequest => DescribeConfigsResponse;
+    36 SaslAuthenticate 0..=2,   2, SaslAuthenticateRequest => SaslAuthenticateResponse;
     42 DeleteGroups    0..=2,   2, DeleteGroupsRequest => DeleteGroupsResponse;
+    50 DescribeUserScramCredentials 0..=0,   0, DescribeUserScramCredentialsRequest => DescribeUserScramCredentialsResponse;
+    51 AlterUserScramCredentials 0..=0,   0, AlterUserScramCredentialsRequest => AlterUserScramCredentialsResponse;
 }
 
 /// What precedes the body of a request.
@@ -147,6 +152,12 @@ impl Writer {
             writer.empty_tags();
             body.encode(writer);
         });
+    }
+
+    /// Appends a frame without a header. SASL tokens have this form after a version 0 handshake.
+    pub fn raw_token(&mut self, token: &Bytes) {
+        self.flexible = false;
+        token.encode(self);
     }
 
     /// Appends the response to `request` with its size prefix and header.

@@ -46,6 +46,11 @@ codes! {
     26 INVALID_SESSION_TIMEOUT "the session timeout is outside the allowed range";
     27 REBALANCE_IN_PROGRESS "the group is rebalancing; join again";
     28 INVALID_COMMIT_OFFSET_SIZE "there is no room for the offsets";
+    29 TOPIC_AUTHORIZATION_FAILED "the user lacks the right to this topic";
+    30 GROUP_AUTHORIZATION_FAILED "the user lacks the right to this group";
+    31 CLUSTER_AUTHORIZATION_FAILED "the user lacks the right to this operation";
+    33 UNSUPPORTED_SASL_MECHANISM "the broker does not support this SASL mechanism";
+    34 ILLEGAL_SASL_STATE "the request is not the next step of the login";
     35 UNSUPPORTED_VERSION "the broker does not support this version or feature";
     36 TOPIC_ALREADY_EXISTS "a topic with this name exists";
     37 INVALID_PARTITIONS "the number of partitions is outside the allowed range";
@@ -58,6 +63,7 @@ codes! {
     45 OUT_OF_ORDER_SEQUENCE_NUMBER "an earlier batch of this producer is missing";
     47 INVALID_PRODUCER_EPOCH "the producer has used a newer epoch";
     56 KAFKA_STORAGE_ERROR "the broker's disk is full or damaged";
+    58 SASL_AUTHENTICATION_FAILED "the user name or password is wrong";
     59 UNKNOWN_PRODUCER_ID "the broker has no state for this producer";
     68 NON_EMPTY_GROUP "the group still has members";
     69 GROUP_ID_NOT_FOUND "the group does not exist";
@@ -66,6 +72,9 @@ codes! {
     81 GROUP_MAX_SIZE_REACHED "there is no room for the member";
     82 FENCED_INSTANCE_ID "another member has joined with this instance id";
     87 INVALID_RECORD "the record batch is not valid";
+    91 RESOURCE_NOT_FOUND "the user has no such credential";
+    92 DUPLICATE_RESOURCE "the request names a credential twice";
+    93 UNACCEPTABLE_CREDENTIAL "the name, salt, hash or number of iterations is outside the allowed range";
     100 UNKNOWN_TOPIC_ID "no topic has this id";
 }
 

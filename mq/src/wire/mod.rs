@@ -29,6 +29,7 @@ mod codec;
 mod error_code;
 mod groups;
 mod records;
+mod sasl;
 #[cfg(test)]
 mod tests;
 
@@ -39,3 +40,4 @@ pub(crate) use codec::{from_stored, messages, to_stored};
 pub use error_code::ErrorCode;
 pub use groups::*;
 pub use records::*;
+pub use sasl::*;

@@ -14,3 +14,4 @@ pub mod segments;
 pub use accept::{Acceptor, Connection, ConnectionLimit};
 pub use bridge::{Bridge, CallError, Port, PortError, Topology, WatchItem, WatchStream};
 pub use client::{Client, User};
+pub use kafka::sasl;

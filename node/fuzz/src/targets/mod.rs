@@ -13,6 +13,7 @@ mod files;
 mod kafka;
 mod member;
 mod resp;
+mod sasl;
 mod transport;
 
 use bytes::Bytes;
@@ -38,6 +39,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "identity", run: files::identity, seeds: files::identity_seeds },
     Target { name: "batch", run: batch::produce, seeds: batch::seeds },
     Target { name: "kafka", run: kafka::requests, seeds: kafka::seeds },
+    Target { name: "sasl", run: sasl::tokens, seeds: sasl::seeds },
     Target { name: "resp", run: resp::stream, seeds: resp::stream_seeds },
     Target { name: "acl", run: resp::rules, seeds: resp::rules_seeds },
     Target { name: "cache-dump", run: resp::dump, seeds: resp::dump_seeds },

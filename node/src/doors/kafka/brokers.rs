@@ -10,6 +10,7 @@ use triune_transport::NodeId;
 
 use super::errors::Rejection;
 use super::frames::Closed;
+use super::rights::{Need, Rights};
 use super::{HOLD_MAX, KafkaDoor};
 use crate::config::HostPort;
 use crate::doors::Topology;
@@ -27,9 +28,10 @@ pub(super) struct Brokers {
 }
 
 impl KafkaDoor {
-    /// The port opens before the member runs. Requests that arrive in between are held here.
+    /// The port opens before the member runs and knows the users. Requests that arrive in between are held here.
     pub(super) async fn wait_for_cluster(&self) -> Result<(), Closed> {
         let has_joined = |topology: &Topology| topology.members.iter().any(|member| member.node() == topology.node);
+        timeout(HOLD_MAX, self.bridge.logins().ready()).await.or(Err(Closed::NoCluster))?;
         match timeout(HOLD_MAX, self.bridge.topology().wait_for(has_joined)).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(Closed::NoCluster),
@@ -77,17 +79,26 @@ impl KafkaDoor {
         topology.members.iter().any(|member| member.is_started() && !self.reaches(&topology, member.node()))
     }
 
-    pub(super) async fn find_coordinator(&self, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
-        let broker = match request.key_type {
-            GROUP => self.brokers().await.ok_or_else(|| ErrorCode::COORDINATOR_NOT_AVAILABLE.into()),
-            TRANSACTION => Err(Rejection::no_transactions()),
-            _ => Err(ErrorCode::INVALID_REQUEST.into()),
+    pub(super) async fn find_coordinator(
+        &self,
+        rights: &Rights,
+        request: FindCoordinatorRequest,
+    ) -> FindCoordinatorResponse {
+        let preferred = self.brokers().await.map(|brokers| brokers.preferred);
+        let broker = |key: &str| {
+            match request.key_type {
+                GROUP => rights.group(Need::Describe, key)?,
+                TRANSACTION => return Err(Rejection::no_transactions()),
+                _ => return Err(ErrorCode::INVALID_REQUEST.into()),
+            }
+            preferred.clone().ok_or_else(|| ErrorCode::COORDINATOR_NOT_AVAILABLE.into())
         };
-        let found = match broker.map(|brokers| brokers.preferred) {
+        let find = |key: String| match broker(&key) {
             Ok(MetadataResponseBroker { node_id, host, port, .. }) => {
-                FoundCoordinator { node_id, host, port, ..Default::default() }
+                FoundCoordinator { key, node_id, host, port, ..Default::default() }
             }
             Err(Rejection { code, message }) => FoundCoordinator {
+                key,
                 node_id: -1,
                 port: -1,
                 error_code: self.metrics.count(code),
@@ -96,9 +107,9 @@ impl KafkaDoor {
             },
         };
         // The version decides whether the list or the single fields are sent.
-        let keys = request.coordinator_keys.into_iter();
-        let coordinators = keys.map(|key| FoundCoordinator { key, ..found.clone() }).collect();
-        let FoundCoordinator { node_id, host, port, error_code, error_message, .. } = found;
+        let coordinators: Vec<_> = request.coordinator_keys.into_iter().map(find).collect();
+        let single = coordinators.first().cloned().unwrap_or_else(|| find(request.key));
+        let FoundCoordinator { node_id, host, port, error_code, error_message, .. } = single;
         FindCoordinatorResponse { throttle_time_ms: 0, error_code, error_message, node_id, host, port, coordinators }
     }
 

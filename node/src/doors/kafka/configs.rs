@@ -7,6 +7,7 @@ use triune_mq::wire::{
 
 use super::KafkaDoor;
 use super::errors::Rejection;
+use super::rights::Rights;
 
 struct Setting {
     topic_key: &'static str,
@@ -35,14 +36,18 @@ const SETTINGS: [Setting; 6] = [
 const _: () = assert!(triune_mq::BATCH_BYTES_MAX == 1_048_588);
 
 impl KafkaDoor {
-    pub(super) async fn describe_configs(&self, request: DescribeConfigsRequest) -> DescribeConfigsResponse {
+    pub(super) async fn describe_configs(
+        &self,
+        rights: &Rights,
+        request: DescribeConfigsRequest,
+    ) -> DescribeConfigsResponse {
         let topics = request.resources.iter().filter(|resource| resource.resource_type == TOPIC);
         let names: Vec<_> = topics.map(|resource| resource.resource_name.clone()).collect();
-        let mut topics = self.find_topics(&names, false).await.into_iter();
+        let mut topics = self.find_topics(rights, &names, false).await.into_iter();
         let results = request.resources.into_iter().map(|resource| {
             let rejection = match resource.resource_type {
                 TOPIC => topics.next().and_then(Result::err),
-                BROKER => None,
+                BROKER => rights.cluster().err().map(Rejection::from),
                 _ => Some(Rejection::new(ErrorCode::INVALID_REQUEST, "only topics and brokers have settings")),
             };
             let (code, error_message) = rejection.map(|rejection| (rejection.code, rejection.message)).unzip();

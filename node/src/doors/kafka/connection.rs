@@ -5,22 +5,26 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{SemaphorePermit, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use triune_mq::wire::{
-    ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, ProduceRequest, Request, RequestHeader, Writer,
+    ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, ProduceRequest, Request, RequestHeader,
+    SaslAuthenticateResponse, Writer,
 };
 
 use super::KafkaDoor;
-use super::frames::{Closed, Frames};
+use super::frames::{Closed, FRAME_BYTES_MAX, Frames};
+use super::rights::Rights;
+use super::session::Session;
 use crate::doors::Client;
 
 pub(super) struct Connection<'a, S> {
     door: &'a Arc<KafkaDoor>,
-    client: Client,
+    session: Session<'a>,
     frames: Frames<'a, S>,
     output: Output<'a>,
     /// No request has been handled yet.
@@ -37,48 +41,55 @@ struct Output<'a> {
 }
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
-    pub(super) fn new(door: &'a Arc<KafkaDoor>, stream: S, client: Client, stop: watch::Receiver<bool>) -> Self {
+    pub(super) fn new(door: &'a Arc<KafkaDoor>, stream: S, client: &Client, stop: watch::Receiver<bool>) -> Self {
         let frames = Frames::new(stream, &door.large_frames);
-        Self { door, client, frames, output: Output::default(), is_new: true, stop }
+        let session = Session::new(&door.bridge, client);
+        Self { door, session, frames, output: Output::default(), is_new: true, stop }
     }
 
     pub(super) async fn run(mut self) -> Result<Infallible, Closed> {
         self.door.wait_for_cluster().await?;
         loop {
-            let frame = tokio::select! {
-                biased;
-                _ = self.stop.wait_for(|stop| *stop) => return Err(Closed::Stopping),
-                frame = self.frames.next() => frame?,
-            };
-            // Requests that precede a bad one are still answered.
-            let outcome = self.handle(frame).await;
-            let sent = self.frames.write(&self.output.writer, self.output.room.take()).await?;
-            self.door.metrics.sent_bytes.inc_by(sent as u64);
-            self.output.writer.clear();
-            outcome?;
+            if self.session.rights().is_none() {
+                self.log_in().await?;
+            }
+            self.serve_next(FRAME_BYTES_MAX).await?;
         }
     }
 
+    async fn log_in(&mut self) -> Result<(), Closed> {
+        let exchange = async {
+            while self.session.rights().is_none() {
+                self.serve_next(LOGIN_FRAME_BYTES_MAX).await?;
+            }
+            Ok(())
+        };
+        timeout(LOGIN_TIME_MAX, exchange).await?
+    }
+
+    async fn serve_next(&mut self, bytes_max: usize) -> Result<(), Closed> {
+        let frame = tokio::select! {
+            biased;
+            _ = self.stop.wait_for(|stop| *stop) => return Err(Closed::Stopping),
+            frame = self.frames.next(bytes_max) => frame?,
+        };
+        // Requests that precede a bad one are still answered.
+        let outcome = self.handle(frame).await;
+        let sent = self.frames.write(&self.output.writer, self.output.room.take()).await?;
+        self.door.metrics.sent_bytes.inc_by(sent as u64);
+        self.output.writer.clear();
+        outcome
+    }
+
     async fn handle(&mut self, frame: Bytes) -> Result<(), Closed> {
-        let is_first = std::mem::take(&mut self.is_new);
+        if self.session.expects_raw_token() {
+            let token = self.session.authenticate(&frame).await;
+            return token
+                .map(|token| self.output.writer.raw_token(&token))
+                .map_err(|error| Closed::LoginFailed(error.code));
+        }
         match self.decode(frame) {
-            Ok((header, Request::Produce(request))) => self.produce(header, request).await,
-            // After a broker's death, kafkajs fetches from another one but keeps calling the dead coordinator, until its
-            // consumer crashes about 40 s later. One failed Fetch makes it look for the coordinator. Other clients open
-            // each connection with ApiVersions.
-            Ok((header, Request::Fetch(request))) if is_first && self.door.is_any_member_down() => {
-                self.output.writer.response(&header, &self.door.refuse_fetch(request).await);
-                Ok(())
-            }
-            Ok((header, request)) => {
-                let may_wait_long = matches!(header.key, ApiKey::Fetch | ApiKey::JoinGroup | ApiKey::SyncGroup);
-                tokio::select! {
-                    biased;
-                    outcome = dispatch(self.door, &self.client, &header, request, &mut self.output) => outcome,
-                    closed = self.frames.disconnected(), if may_wait_long => Err(closed),
-                    _ = self.stop.wait_for(|stop| *stop), if may_wait_long => Err(Closed::Stopping),
-                }
-            }
+            Ok((header, request)) => self.handle_decoded(header, request).await,
             // A client opens with its newest version and expects the error in version 0 (KIP-511).
             Err(DecodeError::Unsupported { key, correlation_id, .. }) if key == ApiKey::ApiVersions as i16 => {
                 let header =
@@ -90,8 +101,67 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         }
     }
 
+    /// Serves the three APIs that need no login, and passes the others on.
+    async fn handle_decoded(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
+        let (began, out) = (Instant::now(), &mut self.output.writer);
+        let code = match request {
+            Request::ApiVersions(_) => {
+                self.is_new = false;
+                out.response(&header, &api_versions(ErrorCode::NONE));
+                ErrorCode::NONE
+            }
+            Request::SaslHandshake(request) => {
+                let response = self.session.handshake(&request.mechanism, header.version);
+                out.response(&header, &response);
+                response.error_code
+            }
+            Request::SaslAuthenticate(request) => {
+                let mut response = SaslAuthenticateResponse::default();
+                match self.session.authenticate(&request.auth_bytes).await {
+                    Ok(token) => response.auth_bytes = token,
+                    Err(error) => (response.error_code, response.error_message) = (error.code, Some(error.message)),
+                }
+                out.response(&header, &response);
+                response.error_code
+            }
+            request => {
+                if self.session.rights().is_none() {
+                    // The user that a certificate names may be newer than this member's table.
+                    self.door.bridge.logins().catch_up().await;
+                }
+                return self.handle_protected(header, request).await;
+            }
+        };
+        self.door.metrics.served(header.key, 1, began);
+        self.door.metrics.count(code).into_result().map_err(Closed::LoginFailed)
+    }
+
+    async fn handle_protected(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
+        let is_first = std::mem::take(&mut self.is_new);
+        match request {
+            Request::Produce(request) => self.produce(header, request).await,
+            // After a broker's death, kafkajs fetches from another one but keeps calling the dead coordinator, until its
+            // consumer crashes about 40 s later. One failed Fetch makes it look for the coordinator. Other clients open
+            // each connection with ApiVersions.
+            Request::Fetch(request) if is_first && self.door.is_any_member_down() => {
+                authorize(&mut self.session, header.key)?;
+                self.output.writer.response(&header, &self.door.refuse_fetch(request).await);
+                Ok(())
+            }
+            request => {
+                let may_wait_long = matches!(header.key, ApiKey::Fetch | ApiKey::JoinGroup | ApiKey::SyncGroup);
+                tokio::select! {
+                    biased;
+                    outcome = dispatch(self.door, &mut self.session, &header, request, &mut self.output) => outcome,
+                    closed = self.frames.disconnected(), if may_wait_long => Err(closed),
+                    _ = self.stop.wait_for(|stop| *stop), if may_wait_long => Err(Closed::Stopping),
+                }
+            }
+        }
+    }
+
     async fn produce(&mut self, header: RequestHeader, request: ProduceRequest) -> Result<(), Closed> {
-        let began = Instant::now();
+        let (began, rights) = (Instant::now(), authorize(&mut self.session, header.key)?);
         let is_produce = |frame: &[u8]| frame.starts_with(&(ApiKey::Produce as i16).to_be_bytes());
         let (mut run, mut decoded) = (vec![(header, request)], Ok(()));
         while decoded.is_ok()
@@ -104,7 +174,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             });
         }
         let count = run.len();
-        let outcome = self.door.produce(run, &mut self.output.writer).await;
+        let outcome = self.door.produce(&rights, run, &mut self.output.writer).await;
         self.door.metrics.served(ApiKey::Produce, count, began);
         outcome.and(decoded.map_err(Closed::from))
     }
@@ -117,35 +187,52 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
 async fn dispatch<'a>(
     door: &'a Arc<KafkaDoor>,
-    client: &Client,
+    session: &mut Session<'_>,
     header: &RequestHeader,
     request: Request,
     Output { writer: out, room }: &mut Output<'a>,
 ) -> Result<(), Closed> {
     let (began, version) = (Instant::now(), header.version);
+    let rights = &authorize(session, header.key)?;
     match request {
-        Request::Produce(_) => unreachable!("Produce requests are handled in runs"),
-        Request::ApiVersions(_) => out.response(header, &api_versions(ErrorCode::NONE)),
-        Request::Metadata(request) => out.response(header, &door.metadata(request, version).await?),
-        Request::FindCoordinator(request) => out.response(header, &door.find_coordinator(request).await),
-        Request::CreateTopics(request) => out.response(header, &door.create_topics(request).await),
-        Request::DeleteTopics(request) => out.response(header, &door.delete_topics(request).await),
-        Request::DescribeConfigs(request) => out.response(header, &door.describe_configs(request).await),
-        Request::InitProducerId(request) => out.response(header, &door.init_producer_id(request).await),
-        Request::Fetch(request) => out.response(header, &door.fetch(request, room).await),
-        Request::ListOffsets(request) => out.response(header, &door.list_offsets(request).await),
-        Request::JoinGroup(request) => out.response(header, &door.join_group(request, header, client).await),
-        Request::SyncGroup(request) => out.response(header, &door.sync_group(request).await),
-        Request::Heartbeat(request) => out.response(header, &door.heartbeat(request).await),
-        Request::LeaveGroup(request) => out.response(header, &door.leave_group(request, version).await),
-        Request::OffsetCommit(request) => out.response(header, &door.offset_commit(request).await),
-        Request::OffsetFetch(request) => out.response(header, &door.offset_fetch(request).await),
-        Request::ListGroups(request) => out.response(header, &door.list_groups(request).await),
-        Request::DescribeGroups(request) => out.response(header, &door.describe_groups(request).await),
-        Request::DeleteGroups(request) => out.response(header, &door.delete_groups(request).await),
+        Request::Produce(_) | Request::ApiVersions(_) | Request::SaslHandshake(_) | Request::SaslAuthenticate(_) => {
+            unreachable!("the connection serves these itself")
+        }
+        Request::DescribeUserScramCredentials(request) => {
+            out.response(header, &door.describe_credentials(rights, request).await)
+        }
+        Request::AlterUserScramCredentials(request) => {
+            out.response(header, &door.alter_credentials(rights, &session.principal, request).await)
+        }
+        Request::Metadata(request) => out.response(header, &door.metadata(rights, request, version).await?),
+        Request::FindCoordinator(request) => out.response(header, &door.find_coordinator(rights, request).await),
+        Request::CreateTopics(request) => out.response(header, &door.create_topics(rights, request).await),
+        Request::DeleteTopics(request) => out.response(header, &door.delete_topics(rights, request).await),
+        Request::DescribeConfigs(request) => out.response(header, &door.describe_configs(rights, request).await),
+        Request::InitProducerId(request) => out.response(header, &door.init_producer_id(rights, request).await),
+        Request::Fetch(request) => {
+            let response = door.fetch(rights, request, room).await;
+            out.response(header, &door.without_revoked(&authorize(session, header.key)?, response));
+        }
+        Request::ListOffsets(request) => out.response(header, &door.list_offsets(rights, request).await),
+        Request::JoinGroup(request) => {
+            out.response(header, &door.join_group(rights, request, header, session.address).await)
+        }
+        Request::SyncGroup(request) => out.response(header, &door.sync_group(rights, request).await),
+        Request::Heartbeat(request) => out.response(header, &door.heartbeat(rights, request).await),
+        Request::LeaveGroup(request) => out.response(header, &door.leave_group(rights, request, version).await),
+        Request::OffsetCommit(request) => out.response(header, &door.offset_commit(rights, request).await),
+        Request::OffsetFetch(request) => out.response(header, &door.offset_fetch(rights, request).await),
+        Request::ListGroups(request) => out.response(header, &door.list_groups(rights, request).await),
+        Request::DescribeGroups(request) => out.response(header, &door.describe_groups(rights, request).await),
+        Request::DeleteGroups(request) => out.response(header, &door.delete_groups(rights, request).await),
     }
     door.metrics.served(header.key, 1, began);
     Ok(())
+}
+
+fn authorize(session: &mut Session<'_>, api: ApiKey) -> Result<Rights, Closed> {
+    session.rights().filter(|rights| rights.may_call(api)).cloned().ok_or(Closed::Unauthorized(api))
 }
 
 fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
@@ -160,3 +247,25 @@ fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
 
 /// Bounds the time for which one connection occupies the thread.
 const RUN_REQUESTS_MAX: usize = 1024;
+/// For the whole login, including the delay after wrong passwords.
+const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
+const LOGIN_FRAME_BYTES_MAX: usize = 16 << 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::doors::auth::AuthSettings;
+    use crate::doors::{Bridge, User};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_does_not_log_in_is_disconnected() {
+        let bridge = Bridge::with_auth(AuthSettings { root_password: Some(Default::default()), ..Default::default() });
+        let door =
+            Arc::new(KafkaDoor::new(bridge.into(), Default::default(), "host:1".parse().unwrap(), Arc::default()));
+        let address = ([127, 0, 0, 1], 1).into();
+        let client = Client { user: User::Anonymous, remote: address, local: address };
+        let ((_client, stream), (_running, stop)) = (tokio::io::duplex(64), watch::channel(false));
+        let outcome = timeout(2 * LOGIN_TIME_MAX, Connection::new(&door, stream, &client, stop).log_in()).await;
+        assert!(matches!(outcome, Ok(Err(Closed::TimedOut(_)))));
+    }
+}

@@ -29,6 +29,7 @@ pub(super) enum Kind {
 pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
     use Refusal::{Busy, Corrupt, Exhausted, Invalid, NeverProposed, NoLeader, NoSpace, NotLeader, Stopped, TooLarge};
     match (kind, refusal) {
+        (_, Refusal::Auth(_)) => ErrorCode::CLUSTER_AUTHORIZATION_FAILED,
         // After the other coordinator errors, some producers stop asking.
         (Kind::ProducerId, _) => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
         (Kind::Metadata, _) => ErrorCode::LEADER_NOT_AVAILABLE,

@@ -19,6 +19,7 @@ use triune_mq::{Fetch, FetchPartition, Fetched, FoundOffset, OffsetQuery, Offset
 use triune_transport::Nanos;
 
 use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
+use super::rights::{Need, Rights};
 use super::{HOLD_MAX, KafkaDoor, unexpected};
 use crate::doors::segments::finish;
 use crate::member::api::{Call, Refusal};
@@ -41,6 +42,7 @@ impl KafkaDoor {
     /// The caller keeps `room` until the response is written.
     pub(super) async fn fetch<'a>(
         &'a self,
+        rights: &Rights,
         mut request: FetchRequest,
         room: &mut Option<SemaphorePermit<'a>>,
     ) -> FetchResponse {
@@ -49,6 +51,11 @@ impl KafkaDoor {
             return FetchResponse { error_code, ..Default::default() };
         }
         drop_repeats(&mut request);
+        let denied: Vec<_> =
+            request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.topic).is_err()).collect();
+        if request.topics.is_empty() && !denied.is_empty() {
+            tokio::time::sleep(ERROR_DELAY).await;
+        }
         let bytes = memory_bytes(&request).min(REQUESTS_BYTES_MAX);
         let _request_room = if bytes > SMALL_BYTES_MAX {
             request.max_wait_ms = request.max_wait_ms.min(LARGE_WAIT_MS_MAX);
@@ -57,7 +64,20 @@ impl KafkaDoor {
             None
         };
         let results = self.fetch_partitions(&request, room).await;
-        self.fetch_response(request, results.into_iter())
+        request.topics.extend(denied);
+        let denials = std::iter::repeat_with(|| Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED.into()));
+        self.fetch_response(request, results.into_iter().chain(denials))
+    }
+
+    /// A long poll must not deliver records that were written after its user lost the right to them.
+    pub(super) fn without_revoked(&self, rights: &Rights, mut response: FetchResponse) -> FetchResponse {
+        for topic in &mut response.responses {
+            let Err(code) = rights.topic(Need::Read, &topic.topic) else { continue };
+            for partition in topic.partitions.iter_mut().filter(|partition| partition.error_code != code) {
+                *partition = self.fetched(partition.partition_index, Err(code.into()));
+            }
+        }
+        response
     }
 
     /// Tells the client to refresh what it knows about the cluster.
@@ -66,9 +86,13 @@ impl KafkaDoor {
         self.fetch_response(request, std::iter::repeat(Err(ErrorCode::NOT_LEADER_OR_FOLLOWER.into())))
     }
 
-    pub(super) async fn list_offsets(&self, request: ListOffsetsRequest) -> ListOffsetsResponse {
+    pub(super) async fn list_offsets(&self, rights: &Rights, request: ListOffsetsRequest) -> ListOffsetsResponse {
         let (mut queries, mut checks, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
         for topic in &request.topics {
+            if let Err(code) = rights.topic(Need::Describe, &topic.name) {
+                checks.resize(checks.len() + topic.partitions.len(), Err(code.into()));
+                continue;
+            }
             let name = lookup_name(&topic.name);
             for wanted in &topic.partitions {
                 // A search by time may read 1 MiB, so a request must not repeat it.

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
-use triune_mq::wire::{DecodeError, Writer};
+use triune_mq::wire::{ApiKey, DecodeError, ErrorCode, Writer};
 
 use crate::member::api::Refusal;
 
@@ -29,10 +29,14 @@ pub(super) enum Closed {
     Refused(Refusal),
     #[error("a Produce with acks=0 failed")]
     UnacknowledgedFailure,
+    #[error("the client sent {0:?} without a login that allows it")]
+    Unauthorized(ApiKey),
+    #[error("the login failed: {0}")]
+    LoginFailed(ErrorCode),
     #[error("the client was silent for too long")]
     TimedOut(#[from] Elapsed),
-    #[error("a request announces {0} bytes; the limit is {FRAME_BYTES_MAX}")]
-    Oversized(usize),
+    #[error("a request announces {0} bytes; the limit is {1}")]
+    Oversized(usize, usize),
     #[error(transparent)]
     Undecodable(#[from] DecodeError),
     #[error(transparent)]
@@ -41,7 +45,7 @@ pub(super) enum Closed {
 
 impl Closed {
     pub(super) const fn is_bad_request(&self) -> bool {
-        matches!(self, Self::Oversized(_) | Self::Undecodable(_))
+        matches!(self, Self::Oversized(..) | Self::Undecodable(_))
     }
 }
 
@@ -60,18 +64,18 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
     }
 
     /// Waits for the next frame and returns it without its size.
-    pub(super) async fn next(&mut self) -> Result<Bytes, Closed> {
+    pub(super) async fn next(&mut self, bytes_max: usize) -> Result<Bytes, Closed> {
         if self.reserved.take().is_some() {
             // Frees the allocation of the previous, large frame.
             self.buffer = BytesMut::from(self.buffer.as_ref());
         }
         loop {
+            let size = self.announced().unwrap_or(0);
+            if size > bytes_max {
+                return Err(Closed::Oversized(size, bytes_max));
+            }
             if let Some(frame) = self.next_buffered(|_| true) {
                 return Ok(frame);
-            }
-            let size = self.announced().unwrap_or(0);
-            if size > FRAME_BYTES_MAX {
-                return Err(Closed::Oversized(size));
             }
             if self.buffer.len() < READ_AHEAD_BYTES {
                 timeout(if self.buffer.is_empty() { IDLE_MAX } else { STALL_MAX }, self.read()).await??;
@@ -142,7 +146,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
 
 const SIZE_BYTES: usize = 4;
 /// Kafka's default for `socket.request.max.bytes`.
-const FRAME_BYTES_MAX: usize = 100 << 20;
+pub(super) const FRAME_BYTES_MAX: usize = 100 << 20;
 pub(super) const LARGE_FRAMES_BYTES_MAX: usize = 256 << 20;
 /// Most clients limit their requests to 1 MiB, so they never wait for the shared budget.
 const READ_AHEAD_BYTES: usize = 2 << 20;
@@ -172,7 +176,7 @@ mod tests {
         let (budget, (mut client, server)) = (Semaphore::new(0), duplex(64));
         client.write_all(&(FRAME_BYTES_MAX as u32).to_be_bytes()).await.unwrap();
         let mut frames = Frames::new(server, &budget);
-        assert!(matches!(timeout(2 * STALL_MAX, frames.next()).await, Ok(Err(Closed::TimedOut(_)))));
+        assert!(matches!(timeout(2 * STALL_MAX, frames.next(FRAME_BYTES_MAX)).await, Ok(Err(Closed::TimedOut(_)))));
         assert!(frames.buffer.capacity() <= READ_BYTES_MIN);
     }
 
@@ -183,9 +187,9 @@ mod tests {
         let wire = [&(SIZE as u32).to_be_bytes()[..], &vec![0; SIZE], b"\0\0\0\x01x"].concat();
         tokio::spawn(async move { client.write_all(&wire).await });
         let mut frames = Frames::new(server, &budget);
-        assert!(timeout(STALL_MAX, frames.next()).await.is_err());
+        assert!(timeout(STALL_MAX, frames.next(FRAME_BYTES_MAX)).await.is_err());
         budget.add_permits(1);
-        assert_eq!(frames.next().await.unwrap().len(), SIZE);
-        assert_eq!((frames.next().await.unwrap(), budget.available_permits()), ("x".into(), SIZE));
+        assert_eq!(frames.next(FRAME_BYTES_MAX).await.unwrap().len(), SIZE);
+        assert_eq!((frames.next(FRAME_BYTES_MAX).await.unwrap(), budget.available_permits()), ("x".into(), SIZE));
     }
 }

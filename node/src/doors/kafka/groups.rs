@@ -1,6 +1,7 @@
 //! Consumer groups and committed offsets. The rules are in [`triune_mq::group`].
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,47 +11,50 @@ use triune_mq::wire::{
     DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
     DescribedGroup, ErrorCode, HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse,
     LeaveGroupRequest, LeaveGroupResponse, ListGroupsRequest, ListGroupsResponse, MemberIdentity, OffsetCommitRequest,
-    OffsetCommitResponse, OffsetFetchRequest, OffsetFetchResponse, OffsetFetchResponsePartition,
-    OffsetFetchResponseTopic, RequestHeader, SyncGroupRequest, SyncGroupResponse,
+    OffsetCommitResponse, OffsetCommitResponseTopic, OffsetFetchRequest, OffsetFetchResponse,
+    OffsetFetchResponsePartition, OffsetFetchResponseTopic, RequestHeader, SyncGroupRequest, SyncGroupResponse,
 };
 
 use super::errors::{Kind, code_of};
+use super::rights::{Need, Rights};
 use super::topics::distinct;
 use super::{HOLD_MAX, KafkaDoor, unexpected};
-use crate::doors::Client;
 use crate::member::api::{Call, Refusal};
 use crate::member::stores::{LeaderRequest, mq};
 
 impl KafkaDoor {
     pub(super) async fn join_group(
         &self,
+        rights: &Rights,
         request: JoinGroupRequest,
         header: &RequestHeader,
-        client: &Client,
+        address: IpAddr,
     ) -> JoinGroupResponse {
         let member_id = request.member_id.clone();
         let join = Join {
             request,
             client_id: String::from_utf8_lossy(&header.client_id).into(),
-            client_host: format!("/{}", client.remote.ip()),
+            client_host: format!("/{address}"),
             two_steps: header.version >= 4,
         };
-        match self.change_group(Op::Join(join)).await {
+        match self.change_group(rights, Op::Join(join)).await {
             Answer::Joined(response) => response,
             other => JoinGroupResponse { error_code: self.code(&other), member_id, ..Default::default() },
         }
     }
 
-    pub(super) async fn sync_group(&self, request: SyncGroupRequest) -> SyncGroupResponse {
-        match self.change_group(Op::Sync(request)).await {
+    pub(super) async fn sync_group(&self, rights: &Rights, request: SyncGroupRequest) -> SyncGroupResponse {
+        match self.change_group(rights, Op::Sync(request)).await {
             Answer::Synced(response) => response,
             other => SyncGroupResponse { error_code: self.code(&other), ..Default::default() },
         }
     }
 
     /// Success without a leader is safe: the next leader restarts the session, and commits are fenced by the log.
-    pub(super) async fn heartbeat(self: &Arc<Self>, request: HeartbeatRequest) -> HeartbeatResponse {
-        let error_code = if self.is_cut_off() {
+    pub(super) async fn heartbeat(self: &Arc<Self>, rights: &Rights, request: HeartbeatRequest) -> HeartbeatResponse {
+        let error_code = if let Err(code) = rights.group(Need::Read, &request.group_id) {
+            self.metrics.count(code)
+        } else if self.is_cut_off() {
             self.metrics.count(UNAVAILABLE)
         } else if self.knows_leader() {
             // A task of its own, so that a slow leader still gets the heartbeat after the client has its response.
@@ -65,12 +69,17 @@ impl KafkaDoor {
         HeartbeatResponse { throttle_time_ms: 0, error_code }
     }
 
-    pub(super) async fn leave_group(&self, mut request: LeaveGroupRequest, version: i16) -> LeaveGroupResponse {
+    pub(super) async fn leave_group(
+        &self,
+        rights: &Rights,
+        mut request: LeaveGroupRequest,
+        version: i16,
+    ) -> LeaveGroupResponse {
         let is_single = version < 3;
         if is_single {
             request.members = vec![MemberIdentity { member_id: request.member_id.clone(), ..Default::default() }];
         }
-        match self.change_group(Op::Leave(request)).await {
+        match self.change_group(rights, Op::Leave(request)).await {
             Answer::Left(members) => {
                 let error_code = members.first().filter(|_| is_single).map_or(ErrorCode::NONE, |only| only.error_code);
                 LeaveGroupResponse { throttle_time_ms: 0, error_code, members }
@@ -79,34 +88,56 @@ impl KafkaDoor {
         }
     }
 
-    pub(super) async fn offset_commit(&self, request: OffsetCommitRequest) -> OffsetCommitResponse {
-        let topics = match self.change_group(Op::Commit(request.clone())).await {
+    pub(super) async fn offset_commit(
+        &self,
+        rights: &Rights,
+        mut request: OffsetCommitRequest,
+    ) -> OffsetCommitResponse {
+        let denied = self.take_denied(rights, &mut request);
+        let mut topics = match self.change_group(rights, Op::Commit(request.clone())).await {
             Answer::Committed(topics) => topics,
             other => request.results(|_, _| self.code(&other)),
         };
+        topics.extend(denied);
         OffsetCommitResponse { throttle_time_ms: 0, topics }
     }
 
-    pub(super) async fn offset_fetch(&self, request: OffsetFetchRequest) -> OffsetFetchResponse {
-        let error_code = match self.read_group(Query::Offsets(request.clone())).await {
-            Answer::Offsets(topics) => return OffsetFetchResponse { topics, ..Default::default() },
-            other => self.code(&other),
-        };
-        // Version 1 has only the codes of the partitions.
-        let failed = |partition_index| OffsetFetchResponsePartition {
-            partition_index,
-            committed_offset: -1,
-            error_code,
-            ..Default::default()
-        };
-        let topics = request.topics.into_iter().flatten().map(|topic| OffsetFetchResponseTopic {
-            name: topic.name,
-            partitions: topic.partition_indexes.into_iter().map(failed).collect(),
-        });
-        OffsetFetchResponse { throttle_time_ms: 0, topics: topics.collect(), error_code }
+    /// Removes the topics whose offsets the user must not commit, and returns their results.
+    fn take_denied(&self, rights: &Rights, request: &mut OffsetCommitRequest) -> Vec<OffsetCommitResponseTopic> {
+        let group = rights.group(Need::Read, &request.group_id);
+        let topics = request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
+        let code = group.err().unwrap_or(ErrorCode::TOPIC_AUTHORIZATION_FAILED);
+        OffsetCommitRequest { topics, ..Default::default() }.results(|_, _| self.metrics.count(code))
     }
 
-    pub(super) async fn list_groups(&self, request: ListGroupsRequest) -> ListGroupsResponse {
+    pub(super) async fn offset_fetch(&self, rights: &Rights, request: OffsetFetchRequest) -> OffsetFetchResponse {
+        let answer = match rights.group(Need::Describe, &request.group_id) {
+            Ok(()) => self.read_group(Query::Offsets(request.clone())).await,
+            Err(code) => Answer::Code(code),
+        };
+        let (mut topics, error_code) = match answer {
+            Answer::Offsets(topics) => (topics, ErrorCode::NONE),
+            other => (Vec::new(), self.code(&other)),
+        };
+        topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok());
+        for topic in request.topics.into_iter().flatten() {
+            // Version 1 has only the codes of the partitions.
+            let Err(error_code) = error_code.into_result().and(rights.topic(Need::Describe, &topic.name)) else {
+                continue;
+            };
+            let failed = |partition_index| OffsetFetchResponsePartition {
+                partition_index,
+                committed_offset: -1,
+                error_code,
+                ..Default::default()
+            };
+            let partitions = topic.partition_indexes.into_iter().map(failed).collect();
+            topics.push(OffsetFetchResponseTopic { name: topic.name, partitions });
+        }
+        OffsetFetchResponse { throttle_time_ms: 0, topics, error_code }
+    }
+
+    pub(super) async fn list_groups(&self, rights: &Rights, request: ListGroupsRequest) -> ListGroupsResponse {
         let mut groups = match self.read_group(Query::List).await {
             Answer::Listed(groups) => groups,
             other => return ListGroupsResponse { error_code: self.code(&other), ..Default::default() },
@@ -115,14 +146,21 @@ impl KafkaDoor {
         if self.brokers().await.is_some_and(|brokers| brokers.preferred.node_id != brokers.own_id) {
             groups.clear();
         }
+        groups.retain(|group| rights.group(Need::Describe, &group.group_id).is_ok());
         let states: BTreeSet<_> = request.states_filter.iter().map(|state| state.to_lowercase()).collect();
         groups.retain(|group| states.is_empty() || states.contains(&group.group_state.to_lowercase()));
         ListGroupsResponse { groups, ..Default::default() }
     }
 
-    pub(super) async fn describe_groups(&self, request: DescribeGroupsRequest) -> DescribeGroupsResponse {
-        let answers =
-            self.for_each_group(request.groups, |id| Call::read(mq::Query::Group(Query::Describe(id).into()), true));
+    pub(super) async fn describe_groups(
+        &self,
+        rights: &Rights,
+        request: DescribeGroupsRequest,
+    ) -> DescribeGroupsResponse {
+        let answers = self.for_each_group(request.groups, |id| {
+            rights.group(Need::Describe, &id)?;
+            Ok(Call::read(mq::Query::Group(Query::Describe(id).into()), true))
+        });
         let groups = answers.await.into_iter().map(|(group_id, answer)| match answer {
             Answer::Described(group) => group,
             other => DescribedGroup { group_id, error_code: self.code(&other), ..Default::default() },
@@ -130,14 +168,20 @@ impl KafkaDoor {
         DescribeGroupsResponse { throttle_time_ms: 0, groups: groups.collect() }
     }
 
-    pub(super) async fn delete_groups(&self, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
-        let answers = self.for_each_group(request.groups_names, |id| Call::write(mq::Op::from(Op::Delete(id)))).await;
+    pub(super) async fn delete_groups(&self, rights: &Rights, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
+        let answers = self.for_each_group(request.groups_names, |id| {
+            rights.group(Need::Write, &id)?;
+            Ok(Call::write(mq::Op::from(Op::Delete(id))))
+        });
         let result = |(group_id, answer)| DeletableGroupResult { group_id, error_code: self.code(&answer) };
-        DeleteGroupsResponse { throttle_time_ms: 0, results: answers.into_iter().map(result).collect() }
+        DeleteGroupsResponse { throttle_time_ms: 0, results: answers.await.into_iter().map(result).collect() }
     }
 
     /// Logs the operation. If it has to wait for other members of the group, it waits at this replica.
-    async fn change_group(&self, op: Op) -> Answer {
+    async fn change_group(&self, rights: &Rights, op: Op) -> Answer {
+        if let Err(code) = rights.group(Need::Read, op.group_id()) {
+            return Answer::Code(code);
+        }
         let wait = match group_answer(self.write(op.into()).await) {
             Answer::Wait(wait) => mq::Query::Group(Query::Wait(wait).into()),
             answer => return answer,
@@ -156,12 +200,19 @@ impl KafkaDoor {
     }
 
     /// Makes one call per group, until one finds no leader.
-    async fn for_each_group(&self, ids: Vec<String>, call: fn(String) -> Call) -> Vec<(String, Answer)> {
+    async fn for_each_group(
+        &self,
+        ids: Vec<String>,
+        call: impl Fn(String) -> Result<Call, ErrorCode>,
+    ) -> Vec<(String, Answer)> {
         let mut answers = Vec::new();
         for id in distinct(ids) {
             let answer = match answers.last() {
                 Some((_, Answer::Code(UNAVAILABLE))) => Answer::Code(UNAVAILABLE),
-                _ => group_answer(self.call(call(id.clone()), HOLD_MAX).await),
+                _ => match call(id.clone()) {
+                    Ok(call) => group_answer(self.call(call, HOLD_MAX).await),
+                    Err(code) => Answer::Code(code),
+                },
             };
             answers.push((id, answer));
         }

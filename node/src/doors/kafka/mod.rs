@@ -21,7 +21,11 @@ mod frames;
 mod groups;
 mod metrics;
 mod produce;
+mod rights;
+pub mod sasl;
+mod session;
 mod topics;
+mod users;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -82,7 +86,7 @@ impl KafkaDoor {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         self.metrics.connections.inc();
-        let Err(reason) = Connection::new(&self, stream, client, stop).run().await;
+        let Err(reason) = Connection::new(&self, stream, &client, stop).run().await;
         self.metrics.connections.dec();
         if reason.is_bad_request() {
             self.metrics.bad_requests.inc();

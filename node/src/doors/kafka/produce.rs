@@ -11,6 +11,7 @@ use triune_mq::{Append, Appended, Batch, QueueError, check_topic_name};
 
 use super::errors::{Kind, Rejection, Results, all_refused, code_of, merge};
 use super::frames::Closed;
+use super::rights::{Need, Rights};
 use super::{KafkaDoor, unexpected};
 use crate::member::api::Refusal;
 use crate::member::stores::mq::{Answer, Op};
@@ -19,14 +20,18 @@ impl KafkaDoor {
     /// Appends the batches of all requests in order, and writes a response for each request that wants one.
     pub(super) async fn produce(
         &self,
+        rights: &Rights,
         run: Vec<(RequestHeader, ProduceRequest)>,
         out: &mut Writer,
     ) -> Result<(), Closed> {
         let (mut appends, mut checks) = (Vec::with_capacity(run.len()), Vec::with_capacity(run.len()));
         for (_, request) in &run {
             for topic in &request.topic_data {
+                let allowed = rights.topic(Need::Write, &topic.name);
                 for partition in &topic.partition_data {
-                    checks.push(validate(request, &topic.name, partition).map(|append| appends.push(append)));
+                    let valid =
+                        allowed.map_err(Rejection::from).and_then(|()| validate(request, &topic.name, partition));
+                    checks.push(valid.map(|append| appends.push(append)));
                     if partition.records.len() > YIELD_AFTER_BYTES {
                         tokio::task::yield_now().await;
                     }
@@ -55,9 +60,15 @@ impl KafkaDoor {
         outcome
     }
 
-    pub(super) async fn init_producer_id(&self, request: InitProducerIdRequest) -> InitProducerIdResponse {
+    pub(super) async fn init_producer_id(
+        &self,
+        rights: &Rights,
+        request: InitProducerIdRequest,
+    ) -> InitProducerIdResponse {
         let code = if request.transactional_id.is_some() {
             Rejection::no_transactions().code
+        } else if let Err(code) = rights.producer_id() {
+            code
         } else {
             match self.write(Op::InitProducer).await {
                 Ok(Answer::Producer(producer_id)) => {

@@ -12,12 +12,18 @@ use triune_mq::{NewTopic, TopicDescription, check_topic_name};
 use super::brokers::Brokers;
 use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
 use super::frames::Closed;
+use super::rights::{Need, Rights};
 use super::{KafkaDoor, configs, unexpected};
 use crate::member::api::Refusal;
 use crate::member::stores::mq::{Answer, Op, Query};
 
 impl KafkaDoor {
-    pub(super) async fn metadata(&self, request: MetadataRequest, version: i16) -> Result<MetadataResponse, Closed> {
+    pub(super) async fn metadata(
+        &self,
+        rights: &Rights,
+        request: MetadataRequest,
+        version: i16,
+    ) -> Result<MetadataResponse, Closed> {
         // If the leader answers, this also brings the local replica up to date.
         let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
         let describe = |topic: &TopicDescription| describe(topic, &brokers);
@@ -29,9 +35,9 @@ impl KafkaDoor {
         };
         // Version 0 has no null, and uses the empty list for "all topics".
         let topics = match request.topics.filter(|topics| version > 0 || !topics.is_empty()) {
-            None => self.all_topics().await?.iter().map(describe).collect(),
+            None => self.all_topics(rights).await?.iter().map(describe).collect(),
             Some(topics) if topics.iter().any(|topic| topic.topic_id != 0) => {
-                let all = self.all_topics().await?;
+                let all = self.all_topics(rights).await?;
                 let by_id: BTreeMap<_, _> = all.iter().map(|topic| (u128::from_be_bytes(topic.id), topic)).collect();
                 let ids: BTreeSet<_> = topics.iter().map(|topic| topic.topic_id).filter(|id| *id != 0).collect();
                 let unknown = |id| failed((version < 12).then(String::new), id, ErrorCode::UNKNOWN_TOPIC_ID);
@@ -39,7 +45,7 @@ impl KafkaDoor {
             }
             Some(topics) => {
                 let names = distinct(topics.into_iter().filter_map(|topic| topic.name));
-                let found = self.find_topics(&names, request.allow_auto_topic_creation).await;
+                let found = self.find_topics(rights, &names, request.allow_auto_topic_creation).await;
                 let topics = names.into_iter().zip(found).map(|(name, found)| match found {
                     Ok(topic) => describe(&topic),
                     Err(rejection) => failed(Some(name), 0, rejection.code),
@@ -56,11 +62,11 @@ impl KafkaDoor {
         })
     }
 
-    pub(super) async fn create_topics(&self, request: CreateTopicsRequest) -> CreateTopicsResponse {
+    pub(super) async fn create_topics(&self, rights: &Rights, request: CreateTopicsRequest) -> CreateTopicsResponse {
         let mut by_name = BTreeMap::new();
         for topic in &request.topics {
             let twice = || Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names this topic twice"));
-            by_name.entry(&topic.name).and_modify(|found| *found = twice()).or_insert_with(|| validate(topic));
+            by_name.entry(&topic.name).and_modify(|found| *found = twice()).or_insert_with(|| validate(rights, topic));
         }
         let mut valid = Vec::new();
         let (names, checks): (Vec<_>, Vec<_>) =
@@ -89,10 +95,12 @@ impl KafkaDoor {
         CreateTopicsResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
-    pub(super) async fn delete_topics(&self, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
+    pub(super) async fn delete_topics(&self, rights: &Rights, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
         let names = distinct(request.topic_names);
-        let op = Op::DeleteTopics(names.iter().map(|name| lookup_name(name).into()).collect());
-        let results = topics_of(self.write(op).await, names.len(), Kind::Admin);
+        let mut allowed = Vec::new();
+        let mut check = |name| rights.topic(Need::Manage, name).map(|()| allowed.push(lookup_name(name).into()));
+        let checks = names.iter().map(|name| Ok(check(name)?)).collect();
+        let results = merge(checks, topics_of(self.write(Op::DeleteTopics(allowed)).await, names.len(), Kind::Admin));
         let responses = names.into_iter().zip(results).map(|(name, result)| {
             let (code, error_message) = result.err().map(|error| (error.code, error.message)).unzip();
             DeletableTopicResult { name, error_code: self.metrics.count(code.unwrap_or_default()), error_message }
@@ -101,12 +109,19 @@ impl KafkaDoor {
     }
 
     /// Looks topics up locally. It takes a quorum to say that one does not exist, because this replica may lag.
-    pub(super) async fn find_topics(&self, names: &[String], create: bool) -> Results<TopicDescription> {
+    pub(super) async fn find_topics(
+        &self,
+        rights: &Rights,
+        names: &[String],
+        create: bool,
+    ) -> Results<TopicDescription> {
         let query = |names: &[String]| Query::Topics(Some(names.to_vec()));
         let mut results = topics_of(self.read_local(query(names)).await, names.len(), Kind::Metadata);
         let (mut missing, mut slots) = (Vec::new(), Vec::new());
         for (name, result) in names.iter().zip(&mut results) {
-            if let Err(error) = check_topic_name(name) {
+            if let Err(code) = rights.topic(Need::Describe, name) {
+                *result = Err(code.into());
+            } else if let Err(error) = check_topic_name(name) {
                 *result = Err(error.into());
             } else if result.is_err() {
                 missing.push(name.clone());
@@ -117,8 +132,15 @@ impl KafkaDoor {
             return results;
         }
         let found = if create {
-            let new = missing.iter().map(|name| NewTopic { name: name.clone(), partitions: DEFAULT }).collect();
-            let created = topics_of(self.write(Op::CreateTopics(new)).await, missing.len(), Kind::Metadata);
+            let mut new = Vec::new();
+            let checks = missing.iter().map(|name| {
+                rights.topic(Need::Write, name)?;
+                new.push(NewTopic { name: name.clone(), partitions: DEFAULT });
+                Ok(())
+            });
+            let checks = checks.collect();
+            let created =
+                merge(checks, topics_of(self.write(Op::CreateTopics(new)).await, missing.len(), Kind::Metadata));
             // Another client may have created a topic first.
             let found = topics_of(self.read_local(query(&missing)).await, missing.len(), Kind::Metadata);
             found.into_iter().zip(created).map(|(found, created)| found.or(created)).collect()
@@ -130,9 +152,13 @@ impl KafkaDoor {
     }
 
     /// The response has no place for an error here, and an empty list would tell clients that their topics are gone.
-    async fn all_topics(&self) -> Result<Vec<TopicDescription>, Closed> {
+    async fn all_topics(&self, rights: &Rights) -> Result<Vec<TopicDescription>, Closed> {
         match self.read_local(Query::Topics(None)).await.map_err(Closed::Refused)? {
-            Answer::Topics(topics) => Ok(topics.into_iter().flatten().collect()),
+            Answer::Topics(topics) => Ok(topics
+                .into_iter()
+                .flatten()
+                .filter(|topic| rights.topic(Need::Describe, &topic.name).is_ok())
+                .collect()),
             other => unexpected(&other),
         }
     }
@@ -171,7 +197,8 @@ fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataResponseTopi
 }
 
 /// Every member holds every partition, so any replication factor and any choice of brokers is accepted.
-fn validate(topic: &CreatableTopic) -> Result<NewTopic, Rejection> {
+fn validate(rights: &Rights, topic: &CreatableTopic) -> Result<NewTopic, Rejection> {
+    rights.topic(Need::Write, &topic.name)?;
     check_topic_name(&topic.name)?;
     topic.configs.iter().try_for_each(configs::check)?;
     let replicas = i32::from(topic.replication_factor);

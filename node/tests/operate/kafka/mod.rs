@@ -3,6 +3,7 @@
 mod client;
 mod limits;
 mod protocol;
+mod security;
 mod storage;
 
 use std::io::{Read as _, Write as _};

@@ -20,6 +20,7 @@ use crate::member::error::{AuthError, Refusal};
 pub struct Accounts {
     pub(super) enabled: bool,
     pub(super) revision: u64,
+    pub(super) seed: u64,
     users: BTreeMap<Arc<[u8]>, Arc<Account>>,
     roles: BTreeMap<Arc<str>, Arc<Rights>>,
 }
@@ -105,7 +106,7 @@ impl Accounts {
     /// Builds a table from stored records.
     pub fn new(enabled: bool, revision: u64, users: Vec<User>, roles: Vec<Role>) -> Self {
         let roles = roles.into_iter().map(|role| (role.name.as_str().into(), Arc::new(Rights::new(role)))).collect();
-        let mut accounts = Self { enabled, revision, users: BTreeMap::new(), roles };
+        let mut accounts = Self { enabled, revision, seed: 0, users: BTreeMap::new(), roles };
         users.into_iter().for_each(|user| accounts.insert(user));
         accounts
     }
@@ -118,6 +119,11 @@ impl Accounts {
     /// The number of changes so far.
     pub const fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// A random number that is equal on all members and unknown to anonymous clients. The first change sets it.
+    pub const fn seed(&self) -> u64 {
+        self.seed
     }
 
     /// Finds a user, even a disabled one. To check rights, use [`Self::resolve`].
@@ -166,6 +172,14 @@ impl Accounts {
         }
         let account = self.resolve(principal)?;
         require(account.is_root || allowed(account), AuthError::PermissionDenied)
+    }
+
+    /// Sets the seed unless there is one.
+    pub(super) const fn with_seed(mut self, seed: u64) -> Self {
+        if self.seed == 0 {
+            self.seed = seed;
+        }
+        self
     }
 
     /// Returns the table after `op`. The cost is linear in the number of users and roles.

@@ -109,7 +109,7 @@ impl Engine for AuthStore {
         } else {
             let (accounts, changes) = self.accounts.after(op)?;
             self.changed.extend(changes);
-            self.publish(cx, accounts);
+            self.publish(cx, accounts.with_seed(origin.seed));
             // A member that restarts without a quorum enforces the table on its disk.
             cx.request_flush(true);
         }

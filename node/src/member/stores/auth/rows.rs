@@ -19,6 +19,8 @@ struct Switch {
     enabled: bool,
     #[prost(uint64, tag = "2")]
     revision: u64,
+    #[prost(fixed64, tag = "3")]
+    seed: u64,
 }
 
 impl Accounts {
@@ -44,7 +46,7 @@ impl Accounts {
         })?;
         match damaged {
             Some(key) => Err(StateError::Corrupt { key }),
-            None => Ok(Self::new(switch.enabled, switch.revision, users, roles)),
+            None => Ok(Self::new(switch.enabled, switch.revision, users, roles).with_seed(switch.seed)),
         }
     }
 
@@ -57,9 +59,10 @@ impl Accounts {
 
     pub(super) fn row(&self, key: &RowKey) -> (Table, Bytes, Option<Bytes>) {
         let (key, row) = match key {
-            RowKey::Switch => {
-                ("s".into(), Some(Switch { enabled: self.enabled, revision: self.revision }.encode_to_vec()))
-            }
+            RowKey::Switch => (
+                "s".into(),
+                Some(Switch { enabled: self.enabled, revision: self.revision, seed: self.seed }.encode_to_vec()),
+            ),
             RowKey::User(name) => (format!("u{name}"), self.user(name).map(|account| account.user.encode_to_vec())),
             RowKey::Role(name) => (format!("r{name}"), self.role(name).map(Message::encode_to_vec)),
         };

@@ -1,0 +1,267 @@
+//! Logins and rights on the Kafka port. `node/tests/clients/kafka/logins.py` adds stock clients and certificates.
+
+use std::io::Write as _;
+
+use bytes::Bytes;
+use tokio::runtime::Runtime;
+use tonic::transport::Channel;
+use triune_mq::wire::*;
+use triune_node::doors::auth::Mechanism;
+use triune_node::pb::etcdserverpb::{self as pb, auth_client::AuthClient};
+
+use super::client::{Client, batch, eventually, fetch, frame, produce, values};
+
+const DENIED: ErrorCode = ErrorCode::TOPIC_AUTHORIZATION_FAILED;
+const GROUP_DENIED: ErrorCode = ErrorCode::GROUP_AUTHORIZATION_FAILED;
+const CLUSTER_DENIED: ErrorCode = ErrorCode::CLUSTER_AUTHORIZATION_FAILED;
+
+/// The user `root` on the etcd port.
+struct Operator {
+    runtime: Runtime,
+    auth: AuthClient<Channel>,
+    token: Option<String>,
+}
+
+impl Operator {
+    /// Enables authentication. `alice` gets the role `app`.
+    fn enable(endpoint: &str) -> Self {
+        let runtime = crate::runtime();
+        let auth = runtime.block_on(async { AuthClient::new(crate::channel(endpoint)) });
+        let mut this = Self { runtime, auth, token: None };
+        this.call(AuthClient::role_add, pb::AuthNameRequest { name: "app".into() });
+        for (perm_type, key) in [(0, "mq/in"), (0, "mq/absent"), (1, "mq/out"), (2, "mq/own"), (0, "group/mine")] {
+            let perm = pb::Permission { perm_type, key: format!(".triune/{key}").into(), ..Default::default() };
+            this.call(
+                AuthClient::role_grant_permission,
+                pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm: Some(perm) },
+            );
+        }
+        for (user, role) in [("root", "root"), ("alice", "app")] {
+            this.call(
+                AuthClient::user_grant_role,
+                pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() },
+            );
+        }
+        this.call(AuthClient::auth_enable, Default::default());
+        let login = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
+        this.token = Some(this.call(AuthClient::authenticate, login).token);
+        this
+    }
+
+    fn call<T, R>(
+        &mut self,
+        method: impl AsyncFn(&mut AuthClient<Channel>, tonic::Request<T>) -> tonic::Result<tonic::Response<R>>,
+        message: T,
+    ) -> R {
+        let mut request = tonic::Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.parse().unwrap());
+        }
+        self.runtime.block_on(method(&mut self.auth, request)).unwrap().into_inner()
+    }
+}
+
+#[test]
+fn logins_and_rights_are_enforced() {
+    let (cluster, leader) = super::start();
+    let addr = &cluster.kafka_addrs()[leader];
+    let mut anonymous = Client::connect(addr);
+    anonymous.create("in");
+    for (user, group) in [("root", "g"), ("alice", "mine")] {
+        assert_eq!(set_password(&mut anonymous, user, "secret", 4096), ErrorCode::NONE);
+        assert_eq!(commit(&mut anonymous, group, "t"), ErrorCode::NONE);
+    }
+    let operator = &mut Operator::enable(&cluster.endpoints()[leader]);
+    anonymous.send(&MetadataRequest::default());
+    assert!(anonymous.is_closed());
+
+    without_a_login_no_api_reveals_anything(addr);
+    a_failed_login_does_not_tell_whether_the_user_exists(&cluster.kafka_addrs());
+    a_version_0_handshake_is_followed_by_raw_tokens(addr);
+    let (root, alice) = (&mut log_in(addr, "root", "secret"), &mut log_in(addr, "alice", "secret"));
+    topics_need_rights(alice, root);
+    groups_need_rights(alice);
+    only_root_manages_credentials(alice, root, addr);
+    a_revocation_reaches_open_connections(alice, root, operator);
+}
+
+fn without_a_login_no_api_reveals_anything(addr: &str) {
+    for (key, version) in ApiKey::ALL.iter().flat_map(|key| key.versions().map(move |version| (*key, version))) {
+        let header = [&(key as i16).to_be_bytes()[..], &version.to_be_bytes(), &[0; 6]].concat();
+        // An empty value is 0 in classic versions and 1 in flexible ones.
+        let mut blank = [0, 1].into_iter().map(|filler| Bytes::from([&header[..], &[filler; 64]].concat()));
+        let mut client = Client::connect(addr);
+        send_raw(&mut client, &blank.find(|request| Request::decode(request.clone()).is_ok()).unwrap());
+        // The responses of these three have no field for a topic, an address or a count.
+        if matches!(key, ApiKey::ApiVersions | ApiKey::SaslHandshake | ApiKey::SaslAuthenticate) {
+            client.receive_frame();
+        }
+        assert!(key == ApiKey::ApiVersions || client.is_closed(), "{key:?} {version}");
+    }
+    let (mut unproven, _) = begin(addr, "SCRAM-SHA-512", "n,,n=root,r=x");
+    unproven.send(&MetadataRequest::default());
+    let mut large = Client::connect(addr);
+    large
+        .0
+        .write_all(&frame(0, &ApiVersionsRequest { client_software_name: "n".repeat(17_000), ..Default::default() }))
+        .unwrap();
+    assert!(unproven.is_closed() && large.is_closed());
+}
+
+fn a_failed_login_does_not_tell_whether_the_user_exists(addrs: &[String]) {
+    let attempt = |addr, name: &str| {
+        let (mut client, first) = begin(addr, "SCRAM-SHA-512", &format!("n,,n={name},r=x"));
+        let (nonce, salt) = str::from_utf8(&first.auth_bytes).unwrap().split_once(',').unwrap();
+        let last = client.call(&SaslAuthenticateRequest { auth_bytes: format!("c=biws,{nonce},p=AAAA").into() });
+        assert!(salt.ends_with(",i=4096") && client.is_closed());
+        (salt.to_owned(), [last, begin(addr, "PLAIN", &format!("\0{name}\0wrong")).1])
+    };
+    let [known, unknown, other] = ["alice", "nobody", "other"].map(|name| attempt(&addrs[0], name));
+    assert_eq!(known.1, unknown.1);
+    assert_eq!(known.1.map(|response| response.error_code), [ErrorCode::SASL_AUTHENTICATION_FAILED; 2]);
+    assert!(unknown == attempt(&addrs[1], "nobody") && unknown != other);
+    assert_eq!(begin(&addrs[0], "PLAIN", "root\0alice\0secret").1.error_code, ErrorCode::SASL_AUTHENTICATION_FAILED);
+}
+
+fn a_version_0_handshake_is_followed_by_raw_tokens(addr: &str) {
+    let mut client = Client::connect(addr);
+    send_raw(&mut client, b"\0\x11\0\0\0\0\0\0\0\0\0\x05PLAIN");
+    client.receive_frame();
+    send_raw(&mut client, b"\0alice\0secret");
+    assert_eq!((client.receive_frame(), client.fetch("in", 0, 0)), (Bytes::new(), Ok(vec![])));
+    assert_eq!(
+        client.call(&SaslHandshakeRequest { mechanism: "PLAIN".into() }).error_code,
+        ErrorCode::ILLEGAL_SASL_STATE
+    );
+}
+
+fn topics_need_rights(alice: &mut Client, root: &mut Client) {
+    alice.create("own");
+    alice.create("out");
+    let listed = alice.call(&MetadataRequest::default()).topics;
+    assert!(listed.into_iter().flat_map(|topic| topic.name).eq(["in", "out", "own"]));
+    let topics =
+        Some(vec![MetadataRequestTopic { topic_id: root.metadata("t", false).topics[0].topic_id, name: None }]);
+    assert_eq!(alice.call(&MetadataRequest { topics, ..Default::default() }).topics[0].name, None);
+    assert_eq!(alice.metadata("absent", true).topics[0].error_code, DENIED);
+
+    for (name, read, write) in
+        [("t", false, false), ("missing", false, false), ("in", true, false), ("out", false, true), ("own", true, true)]
+    {
+        let expect = |allowed: bool, api: &str, code| assert_eq!(code != DENIED, allowed, "{api} of {name}: {code}");
+        expect(read || write, "Metadata", alice.metadata(name, false).topics[0].error_code);
+        let topics = vec![ListOffsetsTopic { name: name.into(), partitions: vec![Default::default()] }];
+        let offsets = alice.call(&ListOffsetsRequest { topics, ..Default::default() });
+        expect(read || write, "ListOffsets", offsets.topics[0].partitions[0].error_code);
+        expect(read || write, "DescribeConfigs", describe_configs(alice, 2, name));
+        let topics = Some(vec![OffsetFetchRequestTopic { name: name.into(), partition_indexes: vec![0] }]);
+        let offsets = alice.call(&OffsetFetchRequest { group_id: "mine".into(), topics, ..Default::default() });
+        expect(read || write, "OffsetFetch", offsets.topics[0].partitions[0].error_code);
+        expect(read, "Fetch", alice.fetch(name, 0, 0).map(drop).into());
+        expect(read, "OffsetCommit", commit(alice, "mine", name));
+        expect(write, "Produce", alice.produce(&produce(name, batch("x"))).map(drop).into());
+        let topics = vec![CreatableTopic { name: name.into(), ..Default::default() }];
+        expect(
+            write,
+            "CreateTopics",
+            alice.call(&CreateTopicsRequest { topics, ..Default::default() }).topics[0].error_code,
+        );
+        let deleted = alice.call(&DeleteTopicsRequest { topic_names: vec![name.into()], timeout_ms: 0 });
+        expect(read && write, "DeleteTopics", deleted.responses[0].error_code);
+    }
+    assert!(
+        root.call(&MetadataRequest::default()).topics.into_iter().flat_map(|topic| topic.name).eq(["in", "out", "t"])
+    );
+    assert_eq!(alice.call(&InitProducerIdRequest::default()).error_code, ErrorCode::NONE);
+    assert_eq!(describe_configs(alice, 4, "1"), CLUSTER_DENIED);
+}
+
+fn groups_need_rights(alice: &mut Client) {
+    for (name, allowed) in [("g", false), ("mine", true)] {
+        let id = || name.to_owned();
+        let codes = [
+            alice.call(&FindCoordinatorRequest { coordinator_keys: vec![id()], ..Default::default() }).coordinators[0]
+                .error_code,
+            alice.call(&JoinGroupRequest { group_id: id(), ..Default::default() }).error_code,
+            alice.call(&SyncGroupRequest { group_id: id(), ..Default::default() }).error_code,
+            alice.call(&HeartbeatRequest { group_id: id(), ..Default::default() }).error_code,
+            alice.call(&LeaveGroupRequest { group_id: id(), ..Default::default() }).error_code,
+            alice.call(&OffsetFetchRequest { group_id: id(), ..Default::default() }).error_code,
+            alice.call(&DescribeGroupsRequest { groups: vec![id()], ..Default::default() }).groups[0].error_code,
+            commit(alice, name, "in"),
+        ];
+        assert!(codes.iter().all(|code| (*code != GROUP_DENIED) == allowed), "{name}: {codes:?}");
+        assert_eq!(alice.call(&DeleteGroupsRequest { groups_names: vec![id()] }).results[0].error_code, GROUP_DENIED);
+    }
+    let mut listed = || Some(alice.call(&ListGroupsRequest::default()).groups).filter(|groups| !groups.is_empty());
+    assert!(eventually("groups are listed", &mut listed).iter().map(|group| &group.group_id).eq(["mine"]));
+    let offsets = alice.call(&OffsetFetchRequest { group_id: "mine".into(), ..Default::default() });
+    assert!(offsets.topics.iter().map(|topic| &topic.name).eq(["in"]));
+}
+
+fn only_root_manages_credentials(alice: &mut Client, root: &mut Client, addr: &str) {
+    let all = DescribeUserScramCredentialsRequest::default();
+    assert_eq!([alice.call(&all).error_code, set_password(alice, "root", "mine", 4096)], [CLUSTER_DENIED; 2]);
+    assert_eq!(set_password(root, "bob", "weak", 1), ErrorCode::UNACCEPTABLE_CREDENTIAL);
+    assert_eq!(["old", "new"].map(|password| set_password(root, "bob", password, 5000)), [ErrorCode::NONE; 2]);
+    assert_eq!(begin(addr, "PLAIN", "\0bob\0old").1.error_code, ErrorCode::SASL_AUTHENTICATION_FAILED);
+    assert_eq!(root.call(&all).results[1].credential_infos, [CredentialInfo { mechanism: 2, iterations: 5000 }]);
+    let mut bob = log_in(addr, "bob", "new");
+    let deletions = vec![ScramCredentialDeletion { name: "bob".into(), mechanism: 2 }];
+    let delete = AlterUserScramCredentialsRequest { deletions, upsertions: vec![] };
+    assert_eq!(
+        [(); 2].map(|()| root.call(&delete).results[0].error_code),
+        [ErrorCode::NONE, ErrorCode::RESOURCE_NOT_FOUND]
+    );
+    bob.send(&MetadataRequest::default());
+    assert!(bob.is_closed());
+}
+
+fn a_revocation_reaches_open_connections(alice: &mut Client, root: &mut Client, operator: &mut Operator) {
+    alice.send(&fetch("in", 0, 300_000));
+    operator.call(AuthClient::role_delete, pb::AuthRoleRequest { role: "app".into() });
+    assert_eq!(root.produce(&produce("in", batch("private"))), Ok(0));
+    assert_eq!(values(alice.receive::<FetchRequest>().1), Err(DENIED));
+    assert_eq!(alice.produce(&produce("out", batch("x"))), Err(DENIED));
+    assert_eq!(alice.call(&InitProducerIdRequest::default()).error_code, CLUSTER_DENIED);
+    operator.call(AuthClient::user_delete, pb::AuthNameRequest { name: "alice".into() });
+    alice.send(&MetadataRequest::default());
+    assert!(alice.is_closed());
+}
+
+/// Connects, selects a mechanism and sends the first token.
+fn begin(addr: &str, mechanism: &str, token: &str) -> (Client, SaslAuthenticateResponse) {
+    let mut client = Client::connect(addr);
+    assert_eq!(client.call(&SaslHandshakeRequest { mechanism: mechanism.into() }).error_code, ErrorCode::NONE);
+    let response = client.call(&SaslAuthenticateRequest { auth_bytes: token.to_owned().into() });
+    (client, response)
+}
+
+fn log_in(addr: &str, name: &str, password: &str) -> Client {
+    let (client, response) = begin(addr, "PLAIN", &format!("\0{name}\0{password}"));
+    assert_eq!(response.error_code, ErrorCode::NONE);
+    client
+}
+
+fn send_raw(client: &mut Client, frame: &[u8]) {
+    client.0.write_all(&[&(frame.len() as u32).to_be_bytes(), frame].concat()).unwrap();
+}
+
+fn set_password(client: &mut Client, name: &str, password: &str, iterations: i32) -> ErrorCode {
+    let salted_password = Mechanism::Sha512.salted_password(password.as_bytes(), b"salt", iterations as u32).into();
+    let new =
+        ScramCredentialUpsertion { name: name.into(), mechanism: 2, iterations, salt: "salt".into(), salted_password };
+    client.call(&AlterUserScramCredentialsRequest { deletions: vec![], upsertions: vec![new] }).results[0].error_code
+}
+
+fn commit(client: &mut Client, group: &str, topic: &str) -> ErrorCode {
+    let topics = vec![OffsetCommitRequestTopic { name: topic.into(), partitions: vec![Default::default()] }];
+    client.call(&OffsetCommitRequest { group_id: group.into(), topics, ..Default::default() }).topics[0].partitions[0]
+        .error_code
+}
+
+fn describe_configs(client: &mut Client, resource_type: i8, name: &str) -> ErrorCode {
+    let resources =
+        vec![DescribeConfigsResource { resource_type, resource_name: name.into(), configuration_keys: None }];
+    client.call(&DescribeConfigsRequest { resources, ..Default::default() }).results[0].error_code
+}

@@ -48,8 +48,14 @@ fn the_commands_of_dev_work_with_mutual_tls() {
     run_printed_commands("--tls --tls-client-auth");
 }
 
+#[test]
+fn the_commands_of_dev_work_with_tls_and_a_password() {
+    run_printed_commands("--members 1 --tls --root-password-file password");
+}
+
 fn run_printed_commands(flags: &str) {
     let dir = scratch();
+    fs::write(dir.join("password"), "two words\n").unwrap();
     let dev = Dev::run(&dir, "log", &format!("'{TRIUNE}' dev {flags} --port-offset {}", free_ports_offset()));
     assert_eq!(dev.stderr(), "");
     let run = |line: &str| {

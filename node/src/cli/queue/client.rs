@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
 use clap::Args;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use triune_mq::wire::{
     Api, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic, MetadataRequest, MetadataRequestTopic,
-    MetadataResponseTopic, Writer, decode_response,
+    MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest, Writer, decode_response,
 };
 use triune_transport::tcp::server_name;
 
@@ -53,10 +54,7 @@ impl Client {
 
     /// Sends a request in the newest version. If the connection fails, it tries each known member once.
     pub(super) fn call<A: Api>(&mut self, request: &A) -> anyhow::Result<A::Response> {
-        let (version, mut writer) = (*A::KEY.versions().end(), Writer::default());
-        writer.request(version, 0, "triune", request);
-        let frame = self.exchange(&writer.to_bytes())?;
-        Ok(decode_response::<A>(frame.into(), version).context("the response is not in the Kafka protocol")?.1)
+        decode::<A>(self.exchange(&encode(request))?)
     }
 
     /// Looks up a topic and learns the addresses of the other members.
@@ -93,11 +91,17 @@ impl Client {
         }
         self.addrs.rotate_left(self.stream.take().is_some().into());
         let tls = self.credentials.tls()?.map(Arc::new);
+        let login = self.credentials.login()?;
         let mut failures = Vec::new();
         for addr in self.addrs.clone() {
-            match connect(&addr, tls.clone()).and_then(|stream| round_trip(self.stream.insert(stream), request)) {
+            let stream = connect(&addr, tls.clone()).and_then(|stream| log_in(stream, login));
+            match stream.and_then(|stream| round_trip(self.stream.insert(stream), request)) {
                 Ok(response) => return Ok(response),
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => bail!("{addr}: {error}"),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => failures.push(format!("{addr}: timed out")),
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    failures.push(format!("{addr}: connection closed"))
+                }
                 Err(error) => failures.push(format!("{addr}: {error}")),
             }
             self.addrs.rotate_left(1);
@@ -131,6 +135,34 @@ fn connect(addr: &str, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Str
     let mut session = ClientConnection::new(config, server_name(addr)?).map_err(io::Error::other)?;
     session.complete_io(&mut stream).map_err(handshake_failed)?;
     Ok(Box::new(StreamOwned::new(session, stream)))
+}
+
+/// SASL PLAIN (RFC 4616). A refusal has the kind `PermissionDenied`.
+fn log_in(mut stream: Box<dyn Stream>, login: Option<(&str, &str)>) -> io::Result<Box<dyn Stream>> {
+    let Some((user, password)) = login else { return Ok(stream) };
+    let refused =
+        |reason| io::Error::new(io::ErrorKind::PermissionDenied, format!("cannot log in as {user}: {reason}"));
+    let response = call_once(&mut stream, &SaslHandshakeRequest { mechanism: "PLAIN".into() })?;
+    response.error_code.into_result().map_err(|code| refused(code.to_string()))?;
+    let response =
+        call_once(&mut stream, &SaslAuthenticateRequest { auth_bytes: format!("\0{user}\0{password}").into() })?;
+    response.error_code.into_result().map_err(|code| refused(response.error_message.unwrap_or(code.to_string())))?;
+    Ok(stream)
+}
+
+fn call_once<A: Api>(stream: &mut dyn Stream, request: &A) -> io::Result<A::Response> {
+    decode::<A>(round_trip(stream, &encode(request))?).map_err(io::Error::other)
+}
+
+fn encode<A: Api>(request: &A) -> Bytes {
+    let mut writer = Writer::default();
+    writer.request(*A::KEY.versions().end(), 0, "triune", request);
+    writer.to_bytes()
+}
+
+fn decode<A: Api>(frame: Vec<u8>) -> anyhow::Result<A::Response> {
+    let version = *A::KEY.versions().end();
+    Ok(decode_response::<A>(frame.into(), version).context("the response is not in the Kafka protocol")?.1)
 }
 
 fn round_trip(stream: &mut dyn Stream, request: &[u8]) -> io::Result<Vec<u8>> {

@@ -96,6 +96,26 @@ async fn a_plain_port_closes_the_connection_of_a_tls_client() {
     assert_contains(cluster.log_text(0), "the other end uses TLS");
 }
 
+#[tokio::test]
+async fn client_commands_log_in_with_a_password_or_a_certificate() {
+    let mut member = Secured::prepare(&["--tls-client-auth=optional"]);
+    member.write("password", "secret\n");
+    member.file_flag("--root-password-file", "password");
+    let member = member.start_alone().await;
+    let (etcd, kafka) = (&member.cluster.endpoints()[0], &member.cluster.kafka_addrs()[0]);
+    for command in [
+        format!("member list --timeout 60 --endpoints {etcd}"),
+        format!("bench etcd --ops 5 --clients 1 --warmup-seconds 0 --endpoints {etcd}"),
+        format!("produce t -b {kafka}"),
+    ] {
+        let run = |options: &str| member.triune(&format!("{command} {options}"), "record");
+        run("--cacert ca --user root --password secret").unwrap();
+        run(MUTUAL).unwrap();
+        run("--cacert ca").unwrap_err();
+        assert_contains(run("--cacert ca --user root:wrong").unwrap_err(), "cannot log in as root");
+    }
+}
+
 #[test]
 fn the_common_name_is_that_of_the_subject() {
     assert_eq!(triune_node::tls::common_name(Ca::new("issuer").client().cert.der()), Some("root"));

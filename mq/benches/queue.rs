@@ -29,7 +29,7 @@ fn run(c: &mut Criterion, records: usize, bytes: usize) {
     let fetch = Fetch { partitions: vec![partition], bytes_max: usize::MAX, ..Fetch::default() };
     let store = Arc::new(SegmentStore::open(MemStore::new(), Arc::new(MemDisk::new()), "mq").unwrap());
     let mut queue = Queue::load(store.clone()).unwrap();
-    queue.create_topic(&NewTopic { name: "t".into(), partitions: 1 }, 0).unwrap();
+    queue.create_topic(&NewTopic::new("t", 1), 0).unwrap();
     store.commit(append_and_take_rows(&mut queue, &append)).unwrap();
 
     let mut group = c.benchmark_group(format!("{records}x{bytes}B"));

@@ -46,7 +46,7 @@ pub enum QueueError {
     #[error("all topics together have at most {PARTITIONS_MAX} partitions; delete unused topics")]
     TooManyPartitions,
     /// Do not retry.
-    #[error("the record does not fit into a batch of {BATCH_BYTES_MAX} bytes")]
+    #[error("the record batch exceeds the topic's max.message.bytes, which is at most {BATCH_BYTES_MAX}")]
     RecordTooLarge,
     /// Send the missing batches first, or start a new epoch.
     #[error("the batch does not follow the producer's previous batch")]
@@ -54,6 +54,18 @@ pub enum QueueError {
     /// The batch is obsolete. Do not retry.
     #[error("the producer has already used a newer epoch")]
     StaleProducerEpoch,
+    /// Ask for more partitions than the topic has.
+    #[error("the number of partitions can only be increased")]
+    PartitionsNotIncreased,
+    /// Give every record a key.
+    #[error("a compacted topic accepts only records with a key")]
+    KeyRequired,
+    /// Send the records uncompressed.
+    #[error("a compacted topic accepts only uncompressed batches; set compression.type=none in the producer")]
+    CompressionUnsupported,
+    /// Add `delete` to the topic's policy first.
+    #[error("records cannot be deleted from a topic with cleanup.policy=compact")]
+    OnlyCompacted,
     /// Retry, if possible at another replica. The cause is logged.
     #[error("the records cannot be read from disk")]
     Storage,
@@ -67,4 +79,12 @@ pub struct TxnError {
     pub topic: String,
     /// What is wrong with the step.
     pub error: QueueError,
+}
+
+/// A value that a [`Setting`](crate::Setting) does not accept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{name} must be {expected}")]
+pub struct SettingError {
+    pub(crate) name: &'static str,
+    pub(crate) expected: &'static str,
 }

@@ -9,10 +9,13 @@
 //!
 //! **Duties of the embedder.**
 //! 1. Write each change to a log before applying it, or acknowledge it only after step 2.
-//! 2. Make checkpoints: call [`Queue::take_rows`], commit the rows, call [`Queue::rows_done`]. After a crash, load the
-//!    last checkpoint and apply the log from there.
+//! 2. Make checkpoints: call [`Queue::take_rows`] and [`Queue::sweep`], commit the rows, call [`Queue::rows_done`].
+//!    After a crash, load the last checkpoint and apply the log from there.
 //! 3. Slow producers down while [`Queue::unwritten_bytes`] is high.
 //! 4. Finish a [`Plan`] that [is slow](Plan::is_slow) on a thread that may block.
+//! 5. For retention and compaction, run a [`Cleaner`] now and then, and call [`SegmentStore::reclaim`] after commits.
+//!
+//! `examples/embedded.rs` keeps records and a consumer's offset in a folder. This example stays in memory:
 //!
 //! ```
 //! use std::sync::Arc;
@@ -21,7 +24,7 @@
 //!
 //! let store = Arc::new(SegmentStore::open(MemStore::new(), Arc::new(MemDisk::new()), "mq")?);
 //! let mut queue = Queue::load(store.clone())?;
-//! queue.create_topic(&NewTopic { name: "orders".into(), partitions: 1 }, 7)?;
+//! queue.create_topic(&NewTopic::new("orders", 1), 7)?;
 //! let record = Record { value: Some("paid".into()), ..Record::default() };
 //! let batch = Batch::build(&[record.clone()], None);
 //! assert_eq!(queue.append(&Append { topic: "orders".into(), partition: 0, batch }, 0)?.base_offset, 0);
@@ -46,19 +49,24 @@ pub mod group;
 mod partitioner;
 mod queue;
 mod segments;
+mod settings;
 pub mod tables;
 pub mod wire;
 
 pub use batch::record::Record;
 pub use batch::{BATCH_BYTES_MAX, Batch, Compression, Sequence};
-pub use error::{BatchError, QueueError, TxnError};
+pub use error::{BatchError, QueueError, SettingError, TxnError};
 pub use partitioner::partition_for_key;
+pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
 pub use queue::fetch::{Fetch, FetchPartition, FetchPlan, Fetched};
 pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
 pub use queue::plan::Plan;
 pub use queue::polls::Polls;
-pub use queue::topics::{NewTopic, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX, TopicDescription, check_topic_name};
+pub use queue::topics::{
+    NewTopic, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX, TopicChange, TopicDescription, check_topic_name,
+};
 pub use queue::txn::{Publish, Txn};
 pub use queue::{Append, Appended, Queue, QueueStats};
 pub use segments::SegmentStore;
 pub use segments::view::PinnedView;
+pub use settings::{Setting, SettingEdit, Settings};

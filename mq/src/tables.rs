@@ -7,18 +7,22 @@ use triune_storage::Table;
 
 /// One row with an empty key: counters and the digest.
 pub const TOTALS: Table = Table(16);
-/// Topic → name and number of partitions. The value is empty while a deleted topic still has records.
+/// Topic → name, partitions and settings. The value is empty while a deleted topic still has records.
 pub const TOPICS: Table = Table(17);
 /// Partition → end offset, size and highest timestamp. An empty partition has no row.
 pub const PARTITIONS: Table = Table(18);
 /// Partition and producer id → epoch and last batches.
 pub const PRODUCERS: Table = Table(19);
-/// The time index. Partition and timestamp → an offset below which no record has a higher timestamp.
+/// The time index. Partition and timestamp → an offset below which no record has a higher timestamp, and the
+/// bytes appended below it.
 pub const TIMES: Table = Table(20);
 /// Partition and end offset → a *chunk*: consecutive batches, back to back. The keys are the offset index.
 ///
-/// A checkpoint ends a chunk, so replicas with equal records may have different chunks.
+/// A checkpoint ends a chunk, so replicas with equal records may have different chunks. The chunks that compaction
+/// writes are equal on all replicas, and the highest bit of their partition index is set.
 pub const RECORDS: Table = Table(21);
+/// Partition → start offset, and the progress of retention and compaction. There is no row before the first of them.
+pub const CLEANUPS: Table = Table(22);
 /// The files of a [`SegmentStore`](crate::SegmentStore). It describes one disk and must stay out of snapshots.
 pub(crate) const SEGMENTS: Table = Table(23);
 /// The rows of the [`Coordinator`](crate::group::Coordinator): consumer groups, their members and committed offsets.

@@ -34,6 +34,7 @@ pub fn run() -> ExitCode {
         Action::Topic(options) => queue::finish(queue::topic::run(options)),
         Action::Produce(options) => queue::finish(queue::produce::run(options)),
         Action::Consume(options) => queue::finish(queue::consume::run(options)),
+        Action::ConsumerGroup(options) => queue::finish(queue::consumer_group::run(options)),
         Action::Bench(BenchAction::Etcd(options)) => bench::run(options),
         #[cfg(feature = "sim")]
         Action::Sim(options) => sim::run(&options),
@@ -89,12 +90,14 @@ enum Action {
     /// List, add, remove or change the members of a cluster
     #[command(subcommand)]
     Member(member::MemberAction),
-    /// Create, list, describe or delete topics
+    /// Create, list, describe, change or delete topics
     Topic(queue::topic::Options),
     /// Append each line of standard input to a topic
     Produce(queue::produce::Options),
     /// Print the records of a topic
     Consume(queue::consume::Options),
+    /// List consumer groups, show their lag or reset their offsets
+    ConsumerGroup(queue::consumer_group::Options),
     /// Create a one-member cluster from a stopped member's data, after the majority is permanently lost
     Recover(RecoverOptions),
     /// Measure a server under load

@@ -18,6 +18,8 @@
 mod atomic;
 #[path = "sim_member/cache.rs"]
 mod cache;
+#[path = "sim_member/cleanup.rs"]
+mod cleanup;
 #[path = "sim_member/clients.rs"]
 mod clients;
 #[path = "sim_member/files.rs"]
@@ -64,6 +66,7 @@ fn any_seed_keeps_every_promise() {
     assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
     if seeds >= 40 {
         summary.counters.require(&world::SOMETIMES).unwrap();
+        summary.counters.require(&cleanup::SOMETIMES).unwrap();
         summary.counters.require(&cache::SOMETIMES).unwrap();
         summary.counters.require(&queue::SOMETIMES).unwrap();
         if node::protocols() == ProtocolKind::Raft.into() {

@@ -193,6 +193,14 @@ impl<'a> BatchView<'a> {
         i64::from_be_bytes(self.field(MAX_TIMESTAMP))
     }
 
+    /// The time from which the batch's age counts. `None` if the producer gave no timestamps.
+    pub(crate) fn time_ms(self) -> Option<i64> {
+        Some(self.max_timestamp_ms())
+            .filter(|time_ms| *time_ms > 0)
+            // Some clients leave the highest timestamp unset, and in a compressed batch it is not corrected.
+            .or_else(|| Some(self.base_timestamp_ms()).filter(|time_ms| *time_ms > 0))
+    }
+
     pub(crate) fn sequence(self) -> Option<Sequence> {
         let producer_id = i64::from_be_bytes(self.field(PRODUCER_ID));
         let epoch = i16::from_be_bytes(self.field(PRODUCER_EPOCH));
@@ -235,6 +243,19 @@ impl<'a> BatchView<'a> {
         out.extend_from_slice(self.0);
         overwrite(out, start, base_offset.to_be_bytes());
         overwrite(out, start + LEADER_EPOCH, [0; 4]);
+    }
+
+    /// Appends an uncompressed batch to `out` with only some of its records, and returns their number. The header keeps
+    /// its offsets and timestamps.
+    pub(crate) fn filter(self, keep: &mut dyn FnMut(&RecordView<'_>) -> bool, out: &mut Vec<u8>) -> i32 {
+        let (mut kept, mut count) = (self.0.split_at(HEADER_BYTES).0.to_vec(), 0_i32);
+        for record in self.records().flatten().filter(|record| keep(record)) {
+            kept.extend_from_slice(record.encoded);
+            count += 1;
+        }
+        overwrite(&mut kept, COUNT, count.to_be_bytes());
+        out.extend_from_slice(&Batch::seal(kept).0);
+        count
     }
 
     fn check_header(self) -> Result<(), BatchError> {

@@ -56,15 +56,18 @@ impl Record {
 pub(crate) struct RecordView<'a> {
     pub(crate) offset: i64,
     pub(crate) timestamp_ms: i64,
-    key: Option<&'a [u8]>,
-    value: Option<&'a [u8]>,
+    pub(crate) key: Option<&'a [u8]>,
+    pub(crate) value: Option<&'a [u8]>,
     headers: &'a [u8],
+    pub(super) encoded: &'a [u8],
 }
 
 impl<'a> RecordView<'a> {
     /// Takes a record off the front of `input`, or returns `None` if it is malformed.
     pub(super) fn take(input: &mut &'a [u8], base_offset: i64, base_ms: i64) -> Option<Self> {
+        let start = *input;
         let (_attributes, mut body) = take_string(input)??.split_first()?;
+        let encoded = start.get(..start.len() - input.len())?;
         let timestamp_ms = base_ms.wrapping_add(take_i64(&mut body)?);
         let offset = base_offset.wrapping_add(take_i32(&mut body)?.into());
         let (key, value) = (take_string(&mut body)?, take_string(&mut body)?);
@@ -73,7 +76,7 @@ impl<'a> RecordView<'a> {
         for _ in 0..count {
             take_header(&mut body)?;
         }
-        body.is_empty().then_some(Self { offset, timestamp_ms, key, value, headers })
+        body.is_empty().then_some(Self { offset, timestamp_ms, key, value, headers, encoded })
     }
 
     pub(super) fn to_record(&self, batch: &Bytes) -> Record {

@@ -18,6 +18,7 @@
 
 mod classic;
 mod coordinator;
+mod lag;
 mod offsets;
 mod op;
 mod rows;
@@ -27,6 +28,7 @@ mod timers;
 mod waiters;
 
 pub use coordinator::{Coordinator, Entry};
+pub use lag::{GroupLag, LagReport, PartitionLag};
 pub use op::{Answer, Expire, Join, Op, Phase, Query, Wait};
 pub use timers::Timers;
 pub use waiters::Waiters;

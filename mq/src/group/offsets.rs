@@ -96,6 +96,10 @@ impl Offsets {
         topics.collect()
     }
 
+    pub(super) fn topics(&self) -> impl Iterator<Item = (&String, &BTreeMap<i32, Committed>)> {
+        self.0.iter()
+    }
+
     pub(super) fn insert(&mut self, topic: &str, partition: i32, committed: Committed) {
         self.0.entry(topic.to_owned()).or_default().insert(partition, committed);
     }

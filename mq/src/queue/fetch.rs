@@ -47,7 +47,7 @@ pub struct Fetched {
     pub high_watermark: i64,
     /// The partition's lowest offset.
     pub log_start_offset: i64,
-    /// Consecutive batches. Each element holds one or more whole ones.
+    /// Batches in order, with gaps only in a compacted topic. Each element holds one or more whole ones.
     pub records: Vec<Bytes>,
 }
 
@@ -94,7 +94,8 @@ impl Queue {
         let id = self.topics.partition(&wanted.topic, wanted.partition)?;
         let partition = self.partitions.get(id);
         let (high_watermark, evicted) = (partition.end_offset(), partition.evicted());
-        if !(0..=high_watermark).contains(&wanted.offset) {
+        let log_start_offset = partition.start_offset();
+        if !(log_start_offset..=high_watermark).contains(&wanted.offset) {
             return Err(QueueError::OffsetOutOfRange);
         }
         let has_records = wanted.offset < high_watermark && budget.served.insert(id);
@@ -107,7 +108,7 @@ impl Queue {
         // The size of a read from the store is not known yet, so it is charged the most that it can take.
         let used = if in_store { evicted.bytes.min(bytes_max as u64) as usize } else { size(&records) };
         budget.bytes = budget.bytes.saturating_sub(used);
-        Ok(Part { id, fetched: Fetched { high_watermark, log_start_offset: 0, records }, cursor })
+        Ok(Part { id, fetched: Fetched { high_watermark, log_start_offset, records }, cursor })
     }
 }
 

@@ -5,10 +5,11 @@
 //!           └──────────────── unwritten ─────────────────┘
 //! ```
 //! 1. Results and the digest depend only on the sequence of changes and their arguments, not on checkpoints or reads.
-//! 2. A partition's offsets are dense from 0.
+//! 2. Offsets are assigned without gaps from 0. Only `cleanup` removes records.
 //! 3. Memory holds a suffix of each partition, and the store holds at least the rest.
 //! 4. A change that fails has no effect.
 
+pub(crate) mod cleanup;
 pub(crate) mod fetch;
 pub(crate) mod offsets;
 mod partition;
@@ -17,6 +18,7 @@ pub(crate) mod plan;
 pub(crate) mod polls;
 mod producers;
 mod rows;
+mod sweep;
 pub(crate) mod topics;
 pub(crate) mod txn;
 
@@ -30,9 +32,9 @@ use self::partitions::Partitions;
 use self::plan::Store;
 use self::producers::Producers;
 use self::rows::PartitionId;
-use self::topics::{NewTopic, TopicDescription, Topics};
+use self::topics::{NewTopic, TopicChange, TopicDescription, Topics};
 use crate::batch::BatchView;
-use crate::{BATCH_BYTES_MAX, Batch, QueueError, tables};
+use crate::{Batch, QueueError, tables};
 
 /// Topics, their records and the state of idempotent producers.
 #[derive(Debug)]
@@ -139,7 +141,8 @@ impl Queue {
     /// As [`Queue::create_topic`].
     pub fn validate_topic(&self, topic: &NewTopic) -> Result<TopicDescription, QueueError> {
         self.topics.check_new(&topic.name, topic.partitions, 0)?;
-        Ok(TopicDescription { name: topic.name.clone(), id: [0; 16], partitions: topic.partitions })
+        let NewTopic { name, partitions, settings } = topic.clone();
+        Ok(TopicDescription { name, id: [0; 16], partitions, settings })
     }
 
     /// Creates an empty topic. The random `seed` makes its id differ from those of other queues.
@@ -151,6 +154,24 @@ impl Queue {
         self.totals.next_topic += 1;
         self.chain([seed, crc32c::crc32c(topic.name.as_bytes()).into(), topic.partitions as u64]);
         Ok(created)
+    }
+
+    /// Returns what [`Queue::alter_topic`] would.
+    ///
+    /// # Errors
+    /// As [`Queue::alter_topic`].
+    pub fn validate_change(&self, change: &TopicChange) -> Result<TopicDescription, QueueError> {
+        Ok(self.topics.changed(change)?.describe())
+    }
+
+    /// Adds partitions to a topic or changes its settings.
+    ///
+    /// # Errors
+    /// If it does not exist, or the number of partitions is out of bounds.
+    pub fn alter_topic(&mut self, change: &TopicChange) -> Result<TopicDescription, QueueError> {
+        let topic = self.topics.changed(change)?;
+        self.chain([topic.number, topic.partitions as u64, crc32c::crc32c(&rows::encode(&topic.settings)).into()]);
+        Ok(self.topics.put(topic))
     }
 
     /// Deletes a topic. Its name is free at once, and its segment files with the next checkpoint.
@@ -179,15 +200,13 @@ impl Queue {
     /// `now_ms` expires idle producers and must be equal on all replicas.
     ///
     /// # Errors
-    /// If the partition does not exist, or the batch is too large or out of sequence.
+    /// If the partition does not exist, or the batch is out of sequence or against the topic's settings.
     pub fn append(&mut self, append: &Append, now_ms: u64) -> Result<Appended, QueueError> {
         let topic = self.topics.get(&append.topic).ok_or(QueueError::UnknownTopicOrPartition)?;
         let id = topic.partition(append.partition)?;
         let batch = append.batch.view();
         let end_offset = self.partitions.get(id).end_offset();
-        if batch.len() > BATCH_BYTES_MAX {
-            return Err(QueueError::RecordTooLarge);
-        }
+        let allowed = topic.check_batch(batch);
         // A compressed batch can claim 2^31 records, so an overflow is within reach of a hostile client.
         if end_offset > i64::MAX / 2 {
             return Err(QueueError::OffsetOutOfRange);
@@ -197,8 +216,10 @@ impl Queue {
             let remembered = (remembered_from..self.totals.next_producer_id).contains(&sequence.producer_id);
             let span = producers::Span::new(sequence, batch.last_offset_delta(), end_offset);
             if let Some(base_offset) = self.producers.check(id, sequence, span, remembered)? {
-                return Ok(Appended { partition: id.index, base_offset, log_start_offset: 0 });
+                return Ok(self.appended(id, base_offset));
             }
+            // A batch that is already stored succeeds even if the settings have changed since.
+            allowed?;
             self.producers.record(id, sequence, span, now_ms);
             // An id from another cluster must never be issued here: its new owner's batches would pass for duplicates.
             if (self.totals.next_producer_id..i64::MAX / 2).contains(&sequence.producer_id) {
@@ -208,6 +229,7 @@ impl Queue {
             let dropped = self.producers.expire(now_ms);
             self.totals.remembered_from = self.totals.remembered_from.max(self.id_above(dropped));
         }
+        allowed?;
         Ok(self.push(id, batch))
     }
 
@@ -228,34 +250,6 @@ impl Queue {
     /// at most `recent_bytes_max`.
     pub fn rows_done(&mut self, recent_bytes_max: usize) {
         self.partitions.rows_done(recent_bytes_max);
-    }
-
-    /// Returns whether the store may still hold records of deleted topics.
-    pub fn needs_sweep(&self) -> bool {
-        self.topics.first_deleted().is_some()
-    }
-
-    /// Appends removals for a bounded number of such records. Call it directly after [`Queue::take_rows`].
-    ///
-    /// # Errors
-    /// If the store cannot be read.
-    pub fn sweep(&mut self, batch: &mut StoreBatch) -> Result<(), StoreError> {
-        let rows_max = batch.ops.len() + SWEEP_ROWS_MAX;
-        while let Some(topic) = self.topics.first_deleted() {
-            let view = self.store.0.view()?;
-            let (from, to) = (topic.to_be_bytes(), (topic + 1).to_be_bytes());
-            for table in [tables::RECORDS, tables::TIMES] {
-                view.scan_keys(table, rows::between(&from, &to), &mut |key| {
-                    batch.ops.push((table, Bytes::copy_from_slice(key), None));
-                    batch.ops.len() < rows_max
-                })?;
-            }
-            if batch.ops.len() >= rows_max {
-                break;
-            }
-            self.topics.swept(topic, batch);
-        }
-        Ok(())
     }
 
     /// Returns the size of the batches that no finished checkpoint contains. They cannot leave memory.
@@ -284,7 +278,11 @@ impl Queue {
         let offsets = self.partitions.append(id, batch);
         self.totals.records = self.totals.records.wrapping_add(offsets.end.abs_diff(offsets.start));
         self.chain([id.topic, id.index as u64, offsets.start.cast_unsigned(), batch.crc().into()]);
-        Appended { partition: id.index, base_offset: offsets.start, log_start_offset: 0 }
+        self.appended(id, offsets.start)
+    }
+
+    fn appended(&self, id: PartitionId, base_offset: i64) -> Appended {
+        Appended { partition: id.index, base_offset, log_start_offset: self.partitions.get(id).start_offset() }
     }
 
     fn id_above(&self, producer_id: Option<i64>) -> i64 {
@@ -297,9 +295,6 @@ impl Queue {
         }
     }
 }
-
-/// Bounds the time that a sweep takes on the thread that owns the queue.
-const SWEEP_ROWS_MAX: usize = 4096;
 
 #[cfg(test)]
 mod tests;

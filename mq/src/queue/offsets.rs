@@ -1,6 +1,9 @@
 //! ListOffsets: finds the ends of a partition, or the first record at or after a time (KIP-79).
 //!
 //! Timestamps come from producers and can be in any order. Their running maximum is sorted, so the search uses that.
+//! The maximum includes records that are gone, so it only tells where to begin.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -8,6 +11,7 @@ use super::Queue;
 use super::plan::{Plan, Store};
 use super::rows::PartitionId;
 use crate::batch::BatchView;
+use crate::batch::record::RecordView;
 use crate::{Compression, QueueError};
 
 /// A search in one partition.
@@ -53,8 +57,23 @@ pub struct OffsetsPlan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Search {
     Done { offset: i64 },
-    InChunk { chunk: Bytes, timestamp_ms: i64 },
-    InStore { id: PartitionId, timestamp_ms: i64 },
+    ByTime(Box<TimeSearch>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct TimeSearch {
+    id: PartitionId,
+    timestamp_ms: i64,
+    /// Records below this offset are deleted or already searched.
+    offset: i64,
+    /// What may match in the store. `chunks` follow it.
+    stored: Range<i64>,
+    chunks: Vec<Bytes>,
+    wants_highest: bool,
+    /// The first record with the highest timestamp so far.
+    best: Option<FoundOffset>,
+    highest_ms: Option<i64>,
+    read_bytes: usize,
 }
 
 impl Queue {
@@ -63,22 +82,39 @@ impl Queue {
         OffsetsPlan { searches: queries.iter().map(|query| self.search(query)).collect(), store: self.store.clone() }
     }
 
+    /// Returns a partition's start offset and high watermark, if it exists.
+    pub fn offsets(&self, topic: &str, partition: i32) -> Option<Range<i64>> {
+        let partition = self.partitions.get(self.topics.partition(topic, partition).ok()?);
+        Some(partition.start_offset()..partition.end_offset())
+    }
+
     fn search(&mut self, query: &OffsetQuery) -> Result<Search, QueueError> {
         let id = self.topics.partition(&query.topic, query.partition)?;
         let partition = self.partitions.get(id);
         let timestamp_ms = match query.target {
-            OffsetTarget::Earliest => return Ok(Search::Done { offset: 0 }),
+            OffsetTarget::Earliest => return Ok(Search::Done { offset: partition.start_offset() }),
             OffsetTarget::Latest => return Ok(Search::Done { offset: partition.end_offset() }),
             OffsetTarget::MaxTimestamp => partition.end().max_timestamp_ms.unwrap_or(0),
             OffsetTarget::Time(timestamp_ms) => timestamp_ms,
         };
-        if partition.evicted().max_timestamp_ms >= Some(timestamp_ms) {
-            return Ok(Search::InStore { id, timestamp_ms });
+        if partition.end().max_timestamp_ms < Some(timestamp_ms) {
+            return Ok(Search::Done { offset: -1 });
         }
+        let (start, evicted) = (partition.start_offset(), partition.evicted());
+        let in_store = evicted.max_timestamp_ms >= Some(timestamp_ms);
         // The plan can share a sealed chunk, but would have to copy the open one.
         self.partitions.seal(id);
-        let chunk = self.partitions.get(id).chunk_at_time(timestamp_ms).cloned();
-        Ok(chunk.map_or(Search::Done { offset: -1 }, |chunk| Search::InChunk { chunk, timestamp_ms }))
+        Ok(Search::ByTime(Box::new(TimeSearch {
+            id,
+            timestamp_ms,
+            offset: start,
+            stored: start..if in_store { evicted.end_offset } else { start },
+            chunks: self.partitions.get(id).chunks_from_time(timestamp_ms),
+            wants_highest: query.target == OffsetTarget::MaxTimestamp,
+            best: None,
+            highest_ms: None,
+            read_bytes: 0,
+        })))
     }
 }
 
@@ -96,26 +132,57 @@ impl Plan for OffsetsPlan {
 
 impl Search {
     fn finish(self, store: &Store) -> Result<FoundOffset, QueueError> {
-        let mut found = None;
         match self {
-            Self::Done { offset } => return Ok(FoundOffset { offset, timestamp_ms: -1 }),
-            Self::InChunk { chunk, timestamp_ms } => found = find(&chunk, timestamp_ms),
-            Self::InStore { id, timestamp_ms } => {
-                store.read_until(id, store.offset_before(id, timestamp_ms)?, |chunk| {
-                    found = find(chunk, timestamp_ms);
-                    found.is_some()
-                })?
-            }
+            Self::Done { offset } => Ok(FoundOffset { offset, timestamp_ms: -1 }),
+            Self::ByTime(search) => search.finish(store),
         }
-        found.ok_or(QueueError::Storage)
     }
 }
 
-fn find(chunk: &[u8], timestamp_ms: i64) -> Option<FoundOffset> {
-    let batch = BatchView::all(chunk).find(|batch| batch.max_timestamp_ms() >= timestamp_ms)?;
-    if batch.compression() != Compression::None {
-        return Some(FoundOffset { offset: batch.base_offset(), timestamp_ms: batch.base_timestamp_ms() });
+impl TimeSearch {
+    fn finish(mut self, store: &Store) -> Result<FoundOffset, QueueError> {
+        if !self.stored.is_empty() {
+            let from = store.offset_before(self.id, self.timestamp_ms)?.max(self.offset).min(self.stored.end - 1);
+            store.read_until(self.id, from, |chunk| self.visit(chunk) || self.offset >= self.stored.end)?;
+        }
+        let is_over = self.is_over() || std::mem::take(&mut self.chunks).iter().any(|chunk| self.visit(chunk));
+        Ok(self.best.filter(|_| is_over || self.wants_highest).unwrap_or(FoundOffset { offset: -1, timestamp_ms: -1 }))
     }
-    let record = batch.records().flatten().find(|record| record.timestamp_ms >= timestamp_ms)?;
-    Some(FoundOffset { offset: record.offset, timestamp_ms: record.timestamp_ms })
+
+    /// Returns whether the search is over.
+    fn visit(&mut self, chunk: &[u8]) -> bool {
+        BatchView::all(chunk).any(|batch| {
+            if batch.end_offset() > self.offset {
+                self.visit_batch(batch);
+                self.offset = batch.end_offset();
+                self.read_bytes += batch.len();
+            }
+            self.is_over()
+        })
+    }
+
+    fn visit_batch(&mut self, batch: BatchView<'_>) {
+        if batch.compression() != Compression::None {
+            let first =
+                FoundOffset { offset: batch.base_offset().max(self.offset), timestamp_ms: batch.base_timestamp_ms() };
+            return self.consider(batch.max_timestamp_ms(), first);
+        }
+        for RecordView { offset, timestamp_ms, .. } in batch.records().flatten() {
+            self.consider(timestamp_ms, FoundOffset { offset, timestamp_ms });
+        }
+    }
+
+    fn consider(&mut self, timestamp_ms: i64, record: FoundOffset) {
+        if record.offset >= self.offset && self.highest_ms < Some(timestamp_ms) && !self.is_over() {
+            (self.highest_ms, self.best) = (Some(timestamp_ms), Some(record));
+        }
+    }
+
+    fn is_over(&self) -> bool {
+        self.highest_ms >= Some(self.timestamp_ms) || self.read_bytes >= READ_BYTES_MAX
+    }
 }
+
+/// A deleted record with a timestamp far ahead makes the index useless. The search then gives up and returns an
+/// earlier record, so that a consumer misses nothing.
+const READ_BYTES_MAX: usize = 32 << 20;

@@ -14,6 +14,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use prost::Message;
 
+use super::cleanup::Progress;
 use crate::batch::BatchView;
 
 #[derive(Debug)]
@@ -23,6 +24,9 @@ pub(super) struct Partition {
     sealed: VecDeque<(Prefix, Bytes)>,
     open: Vec<u8>,
     end: Prefix,
+    progress: Option<Box<Progress>>,
+    /// Below this offset the store has compacted chunks, so those in memory are outdated.
+    pub(super) committed_compacted_end: i64,
 }
 
 /// Describes all records below an offset. Also the row of [`crate::tables::PARTITIONS`].
@@ -40,7 +44,14 @@ impl Partition {
     pub(super) const EMPTY: Self = Self::stored(Prefix { end_offset: 0, bytes: 0, max_timestamp_ms: None });
 
     pub(super) const fn stored(end: Prefix) -> Self {
-        Self { evicted: end, sealed: VecDeque::new(), open: Vec::new(), end }
+        Self {
+            evicted: end,
+            sealed: VecDeque::new(),
+            open: Vec::new(),
+            end,
+            progress: None,
+            committed_compacted_end: 0,
+        }
     }
 
     pub(super) const fn end(&self) -> Prefix {
@@ -51,8 +62,29 @@ impl Partition {
         self.end.end_offset
     }
 
+    pub(super) fn start_offset(&self) -> i64 {
+        self.progress.as_ref().map_or(0, |progress| progress.start_offset)
+    }
+
+    /// The size of the batches that remain.
+    pub(super) fn bytes(&self) -> u64 {
+        self.end.bytes.saturating_sub(self.progress().removed_bytes)
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        self.progress.as_deref().copied().unwrap_or_default()
+    }
+
+    /// A client may have deleted more while a cleaner worked, so the start offset only rises.
+    pub(super) fn set_progress(&mut self, mut progress: Progress) {
+        progress.start_offset = progress.start_offset.max(self.start_offset());
+        self.progress = Some(progress.into());
+    }
+
+    /// What must be read from the store. Its size and timestamp are upper bounds.
     pub(super) const fn evicted(&self) -> Prefix {
-        self.evicted
+        let end_offset = self.committed_compacted_end;
+        if end_offset > self.evicted.end_offset { Prefix { end_offset, ..self.end } } else { self.evicted }
     }
 
     pub(super) const fn has_room_for(&self, batch: BatchView<'_>) -> bool {
@@ -101,10 +133,10 @@ impl Partition {
         records
     }
 
-    /// The first sealed chunk by whose end the partition has reached this time.
-    pub(super) fn chunk_at_time(&self, timestamp_ms: i64) -> Option<&Bytes> {
+    /// The sealed chunks, from the first by whose end the partition has reached this time.
+    pub(super) fn chunks_from_time(&self, timestamp_ms: i64) -> Vec<Bytes> {
         let first = self.sealed.partition_point(|(prefix, _)| prefix.max_timestamp_ms < Some(timestamp_ms));
-        self.sealed.get(first).map(|(_, chunk)| chunk)
+        self.sealed.range(first..).map(|(_, chunk)| chunk.clone()).collect()
     }
 }
 
@@ -127,11 +159,15 @@ impl Cursor {
         self.offset >= self.end_offset || (self.bytes_left == 0 && !self.at_least_one)
     }
 
-    /// Advances over the part of `chunk` that belongs to the result. It never skips an offset.
+    /// Advances over the part of `chunk` that belongs to the result.
     pub(super) fn take<'a>(&mut self, chunk: &'a [u8]) -> Option<&'a [u8]> {
         let (mut start, mut len) = (0, 0);
         for batch in BatchView::all(chunk) {
-            if self.is_done() || batch.base_offset() > self.offset {
+            if self.is_done() {
+                break;
+            } else if batch.base_offset() >= self.end_offset {
+                // Compaction has removed the rest of the range.
+                self.offset = self.end_offset;
                 break;
             } else if batch.end_offset() <= self.offset {
                 start += batch.len();

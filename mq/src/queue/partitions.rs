@@ -9,6 +9,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 
+use super::cleanup::{Cleanup, Progress};
 use super::partition::{Partition, Prefix};
 use super::rows::{self, PartitionId};
 use crate::batch::BatchView;
@@ -23,10 +24,16 @@ pub(super) struct Partitions {
     dirty: BTreeSet<PartitionId>,
     /// Appended to since the last `take_changes`.
     grown: BTreeSet<PartitionId>,
+    cleaned: Cleaned,
+    /// The store may hold chunks that these no longer need.
+    pub(super) unswept: BTreeSet<PartitionId>,
     topic_deleted: bool,
     unwritten_bytes: usize,
     taken: Taken,
 }
+
+/// The partitions whose progress has changed, each with its `compacted_end` if it got compacted chunks.
+type Cleaned = BTreeMap<PartitionId, Option<i64>>;
 
 /// The sealed chunks in memory.
 #[derive(Debug, Default)]
@@ -46,6 +53,7 @@ struct Taken {
     chunks: usize,
     /// By topic, the keys in `RECORDS` and `TIMES`.
     keys: BTreeMap<u64, Vec<(Table, Bytes)>>,
+    cleaned: Cleaned,
 }
 
 impl Partitions {
@@ -56,6 +64,13 @@ impl Partitions {
             all.by_id.insert(PartitionId::from_key(key)?, Partition::stored(end));
             Some(())
         })?;
+        rows::load(view, tables::CLEANUPS, |key, progress: Progress| {
+            let id = PartitionId::from_key(key)?;
+            all.by_id.get_mut(&id)?.committed_compacted_end = progress.compacted_end;
+            all.set_progress(id, progress);
+            Some(())
+        })?;
+        all.cleaned.clear();
         Ok(all)
     }
 
@@ -83,7 +98,12 @@ impl Partitions {
         if before.bytes / TIME_INDEX_BYTES < after.bytes / TIME_INDEX_BYTES
             && let Some(timestamp_ms) = after.max_timestamp_ms
         {
-            self.chunks.put(tables::TIMES, id, timestamp_ms, Bytes::copy_from_slice(&after.end_offset.to_be_bytes()));
+            let mut row = after.end_offset.to_be_bytes().to_vec();
+            // Retention skips to rows with a size. It must not take a batch without a timestamp for an old one.
+            if batch.max_timestamp_ms() > 0 {
+                row.extend(after.bytes.to_be_bytes());
+            }
+            self.chunks.put(tables::TIMES, id, timestamp_ms, Some(row.into()));
         }
         self.stored_bytes += batch.len() as u64;
         self.unwritten_bytes += batch.len();
@@ -98,9 +118,32 @@ impl Partitions {
         }
     }
 
+    pub(super) fn set_progress(&mut self, id: PartitionId, progress: Progress) {
+        let Some(partition) = self.by_id.get_mut(&id) else { return };
+        self.stored_bytes -= partition.bytes();
+        partition.set_progress(progress);
+        self.stored_bytes += partition.bytes();
+        self.cleaned.entry(id).or_default();
+        self.unswept.insert(id);
+    }
+
+    pub(super) fn clean(&mut self, id: PartitionId, cleanup: &Cleanup) {
+        self.set_progress(id, cleanup.progress);
+        let Some(last) = BatchView::all(&cleanup.chunk).last() else { return };
+        cleanup.replaced.iter().for_each(|end| self.chunks.put(tables::RECORDS, id.compacted(), *end, None));
+        self.chunks.put(tables::RECORDS, id.compacted(), last.end_offset(), Some(cleanup.chunk.clone()));
+        self.unwritten_bytes += cleanup.chunk.len();
+        self.cleaned.insert(id, Some(cleanup.progress.compacted_end));
+    }
+
+    pub(super) fn has_uncommitted_compaction(&self, id: PartitionId) -> bool {
+        [&self.cleaned, &self.taken.cleaned].iter().any(|cleaned| cleaned.get(&id).is_some_and(Option::is_some))
+    }
+
     pub(super) fn delete_topic(&mut self, topic: u64) {
         for (id, partition) in self.by_id.extract_if(PartitionId::all_of(topic), |_, _| true) {
-            self.stored_bytes -= partition.end().bytes;
+            self.stored_bytes -= partition.bytes();
+            self.cleaned.insert(id, None);
             self.dirty.insert(id);
             self.grown.remove(&id);
         }
@@ -122,6 +165,12 @@ impl Partitions {
             let row = self.by_id.get(&id).map(|partition| rows::encode(&partition.end()));
             batch.ops.push((tables::PARTITIONS, id.key(), row));
         }
+        for (id, compacted_end) in take(&mut self.cleaned) {
+            let row = self.by_id.get(&id).map(|partition| rows::encode(&partition.progress()));
+            batch.ops.push((tables::CLEANUPS, id.key(), row));
+            let taken = self.taken.cleaned.entry(id).or_default();
+            *taken = compacted_end.or(*taken);
+        }
         for (topic, rows) in take(&mut self.chunks.rows) {
             let keys = rows.ops.iter().map(|(table, key, _)| (*table, key.clone()));
             self.taken.keys.entry(topic).or_default().extend(keys);
@@ -134,6 +183,12 @@ impl Partitions {
     pub(super) fn rows_done(&mut self, recent_bytes_max: usize) {
         let taken = take(&mut self.taken);
         self.unwritten_bytes -= taken.bytes;
+        for (id, compacted_end) in taken.cleaned {
+            let Some(partition) = self.by_id.get_mut(&id) else { continue };
+            partition.committed_compacted_end = compacted_end.unwrap_or(partition.committed_compacted_end);
+            // The earlier sweep could not see the chunks of this checkpoint.
+            self.unswept.insert(id);
+        }
         for _ in 0..taken.chunks {
             if self.chunks.bytes <= recent_bytes_max {
                 break;
@@ -153,11 +208,11 @@ impl Chunks {
         let cost = chunk.len() + CHUNK_OVERHEAD_BYTES;
         self.order.push_back((id, cost));
         self.bytes += cost;
-        self.put(tables::RECORDS, id, partition.end_offset(), chunk);
+        self.put(tables::RECORDS, id, partition.end_offset(), Some(chunk));
     }
 
-    fn put(&mut self, table: Table, id: PartitionId, number: i64, value: Bytes) {
-        self.rows.entry(id.topic).or_default().ops.push((table, id.key_with(number), Some(value)));
+    fn put(&mut self, table: Table, id: PartitionId, number: i64, value: Option<Bytes>) {
+        self.rows.entry(id.topic).or_default().ops.push((table, id.key_with(number), value));
     }
 }
 

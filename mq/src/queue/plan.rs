@@ -3,9 +3,12 @@
 use std::fmt;
 use std::sync::Arc;
 
-use triune_storage::{OrderedStore, StoreError};
+use bytes::Buf;
+use triune_storage::{DiskError, OrderedStore, StoreError};
 
+use super::partition::Prefix;
 use super::rows::{self, PartitionId};
+use crate::batch::BatchView;
 use crate::{QueueError, tables};
 
 /// A read whose result is decided but may still be on disk. It does not borrow the queue.
@@ -25,27 +28,43 @@ pub trait Plan: Send + 'static {
 pub(super) struct Store(pub(super) Arc<dyn OrderedStore>);
 
 impl Store {
-    /// Visits chunks from the one that contains `offset` until `visit` returns true. Running out of chunks is an error.
+    /// Like `read`, but running out of chunks is an error.
     pub(super) fn read_until(
         &self,
         id: PartitionId,
         offset: i64,
         mut visit: impl FnMut(&[u8]) -> bool,
     ) -> Result<(), QueueError> {
-        let (from, below) = (id.key_with(offset + 1), id.key_with(i64::MAX));
-        let mut done = false;
+        if self.read(id, offset, &mut visit)? { Ok(()) } else { Err(missing(id, offset)) }
+    }
+
+    /// Visits the batches that end above `offset`, a chunk at a time, until `visit` returns true. Returns whether it
+    /// did. Only compaction may have left gaps.
+    pub(super) fn read(&self, id: PartitionId, mut offset: i64, visit: &mut Visit<'_>) -> Result<bool, QueueError> {
+        let end = match self.scan(id, &mut offset, visit) {
+            // The chunk may have moved to another file since the view was opened.
+            Err(StoreError::Disk(DiskError::NotFound { .. })) => self.scan(id, &mut offset, visit),
+            end => end,
+        };
+        match end.map_err(|error| failed(id, &error))? {
+            End::Gap => Err(missing(id, offset)),
+            end => Ok(end == End::Stopped),
+        }
+    }
+
+    /// Visits the rows of the time index that state a size, oldest first, while `visit` returns true.
+    pub(super) fn scan_time_index(
+        &self,
+        id: PartitionId,
+        visit: &mut dyn FnMut(Prefix) -> bool,
+    ) -> Result<(), QueueError> {
         let scanned = self.0.view().and_then(|view| {
-            view.scan(tables::RECORDS, rows::between(&from, &below), false, &mut |_, chunk| {
-                done = visit(chunk);
-                !done
+            view.scan(tables::TIMES, rows::between(&id.key(), &id.key_with(i64::MAX)), false, &mut |key, mut row| {
+                let (Ok(end_offset), Ok(bytes)) = (row.try_get_i64(), row.try_get_u64()) else { return true };
+                visit(Prefix { end_offset, bytes, max_timestamp_ms: PartitionId::from_key_with(key).map(|(_, ms)| ms) })
             })
         });
-        scanned.map_err(|error| failed(id, &error))?;
-        if !done {
-            tracing::warn!(?id, offset, "records are missing; this is harmless if the topic was just deleted");
-            return Err(QueueError::Storage);
-        }
-        Ok(())
+        scanned.map_err(|error| failed(id, &error))
     }
 
     /// Returns an offset below which all records are older than `timestamp_ms`.
@@ -54,12 +73,45 @@ impl Store {
         let mut offset = 0;
         let scanned = self.0.view().and_then(|view| {
             view.scan(tables::TIMES, rows::between(&from, &below), true, &mut |_, value| {
-                offset = value.try_into().map_or(0, i64::from_be_bytes);
+                offset = rows::time_index_offset(value);
                 false
             })
         });
         scanned.map(|()| offset).map_err(|error| failed(id, &error))
     }
+
+    fn scan(&self, id: PartitionId, offset: &mut i64, visit: &mut Visit<'_>) -> Result<End, StoreError> {
+        let (view, mut end) = (self.0.view()?, End::LastChunk);
+        for series in [id.compacted(), id] {
+            let (from, below) = (series.key_with(*offset + 1), series.key_with(i64::MAX));
+            view.scan(tables::RECORDS, rows::between(&from, &below), false, &mut |key, chunk| {
+                let passed = BatchView::all(chunk).take_while(|batch| batch.end_offset() <= *offset);
+                let rest = chunk.split_at(passed.map(BatchView::len).sum()).1;
+                if series == id && BatchView::all(rest).next().is_none_or(|first| first.base_offset() > *offset) {
+                    end = End::Gap;
+                } else if visit(rest) {
+                    end = End::Stopped;
+                } else if let Some((_, end_offset)) = PartitionId::from_key_with(key) {
+                    *offset = end_offset;
+                }
+                end == End::LastChunk
+            })?;
+            if end != End::LastChunk {
+                break;
+            }
+        }
+        Ok(end)
+    }
+}
+
+type Visit<'a> = dyn FnMut(&[u8]) -> bool + 'a;
+
+/// Why a scan ended.
+#[derive(PartialEq)]
+enum End {
+    Stopped,
+    LastChunk,
+    Gap,
 }
 
 impl fmt::Debug for Store {
@@ -75,6 +127,11 @@ impl PartialEq for Store {
 }
 
 impl Eq for Store {}
+
+fn missing(id: PartitionId, offset: i64) -> QueueError {
+    tracing::warn!(?id, offset, "records are missing; this is harmless if they were just deleted");
+    QueueError::Storage
+}
 
 fn failed(id: PartitionId, error: &StoreError) -> QueueError {
     tracing::error!(?id, %error, "cannot read records from disk");

@@ -18,6 +18,11 @@ impl PartitionId {
         Self { topic, index: 0 }..Self { topic, index: i32::MAX }
     }
 
+    /// The id under which the partition's compacted chunks are stored.
+    pub(super) const fn compacted(self) -> Self {
+        Self { topic: self.topic, index: self.index | i32::MIN }
+    }
+
     pub(super) fn key(self) -> Bytes {
         [&self.topic.to_be_bytes()[..], &self.index.to_be_bytes()].concat().into()
     }
@@ -49,6 +54,10 @@ pub(super) fn load<M: Message + Default>(
         valid
     })?;
     if valid { Ok(()) } else { Err(corrupt(table)) }
+}
+
+pub(super) fn time_index_offset(mut row: &[u8]) -> i64 {
+    row.try_get_i64().unwrap_or(0)
 }
 
 pub(super) fn encode(row: &impl Message) -> Bytes {

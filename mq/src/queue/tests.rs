@@ -6,12 +6,12 @@ use triune_transport::Nanos;
 
 use super::*;
 use crate::{
-    Fetch, FetchPartition, Fetched, OffsetQuery, OffsetTarget, Plan, Polls, Publish, Record, SegmentStore, Sequence,
-    Txn,
+    BATCH_BYTES_MAX, Fetch, FetchPartition, Fetched, OffsetQuery, OffsetTarget, Plan, Polls, Publish, Record,
+    SegmentStore, Sequence, Txn,
 };
 
 /// A queue with the topic `t` of two partitions.
-fn setup() -> (Queue, MemDisk) {
+pub(super) fn setup() -> (Queue, MemDisk) {
     let disk = MemDisk::new();
     let store = SegmentStore::open(MemStore::new(), Arc::new(disk.clone()), "mq").unwrap();
     let mut queue = Queue::load(Arc::new(store)).unwrap();
@@ -20,17 +20,17 @@ fn setup() -> (Queue, MemDisk) {
 }
 
 fn create(queue: &mut Queue, name: &str, partitions: i32) -> Result<TopicDescription, QueueError> {
-    queue.create_topic(&NewTopic { name: name.into(), partitions }, 0)
+    queue.create_topic(&NewTopic::new(name, partitions), 0)
 }
 
-fn take(queue: &mut Queue) -> StoreBatch {
+pub(super) fn take(queue: &mut Queue) -> StoreBatch {
     let mut rows = StoreBatch::default();
     queue.take_rows(&mut rows);
     queue.sweep(&mut rows).unwrap();
     rows
 }
 
-fn restart(queue: &mut Queue) {
+pub(super) fn restart(queue: &mut Queue) {
     let rows = take(queue);
     queue.store.0.commit(rows).unwrap();
     queue.rows_done(0);
@@ -39,12 +39,12 @@ fn restart(queue: &mut Queue) {
     *queue = loaded;
 }
 
-fn append(queue: &mut Queue, partition: i32, records: &[Record]) -> i64 {
+pub(super) fn append(queue: &mut Queue, partition: i32, records: &[Record]) -> i64 {
     let batch = Batch::build(records, None);
     queue.append(&Append { topic: "t".into(), partition, batch }, 0).unwrap().base_offset
 }
 
-fn record(bytes: usize) -> Record {
+pub(super) fn record(bytes: usize) -> Record {
     Record { value: Some(vec![bytes as u8; bytes].into()), ..Record::default() }
 }
 
@@ -54,7 +54,7 @@ fn send(queue: &mut Queue, (producer_id, epoch, first): (i64, i16, i32), now_ms:
     queue.append(&Append { topic: "t".into(), partition: 0, batch }, now_ms).map(|appended| appended.base_offset)
 }
 
-fn fetch(from: &[(i32, i64)], bytes_max: usize) -> Fetch {
+pub(super) fn fetch(from: &[(i32, i64)], bytes_max: usize) -> Fetch {
     let partition =
         |&(partition, offset): &(i32, i64)| FetchPartition { topic: "t".into(), partition, offset, bytes_max };
     Fetch { partitions: from.iter().map(partition).collect(), bytes_min: 1, bytes_max, wait: Nanos(100) }
@@ -64,7 +64,7 @@ fn counts(plan: impl Plan<Item = Fetched>) -> Vec<Result<usize, QueueError>> {
     plan.finish().into_iter().map(|fetched| Ok(fetched?.batches().count())).collect()
 }
 
-fn search(queue: &mut Queue, partition: i32, target: OffsetTarget) -> Result<(i64, i64), QueueError> {
+pub(super) fn search(queue: &mut Queue, partition: i32, target: OffsetTarget) -> Result<(i64, i64), QueueError> {
     let found = queue.list_offsets(&[OffsetQuery { topic: "t".into(), partition, target }]).finish()[0]?;
     Ok((found.offset, found.timestamp_ms))
 }
@@ -92,7 +92,12 @@ fn topics_respect_names_and_limits() {
     let before = queue.topic("t").unwrap();
     restart(&mut queue);
     assert_eq!(create(&mut queue, "u", 10_000), Err(QueueError::TooManyPartitions));
-    assert_eq!(queue.delete_topic("t").unwrap(), before);
+    let grow = |partitions| TopicChange { name: "t".into(), partitions: Some(partitions), edits: vec![] };
+    assert_eq!(queue.alter_topic(&grow(2)), Err(QueueError::PartitionsNotIncreased));
+    assert_eq!(queue.alter_topic(&grow(10_001)), Err(QueueError::InvalidPartitions));
+    queue.alter_topic(&grow(10_000)).unwrap();
+    restart(&mut queue);
+    assert_eq!(queue.delete_topic("t").unwrap(), TopicDescription { partitions: 10_000, ..before.clone() });
     assert_ne!(create(&mut queue, "t", 10_000).unwrap().id, before.id);
 }
 
@@ -241,7 +246,7 @@ fn a_transaction_is_checked_as_a_whole() {
 #[test]
 fn a_deleted_topic_frees_its_space_across_restarts_and_rejected_rows() {
     let (mut queue, disk) = setup();
-    for _ in 0..SWEEP_ROWS_MAX + 100 {
+    for _ in 0..sweep::SWEEP_ROWS + 100 {
         append(&mut queue, 0, &[record(1)]);
         queue.partitions.seal(PartitionId { topic: 0, index: 0 });
     }

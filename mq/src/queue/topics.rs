@@ -1,8 +1,9 @@
-//! The list of topics: names, ids and numbers of partitions.
+//! The list of topics: names, ids, numbers of partitions and settings.
 //!
 //! The limits are constants because all replicas must reject the same topics.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,7 +11,8 @@ use triune_storage::{StoreBatch, StoreError, StoreView};
 
 use super::Totals;
 use super::rows::{self, PartitionId};
-use crate::{QueueError, tables};
+use crate::batch::BatchView;
+use crate::{Compression, QueueError, Setting, SettingEdit, Settings, tables};
 
 /// The most partitions that one topic can have.
 pub const TOPIC_PARTITIONS_MAX: i32 = 10_000;
@@ -27,6 +29,30 @@ pub struct NewTopic {
     /// From 1 to [`TOPIC_PARTITIONS_MAX`].
     #[prost(int32, tag = "2")]
     pub partitions: i32,
+    /// [`Queue::alter_topic`](crate::Queue::alter_topic) can change them later.
+    #[prost(message, required, tag = "3")]
+    pub settings: Settings,
+}
+
+impl NewTopic {
+    /// Uses the default settings.
+    pub fn new(name: &str, partitions: i32) -> Self {
+        Self { name: name.to_owned(), partitions, settings: Settings::default() }
+    }
+}
+
+/// A change to a topic, which happens as a whole or not at all.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct TopicChange {
+    /// The name of an existing topic.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The new number, which must be higher.
+    #[prost(int32, optional, tag = "2")]
+    pub partitions: Option<i32>,
+    /// They are made in this order.
+    #[prost(message, repeated, tag = "3")]
+    pub edits: Vec<SettingEdit>,
 }
 
 /// What clients know of a topic.
@@ -38,6 +64,8 @@ pub struct TopicDescription {
     pub id: [u8; 16],
     /// Their indexes start at 0.
     pub partitions: i32,
+    /// They apply to all its partitions.
+    pub settings: Settings,
 }
 
 /// Applies Kafka's rules for topic names.
@@ -57,7 +85,7 @@ pub(super) struct Topic {
     #[prost(uint64, tag = "1")]
     pub(super) number: u64,
     #[prost(string, tag = "2")]
-    name: String,
+    pub(super) name: String,
     #[prost(fixed64, tag = "3")]
     seed: u64,
     #[prost(int32, tag = "4")]
@@ -68,9 +96,28 @@ pub(super) struct Topic {
     /// A producer with a lower id may continue its sequence from a deleted topic of the same name.
     #[prost(int64, tag = "6")]
     pub(super) remembered_from: i64,
+    #[prost(message, required, tag = "7")]
+    pub(super) settings: Settings,
+    /// Counts the topic's changes.
+    #[prost(uint64, tag = "8")]
+    pub(super) version: u64,
 }
 
 impl Topic {
+    pub(super) fn check_batch(&self, batch: BatchView<'_>) -> Result<(), QueueError> {
+        if batch.len() as i64 > self.settings.get(Setting::MaxMessageBytes) {
+            Err(QueueError::RecordTooLarge)
+        } else if !self.settings.compacts() {
+            Ok(())
+        } else if batch.compression() != Compression::None {
+            Err(QueueError::CompressionUnsupported)
+        } else if batch.records().flatten().any(|record| record.key.is_none()) {
+            Err(QueueError::KeyRequired)
+        } else {
+            Ok(())
+        }
+    }
+
     pub(super) fn partition(&self, index: i32) -> Result<PartitionId, QueueError> {
         let exists = (0..self.partitions).contains(&index);
         exists.then_some(PartitionId { topic: self.number, index }).ok_or(QueueError::UnknownTopicOrPartition)
@@ -80,7 +127,7 @@ impl Topic {
         // Version 8 and the variant bits of RFC 9562. They also rule out 0 and 1, which Kafka reserves.
         let (high, low) = ((self.seed & !0xf000) | 0x8000, self.number | (1 << 63));
         let id = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
-        TopicDescription { name: self.name.clone(), id, partitions: self.partitions }
+        TopicDescription { name: self.name.clone(), id, partitions: self.partitions, settings: self.settings.clone() }
     }
 }
 
@@ -116,6 +163,10 @@ impl Topics {
         self.by_name.values()
     }
 
+    pub(super) fn iter_from(&self, name: &str) -> impl Iterator<Item = &Topic> {
+        self.by_name.range::<str, _>((Bound::Included(name), Bound::Unbounded)).map(|(_, topic)| topic)
+    }
+
     pub(super) const fn partitions(&self) -> i32 {
         self.partitions
     }
@@ -128,8 +179,13 @@ impl Topics {
     pub(super) fn check_new(&self, name: &str, partitions: i32, reserved: i32) -> Result<(), QueueError> {
         check_topic_name(name)?;
         if self.by_name.contains_key(name) {
-            Err(QueueError::TopicExists)
-        } else if !(1..=TOPIC_PARTITIONS_MAX).contains(&partitions) {
+            return Err(QueueError::TopicExists);
+        }
+        self.check_partitions(partitions, reserved)
+    }
+
+    fn check_partitions(&self, partitions: i32, reserved: i32) -> Result<(), QueueError> {
+        if !(1..=TOPIC_PARTITIONS_MAX).contains(&partitions) {
             Err(QueueError::InvalidPartitions)
         } else if self.partitions + reserved + partitions > PARTITIONS_MAX {
             Err(QueueError::TooManyPartitions)
@@ -146,12 +202,26 @@ impl Topics {
     ) -> Result<TopicDescription, QueueError> {
         self.check_new(&new.name, new.partitions, 0)?;
         let (number, remembered_from) = (totals.next_topic, totals.undeleted_from);
-        let topic =
-            Topic { number, name: new.name.clone(), seed, partitions: new.partitions, round_robin: 0, remembered_from };
+        let NewTopic { name, partitions, settings } = new.clone();
+        Ok(self.put(Topic { number, name, seed, partitions, round_robin: 0, remembered_from, settings, version: 0 }))
+    }
+
+    /// Returns the topic as it would be after the change.
+    pub(super) fn changed(&self, change: &TopicChange) -> Result<Topic, QueueError> {
+        let old = self.get(&change.name).ok_or(QueueError::UnknownTopicOrPartition)?.clone();
+        if change.partitions.is_some_and(|partitions| partitions <= old.partitions) {
+            return Err(QueueError::PartitionsNotIncreased);
+        }
+        let partitions = change.partitions.unwrap_or(old.partitions);
+        self.check_partitions(partitions, -old.partitions)?;
+        Ok(Topic { partitions, settings: old.settings.with(&change.edits), version: old.version + 1, ..old })
+    }
+
+    pub(super) fn put(&mut self, topic: Topic) -> TopicDescription {
         let description = topic.describe();
-        self.changed_rows.insert(number, rows::encode(&topic));
+        self.changed_rows.insert(topic.number, rows::encode(&topic));
         self.insert(topic);
-        Ok(description)
+        description
     }
 
     pub(super) fn delete(&mut self, name: &str) -> Result<Topic, QueueError> {
@@ -191,7 +261,7 @@ impl Topics {
 
     fn insert(&mut self, topic: Topic) {
         self.partitions += topic.partitions;
-        self.by_name.insert(topic.name.clone(), topic);
+        self.partitions -= self.by_name.insert(topic.name.clone(), topic).map_or(0, |old| old.partitions);
     }
 }
 

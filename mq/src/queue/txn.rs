@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::{Appended, Queue};
 use crate::batch::HEADER_BYTES;
-use crate::{BATCH_BYTES_MAX, Batch, NewTopic, QueueError, Record, TxnError};
+use crate::{Batch, NewTopic, QueueError, Record, Setting, Settings, TxnError};
 
 /// Two lists of records, of which the transaction's compares select one.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -46,7 +46,7 @@ impl Queue {
     /// Checks that the branch selected by `held` can run.
     ///
     /// # Errors
-    /// If a topic cannot be created, a partition does not exist or a record is too large.
+    /// If a topic cannot be created, a partition does not exist or its topic rejects a record.
     pub fn check_txn(&self, txn: &Txn, held: bool) -> Result<(), TxnError> {
         let mut created = BTreeSet::new();
         txn.branch(held).iter().try_for_each(|step| {
@@ -71,14 +71,18 @@ impl Queue {
         created: &mut BTreeSet<&'a str>,
     ) -> Result<(), QueueError> {
         let existing = self.topics.get(&step.topic).map(|topic| topic.partitions);
+        let defaults = Settings::default();
+        let settings = self.topics.get(&step.topic).map_or(&defaults, |topic| &topic.settings);
         let reserved = created.len() as i32 * partitions_default;
         if existing.is_none() && created.insert(&step.topic) {
             self.topics.check_new(&step.topic, partitions_default, reserved)?;
         }
         if step.partition.is_some_and(|index| !(0..existing.unwrap_or(partitions_default)).contains(&index)) {
             Err(QueueError::UnknownTopicOrPartition)
-        } else if HEADER_BYTES + step.record(0).encoded_len() > BATCH_BYTES_MAX {
+        } else if HEADER_BYTES + step.record(0).encoded_len() > settings.get(Setting::MaxMessageBytes) as usize {
             Err(QueueError::RecordTooLarge)
+        } else if step.key.is_none() && settings.compacts() {
+            Err(QueueError::KeyRequired)
         } else {
             Ok(())
         }
@@ -86,7 +90,7 @@ impl Queue {
 
     fn publish(&mut self, step: &Publish, partitions: i32, now_ms: u64, seed: u64) -> Result<Appended, QueueError> {
         if self.topics.get(&step.topic).is_none() {
-            self.create_topic(&NewTopic { name: step.topic.clone(), partitions }, seed)?;
+            self.create_topic(&NewTopic::new(&step.topic, partitions), seed)?;
         }
         let index = match step.partition {
             Some(index) => index,

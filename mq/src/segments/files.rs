@@ -135,6 +135,10 @@ impl Files {
         if file.len()? > len { file.set_len(len) } else { Ok(()) }
     }
 
+    pub(super) fn free_bytes(&self) -> Result<u64, DiskError> {
+        Ok(self.disk.space()?.map_or(u64::MAX, |space| space.free))
+    }
+
     pub(super) const fn reader(&self) -> Reader<'_> {
         Reader { files: self, open: None, buffer: Vec::new() }
     }
@@ -170,6 +174,11 @@ impl Reader<'_> {
 /// The topic in a key of [`RECORDS`].
 pub(super) fn topic_of(mut key: &[u8]) -> u64 {
     key.try_get_u64().unwrap_or(0)
+}
+
+/// Whether a key of [`RECORDS`] names a chunk that compaction wrote.
+pub(super) fn is_compacted(key: &[u8]) -> bool {
+    key.get(8).is_some_and(|byte| byte & 0x80 != 0)
 }
 
 /// Also the most files that a commit has open.

@@ -14,8 +14,8 @@
 //!    is never mistaken for damage.
 //! 2. Committed bytes are never overwritten, and a chunk is returned only if it matches its checksum.
 //! 3. A file is removed with its last chunk. An older view then fails to read that chunk, unless it is pinned.
-//! 4. A commit is atomic, with one exception: on a full disk, the removals in topics that gain no chunk are committed
-//!    first. Otherwise deleting a topic could not make room for the commit that deletes it.
+//! 4. A commit is atomic, with one exception: on a full disk, removals of chunks are committed first. Otherwise
+//!    deleting records could not make room for the commit that deletes them. A compacted chunk waits for its replacement.
 //! 5. A commit that empties a topic's row in [`TOPICS`] removes all its files at once. Its rows in [`RECORDS`] then
 //!    appear only in `scan_keys`, until the queue has swept them.
 //!
@@ -23,19 +23,20 @@
 
 mod files;
 mod pins;
+mod reclaim;
 pub(crate) mod view;
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::Bound;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use prost::Message;
 use triune_storage::{Disk, DiskError, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 
-use self::files::{Files, Location, SegmentId, topic_of};
-use self::pins::Pins;
+use self::files::{Files, Location, SegmentId, is_compacted, topic_of};
+use self::pins::{Pins, lock};
 use self::view::PinnedView;
 use crate::tables::{RECORDS, SEGMENTS, TOPICS};
 
@@ -45,6 +46,9 @@ pub struct SegmentStore<S> {
     inner: S,
     files: Arc<Files>,
     pins: Pins,
+    /// The topics that have lost chunks since `reclaim` last looked at them.
+    shrunk: Mutex<Topics>,
+    reclaiming: Mutex<Option<reclaim::Run>>,
     next_segment: AtomicU64,
     poisoned: AtomicBool,
 }
@@ -57,6 +61,9 @@ struct Segment {
     /// How many rows point into the file.
     #[prost(uint64, tag = "2")]
     chunks: u64,
+    /// The bytes of its removed chunks.
+    #[prost(uint64, tag = "3")]
+    unused: u64,
 }
 
 /// Changes to [`RECORDS`] by key. `None` removes the chunk.
@@ -114,6 +121,7 @@ impl<S: OrderedStore> SegmentStore<S> {
         let committed = segments(&*self.inner.view()?, (Bound::Unbounded, Bound::Unbounded), usize::MAX)?;
         for (id, segment) in &committed {
             self.files.require(*id, segment.len)?;
+            lock(&self.shrunk).extend(segment.is_sparse().then_some(id.topic));
         }
         self.pins.release_files();
         for id in self.files.list()? {
@@ -135,7 +143,15 @@ impl<S: OrderedStore> SegmentStore<S> {
 
     fn with_files(inner: S, files: Arc<Files>) -> Result<Self, StoreError> {
         let next_segment = files.list()?.iter().map(|id| id.number.saturating_add(1)).max().unwrap_or(0);
-        Ok(Self { inner, files, pins: Pins::default(), next_segment: next_segment.into(), poisoned: false.into() })
+        Ok(Self {
+            inner,
+            files,
+            pins: Pins::default(),
+            shrunk: Mutex::default(),
+            reclaiming: Mutex::default(),
+            next_segment: next_segment.into(),
+            poisoned: false.into(),
+        })
     }
 
     fn commit_making_room(&self, rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
@@ -145,8 +161,10 @@ impl<S: OrderedStore> SegmentStore<S> {
         };
         let puts = chunks.iter().filter(|(_, chunk)| chunk.is_some());
         let growing: Topics = puts.map(|(key, _)| topic_of(key)).collect();
-        let (rest, removals): (Chunks, Chunks) =
-            chunks.clone().into_iter().partition(|(key, _)| growing.contains(&topic_of(key)));
+        let (rest, removals): (Chunks, Chunks) = chunks
+            .clone()
+            .into_iter()
+            .partition(|(key, chunk)| chunk.is_some() || (is_compacted(key) && growing.contains(&topic_of(key))));
         if self.pins.is_empty() && removals.is_empty() && deleted.is_empty() {
             return Err(full);
         }
@@ -185,10 +203,12 @@ impl<S: OrderedStore> SegmentStore<S> {
         for (key, chunk) in chunks {
             let topic = topic_of(key);
             if let Some(old) = view.get(RECORDS, key)? {
-                let (id, _) = Location::from_row(key, &old)?;
+                let (id, location) = Location::from_row(key, &old)?;
                 let segment = &mut change(&mut changes, &*view, id)?.after;
                 // The segments of a deleted topic are already at 0.
                 segment.chunks = segment.chunks.saturating_sub(1);
+                segment.unused += location.len;
+                lock(&self.shrunk).insert(topic);
             }
             let Some(chunk) = chunk else {
                 rows.ops.push((RECORDS, key.clone(), None));
@@ -198,7 +218,7 @@ impl<S: OrderedStore> SegmentStore<S> {
                 active = last_segments(&*view, topic, 1)?.into_keys().next();
             }
             let id = match active {
-                Some(id) if change(&mut changes, &*view, id)?.after.len < SEGMENT_BYTES => id,
+                Some(id) if change(&mut changes, &*view, id)?.after.takes_chunks() => id,
                 _ => *active.insert(SegmentId { topic, number: self.next_segment.fetch_add(1, Ordering::Relaxed) }),
             };
             let position = change(&mut changes, &*view, id)?.append(chunk);
@@ -248,11 +268,17 @@ impl<S: OrderedStore> OrderedStore for SegmentStore<S> {
     }
 }
 
+impl Segment {
+    const fn takes_chunks(&self) -> bool {
+        self.len < SEGMENT_BYTES && !self.is_sparse()
+    }
+}
+
 impl Change {
     /// Returns the chunk's position in the file.
     fn append(&mut self, chunk: &Bytes) -> u64 {
         let position = self.after.len;
-        self.after = Segment { len: position + chunk.len() as u64, chunks: self.after.chunks + 1 };
+        self.after = Segment { len: position + chunk.len() as u64, chunks: self.after.chunks + 1, ..self.after };
         self.appended.push(chunk.clone());
         position
     }

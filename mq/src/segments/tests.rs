@@ -49,6 +49,7 @@ fn power_loss_keeps_exactly_the_successful_commits() {
                     Ok(()) => model.commit(batch(&changes)).unwrap(),
                     Err(_) => interrupted += 1,
                 }
+                (0..rng.below(6)).for_each(|_| _ = store.reclaim());
             }
             disk = disk.power_loss(&mut |_| *rng.pick(&[Fate::Lost, Fate::Kept, Fate::Torn]).unwrap());
             store = open(&store.inner, &disk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
@@ -143,6 +144,21 @@ fn a_full_disk_is_left_by_a_topics_tombstone_even_if_it_is_pinned() {
     let mut lengths = Vec::new();
     store.pinned_view().unwrap().scan_chunk_lengths(|_, len| lengths.push(len)).unwrap();
     assert_eq!(lengths, [2000]);
+}
+
+#[test]
+fn a_few_chunks_do_not_keep_many_files_alive() {
+    let (store, disk) = blank();
+    (0..10).for_each(|n| store.commit(batch(&[(0, n, 10), (0, 100 + n, 3000)])).unwrap());
+    let remove_and_reclaim = |numbers: std::ops::Range<u64>| {
+        store.commit(batch(&numbers.map(|n| (0, n, 0)).collect::<Vec<_>>())).unwrap();
+        let before = contents(&store);
+        assert!((0..100).any(|_| !store.reclaim().unwrap()));
+        assert!(contents(&store) == before);
+        disk.used()
+    };
+    assert_eq!(remove_and_reclaim(100..104), 30_100, "most of the topic is in use");
+    assert_eq!(remove_and_reclaim(104..110), 100);
 }
 
 /// Opens files only once 32 callers wait for one.

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
+use super::admin::*;
 use super::cluster::*;
 use super::codec::{DecodeError, Reader, Wire, Writer};
 use super::groups::*;
@@ -93,10 +94,15 @@ apis! {
     18 ApiVersions     0..=4,   3, ApiVersionsRequest => ApiVersionsResponse;
     19 CreateTopics    2..=7,   5, CreateTopicsRequest => CreateTopicsResponse;
     20 DeleteTopics    1..=5,   4, DeleteTopicsRequest => DeleteTopicsResponse;
+    21 DeleteRecords   0..=2,   2, DeleteRecordsRequest => DeleteRecordsResponse;
     22 InitProducerId  0..=4,   2, InitProducerIdRequest => InitProducerIdResponse;
+    23 OffsetForLeaderEpoch 2..=4, 4, OffsetForLeaderEpochRequest => OffsetForLeaderEpochResponse;
     32 DescribeConfigs 1..=4,   4, DescribeConfigsRequest => DescribeConfigsResponse;
+    33 AlterConfigs    0..=2,   2, AlterConfigsRequest => AlterConfigsResponse;
     36 SaslAuthenticate 0..=2,   2, SaslAuthenticateRequest => SaslAuthenticateResponse;
+    37 CreatePartitions 0..=3,  2, CreatePartitionsRequest => CreatePartitionsResponse;
     42 DeleteGroups    0..=2,   2, DeleteGroupsRequest => DeleteGroupsResponse;
+    44 IncrementalAlterConfigs 0..=1, 1, IncrementalAlterConfigsRequest => AlterConfigsResponse;
     50 DescribeUserScramCredentials 0..=0,   0, DescribeUserScramCredentialsRequest => DescribeUserScramCredentialsResponse;
     51 AlterUserScramCredentials 0..=0,   0, AlterUserScramCredentialsRequest => AlterUserScramCredentialsResponse;
 }

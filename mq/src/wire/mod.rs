@@ -23,6 +23,7 @@
 //! # Ok::<(), triune_mq::wire::DecodeError>(())
 //! ```
 
+mod admin;
 mod api;
 mod cluster;
 mod codec;
@@ -33,6 +34,7 @@ mod sasl;
 #[cfg(test)]
 mod tests;
 
+pub use admin::*;
 pub use api::{Api, ApiKey, Request, RequestHeader, decode_response};
 pub use cluster::*;
 pub use codec::{DecodeError, Reader, Records, Wire, Writer};

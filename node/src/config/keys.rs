@@ -146,6 +146,7 @@ pub const SHARED: &[&str] = &[
     "cache.maxmemory",
     "cache.maxmemory_policy",
     "mq.partitions_default",
+    "mq.quota_bytes",
     "tls.cert",
     "tls.key",
     "tls.ca",
@@ -272,6 +273,13 @@ pub const KEYS: &[Key] = &[
         "mq-partitions-default",
         "1",
         "Number of partitions of an automatically created topic",
+    ),
+    both("mq.quota_bytes", "mq-quota-bytes", "0", "Size of all topics at which records are rejected; 0 for no limit"),
+    both(
+        "mq.cleanup_interval_ms",
+        "mq-cleanup-interval-ms",
+        "30000",
+        "Pause between rounds of retention and compaction",
     ),
     start("admin.addr", "admin-addr", Some("127.0.0.1:8379"), "Address to listen on for metrics and health checks"),
     both(

@@ -227,7 +227,8 @@ impl<'a> Reader<'a> {
             Ok(count @ 1..=10_000) => Ok(count),
             _ => Err("an integer from 1 to 10000"),
         })?;
-        Ok(Mq { partitions_default })
+        let quota_bytes = Some(self.value("mq.quota_bytes", "", parse_bytes)?).filter(|bytes| *bytes > 0);
+        Ok(Mq { partitions_default, quota_bytes, cleanup_interval_ms: self.number("mq.cleanup_interval_ms", 1)? })
     }
 
     fn tls(&mut self) -> Result<Tls, ConfigError> {

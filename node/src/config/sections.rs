@@ -72,6 +72,8 @@ pub struct Kafka {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mq {
     pub partitions_default: u32,
+    pub quota_bytes: Option<u64>,
+    pub cleanup_interval_ms: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

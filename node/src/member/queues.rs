@@ -296,6 +296,7 @@ pub(super) struct Progress {
     pub(super) index: Index,
     /// The bytes that count against the quota.
     pub(super) bytes: u64,
+    pub(super) queue_over_quota: bool,
     pub(super) no_space: bool,
     pub(super) corrupt: bool,
     /// The same `Arc` for as long as the table does not change.

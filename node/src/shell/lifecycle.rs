@@ -39,6 +39,7 @@ use super::open_doors::Doors;
 use super::outputs::{Outputs, Signals};
 use super::peers::{PeerSink, Peers, bind_peers};
 use super::port::MemberPort;
+use super::queue_cleaner;
 use super::store_thread::{StoreThread, Stores};
 
 /// How long a shutdown waits for leadership transfers and running requests.
@@ -255,6 +256,8 @@ impl Lifecycle {
         self.tasks.spawn(async move { metrics.peers.probe(&transport).await });
         let bridge = Arc::clone(&self.bridge);
         self.tasks.spawn(async move { bridge.logins().run().await });
+        let cleanup_interval = Duration::from_millis(config.mq.cleanup_interval_ms.into());
+        self.tasks.spawn(queue_cleaner::run(Arc::clone(&self.bridge), cleanup_interval));
         self.tasks.spawn(auto_compaction::run(Arc::clone(&self.bridge), config.etcd.auto_compaction, boot_time));
         Ok(())
     }

@@ -132,6 +132,7 @@ fn store_limits(config: &Resolved) -> Limits {
     limits.kv.progress_every = Nanos::from_secs(config.etcd.watch_progress_s.into());
     limits.kv.lease_ttl_s_min = config.etcd.lease_ttl_s_min.into();
     limits.cache.bytes_max = config.cache.maxmemory;
+    limits.mq.quota_bytes = config.mq.quota_bytes.unwrap_or(u64::MAX);
     limits.mq.partitions_default = config.mq.partitions_default.cast_signed();
     limits
 }

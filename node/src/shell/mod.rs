@@ -8,7 +8,7 @@
 //! | `bootstrap`, `peers` | forming or joining a cluster; the addresses of the other members |
 //! | `open_doors`, `listen` | the client ports |
 //! | `port`, `outputs` | requests to the member, and its outputs |
-//! | `store_thread`, `snapshot_sender`, `defrag`, `auto_compaction` | background work on the store |
+//! | `store_thread`, `snapshot_sender`, `defrag`, `auto_compaction`, `queue_cleaner` | background work on the store |
 //! | [`admin`], `pages`, `health`, `metrics` | HTTP pages |
 
 pub mod admin;
@@ -37,6 +37,7 @@ mod page_access;
 mod pages;
 mod peers;
 mod port;
+mod queue_cleaner;
 pub mod recover;
 mod snapshot_sender;
 pub mod start;

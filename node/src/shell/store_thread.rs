@@ -238,9 +238,11 @@ struct Worker {
 
 impl Worker {
     fn run(mut self, jobs: &Receiver<Job>) {
+        let mut reclaiming = false;
         loop {
-            // While a defragmentation runs, its steps alternate with the jobs.
-            let job = if self.defragmenter.is_running() { jobs.try_recv() } else { jobs.recv().map_err(Into::into) };
+            // The steps of background work alternate with the jobs.
+            let is_busy = reclaiming || self.defragmenter.is_running();
+            let job = if is_busy { jobs.try_recv() } else { jobs.recv().map_err(Into::into) };
             if self.abandon.load(Ordering::Acquire) {
                 return;
             }
@@ -256,6 +258,10 @@ impl Worker {
                 Err(TryRecvError::Empty) => {}
                 Err(TryRecvError::Disconnected) => return,
             }
+            // A failed commit also poisons the store, so the next flush stops the member.
+            let reclaimed = self.stores.main.reclaim();
+            reclaiming =
+                reclaimed.inspect_err(|error| tracing::warn!(%error, "cannot shrink segment files")) == Ok(true);
             if self.defragmenter.is_running() {
                 self.defragmenter.step(&self.metrics.defragmentation);
                 self.publish_size();

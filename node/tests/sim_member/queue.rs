@@ -122,7 +122,7 @@ impl QueueClients {
 
     fn next_call(&mut self, client: &mut Client) -> Call {
         if !self.has_topic {
-            return Call::write(Op::CreateTopics(vec![NewTopic { name: TOPIC.into(), partitions: PARTITIONS }]));
+            return Call::write(Op::CreateTopics(vec![NewTopic::new(TOPIC, PARTITIONS)]));
         }
         let partition = client.partition;
         let end = self.seen.range((partition, 0)..(partition + 1, 0)).next_back().map_or(0, |((_, last), _)| last + 1);

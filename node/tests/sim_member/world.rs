@@ -26,6 +26,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use triune_txn::mvcc;
 
 use crate::cache::CacheClients;
+use crate::cleanup::CleanupClients;
 use crate::clients::{Clients, Histories, Judge, Kind, Open, disarm, event_of};
 use crate::node::{Job, Node, protocols};
 use crate::operator::{self, Errand, Licence, Operator, RestartStep, Sight, Went};
@@ -128,6 +129,7 @@ struct World {
     clients: Clients,
     cache: CacheClients,
     queue: QueueClients,
+    cleanup: CleanupClients,
     open: BTreeMap<RequestId, (u64, Open)>,
     /// Requests to take a blank disk in: whose, and which disk.
     joins: BTreeMap<RequestId, (usize, NodeId)>,
@@ -189,6 +191,7 @@ pub fn run(seed: u64, steps_max: u64) -> Result<SeedRun, String> {
         clients: Clients::new(&rng),
         cache: CacheClients::new(&rng, groups),
         queue: QueueClients::new(&rng),
+        cleanup: CleanupClients::new(&rng),
         orders: vec![Vec::new(); ids.len()],
         formed,
         rng,
@@ -299,7 +302,7 @@ impl World {
         self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
         self.stopped = true;
         self.expect("every call is answered", Nanos::from_secs(20), |w| {
-            Ok(w.open.is_empty() && w.cache.is_idle() && w.queue.is_idle())
+            Ok(w.open.is_empty() && w.cache.is_idle() && w.queue.is_idle() && w.cleanup.is_idle())
         })?;
         // Leases that still run would go on changing revisions: let them end first.
         self.expect("all come to one state", Nanos::from_secs(60), |w| {
@@ -585,6 +588,7 @@ impl World {
         self.deliveries(out);
         self.cache.member_stopped(n);
         self.queue.member_stopped(n);
+        self.cleanup.member_stopped(n);
         let gone: Vec<RequestId> = self.open.iter().filter(|(_, (_, o))| o.node == n).map(|(id, _)| *id).collect();
         for id in gone {
             if let Some((client, open)) = self.open.remove(&id) {
@@ -1057,6 +1061,9 @@ impl World {
             Output::Reply { id, result, .. } if self.cache.waits_for(id) => {
                 self.cache.answered(id, result, &mut self.counters)?;
             }
+            Output::Reply { id, result, .. } if self.cleanup.waits_for(id) => {
+                self.cleanup.answered(id, result, &mut self.counters)?;
+            }
             Output::Reply { id, result, .. } if self.queue.waits_for(id) => {
                 self.queue.answered(id, result, &mut self.counters)?;
             }
@@ -1327,11 +1334,12 @@ impl World {
         if self.stopped {
             return Ok(());
         }
-        self.events.push(self.now.after(self.rng.exponential(Nanos::from_millis(15))), Ev::QueueClient);
+        self.events.push(self.now.after(self.rng.exponential(Nanos::from_millis(9))), Ev::QueueClient);
         self.next_request += 1;
         let id = RequestId(self.next_request);
         let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
-        let Some((n, call)) = self.queue.call(id, &alive) else { return Ok(()) };
+        let next = if self.rng.coin() { self.queue.call(id, &alive) } else { self.cleanup.call(id, &alive) };
+        let Some((n, call)) = next else { return Ok(()) };
         self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
     }
 
@@ -1340,7 +1348,9 @@ impl World {
             let newest = w.newest().map(Member::position);
             Ok(w.nodes.iter().all(|node| node.gone || node.flushed() == newest))
         })?;
-        self.queue.judge(self.nodes.iter().filter(|node| !node.gone).map(|node| node.files.first.clone()))
+        let stores = self.nodes.iter().filter(|node| !node.gone).map(|node| node.files.first.clone());
+        self.cleanup.judge(stores.clone())?;
+        self.queue.judge(stores)
     }
 
     fn judge(&mut self) -> Result<(), String> {

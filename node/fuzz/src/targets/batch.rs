@@ -27,7 +27,7 @@ pub(super) fn produce(input: &[u8]) -> bool {
 
 fn append_and_fetch(batch: Batch) -> Batch {
     let mut queue = Queue::load(Arc::new(MemStore::new())).unwrap();
-    queue.create_topic(&NewTopic { name: "t".into(), partitions: 1 }, 0).unwrap();
+    queue.create_topic(&NewTopic::new("t", 1), 0).unwrap();
     queue.append(&Append { topic: "t".into(), partition: 0, batch }, 0).unwrap();
     let newest = OffsetQuery { topic: "t".into(), partition: 0, target: OffsetTarget::MaxTimestamp };
     let offset = queue.list_offsets(&[newest]).finish()[0].unwrap().offset;

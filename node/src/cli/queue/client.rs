@@ -74,15 +74,22 @@ impl Client {
 
     /// Returns the offsets that each of the partitions holds.
     pub(super) fn offsets(&mut self, topic: &str, partitions: Range<i32>) -> anyhow::Result<Vec<Range<i64>>> {
-        let mut list = |timestamp| -> anyhow::Result<Vec<i64>> {
-            let wanted = |partition_index| ListOffsetsPartition { partition_index, timestamp, ..Default::default() };
-            let topics =
-                vec![ListOffsetsTopic { name: topic.into(), partitions: partitions.clone().map(wanted).collect() }];
-            let response = self.call(&ListOffsetsRequest { replica_id: -1, isolation_level: 0, topics })?;
-            let found = response.topics.iter().flat_map(|topic| &topic.partitions);
-            found.map(|found| Ok(found.error_code.into_result().map(|()| found.offset)?)).collect()
-        };
+        let mut list = |timestamp| self.offsets_at(topic, partitions.clone(), timestamp);
         Ok(list(EARLIEST)?.into_iter().zip(list(LATEST)?).map(|(start, end)| start..end).collect())
+    }
+
+    /// Returns the first offset from this time on in each of the partitions, or -1.
+    pub(super) fn offsets_at(
+        &mut self,
+        topic: &str,
+        partitions: Range<i32>,
+        timestamp: i64,
+    ) -> anyhow::Result<Vec<i64>> {
+        let wanted = |partition_index| ListOffsetsPartition { partition_index, timestamp, ..Default::default() };
+        let topics = vec![ListOffsetsTopic { name: topic.into(), partitions: partitions.map(wanted).collect() }];
+        let response = self.call(&ListOffsetsRequest { replica_id: -1, isolation_level: 0, topics })?;
+        let found = response.topics.iter().flat_map(|topic| &topic.partitions);
+        found.map(|found| Ok(found.error_code.into_result().map(|()| found.offset)?)).collect()
     }
 
     fn exchange(&mut self, request: &[u8]) -> anyhow::Result<Vec<u8>> {

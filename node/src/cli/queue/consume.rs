@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 use std::ops::Range;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use clap::Args;
 use triune_mq::wire::{FetchPartition, FetchRequest, FetchTopic};
 use triune_mq::{Batch, Record};
@@ -49,7 +49,10 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     let mut output = BufWriter::new(io::stdout().lock());
     while progress.records < wanted {
         unread.retain(|_, range| !range.is_empty());
-        ensure!(!unread.is_empty(), "the topic has fewer records than its offsets indicate");
+        // In a compacted topic, some offsets have no record.
+        if unread.is_empty() {
+            break;
+        }
         for (partition, batch) in fetch(&mut client, &topic, &unread)? {
             let range = unread.get_mut(&partition).context("the response has an unexpected partition")?;
             let hint = || format!("cannot print offset {} of partition {partition}; use kcat", range.start);

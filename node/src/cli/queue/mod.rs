@@ -1,7 +1,8 @@
-//! `triune topic`, `triune produce` and `triune consume`. They use the Kafka port of any member.
+//! `triune topic`, `produce`, `consume` and `consumer-group`. They use the Kafka port of any member.
 
 mod client;
 pub(super) mod consume;
+pub(super) mod consumer_group;
 pub(super) mod produce;
 mod progress;
 pub(super) mod topic;

@@ -1,10 +1,14 @@
-//! `triune topic`: creates, lists, describes and deletes topics.
+//! `triune topic`: creates, lists, describes, changes and deletes topics.
 
 use std::io::{self, Write as _};
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use triune_mq::wire::{CreatableTopic, CreateTopicsRequest, DeleteTopicsRequest, ErrorCode, MetadataRequest};
+use triune_mq::wire::{
+    AlterableConfig, CreatableTopic, CreatableTopicConfig, CreatePartitionsRequest, CreatePartitionsTopic,
+    CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest, DescribeConfigsResource, ErrorCode,
+    IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, MetadataRequest, RESOURCE_TOPIC,
+};
 
 use super::client::{Brokers, Client, select_partitions};
 use crate::cli::client::Table;
@@ -25,7 +29,26 @@ enum Action {
         /// Number of partitions [default: the member's mq.partitions_default]
         #[arg(long, value_name = "COUNT")]
         partitions: Option<u16>,
+        /// Override a setting, such as retention.ms=86400000. Can be repeated
+        #[arg(long, value_name = "NAME=VALUE", value_parser = parse_setting)]
+        set: Vec<CreatableTopicConfig>,
     },
+    /// Change a topic's settings, or add partitions
+    Alter {
+        topic: String,
+        /// New number of partitions. It changes which partition a key belongs to
+        #[arg(long, value_name = "COUNT", required_unless_present_any = ["set", "reset"])]
+        #[arg(conflicts_with_all = ["set", "reset"])]
+        partitions: Option<u16>,
+        /// Override a setting. Can be repeated
+        #[arg(long, value_name = "NAME=VALUE", value_parser = parse_setting)]
+        set: Vec<CreatableTopicConfig>,
+        /// Restore a setting's default. Can be repeated
+        #[arg(long, value_name = "NAME")]
+        reset: Vec<String>,
+    },
+    /// Show a topic's settings
+    Settings { topic: String },
     /// List all topics
     List,
     /// Show the leader and the offsets of each partition
@@ -37,7 +60,10 @@ enum Action {
 pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     let client = &mut Client::new(options.brokers);
     let output = match options.action {
-        Action::Create { topic, partitions } => create(client, &topic, partitions.map_or(-1, i32::from))?,
+        Action::Create { topic, partitions, set } => create(client, &topic, partitions.map_or(-1, i32::from), set)?,
+        Action::Alter { topic, partitions: Some(count), .. } => add_partitions(client, &topic, count.into())?,
+        Action::Alter { topic, partitions: None, set, reset } => alter(client, &topic, set, reset)?,
+        Action::Settings { topic } => settings(client, &topic)?,
         Action::List => list(client)?,
         Action::Describe { topic } => describe(client, &topic)?,
         Action::Delete { topic } => delete(client, &topic)?,
@@ -45,14 +71,54 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     Ok(writeln!(io::stdout(), "{output}")?)
 }
 
-fn create(client: &mut Client, name: &str, num_partitions: i32) -> anyhow::Result<String> {
-    let topic = CreatableTopic { name: name.into(), num_partitions, replication_factor: -1, ..Default::default() };
+fn create(
+    client: &mut Client,
+    name: &str,
+    num_partitions: i32,
+    configs: Vec<CreatableTopicConfig>,
+) -> anyhow::Result<String> {
+    let topic =
+        CreatableTopic { name: name.into(), num_partitions, replication_factor: -1, configs, ..Default::default() };
     for result in client.call(&CreateTopicsRequest { topics: vec![topic], ..Default::default() })?.topics {
-        if result.error_code != ErrorCode::NONE {
-            bail!("cannot create topic {name}: {}", result.error_message.unwrap_or(result.error_code.to_string()));
-        }
+        check(result.error_code, result.error_message).with_context(|| format!("cannot create topic {name}"))?;
     }
     Ok(format!("created topic {name}"))
+}
+
+fn add_partitions(client: &mut Client, name: &str, count: i32) -> anyhow::Result<String> {
+    let topics = vec![CreatePartitionsTopic { name: name.into(), count, assignments: None }];
+    for result in client.call(&CreatePartitionsRequest { topics, timeout_ms: 10_000, validate_only: false })?.results {
+        check(result.error_code, result.error_message).with_context(|| format!("cannot change topic {name}"))?;
+    }
+    Ok(format!("topic {name} now has {count} partitions"))
+}
+
+fn alter(
+    client: &mut Client,
+    name: &str,
+    set: Vec<CreatableTopicConfig>,
+    reset: Vec<String>,
+) -> anyhow::Result<String> {
+    let reset =
+        reset.into_iter().map(|name| AlterableConfig { name, config_operation: AlterableConfig::DELETE, value: None });
+    let configs = reset.chain(set.into_iter().map(Into::into)).collect();
+    let resources =
+        vec![IncrementalAlterConfigsResource { resource_type: RESOURCE_TOPIC, resource_name: name.into(), configs }];
+    for result in client.call(&IncrementalAlterConfigsRequest { resources, validate_only: false })?.responses {
+        check(result.error_code, result.error_message).with_context(|| format!("cannot change topic {name}"))?;
+    }
+    Ok(format!("changed topic {name}"))
+}
+
+fn settings(client: &mut Client, name: &str) -> anyhow::Result<String> {
+    let resource =
+        DescribeConfigsResource { resource_type: RESOURCE_TOPIC, resource_name: name.into(), configuration_keys: None };
+    let mut table = Table::new(&["SETTING", "VALUE"]);
+    for result in client.call(&DescribeConfigsRequest { resources: vec![resource], ..Default::default() })?.results {
+        check(result.error_code, result.error_message).with_context(|| format!("topic {name}"))?;
+        result.configs.into_iter().for_each(|config| table.push(vec![config.name, config.value.unwrap_or_default()]));
+    }
+    Ok(table.to_string())
 }
 
 fn delete(client: &mut Client, name: &str) -> anyhow::Result<String> {
@@ -80,4 +146,13 @@ fn describe(client: &mut Client, name: &str) -> anyhow::Result<String> {
         table.push(cells.iter().map(i64::to_string).collect());
     }
     Ok(table.to_string())
+}
+
+fn check(code: ErrorCode, message: Option<String>) -> anyhow::Result<()> {
+    code.into_result().map_err(|code| message.map_or_else(|| code.into(), anyhow::Error::msg))
+}
+
+fn parse_setting(text: &str) -> Result<CreatableTopicConfig, &'static str> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok(CreatableTopicConfig { name: name.into(), value: Some(value.into()) })
 }

@@ -1,20 +1,21 @@
-//! The settings of topics, and DescribeConfigs. All topics have the same settings, and none can be changed.
+//! DescribeConfigs, AlterConfigs and IncrementalAlterConfigs. A broker's settings are the topics' defaults, and are
+//! read-only.
+
+use std::collections::BTreeSet;
 
 use triune_mq::wire::{
-    CreatableTopicConfig, CreatableTopicConfigs, DescribeConfigsRequest, DescribeConfigsResource,
-    DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult, ErrorCode,
+    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, CreatableTopicConfig,
+    CreatableTopicConfigs, DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult,
+    DescribeConfigsResponse, DescribeConfigsResult, DescribeConfigsSynonym, ErrorCode, IncrementalAlterConfigsRequest,
+    IncrementalAlterConfigsResource, RESOURCE_TOPIC,
 };
+use triune_mq::{Setting, SettingEdit, Settings, TopicChange, check_topic_name};
 
 use super::KafkaDoor;
-use super::errors::Rejection;
-use super::rights::Rights;
-
-struct Setting {
-    topic_key: &'static str,
-    broker_key: &'static str,
-    value: &'static str,
-    kind: Type,
-}
+use super::errors::{Kind, Rejection, lookup_name};
+use super::rights::{Need, Rights};
+use super::topics::topics_of;
+use crate::member::stores::mq::Query;
 
 /// The numbers are the protocol's.
 #[derive(Clone, Copy)]
@@ -22,18 +23,9 @@ enum Type {
     String = 2,
     Int = 3,
     Long = 5,
+    Double = 6,
     List = 7,
 }
-
-const SETTINGS: [Setting; 6] = [
-    setting("cleanup.policy", "log.cleanup.policy", "delete", Type::List),
-    setting("compression.type", "compression.type", "producer", Type::String),
-    setting("max.message.bytes", "message.max.bytes", "1048588", Type::Int),
-    setting("message.timestamp.type", "log.message.timestamp.type", "CreateTime", Type::String),
-    setting("retention.bytes", "log.retention.bytes", "-1", Type::Long),
-    setting("retention.ms", "log.retention.ms", "-1", Type::Long),
-];
-const _: () = assert!(triune_mq::BATCH_BYTES_MAX == 1_048_588);
 
 impl KafkaDoor {
     pub(super) async fn describe_configs(
@@ -41,66 +33,167 @@ impl KafkaDoor {
         rights: &Rights,
         request: DescribeConfigsRequest,
     ) -> DescribeConfigsResponse {
-        let topics = request.resources.iter().filter(|resource| resource.resource_type == TOPIC);
-        let names: Vec<_> = topics.map(|resource| resource.resource_name.clone()).collect();
-        let mut topics = self.find_topics(rights, &names, false).await.into_iter();
-        let results = request.resources.into_iter().map(|resource| {
-            let rejection = match resource.resource_type {
-                TOPIC => topics.next().and_then(Result::err),
-                BROKER => rights.cluster().err().map(Rejection::from),
-                _ => Some(Rejection::new(ErrorCode::INVALID_REQUEST, "only topics and brokers have settings")),
+        let names = request.resources.iter().map(|resource| lookup_name(&resource.resource_name).into()).collect();
+        let topics = topics_of(self.read(Query::Topics(Some(names))).await, request.resources.len(), Kind::Metadata);
+        let results = request.resources.into_iter().zip(topics).map(|(resource, topic)| {
+            let settings = match resource.resource_type {
+                RESOURCE_TOPIC => {
+                    check_topic(rights, Need::Describe, &resource.resource_name).and(topic).map(|topic| topic.settings)
+                }
+                RESOURCE_BROKER => rights.cluster().map(|()| Settings::default()).map_err(Rejection::from),
+                _ => Err(Rejection::new(ErrorCode::INVALID_REQUEST, "only topics and brokers have settings")),
             };
-            let (code, error_message) = rejection.map(|rejection| (rejection.code, rejection.message)).unzip();
-            DescribeConfigsResult {
-                configs: if code.is_none() { describe(&resource) } else { Vec::new() },
-                error_code: self.metrics.count(code.unwrap_or_default()),
-                error_message,
-                resource_type: resource.resource_type,
-                resource_name: resource.resource_name,
-            }
+            let configs = settings.iter().flat_map(|all| describe(&resource, all, request.include_synonyms)).collect();
+            let (error_code, error_message) = self.outcome(settings);
+            let DescribeConfigsResource { resource_type, resource_name, .. } = resource;
+            DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs }
         });
         DescribeConfigsResponse { throttle_time_ms: 0, results: results.collect() }
     }
+
+    /// The settings that the request leaves out return to their defaults.
+    pub(super) async fn replace_configs(&self, rights: &Rights, request: AlterConfigsRequest) -> AlterConfigsResponse {
+        let resources = request.resources.into_iter().map(|resource| IncrementalAlterConfigsResource {
+            resource_type: resource.resource_type,
+            resource_name: resource.resource_name,
+            configs: resource.configs.into_iter().map(Into::into).collect(),
+        });
+        let request =
+            IncrementalAlterConfigsRequest { resources: resources.collect(), validate_only: request.validate_only };
+        self.alter_configs(rights, request, &Setting::ALL.map(Setting::reset)).await
+    }
+
+    /// Each topic gets the `first` edits before its own.
+    pub(super) async fn alter_configs(
+        &self,
+        rights: &Rights,
+        request: IncrementalAlterConfigsRequest,
+        first: &[SettingEdit],
+    ) -> AlterConfigsResponse {
+        let changes = request.resources.iter().map(|resource| {
+            if resource.resource_type != RESOURCE_TOPIC {
+                return Err(Rejection::new(ErrorCode::INVALID_REQUEST, "only the settings of topics can be changed"));
+            }
+            check_topic(rights, Need::Manage, &resource.resource_name)?;
+            let edits = [first, &edits(&resource.configs)?].concat();
+            Ok(TopicChange { name: resource.resource_name.clone(), partitions: None, edits })
+        });
+        let results = self.alter_topics(changes.collect(), request.validate_only).await;
+        let responses = request.resources.into_iter().zip(results).map(|(resource, result)| {
+            let (error_code, error_message) = self.outcome(result);
+            let IncrementalAlterConfigsResource { resource_type, resource_name, .. } = resource;
+            AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }
+        });
+        AlterConfigsResponse { throttle_time_ms: 0, responses: responses.collect() }
+    }
 }
 
-/// Accepts a setting for a new topic only if the topic will behave that way.
-pub(super) fn check(config: &CreatableTopicConfig) -> Result<(), Rejection> {
-    let message = match SETTINGS.iter().find(|setting| setting.topic_key == config.name) {
-        Some(setting) if config.value.as_deref() == Some(setting.value) => return Ok(()),
-        Some(setting) => format!("the only supported value of {} is {}", config.name, setting.value),
-        None => format!("the topic setting {} is not supported", config.name),
-    };
-    Err(Rejection::new(ErrorCode::INVALID_CONFIG, message))
+pub(super) fn parse(configs: &[CreatableTopicConfig]) -> Result<Settings, Rejection> {
+    Ok(Settings::default().with(&edits(&configs.iter().cloned().map(Into::into).collect::<Vec<_>>())?))
 }
 
-pub(super) fn of_new_topic() -> Vec<CreatableTopicConfigs> {
-    let configs = SETTINGS.iter().map(|setting| CreatableTopicConfigs {
-        name: setting.topic_key.into(),
-        value: Some(setting.value.into()),
-        read_only: true,
-        config_source: SOURCE_DEFAULT,
-        is_sensitive: false,
-    });
+pub(super) fn of_new_topic(settings: &Settings) -> Vec<CreatableTopicConfigs> {
+    let all =
+        describe(&DescribeConfigsResource { resource_type: RESOURCE_TOPIC, ..Default::default() }, settings, false);
+    let configs =
+        all.into_iter().map(|DescribeConfigsResourceResult { name, value, read_only, config_source, .. }| {
+            CreatableTopicConfigs { name, value, read_only, config_source, is_sensitive: false }
+        });
     configs.collect()
 }
 
-fn describe(resource: &DescribeConfigsResource) -> Vec<DescribeConfigsResourceResult> {
-    let wanted = resource.configuration_keys.as_deref().unwrap_or_default();
-    let all = SETTINGS.iter().map(|setting| DescribeConfigsResourceResult {
-        name: if resource.resource_type == TOPIC { setting.topic_key } else { setting.broker_key }.into(),
-        value: Some(setting.value.into()),
-        read_only: true,
-        config_source: SOURCE_DEFAULT,
-        config_type: setting.kind as i8,
-        ..Default::default()
+fn check_topic(rights: &Rights, need: Need, name: &str) -> Result<(), Rejection> {
+    rights.topic(need, name)?;
+    Ok(check_topic_name(name)?)
+}
+
+fn edits(configs: &[AlterableConfig]) -> Result<Vec<SettingEdit>, Rejection> {
+    if configs.iter().map(|config| &config.name).collect::<BTreeSet<_>>().len() < configs.len() {
+        return Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names a setting twice"));
+    }
+    configs.iter().filter_map(|config| edit(config).transpose()).collect()
+}
+
+/// Accepts a setting only if the topic will behave that way.
+fn edit(AlterableConfig { name, config_operation, value }: &AlterableConfig) -> Result<Option<SettingEdit>, Rejection> {
+    let invalid = |message: String| Rejection::new(ErrorCode::INVALID_CONFIG, message);
+    let Some(setting) = Setting::ALL.into_iter().find(|setting| setting.name() == name) else {
+        return match FIXED.iter().find(|(fixed, ..)| fixed == name) {
+            Some((.., only)) if *config_operation == AlterableConfig::DELETE || value.as_deref() == Some(only) => {
+                Ok(None)
+            }
+            Some((.., only)) => Err(invalid(format!("the only supported value of {name} is {only}"))),
+            None => Err(invalid(format!("the topic setting {name:.200} is not supported"))),
+        };
+    };
+    let edit = match (*config_operation, value) {
+        (AlterableConfig::DELETE, _) => Ok(setting.reset()),
+        (_, None) => return Err(invalid(format!("{name} needs a value"))),
+        (AlterableConfig::SET, Some(text)) => setting.set(text),
+        (AlterableConfig::APPEND, Some(text)) => setting.append(text),
+        (AlterableConfig::SUBTRACT, Some(text)) => setting.subtract(text),
+        _ => return Err(Rejection::new(ErrorCode::INVALID_REQUEST, "unknown operation on a setting")),
+    };
+    edit.map(Some).map_err(|error| invalid(error.to_string()))
+}
+
+fn describe(
+    resource: &DescribeConfigsResource,
+    settings: &Settings,
+    synonyms: bool,
+) -> Vec<DescribeConfigsResourceResult> {
+    let is_topic = resource.resource_type == RESOURCE_TOPIC;
+    let default = |name: &str, broker_name: &str, value: String, kind: Type| {
+        let synonym =
+            || DescribeConfigsSynonym { name: broker_name.into(), value: Some(value.clone()), source: SOURCE_DEFAULT };
+        DescribeConfigsResourceResult {
+            name: if is_topic { name } else { broker_name }.into(),
+            synonyms: synonyms.then(synonym).into_iter().collect(),
+            value: Some(value),
+            read_only: true,
+            config_source: SOURCE_DEFAULT,
+            config_type: kind as i8,
+            ..Default::default()
+        }
+    };
+    let variable = Setting::ALL.into_iter().map(|setting| {
+        let (broker_name, kind) = broker_name_and_type(setting);
+        let mut config = default(setting.name(), broker_name, Settings::default().text(setting), kind);
+        config.read_only = !is_topic;
+        if settings.overrides(setting) {
+            (config.value, config.config_source) = (Some(settings.text(setting)), SOURCE_TOPIC);
+            let own =
+                DescribeConfigsSynonym { name: config.name.clone(), value: config.value.clone(), source: SOURCE_TOPIC };
+            config.synonyms.splice(..0, synonyms.then_some(own));
+        }
+        config
     });
-    all.filter(|config| wanted.is_empty() || wanted.contains(&config.name)).collect()
+    let fixed =
+        FIXED.into_iter().map(|(name, broker_name, value)| default(name, broker_name, value.into(), Type::String));
+    let wanted = resource.configuration_keys.as_deref().unwrap_or_default();
+    variable.chain(fixed).filter(|config| wanted.is_empty() || wanted.contains(&config.name)).collect()
 }
 
-const fn setting(topic_key: &'static str, broker_key: &'static str, value: &'static str, kind: Type) -> Setting {
-    Setting { topic_key, broker_key, value, kind }
+const fn broker_name_and_type(setting: Setting) -> (&'static str, Type) {
+    match setting {
+        Setting::CleanupPolicy => ("log.cleanup.policy", Type::List),
+        Setting::DeleteRetentionMs => ("log.cleaner.delete.retention.ms", Type::Long),
+        Setting::MaxMessageBytes => ("message.max.bytes", Type::Int),
+        Setting::MinCleanableDirtyRatio => ("log.cleaner.min.cleanable.ratio", Type::Double),
+        Setting::MinCompactionLagMs => ("log.cleaner.min.compaction.lag.ms", Type::Long),
+        Setting::RetentionBytes => ("log.retention.bytes", Type::Long),
+        Setting::RetentionMs => ("log.retention.ms", Type::Long),
+        Setting::SegmentBytes => ("log.segment.bytes", Type::Int),
+        Setting::SegmentMs => ("log.roll.ms", Type::Long),
+    }
 }
 
-const TOPIC: i8 = 2;
-const BROKER: i8 = 4;
+/// The settings with one possible value: the name for a topic, the name for a broker, and that value.
+const FIXED: [(&str, &str, &str); 2] = [
+    ("compression.type", "compression.type", "producer"),
+    ("message.timestamp.type", "log.message.timestamp.type", "CreateTime"),
+];
+
+const RESOURCE_BROKER: i8 = 4;
+const SOURCE_TOPIC: i8 = 1;
 const SOURCE_DEFAULT: i8 = 5;

@@ -208,6 +208,13 @@ async fn dispatch<'a>(
         Request::FindCoordinator(request) => out.response(header, &door.find_coordinator(rights, request).await),
         Request::CreateTopics(request) => out.response(header, &door.create_topics(rights, request).await),
         Request::DeleteTopics(request) => out.response(header, &door.delete_topics(rights, request).await),
+        Request::CreatePartitions(request) => out.response(header, &door.create_partitions(rights, request).await),
+        Request::DeleteRecords(request) => out.response(header, &door.delete_records(rights, request).await),
+        Request::OffsetForLeaderEpoch(request) => out.response(header, &door.epoch_ends(rights, request).await),
+        Request::AlterConfigs(request) => out.response(header, &door.replace_configs(rights, request).await),
+        Request::IncrementalAlterConfigs(request) => {
+            out.response(header, &door.alter_configs(rights, request, &[]).await)
+        }
         Request::DescribeConfigs(request) => out.response(header, &door.describe_configs(rights, request).await),
         Request::InitProducerId(request) => out.response(header, &door.init_producer_id(rights, request).await),
         Request::Fetch(request) => {

@@ -20,6 +20,7 @@ mod fetch;
 mod frames;
 mod groups;
 mod metrics;
+mod partitions;
 mod produce;
 mod rights;
 pub mod sasl;

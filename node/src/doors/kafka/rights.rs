@@ -33,6 +33,8 @@ impl Rights {
         matches!(self, Self::All)
             || matches!(api, Produce | InitProducerId | Fetch | ListOffsets)
             || matches!(api, Metadata | FindCoordinator | CreateTopics | DeleteTopics | DescribeConfigs)
+            || matches!(api, AlterConfigs | IncrementalAlterConfigs)
+            || matches!(api, CreatePartitions | DeleteRecords | OffsetForLeaderEpoch)
             || matches!(api, JoinGroup | SyncGroup | Heartbeat | LeaveGroup | OffsetCommit | OffsetFetch)
             || matches!(api, ListGroups | DescribeGroups | DeleteGroups)
             || matches!(api, DescribeUserScramCredentials | AlterUserScramCredentials)

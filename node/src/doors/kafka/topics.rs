@@ -84,7 +84,7 @@ impl KafkaDoor {
                 topic_id: u128::from_be_bytes(topic.id),
                 num_partitions: topic.partitions,
                 replication_factor,
-                configs: Some(configs::of_new_topic()),
+                configs: Some(configs::of_new_topic(&topic.settings)),
                 ..Default::default()
             },
             Err(Rejection { code, message }) => {
@@ -102,8 +102,8 @@ impl KafkaDoor {
         let checks = names.iter().map(|name| Ok(check(name)?)).collect();
         let results = merge(checks, topics_of(self.write(Op::DeleteTopics(allowed)).await, names.len(), Kind::Admin));
         let responses = names.into_iter().zip(results).map(|(name, result)| {
-            let (code, error_message) = result.err().map(|error| (error.code, error.message)).unzip();
-            DeletableTopicResult { name, error_code: self.metrics.count(code.unwrap_or_default()), error_message }
+            let (error_code, error_message) = self.outcome(result);
+            DeletableTopicResult { name, error_code, error_message }
         });
         DeleteTopicsResponse { throttle_time_ms: 0, responses: responses.collect() }
     }
@@ -135,7 +135,7 @@ impl KafkaDoor {
             let mut new = Vec::new();
             let checks = missing.iter().map(|name| {
                 rights.topic(Need::Write, name)?;
-                new.push(NewTopic { name: name.clone(), partitions: DEFAULT });
+                new.push(NewTopic::new(name, DEFAULT));
                 Ok(())
             });
             let checks = checks.collect();
@@ -170,7 +170,7 @@ pub(super) fn distinct(names: impl IntoIterator<Item = String>) -> Vec<String> {
     names.into_iter().filter(|name| seen.insert(name.clone())).collect()
 }
 
-fn topics_of(answer: Result<Answer, Refusal>, count: usize, kind: Kind) -> Results<TopicDescription> {
+pub(super) fn topics_of(answer: Result<Answer, Refusal>, count: usize, kind: Kind) -> Results<TopicDescription> {
     match answer {
         Ok(Answer::Topics(topics)) => each(topics),
         Ok(other) => unexpected(&other),
@@ -200,7 +200,7 @@ fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataResponseTopi
 fn validate(rights: &Rights, topic: &CreatableTopic) -> Result<NewTopic, Rejection> {
     rights.topic(Need::Write, &topic.name)?;
     check_topic_name(&topic.name)?;
-    topic.configs.iter().try_for_each(configs::check)?;
+    let settings = configs::parse(&topic.configs)?;
     let replicas = i32::from(topic.replication_factor);
     if replicas < 1 && replicas != DEFAULT {
         return Err(ErrorCode::INVALID_REPLICATION_FACTOR.into());
@@ -214,7 +214,11 @@ fn validate(rights: &Rights, topic: &CreatableTopic) -> Result<NewTopic, Rejecti
     if !indexes.into_iter().eq(0..assigned) {
         return Err(ErrorCode::INVALID_REPLICA_ASSIGNMENT.into());
     }
-    Ok(NewTopic { name: topic.name.clone(), partitions: if assigned > 0 { assigned } else { topic.num_partitions } })
+    Ok(NewTopic {
+        name: topic.name.clone(),
+        partitions: if assigned > 0 { assigned } else { topic.num_partitions },
+        settings,
+    })
 }
 
 /// Leaves a number to the broker.

@@ -14,7 +14,7 @@ use crate::member::stores::auth::Principal;
 use crate::member::stores::engine::Weight;
 use crate::member::stores::system::op::{AlarmOp, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberJoin};
 use crate::member::stores::system::{self, Intent, MemberRecord, alarm_number};
-use crate::member::stores::{LeaderRequest, Ops};
+use crate::member::stores::{LeaderRequest, Op, Ops};
 
 /// The fields of `Request::Call` that say how its client waits.
 #[derive(Clone, Copy, Debug)]
@@ -122,6 +122,12 @@ impl Edge {
     fn admit(&mut self, now: Nanos, caller: Caller, mut ops: Ops, by: Option<&Principal>) -> Result<Pending, Refusal> {
         let limits = &self.config.limits;
         ops.admit(&limits.stores, &mut self.rng)?;
+        // This raises no alarm: the other stores continue, and retention may make room.
+        if self.state.queue_over_quota
+            && ops.as_slice().iter().any(|op| matches!(op, Op::Mq(op) if op.appends_records()))
+        {
+            return Err(Refusal::NoSpace);
+        }
         let (weight, deadline) = (ops.weight(), self.deadline(now, caller, ops.wait_max()));
         let pending = Pending::of(Waiter::Call(caller.id), ops, by, deadline);
         let head_bytes = pending.command.head.len();

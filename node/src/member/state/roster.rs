@@ -10,6 +10,7 @@ use super::State;
 use crate::member::api::{AlarmKind, Fatal, Output};
 use crate::member::forward::Forward;
 use crate::member::queues::{Progress, ToEdge, ToOrder, ToReplica, Turn};
+use crate::member::stores::mq::MqStore;
 use crate::member::stores::system::MemberRecord;
 use crate::member::stores::system::reconcile::goal_of_groups;
 
@@ -82,6 +83,7 @@ impl State {
             header: first.header(),
             index: first.mark.position.index,
             bytes: self.kv().approx_bytes(),
+            queue_over_quota: first.stores.get::<MqStore>().is_some_and(MqStore::is_over_quota),
             no_space: tables.is_alarmed(AlarmKind::NoSpace),
             corrupt: tables.is_alarmed(AlarmKind::Corrupt),
             members: Arc::clone(&self.roster.members),

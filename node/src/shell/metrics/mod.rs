@@ -7,6 +7,7 @@
 mod cache;
 mod grpc;
 mod kafka;
+mod lag;
 mod page;
 mod peers;
 mod process;
@@ -25,6 +26,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use triune_consensus::Role;
 use triune_consensus::driver::DriverStats;
 use triune_mq::QueueStats;
+use triune_mq::group::LagReport;
 use triune_transport::tcp::TcpTransport;
 
 use self::page::Page;
@@ -85,7 +87,7 @@ impl Exporter {
         Router::new().route("/metrics", get(scrape)).with_state(self.clone())
     }
 
-    fn render(&self, member: Option<&(Header, Box<Status>)>) -> String {
+    fn render(&self, member: Option<&(Header, Box<Status>)>, lag: Option<&LagReport>) -> String {
         let mut page = Page::default();
         // Always present: the alert for a missing leader must also fire while a cluster fails to form.
         let has_leader = member.is_some_and(|(_, status)| status.has_leader);
@@ -112,6 +114,9 @@ impl Exporter {
         }
         export_disk(&mut page, &self.metrics);
         self.metrics.grpc.export(&mut page);
+        if let Some(report) = lag {
+            lag::export(&mut page, report);
+        }
         kafka::export(&mut page, &self.metrics.kafka);
         cache::export(&mut page, &self.cache.figures());
         page.counter("triune_login_failures", "Failed logins on all ports", self.bridge.logins().failures());
@@ -133,8 +138,10 @@ async fn scrape(_: Authorized, State(exporter): State<Exporter>) -> Response {
         Ok(Ok((header, Reply::Status(status)))) => Some((header, status)),
         _ => None,
     };
+    let leads = member.as_ref().is_some_and(|(_, status)| status.role == Role::Leader);
+    let lag = if leads { lag::read(&exporter.bridge).await } else { None };
     // Rendering reads `/proc`, and the member shares this runtime.
-    match tokio::task::spawn_blocking(move || exporter.render(member.as_ref())).await {
+    match tokio::task::spawn_blocking(move || exporter.render(member.as_ref(), lag.as_ref())).await {
         Ok(text) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }

@@ -1,5 +1,6 @@
 //! The Kafka port of three processes: elections, a lagging member, a full disk, and the command line.
 
+mod cleanup;
 mod client;
 mod limits;
 mod protocol;
@@ -28,6 +29,18 @@ fn start() -> (Cluster, usize) {
 
 fn connect(cluster: &Cluster, member: usize) -> Client {
     Client::connect(&cluster.kafka_addrs()[member])
+}
+
+/// Runs `triune`, and returns the words of its output or of its error.
+fn command(cluster: &Cluster, arguments: &str, input: &str) -> Result<String, String> {
+    let brokers = format!("--brokers=127.0.0.1:1,{}", cluster.kafka_addrs()[0]);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_triune"));
+    command.args(arguments.split(' ')).arg(&brokers);
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    let output = child.wait_with_output().unwrap();
+    let words = |bytes| String::from_utf8_lossy(bytes).split_whitespace().collect::<Vec<_>>().join(" ");
+    if output.status.success() { Ok(words(&output.stdout)) } else { Err(words(&output.stderr)) }
 }
 
 fn named_leader(cluster: &Cluster, member: usize) -> usize {
@@ -121,16 +134,7 @@ fn the_nospace_alarm_stops_producers_but_not_consumers() {
 #[test]
 fn the_command_line_creates_produces_and_consumes() {
     let (cluster, _) = start();
-    let brokers = format!("--brokers=127.0.0.1:1,{}", cluster.kafka_addrs()[0]);
-    let triune = |arguments: &str, input: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_triune"));
-        command.args(arguments.split(' ')).arg(&brokers);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
-        let output = child.wait_with_output().unwrap();
-        let words = |bytes| String::from_utf8_lossy(bytes).split_whitespace().collect::<Vec<_>>().join(" ");
-        if output.status.success() { Ok(words(&output.stdout)) } else { Err(words(&output.stderr)) }
-    };
+    let triune = |arguments, input| command(&cluster, arguments, input);
     triune("topic create orders --partitions 2", "").unwrap();
     assert!(triune("topic create orders", "").unwrap_err().contains("already exists"));
     assert_eq!(triune("topic list", "").unwrap(), "TOPIC PARTITIONS orders 2 t 1");

@@ -166,6 +166,10 @@ fn topics_need_rights(alice: &mut Client, root: &mut Client) {
             "CreateTopics",
             alice.call(&CreateTopicsRequest { topics, ..Default::default() }).topics[0].error_code,
         );
+        let topics = vec![OffsetForLeaderTopic { topic: name.into(), partitions: vec![Default::default()] }];
+        let ends = alice.call(&OffsetForLeaderEpochRequest { replica_id: -1, topics });
+        expect(read || write, "OffsetForLeaderEpoch", ends.topics[0].partitions[0].error_code);
+        change_topic(alice, name).into_iter().for_each(|code| expect(read && write, "a change", code));
         let deleted = alice.call(&DeleteTopicsRequest { topic_names: vec![name.into()], timeout_ms: 0 });
         expect(read && write, "DeleteTopics", deleted.responses[0].error_code);
     }
@@ -174,6 +178,20 @@ fn topics_need_rights(alice: &mut Client, root: &mut Client) {
     );
     assert_eq!(alice.call(&InitProducerIdRequest::default()).error_code, ErrorCode::NONE);
     assert_eq!(describe_configs(alice, 4, "1"), CLUSTER_DENIED);
+}
+
+fn change_topic(client: &mut Client, name: &str) -> [ErrorCode; 4] {
+    let (resource_type, validate_only) = (RESOURCE_TOPIC, false);
+    let resources = vec![AlterConfigsResource { resource_type, resource_name: name.into(), configs: vec![] }];
+    let replaced = client.call(&AlterConfigsRequest { resources, validate_only }).responses[0].error_code;
+    let resources =
+        vec![IncrementalAlterConfigsResource { resource_type, resource_name: name.into(), configs: vec![] }];
+    let altered = client.call(&IncrementalAlterConfigsRequest { resources, validate_only }).responses[0].error_code;
+    let topics = vec![CreatePartitionsTopic { name: name.into(), count: 2, assignments: None }];
+    let grown = client.call(&CreatePartitionsRequest { topics, timeout_ms: 0, validate_only }).results[0].error_code;
+    let topics = vec![DeleteRecordsTopic { name: name.into(), partitions: vec![Default::default()] }];
+    let trimmed = client.call(&DeleteRecordsRequest { topics, timeout_ms: 0 }).topics[0].partitions[0].error_code;
+    [replaced, altered, grown, trimmed]
 }
 
 fn groups_need_rights(alice: &mut Client) {

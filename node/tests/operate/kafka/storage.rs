@@ -15,7 +15,7 @@ fn segments(cluster: &Cluster, member: usize) -> Vec<PathBuf> {
     fs::read_dir(cluster.data(member).join("mq")).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
-fn segment_bytes(cluster: &Cluster, member: usize) -> usize {
+pub(super) fn segment_bytes(cluster: &Cluster, member: usize) -> usize {
     segments(cluster, member).iter().flat_map(fs::metadata).map(|file| file.len() as usize).sum()
 }
 

@@ -2,7 +2,10 @@
 
 use std::convert::Infallible;
 
-use triune_mq::{Appended, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, QueueError, TopicDescription, group};
+use triune_mq::{
+    Appended, Cleaner, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, QueueError, TopicChange, TopicDescription,
+    group,
+};
 
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
 #[derive(Clone, Debug, PartialEq)]
@@ -11,6 +14,17 @@ pub enum Query {
     Topics(Option<Vec<String>>),
     /// Checks whether each of these topics could be created.
     ValidateTopics(Vec<NewTopic>),
+    /// Checks whether each of these changes could be made.
+    ValidateChanges(Vec<TopicChange>),
+    /// Finds work for retention and compaction.
+    Cleaner {
+        /// Earlier names are skipped.
+        first_topic: String,
+        /// The wall clock, which is compared with the records' timestamps.
+        now_ms: u64,
+    },
+    /// Reports offsets for monitoring.
+    Lag,
     /// Reads records, and waits for them as long as it asks.
     Fetch(Fetch),
     /// Finds the ends of partitions, or offsets by time.
@@ -24,8 +38,16 @@ pub enum Query {
 pub enum Answer {
     /// Each batch succeeds or fails on its own.
     Produce(Vec<Result<Appended, QueueError>>),
-    /// The topics that were described, validated, created or deleted.
+    /// The topics that were described, validated, created, changed or deleted.
     Topics(Vec<Result<TopicDescription, QueueError>>),
+    /// Where each partition begins after its records were deleted.
+    StartOffsets(Vec<Result<i64, QueueError>>),
+    /// The caller runs it and logs its steps.
+    Cleaner(Box<Cleaner>),
+    /// Whether the cleaner may continue.
+    Cleaned(bool),
+    /// As this member sees it.
+    Lag(Box<group::LagReport>),
     /// A new producer id.
     Producer(i64),
     /// One result for each step of the branch that ran.
@@ -52,6 +74,8 @@ pub struct Limits {
     pub unwritten_bytes_max: usize,
     /// The newest records stay in memory up to this size, for consumers that keep up. Default 32 MiB.
     pub recent_bytes_max: usize,
+    /// No records are accepted while all topics together hold this much. By default there is no limit.
+    pub quota_bytes: u64,
 }
 
 impl Limits {
@@ -65,6 +89,6 @@ impl Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { partitions_default: 1, unwritten_bytes_max: 64 << 20, recent_bytes_max: 32 << 20 }
+        Self { partitions_default: 1, unwritten_bytes_max: 64 << 20, recent_bytes_max: 32 << 20, quota_bytes: u64::MAX }
     }
 }

@@ -58,6 +58,7 @@ impl Engine for MqStore {
         tables::PRODUCERS,
         tables::TIMES,
         tables::RECORDS,
+        tables::CLEANUPS,
         tables::GROUPS,
     ];
     const IN_EVERY_GROUP: bool = false;
@@ -122,6 +123,14 @@ impl Engine for MqStore {
                 Answer::Topics(deleted)
             }
             Op::Group(op) => self.groups.apply(cx, origin, &op, queue),
+            Op::AlterTopics(changes) => {
+                Answer::Topics(changes.iter().map(|change| queue.alter_topic(change)).collect())
+            }
+            Op::DeleteRecords(all) => Answer::StartOffsets(all.iter().map(|one| queue.delete_records(one)).collect()),
+            Op::Clean(cleanups) => {
+                let answer = Answer::Cleaned(queue.clean(&cleanups));
+                return Ok(self.throttle(cx, origin, answer));
+            }
             Op::InitProducer => Answer::Producer(queue.init_producer()),
             Op::Txn(txn) => Answer::Txn(queue.execute_txn(&txn, held, stamp_ms, seed)),
         }))
@@ -139,6 +148,9 @@ impl Engine for MqStore {
                 self.limits.fill_in_partitions(&mut topics);
                 Answer::Topics(topics.iter().map(|new| queue.validate_topic(new)).collect())
             }
+            Query::ValidateChanges(all) => Answer::Topics(all.iter().map(|one| queue.validate_change(one)).collect()),
+            Query::Cleaner { first_topic, now_ms } => Answer::Cleaner(queue.cleaner(&first_topic, now_ms).into()),
+            Query::Lag => Answer::Lag(self.groups.coordinator.lag(queue, LAG_ROWS_MAX).into()),
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(Answer::Fetch)),
             Query::Group(query) => return Ok(self.groups.read(ticket, *query)),
             Query::Offsets(queries) => Answer::Offsets(queue.list_offsets(&queries)),
@@ -202,6 +214,10 @@ impl Engine for MqStore {
 }
 
 impl MqStore {
+    pub(crate) fn is_over_quota(&self) -> bool {
+        self.queue.stats().stored_bytes >= self.limits.quota_bytes
+    }
+
     fn throttle(&mut self, cx: &mut Context<Self>, origin: &Origin, answer: Answer) -> Step<Answer> {
         let Some(ticket) = origin.ticket.filter(|_| self.is_backlogged()) else { return Step::Done(answer) };
         self.throttled.insert(ticket, answer);
@@ -234,6 +250,8 @@ fn refusal(failed: TxnError) -> Refusal {
 #[cfg(test)]
 mod tests;
 
+/// Keeps a scrape to a few milliseconds of the member's thread.
+const LAG_ROWS_MAX: usize = 20_000;
 const THROTTLE_MAX: Nanos = Nanos::from_secs(4);
 /// Each deleted topic visits every consumer group.
 const DELETIONS_MAX: usize = 1_000;

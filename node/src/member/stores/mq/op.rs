@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_mq::{Append, Batch, NewTopic, Txn, group};
+use triune_mq::{Append, Batch, Cleanup, DeleteRecords, NewTopic, TopicChange, Txn, group};
 
 use crate::member::command::{Body, CommandError, Payload};
 use crate::member::stores::engine::{Operation, Weight};
@@ -22,6 +22,12 @@ pub enum Op {
     CreateTopics(Vec<NewTopic>),
     /// Deletes topics and their records. It is accepted on a full disk.
     DeleteTopics(Vec<String>),
+    /// Changes settings or adds partitions. It is accepted on a full disk, so that retention can be shortened.
+    AlterTopics(Vec<TopicChange>),
+    /// Raises start offsets. It is accepted on a full disk.
+    DeleteRecords(Vec<DeleteRecords>),
+    /// One step of a cleaner.
+    Clean(Vec<Cleanup>),
     /// Issues an id for an idempotent producer.
     InitProducer,
     /// The only operation that may share an entry with other stores. The member fills in `partitions_default`.
@@ -48,6 +54,22 @@ struct NewTopics(#[prost(message, repeated, tag = "1")] Vec<NewTopic>);
 #[derive(Message)]
 struct Names(#[prost(string, repeated, tag = "1")] Vec<String>);
 
+#[derive(Message)]
+struct Changes(#[prost(message, repeated, tag = "1")] Vec<TopicChange>);
+
+#[derive(Message)]
+struct Deletions(#[prost(message, repeated, tag = "1")] Vec<DeleteRecords>);
+
+#[derive(Message)]
+struct Cleanups(#[prost(message, repeated, tag = "1")] Vec<Cleanup>);
+
+impl Op {
+    /// Whether the queue's quota applies to it.
+    pub(crate) const fn appends_records(&self) -> bool {
+        matches!(self, Self::Produce(_) | Self::Txn(_))
+    }
+}
+
 impl Operation for Op {
     const NUMBERS: RangeInclusive<u32> = 96..=127;
 
@@ -56,6 +78,12 @@ impl Operation for Op {
             Self::Produce(appends) => encode_produce(&appends, body),
             Self::CreateTopics(topics) => body.put_field(CREATE_TOPICS, &NewTopics(topics)),
             Self::DeleteTopics(names) => body.put_field(DELETE_TOPICS, &Names(names)),
+            Self::AlterTopics(changes) => body.put_field(ALTER_TOPICS, &Changes(changes)),
+            Self::DeleteRecords(deletions) => body.put_field(DELETE_RECORDS, &Deletions(deletions)),
+            Self::Clean(cleanups) => {
+                body.put_field(CLEAN, &());
+                body.sections.push(Cleanups(cleanups).encode_to_vec().into());
+            }
             Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
             Self::Txn(txn) => body.put_field(TXN, &txn),
             Self::Group(op) => {
@@ -70,6 +98,9 @@ impl Operation for Op {
             PRODUCE => Self::Produce(decode_produce(field, payload)?),
             CREATE_TOPICS => Self::CreateTopics(NewTopics::decode(field)?.0),
             DELETE_TOPICS => Self::DeleteTopics(Names::decode(field)?.0),
+            ALTER_TOPICS => Self::AlterTopics(Changes::decode(field)?.0),
+            DELETE_RECORDS => Self::DeleteRecords(Deletions::decode(field)?.0),
+            CLEAN => Self::Clean(Cleanups::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
             INIT_PRODUCER => Self::InitProducer,
             TXN => Self::Txn(Txn::decode(field)?),
             GROUP => {
@@ -81,6 +112,8 @@ impl Operation for Op {
 
     fn weight(&self) -> Weight {
         match self {
+            Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
+            Self::Clean(_) | Self::AlterTopics(_) | Self::DeleteRecords(_) => Weight::Neutral,
             Self::Produce(_) | Self::CreateTopics(_) | Self::Txn(_) => Weight::Growing,
             Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) => Weight::Neutral,
         }
@@ -122,4 +155,7 @@ const CREATE_TOPICS: u32 = 97;
 const DELETE_TOPICS: u32 = 98;
 const INIT_PRODUCER: u32 = 99;
 const TXN: u32 = 100;
+const ALTER_TOPICS: u32 = 101;
+const DELETE_RECORDS: u32 = 102;
+const CLEAN: u32 = 103;
 const GROUP: u32 = 112;

@@ -1,7 +1,8 @@
 //! The queue as a store: conformance, and the answers that it defers.
 
 use triune_mq::{
-    Append, Batch, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, Record, Sequence, Txn,
+    Append, Batch, DeleteRecords, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, Record,
+    Sequence, Setting, TopicChange, Txn,
 };
 use triune_mq::{group, wire};
 use triune_storage::MemStore;
@@ -60,9 +61,18 @@ fn draw(rng: &mut Rng) -> Op {
     match below(rng, 20) {
         0 => Op::DeleteTopics(vec![draw_topic(rng)]),
         1 => Op::InitProducer,
-        2..6 => Op::CreateTopics(vec![NewTopic { name: draw_topic(rng), partitions: below(rng, 5) - 1 }]),
+        2..6 => Op::CreateTopics(vec![NewTopic::new(&draw_topic(rng), below(rng, 5) - 1)]),
         6..10 => Op::Txn(Txn { success: draw_branch(rng), failure: draw_branch(rng), ..Txn::default() }),
         10..13 => draw_group_op(rng).into(),
+        19 if below(rng, 2) == 0 => {
+            let edits = vec![Setting::MaxMessageBytes.set(&below(rng, 30_000).to_string()).unwrap()];
+            Op::AlterTopics(vec![TopicChange { name: draw_topic(rng), partitions: Some(below(rng, 5)), edits }])
+        }
+        19 => Op::DeleteRecords(vec![DeleteRecords {
+            topic: draw_topic(rng),
+            partition: 0,
+            below: Some(below(rng, 6).into()),
+        }]),
         _ => Op::Produce((0..below(rng, 4)).map(|_| draw_append(rng)).collect()),
     }
 }
@@ -76,7 +86,7 @@ fn fetch(topic: &str, partition: i32, offset: i64, wait: Nanos) -> Query {
 #[test]
 fn the_queue_conforms() {
     let newest = OffsetQuery { topic: "a".into(), partition: 0, target: OffsetTarget::MaxTimestamp };
-    let mut queries = vec![Query::Topics(None), Query::Offsets(vec![newest])];
+    let mut queries = vec![Query::Topics(None), Query::Lag, Query::Offsets(vec![newest])];
     for (topic, partition, offset) in [("a", 0, 0), ("a", 0, 5), ("a", 1, 0), ("b", 0, 0)] {
         queries.push(fetch(topic, partition, offset, Nanos::ZERO));
     }
@@ -96,7 +106,7 @@ fn blank_rows() -> <MqStore as Engine>::Stored {
 fn store_with_topic() -> (MqStore, Context<MqStore>) {
     let setup = Setup { now: Nanos::ZERO, election_min: Nanos(1), election_max: Nanos(2) };
     let mut store = MqStore::new(blank_rows(), &Limits { unwritten_bytes_max: 100, ..Limits::default() }, &setup);
-    store.queue.create_topic(&NewTopic { name: "a".into(), partitions: 1 }, 0).unwrap();
+    store.queue.create_topic(&NewTopic::new("a", 1), 0).unwrap();
     (store, Context::new(Nanos::ZERO))
 }
 

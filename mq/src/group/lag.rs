@@ -1,0 +1,71 @@
+//! How far consumer groups are behind the ends of their partitions.
+
+use std::ops::Range;
+
+use super::Coordinator;
+use crate::Queue;
+
+/// The offsets of topics and groups at one moment, by name. It lists each of them whole or not at all.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LagReport {
+    /// Each topic with the offsets that its partitions hold.
+    pub topics: Vec<(String, Vec<Range<i64>>)>,
+    /// Including those without members.
+    pub groups: Vec<GroupLag>,
+    /// Some were left out to bound the cost.
+    pub is_truncated: bool,
+}
+
+/// One group in a [`LagReport`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupLag {
+    /// Any text that a client chose.
+    pub id: String,
+    /// How many consumers have joined.
+    pub members: usize,
+    /// Each topic with the partitions that have a committed offset.
+    pub topics: Vec<(String, Vec<PartitionLag>)>,
+}
+
+/// A committed offset in a [`GroupLag`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PartitionLag {
+    /// Counted from 0.
+    pub partition: i32,
+    /// The next offset that the group reads.
+    pub committed: i64,
+    /// The distance to the high watermark, at least 0.
+    pub lag: i64,
+}
+
+impl Coordinator {
+    /// Reports on at most `rows_max` partitions, and on as many groups and offsets.
+    pub fn lag(&self, queue: &Queue, rows_max: usize) -> LagReport {
+        let (mut report, mut rows) = (LagReport::default(), 0);
+        for topic in queue.topics() {
+            rows += topic.partitions as usize;
+            if rows > rows_max {
+                break;
+            }
+            let offsets = (0..topic.partitions).filter_map(|index| queue.offsets(&topic.name, index)).collect();
+            report.topics.push((topic.name, offsets));
+        }
+        report.is_truncated = std::mem::take(&mut rows) > rows_max;
+        for (id, group) in &self.groups {
+            rows += 1 + group.offsets.topics().map(|(_, partitions)| partitions.len()).sum::<usize>();
+            if rows > rows_max {
+                report.is_truncated = true;
+                break;
+            }
+            let topics = group.offsets.topics().map(|(topic, partitions)| {
+                let lags = partitions.iter().filter(|(_, at)| at.offset >= 0).filter_map(|(&partition, at)| {
+                    let lag = (queue.offsets(topic, partition)?.end - at.offset).max(0);
+                    Some(PartitionLag { partition, committed: at.offset, lag })
+                });
+                (topic.clone(), lags.collect())
+            });
+            report.groups.push(GroupLag { id: id.clone(), members: group.members.len(), topics: topics.collect() });
+        }
+        report
+    }
+}

@@ -1,0 +1,209 @@
+//! Compaction: keeps the last record of each key. A *tombstone*, a record without a value, is itself removed later.
+//!
+//! ```text
+//! Mapping: the last offset of each key above compacted_end ─▶ Rewriting: from the start, a chunk per step ─▶ Done
+//! ```
+//! 1. Records keep their offsets, their order and their bytes.
+//! 2. Rewriting goes from the oldest record to the newest. So wherever a pass is abandoned, no record below
+//!    `compacted_end` has an older one with its key, and removing a tombstone there brings no value back.
+//! 3. A compacted chunk keeps its last batch, if need be without records, so that consumers reach its end.
+//! 4. Compressed batches, which a topic accepts only while it is not compacted, stay whole. The tombstones after such
+//!    a batch stay too.
+//!
+//! Source: Apache Kafka's documentation, "Log Compaction".
+
+use std::collections::BTreeMap;
+
+use super::{Cleanup, Job, Progress, STEP_READ_BYTES};
+use crate::batch::BatchView;
+use crate::batch::record::RecordView;
+use crate::{Compression, QueueError, Setting};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Pass {
+    job: Job,
+    phase: Phase,
+    last_offsets: BTreeMap<Vec<u8>, i64>,
+    /// An estimate of the memory of `last_offsets`.
+    map_bytes: usize,
+    mapped_end: i64,
+    mapped_bytes: u64,
+    rewritten_end: i64,
+    passed_compressed: bool,
+    kept_tombstone: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Mapping,
+    Rewriting,
+    Done,
+}
+
+/// What one step of rewriting has read and produced.
+#[derive(Default)]
+struct Rewrite {
+    chunk: Vec<u8>,
+    /// Where the last batch begins, if it has no records.
+    empty_tail: Option<usize>,
+    replaced: Vec<i64>,
+    read_bytes: usize,
+    /// The part of `read_bytes` that was compacted before.
+    reread_bytes: usize,
+}
+
+impl Job {
+    pub(super) fn needs_compaction(&self) -> bool {
+        let (progress, settings) = (&self.progress, self.settings());
+        let dirty_bytes = self.appended_bytes.saturating_sub(progress.removed_bytes + progress.compacted_bytes);
+        let has_waited = dirty_bytes.cast_signed() >= settings.get(Setting::SegmentBytes)
+            || progress.compacted_ms.or(progress.oldest_ms).is_some_and(|ms| self.has_elapsed(Setting::SegmentMs, ms));
+        let is_dirty = has_waited && settings.is_dirty_enough(dirty_bytes, progress.compacted_bytes);
+        settings.compacts() && (is_dirty || self.are_tombstones_due())
+    }
+
+    fn are_tombstones_due(&self) -> bool {
+        self.expired_tombstones_end() > 0 && self.progress.compacted_bytes > 0
+    }
+
+    fn expired_tombstones_end(&self) -> i64 {
+        let Progress { tombstones_end, tombstones_ms, .. } = self.progress;
+        if self.has_elapsed(Setting::DeleteRetentionMs, tombstones_ms) { tombstones_end } else { 0 }
+    }
+
+    fn may_compact(&self, batch: BatchView<'_>) -> bool {
+        let lag = Setting::MinCompactionLagMs;
+        let is_old = self.settings().get(lag) == 0 || batch.time_ms().is_none_or(|ms| self.has_elapsed(lag, ms));
+        is_old && batch.end_offset() <= self.stable_end
+    }
+}
+
+impl Pass {
+    pub(super) fn new(job: Job) -> Self {
+        Self {
+            phase: Phase::Mapping,
+            last_offsets: BTreeMap::new(),
+            map_bytes: 0,
+            mapped_end: job.progress.compacted_end.max(job.progress.trimmed_end),
+            mapped_bytes: 0,
+            rewritten_end: job.progress.trimmed_end,
+            passed_compressed: false,
+            kept_tombstone: false,
+            job,
+        }
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.phase == Phase::Done
+    }
+
+    pub(super) fn step(&mut self) -> Result<Option<Cleanup>, QueueError> {
+        if self.phase == Phase::Mapping { self.map().map(|()| None) } else { self.rewrite() }
+    }
+
+    fn map(&mut self) -> Result<(), QueueError> {
+        let (mut read_bytes, mut ended) = (0, false);
+        self.job.store.clone().read(self.job.id, self.mapped_end, &mut |chunk| {
+            read_bytes += chunk.len();
+            ended = !BatchView::all(chunk).all(|batch| self.map_batch(batch));
+            ended || read_bytes >= STEP_READ_BYTES
+        })?;
+        if ended || read_bytes < STEP_READ_BYTES {
+            let is_worthwhile = self.is_map_full()
+                || self.job.settings().is_dirty_enough(self.mapped_bytes, self.job.progress.compacted_bytes)
+                || self.job.are_tombstones_due();
+            self.phase = if is_worthwhile { Phase::Rewriting } else { Phase::Done };
+        }
+        Ok(())
+    }
+
+    /// Returns false if the pass must end before this batch.
+    fn map_batch(&mut self, batch: BatchView<'_>) -> bool {
+        if self.is_map_full() || !self.job.may_compact(batch) {
+            return false;
+        }
+        self.mapped_end = batch.end_offset();
+        self.mapped_bytes += batch.len() as u64;
+        if batch.compression() == Compression::None {
+            for (key, offset) in batch.records().flatten().filter_map(|record| Some((record.key?, record.offset))) {
+                if self.last_offsets.insert(key.to_vec(), offset).is_none() {
+                    self.map_bytes += key.len() + MAP_ENTRY_BYTES;
+                }
+            }
+        }
+        true
+    }
+
+    const fn is_map_full(&self) -> bool {
+        self.map_bytes >= MAP_BYTES_MAX
+    }
+
+    fn rewrite(&mut self) -> Result<Option<Cleanup>, QueueError> {
+        let (mut step, mut next, end) = (Rewrite::default(), self.job.progress, self.mapped_end);
+        self.job.store.clone().read_until(self.job.id, self.rewritten_end, |chunk| {
+            for batch in BatchView::all(chunk).take_while(|batch| batch.end_offset() <= end) {
+                self.rewrite_batch(batch, &mut step);
+            }
+            if self.rewritten_end <= next.compacted_end {
+                step.replaced.push(self.rewritten_end);
+                step.reread_bytes = step.read_bytes;
+            }
+            self.rewritten_end >= end || step.chunk.len() >= CHUNK_BYTES_MIN || step.read_bytes >= STEP_READ_BYTES
+        })?;
+        if step.chunk.is_empty() {
+            // Another cleaner has removed the batch at which this pass ends.
+            return Err(QueueError::Storage);
+        } else if self.rewritten_end >= end {
+            self.finish(&mut next);
+        } else if step.replaced == [self.rewritten_end] && step.chunk.len() == step.read_bytes {
+            return Ok(None);
+        }
+        next.compacted_end = next.compacted_end.max(self.rewritten_end);
+        next.compacted_bytes = next.compacted_bytes.saturating_sub(step.reread_bytes as u64) + step.chunk.len() as u64;
+        next.removed_bytes += (step.read_bytes - step.chunk.len()) as u64;
+        (next.oldest_ms, next.first_bytes) = (None, 0);
+        Ok(Some(Cleanup { replaced: step.replaced, chunk: step.chunk.into(), ..self.job.advance(next) }))
+    }
+
+    fn rewrite_batch(&mut self, batch: BatchView<'_>, step: &mut Rewrite) {
+        let start = step.empty_tail.take().unwrap_or(step.chunk.len());
+        step.chunk.truncate(start);
+        step.read_bytes += batch.len();
+        self.rewritten_end = batch.end_offset();
+        if batch.compression() != Compression::None {
+            self.passed_compressed = true;
+            batch.stamp(batch.base_offset(), &mut step.chunk);
+        } else if batch.filter(&mut |record| self.keeps(record), &mut step.chunk) == 0 {
+            step.empty_tail = Some(start);
+        }
+    }
+
+    /// As in Kafka, records without a key, from before the topic was compacted, are dropped.
+    fn keeps(&mut self, record: &RecordView<'_>) -> bool {
+        let is_last =
+            record.key.is_some_and(|key| self.last_offsets.get(key).is_none_or(|last| *last <= record.offset));
+        if !is_last || record.value.is_some() {
+            return is_last;
+        }
+        let keeps = self.passed_compressed || record.offset >= self.job.expired_tombstones_end();
+        self.kept_tombstone |= keeps;
+        keeps
+    }
+
+    fn finish(&mut self, next: &mut Progress) {
+        self.phase = Phase::Done;
+        if !self.is_map_full() {
+            next.compacted_ms = Some(self.job.now_ms);
+        }
+        // A running wait is not extended, or frequent passes would keep tombstones forever.
+        if self.job.expired_tombstones_end() == next.tombstones_end {
+            next.tombstones_ms = self.job.now_ms;
+            next.tombstones_end = if self.kept_tombstone { self.mapped_end } else { 0 };
+        }
+    }
+}
+
+const MAP_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 128 << 20 };
+const MAP_ENTRY_BYTES: usize = 64;
+/// Smaller chunks are merged with their successors.
+const CHUNK_BYTES_MIN: usize = if cfg!(test) { 200 } else { 96 << 10 };

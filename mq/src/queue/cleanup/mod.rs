@@ -1,0 +1,271 @@
+//! Removes records from partitions: on request, by retention and by compaction.
+//!
+//! ```text
+//! 0 ── removed ──┬── compacted chunks ──┬── original chunks ──┐      consumers see nothing below the start offset,
+//!           trimmed_end           compacted_end              end     which is at or above trimmed_end
+//!
+//! Queue::cleaner ─▶ Cleaner::step, reads the store ─▶ Cleanup ─▶ the log ─▶ Queue::clean, on every replica
+//! ```
+//! One replica reads the records and decides. The others only apply the result, so they agree without reading a disk.
+//!
+//! 1. A [`Cleanup`] takes effect only if the partition's progress and the topic's settings are those it was made from.
+//!    So any replica may run a cleaner, however far it lags.
+//! 2. A cleaner does not pass the last stable offset, except to free what a client has deleted.
+//! 3. Chunks below `trimmed_end`, and original chunks below `compacted_end`, are left to [`Queue::sweep`].
+
+mod compaction;
+mod retention;
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use prost::Message;
+
+use self::compaction::Pass;
+use super::Queue;
+use super::plan::Store;
+use super::rows::PartitionId;
+use super::topics::Topic;
+use crate::{QueueError, Setting, Settings};
+
+/// A request to delete the oldest records of a partition.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct DeleteRecords {
+    /// The name of an existing topic.
+    #[prost(string, tag = "1")]
+    pub topic: String,
+    /// Counted from 0.
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    /// The first offset to keep, or `None` to keep nothing.
+    #[prost(int64, optional, tag = "3")]
+    pub below: Option<i64>,
+}
+
+/// One step of retention or compaction in one partition.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Cleanup {
+    #[prost(string, tag = "1")]
+    topic: String,
+    #[prost(uint64, tag = "2")]
+    topic_number: u64,
+    #[prost(uint64, tag = "3")]
+    topic_version: u64,
+    #[prost(int32, tag = "4")]
+    partition: i32,
+    #[prost(message, required, tag = "5")]
+    pub(super) progress: Progress,
+    /// The end offsets of the compacted chunks that `chunk` replaces.
+    #[prost(int64, repeated, tag = "6")]
+    pub(super) replaced: Vec<i64>,
+    /// Empty for retention.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub(super) chunk: Bytes,
+}
+
+impl Cleanup {
+    /// Returns whether it needs disk space before it frees any.
+    pub const fn writes_records(&self) -> bool {
+        !self.chunk.is_empty()
+    }
+}
+
+/// How far a partition is cleaned. A row of [`crate::tables::CLEANUPS`].
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(super) struct Progress {
+    /// Counts the partition's cleanups.
+    #[prost(uint64, tag = "1")]
+    version: u64,
+    #[prost(int64, tag = "2")]
+    pub(super) start_offset: i64,
+    #[prost(int64, tag = "3")]
+    pub(super) trimmed_end: i64,
+    /// Of all bytes that were ever appended.
+    #[prost(uint64, tag = "4")]
+    pub(super) removed_bytes: u64,
+    /// The time of the first remaining batch, if known. It saves reading partitions in which nothing has expired.
+    #[prost(int64, optional, tag = "5")]
+    oldest_ms: Option<i64>,
+    #[prost(int64, tag = "6")]
+    pub(super) compacted_end: i64,
+    /// The size of the batches from `trimmed_end` to `compacted_end`.
+    #[prost(uint64, tag = "7")]
+    compacted_bytes: u64,
+    /// When compaction last caught up.
+    #[prost(int64, optional, tag = "8")]
+    compacted_ms: Option<i64>,
+    /// The tombstones below this offset were compacted by `tombstones_ms`. 0 if none wait for their removal.
+    #[prost(int64, tag = "9")]
+    tombstones_end: i64,
+    #[prost(int64, tag = "10")]
+    tombstones_ms: i64,
+    /// The size of the first remaining batch, or 0 if unknown. It serves retention by size as `oldest_ms` does by time.
+    #[prost(uint64, tag = "11")]
+    first_bytes: u64,
+}
+
+/// Works out the cleanups of some topics. It does not borrow the queue, and belongs on a thread that may block.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Cleaner {
+    to_trim: VecDeque<Job>,
+    to_compact: VecDeque<Job>,
+    pass: Option<Pass>,
+    next_topic: Option<String>,
+}
+
+/// A partition as the cleaner sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Job {
+    store: Store,
+    topic: Topic,
+    id: PartitionId,
+    progress: Progress,
+    /// All bytes that were ever appended.
+    appended_bytes: u64,
+    stable_end: i64,
+    now_ms: i64,
+}
+
+impl Queue {
+    /// Hides records at once, and returns the partition's start offset. A [`Cleaner`] frees their space.
+    ///
+    /// # Errors
+    /// If the partition does not exist, the offset is beyond its end, or the topic is only compacted.
+    pub fn delete_records(&mut self, request: &DeleteRecords) -> Result<i64, QueueError> {
+        let topic = self.topics.get(&request.topic).ok_or(QueueError::UnknownTopicOrPartition)?;
+        let id = topic.partition(request.partition)?;
+        let partition = self.partitions.get(id);
+        let below = request.below.unwrap_or(partition.end_offset());
+        if topic.settings.compacts() && !topic.settings.deletes() {
+            return Err(QueueError::OnlyCompacted);
+        } else if !(0..=partition.end_offset()).contains(&below) {
+            return Err(QueueError::OffsetOutOfRange);
+        }
+        self.partitions.set_progress(id, Progress { start_offset: below, ..partition.progress() });
+        self.chain([id.topic, id.index as u64, below.cast_unsigned()]);
+        Ok(self.partitions.get(id).start_offset())
+    }
+
+    /// Finds the work in about 1,000 partitions, from `first_topic` on. Start with an empty name.
+    pub fn cleaner(&self, first_topic: &str, now_ms: u64) -> Cleaner {
+        let (mut topics, mut visited, mut to_trim) = (self.topics.iter_from(first_topic), 0, VecDeque::new());
+        while visited < PARTITIONS_PER_CLEANER
+            && let Some(topic) = topics.next()
+        {
+            visited += topic.partitions;
+            let ids = (0..topic.partitions).map(|index| PartitionId { topic: topic.number, index });
+            to_trim.extend(ids.filter_map(|id| self.job(topic, id, now_ms.cast_signed())));
+        }
+        let next_topic = topics.next().map(|topic| topic.name.clone());
+        Cleaner { to_trim, to_compact: VecDeque::new(), pass: None, next_topic }
+    }
+
+    /// Applies the result of a [`Cleaner::step`]. Returns false if a part was outdated and skipped.
+    pub fn clean(&mut self, cleanups: &[Cleanup]) -> bool {
+        cleanups.iter().filter_map(|cleanup| self.clean_partition(cleanup)).count() == cleanups.len()
+    }
+
+    fn clean_partition(&mut self, cleanup: &Cleanup) -> Option<()> {
+        let (topic, progress) = (self.topics.get(&cleanup.topic)?, cleanup.progress);
+        let id = topic.partition(cleanup.partition).ok()?;
+        let current = (topic.number, topic.version, self.partitions.get(id).progress().version + 1);
+        (current == (cleanup.topic_number, cleanup.topic_version, progress.version)).then(|| {
+            self.partitions.clean(id, cleanup);
+            self.chain([id.topic, id.index as u64, progress.removed_bytes, crc32c::crc32c(&cleanup.chunk).into()]);
+        })
+    }
+
+    fn job(&self, topic: &Topic, id: PartitionId, now_ms: i64) -> Option<Job> {
+        let partition = self.partitions.get(id);
+        // The cleaner would count the bytes of chunks that are already replaced.
+        if partition.bytes() == 0 || self.partitions.has_uncommitted_compaction(id) {
+            return None;
+        }
+        let job = Job {
+            store: self.store.clone(),
+            topic: topic.clone(),
+            id,
+            progress: partition.progress(),
+            appended_bytes: partition.end().bytes,
+            stable_end: partition.end_offset(),
+            now_ms,
+        };
+        (job.needs_trim() || job.needs_compaction()).then_some(job)
+    }
+}
+
+impl Cleaner {
+    /// Reads a bounded amount, and returns cleanups for [`Queue::clean`], possibly none. Returns `None` at the end.
+    ///
+    /// Each step builds on the earlier ones. Drop the cleaner unless `clean` is known to have returned true.
+    /// A partition that cannot be read is logged and skipped.
+    pub fn step(&mut self) -> Option<Vec<Cleanup>> {
+        if !self.to_trim.is_empty() {
+            return Some(self.trim());
+        }
+        let mut pass = self.pass.take().or_else(|| self.to_compact.pop_front().map(Pass::new))?;
+        let Ok(cleanup) = pass.step() else { return Some(Vec::new()) };
+        self.pass = (!pass.is_done()).then_some(pass);
+        Some(cleanup.into_iter().collect())
+    }
+
+    /// Returns whether [`Cleaner::step`] would return `None`.
+    pub fn is_done(&self) -> bool {
+        self.to_trim.is_empty() && self.to_compact.is_empty() && self.pass.is_none()
+    }
+
+    /// Returns where the next [`Queue::cleaner`] continues, or `None` after the last topic.
+    pub fn next_topic(&self) -> Option<&str> {
+        self.next_topic.as_deref()
+    }
+
+    fn trim(&mut self) -> Vec<Cleanup> {
+        let (mut cleanups, mut read_bytes) = (Vec::new(), 0);
+        while read_bytes < STEP_READ_BYTES
+            && cleanups.len() < STEP_CLEANUPS_MAX
+            && let Some(mut job) = self.to_trim.pop_front()
+        {
+            let trimmed_end = job.progress.trimmed_end;
+            let Ok(cleanup) = job.trim(&mut read_bytes) else { continue };
+            cleanups.extend(cleanup);
+            if job.progress.trimmed_end > trimmed_end && job.needs_trim() {
+                self.to_trim.push_back(job);
+            } else if job.needs_compaction() {
+                self.to_compact.push_back(job);
+            }
+        }
+        cleanups
+    }
+}
+
+impl Job {
+    const fn settings(&self) -> &Settings {
+        &self.topic.settings
+    }
+
+    /// Whether the time that `setting` names has passed.
+    fn has_elapsed(&self, setting: Setting, since_ms: i64) -> bool {
+        self.now_ms.saturating_sub(since_ms) >= self.settings().get(setting)
+    }
+
+    /// Continues as if the returned cleanup were applied.
+    fn advance(&mut self, progress: Progress) -> Cleanup {
+        self.progress = Progress { version: self.progress.version + 1, ..progress };
+        Cleanup {
+            topic: self.topic.name.clone(),
+            topic_number: self.topic.number,
+            topic_version: self.topic.version,
+            partition: self.id.index,
+            progress: self.progress,
+            ..Cleanup::default()
+        }
+    }
+}
+
+const PARTITIONS_PER_CLEANER: i32 = 1_000;
+const STEP_CLEANUPS_MAX: usize = 1_000;
+/// A step holds a view of the store and cannot be interrupted, so it ends after about this much.
+const STEP_READ_BYTES: usize = if cfg!(test) { 2 << 10 } else { 32 << 20 };
+
+#[cfg(test)]
+mod tests;

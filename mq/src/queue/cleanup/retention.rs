@@ -1,0 +1,84 @@
+//! Retention: finds the batches at the front of a partition that are too old, too many, or deleted by a client.
+//!
+//! The time index skips most of them, so about 1 MiB is read however much is removed. A batch without a timestamp
+//! expires with the next batch that has one.
+
+use super::{Cleanup, Job, Progress, STEP_READ_BYTES};
+use crate::batch::BatchView;
+use crate::queue::partition::Prefix;
+use crate::{QueueError, Setting};
+
+impl Job {
+    pub(super) fn needs_trim(&self) -> bool {
+        let Progress { start_offset, trimmed_end, removed_bytes, oldest_ms, .. } = self.progress;
+        let needs_age = self.settings().compacts() || self.settings().retention(Setting::RetentionMs).is_some();
+        start_offset > trimmed_end
+            || self.leaves_enough(removed_bytes + self.progress.first_bytes.max(1))
+            || oldest_ms.map_or(needs_age, |oldest_ms| self.is_expired(oldest_ms))
+    }
+
+    pub(super) fn trim(&mut self, read_bytes: &mut usize) -> Result<Option<Cleanup>, QueueError> {
+        if !self.needs_trim() {
+            return Ok(None);
+        }
+        let mut next = Progress { oldest_ms: None, first_bytes: 0, ..self.progress };
+        self.skip_by_index(&mut next)?;
+        let (mut bytes, read_bytes_max) = (next.removed_bytes, *read_bytes + STEP_READ_BYTES);
+        self.store.read(self.id, next.trimmed_end, &mut |chunk| {
+            *read_bytes += chunk.len();
+            BatchView::all(chunk).any(|batch| self.visit(batch, &mut bytes, &mut next)) || *read_bytes >= read_bytes_max
+        })?;
+        if next.first_bytes > 0 {
+            // If no timestamp was found, look again after the retention time.
+            next.oldest_ms.get_or_insert(self.now_ms);
+            // The start offset may lie inside the first batch.
+            next.trimmed_end = next.trimmed_end.max(next.start_offset);
+        }
+        next.start_offset = next.start_offset.max(next.trimmed_end);
+        next.compacted_bytes = next.compacted_bytes.saturating_sub(next.removed_bytes - self.progress.removed_bytes);
+        Ok((next != self.progress).then(|| self.advance(next)))
+    }
+
+    fn skip_by_index(&self, next: &mut Progress) -> Result<(), QueueError> {
+        self.store.scan_time_index(self.id, &mut |prefix| {
+            // The index counts appended bytes. They tell what remains only above the compacted part.
+            if prefix.end_offset <= next.trimmed_end.max(next.compacted_end) {
+                return true;
+            }
+            let removable = self.is_removable(prefix);
+            if removable {
+                (next.trimmed_end, next.removed_bytes) = (prefix.end_offset, prefix.bytes);
+            }
+            removable
+        })
+    }
+
+    /// `bytes` counts all that precedes the batch. Returns whether the search is over.
+    fn visit(&self, batch: BatchView<'_>, bytes: &mut u64, next: &mut Progress) -> bool {
+        *bytes += batch.len() as u64;
+        let prefix = Prefix { end_offset: batch.end_offset(), bytes: *bytes, max_timestamp_ms: batch.time_ms() };
+        if self.is_removable(prefix) {
+            (next.trimmed_end, next.removed_bytes, next.first_bytes) = (prefix.end_offset, prefix.bytes, 0);
+            return false;
+        }
+        if next.first_bytes == 0 {
+            next.first_bytes = batch.len() as u64;
+        }
+        next.oldest_ms = batch.time_ms();
+        next.oldest_ms.is_some()
+    }
+
+    fn is_removable(&self, prefix: Prefix) -> bool {
+        let is_due = self.leaves_enough(prefix.bytes) || prefix.max_timestamp_ms.is_some_and(|ms| self.is_expired(ms));
+        prefix.end_offset <= self.progress.start_offset || (is_due && prefix.end_offset <= self.stable_end)
+    }
+
+    fn leaves_enough(&self, removed_bytes: u64) -> bool {
+        let limit = self.settings().retention(Setting::RetentionBytes);
+        limit.is_some_and(|limit| removed_bytes + limit.cast_unsigned() <= self.appended_bytes)
+    }
+
+    fn is_expired(&self, time_ms: i64) -> bool {
+        self.settings().retention(Setting::RetentionMs).is_some_and(|limit| self.now_ms.saturating_sub(time_ms) > limit)
+    }
+}

@@ -1,0 +1,263 @@
+//! Retention and compaction: rules one by one, then seeded histories with competing cleaners.
+
+use std::collections::BTreeMap;
+
+use triune_sim::Rng;
+use triune_storage::{MemDisk, StoreBatch};
+
+use super::*;
+use crate::Setting::*;
+use crate::queue::tests::{append, fetch, record, restart, search, setup, take};
+use crate::{Append, Batch, OffsetTarget, Plan, Publish, Record, TopicChange, Txn};
+
+const COMPACT: [(Setting, &str); 4] =
+    [(CleanupPolicy, "compact"), (SegmentBytes, "1"), (MinCleanableDirtyRatio, "0"), (DeleteRetentionMs, "50")];
+
+fn set(queue: &mut Queue, settings: &[(Setting, &str)]) {
+    let edits = settings.iter().map(|(setting, text)| setting.set(text).unwrap()).collect();
+    queue.alter_topic(&TopicChange { name: "t".into(), partitions: None, edits }).unwrap();
+}
+
+fn setup_with(settings: &[(Setting, &str)]) -> (Queue, MemDisk) {
+    let (mut queue, disk) = setup();
+    set(&mut queue, settings);
+    (queue, disk)
+}
+
+fn run_cleaner(queue: &mut Queue, now_ms: u64) {
+    let mut cleaner = queue.cleaner("", now_ms);
+    while let Some(cleanups) = cleaner.step() {
+        assert!(queue.clean(&cleanups));
+    }
+}
+
+/// Returns the offsets that remain.
+fn clean(queue: &mut Queue, now_ms: u64) -> Vec<i64> {
+    restart(queue);
+    run_cleaner(queue, now_ms);
+    (0..2).for_each(|_| restart(queue));
+    assert_eq!(batches(queue).iter().map(|batch| batch.bytes().len() as u64).sum::<u64>(), queue.stats().stored_bytes);
+    records(queue).iter().map(|record| record.offset).collect()
+}
+
+fn start_offset(queue: &mut Queue) -> i64 {
+    search(queue, 0, OffsetTarget::Earliest).unwrap().0
+}
+
+fn batches(queue: &mut Queue) -> Vec<Batch> {
+    let (mut all, mut offset) = (Vec::new(), start_offset(queue));
+    while offset < search(queue, 0, OffsetTarget::Latest).unwrap().0 {
+        let fetched = queue.fetch(&fetch(&[(0, offset)], 500)).finish().remove(0).unwrap();
+        offset = fetched.batches().last().expect("a fetch makes progress").end_offset();
+        all.extend(fetched.batches());
+    }
+    all
+}
+
+fn records(queue: &mut Queue) -> Vec<Record> {
+    let start = start_offset(queue);
+    batches(queue).iter().flat_map(Batch::records).flatten().filter(|record| record.offset >= start).collect()
+}
+
+fn delete(queue: &mut Queue, below: Option<i64>) -> Result<i64, QueueError> {
+    queue.delete_records(&DeleteRecords { topic: "t".into(), partition: 0, below })
+}
+
+fn append_at(queue: &mut Queue, times: impl IntoIterator<Item = i64>, bytes: usize) {
+    times.into_iter().for_each(|timestamp_ms| _ = append(queue, 0, &[Record { timestamp_ms, ..record(bytes) }]));
+}
+
+fn keyed(key: &str, value: Option<&'static str>) -> Record {
+    Record { timestamp_ms: 10, key: Some(key.to_owned().into()), value: value.map(Bytes::from), ..Record::default() }
+}
+
+#[test]
+fn retention_by_time_never_removes_a_younger_record() {
+    let (mut queue, disk) = setup_with(&[(RetentionMs, "100")]);
+    append_at(&mut queue, [10, -1, 30, 20, 40], 1);
+    assert_eq!(clean(&mut queue, 110), [0, 1, 2, 3, 4]);
+    assert_eq!(clean(&mut queue, 130), [1, 2, 3, 4]);
+    assert_eq!(queue.cleaner("", 130).step(), None, "an idle partition is not read");
+    assert_eq!(clean(&mut queue, 131), [4]);
+    assert_eq!((clean(&mut queue, 141), disk.used()), (vec![], 0));
+    assert_eq!(append(&mut queue, 0, &[record(1)]), 5);
+}
+
+#[test]
+fn retention_by_size_keeps_the_limit_and_does_not_read_what_it_removes() {
+    let (mut queue, disk) = setup_with(&[(RetentionBytes, "250000")]);
+    append_at(&mut queue, 1..=30, 100_000);
+    restart(&mut queue);
+    assert!(disk.flip("mq/000000-0000000015.log", 7, 1));
+    assert_eq!(clean(&mut queue, 0), [27, 28, 29]);
+    assert_eq!((disk.used(), queue.cleaner("", 0).step()), (queue.stats().stored_bytes, None));
+}
+
+#[test]
+fn deleted_records_are_hidden_at_once_from_fetches_and_searches() {
+    let (mut queue, _) = setup();
+    append(&mut queue, 0, &[90, 10, 30].map(|timestamp_ms| Record { timestamp_ms, ..record(1) }));
+    append_at(&mut queue, [20], 1);
+    assert_eq!([5, -2].map(|below| delete(&mut queue, Some(below))), [Err(QueueError::OffsetOutOfRange); 2]);
+    assert_eq!([1, 0].map(|below| delete(&mut queue, Some(below))), [Ok(1); 2]);
+    for _ in 0..2 {
+        assert_eq!(queue.fetch(&fetch(&[(0, 0)], 1)).finish(), [Err(QueueError::OffsetOutOfRange)]);
+        let targets = [OffsetTarget::Time(0), OffsetTarget::Time(31), OffsetTarget::MaxTimestamp];
+        assert_eq!(targets.map(|target| search(&mut queue, 0, target).unwrap()), [(1, 10), (-1, -1), (2, 30)]);
+        assert_eq!(clean(&mut queue, 0), [1, 2, 3]);
+    }
+    assert_eq!(delete(&mut queue, None), Ok(4));
+    assert_eq!(search(&mut queue, 0, OffsetTarget::MaxTimestamp), Ok((-1, -1)));
+}
+
+#[test]
+fn deleting_records_makes_room_on_a_full_disk_in_the_topic_that_filled_it() {
+    let (mut queue, disk) = setup();
+    append_at(&mut queue, 1..4, 100_000);
+    restart(&mut queue);
+    disk.set_capacity(Some(disk.used()));
+    append_at(&mut queue, [4], 100_000);
+    let refused = take(&mut queue);
+    assert!(queue.store.0.commit(refused.clone()).is_err());
+    delete(&mut queue, Some(2)).unwrap();
+    run_cleaner(&mut queue, 0);
+    assert_eq!(clean_after(&mut queue, refused), [2, 3]);
+}
+
+fn clean_after(queue: &mut Queue, uncommitted: StoreBatch) -> Vec<i64> {
+    let rows = uncommitted.followed_by(take(queue));
+    queue.store.0.commit(rows).unwrap();
+    clean(queue, 0)
+}
+
+#[test]
+fn a_cleanup_that_a_change_of_settings_overtakes_is_skipped() {
+    let (mut queue, _) = setup_with(&[(RetentionMs, "1")]);
+    append_at(&mut queue, [1], 1);
+    restart(&mut queue);
+    let cleanups = queue.cleaner("", 9).step().unwrap();
+    set(&mut queue, &[(RetentionMs, "100")]);
+    assert!(!queue.clean(&cleanups));
+    assert_eq!(clean(&mut queue, 9), [0]);
+}
+
+#[test]
+fn compaction_keeps_the_last_value_and_a_tombstone_for_its_time() {
+    let (mut queue, _) = setup_with(&COMPACT);
+    append(&mut queue, 0, &[keyed("a", Some("1")), keyed("b", Some("1")), keyed("c", Some("1"))]);
+    append(&mut queue, 0, &[keyed("a", Some("2"))]);
+    append(&mut queue, 0, &[keyed("c", None)]);
+    assert_eq!([100, 149, 150].map(|now_ms| clean(&mut queue, now_ms)), [vec![1, 3, 4], vec![1, 3, 4], vec![1, 3]]);
+    assert_eq!(search(&mut queue, 0, OffsetTarget::Time(0)), Ok((1, 10)));
+    clean(&mut queue, 150);
+    assert_eq!(queue.cleaner("", 999).step(), None);
+}
+
+#[test]
+fn each_setting_can_delay_compaction() {
+    let delays: [&[_]; 3] = [
+        &[(MinCompactionLagMs, "100")],
+        &[(SegmentBytes, "999"), (SegmentMs, "100")],
+        &[(MinCleanableDirtyRatio, "0.6")],
+    ];
+    for delay in delays {
+        let (mut queue, _) = setup_with(&COMPACT);
+        let write_and_clean = |queue: &mut Queue, now_ms| {
+            append(queue, 0, &[keyed("a", Some("1"))]);
+            clean(queue, now_ms)
+        };
+        write_and_clean(&mut queue, 10);
+        set(&mut queue, delay);
+        assert_eq!([109, 110].map(|now_ms| write_and_clean(&mut queue, now_ms)), [vec![0, 1], vec![2]], "{delay:?}");
+    }
+}
+
+#[test]
+fn a_compacted_topic_rejects_what_it_cannot_compact() {
+    let (mut queue, _) = setup();
+    let mut compressed = Batch::build(&[keyed("a", Some("1"))], None).bytes().to_vec();
+    compressed[22] = 1;
+    let compressed = Batch::split(compressed.into()).next().unwrap();
+    let send = |queue: &mut Queue, batch| queue.append(&Append { topic: "t".into(), partition: 0, batch }, 0).err();
+    assert_eq!(send(&mut queue, compressed.clone()), None);
+    set(&mut queue, &COMPACT);
+    assert_eq!(send(&mut queue, compressed), Some(QueueError::CompressionUnsupported));
+    assert_eq!(send(&mut queue, Batch::build(&[keyed("a", None), record(1)], None)), Some(QueueError::KeyRequired));
+    let txn = Txn { success: vec![Publish { topic: "t".into(), ..Publish::default() }], ..Txn::default() };
+    assert_eq!(queue.check_txn(&txn, true).unwrap_err().error, QueueError::KeyRequired);
+    assert_eq!(delete(&mut queue, None), Err(QueueError::OnlyCompacted));
+
+    append(&mut queue, 0, &[keyed("a", None)]);
+    assert_eq!(
+        [100, 999].map(|now_ms| clean(&mut queue, now_ms)),
+        [[1], [1]],
+        "the compressed value must stay deleted"
+    );
+}
+
+/// What a consumer that reads all these records ends up with.
+fn table(records: &[Record]) -> BTreeMap<Option<Bytes>, &Record> {
+    let mut table: BTreeMap<_, _> = records.iter().map(|record| (record.key.clone(), record)).collect();
+    table.retain(|_, record| record.value.is_some());
+    table
+}
+
+#[test]
+fn competing_cleaners_keep_every_last_value_on_every_replica() {
+    let (mut applied, mut outdated) = (0, 0);
+    for seed in 0..16 {
+        let (mut rng, mut model, mut cleaners) = (Rng::new(seed), Vec::new(), [None, None]);
+        let settings = [&COMPACT[..], &[(CleanupPolicy, "compact,delete"), (RetentionMs, "400")]].concat();
+        let mut replicas = [(); 2].map(|()| setup_with(&settings));
+        let mut in_flight = [StoreBatch::default(), StoreBatch::default()];
+        for now in 1..600 {
+            let (at, base) = (rng.below(2) as usize, model.len());
+            match rng.below(40) {
+                0..10 => {
+                    for offset in (base as i64..).take(rng.range(1, 4) as usize) {
+                        let record = keyed(&rng.below(5 + 3 * seed).to_string(), (rng.below(4) > 0).then_some("v"));
+                        model.push(Record { offset, timestamp_ms: now as i64, ..record });
+                    }
+                    replicas.iter_mut().for_each(|(queue, _)| _ = append(queue, 0, &model[base..]));
+                }
+                10 => {
+                    let below = rng.below(base as u64 / 3 + 1) as i64;
+                    replicas.iter_mut().for_each(|(queue, _)| _ = delete(queue, Some(below)).unwrap());
+                }
+                choice @ 11..20 => {
+                    let (queue, mut rows) = (&mut replicas[at].0, std::mem::take(&mut in_flight[at]));
+                    if choice > 12 {
+                        queue.store.0.commit(std::mem::take(&mut rows)).unwrap();
+                        queue.rows_done(rng.below(9_000) as usize);
+                    }
+                    if choice == 13 {
+                        restart(queue);
+                    }
+                    in_flight[at] = rows.followed_by(take(queue));
+                    let (start, read) = (start_offset(queue) as usize, records(queue));
+                    assert!(read.is_sorted_by(|a, b| a.offset < b.offset), "seed {seed}");
+                    assert!(table(&read) == table(&model[start..]), "seed {seed} at {now}");
+                }
+                _ => {
+                    let mut cleaner = cleaners[at].take().unwrap_or_else(|| replicas[at].0.cleaner("", now));
+                    let Some(cleanups) = cleaner.step() else { continue };
+                    let [first, second] = replicas.each_mut().map(|(queue, _)| queue.clean(&cleanups));
+                    assert_eq!(first, second, "seed {seed}");
+                    *(if first { &mut applied } else { &mut outdated }) += cleanups.len();
+                    cleaners[at] = (first && rng.below(20) > 0).then_some(cleaner);
+                }
+            }
+        }
+        assert_eq!(replicas[0].0.digest(), replicas[1].0.digest(), "seed {seed}");
+        for ((mut queue, disk), rows) in replicas.into_iter().zip(in_flight) {
+            clean_after(&mut queue, rows);
+            set(&mut queue, &[(RetentionMs, "-1")]);
+            (7..30).for_each(|n| _ = clean(&mut queue, n * 100));
+            let (start, read) = (start_offset(&mut queue) as usize, records(&mut queue));
+            assert!(table(&read) == table(&model[start..]) && table(&read).len() == read.len(), "seed {seed}");
+            delete(&mut queue, None).unwrap();
+            assert_eq!((clean(&mut queue, 0), disk.used()), (vec![], 0), "seed {seed}");
+        }
+    }
+    assert!(applied > 300 && outdated > 30, "{applied} applied, {outdated} outdated");
+}

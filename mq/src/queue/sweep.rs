@@ -1,0 +1,85 @@
+//! The sweep removes the rows of records that are gone. It is local to a replica, because the chunks are.
+
+use bytes::Bytes;
+use triune_storage::{StoreBatch, StoreError, StoreView, Table};
+
+use super::Queue;
+use super::partition::Partition;
+use super::rows::{self, PartitionId};
+use crate::tables::{RECORDS, TIMES};
+
+struct Sweep<'a> {
+    view: Box<dyn StoreView>,
+    batch: &'a mut StoreBatch,
+    /// Each scan and each row costs 1.
+    budget: usize,
+}
+
+impl Queue {
+    /// Returns whether the store may still hold records that were deleted, have expired or were compacted.
+    pub fn needs_sweep(&self) -> bool {
+        self.topics.first_deleted().is_some() || !self.partitions.unswept.is_empty()
+    }
+
+    /// Appends removals for a bounded number of such records. Call it directly after [`Queue::take_rows`].
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn sweep(&mut self, batch: &mut StoreBatch) -> Result<(), StoreError> {
+        if !self.needs_sweep() {
+            return Ok(());
+        }
+        // The budget grows with the checkpoint, so that rows go at least as fast as they come.
+        let mut sweep = Sweep { view: self.store.0.view()?, budget: SWEEP_ROWS + batch.ops.len(), batch };
+        while let Some(&id) = self.partitions.unswept.first()
+            && sweep.partition(id, self.partitions.get(id))?
+        {
+            self.partitions.unswept.remove(&id);
+        }
+        while let Some(topic) = self.topics.first_deleted()
+            && sweep.topic(topic)?
+        {
+            self.topics.swept(topic, sweep.batch);
+        }
+        Ok(())
+    }
+}
+
+/// Each method returns false if the budget ran out.
+impl Sweep<'_> {
+    fn topic(&mut self, topic: u64) -> Result<bool, StoreError> {
+        let (from, below) = (topic.to_be_bytes(), (topic + 1).to_be_bytes());
+        Ok(self.range(RECORDS, &from, &below)? && self.range(TIMES, &from, &below)?)
+    }
+
+    fn partition(&mut self, id: PartitionId, partition: &Partition) -> Result<bool, StoreError> {
+        let trimmed_end = partition.progress().trimmed_end;
+        // A full disk may commit these removals alone, so the compacted chunks must be in the store already.
+        for (id, end) in [(id, trimmed_end.max(partition.committed_compacted_end)), (id.compacted(), trimmed_end)] {
+            if !self.range(RECORDS, &id.key(), &id.key_with(end + 1))? {
+                return Ok(false);
+            }
+        }
+        let Self { view, batch, budget } = self;
+        view.scan(TIMES, rows::between(&id.key(), &id.key_with(i64::MAX)), false, &mut |key, row| {
+            rows::time_index_offset(row) <= trimmed_end && remove(TIMES, key, batch, budget)
+        })?;
+        Ok(*budget > 0)
+    }
+
+    fn range(&mut self, table: Table, from: &[u8], below: &[u8]) -> Result<bool, StoreError> {
+        let Self { view, batch, budget } = self;
+        *budget = budget.saturating_sub(1);
+        view.scan_keys(table, rows::between(from, below), &mut |key| remove(table, key, batch, budget))?;
+        Ok(*budget > 0)
+    }
+}
+
+fn remove(table: Table, key: &[u8], batch: &mut StoreBatch, budget: &mut usize) -> bool {
+    batch.ops.push((table, Bytes::copy_from_slice(key), None));
+    *budget = budget.saturating_sub(1);
+    *budget > 0
+}
+
+/// Bounds the time that a sweep takes on the thread that owns the queue.
+pub(super) const SWEEP_ROWS: usize = 4096;

@@ -1,0 +1,103 @@
+//! Moves the last chunks out of files that are mostly unused.
+//!
+//! Retention usually empties whole files. But partitions share files, so a quiet partition or a compacted chunk could
+//! keep each of them alive. Chunks are moved only while more than half of their topic's bytes are unused.
+
+use std::collections::BTreeSet;
+use std::ops::Bound::Excluded;
+
+use bytes::Bytes;
+use triune_storage::{OrderedStore, StoreBatch, StoreError};
+
+use super::files::{Location, SegmentId};
+use super::pins::lock;
+use super::{SEGMENT_BYTES, Segment, SegmentStore, is_full, last_segments};
+use crate::tables::RECORDS;
+
+/// One scan over a topic's rows.
+#[derive(Debug)]
+pub(super) struct Run {
+    topic: u64,
+    sources: BTreeSet<SegmentId>,
+    last_key: Vec<u8>,
+}
+
+impl<S: OrderedStore> SegmentStore<S> {
+    /// Moves up to 4 MiB of chunks to free disk space, and returns whether to call it again. It counts as a commit.
+    ///
+    /// # Errors
+    /// As [`OrderedStore::commit`], or if a chunk is damaged. A full disk is not an error.
+    pub fn reclaim(&self) -> Result<bool, StoreError> {
+        if !self.pins.is_empty() {
+            return Ok(false);
+        }
+        let mut current = lock(&self.reclaiming);
+        let Some(mut run) = current.take() else {
+            let Some(topic) = lock(&self.shrunk).pop_first() else { return Ok(false) };
+            *current = self.plan_run(topic)?;
+            return Ok(true);
+        };
+        let mut moves = StoreBatch::default();
+        let has_more = self.read_slice(&mut run, &mut moves)?;
+        // Writing a chunk again gives it a place at the end of the topic's newest file.
+        match if moves.ops.is_empty() { Ok(()) } else { self.commit(moves) } {
+            Err(error) if is_full(&error) => return Ok(false),
+            result => result?,
+        }
+        *current = has_more.then_some(run);
+        Ok(true)
+    }
+
+    fn plan_run(&self, topic: u64) -> Result<Option<Run>, StoreError> {
+        let mut segments = Vec::from_iter(last_segments(&*self.inner.view()?, topic, usize::MAX)?);
+        let sum = |bytes: fn(&Segment) -> u64| segments.iter().map(|(_, segment)| bytes(segment)).sum::<u64>();
+        if sum(|segment| segment.unused) <= sum(Segment::used) {
+            return Ok(None);
+        }
+        segments.retain(|(_, segment)| segment.is_sparse());
+        segments.sort_by_key(|(_, segment)| segment.used());
+        // The sources may all remain until the end of the run. Their copies must not fill the disk.
+        let (room, mut needed) = (self.files.free_bytes()? / 4, 0);
+        let fitting = segments.iter().take_while(|(_, segment)| {
+            needed += segment.used();
+            needed <= room
+        });
+        let sources: BTreeSet<_> = fitting.map(|(id, _)| *id).collect();
+        Ok((!sources.is_empty()).then(|| Run { topic, sources, last_key: topic.to_be_bytes().into() }))
+    }
+
+    /// Returns whether rows remain.
+    fn read_slice(&self, run: &mut Run, moves: &mut StoreBatch) -> Result<bool, StoreError> {
+        let (after, below) = (run.last_key.clone(), (run.topic + 1).to_be_bytes());
+        let (mut reader, mut cost, mut result) = (self.files.reader(), 0, Ok(()));
+        self.inner.view()?.scan(RECORDS, (Excluded(&after), Excluded(&below)), false, &mut |key, row| {
+            key.clone_into(&mut run.last_key);
+            cost += ROW_COST_BYTES;
+            result = Location::from_row(key, row).and_then(|(id, location)| {
+                if run.sources.contains(&id) {
+                    let chunk = Bytes::copy_from_slice(reader.read(id, location)?);
+                    moves.ops.push((RECORDS, Bytes::copy_from_slice(key), Some(chunk)));
+                    cost += location.len;
+                }
+                Ok(())
+            });
+            result.is_ok() && cost < SLICE_BYTES
+        })?;
+        result.map(|()| cost >= SLICE_BYTES)
+    }
+}
+
+impl Segment {
+    /// Such a file gets no more chunks.
+    pub(super) const fn is_sparse(&self) -> bool {
+        self.unused > self.used() && self.unused >= UNUSED_BYTES_MIN
+    }
+
+    const fn used(&self) -> u64 {
+        self.len.saturating_sub(self.unused)
+    }
+}
+
+const UNUSED_BYTES_MIN: u64 = SEGMENT_BYTES / 128;
+const SLICE_BYTES: u64 = SEGMENT_BYTES / 32;
+const ROW_COST_BYTES: u64 = 1 << 10;

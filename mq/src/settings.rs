@@ -1,0 +1,239 @@
+//! The settings of a topic, with Kafka's names and notation. Every value is stored as an integer.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+
+use crate::{BATCH_BYTES_MAX, SettingError};
+
+/// A setting that a topic can override. The discriminants are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Setting {
+    /// A list of `delete`, which enables retention, and `compact`.
+    CleanupPolicy = 1,
+    /// How long a tombstone stays after it was first compacted.
+    DeleteRetentionMs = 2,
+    /// The size limit of a batch.
+    MaxMessageBytes = 3,
+    /// Compaction waits until this share of a partition is new.
+    MinCleanableDirtyRatio = 4,
+    /// Younger records are not compacted.
+    MinCompactionLagMs = 5,
+    /// The oldest batches of a partition are deleted as long as this much remains. -1 keeps all.
+    RetentionBytes = 6,
+    /// Older batches are deleted. -1 keeps all.
+    RetentionMs = 7,
+    /// Compaction waits until a partition has this much that is new, or for [`Setting::SegmentMs`].
+    SegmentBytes = 8,
+    /// The time between two compactions of a partition that stays below [`Setting::SegmentBytes`].
+    SegmentMs = 9,
+}
+
+/// What a topic overrides.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Settings {
+    #[prost(btree_map = "uint32, sint64", tag = "1")]
+    overrides: BTreeMap<u32, i64>,
+}
+
+/// A valid change to one [`Setting`].
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct SettingEdit {
+    #[prost(uint32, tag = "1")]
+    setting: u32,
+    /// `None` restores the default.
+    #[prost(sint64, optional, tag = "2")]
+    value: Option<i64>,
+    /// The bits of the old value that remain. A list has one bit for each element.
+    #[prost(sint64, tag = "3")]
+    kept: i64,
+}
+
+impl Setting {
+    /// Ordered by name.
+    pub const ALL: [Self; 9] = [
+        Self::CleanupPolicy,
+        Self::DeleteRetentionMs,
+        Self::MaxMessageBytes,
+        Self::MinCleanableDirtyRatio,
+        Self::MinCompactionLagMs,
+        Self::RetentionBytes,
+        Self::RetentionMs,
+        Self::SegmentBytes,
+        Self::SegmentMs,
+    ];
+
+    /// Returns Kafka's name, such as `retention.ms`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::CleanupPolicy => "cleanup.policy",
+            Self::DeleteRetentionMs => "delete.retention.ms",
+            Self::MaxMessageBytes => "max.message.bytes",
+            Self::MinCleanableDirtyRatio => "min.cleanable.dirty.ratio",
+            Self::MinCompactionLagMs => "min.compaction.lag.ms",
+            Self::RetentionBytes => "retention.bytes",
+            Self::RetentionMs => "retention.ms",
+            Self::SegmentBytes => "segment.bytes",
+            Self::SegmentMs => "segment.ms",
+        }
+    }
+
+    /// Replaces the value.
+    ///
+    /// # Errors
+    /// If `text` is not a valid value.
+    pub fn set(self, text: &str) -> Result<SettingEdit, SettingError> {
+        Ok(SettingEdit { value: Some(self.parse(text.trim())?), ..self.reset() })
+    }
+
+    /// Restores the default.
+    pub const fn reset(self) -> SettingEdit {
+        SettingEdit { setting: self as u32, value: None, kept: 0 }
+    }
+
+    /// Adds elements to a list.
+    ///
+    /// # Errors
+    /// If the setting is not a list, or an element is not valid.
+    pub fn append(self, text: &str) -> Result<SettingEdit, SettingError> {
+        Ok(SettingEdit { value: Some(self.parse_list(text)?), kept: !0, ..self.reset() })
+    }
+
+    /// Removes elements from a list.
+    ///
+    /// # Errors
+    /// As [`Setting::append`].
+    pub fn subtract(self, text: &str) -> Result<SettingEdit, SettingError> {
+        Ok(SettingEdit { value: Some(0), kept: !self.parse_list(text)?, ..self.reset() })
+    }
+
+    /// Kafka's, except that records do not expire. Replicas must agree on these, so they never change.
+    const fn default_value(self) -> i64 {
+        match self {
+            Self::CleanupPolicy => DELETE,
+            Self::DeleteRetentionMs => DAY_MS,
+            Self::MaxMessageBytes => BATCH_BYTES_MAX as i64,
+            Self::MinCleanableDirtyRatio => RATIO_ONE / 2,
+            Self::MinCompactionLagMs => 0,
+            Self::RetentionBytes | Self::RetentionMs => -1,
+            Self::SegmentBytes => 1 << 30,
+            Self::SegmentMs => 7 * DAY_MS,
+        }
+    }
+
+    fn parse(self, text: &str) -> Result<i64, SettingError> {
+        let (range, expected) = match self {
+            Self::CleanupPolicy => return self.parse_list(text),
+            Self::MinCleanableDirtyRatio => {
+                let ratio = text.parse::<f64>().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
+                return Ok((ratio.ok_or(self.expects("a number from 0 to 1"))? * RATIO_ONE as f64).round() as i64);
+            }
+            Self::MaxMessageBytes => (0..=self.default_value(), "an integer from 0 to 1048588"),
+            Self::RetentionBytes | Self::RetentionMs => (-1..=i64::MAX, "an integer of at least -1"),
+            Self::DeleteRetentionMs | Self::MinCompactionLagMs => (0..=i64::MAX, "an integer of at least 0"),
+            Self::SegmentBytes => (1..=i32::MAX.into(), "an integer from 1 to 2147483647"),
+            Self::SegmentMs => (1..=i64::MAX, "a positive integer"),
+        };
+        text.parse().ok().filter(|value| range.contains(value)).ok_or(self.expects(expected))
+    }
+
+    fn parse_list(self, text: &str) -> Result<i64, SettingError> {
+        if self != Self::CleanupPolicy {
+            return Err(self.expects("set as a whole, because it is not a list"));
+        }
+        text.split_terminator(',').try_fold(0, |bits, element| {
+            let policy = POLICIES.iter().find(|(name, _)| *name == element.trim());
+            Ok(bits | policy.ok_or(self.expects("a list of compact and delete"))?.1)
+        })
+    }
+
+    const fn expects(self, expected: &'static str) -> SettingError {
+        SettingError { name: self.name(), expected }
+    }
+}
+
+impl Settings {
+    /// Returns the value in Kafka's notation.
+    pub fn text(&self, setting: Setting) -> String {
+        let value = self.get(setting);
+        match setting {
+            Setting::CleanupPolicy => {
+                let names = POLICIES.iter().filter(|(_, bit)| value & bit != 0).map(|(name, _)| *name);
+                names.collect::<Vec<_>>().join(",")
+            }
+            Setting::MinCleanableDirtyRatio => format!("{:?}", value as f64 / RATIO_ONE as f64),
+            _ => value.to_string(),
+        }
+    }
+
+    /// Returns false if the default applies.
+    pub fn overrides(&self, setting: Setting) -> bool {
+        self.overrides.contains_key(&(setting as u32))
+    }
+
+    /// Returns the settings after these edits.
+    #[must_use]
+    pub fn with(mut self, edits: &[SettingEdit]) -> Self {
+        for edit in edits {
+            let known = Setting::ALL.into_iter().find(|setting| *setting as u32 == edit.setting);
+            let kept = known.map_or(0, |setting| self.get(setting)) & edit.kept;
+            match edit.value {
+                Some(value) => self.overrides.insert(edit.setting, kept | value),
+                None => self.overrides.remove(&edit.setting),
+            };
+        }
+        self
+    }
+
+    pub(crate) fn get(&self, setting: Setting) -> i64 {
+        self.overrides.get(&(setting as u32)).copied().unwrap_or(setting.default_value())
+    }
+
+    pub(crate) fn compacts(&self) -> bool {
+        self.get(Setting::CleanupPolicy) & COMPACT != 0
+    }
+
+    pub(crate) fn deletes(&self) -> bool {
+        self.get(Setting::CleanupPolicy) & DELETE != 0
+    }
+
+    /// One of the two limits of retention, if it applies.
+    pub(crate) fn retention(&self, limit: Setting) -> Option<i64> {
+        Some(self.get(limit)).filter(|limit| *limit >= 0 && self.deletes())
+    }
+
+    pub(crate) fn is_dirty_enough(&self, dirty_bytes: u64, compacted_bytes: u64) -> bool {
+        let (dirty, ratio) = (i128::from(dirty_bytes), i128::from(self.get(Setting::MinCleanableDirtyRatio)));
+        dirty > 0 && dirty * i128::from(RATIO_ONE) >= (dirty + i128::from(compacted_bytes)) * ratio
+    }
+}
+
+const DELETE: i64 = 1;
+const COMPACT: i64 = 2;
+const POLICIES: [(&str, i64); 2] = [("compact", COMPACT), ("delete", DELETE)];
+const RATIO_ONE: i64 = 1_000_000_000;
+const DAY_MS: i64 = 24 * 3_600_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_default_reads_back_and_nonsense_is_rejected() {
+        for setting in Setting::ALL {
+            let settings = Settings::default().with(&[setting.set(&Settings::default().text(setting)).unwrap()]);
+            assert!(settings.overrides(setting) && settings.get(setting) == setting.default_value());
+            assert_eq!(settings.with(&[setting.reset()]), Settings::default());
+            assert!(["-2", "NaN", "1.5", "9223372036854775808"].iter().all(|text| setting.set(text).is_err()));
+        }
+    }
+
+    #[test]
+    fn only_a_list_is_appended_to_and_subtracted_from() {
+        let policy = Setting::CleanupPolicy;
+        let both = Settings::default().with(&[policy.append("compact").unwrap()]);
+        assert_eq!(both.text(policy), "compact,delete");
+        assert_eq!(both.with(&[policy.subtract("delete").unwrap()]).text(policy), "compact");
+        assert!(Setting::RetentionMs.append("1").is_err());
+    }
+}

@@ -1,0 +1,146 @@
+//! `triune consumer-group`: lists consumer groups, shows their lag, and moves their offsets.
+
+use std::io::{self, Write as _};
+
+use anyhow::{Context as _, ensure};
+use clap::{Args, Subcommand};
+use triune_mq::wire::{
+    DescribeGroupsRequest, DescribedGroup, ListGroupsRequest, OffsetCommitRequest, OffsetCommitRequestPartition,
+    OffsetCommitRequestTopic, OffsetFetchRequest,
+};
+
+use super::client::{Brokers, Client, select_partitions};
+use crate::cli::client::Table;
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    brokers: Brokers,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List all consumer groups
+    List,
+    /// Show a group's members, and its offset and lag in each partition
+    Describe { group: String },
+    /// Set where a group continues to read a topic. Its consumers must be stopped
+    Reset(Reset),
+}
+
+#[derive(Debug, Args)]
+struct Reset {
+    group: String,
+    topic: String,
+    /// "earliest", "latest", an offset, or "@" and a Unix time in ms. A negative offset counts back from the end
+    #[arg(long, value_name = "POSITION", value_parser = parse_position, allow_negative_numbers = true)]
+    to: Position,
+    /// Change only this partition
+    #[arg(long, value_name = "NUMBER")]
+    partition: Option<u16>,
+    /// Show the new offsets without committing them
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Position {
+    Offset(i64),
+    TimeMs(i64),
+}
+
+pub(crate) fn run(options: Options) -> anyhow::Result<()> {
+    let client = &mut Client::new(options.brokers);
+    let output = match options.action {
+        Action::List => list(client)?,
+        Action::Describe { group } => describe(client, &group)?,
+        Action::Reset(options) => reset(client, options)?,
+    };
+    Ok(writeln!(io::stdout(), "{output}")?)
+}
+
+fn list(client: &mut Client) -> anyhow::Result<String> {
+    let (response, mut table) = (client.call(&ListGroupsRequest::default())?, Table::new(&["GROUP", "STATE"]));
+    response.error_code.into_result()?;
+    for group in response.groups {
+        table.push(vec![group.group_id.escape_debug().to_string(), group.group_state]);
+    }
+    Ok(table.to_string())
+}
+
+fn describe(client: &mut Client, id: &str) -> anyhow::Result<String> {
+    let group = find(client, id)?;
+    ensure!(group.group_state != "Dead", "the group {id} does not exist");
+    let committed = client.call(&OffsetFetchRequest { group_id: id.into(), ..Default::default() })?;
+    committed.error_code.into_result()?;
+    let mut offsets = Table::new(&["TOPIC", "PARTITION", "COMMITTED", "NEXT OFFSET", "LAG"]);
+    for topic in committed.topics {
+        let count = topic.partitions.iter().map(|partition| partition.partition_index + 1).max().unwrap_or(0);
+        let stored = client.offsets(&topic.name, 0..count)?;
+        for partition in topic.partitions.iter().filter(|partition| partition.committed_offset >= 0) {
+            let (index, offset) = (partition.partition_index, partition.committed_offset);
+            let end = stored.get(index as usize).context("the response lacks a partition")?.end;
+            let numbers = [index.into(), offset, end, (end - offset).max(0)].map(|number| number.to_string());
+            offsets.push([topic.name.clone()].into_iter().chain(numbers).collect());
+        }
+    }
+    let mut members = Table::new(&["MEMBER", "CLIENT", "HOST"]);
+    for member in &group.members {
+        let cells = [&member.member_id, &member.client_id, &member.client_host];
+        members.push(cells.map(|text| text.escape_debug().to_string()).into());
+    }
+    let members = if group.members.is_empty() { String::new() } else { format!("\n\n{members}") };
+    Ok(format!("state: {}\n{offsets}{members}", group.group_state))
+}
+
+fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run }: Reset) -> anyhow::Result<String> {
+    ensure!(
+        dry_run || find(client, &group)?.members.is_empty(),
+        "the group {group} has members; stop its consumers first"
+    );
+    let indexes = select_partitions(&client.topic(&topic, false)?, partition)?;
+    let stored = client.offsets(&topic, indexes.clone())?;
+    let wanted: Vec<i64> = match to {
+        Position::Offset(offset) => stored.iter().map(|at| if offset < 0 { at.end + offset } else { offset }).collect(),
+        Position::TimeMs(time_ms) => {
+            let found = client.offsets_at(&topic, indexes.clone(), time_ms)?;
+            found.into_iter().map(|offset| if offset < 0 { i64::MAX } else { offset }).collect()
+        }
+    };
+    let (mut table, mut partitions) = (Table::new(&["PARTITION", "NEW OFFSET"]), Vec::new());
+    for ((partition_index, stored), wanted) in indexes.zip(stored).zip(wanted) {
+        let committed_offset = wanted.max(stored.start).min(stored.end);
+        table.push(vec![partition_index.to_string(), committed_offset.to_string()]);
+        partitions.push(OffsetCommitRequestPartition { partition_index, committed_offset, ..Default::default() });
+    }
+    if !dry_run {
+        let topics = vec![OffsetCommitRequestTopic { name: topic, partitions }];
+        let response = client.call(&OffsetCommitRequest { group_id: group, topics, ..Default::default() })?;
+        for result in response.topics.iter().flat_map(|topic| &topic.partitions) {
+            result
+                .error_code
+                .into_result()
+                .with_context(|| format!("cannot reset partition {}", result.partition_index))?;
+        }
+    }
+    Ok(table.to_string())
+}
+
+fn find(client: &mut Client, id: &str) -> anyhow::Result<DescribedGroup> {
+    let mut response = client.call(&DescribeGroupsRequest { groups: vec![id.into()], ..Default::default() })?;
+    let group = response.groups.pop().context("the response lists no group")?;
+    group.error_code.into_result().with_context(|| format!("group {id}"))?;
+    Ok(group)
+}
+
+fn parse_position(text: &str) -> Result<Position, &'static str> {
+    let position = match (text, text.strip_prefix('@')) {
+        ("earliest", _) => Some(Position::Offset(0)),
+        ("latest", _) => Some(Position::Offset(i64::MAX)),
+        (_, Some(time)) => time.parse().ok().filter(|time_ms| *time_ms >= 0).map(Position::TimeMs),
+        (_, None) => text.parse().ok().map(Position::Offset),
+    };
+    position.ok_or("expected earliest, latest, an offset, or a time such as @1700000000000")
+}

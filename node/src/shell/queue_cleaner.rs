@@ -1,0 +1,52 @@
+//! Runs the queue's retention and compaction while this member leads: reads on a blocking thread, and logs each step.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use triune_mq::Cleaner;
+
+use super::member_config::wall_ms;
+use crate::doors::Bridge;
+use crate::member::api::{Call, Reply};
+use crate::member::stores::mq::{Answer, Op, Query};
+
+/// Visits all topics, pauses for `interval`, and repeats until it is dropped.
+pub(super) async fn run(bridge: Arc<Bridge>, interval: Duration) {
+    loop {
+        tokio::time::sleep(interval).await;
+        let mut next_topic = Some(String::new());
+        while let Some(first_topic) = next_topic {
+            let query = Call::read(Query::Cleaner { first_topic, now_ms: wall_ms() }, false);
+            let Some(Answer::Cleaner(cleaner)) = call_if_leader(&bridge, query).await else { break };
+            next_topic = cleaner.next_topic().map(str::to_owned);
+            clean(&bridge, cleaner).await;
+        }
+    }
+}
+
+async fn clean(bridge: &Bridge, mut cleaner: Box<Cleaner>) {
+    while !cleaner.is_done() {
+        let step = tokio::task::spawn_blocking(move || (cleaner.step(), cleaner));
+        let Ok((Some(cleanups), rest)) = step.await else { return };
+        if !cleanups.is_empty() {
+            let Some(Answer::Cleaned(true)) = call_if_leader(bridge, Call::write(Op::Clean(cleanups))).await else {
+                return tracing::debug!("a cleanup of the queue was not confirmed; the next round starts over");
+            };
+        }
+        cleaner = rest;
+    }
+}
+
+async fn call_if_leader(bridge: &Bridge, call: Call) -> Option<Answer> {
+    let node = bridge.topology().borrow().node;
+    if bridge.topology().borrow().leader != Some(node) {
+        return None;
+    }
+    let result = bridge.call(call, None, false).await;
+    match result
+        .inspect_err(|error| tracing::warn!(reason = %error.refusal, "cannot clean the queue; it will be retried"))
+    {
+        Ok((_, Reply::Mq(answer))) => Some(answer),
+        _ => None,
+    }
+}

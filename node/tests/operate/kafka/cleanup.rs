@@ -1,0 +1,110 @@
+//! Topic settings, retention, compaction, the quota and consumer lag in real processes.
+
+use std::io::{Read as _, Write as _};
+
+use triune_mq::Batch;
+use triune_mq::wire::*;
+
+use super::client::{Client, batch, eventually, produce, record};
+use super::storage::segment_bytes;
+use super::{command, connect};
+use crate::cluster::{Cluster, Server};
+
+#[test]
+fn topics_are_trimmed_compacted_and_monitored() {
+    let flags = ["--mq-cleanup-interval-ms", "50", "--mq-quota-bytes", "1MiB"];
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
+    connect(&cluster, 0).create("t");
+    retention_frees_the_quota_and_the_disk(&cluster);
+    settings_change_as_a_whole_or_not_at_all(&cluster);
+    compaction_removes_old_values_and_tombstones(&cluster);
+    a_groups_lag_is_shown_and_reset(&cluster);
+}
+
+fn delete_records(client: &mut Client, offset: i64) -> (ErrorCode, i64) {
+    let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset }];
+    let topics = vec![DeleteRecordsTopic { name: "t".into(), partitions }];
+    let result = &client.call(&DeleteRecordsRequest { topics, timeout_ms: 0 }).topics[0].partitions[0];
+    (result.error_code, result.low_watermark)
+}
+
+fn retention_frees_the_quota_and_the_disk(cluster: &Cluster) {
+    let (mut client, large) = (connect(cluster, 0), produce("t", batch(vec![7; 600_000])));
+    assert_eq!([client.produce(&large), client.produce(&large)], [Ok(0), Ok(1)]);
+    eventually("all have flushed", || (0..3).all(|member| segment_bytes(cluster, member) > 1 << 20).then_some(()));
+    assert_eq!(client.produce(&large), Err(ErrorCode::KAFKA_STORAGE_ERROR));
+    assert_eq!(delete_records(&mut client, 3), (ErrorCode::OFFSET_OUT_OF_RANGE, -1));
+    assert_eq!(delete_records(&mut client, 1), (ErrorCode::NONE, 1));
+    assert_eq!(client.fetch("t", 0, 0), Err(ErrorCode::OFFSET_OUT_OF_RANGE));
+    eventually("there is room, without an alarm to disarm", || command(cluster, "produce t", "young").ok());
+
+    command(cluster, "topic alter t --set retention.ms=3600000", "").unwrap();
+    eventually("the files shrink", || (0..3).all(|member| segment_bytes(cluster, member) < 100).then_some(()));
+    (0..3).for_each(|member| assert_eq!(connect(cluster, member).fetch("t", 2, 0).unwrap(), ["young"]));
+
+    let topics = vec![OffsetForLeaderTopic { topic: "t".into(), partitions: vec![Default::default()] }];
+    let end = &client.call(&OffsetForLeaderEpochRequest { replica_id: -1, topics }).topics[0].partitions[0];
+    assert_eq!((end.leader_epoch, end.end_offset), (0, 3));
+}
+
+fn settings_change_as_a_whole_or_not_at_all(cluster: &Cluster) {
+    let triune = |arguments| command(cluster, arguments, "");
+    let replace = |validate_only| {
+        let configs = vec![CreatableTopicConfig { name: "max.message.bytes".into(), value: Some("100".into()) }];
+        let resources =
+            vec![AlterConfigsResource { resource_type: RESOURCE_TOPIC, resource_name: "t".into(), configs }];
+        connect(cluster, 1).call(&AlterConfigsRequest { resources, validate_only }).responses[0].error_code
+    };
+    assert!(
+        triune("topic alter t --reset retention.ms --set segment.ms=0").unwrap_err().contains("must be a positive")
+    );
+    assert_eq!(replace(true), ErrorCode::NONE);
+    assert!(triune("topic settings t").unwrap().contains("retention.ms 3600000"));
+    assert_eq!(replace(false), ErrorCode::NONE);
+    assert!(triune("topic settings t").unwrap().contains("retention.ms -1"));
+    assert_eq!(connect(cluster, 2).produce(&produce("t", batch(vec![7; 100]))), Err(ErrorCode::MESSAGE_TOO_LARGE));
+    triune("topic alter t --partitions 2").unwrap();
+    assert!(triune("topic alter t --partitions 2").unwrap_err().contains("only be increased"));
+    command(cluster, "produce t --partition 1", "a\nb").unwrap();
+}
+
+fn compaction_removes_old_values_and_tombstones(cluster: &Cluster) {
+    let eager = "--set segment.ms=1 --set min.cleanable.dirty.ratio=0 --set delete.retention.ms=0";
+    command(cluster, &format!("topic create table --set cleanup.policy=compact {eager}"), "").unwrap();
+    command(cluster, "produce table --key-separator =", "a=1\nb=2\na=3\nc=4").unwrap();
+    let tombstone = Batch::build(&[triune_mq::Record { key: Some("c".into()), value: None, ..record("") }], None);
+    let mut client = connect(cluster, 0);
+    assert_eq!(client.produce(&produce("table", batch("no key"))), Err(ErrorCode::INVALID_RECORD));
+    client.produce(&produce("table", tombstone.bytes().clone())).unwrap();
+    let consume = || command(cluster, "consume table --key-separator =", "").unwrap();
+    eventually("only the last values remain", || (consume() == "b=2 a=3").then_some(()));
+}
+
+fn a_groups_lag_is_shown_and_reset(cluster: &Cluster) {
+    let triune = |arguments| command(cluster, &format!("consumer-group {arguments}"), "");
+    assert!(triune("reset g t --to @1 --dry-run").unwrap().ends_with(" 0 2 1 0"));
+    assert!(triune("describe g").unwrap_err().contains("does not exist"));
+    triune("reset g t --to latest").unwrap();
+    triune("reset g t --to -1 --partition 1").unwrap();
+    assert!(triune("describe g").unwrap().ends_with(" t 0 3 3 0 t 1 1 2 1"));
+    assert_eq!(triune("list").unwrap(), "GROUP STATE g Empty");
+    triune("reset a\"b t --to earliest").unwrap();
+    eventually("one member exports the lag", || {
+        let mut pages = String::new();
+        for endpoint in cluster.endpoints() {
+            let mut http = Client::connect(&endpoint).0;
+            http.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+            http.read_to_string(&mut pages).unwrap();
+        }
+        let lines = [
+            r#"kafka_consumergroup_lag{consumergroup="g",partition="1",topic="t"} 1"#,
+            r#"kafka_consumergroup_lag_sum{consumergroup="a\"b",topic="t"} 3"#,
+            r#"kafka_topic_partition_oldest_offset{partition="0",topic="t"} 2"#,
+        ];
+        lines.iter().all(|line| pages.lines().filter(|found| found == line).count() == 1).then_some(())
+    });
+    let mut client = connect(cluster, 0);
+    let join = client.new_member(600_000);
+    client.call(&join);
+    assert!(triune("reset g t --to 0").unwrap_err().contains("stop its consumers"));
+}

@@ -1,0 +1,200 @@
+//! A topic with retention and compaction: a writer, a client that deletes records, and two cleaners at random members.
+//!
+//! 1. In the end all members hold the same records, and each is one that was written at its offset.
+//! 2. The start offset is at least what a deletion confirmed, and at most what deletions and retention allow.
+//! 3. From there on, a consumer finds the last value of every key, and no deleted key.
+//!
+//! A record's timestamp is its offset plus 1, and the cleaners' clock is the number of acknowledged records.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use triune_mq::Setting::*;
+use triune_mq::{
+    Append, Batch, Cleaner, Cleanup, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, Queue, Record, Sequence,
+    Settings, TopicChange,
+};
+use triune_node::member::api::{Call, Refusal, Reply, RequestId};
+use triune_node::member::stores::mq::{Answer, Op, Query};
+use triune_sim::{Counters, Rng};
+use triune_storage::OrderedStore;
+
+/// What many seeds together must have seen.
+pub const SOMETIMES: [&str; 4] = ["partition trimmed", "partition compacted", "cleanup outdated", "records deleted"];
+
+const TOPIC: &str = "table";
+const RETENTION_MS_MIN: i64 = 20;
+
+pub struct CleanupClients {
+    rng: Rng,
+    idle: Vec<Role>,
+    /// Each call's member and client.
+    open: BTreeMap<RequestId, (usize, Role)>,
+    has_topic: bool,
+    producer_id: Option<i64>,
+    /// The writer repeats those from `acknowledged` on.
+    written: Vec<Record>,
+    acknowledged: usize,
+    /// From the highest confirmed to the highest requested start offset.
+    deleted: Range<i64>,
+}
+
+enum Role {
+    Writer,
+    Admin,
+    /// With the counter for its cleanup in flight.
+    Cleaner(Option<Box<Cleaner>>, &'static str),
+}
+
+impl CleanupClients {
+    pub fn new(rng: &Rng) -> Self {
+        Self {
+            rng: rng.fork("cleanup"),
+            idle: vec![Role::Writer, Role::Admin, Role::Cleaner(None, ""), Role::Cleaner(None, "")],
+            open: BTreeMap::new(),
+            has_topic: false,
+            producer_id: None,
+            written: Vec::new(),
+            acknowledged: 0,
+            deleted: 0..0,
+        }
+    }
+
+    /// Lets an idle client call one of the `members`.
+    pub fn call(&mut self, id: RequestId, members: &[usize]) -> Option<(usize, Call)> {
+        let member = *self.rng.pick(members)?;
+        let mut role = self.idle.swap_remove(self.rng.index(self.idle.len())?);
+        let call = self.next_call(&mut role);
+        self.open.insert(id, (member, role));
+        Some((member, call))
+    }
+
+    pub fn waits_for(&self, id: RequestId) -> bool {
+        self.open.contains_key(&id)
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    pub fn member_stopped(&mut self, member: usize) {
+        self.idle.extend(self.open.extract_if(.., |_, (at, _)| *at == member).map(|(_, (_, role))| role.restarted()));
+    }
+
+    pub fn answered(
+        &mut self,
+        id: RequestId,
+        result: Result<Reply, Refusal>,
+        counters: &mut Counters,
+    ) -> Result<(), String> {
+        let (_, mut role) = self.open.remove(&id).expect("the caller checked");
+        let Ok(Reply::Mq(answer)) = result else {
+            self.idle.push(role.restarted());
+            return Ok(());
+        };
+        match (answer, &mut role) {
+            (Answer::Topics(_), _) => self.has_topic = true,
+            (Answer::Producer(id), _) => self.producer_id = Some(id),
+            (Answer::Produce(results), _) if results[0].is_ok_and(|at| at.base_offset == self.acknowledged as i64) => {
+                self.acknowledged = self.written.len();
+            }
+            (Answer::StartOffsets(results), _) if results[0].is_ok_and(|start| start >= self.deleted.start) => {
+                counters.hit("records deleted");
+                self.deleted.start = results[0].unwrap();
+            }
+            (Answer::Cleaner(new), Role::Cleaner(cleaner, _)) => *cleaner = Some(new),
+            (Answer::Cleaned(true), Role::Cleaner(_, counter)) => counters.hit(counter),
+            (Answer::Cleaned(false), Role::Cleaner(cleaner, _)) => {
+                counters.hit("cleanup outdated");
+                *cleaner = None;
+            }
+            (other, _) => return Err(format!("cleanup: unexpected {other:?}")),
+        }
+        self.idle.push(role);
+        Ok(())
+    }
+
+    /// Checks the members' stores after their last flush.
+    pub fn judge(&self, stores: impl Iterator<Item = Arc<dyn OrderedStore>>) -> Result<(), String> {
+        let mut all: Vec<_> = stores.map(read_all).collect();
+        all.dedup();
+        let [(offsets, read)] = &all[..] else { return Err("cleanup: the members differ".into()) };
+        let start_max = self.deleted.end.max(self.acknowledged as i64 - RETENTION_MS_MIN);
+        if !(self.deleted.start..=start_max).contains(&offsets.start) || offsets.end < self.acknowledged as i64 {
+            return Err(format!("cleanup: the partition holds {offsets:?} of {} records", self.acknowledged));
+        }
+        let expected = &self.written[offsets.start as usize..offsets.end as usize];
+        if read.iter().any(|record| !expected.contains(record)) || last_values(read) != last_values(expected) {
+            return Err(format!("cleanup: {read:?} remains of {expected:?}"));
+        }
+        Ok(())
+    }
+
+    fn next_call(&mut self, role: &mut Role) -> Call {
+        if !self.has_topic {
+            let texts = [(CleanupPolicy, "compact,delete"), (SegmentBytes, "1"), (DeleteRetentionMs, "5")];
+            let settings = Settings::default().with(&texts.map(|(setting, text)| setting.set(text).unwrap()));
+            return Call::write(Op::CreateTopics(vec![NewTopic { settings, ..NewTopic::new(TOPIC, 1) }]));
+        }
+        Call::write(match role {
+            Role::Writer => self.producer_id.map_or(Op::InitProducer, |id| self.produce(id)),
+            Role::Admin if self.rng.below(5) == 0 => {
+                let edit = RetentionMs.set(&(RETENTION_MS_MIN << self.rng.below(3)).to_string()).unwrap();
+                let partitions = self.rng.coin().then(|| self.rng.range(1, 5) as i32);
+                Op::AlterTopics(vec![TopicChange { name: TOPIC.into(), partitions, edits: vec![edit] }])
+            }
+            Role::Admin => {
+                let below = self.rng.below(self.acknowledged as u64 / 4 + 1) as i64;
+                self.deleted.end = self.deleted.end.max(below);
+                Op::DeleteRecords(vec![DeleteRecords { topic: TOPIC.into(), partition: 0, below: Some(below) }])
+            }
+            Role::Cleaner(cleaner, counter) => {
+                let Some(cleanups) = std::iter::from_fn(|| cleaner.as_mut()?.step()).find(|step| !step.is_empty())
+                else {
+                    return Call::read(
+                        Query::Cleaner { first_topic: String::new(), now_ms: self.acknowledged as u64 },
+                        false,
+                    );
+                };
+                let compacts = cleanups.iter().any(Cleanup::writes_records);
+                *counter = if compacts { "partition compacted" } else { "partition trimmed" };
+                Op::Clean(cleanups)
+            }
+        })
+    }
+
+    fn produce(&mut self, producer_id: i64) -> Op {
+        if self.acknowledged == self.written.len() {
+            for offset in (self.acknowledged as i64..).take(self.rng.range(1, 6) as usize) {
+                let (key, value) = (self.rng.below(8).to_string().into(), (self.rng.below(4) > 0).then(|| "v".into()));
+                self.written.push(Record { offset, timestamp_ms: offset + 1, key: Some(key), value, headers: vec![] });
+            }
+        }
+        let sequence = Sequence { producer_id, epoch: 0, first: self.acknowledged as i32 };
+        let batch = Batch::build(&self.written[self.acknowledged..], Some(sequence));
+        Op::Produce(vec![Append { topic: TOPIC.into(), partition: 0, batch }])
+    }
+}
+
+impl Role {
+    /// After an unknown outcome, a cleaner must start over.
+    fn restarted(self) -> Self {
+        if matches!(self, Self::Cleaner(..)) { Self::Cleaner(None, "") } else { self }
+    }
+}
+
+fn last_values(records: &[Record]) -> Vec<&Record> {
+    let last: BTreeMap<_, _> = records.iter().map(|record| (record.key.as_deref(), record)).collect();
+    last.into_values().filter(|record| record.value.is_some()).collect()
+}
+
+fn read_all(store: Arc<dyn OrderedStore>) -> (Range<i64>, Vec<Record>) {
+    let queue = Queue::load(store).unwrap();
+    let (offsets, bytes_max) = (queue.offsets(TOPIC, 0).unwrap_or_default(), usize::MAX);
+    let partitions = vec![FetchPartition { topic: TOPIC.into(), partition: 0, offset: offsets.start, bytes_max }];
+    let fetched = queue.fetch(&Fetch { partitions, bytes_max, ..Fetch::default() }).finish();
+    let records =
+        fetched.iter().flatten().flat_map(|fetched| fetched.batches()).flat_map(|batch| batch.records().unwrap());
+    (offsets.clone(), records.filter(|record| record.offset >= offsets.start).collect())
+}

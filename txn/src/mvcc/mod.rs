@@ -45,6 +45,7 @@ mod outcome;
 mod range;
 mod reader;
 mod revision;
+mod rows;
 mod store;
 mod tail;
 mod txn;
@@ -74,6 +75,7 @@ pub use outcome::{
     LeaseGrantResult, LeaseRevokeResult, OpResult, PutResult, RangeResult, TxnResult,
 };
 pub use range::{RangeScan, RangeStep};
+pub use rows::{LeaseRow, MarkRow};
 pub use store::{FlushBatch, FlushMark, HistoryPin, Store, StoreLimits, Tables};
 pub use txn::TxnScan;
 pub use watch::{CancelReason, StreamKey, WATCH_ID_NONE, WatchCreate, WatchId, WatchLimits, WatchResponse, WatcherHub};

@@ -22,6 +22,7 @@ use super::lease::{Lease, LeaseTable};
 use super::op::{KeyValue, LeaseId, Revision};
 use super::outcome::{EventKind, Events};
 use super::revision::Rev;
+use super::rows::{LeaseRow, MarkRow};
 pub(super) use super::tail::Change;
 use super::tail::Tail;
 
@@ -125,32 +126,6 @@ struct Durable {
     swept: Revision,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-struct MarkRow {
-    #[prost(uint32, tag = "1")]
-    format: u32,
-    #[prost(fixed64, tag = "2")]
-    applied: u64,
-    #[prost(int64, tag = "3")]
-    revision: i64,
-    #[prost(sint64, tag = "4")]
-    compacted: i64,
-    #[prost(fixed64, tag = "5")]
-    digest: u64,
-    #[prost(sint64, tag = "6")]
-    swept: i64,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-struct LeaseRow {
-    #[prost(int64, tag = "1")]
-    ttl_s: i64,
-    #[prost(int64, tag = "2")]
-    remaining_s: i64,
-    #[prost(fixed64, tag = "3")]
-    granted: u64,
-}
-
 /// The writes of one transaction, all under one revision.
 #[derive(Debug)]
 pub(super) struct Write {
@@ -179,16 +154,7 @@ impl Store {
     /// When a row cannot be read or does not decode.
     pub fn open(disk: Arc<dyn OrderedStore>, tables: Tables, limits: StoreLimits) -> Result<Self, OpenError> {
         let view = disk.view()?;
-        let mark = match view.get(tables.mark, MARK_KEY)? {
-            Some(row) => MarkRow::decode(row).map_err(|_| OpenError::Corrupt { table: tables.mark.0 })?,
-            None => MarkRow { format: FORMAT, applied: 0, revision: 1, compacted: -1, digest: 0, swept: -1 },
-        };
-        if mark.format > FORMAT {
-            return Err(OpenError::Newer { found: mark.format, known: FORMAT });
-        }
-        if !(1..=Revision::MAX / 2).contains(&mark.revision) {
-            return Err(OpenError::Corrupt { table: tables.mark.0 });
-        }
+        let mark = MarkRow::read(&*view, tables)?;
         let applied = Index(mark.applied);
         let pending = (mark.swept < mark.compacted).then_some((mark.compacted, None));
         let mut store = Self {
@@ -334,14 +300,14 @@ impl Store {
             ops.push((self.tables.leases, lease_key(id), row.map(|row| row.encode_to_vec().into())));
         }
         let row = MarkRow {
-            format: FORMAT,
             applied: self.applied.0,
             revision: self.revision,
             compacted: self.compacted,
             digest: self.digest(),
             swept,
+            ..MarkRow::BLANK
         };
-        ops.push((self.tables.mark, Bytes::from_static(MARK_KEY), Some(row.encode_to_vec().into())));
+        ops.push(row.row(self.tables));
         self.flush_seq += 1;
         let mark = FlushMark { applied: self.applied, revision: self.revision, seq: self.flush_seq, swept };
         self.in_flight = Some(mark);
@@ -583,8 +549,6 @@ fn lease_key(id: LeaseId) -> Bytes {
     Bytes::copy_from_slice(&id.to_be_bytes())
 }
 
-const MARK_KEY: &[u8] = b"mark";
-const FORMAT: u32 = 1;
 /// Keys one flush looks at for a compaction while the disk is full.
 const SWEEP_KEYS_FULL: usize = 256;
 /// What a row costs beside its bytes: checksum, lengths, the tree above it.

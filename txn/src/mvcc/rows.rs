@@ -1,0 +1,69 @@
+//! The rows beside the history. They are public for tools that convert a store without opening it.
+
+use bytes::Bytes;
+use prost::Message;
+use triune_storage::{StoreView, Table};
+
+use super::error::OpenError;
+use super::store::Tables;
+
+/// The only row of [`Tables::mark`]. Every flush includes it.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct MarkRow {
+    /// The version of the store's format.
+    #[prost(uint32, tag = "1")]
+    pub format: u32,
+    /// The index of the last entry that the rows include.
+    #[prost(fixed64, tag = "2")]
+    pub applied: u64,
+    /// The revision after that entry.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// The oldest revision that can be read, or -1 before the first compaction.
+    #[prost(sint64, tag = "4")]
+    pub compacted: i64,
+    /// See [`Store::digest`](super::Store::digest).
+    #[prost(fixed64, tag = "5")]
+    pub digest: u64,
+    /// The newest compaction whose rows are all removed, or -1.
+    #[prost(sint64, tag = "6")]
+    pub swept: i64,
+}
+
+/// A row of [`Tables::leases`]. Its key is the lease's id, big-endian.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[expect(missing_docs, reason = "the fields of `Lease`")]
+pub struct LeaseRow {
+    #[prost(int64, tag = "1")]
+    pub ttl_s: i64,
+    #[prost(int64, tag = "2")]
+    pub remaining_s: i64,
+    #[prost(fixed64, tag = "3")]
+    pub granted: u64,
+}
+
+impl MarkRow {
+    /// The mark of a store without rows.
+    pub const BLANK: Self = Self { format: FORMAT, applied: 0, revision: 1, compacted: -1, digest: 0, swept: -1 };
+
+    /// Reads the mark, or returns [`Self::BLANK`] if there is none.
+    ///
+    /// # Errors
+    /// If the row is unreadable, invalid or of a newer format.
+    pub fn read(view: &dyn StoreView, tables: Tables) -> Result<Self, OpenError> {
+        match view.get(tables.mark, MARK_KEY)?.map_or(Ok(Self::BLANK), Self::decode) {
+            Ok(mark) if mark.format > FORMAT => Err(OpenError::Newer { found: mark.format, known: FORMAT }),
+            Ok(mark) if (1..=i64::MAX / 2).contains(&mark.revision) => Ok(mark),
+            _ => Err(OpenError::Corrupt { table: tables.mark.0 }),
+        }
+    }
+
+    /// Returns the operation that stores this mark.
+    #[must_use]
+    pub fn row(&self, tables: Tables) -> (Table, Bytes, Option<Bytes>) {
+        (tables.mark, Bytes::from_static(MARK_KEY), Some(self.encode_to_vec().into()))
+    }
+}
+
+const MARK_KEY: &[u8] = b"mark";
+const FORMAT: u32 = 1;

@@ -2,6 +2,7 @@
 //!
 //! `start` and `dev` run members. `status`, `member` and `bench etcd` work with any etcd-compatible server.
 
+mod backup;
 mod client;
 mod dev;
 mod member;
@@ -28,6 +29,8 @@ pub fn run() -> ExitCode {
     match Cli::parse().command {
         Action::Dev(options) => dev::run(options).unwrap_or_else(usage_error),
         Action::Start(settings) => start(settings).unwrap_or_else(usage_error),
+        Action::Backup(options) => client::run(backup::save::run(options)),
+        Action::Restore(options) => backup::restore::run(&options).unwrap_or_else(|error| shell::start::fail(&error)),
         Action::Recover(options) => shell::recover::run(&options.resolve()),
         Action::Status(options) => client::run(client::status(options)),
         Action::Member(action) => client::run(member::run(action)),
@@ -98,6 +101,10 @@ enum Action {
     Consume(queue::consume::Options),
     /// List consumer groups, show their lag or reset their offsets
     ConsumerGroup(queue::consumer_group::Options),
+    /// Save all three stores to a file while the cluster keeps serving (except cache databases 0 to 7)
+    Backup(backup::save::Options),
+    /// Fill the data directory of a new cluster's member from a backup or an etcd snapshot
+    Restore(backup::restore::Options),
     /// Create a one-member cluster from a stopped member's data, after the majority is permanently lost
     Recover(RecoverOptions),
     /// Measure a server under load

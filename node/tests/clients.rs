@@ -23,6 +23,8 @@ mod gateway;
 mod go_client;
 #[path = "clients/maintenance.rs"]
 mod maintenance;
+#[path = "clients/snapshots.rs"]
+mod snapshots;
 
 use std::{
     path::Path,

@@ -13,10 +13,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
+use triune_storage::StoreError;
 use triune_transport::{Nanos, NodeId};
 use triune_txn::mvcc;
 
 use super::auth::{self, AuthSettings, Logins};
+use super::views::{View, ViewSource};
 use crate::member::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, StreamId};
 use crate::member::stores::auth::Accounts;
 use crate::member::stores::kv::WatchRequest;
@@ -99,6 +101,7 @@ pub struct Topology {
 /// Joins doors to one member. Shared behind an `Arc`.
 pub struct Bridge {
     port: OnceLock<Box<dyn Port>>,
+    views: OnceLock<ViewSource>,
     next: AtomicU64,
     pub(super) auth: auth::State,
     topology: watch::Sender<Topology>,
@@ -133,6 +136,7 @@ impl Bridge {
         Self {
             auth: auth::State::new(settings),
             port: OnceLock::new(),
+            views: OnceLock::new(),
             next: AtomicU64::new(1),
             topology: watch::Sender::default(),
             calls: Mutex::new(HashMap::new()),
@@ -145,6 +149,19 @@ impl Bridge {
     /// Connects the bridge to its member. Later calls have no effect.
     pub fn connect(&self, port: Box<dyn Port>) {
         let _ = self.port.set(port);
+    }
+
+    pub(crate) fn connect_views(&self, source: ViewSource) {
+        let _ = self.views.set(source);
+    }
+
+    /// Asks for the flushed rows of group 0. The channel closes if the member is not running.
+    pub(super) fn view(&self) -> oneshot::Receiver<Result<View, StoreError>> {
+        let (sender, receiver) = oneshot::channel();
+        if let Some(source) = self.views.get() {
+            source(sender);
+        }
+        receiver
     }
 
     /// Subscribes to the members and the leader.

@@ -10,6 +10,7 @@ pub mod etcd;
 pub(crate) mod kafka;
 pub(crate) mod redis;
 pub mod segments;
+pub(crate) mod views;
 
 pub use accept::{Acceptor, Connection, ConnectionLimit};
 pub use bridge::{Bridge, CallError, Port, PortError, Topology, WatchItem, WatchStream};

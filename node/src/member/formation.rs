@@ -27,7 +27,7 @@ pub struct Announcement {
     /// The ID of the sender's data directory.
     #[prost(uint64, tag = "2")]
     pub disk: u64,
-    /// Hash of the `--initial-cluster` it was started with.
+    /// Hash of the `--initial-cluster` it was started with, and of the backup it was restored from.
     #[prost(uint64, tag = "3")]
     pub initial_cluster: u64,
     /// L, if the sender has saved it. A formed member sends the current members instead.
@@ -70,7 +70,10 @@ fn or_raft(protocols: &str) -> &str {
 #[allow(missing_docs, reason = "each message shows what its fields mean")]
 pub enum FormationError {
     /// Start all members with the same list.
-    #[error("member {peer} has a different --initial-cluster; use the same list on all members")]
+    #[error(
+        "member {peer} has a different --initial-cluster or different restored data; use the same list on all members, \
+         and restore the same backup on all of them or on none"
+    )]
     ListsDiffer { peer: String },
     /// Start all members with the same number of groups.
     #[error("member {peer} has --groups {theirs}, but this member has {mine}; use the same value on all members")]

@@ -30,6 +30,7 @@ mod order;
 mod protocols;
 mod queues;
 mod replica;
+pub mod restore;
 mod rng;
 pub mod shared;
 pub(crate) mod sizes;

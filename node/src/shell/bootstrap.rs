@@ -28,6 +28,7 @@ use crate::member::stores::system::MemberRecord;
 
 use super::data_dir::initial_list;
 use super::end::End;
+use super::restore;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -249,6 +250,7 @@ impl Bootstrap<'_> {
 
     /// Retries until the cluster has replaced the member's lost disk with this one.
     pub(super) async fn rejoin(&self, identity: Identity, cluster: u64) -> Result<Formed, End> {
+        restore::forbid_joining(&**self.disk)?;
         tracing::warn!(cluster = %ClusterId(cluster), disk = %NodeId(identity.disk), "rejoining the cluster with a new disk ID");
         let mut logged = None::<Instant>;
         let mut stop = self.stop.clone();
@@ -293,6 +295,7 @@ impl Bootstrap<'_> {
 
     /// Joins the cluster that this member was added to. Retries until a peer accepts or denies it.
     pub(super) async fn join(&self, identity: Identity) -> Result<Formed, End> {
+        restore::forbid_joining(&**self.disk)?;
         let name = &identity.name;
         tracing::info!(member = name, disk = %NodeId(identity.disk), "joining a cluster");
         let mut logged = None::<Instant>;

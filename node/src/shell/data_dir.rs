@@ -27,6 +27,7 @@ use crate::member::stores::system::{MemberRecord, member_table};
 use crate::member::{OtherGroups, StateError, shared};
 
 use super::end::End;
+use super::restore;
 
 /// The group that has a store of its own.
 pub(super) const GROUP: GroupId = GroupId(0);
@@ -88,10 +89,12 @@ fn lock_failed(dir: &Path, error: LockError) -> anyhow::Error {
 
 /// Loads the identity and checks it against the settings. An empty directory gets a new disk ID.
 pub(super) fn identity(disk: &dyn Disk, config: &Resolved) -> Result<Identity, End> {
-    let initial_cluster = list_hash(&initial_list(config));
+    // Members with different hashes do not form a cluster. No member has an empty name.
+    let backup = restore::pending(disk)?.map(|backup| (String::new(), backup));
+    let initial_cluster = list_hash(&[&initial_list(config), backup.as_slice()].concat());
     let mut identity = match Identity::load(disk) {
         Ok(Some(identity)) => identity,
-        Ok(None) => blank(disk, config).map_err(End::Refused)?,
+        Ok(None) => blank(disk, config, backup.is_some()).map_err(End::Refused)?,
         Err(error @ IdentityError::Damaged) if !is_alone(config) => {
             return Err(End::Damaged(error.to_string()));
         }
@@ -167,11 +170,11 @@ pub(super) fn mark_removed(disk: &dyn Disk) -> anyhow::Result<()> {
 }
 
 /// Creates and saves a new identity.
-fn blank(disk: &dyn Disk, config: &Resolved) -> anyhow::Result<Identity> {
+fn blank(disk: &dyn Disk, config: &Resolved, is_restored: bool) -> anyhow::Result<Identity> {
     let names = disk.list("")?;
     // Data without an identity means that retiring it was interrupted. Foreign files such as `lost+found` stay.
     let ours = [layout::WAL, layout::GROUPS, layout::MQ, layout::CACHE];
-    if names.iter().any(|name| ours.contains(&name.as_str())) {
+    if !is_restored && names.iter().any(|name| ours.contains(&name.as_str())) {
         layout::retire(disk, random_id()?)?;
     }
     let names = disk.list("")?;
@@ -229,9 +232,10 @@ fn has_lost_its_log(disk: &dyn Disk) -> Result<bool, DiskError> {
 
 /// Opens log and store of a formed member.
 pub(super) fn open(disk: &Arc<dyn Disk>, identity: &Identity, config: &Resolved) -> Result<Stored, End> {
+    let is_restored = restore::pending(&**disk)?.is_some();
     let is_gone = has_lost_its_log(&**disk).map_err(|error| End::Poisoned(error.to_string()))?;
     // `--disk nosync` exists to demonstrate data loss, so the member must start anyway.
-    if is_gone && !config.storage.disk.nosync {
+    if is_gone && !is_restored && !config.storage.disk.nosync {
         return Err(End::Damaged(format!("the log is missing from {}/", layout::WAL)));
     }
     let wal_config = WalConfig {
@@ -261,6 +265,9 @@ pub(super) fn open(disk: &Arc<dyn Disk>, identity: &Identity, config: &Resolved)
     tracing::info!(clean = found.clean, boot = found.boot, last = ?stream.last, torn = verdicts.batches_torn, "log opened");
     disk.create_dir_all(&layout::group_dir(GROUP.0)).map_err(|error| End::Poisoned(error.to_string()))?;
     let store = open_main_store(disk).map_err(store_failed)?;
+    if is_restored {
+        restore::finish(&**disk, &*store, identity).map_err(state_failed)?;
+    }
     let (mark, members) = read_state(&*store)?;
     // A cluster of one group has no such file.
     let count = config.node.groups;
@@ -336,7 +343,7 @@ const LOCK_WAIT: Duration = Duration::from_secs(15);
 const LOCK_RETRY: Duration = Duration::from_millis(50);
 
 /// What [`layout::retire`] calls the directories it makes.
-const RETIRED: &str = "retired-";
+pub(super) const RETIRED: &str = "retired-";
 
 #[cfg(test)]
 mod tests {

@@ -235,6 +235,7 @@ impl Lifecycle {
         let store =
             StoreThread::spawn(&config.node.name, stores, Arc::new(self.port.clone()), Arc::clone(&self.metrics));
         let store = self.store.insert(store.map_err(End::Refused)?);
+        self.bridge.connect_views(store.views());
 
         let outputs = Outputs {
             bridge: Arc::clone(&self.bridge),

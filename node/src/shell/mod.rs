@@ -2,7 +2,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | [`start`], [`dev`], [`recover`] | the commands with these names |
+//! | [`start`], [`dev`], [`recover`], `restore` | the commands with these names |
 //! | `lifecycle`, `end` | one run of a member, and why it ended |
 //! | `data_dir`, `dev_dirs`, `member_config` | opening the data directory and recovering the member from it |
 //! | `bootstrap`, `peers` | forming or joining a cluster; the addresses of the other members |
@@ -39,6 +39,7 @@ mod peers;
 mod port;
 mod queue_cleaner;
 pub mod recover;
+pub(crate) mod restore;
 mod snapshot_sender;
 pub mod start;
 mod store_thread;

@@ -89,7 +89,7 @@ fn workers() -> usize {
 ///
 /// # Errors
 /// If a signal handler cannot be installed.
-pub(super) fn on_signals() -> std::io::Result<watch::Receiver<bool>> {
+pub(crate) fn on_signals() -> std::io::Result<watch::Receiver<bool>> {
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let (sender, stop) = watch::channel(false);
     tokio::spawn(async move {
@@ -109,7 +109,7 @@ pub(super) fn on_signals() -> std::io::Result<watch::Receiver<bool>> {
 }
 
 /// Prints the error with its causes and returns the exit code.
-pub(super) fn fail(error: &anyhow::Error) -> ExitCode {
+pub(crate) fn fail(error: &anyhow::Error) -> ExitCode {
     eprintln!("triune: {error:#}");
     ExitCode::FAILURE
 }

@@ -32,6 +32,7 @@ use super::defrag::{Caller, Defragmenter};
 use super::metrics::Metrics;
 use super::snapshot_sender::{self, SnapshotSender, View};
 use crate::doors::Port;
+use crate::doors::views::{self, ViewSender, ViewSource};
 use crate::member::api::{Flush, Request, StoreFile};
 use crate::member::shared::{self, GroupRows};
 use crate::member::{StoredState, snapshot};
@@ -114,12 +115,14 @@ pub(super) enum Job {
     },
     /// Defragment the store of group 0.
     Defragment(Caller),
+    /// Hand out the rows of group 0 for a backup.
+    View(ViewSender),
 }
 
 /// The thread, and the way to it.
 #[derive(Debug)]
 pub(super) struct StoreThread {
-    jobs: Option<Jobs>,
+    jobs: Option<Arc<Jobs>>,
     abandon: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -179,6 +182,7 @@ impl StoreThread {
             sender: sender.clone(),
             snapshots: BTreeMap::new(),
             defragmenter: Defragmenter::default(),
+            flush_error: None,
             metrics,
             port: Arc::clone(&port),
             abandon: Arc::clone(&abandon),
@@ -188,7 +192,7 @@ impl StoreThread {
             spawn_thread(format!("{name}-snapshot"), Arc::clone(&port), send)?,
             spawn_thread(format!("{name}-store"), port, move || worker.run(&inbox))?,
         ];
-        Ok(Self { jobs: Some(Jobs { jobs, sender, waiting }), abandon, threads })
+        Ok(Self { jobs: Some(Arc::new(Jobs { jobs, sender, waiting })), abandon, threads })
     }
 
     /// The way to it.
@@ -196,7 +200,17 @@ impl StoreThread {
     /// # Panics
     /// After [`StoreThread::stop`].
     pub(super) fn jobs(&self) -> Jobs {
-        self.jobs.clone().expect("it was not stopped")
+        self.jobs.as_deref().cloned().expect("it was not stopped")
+    }
+
+    /// Unlike [`Jobs`], the result does not keep the thread running.
+    pub(super) fn views(&self) -> ViewSource {
+        let jobs = self.jobs.as_ref().map(Arc::downgrade).unwrap_or_default();
+        Box::new(move |sender| {
+            if let Some(jobs) = jobs.upgrade() {
+                jobs.push(Job::View(sender));
+            }
+        })
     }
 
     /// Lets it finish what was asked, or (not in good `order`) only what it is at, and waits for it. All other ways to
@@ -230,6 +244,8 @@ struct Worker {
     sender: Sender<(GroupId, snapshot_sender::Job)>,
     snapshots: BTreeMap<GroupId, Snapshots>,
     defragmenter: Defragmenter,
+    /// Why the last flush of group 0 failed. It may have removed records, so the rows alone are not a consistent state.
+    flush_error: Option<StoreError>,
     metrics: Arc<Metrics>,
     port: Arc<dyn Port>,
     abandon: Arc<AtomicBool>,
@@ -277,6 +293,12 @@ impl Worker {
                 Err(error) => failed(flush.batches.first().map_or(GROUP, |(group, _)| *group), &error),
             }),
             Job::Snapshot { group, op } => self.snapshot(group, op),
+            Job::View(sender) => {
+                let rows = self.flush_error.clone().map_or_else(|| self.stores.main.pinned_view(), Err);
+                let _cancelled =
+                    sender.send(rows.map(|rows| views::View { rows, disk: Arc::clone(&self.stores.disk) }));
+                None
+            }
             Job::Defragment(caller) => {
                 self.defragmenter.request(caller, self.stores.main.inner(), &self.stores.disk);
                 None
@@ -286,14 +308,20 @@ impl Worker {
 
     fn commit(&mut self, flush: &Flush) -> Result<(), StoreError> {
         let began = Instant::now();
-        match self.stores.commit(flush) {
+        let result = match self.stores.commit(flush) {
             // A refused flush raises the alarm for the whole cluster, so the copy gives up its space first.
             Err(StoreError::Disk(DiskError::NoSpace { .. })) if self.defragmenter.is_running() => {
                 self.defragmenter.fail("the disk has no room for both the copy and new writes");
-                self.stores.commit(flush)?;
+                self.stores.commit(flush)
             }
-            outcome => outcome?,
+            // The failure has ended all views, which frees the pages and files that a backup or a snapshot kept.
+            Err(StoreError::Disk(DiskError::NoSpace { .. })) if self.flush_error.is_none() => self.stores.commit(flush),
+            result => result,
+        };
+        if flush.file == StoreFile::First {
+            self.flush_error = result.clone().err();
         }
+        result?;
         self.metrics.store_commit.observe(began.elapsed().as_secs_f64());
         Ok(())
     }

@@ -9,6 +9,7 @@
     reason = "a test: a panic is its way to fail, and it has no readers outside"
 )]
 
+mod backup;
 mod bad_bytes;
 mod bad_start;
 mod care;

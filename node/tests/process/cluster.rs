@@ -6,6 +6,7 @@
 
 use std::{
     collections::BTreeSet,
+    ffi::OsStr,
     fs::{self, File},
     net::TcpStream,
     path::{Path, PathBuf},
@@ -31,7 +32,9 @@ pub enum Server {
 /// Three members, each with a directory and its own ports.
 pub struct Cluster {
     server: Server,
-    etcd_binary: PathBuf,
+    pub etcd_binary: PathBuf,
+    /// The first members, which form the cluster.
+    founders: usize,
     extra: Vec<&'static str>,
     dir: PathBuf,
     members: Vec<Member>,
@@ -92,9 +95,25 @@ impl Cluster {
 
     /// Three members that do not run yet.
     pub fn prepare(server: Server) -> Self {
+        Self::prepare_sized(server, MEMBERS)
+    }
+
+    /// Restores a backup for each member of a new cluster, and starts them.
+    pub fn restore(file: &Path, size: usize, extra: &[&'static str]) -> Self {
+        let mut cluster = Self::prepare_sized(Server::Triune { disk: "real" }, size);
+        cluster.extra = extra.to_vec();
+        for at in 0..size {
+            triune(&[&"restore", &file, &"--data-dir", &cluster.data(at)]).unwrap();
+            cluster.launch(at);
+        }
+        cluster
+    }
+
+    /// Any number of members that do not run yet.
+    pub fn prepare_sized(server: Server, founders: usize) -> Self {
         let dir = scratch();
-        let members = (0..MEMBERS).map(|_| Member::new()).collect();
-        Self { server, etcd_binary: "etcd".into(), extra: Vec::new(), dir, members }
+        let members = (0..founders).map(|_| Member::new()).collect();
+        Self { server, etcd_binary: "etcd".into(), founders, extra: Vec::new(), dir, members }
     }
 
     /// One more flag, or value of one, for every member started from now on.
@@ -266,7 +285,7 @@ impl Cluster {
         let data = self.dir.join(format!("m{at}"));
         let peers = |scheme: &str| {
             let peer = |(at, member): (usize, &Member)| format!("m{at}={scheme}127.0.0.1:{}", member.peer_port);
-            self.members.iter().take(MEMBERS).enumerate().map(peer).collect::<Vec<_>>().join(",")
+            self.members.iter().take(self.founders).enumerate().map(peer).collect::<Vec<_>>().join(",")
         };
         let (mut command, args) = match self.server {
             Server::Triune { disk } => {
@@ -318,6 +337,18 @@ impl Drop for Cluster {
             let _ = fs::remove_dir_all(&self.dir);
         }
     }
+}
+
+/// Runs a command of this build. See [`output`].
+pub fn triune(arguments: &[&dyn AsRef<OsStr>]) -> Result<String, String> {
+    output(Command::new(env!("CARGO_BIN_EXE_triune")).args(arguments))
+}
+
+/// Returns a command's standard output if it succeeds, and its standard error otherwise.
+pub fn output(command: &mut Command) -> Result<String, String> {
+    let output = command.output().unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
+    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
 /// A fresh directory below the build's own scratch space.

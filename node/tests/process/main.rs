@@ -14,6 +14,7 @@
 )]
 
 mod atomic;
+mod backup;
 mod cluster;
 mod faults;
 mod groups;
@@ -101,6 +102,14 @@ fn an_order_is_in_all_three_stores_or_in_none() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn a_backup_under_load_has_each_order_in_all_three_stores_or_in_none() {
+    alone("raft", |protocol, _, full| async move {
+        backup::take_and_restore(protocol, full).await;
+        Ok(())
+    });
 }
 
 /// The test of the test: without syncs the loss is found, and the write is named.

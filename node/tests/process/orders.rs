@@ -22,20 +22,17 @@ use super::cluster::{Cluster, MEMBERS};
 use super::workload::{Random, Shared};
 use super::{faults, survey};
 
-struct Run {
-    shared: Rc<Shared>,
+pub struct Run {
+    pub shared: Rc<Shared>,
     redis: Vec<String>,
     kafka: Vec<String>,
     memory: bool,
-    history: RefCell<History<Instant>>,
+    pub history: RefCell<History<Instant>>,
 }
 
 pub async fn place_and_check(mut cluster: Cluster, memory: bool, seed: u64, full: bool) {
     let (orders, fault_count) = if full { (10_000, 20) } else { (600, 3) };
-    let shared = Shared::new(&cluster.endpoints(), orders);
-    survey::await_service(&mut cluster, &shared.channels).await;
-    let (redis, kafka, history) = (cluster.redis_addrs(), cluster.kafka_addrs(), RefCell::new(History::new()));
-    let run = Rc::new(Run { shared, redis, kafka, memory, history });
+    let run = Run::connect(&mut cluster, orders, memory).await;
     let mut clients = JoinSet::new();
     for number in 0..WRITERS {
         clients.spawn_local(Rc::clone(&run).write(number));
@@ -48,7 +45,7 @@ pub async fn place_and_check(mut cluster: Cluster, memory: bool, seed: u64, full
     timeout(PATIENCE, clients.join_all()).await.expect("the clients finish once the faults end");
     cluster.check_running();
     for member in 0..MEMBERS {
-        let found = until_some(async || run.survey(member).await).await;
+        let found = until_some(async || run.survey(member, run.shared.sent()).await).await;
         run.history.borrow().check(&found).unwrap_or_else(|violation| panic!("member {member}: {violation}"));
         assert_eq!(found.values().filter(|found| found.row).count(), run.shared.sent());
     }
@@ -56,8 +53,16 @@ pub async fn place_and_check(mut cluster: Cluster, memory: bool, seed: u64, full
 }
 
 impl Run {
+    /// Waits until every member serves.
+    pub async fn connect(cluster: &mut Cluster, orders: usize, memory: bool) -> Rc<Self> {
+        let shared = Shared::new(&cluster.endpoints(), orders);
+        survey::await_service(cluster, &shared.channels).await;
+        let (redis, kafka, history) = (cluster.redis_addrs(), cluster.kafka_addrs(), RefCell::new(History::new()));
+        Rc::new(Self { shared, redis, kafka, memory, history })
+    }
+
     /// Places orders. Each is repeated at one member after the other until it is answered.
-    async fn write(self: Rc<Self>, mut member: usize) {
+    pub async fn write(self: Rc<Self>, mut member: usize) {
         let mut cache = Redis::new(&self.redis[member % MEMBERS], 0);
         while !self.shared.is_over() {
             let order = self.shared.count_request() as u64;
@@ -105,14 +110,14 @@ impl Run {
     }
 
     /// Reads all three stores through one member. The linearizable range comes first, so the member is up to date.
-    async fn survey(&self, member: usize) -> Option<BTreeMap<u64, Found>> {
+    pub async fn survey(&self, member: usize, orders: usize) -> Option<BTreeMap<u64, Found>> {
         let mut found = BTreeMap::<u64, Found>::new();
         let all = RangeRequest { key: "order/".into(), range_end: "order0".into(), ..Default::default() };
         for row in self.kv(member).range(all).await.ok()?.into_inner().kvs {
             found.entry(number(&row.value)).or_default().row = true;
         }
         let mut cache = Redis::new(&self.redis[member], 8);
-        for order in 1..=self.shared.sent() as u64 {
+        for order in 1..=orders as u64 {
             found.entry(order).or_default().cache_entry = cache.get(order).await? == Some(order.to_string());
         }
         let mut offset = 0;
@@ -123,7 +128,7 @@ impl Run {
         Some(found)
     }
 
-    fn transaction(&self, order: u64) -> TxnRequest {
+    pub fn transaction(&self, order: u64) -> TxnRequest {
         let put = |prefix| PutRequest {
             key: format!("{prefix}{order}").into(),
             value: order.to_string().into(),
@@ -142,7 +147,7 @@ impl Run {
         }
     }
 
-    fn kv(&self, member: usize) -> KvClient<tonic::transport::Channel> {
+    pub fn kv(&self, member: usize) -> KvClient<tonic::transport::Channel> {
         KvClient::new(self.shared.channels[member].clone())
     }
 }
@@ -205,7 +210,7 @@ async fn fetch(addr: &str, offset: usize) -> Option<Vec<u64>> {
     Some(batches.flat_map(|batch| batch.records().unwrap()).map(|record| number(&record.value.unwrap())).collect())
 }
 
-async fn until_some<T>(mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+pub async fn until_some<T>(mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {
         if let Some(result) = attempt().await {
@@ -220,7 +225,7 @@ fn number(text: &[u8]) -> u64 {
     str::from_utf8(text).unwrap().parse().unwrap()
 }
 
-const WRITERS: usize = 8;
+pub const WRITERS: usize = 8;
 /// Keeps the number of orders near the goal on a fast machine.
 const PACE: Duration = Duration::from_millis(20);
 const CALL_LIMIT: Duration = Duration::from_secs(3);

@@ -22,6 +22,8 @@ impl Cap {
     /// Protobuf with repeated fields. An empty element takes 2 bytes on the wire. A transaction's operation takes 128
     /// bytes in memory, and a vector starts with room for four.
     pub(crate) const REPEATED: Self = Self { factor: 256, constant: 4 << 10 };
+    /// A restore: such protobuf in users and roles, and the buffers for reading a file.
+    pub(crate) const RESTORE: Self = Self { factor: 256, constant: 192 << 10 };
 
     /// Runs `decode` and panics if it exceeded the cap for an input of `len` bytes.
     #[track_caller]

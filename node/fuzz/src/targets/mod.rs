@@ -3,6 +3,7 @@
 //! A target passes one input to production decoders. It fails by panicking: in the decoder, over the allocation cap,
 //! or on a property of the decoded value. Where a target covers several decoders, the first byte selects one.
 
+mod backup;
 mod batch;
 pub(crate) mod cap;
 mod certificate;
@@ -35,6 +36,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "commit-log", run: commit::log, seeds: commit::log_seeds },
     Target { name: "member", run: member::message, seeds: member::message_seeds },
     Target { name: "snapshot", run: member::snapshot, seeds: member::snapshot_seeds },
+    Target { name: "backup", run: backup::file, seeds: backup::seeds },
     Target { name: "wal", run: files::wal, seeds: files::wal_seeds },
     Target { name: "identity", run: files::identity, seeds: files::identity_seeds },
     Target { name: "batch", run: batch::produce, seeds: batch::seeds },

@@ -103,10 +103,8 @@ impl pb::maintenance_server::Maintenance for EtcdDoor {
 
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
 
-    async fn snapshot(&self, _: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        Err(Status::unimplemented(
-            "etcdserver: Snapshot is not supported yet; back up a stopped member's data directory",
-        ))
+    async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
+        self.backup(&request).map(Response::new)
     }
 
     async fn move_leader(

@@ -2,6 +2,7 @@
 
 mod access;
 mod auth;
+mod backup;
 mod buffers;
 mod cluster;
 mod commit;
@@ -35,6 +36,7 @@ use crate::member::stores::auth::Principal;
 use crate::pb::etcdserverpb as pb;
 
 pub(crate) use access::{Audience, remote_ip};
+pub use backup::BACKUP_HEADER;
 pub use errors::status_of;
 pub(crate) use maintenance::minor_version;
 pub use router::Router;
@@ -71,6 +73,8 @@ pub struct EtcdDoor {
     config: EtcdConfig,
     /// One permit for each lease renewal that is read ahead, shared by all streams.
     renewals_ahead: Arc<Semaphore>,
+    /// One permit for each backup in progress.
+    backups: Arc<Semaphore>,
     buffers: buffers::Buffers,
     encoder: Arc<large::Encoder>,
 }
@@ -79,7 +83,8 @@ impl EtcdDoor {
     /// A door to the member behind `bridge`.
     pub fn new(bridge: Arc<Bridge>, config: EtcdConfig) -> Self {
         let renewals_ahead = Arc::new(Semaphore::new(lease::READ_AHEAD_MAX));
-        Self { bridge, config, renewals_ahead, buffers: buffers::Buffers::default(), encoder: Arc::default() }
+        let backups = Arc::new(Semaphore::new(backup::BACKUPS_MAX));
+        Self { bridge, config, renewals_ahead, backups, buffers: buffers::Buffers::default(), encoder: Arc::default() }
     }
 
     /// All its services.

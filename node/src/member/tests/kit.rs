@@ -35,7 +35,7 @@ struct Stream {
 #[derive(Default)]
 pub(super) struct Disk {
     streams: BTreeMap<GroupId, Stream>,
-    files: Files,
+    pub(super) files: Files,
 }
 
 pub(super) struct Node {

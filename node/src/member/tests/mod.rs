@@ -7,6 +7,7 @@ mod groups;
 mod kit;
 mod leaving;
 mod membership;
+mod restored;
 mod rights;
 mod serving;
 mod slices;

@@ -1,7 +1,7 @@
 //! The Kafka port of three processes: elections, a lagging member, a full disk, and the command line.
 
 mod cleanup;
-mod client;
+pub mod client;
 mod limits;
 mod protocol;
 mod security;

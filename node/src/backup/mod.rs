@@ -1,0 +1,141 @@
+//! The two kinds of backup file: Triune's own, which holds every store, and etcd's snapshot.
+//!
+//! This module converts between files and rows. The etcd door serves the files, and `shell::restore` makes a data
+//! directory from one. `docs/formats-backup.md` describes the bytes.
+//!
+//! 1. Both kinds end with the SHA-256 of all earlier bytes. No row is imported before that has been checked.
+//! 2. Memory use depends on the largest row and on the user table, not on the size of the file.
+
+pub mod bbolt;
+mod checksum;
+pub mod etcd;
+pub mod native;
+#[cfg(test)]
+mod tests;
+
+use std::io::{self, Read, Seek};
+
+use bytes::Bytes;
+use triune_storage::{OrderedStore, StoreBatch, StoreError, Table};
+
+use crate::member::{StateError, snapshot};
+pub use checksum::{Checksum, ChecksumWriter, TRAILER_BYTES, Verifier};
+
+/// Why a backup cannot be written or read.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The file or the connection failed. Remove the cause and try again.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The rows cannot be read or written. Use another member or another disk.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// Check the file's name.
+    #[error("the file is neither a Triune backup nor an etcd snapshot")]
+    Unrecognized,
+    /// The file is intact, but this release cannot restore it.
+    #[error("{0}")]
+    Unsupported(String),
+    /// Copy the file again, or use another backup.
+    #[error("the file is incomplete: it has {found} of {expected} bytes")]
+    #[expect(missing_docs, reason = "the message explains the fields")]
+    Incomplete { found: u64, expected: u64 },
+    /// Use another backup.
+    #[error("the file is damaged: {0}")]
+    Damaged(&'static str),
+}
+
+/// A file that can be read more than once.
+pub trait Source: Read + Seek {}
+
+impl<T: Read + Seek> Source for T {}
+
+/// A file whose checksum matches.
+#[derive(Clone, Copy, Debug)]
+pub struct Verified {
+    /// `None` for an etcd snapshot.
+    pub header: Option<native::Header>,
+    /// Covers the whole file, including its trailer.
+    pub checksum: Checksum,
+}
+
+impl Verified {
+    /// Reads the whole file once.
+    ///
+    /// # Errors
+    /// If it is not a complete and intact backup.
+    pub fn check(file: &mut dyn Source) -> Result<Self, Error> {
+        let mut start = Vec::new();
+        file.rewind()?;
+        file.take(native::HEADER_BYTES as u64).read_to_end(&mut start)?;
+        let header = if bbolt::has_magic(&start) { None } else { Some(native::Header::decode(&start)?) };
+        let expected = match header {
+            Some(header) => header.file_bytes,
+            None => bbolt::stated_len(file)?.saturating_add(TRAILER_BYTES as u64),
+        };
+        let found = file.seek(io::SeekFrom::End(0))?;
+        if found < expected {
+            return Err(Error::Incomplete { found, expected });
+        }
+        file.rewind()?;
+        let mut verifier = Verifier::default();
+        io::copy(&mut io::BufReader::with_capacity(READ_BYTES, file), &mut verifier)?;
+        Ok(Self { header, checksum: verifier.finish()? })
+    }
+
+    /// Writes the file's rows to an empty store. [`crate::member::restore`] has the next steps.
+    ///
+    /// # Errors
+    /// If the contents are malformed or the store fails. Discard the store then.
+    pub fn import(&self, file: &mut dyn Source, store: &dyn OrderedStore) -> Result<(), Error> {
+        if self.header.is_some() { native::import(file, store) } else { etcd::import(file, store) }
+    }
+}
+
+/// Commits rows in batches of a bounded size.
+struct Importer<'a> {
+    store: &'a dyn OrderedStore,
+    batch: StoreBatch,
+    bytes: usize,
+}
+
+type Row = (Table, Bytes, Option<Bytes>);
+
+impl<'a> Importer<'a> {
+    fn new(store: &'a dyn OrderedStore) -> Self {
+        Self { store, batch: StoreBatch::default(), bytes: 0 }
+    }
+
+    fn push(&mut self, row: Row) -> Result<(), Error> {
+        self.bytes += size_of::<Row>() + row.1.len() + row.2.as_ref().map_or(0, Bytes::len);
+        self.batch.ops.push(row);
+        if self.bytes >= BATCH_BYTES { self.commit() } else { Ok(()) }
+    }
+
+    fn commit(&mut self) -> Result<(), Error> {
+        self.bytes = 0;
+        Ok(self.store.commit(std::mem::take(&mut self.batch))?)
+    }
+}
+
+impl From<StoreError> for Error {
+    fn from(error: StoreError) -> Self {
+        Self::State(error.into())
+    }
+}
+
+impl From<prost::DecodeError> for Error {
+    fn from(_: prost::DecodeError) -> Self {
+        Self::Damaged("a record cannot be decoded")
+    }
+}
+
+impl From<snapshot::ReadError> for Error {
+    fn from(error: snapshot::ReadError) -> Self {
+        Self::Unsupported(format!("{error}; a newer release may have written the file"))
+    }
+}
+
+const BATCH_BYTES: usize = 16 << 20;
+const READ_BYTES: usize = 64 << 10;

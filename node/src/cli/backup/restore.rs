@@ -1,0 +1,76 @@
+//! `triune restore`: checks a backup, and fills a data directory from it.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Context as _;
+use clap::Args;
+
+use super::progress::ProgressBar;
+use crate::backup::{Source, Verified};
+use crate::cli::client::print_line;
+use crate::shell::restore::Restore;
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// A file from `triune backup` or `etcdctl snapshot save`
+    file: PathBuf,
+    /// The empty data directory of one member of the new cluster
+    #[arg(long, value_name = "DIR", required_unless_present = "check")]
+    data_dir: Option<PathBuf>,
+    /// Only verify the file's checksum and describe it
+    #[arg(long, conflicts_with_all = ["data_dir", "bump_revision"])]
+    check: bool,
+    /// Add N to the revision and compact the history, so that watching clients read their keys again
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..1 << 60))]
+    bump_revision: Option<i64>,
+}
+
+pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
+    let name = options.file.display();
+    let file = File::open(&options.file).with_context(|| format!("cannot open {name}"))?;
+    let checked = with_progress("checking", &file, |file| Ok(Verified::check(file)?));
+    let backup = checked.with_context(|| format!("cannot use {name}"))?;
+    let kind = backup.header.map_or("an etcd snapshot, without cache or queue".into(), |header| header.to_string());
+    print_line(&format!("{name} is {kind}\nsha256 {}", backup.checksum));
+
+    if let Some(dir) = &options.data_dir {
+        let revision_bump = options.bump_revision.unwrap_or(0);
+        let restored = with_progress("restoring", &file, |file| Restore { file, backup, revision_bump }.run(dir));
+        let revision = restored.with_context(|| format!("cannot restore into {}", dir.display()))?;
+        print_line(&format!(
+            "restored {} at revision {revision}\nnext: restore the same file for every member in --initial-cluster, then \
+             start them all",
+            dir.display()
+        ));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn with_progress<T>(
+    label: &'static str,
+    file: &File,
+    read: impl FnOnce(&mut dyn Source) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let mut tracked = TrackedFile { file, progress: ProgressBar::new(label, file.metadata()?.len()) };
+    read(&mut tracked).inspect(|_| tracked.progress.finish())
+}
+
+struct TrackedFile<'a> {
+    file: &'a File,
+    progress: ProgressBar,
+}
+
+impl Read for TrackedFile<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.file.read(buffer).inspect(|bytes| self.progress.add(*bytes))
+    }
+}
+
+impl Seek for TrackedFile<'_> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.file.seek(to)
+    }
+}

@@ -1,0 +1,136 @@
+//! `triune backup`: downloads a backup. The file gets its name only when it is complete, verified and synced.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use bytes::Bytes;
+use clap::Args;
+use tokio::time::timeout;
+use tonic::{Request, Streaming};
+
+use super::progress::ProgressBar;
+use crate::backup::Verifier;
+use crate::backup::native::Header;
+use crate::cli::client::{Target, print_line, refused};
+use crate::doors::etcd::BACKUP_HEADER;
+use crate::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient};
+use crate::shell::start::on_signals;
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The file to write. An existing one is replaced when the new backup is complete
+    file: PathBuf,
+    /// If the member cannot reach a quorum, save the data that it has, which may lack recent writes
+    #[arg(long)]
+    allow_stale: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(crate) async fn run(options: Options) -> anyhow::Result<ExitCode> {
+    let mut stop = on_signals()?;
+    let result = tokio::select! {
+        result = save(&options) => result,
+        _ = stop.wait_for(|stop| *stop) => Err(anyhow::anyhow!("interrupted")),
+    };
+    result.map(|()| ExitCode::SUCCESS).with_context(|| format!("cannot save {}", options.file.display()))
+}
+
+async fn save(options: &Options) -> anyhow::Result<()> {
+    let mut part = PartFile::create(&options.file)?;
+    let (mut download, first) = Download::from_any(options).await?;
+    let header = Header::decode(&first).ok().with_context(|| {
+        format!("{} did not send a Triune backup; for an etcd server, use `etcdctl snapshot save`", download.endpoint)
+    })?;
+    let (mut verifier, mut progress) = (Verifier::default(), ProgressBar::new("saving", header.file_bytes));
+    let mut next = Some(first);
+    while let Some(chunk) = next {
+        part.file.write_all(&chunk)?;
+        verifier.write_all(&chunk)?;
+        progress.add(chunk.len());
+        next = download.next().await?;
+    }
+    let checksum = verifier.finish()?;
+    progress.finish();
+    part.rename(&options.file)?;
+    print_line(&format!("{} is {header}\nsha256 {checksum}", options.file.display()));
+    Ok(())
+}
+
+struct Download<'a> {
+    endpoint: &'a str,
+    responses: Streaming<SnapshotResponse>,
+    silence_max: Duration,
+}
+
+impl<'a> Download<'a> {
+    /// Tries the endpoints in order, until one sends its first chunk.
+    async fn from_any(options: &'a Options) -> anyhow::Result<(Self, Bytes)> {
+        let mut errors = Vec::new();
+        for endpoint in options.target.endpoints() {
+            match Self::begin(options, endpoint).await {
+                Ok(begun) => return Ok(begun),
+                Err(error) => errors.push(format!("{error:#}")),
+            }
+        }
+        bail!(errors.join("; "))
+    }
+
+    async fn begin(options: &Options, endpoint: &'a str) -> anyhow::Result<(Self, Bytes)> {
+        let mut request = Request::new(SnapshotRequest {});
+        let consistency = if options.allow_stale { "allow-stale" } else { "linearizable" };
+        request.metadata_mut().insert(BACKUP_HEADER, consistency.parse()?);
+        let mut client = MaintenanceClient::new(options.target.connect(endpoint).await?);
+        let responses = client.snapshot(request).await.map_err(|status| refused(endpoint, &status))?.into_inner();
+        let silence_max = PREPARATION_MAX.max(Duration::from_secs(options.target.timeout()));
+        let mut download = Self { endpoint, responses, silence_max };
+        let first = download.next().await?.unwrap_or_default();
+        Ok((download, first))
+    }
+
+    async fn next(&mut self) -> anyhow::Result<Option<Bytes>> {
+        let Ok(response) = timeout(self.silence_max, self.responses.message()).await else {
+            bail!("{} sent nothing for {:?}; a larger --timeout waits longer", self.endpoint, self.silence_max);
+        };
+        Ok(response.map_err(|status| refused(self.endpoint, &status))?.map(|response| response.blob))
+    }
+}
+
+/// A temporary file beside the destination. Dropping it removes it.
+struct PartFile {
+    file: File,
+    path: PathBuf,
+}
+
+impl PartFile {
+    fn create(destination: &Path) -> io::Result<Self> {
+        // Renaming would replace a device or a link such as /dev/stdout.
+        if destination.symlink_metadata().is_ok_and(|existing| !existing.is_file()) {
+            return Err(io::Error::other("it exists and is not a regular file"));
+        }
+        // Process IDs repeat in containers, so the time makes the name unique.
+        let unique = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+        let path = std::path::absolute(destination)?.with_added_extension(format!("{unique:x}.part"));
+        Ok(Self { file: File::options().write(true).create_new(true).mode(0o600).open(&path)?, path })
+    }
+
+    fn rename(self, destination: &Path) -> io::Result<()> {
+        self.file.sync_all()?;
+        fs::rename(&self.path, destination)?;
+        self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    }
+}
+
+impl Drop for PartFile {
+    fn drop(&mut self) {
+        let _renamed = fs::remove_file(&self.path);
+    }
+}
+
+/// The member reads its state file once before it sends the first byte.
+const PREPARATION_MAX: Duration = Duration::from_secs(120);

@@ -33,6 +33,25 @@ fn restored_rows_survive_restarts_and_reach_a_new_member_with_every_protocol() {
     }
 }
 
+#[test]
+fn founders_may_crash_at_any_moment_of_the_first_election() {
+    let rows = backup();
+    for (protocol, ms) in ["raft", "paxos", "zab"].into_iter().flat_map(|name| (0..12).map(move |ms| (name, ms))) {
+        println!("{protocol}, after {ms} ms");
+        let mut c = restored(&rows, protocol, 3);
+        c.stop(2);
+        c.run_until(|c| (0..2).any(|n| c.member(n).view().unwrap().epoch.0 > 0));
+        c.run_for(Nanos::from_millis(ms));
+        (0..2).for_each(|n| c.stop(n));
+        (1..3).for_each(|n| c.start(n));
+        c.run_until(|c| c.leader().is_some());
+        c.start(0);
+        c.settle();
+        (0..3).for_each(|n| assert_eq!(value_of(c.call(n, get("old"))).unwrap(), "1"));
+        c.check_digests();
+    }
+}
+
 fn backup() -> StoreBatch {
     let mut c = Cluster::with_protocols(3, 1, MemberLimits::default(), 10_000, "paxos".parse().unwrap());
     c.settle();

@@ -224,6 +224,9 @@ pub enum AuthError {
     /// The record was changed concurrently. Read it again and retry.
     #[error("revision of auth store is old")]
     Conflict,
+    /// The member has not heard from a leader since it started, so its table may be old. Try another member.
+    #[error("no leader")]
+    NotReady,
 }
 
 /// The errors of all key-value operations, collected from [`mvcc`].

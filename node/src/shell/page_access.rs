@@ -32,6 +32,7 @@ where
     async fn from_request_parts(request: &mut Parts, state: &S) -> Result<Self, Response> {
         let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"triune\"")];
         authorize(Guard::from_ref(state).0.logins(), request).await.map(|()| Self).map_err(|error| match error {
+            AuthError::NotReady => (StatusCode::SERVICE_UNAVAILABLE, "no leader\n").into_response(),
             AuthError::PermissionDenied => (StatusCode::FORBIDDEN, ADVICE).into_response(),
             _ => (StatusCode::UNAUTHORIZED, challenge, ADVICE).into_response(),
         })

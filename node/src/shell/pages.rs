@@ -15,6 +15,7 @@ use tonic::codegen::{BoxFuture, Service, StdError};
 
 use super::health;
 use super::metrics::{Exporter, Measured, Metrics};
+use crate::doors::Bridge;
 use crate::doors::etcd::{self, ETCD_VERSION, gateway, minor_version};
 use crate::pb::METHODS;
 
@@ -23,6 +24,7 @@ use crate::pb::METHODS;
 pub(super) struct Routes {
     grpc: etcd::Router,
     pages: axum::Router,
+    bridge: Arc<Bridge>,
     metrics: Arc<Metrics>,
 }
 
@@ -54,8 +56,10 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static>
             self.grpc.call(request.map(Body::new))
         } else if gateway::is_gateway_path(path) {
             self.call_gateway(request.map(Body::new))
+        } else if let Some(guest) = self.bridge.logins().admit_guest(etcd::remote_ip(request.extensions())) {
+            Box::pin(self.pages.call(request).inspect_ok(|_| drop(guest)).map_ok(|page| page.map(Body::new)))
         } else {
-            Box::pin(self.pages.call(request).map_ok(|page| page.map(Body::new)))
+            Box::pin(std::future::ready(Ok(StatusCode::TOO_MANY_REQUESTS.into_response().map(Body::new))))
         }
     }
 }
@@ -63,7 +67,12 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static>
 /// Adds the pages to the door's gRPC services.
 pub(super) fn beside(grpc: etcd::Router, exporter: &Exporter) -> Routes {
     let pages = health::routes(Arc::clone(&exporter.bridge)).merge(exporter.routes()).route("/version", get(version));
-    Routes { grpc, pages: pages.fallback(not_found), metrics: Arc::clone(&exporter.metrics) }
+    Routes {
+        bridge: Arc::clone(&exporter.bridge),
+        grpc,
+        pages: pages.fallback(not_found),
+        metrics: Arc::clone(&exporter.metrics),
+    }
 }
 
 pub(super) fn json(code: StatusCode, body: String) -> Response {

@@ -67,7 +67,7 @@ fn without_credentials_no_call_and_no_page_shows_anything() {
 #[test]
 fn a_removed_role_ends_a_watch_and_a_new_password_voids_a_token() {
     runtime().block_on(async {
-        let (cluster, root) = secured(&[]).await;
+        let (mut cluster, root) = secured(&[]).await;
         let app = Client { endpoint: cluster.endpoints().swap_remove(1), ..root.add_app("app").await };
         // The second key is in the memory class, for which the leader encodes the command again.
         for key in ["other", ".triune/cache/0/key", ".triune/mq/key//"] {
@@ -90,6 +90,10 @@ fn a_removed_role_ends_a_watch_and_a_new_password_voids_a_token() {
         root.run("Auth/UserChangePassword", change).await.unwrap();
         assert_eq!(app.put("key").await.unwrap_err().code(), Code::Unauthenticated);
         assert!(app.login("app", "app-secret").await.is_err() && app.login("app", "new").await.is_ok());
+
+        (1..3).for_each(|at| cluster.kill(at));
+        let without_quorum = root.login("root", PASSWORD).await.unwrap();
+        without_quorum.run("Maintenance/Status", ()).await.unwrap();
     });
 }
 

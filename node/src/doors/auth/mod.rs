@@ -9,6 +9,7 @@
 //!    copy must not pass requests on before then.
 //! 3. If authentication is required but still off, the doors see an enabled table without users.
 
+mod guests;
 mod jwt;
 mod passwords;
 mod throttle;
@@ -27,7 +28,8 @@ use triune_transport::Nanos;
 
 use super::Bridge;
 use crate::member::api::{AuthError, Call, Header, Refusal, Reply};
-use crate::member::stores::auth::{Accounts, Answer, Event, Op, Password, Principal, Query, Token, User};
+use crate::member::stores::auth::{Accounts, Answer, Event, Op, Password, Principal, Query, ROOT, Token, User};
+pub(crate) use guests::Guest;
 pub use jwt::JwtKey;
 pub use passwords::{ITERATIONS, Mechanism, SALT_BYTES, random};
 use throttle::Throttle;
@@ -57,6 +59,7 @@ pub(super) struct State {
     root_password: Option<Password>,
     tokens: Tokens,
     throttle: Throttle,
+    guests: guests::Guests,
     /// Limits the cores that clients can occupy without credentials.
     hashers: Arc<Semaphore>,
     /// When the last completed attempt to catch up began. The lock admits one attempt at a time.
@@ -74,6 +77,7 @@ impl State {
             root_password: settings.root_password,
             tokens: Tokens::new(settings.token_ttl.as_millis() as u64, settings.jwt),
             throttle: Throttle::default(),
+            guests: guests::Guests::default(),
             hashers: Arc::new(Semaphore::new(cores.div_ceil(4))),
             caught_up: Mutex::default(),
             failures: AtomicU64::new(0),
@@ -142,10 +146,13 @@ impl Logins<'_> {
     /// Checks a password, whether authentication is enabled or not. Repeated failures are delayed.
     ///
     /// # Errors
-    /// [`AuthError::Failed`], which does not tell whether the user exists.
+    /// [`AuthError::Failed`], which does not tell whether the user exists, or [`AuthError::NotReady`].
     pub async fn login(self, from: IpAddr, name: &[u8], password: &[u8]) -> Result<Principal, AuthError> {
+        if self.catch_up().await.users().next().is_none() && !self.is_ready() {
+            return Err(AuthError::NotReady);
+        }
         let check = async {
-            let accounts = self.catch_up().await;
+            let accounts = self.accounts();
             let user = accounts.user(name).map(|account| &account.user);
             let user = user.filter(|user| !user.disabled && !user.passwords.is_empty());
             let verifiers = user.map_or_else(|| vec![Password::default()], |user| user.passwords.clone());
@@ -155,7 +162,17 @@ impl Logins<'_> {
             let matches = self.blocking(move || verifiers.iter().any(|verifier| verifier.matches(&password))).await;
             matches.then(|| Principal { name: Bytes::copy_from_slice(name), login_revision: accounts.revision() })
         };
-        self.attempt(from, name, check).await
+        self.attempt(from, name, check).await.map_err(|error| self.if_ready(error))
+    }
+
+    /// Clients take a refusal as final, so a member that may have missed a change sends them elsewhere instead.
+    pub(crate) fn if_ready(self, refusal: AuthError) -> AuthError {
+        if self.is_ready() { refusal } else { AuthError::NotReady }
+    }
+
+    /// Reserves a place for a call from a client that has not logged in.
+    pub(crate) fn admit_guest(self, from: IpAddr) -> Option<Guest> {
+        self.0.auth.guests.admit(from)
     }
 
     /// Runs the `check` of a password or a SCRAM proof when it is the client's turn. Counts and logs a failure.
@@ -278,6 +295,10 @@ impl Logins<'_> {
         if let (false, Some(password)) = (self.read().await?.1.is_enabled(), &self.0.auth.root_password) {
             self.call(Call::write(Op::Bootstrap(password.clone().into()))).await?;
             tracing::info!("enabled authentication; root has the password from auth.root_password_file");
+            for account in self.accounts().users().filter(|account| account.user.name != ROOT) {
+                let User { name, roles, .. } = &account.user;
+                tracing::warn!(name, ?roles, "any client may have created this user while authentication was off");
+            }
         }
         Ok(())
     }

@@ -83,9 +83,10 @@ impl Password {
     /// Checks a password. Without any verifier it fails in the usual time, which hides whether a user exists.
     pub fn matches(&self, password: &[u8]) -> bool {
         match self {
+            // First, because HMAC pads a short key and hashes a long one, so SCRAM also accepts other spellings.
+            Self { digest: Some(_), .. } => self.matches_sha256(sha256(password).as_ref()),
             Self { scram_sha256: Some(scram), .. } => Mechanism::Sha256.matches(scram, password),
             Self { scram_sha512: Some(scram), .. } => Mechanism::Sha512.matches(scram, password),
-            Self { digest: Some(_), .. } => self.matches_sha256(sha256(password).as_ref()),
             Self { bcrypt, .. } if !bcrypt.is_empty() => bcrypt::verify(password, bcrypt).unwrap_or(false),
             _ => Mechanism::Sha256.matches(&Scram { iterations: ITERATIONS, ..Scram::default() }, password),
         }
@@ -135,6 +136,7 @@ mod tests {
             assert!(password.matches(b"right"));
             assert!(!password.matches(sha256(b"right").as_ref()));
         }
+        assert!(!Password::hash(b"right").matches(b"right\0"));
         assert!(!Password::default().matches(b""));
     }
 }

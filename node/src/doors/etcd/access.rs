@@ -57,9 +57,12 @@ impl Audience {
         if let Ok(principal) = identify(&logins.accounts()) {
             return Ok(principal);
         }
-        // Boxed, so that the future of an ordinary request stays small.
-        let accounts = Box::pin(logins.catch_up()).await;
-        identify(&accounts).or_else(|error| if accounts.is_enabled() { Err(error) } else { Ok(None) })
+        if let Some(_guest) = logins.admit_guest(remote_ip(extensions)) {
+            // Boxed, so that the future of an ordinary request stays small.
+            Box::pin(logins.catch_up()).await;
+        }
+        let accounts = logins.accounts();
+        identify(&accounts).or_else(|error| if accounts.is_enabled() { Err(logins.if_ready(error)) } else { Ok(None) })
     }
 }
 

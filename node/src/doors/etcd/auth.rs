@@ -60,7 +60,7 @@ impl Auth<'_> {
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<pb::AuthenticateResponse, Refusal> {
         if !self.logins.catch_up().await.is_enabled() {
-            return Err(AuthError::NotEnabled.into());
+            return Err(self.logins.if_ready(AuthError::NotEnabled).into());
         }
         let (from, login) = (remote_ip(request.extensions()), request.into_inner());
         let principal = self.logins.login(from, login.name.as_bytes(), login.password.as_bytes()).await?;

@@ -33,6 +33,7 @@ impl From<AuthError> for Status {
     fn from(error: AuthError) -> Self {
         use AuthError::{Conflict, Failed, InvalidChange, InvalidToken, PermissionDenied, RoleEmpty, UserEmpty};
         let code = match error {
+            AuthError::NotReady => Code::Unavailable,
             InvalidToken => Code::Unauthenticated,
             PermissionDenied => Code::PermissionDenied,
             UserEmpty | RoleEmpty | Failed | InvalidChange | Conflict => Code::InvalidArgument,

@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status};
 use triune_transport::Nanos;
 
 use super::EtcdDoor;
+use super::streams::holding;
 use crate::member::api::Call;
 use crate::pb::health::health_check_response::ServingStatus;
 use crate::pb::health::health_server::Health;
@@ -45,7 +46,7 @@ impl Health for EtcdDoor {
         if !request.get_ref().service.is_empty() {
             // The health protocol requires the call to stay open.
             let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
-            return Ok(Response::new(Box::pin(stream::iter([Ok(unknown)]).chain(stream::pending()))));
+            return Ok(holding(request.into_parts().1, Box::pin(stream::iter([Ok(unknown)]).chain(stream::pending()))));
         }
         let state = (self.clone(), None);
         let changes = stream::unfold(state, |(door, reported)| async move {
@@ -57,6 +58,6 @@ impl Health for EtcdDoor {
                 tokio::time::sleep(WATCH_INTERVAL).await;
             }
         });
-        Ok(Response::new(Box::pin(changes)))
+        Ok(holding(request.into_parts().1, Box::pin(changes)))
     }
 }

@@ -12,10 +12,12 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 
+use super::access::remote_ip;
 use super::decoding::translate;
 use super::framing::{Incoming, decode, streaming, unary};
 use super::{Audience, CallOptions, EtcdDoor, concurrency, gateway};
-use crate::member::stores::auth::Principal;
+use crate::doors::auth::{Guest, Logins};
+use crate::member::api::Refusal;
 use crate::pb::etcdserverpb::cluster_server::Cluster as _;
 use crate::pb::etcdserverpb::kv_server::Kv as _;
 use crate::pb::etcdserverpb::lease_server::Lease as _;
@@ -53,20 +55,27 @@ impl Service<Request<Body>> for Router {
     }
 }
 
+/// Adds the caller to the request's extensions: a `Principal`, or else a `Guest` and the reason why its login failed.
+async fn admit(logins: Logins<'_>, audience: Audience, incoming: &mut Incoming) -> Result<Option<Arc<Guest>>, Refusal> {
+    match audience.admit(logins, &incoming.headers, &incoming.extensions).await {
+        Ok(Some(principal)) => {
+            incoming.extensions.insert(principal);
+            return Ok(None);
+        }
+        Ok(None) if audience != Audience::Anyone || !logins.accounts().is_enabled() => return Ok(None),
+        Err(error) if audience != Audience::Anyone => return Err(error.into()),
+        Ok(None) => {}
+        Err(error) => _ = incoming.extensions.insert(error),
+    }
+    let guest = Arc::new(logins.admit_guest(remote_ip(&incoming.extensions)).ok_or(Refusal::Busy)?);
+    incoming.extensions.insert(Arc::clone(&guest));
+    incoming.message_bytes_max = ANONYMOUS_BYTES_MAX;
+    Ok(Some(guest))
+}
+
 async fn dispatch(door: &EtcdDoor, path: &str, mut incoming: Incoming) -> Result<Response<Body>, Status> {
     let (audience, logins) = (Audience::of(path), door.bridge.logins());
-    match audience.admit(logins, &incoming.headers, &incoming.extensions).await {
-        Ok(None) => {}
-        Ok(Some(principal)) => _ = incoming.extensions.insert(principal),
-        Err(error) if audience == Audience::Anyone => _ = incoming.extensions.insert(error),
-        Err(error) => return Err(error.into()),
-    }
-    if audience == Audience::Anyone
-        && incoming.extensions.get::<Principal>().is_none()
-        && logins.accounts().is_enabled()
-    {
-        incoming.message_bytes_max = ANONYMOUS_BYTES_MAX;
-    }
+    let _guest = admit(logins, audience, &mut incoming).await?;
     gateway::translate_body(&mut incoming);
     let request = match path {
         "/etcdserverpb.Watch/Watch" => return Watch::watch(door, incoming.stream()?).await.map(streaming),
@@ -172,6 +181,31 @@ mod tests {
             responses.map(|response| Status::from_header_map(response.headers()).unwrap().code()).collect();
         codes.dedup();
         assert_eq!(codes, [Code::DeadlineExceeded, Code::ResourceExhausted]);
+    }
+
+    #[tokio::test]
+    async fn a_starting_member_sends_clients_elsewhere_and_limits_anonymous_streams() {
+        let settings =
+            crate::doors::auth::AuthSettings { root_password: Some(Default::default()), ..Default::default() };
+        let mut router =
+            EtcdDoor::new(crate::doors::Bridge::with_auth(settings).into(), EtcdConfig::default()).routes();
+        let mut call = async |path| {
+            router
+                .call(Request::post(path).body(Body::new(axum::body::Body::from(&[0; 5][..]))).unwrap())
+                .await
+                .unwrap()
+        };
+        let code = |response: &Response<Body>| Status::from_header_map(response.headers()).map(|status| status.code());
+        for path in ["/etcdserverpb.KV/Put", "/etcdserverpb.Auth/Authenticate", "/etcdserverpb.Watch/Watch"] {
+            assert_eq!(code(&call(path).await), Some(Code::Unavailable), "{path}");
+        }
+        let mut open = Vec::new();
+        for _ in 0..1_001 {
+            open.push(call("/grpc.health.v1.Health/Watch").await);
+        }
+        assert_eq!(open.iter().filter_map(code).collect::<Vec<_>>(), [Code::ResourceExhausted]);
+        open.clear();
+        assert_eq!(code(&call("/grpc.health.v1.Health/Watch").await), None);
     }
 
     #[tokio::test]

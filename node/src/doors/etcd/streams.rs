@@ -6,7 +6,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use futures_util::Stream;
+use futures_util::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -44,6 +44,14 @@ where
         }
     });
     Box::pin(futures_util::stream::poll_fn(move |cx| receiver.poll_recv(cx)))
+}
+
+/// Keeps a request's extensions until its responses end. They hold the place of a caller that has not logged in.
+pub(super) fn holding<T: 'static>(
+    extensions: tonic::Extensions,
+    responses: Responses<T>,
+) -> tonic::Response<Responses<T>> {
+    tonic::Response::new(Box::pin(responses.inspect(move |_| _ = &extensions)))
 }
 
 /// Repeats `attempt`, with growing pauses, for as long as the member is too busy to accept it.

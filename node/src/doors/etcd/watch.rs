@@ -38,8 +38,11 @@ impl pb::watch_server::Watch for EtcdDoor {
         if watched.check_all(&logins.accounts()).is_err()
             && let Err(error) = watched.check_all(&*logins.catch_up().await)
         {
-            let error = request.extensions().get().copied().unwrap_or(error);
-            return Ok(Response::new(streams::spawn(1, |out| refuse(request.into_inner(), error, out))));
+            let (_, extensions, requests) = request.into_parts();
+            return match logins.if_ready(extensions.get().copied().unwrap_or(error)) {
+                AuthError::NotReady => Err(AuthError::NotReady.into()),
+                error => Ok(streams::holding(extensions, streams::spawn(1, |out| refuse(requests, error, out)))),
+            };
         }
         let stream = retry_busy(|| ready(self.bridge.watch(needs_leader))).await?;
         Ok(Response::new(streams::spawn(RESPONSES_AHEAD, |out| {

@@ -9,7 +9,7 @@ use crate::member::MemberLimits;
 use crate::member::api::*;
 use crate::member::rng::Rng;
 use crate::member::stores::auth::{Op, Permission, Principal, Role, User};
-use crate::member::stores::{cache, kv, mq};
+use crate::member::stores::{cache, example, kv, mq};
 
 const DENIED: Result<Reply, Refusal> = Err(Refusal::Auth(AuthError::PermissionDenied));
 
@@ -83,6 +83,8 @@ fn the_right_to_write_one_key_reaches_nothing_else() {
         Call::write(kv::Op::LeaseRevoke(mvcc::LeaseRevokeOp { id: 1, granted: 0 })),
         Call::read(kv::Query::Leases, true),
         Call::write(Op::Enable(false)),
+        // Its preparation would never end.
+        Call::write(example::Op { with_surcharge: true, ..Default::default() }),
         Call::Alarm { action: AlarmAction::Activate, member: 0, alarm: Some(AlarmKind::Corrupt) },
     ] {
         assert_eq!(c.call(1, by_app(call.clone())), DENIED, "{call:?}");

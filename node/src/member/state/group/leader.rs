@@ -76,9 +76,12 @@ impl Group {
                 return tracing::warn!(?from, %error, "dropped a command that cannot be decoded");
             }
         };
-        let preparers = ops.iter().filter(|op| op.needs_prepare()).map(Op::store).collect();
+        // A preparation delays other clients. Without the rights, the command is logged as it is and refused at apply.
+        let is_allowed = principal.as_ref().is_none_or(|principal| self.stores.authorize_ops(principal, &ops).is_ok());
+        let needs_prepare = |op: &Op| is_allowed && op.needs_prepare();
+        let preparers = ops.iter().filter(|op| needs_prepare(op)).map(Op::store).collect();
         let mut prepare =
-            |op: Op| if op.needs_prepare() { self.stores.prepare(&mut self.outbox, id, op) } else { Some(op) };
+            |op: Op| if needs_prepare(&op) { self.stores.prepare(&mut self.outbox, id, op) } else { Some(op) };
         let ops = ops.into_iter().map(|op| (op.store(), prepare(op))).collect();
         self.preparations.insert(id, Preparation { from, envelope, principal, ops, preparers });
         self.propose_if_ready(turn, id);

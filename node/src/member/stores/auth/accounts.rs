@@ -226,6 +226,8 @@ impl Accounts {
         let old = self.user(&user.name).map(|old| &old.user);
         require(old.map(|old| old.revision) == Some(user.revision).filter(|r| *r > 0), AuthError::Conflict)?;
         require(user.roles.iter().all(|role| role == ROOT || self.role(role).is_some()), AuthError::RoleNotFound)?;
+        let loses_last_password = user.passwords.is_empty() && old.is_some_and(|old| !old.passwords.is_empty());
+        require(!(self.enabled && user.name == ROOT && loses_last_password), AuthError::InvalidChange)?;
         at_most("bytes in a name", user.name.len(), NAME_BYTES_MAX)?;
         at_most("passwords of a user", user.passwords.len(), PASSWORDS_MAX)?;
         at_most("bytes in a user's record", user.encoded_len(), USER_BYTES_MAX)?;

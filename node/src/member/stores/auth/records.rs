@@ -41,7 +41,7 @@ pub struct Password {
     /// etcd's verifier, in the modular crypt format, or empty.
     #[prost(string, tag = "1")]
     pub bcrypt: String,
-    /// For SCRAM-SHA-256, and for logins that send the password itself.
+    /// For SCRAM-SHA-256.
     #[prost(message, optional, tag = "2")]
     pub scram_sha256: Option<Scram>,
     /// For SCRAM-SHA-512.

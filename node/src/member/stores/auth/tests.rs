@@ -1,3 +1,5 @@
+//! The rules of the user table, without a member.
+
 use super::super::conformance;
 use super::*;
 use crate::member::error::AuthError;
@@ -115,6 +117,7 @@ fn root_cannot_be_locked_out_or_bootstrapped_again() {
     let invalid = Refusal::from(AuthError::InvalidChange);
     assert_eq!(edit(&accounts, ROOT, |root| root.disabled = true).unwrap_err(), invalid);
     assert_eq!(edit(&accounts, ROOT, |root| root.roles.clear()).unwrap_err(), invalid);
+    assert_eq!(edit(&accounts, ROOT, |root| root.passwords.clear()).unwrap_err(), invalid);
     assert_eq!(accounts.after(Op::DeleteUser(ROOT.into())).unwrap_err(), invalid);
     assert_eq!(accounts.after(Op::DeleteRole(ROOT.into())).unwrap_err(), invalid);
     assert_eq!(accounts.after(Op::Bootstrap(password("q").into())).unwrap_err(), AuthError::Conflict.into());

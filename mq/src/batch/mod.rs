@@ -195,10 +195,8 @@ impl<'a> BatchView<'a> {
 
     /// The time from which the batch's age counts. `None` if the producer gave no timestamps.
     pub(crate) fn time_ms(self) -> Option<i64> {
-        Some(self.max_timestamp_ms())
-            .filter(|time_ms| *time_ms > 0)
-            // Some clients leave the highest timestamp unset, and in a compressed batch it is not corrected.
-            .or_else(|| Some(self.base_timestamp_ms()).filter(|time_ms| *time_ms > 0))
+        // Some clients leave the highest timestamp unset, and in a compressed batch it is not corrected.
+        [self.max_timestamp_ms(), self.base_timestamp_ms()].into_iter().find(|time_ms| *time_ms > 0)
     }
 
     pub(crate) fn sequence(self) -> Option<Sequence> {
@@ -291,7 +289,7 @@ impl<'a> BatchView<'a> {
         u16::from_be_bytes(self.field(ATTRIBUTES))
     }
 
-    fn count(self) -> i32 {
+    pub(crate) fn count(self) -> i32 {
         i32::from_be_bytes(self.field(COUNT))
     }
 

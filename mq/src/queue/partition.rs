@@ -27,6 +27,8 @@ pub(super) struct Partition {
     progress: Option<Box<Progress>>,
     /// Below this offset the store has compacted chunks, so those in memory are outdated.
     pub(super) committed_compacted_end: i64,
+    /// The end offset when they were written. The store is read up to here, so that a read ends with a record.
+    pub(super) end_at_compaction: i64,
 }
 
 /// Describes all records below an offset. Also the row of [`crate::tables::PARTITIONS`].
@@ -51,6 +53,7 @@ impl Partition {
             end,
             progress: None,
             committed_compacted_end: 0,
+            end_at_compaction: 0,
         }
     }
 
@@ -83,7 +86,7 @@ impl Partition {
 
     /// What must be read from the store. Its size and timestamp are upper bounds.
     pub(super) const fn evicted(&self) -> Prefix {
-        let end_offset = self.committed_compacted_end;
+        let end_offset = self.end_at_compaction;
         if end_offset > self.evicted.end_offset { Prefix { end_offset, ..self.end } } else { self.evicted }
     }
 
@@ -173,7 +176,9 @@ impl Cursor {
                 start += batch.len();
                 continue;
             }
-            if std::mem::take(&mut self.at_least_one) || batch.len() <= self.bytes_left {
+            if self.at_least_one || batch.len() <= self.bytes_left {
+                // A batch that compaction has emptied is no progress for a consumer that advances only by records.
+                self.at_least_one &= batch.count() == 0;
                 len += batch.len();
                 self.offset = batch.end_offset();
             }

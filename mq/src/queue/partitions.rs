@@ -32,8 +32,8 @@ pub(super) struct Partitions {
     taken: Taken,
 }
 
-/// The partitions whose progress has changed, each with its `compacted_end` if it got compacted chunks.
-type Cleaned = BTreeMap<PartitionId, Option<i64>>;
+/// The partitions whose progress has changed, each with its uncompacted offsets if it got compacted chunks.
+type Cleaned = BTreeMap<PartitionId, Option<Range<i64>>>;
 
 /// The sealed chunks in memory.
 #[derive(Debug, Default)]
@@ -133,7 +133,7 @@ impl Partitions {
         cleanup.replaced.iter().for_each(|end| self.chunks.put(tables::RECORDS, id.compacted(), *end, None));
         self.chunks.put(tables::RECORDS, id.compacted(), last.end_offset(), Some(cleanup.chunk.clone()));
         self.unwritten_bytes += cleanup.chunk.len();
-        self.cleaned.insert(id, Some(cleanup.progress.compacted_end));
+        self.cleaned.insert(id, Some(cleanup.progress.compacted_end..self.get(id).end_offset()));
     }
 
     pub(super) fn has_uncommitted_compaction(&self, id: PartitionId) -> bool {
@@ -165,11 +165,11 @@ impl Partitions {
             let row = self.by_id.get(&id).map(|partition| rows::encode(&partition.end()));
             batch.ops.push((tables::PARTITIONS, id.key(), row));
         }
-        for (id, compacted_end) in take(&mut self.cleaned) {
+        for (id, uncompacted) in take(&mut self.cleaned) {
             let row = self.by_id.get(&id).map(|partition| rows::encode(&partition.progress()));
             batch.ops.push((tables::CLEANUPS, id.key(), row));
             let taken = self.taken.cleaned.entry(id).or_default();
-            *taken = compacted_end.or(*taken);
+            *taken = uncompacted.or(taken.take());
         }
         for (topic, rows) in take(&mut self.chunks.rows) {
             let keys = rows.ops.iter().map(|(table, key, _)| (*table, key.clone()));
@@ -183,9 +183,11 @@ impl Partitions {
     pub(super) fn rows_done(&mut self, recent_bytes_max: usize) {
         let taken = take(&mut self.taken);
         self.unwritten_bytes -= taken.bytes;
-        for (id, compacted_end) in taken.cleaned {
+        for (id, uncompacted) in taken.cleaned {
             let Some(partition) = self.by_id.get_mut(&id) else { continue };
-            partition.committed_compacted_end = compacted_end.unwrap_or(partition.committed_compacted_end);
+            if let Some(Range { start, end }) = uncompacted {
+                (partition.committed_compacted_end, partition.end_at_compaction) = (start, end);
+            }
             // The earlier sweep could not see the chunks of this checkpoint.
             self.unswept.insert(id);
         }

@@ -3,7 +3,7 @@
 //! ```text
 //! Mapping: the last offset of each key above compacted_end ─▶ Rewriting: from the start, a chunk per step ─▶ Done
 //! ```
-//! 1. Records keep their offsets, their order and their bytes.
+//! 1. Records keep their offsets, their order and their bytes. The newest record of a pass always stays.
 //! 2. Rewriting goes from the oldest record to the newest. So wherever a pass is abandoned, no record below
 //!    `compacted_end` has an older one with its key, and removing a tombstone there brings no value back.
 //! 3. A compacted chunk keeps its last batch, if need be without records, so that consumers reach its end.
@@ -182,12 +182,14 @@ impl Pass {
     fn keeps(&mut self, record: &RecordView<'_>) -> bool {
         let is_last =
             record.key.is_some_and(|key| self.last_offsets.get(key).is_none_or(|last| *last <= record.offset));
+        // Some consumers advance only by records, and could not reach the end of the partition without this one.
+        let is_newest = record.offset + 1 == self.mapped_end;
         if !is_last || record.value.is_some() {
-            return is_last;
+            return is_last || is_newest;
         }
         let keeps = self.passed_compressed || record.offset >= self.job.expired_tombstones_end();
         self.kept_tombstone |= keeps;
-        keeps
+        keeps || is_newest
     }
 
     fn finish(&mut self, next: &mut Progress) {

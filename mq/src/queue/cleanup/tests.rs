@@ -47,7 +47,8 @@ fn start_offset(queue: &mut Queue) -> i64 {
 fn batches(queue: &mut Queue) -> Vec<Batch> {
     let (mut all, mut offset) = (Vec::new(), start_offset(queue));
     while offset < search(queue, 0, OffsetTarget::Latest).unwrap().0 {
-        let fetched = queue.fetch(&fetch(&[(0, offset)], 500)).finish().remove(0).unwrap();
+        let fetched = queue.fetch(&fetch(&[(0, offset)], offset as usize % 3 * 200)).finish().remove(0).unwrap();
+        assert!(fetched.batches().any(|batch| batch.view().count() > 0), "no record from offset {offset} on");
         offset = fetched.batches().last().expect("a fetch makes progress").end_offset();
         all.extend(fetched.batches());
     }
@@ -146,8 +147,11 @@ fn compaction_keeps_the_last_value_and_a_tombstone_for_its_time() {
     let (mut queue, _) = setup_with(&COMPACT);
     append(&mut queue, 0, &[keyed("a", Some("1")), keyed("b", Some("1")), keyed("c", Some("1"))]);
     append(&mut queue, 0, &[keyed("a", Some("2"))]);
-    append(&mut queue, 0, &[keyed("c", None)]);
-    assert_eq!([100, 149, 150].map(|now_ms| clean(&mut queue, now_ms)), [vec![1, 3, 4], vec![1, 3, 4], vec![1, 3]]);
+    append(&mut queue, 0, &[keyed("c", None), keyed("d", None)]);
+    assert_eq!(
+        [100, 149, 150].map(|now_ms| clean(&mut queue, now_ms)),
+        [vec![1, 3, 4, 5], vec![1, 3, 4, 5], vec![1, 3, 5]]
+    );
     assert_eq!(search(&mut queue, 0, OffsetTarget::Time(0)), Ok((1, 10)));
     clean(&mut queue, 150);
     assert_eq!(queue.cleaner("", 999).step(), None);
@@ -187,10 +191,10 @@ fn a_compacted_topic_rejects_what_it_cannot_compact() {
     assert_eq!(queue.check_txn(&txn, true).unwrap_err().error, QueueError::KeyRequired);
     assert_eq!(delete(&mut queue, None), Err(QueueError::OnlyCompacted));
 
-    append(&mut queue, 0, &[keyed("a", None)]);
+    append(&mut queue, 0, &[keyed("a", None), keyed("b", Some("1"))]);
     assert_eq!(
         [100, 999].map(|now_ms| clean(&mut queue, now_ms)),
-        [[1], [1]],
+        [[1, 2]; 2],
         "the compressed value must stay deleted"
     );
 }
@@ -254,7 +258,7 @@ fn competing_cleaners_keep_every_last_value_on_every_replica() {
             set(&mut queue, &[(RetentionMs, "-1")]);
             (7..30).for_each(|n| _ = clean(&mut queue, n * 100));
             let (start, read) = (start_offset(&mut queue) as usize, records(&mut queue));
-            assert!(table(&read) == table(&model[start..]) && table(&read).len() == read.len(), "seed {seed}");
+            assert!(table(&read) == table(&model[start..]) && read.len() <= table(&read).len() + 1, "seed {seed}");
             delete(&mut queue, None).unwrap();
             assert_eq!((clean(&mut queue, 0), disk.used()), (vec![], 0), "seed {seed}");
         }

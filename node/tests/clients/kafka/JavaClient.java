@@ -59,8 +59,12 @@ public class JavaClient {
             admin.createTopics(List.of(new NewTopic("scratch", 2, (short) 3))).all().get();
             assert admin.describeTopics(scratch).allTopicNames().get().get("scratch").partitions().size() == 2;
             var resource = new ConfigResource(ConfigResource.Type.TOPIC, "scratch");
+            admin.createPartitions(Map.of("scratch", NewPartitions.increaseTo(3))).all().get();
+            admin.deleteRecords(Map.of(new TopicPartition("scratch", 2), RecordsToDelete.beforeOffset(-1))).all().get();
+            var compact = new AlterConfigOp(new ConfigEntry("cleanup.policy", "compact"), AlterConfigOp.OpType.APPEND);
+            admin.incrementalAlterConfigs(Map.of(resource, List.of(compact))).all().get();
             var config = admin.describeConfigs(List.of(resource)).all().get().get(resource);
-            assert config.get("cleanup.policy").value().equals("delete");
+            assert config.get("cleanup.policy").value().equals("compact,delete");
             assert admin.listGroups().all().get().stream().filter(found -> found.groupId().equals(group)).count() == 1;
             assert admin.describeConsumerGroups(List.of(group)).all().get().get(group).members().isEmpty();
             var offsets = Map.of(new TopicPartition("scratch", 1), new OffsetAndMetadata(0, "note"));

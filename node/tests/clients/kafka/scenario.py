@@ -82,7 +82,7 @@ class Cluster:
         peers = ",".join(f"m{n}={member['peer']}" for n, member in enumerate(self.addresses))
         for n, member in enumerate(self.addresses):
             flags = [f"--name=m{n}", f"--data-dir={WORK}/m{n}", f"--initial-cluster={peers}", "--doors=kafka,admin"]
-            flags += [f"--{port}-addr={address}" for port, address in member.items()]
+            flags += [f"--{port}-addr={address}" for port, address in member.items()] + ["--mq-cleanup-interval-ms=200"]
             self.running[n] = spawn(f"m{n}", [TRIUNE, "start", *flags], env={})
         until("all members serve", lambda: len(self.reporting("triune_caught_up 1")) == 3)
         until("all brokers are listed", lambda: len(json.loads(self.kcat("-LJ"))["brokers"]) == 3)
@@ -196,6 +196,31 @@ def records_and_offsets_survive_a_restart(cluster, clients):
         assert client.received() == [-1, -1], f"{client.name} lost its committed offsets"
 
 
+def consumers_cross_the_gaps_of_a_compacted_topic(cluster, clients):
+    """Each group's offset lies in a gap, and one batch has lost its last records."""
+
+    def triune(*arguments, stdin=""):
+        return run(TRIUNE, *arguments, "--brokers", cluster.brokers, stdin=stdin)
+
+    settings = ["cleanup.policy=compact", "segment.ms=1", "min.cleanable.dirty.ratio=0", "delete.retention.ms=0"]
+    for client in clients:
+        triune("topic", "delete", client.name)
+        triune("topic", "create", client.name, "--partitions=2", *(f"--set={setting}" for setting in settings))
+        for lines in "a:0\na:0\n", "b:1\na:0\nc:0\n", "c:\n", "a:2\n":
+            cluster.kcat("-PZK:", "-t", client.name, "-p0", stdin=lines)
+        triune("consumer-group", "reset", client.name, client.name, "--to=1")
+    for client in clients:
+        until(f"{client.name}'s topic is compacted", lambda: triune("consume", client.name) == "1\n2\n")
+        triune("topic", "alter", client.name, "--reset=cleanup.policy")
+    for client in clients:
+        client.consumer = client.start("consume")
+    until("every group has read the last values", lambda: all(client.received() == [1, 2] for client in clients))
+    for client in clients:
+        triune("produce", client.name, stdin="3\n3\n")
+    until("every group has continued", lambda: all(client.received() == [1, 2, 3, 3] for client in clients))
+    stop_consumers(clients)
+
+
 def compressed_batches_pass_through(cluster):
     value = "compressible" * 1000 + "\n"
     for codec in "gzip", "snappy", "lz4", "zstd":
@@ -212,6 +237,7 @@ def main():
     clients = [Client(*argument.split("=", 1), cluster.brokers) for argument in sys.argv[2:]]
     no_call_fails_when_the_leader_dies(cluster, clients)
     records_and_offsets_survive_a_restart(cluster, clients)
+    consumers_cross_the_gaps_of_a_compacted_topic(cluster, clients)
     compressed_batches_pass_through(cluster)
     print("passed:", *(client.name for client in clients))
 

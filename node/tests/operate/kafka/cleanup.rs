@@ -76,8 +76,9 @@ fn compaction_removes_old_values_and_tombstones(cluster: &Cluster) {
     let mut client = connect(cluster, 0);
     assert_eq!(client.produce(&produce("table", batch("no key"))), Err(ErrorCode::INVALID_RECORD));
     client.produce(&produce("table", tombstone.bytes().clone())).unwrap();
+    command(cluster, "produce table --key-separator =", "d=5").unwrap();
     let consume = || command(cluster, "consume table --key-separator =", "").unwrap();
-    eventually("only the last values remain", || (consume() == "b=2 a=3").then_some(()));
+    eventually("only the last values remain", || (consume() == "b=2 a=3 d=5").then_some(()));
 }
 
 fn a_groups_lag_is_shown_and_reset(cluster: &Cluster) {

@@ -72,6 +72,15 @@ impl Client {
         Ok(topic)
     }
 
+    /// Sends all further requests to the member that coordinates the groups. No other member lists them.
+    pub(super) fn move_to_coordinator(&mut self) -> anyhow::Result<()> {
+        let cluster = self.call(&MetadataRequest { topics: Some(Vec::new()), ..Default::default() })?;
+        let leader = cluster.brokers.iter().find(|broker| broker.node_id == cluster.controller_id);
+        let leader = leader.context("the response names no leader")?;
+        (self.addrs, self.stream) = ([format!("{}:{}", leader.host, leader.port)].into(), None);
+        Ok(())
+    }
+
     /// Returns the offsets that each of the partitions holds.
     pub(super) fn offsets(&mut self, topic: &str, partitions: Range<i32>) -> anyhow::Result<Vec<Range<i64>>> {
         let mut list = |timestamp| self.offsets_at(topic, partitions.clone(), timestamp);

@@ -62,6 +62,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
 }
 
 fn list(client: &mut Client) -> anyhow::Result<String> {
+    client.move_to_coordinator()?;
     let (response, mut table) = (client.call(&ListGroupsRequest::default())?, Table::new(&["GROUP", "STATE"]));
     response.error_code.into_result()?;
     for group in response.groups {

@@ -88,7 +88,9 @@ fn a_groups_lag_is_shown_and_reset(cluster: &Cluster) {
     triune("reset g t --to latest").unwrap();
     triune("reset g t --to -1 --partition 1").unwrap();
     assert!(triune("describe g").unwrap().ends_with(" t 0 3 3 0 t 1 1 2 1"));
-    assert_eq!(triune("list").unwrap(), "GROUP STATE g Empty");
+    for addr in cluster.kafka_addrs() {
+        assert_eq!(command(cluster, &format!("consumer-group list -b {addr}"), "").unwrap(), "GROUP STATE g Empty");
+    }
     triune("reset a\"b t --to earliest").unwrap();
     eventually("one member exports the lag", || {
         let mut pages = String::new();

@@ -23,6 +23,7 @@ pub use self::clients::PortTls;
 pub(crate) use self::pem::{Files, client_config};
 use self::reload::Reloading;
 pub use self::subject::common_name;
+pub(crate) use self::subject::public_key;
 pub(crate) use self::throwaway::Throwaway;
 use crate::config::{Listener, Resolved};
 

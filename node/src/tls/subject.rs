@@ -1,4 +1,4 @@
-//! Finds the common name in an X.509 certificate (RFC 5280, section 4.1). It does not verify the certificate.
+//! Finds the common name and the key in an X.509 certificate (RFC 5280, section 4.1). It verifies nothing.
 
 /// Returns the subject's common name from a version 3 certificate in DER. Of several names the last counts, as in etcd.
 #[must_use]
@@ -18,6 +18,12 @@ pub fn common_name(certificate: &[u8]) -> Option<&str> {
     }
 }
 
+/// The key in a DER `SubjectPublicKeyInfo`, without its algorithm.
+pub(crate) fn public_key(info: &[u8]) -> Option<&[u8]> {
+    let (BIT_STRING, [0, key @ ..]) = elements(elements(info).next()?.1).nth(1)? else { return None };
+    Some(key)
+}
+
 /// The tags and contents of consecutive DER elements, up to the first malformed one.
 fn elements(mut input: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || {
@@ -33,6 +39,7 @@ fn elements(mut input: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
 }
 
 const VERSION: u8 = 0xa0;
+const BIT_STRING: u8 = 3;
 const OBJECT_IDENTIFIER: u8 = 6;
 const UTF8_STRING: u8 = 12;
 const PRINTABLE_STRING: u8 = 19;

@@ -259,6 +259,9 @@ impl Logins<'_> {
         let tokens = &self.0.auth.tokens;
         let header = self.call(Call::read(Query::Accounts, false)).await?.0;
         if let Some(jwt) = &tokens.jwt {
+            if !jwt.can_sign() {
+                return Err(Refusal::Invalid("the JWT key is verify-only; get a token from its issuer".into()));
+            }
             return Ok((header, jwt.sign(&principal, now_ms() + tokens.ttl_ms).ok_or(Refusal::Busy)?));
         }
         let text = BASE64_URL_SAFE_NO_PAD.encode(random::<18>());

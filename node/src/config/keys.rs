@@ -136,6 +136,7 @@ pub const SHARED: &[&str] = &[
     "consensus.heartbeat_ms",
     "consensus.election_ms_min",
     "consensus.election_ms_max",
+    "consensus.member_stable_s",
     "etcd.request_bytes_max",
     "etcd.txn_ops_max",
     "etcd.quota_bytes",
@@ -333,6 +334,12 @@ pub const KEYS: &[Key] = &[
         "255",
         "Election priority, 0 to 255; members with a lower value wait longer before starting an election. Leaders of \
          groups other than 0 are still spread evenly",
+    ),
+    both(
+        "consensus.member_stable_s",
+        "consensus-member-stable-s",
+        "0",
+        "Reject adding or removing a member until a quorum has been connected for this long; etcd uses 5",
     ),
     both(
         "consensus.snapshot_entries",

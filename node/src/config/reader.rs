@@ -336,6 +336,7 @@ impl<'a> Reader<'a> {
             election_ms_max,
             priority: self
                 .value("consensus.priority", "", |text| text.parse().map_err(|_| "an integer from 0 to 255"))?,
+            member_stable_s: self.number("consensus.member_stable_s", 0)?,
             snapshot_entries: self.number("consensus.snapshot_entries", 1)?,
             log_bytes_max: self.value("consensus.log_bytes_max", "", parse_bytes)?,
             snapshot_bytes_per_s: self.value("consensus.snapshot_bytes_per_s", "", parse_bytes)?,

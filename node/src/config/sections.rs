@@ -94,6 +94,7 @@ pub struct Consensus {
     pub election_ms_min: u32,
     pub election_ms_max: u32,
     pub priority: u8,
+    pub member_stable_s: u32,
     pub snapshot_entries: u64,
     pub log_bytes_max: u64,
     pub snapshot_bytes_per_s: u64,

@@ -79,6 +79,8 @@ pub struct MemberLimits {
     pub flush_every: Nanos,
     /// A file is flushed early once its groups have applied this much. Default 16 MiB.
     pub flush_bytes: usize,
+    /// Adding or removing a member needs a quorum that has been connected for this long. Default 0: no check.
+    pub member_stable_for: Nanos,
     /// Each store's own limits.
     pub stores: Limits,
 }
@@ -92,6 +94,7 @@ impl Default for MemberLimits {
             waiting_bytes_max: 64 << 20,
             flush_every: Nanos::from_millis(100),
             flush_bytes: 16 << 20,
+            member_stable_for: Nanos::ZERO,
             stores: Limits::default(),
         }
     }

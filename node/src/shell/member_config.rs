@@ -97,6 +97,7 @@ pub(super) fn member_config(
         request_bytes_max: config.etcd.request_bytes_max,
         waiting_bytes_max: backlog_bytes_max(MemberLimits::default().waiting_bytes_max, config.etcd.request_bytes_max),
         quota_bytes: config.etcd.quota_bytes,
+        member_stable_for: Nanos::from_secs(consensus.member_stable_s.into()),
         stores: store_limits(config),
         ..MemberLimits::default()
     };

@@ -1,6 +1,6 @@
 //! Admits a door's call and turns it into a command, a read or an administrative request.
 
-use triune_consensus::{AdminOp, Index};
+use triune_consensus::{AdminOp, Configuration, Index};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::timing::WAIT_MAX;
@@ -32,6 +32,7 @@ impl Edge {
         };
         self.check_serving(caller, &call)?;
         let now = turn.now;
+        self.check_stable_quorum(now, &call)?;
         match self.to_store_call(call)? {
             Call::Write { group, ops } => {
                 let command = self.admit(now, caller, ops, principal.as_ref())?;
@@ -77,6 +78,23 @@ impl Edge {
             Some(lane) if caller.needs_leader && lane.role.leader.is_none() => Err(Refusal::NoLeader),
             Some(_) => Ok(()),
         }
+    }
+
+    /// etcd's strict reconfiguration check: a voter that keeps restarting must not be what a change relies on.
+    fn check_stable_quorum(&self, now: Nanos, call: &Call) -> Result<(), Refusal> {
+        let period = self.config.limits.member_stable_for;
+        let leaving = match call {
+            _ if period == Nanos::ZERO => return Ok(()),
+            Call::MemberAdd { .. } => None,
+            Call::MemberRemove { member } => self.state.members.iter().find(|record| record.member_id == *member),
+            _ => return Ok(()),
+        };
+        let mut rest = Configuration::clone(&self.state.config);
+        rest.voters.retain(|node| Some(*node) != leaving.map(MemberRecord::node));
+        let is_stable =
+            |node| node == self.config.node || self.links.get(&node).is_some_and(|since| now >= since.after(period));
+        // Removing the last voter has an error of its own.
+        if rest.voters.is_empty() || rest.is_commit_quorum(is_stable) { Ok(()) } else { Err(Refusal::Unhealthy) }
     }
 
     /// Rewrites a call about members or alarms as a read or write of the system tables. Other calls stay as they are.

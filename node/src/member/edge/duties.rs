@@ -136,7 +136,7 @@ impl Edge {
 
     /// A member that was removed before it received the member table sends no frames. It only keeps a link open.
     fn notify_removed(&mut self, turn: &mut Turn<'_>) {
-        let mut linked = self.links.iter().filter_map(|node| self.state.gone.get_key_value(node)).peekable();
+        let mut linked = self.links.keys().filter_map(|node| self.state.gone.get_key_value(node)).peekable();
         if !self.state.settled || linked.peek().is_none() {
             self.duties.farewell_at = None;
         } else if self.duties.farewell_at.is_none_or(|at| turn.now >= at) {

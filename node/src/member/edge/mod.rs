@@ -55,8 +55,8 @@ pub(super) struct Edge {
     config: EdgeConfig,
     rng: Rng,
     state: Progress,
-    /// The peers that are connected.
-    links: BTreeSet<NodeId>,
+    /// The peers that are connected, and since when.
+    links: BTreeMap<NodeId, Nanos>,
     /// Indexed by group number.
     lanes: Vec<Lane>,
     /// The lanes in which something may wait. The others are never visited.
@@ -89,7 +89,7 @@ impl Edge {
         Self {
             rng: Rng::new(mix(config.boot ^ mix(config.node.0))),
             state: Progress::default(),
-            links: BTreeSet::new(),
+            links: BTreeMap::new(),
             lanes: (0..config.form.groups).map(|group| Lane::new(GroupId(group), identity)).collect(),
             busy: BTreeSet::from([FIRST_GROUP]),
             cancelled: BTreeSet::new(),
@@ -117,7 +117,7 @@ impl Edge {
             ToEdge::Progress(progress) => self.state = progress,
             ToEdge::AdminDone { id, outcome } => self.on_admin(turn, id, &outcome),
             ToEdge::Space { full } => self.duties.set_disk_full(full),
-            ToEdge::Link { peer, up: true } => _ = self.links.insert(peer),
+            ToEdge::Link { peer, up: true } => _ = self.links.insert(peer, turn.now),
             ToEdge::Link { peer, up: false } => _ = self.links.remove(&peer),
             ToEdge::Timeout => self.on_timeout(turn),
             ToEdge::Resign => self.resign(turn),
@@ -284,6 +284,6 @@ impl Edge {
 
     /// Whether the process with this disk is known to be running.
     fn is_reachable(&self, node: NodeId) -> bool {
-        node == self.config.node || self.links.contains(&node)
+        node == self.config.node || self.links.contains_key(&node)
     }
 }

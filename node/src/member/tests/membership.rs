@@ -5,6 +5,7 @@ use triune_transport::{Channel, LinkSession, Nanos, NodeId};
 
 use super::kit::*;
 use super::serving::{events, grant, secs, watch_all};
+use crate::member::MemberLimits;
 use crate::member::api::*;
 use crate::member::stores::{LeaderRequest, kv, system};
 
@@ -268,6 +269,22 @@ fn a_removal_that_would_stop_the_cluster_is_refused_and_may_be_asked_again() {
     let mut last = last;
     let member = id_of(&last, 0);
     assert_eq!(last.call(0, Call::MemberRemove { member }), Err(Refusal::NotEnoughStarted));
+}
+
+#[test]
+fn a_removal_that_relies_on_a_voter_is_refused_until_that_voter_is_stable() {
+    let mut c = Cluster::with(3, MemberLimits { member_stable_for: secs(5), ..MemberLimits::default() }, 10_000);
+    c.settle();
+    c.run_for(secs(5));
+    let leader = c.leader().unwrap();
+    let (restarts, goes) = (c.a_follower(), (0..3).rfind(|n| *n != leader).unwrap());
+    let member = id_of(&c, goes);
+    c.stop(restarts);
+    c.start(restarts);
+    c.run_for(secs(3));
+    assert_eq!(c.call(leader, Call::MemberRemove { member }), Err(Refusal::Unhealthy));
+    c.run_for(secs(3));
+    assert!(c.call(leader, Call::MemberRemove { member }).is_ok());
 }
 
 #[test]

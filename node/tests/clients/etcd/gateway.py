@@ -49,12 +49,12 @@ def call(path, body="", hide=(), **options):
     return show(send(path, body, **options), hide)
 
 
-def follow(path, body, **headers):
+def follow(path, body, hide=(), **headers):
     """Opens a stream, prints its first line, and returns a function that prints the next."""
     response = send(path, body, **headers).getresponse()
 
     def next_line():
-        print(path, response.status, masked(response.readline()))
+        print(path, response.status, masked(response.readline(), hide))
 
     next_line()
     return next_line
@@ -182,7 +182,8 @@ def users():
         call("lock/lock", {"name": b64(key), "lease": 20}, **headers)
         call("election/leader", {"name": b64(key)}, **headers)
         call("lock/unlock", {"key": b64(f"{key}/14")}, **headers)
-        follow("watch", {"create_request": {"key": b64(key)}}, **headers)
+        # Unlike etcd, Triune does not reveal the revision when it refuses a watch.
+        follow("watch", {"create_request": {"key": b64(key)}}, hide=["header"], **headers)
         call("lease/keepalive", {"ID": 20}, **headers)
     call("kv/range", span, **{"Grpc-Metadata-Token": as_user["Authorization"]})
     call("auth/user/list", **as_user)

@@ -1,14 +1,15 @@
-//! Cases that a real client cannot produce at will. `tests/clients/etcd/gateway.py` compares answers with etcd's.
+//! What a comparison with etcd cannot show. That comparison is `tests/clients/gateway.rs`.
 
 use std::convert::Infallible;
 
 use prost::Message as _;
 use tonic::body::Body;
+use tonic::codegen::http::Request;
 
 use super::request::Reader;
 use super::routes::ROUTES;
 use super::schema::Method;
-use super::to_json;
+use super::{to_json, translate_request};
 use crate::pb::{METHODS, etcdserverpb as pb, mvccpb};
 
 #[test]
@@ -18,6 +19,12 @@ fn every_path_has_a_method_and_every_method_of_etcds_gateway_has_a_path() {
         let grpc_only = method.starts_with("/grpc.health") || method.ends_with("/RangeStream");
         assert_eq!(ROUTES.iter().any(|(_, path)| path == method), !grpc_only, "{method}");
     }
+}
+
+#[test]
+fn a_request_from_a_web_page_is_forbidden() {
+    let request = Request::post("/v3/kv/put").header("origin", "https://example.com").body(Body::empty()).unwrap();
+    assert_eq!(translate_request(request).err().unwrap().status(), 403);
 }
 
 #[tokio::test]

@@ -31,10 +31,10 @@ pub(super) struct Routes {
 impl Routes {
     /// As in etcd, the metrics count a request to the gateway as a gRPC call.
     fn call_gateway(&self, request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
-        match gateway::translate_request(request) {
-            Ok((method, request)) => {
+        match gateway::translate_request(&self.grpc, request) {
+            Ok((exchange, request)) => {
                 let response = Measured::new(self.clone(), Arc::clone(&self.metrics)).call(request);
-                Box::pin(async move { Ok(gateway::translate_response(method, response.await?.map(Body::new)).await) })
+                Box::pin(async move { Ok(gateway::translate_response(exchange, response.await?.map(Body::new)).await) })
             }
             Err(rejection) => Box::pin(std::future::ready(Ok(*rejection))),
         }

@@ -48,14 +48,24 @@ impl Buffers {
 
     /// Counts a unary answer until its last byte has left the HTTP/2 library.
     pub(super) fn hold(&self, owner: Owner, body: &mut Body) -> Result<(), Status> {
-        let bytes = body.size_hint().lower() as usize;
-        if bytes >= COUNTED_BYTES_MIN {
-            // The request has run, so the code must be the one for an unknown outcome.
-            let refusal = || Status::unavailable("etcdserver: too many unread responses on this connection");
-            let charge = Arc::new(self.charge(owner, bytes).ok_or_else(refusal)?);
-            *body = Body::new(Charged(std::mem::take(body), charge));
+        if let Some(charge) = self.charge_answer(owner, body.size_hint().lower() as usize)? {
+            *body = Body::new(Charged(std::mem::take(body), Arc::new(charge)));
         }
         Ok(())
+    }
+
+    /// Returns `None` if the answer is too small to count.
+    pub(super) fn charge_answer(&self, owner: Owner, bytes: usize) -> Result<Option<Charge>, Status> {
+        // The request has run, so the code must be the one for an unknown outcome.
+        let refusal = || Status::unavailable("etcdserver: too many unread responses on this connection");
+        (bytes >= COUNTED_BYTES_MIN).then(|| self.charge(owner, bytes).ok_or_else(refusal)).transpose()
+    }
+}
+
+impl Charge {
+    /// The charge ends when the returned bytes are dropped.
+    pub(super) fn attach(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(Charged(bytes, Arc::new(self)))
     }
 }
 

@@ -20,9 +20,19 @@ mod to_json;
 
 use tonic::Status;
 
+use super::buffers::{Buffers, Owner};
 pub(super) use request::translate_body;
 pub(crate) use request::{is_gateway_path, translate_request};
 pub(crate) use response::translate_response;
+
+/// What the request and the response of one call share.
+#[derive(Clone)]
+pub(crate) struct Exchange {
+    method: &'static schema::Method,
+    /// JSON in memory counts towards the same bound as gRPC messages.
+    buffers: Buffers,
+    owner: Owner,
+}
 
 /// Runs the conversion of `len` bytes, on another thread if it would delay the member.
 async fn offload<T: Send + 'static>(len: usize, convert: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {

@@ -12,8 +12,11 @@ use tonic::codegen::http::{self, HeaderMap, HeaderName, Request, Response, Uri, 
 use super::routes::ROUTES;
 use super::schema::Method;
 use super::splitter::Splitter;
-use super::{from_json, offload, response};
+use super::{Exchange, from_json, offload, response};
+use crate::doors::etcd::buffers::Charge;
 use crate::doors::etcd::framing::Incoming;
+use crate::doors::etcd::{Router, access};
+use crate::member::api::Refusal;
 
 pub(crate) fn is_gateway_path(path: &str) -> bool {
     route(path).is_some()
@@ -21,23 +24,26 @@ pub(crate) fn is_gateway_path(path: &str) -> bool {
 
 /// Returns the request to pass to the router, or the answer to an HTTP request that is not a call.
 pub(crate) fn translate_request(
+    router: &Router,
     request: Request<Body>,
-) -> Result<(&'static Method, Request<Body>), Box<Response<Body>>> {
+) -> Result<(Exchange, Request<Body>), Box<Response<Body>>> {
     let (mut head, body) = request.into_parts();
     let method = find_method(&head).map_err(|status| response::failure(&status))?;
     head.uri = Uri::from_static(method.path);
     head.headers = metadata(&head.headers);
-    head.extensions.insert(method);
-    Ok((method, Request::from_parts(head, body)))
+    let owner = access::client(&head.extensions).map(|client| client.remote);
+    let exchange = Exchange { method, buffers: router.0.buffers.clone(), owner };
+    head.extensions.insert(exchange.clone());
+    Ok((exchange, Request::from_parts(head, body)))
 }
 
 /// Converts the body of a request from [`translate_request`]. The router calls it once it knows the caller's limit.
 pub(in crate::doors::etcd) fn translate_body(incoming: &mut Incoming) {
-    let Some(method) = incoming.extensions.remove::<&'static Method>() else { return };
+    let Some(exchange) = incoming.extensions.remove() else { return };
     let body = std::mem::take(&mut incoming.body);
     // Base64 makes a message a third longer. The rest is for names and white space.
     let bytes_max = incoming.message_bytes_max / 2 * 3;
-    incoming.body = Reader::new(method, body, bytes_max).into_frames();
+    incoming.body = Reader::new(exchange, body, bytes_max).into_frames();
 }
 
 fn route(path: &str) -> Option<&str> {
@@ -68,7 +74,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
 
 /// Reads the messages of one request.
 pub(super) struct Reader {
-    method: &'static Method,
+    exchange: Exchange,
     body: Body,
     /// What is left of the body's latest chunk.
     unread: Bytes,
@@ -77,8 +83,8 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(method: &'static Method, body: Body, bytes_max: usize) -> Self {
-        Self { method, body, unread: Bytes::new(), ended: false, bytes_max }
+    pub(super) fn new(exchange: Exchange, body: Body, bytes_max: usize) -> Self {
+        Self { exchange, body, unread: Bytes::new(), ended: false, bytes_max }
     }
 
     pub(super) fn into_frames(self) -> Body {
@@ -90,7 +96,8 @@ impl Reader {
 
     /// The next message with gRPC's prefix.
     async fn next_frame(&mut self) -> Result<Option<Vec<u8>>, Status> {
-        let (Some(json), method) = (self.next_json().await?, self.method) else { return Ok(None) };
+        let (Some(json), method) = (self.next_json().await?, self.exchange.method) else { return Ok(None) };
+        let _charge = self.charge(&json)?;
         let message = offload(json.len(), move || from_json::convert(method.request, &json)).await?;
         let message = message.map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Some([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat()))
@@ -98,7 +105,7 @@ impl Reader {
 
     /// The next object of a stream, or else the whole body.
     async fn next_json(&mut self) -> Result<Option<Vec<u8>>, Status> {
-        let (mut json, mut splitter) = (Vec::new(), self.method.streams_requests.then(Splitter::default));
+        let (mut json, mut splitter) = (Vec::new(), self.exchange.method.streams_requests.then(Splitter::default));
         while !self.ended {
             let end = splitter.as_mut().and_then(|splitter| splitter.find_end(&self.unread));
             let part = self.unread.split_to(end.unwrap_or(self.unread.len()));
@@ -109,6 +116,7 @@ impl Reader {
             if end.is_some() {
                 return Ok(Some(json));
             }
+            let _charge = self.charge(&json)?;
             let Some(frame) = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await else {
                 self.ended = true;
                 return Ok((splitter.is_none() || !json.trim_ascii().is_empty()).then_some(json));
@@ -116,5 +124,11 @@ impl Reader {
             self.unread = frame?.into_data().unwrap_or_default();
         }
         Ok(None)
+    }
+
+    /// An idle stream costs nothing.
+    fn charge(&self, json: &[u8]) -> Result<Option<Charge>, Refusal> {
+        let Exchange { buffers, owner, .. } = &self.exchange;
+        (!json.is_empty()).then(|| buffers.charge(*owner, json.len()).ok_or(Refusal::Busy)).transpose()
     }
 }

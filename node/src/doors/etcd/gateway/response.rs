@@ -13,14 +13,14 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Response, StatusCode, header};
 use tonic::{Code, Status, Streaming};
 
-use super::schema::Method;
-use super::{offload, to_json};
+use super::{Exchange, offload, to_json};
 use crate::doors::etcd::framing::Undecoded;
 use crate::doors::etcd::mismatch;
 
 /// Waits for the first message or error, which decides the HTTP status.
-pub(crate) async fn translate_response(method: &'static Method, response: Response<Body>) -> Response<Body> {
-    match body(method, response).await {
+pub(crate) async fn translate_response(exchange: Exchange, response: Response<Body>) -> Response<Body> {
+    let method = exchange.method;
+    match body(exchange, response).await {
         Ok(body) => json_response(Code::Ok, body),
         Err(status) if method.streams_responses => json_response(status.code(), error_line(&status).into()),
         Err(status) => failure(&status),
@@ -32,31 +32,38 @@ pub(super) fn failure(status: &Status) -> Response<Body> {
     json_response(status.code(), format!(r#"{{"error":{text},"code":{code},"message":{text}}}"#).into())
 }
 
-async fn body(method: &'static Method, response: Response<Body>) -> Result<axum::body::Body, Status> {
+async fn body(exchange: Exchange, response: Response<Body>) -> Result<axum::body::Body, Status> {
     if let Some(status) = Status::from_header_map(response.headers()) {
         return Err(status);
     }
     let mut messages = Streaming::new_response(Undecoded, response.into_body(), StatusCode::OK, None, Some(usize::MAX));
-    let Some(first) = next_json(method, &mut messages).await? else { return Ok(axum::body::Body::empty()) };
-    if !method.streams_responses {
+    let Some(first) = next_json(&exchange, &mut messages).await? else { return Ok(axum::body::Body::empty()) };
+    if !exchange.method.streams_responses {
         messages.trailers().await?;
         return Ok(first.into());
     }
-    let rest = stream::unfold(Some(messages), move |mut messages| async move {
-        match next_json(method, messages.as_mut()?).await {
-            Ok(line) => Some((line?, messages)),
-            Err(status) => Some((error_line(&status), None)),
+    let rest = stream::unfold(Some((exchange, messages)), |mut open| async move {
+        let (exchange, messages) = open.as_mut()?;
+        match next_json(exchange, messages).await {
+            Ok(line) => Some((line?, open)),
+            Err(status) => Some((error_line(&status).into(), None)),
         }
     });
     Ok(axum::body::Body::from_stream(stream::once(ready(first)).chain(rest).map(Ok::<_, Infallible>)))
 }
 
-async fn next_json(method: &'static Method, messages: &mut Streaming<Bytes>) -> Result<Option<String>, Status> {
+async fn next_json(exchange: &Exchange, messages: &mut Streaming<Bytes>) -> Result<Option<Bytes>, Status> {
     let Some(wire) = messages.message().await? else { return Ok(None) };
+    let (method, charge) = (exchange.method, exchange.buffers.charge_answer(exchange.owner, wire.len() / 3 * 4)?);
     let (before, after) = if method.streams_responses { (r#"{"result":"#, "}\n") } else { ("", "") };
     let converted = offload(wire.len(), move || {
         let mut json = before.to_owned();
-        to_json::convert(method.response, &wire, &mut json).map(|()| json + after)
+        to_json::convert(method.response, &wire, &mut json)?;
+        let json = Bytes::from(json + after);
+        Some(match charge {
+            Some(charge) => charge.attach(json),
+            None => json,
+        })
     });
     converted.await?.ok_or_else(mismatch).map(Some)
 }

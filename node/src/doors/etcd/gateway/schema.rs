@@ -1,6 +1,6 @@
 //! The methods and messages of the `.proto` files as tables, which `proto/generate` writes.
 
-pub(crate) struct Method {
+pub(super) struct Method {
     /// The gRPC path.
     pub(super) path: &'static str,
     pub(super) request: &'static Message,

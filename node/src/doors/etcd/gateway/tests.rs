@@ -9,7 +9,8 @@ use tonic::codegen::http::Request;
 use super::request::Reader;
 use super::routes::ROUTES;
 use super::schema::Method;
-use super::{to_json, translate_request};
+use super::{Exchange, to_json, translate_request};
+use crate::doors::etcd::{EtcdConfig, EtcdDoor};
 use crate::pb::{METHODS, etcdserverpb as pb, mvccpb};
 
 #[test]
@@ -24,17 +25,31 @@ fn every_path_has_a_method_and_every_method_of_etcds_gateway_has_a_path() {
 #[test]
 fn a_request_from_a_web_page_is_forbidden() {
     let request = Request::post("/v3/kv/put").header("origin", "https://example.com").body(Body::empty()).unwrap();
-    assert_eq!(translate_request(request).err().unwrap().status(), 403);
+    let router = EtcdDoor::new(Default::default(), EtcdConfig::default()).routes();
+    assert_eq!(translate_request(&router, request).err().unwrap().status(), 403);
+}
+
+fn keep_alive() -> Exchange {
+    let method = Method::find("/etcdserverpb.Lease/LeaseKeepAlive").unwrap();
+    Exchange { method, buffers: Default::default(), owner: None }
+}
+
+#[tokio::test]
+async fn unfinished_json_is_refused_while_its_connection_holds_too_much() {
+    let exchange = keep_alive();
+    let _held: Vec<_> = std::iter::from_fn(|| exchange.buffers.charge(None, 1 << 20)).collect();
+    let frames = Reader::new(exchange, Body::new(axum::body::Body::from("{")), 100).into_frames();
+    let error = axum::body::to_bytes(axum::body::Body::new(frames), 100).await.unwrap_err();
+    assert!(error.to_string().contains("too many requests"), "{error}");
 }
 
 #[tokio::test]
 async fn the_messages_of_a_stream_do_not_depend_on_its_chunks() {
     const JSON: &[u8] = br#" {"other":{"a":"}\"}\\"},"ID":1}{"ID":"2"}  {} "#;
-    let method = Method::find("/etcdserverpb.Lease/LeaseKeepAlive").unwrap();
     for chunk_bytes in 1..=JSON.len() {
         let chunks = futures_util::stream::iter(JSON.chunks(chunk_bytes).map(Ok::<_, Infallible>));
         // The limit applies to each message, not to the stream.
-        let reader = Reader::new(method, Body::new(axum::body::Body::from_stream(chunks)), 35);
+        let reader = Reader::new(keep_alive(), Body::new(axum::body::Body::from_stream(chunks)), 35);
         let frames = axum::body::to_bytes(axum::body::Body::new(reader.into_frames()), 100).await.unwrap();
         assert_eq!(&*frames, b"\0\0\0\0\x02\x08\x01\0\0\0\0\x02\x08\x02\0\0\0\0\0", "{chunk_bytes}");
     }

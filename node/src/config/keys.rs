@@ -394,7 +394,8 @@ pub const KEYS: &[Key] = &[
         path: "auth.jwt_key",
         flag: "auth-jwt-key",
         default: None,
-        help: "Private key or secret with which etcd logins get JWTs instead of simple tokens",
+        help: "Private key or secret with which etcd logins get JWTs instead of simple tokens; a public key only \
+               verifies them",
         scope: Scope::Both,
     },
     both(

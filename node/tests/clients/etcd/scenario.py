@@ -3,6 +3,8 @@
 Starts three members and runs jetcd, which leaves authentication enabled, then Patroni. `.ci/clients-etcd` runs it.
 """
 
+import logging
+import signal
 import socket
 import subprocess
 import sys
@@ -51,7 +53,7 @@ def leader_seen_by(store):
 
 def check_patroni(members):
     # Patroni gets one address and discovers the others.
-    settings = {"url": next(iter(members)), "username": "app", "password": "app-secret"}
+    settings = {"host": min(members).removeprefix("http://"), "username": "app", "password": "app-secret"}
     common = {"scope": "db", "namespace": "/app/", "ttl": 20, "loop_wait": 1, "retry_timeout": 9}
     a, b = (get_dcs(common | {"name": name, "etcd3": dict(settings)}) for name in "ab")
 
@@ -77,9 +79,13 @@ def check_patroni(members):
     wait_until("the keys are gone", lambda: a.get_cluster().initialize is None)
 
 
+# Patroni retries its first connection without a limit.
+signal.signal(signal.SIGALRM, signal.default_int_handler)
+signal.alarm(3 * PATIENCE_S)
 with ExitStack() as stack:
     members = start_members(stack)
-    subprocess.run(["java", Path(__file__).with_name("Jetcd.java"), *members], check=True, timeout=2 * PATIENCE_S)
+    subprocess.run(["java", Path(__file__).with_name("Jetcd.java"), *members], check=True)
     print("jetcd: ok")
     check_patroni(members)
-    print("Patroni: ok")
+    logging.disable()
+    print("Patroni: ok; the connection errors above are expected")

@@ -45,17 +45,23 @@ impl pb::kv_server::Kv for EtcdDoor {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        // As in etcd. A sorted range would stay in memory, whole, for as long as the client takes to read it.
-        if request.get_ref().sort_target() != SortTarget::Key || request.get_ref().sort_order() == SortOrder::Descend {
-            return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
+        let unsupported = || Status::unimplemented("RangeStream does not support custom sort orders");
+        let (order, is_sorted) = (request.get_ref().sort_order(), request.get_ref().sort_target() != SortTarget::Key);
+        // As in etcd, another target than the key is accepted only without an explicit order.
+        if order == SortOrder::Descend || (order == SortOrder::Ascend && is_sorted) {
+            return Err(unsupported());
         }
         let (principal, range) = (CallOptions::of(&request).principal, request.get_ref().clone());
         let start = (self.clone(), CallOptions::of(&request), Some(range_call(request.into_inner())));
         // A chunk is read only when HTTP/2 flow control asks for it.
-        let chunks = futures_util::stream::try_unfold(start, |(door, options, call)| async move {
+        let chunks = futures_util::stream::try_unfold(start, move |(door, options, call)| async move {
             let Some(call) = call else { return Ok(None) };
             let (chunk, mut rest) = door.range_chunk(&options, call).await?;
             if let Some(rest) = &mut rest {
+                // The rest would stay in memory, whole, for as long as the client takes to read it.
+                if is_sorted {
+                    return Err(unsupported());
+                }
                 rest.pace_by_client();
             }
             let response = pb::RangeStreamResponse { range_response: Some(chunk) };

@@ -193,3 +193,23 @@ messages! {
         source: i8,
     }
 }
+
+messages! {
+    pub struct DescribeClientQuotasRequest {
+        components: Vec<QuotaFilter>,
+        strict: bool,
+    }
+    pub struct QuotaFilter {
+        entity_type: String,
+        match_type: i8,
+        name: Option<String>,
+    }
+
+    pub struct DescribeClientQuotasResponse {
+        throttle_time_ms: i32,
+        error_code: ErrorCode,
+        error_message: Option<String>,
+        /// The length of a list that is always empty.
+        entry_count: i32,
+    }
+}

@@ -12,8 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{SemaphorePermit, watch};
 use tokio::time::{Instant, timeout};
 use triune_mq::wire::{
-    ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, ProduceRequest, Request, RequestHeader,
-    SaslAuthenticateResponse, Writer,
+    ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, DescribeClientQuotasResponse, ErrorCode, ProduceRequest,
+    Request, RequestHeader, SaslAuthenticateResponse, Writer,
 };
 
 use super::KafkaDoor;
@@ -47,7 +47,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         Self { door, session, frames, output: Output::default(), is_new: true, stop }
     }
 
-    pub(super) async fn run(mut self) -> Result<Infallible, Closed> {
+    pub(super) async fn run(mut self) -> Closed {
+        let Err(reason) = self.serve().await;
+        self.frames.close().await;
+        reason
+    }
+
+    async fn serve(&mut self) -> Result<Infallible, Closed> {
         self.door.wait_for_cluster().await?;
         loop {
             if self.session.rights().is_none() {
@@ -232,6 +238,8 @@ async fn dispatch<'a>(
         Request::OffsetFetch(request) => out.response(header, &door.offset_fetch(rights, request).await),
         Request::ListGroups(request) => out.response(header, &door.list_groups(rights, request).await),
         Request::DescribeGroups(request) => out.response(header, &door.describe_groups(rights, request).await),
+        // There are no quotas. Kafka's tool asks for them before it describes users.
+        Request::DescribeClientQuotas(_) => out.response(header, &DescribeClientQuotasResponse::default()),
         Request::DeleteGroups(request) => out.response(header, &door.delete_groups(rights, request).await),
     }
     door.metrics.served(header.key, 1, began);

@@ -122,6 +122,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         Ok(total)
     }
 
+    /// Sends TLS's goodbye. Without it, librdkafka reports a TLS error instead of a disconnect.
+    pub(super) async fn close(&mut self) {
+        let _best_effort = timeout(Duration::ZERO, self.stream.shutdown()).await;
+    }
+
     /// A negative size reads as a huge one.
     fn announced(&self) -> Option<usize> {
         self.buffer.first_chunk().map(|size| u32::from_be_bytes(*size) as usize)

@@ -87,7 +87,7 @@ impl KafkaDoor {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         self.metrics.connections.inc();
-        let Err(reason) = Connection::new(&self, stream, &client, stop).run().await;
+        let reason = Connection::new(&self, stream, &client, stop).run().await;
         self.metrics.connections.dec();
         if reason.is_bad_request() {
             self.metrics.bad_requests.inc();

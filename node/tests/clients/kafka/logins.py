@@ -52,7 +52,7 @@ def kcat_logs_in_with_each_mechanism_and_with_a_certificate(tls):
     certificate = {"ssl.certificate.location": tls / "client.pem", "ssl.key.location": tls / "client-key.pem"}
     read = kcat(tls, anonymous | certificate, "-Cet", "private")
     assert tuple(read.stdout.split()) == MECHANISMS, read
-    assert_refused(tls, anonymous, "in state UP")
+    assert_refused(tls, anonymous, "Disconnected")
 
 
 def kafka_python_logs_in_with_each_mechanism(tls):

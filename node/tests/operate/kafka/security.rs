@@ -225,6 +225,9 @@ fn only_root_manages_credentials(alice: &mut Client, root: &mut Client, addr: &s
     assert_eq!(begin(addr, "PLAIN", "\0bob\0old").1.error_code, ErrorCode::SASL_AUTHENTICATION_FAILED);
     assert_eq!(root.call(&all).results[1].credential_infos, [CredentialInfo { mechanism: 2, iterations: 5000 }]);
     let mut bob = log_in(addr, "bob", "new");
+    let (mut unlisted, quotas) = (log_in(addr, "bob", "new"), DescribeClientQuotasRequest::default());
+    unlisted.send(&quotas);
+    assert!(unlisted.is_closed() && root.call(&quotas).entry_count == 0, "an API without a rule is only for root");
     let deletions = vec![ScramCredentialDeletion { name: "bob".into(), mechanism: 2 }];
     let delete = AlterUserScramCredentialsRequest { deletions, upsertions: vec![] };
     assert_eq!(

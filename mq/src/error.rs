@@ -2,6 +2,7 @@
 //!
 //! The enums are exhaustive so that the compiler checks their mapping to a protocol's error codes.
 
+use crate::wire::ErrorCode;
 use crate::{BATCH_BYTES_MAX, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX};
 
 /// Why bytes are not an acceptable record batch.
@@ -54,6 +55,9 @@ pub enum QueueError {
     /// The batch is obsolete. Do not retry.
     #[error("the producer has already used a newer epoch")]
     StaleProducerEpoch,
+    /// The batch does not fit its producer's Kafka transaction. Abort the transaction.
+    #[error(transparent)]
+    Transaction(ErrorCode),
     /// Ask for more partitions than the topic has.
     #[error("the number of partitions can only be increased")]
     PartitionsNotIncreased,

@@ -2,8 +2,8 @@
 //!
 //! [`Queue`] is a deterministic state machine of topics, partitions and idempotent producers. It holds records as
 //! Kafka's [`Batch`]es, byte for byte, and persists itself as rows of an ordered store. [`SegmentStore`] wraps that
-//! store and moves the records into append-only files. [`group`] coordinates consumer groups, and [`wire`] is the codec
-//! of the Kafka protocol.
+//! store and moves the records into append-only files. [`group`] coordinates consumer groups and [`transaction`] Kafka
+//! transactions. [`wire`] is the codec of the Kafka protocol.
 //!
 //! **What it is not.** The crate has no sockets, background threads, clock or replication.
 //!
@@ -51,14 +51,18 @@ mod queue;
 mod segments;
 mod settings;
 pub mod tables;
+pub mod transaction;
 pub mod wire;
 
+pub use batch::marker::CommittedFilter;
+pub(crate) use batch::marker::Marker;
 pub use batch::record::Record;
 pub use batch::{BATCH_BYTES_MAX, Batch, Compression, Sequence};
 pub use error::{BatchError, QueueError, SettingError, TxnError};
 pub use partitioner::partition_for_key;
 pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
 pub use queue::fetch::{Fetch, FetchPartition, FetchPlan, Fetched};
+pub use queue::isolation::Aborted;
 pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
 pub use queue::plan::Plan;
 pub use queue::polls::Polls;

@@ -27,3 +27,9 @@ pub const CLEANUPS: Table = Table(22);
 pub(crate) const SEGMENTS: Table = Table(23);
 /// The rows of the [`Coordinator`](crate::group::Coordinator): consumer groups, their members and committed offsets.
 pub const GROUPS: Table = Table(24);
+/// Transactional id → its producer and transaction: the rows of the [`Coordinator`](crate::transaction::Coordinator).
+pub const TRANSACTIONS: Table = Table(25);
+/// Partition and producer id → the first offset of the producer's open transaction.
+pub const OPEN_TRANSACTIONS: Table = Table(26);
+/// Partition and offset of a marker → the [`Aborted`](crate::Aborted) transaction that it ends.
+pub const ABORTED_TRANSACTIONS: Table = Table(27);

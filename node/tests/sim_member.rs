@@ -32,6 +32,8 @@ mod operator;
 mod orders;
 #[path = "sim_member/queue.rs"]
 mod queue;
+#[path = "sim_member/transactions.rs"]
+mod transactions;
 #[path = "sim_member/world.rs"]
 mod world;
 
@@ -69,6 +71,7 @@ fn any_seed_keeps_every_promise() {
         summary.counters.require(&cleanup::SOMETIMES).unwrap();
         summary.counters.require(&cache::SOMETIMES).unwrap();
         summary.counters.require(&queue::SOMETIMES).unwrap();
+        summary.counters.require(&transactions::SOMETIMES).unwrap();
         if node::protocols() == ProtocolKind::Raft.into() {
             summary.counters.require(&world::OF_SLEEP).unwrap();
         }

@@ -10,6 +10,7 @@
 //!
 //! Source: Apache Kafka's documentation, "Message Format".
 
+pub(crate) mod marker;
 pub(crate) mod record;
 
 use bytes::{BufMut, Bytes};
@@ -50,7 +51,7 @@ impl Batch {
     /// Validates what a producer sent for one partition, in time linear in its size.
     ///
     /// # Errors
-    /// Unless `bytes` is exactly one batch that a producer may send outside a Kafka transaction.
+    /// Unless `bytes` is exactly one batch that a producer may send.
     pub fn parse(bytes: Bytes) -> Result<Self, BatchError> {
         if bytes.is_empty() || bytes.get(MAGIC).is_some_and(|magic| *magic < 2) {
             return Err(BatchError::Invalid("expected one batch of format version 2"));
@@ -267,7 +268,7 @@ impl<'a> BatchView<'a> {
         require(attributes & CODEC <= 4, "unknown compression codec")?;
         require(attributes & LOG_APPEND_TIME == 0, "a producer must use the timestamp type CreateTime")?;
         require(attributes & CONTROL == 0, "a producer must not send control records")?;
-        require(attributes & TRANSACTIONAL == 0, "Kafka transactions are not supported")?;
+        require(attributes & TRANSACTIONAL == 0 || self.sequence().is_some(), "a transaction needs a producer id")?;
         require(count > 0 && count - 1 == self.last_offset_delta(), "the record count does not match the offsets")?;
         require(self.sequence().is_none_or(|sequence| sequence.first >= 0), "negative sequence number")
     }
@@ -391,7 +392,7 @@ mod tests {
             parse_with(MAGIC, [1]),
             parse_with(ATTRIBUTES, [0, 5]),
             parse_with(ATTRIBUTES, CONTROL.to_be_bytes()),
-            parse_with(ATTRIBUTES, TRANSACTIONAL.to_be_bytes()),
+            Batch::parse(Batch::build_transactional(&records(), Sequence { producer_id: -1, epoch: 0, first: 0 }).0),
             parse_with(COUNT, 3_i32.to_be_bytes()),
             parse_with(BASE_SEQUENCE, (-1_i32).to_be_bytes()),
             parse_with(HEADER_BYTES, [0x7e]),

@@ -211,6 +211,15 @@ impl Group {
         if self.header.phase == Phase::CompletingRebalance { Err(ErrorCode::REBALANCE_IN_PROGRESS) } else { Ok(()) }
     }
 
+    /// Fences a processor that has lost its partitions (KIP-447). Older producers do not name their consumer.
+    pub(super) fn check_transactional_commit(&self, request: &OffsetCommitRequest) -> Result<(), ErrorCode> {
+        let is_unnamed = request.member_id.is_empty() && request.group_instance_id.is_none();
+        if request.generation_id < 0 && (is_unnamed || self.header.phase == Phase::Empty) {
+            return Ok(());
+        }
+        self.check_member(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)
+    }
+
     pub(super) fn describe(&self) -> DescribedGroup {
         let stable = self.header.phase == Phase::Stable;
         let if_stable = |bytes: Option<&Bytes>| bytes.filter(|_| stable).cloned().unwrap_or_default();

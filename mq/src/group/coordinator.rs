@@ -7,7 +7,10 @@ use bytes::Bytes;
 use super::classic::Group;
 use super::op::{Answer, Op, Query, Wait};
 use super::rows::{Key, Rows};
-use crate::wire::{DecodeError, DescribedGroup, ErrorCode, ListedGroup, from_stored};
+use crate::Marker;
+use crate::wire::{
+    DecodeError, DescribedGroup, ErrorCode, ListedGroup, OffsetCommitRequest, OffsetCommitResponseTopic, from_stored,
+};
 
 /// Holds the groups. Replicas that apply the same operations in the same order are equal.
 #[derive(Debug, Default, PartialEq)]
@@ -33,25 +36,23 @@ impl Coordinator {
     /// Applies a logged operation. Then call [`Waiters::wake`](super::Waiters::wake) and, at the leader,
     /// [`Timers::applied`](super::Timers::applied).
     pub fn apply(&mut self, entry: Entry<'_>, op: &Op) -> Answer {
+        let (id, stamp_ms) = (op.group_id(), entry.stamp_ms);
         let answer = match op {
             Op::Delete(id) => self.delete(id).map(|()| DONE),
-            _ if !(1..=GROUP_ID_BYTES_MAX).contains(&op.group_id().len()) => Err(ErrorCode::INVALID_GROUP_ID),
-            Op::Join(join) => self.change(entry, op, |group, rows| group.join(rows, join, entry.unique)),
-            Op::Sync(request) => self.change(entry, op, |group, rows| group.sync(rows, request)),
-            Op::Leave(request) => self.change(entry, op, |group, rows| group.leave(rows, &request.members)),
-            Op::Commit(request) => self.change(entry, op, |group, rows| {
+
+            Op::Join(join) => self.change(id, stamp_ms, |group, rows| group.join(rows, join, entry.unique)),
+            Op::Sync(request) => self.change(id, stamp_ms, |group, rows| group.sync(rows, request)),
+            Op::Leave(request) => self.change(id, stamp_ms, |group, rows| group.leave(rows, &request.members)),
+            Op::Commit(request) => self.change(id, stamp_ms, |group, rows| {
                 group.check_commit(request)?;
-                Ok(Answer::Committed(group.offsets.commit(rows, request, entry.partition_exists)))
+                Ok(Answer::Committed(group.offsets.commit(rows, request, None, entry.partition_exists)))
             }),
-            Op::Expire(expire) => self.change(entry, op, |group, rows| {
+            Op::Expire(expire) => self.change(id, stamp_ms, |group, rows| {
                 group.expire(rows, expire);
                 Ok(DONE)
             }),
         };
-        // An operation creates at most one group, so removing one keeps up, and retention needs no timer.
-        if let Some((_, id)) = self.unused.first().filter(|(expires_ms, _)| *expires_ms <= entry.stamp_ms).cloned() {
-            self.remove(&id);
-        }
+        self.remove_one_unused(stamp_ms);
         answer.unwrap_or_else(Answer::Code)
     }
 
@@ -68,7 +69,7 @@ impl Coordinator {
             Query::Offsets(request) => {
                 let unknown = Group::default();
                 let group = self.groups.get(&request.group_id).unwrap_or(&unknown);
-                Answer::Offsets(group.offsets.fetch(request.topics.as_deref()))
+                Answer::Offsets(group.offsets.fetch(request.topics.as_deref(), request.require_stable))
             }
             Query::List => {
                 let listed = self.groups.values().map(|group| ListedGroup {
@@ -107,6 +108,9 @@ impl Coordinator {
                 }
             }
             Key::Member(id) => drop(group.members.insert(id.to_owned(), from_stored(value)?)),
+            Key::Pending(topic, index) => {
+                drop(group.offsets.pending.insert((topic.into(), index), from_stored(value)?))
+            }
             Key::Offset(topic, partition) => group.offsets.insert(topic, partition, from_stored(value)?),
         }
         Ok(())
@@ -117,19 +121,41 @@ impl Coordinator {
         self.rows.digest
     }
 
+    /// Stores the offsets of a transaction. The caller guarantees that a marker will follow.
+    pub(crate) fn commit_pending(
+        &mut self,
+        stamp_ms: u64,
+        request: &OffsetCommitRequest,
+        producer_id: i64,
+        partition_exists: &dyn Fn(&str, i32) -> bool,
+    ) -> Vec<OffsetCommitResponseTopic> {
+        let results = self.change(&request.group_id, stamp_ms, |group, rows| {
+            group.check_transactional_commit(request)?;
+            Ok(group.offsets.commit(rows, request, Some(producer_id), partition_exists))
+        });
+        self.remove_one_unused(stamp_ms);
+        results.unwrap_or_else(|code| request.results(|_, _| code))
+    }
+
+    pub(crate) fn write_marker(&mut self, id: &str, marker: Marker) {
+        if let Some(group) = self.groups.get_mut(id) {
+            group.offsets.write_marker(&mut self.rows, id, marker);
+        }
+    }
+
     pub(super) fn outcome(&self, wait: &Wait) -> Option<Answer> {
         let gone = Some(Answer::Code(ErrorCode::UNKNOWN_MEMBER_ID));
         self.groups.get(&wait.group_id).map_or(gone, |group| group.outcome(wait))
     }
 
-    /// Runs `change` on the operation's group. A missing group is created only if that leaves something in it.
-    fn change(
+    /// Runs `change` on a group. A missing group is created only if that leaves something in it.
+    fn change<T>(
         &mut self,
-        entry: Entry<'_>,
-        op: &Op,
-        change: impl FnOnce(&mut Group, &mut Rows) -> Result<Answer, ErrorCode>,
-    ) -> Result<Answer, ErrorCode> {
-        let id = op.group_id();
+        id: &str,
+        stamp_ms: u64,
+        change: impl FnOnce(&mut Group, &mut Rows) -> Result<T, ErrorCode>,
+    ) -> Result<T, ErrorCode> {
+        check_id(id)?;
         let is_new = !self.groups.contains_key(id);
         let group = self.groups.entry(id.to_owned()).or_insert_with(|| Group::new(id));
         let before = group.header.clone();
@@ -143,7 +169,7 @@ impl Coordinator {
         group.header.expires_ms = 0;
         if group.members.is_empty() {
             let retention_ms = if group.offsets.is_empty() { EMPTY_RETENTION_MS } else { OFFSETS_RETENTION_MS };
-            group.header.expires_ms = entry.stamp_ms.saturating_add(retention_ms);
+            group.header.expires_ms = stamp_ms.saturating_add(retention_ms);
             self.unused.insert((group.header.expires_ms, id.to_owned()));
         }
         if is_new || group.header != before {
@@ -160,12 +186,23 @@ impl Coordinator {
         Ok(())
     }
 
+    /// An operation creates at most one group, so removing one keeps up, and retention needs no timer.
+    fn remove_one_unused(&mut self, stamp_ms: u64) {
+        if let Some((_, id)) = self.unused.first().filter(|(expires_ms, _)| *expires_ms <= stamp_ms).cloned() {
+            self.remove(&id);
+        }
+    }
+
     fn remove(&mut self, id: &str) {
         let Some(mut group) = self.groups.remove(id) else { return };
         group.offsets.clear(&mut self.rows, id);
         self.rows.delete(id, Key::Header);
         self.unused.remove(&(group.header.expires_ms, group.id));
     }
+}
+
+pub(crate) fn check_id(id: &str) -> Result<(), ErrorCode> {
+    if (1..=GROUP_ID_BYTES_MAX).contains(&id.len()) { Ok(()) } else { Err(ErrorCode::INVALID_GROUP_ID) }
 }
 
 const DONE: Answer = Answer::Code(ErrorCode::NONE);

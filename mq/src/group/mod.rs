@@ -27,6 +27,7 @@ mod tests;
 mod timers;
 mod waiters;
 
+pub(crate) use coordinator::check_id;
 pub use coordinator::{Coordinator, Entry};
 pub use lag::{GroupLag, LagReport, PartitionLag};
 pub use op::{Answer, Expire, Join, Op, Phase, Query, Wait};

@@ -1,8 +1,13 @@
 //! The committed offsets of one group. The group decides who may commit.
+//!
+//! An offset that is sent in a transaction is pending until the transaction's marker. As in Kafka, the offset that was
+//! sent last wins, whichever transaction commits last.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use super::rows::{Budget, Key, Rows};
+use crate::Marker;
 use crate::wire::{
     ErrorCode, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitResponsePartition,
     OffsetCommitResponseTopic, OffsetFetchRequestTopic, OffsetFetchResponsePartition, OffsetFetchResponseTopic,
@@ -11,13 +16,22 @@ use crate::wire::{
 
 /// By topic and partition.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Offsets(BTreeMap<String, BTreeMap<i32, Committed>>);
+pub(super) struct Offsets {
+    committed: BTreeMap<String, BTreeMap<i32, Committed>>,
+    /// Oldest first, and all newer than the committed offset.
+    pub(super) pending: BTreeMap<(String, i32), Vec<Pending>>,
+}
 
 messages! {
     pub(super) struct Committed {
         offset: i64 = -1,
         leader_epoch: i32 = -1,
         metadata: String,
+    }
+
+    pub(super) struct Pending {
+        producer_id: i64,
+        offset: Committed,
     }
 }
 
@@ -40,13 +54,15 @@ impl OffsetCommitRequest {
 
 impl Offsets {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.committed.is_empty() && self.pending.is_empty()
     }
 
+    /// With a `producer_id`, the offsets become pending.
     pub(super) fn commit(
         &mut self,
         rows: &mut Rows,
         request: &OffsetCommitRequest,
+        producer_id: Option<i64>,
         exists: &dyn Fn(&str, i32) -> bool,
     ) -> Vec<OffsetCommitResponseTopic> {
         request.results(|topic, new| {
@@ -57,20 +73,44 @@ impl Offsets {
             if metadata.len() > METADATA_BYTES_MAX {
                 return ErrorCode::OFFSET_METADATA_TOO_LARGE;
             }
-            if rows.are_full(&request.group_id, Budget::Offsets)
-                && self.get(topic, partition).is_none_or(|old| old.metadata.len() < metadata.len())
-            {
+            let key = (topic.to_owned(), partition);
+            let mut pending = self.pending.get(&key).filter(|_| producer_id.is_some()).cloned().unwrap_or_default();
+            pending.retain(|other| Some(other.producer_id) != producer_id);
+            let grows =
+                !pending.is_empty() || self.get(topic, partition).is_none_or(|old| old.metadata.len() < metadata.len());
+            if pending.len() >= PENDING_MAX || (grows && rows.are_full(&request.group_id, Budget::Offsets)) {
                 return ErrorCode::INVALID_COMMIT_OFFSET_SIZE;
             }
             let new = Committed { offset: new.committed_offset, leader_epoch: new.committed_leader_epoch, metadata };
-            rows.put(&request.group_id, Key::Offset(topic, partition), &new);
-            self.insert(topic, partition, new);
+            match producer_id {
+                Some(producer_id) => pending.push(Pending { producer_id, offset: new }),
+                None => self.set_committed(rows, &request.group_id, &key, new),
+            }
+            self.set_pending(rows, &request.group_id, key, pending);
             ErrorCode::NONE
         })
     }
 
+    pub(super) fn write_marker(&mut self, rows: &mut Rows, group_id: &str, marker: Marker) {
+        let position = |pending: &[Pending]| pending.iter().position(|sent| sent.producer_id == marker.producer_id);
+        let affected =
+            self.pending.iter().filter_map(|(key, pending)| Some((position(pending)?, key.clone(), pending.clone())));
+        for (position, key, mut pending) in affected.collect::<Vec<_>>() {
+            let sent = pending.remove(position);
+            if marker.commit {
+                pending.drain(..position);
+                self.set_committed(rows, group_id, &key, sent.offset);
+            }
+            self.set_pending(rows, group_id, key, pending);
+        }
+    }
+
     /// `None` selects all partitions with an offset. A partition that is named twice is answered once.
-    pub(super) fn fetch(&self, topics: Option<&[OffsetFetchRequestTopic]>) -> Vec<OffsetFetchResponseTopic> {
+    pub(super) fn fetch(
+        &self,
+        topics: Option<&[OffsetFetchRequestTopic]>,
+        require_stable: bool,
+    ) -> Vec<OffsetFetchResponseTopic> {
         let mut wanted = BTreeMap::<&String, BTreeSet<&i32>>::new();
         match topics {
             Some(topics) => {
@@ -78,17 +118,20 @@ impl Offsets {
                     wanted.entry(&topic.name).or_default().extend(&topic.partition_indexes);
                 }
             }
-            None => wanted.extend(self.0.iter().map(|(name, partitions)| (name, partitions.keys().collect()))),
+            None => wanted.extend(self.committed.iter().map(|(name, partitions)| (name, partitions.keys().collect()))),
         }
         let topics = wanted.into_iter().map(|(name, partitions)| {
+            let pending = self.pending.range(all_of(name));
+            let unstable: BTreeSet<_> = pending.take_while(|_| require_stable).map(|((_, index), _)| *index).collect();
             let partitions = partitions.into_iter().map(|&partition_index| {
-                let found = self.get(name, partition_index).cloned().unwrap_or_default();
+                let is_stable = !unstable.contains(&partition_index);
+                let found = self.get(name, partition_index).filter(|_| is_stable).cloned().unwrap_or_default();
                 OffsetFetchResponsePartition {
                     partition_index,
                     committed_offset: found.offset,
                     committed_leader_epoch: found.leader_epoch,
                     metadata: Some(found.metadata),
-                    error_code: ErrorCode::NONE,
+                    error_code: if is_stable { ErrorCode::NONE } else { ErrorCode::UNSTABLE_OFFSET_COMMIT },
                 }
             });
             OffsetFetchResponseTopic { name: name.clone(), partitions: partitions.collect() }
@@ -97,29 +140,57 @@ impl Offsets {
     }
 
     pub(super) fn topics(&self) -> impl Iterator<Item = (&String, &BTreeMap<i32, Committed>)> {
-        self.0.iter()
+        self.committed.iter()
     }
 
     pub(super) fn insert(&mut self, topic: &str, partition: i32, committed: Committed) {
-        self.0.entry(topic.to_owned()).or_default().insert(partition, committed);
+        self.committed.entry(topic.to_owned()).or_default().insert(partition, committed);
     }
 
     pub(super) fn remove_topic(&mut self, rows: &mut Rows, group_id: &str, topic: &str) {
-        for partition in self.0.remove(topic).unwrap_or_default().into_keys() {
+        if !self.pending.is_empty() {
+            for ((_, partition), _) in self.pending.extract_if(all_of(topic), |_, _| true) {
+                rows.delete(group_id, Key::Pending(topic, partition));
+            }
+        }
+        for partition in self.committed.remove(topic).unwrap_or_default().into_keys() {
             rows.delete(group_id, Key::Offset(topic, partition));
         }
     }
 
     pub(super) fn clear(&mut self, rows: &mut Rows, group_id: &str) {
-        while let Some(topic) = self.0.keys().next().cloned() {
+        for (topic, partition) in std::mem::take(&mut self.pending).into_keys() {
+            rows.delete(group_id, Key::Pending(&topic, partition));
+        }
+        while let Some(topic) = self.committed.keys().next().cloned() {
             self.remove_topic(rows, group_id, &topic);
         }
     }
 
+    fn set_committed(&mut self, rows: &mut Rows, group_id: &str, (topic, partition): &(String, i32), new: Committed) {
+        rows.put(group_id, Key::Offset(topic, *partition), &new);
+        self.insert(topic, *partition, new);
+    }
+
+    fn set_pending(&mut self, rows: &mut Rows, group_id: &str, key: (String, i32), pending: Vec<Pending>) {
+        if !pending.is_empty() {
+            rows.put(group_id, Key::Pending(&key.0, key.1), &pending);
+            self.pending.insert(key, pending);
+        } else if self.pending.remove(&key).is_some() {
+            rows.delete(group_id, Key::Pending(&key.0, key.1));
+        }
+    }
+
     fn get(&self, topic: &str, partition: i32) -> Option<&Committed> {
-        self.0.get(topic)?.get(&partition)
+        self.committed.get(topic)?.get(&partition)
     }
 }
 
+fn all_of(topic: &str) -> RangeInclusive<(String, i32)> {
+    (topic.to_owned(), 0)..=(topic.to_owned(), i32::MAX)
+}
+
+/// Open transactions with an offset for the same partition. More than one is unusual.
+const PENDING_MAX: usize = 16;
 /// Kafka's default for `offset.metadata.max.bytes`.
 const METADATA_BYTES_MAX: usize = 4096;

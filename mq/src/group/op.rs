@@ -145,17 +145,13 @@ impl Wire for Op {
     }
 
     fn encode(&self, writer: &mut Writer) {
-        fn put(writer: &mut Writer, kind: i8, body: &impl Wire) {
-            kind.encode(writer);
-            body.encode(writer);
-        }
         match self {
-            Self::Join(body) => put(writer, 1, body),
-            Self::Sync(body) => put(writer, 2, body),
-            Self::Leave(body) => put(writer, 3, body),
-            Self::Commit(body) => put(writer, 4, body),
-            Self::Delete(body) => put(writer, 5, body),
-            Self::Expire(body) => put(writer, 6, body),
+            Self::Join(body) => writer.variant(1, body),
+            Self::Sync(body) => writer.variant(2, body),
+            Self::Leave(body) => writer.variant(3, body),
+            Self::Commit(body) => writer.variant(4, body),
+            Self::Delete(body) => writer.variant(5, body),
+            Self::Expire(body) => writer.variant(6, body),
         }
     }
 }

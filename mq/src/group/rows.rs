@@ -12,6 +12,7 @@ pub(super) enum Key<'a> {
     Header,
     Member(&'a str),
     Offset(&'a str, i32),
+    Pending(&'a str, i32),
 }
 
 impl<'a> Key<'a> {
@@ -20,6 +21,7 @@ impl<'a> Key<'a> {
             Self::Header => [b"h", b"", b""],
             Self::Member(id) => [b"m", id.as_bytes(), b""],
             Self::Offset(topic, partition) => [b"o", topic.as_bytes(), &partition.to_be_bytes()],
+            Self::Pending(topic, partition) => [b"p", topic.as_bytes(), &partition.to_be_bytes()],
         };
         let [kind, name, number] = rest;
         [&(group_id.len() as u16).to_be_bytes(), group_id.as_bytes(), kind, name, number].concat().into()
@@ -32,9 +34,10 @@ impl<'a> Key<'a> {
             let key = match rest {
                 b"h" => Self::Header,
                 [b'm', id @ ..] => Self::Member(str::from_utf8(id).ok()?),
-                [b'o', rest @ ..] => {
+                [kind @ (b'o' | b'p'), rest @ ..] => {
                     let (topic, partition) = rest.split_last_chunk()?;
-                    Self::Offset(str::from_utf8(topic).ok()?, i32::from_be_bytes(*partition))
+                    let key = if *kind == b'o' { Self::Offset } else { Self::Pending };
+                    key(str::from_utf8(topic).ok()?, i32::from_be_bytes(*partition))
                 }
                 _ => return None,
             };
@@ -128,7 +131,7 @@ impl Rows {
         for usage in [&mut *group, &mut self.total] {
             let bytes = match key {
                 Key::Header | Key::Member(_) => &mut usage.members,
-                Key::Offset(..) => &mut usage.offsets,
+                Key::Offset(..) | Key::Pending(..) => &mut usage.offsets,
             };
             *bytes = *bytes + new.1 - old.1;
         }

@@ -12,7 +12,7 @@ use super::Queue;
 use super::partition::Cursor;
 use super::plan::{Plan, Store};
 use super::rows::PartitionId;
-use crate::{Batch, QueueError};
+use crate::{Aborted, Batch, QueueError};
 
 /// A consumer's request for records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,6 +25,8 @@ pub struct Fetch {
     pub bytes_max: usize,
     /// The longest wait for `bytes_min`.
     pub wait: Nanos,
+    /// Stops at the last stable offset and lists aborted transactions.
+    pub read_committed: bool,
 }
 
 /// Where a [`Fetch`] reads.
@@ -45,6 +47,10 @@ pub struct FetchPartition {
 pub struct Fetched {
     /// The offset that the next appended record gets.
     pub high_watermark: i64,
+    /// All Kafka transactions below this offset have ended.
+    pub last_stable_offset: i64,
+    /// With `read_committed`, the transactions to skip. See [`CommittedFilter`](crate::CommittedFilter).
+    pub aborted: Vec<Aborted>,
     /// The partition's lowest offset.
     pub log_start_offset: i64,
     /// Batches in order, with gaps only in a compacted topic. Each element holds one or more whole ones.
@@ -72,6 +78,8 @@ struct Part {
     fetched: Fetched,
     /// It is done unless the records are in the store.
     cursor: Cursor,
+    /// The end of the partition at this isolation level.
+    visible_end: i64,
 }
 
 /// What the remaining partitions of a fetch may use.
@@ -86,11 +94,20 @@ impl Queue {
     pub fn fetch(&self, fetch: &Fetch) -> FetchPlan {
         let bytes = fetch.bytes_max.min(FETCH_BYTES_MAX);
         let mut budget = Budget { bytes, at_least_one: true, served: BTreeSet::new() };
-        let parts = fetch.partitions.iter().map(|wanted| self.fetch_partition(wanted, &mut budget)).collect();
+        let parts = fetch
+            .partitions
+            .iter()
+            .map(|wanted| self.fetch_partition(wanted, fetch.read_committed, &mut budget))
+            .collect();
         FetchPlan { store: self.store.clone(), parts, bytes_max: bytes - budget.bytes }
     }
 
-    fn fetch_partition(&self, wanted: &FetchPartition, budget: &mut Budget) -> Result<Part, QueueError> {
+    fn fetch_partition(
+        &self,
+        wanted: &FetchPartition,
+        read_committed: bool,
+        budget: &mut Budget,
+    ) -> Result<Part, QueueError> {
         let id = self.topics.partition(&wanted.topic, wanted.partition)?;
         let partition = self.partitions.get(id);
         let (high_watermark, evicted) = (partition.end_offset(), partition.evicted());
@@ -98,17 +115,26 @@ impl Queue {
         if !(log_start_offset..=high_watermark).contains(&wanted.offset) {
             return Err(QueueError::OffsetOutOfRange);
         }
-        let has_records = wanted.offset < high_watermark && budget.served.insert(id);
+        let last_stable_offset = self.last_stable_offset(id);
+        let visible_end = if read_committed { last_stable_offset } else { high_watermark };
+        let has_records = wanted.offset < visible_end && budget.served.insert(id);
         let bytes_max = if has_records { wanted.bytes_max.min(budget.bytes) } else { 0 };
         let at_least_one = has_records && std::mem::take(&mut budget.at_least_one);
         let in_store = wanted.offset < evicted.end_offset;
-        let end_offset = if in_store { evicted.end_offset } else { high_watermark };
-        let mut cursor = Cursor::new(wanted.offset..end_offset, bytes_max, at_least_one);
+        let mut offsets = wanted.offset..if in_store { evicted.end_offset.min(visible_end) } else { visible_end };
+        let lists_aborted = read_committed && (bytes_max > 0 || at_least_one);
+        let aborted = if lists_aborted { self.isolation.aborted(id, &mut offsets) } else { Vec::new() };
+        let mut cursor = Cursor::new(offsets, bytes_max, at_least_one);
         let records = if in_store { Vec::new() } else { partition.read(&mut cursor) };
         // The size of a read from the store is not known yet, so it is charged the most that it can take.
         let used = if in_store { evicted.bytes.min(bytes_max as u64) as usize } else { size(&records) };
         budget.bytes = budget.bytes.saturating_sub(used);
-        Ok(Part { id, fetched: Fetched { high_watermark, log_start_offset, records }, cursor })
+        Ok(Part {
+            id,
+            fetched: Fetched { high_watermark, last_stable_offset, aborted, log_start_offset, records },
+            cursor,
+            visible_end,
+        })
     }
 }
 
@@ -121,7 +147,7 @@ impl FetchPlan {
     /// The size of the result, if it reaches the end of every partition. Otherwise waiting would not improve it.
     pub(super) fn bytes_if_caught_up(&self) -> Option<usize> {
         let parts = self.parts.iter().map(|part| part.as_ref().ok());
-        let caught_up = parts.map(|part| part.filter(|part| part.cursor.offset == part.fetched.high_watermark));
+        let caught_up = parts.map(|part| part.filter(|part| part.cursor.offset >= part.visible_end));
         caught_up.map(|part| Some(size(&part?.fetched.records))).sum()
     }
 
@@ -144,9 +170,14 @@ impl Plan for FetchPlan {
 }
 
 impl Part {
+    fn into_fetched(mut self) -> Fetched {
+        self.fetched.aborted.retain(|aborted| aborted.first_offset < self.cursor.offset);
+        self.fetched
+    }
+
     fn finish(mut self, store: &Store, read_bytes: &mut usize) -> Result<Fetched, QueueError> {
         if self.cursor.is_done() || *read_bytes >= READ_BYTES_MAX {
-            return Ok(self.fetched);
+            return Ok(self.into_fetched());
         }
         let read = store.read_until(self.id, self.cursor.offset, |chunk| {
             *read_bytes += chunk.len();
@@ -158,7 +189,7 @@ impl Part {
         if self.fetched.records.is_empty() && !self.cursor.is_done() {
             return read.and(Err(QueueError::Storage));
         }
-        Ok(self.fetched)
+        Ok(self.into_fetched())
     }
 }
 

@@ -11,6 +11,7 @@
 
 pub(crate) mod cleanup;
 pub(crate) mod fetch;
+pub(crate) mod isolation;
 pub(crate) mod offsets;
 mod partition;
 mod partitions;
@@ -28,12 +29,14 @@ use bytes::Bytes;
 use prost::Message;
 use triune_storage::{OrderedStore, StoreBatch, StoreError};
 
+use self::isolation::Isolation;
 use self::partitions::Partitions;
 use self::plan::Store;
 use self::producers::Producers;
 use self::rows::PartitionId;
 use self::topics::{NewTopic, TopicChange, TopicDescription, Topics};
 use crate::batch::BatchView;
+use crate::wire::ErrorCode;
 use crate::{Batch, QueueError, tables};
 
 /// Topics, their records and the state of idempotent producers.
@@ -46,6 +49,7 @@ pub struct Queue {
     topics: Topics,
     partitions: Partitions,
     producers: Producers,
+    isolation: Isolation,
 }
 
 /// A batch and its destination.
@@ -122,6 +126,7 @@ impl Queue {
             topics: Topics::load(&*view)?,
             partitions: Partitions::load(&*view)?,
             producers: Producers::load(&*view)?,
+            isolation: Isolation::load(&*view)?,
         })
     }
 
@@ -181,6 +186,7 @@ impl Queue {
     pub fn delete_topic(&mut self, name: &str) -> Result<TopicDescription, QueueError> {
         let topic = self.topics.delete(name)?;
         self.partitions.delete_topic(topic.number);
+        self.isolation.delete_topic(topic.number);
         let dropped = self.producers.delete_topic(topic.number);
         self.totals.undeleted_from = self.totals.undeleted_from.max(self.id_above(dropped));
         self.chain([topic.number]);
@@ -200,8 +206,16 @@ impl Queue {
     /// `now_ms` expires idle producers and must be equal on all replicas.
     ///
     /// # Errors
-    /// If the partition does not exist, or the batch is out of sequence or against the topic's settings.
+    /// If the partition does not exist, or the batch is transactional, out of sequence or against the topic's settings.
     pub fn append(&mut self, append: &Append, now_ms: u64) -> Result<Appended, QueueError> {
+        if append.batch.transaction().is_some() {
+            return Err(OUTSIDE_TRANSACTION);
+        }
+        self.append_admitted(append, now_ms)
+    }
+
+    /// Also takes a transactional batch. The caller guarantees that a marker will follow.
+    pub(crate) fn append_admitted(&mut self, append: &Append, now_ms: u64) -> Result<Appended, QueueError> {
         let topic = self.topics.get(&append.topic).ok_or(QueueError::UnknownTopicOrPartition)?;
         let id = topic.partition(append.partition)?;
         let batch = append.batch.view();
@@ -220,6 +234,11 @@ impl Queue {
             }
             // A batch that is already stored succeeds even if the settings have changed since.
             allowed?;
+            if append.batch.transaction().is_some() {
+                self.isolation.begin(id, sequence.producer_id, end_offset);
+            } else if self.isolation.first_offset(id, sequence.producer_id).is_some() {
+                return Err(OUTSIDE_TRANSACTION);
+            }
             self.producers.record(id, sequence, span, now_ms);
             // An id from another cluster must never be issued here: its new owner's batches would pass for duplicates.
             if (self.totals.next_producer_id..i64::MAX / 2).contains(&sequence.producer_id) {
@@ -244,6 +263,7 @@ impl Queue {
         self.topics.take_rows(batch);
         self.partitions.take_rows(batch);
         self.producers.take_rows(batch);
+        self.isolation.take_rows(batch);
     }
 
     /// Ends a checkpoint: all rows taken so far are committed. Evicts the oldest committed records until memory holds
@@ -295,6 +315,8 @@ impl Queue {
         }
     }
 }
+
+const OUTSIDE_TRANSACTION: QueueError = QueueError::Transaction(ErrorCode::INVALID_TXN_STATE);
 
 #[cfg(test)]
 mod tests;

@@ -32,6 +32,8 @@ pub enum OffsetTarget {
     Earliest,
     /// The high watermark.
     Latest,
+    /// The last stable offset, where `read_committed` ends.
+    LastStable,
     /// The first record with the highest timestamp.
     MaxTimestamp,
     /// The first record whose timestamp is at least this, in ms since 1970.
@@ -94,6 +96,7 @@ impl Queue {
         let timestamp_ms = match query.target {
             OffsetTarget::Earliest => return Ok(Search::Done { offset: partition.start_offset() }),
             OffsetTarget::Latest => return Ok(Search::Done { offset: partition.end_offset() }),
+            OffsetTarget::LastStable => return Ok(Search::Done { offset: self.last_stable_offset(id) }),
             OffsetTarget::MaxTimestamp => partition.end().max_timestamp_ms.unwrap_or(0),
             OffsetTarget::Time(timestamp_ms) => timestamp_ms,
         };

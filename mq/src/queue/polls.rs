@@ -15,8 +15,8 @@ use super::rows::PartitionId;
 pub struct Polls<T> {
     by_ticket: BTreeMap<T, Poll>,
     by_deadline: BTreeSet<(Nanos, T)>,
-    /// For each ticket, the size of the partition that is already counted.
-    by_partition: BTreeMap<PartitionId, BTreeMap<T, u64>>,
+    /// For each ticket, the size and the last stable offset of the partition when it was last counted.
+    by_partition: BTreeMap<PartitionId, BTreeMap<T, (u64, i64)>>,
 }
 
 #[derive(Debug)]
@@ -36,7 +36,7 @@ impl<T: Copy + Ord> Polls<T> {
             return Some(plan);
         }
         for id in plan.partitions() {
-            self.by_partition.entry(id).or_default().insert(ticket, queue.partitions.get(id).end().bytes);
+            self.by_partition.entry(id).or_default().insert(ticket, progress(queue, id));
         }
         let deadline = now.after(fetch.wait);
         self.by_deadline.insert((deadline, ticket));
@@ -51,9 +51,13 @@ impl<T: Copy + Ord> Polls<T> {
         let due = self.by_deadline.iter().take_while(|(deadline, _)| topic_deleted || *deadline <= now);
         let mut ready: Vec<T> = due.map(|(_, ticket)| *ticket).collect();
         for id in grown {
-            let bytes = queue.partitions.get(id).end().bytes;
-            for (ticket, counted) in self.by_partition.get_mut(&id).into_iter().flatten() {
+            let Some(tickets) = self.by_partition.get_mut(&id) else { continue };
+            let (bytes, stable) = progress(queue, id);
+            for (ticket, (counted, stable_before)) in tickets {
                 let poll = self.by_ticket.get_mut(ticket).expect("the indexes list only waiting fetches");
+                if std::mem::replace(stable_before, stable) == stable && poll.fetch.read_committed {
+                    continue;
+                }
                 poll.missing_bytes = poll.missing_bytes.saturating_sub(bytes - std::mem::replace(counted, bytes));
                 if poll.missing_bytes == 0 {
                     ready.push(*ticket);
@@ -91,4 +95,8 @@ impl<T> Default for Polls<T> {
     fn default() -> Self {
         Self { by_ticket: BTreeMap::new(), by_deadline: BTreeSet::new(), by_partition: BTreeMap::new() }
     }
+}
+
+fn progress(queue: &Queue, id: PartitionId) -> (u64, i64) {
+    (queue.partitions.get(id).end().bytes, queue.last_stable_offset(id))
 }

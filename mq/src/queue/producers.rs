@@ -17,6 +17,7 @@ use prost::Message;
 use triune_storage::{StoreBatch, StoreError, StoreView};
 
 use super::rows::{self, PartitionId};
+use crate::wire::ProducerState;
 use crate::{QueueError, Sequence, tables};
 
 /// A partition and a producer id.
@@ -73,6 +74,16 @@ impl Producers {
 
     pub(super) fn len(&self) -> usize {
         self.by_key.len()
+    }
+
+    pub(super) fn describe(&self, id: PartitionId) -> impl Iterator<Item = ProducerState> {
+        self.by_key.range((id, 0)..=(id, i64::MAX)).map(|(&(_, producer_id), producer)| ProducerState {
+            producer_id,
+            producer_epoch: producer.epoch,
+            last_sequence: producer.batches.last().map_or(-1, |span| span.last),
+            last_timestamp: producer.used_secs.cast_signed() * 1000,
+            ..Default::default()
+        })
     }
 
     /// Returns the base offset if the batch is a duplicate. `remembered`: no state of this producer was ever dropped.

@@ -57,7 +57,13 @@ fn send(queue: &mut Queue, (producer_id, epoch, first): (i64, i16, i32), now_ms:
 pub(super) fn fetch(from: &[(i32, i64)], bytes_max: usize) -> Fetch {
     let partition =
         |&(partition, offset): &(i32, i64)| FetchPartition { topic: "t".into(), partition, offset, bytes_max };
-    Fetch { partitions: from.iter().map(partition).collect(), bytes_min: 1, bytes_max, wait: Nanos(100) }
+    Fetch {
+        partitions: from.iter().map(partition).collect(),
+        bytes_min: 1,
+        bytes_max,
+        wait: Nanos(100),
+        read_committed: false,
+    }
 }
 
 fn counts(plan: impl Plan<Item = Fetched>) -> Vec<Result<usize, QueueError>> {

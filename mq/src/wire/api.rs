@@ -10,6 +10,7 @@ use super::codec::{DecodeError, Reader, Wire, Writer};
 use super::groups::*;
 use super::records::*;
 use super::sasl::*;
+use super::transactions::*;
 
 /// Ties the body of a request to its API.
 pub trait Api: Wire {
@@ -77,7 +78,7 @@ macro_rules! apis {
 
 // Key, name, versions, first flexible version (99 if none), messages.
 apis! {
-     0 Produce         3..=11,  9, ProduceRequest => ProduceResponse;
+     0 Produce         3..=12,  9, ProduceRequest => ProduceResponse;
      1 Fetch           4..=12, 12, FetchRequest => FetchResponse;
      2 ListOffsets     1..=7,   6, ListOffsetsRequest => ListOffsetsResponse;
      3 Metadata        0..=13,  9, MetadataRequest => MetadataResponse;
@@ -95,8 +96,12 @@ apis! {
     19 CreateTopics    2..=7,   5, CreateTopicsRequest => CreateTopicsResponse;
     20 DeleteTopics    1..=5,   4, DeleteTopicsRequest => DeleteTopicsResponse;
     21 DeleteRecords   0..=2,   2, DeleteRecordsRequest => DeleteRecordsResponse;
-    22 InitProducerId  0..=4,   2, InitProducerIdRequest => InitProducerIdResponse;
+    22 InitProducerId  0..=5,   2, InitProducerIdRequest => InitProducerIdResponse;
     23 OffsetForLeaderEpoch 2..=4, 4, OffsetForLeaderEpochRequest => OffsetForLeaderEpochResponse;
+    24 AddPartitionsToTxn 0..=3,   3, AddPartitionsToTxnRequest => TxnPartitionsResponse;
+    25 AddOffsetsToTxn 0..=4,   3, AddOffsetsToTxnRequest => AddOffsetsToTxnResponse;
+    26 EndTxn          0..=5,   3, EndTxnRequest => EndTxnResponse;
+    28 TxnOffsetCommit 0..=5,   3, TxnOffsetCommitRequest => TxnPartitionsResponse;
     32 DescribeConfigs 1..=4,   4, DescribeConfigsRequest => DescribeConfigsResponse;
     33 AlterConfigs    0..=2,   2, AlterConfigsRequest => AlterConfigsResponse;
     36 SaslAuthenticate 0..=2,   2, SaslAuthenticateRequest => SaslAuthenticateResponse;
@@ -106,6 +111,9 @@ apis! {
     48 DescribeClientQuotas 0..=0,   1, DescribeClientQuotasRequest => DescribeClientQuotasResponse;
     50 DescribeUserScramCredentials 0..=0,   0, DescribeUserScramCredentialsRequest => DescribeUserScramCredentialsResponse;
     51 AlterUserScramCredentials 0..=0,   0, AlterUserScramCredentialsRequest => AlterUserScramCredentialsResponse;
+    61 DescribeProducers 0..=0,   0, DescribeProducersRequest => DescribeProducersResponse;
+    65 DescribeTransactions 0..=0,   0, DescribeTransactionsRequest => DescribeTransactionsResponse;
+    66 ListTransactions 0..=1,   0, ListTransactionsRequest => ListTransactionsResponse;
 }
 
 /// What precedes the body of a request.

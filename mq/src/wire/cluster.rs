@@ -1,6 +1,6 @@
 //! Messages about brokers, topics and their settings.
 
-use super::codec::messages;
+use super::codec::{DecodeError, Reader, Wire, Writer, messages};
 use super::error_code::ErrorCode;
 
 messages! {
@@ -9,15 +9,48 @@ messages! {
         client_software_version [3..]: String,
     }
 
-    pub struct ApiVersionsResponse {
-        error_code: ErrorCode,
-        api_keys: Vec<ApiVersion>,
-        throttle_time_ms [1..]: i32,
-    }
     pub struct ApiVersion {
         api_key: i16,
         min_version: i16,
         max_version: i16,
+    }
+    pub struct Feature {
+        name: String,
+        min_version: i16,
+        max_version: i16,
+    }
+}
+
+#[allow(missing_docs, reason = "Kafka's protocol guide describes the fields")]
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ApiVersionsResponse {
+    pub error_code: ErrorCode,
+    pub api_keys: Vec<ApiVersion>,
+    /// Each is also finalized at its highest version. Decoding skips them.
+    pub supported_features: Vec<Feature>,
+}
+
+impl Wire for ApiVersionsResponse {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self { error_code: reader.read()?, api_keys: reader.read()?, supported_features: Vec::new() })
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        let (throttle_time_ms, features_epoch) = (0_i32, 1_i64);
+        self.error_code.encode(writer);
+        self.api_keys.encode(writer);
+        if writer.version >= 1 {
+            throttle_time_ms.encode(writer);
+        }
+        // librdkafka asks for version 3, and its older releases misread some tagged fields.
+        if writer.version < 4 {
+            return writer.empty_tags();
+        }
+        let mut finalized = self.supported_features.clone();
+        finalized.iter_mut().for_each(|feature| feature.min_version = feature.max_version);
+        writer.tags(&[&|tag| self.supported_features.encode(tag), &|tag| features_epoch.encode(tag), &|tag| {
+            finalized.encode(tag)
+        }]);
     }
 }
 

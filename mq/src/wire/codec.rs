@@ -3,6 +3,8 @@
 //! Lengths have two encodings. Classic versions use a signed integer, with -1 for null. Flexible versions (KIP-482) use
 //! a varint of the length plus one, and end each structure with a list of tagged fields.
 
+use std::collections::BTreeSet;
+
 use bytes::{Buf as _, Bytes};
 
 /// A value with an encoding in the Kafka protocol.
@@ -176,16 +178,36 @@ impl Writer {
         }
     }
 
+    /// Ends a structure with these fields, whose tags count from 0.
+    pub(super) fn tags(&mut self, fields: &[&dyn Fn(&mut Self)]) {
+        self.varint(fields.len());
+        for (tag, encode) in fields.iter().enumerate() {
+            let mut field = Self { version: self.version, flexible: true, ..Self::default() };
+            encode(&mut field);
+            let field = field.to_bytes();
+            self.varint(tag);
+            self.varint(field.len());
+            self.share(&field);
+        }
+    }
+
+    /// Writes one variant of a stored enum.
+    pub(crate) fn variant(&mut self, kind: i8, body: &impl Wire) {
+        kind.encode(self);
+        body.encode(self);
+    }
+
+    fn varint(&mut self, mut rest: usize) {
+        while rest >= 0x80 {
+            self.buffer.push(rest as u8 | 0x80);
+            rest >>= 7;
+        }
+        self.buffer.push(rest as u8);
+    }
+
     fn length(&mut self, width: Width, len: Option<usize>) {
         match width {
-            _ if self.flexible => {
-                let mut rest = len.map_or(0, |len| len + 1);
-                while rest >= 0x80 {
-                    self.buffer.push(rest as u8 | 0x80);
-                    rest >>= 7;
-                }
-                self.buffer.push(rest as u8);
-            }
+            _ if self.flexible => self.varint(len.map_or(0, |len| len + 1)),
             Width::Short => len.map_or(-1, |len| len as i16).encode(self),
             Width::Long => len.map_or(-1, |len| len as i32).encode(self),
         }
@@ -388,6 +410,18 @@ impl<T: Wire> Wire for Vec<T> {
         for element in self {
             element.encode(writer);
         }
+    }
+}
+
+/// Only for stored values: the allocation limit does not count the tree.
+impl<T: Wire + Ord> Wire for BTreeSet<T> {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        reader.read::<Vec<T>>().map(Self::from_iter)
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        writer.length(Width::Long, Some(self.len()));
+        self.iter().for_each(|element| element.encode(writer));
     }
 }
 

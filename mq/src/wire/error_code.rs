@@ -62,6 +62,11 @@ codes! {
     44 POLICY_VIOLATION "the request exceeds a limit of the cluster";
     45 OUT_OF_ORDER_SEQUENCE_NUMBER "an earlier batch of this producer is missing";
     47 INVALID_PRODUCER_EPOCH "the producer has used a newer epoch";
+    48 INVALID_TXN_STATE "the request does not fit the state of the producer's transaction";
+    49 INVALID_PRODUCER_ID_MAPPING "the producer id does not belong to this transactional id";
+    50 INVALID_TRANSACTION_TIMEOUT "the transaction timeout must be between 1 ms and 15 minutes";
+    53 TRANSACTIONAL_ID_AUTHORIZATION_FAILED "the user lacks the right to this transactional id";
+    55 OPERATION_NOT_ATTEMPTED "another part of the request has failed";
     56 KAFKA_STORAGE_ERROR "the broker's disk is full or damaged";
     58 SASL_AUTHENTICATION_FAILED "the user name or password is wrong";
     59 UNKNOWN_PRODUCER_ID "the broker has no state for this producer";
@@ -73,10 +78,13 @@ codes! {
     81 GROUP_MAX_SIZE_REACHED "there is no room for the member";
     82 FENCED_INSTANCE_ID "another member has joined with this instance id";
     87 INVALID_RECORD "the record batch is not valid";
+    88 UNSTABLE_OFFSET_COMMIT "an open transaction may change this offset; retry";
+    90 PRODUCER_FENCED "a newer producer has this transactional id, or the transaction has timed out";
     91 RESOURCE_NOT_FOUND "the user has no such credential";
     92 DUPLICATE_RESOURCE "the request names a credential twice";
     93 UNACCEPTABLE_CREDENTIAL "the name, salt, hash or number of iterations is outside the allowed range";
     100 UNKNOWN_TOPIC_ID "no topic has this id";
+    105 TRANSACTIONAL_ID_NOT_FOUND "the transactional id does not exist";
 }
 
 impl ErrorCode {

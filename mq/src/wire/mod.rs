@@ -7,7 +7,7 @@
 //!
 //! 1. Decoding allocates at most 16 times the size of the input, plus 2 KiB.
 //! 2. Record batches are opaque here. They are never copied when decoded, and large ones not when encoded.
-//! 3. Tagged fields are skipped when decoding and never written.
+//! 3. Tagged fields are skipped when decoding. Only the features in ApiVersions are written.
 //!
 //! Messages and fields have the names of Apache Kafka's protocol guide, which describes them. To add an API, declare
 //! its two messages and add a line to the table in `api.rs`.
@@ -33,6 +33,7 @@ mod records;
 mod sasl;
 #[cfg(test)]
 mod tests;
+mod transactions;
 
 pub use admin::*;
 pub use api::{Api, ApiKey, Request, RequestHeader, decode_response};
@@ -43,3 +44,4 @@ pub use error_code::ErrorCode;
 pub use groups::*;
 pub use records::*;
 pub use sasl::*;
+pub use transactions::*;

@@ -110,7 +110,8 @@ fn queries(order: u64) -> [Query; 3] {
 fn fetch(order: u64, offset: usize) -> Query {
     let partitions =
         vec![FetchPartition { topic: topic(order), partition: 0, offset: offset as i64, bytes_max: 1 << 20 }];
-    mq::Query::Fetch(Fetch { partitions, bytes_min: 0, bytes_max: 1 << 20, wait: Nanos::ZERO }).into()
+    mq::Query::Fetch(Fetch { partitions, bytes_min: 0, bytes_max: 1 << 20, wait: Nanos::ZERO, read_committed: false })
+        .into()
 }
 
 /// Returns the values of a fetch and the partition's length. A missing topic counts as empty.

@@ -19,6 +19,8 @@ use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::Nanos;
 
+use crate::transactions::TransactionalClient;
+
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 5] =
     ["batch acknowledged", "batch repeated", "fetch from memory", "fetch from the store", "fetch without records"];
@@ -37,6 +39,7 @@ pub struct QueueClients {
     has_topic: bool,
     next_value: u64,
     seen: Records,
+    transactional: TransactionalClient,
 }
 
 #[derive(Debug)]
@@ -67,12 +70,24 @@ impl QueueClients {
             roles.map(|role| Client { role, partition, values: Vec::new(), end_min: None })
         });
         let (rng, idle) = (rng.fork("queue"), clients.collect());
-        Self { rng, idle, open: BTreeMap::new(), has_topic: false, next_value: 0, seen: Records::new() }
+        Self {
+            rng,
+            idle,
+            open: BTreeMap::new(),
+            has_topic: false,
+            next_value: 0,
+            seen: Records::new(),
+            transactional: TransactionalClient::default(),
+        }
     }
 
     /// Lets an idle client call one of the `members`.
     pub fn call(&mut self, id: RequestId, members: &[usize]) -> Option<(usize, Call)> {
         let member = *self.rng.pick(members)?;
+        if self.transactional.open.is_none() && self.rng.below(4) == 0 {
+            self.transactional.open = Some((id, member));
+            return Some((member, self.transactional.call()));
+        }
         let mut client = self.idle.swap_remove(self.rng.index(self.idle.len())?);
         let call = self.next_call(&mut client);
         self.open.insert(id, (member, client));
@@ -80,14 +95,15 @@ impl QueueClients {
     }
 
     pub fn waits_for(&self, id: RequestId) -> bool {
-        self.open.contains_key(&id)
+        self.open.contains_key(&id) || self.transactional.open.is_some_and(|(open, _)| open == id)
     }
 
     pub fn is_idle(&self) -> bool {
-        self.open.is_empty()
+        self.open.is_empty() && self.transactional.open.is_none()
     }
 
     pub fn member_stopped(&mut self, member: usize) {
+        self.transactional.open.take_if(|(_, at)| *at == member);
         self.idle.extend(self.open.extract_if(.., |_, (at, _)| *at == member).map(|(_, (_, client))| client));
     }
 
@@ -97,6 +113,9 @@ impl QueueClients {
         result: Result<Reply, Refusal>,
         counters: &mut Counters,
     ) -> Result<(), String> {
+        if self.transactional.open.take_if(|(open, _)| *open == id).is_some() {
+            return self.transactional.answered(result, &mut self.rng, counters);
+        }
         let (_, mut client) = self.open.remove(&id).expect("the caller checked");
         let checked = match result {
             Ok(Reply::Mq(answer)) => self.check_answer(&mut client, answer, counters),
@@ -110,7 +129,9 @@ impl QueueClients {
 
     /// Checks the members' stores after their last flush.
     pub fn judge(&self, stores: impl Iterator<Item = Arc<dyn OrderedStore>>) -> Result<(), String> {
-        let all: BTreeSet<Records> = stores.map(read_all).collect();
+        let stores: Vec<_> = stores.collect();
+        stores.iter().try_for_each(|store| self.transactional.judge(Arc::clone(store)))?;
+        let all: BTreeSet<Records> = stores.into_iter().map(read_all).collect();
         let (1, Some(stored)) = (all.len(), all.first()) else { return Err("queue: the members differ".into()) };
         if let Some(lost) = self.seen.iter().find(|(at, value)| stored.get(at) != Some(value)) {
             return Err(format!("queue: {lost:?} is lost"));
@@ -227,7 +248,7 @@ impl QueueClients {
 
 fn fetch(partition: i32, offset: i64, bytes_max: usize) -> Fetch {
     let partitions = vec![FetchPartition { topic: TOPIC.into(), partition, offset, bytes_max }];
-    Fetch { partitions, bytes_min: 1, bytes_max, wait: Nanos::from_millis(100) }
+    Fetch { partitions, bytes_min: 1, bytes_max, wait: Nanos::from_millis(100), read_committed: false }
 }
 
 fn values(fetched: &Fetched) -> impl Iterator<Item = (i64, Bytes)> {

@@ -9,6 +9,8 @@
 //! 3. A compacted chunk keeps its last batch, if need be without records, so that consumers reach its end.
 //! 4. Compressed batches, which a topic accepts only while it is not compacted, stay whole. The tombstones after such
 //!    a batch stay too.
+//! 5. Aborted records replace nothing and are removed, as are commit markers. Abort markers stay: without one, a consumer
+//!    would skip the producer's later transactions too.
 //!
 //! Source: Apache Kafka's documentation, "Log Compaction".
 
@@ -44,7 +46,7 @@ enum Phase {
 #[derive(Default)]
 struct Rewrite {
     chunk: Vec<u8>,
-    /// Where the last batch begins, if it has no records.
+    /// Where the last batch begins, if it has no records or is a commit marker.
     empty_tail: Option<usize>,
     replaced: Vec<i64>,
     read_bytes: usize,
@@ -124,7 +126,7 @@ impl Pass {
         }
         self.mapped_end = batch.end_offset();
         self.mapped_bytes += batch.len() as u64;
-        if batch.compression() == Compression::None {
+        if batch.compression() == Compression::None && !batch.is_marker() && !self.job.aborted.contain(batch) {
             for (key, offset) in batch.records().flatten().filter_map(|record| Some((record.key?, record.offset))) {
                 if self.last_offsets.insert(key.to_vec(), offset).is_none() {
                     self.map_bytes += key.len() + MAP_ENTRY_BYTES;
@@ -170,10 +172,14 @@ impl Pass {
         step.chunk.truncate(start);
         step.read_bytes += batch.len();
         self.rewritten_end = batch.end_offset();
-        if batch.compression() != Compression::None {
+        let is_aborted = self.job.aborted.contain(batch);
+        if batch.is_marker() {
+            batch.stamp(batch.base_offset(), &mut step.chunk);
+            step.empty_tail = batch.is_commit_marker().then_some(start);
+        } else if batch.compression() != Compression::None {
             self.passed_compressed = true;
             batch.stamp(batch.base_offset(), &mut step.chunk);
-        } else if batch.filter(&mut |record| self.keeps(record), &mut step.chunk) == 0 {
+        } else if batch.filter(&mut |record| !is_aborted && self.keeps(record), &mut step.chunk) == 0 {
             step.empty_tail = Some(start);
         }
     }

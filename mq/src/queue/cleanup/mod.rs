@@ -23,6 +23,7 @@ use prost::Message;
 
 use self::compaction::Pass;
 use super::Queue;
+use super::isolation::AbortedRanges;
 use super::plan::Store;
 use super::rows::PartitionId;
 use super::topics::Topic;
@@ -123,6 +124,8 @@ struct Job {
     /// All bytes that were ever appended.
     appended_bytes: u64,
     stable_end: i64,
+    /// Those that compaction has not passed yet.
+    aborted: AbortedRanges,
     now_ms: i64,
 }
 
@@ -171,6 +174,7 @@ impl Queue {
         let current = (topic.number, topic.version, self.partitions.get(id).progress().version + 1);
         (current == (cleanup.topic_number, cleanup.topic_version, progress.version)).then(|| {
             self.partitions.clean(id, cleanup);
+            self.isolation.forget_aborted((id, i64::MIN)..(id, progress.trimmed_end));
             self.chain([id.topic, id.index as u64, progress.removed_bytes, crc32c::crc32c(&cleanup.chunk).into()]);
         })
     }
@@ -181,16 +185,22 @@ impl Queue {
         if partition.bytes() == 0 || self.partitions.has_uncommitted_compaction(id) {
             return None;
         }
-        let job = Job {
+        let mut job = Job {
             store: self.store.clone(),
             topic: topic.clone(),
             id,
             progress: partition.progress(),
             appended_bytes: partition.end().bytes,
-            stable_end: partition.end_offset(),
+            stable_end: self.last_stable_offset(id),
+            aborted: AbortedRanges::default(),
             now_ms,
         };
-        (job.needs_trim() || job.needs_compaction()).then_some(job)
+        (job.needs_trim() || job.needs_compaction()).then(|| {
+            if topic.settings.compacts() {
+                job.aborted = self.isolation.aborted_from(id, job.progress.compacted_end);
+            }
+            job
+        })
     }
 }
 

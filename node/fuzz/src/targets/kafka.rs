@@ -1,8 +1,13 @@
 //! Requests on the Kafka port. Group requests also run through the log's encoding and the coordinator.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use triune_mq::group::{Coordinator, Entry, Join, Op};
-use triune_mq::wire::{ApiKey, JoinGroupRequest, JoinGroupRequestProtocol, Request, Writer};
+use triune_mq::transaction::{self, Action, Participants, Producer};
+use triune_mq::wire::{ApiKey, JoinGroupRequest, JoinGroupRequestProtocol, Request, TopicPartitions, Writer};
+use triune_mq::{NewTopic, Queue};
+use triune_storage::MemStore;
 
 use super::cap::Cap;
 use super::{PAYLOAD, join, split};
@@ -58,6 +63,38 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     };
     seeds.push(join(&[String::new(), String::new(), format!("-{:032x}", 0)].map(join_as)));
     seeds
+}
+
+/// The input is a list of logged operations on Kafka transactions.
+pub(super) fn transactions(input: &[u8]) -> bool {
+    let (queue, groups) = (&mut Queue::load(Arc::new(MemStore::new())).unwrap(), &mut Coordinator::default());
+    queue.create_topic(&NewTopic::new("t", 2), 0).unwrap();
+    let [mut coordinator, mut loaded] = <[transaction::Coordinator; 2]>::default();
+    for bytes in split(input) {
+        let Ok(op) = Cap::BINARY.check(bytes.len(), || transaction::Op::from_bytes(bytes)) else { return false };
+        coordinator.apply(&mut Participants { queue, groups, stamp_ms: 1 }, &op);
+    }
+    coordinator.take_rows().for_each(|(key, value)| loaded.load_row(&key, &value.unwrap()).unwrap());
+    assert_eq!(loaded, coordinator);
+    true
+}
+
+pub(super) fn transaction_seeds() -> Vec<Vec<u8>> {
+    let actions = [
+        Action::Init { timeout_ms: 1 },
+        Action::AddPartitions(vec![TopicPartitions { name: "t".into(), partitions: vec![0] }]),
+        Action::AddGroup("g".into()),
+        Action::CommitOffsets(Default::default()),
+        Action::Expire { number: 0 },
+        Action::End { commit: true },
+    ];
+    let op = |action| transaction::Op {
+        transactional_id: "id".into(),
+        producer: Producer { id: 0, epoch: 0 },
+        v2: true,
+        action,
+    };
+    vec![join(&actions.map(|action| op(action).to_bytes()))]
 }
 
 fn encode(request: &Request, version: i16) -> Bytes {

@@ -81,7 +81,7 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the offsets that each of the partitions holds.
+    /// Returns the offsets that each of the partitions holds, up to the oldest open transaction.
     pub(super) fn offsets(&mut self, topic: &str, partitions: Range<i32>) -> anyhow::Result<Vec<Range<i64>>> {
         let mut list = |timestamp| self.offsets_at(topic, partitions.clone(), timestamp);
         Ok(list(EARLIEST)?.into_iter().zip(list(LATEST)?).map(|(start, end)| start..end).collect())
@@ -96,7 +96,7 @@ impl Client {
     ) -> anyhow::Result<Vec<i64>> {
         let wanted = |partition_index| ListOffsetsPartition { partition_index, timestamp, ..Default::default() };
         let topics = vec![ListOffsetsTopic { name: topic.into(), partitions: partitions.map(wanted).collect() }];
-        let response = self.call(&ListOffsetsRequest { replica_id: -1, isolation_level: 0, topics })?;
+        let response = self.call(&ListOffsetsRequest { replica_id: -1, isolation_level: READ_COMMITTED, topics })?;
         let found = response.topics.iter().flat_map(|topic| &topic.partitions);
         found.map(|found| Ok(found.error_code.into_result().map(|()| found.offset)?)).collect()
     }
@@ -195,6 +195,7 @@ fn round_trip(stream: &mut dyn Stream, request: &[u8]) -> io::Result<Vec<u8>> {
     Ok(response)
 }
 
+pub(super) const READ_COMMITTED: i8 = 1;
 const EARLIEST: i64 = -2;
 const LATEST: i64 = -1;
 /// A member holds a request for up to 10 s during an election.

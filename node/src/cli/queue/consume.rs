@@ -1,4 +1,6 @@
 //! `triune consume`: prints the records of a topic. It joins no group and commits nothing.
+//!
+//! It reads with `read_committed`, so it skips aborted transactions and stops at the oldest open one.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, IsTerminal as _, Write};
@@ -7,9 +9,9 @@ use std::ops::Range;
 use anyhow::Context as _;
 use clap::Args;
 use triune_mq::wire::{FetchPartition, FetchRequest, FetchTopic};
-use triune_mq::{Batch, Record};
+use triune_mq::{Batch, CommittedFilter, Record};
 
-use super::client::{Brokers, Client, select_partitions};
+use super::client::{Brokers, Client, READ_COMMITTED, select_partitions};
 use super::progress::Progress;
 
 #[derive(Debug, Args)]
@@ -53,10 +55,10 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
         if unread.is_empty() {
             break;
         }
-        for (partition, batch) in fetch(&mut client, &topic, &unread)? {
+        for (partition, batch, is_visible) in fetch(&mut client, &topic, &unread)? {
             let range = unread.get_mut(&partition).context("the response has an unexpected partition")?;
             let hint = || format!("cannot print offset {} of partition {partition}; use kcat", range.start);
-            for record in batch.records().with_context(hint)? {
+            for record in if is_visible { batch.records().with_context(hint)? } else { Vec::new() } {
                 if range.contains(&record.offset) && progress.records < wanted {
                     progress.add(1, print(&mut output, record, key_separator.as_deref())?);
                 }
@@ -68,7 +70,11 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn fetch(client: &mut Client, topic: &str, unread: &BTreeMap<i32, Range<i64>>) -> anyhow::Result<Vec<(i32, Batch)>> {
+fn fetch(
+    client: &mut Client,
+    topic: &str,
+    unread: &BTreeMap<i32, Range<i64>>,
+) -> anyhow::Result<Vec<(i32, Batch, bool)>> {
     let partitions = unread.iter().map(|(&partition, range)| FetchPartition {
         partition,
         fetch_offset: range.start,
@@ -76,13 +82,24 @@ fn fetch(client: &mut Client, topic: &str, unread: &BTreeMap<i32, Range<i64>>) -
         ..Default::default()
     });
     let topics = vec![FetchTopic { topic: topic.into(), partitions: partitions.collect() }];
-    let response = client.call(&FetchRequest { max_wait_ms: 2_000, min_bytes: 1, topics, ..Default::default() })?;
+    let response = client.call(&FetchRequest {
+        max_wait_ms: 2_000,
+        min_bytes: 1,
+        isolation_level: READ_COMMITTED,
+        topics,
+        ..Default::default()
+    })?;
     response.error_code.into_result()?;
     let mut batches = Vec::new();
     for fetched in response.responses.into_iter().flat_map(|topic| topic.partitions) {
         let partition = fetched.partition_index;
         fetched.error_code.into_result().with_context(|| format!("partition {partition} of topic {topic}"))?;
-        batches.extend(fetched.records.0.into_iter().flat_map(Batch::split).map(|batch| (partition, batch)));
+        let aborted = fetched.aborted_transactions.into_iter().flatten();
+        let mut filter = CommittedFilter::new(aborted.map(|aborted| (aborted.producer_id, aborted.first_offset)));
+        for batch in fetched.records.0.into_iter().flat_map(Batch::split) {
+            let is_visible = filter.accepts(&batch);
+            batches.push((partition, batch, is_visible));
+        }
     }
     Ok(batches)
 }

@@ -24,7 +24,7 @@ pub(super) struct Brokers {
     pub(super) all: Vec<MetadataResponseBroker>,
     /// Named as controller, as coordinator and as leader of every partition.
     pub(super) preferred: MetadataResponseBroker,
-    pub(super) own_id: i32,
+    own_id: i32,
 }
 
 impl KafkaDoor {
@@ -66,6 +66,11 @@ impl KafkaDoor {
         })
     }
 
+    /// Clients ask every broker for its groups or transactions and concatenate the answers, so only one may list them.
+    pub(super) async fn answers_lists(&self) -> bool {
+        self.brokers().await.is_none_or(|brokers| brokers.preferred.node_id == brokers.own_id)
+    }
+
     /// Whether a leader is known and connected.
     pub(super) fn knows_leader(&self) -> bool {
         let topology = self.bridge.topology();
@@ -88,7 +93,7 @@ impl KafkaDoor {
         let broker = |key: &str| {
             match request.key_type {
                 GROUP => rights.group(Need::Describe, key)?,
-                TRANSACTION => return Err(Rejection::no_transactions()),
+                TRANSACTION => rights.transactional_id(Need::Describe, key)?,
                 _ => return Err(ErrorCode::INVALID_REQUEST.into()),
             }
             preferred.clone().ok_or_else(|| ErrorCode::COORDINATOR_NOT_AVAILABLE.into())

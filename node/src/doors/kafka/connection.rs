@@ -12,8 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{SemaphorePermit, watch};
 use tokio::time::{Instant, timeout};
 use triune_mq::wire::{
-    ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, DescribeClientQuotasResponse, ErrorCode, ProduceRequest,
-    Request, RequestHeader, SaslAuthenticateResponse, Writer,
+    ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, DescribeClientQuotasResponse, ErrorCode, Feature,
+    ProduceRequest, Request, RequestHeader, SaslAuthenticateResponse, Writer,
 };
 
 use super::KafkaDoor;
@@ -222,7 +222,25 @@ async fn dispatch<'a>(
             out.response(header, &door.alter_configs(rights, request, &[]).await)
         }
         Request::DescribeConfigs(request) => out.response(header, &door.describe_configs(rights, request).await),
-        Request::InitProducerId(request) => out.response(header, &door.init_producer_id(rights, request).await),
+        Request::AddPartitionsToTxn(request) => {
+            out.response(header, &door.add_partitions_to_txn(rights, request, version).await)
+        }
+        Request::AddOffsetsToTxn(request) => {
+            out.response(header, &door.add_offsets_to_txn(rights, request, version).await)
+        }
+        Request::TxnOffsetCommit(request) => {
+            out.response(header, &door.txn_offset_commit(rights, request, version).await)
+        }
+        Request::EndTxn(request) => out.response(header, &door.end_txn(rights, request, version).await),
+        Request::DescribeTransactions(request) => {
+            out.response(header, &door.describe_transactions(rights, request).await)
+        }
+        Request::ListTransactions(request) => out.response(header, &door.list_transactions(rights, request).await),
+        Request::DescribeProducers(request) => out.response(header, &door.describe_producers(rights, request).await),
+        Request::InitProducerId(request) if request.transactional_id.is_some() => {
+            out.response(header, &door.init_transactions(rights, request, version).await)
+        }
+        Request::InitProducerId(_) => out.response(header, &door.init_producer_id(rights).await),
         Request::Fetch(request) => {
             let response = door.fetch(rights, request, room).await;
             out.response(header, &door.without_revoked(&authorize(session, header.key)?, response));
@@ -257,7 +275,8 @@ fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
         min_version: if key == ApiKey::Produce { 0 } else { *key.versions().start() },
         max_version: *key.versions().end(),
     });
-    ApiVersionsResponse { error_code, api_keys: api_keys.collect(), throttle_time_ms: 0 }
+    let supported_features = vec![Feature { name: "transaction.version".into(), min_version: 0, max_version: 2 }];
+    ApiVersionsResponse { error_code, api_keys: api_keys.collect(), supported_features }
 }
 
 /// Bounds the time for which one connection occupies the thread.

@@ -20,7 +20,7 @@ pub(super) enum Kind {
     Read,
     Metadata,
     Admin,
-    /// All group requests are safe to repeat.
+    /// All requests to a coordinator are safe to repeat.
     Group,
     ProducerId,
 }
@@ -53,10 +53,6 @@ impl Rejection {
 
     pub(super) fn refused(refusal: &Refusal, kind: Kind) -> Self {
         Self::new(code_of(refusal, kind), refusal)
-    }
-
-    pub(super) fn no_transactions() -> Self {
-        Self::new(ErrorCode::UNSUPPORTED_VERSION, "Kafka transactions are not supported; remove transactional.id")
     }
 }
 
@@ -91,6 +87,7 @@ impl From<QueueError> for Rejection {
             QueueError::RecordTooLarge => ErrorCode::MESSAGE_TOO_LARGE,
             QueueError::OutOfOrderSequence => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
             QueueError::StaleProducerEpoch => ErrorCode::INVALID_PRODUCER_EPOCH,
+            QueueError::Transaction(code) => code,
             QueueError::Storage => ErrorCode::KAFKA_STORAGE_ERROR,
         };
         Self::new(code, error)

@@ -1,7 +1,7 @@
 //! Fetch and ListOffsets.
 //!
 //! Fetch reads the local replica: everything in it is committed, so lag only delays records. There are no fetch
-//! sessions, and both isolation levels see the same records.
+//! sessions.
 //!
 //! 1. A large request waits for room in a shared budget, and then waits only briefly for records.
 //! 2. A large response holds room in another budget until it is written. Without room, the response is made smaller, so
@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use triune_mq::wire::{
-    ErrorCode, FetchPartitionResponse, FetchRequest, FetchResponse, FetchableTopicResponse,
+    AbortedTransaction, ErrorCode, FetchPartitionResponse, FetchRequest, FetchResponse, FetchableTopicResponse,
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse, Records,
 };
-use triune_mq::{Fetch, FetchPartition, Fetched, FoundOffset, OffsetQuery, OffsetTarget};
+use triune_mq::{Aborted, Fetch, FetchPartition, Fetched, FoundOffset, OffsetQuery, OffsetTarget};
 use triune_transport::Nanos;
 
 use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
@@ -104,12 +104,7 @@ impl KafkaDoor {
                 checks.push(target(wanted.timestamp).map(|target| queries.push(query(target))));
             }
         }
-        let found = match self.read(Query::Offsets(queries)).await {
-            Ok(Answer::Offsets(plan)) => each(finish(plan).await),
-            Ok(other) => unexpected(&other),
-            Err(refusal) => all_refused(checks.len(), &refusal, Kind::Read),
-        };
-        let mut results = merge(checks, found);
+        let mut results = merge(checks, self.find_offsets(queries, request.isolation_level == READ_COMMITTED).await);
         let topics = request.topics.into_iter().map(|topic| {
             let partitions = topic.partitions.iter().zip(&mut results).map(|(wanted, result)| {
                 let mut response =
@@ -125,6 +120,28 @@ impl KafkaDoor {
             ListOffsetsTopicResponse { partitions: partitions.collect(), name: topic.name }
         });
         ListOffsetsResponse { throttle_time_ms: 0, topics: topics.collect() }
+    }
+
+    /// With `read_committed`, a partition ends at its last stable offset.
+    async fn find_offsets(&self, mut queries: Vec<OffsetQuery>, read_committed: bool) -> Results<FoundOffset> {
+        let count = queries.len();
+        if read_committed {
+            queries.extend_from_within(..);
+            queries.iter_mut().skip(count).for_each(|query| query.target = OffsetTarget::LastStable);
+        }
+        let mut found = match self.read(Query::Offsets(queries)).await {
+            Ok(Answer::Offsets(plan)) => each(finish(plan).await),
+            Ok(other) => unexpected(&other),
+            Err(refusal) => all_refused(count, &refusal, Kind::Read),
+        };
+        for (end, found) in found.split_off(count).into_iter().zip(&mut found) {
+            if let (Ok(end), Ok(found)) = (end, found)
+                && found.offset >= end.offset
+            {
+                *found = if found.timestamp_ms == -1 { end } else { FoundOffset { offset: -1, timestamp_ms: -1 } };
+            }
+        }
+        found
     }
 
     async fn fetch_partitions<'a>(
@@ -197,14 +214,18 @@ impl KafkaDoor {
             aborted_transactions: Some(Vec::new()),
             ..Default::default()
         };
+        let to_wire = |Aborted { producer_id, first_offset, .. }| AbortedTransaction { producer_id, first_offset };
         match result {
-            Ok(Fetched { high_watermark, log_start_offset, records }) => FetchPartitionResponse {
-                high_watermark,
-                last_stable_offset: high_watermark,
-                log_start_offset,
-                records: Records(records),
-                ..blank
-            },
+            Ok(Fetched { high_watermark, last_stable_offset, aborted, log_start_offset, records }) => {
+                FetchPartitionResponse {
+                    high_watermark,
+                    last_stable_offset,
+                    aborted_transactions: Some(aborted.into_iter().map(to_wire).collect()),
+                    log_start_offset,
+                    records: Records(records),
+                    ..blank
+                }
+            }
             Err(rejection) => FetchPartitionResponse { error_code: self.metrics.count(rejection.code), ..blank },
         }
     }
@@ -249,6 +270,7 @@ fn to_fetch(request: &FetchRequest) -> Fetch {
     });
     Fetch {
         partitions: partitions.collect(),
+        read_committed: request.isolation_level == READ_COMMITTED,
         bytes_min: unsigned(request.min_bytes),
         bytes_max: unsigned(request.max_bytes),
         wait: Nanos::from_millis(unsigned(request.max_wait_ms) as u64).min(WAIT_MAX.into()),
@@ -273,6 +295,7 @@ fn target(timestamp: i64) -> Result<OffsetTarget, Rejection> {
     }
 }
 
+const READ_COMMITTED: i8 = 1;
 /// Consumers repeat a failed fetch at once.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 /// Bounds how long a consumer stays at a member that is cut off.

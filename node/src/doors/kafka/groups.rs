@@ -103,7 +103,11 @@ impl KafkaDoor {
     }
 
     /// Removes the topics whose offsets the user must not commit, and returns their results.
-    fn take_denied(&self, rights: &Rights, request: &mut OffsetCommitRequest) -> Vec<OffsetCommitResponseTopic> {
+    pub(super) fn take_denied(
+        &self,
+        rights: &Rights,
+        request: &mut OffsetCommitRequest,
+    ) -> Vec<OffsetCommitResponseTopic> {
         let group = rights.group(Need::Read, &request.group_id);
         let topics = request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
         let code = group.err().unwrap_or(ErrorCode::TOPIC_AUTHORIZATION_FAILED);
@@ -142,8 +146,7 @@ impl KafkaDoor {
             Answer::Listed(groups) => groups,
             other => return ListGroupsResponse { error_code: self.code(&other), ..Default::default() },
         };
-        // Clients ask every broker and concatenate the answers.
-        if self.brokers().await.is_some_and(|brokers| brokers.preferred.node_id != brokers.own_id) {
+        if !self.answers_lists().await {
             groups.clear();
         }
         groups.retain(|group| rights.group(Need::Describe, &group.group_id).is_ok());

@@ -26,6 +26,7 @@ mod rights;
 pub mod sasl;
 mod session;
 mod topics;
+mod transactions;
 mod users;
 
 use std::sync::atomic::{AtomicBool, Ordering};

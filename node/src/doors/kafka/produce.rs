@@ -3,9 +3,10 @@
 //! Whatever `acks` says, a request ends when a quorum has synced its batches. Only one entry per connection is in
 //! flight, because two could change places when they are sent again after an election.
 
+use triune_mq::transaction::Sender;
 use triune_mq::wire::{
-    ErrorCode, InitProducerIdRequest, InitProducerIdResponse, PartitionProduceData, PartitionProduceResponse,
-    ProduceRequest, ProduceResponse, RequestHeader, TopicProduceResponse, Writer,
+    ErrorCode, InitProducerIdResponse, PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse,
+    RequestHeader, TopicProduceResponse, Writer,
 };
 use triune_mq::{Append, Appended, Batch, QueueError, check_topic_name};
 
@@ -24,21 +25,13 @@ impl KafkaDoor {
         run: Vec<(RequestHeader, ProduceRequest)>,
         out: &mut Writer,
     ) -> Result<(), Closed> {
-        let (mut appends, mut checks) = (Vec::with_capacity(run.len()), Vec::with_capacity(run.len()));
-        for (_, request) in &run {
-            for topic in &request.topic_data {
-                let allowed = rights.topic(Need::Write, &topic.name);
-                for partition in &topic.partition_data {
-                    let valid =
-                        allowed.map_err(Rejection::from).and_then(|()| validate(request, &topic.name, partition));
-                    checks.push(valid.map(|append| appends.push(append)));
-                    if partition.records.len() > YIELD_AFTER_BYTES {
-                        tokio::task::yield_now().await;
-                    }
-                }
-            }
+        let mut results = Vec::with_capacity(run.len());
+        for requests in
+            run.chunk_by(|a, b| (a.0.version, &a.1.transactional_id) == (b.0.version, &b.1.transactional_id))
+        {
+            results.extend(self.produce_as_one_sender(rights, requests).await);
         }
-        let mut results = merge(checks, self.append(appends).await);
+        let mut results = results.into_iter();
         let mut outcome = Ok(());
         for (header, request) in run {
             let mut failed = false;
@@ -60,14 +53,8 @@ impl KafkaDoor {
         outcome
     }
 
-    pub(super) async fn init_producer_id(
-        &self,
-        rights: &Rights,
-        request: InitProducerIdRequest,
-    ) -> InitProducerIdResponse {
-        let code = if request.transactional_id.is_some() {
-            Rejection::no_transactions().code
-        } else if let Err(code) = rights.producer_id() {
+    pub(super) async fn init_producer_id(&self, rights: &Rights) -> InitProducerIdResponse {
+        let code = if let Err(code) = rights.producer_id() {
             code
         } else {
             match self.write(Op::InitProducer).await {
@@ -81,8 +68,37 @@ impl KafkaDoor {
         InitProducerIdResponse { error_code: self.metrics.count(code), producer_epoch: -1, ..Default::default() }
     }
 
+    async fn produce_as_one_sender(
+        &self,
+        rights: &Rights,
+        run: &[(RequestHeader, ProduceRequest)],
+    ) -> Results<Appended> {
+        let sender = run.first().and_then(|(header, request)| {
+            Some(Sender { transactional_id: request.transactional_id.clone()?, v2: header.version >= 12 })
+        });
+        // No transaction has an empty id.
+        let sender = sender.filter(|sender| !sender.transactional_id.is_empty());
+        let may_send =
+            sender.iter().try_for_each(|sender| rights.transactional_id(Need::Write, &sender.transactional_id));
+        let (mut appends, mut checks) = (Vec::with_capacity(run.len()), Vec::with_capacity(run.len()));
+        for (_, request) in run {
+            for topic in &request.topic_data {
+                let allowed = may_send.and(rights.topic(Need::Write, &topic.name));
+                for partition in &topic.partition_data {
+                    let valid =
+                        allowed.map_err(Rejection::from).and_then(|()| validate(request, &topic.name, partition));
+                    checks.push(valid.map(|append| appends.push(append)));
+                    if partition.records.len() > YIELD_AFTER_BYTES {
+                        tokio::task::yield_now().await;
+                    }
+                }
+            }
+        }
+        merge(checks, self.append(sender, appends).await).collect()
+    }
+
     /// Logs the batches in as few entries as their size allows. After a refusal, later entries are not tried.
-    async fn append(&self, mut appends: Vec<Append>) -> Results<Appended> {
+    async fn append(&self, sender: Option<Sender>, mut appends: Vec<Append>) -> Results<Appended> {
         let mut results = Vec::with_capacity(appends.len());
         while !appends.is_empty() {
             let mut bytes = 0;
@@ -92,7 +108,12 @@ impl KafkaDoor {
             });
             let count = fitting.count();
             let rest = appends.split_off(count);
-            match self.write(Op::Produce(std::mem::replace(&mut appends, rest))).await {
+            let entry = std::mem::replace(&mut appends, rest);
+            let op = match sender.clone() {
+                Some(sender) => Op::ProduceAs(sender.into(), entry),
+                None => Op::Produce(entry),
+            };
+            match self.write(op).await {
                 Ok(Answer::Produce(appended)) => results.extend(appended.into_iter().map(|result| Ok(result?))),
                 Ok(other) => unexpected(&other),
                 Err(refusal) => {

@@ -1,4 +1,4 @@
-//! What the user of a request may do with topics and groups.
+//! What the user of a request may do with topics, groups and transactional ids.
 //!
 //! Each handler checks a name before it looks the name up, so a refusal does not tell whether the resource exists.
 
@@ -36,6 +36,8 @@ impl Rights {
             || matches!(api, AlterConfigs | IncrementalAlterConfigs)
             || matches!(api, CreatePartitions | DeleteRecords | OffsetForLeaderEpoch)
             || matches!(api, JoinGroup | SyncGroup | Heartbeat | LeaveGroup | OffsetCommit | OffsetFetch)
+            || matches!(api, AddPartitionsToTxn | AddOffsetsToTxn | TxnOffsetCommit | EndTxn)
+            || matches!(api, DescribeTransactions | ListTransactions | DescribeProducers)
             || matches!(api, ListGroups | DescribeGroups | DeleteGroups)
             || matches!(api, DescribeUserScramCredentials | AlterUserScramCredentials)
     }
@@ -46,6 +48,10 @@ impl Rights {
 
     pub(super) fn group(&self, need: Need, id: &str) -> Result<(), ErrorCode> {
         self.check(need, Resource::Group(id), ErrorCode::GROUP_AUTHORIZATION_FAILED)
+    }
+
+    pub(super) fn transactional_id(&self, need: Need, id: &str) -> Result<(), ErrorCode> {
+        self.check(need, Resource::TransactionalId(id), ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
     }
 
     pub(super) const fn cluster(&self) -> Result<(), ErrorCode> {

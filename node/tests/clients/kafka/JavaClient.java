@@ -14,6 +14,8 @@ public class JavaClient {
     public static void main(String[] args) throws Exception {
         if (args[0].equals("produce")) {
             produce(args[1], args[2]);
+        } else if (args[0].equals("copy")) {
+            copy(args[1], args[2], args[2] + "-copy");
         } else {
             consume(args[1], args[2]);
             administer(args[1], args[2]);
@@ -32,11 +34,7 @@ public class JavaClient {
     static void consume(String brokers, String topic) {
         Map<String, Object> settings =
                 Map.of("bootstrap.servers", brokers, "group.id", topic, "auto.offset.reset", "earliest");
-        var inputEnded = CompletableFuture.runAsync(() -> new Scanner(System.in).hasNext(), task -> {
-            var thread = new Thread(task);
-            thread.setDaemon(true);
-            thread.start();
-        });
+        var inputEnded = endOfInput();
         try (var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {
             consumer.subscribe(List.of(topic), new ConsumerRebalanceListener() {
                 public void onPartitionsAssigned(Collection<TopicPartition> partitions) {
@@ -50,6 +48,44 @@ public class JavaClient {
                 consumer.commitSync();
             }
         }
+    }
+
+    static void copy(String brokers, String topic, String copy) throws Exception {
+        Map<String, Object> settings = Map.of("bootstrap.servers", brokers, "transactional.id", copy, "group.id", copy,
+                "auto.offset.reset", "earliest", "enable.auto.commit", false, "isolation.level", "read_committed");
+        var inputEnded = endOfInput();
+        try (var producer = new KafkaProducer<>(settings, new StringSerializer(), new StringSerializer());
+                var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {
+            producer.initTransactions();
+            consumer.subscribe(List.of(topic));
+            while (!inputEnded.isDone()) {
+                var records = consumer.poll(Duration.ofMillis(200));
+                if (records.isEmpty()) continue;
+                for (var end : List.<Runnable>of(producer::abortTransaction, producer::commitTransaction)) {
+                    producer.beginTransaction();
+                    records.forEach(record -> producer.send(new ProducerRecord<>(copy, record.value())));
+                    producer.sendOffsetsToTransaction(records.nextOffsets(), consumer.groupMetadata());
+                    producer.flush();
+                    end.run();
+                }
+            }
+            describeCopier(brokers, copy);
+        }
+    }
+
+    static void describeCopier(String brokers, String copy) throws Exception {
+        try (var admin = Admin.create(Map.of("bootstrap.servers", brokers))) {
+            assert admin.describeTransactions(List.of(copy)).description(copy).get().producerEpoch() > 1;
+            assert admin.listTransactions().all().get().stream().anyMatch(it -> it.transactionalId().equals(copy));
+        }
+    }
+
+    static Future<Void> endOfInput() {
+        return CompletableFuture.runAsync(() -> new Scanner(System.in).hasNext(), task -> {
+            var thread = new Thread(task);
+            thread.setDaemon(true);
+            thread.start();
+        });
     }
 
     /** Calls the APIs that producers and consumers do not use. */

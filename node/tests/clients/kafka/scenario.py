@@ -6,6 +6,9 @@ Each client is a program with the arguments `produce|consume BROKERS TOPIC`. A p
 A consumer joins the group named like the topic, prints each value, and logs "assigned:" after each rebalance. Both
 stop at the end of their input, and exit with an error if a call fails. All settings are the defaults, except that a
 new group starts at the earliest offset.
+
+Some clients also have the role `copy`: they copy the topic to TOPIC-copy in transactions, with the offsets of the group
+TOPIC-copy. They write each batch twice, and abort the first attempt.
 """
 
 import json
@@ -28,6 +31,9 @@ PATIENCE_SECONDS = 120
 IDEMPOTENT = {"kafka-python", "franz-go", "java"}
 # These join their group again by themselves when a connection breaks.
 REJOINING = {"kafkajs", "franz-go"}
+COPYING = {"kafka-python", "confluent-kafka", "java"}
+# kafka-python copies after the election.
+COPYING_THROUGH_ELECTION = COPYING - {"kafka-python"}
 processes = []
 
 
@@ -101,6 +107,9 @@ class Cluster:
     def kcat(self, *arguments, stdin=""):
         return run("kcat", "-b", self.brokers, *arguments, stdin=stdin)
 
+    def read(self, topic, isolation="read_committed"):
+        return sorted(self.kcat("-Ceq", "-t", topic, "-Xlog_level=2", f"-Xisolation.level={isolation}").split())
+
 
 class Client:
     """A producer and a consumer on the topic that has the client's name. Values are numbered from 0."""
@@ -109,6 +118,9 @@ class Client:
         self.name, self.home, self.brokers, self.sent = name, home, brokers, 0
         run(TRIUNE, "topic", "create", name, "--partitions=2", "--brokers", brokers)
         self.producer, self.consumer = self.start("produce"), self.start("consume")
+        if name in COPYING:
+            run(TRIUNE, "topic", "create", f"{name}-copy", "--partitions=2", "--brokers", brokers)
+        self.copier = self.start("copy") if name in COPYING_THROUGH_ELECTION else None
 
     def start(self, role):
         arguments = [role, self.brokers, self.name]
@@ -167,6 +179,8 @@ def stop_consumers(clients):
 
 def no_call_fails_when_the_leader_dies(cluster, clients):
     keep_sending(clients, "every client has sent and received")
+    for name in COPYING_THROUGH_ELECTION & {client.name for client in clients}:
+        until(f"{name} has committed a transaction", lambda: cluster.read(f"{name}-copy"))
     before = [client.rebalances() for client in clients]
     assert all(before)
     cluster.kill(until("a leader is found and killed", lambda: cluster.reporting("etcd_server_is_leader 1"))[:1])
@@ -178,6 +192,17 @@ def no_call_fails_when_the_leader_dies(cluster, clients):
     for client, rebalances in zip(clients, before):
         assert client.name in REJOINING or client.rebalances() == rebalances, f"{client.name} rebalanced"
     stop_consumers(clients)
+
+
+def transactions_copy_each_record_exactly_once(cluster, clients):
+    for client in (client for client in clients if client.name in COPYING):
+        client.copier = client.copier or client.start("copy")
+        original, copy = cluster.read(client.name), f"{client.name}-copy"
+        until(f"{client.name} has copied each record once", lambda: cluster.read(copy) == original)
+        assert len(cluster.read(copy, "read_uncommitted")) == 2 * len(original)
+        client.copier.stdin.close()
+        until("the copier has left", lambda: client.copier.poll() == 0)
+        assert not cluster.kcat("-eq", "-Xauto.offset.reset=earliest", "-G", copy, client.name), "offsets are missing"
 
 
 def records_and_offsets_survive_a_restart(cluster, clients):
@@ -236,6 +261,7 @@ def main():
     cluster.start()
     clients = [Client(*argument.split("=", 1), cluster.brokers) for argument in sys.argv[2:]]
     no_call_fails_when_the_leader_dies(cluster, clients)
+    transactions_copy_each_record_exactly_once(cluster, clients)
     records_and_offsets_survive_a_restart(cluster, clients)
     consumers_cross_the_gaps_of_a_compacted_topic(cluster, clients)
     compressed_batches_pass_through(cluster)

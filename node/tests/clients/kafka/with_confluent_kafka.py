@@ -19,6 +19,25 @@ if role == "produce":
         producer.produce(topic, line.strip(), on_delivery=check)
         producer.poll(0)
     producer.flush()
+elif role == "copy":
+    copy, servers = f"{topic}-copy", {"bootstrap.servers": brokers}
+    producer = Producer(servers | {"transactional.id": copy})
+    producer.init_transactions()
+    settings = {"group.id": copy, "auto.offset.reset": "earliest", "enable.auto.commit": False}
+    consumer = Consumer(servers | settings)
+    consumer.subscribe([topic])
+    while not select.select([sys.stdin], [], [], 0)[0]:
+        if messages := consumer.consume(100, 0.2):
+            offsets = consumer.position(consumer.assignment())
+            for end in producer.abort_transaction, producer.commit_transaction:
+                producer.begin_transaction()
+                for message in messages:
+                    check(message.error())
+                    producer.produce(copy, message.value(), on_delivery=check)
+                producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata())
+                producer.flush()
+                end()
+    consumer.close()
 else:
     consumer = Consumer({"bootstrap.servers": brokers, "group.id": topic, "auto.offset.reset": "earliest"})
     consumer.subscribe([topic], on_assign=lambda _, partitions: print("assigned:", partitions, file=sys.stderr))

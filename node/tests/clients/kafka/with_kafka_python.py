@@ -3,7 +3,7 @@
 import select
 import sys
 
-from kafka import ConsumerRebalanceListener, KafkaConsumer, KafkaProducer
+from kafka import ConsumerRebalanceListener, KafkaConsumer, KafkaProducer, OffsetAndMetadata
 
 role, brokers, topic = sys.argv[1:]
 
@@ -22,6 +22,22 @@ if role == "produce":
     for sent in [producer.send(topic, line.strip()) for line in sys.stdin.buffer]:
         sent.get()
     producer.close()
+elif role == "copy":
+    copy, servers = f"{topic}-copy", {"bootstrap_servers": brokers.split(",")}
+    producer = KafkaProducer(transactional_id=copy, **servers)
+    producer.init_transactions()
+    consumer = KafkaConsumer(topic, group_id=copy, auto_offset_reset="earliest", enable_auto_commit=False, **servers)
+    while not select.select([sys.stdin], [], [], 0)[0]:
+        for partition, records in consumer.poll(1000).items():
+            offsets = {partition: OffsetAndMetadata(records[-1].offset + 1, "", -1)}
+            for end in producer.abort_transaction, producer.commit_transaction:
+                producer.begin_transaction()
+                for sent in [producer.send(copy, record.value) for record in records]:
+                    sent.get()
+                producer.send_offsets_to_transaction(offsets, consumer.group_metadata())
+                end()
+    producer.close()
+    consumer.close()
 else:
     consumer = KafkaConsumer(bootstrap_servers=brokers.split(","), group_id=topic, auto_offset_reset="earliest")
     consumer.subscribe([topic], listener=Listener())

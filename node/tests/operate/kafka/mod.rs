@@ -6,6 +6,7 @@ mod limits;
 mod protocol;
 mod security;
 mod storage;
+mod transactions;
 
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};

@@ -29,7 +29,9 @@ impl Operator {
         let auth = runtime.block_on(async { AuthClient::new(crate::channel(endpoint)) });
         let mut this = Self { runtime, auth, token: None };
         this.call(AuthClient::role_add, pb::AuthNameRequest { name: "app".into() });
-        for (perm_type, key) in [(0, "mq/in"), (0, "mq/absent"), (1, "mq/out"), (2, "mq/own"), (0, "group/mine")] {
+        for (perm_type, key) in
+            [(0, "mq/in"), (0, "mq/absent"), (1, "mq/out"), (2, "mq/own"), (0, "group/mine"), (1, "transaction/mine")]
+        {
             let perm = pb::Permission { perm_type, key: format!(".triune/{key}").into(), ..Default::default() };
             this.call(
                 AuthClient::role_grant_permission,
@@ -81,6 +83,7 @@ fn logins_and_rights_are_enforced() {
     let (root, alice) = (&mut log_in(addr, "root", "secret"), &mut log_in(addr, "alice", "secret"));
     topics_need_rights(alice, root);
     groups_need_rights(alice);
+    transactions_need_rights(alice, root);
     only_root_manages_credentials(alice, root, addr);
     a_revocation_reaches_open_connections(alice, root, operator);
 }
@@ -215,6 +218,52 @@ fn groups_need_rights(alice: &mut Client) {
     assert!(eventually("groups are listed", &mut listed).iter().map(|group| &group.group_id).eq(["mine"]));
     let offsets = alice.call(&OffsetFetchRequest { group_id: "mine".into(), ..Default::default() });
     assert!(offsets.topics.iter().map(|topic| &topic.name).eq(["in"]));
+}
+
+fn transactions_need_rights(alice: &mut Client, root: &mut Client) {
+    let add_partition = |client: &mut Client, id: &str, topic: &str| {
+        let topics = vec![TopicPartitions { name: topic.into(), partitions: vec![0] }];
+        client.call(&AddPartitionsToTxnRequest { transactional_id: id.into(), topics, ..Default::default() }).topics[0]
+            .partitions[0]
+            .error_code
+    };
+    let send_offset = |client: &mut Client, id: &str, group: &str, topic: &str| {
+        let topics = vec![TxnOffsetCommitRequestTopic { name: topic.into(), partitions: vec![Default::default()] }];
+        let request = TxnOffsetCommitRequest {
+            transactional_id: id.into(),
+            group_id: group.into(),
+            topics,
+            ..Default::default()
+        };
+        client.call(&request).topics[0].partitions[0].error_code
+    };
+    for (name, allowed) in [("other", false), ("mine", true)] {
+        let id = || name.to_owned();
+        let init =
+            InitProducerIdRequest { transactional_id: Some(id()), transaction_timeout_ms: 1, ..Default::default() };
+        let find = FindCoordinatorRequest { key_type: 1, coordinator_keys: vec![id()], ..Default::default() };
+        assert_eq!(root.call(&init).error_code, ErrorCode::NONE);
+        let codes = [
+            alice.call(&find).coordinators[0].error_code,
+            alice.call(&init).error_code,
+            add_partition(alice, name, "out"),
+            send_offset(alice, name, "mine", "in"),
+            alice
+                .produce(&ProduceRequest { transactional_id: Some(id()), ..produce("out", batch("x")) })
+                .map(drop)
+                .into(),
+            alice.call(&AddOffsetsToTxnRequest { transactional_id: id(), ..Default::default() }).error_code,
+            alice.call(&EndTxnRequest { transactional_id: id(), ..Default::default() }).error_code,
+            alice.call(&DescribeTransactionsRequest { transactional_ids: vec![id()] }).transaction_states[0].error_code,
+        ];
+        assert_eq!(codes.map(|code| code != ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED), [allowed; 8]);
+    }
+    assert_eq!([add_partition(alice, "mine", "in"), send_offset(alice, "mine", "mine", "out")], [DENIED; 2]);
+    assert_eq!(send_offset(alice, "mine", "g", "in"), GROUP_DENIED);
+    let topics = vec![TopicPartitions { name: "out".into(), partitions: vec![0] }];
+    assert_eq!(alice.call(&DescribeProducersRequest { topics }).topics[0].partitions[0].error_code, DENIED);
+    let listed = alice.call(&ListTransactionsRequest::default()).transaction_states;
+    assert!(listed.iter().map(|state| &state.transactional_id).eq(["mine"]));
 }
 
 fn only_root_manages_credentials(alice: &mut Client, root: &mut Client, addr: &str) {

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use triune_mq::group::{self, Coordinator, Entry, Timers, Waiters};
-use triune_mq::wire::{ErrorCode, HeartbeatRequest};
-use triune_mq::{Queue, tables};
-use triune_storage::{Epoch, OrderedStore, StoreBatch, StoreError};
+use triune_mq::wire::{DecodeError, ErrorCode, HeartbeatRequest};
+use triune_mq::{Queue, tables, transaction};
+use triune_storage::{Epoch, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::Nanos;
 
 use super::{Answer, MqStore, Op};
@@ -39,17 +39,22 @@ pub struct Request {
 #[derive(prost::Message)]
 pub(crate) struct Response(#[prost(int32, tag = "1")] i32);
 
-pub(super) fn load(rows: &dyn OrderedStore) -> Result<Coordinator, StoreError> {
-    let (mut coordinator, mut intact) = (Coordinator::default(), true);
-    rows.view()?.scan(tables::GROUPS, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
-        intact = coordinator.load_row(key, value).is_ok();
+/// Reads the rows of the coordinator of groups or of transactions.
+pub(super) fn load<C: Default>(
+    rows: &dyn OrderedStore,
+    table: Table,
+    load_row: impl Fn(&mut C, &[u8], &[u8]) -> Result<(), DecodeError>,
+) -> Result<C, StoreError> {
+    let (mut coordinator, mut intact) = (C::default(), true);
+    rows.view()?.scan(table, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
+        intact = load_row(&mut coordinator, key, value).is_ok();
         intact
     })?;
-    if intact { Ok(coordinator) } else { Err(StoreError::Corrupt { table: tables::GROUPS.0 }) }
+    if intact { Ok(coordinator) } else { Err(StoreError::Corrupt { table: table.0 }) }
 }
 
-pub(super) fn admit(op: &group::Op) -> Result<(), Refusal> {
-    let bytes = op.to_bytes().len();
+pub(super) const fn admit(op: &[u8]) -> Result<(), Refusal> {
+    let bytes = op.len();
     if bytes > OP_BYTES_MAX { Err(Refusal::TooLarge { bytes, bytes_max: OP_BYTES_MAX }) } else { Ok(()) }
 }
 
@@ -117,10 +122,12 @@ impl LeaderState for MqStore {
 
     fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
         self.groups.timers = Some(Timers::new(cx.now, &self.groups.coordinator));
+        self.transactions.timers = Some(transaction::Timers::new(cx.now, &self.transactions.coordinator));
     }
 
     fn end(&mut self, _: &mut Context<Self>) {
         self.groups.timers = None;
+        self.transactions.timers = None;
     }
 
     fn request(&mut self, cx: &mut Context<Self>, request: Request) -> LeaderReply<Response> {
@@ -131,10 +138,11 @@ impl LeaderState for MqStore {
     }
 
     fn next_tick(&self) -> Option<Nanos> {
-        self.groups.timers.as_ref()?.next_tick()
+        self.groups.timers.as_ref()?.next_tick().into_iter().chain(self.transactions.timers.as_ref()?.next_tick()).min()
     }
 
     fn tick(&mut self, cx: &mut Context<Self>) {
+        self.transactions.tick(cx);
         let Some(timers) = &mut self.groups.timers else { return };
         timers.tick(cx.now, &self.groups.coordinator, |op| {
             tracing::info!(group = op.group_id(), "removing consumers that have timed out");

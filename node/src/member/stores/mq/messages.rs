@@ -2,9 +2,10 @@
 
 use std::convert::Infallible;
 
+use triune_mq::wire::{TopicPartitions, TopicProducers};
 use triune_mq::{
     Appended, Cleaner, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, QueueError, TopicChange, TopicDescription,
-    group,
+    group, transaction,
 };
 
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
@@ -31,6 +32,10 @@ pub enum Query {
     Offsets(Vec<OffsetQuery>),
     /// Reads consumer groups or their offsets, or waits for a rebalance.
     Group(Box<group::Query>),
+    /// Describes or lists Kafka transactions.
+    Transaction(transaction::Query),
+    /// Lists the producers that these partitions remember.
+    Producers(Vec<TopicPartitions>),
 }
 
 /// The result of an operation or a query.
@@ -58,6 +63,10 @@ pub enum Answer {
     Offsets(OffsetsPlan),
     /// Also the answer to a heartbeat.
     Group(Box<group::Answer>),
+    /// From the coordinator of Kafka transactions.
+    Transaction(transaction::Answer),
+    /// For [`Query::Producers`].
+    Producers(Vec<TopicProducers>),
 }
 
 /// The queue takes no one-way messages.

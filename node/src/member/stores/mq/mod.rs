@@ -9,11 +9,13 @@
 mod groups;
 mod messages;
 mod op;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use triune_mq::group::Coordinator;
+use triune_mq::transaction::{self, Participants};
 use triune_mq::{Polls, Queue, QueueError, TxnError, tables};
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::Nanos;
@@ -22,6 +24,7 @@ use self::groups::ConsumerGroups;
 pub use self::groups::Request;
 pub use self::messages::{Answer, Event, Input, Limits, Query};
 pub use self::op::Op;
+use self::transactions::Transactions;
 use super::engine::{Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Setup, Step};
 use crate::member::error::{Refusal, StateError};
 use crate::member::ids::Ticket;
@@ -32,6 +35,7 @@ use crate::member::status::Status;
 pub(crate) struct MqStore {
     queue: Queue,
     groups: ConsumerGroups,
+    transactions: Transactions,
     limits: Limits,
     polls: Polls<Ticket>,
     /// Answers to producers that wait for a flush.
@@ -49,7 +53,7 @@ impl Engine for MqStore {
     type Input = Input;
     type Event = Event;
     type Limits = Limits;
-    type Stored = (Queue, Coordinator);
+    type Stored = (Queue, Coordinator, transaction::Coordinator);
 
     const TABLES: &'static [Table] = &[
         tables::TOTALS,
@@ -60,20 +64,28 @@ impl Engine for MqStore {
         tables::RECORDS,
         tables::CLEANUPS,
         tables::GROUPS,
+        tables::TRANSACTIONS,
+        tables::OPEN_TRANSACTIONS,
+        tables::ABORTED_TRANSACTIONS,
     ];
     const IN_EVERY_GROUP: bool = false;
     /// After a timeout, a producer without idempotence stores its records twice. Waiting longer is the lesser harm.
     const WAIT_MAX: Nanos = Nanos::from_secs(8);
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError> {
-        Ok((Queue::load(Arc::clone(rows))?, groups::load(&**rows)?))
+        Ok((
+            Queue::load(Arc::clone(rows))?,
+            groups::load(&**rows, tables::GROUPS, Coordinator::load_row)?,
+            groups::load(&**rows, tables::TRANSACTIONS, transaction::Coordinator::load_row)?,
+        ))
     }
 
-    fn new((queue, coordinator): Self::Stored, limits: &Limits, _: &Setup) -> Self {
+    fn new((queue, coordinator, transactions): Self::Stored, limits: &Limits, _: &Setup) -> Self {
         let groups = ConsumerGroups::new(coordinator);
         Self {
             queue,
             groups,
+            transactions: Transactions { coordinator: transactions, timers: None },
             limits: *limits,
             polls: Polls::default(),
             throttled: BTreeMap::new(),
@@ -82,9 +94,10 @@ impl Engine for MqStore {
         }
     }
 
-    fn install(&mut self, cx: &mut Context<Self>, (queue, coordinator): Self::Stored) {
+    fn install(&mut self, cx: &mut Context<Self>, (queue, coordinator, transactions): Self::Stored) {
         self.queue = queue;
         self.groups.install(cx, coordinator);
+        self.transactions.install(cx.now, transactions);
         self.wake_polls(cx, Nanos::MAX);
         self.release_producers(cx);
     }
@@ -95,7 +108,8 @@ impl Engine for MqStore {
             Op::DeleteTopics(names) if names.len() > DELETIONS_MAX => {
                 return Err(Refusal::Invalid(format!("one request can delete at most {DELETIONS_MAX} topics").into()));
             }
-            Op::Group(op) => groups::admit(op)?,
+            Op::Group(op) => groups::admit(&op.to_bytes())?,
+            Op::Transaction(op) => groups::admit(&op.to_bytes())?,
             Op::Txn(txn) => txn.partitions_default = limits.partitions_default,
             _ => {}
         }
@@ -131,6 +145,15 @@ impl Engine for MqStore {
                 let answer = Answer::Cleaned(queue.clean(&cleanups));
                 return Ok(self.throttle(cx, origin, answer));
             }
+            Op::ProduceAs(sender, appends) => {
+                let all = Participants { queue, groups: &mut self.groups.coordinator, stamp_ms };
+                let answer = self.transactions.produce(cx.now, all, &sender, &appends);
+                return Ok(self.throttle(cx, origin, answer));
+            }
+            Op::Transaction(op) => {
+                let all = Participants { queue, groups: &mut self.groups.coordinator, stamp_ms };
+                self.transactions.apply(cx.now, all, &op)
+            }
             Op::InitProducer => Answer::Producer(queue.init_producer()),
             Op::Txn(txn) => Answer::Txn(queue.execute_txn(&txn, held, stamp_ms, seed)),
         }))
@@ -153,6 +176,8 @@ impl Engine for MqStore {
             Query::Lag => Answer::Lag(self.groups.coordinator.lag(queue, LAG_ROWS_MAX).into()),
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(Answer::Fetch)),
             Query::Group(query) => return Ok(self.groups.read(ticket, *query)),
+            Query::Transaction(query) => Answer::Transaction(self.transactions.coordinator.read(query)),
+            Query::Producers(topics) => Answer::Producers(queue.describe_producers(topics)),
             Query::Offsets(queries) => Answer::Offsets(queue.list_offsets(&queries)),
         }))
     }
@@ -188,6 +213,7 @@ impl Engine for MqStore {
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
         self.queue.take_rows(batch);
         self.groups.take_rows(batch);
+        self.transactions.take_rows(batch);
         self.sweep_error = self.queue.sweep(batch).err();
     }
 
@@ -205,7 +231,10 @@ impl Engine for MqStore {
     }
 
     fn digest(&self) -> u64 {
-        self.queue.digest().wrapping_add(self.groups.coordinator.digest())
+        self.queue
+            .digest()
+            .wrapping_add(self.groups.coordinator.digest())
+            .wrapping_add(self.transactions.coordinator.digest())
     }
 
     fn report(&self, status: &mut Status) {

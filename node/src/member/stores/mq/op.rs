@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::Message;
+use triune_mq::transaction::{self, Sender};
 use triune_mq::{Append, Batch, Cleanup, DeleteRecords, NewTopic, TopicChange, Txn, group};
 
 use crate::member::command::{Body, CommandError, Payload};
@@ -34,6 +35,10 @@ pub enum Op {
     Txn(Txn),
     /// Changes a consumer group. It is accepted on a full disk, so that consumers continue.
     Group(Box<group::Op>),
+    /// Like `Produce`, from a producer with a transactional id.
+    ProduceAs(Box<Sender>, Vec<Append>),
+    /// Changes a Kafka transaction. It is accepted on a full disk, because an open transaction holds consumers back.
+    Transaction(Box<transaction::Op>),
 }
 
 #[derive(Message)]
@@ -66,7 +71,7 @@ struct Cleanups(#[prost(message, repeated, tag = "1")] Vec<Cleanup>);
 impl Op {
     /// Whether the queue's quota applies to it.
     pub(crate) const fn appends_records(&self) -> bool {
-        matches!(self, Self::Produce(_) | Self::Txn(_))
+        matches!(self, Self::Produce(_) | Self::ProduceAs(..) | Self::Txn(_))
     }
 }
 
@@ -75,7 +80,15 @@ impl Operation for Op {
 
     fn encode(self, body: &mut Body) {
         match self {
-            Self::Produce(appends) => encode_produce(&appends, body),
+            Self::Produce(appends) => encode_produce(PRODUCE, &appends, body),
+            Self::ProduceAs(sender, appends) => {
+                body.sections.push(sender.encode_to_vec().into());
+                encode_produce(PRODUCE_AS, &appends, body);
+            }
+            Self::Transaction(op) => {
+                body.put_field(TRANSACTION, &());
+                body.sections.push(op.to_bytes());
+            }
             Self::CreateTopics(topics) => body.put_field(CREATE_TOPICS, &NewTopics(topics)),
             Self::DeleteTopics(names) => body.put_field(DELETE_TOPICS, &Names(names)),
             Self::AlterTopics(changes) => body.put_field(ALTER_TOPICS, &Changes(changes)),
@@ -96,6 +109,14 @@ impl Operation for Op {
     fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError> {
         Ok(match number {
             PRODUCE => Self::Produce(decode_produce(field, payload)?),
+            PRODUCE_AS => {
+                let sender = Sender::decode(payload.next().ok_or(CommandError::Malformed)?)?;
+                Self::ProduceAs(sender.into(), decode_produce(field, payload)?)
+            }
+            TRANSACTION => {
+                let op = payload.next().and_then(|op| transaction::Op::from_bytes(op).ok());
+                Self::Transaction(op.ok_or(CommandError::Malformed)?.into())
+            }
             CREATE_TOPICS => Self::CreateTopics(NewTopics::decode(field)?.0),
             DELETE_TOPICS => Self::DeleteTopics(Names::decode(field)?.0),
             ALTER_TOPICS => Self::AlterTopics(Changes::decode(field)?.0),
@@ -114,18 +135,18 @@ impl Operation for Op {
         match self {
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
             Self::Clean(_) | Self::AlterTopics(_) | Self::DeleteRecords(_) => Weight::Neutral,
-            Self::Produce(_) | Self::CreateTopics(_) | Self::Txn(_) => Weight::Growing,
-            Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) => Weight::Neutral,
+            Self::Produce(_) | Self::ProduceAs(..) | Self::CreateTopics(_) | Self::Txn(_) => Weight::Growing,
+            Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) | Self::Transaction(_) => Weight::Neutral,
         }
     }
 }
 
-fn encode_produce(appends: &[Append], body: &mut Body) {
+fn encode_produce(number: u32, appends: &[Append], body: &mut Body) {
     let destinations = appends.chunk_by(|a, b| a.topic == b.topic).filter_map(|run| {
         let partitions = run.iter().map(|append| append.partition).collect();
         Some(Destination { topic: run.first()?.topic.clone(), partitions })
     });
-    body.put_field(PRODUCE, &Destinations(destinations.collect()));
+    body.put_field(number, &Destinations(destinations.collect()));
     let is_small = |append: &Append| append.batch.bytes().len() < SHARED_BYTES_MIN;
     for run in appends.chunk_by(|a, b| is_small(a) && is_small(b)) {
         body.sections.push(match run {
@@ -159,3 +180,5 @@ const ALTER_TOPICS: u32 = 101;
 const DELETE_RECORDS: u32 = 102;
 const CLEAN: u32 = 103;
 const GROUP: u32 = 112;
+const TRANSACTION: u32 = 113;
+const PRODUCE_AS: u32 = 114;

@@ -4,7 +4,7 @@ use triune_mq::{
     Append, Batch, DeleteRecords, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, Record,
     Sequence, Setting, TopicChange, Txn,
 };
-use triune_mq::{group, wire};
+use triune_mq::{group, transaction, wire};
 use triune_storage::MemStore;
 
 use super::*;
@@ -57,7 +57,25 @@ fn draw_group_op(rng: &mut Rng) -> group::Op {
     group::Op::Commit(wire::OffsetCommitRequest { group_id: "offsets".into(), topics, ..Default::default() })
 }
 
+fn draw_transaction_op(rng: &mut Rng) -> Op {
+    let (transactional_id, producer) = ("id".into(), transaction::Producer { id: below(rng, 2).into(), epoch: 0 });
+    let action = match below(rng, 6) {
+        0 => transaction::Action::Init { timeout_ms: 1 },
+        1 => transaction::Action::End { commit: below(rng, 2) == 0 },
+        _ => {
+            let sequence = Sequence { producer_id: producer.id, epoch: 0, first: below(rng, 2) };
+            let append =
+                Append { batch: Batch::build_transactional(&[Record::default()], sequence), ..draw_append(rng) };
+            return Op::ProduceAs(transaction::Sender { transactional_id, v2: true }.into(), vec![append]);
+        }
+    };
+    Op::Transaction(transaction::Op { transactional_id, producer, v2: false, action }.into())
+}
+
 fn draw(rng: &mut Rng) -> Op {
+    if below(rng, 4) == 0 {
+        return draw_transaction_op(rng);
+    }
     match below(rng, 20) {
         0 => Op::DeleteTopics(vec![draw_topic(rng)]),
         1 => Op::InitProducer,
@@ -80,13 +98,18 @@ fn draw(rng: &mut Rng) -> Op {
 /// Reads one batch. How many more a fetch returns depends on what is in memory.
 fn fetch(topic: &str, partition: i32, offset: i64, wait: Nanos) -> Query {
     let partitions = vec![FetchPartition { topic: topic.into(), partition, offset, bytes_max: 0 }];
-    Query::Fetch(Fetch { partitions, bytes_min: 1, bytes_max: 0, wait })
+    Query::Fetch(Fetch { partitions, bytes_min: 1, bytes_max: 0, wait, read_committed: true })
 }
 
 #[test]
 fn the_queue_conforms() {
     let newest = OffsetQuery { topic: "a".into(), partition: 0, target: OffsetTarget::MaxTimestamp };
-    let mut queries = vec![Query::Topics(None), Query::Lag, Query::Offsets(vec![newest])];
+    let mut queries = vec![
+        Query::Topics(None),
+        Query::Transaction(transaction::Query::Describe(vec!["id".into()])),
+        Query::Lag,
+        Query::Offsets(vec![newest]),
+    ];
     for (topic, partition, offset) in [("a", 0, 0), ("a", 0, 5), ("a", 1, 0), ("b", 0, 0)] {
         queries.push(fetch(topic, partition, offset, Nanos::ZERO));
     }

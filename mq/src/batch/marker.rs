@@ -1,0 +1,73 @@
+//! Transactional batches, the markers that end their transactions, and how a consumer reads both.
+//!
+//! A marker is a control batch with one record. Its key is a version (i16) and a type (i16: 0 aborts, 1 commits). Its
+//! value is a version and the coordinator's epoch (i32). Source: Apache Kafka's documentation, "Control Batches".
+
+use std::collections::BTreeSet;
+
+use super::{ATTRIBUTES, Batch, BatchView, CONTROL, Record, Sequence, TRANSACTIONAL, overwrite};
+
+/// The outcome of a producer's transaction.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Marker {
+    pub(crate) producer_id: i64,
+    pub(crate) epoch: i16,
+    pub(crate) commit: bool,
+}
+
+/// Selects the batches that an application sees, from one partition of one `read_committed` fetch.
+#[derive(Debug)]
+pub struct CommittedFilter(BTreeSet<(i64, i64)>);
+
+impl CommittedFilter {
+    /// Takes the producer id and the first offset of each aborted transaction that the fetch lists.
+    pub fn new(aborted: impl IntoIterator<Item = (i64, i64)>) -> Self {
+        Self(aborted.into_iter().collect())
+    }
+
+    /// Returns false for markers and aborted batches. Call it for every batch, in order.
+    pub fn accepts(&mut self, batch: &Batch) -> bool {
+        let Some(Sequence { producer_id, .. }) = batch.transaction() else { return true };
+        let begun = (producer_id, i64::MIN)..=(producer_id, batch.base_offset());
+        if !batch.view().is_marker() {
+            return self.0.range(begun).next().is_none();
+        }
+        self.0.extract_if(begun, |_| true).for_each(drop);
+        false
+    }
+}
+
+impl Batch {
+    /// Like [`Batch::build`], for a producer in a transaction.
+    pub fn build_transactional(records: &[Record], sequence: Sequence) -> Self {
+        Self::build(records, Some(sequence)).with_attributes(TRANSACTIONAL)
+    }
+
+    /// Returns the producer if the batch is part of a transaction.
+    pub fn transaction(&self) -> Option<Sequence> {
+        self.view().sequence().filter(|_| self.view().attributes() & TRANSACTIONAL != 0)
+    }
+
+    pub(crate) fn of_marker(Marker { producer_id, epoch, commit }: Marker, timestamp_ms: i64) -> Self {
+        let (key, value) = (vec![0, 0, 0, u8::from(commit)], vec![0; 6]);
+        let record = Record { timestamp_ms, key: Some(key.into()), value: Some(value.into()), ..Record::default() };
+        Self::build(&[record], Some(Sequence { producer_id, epoch, first: -1 }))
+            .with_attributes(TRANSACTIONAL | CONTROL)
+    }
+
+    fn with_attributes(self, attributes: u16) -> Self {
+        let mut bytes = Vec::from(self.0);
+        overwrite(&mut bytes, ATTRIBUTES, attributes.to_be_bytes());
+        Self::seal(bytes)
+    }
+}
+
+impl BatchView<'_> {
+    pub(crate) fn is_marker(self) -> bool {
+        self.attributes() & CONTROL != 0
+    }
+
+    pub(crate) fn is_commit_marker(self) -> bool {
+        self.is_marker() && self.records().flatten().any(|record| record.key == Some(&[0, 0, 0, 1]))
+    }
+}

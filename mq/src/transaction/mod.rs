@@ -1,0 +1,31 @@
+//! Kafka transactions: one producer writes to several partitions and commits offsets, all or nothing (KIP-98).
+//!
+//! ```text
+//!        Init           a partition or group is added            End
+//! ─────────────▶ Empty ───────────────────────────────▶ Ongoing ─────▶ CompleteCommit or CompleteAbort
+//!                  ▲                                     │   ▲  Expire               │
+//!                  └──────────── Init aborts ────────────┘   └─ the next transaction ┘
+//! ```
+//!
+//! 1. A transactional id has one current [`Producer`]. Requests of any other change nothing.
+//! 2. A batch or an offset is accepted only as part of an ongoing transaction, so each one gets a marker.
+//! 3. The [`Coordinator`] decides. The [`Participants`] learn the decision only through markers.
+//! 4. With [`Op::v2`], each transaction has its own epoch, so a delayed request cannot enter the next one (KIP-890).
+//!
+//! All participants share the coordinator's log, and the entry that decides also writes the markers. Kafka's states
+//! PrepareCommit and PrepareAbort therefore never show.
+//!
+//! These are not the transactions across stores ([`Txn`](crate::Txn)), which take one entry and need no markers.
+
+mod coordinator;
+mod op;
+mod participants;
+mod state;
+#[cfg(test)]
+mod tests;
+mod timers;
+
+pub use coordinator::Coordinator;
+pub use op::{Action, Answer, Op, Producer, Query, Sender};
+pub use participants::Participants;
+pub use timers::Timers;

@@ -1,0 +1,127 @@
+//! What the transaction coordinator is asked and what it answers.
+
+use bytes::Bytes;
+
+use crate::wire::{
+    DecodeError, DescribedTransaction, ErrorCode, ListedTransaction, OffsetCommitRequest, OffsetCommitResponseTopic,
+    Reader, TopicPartitions, Wire, Writer, from_stored, messages, to_stored,
+};
+
+messages! {
+    /// A change of one transactional id. It goes through the log.
+    pub struct Op {
+        transactional_id: String,
+        producer: Producer,
+        /// Version 2 of the protocol (KIP-890): groups are added when they are used, and the end raises the epoch.
+        v2: bool,
+        action: Action = Action::End { commit: false },
+    }
+
+    /// One holder of a transactional id. The default is a producer that has no id yet.
+    #[derive(Copy)]
+    pub struct Producer {
+        id: i64 = -1,
+        epoch: i16 = -1,
+    }
+}
+
+/// What an [`Op`] does. The answer is [`Answer::Producer`] unless the variant names another.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Action {
+    /// Fences earlier producers and aborts their transaction.
+    Init {
+        /// For each transaction of the new producer.
+        timeout_ms: i32,
+    },
+    /// Adds all partitions or none. Answered with [`Answer::Partitions`].
+    AddPartitions(Vec<TopicPartitions>),
+    /// Allows [`Action::CommitOffsets`] for this consumer group.
+    AddGroup(String),
+    /// Stores offsets that take effect if the transaction commits. Answered with [`Answer::Partitions`].
+    CommitOffsets(OffsetCommitRequest),
+    /// Decides the transaction. It is safe to repeat.
+    End {
+        /// Otherwise it aborts.
+        commit: bool,
+    },
+    /// Aborts a transaction that has timed out. Proposed by [`Timers`](super::Timers).
+    Expire {
+        /// Tells it from later transactions in the same epoch.
+        number: u64,
+    },
+}
+
+/// What a Produce request says about the transaction of its batches.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Sender {
+    /// The batches must come from its current producer.
+    #[prost(string, tag = "1")]
+    pub transactional_id: String,
+    /// Version 2 of the protocol (KIP-890): partitions are added when they are used.
+    #[prost(bool, tag = "2")]
+    pub v2: bool,
+}
+
+/// A question that any replica answers from its own state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Query {
+    /// The current or last transaction of each of these ids.
+    Describe(Vec<String>),
+    /// All ids whose current or last transaction began before this time, in ms since 1970.
+    List(i64),
+}
+
+/// The result of an [`Op`] or a [`Query`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum Answer {
+    /// The request changed nothing.
+    Failed(ErrorCode),
+    /// The identity for the sender's next request.
+    Producer(Producer),
+    /// One result for each partition in the request.
+    Partitions(Vec<OffsetCommitResponseTopic>),
+    /// In the order of the request.
+    Described(Vec<DescribedTransaction>),
+    /// Sorted by id.
+    Listed(Vec<ListedTransaction>),
+}
+
+impl Op {
+    /// Encodes the operation for the log.
+    pub fn to_bytes(&self) -> Bytes {
+        to_stored(self)
+    }
+
+    /// Reverses [`Op::to_bytes`].
+    ///
+    /// # Errors
+    /// If the bytes are damaged or were written by a newer version.
+    pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
+        from_stored(bytes)
+    }
+}
+
+impl Wire for Action {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match reader.read::<i8>()? {
+            1 => Self::Init { timeout_ms: reader.read()? },
+            2 => Self::AddPartitions(reader.read()?),
+            3 => Self::AddGroup(reader.read()?),
+            4 => Self::CommitOffsets(reader.read()?),
+            5 => Self::End { commit: reader.read()? },
+            6 => Self::Expire { number: reader.read()? },
+            _ => return Err(DecodeError::Malformed("unknown transaction operation")),
+        })
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        match self {
+            Self::Init { timeout_ms } => writer.variant(1, timeout_ms),
+            Self::AddPartitions(topics) => writer.variant(2, topics),
+            Self::AddGroup(id) => writer.variant(3, id),
+            Self::CommitOffsets(request) => writer.variant(4, request),
+            Self::End { commit } => writer.variant(5, commit),
+            Self::Expire { number } => writer.variant(6, number),
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! One transactional id: its producer, and that producer's current or last transaction.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::op::Producer;
+use super::participants::{Participant, Participants};
+use crate::Marker;
+use crate::wire::{DecodeError, DescribedTransaction, ErrorCode, Reader, TopicPartitions, Wire, Writer, messages};
+
+messages! {
+    /// A row of [`crate::tables::TRANSACTIONS`].
+    pub(super) struct Transaction {
+        producer: Producer,
+        /// The same client's identity before the last new epoch, as long as it may not have learned of that epoch.
+        previous: Producer,
+        state: State,
+        timeout_ms: i32,
+        /// Counts the transactions of this id.
+        number: u64,
+        started_ms: i64 = -1,
+        used_ms: u64,
+        /// Empty unless the transaction is ongoing.
+        participants: BTreeSet<Participant>,
+    }
+}
+
+/// Clients see the names of the variants, which are Kafka's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum State {
+    #[default]
+    Empty = 0,
+    Ongoing = 1,
+    CompleteCommit = 2,
+    CompleteAbort = 3,
+}
+
+impl State {
+    const fn complete(commit: bool) -> Self {
+        if commit { Self::CompleteCommit } else { Self::CompleteAbort }
+    }
+}
+
+impl Transaction {
+    pub(super) fn is_ongoing(&self) -> bool {
+        self.state == State::Ongoing
+    }
+
+    pub(super) const fn check(&self, sender: Producer) -> Result<(), ErrorCode> {
+        if sender.id != self.producer.id {
+            Err(ErrorCode::INVALID_PRODUCER_ID_MAPPING)
+        } else if sender.epoch != self.producer.epoch {
+            Err(ErrorCode::PRODUCER_FENCED)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// A new client sends no identity. A running one sends its own to recover from an error (KIP-360).
+    pub(super) fn init(
+        &mut self,
+        all: &mut Participants<'_>,
+        sender: Producer,
+        timeout_ms: i32,
+    ) -> Result<(), ErrorCode> {
+        if !self.is_previous(sender) {
+            if sender.id >= 0 && self.producer.id >= 0 && sender != self.producer {
+                return Err(ErrorCode::PRODUCER_FENCED);
+            }
+            self.decide(all, false, true);
+            self.previous = sender;
+        }
+        (self.state, self.timeout_ms, self.started_ms) = (State::Empty, timeout_ms, -1);
+        Ok(())
+    }
+
+    /// The first participant begins a transaction.
+    pub(super) fn add(&mut self, participant: Participant, stamp_ms: u64) {
+        if !self.is_ongoing() {
+            (self.state, self.started_ms, self.previous) =
+                (State::Ongoing, stamp_ms.cast_signed(), Producer::default());
+            self.number += 1;
+        }
+        self.participants.insert(participant);
+    }
+
+    pub(super) fn end(
+        &mut self,
+        all: &mut Participants<'_>,
+        sender: Producer,
+        commit: bool,
+        v2: bool,
+    ) -> Result<(), ErrorCode> {
+        if !(v2 && self.is_previous(sender)) {
+            self.check(sender)?;
+            // In version 2, the client cannot know whether a Produce that failed has begun the transaction.
+            if self.is_ongoing() || (v2 && !commit) {
+                self.decide(all, commit, v2);
+            } else if v2 {
+                return Err(ErrorCode::INVALID_TXN_STATE);
+            }
+        }
+        if self.state == State::complete(commit) { Ok(()) } else { Err(ErrorCode::INVALID_TXN_STATE) }
+    }
+
+    /// The new epoch keeps the producer from committing the rest of the transaction as a new one.
+    pub(super) fn expire(&mut self, all: &mut Participants<'_>, number: u64) -> Result<(), ErrorCode> {
+        if !self.is_ongoing() || number != self.number {
+            return Err(ErrorCode::INVALID_TXN_STATE);
+        }
+        self.decide(all, false, true);
+        Ok(())
+    }
+
+    pub(super) fn describe(&self, transactional_id: String) -> DescribedTransaction {
+        let mut topics = BTreeMap::<_, Vec<_>>::new();
+        for participant in &self.participants {
+            if let Participant::Partition(topic, index) = participant {
+                topics.entry(topic).or_default().push(*index);
+            }
+        }
+        DescribedTransaction {
+            error_code: ErrorCode::NONE,
+            transactional_id,
+            transaction_state: format!("{:?}", self.state),
+            transaction_timeout_ms: self.timeout_ms,
+            transaction_start_time_ms: self.started_ms,
+            producer_id: self.producer.id,
+            producer_epoch: self.producer.epoch,
+            topics: topics
+                .into_iter()
+                .map(|(name, partitions)| TopicPartitions { name: name.clone(), partitions })
+                .collect(),
+        }
+    }
+
+    /// Participants are only counted, to take constant time. Their markers enter the queue's digest.
+    pub(super) fn hash(&self, id: &str) -> u64 {
+        let Producer { id: producer_id, epoch } = self.producer;
+        let words = [
+            producer_id as u64,
+            epoch as u64,
+            self.state as u64,
+            self.number,
+            self.used_ms,
+            self.participants.len() as u64,
+        ];
+        crc32c::crc32c_append(crc32c::crc32c(id.as_bytes()), words.map(u64::to_be_bytes).as_flattened()).into()
+    }
+
+    fn is_previous(&self, sender: Producer) -> bool {
+        sender.id >= 0 && sender == self.previous
+    }
+
+    fn decide(&mut self, all: &mut Participants<'_>, commit: bool, new_epoch: bool) {
+        self.state = State::complete(commit);
+        if new_epoch {
+            self.previous = self.producer;
+            self.producer.epoch += 1;
+        }
+        let marker = Marker { producer_id: self.producer.id, epoch: self.producer.epoch, commit };
+        all.write_markers(marker, std::mem::take(&mut self.participants));
+        // The highest epoch is reserved for the last marker of a producer id.
+        if self.producer.id < 0 || self.producer.epoch == i16::MAX {
+            self.producer = Producer { id: all.queue.init_producer(), epoch: 0 };
+        }
+    }
+}
+
+impl Wire for State {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let number: i8 = reader.read()?;
+        let all = [Self::Empty, Self::Ongoing, Self::CompleteCommit, Self::CompleteAbort];
+        all.into_iter().find(|state| *state as i8 == number).ok_or(DecodeError::Malformed("unknown transaction state"))
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        (*self as i8).encode(writer);
+    }
+}

@@ -1,0 +1,68 @@
+//! Transaction timeouts. Only the leader keeps them, on its monotonic clock.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_transport::Nanos;
+
+use super::coordinator::Coordinator;
+use super::op::{Action, Op};
+
+/// Decides when transactions have timed out. Create it when a term begins and drop it when the term ends.
+#[derive(Debug)]
+pub struct Timers {
+    /// The deadline and the number of each ongoing transaction.
+    by_id: BTreeMap<String, (Nanos, u64)>,
+    by_deadline: BTreeSet<(Nanos, String)>,
+}
+
+impl Timers {
+    /// Starts all timeouts in full, so that an election aborts no transaction.
+    pub fn new(now: Nanos, coordinator: &Coordinator) -> Self {
+        let mut timers = Self { by_id: BTreeMap::new(), by_deadline: BTreeSet::new() };
+        coordinator.by_id.keys().for_each(|id| timers.follow(now, coordinator, id));
+        timers
+    }
+
+    /// Starts or stops the timeout of a transactional id. Call it after each operation or append of that id.
+    pub fn follow(&mut self, now: Nanos, coordinator: &Coordinator, id: &str) {
+        match coordinator.by_id.get(id).filter(|transaction| transaction.is_ongoing()) {
+            Some(_) if self.by_id.contains_key(id) => {}
+            Some(transaction) => {
+                let timeout = Nanos::from_millis(transaction.timeout_ms.unsigned_abs().into());
+                self.start(id, now.after(timeout), transaction.number);
+            }
+            None => {
+                self.stop(id);
+            }
+        }
+    }
+
+    /// Returns when [`Timers::tick`] must run next.
+    pub fn next_tick(&self) -> Option<Nanos> {
+        self.by_deadline.first().map(|(deadline, _)| *deadline)
+    }
+
+    /// Passes the operations that abort timed-out transactions to `propose`. One that is lost is proposed again.
+    pub fn tick(&mut self, now: Nanos, mut propose: impl FnMut(Op)) {
+        let due = self.by_deadline.iter().take_while(|(deadline, _)| *deadline <= now).take(ABORTS_PER_TICK);
+        for (_, transactional_id) in due.cloned().collect::<Vec<_>>() {
+            let number = self.stop(&transactional_id).expect("both indexes hold the same ids");
+            self.start(&transactional_id, now.after(PROPOSE_AGAIN_AFTER), number);
+            propose(Op { transactional_id, action: Action::Expire { number }, ..Op::default() });
+        }
+    }
+
+    fn start(&mut self, id: &str, deadline: Nanos, number: u64) {
+        self.by_id.insert(id.to_owned(), (deadline, number));
+        self.by_deadline.insert((deadline, id.to_owned()));
+    }
+
+    fn stop(&mut self, id: &str) -> Option<u64> {
+        let (id, (deadline, number)) = self.by_id.remove_entry(id)?;
+        self.by_deadline.remove(&(deadline, id));
+        Some(number)
+    }
+}
+
+const PROPOSE_AGAIN_AFTER: Nanos = Nanos::from_secs(1);
+const ABORTS_PER_TICK: usize = 128;

@@ -1,0 +1,161 @@
+//! Messages of transactional producers, and those that describe them.
+
+use super::codec::messages;
+use super::error_code::ErrorCode;
+use super::groups::{OffsetCommitResponsePartition, OffsetCommitResponseTopic};
+
+messages! {
+    pub struct AddPartitionsToTxnRequest {
+        transactional_id: String,
+        producer_id: i64,
+        producer_epoch: i16,
+        topics: Vec<TopicPartitions>,
+    }
+    pub struct TopicPartitions {
+        name: String,
+        partitions: Vec<i32>,
+    }
+
+    /// The response to AddPartitionsToTxn and to TxnOffsetCommit.
+    pub struct TxnPartitionsResponse {
+        throttle_time_ms: i32,
+        topics: Vec<OffsetCommitResponseTopic>,
+    }
+}
+
+impl TopicPartitions {
+    /// Builds the topics of a response from the outcome of each partition.
+    pub fn results(topics: &[Self], outcome: impl Fn(&str, i32) -> ErrorCode) -> Vec<OffsetCommitResponseTopic> {
+        let results = topics.iter().map(|Self { name, partitions }| {
+            let result = |&partition_index| OffsetCommitResponsePartition {
+                partition_index,
+                error_code: outcome(name, partition_index),
+            };
+            OffsetCommitResponseTopic { name: name.clone(), partitions: partitions.iter().map(result).collect() }
+        });
+        results.collect()
+    }
+}
+
+messages! {
+    pub struct AddOffsetsToTxnRequest {
+        transactional_id: String,
+        producer_id: i64,
+        producer_epoch: i16,
+        group_id: String,
+    }
+
+    pub struct AddOffsetsToTxnResponse {
+        throttle_time_ms: i32,
+        error_code: ErrorCode,
+    }
+}
+
+messages! {
+    pub struct TxnOffsetCommitRequest {
+        transactional_id: String,
+        group_id: String,
+        producer_id: i64,
+        producer_epoch: i16,
+        generation_id [3..]: i32 = -1,
+        member_id [3..]: String,
+        group_instance_id [3..]: Option<String>,
+        topics: Vec<TxnOffsetCommitRequestTopic>,
+    }
+    pub struct TxnOffsetCommitRequestTopic {
+        name: String,
+        partitions: Vec<TxnOffsetCommitRequestPartition>,
+    }
+    pub struct TxnOffsetCommitRequestPartition {
+        partition_index: i32,
+        committed_offset: i64,
+        committed_leader_epoch [2..]: i32 = -1,
+        committed_metadata: Option<String>,
+    }
+}
+
+messages! {
+    pub struct EndTxnRequest {
+        transactional_id: String,
+        producer_id: i64,
+        producer_epoch: i16,
+        committed: bool,
+    }
+
+    pub struct EndTxnResponse {
+        throttle_time_ms: i32,
+        error_code: ErrorCode,
+        producer_id [5..]: i64 = -1,
+        producer_epoch [5..]: i16 = -1,
+    }
+}
+
+messages! {
+    pub struct DescribeTransactionsRequest {
+        transactional_ids: Vec<String>,
+    }
+
+    pub struct DescribeTransactionsResponse {
+        throttle_time_ms: i32,
+        transaction_states: Vec<DescribedTransaction>,
+    }
+    pub struct DescribedTransaction {
+        error_code: ErrorCode,
+        transactional_id: String,
+        transaction_state: String,
+        transaction_timeout_ms: i32,
+        transaction_start_time_ms: i64,
+        producer_id: i64,
+        producer_epoch: i16,
+        topics: Vec<TopicPartitions>,
+    }
+}
+
+messages! {
+    pub struct ListTransactionsRequest {
+        state_filters: Vec<String>,
+        producer_id_filters: Vec<i64>,
+        duration_filter [1..]: i64 = -1,
+    }
+
+    pub struct ListTransactionsResponse {
+        throttle_time_ms: i32,
+        error_code: ErrorCode,
+        unknown_state_filters: Vec<String>,
+        transaction_states: Vec<ListedTransaction>,
+    }
+    pub struct ListedTransaction {
+        transactional_id: String,
+        producer_id: i64,
+        transaction_state: String,
+    }
+}
+
+messages! {
+    pub struct DescribeProducersRequest {
+        topics: Vec<TopicPartitions>,
+    }
+
+    pub struct DescribeProducersResponse {
+        throttle_time_ms: i32,
+        topics: Vec<TopicProducers>,
+    }
+    pub struct TopicProducers {
+        name: String,
+        partitions: Vec<PartitionProducers>,
+    }
+    pub struct PartitionProducers {
+        partition_index: i32,
+        error_code: ErrorCode,
+        error_message: Option<String>,
+        active_producers: Vec<ProducerState>,
+    }
+    pub struct ProducerState {
+        producer_id: i64,
+        producer_epoch: i32,
+        last_sequence: i32,
+        last_timestamp: i64,
+        coordinator_epoch: i32,
+        current_txn_start_offset: i64 = -1,
+    }
+}

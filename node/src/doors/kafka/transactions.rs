@@ -1,0 +1,234 @@
+//! The requests of transactional producers, and those that describe them. The rules are in [`triune_mq::transaction`].
+
+use std::collections::BTreeSet;
+use std::time::UNIX_EPOCH;
+
+use triune_mq::transaction::{Action, Answer, Op, Producer, Query};
+use triune_mq::wire::{
+    AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, DescribeProducersRequest,
+    DescribeProducersResponse, DescribeTransactionsRequest, DescribeTransactionsResponse, DescribedTransaction,
+    EndTxnRequest, EndTxnResponse, ErrorCode, InitProducerIdRequest, InitProducerIdResponse, ListTransactionsRequest,
+    ListTransactionsResponse, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+    PartitionProducers, TopicPartitions, TopicProducers, TxnOffsetCommitRequest, TxnPartitionsResponse,
+};
+
+use super::errors::{Kind, code_of};
+use super::rights::{Need, Rights};
+use super::topics::distinct;
+use super::{KafkaDoor, unexpected};
+use crate::member::api::Refusal;
+use crate::member::stores::mq;
+
+impl KafkaDoor {
+    pub(super) async fn init_transactions(
+        &self,
+        rights: &Rights,
+        request: InitProducerIdRequest,
+        version: i16,
+    ) -> InitProducerIdResponse {
+        let InitProducerIdRequest { transactional_id, transaction_timeout_ms: timeout_ms, producer_id, producer_epoch } =
+            request;
+        let op = op(transactional_id.unwrap_or_default(), producer_id, producer_epoch, Action::Init { timeout_ms });
+        let (error_code, next) = self.code_and_producer(&self.change_transaction(rights, op).await, version >= 4);
+        InitProducerIdResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }
+    }
+
+    pub(super) async fn add_partitions_to_txn(
+        &self,
+        rights: &Rights,
+        request: AddPartitionsToTxnRequest,
+        version: i16,
+    ) -> TxnPartitionsResponse {
+        let AddPartitionsToTxnRequest { transactional_id, producer_id, producer_epoch, topics } = request;
+        let denial = |topic: &str| rights.topic(Need::Write, topic).err();
+        let op = op(transactional_id, producer_id, producer_epoch, Action::AddPartitions(topics.clone()));
+        let code = if topics.iter().any(|topic| denial(&topic.name).is_some()) {
+            ErrorCode::OPERATION_NOT_ATTEMPTED
+        } else {
+            match self.change_transaction(rights, op).await {
+                Answer::Partitions(topics) => return TxnPartitionsResponse { throttle_time_ms: 0, topics },
+                other => self.code_and_producer(&other, version >= 2).0,
+            }
+        };
+        let topics = TopicPartitions::results(&topics, |topic, _| denial(topic).unwrap_or(code));
+        TxnPartitionsResponse { throttle_time_ms: 0, topics }
+    }
+
+    pub(super) async fn add_offsets_to_txn(
+        &self,
+        rights: &Rights,
+        request: AddOffsetsToTxnRequest,
+        version: i16,
+    ) -> AddOffsetsToTxnResponse {
+        let op = op(
+            request.transactional_id,
+            request.producer_id,
+            request.producer_epoch,
+            Action::AddGroup(request.group_id),
+        );
+        let (error_code, _) = self.code_and_producer(&self.change_transaction(rights, op).await, version >= 2);
+        AddOffsetsToTxnResponse { throttle_time_ms: 0, error_code }
+    }
+
+    pub(super) async fn txn_offset_commit(
+        &self,
+        rights: &Rights,
+        request: TxnOffsetCommitRequest,
+        version: i16,
+    ) -> TxnPartitionsResponse {
+        let mut commit = to_commit(request.clone());
+        let denied = self.take_denied(rights, &mut commit);
+        let action = Action::CommitOffsets(commit.clone());
+        let op = op(request.transactional_id, request.producer_id, request.producer_epoch, action);
+        let mut topics = match self.change_transaction(rights, Op { v2: version >= 5, ..op }).await {
+            Answer::Partitions(topics) => topics,
+            other => commit.results(|_, _| self.code_and_producer(&other, false).0),
+        };
+        topics.extend(denied);
+        TxnPartitionsResponse { throttle_time_ms: 0, topics }
+    }
+
+    pub(super) async fn end_txn(&self, rights: &Rights, request: EndTxnRequest, version: i16) -> EndTxnResponse {
+        let EndTxnRequest { transactional_id, producer_id, producer_epoch, committed: commit } = request;
+        let op = Op { v2: version >= 5, ..op(transactional_id, producer_id, producer_epoch, Action::End { commit }) };
+        let (error_code, next) = self.code_and_producer(&self.change_transaction(rights, op).await, version >= 2);
+        EndTxnResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }
+    }
+
+    pub(super) async fn describe_transactions(
+        &self,
+        rights: &Rights,
+        request: DescribeTransactionsRequest,
+    ) -> DescribeTransactionsResponse {
+        let failed =
+            |transactional_id, error_code| DescribedTransaction { transactional_id, error_code, ..Default::default() };
+        let ids = distinct(request.transactional_ids);
+        let mut transaction_states = match self.read_transactions(Query::Describe(ids.clone())).await {
+            Answer::Described(states) => states,
+            other => ids.into_iter().map(|id| failed(id, self.code_and_producer(&other, true).0)).collect(),
+        };
+        for state in &mut transaction_states {
+            match rights.transactional_id(Need::Describe, &state.transactional_id) {
+                Ok(()) => state.topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok()),
+                Err(code) => *state = failed(state.transactional_id.clone(), self.metrics.count(code)),
+            }
+        }
+        DescribeTransactionsResponse { throttle_time_ms: 0, transaction_states }
+    }
+
+    pub(super) async fn list_transactions(
+        &self,
+        rights: &Rights,
+        request: ListTransactionsRequest,
+    ) -> ListTransactionsResponse {
+        let now_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64);
+        let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
+        let mut transaction_states = match self.read_transactions(Query::List(before_ms)).await {
+            Answer::Listed(states) if self.answers_lists().await => states,
+            Answer::Listed(_) => Vec::new(),
+            other => {
+                return ListTransactionsResponse {
+                    error_code: self.code_and_producer(&other, true).0,
+                    ..Default::default()
+                };
+            }
+        };
+        let (states, producers) =
+            (BTreeSet::from_iter(request.state_filters), BTreeSet::from_iter(request.producer_id_filters));
+        transaction_states.retain(|found| {
+            (states.is_empty() || states.contains(&found.transaction_state))
+                && (producers.is_empty() || producers.contains(&found.producer_id))
+                && rights.transactional_id(Need::Describe, &found.transactional_id).is_ok()
+        });
+        let unknown_state_filters = states.into_iter().filter(|state| !STATES.contains(&state.as_str())).collect();
+        ListTransactionsResponse { unknown_state_filters, transaction_states, ..Default::default() }
+    }
+
+    pub(super) async fn describe_producers(
+        &self,
+        rights: &Rights,
+        request: DescribeProducersRequest,
+    ) -> DescribeProducersResponse {
+        let failed = |TopicPartitions { name, partitions }, code| {
+            let error_code = self.metrics.count(code);
+            let failed = |partition_index| PartitionProducers { partition_index, error_code, ..Default::default() };
+            TopicProducers { name, partitions: partitions.into_iter().map(failed).collect() }
+        };
+        let (allowed, denied): (Vec<_>, _) =
+            request.topics.into_iter().partition(|topic| rights.topic(Need::Read, &topic.name).is_ok());
+        let mut topics = match self.read(mq::Query::Producers(allowed.clone())).await {
+            Ok(mq::Answer::Producers(topics)) => topics,
+            Ok(other) => unexpected(&other),
+            Err(refusal) => allowed.into_iter().map(|topic| failed(topic, code_of(&refusal, Kind::Read))).collect(),
+        };
+        topics.extend(denied.into_iter().map(|topic| failed(topic, ErrorCode::TOPIC_AUTHORIZATION_FAILED)));
+        DescribeProducersResponse { throttle_time_ms: 0, topics }
+    }
+
+    async fn change_transaction(&self, rights: &Rights, op: Op) -> Answer {
+        let group = match &op.action {
+            Action::AddGroup(group_id) | Action::CommitOffsets(OffsetCommitRequest { group_id, .. }) => {
+                rights.group(Need::Read, group_id)
+            }
+            _ => Ok(()),
+        };
+        match rights.transactional_id(Need::Write, &op.transactional_id).and(group) {
+            Ok(()) => transaction_answer(self.write(mq::Op::Transaction(op.into())).await),
+            Err(code) => Answer::Failed(code),
+        }
+    }
+
+    async fn read_transactions(&self, query: Query) -> Answer {
+        transaction_answer(self.read(mq::Query::Transaction(query)).await)
+    }
+
+    /// Versions from before KIP-588 do not know PRODUCER_FENCED.
+    fn code_and_producer(&self, answer: &Answer, knows_fenced: bool) -> (ErrorCode, Producer) {
+        let code = match answer {
+            Answer::Producer(producer) => return (ErrorCode::NONE, *producer),
+            Answer::Failed(ErrorCode::PRODUCER_FENCED) if !knows_fenced => ErrorCode::INVALID_PRODUCER_EPOCH,
+            Answer::Failed(code) => *code,
+            other => unexpected(other),
+        };
+        (self.metrics.count(code), Producer::default())
+    }
+}
+
+const fn op(transactional_id: String, id: i64, epoch: i16, action: Action) -> Op {
+    Op { transactional_id, producer: Producer { id, epoch }, v2: false, action }
+}
+
+fn to_commit(request: TxnOffsetCommitRequest) -> OffsetCommitRequest {
+    let TxnOffsetCommitRequest { group_id, generation_id, member_id, group_instance_id, topics, .. } = request;
+    let topics = topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.into_iter().map(|sent| OffsetCommitRequestPartition {
+            partition_index: sent.partition_index,
+            committed_offset: sent.committed_offset,
+            committed_leader_epoch: sent.committed_leader_epoch,
+            committed_metadata: sent.committed_metadata,
+        });
+        OffsetCommitRequestTopic { name: topic.name, partitions: partitions.collect() }
+    });
+    let topics = topics.collect();
+    OffsetCommitRequest { group_id, generation_id, member_id, group_instance_id, topics, ..Default::default() }
+}
+
+fn transaction_answer(answer: Result<mq::Answer, Refusal>) -> Answer {
+    match answer {
+        Ok(mq::Answer::Transaction(answer)) => answer,
+        Ok(other) => unexpected(&other),
+        Err(refusal) => Answer::Failed(code_of(&refusal, Kind::Group)),
+    }
+}
+
+/// All states that Kafka has. Only the first four occur here.
+const STATES: [&str; 8] = [
+    "Empty",
+    "Ongoing",
+    "CompleteCommit",
+    "CompleteAbort",
+    "PrepareCommit",
+    "PrepareAbort",
+    "PrepareEpochFence",
+    "Dead",
+];

@@ -1,0 +1,104 @@
+//! Kafka transactions on the wire. `KAFKA_REFERENCE` works as in `protocol.rs`, except for the election.
+
+use std::process::Command;
+
+use triune_mq::wire::*;
+use triune_mq::{Batch, Sequence};
+
+use super::client::{Client, eventually, fetch, produce, record};
+
+struct Producer {
+    client: Client,
+    id: String,
+    sequence: Sequence,
+}
+
+impl Producer {
+    fn new(addr: &str, id: &str, transaction_timeout_ms: i32) -> Self {
+        let mut client = Client::connect(addr);
+        client.call(&FindCoordinatorRequest { key_type: 1, coordinator_keys: vec![id.into()], ..Default::default() });
+        let request =
+            InitProducerIdRequest { transactional_id: Some(id.into()), transaction_timeout_ms, ..Default::default() };
+        let init = || Some(client.call(&request)).filter(|response| response.error_code == ErrorCode::NONE);
+        let InitProducerIdResponse { producer_id, producer_epoch: epoch, .. } = eventually("an id is issued", init);
+        Self { client, id: id.into(), sequence: Sequence { producer_id, epoch, first: 0 } }
+    }
+
+    /// Sends the first record of a transaction.
+    fn send(&mut self, value: &'static str) -> Result<i64, ErrorCode> {
+        let batch = Batch::build_transactional(&[record(value)], self.sequence).bytes().clone();
+        self.client.produce(&ProduceRequest { transactional_id: Some(self.id.clone()), ..produce("t", batch) })
+    }
+
+    /// Returns the next epoch.
+    fn end(&mut self, committed: bool) -> Result<i16, ErrorCode> {
+        let Sequence { producer_id, epoch: producer_epoch, .. } = self.sequence;
+        let response = self.client.call(&EndTxnRequest {
+            transactional_id: self.id.clone(),
+            producer_id,
+            producer_epoch,
+            committed,
+        });
+        response.error_code.into_result().map(|()| response.producer_epoch)
+    }
+}
+
+#[test]
+fn transactions_commit_abort_fence_and_time_out_through_an_election() {
+    let (mut cluster, leader) = super::start();
+    let addr = &std::env::var("KAFKA_REFERENCE").unwrap_or_else(|_| cluster.kafka_addrs().remove((leader + 1) % 3));
+    let client = &mut Client::connect(addr);
+    client.create("t");
+    let (mut producer, mut crashed) = (Producer::new(addr, "p", 600_000), Producer::new(addr, "crashed", 500));
+    assert_eq!(producer.end(true), Err(ErrorCode::INVALID_TXN_STATE));
+    assert_eq!([producer.send("committed"), crashed.send("timed out")], [Ok(0), Ok(1)]);
+    cluster.kill(leader);
+    wait_for_state(client, "crashed", "CompleteAbort");
+    assert_eq!(crashed.send("late"), Err(ErrorCode::INVALID_PRODUCER_EPOCH));
+    assert_eq!([crashed.end(true), crashed.end(false)], [Err(ErrorCode::INVALID_TXN_STATE), Ok(1)]);
+    an_open_transaction_is_described_but_not_read(client);
+
+    assert_eq!(producer.end(true), Ok(1));
+    wait_for_state(client, "p", "CompleteCommit");
+    assert_eq!([producer.end(true), producer.end(false)], [Ok(1), Err(ErrorCode::INVALID_TXN_STATE)]);
+    assert_eq!(producer.send("delayed"), Err(ErrorCode::INVALID_PRODUCER_EPOCH));
+    producer.sequence.epoch = 1;
+    assert_eq!(producer.send("fenced"), Ok(4));
+    Producer::new(addr, "p", 600_000);
+    assert_eq!(producer.end(true), Err(ErrorCode::PRODUCER_FENCED));
+
+    let fetched = read_committed(client);
+    assert_eq!((fetched.last_stable_offset, fetched.high_watermark), (6, 6));
+    assert!(fetched.aborted_transactions.unwrap().iter().map(|aborted| aborted.first_offset).eq([1, 4]));
+    let consumed = Command::new(env!("CARGO_BIN_EXE_triune")).args(["consume", "t", "-b", addr]).output().unwrap();
+    assert!(consumed.status.success() && consumed.stdout == b"committed\n", "{consumed:?}");
+}
+
+fn an_open_transaction_is_described_but_not_read(client: &mut Client) {
+    let fetched = read_committed(client);
+    assert_eq!((fetched.last_stable_offset, fetched.high_watermark, fetched.records.0.len()), (0, 3, 0));
+    for (isolation_level, timestamp, offset) in [(0, -1, 3), (1, -1, 0), (0, 1000, 0), (1, 1000, -1)] {
+        let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
+        let topics = vec![ListOffsetsTopic { name: "t".into(), partitions }];
+        let found = client.call(&ListOffsetsRequest { replica_id: -1, isolation_level, topics });
+        assert_eq!(found.topics[0].partitions[0].offset, offset);
+    }
+    let topics = wait_for_state(client, "p", "Ongoing").topics;
+    let producers = client.call(&DescribeProducersRequest { topics }).topics.remove(0).partitions.remove(0);
+    assert!(producers.active_producers.iter().map(|state| state.current_txn_start_offset).eq([0, -1]));
+    let ongoing = ListTransactionsRequest { state_filters: vec!["Ongoing".into()], ..Default::default() };
+    eventually("one broker lists it", || {
+        let brokers = client.metadata("t", false).brokers.into_iter().map(|at| format!("{}:{}", at.host, at.port));
+        let listed = brokers.flat_map(|addr| Client::connect(&addr).call(&ongoing).transaction_states);
+        listed.map(|state| state.transactional_id).eq(["p"]).then_some(())
+    });
+}
+
+fn read_committed(client: &mut Client) -> FetchPartitionResponse {
+    client.call(&FetchRequest { isolation_level: 1, ..fetch("t", 0, 0) }).responses[0].partitions.remove(0)
+}
+
+fn wait_for_state(client: &mut Client, id: &str, state: &str) -> DescribedTransaction {
+    let request = DescribeTransactionsRequest { transactional_ids: vec![id.into()] };
+    eventually(state, || client.call(&request).transaction_states.pop().filter(|it| it.transaction_state == state))
+}

@@ -13,6 +13,8 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
+use super::assignor::Topic;
+use super::consumer::Consumer;
 use super::offsets::Offsets;
 use super::op::{Answer, Expire, Join, Phase, Wait};
 use super::rows::{Budget, Key, Rows};
@@ -29,6 +31,10 @@ pub(super) struct Group {
     pub(super) header: Header,
     pub(super) members: BTreeMap<String, Member>,
     pub(super) offsets: Offsets,
+    /// The members under KIP-848; see `consumer.rs`.
+    pub(super) consumers: BTreeMap<String, Consumer>,
+    /// The existing topics that they subscribe to. `None` in a classic group.
+    pub(super) topics: Option<BTreeMap<String, Topic>>,
 }
 
 messages! {
@@ -73,6 +79,10 @@ impl Group {
         Self { id: id.to_owned(), ..Self::default() }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.members.is_empty() && self.consumers.is_empty()
+    }
+
     pub(super) const fn stage(&self) -> (i32, Phase) {
         (self.header.generation, self.header.phase)
     }
@@ -90,6 +100,9 @@ impl Group {
     pub(super) fn join(&mut self, rows: &mut Rows, join: &Join, unique: u128) -> Result<Answer, ErrorCode> {
         let request = &join.request;
         let previous_id = self.admit(rows, request)?;
+        if self.topics.take().is_some() {
+            rows.delete(&self.id, Key::Topics);
+        }
         let is_new = request.member_id.is_empty();
         let id = if is_new { member_id(&join.client_id, unique) } else { request.member_id.clone() };
         let mut member = previous_id.as_ref().and_then(|id| self.remove(rows, id)).unwrap_or_default();
@@ -157,7 +170,12 @@ impl Group {
             let instance_id = group_instance_id.as_deref();
             // An administrator names a static member by its instance id alone.
             let id = self.holder_of(instance_id).filter(|_| member_id.is_empty()).unwrap_or(&member_id);
-            let error_code = self.member(id, instance_id).map(|_| ids.push(id.clone())).into();
+            let found = match self.find_consumer(id, instance_id) {
+                Some((holder, _)) if id.is_empty() || id == holder => Ok(holder),
+                Some(_) => Err(ErrorCode::FENCED_INSTANCE_ID),
+                None => self.member(id, instance_id).map(|_| id),
+            };
+            let error_code = found.map(|id| ids.push(id.clone())).into();
             results.push(MemberResponse { member_id, group_instance_id, error_code });
         }
         self.evict(rows, &ids);
@@ -167,7 +185,7 @@ impl Group {
     pub(super) fn expire(&mut self, rows: &mut Rows, expire: &Expire) {
         if self.stage() == (expire.generation, expire.phase) {
             // A member's request may have entered the log just before this operation.
-            let silent = |id: &&String| self.members.get(*id).is_some_and(|member| !self.is_waiting(member));
+            let silent = |id: &&String| self.members.get(*id).is_none_or(|member| !self.is_waiting(member));
             let ids: Vec<_> = expire.member_ids.iter().filter(silent).cloned().collect();
             self.evict(rows, &ids);
         }
@@ -205,6 +223,12 @@ impl Group {
         // A consumer that assigns partitions by hand uses the group only to store offsets.
         if request.generation_id < 0 && self.header.phase == Phase::Empty {
             return Ok(());
+        } else if self.topics.is_some() {
+            return self.check_consumer_commit(
+                &request.member_id,
+                request.generation_id,
+                ErrorCode::STALE_MEMBER_EPOCH,
+            );
         }
         self.check_member(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
         // Commits are allowed while preparing: that is when members give up their partitions.
@@ -216,6 +240,12 @@ impl Group {
         let is_unnamed = request.member_id.is_empty() && request.group_instance_id.is_none();
         if request.generation_id < 0 && (is_unnamed || self.header.phase == Phase::Empty) {
             return Ok(());
+        } else if self.topics.is_some() {
+            return self.check_consumer_commit(
+                &request.member_id,
+                request.generation_id,
+                ErrorCode::ILLEGAL_GENERATION,
+            );
         }
         self.check_member(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)
     }
@@ -231,12 +261,19 @@ impl Group {
             member_metadata: if_stable(member.metadata(&self.header.protocol)),
             member_assignment: if_stable(Some(&member.assignment)),
         });
+        let consumers = self.consumers.iter().map(|(id, consumer)| DescribedGroupMember {
+            member_id: id.clone(),
+            group_instance_id: consumer.instance_id.clone(),
+            client_id: consumer.client_id.clone(),
+            client_host: consumer.client_host.clone(),
+            ..Default::default()
+        });
         DescribedGroup {
             group_id: self.id.clone(),
-            group_state: format!("{:?}", self.header.phase),
+            group_state: self.state(),
             protocol_type: self.header.protocol_type.clone(),
             protocol_data: if stable { self.header.protocol.clone() } else { String::new() },
-            members: members.collect(),
+            members: members.chain(consumers).collect(),
             ..Default::default()
         }
     }
@@ -256,6 +293,7 @@ impl Group {
         let mut names =
             request.protocols.iter().map(|offer| &*offer.name).chain([&*request.protocol_type]).chain(instance_id);
         if request.protocol_type.is_empty()
+            || !self.consumers.is_empty()
             || (others().next().is_some() && request.protocol_type != self.header.protocol_type)
             || names.any(|name| name.len() > NAME_BYTES_MAX)
             || request.protocols.len() > PROTOCOLS_MAX
@@ -317,6 +355,7 @@ impl Group {
     }
 
     fn evict(&mut self, rows: &mut Rows, ids: &[String]) {
+        self.remove_consumers(rows, ids);
         let mut shrunk = false;
         for id in ids {
             shrunk |= self.remove(rows, id).is_some_and(|member| !member.is_pending());
@@ -366,7 +405,7 @@ impl Group {
         self.members.iter().filter(|(_, member)| !member.is_pending())
     }
 
-    const fn next_generation(&self) -> i32 {
+    pub(super) const fn next_generation(&self) -> i32 {
         self.header.generation % i32::MAX + 1
     }
 
@@ -396,18 +435,18 @@ fn update(member: &mut Member, join: &Join) {
     }
 }
 
-fn member_id(client_id: &str, unique: u128) -> String {
+pub(super) fn member_id(client_id: &str, unique: u128) -> String {
     format!("{}-{unique:032x}", shortened(client_id))
 }
 
-fn shortened(client_id: &str) -> &str {
+pub(super) fn shortened(client_id: &str) -> &str {
     client_id.split_at(client_id.floor_char_boundary(255)).0
 }
 
 /// Kafka's defaults for `group.min.session.timeout.ms` and `group.max.session.timeout.ms`.
 const SESSION_TIMEOUT_MS: RangeInclusive<i32> = 6_000..=1_800_000;
 /// A join costs time in proportion to the members and their protocols.
-const MEMBERS_MAX: usize = 1_000;
+pub(super) const MEMBERS_MAX: usize = 1_000;
 const PROTOCOLS_MAX: usize = 16;
 /// For protocols and instance ids, which are compared with those of all members. Kafka's client has the same limit for ids.
-const NAME_BYTES_MAX: usize = 249;
+pub(super) const NAME_BYTES_MAX: usize = 249;

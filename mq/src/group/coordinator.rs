@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use super::assignor::Topic;
 use super::classic::Group;
 use super::op::{Answer, Op, Query, Wait};
 use super::rows::{Key, Rows};
@@ -28,8 +29,8 @@ pub struct Entry<'a> {
     pub stamp_ms: u64,
     /// A number that no other entry has. Member ids are made from it.
     pub unique: u128,
-    /// Tells whether a topic has a partition with this number.
-    pub partition_exists: &'a dyn Fn(&str, i32) -> bool,
+    /// Looks up a topic by its name.
+    pub topic: &'a dyn Fn(&str) -> Option<Topic>,
 }
 
 impl Coordinator {
@@ -41,11 +42,14 @@ impl Coordinator {
             Op::Delete(id) => self.delete(id).map(|()| DONE),
 
             Op::Join(join) => self.change(id, stamp_ms, |group, rows| group.join(rows, join, entry.unique)),
+            Op::Heartbeat(request) => self.change(id, stamp_ms, |group, rows| group.heartbeat(rows, entry, request)),
             Op::Sync(request) => self.change(id, stamp_ms, |group, rows| group.sync(rows, request)),
             Op::Leave(request) => self.change(id, stamp_ms, |group, rows| group.leave(rows, &request.members)),
             Op::Commit(request) => self.change(id, stamp_ms, |group, rows| {
                 group.check_commit(request)?;
-                Ok(Answer::Committed(group.offsets.commit(rows, request, None, entry.partition_exists)))
+                let exists =
+                    |name: &str, index| (entry.topic)(name).is_some_and(|it| (0..it.partitions).contains(&index));
+                Ok(Answer::Committed(group.offsets.commit(rows, request, None, &exists)))
             }),
             Op::Expire(expire) => self.change(id, stamp_ms, |group, rows| {
                 group.expire(rows, expire);
@@ -75,7 +79,8 @@ impl Coordinator {
                 let listed = self.groups.values().map(|group| ListedGroup {
                     group_id: group.id.clone(),
                     protocol_type: group.header.protocol_type.clone(),
-                    group_state: format!("{:?}", group.header.phase),
+                    group_state: group.state(),
+                    group_type: if group.topics.is_some() { "consumer" } else { "classic" }.into(),
                 });
                 Answer::Listed(listed.collect())
             }
@@ -83,6 +88,10 @@ impl Coordinator {
                 Some(group) => group.describe(),
                 None => DescribedGroup { group_id, group_state: "Dead".into(), ..Default::default() },
             }),
+            Query::DescribeConsumers(id) => {
+                let described = self.groups.get(&id).and_then(Group::describe_consumers);
+                described.map_or(Answer::Code(ErrorCode::GROUP_ID_NOT_FOUND), Answer::Consumers)
+            }
             Query::Wait(wait) => self.outcome(&wait).unwrap_or(Answer::Wait(wait)),
         }
     }
@@ -107,6 +116,8 @@ impl Coordinator {
                     self.unused.insert((group.header.expires_ms, id.to_owned()));
                 }
             }
+            Key::Topics => group.topics = Some(from_stored(value)?),
+            Key::Consumer(id) => drop(group.consumers.insert(id.to_owned(), from_stored(value)?)),
             Key::Member(id) => drop(group.members.insert(id.to_owned(), from_stored(value)?)),
             Key::Pending(topic, index) => {
                 drop(group.offsets.pending.insert((topic.into(), index), from_stored(value)?))
@@ -160,14 +171,14 @@ impl Coordinator {
         let group = self.groups.entry(id.to_owned()).or_insert_with(|| Group::new(id));
         let before = group.header.clone();
         let answer = change(group, &mut self.rows);
-        if is_new && group.members.is_empty() && group.offsets.is_empty() {
+        if is_new && group.is_empty() && group.offsets.is_empty() {
             self.groups.remove(id);
             return answer;
         }
         let answer = answer?;
         self.unused.remove(&(before.expires_ms, id.to_owned()));
         group.header.expires_ms = 0;
-        if group.members.is_empty() {
+        if group.is_empty() {
             let retention_ms = if group.offsets.is_empty() { EMPTY_RETENTION_MS } else { OFFSETS_RETENTION_MS };
             group.header.expires_ms = stamp_ms.saturating_add(retention_ms);
             self.unused.insert((group.header.expires_ms, id.to_owned()));
@@ -179,7 +190,7 @@ impl Coordinator {
     }
 
     fn delete(&mut self, id: &str) -> Result<(), ErrorCode> {
-        if !self.groups.get(id).ok_or(ErrorCode::GROUP_ID_NOT_FOUND)?.members.is_empty() {
+        if !self.groups.get(id).ok_or(ErrorCode::GROUP_ID_NOT_FOUND)?.is_empty() {
             return Err(ErrorCode::NON_EMPTY_GROUP);
         }
         self.remove(id);
@@ -197,6 +208,7 @@ impl Coordinator {
         let Some(mut group) = self.groups.remove(id) else { return };
         group.offsets.clear(&mut self.rows, id);
         self.rows.delete(id, Key::Header);
+        self.rows.delete(id, Key::Topics);
         self.unused.remove(&(group.header.expires_ms, group.id));
     }
 }

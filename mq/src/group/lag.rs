@@ -64,7 +64,8 @@ impl Coordinator {
                 });
                 (topic.clone(), lags.collect())
             });
-            report.groups.push(GroupLag { id: id.clone(), members: group.members.len(), topics: topics.collect() });
+            let members = group.members.len() + group.consumers.len();
+            report.groups.push(GroupLag { id: id.clone(), members, topics: topics.collect() });
         }
         report
     }

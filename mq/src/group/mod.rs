@@ -1,4 +1,4 @@
-//! Coordinates consumer groups with Kafka's classic protocol, and stores their committed offsets.
+//! Coordinates consumer groups with Kafka's classic protocol or that of KIP-848, and stores their committed offsets.
 //!
 //! Unlike in Kafka, every step of a rebalance is a log entry. Any replica can therefore hold a client's JoinGroup or
 //! SyncGroup, and a rebalance continues through a change of leader. There are three parts:
@@ -14,9 +14,12 @@
 //! 3. While a group has members, only members of its current generation commit offsets.
 //! 4. A member expires only after one leader has not heard from it for a whole timeout.
 //!
-//! Member metadata and assignments are opaque: the clients choose and run the assignor.
+//! In the classic protocol the clients run the assignor, and metadata and assignments are opaque. With KIP-848 the
+//! coordinator runs it. Any heartbeat can change the state then, so each is a log entry, like a commit of offsets.
 
+mod assignor;
 mod classic;
+mod consumer;
 mod coordinator;
 mod lag;
 mod offsets;
@@ -27,9 +30,10 @@ mod tests;
 mod timers;
 mod waiters;
 
+pub use assignor::Topic;
 pub(crate) use coordinator::check_id;
 pub use coordinator::{Coordinator, Entry};
 pub use lag::{GroupLag, LagReport, PartitionLag};
-pub use op::{Answer, Expire, Join, Op, Phase, Query, Wait};
+pub use op::{Answer, Expire, Heartbeat, Join, Op, Phase, Query, Wait};
 pub use timers::Timers;
 pub use waiters::Waiters;

@@ -3,9 +3,10 @@
 use bytes::Bytes;
 
 use crate::wire::{
-    DecodeError, DescribedGroup, ErrorCode, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListedGroup,
-    MemberResponse, OffsetCommitRequest, OffsetCommitResponseTopic, OffsetFetchRequest, OffsetFetchResponseTopic,
-    Reader, SyncGroupRequest, SyncGroupResponse, Wire, Writer, from_stored, messages, to_stored,
+    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, DecodeError, DescribedConsumerGroup, DescribedGroup,
+    ErrorCode, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListedGroup, MemberResponse,
+    OffsetCommitRequest, OffsetCommitResponseTopic, OffsetFetchRequest, OffsetFetchResponseTopic, Reader,
+    SyncGroupRequest, SyncGroupResponse, Wire, Writer, from_stored, messages, to_stored,
 };
 
 /// A change of one group. It goes through the log.
@@ -23,6 +24,8 @@ pub enum Op {
     Delete(String),
     /// Proposed by [`Timers`](super::Timers).
     Expire(Expire),
+    /// Joins, leaves or continues under the protocol of KIP-848.
+    Heartbeat(Heartbeat),
 }
 
 messages! {
@@ -33,6 +36,13 @@ messages! {
         client_host: String,
         /// From version 4 on, a new member first gets an id and then joins with it (KIP-394).
         two_steps: bool,
+    }
+
+    /// A ConsumerGroupHeartbeat request and what the broker knows about its sender.
+    pub struct Heartbeat {
+        request: ConsumerGroupHeartbeatRequest,
+        client_id: String,
+        client_host: String,
     }
 
     /// Removes members that have timed out, unless the group has since moved to another generation or phase.
@@ -53,6 +63,8 @@ pub enum Query {
     List,
     /// The members of one group.
     Describe(String),
+    /// The members of one group that uses KIP-848.
+    DescribeConsumers(String),
     /// The outcome of a join or sync.
     Wait(Wait),
 }
@@ -88,6 +100,10 @@ pub enum Answer {
     Listed(Vec<ListedGroup>),
     /// An unknown group has the state `Dead`.
     Described(DescribedGroup),
+    /// For [`Query::DescribeConsumers`].
+    Consumers(DescribedConsumerGroup),
+    /// The consumer's epoch and assignment.
+    Heartbeat(ConsumerGroupHeartbeatResponse),
 }
 
 /// The state of a group. Clients see the names of the variants, which are Kafka's.
@@ -112,6 +128,7 @@ impl Op {
             | Self::Sync(SyncGroupRequest { group_id, .. })
             | Self::Leave(LeaveGroupRequest { group_id, .. })
             | Self::Commit(OffsetCommitRequest { group_id, .. })
+            | Self::Heartbeat(Heartbeat { request: ConsumerGroupHeartbeatRequest { group_id, .. }, .. })
             | Self::Delete(group_id)
             | Self::Expire(Expire { group_id, .. }) => group_id,
         }
@@ -140,6 +157,7 @@ impl Wire for Op {
             4 => Self::Commit(reader.read()?),
             5 => Self::Delete(reader.read()?),
             6 => Self::Expire(reader.read()?),
+            7 => Self::Heartbeat(reader.read()?),
             _ => return Err(DecodeError::Malformed("unknown group operation")),
         })
     }
@@ -152,6 +170,7 @@ impl Wire for Op {
             Self::Commit(body) => writer.variant(4, body),
             Self::Delete(body) => writer.variant(5, body),
             Self::Expire(body) => writer.variant(6, body),
+            Self::Heartbeat(body) => writer.variant(7, body),
         }
     }
 }

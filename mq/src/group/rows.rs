@@ -11,6 +11,8 @@ use crate::wire::{DecodeError, Wire, to_stored};
 pub(super) enum Key<'a> {
     Header,
     Member(&'a str),
+    Topics,
+    Consumer(&'a str),
     Offset(&'a str, i32),
     Pending(&'a str, i32),
 }
@@ -20,6 +22,8 @@ impl<'a> Key<'a> {
         let rest: [&[u8]; 3] = match self {
             Self::Header => [b"h", b"", b""],
             Self::Member(id) => [b"m", id.as_bytes(), b""],
+            Self::Topics => [b"t", b"", b""],
+            Self::Consumer(id) => [b"c", id.as_bytes(), b""],
             Self::Offset(topic, partition) => [b"o", topic.as_bytes(), &partition.to_be_bytes()],
             Self::Pending(topic, partition) => [b"p", topic.as_bytes(), &partition.to_be_bytes()],
         };
@@ -33,6 +37,8 @@ impl<'a> Key<'a> {
             let (group_id, rest) = rest.split_at_checked(u16::from_be_bytes(*len).into())?;
             let key = match rest {
                 b"h" => Self::Header,
+                b"t" => Self::Topics,
+                [b'c', id @ ..] => Self::Consumer(str::from_utf8(id).ok()?),
                 [b'm', id @ ..] => Self::Member(str::from_utf8(id).ok()?),
                 [kind @ (b'o' | b'p'), rest @ ..] => {
                     let (topic, partition) = rest.split_last_chunk()?;
@@ -130,7 +136,7 @@ impl Rows {
         let group = self.by_group.entry(group_id.to_owned()).or_default();
         for usage in [&mut *group, &mut self.total] {
             let bytes = match key {
-                Key::Header | Key::Member(_) => &mut usage.members,
+                Key::Header | Key::Member(_) | Key::Topics | Key::Consumer(_) => &mut usage.members,
                 Key::Offset(..) | Key::Pending(..) => &mut usage.offsets,
             };
             *bytes = *bytes + new.1 - old.1;

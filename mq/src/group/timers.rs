@@ -1,10 +1,12 @@
-//! Session and rebalance timeouts. Only the leader keeps them, so heartbeats never reach the log.
+//! Session and rebalance timeouts. Only the leader keeps them, so classic heartbeats never reach the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_transport::Nanos;
 
+use super::assignor::Partitions;
 use super::classic::Group;
+use super::consumer::SESSION_TIMEOUT_MS;
 use super::coordinator::Coordinator;
 use super::op::{Expire, Op, Phase};
 use crate::wire::{ErrorCode, HeartbeatRequest};
@@ -22,6 +24,8 @@ struct Clock {
     stage: (i32, Phase),
     stage_began: Nanos,
     heard: BTreeMap<String, Nanos>,
+    /// What each consumer is revoking, and since when (KIP-848).
+    revoking: BTreeMap<String, (Partitions, Nanos)>,
     check_at: Nanos,
 }
 
@@ -50,6 +54,18 @@ impl Timers {
             Op::Commit(request) => return self.hear(now, op.group_id(), &request.member_id),
             Op::Join(join) => self.hear(now, op.group_id(), &join.request.member_id),
             Op::Sync(request) => self.hear(now, op.group_id(), &request.member_id),
+            Op::Heartbeat(heartbeat) => {
+                let (group_id, id) = (op.group_id(), &heartbeat.request.member_id);
+                self.hear(now, group_id, id);
+                if self
+                    .clocks
+                    .get(group_id)
+                    .zip(coordinator.groups.get(group_id))
+                    .is_some_and(|(clock, group)| clock.follows(group, id))
+                {
+                    return;
+                }
+            }
             Op::Leave(_) | Op::Delete(_) | Op::Expire(_) => {}
         }
         if let Some(group) = coordinator.groups.get(op.group_id()) {
@@ -102,18 +118,27 @@ impl Timers {
     fn follow(&mut self, now: Nanos, group: &Group) {
         let mut clock = self.clocks.remove(&group.id).unwrap_or_default();
         self.checks.remove(&(clock.check_at, group.id.clone()));
-        if group.members.is_empty() {
+        if group.is_empty() {
             return;
         }
         if clock.stage != group.stage() {
             (clock.stage, clock.stage_began) = (group.stage(), now);
         }
         // A waiting member has no session. It gets a full one when its request is answered.
-        clock.heard.retain(|id, _| group.members.get(id).is_some_and(|member| !group.is_waiting(member)));
+        clock.heard.retain(|id, _| {
+            group.consumers.contains_key(id) || group.members.get(id).is_some_and(|member| !group.is_waiting(member))
+        });
         for (id, member) in &group.members {
             if !group.is_waiting(member) && !clock.heard.contains_key(id) {
                 clock.heard.insert(id.clone(), now);
             }
+        }
+        clock
+            .revoking
+            .retain(|id, (partitions, _)| group.consumers.get(id).is_some_and(|it| it.revoking == *partitions));
+        for (id, consumer) in &group.consumers {
+            clock.heard.entry(id.clone()).or_insert(now);
+            clock.revoking.entry(id.clone()).or_insert_with(|| (consumer.revoking.clone(), now));
         }
         clock.check_at = clock.first_deadline(group);
         self.checks.insert((clock.check_at, group.id.clone()));
@@ -122,6 +147,14 @@ impl Timers {
 }
 
 impl Clock {
+    /// Whether the consumer's timeouts are current, so that its heartbeat need not visit the other members.
+    fn follows(&self, group: &Group, id: &str) -> bool {
+        self.revoking
+            .get(id)
+            .zip(group.consumers.get(id))
+            .is_some_and(|((partitions, _), it)| *partitions == it.revoking)
+    }
+
     /// When each member times out: at the end of its session, or when a rebalance stops waiting for it.
     fn deadlines<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = (Nanos, &'a String)> {
         let span = |ms: i32| Nanos::from_millis(ms.unsigned_abs().into());
@@ -130,10 +163,15 @@ impl Clock {
             Phase::PreparingRebalance | Phase::CompletingRebalance => self.stage_began.after(span(longest_ms)),
             Phase::Empty | Phase::Stable => Nanos::MAX,
         };
-        group.members.iter().filter_map(move |(id, member)| {
+        let consumers = group.consumers.iter().filter_map(move |(id, consumer)| {
+            let session_ends = self.heard.get(id)?.after(span(SESSION_TIMEOUT_MS));
+            let revocation_ends = self.revoking.get(id)?.1.after(span(consumer.rebalance_timeout_ms));
+            Some((if consumer.revoking.is_empty() { session_ends } else { session_ends.min(revocation_ends) }, id))
+        });
+        consumers.chain(group.members.iter().filter_map(move |(id, member)| {
             let session_ends = self.heard.get(id)?.after(span(member.session_timeout_ms));
             Some((if member.is_pending() { session_ends } else { session_ends.min(stage_ends) }, id))
-        })
+        }))
     }
 
     fn first_deadline(&self, group: &Group) -> Nanos {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::admin::*;
 use super::cluster::*;
 use super::codec::{DecodeError, Reader, Wire, Writer};
+use super::consumers::*;
 use super::groups::*;
 use super::records::*;
 use super::sasl::*;
@@ -82,7 +83,7 @@ apis! {
      1 Fetch           4..=12, 12, FetchRequest => FetchResponse;
      2 ListOffsets     1..=7,   6, ListOffsetsRequest => ListOffsetsResponse;
      3 Metadata        0..=13,  9, MetadataRequest => MetadataResponse;
-     8 OffsetCommit    2..=8,   8, OffsetCommitRequest => OffsetCommitResponse;
+     8 OffsetCommit    2..=9,   8, OffsetCommitRequest => OffsetCommitResponse;
      9 OffsetFetch     1..=7,   6, OffsetFetchRequest => OffsetFetchResponse;
     10 FindCoordinator 0..=4,   3, FindCoordinatorRequest => FindCoordinatorResponse;
     11 JoinGroup       0..=9,   6, JoinGroupRequest => JoinGroupResponse;
@@ -90,7 +91,7 @@ apis! {
     13 LeaveGroup      0..=5,   4, LeaveGroupRequest => LeaveGroupResponse;
     14 SyncGroup       0..=5,   4, SyncGroupRequest => SyncGroupResponse;
     15 DescribeGroups  0..=5,   5, DescribeGroupsRequest => DescribeGroupsResponse;
-    16 ListGroups      0..=4,   3, ListGroupsRequest => ListGroupsResponse;
+    16 ListGroups      0..=5,   3, ListGroupsRequest => ListGroupsResponse;
     17 SaslHandshake   0..=1,  99, SaslHandshakeRequest => SaslHandshakeResponse;
     18 ApiVersions     0..=4,   3, ApiVersionsRequest => ApiVersionsResponse;
     19 CreateTopics    2..=7,   5, CreateTopicsRequest => CreateTopicsResponse;
@@ -114,6 +115,8 @@ apis! {
     61 DescribeProducers 0..=0,   0, DescribeProducersRequest => DescribeProducersResponse;
     65 DescribeTransactions 0..=0,   0, DescribeTransactionsRequest => DescribeTransactionsResponse;
     66 ListTransactions 0..=1,   0, ListTransactionsRequest => ListTransactionsResponse;
+    68 ConsumerGroupHeartbeat 0..=1,   0, ConsumerGroupHeartbeatRequest => ConsumerGroupHeartbeatResponse;
+    69 ConsumerGroupDescribe 0..=1,   0, ConsumerGroupDescribeRequest => ConsumerGroupDescribeResponse;
 }
 
 /// What precedes the body of a request.

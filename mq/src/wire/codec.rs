@@ -3,7 +3,7 @@
 //! Lengths have two encodings. Classic versions use a signed integer, with -1 for null. Flexible versions (KIP-482) use
 //! a varint of the length plus one, and end each structure with a list of tagged fields.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf as _, Bytes};
 
@@ -422,6 +422,21 @@ impl<T: Wire + Ord> Wire for BTreeSet<T> {
     fn encode(&self, writer: &mut Writer) {
         writer.length(Width::Long, Some(self.len()));
         self.iter().for_each(|element| element.encode(writer));
+    }
+}
+
+/// Only for stored values, like the set.
+impl<K: Wire + Ord, V: Wire> Wire for BTreeMap<K, V> {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        (0..reader.length(Width::Long)?.ok_or(UNEXPECTED_NULL)?).map(|_| Ok((reader.read()?, reader.read()?))).collect()
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        writer.length(Width::Long, Some(self.len()));
+        for (key, value) in self {
+            key.encode(writer);
+            value.encode(writer);
+        }
     }
 }
 

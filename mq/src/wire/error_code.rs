@@ -85,6 +85,11 @@ codes! {
     93 UNACCEPTABLE_CREDENTIAL "the name, salt, hash or number of iterations is outside the allowed range";
     100 UNKNOWN_TOPIC_ID "no topic has this id";
     105 TRANSACTIONAL_ID_NOT_FOUND "the transactional id does not exist";
+    110 FENCED_MEMBER_EPOCH "the member's epoch is obsolete; give up all partitions and join again";
+    111 UNRELEASED_INSTANCE_ID "a running member has this instance id";
+    112 UNSUPPORTED_ASSIGNOR "the assignor must be uniform or range";
+    113 STALE_MEMBER_EPOCH "the member has a newer epoch; retry after the next heartbeat";
+    128 INVALID_REGULAR_EXPRESSION "the broker does not match patterns; name the topics or use group.protocol=classic";
 }
 
 impl ErrorCode {

@@ -168,6 +168,7 @@ messages! {
 messages! {
     pub struct ListGroupsRequest {
         states_filter [4..]: Vec<String>,
+        types_filter [5..]: Vec<String>,
     }
 
     pub struct ListGroupsResponse {
@@ -179,6 +180,7 @@ messages! {
         group_id: String,
         protocol_type: String,
         group_state [4..]: String,
+        group_type [5..]: String,
     }
 }
 

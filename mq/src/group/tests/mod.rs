@@ -1,7 +1,11 @@
 //! The rules of the classic protocol, one per test. `seeded.rs` combines them under faults.
 
+mod consumer;
 mod seeded;
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use triune_transport::Nanos;
 
 use super::*;
@@ -11,6 +15,9 @@ use crate::wire::*;
 struct Broker {
     now: Nanos,
     index: u128,
+    /// The topic `t`.
+    topic: Topic,
+    disk: BTreeMap<Bytes, Bytes>,
     coordinator: Coordinator,
     timers: Timers,
 }
@@ -18,7 +25,14 @@ struct Broker {
 impl Broker {
     fn new() -> Self {
         let coordinator = Coordinator::default();
-        Self { now: Nanos::ZERO, index: 0, timers: Timers::new(Nanos::ZERO, &coordinator), coordinator }
+        Self {
+            now: Nanos::ZERO,
+            index: 0,
+            topic: Topic { id: 1, partitions: 8 },
+            disk: BTreeMap::new(),
+            timers: Timers::new(Nanos::ZERO, &coordinator),
+            coordinator,
+        }
     }
 
     /// Returns a broker whose group is stable in generation 1, and the id of its only member.
@@ -32,11 +46,26 @@ impl Broker {
     fn apply(&mut self, op: Op) -> Answer {
         self.index += 1;
         let op = Op::from_bytes(op.to_bytes()).unwrap();
-        let partition_exists = &|topic: &str, partition| topic == "t" && partition < 8;
-        let entry = Entry { stamp_ms: self.now.as_millis(), unique: self.index, partition_exists };
+        let topic = &|name: &str| (name == "t").then_some(self.topic);
+        let entry = Entry { stamp_ms: self.now.as_millis(), unique: self.index, topic };
         let answer = self.coordinator.apply(entry, &op);
         self.timers.applied(self.now, &self.coordinator, &op);
         answer
+    }
+
+    /// Continues with a copy made from the rows, after an election of this length.
+    fn fail_over(&mut self, ms: u64) {
+        for (key, value) in self.coordinator.take_rows() {
+            match value {
+                Some(value) => self.disk.insert(key, value),
+                None => self.disk.remove(&key),
+            };
+        }
+        let mut loaded = Coordinator::default();
+        self.disk.iter().for_each(|(key, value)| loaded.load_row(key, value).unwrap());
+        assert_eq!(loaded, self.coordinator, "the rows differ from the state");
+        self.now = self.now.after(Nanos::from_millis(ms));
+        (self.timers, self.coordinator) = (Timers::new(self.now, &loaded), loaded);
     }
 
     fn heartbeat(&mut self, id: &str, generation_id: i32) -> ErrorCode {
@@ -245,7 +274,9 @@ fn large_groups_leave_room_for_the_members_and_offsets_of_others() {
             (0..9_000).map(|partition_index| OffsetCommitRequestPartition { partition_index, ..blank.clone() });
         let topics = vec![OffsetCommitRequestTopic { name: "t".into(), partitions: partitions.collect() }];
         let op = Op::Commit(OffsetCommitRequest { group_id: group_id.into(), topics, ..Default::default() });
-        broker.coordinator.apply(Entry { stamp_ms: 0, unique: 0, partition_exists: &|_, _| true }, &op);
+        broker
+            .coordinator
+            .apply(Entry { stamp_ms: 0, unique: 0, topic: &|_| Some(Topic { id: 1, partitions: 9_000 }) }, &op);
         broker.coordinator.rows.total.offsets >> 20
     };
     assert_eq!(["a", "b", "c", "d"].map(&mut accepted_mib), [32, 64, 96, 96]);

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use triune_sim::Rng;
 
 use super::*;
@@ -29,7 +28,6 @@ struct World {
     rng: Rng,
     broker: Broker,
     waiters: Waiters<usize>,
-    disk: BTreeMap<Bytes, Bytes>,
     consumers: Vec<Consumer>,
     faults: bool,
     /// Requests that arrive a second time, after their client has stopped waiting.
@@ -42,8 +40,8 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let consumers = vec![Consumer::default(); 2 + rng.below(4) as usize];
-        let (waiters, disk, duplicates, commits) = Default::default();
-        Self { rng, broker: Broker::new(), waiters, disk, consumers, faults: true, duplicates, commits }
+        let (waiters, duplicates, commits) = Default::default();
+        Self { rng, broker: Broker::new(), waiters, consumers, faults: true, duplicates, commits }
     }
 
     fn fault(&mut self, one_in: u64) -> bool {
@@ -72,19 +70,8 @@ impl World {
     }
 
     fn fail_over(&mut self) {
-        for (key, value) in self.broker.coordinator.take_rows() {
-            match value {
-                Some(value) => self.disk.insert(key, value),
-                None => self.disk.remove(&key),
-            };
-        }
-        let mut loaded = Coordinator::default();
-        self.disk.iter().for_each(|(key, value)| loaded.load_row(key, value).unwrap());
-        assert_eq!(loaded, self.broker.coordinator, "the rows differ from the state");
         // An election may take longer than a session.
-        self.broker.now = self.broker.now.after(Nanos::from_millis(self.rng.below(2 * SESSION_MS)));
-        self.broker.timers = Timers::new(self.broker.now, &loaded);
-        self.broker.coordinator = loaded;
+        self.broker.fail_over(self.rng.below(2 * SESSION_MS));
         self.waiters = Waiters::default();
         self.consumers.iter_mut().for_each(|consumer| consumer.blocked = false);
         for (partition, (_, _, offset)) in &self.commits {

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_mq::group::{Coordinator, Entry, Join, Op};
+use triune_mq::group::{Coordinator, Entry, Heartbeat, Join, Op, Topic};
 use triune_mq::transaction::{self, Action, Participants, Producer};
-use triune_mq::wire::{ApiKey, JoinGroupRequest, JoinGroupRequestProtocol, Request, TopicPartitions, Writer};
+use triune_mq::wire::{
+    ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, Request, TopicPartitions, Writer,
+};
 use triune_mq::{NewTopic, Queue};
 use triune_storage::MemStore;
 
@@ -25,13 +27,15 @@ pub(super) fn requests(input: &[u8]) -> bool {
             Request::JoinGroup(request) => {
                 Op::Join(Join { request, two_steps: header.version >= 4, ..Join::default() })
             }
+            Request::ConsumerGroupHeartbeat(request) => Op::Heartbeat(Heartbeat { request, ..Heartbeat::default() }),
             Request::SyncGroup(request) => Op::Sync(request),
             Request::LeaveGroup(request) => Op::Leave(request),
             Request::OffsetCommit(request) => Op::Commit(request),
             _ => continue,
         };
         let logged = Op::from_bytes(op.to_bytes()).expect("every replica can decode what a door accepts");
-        coordinator.apply(Entry { stamp_ms: 1, unique, partition_exists: &|_, partition| partition >= 0 }, &logged);
+        let topic = &|name: &str| Some(Topic { id: crc32c::crc32c(name.as_bytes()).into(), partitions: 3 });
+        coordinator.apply(Entry { stamp_ms: 1, unique, topic }, &logged);
     }
     let mut loaded = Coordinator::default();
     for (key, value) in coordinator.take_rows() {
@@ -41,7 +45,7 @@ pub(super) fn requests(input: &[u8]) -> bool {
     true
 }
 
-/// A blank request for each version of each API, and a group with two members.
+/// A blank request for each version of each API, and a group with two members for each protocol.
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for (key, version) in ApiKey::ALL.iter().flat_map(|key| key.versions().map(|version| (*key as i16, version))) {
@@ -62,6 +66,19 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         encode(&Request::JoinGroup(request), 3)
     };
     seeds.push(join(&[String::new(), String::new(), format!("-{:032x}", 0)].map(join_as)));
+    let heartbeat = |(id, member_epoch): (&str, i32)| {
+        let request = ConsumerGroupHeartbeatRequest {
+            group_id: "g".into(),
+            member_id: id.into(),
+            member_epoch,
+            rebalance_timeout_ms: 1,
+            subscribed_topic_names: Some(vec!["t".into()]),
+            topic_partitions: Some(vec![]),
+            ..Default::default()
+        };
+        encode(&Request::ConsumerGroupHeartbeat(request), 1)
+    };
+    seeds.push(join(&[("a", 0), ("b", 0), ("a", 1), ("b", -1)].map(heartbeat)));
     seeds
 }
 

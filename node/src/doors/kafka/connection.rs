@@ -249,6 +249,12 @@ async fn dispatch<'a>(
         Request::JoinGroup(request) => {
             out.response(header, &door.join_group(rights, request, header, session.address).await)
         }
+        Request::ConsumerGroupHeartbeat(request) => {
+            out.response(header, &door.consumer_heartbeat(rights, request, header, session.address).await)
+        }
+        Request::ConsumerGroupDescribe(request) => {
+            out.response(header, &door.describe_consumers(rights, request).await)
+        }
         Request::SyncGroup(request) => out.response(header, &door.sync_group(rights, request).await),
         Request::Heartbeat(request) => out.response(header, &door.heartbeat(rights, request).await),
         Request::LeaveGroup(request) => out.response(header, &door.leave_group(rights, request, version).await),
@@ -275,7 +281,9 @@ fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
         min_version: if key == ApiKey::Produce { 0 } else { *key.versions().start() },
         max_version: *key.versions().end(),
     });
-    let supported_features = vec![Feature { name: "transaction.version".into(), min_version: 0, max_version: 2 }];
+    let supported_features = [("group.version", 1), ("transaction.version", 2)]
+        .map(|(name, max_version)| Feature { name: name.into(), min_version: 0, max_version })
+        .into();
     ApiVersionsResponse { error_code, api_keys: api_keys.collect(), supported_features }
 }
 

@@ -6,13 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use triune_mq::group::{Answer, Join, Op, Query};
+use triune_mq::group::{Answer, Heartbeat, Join, Op, Query};
 use triune_mq::wire::{
-    DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
-    DescribedGroup, ErrorCode, HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse,
-    LeaveGroupRequest, LeaveGroupResponse, ListGroupsRequest, ListGroupsResponse, MemberIdentity, OffsetCommitRequest,
-    OffsetCommitResponse, OffsetCommitResponseTopic, OffsetFetchRequest, OffsetFetchResponse,
-    OffsetFetchResponsePartition, OffsetFetchResponseTopic, RequestHeader, SyncGroupRequest, SyncGroupResponse,
+    ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
+    ConsumerGroupHeartbeatResponse, DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse,
+    DescribeGroupsRequest, DescribeGroupsResponse, DescribedConsumerGroup, DescribedGroup, ErrorCode, HeartbeatRequest,
+    HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse, ListGroupsRequest,
+    ListGroupsResponse, MemberIdentity, OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponseTopic,
+    OffsetFetchRequest, OffsetFetchResponse, OffsetFetchResponsePartition, OffsetFetchResponseTopic, RequestHeader,
+    SyncGroupRequest, SyncGroupResponse,
 };
 
 use super::errors::{Kind, code_of};
@@ -67,6 +69,60 @@ impl KafkaDoor {
             ErrorCode::NONE
         };
         HeartbeatResponse { throttle_time_ms: 0, error_code }
+    }
+
+    pub(super) async fn consumer_heartbeat(
+        &self,
+        rights: &Rights,
+        request: ConsumerGroupHeartbeatRequest,
+        header: &RequestHeader,
+        address: IpAddr,
+    ) -> ConsumerGroupHeartbeatResponse {
+        let allowed =
+            request.subscribed_topic_names.iter().flatten().try_for_each(|name| rights.topic(Need::Describe, name));
+        let (client_id, client_host) = (String::from_utf8_lossy(&header.client_id).into(), format!("/{address}"));
+        let error_code = match allowed {
+            Ok(()) => {
+                match self.change_group(rights, Op::Heartbeat(Heartbeat { request, client_id, client_host })).await {
+                    Answer::Heartbeat(response) => return response,
+                    other => self.code(&other),
+                }
+            }
+            Err(code) => self.metrics.count(code),
+        };
+        let message = match error_code {
+            ErrorCode::GROUP_ID_NOT_FOUND => {
+                "the group has members with group.protocol=classic; stop them first".into()
+            }
+            code => code.to_string(),
+        };
+        ConsumerGroupHeartbeatResponse { error_code, error_message: Some(message), ..Default::default() }
+    }
+
+    pub(super) async fn describe_consumers(
+        &self,
+        rights: &Rights,
+        request: ConsumerGroupDescribeRequest,
+    ) -> ConsumerGroupDescribeResponse {
+        let answers = self.for_each_group(request.group_ids, |id| {
+            rights.group(Need::Describe, &id)?;
+            Ok(Call::read(mq::Query::Group(Query::DescribeConsumers(id).into()), true))
+        });
+        let groups = answers.await.into_iter().map(|(group_id, answer)| {
+            let error_code = match answer {
+                Answer::Consumers(group) => {
+                    // The assignments name only topics that some member subscribes to.
+                    let mut topics = group.members.iter().flat_map(|member| &member.subscribed_topic_names);
+                    let Err(code) = topics.try_for_each(|name| rights.topic(Need::Describe, name)) else {
+                        return group;
+                    };
+                    self.metrics.count(code)
+                }
+                other => self.code(&other),
+            };
+            DescribedConsumerGroup { group_id, error_code, ..Default::default() }
+        });
+        ConsumerGroupDescribeResponse { throttle_time_ms: 0, groups: groups.collect() }
     }
 
     pub(super) async fn leave_group(
@@ -152,6 +208,8 @@ impl KafkaDoor {
         groups.retain(|group| rights.group(Need::Describe, &group.group_id).is_ok());
         let states: BTreeSet<_> = request.states_filter.iter().map(|state| state.to_lowercase()).collect();
         groups.retain(|group| states.is_empty() || states.contains(&group.group_state.to_lowercase()));
+        let types: BTreeSet<_> = request.types_filter.iter().map(|name| name.to_lowercase()).collect();
+        groups.retain(|group| types.is_empty() || types.contains(&group.group_type));
         ListGroupsResponse { groups, ..Default::default() }
     }
 

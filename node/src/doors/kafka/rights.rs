@@ -38,7 +38,10 @@ impl Rights {
             || matches!(api, JoinGroup | SyncGroup | Heartbeat | LeaveGroup | OffsetCommit | OffsetFetch)
             || matches!(api, AddPartitionsToTxn | AddOffsetsToTxn | TxnOffsetCommit | EndTxn)
             || matches!(api, DescribeTransactions | ListTransactions | DescribeProducers)
-            || matches!(api, ListGroups | DescribeGroups | DeleteGroups)
+            || matches!(
+                api,
+                ListGroups | DescribeGroups | DeleteGroups | ConsumerGroupHeartbeat | ConsumerGroupDescribe
+            )
             || matches!(api, DescribeUserScramCredentials | AlterUserScramCredentials)
     }
 

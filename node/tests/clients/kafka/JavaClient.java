@@ -52,7 +52,8 @@ public class JavaClient {
 
     static void copy(String brokers, String topic, String copy) throws Exception {
         Map<String, Object> settings = Map.of("bootstrap.servers", brokers, "transactional.id", copy, "group.id", copy,
-                "auto.offset.reset", "earliest", "enable.auto.commit", false, "isolation.level", "read_committed");
+                "auto.offset.reset", "earliest", "enable.auto.commit", false, "isolation.level", "read_committed",
+                "group.protocol", "consumer");
         var inputEnded = endOfInput();
         try (var producer = new KafkaProducer<>(settings, new StringSerializer(), new StringSerializer());
                 var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {
@@ -75,6 +76,8 @@ public class JavaClient {
 
     static void describeCopier(String brokers, String copy) throws Exception {
         try (var admin = Admin.create(Map.of("bootstrap.servers", brokers))) {
+            var group = admin.describeConsumerGroups(List.of(copy)).all().get().get(copy);
+            assert group.members().iterator().next().targetAssignment().get().topicPartitions().size() == 2;
             assert admin.describeTransactions(List.of(copy)).description(copy).get().producerEpoch() > 1;
             assert admin.listTransactions().all().get().stream().anyMatch(it -> it.transactionalId().equals(copy));
         }

@@ -8,7 +8,7 @@ stop at the end of their input, and exit with an error if a call fails. All sett
 new group starts at the earliest offset.
 
 Some clients also have the role `copy`: they copy the topic to TOPIC-copy in transactions, with the offsets of the group
-TOPIC-copy. They write each batch twice, and abort the first attempt.
+TOPIC-copy. They write each batch twice, and abort the first attempt. They use `group.protocol=consumer` if they can.
 """
 
 import json

@@ -24,7 +24,7 @@ elif role == "copy":
     producer = Producer(servers | {"transactional.id": copy})
     producer.init_transactions()
     settings = {"group.id": copy, "auto.offset.reset": "earliest", "enable.auto.commit": False}
-    consumer = Consumer(servers | settings)
+    consumer = Consumer(servers | settings | {"group.protocol": "consumer"})
     consumer.subscribe([topic])
     while not select.select([sys.stdin], [], [], 0)[0]:
         if messages := consumer.consume(100, 0.2):

@@ -82,7 +82,7 @@ fn logins_and_rights_are_enforced() {
     a_version_0_handshake_is_followed_by_raw_tokens(addr);
     let (root, alice) = (&mut log_in(addr, "root", "secret"), &mut log_in(addr, "alice", "secret"));
     topics_need_rights(alice, root);
-    groups_need_rights(alice);
+    groups_need_rights(alice, root);
     transactions_need_rights(alice, root);
     only_root_manages_credentials(alice, root, addr);
     a_revocation_reaches_open_connections(alice, root, operator);
@@ -197,7 +197,7 @@ fn change_topic(client: &mut Client, name: &str) -> [ErrorCode; 4] {
     [replaced, altered, grown, trimmed]
 }
 
-fn groups_need_rights(alice: &mut Client) {
+fn groups_need_rights(alice: &mut Client, root: &mut Client) {
     for (name, allowed) in [("g", false), ("mine", true)] {
         let id = || name.to_owned();
         let codes = [
@@ -210,6 +210,9 @@ fn groups_need_rights(alice: &mut Client) {
             alice.call(&OffsetFetchRequest { group_id: id(), ..Default::default() }).error_code,
             alice.call(&DescribeGroupsRequest { groups: vec![id()], ..Default::default() }).groups[0].error_code,
             commit(alice, name, "in"),
+            alice.call(&ConsumerGroupHeartbeatRequest { group_id: id(), ..Default::default() }).error_code,
+            alice.call(&ConsumerGroupDescribeRequest { group_ids: vec![id()], ..Default::default() }).groups[0]
+                .error_code,
         ];
         assert!(codes.iter().all(|code| (*code != GROUP_DENIED) == allowed), "{name}: {codes:?}");
         assert_eq!(alice.call(&DeleteGroupsRequest { groups_names: vec![id()] }).results[0].error_code, GROUP_DENIED);
@@ -218,6 +221,16 @@ fn groups_need_rights(alice: &mut Client) {
     assert!(eventually("groups are listed", &mut listed).iter().map(|group| &group.group_id).eq(["mine"]));
     let offsets = alice.call(&OffsetFetchRequest { group_id: "mine".into(), ..Default::default() });
     assert!(offsets.topics.iter().map(|topic| &topic.name).eq(["in"]));
+    let join = ConsumerGroupHeartbeatRequest {
+        group_id: "mine".into(),
+        rebalance_timeout_ms: 1,
+        subscribed_topic_names: Some(vec!["t".into()]),
+        topic_partitions: Some(vec![]),
+        ..Default::default()
+    };
+    assert_eq!([alice.call(&join).error_code, root.call(&join).error_code], [DENIED, ErrorCode::NONE]);
+    let describe = ConsumerGroupDescribeRequest { group_ids: vec!["mine".into()], ..Default::default() };
+    assert_eq!([alice, root].map(|client| client.call(&describe).groups[0].members.len()), [0, 1]);
 }
 
 fn transactions_need_rights(alice: &mut Client, root: &mut Client) {

@@ -79,8 +79,8 @@ impl ConsumerGroups {
         let entry = Entry {
             stamp_ms: origin.stamp_ms,
             unique: u128::from(origin.seed) << 64 | u128::from(origin.index.0),
-            partition_exists: &|name, index| {
-                queue.topic(name).is_some_and(|topic| (0..topic.partitions).contains(&index))
+            topic: &|name| {
+                queue.topic(name).map(|it| group::Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })
             },
         };
         let answer = self.coordinator.apply(entry, op);

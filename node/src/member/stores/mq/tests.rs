@@ -39,8 +39,20 @@ fn draw_branch(rng: &mut Rng) -> Vec<Publish> {
     steps.collect()
 }
 
-/// Members join one group, and offsets are committed for another.
+/// Members join a group for each protocol, and offsets are committed for a third.
 fn draw_group_op(rng: &mut Rng) -> group::Op {
+    if below(rng, 3) == 0 {
+        let request = wire::ConsumerGroupHeartbeatRequest {
+            group_id: "consumers".into(),
+            member_id: below(rng, 3).to_string(),
+            member_epoch: below(rng, 3) - 1,
+            rebalance_timeout_ms: 1,
+            subscribed_topic_names: Some(vec![draw_topic(rng)]),
+            topic_partitions: Some(vec![]),
+            ..Default::default()
+        };
+        return group::Op::Heartbeat(group::Heartbeat { request, ..Default::default() });
+    }
     if below(rng, 3) == 0 {
         let request = wire::JoinGroupRequest {
             group_id: "members".into(),
@@ -114,7 +126,10 @@ fn the_queue_conforms() {
         queries.push(fetch(topic, partition, offset, Nanos::ZERO));
     }
     let offsets = group::Query::Offsets(wire::OffsetFetchRequest { group_id: "offsets".into(), ..Default::default() });
-    queries.extend([offsets, group::Query::Describe("members".into())].map(|query| Query::Group(query.into())));
+    queries.extend(
+        [offsets, group::Query::DescribeConsumers("consumers".into()), group::Query::Describe("members".into())]
+            .map(|query| Query::Group(query.into())),
+    );
     conformance::run_with::<MqStore, _>(draw, &queries, |answer| match answer {
         Answer::Fetch(plan) => (plan.finish(), vec![], None),
         Answer::Offsets(plan) => (vec![], plan.finish(), None),

@@ -1,0 +1,377 @@
+//! The membership of one group under the consumer protocol (KIP-848).
+//!
+//! Each change of members, subscriptions or topics starts a group epoch with a new target assignment. Each consumer
+//! moves towards its target in its own heartbeats, and keeps reading the partitions that stay with it:
+//!
+//! ```text
+//! assigned to A ─ A's heartbeat ─▶ A is revoking it ─ A reports it gone ─▶ free ─ B's heartbeat ─▶ assigned to B
+//! ```
+//! 1. At most one consumer has a partition assigned or is revoking it.
+//! 2. A consumer enters the group's epoch only when it has nothing left to revoke.
+//! 3. A group has members of only one protocol. The header's generation is the group epoch.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::assignor::{self, Partition, Partitions, RANGE, Subscription, UNIFORM};
+use super::classic::{Group, MEMBERS_MAX, NAME_BYTES_MAX, member_id, shortened};
+use super::coordinator::Entry;
+use super::op::{Answer, Heartbeat, Phase};
+use super::rows::{Budget, Key, Rows};
+use crate::wire::{
+    AssignedTopic, Assignment, ConsumerGroupHeartbeatRequest as Request, ConsumerGroupHeartbeatResponse as Response,
+    DescribedAssignedTopic, DescribedAssignment, DescribedConsumer, DescribedConsumerGroup, ErrorCode, messages,
+};
+
+messages! {
+    pub(super) struct Consumer {
+        instance_id: Option<String>,
+        rack_id: Option<String>,
+        client_id: String,
+        client_host: String,
+        rebalance_timeout_ms: i32,
+        topics: BTreeSet<String>,
+        assignor: Option<String>,
+        epoch: i32,
+        /// The epoch in its last request. It sends that one again if the response was lost.
+        known_epoch: i32,
+        /// It has lost no partition since the end of this epoch, so commits of all later epochs are safe.
+        revoked_epoch: i32,
+        target: Partitions,
+        assigned: Partitions,
+        revoking: Partitions,
+    }
+}
+
+impl Group {
+    pub(super) fn heartbeat(
+        &mut self,
+        rows: &mut Rows,
+        entry: Entry<'_>,
+        heartbeat: &Heartbeat,
+    ) -> Result<Answer, ErrorCode> {
+        let request = &heartbeat.request;
+        validate(request)?;
+        if !self.members.is_empty() {
+            return Err(ErrorCode::GROUP_ID_NOT_FOUND);
+        }
+        let known_id = self.identify(request)?;
+        let id =
+            if request.member_id.is_empty() { member_id("consumer", entry.unique) } else { request.member_id.clone() };
+        let (member_epoch, assignment) = if request.member_epoch < JOIN {
+            self.depart(rows, &id, request.member_epoch);
+            (request.member_epoch, None)
+        } else {
+            let resubscribed = self.update_consumer(rows, known_id.as_deref(), &id, heartbeat)?;
+            if self.refresh_topics(entry, &id) || resubscribed {
+                self.retarget(rows);
+            }
+            self.reconcile(rows, &id, request)?
+        };
+        let is_settled = self.consumers.get(&id).is_none_or(|consumer| consumer.is_at(self.header.generation));
+        let heartbeat_interval_ms = if is_settled { INTERVAL_MS } else { RECONCILING_INTERVAL_MS };
+        Ok(Answer::Heartbeat(Response {
+            member_id: Some(id),
+            member_epoch,
+            heartbeat_interval_ms,
+            assignment,
+            ..Default::default()
+        }))
+    }
+
+    pub(super) fn remove_consumers(&mut self, rows: &mut Rows, ids: &[String]) {
+        let count = self.consumers.len();
+        ids.iter().for_each(|id| self.drop_consumer(rows, id));
+        if self.consumers.len() < count {
+            self.retarget(rows);
+        }
+    }
+
+    pub(super) fn check_consumer_commit(&self, id: &str, epoch: i32, stale: ErrorCode) -> Result<(), ErrorCode> {
+        let consumer = self.consumers.get(id).ok_or(ErrorCode::UNKNOWN_MEMBER_ID)?;
+        if epoch == consumer.epoch || (consumer.revoked_epoch < epoch && epoch < consumer.epoch) {
+            Ok(())
+        } else {
+            Err(stale)
+        }
+    }
+
+    /// Finds a consumer by its instance id or, without one, by its member id.
+    pub(super) fn find_consumer(&self, id: &str, instance_id: Option<&str>) -> Option<(&String, &Consumer)> {
+        match instance_id {
+            Some(_) => self.consumers.iter().find(|(_, consumer)| consumer.instance_id.as_deref() == instance_id),
+            None => self.consumers.get_key_value(id),
+        }
+    }
+
+    pub(super) fn state(&self) -> String {
+        let is_settled = self.consumers.values().all(|consumer| consumer.is_at(self.header.generation));
+        if is_settled { format!("{:?}", self.header.phase) } else { "Reconciling".into() }
+    }
+
+    /// Returns `None` for a classic group.
+    pub(super) fn describe_consumers(&self) -> Option<DescribedConsumerGroup> {
+        let names: BTreeMap<_, _> = self.topics.as_ref()?.iter().map(|(name, topic)| (topic.id, name)).collect();
+        let describe = |partitions| {
+            let named = by_topic(partitions).filter_map(|AssignedTopic { topic_id, partitions }| {
+                Some(DescribedAssignedTopic { topic_id, topic_name: names.get(&topic_id)?.to_string(), partitions })
+            });
+            DescribedAssignment { topic_partitions: named.collect() }
+        };
+        let members = self.consumers.iter().map(|(id, consumer)| DescribedConsumer {
+            member_id: id.clone(),
+            instance_id: consumer.instance_id.clone(),
+            rack_id: consumer.rack_id.clone(),
+            member_epoch: consumer.epoch,
+            client_id: consumer.client_id.clone(),
+            client_host: consumer.client_host.clone(),
+            subscribed_topic_names: consumer.topics.iter().cloned().collect(),
+            assignment: describe(&consumer.assigned),
+            target_assignment: describe(&consumer.target),
+            ..Default::default()
+        });
+        Some(DescribedConsumerGroup {
+            group_id: self.id.clone(),
+            group_state: self.state(),
+            group_epoch: self.header.generation,
+            assignment_epoch: self.header.generation,
+            assignor_name: self.header.protocol.clone(),
+            members: members.collect(),
+            ..Default::default()
+        })
+    }
+
+    /// Checks the sender's id and epoch. Returns the id under which the group already knows it.
+    fn identify(&self, request: &Request) -> Result<Option<String>, ErrorCode> {
+        let Some((id, consumer)) = self.find_consumer(&request.member_id, request.instance_id.as_deref()) else {
+            let is_new = request.member_epoch == JOIN && !self.consumers.contains_key(&request.member_id);
+            return if is_new { Ok(None) } else { Err(ErrorCode::UNKNOWN_MEMBER_ID) };
+        };
+        let is_other = *id != request.member_id;
+        match request.member_epoch {
+            JOIN if is_other && (consumer.epoch != RESTART || self.consumers.contains_key(&request.member_id)) => {
+                return Err(ErrorCode::UNRELEASED_INSTANCE_ID);
+            }
+            JOIN => {}
+            _ if is_other => return Err(ErrorCode::FENCED_INSTANCE_ID),
+            epoch if epoch < JOIN || epoch == consumer.epoch => {}
+            epoch
+                if epoch == consumer.known_epoch
+                    && owned(request).is_some_and(|owned| owned.iter().all(|partition| consumer.holds(partition))) => {}
+            _ => return Err(ErrorCode::FENCED_MEMBER_EPOCH),
+        }
+        Ok(Some(id.clone()))
+    }
+
+    /// A static member that restarts keeps its partitions until its session ends.
+    fn depart(&mut self, rows: &mut Rows, id: &str, epoch: i32) {
+        match self.consumers.get_mut(id) {
+            Some(consumer) if epoch == RESTART => {
+                (consumer.epoch, consumer.known_epoch, consumer.revoking) = (RESTART, RESTART, Partitions::new());
+                rows.put(&self.id, Key::Consumer(id), consumer);
+            }
+            _ => self.remove_consumers(rows, &[id.to_owned()]),
+        }
+    }
+
+    /// Stores the fields that the request sets. Returns whether they affect the assignment.
+    fn update_consumer(
+        &mut self,
+        rows: &mut Rows,
+        known_id: Option<&str>,
+        id: &str,
+        heartbeat: &Heartbeat,
+    ) -> Result<bool, ErrorCode> {
+        let old = known_id.and_then(|id| self.consumers.get(id));
+        let new = old.cloned().unwrap_or_default().updated(heartbeat, self.header.generation);
+        if old == Some(&new) {
+            return Ok(false);
+        }
+        if old.is_none_or(|old| !new.topics.is_subset(&old.topics)) {
+            let others = || self.consumers.iter().filter(|(id, _)| Some(id.as_str()) != known_id);
+            let subscriptions = new.topics.len() + others().map(|(_, other)| other.topics.len()).sum::<usize>();
+            if others().count() >= MEMBERS_MAX
+                || subscriptions > SUBSCRIPTIONS_MAX
+                || rows.are_full(&self.id, Budget::Members)
+            {
+                return Err(ErrorCode::GROUP_MAX_SIZE_REACHED);
+            }
+        }
+        let resubscribed = old.is_none_or(|old| (&old.topics, &old.assignor) != (&new.topics, &new.assignor));
+        self.drop_consumer(rows, known_id.unwrap_or(id));
+        rows.put(&self.id, Key::Consumer(id), &new);
+        self.consumers.insert(id.to_owned(), new);
+        Ok(resubscribed)
+    }
+
+    /// Returns whether one of the consumer's topics was created, deleted or enlarged.
+    fn refresh_topics(&mut self, entry: Entry<'_>, id: &str) -> bool {
+        let (topics, mut changed) = (self.topics.get_or_insert_default(), false);
+        for name in self.consumers.get(id).into_iter().flat_map(|consumer| &consumer.topics) {
+            let current = (entry.topic)(name);
+            changed |= current
+                != match current {
+                    Some(topic) => topics.insert(name.clone(), topic),
+                    None => topics.remove(name),
+                };
+        }
+        changed
+    }
+
+    /// Starts the next group epoch.
+    fn retarget(&mut self, rows: &mut Rows) {
+        let votes = |name| self.consumers.values().filter(|it| it.assignor.as_deref() == Some(name)).count();
+        self.header.protocol = if votes(RANGE) > votes(UNIFORM) { RANGE } else { UNIFORM }.into();
+        self.header.protocol_type = "consumer".into();
+        self.header.generation = self.next_generation();
+        self.header.phase = if self.consumers.is_empty() { Phase::Empty } else { Phase::Stable };
+
+        // Static members keep their places when their member ids change.
+        let mut consumers: Vec<_> = self.consumers.iter_mut().collect();
+        consumers.sort_by(|(_, a), (_, b)| a.instance_id.cmp(&b.instance_id));
+        let (mut subscribers, mut before) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        for (number, (_, consumer)) in consumers.iter().enumerate() {
+            consumer.topics.iter().for_each(|name| subscribers.entry(name).or_default().push(number));
+            before.extend(consumer.target.iter().map(|partition| (*partition, number)));
+        }
+        let topics = self.topics.get_or_insert_default();
+        topics.retain(|name, _| subscribers.contains_key(name));
+        rows.put(&self.id, Key::Topics, topics);
+        let topics: Vec<Subscription> =
+            subscribers.into_iter().filter_map(|(name, numbers)| Some((*topics.get(name)?, numbers))).collect();
+
+        let owners =
+            if self.header.protocol == RANGE { assignor::range(&topics) } else { assignor::uniform(&topics, &before) };
+        let mut targets = BTreeMap::<_, Partitions>::new();
+        owners.into_iter().for_each(|(partition, owner)| _ = targets.entry(owner).or_default().insert(partition));
+        for (number, (id, consumer)) in consumers.into_iter().enumerate() {
+            if std::mem::replace(&mut consumer.target, targets.remove(&number).unwrap_or_default()) != consumer.target {
+                rows.put(&self.id, Key::Consumer(id), consumer);
+            }
+        }
+    }
+
+    /// Moves a consumer towards its target. Returns its epoch, and its assignment unless it knows that.
+    fn reconcile(
+        &mut self,
+        rows: &mut Rows,
+        id: &str,
+        request: &Request,
+    ) -> Result<(i32, Option<Assignment>), ErrorCode> {
+        let (id, mut consumer) = self.consumers.remove_entry(id).ok_or(ErrorCode::UNKNOWN_MEMBER_ID)?;
+        // A client sends all fields when it joins, and after it has missed a response.
+        let mut is_news = request.subscribed_topic_names.is_some() && request.topic_partitions.is_some();
+        if !consumer.is_at(self.header.generation) {
+            let before = consumer.clone();
+            if consumer.revoke(owned(request).as_ref()) {
+                let mut free = &consumer.target - &consumer.assigned;
+                if !free.is_empty() {
+                    let held = self.consumers.values().flat_map(|other| other.assigned.iter().chain(&other.revoking));
+                    held.for_each(|partition| _ = free.remove(partition));
+                }
+                consumer.assigned.extend(free);
+                consumer.epoch = self.header.generation;
+            }
+            is_news |= consumer.assigned != before.assigned;
+            if consumer != before {
+                rows.put(&self.id, Key::Consumer(&id), &consumer);
+            }
+        }
+        let assignment = is_news.then(|| Assignment { topic_partitions: by_topic(&consumer.assigned).collect() });
+        Ok((self.consumers.entry(id).or_insert(consumer).epoch, assignment))
+    }
+
+    fn drop_consumer(&mut self, rows: &mut Rows, id: &str) {
+        if self.consumers.remove(id).is_some() {
+            rows.delete(&self.id, Key::Consumer(id));
+        }
+    }
+}
+
+impl Consumer {
+    fn is_at(&self, group_epoch: i32) -> bool {
+        self.epoch == group_epoch && self.assigned.len() == self.target.len()
+    }
+
+    fn holds(&self, partition: &Partition) -> bool {
+        self.assigned.contains(partition) || self.revoking.contains(partition)
+    }
+
+    fn updated(mut self, Heartbeat { request, client_id, client_host }: &Heartbeat, group_epoch: i32) -> Self {
+        if request.member_epoch == JOIN {
+            (self.epoch, self.revoked_epoch, self.assignor) = (JOIN, group_epoch, None);
+            (self.client_id, self.client_host) = (shortened(client_id).into(), client_host.clone());
+            self.instance_id.clone_from(&request.instance_id);
+        }
+        if request.rebalance_timeout_ms >= 0 {
+            self.rebalance_timeout_ms = request.rebalance_timeout_ms;
+        }
+        if let Some(names) = &request.subscribed_topic_names {
+            self.topics = names.iter().cloned().collect();
+        }
+        let (rack_id, assignor) =
+            (request.rack_id.clone().or(self.rack_id), request.server_assignor.clone().or(self.assignor));
+        Self { rack_id, assignor, known_epoch: request.member_epoch, ..self }
+    }
+
+    /// Takes away what is not in the target. Returns whether the client has released all of that.
+    fn revoke(&mut self, owned: Option<&Partitions>) -> bool {
+        let is_released =
+            |revoking: &Partitions| revoking.is_empty() || owned.is_some_and(|owned| owned.is_disjoint(revoking));
+        if !is_released(&self.revoking) {
+            return false;
+        }
+        self.revoking = self.assigned.extract_if(.., |partition| !self.target.contains(partition)).collect();
+        if !self.revoking.is_empty() {
+            self.revoked_epoch = self.revoked_epoch.max(self.epoch);
+        }
+        // A client that never learned of these partitions would never report them as released.
+        if is_released(&self.revoking) {
+            self.revoking.clear();
+        }
+        self.revoking.is_empty()
+    }
+}
+
+fn validate(request: &Request) -> Result<(), ErrorCode> {
+    if request.subscribed_topic_regex.as_ref().is_some_and(|pattern| !pattern.is_empty()) {
+        return Err(ErrorCode::INVALID_REGULAR_EXPRESSION);
+    } else if request.server_assignor.as_deref().is_some_and(|name| ![UNIFORM, RANGE].contains(&name)) {
+        return Err(ErrorCode::UNSUPPORTED_ASSIGNOR);
+    }
+    let is_complete = match request.member_epoch {
+        JOIN => {
+            request.rebalance_timeout_ms >= 0
+                && request.subscribed_topic_names.is_some()
+                && request.topic_partitions.as_ref().is_some_and(Vec::is_empty)
+        }
+        RESTART => request.instance_id.is_some(),
+        epoch => epoch >= LEAVE,
+    };
+    let mut names = request.instance_id.iter().chain(&request.rack_id).chain([&request.member_id]);
+    if is_complete && names.all(|name| name.len() <= NAME_BYTES_MAX) { Ok(()) } else { Err(ErrorCode::INVALID_REQUEST) }
+}
+
+fn owned(request: &Request) -> Option<Partitions> {
+    let topics = request.topic_partitions.as_ref()?.iter();
+    Some(topics.flat_map(|it| it.partitions.iter().map(|&index| Partition { topic_id: it.topic_id, index })).collect())
+}
+
+fn by_topic(partitions: &Partitions) -> impl Iterator<Item = AssignedTopic> {
+    let mut topics = BTreeMap::<_, Vec<_>>::new();
+    partitions.iter().for_each(|partition| topics.entry(partition.topic_id).or_default().push(partition.index));
+    topics.into_iter().map(|(topic_id, partitions)| AssignedTopic { topic_id, partitions })
+}
+
+// Epochs with a special meaning in a request.
+const JOIN: i32 = 0;
+const LEAVE: i32 = -1;
+const RESTART: i32 = -2;
+
+/// Kafka's default for `group.consumer.session.timeout.ms`.
+pub(super) const SESSION_TIMEOUT_MS: i32 = 45_000;
+/// Kafka's default for `group.consumer.heartbeat.interval.ms`.
+const INTERVAL_MS: i32 = 5_000;
+/// Nobody reads a released partition until its next owner asks.
+const RECONCILING_INTERVAL_MS: i32 = 1_000;
+/// Pairs of a consumer and a topic in one group. Each new target costs time in proportion to them.
+const SUBSCRIPTIONS_MAX: usize = 100_000;

@@ -1,0 +1,177 @@
+//! The protocol of KIP-848: its rules one by one, then under seeded faults.
+
+use std::collections::BTreeSet;
+
+use triune_sim::Rng;
+
+use super::*;
+
+/// Like the stock clients, it sends only what has changed, and everything after a failure.
+#[derive(Clone, Debug, Default)]
+struct Client {
+    id: String,
+    instance_id: Option<String>,
+    epoch: i32,
+    assigned: BTreeSet<i32>,
+    /// What the application is reading.
+    owned: BTreeSet<i32>,
+    reported: Option<BTreeSet<i32>>,
+}
+
+impl Client {
+    fn new(id: &str) -> Self {
+        Self { id: id.into(), ..Self::default() }
+    }
+
+    fn request(&self) -> ConsumerGroupHeartbeatRequest {
+        let owned = self.owned.iter().map(|index| AssignedTopic { topic_id: 1, partitions: vec![*index] });
+        ConsumerGroupHeartbeatRequest {
+            group_id: "g".into(),
+            member_id: self.id.clone(),
+            member_epoch: self.epoch,
+            instance_id: self.instance_id.clone(),
+            rebalance_timeout_ms: if self.reported.is_none() { REBALANCE_MS as i32 } else { -1 },
+            subscribed_topic_names: self.reported.is_none().then(|| vec!["t".into()]),
+            topic_partitions: (self.reported.as_ref() != Some(&self.owned)).then(|| owned.collect()),
+            ..Default::default()
+        }
+    }
+
+    /// Returns the number of assigned partitions.
+    fn beat(&mut self, broker: &mut Broker) -> Result<usize, ErrorCode> {
+        let response = send(broker, self.request())?;
+        (self.epoch, self.reported) = (response.member_epoch, Some(self.owned.clone()));
+        if let Some(assignment) = response.assignment {
+            self.assigned = assignment.topic_partitions.into_iter().flat_map(|topic| topic.partitions).collect();
+            self.owned.extend(&self.assigned);
+        }
+        Ok(self.assigned.len())
+    }
+
+    fn release(&mut self) {
+        self.owned.clone_from(&self.assigned);
+    }
+}
+
+fn send(
+    broker: &mut Broker,
+    request: ConsumerGroupHeartbeatRequest,
+) -> Result<ConsumerGroupHeartbeatResponse, ErrorCode> {
+    match broker.apply(Op::Heartbeat(Heartbeat { request, ..Heartbeat::default() })) {
+        Answer::Heartbeat(response) => Ok(response),
+        Answer::Code(code) => Err(code),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_partition_moves_after_its_release_and_older_commits_are_fenced() {
+    let (broker, [mut a, mut b]) = (&mut Broker::new(), ["a", "b"].map(Client::new));
+    assert_eq!([a.beat(broker), b.beat(broker), a.beat(broker), b.beat(broker)], [8, 0, 4, 0].map(Ok));
+    assert_eq!(broker.commit("a", 1, 0, 5), ErrorCode::NONE);
+    let mut stale = a.clone();
+    a.release();
+    assert_eq!(
+        [a.beat(broker), b.beat(broker), stale.beat(broker)],
+        [Ok(4), Ok(4), Err(ErrorCode::FENCED_MEMBER_EPOCH)]
+    );
+    broker.topic.partitions = 10;
+    assert_eq!((a.beat(broker), a.epoch), (Ok(5), 3));
+    let (accepted, refused) = (ErrorCode::NONE, ErrorCode::STALE_MEMBER_EPOCH);
+    assert_eq!([1, 2, 3, 4].map(|epoch| broker.commit("a", epoch, 7, 5)), [refused, accepted, accepted, refused]);
+}
+
+#[test]
+fn a_consumer_that_does_not_release_is_removed_after_its_rebalance_timeout() {
+    let (broker, [mut stuck, mut b]) = (&mut Broker::new(), ["a", "b"].map(Client::new));
+    assert_eq!([stuck.beat(broker), b.beat(broker)], [Ok(8), Ok(0)]);
+    for ms in [REBALANCE_MS - 1, 1] {
+        assert_eq!(stuck.beat(broker), Ok(4));
+        broker.pass(ms);
+    }
+    assert_eq!([stuck.beat(broker), b.beat(broker)], [Err(ErrorCode::UNKNOWN_MEMBER_ID), Ok(8)]);
+}
+
+#[test]
+fn a_static_consumer_restarts_without_a_rebalance() {
+    let [mut old, mut new] = ["old", "new"].map(|id| Client { instance_id: Some("host".into()), ..Client::new(id) });
+    let broker = &mut Broker::new();
+    assert_eq!([old.beat(broker), new.beat(broker)], [Ok(8), Err(ErrorCode::UNRELEASED_INSTANCE_ID)]);
+    Client { epoch: -2, ..old.clone() }.beat(broker).unwrap();
+    broker.fail_over(0);
+    assert_eq!((new.beat(broker), new.epoch, old.beat(broker)), (Ok(8), 1, Err(ErrorCode::FENCED_INSTANCE_ID)));
+    broker.fail_over(0);
+}
+
+#[test]
+fn an_empty_group_changes_its_protocol_and_keeps_its_offsets() {
+    let ((mut broker, classic), mut client) = (Broker::with_member(join("")), Client::new("a"));
+    broker.commit(&classic, 1, 0, 3);
+    assert_eq!(client.beat(&mut broker), Err(ErrorCode::GROUP_ID_NOT_FOUND));
+    broker.apply(leave(&classic));
+    assert_eq!(client.beat(&mut broker), Ok(8));
+    assert_eq!(broker.apply(Op::Join(join(""))), Answer::Code(ErrorCode::INCONSISTENT_GROUP_PROTOCOL));
+    assert_eq!(broker.apply(Op::Delete("g".into())), Answer::Code(ErrorCode::NON_EMPTY_GROUP));
+    broker.apply(leave("a"));
+    assert_eq!((joined(broker.apply(Op::Join(join("")))).members.len(), broker.offset(0)), (1, 3));
+    broker.fail_over(0);
+}
+
+#[test]
+fn a_refused_heartbeat_leaves_nothing_behind() {
+    type Change = fn(&mut ConsumerGroupHeartbeatRequest);
+    let cases: [(Change, _); 5] = [
+        (|request| request.member_epoch = 1, ErrorCode::UNKNOWN_MEMBER_ID),
+        (|request| request.member_id = "n".repeat(250), ErrorCode::INVALID_REQUEST),
+        (|request| request.topic_partitions = None, ErrorCode::INVALID_REQUEST),
+        (|request| request.server_assignor = Some("other".into()), ErrorCode::UNSUPPORTED_ASSIGNOR),
+        (|request| request.subscribed_topic_regex = Some("t.*".into()), ErrorCode::INVALID_REGULAR_EXPRESSION),
+    ];
+    for (change, code) in cases {
+        let (mut broker, mut request) = (Broker::new(), Client::new("a").request());
+        change(&mut request);
+        assert_eq!((send(&mut broker, request), broker.coordinator), (Err(code), Coordinator::default()));
+    }
+}
+
+#[test]
+fn no_partition_has_two_readers_and_no_running_consumer_is_fenced_under_faults() {
+    for seed in 0..40 {
+        println!("seed {seed}");
+        let (mut rng, broker, mut clients) =
+            (Rng::new(seed), &mut Broker::new(), ["a", "b", "c", "d"].map(Client::new));
+        for step in 0..1_000 {
+            let (client, faults) = (&mut clients[step % 4], step < 700);
+            broker.pass(250);
+            match if faults { rng.below(60) } else { 59 } {
+                0 => broker.fail_over(rng.below(100_000)),
+                1 => broker.topic.partitions += 1,
+                2..5 => {
+                    if rng.below(4) > 0 {
+                        Client { epoch: -1, ..client.clone() }.beat(broker).ok();
+                    }
+                    *client = Client::new(&step.to_string());
+                }
+                // The response is lost.
+                5..12 => {
+                    client.clone().beat(broker).unwrap();
+                    client.reported = None;
+                }
+                roll => {
+                    if roll > 22 {
+                        client.release();
+                    }
+                    client.beat(broker).unwrap();
+                }
+            }
+            let mut read = BTreeSet::new();
+            assert!(clients.iter().flat_map(|client| &client.owned).all(|index| read.insert(index)), "{clients:?}");
+        }
+        let stage = broker.stage();
+        broker.fail_over(100_000);
+        broker.pass(1_000);
+        let (loads, total) = (clients.map(|mut client| client.beat(broker).unwrap()), broker.topic.partitions as usize);
+        assert_eq!((loads.iter().sum(), broker.stage()), (total, stage));
+        assert!(loads.iter().all(|load| load - total / 4 <= 1));
+    }
+}

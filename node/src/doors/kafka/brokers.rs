@@ -22,6 +22,8 @@ pub(super) struct Brokers {
     pub(super) cluster_id: String,
     /// The living members with an open Kafka port.
     pub(super) all: Vec<MetadataResponseBroker>,
+    /// The other members with a Kafka port.
+    pub(super) dead: Vec<MetadataResponseBroker>,
     /// Named as controller, as coordinator and as leader of every partition.
     pub(super) preferred: MetadataResponseBroker,
     own_id: i32,
@@ -48,9 +50,11 @@ impl KafkaDoor {
         let topology = topology.borrow();
         let mut all: Vec<_> = topology.members.iter().filter_map(|member| self.broker(&topology, member)).collect();
         // Like Kafka, leave out dead brokers. If most seem dead, this member is more likely the one that is cut off.
-        if 2 * all.iter().filter(|(node, _)| self.reaches(&topology, *node)).count() > all.len() {
-            all.retain(|(node, _)| self.reaches(&topology, *node));
-        }
+        let sees_most = 2 * all.iter().filter(|(node, _)| self.reaches(&topology, *node)).count() > all.len();
+        let dead = all
+            .extract_if(.., |(node, _)| sees_most && !self.reaches(&topology, *node))
+            .map(|(_, broker)| broker)
+            .collect();
         let find = |wanted| all.iter().find(|(node, _)| *node == wanted);
         let own = find(topology.node)?;
         let (_, preferred) = if self.is_cut_off() {
@@ -61,6 +65,7 @@ impl KafkaDoor {
         Some(Brokers {
             cluster_id: format!("{:016x}", topology.cluster_id),
             preferred: preferred.clone(),
+            dead,
             own_id: own.1.node_id,
             all: all.into_iter().map(|(_, broker)| broker).collect(),
         })

@@ -111,7 +111,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     async fn handle_decoded(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
         let (began, out) = (Instant::now(), &mut self.output.writer);
         let code = match request {
-            Request::ApiVersions(_) => {
+            Request::ApiVersions(request) => {
+                let software = [request.client_software_name, request.client_software_version];
+                self.session.is_librdkafka =
+                    software.iter().any(|text| text.contains("rdkafka") || text.starts_with("confluent-kafka"));
                 self.is_new = false;
                 out.response(&header, &api_versions(ErrorCode::NONE));
                 ErrorCode::NONE
@@ -210,7 +213,9 @@ async fn dispatch<'a>(
         Request::AlterUserScramCredentials(request) => {
             out.response(header, &door.alter_credentials(rights, &session.principal, request).await)
         }
-        Request::Metadata(request) => out.response(header, &door.metadata(rights, request, version).await?),
+        Request::Metadata(request) => {
+            out.response(header, &door.metadata(rights, request, version, session.is_librdkafka).await?)
+        }
         Request::FindCoordinator(request) => out.response(header, &door.find_coordinator(rights, request).await),
         Request::CreateTopics(request) => out.response(header, &door.create_topics(rights, request).await),
         Request::DeleteTopics(request) => out.response(header, &door.delete_topics(rights, request).await),

@@ -26,6 +26,8 @@ use crate::member::stores::auth::{Accounts, Principal};
 pub(super) struct Session<'a> {
     pub(super) address: IpAddr,
     pub(super) principal: Principal,
+    /// As the client says in ApiVersions.
+    pub(super) is_librdkafka: bool,
     logins: Logins<'a>,
     accounts: watch::Receiver<Arc<Accounts>>,
     rights: Option<Rights>,
@@ -51,7 +53,16 @@ impl<'a> Session<'a> {
         };
         let (address, logins, mut accounts) = (client.remote.ip(), bridge.logins(), bridge.accounts());
         accounts.mark_changed();
-        Self { address, principal, logins, accounts, rights: None, step: Step::Start, handshake_version: 0 }
+        Self {
+            address,
+            principal,
+            is_librdkafka: false,
+            logins,
+            accounts,
+            rights: None,
+            step: Step::Start,
+            handshake_version: 0,
+        }
     }
 
     /// Returns `None` unless the client has a valid login or needs none.

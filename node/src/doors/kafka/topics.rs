@@ -23,9 +23,13 @@ impl KafkaDoor {
         rights: &Rights,
         request: MetadataRequest,
         version: i16,
+        is_librdkafka: bool,
     ) -> Result<MetadataResponse, Closed> {
         // If the leader answers, this also brings the local replica up to date.
         let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
+        // librdkafka looks for a new coordinator for a transaction's offsets only while it still knows the old one.
+        // Requests without topics get only the living brokers, because administrative clients go on to ask each of them.
+        let keeps_dead = is_librdkafka && request.topics.as_ref().is_some_and(|topics| !topics.is_empty());
         let describe = |topic: &TopicDescription| describe(topic, &brokers);
         let failed = |name, topic_id, code| MetadataResponseTopic {
             error_code: self.metrics.count(code),
@@ -56,7 +60,7 @@ impl KafkaDoor {
         Ok(MetadataResponse {
             controller_id: brokers.preferred.node_id,
             cluster_id: Some(brokers.cluster_id),
-            brokers: brokers.all,
+            brokers: if keeps_dead { [brokers.all, brokers.dead].concat() } else { brokers.all },
             topics,
             ..Default::default()
         })

@@ -53,6 +53,9 @@ fn transactions_commit_abort_fence_and_time_out_through_an_election() {
     assert_eq!(producer.end(true), Err(ErrorCode::INVALID_TXN_STATE));
     assert_eq!([producer.send("committed"), crashed.send("timed out")], [Ok(0), Ok(1)]);
     cluster.kill(leader);
+    if std::env::var_os("KAFKA_REFERENCE").is_none() {
+        only_librdkafka_keeps_seeing_a_dead_broker(addr);
+    }
     wait_for_state(client, "crashed", "CompleteAbort");
     assert_eq!(crashed.send("late"), Err(ErrorCode::INVALID_PRODUCER_EPOCH));
     assert_eq!([crashed.end(true), crashed.end(false)], [Err(ErrorCode::INVALID_TXN_STATE), Ok(1)]);
@@ -72,6 +75,16 @@ fn transactions_commit_abort_fence_and_time_out_through_an_election() {
     assert!(fetched.aborted_transactions.unwrap().iter().map(|aborted| aborted.first_offset).eq([1, 4]));
     let consumed = Command::new(env!("CARGO_BIN_EXE_triune")).args(["consume", "t", "-b", addr]).output().unwrap();
     assert!(consumed.status.success() && consumed.stdout == b"committed\n", "{consumed:?}");
+}
+
+fn only_librdkafka_keeps_seeing_a_dead_broker(addr: &str) {
+    let mut client = Client::connect(addr);
+    eventually("two brokers are listed", || (client.metadata("t", false).brokers.len() == 2).then_some(()));
+    client.call(&ApiVersionsRequest { client_software_name: "librdkafka".into(), ..Default::default() });
+    assert_eq!(
+        [client.metadata("t", false), client.call(&MetadataRequest::default())].map(|response| response.brokers.len()),
+        [3, 2]
+    );
 }
 
 fn an_open_transaction_is_described_but_not_read(client: &mut Client) {

@@ -1,4 +1,5 @@
 //! Kafka transactions on the wire. `KAFKA_REFERENCE` works as in `protocol.rs`, except for the election.
+//! Start that broker with `log.roll.hours=1000000` and `log.retention.ms=-1`, because the records are dated 1970.
 
 use std::process::Command;
 

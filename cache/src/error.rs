@@ -48,7 +48,7 @@ impl AsRef<[u8]> for Error {
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 
-/// A dump or a row cannot be decoded. Discard what was loaded from the same source.
+/// A row cannot be decoded. Discard what was loaded from the same source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("saved cache state is damaged: invalid {0}")]
 pub struct FormatError(pub(crate) &'static str);

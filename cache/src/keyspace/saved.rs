@@ -1,6 +1,4 @@
-//! The saved forms of a keyspace: rows for the durable class, and a dump for the memory class.
-//!
-//! `docs/formats-cache.md` describes both.
+//! The rows of a durable keyspace. `docs/formats-cache.md` describes them.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -13,7 +11,7 @@ use super::ledger::Footprint;
 use super::{DATABASES, Keyspace};
 use crate::error::FormatError;
 use crate::table::Item;
-use crate::value::{Row, Value};
+use crate::value::Value;
 
 #[derive(Clone, PartialEq, Message)]
 struct Header {
@@ -41,13 +39,6 @@ struct Record {
     id: u64,
     #[prost(uint64, tag = "6")]
     sequence: u64,
-    /// This field and the following ones appear only in a dump.
-    #[prost(uint32, tag = "7")]
-    db: u32,
-    #[prost(bytes = "vec", tag = "8")]
-    key: Vec<u8>,
-    #[prost(message, repeated, tag = "9")]
-    elements: Vec<Row>,
 }
 
 /// Rebuilds a durable keyspace from its rows in ascending order.
@@ -60,43 +51,6 @@ pub(crate) struct RowLoader {
 }
 
 impl Keyspace {
-    /// Appends whole keys to `out` until it has grown by `bytes_min`. The first cursor is 0. Returns the next cursor,
-    /// or `None` at the end. The dump has no checksum.
-    pub fn dump(&self, cursor: u64, bytes_min: usize, out: &mut Vec<u8>) -> Option<u64> {
-        let (mut db, mut hash, start) = ((cursor >> 32) as u8, cursor as u32, out.len());
-        while db < DATABASES {
-            let (entries, next) = self.databases[db].scan(hash, 1);
-            for entry in entries {
-                let mut record = Record { db: db.into(), key: entry.name().to_vec(), ..Record::of(entry) };
-                if let Some(collection) = entry.collection() {
-                    collection.rows(&mut |row| record.elements.push(row));
-                }
-                record.encode_length_delimited(out).expect("a vector grows as needed");
-            }
-            (db, hash) = (db + u8::from(next == 0), next);
-            if out.len() - start >= bytes_min {
-                return Some(u64::from(db) << 32 | u64::from(hash));
-            }
-        }
-        None
-    }
-
-    /// Adds the keys from one or more calls of [`Self::dump`]. They get new versions.
-    ///
-    /// # Errors
-    /// If the bytes are not a dump. The keys before the damage stay loaded.
-    pub fn load(&mut self, mut chunks: &[u8]) -> Result<(), FormatError> {
-        while !chunks.is_empty() {
-            let record = Record::decode_length_delimited(&mut chunks).map_err(|_| FormatError("record"))?;
-            let mut entry = record.to_entry(self, &record.key)?;
-            for row in &record.elements {
-                load_element(&mut entry, &row.name, row.value())?;
-            }
-            self.replace(validate(record.db, &entry)?, entry);
-        }
-        Ok(())
-    }
-
     pub(crate) fn with_journal(seed: u64, digest: u64) -> Self {
         let mut keyspace = Self::new(seed);
         keyspace.ledger.journal = Some(Journal { digest, ..Journal::default() });
@@ -129,7 +83,7 @@ impl Keyspace {
 
     /// Inserts an entry with its saved version, and without a trace in the journal.
     fn restore(&mut self, db: u8, entry: Entry) -> Result<(), FormatError> {
-        let db = validate(db.into(), &entry)?;
+        let db = validate(db, &entry)?;
         let place = self.databases[db].search(entry.hash(), entry.name()).err().ok_or(FormatError("repeated key"))?;
         self.ledger.account(db, entry.hash(), Footprint::default(), Footprint::of(&entry));
         self.databases[db].insert(place, entry);
@@ -188,7 +142,6 @@ impl Record {
             string: entry.string().unwrap_or_default().to_vec(),
             id: entry.id(),
             sequence: if let Some(Value::Hash(hash)) = entry.value() { hash.sequence } else { 0 },
-            ..Self::default()
         }
     }
 
@@ -210,11 +163,11 @@ fn load_element(entry: &mut Entry, name: &[u8], value: &[u8]) -> Result<(), Form
     entry.value_mut().and_then(|target| target.collection_mut()?.load(name, value)).ok_or(FormatError("element"))
 }
 
-fn validate(db: u32, entry: &Entry) -> Result<u8, FormatError> {
+fn validate(db: u8, entry: &Entry) -> Result<u8, FormatError> {
     if entry.collection().is_some_and(|collection| collection.len() == 0) {
         return Err(FormatError("empty collection"));
     }
-    u8::try_from(db).ok().filter(|&db| db < DATABASES).ok_or(FormatError("database number"))
+    Some(db).filter(|&db| db < DATABASES).ok_or(FormatError("database number"))
 }
 
 // The first byte of a row's key.

@@ -48,12 +48,9 @@ pub(crate) trait Variant: Collection {
 }
 
 /// The saved form of an element.
-#[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Row {
-    #[prost(bytes = "vec", tag = "1")]
     pub(crate) name: Vec<u8>,
     /// `None` if the element was removed.
-    #[prost(bytes = "vec", optional, tag = "2")]
     pub(crate) value: Option<Vec<u8>>,
 }
 

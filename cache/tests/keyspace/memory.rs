@@ -1,4 +1,4 @@
-//! Byte accounting, `maxmemory`, eviction, and the dump.
+//! Byte accounting, `maxmemory` and eviction.
 
 use crate::grammar::Grammar;
 use crate::{Client, seeds};
@@ -55,20 +55,4 @@ fn after_any_commands_eviction_restores_the_limit_and_frees_every_byte() {
         assert!(client.keyspace.make_room());
         assert_eq!((client.keyspace.stats().used_bytes, client.keyspace.next_expiry()), (0, None), "seed {seed}");
     }
-}
-
-#[test]
-fn a_dump_restores_every_type_under_another_seed() {
-    let (mut old, mut new) = (Client::new(1), Client::new(2));
-    old.run("SETEX s 9 v; HSET h b 1 a 2 c 3; RPUSH l b a; SADD t 2 1; ZADD z 1.5 a; SET m 1; MOVE m 7");
-    let mut cursor = Some(0);
-    while let Some(at) = cursor {
-        let mut chunk = Vec::new();
-        cursor = old.keyspace.dump(at, 1, &mut chunk);
-        new.keyspace.load(&chunk).unwrap();
-        assert!(chunk.pop().is_none() || new.keyspace.load(&chunk).is_err());
-    }
-    let all = "GET s; PTTL s; HSET h d 4; HGETALL h; LRANGE l 0 -1; SMEMBERS t; ZSCORE z a; SWAPDB 0 7; GET m";
-    assert_eq!(new.run(all), old.run(all));
-    assert_eq!(new.keyspace.stats(), old.keyspace.stats());
 }

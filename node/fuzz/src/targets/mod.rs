@@ -45,7 +45,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "sasl", run: sasl::tokens, seeds: sasl::seeds },
     Target { name: "resp", run: resp::stream, seeds: resp::stream_seeds },
     Target { name: "acl", run: resp::rules, seeds: resp::rules_seeds },
-    Target { name: "cache-dump", run: resp::dump, seeds: resp::dump_seeds },
+    Target { name: "cache-rows", run: resp::rows, seeds: resp::rows_seeds },
     Target { name: "etcd", run: etcd::request, seeds: etcd::request_seeds },
     Target { name: "gateway", run: etcd::json, seeds: etcd::json_seeds },
     Target { name: "authority", run: etcd::authority, seeds: etcd::authority_seeds },

@@ -1,9 +1,7 @@
 //! Bytes from a Redis client, and the cache's saved forms.
 
 use triune_cache::acl::Rules;
-use triune_cache::{
-    Batch, Call, Command, Durable, Keyspace, Loader, Parser, Protocol, ProtocolError, Stamp, Writer, encode_request,
-};
+use triune_cache::{Batch, Command, Durable, Loader, Parser, ProtocolError, Stamp, encode_request};
 
 use super::cap::Cap;
 
@@ -69,20 +67,19 @@ pub(super) fn rules_seeds() -> Vec<Vec<u8>> {
     vec!["nopass ~s %R~* %W~[h-l] &a* +@write -set +select|0 +client|id\nallkeys allchannels +@all -@hash".into()]
 }
 
-pub(super) fn dump(input: &[u8]) -> bool {
+pub(super) fn rows(input: &[u8]) -> bool {
+    let (parts, mut loader) = (super::split(input), Loader::default());
     // Loading builds tables, so it gets the factor of `Cap::RECOVERY`.
-    Cap::BUFFERED.check(4 * input.len(), || Keyspace::new(1).load(input)).is_ok()
+    Cap::BUFFERED.check(4 * input.len(), || {
+        parts.as_chunks().0.iter().all(|[key, value]| loader.add(key, value).is_ok()) && loader.finish().is_ok()
+    })
 }
 
-pub(super) fn dump_seeds() -> Vec<Vec<u8>> {
-    let (mut keyspace, mut dump) = (Keyspace::new(1), Vec::new());
-    for line in FILL.lines() {
-        let args: &Vec<_> = &line.split(' ').map(str::as_bytes).collect();
-        let call = Call { command: Command::resolve(args).unwrap(), args, db: 0, now_ms: 0, in_multi: false };
-        keyspace.execute(call, &mut Writer::new(&mut Vec::new(), Protocol::Resp2));
-    }
-    keyspace.dump(0, usize::MAX, &mut dump);
-    vec![dump]
+pub(super) fn rows_seeds() -> Vec<Vec<u8>> {
+    let (mut replica, mut parts) = (Durable::default(), Vec::new());
+    replica.apply(&Batch { db: 8, commands: FILL.into(), ..Batch::default() }, Stamp { now_ms: 1, seed: 1 }, false);
+    replica.take_rows(|key, value| parts.extend([key, value.unwrap()]));
+    vec![super::join(&parts)]
 }
 
 const FILL: &str = "SET s \"\\x31\" EX 9\nHSET h f 1.5\nRPUSH l 1 2\nSADD t 1 a\nZADD z 1 a inf b\n";

@@ -70,7 +70,7 @@ pub mod txn;
 mod value;
 
 pub use command::{Call, Command, Flags, Outcome};
-pub use durable::{Batch, Durable, End, Loader, Replies, Stamp, Watch};
+pub use durable::{Batch, Budget, Durable, End, Loader, Replies, Run, Stamp, Watch};
 pub use error::{Error, FormatError};
 pub use glob::glob_match;
 pub use keyspace::{Class, DATABASES, DatabaseStats, Keyspace, Policy, Stats, UnknownPolicy};

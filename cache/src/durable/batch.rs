@@ -23,6 +23,9 @@ pub struct Batch {
     /// The sender's `maxmemory`, or 0. It is logged so that members with different settings decide alike.
     #[prost(uint64, tag = "6")]
     pub bytes_max: u64,
+    /// The [`REVISION`](Self::REVISION) of the member that made the batch.
+    #[prost(uint32, tag = "7")]
+    pub revision: u32,
 }
 
 /// A key as `WATCH` saw it.
@@ -53,7 +56,7 @@ pub struct Replies {
 /// How a [`Batch`] ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum End {
-    /// All commands ran.
+    /// No command has to wait. A pipeline with large replies may have ended early: send the rest again.
     #[default]
     Complete,
     /// The next command would block. Send it and the rest again when one of its keys is ready.

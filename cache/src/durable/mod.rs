@@ -8,21 +8,23 @@
 //! 2. The hash seed is replicated, and order and sizes do not depend on history (see `table.rs` and `value/`).
 //! 3. Only the log expires keys. A read that would be the first to see a key as expired goes through the log. Otherwise
 //!    a member with a slower clock could show the key again.
-//! 4. What a write command does is part of the log format. A change needs a new operation number.
+//! 4. What a write command does is part of the log format. A change needs a new [`Batch::REVISION`].
 
 mod batch;
-
-use std::ops::ControlFlow;
+mod cost;
+mod run;
 
 pub use batch::{Batch, End, Replies, Watch};
 use bytes::Bytes;
+pub use cost::Budget;
+use cost::{copy_cost, whole_cost};
+pub use run::Run;
 
-use crate::command::{Call, Command, Flags, Outcome};
-use crate::error::{Error, FormatError};
-use crate::hash::{Hasher, Rng};
-use crate::keyspace::{Class, DATABASES, Keyspace, Policy, RowLoader};
-use crate::number::parse_int;
-use crate::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
+use crate::command::{Command, Flags};
+use crate::error::FormatError;
+use crate::keyspace::{Class, Keyspace, RowLoader};
+use crate::resp::Parser;
+use crate::txn::Txn;
 
 /// One replica of databases 8 to 15. It never evicts.
 #[derive(Debug)]
@@ -49,25 +51,51 @@ pub struct Loader(RowLoader);
 impl Durable {
     /// Applies a logged batch. Without `replies_wanted`, reads are skipped and the replies are empty.
     pub fn apply(&mut self, batch: &Batch, stamp: Stamp, replies_wanted: bool) -> Replies {
-        self.advance(stamp).expire(stamp.now_ms, EXPIRED_PER_BATCH);
-        self.run(batch, stamp, replies_wanted)
+        let mut run = Run::new(batch.clone(), stamp, replies_wanted);
+        self.resume(&mut run, &mut { Budget::UNLIMITED });
+        run.into_replies()
     }
 
-    /// Runs a batch without the log. Returns `None` if it must be logged: it writes, or it depends on a key that has
-    /// expired by the local clock `now_ms` but not yet by the log's.
-    pub fn read(&mut self, batch: &Batch, now_ms: u64) -> Option<Replies> {
-        if batch.has(Flags::WRITE) || !batch.watches.is_empty() {
+    /// Like [`Self::apply`], but returns false at the first command that the budget does not cover. Nothing else may use
+    /// the replica until a later call has returned true.
+    pub fn resume(&mut self, run: &mut Run, budget: &mut Budget) -> bool {
+        if !run.has_begun {
+            let now_ms = run.stamp.now_ms;
+            if !budget.spend(|| self.expiry_cost(now_ms, EXPIRED_PER_BATCH) + run.batch.cost()) {
+                return false;
+            }
+            self.advance(run.stamp).expire(now_ms, EXPIRED_PER_BATCH);
+            run.begin(&mut self.keyspace);
+        }
+        run.proceed(&mut self.keyspace, budget)
+    }
+
+    /// Runs a batch without the log. Returns `None` if it must be logged: it writes, it exceeds the budget, or it
+    /// depends on a key that has expired by the local clock `now_ms` but not yet by the log's.
+    pub fn read(&mut self, batch: &Batch, now_ms: u64, budget: &mut Budget) -> Option<Replies> {
+        if !budget.spend(|| batch.cost()) || batch.has(Flags::WRITE) || !batch.watches.is_empty() {
             return None;
         }
         let stamp = Stamp { now_ms: now_ms.max(self.clock_ms()), seed: self.keyspace.rng.next() };
         self.keyspace.hidden_deadline.set(None);
-        let replies = self.run(batch, stamp, true);
+        let mut run = Run::new(batch.clone(), stamp, true);
+        let replies = (run.proceed(&mut self.keyspace, budget) || run.may_end_early()).then(|| run.into_replies())?;
         self.keyspace.hidden_deadline.get().is_none_or(|deadline| deadline < self.clock_ms()).then_some(replies)
     }
 
     /// Applies a logged request to remove up to `keys_max` expired keys.
     pub fn expire(&mut self, stamp: Stamp, keys_max: usize) {
         self.advance(stamp).expire(stamp.now_ms, keys_max);
+    }
+
+    /// Estimates [`Self::expire`] in the unit of [`Budget`].
+    pub fn expiry_cost(&self, now_ms: u64, keys_max: usize) -> u64 {
+        self.keyspace.expired(now_ms).take(keys_max).map(whole_cost).sum()
+    }
+
+    /// Estimates [`Self::commit`], which may replace large collections.
+    pub fn commit_cost(&self, txn: &Txn) -> u64 {
+        txn.keys(Class::Durable).filter_map(|(db, key)| self.keyspace.stored(db, key)).map(whole_cost).sum()
     }
 
     /// Gives access to versions and figures.
@@ -105,59 +133,6 @@ impl Durable {
         self.has_new_rows = true;
         &mut self.keyspace
     }
-
-    fn run(&mut self, batch: &Batch, stamp: Stamp, replies_wanted: bool) -> Replies {
-        let mut replies = Replies::default();
-        self.keyspace.set_limit(batch.bytes_max, Policy::default());
-        if let Some(end) = self.obstacle(batch, stamp.now_ms) {
-            return Replies { end, ..replies };
-        }
-        let protocol = if batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
-        let mut selected = durable_db(batch.db.into());
-        let mut seeds = Rng(Hasher(stamp.seed).long(b"commands"));
-        let ceiling = if batch.bytes_max == 0 { 0 } else { batch.bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };
-        let blocked = batch.try_for_each(|args| {
-            let start = replies.bytes.len();
-            let mut out = Writer::new(&mut replies.bytes, protocol);
-            // Each command has its own seed, so a skipped read does not shift the choices of a later write.
-            self.keyspace.rng = Rng(seeds.next());
-            match (Command::resolve(args), selected) {
-                (Err(error), _) => out.error(error),
-                (Ok(command), _) if command.name == "select" => select(args, &mut selected, &mut out),
-                (Ok(_), None) => out.error(Error::NO_SUCH_DB),
-                (Ok(command), _) if !replies_wanted && !command.is_write() => {}
-                (Ok(command), _) if command.flags.contains(Flags::DENYOOM) && self.keyspace.exceeds(ceiling) => {
-                    out.error(Error::OOM)
-                }
-                (Ok(command), Some(db)) => {
-                    let call = Call { command, args, db, now_ms: stamp.now_ms, in_multi: batch.multi };
-                    if let Outcome::Blocked { timeout_ms } = self.keyspace.execute(call, &mut out) {
-                        return ControlFlow::Break(End::Blocked { timeout_ms });
-                    }
-                }
-            }
-            if !replies_wanted {
-                replies.bytes.clear();
-            }
-            // The command must still run, because the other replicas skip reads and have shorter replies.
-            if start > BULK_BYTES_MAX {
-                replies.bytes.truncate(start);
-                Writer::new(&mut replies.bytes, protocol).error("ERR the command ran, but the replies exceed 512 MiB");
-            }
-            replies.ends.push(replies.bytes.len());
-            ControlFlow::Continue(())
-        });
-        Replies { end: blocked.break_value().unwrap_or_default(), ..replies }
-    }
-
-    /// Returns the reason, if any, why no command of the batch may run.
-    fn obstacle(&self, batch: &Batch, now_ms: u64) -> Option<End> {
-        if batch.multi && self.keyspace.is_full() && batch.has(Flags::DENYOOM) {
-            return Some(End::OutOfMemory);
-        }
-        let version = |watch: &Watch| Some(self.keyspace.version(durable_db(watch.db.into())?, &watch.key, now_ms));
-        batch.watches.iter().any(|watch| version(watch) != Some(watch.version)).then_some(End::WatchFailed)
-    }
 }
 
 impl Default for Durable {
@@ -186,37 +161,26 @@ impl Loader {
 }
 
 impl Batch {
+    /// The version of what commands do. A member must not apply a batch of a later revision.
+    pub const REVISION: u32 = 1;
+
     /// Whether one of the commands has these flags. O(commands).
     pub fn has(&self, flags: Flags) -> bool {
-        let found = self.try_for_each(|args| match Command::resolve(args) {
-            Ok(command) if command.flags.contains(flags) => ControlFlow::Break(()),
-            _ => ControlFlow::Continue(()),
-        });
-        found.is_break()
-    }
-
-    fn try_for_each<B>(&self, mut visit: impl FnMut(&[&[u8]]) -> ControlFlow<B>) -> ControlFlow<B> {
         let (mut parser, mut rest) = (Parser::default(), &*self.commands);
         while let Ok(Some(request)) = parser.parse(rest) {
-            visit(&request)?;
+            if Command::resolve(&request).is_ok_and(|command| command.flags.contains(flags)) {
+                return true;
+            }
             rest = rest.split_at(request.consumed).1;
         }
-        ControlFlow::Continue(())
+        false
     }
-}
 
-fn select(args: &[&[u8]], selected: &mut Option<u8>, out: &mut Writer<'_>) {
-    let Some(db) = args.last().and_then(|arg| durable_db(parse_int(arg)?)) else { return out.error(Error::NO_SUCH_DB) };
-    *selected = Some(db);
-    out.ok();
-}
-
-fn durable_db(number: i64) -> Option<u8> {
-    u8::try_from(number).ok().filter(|&db| db < DATABASES && Class::of(db) == Class::Durable)
+    /// The cost of parsing it and of checking its watches.
+    fn cost(&self) -> u64 {
+        4 * copy_cost(self.commands.len()) + 16 * self.watches.len() as u64
+    }
 }
 
 /// Under steady writes this removes expired keys without extra log entries.
 const EXPIRED_PER_BATCH: usize = 32;
-/// How far a transaction may exceed the memory limit. Without a bound, a short entry could exhaust the memory of every
-/// member, and again at each restart.
-const OVERSHOOT_BYTES_MAX: u64 = 128 << 20;

@@ -99,7 +99,7 @@ pub(super) fn absolute(index: i64, len: usize) -> i64 {
 }
 
 /// Resolves inclusive indexes to a range within `0..len`.
-pub(super) fn index_range(first: i64, last: i64, len: usize) -> Range<usize> {
+pub(crate) fn index_range(first: i64, last: i64, len: usize) -> Range<usize> {
     let (first, last) = (absolute(first, len).max(0), absolute(last, len).min(len as i64 - 1));
     if first > last { 0..0 } else { first as usize..last as usize + 1 }
 }

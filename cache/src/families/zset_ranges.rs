@@ -5,6 +5,7 @@ use std::ops::Range;
 use super::args::{exactly, index_range, int, leading};
 use super::zsets::{store_members, write_member};
 use super::{Args, Context};
+use crate::command::Command;
 use crate::error::{Error, Result};
 use crate::number::parse_lenient_float;
 use crate::table::Item;
@@ -42,17 +43,17 @@ struct Query<'a> {
 }
 
 pub(crate) fn zrange(cx: &mut Context, args: Args) -> Result {
-    Query::parse(cx, args, None)?.reply(cx)
+    Query::parse(cx.command, args, None)?.reply(cx)
 }
 
 /// The older commands, whose names fix the kind of range and the direction.
 pub(crate) fn range(cx: &mut Context, args: Args, by: By, side: Side) -> Result {
-    Query::parse(cx, args, Some((by, side)))?.reply(cx)
+    Query::parse(cx.command, args, Some((by, side)))?.reply(cx)
 }
 
 pub(crate) fn zrangestore(cx: &mut Context, args: Args) -> Result {
     let ([destination], rest) = leading(args)?;
-    let query = Query::parse(cx, rest.0, None)?;
+    let query = Query::parse(cx.command, rest.0, None)?;
     let members = cx.db.get::<SortedSet>(query.key)?.into_iter().flat_map(|set| set.range(query.ranks(set)));
     let members = members.map(|member| (member.score, member.name().to_vec())).collect();
     store_members(cx, destination, members)
@@ -75,13 +76,26 @@ pub(crate) fn remove(cx: &mut Context, args: Args, by: By) -> Result {
     })
 }
 
+/// Counts the members that a request selects, if it is a valid range command with one key.
+pub(crate) fn selected(command: &Command, request: Args, set: &SortedSet) -> Option<usize> {
+    let side = if command.name.starts_with("zrev") { Side::Right } else { Side::Left };
+    let by = match command.name {
+        "zrange" => None,
+        "zrevrange" | "zremrangebyrank" => Some(By::Rank),
+        name if name.ends_with("byscore") => Some(By::Score),
+        name if name.ends_with("bylex") => Some(By::Lex),
+        _ => return None,
+    };
+    Some(Query::parse(command, request.get(1..)?, by.map(|by| (by, side))).ok()?.ranks(set).len())
+}
+
 impl<'a> Query<'a> {
-    fn parse(cx: &Context, args: Args<'a>, fixed: Option<(By, Side)>) -> Result<Self> {
+    fn parse(command: &Command, args: Args<'a>, fixed: Option<(By, Side)>) -> Result<Self> {
         let ([key, start, stop], mut options) = leading(args)?;
         let ((mut by, mut side), (mut offset, mut count), mut with_scores) = (fixed.unzip(), (0, -1), false);
         while let Some(option) = options.keyword() {
             match &*option {
-                b"withscores" if !cx.command.is_write() => with_scores = true,
+                b"withscores" if !command.is_write() => with_scores = true,
                 b"limit" => (offset, count) = options.limit()?,
                 b"rev" if side.is_none() => side = Some(Side::Right),
                 b"byscore" if by.is_none() => by = Some(By::Score),

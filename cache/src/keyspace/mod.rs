@@ -198,7 +198,20 @@ impl Keyspace {
 
     /// Looks a key up without counting a use.
     pub(crate) fn peek(&self, db: u8, key: &[u8], now_ms: u64) -> Option<&Entry> {
-        self.databases[db].lookup(self.hasher.short(key), key).filter(|entry| self.is_visible(entry, now_ms))
+        self.stored(db, key).filter(|entry| self.is_visible(entry, now_ms))
+    }
+
+    /// Like [`Self::peek`], but also finds a key that has expired.
+    pub(crate) fn stored(&self, db: u8, key: &[u8]) -> Option<&Entry> {
+        self.databases[db].lookup(self.hasher.short(key), key)
+    }
+
+    /// Iterates over what [`Self::expire`] would remove.
+    pub(crate) fn expired(&self, now_ms: u64) -> impl Iterator<Item = &Entry> {
+        self.ledger.deadlines.range(..(now_ms, 0, 0)).filter_map(|(&(deadline, db, hash), _)| {
+            let table = &self.databases[db];
+            Some(&table[table.find(hash, |entry| entry.deadline() == Some(deadline))?])
+        })
     }
 
     fn is_visible(&self, entry: &Entry, now_ms: u64) -> bool {

@@ -125,7 +125,7 @@ impl Connection {
 
     pub(super) fn batch(&self, commands: Vec<u8>) -> Batch {
         let resp3 = self.protocol == Protocol::Resp3;
-        Batch { db: self.db.into(), resp3, commands: commands.into(), ..Batch::default() }
+        Batch { db: self.db.into(), resp3, commands: commands.into(), revision: Batch::REVISION, ..Batch::default() }
     }
 
     pub(super) fn unwatch(&mut self) {

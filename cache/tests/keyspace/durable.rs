@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use triune_cache::{Batch, Durable, End, Loader, Stamp, Watch};
+use triune_cache::{Batch, Budget, Durable, End, Loader, Run, Stamp, Watch};
 use triune_sim::Rng;
 
 use crate::grammar::Grammar;
@@ -40,12 +40,17 @@ impl Replica {
 
 pub(crate) const STAMP: Stamp = Stamp { now_ms: 1_000, seed: 7 };
 
-fn batch(commands: &str) -> Batch {
-    Batch { db: 8, commands: format!("{commands}\n").replace(';', "\n").into(), ..Batch::default() }
+pub(crate) fn batch(commands: &str) -> Batch {
+    Batch {
+        db: 8,
+        commands: format!("{commands}\n").replace(';', "\n").into(),
+        revision: Batch::REVISION,
+        ..Batch::default()
+    }
 }
 
 #[test]
-fn a_replica_that_restarts_and_serves_reads_equals_one_that_only_applies() {
+fn a_replica_that_pauses_restarts_and_serves_reads_equals_one_that_only_applies() {
     for seed in seeds(3) {
         let (mut grammar, mut rng, mut stamp) = (Grammar::new(seed), Rng::new(seed), STAMP);
         let (mut steady, mut busy) = (Replica::default(), Replica::default());
@@ -55,8 +60,10 @@ fn a_replica_that_restarts_and_serves_reads_equals_one_that_only_applies() {
             stamp = Stamp { now_ms: stamp.now_ms + (1 << rng.below(33)), seed: rng.next_u64() };
             let batch = Batch { multi: rng.coin(), bytes_max: rng.below(4) * 30_000, ..draw(4) };
             let (expected, wanted) = (steady.state.apply(&batch, stamp, true), rng.coin());
-            assert!(busy.state.apply(&batch, stamp, wanted) == expected || !wanted, "seed {seed}, {batch:?}");
-            busy.state.read(&draw(1), stamp.now_ms + (1 << rng.below(50)));
+            let mut run = Run::new(batch.clone(), stamp, wanted);
+            while !busy.state.resume(&mut run, &mut Budget(u64::MAX >> rng.below(64) >> rng.below(64))) {}
+            assert!(run.into_replies() == expected || !wanted, "seed {seed}, {batch:?}");
+            busy.state.read(&draw(1), stamp.now_ms + (1 << rng.below(50)), &mut Budget(10_000));
             match rng.below(12) {
                 0 => busy.restart(),
                 1 | 2 => drop(busy.flush()),
@@ -104,7 +111,9 @@ fn repeated_inserts_at_one_place_keep_their_order_and_relabel_few_elements() {
 fn only_the_log_expires_a_key() {
     let mut replica = Replica::default();
     replica.run("SET k v PX 100; SET other v");
-    let read = |state: &mut Durable, text, now_ms| Some(readable(&state.read(&batch(text), now_ms)?.bytes));
+    let read = |state: &mut Durable, text, now_ms| {
+        Some(readable(&state.read(&batch(text), now_ms, &mut Budget(10_000))?.bytes))
+    };
     assert_eq!(read(&mut replica.state, "PTTL k", 1_060).unwrap(), ":40");
     assert_eq!(read(&mut replica.state, "GET other", 2_000).unwrap(), "$1 v");
     for needs_log in ["GET k", "TTL k", "KEYS *", "SCAN 0", "DEL other"] {

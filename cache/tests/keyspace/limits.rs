@@ -1,8 +1,9 @@
 //! A short request must not multiply the work or the memory that one value takes.
 
-use triune_cache::{Batch, Durable, Stamp};
+use triune_cache::{Batch, Budget, Durable, Run, Stamp};
 
 use super::Client;
+use crate::durable::{Replica, STAMP, batch};
 
 #[test]
 fn many_repeated_keys_and_long_sort_patterns_are_refused() {
@@ -23,4 +24,51 @@ fn overwritten_collections_leave_no_rows_and_are_ready_once() {
         (rows, durable.take_ready())
     };
     assert_eq!(leftovers(2), leftovers(20));
+}
+
+#[test]
+fn a_budget_stops_the_commands_that_touch_much_and_no_others() {
+    let mut replica = Replica::default();
+    (0..2_000).for_each(|n| drop(replica.run(&format!("RPUSH l {n}; SADD s {n}; ZADD z {n} {n}; APPEND a x"))));
+    let mut fits = |commands: &str, now_ms| {
+        replica.state.resume(&mut Run::new(batch(commands), Stamp { now_ms, ..STAMP }, true), &mut Budget(20_000))
+    };
+    let long = "FLUSHALL;KEYS *;SCAN 0 COUNT 9999;UNLINK l;SET s 1;RENAME a z;EXPIRE z 0;COPY l m;SORT l;LRANGE l 0 -1;\
+                LTRIM l 0 0;SPOP s 1999;SRANDMEMBER s -9999;SUNION s;ZREMRANGEBYSCORE z 5 inf;LCS a a;SETRANGE b 999999 x";
+    long.split(';').for_each(|command| assert!(!fits(command, 1_000), "{command}"));
+    let short = "SCAN 0;SSCAN s 0;LRANGE l -9 -1;LTRIM l 1 -1;BLPOP l 0;SPOP s;ZRANGE z 0 9;ZREMRANGEBYSCORE z 0 5;\
+                 ZREVRANGEBYSCORE z inf 0 LIMIT 0 9;ZADD z 1 a;EXPIRE z 1";
+    short.split(';').for_each(|command| assert!(fits(command, 1_000), "{command}"));
+    assert!(!fits(&["INCR n"; 500].join(";"), 1_000));
+    assert!(!fits("GET n", 9_000), "a large key has expired");
+}
+
+#[test]
+fn a_pipeline_with_large_replies_ends_at_the_same_command_on_every_replica() {
+    for replies_wanted in [true, false] {
+        let mut replica = Replica::default();
+        replica.run("SETRANGE a 600000 x; COPY a b; COPY a c");
+        let read = replica.state.read(&batch("GET a;GET b;GET c"), 0, &mut Budget(50_000));
+        assert_eq!(read.unwrap().ends.len(), 1);
+        let replies = replica.state.apply(&batch("GET a;GETDEL a;GETDEL b;GETDEL c"), STAMP, replies_wanted);
+        assert_eq!((replies.ends.len(), replica.run("KEYS *").as_str()), (3, "*1 $1 c"));
+    }
+}
+
+#[test]
+fn replies_end_at_512_mib() {
+    let (mut replica, value) = (Replica::default(), "x".repeat(1 << 20));
+    for fill in [&["SET", "k", &value][..], &["HSET", "h", "k", &value]] {
+        replica.state.apply(&Batch { commands: crate::request(fill).into(), ..batch("") }, STAMP, false);
+    }
+    for command in ["MGET", "HMGET h"] {
+        assert!(
+            replica.run(&format!("{command}{}", " k".repeat(514))) == "-ERR the reply exceeds 512 MiB",
+            "{command}"
+        );
+    }
+    let transaction = Batch { multi: true, ..batch(&format!("{}INCR n", "GET k;".repeat(513))) };
+    let tail = b"x\r\n-ERR the replies exceed 512 MiB\r\n-ERR the command ran, but the replies exceed 512 MiB\r\n";
+    assert!(replica.state.apply(&transaction, STAMP, true).bytes.ends_with(tail));
+    assert_eq!(replica.run("GET n"), "$1 1");
 }

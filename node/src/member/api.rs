@@ -28,6 +28,8 @@ pub enum Request {
     Cancel(RequestId),
     /// A one-way message to a store.
     Store { group: GroupId, input: Input },
+    /// Like `Store`, for the result that a paused entry waits for. It overtakes the messages behind that entry.
+    Resume { group: GroupId, input: Input },
     /// The last [`Output::Flush`] of this file is durable.
     Flushed(StoreFile),
     /// The disk had no room for this flush, and nothing of it was written.

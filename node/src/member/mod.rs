@@ -403,6 +403,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         }
         Request::Cancel(id) => turn.queues.edge.push_back(ToEdge::Cancel(id)),
         Request::Store { group, input } => turn.push_group(group, ToGroup::Input(input)),
+        Request::Resume { group, input } => state.step_group(turn, group, ToGroup::Input(input)),
         Request::Flushed(file) => turn.queues.state.push_back(ToState::Flushed(file)),
         Request::FlushRefused(flush) => turn.queues.state.push_back(ToState::FlushRefused(flush)),
         Request::StoreFailed { group, corrupt } => {

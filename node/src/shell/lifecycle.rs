@@ -241,6 +241,7 @@ impl Lifecycle {
             bridge: Arc::clone(&self.bridge),
             cache: self.cache.clone(),
             jobs: store.jobs(),
+            port: self.port.clone(),
             metrics: Arc::clone(&self.metrics),
             peers: Arc::clone(&peers),
             signals: self.signals.clone(),

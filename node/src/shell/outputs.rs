@@ -1,19 +1,22 @@
 //! Routes the member's outputs to the doors, the store thread and the transport.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::sync::watch;
 use triune_consensus::driver::OutputSink;
-use triune_transport::NodeId;
+use triune_transport::{GroupId, NodeId};
 
-use crate::doors::{Bridge, redis};
-use crate::member::api::{Fatal, Output, Reply};
+use crate::doors::{Bridge, Port as _, redis};
+use crate::member::api::{Fatal, Output, Reply, Request};
+use crate::member::stores::{Event, Input, cache};
 
 use super::data_dir::GROUP;
 use super::defrag::Caller;
 use super::metrics::Metrics;
 use super::peers::Peers;
+use super::port::MemberPort;
 use super::store_thread::{Job, Jobs};
 
 /// The outputs that a shutdown waits for.
@@ -28,6 +31,7 @@ pub(super) struct Outputs {
     pub(super) bridge: Arc<Bridge>,
     pub(super) cache: redis::Handle,
     pub(super) jobs: Jobs,
+    pub(super) port: MemberPort,
     pub(super) metrics: Arc<Metrics>,
     pub(super) peers: Arc<Peers>,
     pub(super) signals: Signals,
@@ -42,6 +46,9 @@ impl OutputSink<Output> for Outputs {
         }
         match self.bridge.deliver(output).and_then(|output| self.cache.deliver(output)) {
             None => {}
+            Some(Output::Store { group, event: Event::Cache(cache::Event::Job(job)), .. }) => {
+                run_cache_job(self.port.clone(), group, job)
+            }
             Some(Output::Flush(flush)) => self.jobs.push(Job::Flush(flush)),
             Some(Output::Snapshot { group, op }) => self.jobs.push(Job::Snapshot { group, op }),
             Some(Output::Role { group, role, leader, epoch }) if group != GROUP => {
@@ -73,4 +80,15 @@ impl OutputSink<Output> for Outputs {
             Some(other) => tracing::error!(?other, "unhandled output of the member"),
         }
     }
+}
+
+/// Nothing waits for the thread at a shutdown. The entry is applied again after the restart.
+fn run_cache_job(port: MemberPort, group: GroupId, job: Box<cache::Job>) {
+    let run = move || {
+        let _stopped = port.request_wait(match catch_unwind(AssertUnwindSafe(|| job.run())) {
+            Ok(input) => Request::Resume { group, input: Input::Cache(input) },
+            Err(_) => Request::StoreFailed { group, corrupt: false },
+        });
+    };
+    std::thread::Builder::new().name("cache-job".into()).spawn(run).expect("the member can start a thread");
 }

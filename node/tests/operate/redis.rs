@@ -275,3 +275,31 @@ fn the_cache_serves_again_after_a_failed_leadership_transfer() {
     });
     set(&cluster.redis_addrs()[leader], "served");
 }
+
+#[test]
+#[ignore = "a busy machine can cause an election; the gate runs it"]
+fn a_durable_command_that_runs_for_seconds_causes_no_election() {
+    let cluster = Cluster::start(Server::Triune { disk: "real" });
+    let mut redis = Redis::connect(&cluster.redis_addrs()[owner(&cluster)]);
+    redis.call("SET witness 1;SELECT 8;SETRANGE a 1999 x");
+    let (mut count, mut took) = (1, Duration::ZERO);
+    while took < Duration::from_millis(2500) {
+        let started = Instant::now();
+        assert!(redis.call(&format!("MULTI;{}EXEC", "LCS a a LEN;".repeat(count))).ends_with(":2000"));
+        (count, took) = (count + count / 2 + 1, started.elapsed());
+    }
+    assert_eq!(redis.call("SELECT 0;GET witness"), "+OK $1 1", "an election empties database 0");
+}
+
+#[test]
+fn what_long_durable_commands_did_survives_a_restart() {
+    let (mut cluster, addr) = one_member(&[]);
+    let mut redis = Redis::connect(&addr);
+    redis.call(&format!("SELECT 8;RPUSH a{}", format!(" {}", "x".repeat(600)).repeat(100)));
+    let commands = format!("SORT a BY none STORE b{};COPY b c;DEL b;RPUSH c y;LPOS c y", " GET #".repeat(40));
+    assert_eq!(redis.call(&commands), ":4000 :1 :1 :4001 :4000");
+    cluster.terminate(0);
+    retry("the member has stopped", || cluster.exited(0));
+    cluster.launch(0);
+    assert_eq!(Redis::connect(&addr).call("SELECT 8;EXISTS b;LPOS c y"), "+OK :0 :4000");
+}

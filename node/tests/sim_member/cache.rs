@@ -20,7 +20,8 @@ use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 
 /// What many seeds together must have seen.
-pub const SOMETIMES: [&str; 6] = [
+pub const SOMETIMES: [&str; 7] = [
+    "cache job",
     "cache write in group 0",
     "cache write in another group",
     "cache watch held",

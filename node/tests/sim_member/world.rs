@@ -14,7 +14,7 @@ use triune_consensus::{Machine, MachineEffect, MachineInput, Position, Role};
 use triune_node::member::api::{Call, Fatal, Output, Refusal, Reply, Request, RequestId, StoreFile};
 use triune_node::member::stores::kv::WatchRequest;
 use triune_node::member::stores::system::{FormedMember, MemberRecord};
-use triune_node::member::stores::{Event, kv};
+use triune_node::member::stores::{self, Event, kv};
 use triune_node::member::{Member, Part};
 use triune_sim::checker::order::{self, MemberOrder, Revision};
 use triune_sim::checker::wgl::{Limits, check_by_key};
@@ -942,7 +942,7 @@ impl World {
     fn check(&mut self, n: usize) -> Result<(), String> {
         let node = &mut self.nodes[n];
         let Some(member) = node.member.as_ref() else { return Ok(()) };
-        for (group, position, digest) in member.groups() {
+        for (group, position, digest) in member.groups().filter(|_| !member.is_mid_entry()) {
             if *self.other_digests.entry((group, position)).or_insert(digest) != digest {
                 return Err(format!("{} differs in group {group} at {position:?}", node.name));
             }
@@ -1122,6 +1122,12 @@ impl World {
                 if self.licence.changes => {}
             Output::Store { event: Event::Kv(kv::Event::End { refusal, .. }), .. } => {
                 return Err(format!("a watch ended: {refusal}"));
+            }
+            Output::Store { group, event: Event::Cache(stores::cache::Event::Job(job)), .. } => {
+                self.counters.hit("cache job");
+                let at = self.now.after(self.rng.exponential(Nanos::from_millis(5)));
+                let input = MachineInput::Request(Request::Resume { group, input: stores::Input::Cache(job.run()) });
+                self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
             }
             Output::Flush(flush) => {
                 self.nodes[n].jobs.push_back(Job::Flush(flush));

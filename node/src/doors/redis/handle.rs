@@ -97,8 +97,10 @@ impl Handle {
     pub(crate) fn deliver(&self, output: Output) -> Option<Output> {
         match output {
             Output::Lease { epoch, until } => self.set_lease(until.map(|until| Lease { epoch, until })),
+            Output::Store { event: stores::Event::Cache(cache::Event::Job(_)), .. } => return Some(output),
             Output::Store { group: FIRST_GROUP, event: stores::Event::Cache(event), .. } => self.input(match event {
                 cache::Event::Ready(keys) => Input::DurableReady(Some(keys)),
+                cache::Event::Job(_) => unreachable!("the shell runs jobs"),
                 cache::Event::Installed => Input::DurableReady(None),
                 cache::Event::Begin(epoch) => Input::Begin(epoch),
                 cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),

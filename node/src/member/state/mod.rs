@@ -138,12 +138,12 @@ impl State {
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         let flushes = [self.first_file.next_deadline(), self.shared_file.next_deadline()];
-        flushes.into_iter().flatten().chain(self.next_group_deadline()).min()
+        flushes.into_iter().flatten().chain(self.next_group_deadline()).min().filter(|_| !self.awaits_input())
     }
 
     /// Whether the next turn should follow at once.
     pub(super) fn has_backlog(&self) -> bool {
-        self.next_group_deadline() == Some(Nanos::ZERO)
+        self.next_group_deadline() == Some(Nanos::ZERO) && !self.awaits_input()
     }
 
     pub(super) const fn is_mid_entry(&self) -> bool {
@@ -190,6 +190,11 @@ impl State {
         self.groups.get(id.0 as usize).expect("messages name existing groups")
     }
 
+    /// Whether another thread works on the paused entry. Nothing is due until it has finished.
+    fn awaits_input(&self) -> bool {
+        self.paused.is_some_and(|id| self.group(id).stores.awaits_input())
+    }
+
     fn next_group_deadline(&self) -> Option<Nanos> {
         if self.needs_turn || self.is_mid_entry() {
             return Some(Nanos::ZERO);
@@ -197,7 +202,7 @@ impl State {
         self.deadlines.values().copied().chain(self.first().next_deadline()).min()
     }
 
-    fn step_group(&mut self, turn: &mut Turn<'_>, id: GroupId, message: ToGroup) {
+    pub(super) fn step_group(&mut self, turn: &mut Turn<'_>, id: GroupId, message: ToGroup) {
         match message {
             ToGroup::Apply(_) => {
                 self.advance(turn, id, |group, turn| group.step(turn, message));

@@ -126,6 +126,12 @@ impl Stores {
         Ok(())
     }
 
+    pub(crate) fn awaits_input(&self) -> bool {
+        let mut awaits = false;
+        each_store!(E => awaits |= E::of(self).is_some_and(E::awaits_input));
+        awaits
+    }
+
     pub(crate) fn next_turn(&self) -> Option<Nanos> {
         let mut next = None;
         each_store!(E => next = next.into_iter().chain(E::of(self).and_then(E::next_turn)).min());

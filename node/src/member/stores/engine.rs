@@ -90,6 +90,10 @@ pub(crate) trait Engine: Sized + fmt::Debug + Send {
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<Self::Answer> {
         unreachable!("this store never pauses")
     }
+    /// Whether the paused operation waits for a `Request::Resume`. The member then takes no turns on its behalf.
+    fn awaits_input(&self) -> bool {
+        false
+    }
 
     /// Answers a query, or returns `None` and answers later with [`Context::answer`].
     fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Self::Query) -> Deferrable<Self::Answer>;

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use triune_cache::server::TxnId;
 use triune_cache::txn::{StepResult, Txn};
-use triune_cache::{Batch, Replies, Stats};
+use triune_cache::{Batch, Budget, Replies, Stats};
+
+use super::{Finished, Job};
 
 /// A read of the durable databases.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,10 +41,12 @@ pub enum Answer {
 pub enum Input {
     /// Answers [`Event::Prepare`].
     Prepared(TxnId, Txn),
+    /// Answers [`Event::Job`].
+    Finished(Box<Finished>),
 }
 
 /// A message to this member's Redis door.
-#[derive(Debug, PartialEq)]
+#[derive(Debug)]
 pub enum Event {
     /// These durable keys, each with its database, now hold a list or a sorted set.
     Ready(Vec<(u8, Bytes)>),
@@ -54,13 +58,23 @@ pub enum Event {
     Prepare(TxnId, Txn),
     /// Lift the fences. If the transaction was executed, the flag says whether its compares held.
     Conclude(TxnId, Option<bool>),
+    /// For the shell, not for the door: run this on another thread.
+    Job(Box<Job>),
 }
 
 /// This member's settings.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// `maxmemory` for transactions that this member proposes, or 0. A batch brings its own limit.
     pub bytes_max: u64,
+    /// The work of one turn. An operation above it becomes an [`Event::Job`]. By default there is no limit.
+    pub turn_budget: Budget,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self { bytes_max: 0, turn_budget: Budget::UNLIMITED }
+    }
 }
 
 /// The cache asks its leader nothing through the member.

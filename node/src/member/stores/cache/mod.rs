@@ -2,33 +2,50 @@
 //!
 //! The rules are in [`triune_cache::Durable`]. Values of the memory class are in neither rows nor digests.
 
+mod job;
 mod leader;
 mod messages;
 mod op;
 mod sweeper;
 
+use std::collections::{BTreeSet, VecDeque};
+use std::mem;
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use job::Work;
+pub use job::{Finished, Job};
 use leader::Preparations;
 pub use messages::{Answer, Event, Input, Limits, Query, Request};
 pub use op::Op;
 use sweeper::Sweeper;
 use triune_cache::txn::TxnError;
-use triune_cache::{DATABASES, Durable, Loader, Stamp};
-use triune_storage::{Index, OrderedStore, StoreBatch, Table};
+use triune_cache::{Batch, Budget, DATABASES, Durable, Loader, Run, Stamp};
+use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
+use triune_transport::Nanos;
 
 use super::engine::{Context, Deferrable, Engine, Failure, Origin, Outcome, Setup, Step};
 use crate::member::error::{Refusal, StateError};
 use crate::member::ids::Ticket;
 use crate::member::rng::Rng;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Cache {
     durable: Durable,
     sweeper: Sweeper,
     preparations: Preparations,
+    turn_budget: Budget,
+    /// What is left of it in this turn.
+    budget: Budget,
+    /// The rest of the paused operation, unless a job has it.
+    work: Option<Work>,
+    /// The answer that a job has brought back.
+    answer: Option<Answer>,
+    has_job: bool,
+    /// Rows that a job has encoded for the next flush.
+    rows: StoreBatch,
+    /// Reads that arrived after the turn's budget was used up, each with its caller's clock.
+    reads: VecDeque<(Ticket, Batch, u64)>,
 }
 
 impl Engine for Cache {
@@ -52,12 +69,24 @@ impl Engine for Cache {
         Ok(Box::new(loader.finish()?))
     }
 
-    fn new(stored: Self::Stored, _: &Limits, _: &Setup) -> Self {
-        Self { durable: *stored, ..Self::default() }
+    fn new(stored: Self::Stored, limits: &Limits, _: &Setup) -> Self {
+        Self {
+            durable: *stored,
+            sweeper: Sweeper::default(),
+            preparations: Preparations::default(),
+            turn_budget: limits.turn_budget,
+            budget: limits.turn_budget,
+            work: None,
+            answer: None,
+            has_job: false,
+            rows: StoreBatch::default(),
+            reads: VecDeque::new(),
+        }
     }
 
     fn install(&mut self, cx: &mut Context<Self>, stored: Self::Stored) {
         self.durable = *stored;
+        self.rows = StoreBatch::default();
         cx.emit(Event::Installed);
     }
 
@@ -81,32 +110,44 @@ impl Engine for Cache {
     }
 
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<Answer> {
-        let stamp = Stamp { now_ms: origin.stamp_ms, seed: origin.seed };
-        let answer = match &op {
-            Op::Txn(txn) => Answer::Txn(self.durable.commit(txn, held, stamp).map_err(refusal)?),
-            // Only a transaction has a failure branch.
-            _ if !held => return Ok(Step::Done(Answer::Done)),
-            Op::Batch(batch) => Answer::Replies(self.durable.apply(batch, stamp, origin.ticket.is_some())),
-            Op::Expire(keys_max) => {
-                self.durable.expire(stamp, *keys_max as usize);
-                Answer::Done
-            }
-        };
+        // Only a transaction has a failure branch.
+        if !held && !matches!(op, Op::Txn(_)) {
+            return Ok(Step::Done(Answer::Done));
+        }
         self.preparations.executed(origin.command, held);
         self.sweeper.applied(cx.now, &op);
-        let ready = self.durable.take_ready();
-        if !ready.is_empty() {
-            cx.emit(Event::Ready(ready));
-        }
-        Ok(Step::Done(answer))
+        let stamp = Stamp { now_ms: origin.stamp_ms, seed: origin.seed };
+        self.work = Some(match op {
+            Op::Batch(batch) => Work::Batch(Run::new(batch, stamp, origin.ticket.is_some())),
+            Op::Txn(txn) => Work::Txn(txn, held, stamp),
+            Op::Expire(keys_max) => Work::Expire(keys_max as usize, stamp),
+        });
+        Ok(self.advance(cx))
     }
 
-    fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Query) -> Deferrable<Answer> {
-        let durable = &mut self.durable;
+    fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<Answer> {
+        self.budget = self.turn_budget;
+        let step = self.advance(cx);
+        if self.work.is_some() {
+            let (durable, rows) = (mem::take(&mut self.durable), mem::take(&mut self.rows));
+            cx.emit(Event::Job(Box::new(Job { durable, work: self.work.take(), rows })));
+            self.has_job = true;
+        }
+        Ok(step)
+    }
+
+    fn awaits_input(&self) -> bool {
+        self.has_job
+    }
+
+    fn read(&mut self, _: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<Answer> {
+        let durable = &self.durable;
         Ok(Some(match query {
-            Query::Batch { batch, now_ms } => {
-                durable.read(&batch, now_ms).map_or(Answer::NeedsLog(batch), Answer::Replies)
+            Query::Batch { batch, now_ms } if self.budget == Budget(0) => {
+                self.reads.push_back((ticket, batch, now_ms));
+                return Ok(None);
             }
+            Query::Batch { batch, now_ms } => self.read_batch(batch, now_ms),
             Query::Versions { db: DATABASES.., .. } => return Err(refusal(TxnError::NoSuchDatabase).into()),
             Query::Versions { db, keys } => Answer::Versions(
                 keys.iter().map(|key| durable.keyspace().version(db, key, durable.clock_ms())).collect(),
@@ -115,18 +156,65 @@ impl Engine for Cache {
         }))
     }
 
-    fn input(&mut self, cx: &mut Context<Self>, Input::Prepared(id, txn): Input) {
-        if let Some(command) = self.preparations.evaluated(id) {
-            cx.prepared(command, Op::Txn(txn));
+    fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.reads.retain(|(ticket, ..)| !tickets.contains(ticket));
+    }
+
+    fn input(&mut self, cx: &mut Context<Self>, input: Input) {
+        match input {
+            Input::Prepared(id, txn) => {
+                if let Some(command) = self.preparations.evaluated(id) {
+                    cx.prepared(command, Op::Txn(txn));
+                }
+            }
+            Input::Finished(finished) => {
+                let Finished { durable, answer, rows } = *finished;
+                (self.durable, self.answer, self.rows, self.has_job) = (durable, Some(answer), rows, false);
+            }
         }
     }
 
+    fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
+        self.budget = self.turn_budget;
+        while self.budget != Budget(0)
+            && let Some((ticket, batch, now_ms)) = self.reads.pop_front()
+        {
+            cx.answer(ticket, Ok(self.read_batch(batch, now_ms)));
+        }
+        Ok(())
+    }
+
+    fn next_turn(&self) -> Option<Nanos> {
+        (!self.reads.is_empty()).then_some(Nanos::ZERO)
+    }
+
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
-        self.durable.take_rows(|key, value| batch.ops.push((TABLE, key.into(), value.map(Bytes::from))));
+        batch.ops.extend(mem::take(&mut self.rows).ops);
+        job::take_rows(&mut self.durable, batch);
     }
 
     fn digest(&self) -> u64 {
         self.durable.digest()
+    }
+}
+
+impl Cache {
+    fn advance(&mut self, cx: &mut Context<Self>) -> Step<Answer> {
+        let answer = self.answer.take().or_else(|| job::advance(&mut self.work, &mut self.durable, &mut self.budget));
+        let Some(answer) = answer else { return Step::Paused };
+        let ready = self.durable.take_ready();
+        if !ready.is_empty() {
+            cx.emit(Event::Ready(ready));
+        }
+        Step::Done(answer)
+    }
+
+    /// A read may use a whole budget. A longer one goes through the log, where it can become a job.
+    fn read_batch(&mut self, batch: Batch, now_ms: u64) -> Answer {
+        let mut left = self.turn_budget;
+        let replies = self.durable.read(&batch, now_ms, &mut left);
+        self.budget.0 = self.budget.0.saturating_sub(self.turn_budget.0 - left.0);
+        replies.map_or(Answer::NeedsLog(batch), Answer::Replies)
     }
 }
 

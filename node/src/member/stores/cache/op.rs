@@ -28,7 +28,7 @@ impl Operation for Op {
         match self {
             Self::Batch(mut batch) => {
                 body.sections.push(std::mem::take(&mut batch.commands));
-                body.put_field(BATCH, &batch);
+                body.put_field(if batch.revision == 0 { BATCH } else { REVISED_BATCH }, &batch);
             }
             Self::Txn(txn) => body.put_field(TXN, &txn),
             Self::Expire(keys_max) => body.put_field(EXPIRE, &keys_max),
@@ -37,9 +37,13 @@ impl Operation for Op {
 
     fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError> {
         Ok(match number {
-            BATCH => {
+            BATCH | REVISED_BATCH => {
                 let commands = payload.next().ok_or(CommandError::Malformed)?;
-                Self::Batch(Batch { commands, ..Message::decode(field)? })
+                let batch = Batch { commands, ..Message::decode(field)? };
+                if batch.revision > Batch::REVISION {
+                    return Err(CommandError::Unknown { op: number });
+                }
+                Self::Batch(batch)
             }
             TXN => Self::Txn(Message::decode(field)?),
             EXPIRE => Self::Expire(Message::decode(field)?),
@@ -63,3 +67,5 @@ impl Operation for Op {
 const BATCH: u32 = 64;
 const TXN: u32 = 65;
 const EXPIRE: u32 = 66;
+/// Members from before `Batch::revision` would ignore that field.
+const REVISED_BATCH: u32 = 67;

@@ -1,8 +1,7 @@
 //! The cache's plug: conformance, and the leader's sweep. The commands are tested in the cache's crate.
 
-use triune_cache::Batch;
+use bytes::Bytes;
 use triune_cache::txn::{self, Compare, Test, Txn};
-use triune_transport::Nanos;
 
 use super::*;
 use crate::member::stores::conformance;

@@ -1,0 +1,145 @@
+//! Runs the commands of a batch, and pauses between two of them if the budget is used up.
+//!
+//! Where a run pauses depends on the caller. What it does to the keyspace does not.
+
+use bytes::Buf as _;
+
+use super::cost::copy_cost;
+use super::{Batch, Budget, End, Replies, Stamp};
+use crate::command::{Call, Command, Flags, Outcome};
+use crate::error::Error;
+use crate::hash::{Hasher, Rng};
+use crate::keyspace::{Class, DATABASES, Keyspace, Policy};
+use crate::number::parse_int;
+use crate::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
+
+/// A logged batch on its way through [`Durable::resume`](super::Durable::resume).
+#[derive(Debug)]
+pub struct Run {
+    /// Holds the commands that have not run yet.
+    pub(super) batch: Batch,
+    pub(super) stamp: Stamp,
+    pub(super) has_begun: bool,
+    replies_wanted: bool,
+    replies: Replies,
+    /// The size of the replies to writes, which every replica knows.
+    write_reply_bytes: usize,
+    selected: Option<u8>,
+    seeds: Rng,
+}
+
+impl Run {
+    /// Without `replies_wanted`, reads are skipped and the replies are empty.
+    pub fn new(batch: Batch, stamp: Stamp, replies_wanted: bool) -> Self {
+        let (selected, seeds) = (durable_db(batch.db.into()), Rng(Hasher(stamp.seed).long(b"commands")));
+        let replies = Replies::default();
+        Self { batch, stamp, has_begun: false, replies_wanted, replies, write_reply_bytes: 0, selected, seeds }
+    }
+
+    /// Returns the replies to the commands that have run.
+    pub fn into_replies(self) -> Replies {
+        self.replies
+    }
+
+    pub(super) fn begin(&mut self, keyspace: &mut Keyspace) {
+        let (batch, now_ms) = (&self.batch, self.stamp.now_ms);
+        keyspace.set_limit(batch.bytes_max, Policy::default());
+        let version = |db: u32, key| Some(keyspace.version(durable_db(db.into())?, key, now_ms));
+        if batch.multi && keyspace.is_full() && batch.has(Flags::DENYOOM) {
+            self.replies.end = End::OutOfMemory;
+        } else if batch.watches.iter().any(|watch| version(watch.db, &watch.key) != Some(watch.version)) {
+            self.replies.end = End::WatchFailed;
+        }
+        self.has_begun = true;
+    }
+
+    /// Returns false if the budget does not cover the next command.
+    pub(super) fn proceed(&mut self, keyspace: &mut Keyspace, budget: &mut Budget) -> bool {
+        let (mut parser, commands) = (Parser::default(), self.batch.commands.clone());
+        while self.replies.end == End::Complete
+            && !(self.may_end_early() && self.write_reply_bytes > PIPELINE_REPLY_BYTES)
+            && let Ok(Some(args)) = parser.parse(commands.split_at(commands.len() - self.batch.commands.len()).1)
+        {
+            let command = Command::resolve(&args);
+            let call = command.as_ref().ok().filter(|command| self.replies_wanted || command.is_write());
+            let call = call.and_then(|command| self.call(command, &args));
+            if !budget.spend(|| call.map_or(args.consumed as u64, |call| keyspace.cost_of(call))) {
+                return false;
+            }
+            let start = self.replies.bytes.len();
+            self.execute(keyspace, command, &args);
+            // One element can be much larger than the average.
+            if !budget.spend(|| copy_cost(self.replies.bytes.len() - start)) {
+                *budget = Budget(0);
+            }
+            self.end_reply(start, call.is_some_and(|call| call.command.is_write()));
+            self.batch.commands.advance(args.consumed);
+        }
+        true
+    }
+
+    fn execute(&mut self, keyspace: &mut Keyspace, command: Result<&'static Command, Error>, args: &[&[u8]]) {
+        let call = command.as_ref().ok().and_then(|command| self.call(command, args));
+        let is_full = self.replies.bytes.len() > BULK_BYTES_MAX;
+        let Batch { resp3, bytes_max, .. } = self.batch;
+        let ceiling = if bytes_max == 0 { 0 } else { bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };
+        let mut out = Writer::new(&mut self.replies.bytes, if resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
+        // Each command has its own seed, so a skipped read does not shift the choices of a later write.
+        keyspace.rng = Rng(self.seeds.next());
+        match (command, call) {
+            (Err(error), _) => out.error(error),
+            (Ok(command), _) if command.name == "select" => select(args, &mut self.selected, &mut out),
+            (Ok(_), None) => out.error(Error::NO_SUCH_DB),
+            (Ok(command), _) if !self.replies_wanted && !command.is_write() => {}
+            (Ok(command), _) if is_full && !command.is_write() => out.error("ERR the replies exceed 512 MiB"),
+            (Ok(command), _) if command.flags.contains(Flags::DENYOOM) && keyspace.exceeds(ceiling) => {
+                out.error(Error::OOM)
+            }
+            (Ok(_), Some(call)) => {
+                if let Outcome::Blocked { timeout_ms } = keyspace.execute(call, &mut out) {
+                    self.replies.end = End::Blocked { timeout_ms };
+                }
+            }
+        }
+    }
+
+    fn end_reply(&mut self, start: usize, is_write: bool) {
+        if is_write {
+            self.write_reply_bytes += self.replies.bytes.len() - start;
+        }
+        if !self.replies_wanted {
+            self.replies.bytes.clear();
+        } else if is_write && start > BULK_BYTES_MAX && !self.may_end_early() {
+            // The command had to run, because the other replicas skip reads and have shorter replies.
+            self.replies.bytes.truncate(start);
+            self.replies.bytes.extend(b"-ERR the command ran, but the replies exceed 512 MiB\r\n");
+        }
+        if self.replies.end == End::Complete {
+            self.replies.ends.push(self.replies.bytes.len());
+        }
+    }
+
+    fn call<'a>(&self, command: &'static Command, args: &'a [&'a [u8]]) -> Option<Call<'a>> {
+        Some(Call { command, args, db: self.selected?, now_ms: self.stamp.now_ms, in_multi: self.batch.multi })
+    }
+
+    pub(super) fn may_end_early(&self) -> bool {
+        !self.batch.multi && self.batch.revision > 0 && !self.replies.ends.is_empty()
+    }
+}
+
+fn select(args: &[&[u8]], selected: &mut Option<u8>, out: &mut Writer<'_>) {
+    let Some(db) = args.last().and_then(|arg| durable_db(parse_int(arg)?)) else { return out.error(Error::NO_SUCH_DB) };
+    *selected = Some(db);
+    out.ok();
+}
+
+fn durable_db(number: i64) -> Option<u8> {
+    u8::try_from(number).ok().filter(|&db| db < DATABASES && Class::of(db) == Class::Durable)
+}
+
+/// A pipeline ends once its writes have returned this much, so that no popped element has to be dropped.
+const PIPELINE_REPLY_BYTES: usize = 1 << 20;
+/// How far a transaction may exceed the memory limit. Without a bound, a short entry could exhaust the memory of every
+/// member, and again at each restart.
+const OVERSHOOT_BYTES_MAX: u64 = 128 << 20;

@@ -50,6 +50,11 @@
 //! - In a durable database a string holds at most 32 MiB. Once a `MULTI` is 128 MiB above `maxmemory`, its further
 //!   commands that add data answer OOM.
 //! - `MOVE`, `COPY` and `SWAPDB` do not cross from one [`Class`] to the other.
+//! - `PFCOUNT` never caches its result in the value. `BITFIELD` saturates -2⁶³ to the minimum, not to the maximum.
+//! - An unsorted geo search has another order, and `STOREDIST` may differ in the last digits.
+//! - Trimming a stream with `~` removes a multiple of 100 entries, or all. The names of groups and consumers have at most
+//!   1,024 bytes. A change of a group also fails a `WATCH` on its stream.
+//! - A blocked read of a stream that is deleted or replaced gets the error that a new read would get.
 
 #![forbid(unsafe_code)]
 

@@ -96,7 +96,7 @@ pub(crate) fn with_float_text(value: f64, use_text: impl FnOnce(&[u8])) {
     use_text(text.as_bytes());
 }
 
-fn trim_fraction(text: &str) -> &str {
+pub(crate) fn trim_fraction(text: &str) -> &str {
     text.trim_end_matches('0').trim_end_matches('.')
 }
 

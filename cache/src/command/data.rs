@@ -3,10 +3,13 @@
 use super::keys::{ALL, ALL_BUT_LAST, FIRST, FIRST_TWO, Keys, NONE, PAIRS, SECOND};
 use super::{Command, Flags, Group, commands};
 use crate::families::expiry::TimeUnit::{AtMilli, AtSecond, Millis, Seconds};
+use crate::families::geo::Form;
 use crate::families::sets::Operator::{Difference, Intersection, Union};
+use crate::families::streams::{entries, groups, pending, read, xinfo};
 use crate::families::zset_ranges::By::{Lex, Rank, Score};
 use crate::families::{
-    counters, expiry, hashes, keys, lcs, lists, object, sets, sort, strings, zset_algebra, zset_ranges, zsets,
+    bits, counters, expiry, geo, hashes, hyperloglog, keys, lcs, lists, object, sets, sort, strings, zset_algebra,
+    zset_ranges, zsets,
 };
 use crate::value::Side::{Left, Right};
 
@@ -166,7 +169,66 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "zintercard" -3 [READONLY] Keys::Counted(1) => zset_algebra::zintercard();
         "zcard" 2 [READONLY FAST; ANY] FIRST => zsets::zcard();
     },
+    commands! { Bitmap:
+        "getbit" 3 [READONLY FAST] FIRST => bits::getbit();
+        "setbit" 4 [WRITE DENYOOM; RW] FIRST => bits::setbit();
+        "bitcount" -2 [READONLY] FIRST => bits::bitcount();
+        "bitpos" -3 [READONLY] FIRST => bits::bitpos();
+        "bitop" -4 [WRITE DENYOOM; W R] Keys::Range(2, -1, 1) => bits::bitop();
+        "bitfield" -2 [WRITE DENYOOM; RW] FIRST => bits::bitfield();
+        "bitfield_ro" -2 [READONLY FAST] FIRST => bits::bitfield();
+    },
+    commands! { HyperLogLog:
+        "pfadd" -2 [WRITE DENYOOM FAST] FIRST => hyperloglog::pfadd();
+        "pfcount" -2 [READONLY] ALL => hyperloglog::pfcount();
+        "pfmerge" -2 [WRITE DENYOOM; RW R] ALL => hyperloglog::pfmerge();
+    },
+    commands! { Geo:
+        "geoadd" -5 [WRITE DENYOOM] FIRST => geo::geoadd();
+        "geopos" -2 [READONLY] FIRST => geo::geopos();
+        "geohash" -2 [READONLY] FIRST => geo::geohash();
+        "geodist" -4 [READONLY] FIRST => geo::geodist();
+        "geosearch" -7 [READONLY] FIRST => geo::search(Form::Options);
+        "geosearchstore" -8 [WRITE DENYOOM; W R] FIRST_TWO => geo::search(Form::Options);
+        "georadius" -6 [WRITE DENYOOM; R W] Keys::Radius(6) => geo::search(Form::AroundPoint);
+        "georadius_ro" -6 [READONLY] FIRST => geo::search(Form::AroundPoint);
+        "georadiusbymember" -5 [WRITE DENYOOM; R W] Keys::Radius(5) => geo::search(Form::AroundMember);
+        "georadiusbymember_ro" -5 [READONLY] FIRST => geo::search(Form::AroundMember);
+    },
+    commands! { Stream:
+        "xadd" -5 [WRITE DENYOOM FAST] FIRST => entries::xadd();
+        "xtrim" -4 [WRITE] FIRST => entries::xtrim();
+        "xdel" -3 [WRITE FAST] FIRST => entries::xdel();
+        "xlen" 2 [READONLY FAST; ANY] FIRST => entries::xlen();
+        "xrange" -4 [READONLY] FIRST => entries::xrange();
+        "xrevrange" -4 [READONLY] FIRST => entries::xrange();
+        "xsetid" -3 [WRITE DENYOOM FAST] FIRST => entries::xsetid();
+        "xread" -4 [READONLY BLOCKING] Keys::Streams { for_group: false } => read::xread();
+        "xreadgroup" -7 [WRITE BLOCKING; R] Keys::Streams { for_group: true } => read::xread();
+        "xack" -4 [WRITE FAST] FIRST => pending::xack();
+        "xpending" -3 [READONLY] FIRST => pending::xpending();
+        "xclaim" -6 [WRITE FAST] FIRST => pending::xclaim();
+        "xautoclaim" -6 [WRITE FAST] FIRST => pending::xautoclaim();
+        "xgroup" -2 [] NONE, XGROUP;
+        "xinfo" -2 [] NONE, XINFO;
+    },
 ];
+
+const XGROUP: &[Command] = commands! { Stream:
+    "xgroup|create" -5 [WRITE DENYOOM] SECOND => groups::create();
+    "xgroup|createconsumer" 5 [WRITE DENYOOM] SECOND => groups::createconsumer();
+    "xgroup|delconsumer" 5 [WRITE] SECOND => groups::delconsumer();
+    "xgroup|destroy" 4 [WRITE] SECOND => groups::destroy();
+    "xgroup|help" 2 [LOADING STALE] NONE => groups::help();
+    "xgroup|setid" -5 [WRITE] SECOND => groups::setid();
+};
+
+const XINFO: &[Command] = commands! { Stream:
+    "xinfo|consumers" 4 [READONLY] SECOND => xinfo::consumers();
+    "xinfo|groups" 3 [READONLY] SECOND => xinfo::groups();
+    "xinfo|help" 2 [LOADING STALE] NONE => xinfo::help();
+    "xinfo|stream" -3 [READONLY] SECOND => xinfo::stream();
+};
 
 const OBJECT: &[Command] = commands! { Generic:
     "object|encoding" 3 [READONLY; ANY] SECOND => object::encoding();

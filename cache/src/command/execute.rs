@@ -26,8 +26,8 @@ pub struct Call<'a> {
 pub enum Outcome {
     /// Exactly one reply was written. It may be an error.
     Done,
-    /// Nothing was written or changed. Run the command again when [`Keyspace::take_ready`] names one of its keys, or
-    /// reply with a null array at the timeout.
+    /// Nothing has changed. Run the command again when [`Keyspace::take_ready`] names one of its keys, or
+    /// reply with a null array at the timeout. If anything was written, it is the request to use from now on.
     Blocked {
         /// How long the client wants to wait. 0 means no limit.
         timeout_ms: u64,

@@ -1,6 +1,7 @@
 //! Which arguments of a command are keys. Position 0 is the command's name.
 
 use crate::families::args::keyword;
+use crate::families::streams::read::Read;
 use crate::number::parse_int;
 
 #[derive(Clone, Copy, Debug)]
@@ -13,6 +14,10 @@ pub(super) enum Keys {
     StoreCounted,
     /// The first argument, and the one after `STORE`.
     Sort,
+    /// The first argument, and the one after `STORE` or `STOREDIST`. Options begin at this position.
+    Radius(usize),
+    /// The first half of the arguments after `STREAMS`.
+    Streams { for_group: bool },
 }
 
 impl Keys {
@@ -20,9 +25,14 @@ impl Keys {
     pub(super) fn range(self) -> (i32, i32, i32) {
         match self {
             Self::Range(first, last, step) => (first, last, step),
-            Self::Counted(_) => (0, 0, 0),
-            Self::StoreCounted | Self::Sort => (1, 1, 1),
+            Self::Counted(_) | Self::Streams { .. } => (0, 0, 0),
+            Self::StoreCounted | Self::Sort | Self::Radius(_) => (1, 1, 1),
         }
+    }
+
+    pub(super) fn stream_read<'a, 'b>(self, args: &'b [&'a [u8]]) -> Option<Read<'a, 'b>> {
+        let Self::Streams { for_group } = self else { return None };
+        Read::parse(args.get(1..)?, for_group).ok()
     }
 
     pub(super) fn extract<'a>(self, args: &[&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
@@ -34,21 +44,26 @@ impl Keys {
             Self::Range(..) => None,
             Self::Counted(at) => counted(at),
             Self::StoreCounted => counted(2),
-            Self::Sort => {
-                sort_options(args).filter(|(option, _)| *keyword(option) == *b"store").last().map(|(_, key)| key)
-            }
+            Self::Sort => destination(args, 2),
+            Self::Radius(at) => destination(args, at),
+            Self::Streams { .. } => self.stream_read(args).map(|read| read.keys),
         };
         fixed.iter().step_by(step.max(1) as usize).chain(movable.unwrap_or_default()).copied()
     }
 }
 
-/// Iterates over the options of a `SORT` request, each with its values.
-pub(super) fn sort_options<'a, 'b>(args: &'b [&'a [u8]]) -> impl Iterator<Item = (&'a [u8], &'b [&'a [u8]])> {
-    let mut rest = args.get(2..).unwrap_or_default();
+/// If there are several, the command uses the last.
+fn destination<'a, 'b>(args: &'b [&'a [u8]], from: usize) -> Option<&'b [&'a [u8]]> {
+    options(args, from).filter(|(option, _)| keyword(option).starts_with(b"store")).last().map(|(_, key)| key)
+}
+
+/// Iterates over the options of `SORT` or `GEORADIUS`, each with its values.
+pub(super) fn options<'a, 'b>(args: &'b [&'a [u8]], from: usize) -> impl Iterator<Item = (&'a [u8], &'b [&'a [u8]])> {
+    let mut rest = args.get(from..).unwrap_or_default();
     std::iter::from_fn(move || {
         let option = *rest.split_off_first()?;
         let count = match &*keyword(option) {
-            b"store" | b"by" | b"get" => 1,
+            b"store" | b"storedist" | b"count" | b"by" | b"get" => 1,
             b"limit" => 2,
             _ => 0,
         };

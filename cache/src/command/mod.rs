@@ -18,6 +18,7 @@ pub(crate) use rights::Rights;
 
 use crate::error::Error;
 use crate::families::Handler;
+use crate::families::streams::read::Read;
 
 /// A row of the command table.
 #[derive(Debug)]
@@ -45,6 +46,10 @@ enum Group {
     List,
     Set,
     SortedSet,
+    Bitmap,
+    HyperLogLog,
+    Geo,
+    Stream,
     PubSub,
     Transactions,
     Connection,
@@ -132,6 +137,10 @@ impl Command {
             Group::List => "list",
             Group::Set => "set",
             Group::SortedSet => "sorted-set",
+            Group::Bitmap => "bitmap",
+            Group::HyperLogLog => "hyperloglog",
+            Group::Geo => "geo",
+            Group::Stream => "stream",
             Group::PubSub => "pubsub",
             Group::Transactions => "transactions",
             Group::Connection => "connection",
@@ -152,6 +161,17 @@ impl Command {
         let mut parts = name.splitn(2, |byte| *byte == b'|');
         let command = Self::find(parts.next()?)?;
         parts.next().map_or(Some(command), |name| command.subcommand(name).ok())
+    }
+
+    /// Whether the request waits if it finds nothing.
+    #[inline]
+    pub(crate) fn may_block(&self, args: &[&[u8]]) -> bool {
+        self.flags.contains(Flags::BLOCKING) && self.stream_read(args).is_none_or(|read| read.timeout_ms.is_some())
+    }
+
+    /// Returns the arguments if this is a valid `XREAD` or `XREADGROUP`.
+    pub(crate) fn stream_read<'a, 'b>(&self, args: &'b [&'a [u8]]) -> Option<Read<'a, 'b>> {
+        self.keys.stream_read(args)
     }
 
     pub(crate) fn has_keys(&self) -> bool {

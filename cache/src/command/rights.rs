@@ -1,7 +1,7 @@
 //! What a user must be allowed to do with each key of a command.
 
 use super::Command;
-use super::keys::{Keys, sort_options};
+use super::keys::{Keys, options};
 use crate::families::args::keyword;
 
 /// Redis' `%R` and `%W`. Reading means that stored data is returned or copied.
@@ -28,6 +28,7 @@ impl Command {
         let has_option = |from, name: &[u8]| args.iter().skip(from).any(|arg| arg.eq_ignore_ascii_case(name));
         let rights = match self.name {
             "set" if has_option(3, b"get") => &[Rights::RW],
+            "bitfield" if !has_option(2, b"set") && !has_option(2, b"incrby") => &[Rights::R],
             _ => self.rights,
         };
         self.keys(args).zip(rights.iter().chain(rights.last().into_iter().cycle()).copied())
@@ -36,7 +37,7 @@ impl Command {
     /// The first option through which `SORT` reads keys that it does not name.
     pub(crate) fn option_with_key_pattern(&self, args: &[&[u8]]) -> Option<&'static str> {
         let Keys::Sort = self.keys else { return None };
-        sort_options(args).find_map(|(option, values)| match (&*keyword(option), values) {
+        options(args, 2).find_map(|(option, values)| match (&*keyword(option), values) {
             (b"by", [pattern]) if pattern.contains(&b'*') => Some("BY"),
             (b"get", _) => Some("GET"),
             _ => None,

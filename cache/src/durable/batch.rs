@@ -59,7 +59,8 @@ pub enum End {
     /// No command has to wait. A pipeline with large replies may have ended early: send the rest again.
     #[default]
     Complete,
-    /// The next command would block. Send it and the rest again when one of its keys is ready.
+    /// The next command would block. Send it and the rest again when one of its keys is ready. Bytes after the last
+    /// reply are the request to send in its place.
     Blocked {
         /// How long the client wants to wait. 0 means no limit.
         timeout_ms: u64,

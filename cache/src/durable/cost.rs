@@ -5,7 +5,7 @@
 
 use crate::command::{Call, Flags};
 use crate::families::args::index_range;
-use crate::families::{Args, zset_ranges};
+use crate::families::{Args, geo, streams, zset_ranges};
 use crate::keyspace::{Entry, Keyspace};
 use crate::number::parse_int;
 use crate::value::Value;
@@ -35,7 +35,7 @@ impl Keyspace {
         let values = || entries().map(|entry| value_cost(call, entry)).fold(0, u64::saturating_add);
         let request: u64 = args.iter().map(|arg| ELEMENT + copy_cost(arg.len())).sum();
         let pattern = || args.iter().map(|arg| arg.len() as u64 / 16 + 1).max().unwrap_or(1);
-        let all = || self.stats().used_bytes;
+        let all = || self.used_bytes();
         request.saturating_add(match command.name {
             "flushdb" | "flushall" | "swapdb" => all(),
             "keys" => all().saturating_mul(pattern()),
@@ -49,6 +49,10 @@ impl Keyspace {
             }
             "sdiff" | "sdiffstore" | "zdiff" | "zdiffstore" => values().saturating_mul(args.len() as u64 / 4 + 1),
             "setrange" => values().saturating_add(copy_cost(magnitude(args.get(2)))),
+            "append" | "strlen" | "getbit" | "bitfield_ro" | "setbit" | "bitfield" => {
+                entries().filter(|entry| entry.is_expired(call.now_ms)).map(whole_cost).sum()
+            }
+            "pfcount" | "pfmerge" => values().saturating_add(args.len() as u64 * 4096),
             _ => values(),
         })
     }
@@ -91,6 +95,11 @@ fn elements_touched(Call { command, args, now_ms, .. }: Call<'_>, value: &Value,
         ("ltrim", _) => len - index_range(number(2), number(3), len).len(),
         ("lindex" | "lset" | "blpop" | "brpop" | "lmove" | "blmove" | "rpoplpush" | "brpoplpush", _) => 1,
         (name, _) if name.starts_with("object|") || name == "memory|usage" => 1,
+        ("geoadd" | "geopos" | "geohash" | "geodist", _) => args.len(),
+        (_, Value::SortedSet(set)) if command.group() == "geo" => geo::candidates(command, args, set).unwrap_or(len),
+        (_, Value::Stream(stream)) if command.group() == "stream" => {
+            streams::touched(command, args, stream).unwrap_or(len)
+        }
         _ if command.flags.contains(Flags::FAST) => return args.len(),
         (_, Value::SortedSet(set)) => zset_ranges::selected(command, args, set).unwrap_or(len),
         _ => len,

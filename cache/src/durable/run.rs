@@ -66,10 +66,11 @@ impl Run {
             if !budget.spend(|| call.map_or(args.consumed as u64, |call| keyspace.cost_of(call))) {
                 return false;
             }
-            let start = self.replies.bytes.len();
+            let (start, used_bytes) = (self.replies.bytes.len(), keyspace.used_bytes());
             self.execute(keyspace, command, &args);
-            // One element can be much larger than the average.
-            if !budget.spend(|| copy_cost(self.replies.bytes.len() - start)) {
+            // One element can be much larger than the average, and one bit can extend a string by megabytes.
+            let growth = keyspace.used_bytes().saturating_sub(used_bytes) as usize;
+            if !budget.spend(|| copy_cost(self.replies.bytes.len() - start + growth)) {
                 *budget = Budget(0);
             }
             self.end_reply(start, call.is_some_and(|call| call.command.is_write()));

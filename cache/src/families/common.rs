@@ -13,10 +13,10 @@ use crate::table::{Item, Table};
 use crate::value::{Side, Variant};
 
 /// A short command that names one large collection many times would otherwise run for hours.
-pub(super) fn limit_repeats(keys: Args) -> Result<Args> {
+pub(super) fn limit_repeats<T: Ord>(keys: &[T]) -> Result<&[T]> {
     const REPEATS_MAX: usize = 16;
     if keys.len() > REPEATS_MAX && keys.len() - keys.iter().collect::<BTreeSet<_>>().len() > REPEATS_MAX {
-        return Err(Error::new("ERR more than 16 repeated keys"));
+        return Err(Error::new("ERR more than 16 repeated keys or IDs"));
     }
     Ok(keys)
 }

@@ -5,16 +5,20 @@
 //! 3. A write depends only on the keyspace and the [`Context`]: the durable class runs it on every replica.
 
 pub(crate) mod args;
+pub(crate) mod bits;
 mod common;
 pub(crate) mod counters;
 pub(crate) mod expiry;
+pub(crate) mod geo;
 pub(crate) mod hashes;
+pub(crate) mod hyperloglog;
 pub(crate) mod keys;
 pub(crate) mod lcs;
 pub(crate) mod lists;
 pub(crate) mod object;
 pub(crate) mod sets;
 pub(crate) mod sort;
+pub(crate) mod streams;
 pub(crate) mod strings;
 pub(crate) mod zset_algebra;
 pub(crate) mod zset_ranges;

@@ -57,7 +57,7 @@ fn inspect(cx: &mut Context, args: Args, reply: impl FnOnce(&mut Writer, &Entry)
     Ok(())
 }
 
-fn lines(cx: &mut Context, text: &str) -> Result {
+pub(super) fn lines(cx: &mut Context, text: &str) -> Result {
     cx.out.array(text.lines().count());
     text.lines().for_each(|line| cx.out.simple(line));
     Ok(())

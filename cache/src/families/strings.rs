@@ -129,7 +129,7 @@ pub(crate) fn setrange(cx: &mut Context, args: Args) -> Result {
     strlen(cx, &[key])
 }
 
-fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]) -> Result {
+pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]) -> Result {
     if offset.saturating_add(bytes.len()) > BULK_BYTES_MAX {
         return Err(Error::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
     }

@@ -52,7 +52,20 @@ impl Ledger {
 
     pub(super) fn added(&mut self, db: u8, entry: &mut Entry) {
         self.changed(db, entry, Footprint::default());
-        if let (Some(ready), Some(Value::List(_) | Value::SortedSet(_))) = (&mut self.ready, entry.value()) {
+        if let Some(Value::List(_) | Value::SortedSet(_) | Value::Stream(_)) = entry.value() {
+            self.mark_ready(db, entry);
+        }
+    }
+
+    /// The key loses its value. Clients that wait in a group of that stream must learn that the group is gone.
+    pub(super) fn vacated(&mut self, db: u8, entry: &Entry) {
+        if matches!(entry.value(), Some(Value::Stream(stream)) if !stream.groups().is_empty()) {
+            self.mark_ready(db, entry);
+        }
+    }
+
+    pub(super) fn mark_ready(&mut self, db: u8, entry: &Entry) {
+        if let Some(ready) = &mut self.ready {
             let key = (db, Bytes::copy_from_slice(entry.name()));
             if self.ready_set.insert(key.clone()) {
                 ready.push(key);
@@ -75,6 +88,7 @@ impl Ledger {
         self.account(db, entry.hash(), before, Footprint::default());
         self.eviction.forget(entry, before.bytes);
         self.raise_tombstone(bucket, entry.version);
+        self.vacated(db, entry);
         if let Some(journal) = &mut self.journal {
             journal.key_changed(db, entry);
             journal.buckets.insert(bucket);

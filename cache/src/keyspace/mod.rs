@@ -166,7 +166,7 @@ impl Keyspace {
         self.ledger.ready = on.then_some(ready);
     }
 
-    /// Returns the lists and sorted sets that have appeared since the last call. Only they can unblock a command.
+    /// Returns the keys at which a blocked command may continue: new lists and sorted sets, and changed streams.
     pub fn take_ready(&mut self) -> Vec<(u8, Bytes)> {
         self.ledger.ready_set.clear();
         self.ledger.ready.as_mut().map(std::mem::take).unwrap_or_default()
@@ -186,6 +186,10 @@ impl Keyspace {
     /// Sets the event counts to 0.
     pub fn reset_stats(&mut self) {
         self.counters = Stats::default();
+    }
+
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.ledger.bytes
     }
 
     pub(crate) fn exceeds(&self, bytes_max: u64) -> bool {

@@ -76,7 +76,9 @@ impl View<'_> {
         let key = self.keyspace.key(key);
         match self.search(key) {
             Ok(place) => {
-                self.keyspace.ledger.discarded(&self.keyspace.databases[self.number][place]);
+                let old = &self.keyspace.databases[self.number][place];
+                self.keyspace.ledger.vacated(self.number, old);
+                self.keyspace.ledger.discarded(old);
                 self.modify(place, |entry| entry.set_string(string, deadline));
             }
             Err(place) => self.keyspace.insert(self.number, place, Entry::with_string(key, string, deadline)),
@@ -126,6 +128,9 @@ impl View<'_> {
         }
         if found.is_ok() && changes.any {
             ledger.changed(db, entry, before);
+        }
+        if changes.wakes_readers {
+            ledger.mark_ready(db, entry);
         }
         match (found, created) {
             (Ok(place), _) if is_empty => self.keyspace.discard(db, place),

@@ -108,7 +108,7 @@ impl<'a> Writer<'a> {
 
     /// Writes a number with 17 significant digits.
     pub fn double(&mut self, value: f64) {
-        with_float_text(value, |text| if self.is_resp3() { self.line(b',', text) } else { self.bulk(text) });
+        with_float_text(value, |text| self.formatted_double(text));
     }
 
     /// Writes text that a client shows without escaping.
@@ -120,6 +120,10 @@ impl<'a> Writer<'a> {
         self.raw(b"txt:");
         self.raw(text);
         self.raw(b"\r\n");
+    }
+
+    pub(crate) fn formatted_double(&mut self, text: &[u8]) {
+        if self.is_resp3() { self.line(b',', text) } else { self.bulk(text) }
     }
 
     pub(crate) fn or_null<T>(&mut self, value: Option<T>, write: impl FnOnce(&mut Self, T)) {

@@ -114,7 +114,7 @@ pub enum Input {
     Conclude(TxnId, Option<bool>),
     /// The result of the [`Effect::Durable`] with this number.
     Durable(u64, DurableResult),
-    /// Lists or sorted sets have appeared at these durable keys. `None` means that any key may have changed.
+    /// Blocked commands may continue at these durable keys. `None` means that any key may have changed.
     DurableReady(Option<Vec<(u8, Bytes)>>),
     /// The user table has changed. It must precede the result of the request that changed it.
     Users(Users),

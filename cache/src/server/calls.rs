@@ -49,6 +49,8 @@ pub(super) struct Progress {
     /// This write, or a part of it, may have run.
     pub(super) in_doubt: bool,
     pub(super) blocking: bool,
+    /// The request that a blocked command has chosen for its later attempts, or empty.
+    pub(super) rewritten: Vec<u8>,
     /// A durable key that the command waits for has become ready.
     pub(super) signalled: bool,
     /// The command can do without the result and waits only briefly.
@@ -86,6 +88,12 @@ impl Progress {
     /// Whether the command, or a part of it, has taken effect and can no longer be refused.
     pub(super) fn has_run(&self) -> bool {
         self.from_owner.is_some() || self.from_log.is_some() || self.from_users.is_some() || self.withholds_output
+    }
+
+    pub(super) fn rewrite(&mut self, request: &[u8]) {
+        if !request.is_empty() {
+            self.rewritten = request.to_vec();
+        }
     }
 
     pub(super) fn has_write_at_owner(&self) -> bool {
@@ -145,6 +153,7 @@ impl Server {
 
     pub(super) fn complete_call(&mut self, conn: &mut Connection, reply: Reply) {
         if reply.status() == Status::NotRun {
+            conn.progress.rewrite(&reply.bytes);
             return self.retry_call(conn);
         }
         let Some(call) = self.end_call(conn) else { return };

@@ -11,9 +11,9 @@ use super::calls::{Stop, Target};
 use super::commands::cluster::slot_of;
 use super::connection::Connection;
 use super::message::Reply;
-use super::waiters::awaited_keys;
+use super::waiters::lines_of;
 use super::{Clock, Flow, Mode, OUTPUT_PAUSE_BYTES, Server};
-use crate::{Call, Class, Command, Flags, Parser, encode_request};
+use crate::{Call, Class, Command, Parser, encode_request};
 
 /// Where a command runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,11 +166,14 @@ impl Server {
         };
         let mut pipeline = Pipeline::default();
         pipeline.push(command, args, input.0.len());
-        conn.progress.blocking = command.flags.contains(Flags::BLOCKING);
+        conn.progress.blocking = command.may_block(args);
         self.require_leader(conn)?;
         if conn.progress.blocking {
+            if !conn.progress.rewritten.is_empty() {
+                pipeline.commands.clone_from(&conn.progress.rewritten);
+            }
             if class == Class::Durable {
-                self.durable_waiters.insert(conn.id, awaited_keys(conn.db, command, args));
+                self.durable_waiters.insert(conn.id, lines_of(conn.db, command, args));
             }
         } else if !conn.progress.travels_alone && (conn.client.mode == Mode::Standalone || self.owner.is_some()) {
             pipeline.extend(conn, class, input.1);
@@ -256,7 +259,7 @@ fn batchable(conn: &Connection, class: Class, args: &[&[u8]]) -> Option<&'static
     args.first()?;
     Command::resolve(args).ok().filter(|command| {
         Route::of(command, conn.db, conn.client.mode) == Route::To(class)
-            && !command.flags.contains(Flags::BLOCKING)
+            && !command.may_block(args)
             && conn.may_run(command, args)
             && (conn.client.mode == Mode::Standalone || slot_of(command, args).is_ok())
     })

@@ -1,7 +1,7 @@
 //! The door's side of the durable class: results from the log, and blocking commands.
 //!
 //! The log never blocks. A pop that finds nothing waits here and is proposed again when its key becomes ready. Only the
-//! oldest waiter of a key is signalled, and it signals the next when it leaves, so a push costs few log entries however
+//! oldest waiter of a line is signalled, and it signals the next when it leaves, so a push costs few log entries however
 //! many clients wait.
 
 use std::mem;
@@ -9,7 +9,7 @@ use std::mem;
 use super::calls::{Stop, Target};
 use super::connection::Connection;
 use super::message::{Action, Reply, Status};
-use super::waiters::Key;
+use super::waiters::{Key, Line};
 use super::{ConnectionId, DurableRequest, DurableResult, Server};
 use crate::{Batch, Class, End, Error, Protocol, Replies};
 
@@ -40,7 +40,10 @@ impl Server {
                         let ends = ends.into_iter().map(|end| end as u64).collect();
                         Reply { bytes: bytes.into(), ends, ..Reply::default() }
                     }
-                    End::Blocked { timeout_ms } => return server.await_element(conn, timeout_ms),
+                    End::Blocked { timeout_ms } => {
+                        conn.progress.rewrite(&bytes);
+                        return server.await_element(conn, timeout_ms);
+                    }
                     End::WatchFailed => Reply::with_status(Status::WatchFailed),
                     End::OutOfMemory => Reply::refused(Error::OOM),
                 },
@@ -54,10 +57,15 @@ impl Server {
     }
 
     pub(super) fn on_durable_ready(&mut self, keys: Option<Vec<Key>>) {
-        let waiters = match keys {
-            Some(keys) => keys.iter().filter_map(|key| self.durable_waiters.first(key)).collect(),
-            None => self.durable_waiters.all(),
-        };
+        let Some(keys) = keys else { return self.signal(self.durable_waiters.all()) };
+        self.signal_first(keys.iter().flat_map(|key| self.durable_waiters.lines(key)).collect());
+    }
+
+    fn signal_first(&mut self, lines: Vec<Line>) {
+        self.signal(lines.iter().filter_map(|line| self.durable_waiters.first(line)).collect());
+    }
+
+    fn signal(&mut self, waiters: Vec<ConnectionId>) {
         for id in waiters {
             self.with_connection(id, |server, conn| {
                 if conn.progress.waits_for(Target::Element) {
@@ -71,8 +79,8 @@ impl Server {
     }
 
     pub(super) fn remove_durable_waiter(&mut self, id: ConnectionId) {
-        let keys = self.durable_waiters.remove(id);
-        self.on_durable_ready(Some(keys));
+        let lines = self.durable_waiters.remove(id);
+        self.signal_first(lines);
     }
 
     pub(super) fn expire_durable_waiters(&mut self) {

@@ -83,7 +83,7 @@ pub(super) struct Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 pub(super) enum Status {
     Done = 0,
-    /// Nothing ran. The door may send the job again.
+    /// Nothing ran. The door may send the job again. If there are `bytes`, they replace its blocking command.
     NotRun = 1,
     WatchFailed = 2,
     /// Nothing ran, and `bytes` holds the text of an error.

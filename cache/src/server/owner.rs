@@ -23,7 +23,7 @@ use super::commands::cluster::keys_in_slot;
 use super::fences::Fences;
 use super::interests::Interests;
 use super::message::{Action, Job, Publication, Reply, Status, ToDoor, ToOwner};
-use super::waiters::{Key, Waiters, awaited_keys};
+use super::waiters::{Line, Waiters, lines_of};
 use super::{Clock, Effect, OUTPUT_PAUSE_BYTES, Reading, Settings, TxnId};
 use crate::txn::Txn;
 use crate::{Batch, Call, Command, DATABASES, Error, Flags, Keyspace, Outcome, Parser, Protocol, Stats, Watch, Writer};
@@ -70,7 +70,7 @@ enum Task {
 
 enum Attempt {
     Done(Reply),
-    Blocked { keys: Vec<Key>, timeout_ms: u64 },
+    Blocked { lines: Vec<Line>, timeout_ms: u64 },
     Held,
 }
 
@@ -273,8 +273,8 @@ impl Owner {
                 let caller = (node, job.call);
                 match self.attempt(time, &job) {
                     Attempt::Done(reply) => self.reply(caller, reply),
-                    Attempt::Blocked { keys, timeout_ms } => {
-                        self.waiters.insert(caller, keys);
+                    Attempt::Blocked { lines, timeout_ms } => {
+                        self.waiters.insert(caller, lines);
                         self.waiters.set_timeout(caller, arrived.since(Nanos::from_millis(job.waited_ms)), timeout_ms);
                         self.blocked.insert(caller, (arrived, job));
                         self.keyspace.track_ready(true);
@@ -337,12 +337,15 @@ impl Owner {
                 db = database(crate::parse_int(index).unwrap_or_default());
                 out.ok();
             } else if let Outcome::Blocked { timeout_ms } = self.execute(call, &mut out) {
-                return ControlFlow::Break(Attempt::Blocked { keys: awaited_keys(db, command, args), timeout_ms });
+                return ControlFlow::Break(Attempt::Blocked { lines: lines_of(db, command, args), timeout_ms });
             }
             ends.push(bytes.len() as u64);
             ControlFlow::Continue(())
         });
         match stopped {
+            Some(Attempt::Blocked { .. }) if ends.is_empty() && !bytes.is_empty() => {
+                Attempt::Done(Reply { bytes: bytes.into(), ..Reply::with_status(Status::NotRun) })
+            }
             Some(attempt) if ends.is_empty() => attempt,
             _ => Attempt::Done(Reply { bytes: bytes.into(), ends, ..Reply::default() }),
         }
@@ -384,15 +387,15 @@ impl Owner {
             if ready.is_empty() {
                 return;
             }
-            for key in ready {
-                while self.serve_first_waiter(time, &key).is_some() {}
+            for line in ready.iter().flat_map(|key| self.waiters.lines(key)).collect::<Vec<_>>() {
+                while self.serve_first_waiter(time, &line).is_some() {}
             }
         }
     }
 
-    /// Returns `None` if nobody waits for the key or nothing is left there.
-    fn serve_first_waiter(&mut self, time: &Reading, key: &Key) -> Option<()> {
-        let caller = self.waiters.first(key)?;
+    /// Returns `None` if nobody is in the line or nothing is left for it.
+    fn serve_first_waiter(&mut self, time: &Reading, line: &Line) -> Option<()> {
+        let caller = self.waiters.first(line)?;
         let (arrived, job) = self.blocked.get(&caller)?.clone();
         match self.run_batch(time, &job.batch) {
             Attempt::Blocked { .. } => return None,

@@ -1,4 +1,4 @@
-//! Blocked commands, by key in order of arrival and by deadline.
+//! Blocked commands, by key and line in order of arrival and by deadline.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,17 +10,28 @@ use crate::Command;
 /// A database and a key in it.
 pub(super) type Key = (u8, Bytes);
 
+/// The waiters at one key that compete for the same elements. If the first finds nothing, so would the others.
+pub(super) type Line = (Key, Rivals);
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rivals {
+    Pops,
+    Group(Bytes),
+    /// `XREAD` takes nothing away, so each has its own line. The number is that of its arrival.
+    None(u64),
+}
+
 #[derive(Debug)]
 pub(super) struct Waiters<Id> {
     entries: BTreeMap<Id, Entry>,
-    queues: BTreeMap<(Key, u64), Id>,
+    queues: BTreeMap<(Line, u64), Id>,
     deadlines: BTreeSet<(Nanos, Id)>,
     arrivals: u64,
 }
 
 #[derive(Debug)]
 struct Entry {
-    keys: Vec<Key>,
+    lines: Vec<Line>,
     arrival: u64,
     deadline: Nanos,
 }
@@ -33,11 +44,16 @@ impl<Id> Default for Waiters<Id> {
 
 impl<Id: Copy + Ord> Waiters<Id> {
     /// Adds a waiter without a deadline. One that already waits keeps its place.
-    pub(super) fn insert(&mut self, id: Id, keys: Vec<Key>) {
+    pub(super) fn insert(&mut self, id: Id, mut lines: Vec<Line>) {
         self.entries.entry(id).or_insert_with(|| {
             self.arrivals += 1;
-            self.queues.extend(keys.iter().map(|key| ((key.clone(), self.arrivals), id)));
-            Entry { keys, arrival: self.arrivals, deadline: Nanos::MAX }
+            for line in &mut lines {
+                if let Rivals::None(arrival) = &mut line.1 {
+                    *arrival = self.arrivals;
+                }
+                self.queues.insert((line.clone(), self.arrivals), id);
+            }
+            Entry { lines, arrival: self.arrivals, deadline: Nanos::MAX }
         });
     }
 
@@ -50,18 +66,25 @@ impl<Id: Copy + Ord> Waiters<Id> {
         }
     }
 
-    /// Returns the keys that it waited for.
-    pub(super) fn remove(&mut self, id: Id) -> Vec<Key> {
-        let Some(Entry { keys, arrival, deadline }) = self.entries.remove(&id) else { return Vec::new() };
+    /// Returns the lines that it was in.
+    pub(super) fn remove(&mut self, id: Id) -> Vec<Line> {
+        let Some(Entry { lines, arrival, deadline }) = self.entries.remove(&id) else { return Vec::new() };
         self.deadlines.remove(&(deadline, id));
-        for key in &keys {
-            self.queues.remove(&(key.clone(), arrival));
+        for line in &lines {
+            self.queues.remove(&(line.clone(), arrival));
         }
-        keys
+        lines
     }
 
-    pub(super) fn first(&self, key: &Key) -> Option<Id> {
-        self.queues.range((key.clone(), 0)..=(key.clone(), u64::MAX)).next().map(|(_, id)| *id)
+    pub(super) fn first(&self, line: &Line) -> Option<Id> {
+        self.queues.range((line.clone(), 0)..=(line.clone(), u64::MAX)).next().map(|(_, id)| *id)
+    }
+
+    pub(super) fn lines(&self, key: &Key) -> Vec<Line> {
+        let next = |after: (Line, u64)| self.queues.range(after..).next().map(|((line, _), _)| line);
+        let lines =
+            std::iter::successors(next(((key.clone(), Rivals::Pops), 0)), |&line| next((line.clone(), u64::MAX)));
+        lines.take_while(|line| line.0 == *key).cloned().collect()
     }
 
     pub(super) fn all(&self) -> Vec<Id> {
@@ -81,8 +104,13 @@ impl<Id: Copy + Ord> Waiters<Id> {
     }
 }
 
-/// The keys at which a new element lets a blocking command continue. The destination of a move is not one of them.
-pub(super) fn awaited_keys(db: u8, command: &Command, args: &[&[u8]]) -> Vec<Key> {
+/// The lines in which a blocking command waits. The destination of a move has none.
+pub(super) fn lines_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<Line> {
+    let rivals = match command.stream_read(args).map(|read| read.group) {
+        None => Rivals::Pops,
+        Some(Some(group)) => Rivals::Group(Bytes::copy_from_slice(group)),
+        Some(None) => Rivals::None(0),
+    };
     let count = if matches!(command.name, "blmove" | "brpoplpush") { 1 } else { usize::MAX };
-    command.keys(args).take(count).map(|key| (db, Bytes::copy_from_slice(key))).collect()
+    command.keys(args).take(count).map(|key| ((db, Bytes::copy_from_slice(key)), rivals.clone())).collect()
 }

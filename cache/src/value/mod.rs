@@ -9,6 +9,7 @@ mod list;
 mod ranking;
 mod set;
 mod sorted_set;
+mod stream;
 
 use std::ops::Deref;
 
@@ -16,6 +17,7 @@ pub(crate) use hash::{Field, Hash};
 pub(crate) use list::{List, Side};
 pub(crate) use set::{Member, Set, sort_small_integers};
 pub(crate) use sorted_set::SortedSet;
+pub(crate) use stream::{Cursor, Delivery, Group, Header, Id, Stream};
 
 use crate::hash::Hasher;
 
@@ -26,6 +28,7 @@ pub(crate) enum Value {
     List(List),
     Set(Set),
     SortedSet(SortedSet),
+    Stream(Stream),
 }
 
 /// A value that is stored as one row per element.
@@ -62,13 +65,15 @@ pub(crate) struct Edit<'a, T> {
 
 pub(crate) struct Changes {
     pub(crate) any: bool,
+    /// A blocked read of a stream may get a reply now.
+    pub(crate) wakes_readers: bool,
     /// `None` in the memory class, which has no rows.
     pub(crate) rows: Option<Vec<Row>>,
 }
 
 impl<'a, T> Edit<'a, T> {
     pub(crate) fn new(value: &'a mut T, record_rows: bool) -> Self {
-        Self { value, changes: Changes { any: false, rows: record_rows.then(Vec::new) } }
+        Self { value, changes: Changes { any: false, wakes_readers: false, rows: record_rows.then(Vec::new) } }
     }
 }
 
@@ -77,6 +82,12 @@ impl<T> Deref for Edit<'_, T> {
 
     fn deref(&self) -> &T {
         self.value
+    }
+}
+
+impl Row {
+    fn deleted(self) -> Self {
+        Self { value: None, ..self }
     }
 }
 
@@ -134,7 +145,7 @@ macro_rules! collections {
     };
 }
 
-collections!(Hash = "hash", List = "list", Set = "set", SortedSet = "zset");
+collections!(Hash = "hash", List = "list", Set = "set", SortedSet = "zset", Stream = "stream");
 
 /// Redis keeps a hash or sorted set in a listpack only while no string in it is longer than this.
 const LISTPACK_STRING_MAX: usize = 64;

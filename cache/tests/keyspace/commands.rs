@@ -105,3 +105,27 @@ fn keys_do_not_cross_between_the_classes() {
         assert!(client.run(command).contains("all be durable"), "{command}");
     }
 }
+
+#[test]
+fn stream_ids_ascend_although_the_clock_goes_back_and_a_tilde_trims_whole_hundreds() {
+    let mut client = Client::new(1);
+    assert_eq!(client.run("XADD s * f v; XADD s * f v"), "$6 1000-0 $6 1000-1");
+    client.now_ms = 900;
+    assert_eq!(client.run("XADD s * f v"), "$6 1000-2");
+    (3..450).for_each(|_| drop(client.run("XADD s * f v")));
+    assert_eq!(
+        client.run("XTRIM s MAXLEN ~ 0 LIMIT 150; XTRIM s MINID ~ 1000-299; XTRIM s MAXLEN ~ 10"),
+        ":100 :100 :200"
+    );
+}
+
+#[test]
+fn a_damaged_hyperloglog_is_refused() {
+    let mut client = Client::new(1);
+    for damage in ["APPEND k x", "SETRANGE k 16 ~~~~", "SETBIT k 39 0"] {
+        client.run(&format!("DEL k; PFADD k a; {damage}"));
+        for command in ["PFCOUNT k", "PFADD k b", "PFMERGE other k"] {
+            assert!(client.run(command).starts_with('-'), "{damage}; {command}");
+        }
+    }
+}

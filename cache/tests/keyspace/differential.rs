@@ -9,18 +9,22 @@ use std::os::unix::net::UnixStream;
 use std::process::{self, Child, Stdio};
 use std::time::UNIX_EPOCH;
 
-use triune_cache::{Command, Flags, Protocol};
+use triune_cache::{Batch, Command, Flags, Protocol, Stamp};
 
+use crate::durable::Replica;
 use crate::grammar::Grammar;
 use crate::{Client, request, seeds, slices};
 
 #[test]
 #[ignore = "needs redis-server 7.0"]
 fn random_commands_get_the_replies_of_redis() {
-    let mut pair = Pair { ours: Client::new(0), redis: Redis::start("replies"), succeeded: BTreeSet::new() };
+    let mut pair =
+        Pair { ours: Client::new(0), replica: None, redis: Redis::start("replies"), succeeded: BTreeSet::new() };
     let failures: Vec<_> = seeds(40).filter_map(|seed| pair.run(seed).err()).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    for command in Command::all().filter(|command| command.is_data()) {
+    for command in
+        Command::rows().filter(|row| row.is_data() && !row.name.starts_with("object") && !row.name.ends_with("help"))
+    {
         assert!(pair.succeeded.contains(command.name), "{} never succeeded", command.name);
     }
 }
@@ -38,8 +42,30 @@ fn the_command_table_equals_that_of_redis() {
     }
 }
 
+#[test]
+#[ignore = "needs redis-server 7.0"]
+fn a_hyperloglog_moves_to_redis_and_back_as_a_string() {
+    let (mut ours, mut redis) = (Client::new(1), Redis::start("hll"));
+    let set =
+        |reply: Vec<String>| [b"SET".to_vec(), b"k".to_vec(), reply[0].chars().skip(1).map(|c| c as u8).collect()];
+    for round in 0..10 {
+        let add =
+            |side| ["PFADD".into(), "k".into()].into_iter().chain((0..20 << round).map(move |n| format!("{side}{n}")));
+        ours.call(&add("a").collect::<Vec<_>>());
+        redis.call(&set(read_reply(&mut &*ours.call(&["GET", "k"]))));
+        assert_eq!(redis.call(&["PFCOUNT", "k"]), [ours.run("PFCOUNT k")]);
+        redis.call(&add("b").collect::<Vec<_>>());
+        assert_eq!(redis.call(&add("a").collect::<Vec<_>>()), [":0"]);
+        let count = redis.call(&["PFCOUNT", "k"]);
+        ours.call(&set(redis.call(&["GET", "k"])));
+        assert_eq!(count, [ours.run("PFCOUNT k")]);
+    }
+}
+
 struct Pair {
     ours: Client,
+    /// Takes the place of the plain keyspace for half of the seeds.
+    replica: Option<Replica>,
     redis: Redis,
     succeeded: BTreeSet<&'static str>,
 }
@@ -50,6 +76,8 @@ enum Leeway {
     /// Only types and counts must be equal.
     Choice,
     Clock(u64),
+    /// Like `Clock`, for the times among the other numbers of a stream.
+    Times,
 }
 
 impl Pair {
@@ -59,8 +87,10 @@ impl Pair {
         for setup in [["HELLO", version], ["SELECT", "8"], ["FLUSHALL", "SYNC"]] {
             self.redis.call(&setup);
         }
+        self.replica = (seed % 4 >= 2).then(Replica::default);
         let mut grammar = Grammar::new(seed);
-        (0..2_000).try_for_each(|step| {
+        (0..3_000).try_for_each(|step| {
+            self.replica.iter_mut().filter(|_| step % 200 == 0).for_each(Replica::restart);
             let words = grammar.command();
             self.compare(&words).map_err(|what| format!("seed {seed}, step {step}: {:.200}: {what}", words.join(" ")))
         })
@@ -70,7 +100,7 @@ impl Pair {
         let command = Command::resolve(&slices(words)).ok();
         let Some(leeway) = self.leeway(command.map_or("", |command| command.name), words) else { return Ok(()) };
         self.ours.now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
-        let reply = self.ours.call(words);
+        let reply = self.call_ours(words);
         let mut unread = reply.as_slice();
         let ours = read_reply(&mut unread);
         if words[0].starts_with("SORT") {
@@ -96,9 +126,19 @@ impl Pair {
         Ok(())
     }
 
+    fn call_ours(&mut self, words: &[String]) -> Vec<u8> {
+        let Some(replica) = &mut self.replica else { return self.ours.call(words) };
+        let (resp3, stamp) = (self.ours.protocol == Protocol::Resp3, Stamp { now_ms: self.ours.now_ms, seed: 1 });
+        let batch = Batch { db: 8, resp3, multi: true, commands: request(words).into(), ..Batch::default() };
+        replica.state.apply(&batch, stamp, true).bytes
+    }
+
     /// Returns `None` for a command whose reply cannot be compared at all.
     fn leeway(&mut self, name: &str, words: &[String]) -> Option<Leeway> {
         let has = |word: &str| words.iter().any(|other| other == word);
+        // Geohashes and counters must stay in their own keys.
+        let args = slices(words);
+        let has_stray_key = Command::resolve(&args).is_ok_and(|command| command.keys(&args).any(|key| key == b"junk"));
         let mut is_hashed =
             || matches!(strings(&self.redis.call(&["OBJECT", "ENCODING", &words[1]]))[..], ["hashtable" | "skiplist"]);
         Some(match name {
@@ -106,9 +146,21 @@ impl Pair {
             "sort" if (has("nosort") || has("junk")) && is_hashed() => return None,
             // The grammar keeps these commands to suitable values through their keys.
             _ if has("junk") && (name.ends_with("float") || name.contains("lex") || has("BYLEX")) => return None,
+            // Redis saturates this value to the maximum.
+            "bitfield" if has("SAT") && has("-9223372036854775808") => return None,
             "keys" | "scan" | "sunion" | "sinter" | "sdiff" => Leeway::Order,
             "hgetall" | "hkeys" | "hvals" | "hscan" | "smembers" | "sscan" | "zscan" if is_hashed() => Leeway::Order,
             "randomkey" | "spop" | "srandmember" | "hrandfield" | "zrandmember" => Leeway::Choice,
+            _ if (name.starts_with("geo") || name.starts_with("pf")) && has_stray_key => return None,
+            _ if name.starts_with("geo") && has("ANY") => Leeway::Choice,
+            _ if name.starts_with("geor") || name == "geosearch" => {
+                if has("ASC") || has("DESC") || has("COUNT") {
+                    Leeway::None
+                } else {
+                    Leeway::Order
+                }
+            }
+            "xpending" | "xinfo|consumers" | "xinfo|stream" => Leeway::Times,
             "ttl" | "expiretime" => Leeway::Clock(60),
             "pttl" | "pexpiretime" => Leeway::Clock(60_000),
             _ => Leeway::None,
@@ -124,6 +176,14 @@ impl Leeway {
         let positive = |reply: &[String]| reply[0].strip_prefix(':')?.parse::<u64>().ok();
         match (self, positive(ours), positive(theirs)) {
             (Self::Clock(tolerance), Some(ours), Some(theirs)) => ours.abs_diff(theirs) <= *tolerance,
+            (Self::Times, ..) if ours.len() == theirs.len() => (0..ours.len()).all(|at| {
+                let label = &ours[at.saturating_sub(1)];
+                // In a pending entry, the time precedes the number of deliveries.
+                let is_time = matches!(&**label, "\"idle" | "\"seen-time")
+                    || ours.get(at + 1).is_some_and(|next| next.starts_with(':'));
+                label.starts_with("\"radix-tree")
+                    || Self::Clock(if is_time { 60_000 } else { 0 }).allows(&ours[at..=at], &theirs[at..=at])
+            }),
             _ => self.normalize(ours) == self.normalize(theirs),
         }
     }
@@ -186,22 +246,22 @@ impl Drop for Redis {
     }
 }
 
-/// Returns the lines of one reply. A bulk string, whose length is verified, becomes one item that begins with `"`.
+/// Returns the lines of one reply. A bulk string, whose length is verified, becomes one item that begins with `"`
+/// and has a character for each byte.
 pub(crate) fn read_reply(input: &mut impl BufRead) -> Vec<String> {
-    let mut read_line = || {
-        let mut line = String::new();
-        input.read_line(&mut line).unwrap();
-        line.strip_suffix("\r\n").expect("the reply is complete").to_owned()
-    };
     let (mut items, mut expected) = (Vec::new(), 1);
     while items.len() < expected {
-        let mut item = read_line();
+        let mut line = String::new();
+        input.read_line(&mut line).unwrap();
+        let mut item = line.strip_suffix("\r\n").expect("the reply is complete").to_owned();
         match (&item[..1], item[1..].parse::<usize>()) {
             ("*" | "~", Ok(len)) => expected += len,
             ("%", Ok(len)) => expected += 2 * len,
             ("$", Ok(len)) => {
-                item = format!("\"{}", read_line());
-                assert_eq!(item.len(), len + 1);
+                let mut bytes = vec![0; len + 2];
+                input.read_exact(&mut bytes).unwrap();
+                let bytes = bytes.strip_suffix(b"\r\n").expect("the length is right");
+                item = b"\"".iter().chain(bytes).copied().map(char::from).collect();
             }
             _ => {}
         }

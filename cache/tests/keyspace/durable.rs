@@ -30,7 +30,7 @@ impl Replica {
         count
     }
 
-    fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.flush();
         let mut loader = Loader::default();
         self.rows.iter().for_each(|(key, value)| loader.add(key, value).unwrap());
@@ -173,4 +173,9 @@ fn logged_commands_keep_their_meaning() {
     replica.run("SETEX s 9 1; INCRBYFLOAT s 0.1; HSET h a 1 b 2; RPUSH l a c; LINSERT l AFTER a b");
     replica.run("SADD t a b c d e f g h i j; SPOP t; SPOP t 2; ZUNIONSTORE z 1 t WEIGHTS 0.1; RENAME z h");
     assert_eq!(replica.state.digest(), 0x96c109cf6e8423d5);
+    replica.run(
+        "PFADD p a b; BITFIELD b INCRBY i5 3 99; GEOADD g 13.3 38.1 a -70 50 b; GEORADIUS g 0 0 9999 km STOREDIST d",
+    );
+    replica.run("XADD x * f v; XADD x * f w; XGROUP CREATE x g 0; XREADGROUP GROUP g c STREAMS x >; XDEL x 1000-1");
+    assert_eq!(replica.state.digest(), 0xca049ece38228e68);
 }

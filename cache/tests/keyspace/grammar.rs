@@ -7,6 +7,7 @@ use triune_sim::Rng;
 pub(crate) struct Grammar {
     rules: BTreeMap<String, Vec<String>>,
     rng: Rng,
+    draws: u64,
 }
 
 impl Grammar {
@@ -16,7 +17,7 @@ impl Grammar {
         for (name, choices) in text.unwrap().lines().filter_map(|line| line.split_once(" = ")) {
             rules.entry(name.to_owned()).or_default().extend(choices.split(" | ").map(str::to_owned));
         }
-        Self { rules, rng: Rng::new(seed) }
+        Self { rules, rng: Rng::new(seed), draws: 0 }
     }
 
     /// One command in ten is damaged.
@@ -33,6 +34,7 @@ impl Grammar {
     }
 
     pub(crate) fn draw(&mut self, rule: &str) -> Vec<String> {
+        self.draws += 1;
         let mut words = Vec::new();
         self.expand(rule, &mut words);
         words
@@ -58,6 +60,10 @@ impl Grammar {
     fn word(&mut self, token: &str) -> String {
         match (token, token.split_once('~')) {
             ("%", _) => self.rng.below(3000).to_string(),
+            _ if token.ends_with('%') => token.replace('%', &format!("{:06}", self.rng.below(1_000_000))),
+            _ if token.trim_start_matches('(').starts_with('^') => {
+                token.replace('^', &(self.draws / 100 + self.rng.below(2)).to_string())
+            }
             (_, Some((text, times))) if times.parse::<usize>().is_ok() => text.repeat(times.parse().unwrap()),
             _ => token.replace('"', ""),
         }

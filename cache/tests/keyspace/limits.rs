@@ -29,15 +29,23 @@ fn overwritten_collections_leave_no_rows_and_are_ready_once() {
 #[test]
 fn a_budget_stops_the_commands_that_touch_much_and_no_others() {
     let mut replica = Replica::default();
-    (0..2_000).for_each(|n| drop(replica.run(&format!("RPUSH l {n}; SADD s {n}; ZADD z {n} {n}; APPEND a x"))));
+    (0..2_000).for_each(|n| {
+        drop(
+            replica.run(&format!(
+                "RPUSH l {n}; SADD s {n}; ZADD z {n} {n}; APPEND a x; XADD x * f v; GEOADD g 1.{n} 1 {n}"
+            )),
+        )
+    });
     let mut fits = |commands: &str, now_ms| {
         replica.state.resume(&mut Run::new(batch(commands), Stamp { now_ms, ..STAMP }, true), &mut Budget(20_000))
     };
     let long = "FLUSHALL;KEYS *;SCAN 0 COUNT 9999;UNLINK l;SET s 1;RENAME a z;EXPIRE z 0;COPY l m;SORT l;LRANGE l 0 -1;\
-                LTRIM l 0 0;SPOP s 1999;SRANDMEMBER s -9999;SUNION s;ZREMRANGEBYSCORE z 5 inf;LCS a a;SETRANGE b 999999 x";
+                LTRIM l 0 0;SPOP s 1999;SRANDMEMBER s -9999;SUNION s;ZREMRANGEBYSCORE z 5 inf;LCS a a;SETRANGE b 999999 x;\
+                XRANGE x - +;XREAD STREAMS x 0;XADD x MAXLEN 1 * f v;GEORADIUS g 1 1 500 km";
     long.split(';').for_each(|command| assert!(!fits(command, 1_000), "{command}"));
     let short = "SCAN 0;SSCAN s 0;LRANGE l -9 -1;LTRIM l 1 -1;BLPOP l 0;SPOP s;ZRANGE z 0 9;ZREMRANGEBYSCORE z 0 5;\
-                 ZREVRANGEBYSCORE z inf 0 LIMIT 0 9;ZADD z 1 a;EXPIRE z 1";
+                 ZREVRANGEBYSCORE z inf 0 LIMIT 0 9;ZADD z 1 a;EXPIRE z 1;XREAD STREAMS x $;XRANGE x - + COUNT 9;\
+                 XADD x MAXLEN 1999 * f v;GEORADIUS g 1.5 1 100 m";
     short.split(';').for_each(|command| assert!(fits(command, 1_000), "{command}"));
     assert!(!fits(&["INCR n"; 500].join(";"), 1_000));
     assert!(!fits("GET n", 9_000), "a large key has expired");

@@ -7,3 +7,4 @@ mod cluster;
 mod commands;
 mod failover;
 mod seeds;
+mod streams;

@@ -111,6 +111,7 @@ fn cases_that_broke_other_servers_get_the_replies_of_redis_in_both_classes() {
         (3, "SUBSCRIBE ch;PING;PING x;GET none", ">3 $9 subscribe $2 ch :1 +PONG $1 x _"),
         (2, "MULTI;SET a;SET b 1;EXEC;GET b", aborted),
         (2, "HMSET k d \"\" t a,b;HGET k d", "+OK $0 "),
+        (2, "XADD s 1 f v;XREAD BLOCK 1 STREAMS s $", "$3 1-0 *-1"),
         (2, "BLPOP none 0.001", "*-1"),
         (3, "BZPOPMIN none 0.001", "_"),
         (2, "WATCH a;INCR a;MULTI;INCR a;EXEC", "+OK :1 +OK +QUEUED *-1"),

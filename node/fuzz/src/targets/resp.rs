@@ -41,7 +41,8 @@ fn normalize(input: &[u8], piece: usize) -> (Vec<u8>, Option<ProtocolError>) {
 
 pub(super) fn stream_seeds() -> Vec<Vec<u8>> {
     let with_keys = |command: &Command| {
-        ["s 1 2", "h f 1", "l 0 -1", "t t", "z 0 1"].map(|args| format!("{} {args}\n", command.name))
+        ["s 1 2", "h f 1", "l 0 -1", "t t", "z 0 1", "p", "g 1 2 9 km", "x g c 0 1"]
+            .map(|args| format!("{} {args}\n", command.name))
     };
     let inline = Command::all()
         .filter(|command| command.is_data())
@@ -82,4 +83,5 @@ pub(super) fn rows_seeds() -> Vec<Vec<u8>> {
     vec![super::join(&parts)]
 }
 
-const FILL: &str = "SET s \"\\x31\" EX 9\nHSET h f 1.5\nRPUSH l 1 2\nSADD t 1 a\nZADD z 1 a inf b\n";
+const FILL: &str = "SET s \"\\x31\" EX 9\nHSET h f 1.5\nRPUSH l 1 2\nSADD t 1 a\nZADD z 1 a inf b\nPFADD p a\n\
+    GEOADD g 1 2 a\nXADD x 1 f v\nXGROUP CREATE x g 0\nXREADGROUP GROUP g c STREAMS x >\n";

@@ -48,7 +48,7 @@ pub enum Input {
 /// A message to this member's Redis door.
 #[derive(Debug)]
 pub enum Event {
-    /// These durable keys, each with its database, now hold a list or a sorted set.
+    /// Blocked commands may continue at these durable keys, each with its database.
     Ready(Vec<(u8, Bytes)>),
     /// A snapshot has replaced the state, so any key may be ready.
     Installed,

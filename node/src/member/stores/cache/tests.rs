@@ -12,7 +12,7 @@ fn batch(commands: String) -> Batch {
 
 fn draw(rng: &mut Rng) -> Op {
     let (key, n) = (["a", "b", "l", "s"][rng.draw() as usize % 4], rng.draw() % 20);
-    let commands = match rng.draw() % 8 {
+    let commands = match rng.draw() % 9 {
         0 => return Op::Expire(1),
         1 | 2 => {
             let compare = Compare::new(8, "a".into(), Test::Less, "5".into());
@@ -24,6 +24,8 @@ fn draw(rng: &mut Rng) -> Op {
         4 => format!("RPUSH l {n} x\nLREM l 1 x\n"),
         5 => format!("SADD s {n} x{n}\nSPOP s\n"),
         6 => format!("PEXPIRE {key} {n}\n"),
+        7 => "XADD x MAXLEN 1 * f v\nXGROUP CREATE x g 0\nXREADGROUP GROUP g c STREAMS x >\nXAUTOCLAIM x g d 0 0\n"
+            .into(),
         _ => "BLPOP l 0\nRENAME a b\n".to_owned(),
     };
     Op::Batch(Batch { bytes_max: 900, ..batch(commands) })
@@ -31,7 +33,7 @@ fn draw(rng: &mut Rng) -> Op {
 
 #[test]
 fn the_cache_conforms() {
-    let everything = batch("MGET a b\nPTTL b\nLRANGE l 0 -1\nSMEMBERS s\nKEYS *\nDBSIZE\n".into());
+    let everything = batch("MGET a b\nPTTL b\nLRANGE l 0 -1\nSMEMBERS s\nKEYS *\nDBSIZE\nXINFO STREAM x FULL\n".into());
     let versions = Query::Versions { db: 8, keys: ["a", "b", "l", "s"].map(Bytes::from).into() };
     conformance::run::<Cache>(draw, &[Query::Batch { batch: everything, now_ms: 0 }, versions]);
 }

@@ -1,0 +1,184 @@
+//! `XREAD` and `XREADGROUP`.
+//!
+//! `$` means the last ID at the first attempt. A read that blocks therefore writes the request for its later attempts,
+//! with that ID in place of `$`.
+
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+
+use super::{COUNTED_MAX, find_group, id, short_name, write_entries, write_id};
+use crate::command::Command;
+use crate::error::{Error, Result};
+use crate::families::args::{int, keyword};
+use crate::families::common::limit_repeats;
+use crate::families::{Args, Context};
+use crate::number::parse_int;
+use crate::resp::{Protocol, Writer};
+use crate::value::{Delivery, Edit, Id, Stream};
+
+/// `[GROUP group consumer] [COUNT count] [BLOCK ms] [NOACK] STREAMS key ... id ...`
+#[derive(Default)]
+pub(crate) struct Read<'a, 'b> {
+    pub(crate) keys: &'b [&'a [u8]],
+    pub(crate) group: Option<&'a [u8]>,
+    pub(crate) timeout_ms: Option<u64>,
+    ids: &'b [&'a [u8]],
+    consumer: &'a [u8],
+    count: Option<usize>,
+    no_ack: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Start {
+    After(Id),
+    /// `>`: entries that the group has not delivered yet.
+    Undelivered,
+    /// The consumer's own pending entries after this ID.
+    Pending(Id),
+}
+
+pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
+    let read = Read::parse(args, cx.command.is_write())?;
+    let starts = limit_repeats(read.keys)?.iter().zip(read.ids).map(|(key, id)| read.start(cx.db.get(key)?, key, id));
+    let starts = starts.collect::<Result<Vec<_>>>()?;
+    let (mut body, mut served) = (Vec::new(), 0);
+    let (out, now_ms) = (&mut Writer::new(&mut body, cx.out.protocol()), cx.db.now_ms);
+    for (key, &start) in read.keys.iter().zip(&starts) {
+        let Some(entry) = cx.db.peek(key) else { continue };
+        let ids = read.select(entry.downcast()?, start, usize::MAX).unwrap_or_default();
+        if ids.is_empty() && !matches!(start, Start::Pending(_)) {
+            continue;
+        }
+        served += 1;
+        if out.protocol() == Protocol::Resp2 {
+            out.array(2);
+        }
+        out.bulk(key);
+        write_entries(out, entry.downcast()?, &ids);
+        if read.group.is_some() {
+            cx.db.edit(key, |stream| read.record(stream, start, &ids, now_ms))?;
+        }
+    }
+    match (served, cx.out.protocol()) {
+        (0, _) => return read.block(cx, args, &starts),
+        (_, Protocol::Resp2) => cx.out.array(served),
+        (_, Protocol::Resp3) => cx.out.map(served),
+    }
+    cx.reply(|out| out.raw(&body))
+}
+
+/// It does not know which of the keys holds `stream`, so it tries each ID.
+pub(super) fn selected(command: &Command, args: Args, stream: &Stream) -> Option<usize> {
+    let read = Read::parse(args, command.is_write()).ok()?;
+    if read.ids.len() > 8 {
+        return read.count;
+    }
+    let count = |id: &&[u8]| Some(read.select(stream, read.start(Some(stream), b"", id).ok()?, COUNTED_MAX)?.len());
+    read.ids.iter().map(count).max()?
+}
+
+impl<'a, 'b> Read<'a, 'b> {
+    pub(crate) fn parse(args: &'b [&'a [u8]], for_group: bool) -> Result<Self> {
+        let (mut read, mut rest) = (Self::default(), args);
+        let needs_group =
+            |option| format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead.");
+        while read.keys.is_empty() {
+            let option = keyword(rest.split_off_first().ok_or(Error::SYNTAX)?);
+            match (&*option, rest) {
+                (b"block", [ms, tail @ ..]) => (read.timeout_ms, rest) = (Some(timeout_ms(ms)?), tail),
+                (b"count", [count, tail @ ..]) => {
+                    (read.count, rest) = (int(count)?.try_into().ok().filter(|count| *count > 0), tail);
+                }
+                (b"group", [_, _, ..]) if !for_group => return Err(needs_group("GROUP").into()),
+                (b"group", [group, consumer, tail @ ..]) => {
+                    (read.group, read.consumer, rest) = (Some(*group), short_name(consumer)?, tail);
+                }
+                (b"noack", _) if !for_group => return Err(needs_group("NOACK").into()),
+                (b"noack", _) => read.no_ack = true,
+                (b"streams", _) if rest.len() % 2 == 1 => return Err(UNBALANCED),
+                (b"streams", _) => (read.keys, read.ids) = rest.split_at(rest.len() / 2),
+                _ => return Err(Error::SYNTAX),
+            }
+        }
+        if for_group && read.group.is_none() {
+            Err(Error::new("ERR Missing GROUP option for XREADGROUP"))
+        } else {
+            Ok(read)
+        }
+    }
+
+    fn start(&self, stream: Option<&Stream>, key: &[u8], arg: &[u8]) -> Result<Start> {
+        if let Some(Err(error)) = self.group.map(|name| find_group(stream, key, name)) {
+            return Err(Error::join(&[error.as_ref(), b" in XREADGROUP with GROUP option"]));
+        }
+        match (self.group, arg) {
+            (None, b"$") => Ok(Start::After(stream.map_or(Id::MIN, |stream| stream.header().last_id))),
+            (None, b">") => Err(UNDELIVERED_WITHOUT_GROUP),
+            (None, _) => id(arg).map(Start::After),
+            (Some(_), b"$") => Err(LAST_WITH_GROUP),
+            (Some(_), _) if arg == b">" || id(arg)? == Id::MAX => Ok(Start::Undelivered),
+            (Some(_), _) => id(arg).map(Start::Pending),
+        }
+    }
+
+    fn select(&self, stream: &Stream, start: Start, max: usize) -> Option<Vec<Id>> {
+        let (group, count) = (|| stream.groups().get(self.group?), self.count.unwrap_or(max).min(max));
+        let after = match start {
+            Start::After(id) => id,
+            Start::Undelivered => group()?.cursor.last_id,
+            Start::Pending(id) => {
+                let pending = &group()?.consumers.get(self.consumer)?.pending;
+                return Some(pending.range((Excluded(id), Unbounded)).take(count).copied().collect());
+            }
+        };
+        Some(stream.entries().range((Excluded(after), Unbounded)).take(count).map(|(id, _)| *id).collect())
+    }
+
+    /// Notes in the group that the consumer has received these entries.
+    fn record(&self, stream: &mut Edit<'_, Stream>, start: Start, ids: &[Id], at_ms: u64) -> Option<()> {
+        let (group, consumer) = (self.group?, Arc::from(self.consumer));
+        stream.touch_consumer(group, self.consumer, at_ms)?;
+        if start == Start::Undelivered {
+            let cursor = ids.iter().fold(stream.groups().get(group)?.cursor, |cursor, id| stream.advanced(cursor, *id));
+            stream.set_cursor(group, cursor);
+        }
+        for id in ids {
+            let count = match start {
+                Start::Undelivered if !self.no_ack => 1,
+                Start::Pending(_) if stream.entries().contains_key(id) => {
+                    stream.groups().get(group)?.pending.get(id)?.count.saturating_add(1)
+                }
+                _ => continue,
+            };
+            stream.deliver(group, *id, Delivery { consumer: Arc::clone(&consumer), at_ms, count });
+        }
+        Some(())
+    }
+
+    fn block(&self, cx: &mut Context, args: Args, starts: &[Start]) -> Result {
+        if cx.may_block && self.timeout_ms.is_some() && self.ids.contains(&b"$".as_slice()) {
+            cx.out.array(1 + args.len());
+            cx.out.bulk(b"xread");
+            args.iter().take(args.len() - starts.len()).for_each(|arg| cx.out.bulk(arg));
+            for start in starts {
+                let Start::After(id) = start else { unreachable!("a group does not accept `$`") };
+                write_id(&mut cx.out, id);
+            }
+        }
+        cx.block_or(self.timeout_ms, Writer::null_array)
+    }
+}
+
+fn timeout_ms(arg: &[u8]) -> Result<u64> {
+    let ms = parse_int(arg).ok_or(Error::new("ERR timeout is not an integer or out of range"))?;
+    ms.try_into().or(Err(Error::new("ERR timeout is negative")))
+}
+
+const UNBALANCED: Error =
+    Error::new("ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.");
+const UNDELIVERED_WITHOUT_GROUP: Error =
+    Error::new("ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.");
+const LAST_WITH_GROUP: Error = Error::new(
+    "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by \
+     specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
+);

@@ -19,7 +19,7 @@ mod update;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub use self::rules::{Grant, Rules};
+pub use self::rules::{Grant, RuleSource, Rules};
 pub(crate) use self::selector::{Denial, Selector};
 pub use self::update::{Password, PasswordChange, Secret, Update};
 
@@ -35,7 +35,7 @@ pub struct Users {
 }
 
 /// What a server needs to know about a user. It contains no secret.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct User {
     /// The first argument of `AUTH`.
     pub name: String,
@@ -50,7 +50,7 @@ pub struct User {
     /// How many passwords it has.
     pub passwords: usize,
     /// Its own rules and what its roles grant.
-    pub rules: Arc<Rules>,
+    pub rules: Arc<dyn RuleSource>,
 }
 
 /// A rule was rejected. The texts are those of Redis where it has the same error. Correct the rule and try again.
@@ -80,6 +80,13 @@ pub enum RuleError {
     PasswordRequired,
 }
 
+impl Default for User {
+    fn default() -> Self {
+        let rules = Arc::new(Rules::default());
+        Self { name: String::new(), generation: 0, revision: 0, enabled: false, is_root: false, passwords: 0, rules }
+    }
+}
+
 impl Users {
     pub(crate) fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.by_name.get(str::from_utf8(name).ok()?)
@@ -88,7 +95,7 @@ impl Users {
     /// Adds Redis' initial user, unless a login is required or the table has its own.
     pub(crate) fn with_default(mut self) -> Self {
         if !self.login_required {
-            let rules = Arc::new("nopass ~* &* +@all".parse().expect("the rules are valid"));
+            let rules = Arc::new("nopass ~* &* +@all".parse::<Rules>().expect("the rules are valid"));
             let user = User { name: DEFAULT_USER.into(), enabled: true, rules, ..User::default() };
             self.by_name.entry(DEFAULT_USER.into()).or_insert_with(|| Arc::new(user));
         }
@@ -97,7 +104,7 @@ impl Users {
 
     /// A `nopass` from the time before authentication was enabled must not leave the port open.
     pub(crate) fn needs_password(&self, user: &User) -> bool {
-        self.login_required || !user.rules.nopass || user.passwords > 0
+        self.login_required || !user.rules.get().nopass || user.passwords > 0
     }
 }
 

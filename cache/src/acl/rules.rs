@@ -18,6 +18,12 @@ pub struct Rules {
     granted: Option<Selector>,
 }
 
+/// Lets the embedder build a user's rules on first use. Most users of a large table are not connected.
+pub trait RuleSource: fmt::Debug + Send + Sync {
+    /// Returns the same rules at every call.
+    fn get(&self) -> &Rules;
+}
+
 /// A right that comes from a role.
 #[derive(Clone, Copy, Debug)]
 pub struct Grant<'a> {
@@ -67,12 +73,18 @@ impl Rules {
     }
 }
 
+impl RuleSource for Rules {
+    fn get(&self) -> &Rules {
+        self
+    }
+}
+
 impl FromStr for Rules {
     type Err = RuleError;
 
     fn from_str(text: &str) -> Result<Self, RuleError> {
         let after_nopass = text.strip_prefix("nopass ");
-        let mut selectors = after_nopass.unwrap_or(text).lines().map(Selector::parse);
+        let mut selectors = after_nopass.unwrap_or(text).lines().map(Selector::parse_stored);
         let main = selectors.next().transpose()?.unwrap_or_default();
         Ok(Self { nopass: after_nopass.is_some(), main, others: selectors.collect::<Result<_, _>>()?, granted: None })
     }

@@ -3,6 +3,7 @@
 //! Command rules are kept as they were given, and the last one that matches decides. A stored `+@read` therefore also
 //! covers the commands of later versions.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use super::RuleError;
@@ -38,18 +39,34 @@ enum Commands {
     WithArgument(&'static str, String),
     /// See [`is_confined`].
     Confined,
+    /// A stored rule from a later version. It matches nothing.
+    Unknown(String),
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Patterns {
     all: bool,
     list: Vec<(Vec<u8>, Rights)>,
+    /// Where each pattern is in the list.
+    positions: BTreeMap<Vec<u8>, usize>,
 }
 
 impl Selector {
     pub(super) fn parse(text: &str) -> Result<Self, RuleError> {
         let mut selector = Self::default();
         text.split_ascii_whitespace().try_for_each(|rule| selector.apply(rule))?;
+        Ok(selector)
+    }
+
+    /// Members of different versions must agree on the commands that both of them have.
+    pub(super) fn parse_stored(text: &str) -> Result<Self, RuleError> {
+        let mut selector = Self::default();
+        for rule in text.split_ascii_whitespace() {
+            match selector.apply(rule) {
+                Err(RuleError::UnknownName) => selector.commands.push((false, Commands::Unknown(rule.to_owned()))),
+                result => result?,
+            }
+        }
         Ok(selector)
     }
 
@@ -120,6 +137,7 @@ impl Selector {
             Commands::Category(category) => format!(" {}{}", sign(*allowed), category.name()),
             Commands::Named(name) => format!(" {}{name}", sign(*allowed)),
             Commands::WithArgument(name, argument) => format!(" +{name}|{argument}"),
+            Commands::Unknown(rule) => format!(" {rule}"),
             Commands::Confined => unreachable!("grants are not printed"),
         });
         format!("{}@all{}", sign(self.all_commands), rules.collect::<String>())
@@ -178,16 +196,18 @@ impl Commands {
             Self::WithArgument(name, argument) => {
                 *name == command.name && args.get(1).is_some_and(|arg| arg.eq_ignore_ascii_case(argument.as_bytes()))
             }
+            Self::Unknown(_) => false,
             Self::Confined => is_confined(command),
         }
     }
 }
 
 impl Patterns {
-    const ALL: Self = Self { all: true, list: Vec::new() };
+    const ALL: Self = Self { all: true, list: Vec::new(), positions: BTreeMap::new() };
 
     pub(super) fn add(&mut self, pattern: &[u8], mut rights: Rights) {
-        match self.list.iter_mut().find(|(known, _)| known == pattern) {
+        let position = *self.positions.entry(pattern.to_vec()).or_insert(self.list.len());
+        match self.list.get_mut(position) {
             Some((_, known)) => {
                 rights = known.union(rights);
                 *known = rights;

@@ -55,7 +55,7 @@ impl Update {
             return Err(TOO_LARGE.into());
         }
         let User { revision, enabled, rules, .. } = &*users.by_name.get(name).cloned().unwrap_or_default();
-        let (revision, enabled, rules) = (*revision, *enabled, Rules::clone(rules));
+        let (revision, enabled, rules) = (*revision, *enabled, rules.get().clone());
         let mut update = Self { name: name.to_owned(), revision, enabled, rules, passwords: Vec::new() };
         for modifier in join_selectors(modifiers)? {
             update.apply(&modifier, users.login_required).map_err(|error| {

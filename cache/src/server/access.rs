@@ -7,6 +7,8 @@
 
 use std::sync::Arc;
 
+use triune_transport::Nanos;
+
 use super::calls::{Stop, Target};
 use super::connection::Connection;
 use super::message::ToOwner;
@@ -27,7 +29,7 @@ pub(super) struct Login {
 
 impl Login {
     pub(super) fn new(users: &Users, user: &Arc<User>, proven: bool) -> Self {
-        let unrestricted = user.is_root || user.rules.allows_everything();
+        let unrestricted = user.is_root || user.rules.get().allows_everything();
         Self { user: Arc::clone(user), proven, unrestricted, may_manage_users: user.is_root || !users.login_required }
     }
 
@@ -47,7 +49,7 @@ impl Login {
         if command.flags.contains(Flags::ADMIN) && command.name.starts_with("acl|") && !self.may_manage_users {
             return Err(Denial::Command);
         }
-        if self.unrestricted { Ok(()) } else { self.user.rules.check(command, args) }
+        if self.unrestricted { Ok(()) } else { self.user.rules.get().check(command, args) }
     }
 
     /// Returns `None` if the login is no longer valid in the new table.
@@ -70,7 +72,7 @@ impl Connection {
 
     pub(super) fn may_keep_subscriptions(&self) -> bool {
         let Self { login: Some(login), subscriptions, .. } = self else { return self.subscriptions.is_empty() };
-        let allows = |name: &[u8], is_pattern| login.user.rules.allows_subscription(name, is_pattern);
+        let allows = |name: &[u8], is_pattern| login.user.rules.get().allows_subscription(name, is_pattern);
         login.unrestricted
             || subscriptions.channels.iter().chain(&subscriptions.shards).all(|name| allows(name, false))
                 && subscriptions.patterns.iter().all(|name| allows(name, true))
@@ -161,6 +163,19 @@ impl Server {
         self.retry_calls(Target::Leader);
     }
 
+    /// Otherwise clients without credentials could occupy all connections forever.
+    pub(super) fn close_anonymous(&mut self) {
+        let (now, mut overdue) = (self.time.now, Vec::new());
+        for conn in self.connections.values_mut().flatten() {
+            if conn.login.is_some() {
+                conn.had_login_at = now;
+            } else if now.since(conn.had_login_at) >= LOGIN_WAIT {
+                overdue.push(conn.id);
+            }
+        }
+        overdue.into_iter().for_each(|id| self.with_connection(id, |server, conn| server.close(conn, Flow::Abort)));
+    }
+
     fn renew_login(&mut self, conn: &mut Connection) {
         // When authentication is turned on, an anonymous client stays connected and can log in.
         let before = conn.login.take().filter(|login| login.proven || !self.users.login_required);
@@ -196,8 +211,12 @@ pub(super) fn asks_users(command: &Command, args: &[&[u8]]) -> bool {
 }
 
 /// Whether the command has to wait while the table [is outdated](Users::is_outdated). Data commands always do.
-pub(super) fn needs_current_users(users: &Users, command: &Command, args: &[&[u8]]) -> bool {
+/// So does a refusal, because clients do not retry after one.
+pub(super) fn needs_current_users(conn: &Connection, command: &Command, args: &[&[u8]]) -> bool {
     command.flags.contains(Flags::ADMIN)
         || matches!(command.group(), "cluster" | "pubsub")
-        || asks_users(command, args) && !users.login_required
+        || asks_users(command, args)
+        || !command.flags.contains(Flags::NO_AUTH) && !conn.may_run(command, args)
 }
+
+const LOGIN_WAIT: Nanos = Nanos::from_secs(30);

@@ -19,6 +19,8 @@ pub(super) struct Connection {
     /// `None` until the client has logged in.
     pub(super) login: Option<Login>,
     pub(super) opened_at: Nanos,
+    /// The last sweep that found a login, or else `opened_at`.
+    pub(super) had_login_at: Nanos,
     pub(super) active_at: Nanos,
 
     /// Starts at the first command that has no reply yet.
@@ -72,6 +74,7 @@ impl Connection {
             client,
             login,
             opened_at: now,
+            had_login_at: now,
             active_at: now,
             input: BytesMut::new(),
             input_ended: false,

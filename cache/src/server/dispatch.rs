@@ -190,11 +190,11 @@ impl Server {
         let command = Command::resolve(args)?;
         let name = command.name;
         conn.last_command = name;
+        if self.users.is_outdated && needs_current_users(conn, command, args) {
+            self.require_leader(conn)?;
+        }
         if let Err(error) = self.authorize(conn, command, args) {
             return Err(if name == "exec" { conn.abort_multi(&error) } else { error.into() });
-        }
-        if self.users.is_outdated && needs_current_users(&self.users, command, args) {
-            self.require_leader(conn)?;
         }
         if conn.multi.is_some() && asks_users(command, args) {
             return Err("ERR Command not allowed inside a transaction".into());

@@ -57,6 +57,8 @@ pub struct Server {
     time: Reading,
     started: Nanos,
     next_tick: Nanos,
+    /// When to look for connections without a login.
+    next_sweep: Nanos,
     counters: Counters,
     effects: Vec<Effect>,
     /// A link has something to send, or a deadline has moved.
@@ -101,6 +103,7 @@ impl Server {
             time,
             started: time.now,
             next_tick: time.now,
+            next_sweep: time.now,
             counters: Counters::default(),
             effects: Vec::new(),
             needs_flush: false,
@@ -225,6 +228,10 @@ impl Server {
             self.next_tick = self.time.now.after(TICK);
             self.tick_links();
             self.for_each_call(Self::check_deadline);
+        }
+        if self.time.now >= self.next_sweep {
+            self.next_sweep = self.time.now.after(Nanos::from_secs(1));
+            self.close_anonymous();
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use triune_cache::acl::{User, Users};
+use triune_cache::acl::{Rules, User, Users};
 use triune_cache::server::{self, Clock, ConnectionId, Effect, Input, Reading, Server, UserRequest, UserResult};
 
 use crate::differential::{Redis, read_reply};
@@ -62,7 +62,7 @@ fn call(server: &mut Server, id: ConnectionId, words: &[String]) -> Vec<String> 
     server.receive(&Stopped, id, &request(words));
     server.take_effects(&mut effects);
     if let Some(Effect::User(call, UserRequest::Update { update, .. })) = effects.pop() {
-        let rules = Arc::new(update.rules.to_string().parse().unwrap());
+        let rules = Arc::new(update.rules.to_string().parse::<Rules>().unwrap());
         let user = Arc::new(User { enabled: update.enabled, rules, ..User::default() });
         server.step(&Stopped, Input::Users(Users { by_name: [(update.name, user)].into(), ..Users::default() }));
         server.step(&Stopped, Input::User(call, UserResult::Changed(1)));

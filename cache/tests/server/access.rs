@@ -14,7 +14,7 @@ const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabl
 const EVERYTHING: &str = "~* &* +@all";
 
 fn user(name: &str, rules: &str) -> User {
-    let (is_root, rules) = (name == "root", Arc::new(rules.parse().unwrap()));
+    let (is_root, rules) = (name == "root", Arc::new(rules.parse::<Rules>().unwrap()));
     User { name: name.into(), generation: 1, revision: 1, enabled: true, is_root, passwords: 1, rules }
 }
 
@@ -218,4 +218,33 @@ fn connections_end_with_their_user_or_its_password() {
         cluster.expect(old, "CLOSED");
         assert_eq!(cluster.call(new, ""), WRONG, "the password was checked against the old table");
     }
+}
+
+#[test]
+fn a_login_waits_for_a_current_table() {
+    let mut cluster = Cluster::new();
+    cluster.step(0, Input::Users(Users { is_outdated: true, login_required: true, ..Users::default() }));
+    let conn = cluster.connect(0);
+    assert_eq!(cluster.call(conn, "AUTH a pw"), "");
+    cluster.set_users(true, &[user("a", "")]);
+    assert_eq!(cluster.call(conn, ""), "+OK");
+}
+
+#[test]
+fn a_client_has_30_seconds_to_log_in() {
+    let mut cluster = Cluster::secured(&[user("a", "")]);
+    let (known, anonymous) = (cluster.log_in(0, "a"), cluster.connect(0));
+    cluster.advance(29_000);
+    cluster.check(anonymous, "RESET", "+RESET");
+    cluster.advance(2_000);
+    cluster.expect(anonymous, "CLOSED");
+    cluster.expect(known, "");
+}
+
+#[test]
+fn a_stored_rule_from_a_later_version_is_kept_and_changes_no_decision() {
+    let text = "~* &* -@all +get -later +@later";
+    let rules: Rules = text.parse().unwrap();
+    assert!(rules.allows(&[b"get", b"k"]) && !rules.allows(&[b"del", b"k"]));
+    assert_eq!(rules.to_string(), text);
 }

@@ -50,8 +50,9 @@ fn a_user_made_with_acl_setuser_has_the_same_rights_on_the_etcd_port_and_after_a
     cluster.launch(0);
     let [mut root, mut app] = [&cluster.redis_cluster_addrs()[0], &addr].map(|addr| {
         let mut redis = retry("the port is open", || Redis::open(addr));
-        let reply =
-            retry("the table is known", || Some(redis.call("GET a")).filter(|text| !text.starts_with("-LOADING")));
+        let reply = retry("the table is known", || {
+            Some(redis.call("GET a")).filter(|text| !text.starts_with("-LOADING") && !text.starts_with("-CLUSTERDOWN"))
+        });
         assert_eq!(reply, NO_AUTH);
         redis
     });

@@ -96,10 +96,10 @@ impl Server {
         flags.iter().for_each(|flag| out.bulk(flag.as_bytes()));
         out.bulk(b"passwords");
         out.bulks(vec![HIDDEN_HASH; user.passwords]);
-        write_selector(&user.rules.main, out);
+        write_selector(&user.rules.get().main, out);
         out.bulk(b"selectors");
-        out.array(user.rules.others.len());
-        for selector in &user.rules.others {
+        out.array(user.rules.get().others.len());
+        for selector in &user.rules.get().others {
             out.map(3);
             write_selector(selector, out);
         }
@@ -107,8 +107,8 @@ impl Server {
 
     fn user_line(&self, user: &User) -> String {
         let (flags, passwords) = (self.user_flags(user).join(" "), format!(" #{HIDDEN_HASH}").repeat(user.passwords));
-        let others: String = user.rules.others.iter().map(|selector| format!(" ({selector})")).collect();
-        format!("user {} {flags}{passwords} {}{others}", user.name, user.rules.main)
+        let others: String = user.rules.get().others.iter().map(|selector| format!(" ({selector})")).collect();
+        format!("user {} {flags}{passwords} {}{others}", user.name, user.rules.get().main)
     }
 
     fn user_flags(&self, user: &User) -> Vec<&'static str> {

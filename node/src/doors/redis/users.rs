@@ -120,7 +120,7 @@ fn change_password(mut user: User, change: &PasswordChange) -> Result<User, Stri
     Ok(user)
 }
 
-fn convert(account: &Account) -> acl::User {
+fn convert(account: &Arc<Account>) -> acl::User {
     let User { name, passwords, disabled, revision, logins_since, .. } = &account.user;
     acl::User {
         name: name.clone(),
@@ -129,7 +129,7 @@ fn convert(account: &Account) -> acl::User {
         enabled: !disabled,
         is_root: account.is_root(),
         passwords: passwords.len(),
-        rules: Arc::clone(account.cache_rules()),
+        rules: Arc::<Account>::clone(account),
     }
 }
 

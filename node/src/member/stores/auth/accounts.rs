@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use prost::Message;
-use triune_cache::acl::{Grant, Rules};
+use triune_cache::acl::{Grant, RuleSource, Rules};
 use triune_cache::glob_match;
 
 use super::records::{Op, Password, Permission, Principal, ROOT, Role, User};
@@ -33,7 +33,7 @@ pub struct Account {
     is_root: bool,
     rights: Vec<Arc<Rights>>,
     /// Built on first use, because a change of a role rebuilds the accounts of all its users.
-    cache_rules: OnceLock<Arc<Rules>>,
+    cache_rules: OnceLock<Rules>,
 }
 
 /// The rows that an operation has changed.
@@ -75,9 +75,9 @@ impl Account {
     }
 
     /// The user's rights in the cache on every port: its own ACL rules and the patterns of its roles.
-    pub fn cache_rules(&self) -> &Arc<Rules> {
+    pub fn cache_rules(&self) -> &Rules {
         self.cache_rules.get_or_init(|| {
-            // Rules that this version does not understand allow nothing.
+            // Only damaged text fails to parse. It allows nothing.
             let mut rules: Rules = self.user.redis_rules.parse().unwrap_or_default();
             for (namespace, channels) in [(Namespace::Cache, false), (Namespace::Channel, true)] {
                 for (access, read) in [(Access::Read, true), (Access::Write, false)] {
@@ -85,7 +85,7 @@ impl Account {
                     patterns.for_each(|pattern| rules.grant(Grant { pattern, channels, read, write: !read }));
                 }
             }
-            Arc::new(rules)
+            rules
         })
     }
 
@@ -93,6 +93,12 @@ impl Account {
     pub fn patterns(&self, access: Access, namespace: Namespace) -> impl Iterator<Item = &[u8]> {
         let patterns = self.rights.iter().flat_map(move |rights| &rights.grants(access).patterns);
         patterns.filter(move |(space, _)| *space == namespace).map(|(_, pattern)| &pattern[..])
+    }
+}
+
+impl RuleSource for Account {
+    fn get(&self) -> &Rules {
+        self.cache_rules()
     }
 }
 

@@ -44,6 +44,8 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "cluster" -2 [] NONE, CLUSTER;
         "readonly" 1 [LOADING STALE FAST CONNECTION] NONE;
         "readwrite" 1 [LOADING STALE FAST CONNECTION] NONE;
+        "role" 1 [NOSCRIPT LOADING STALE FAST DANGEROUS] NONE;
+        "sentinel" -2 [] NONE, SENTINEL;
     },
 ];
 
@@ -106,4 +108,16 @@ const CLUSTER: &[Command] = commands! { Cluster:
     "cluster|nodes" 2 [STALE] NONE;
     "cluster|shards" 2 [STALE] NONE;
     "cluster|slots" 2 [STALE] NONE;
+};
+
+/// Unlike in Redis, these and `ROLE` are not in `@admin`: ordinary users need them to connect.
+const SENTINEL: &[Command] = commands! { Cluster:
+    "sentinel|get-master-addr-by-name" 3 [LOADING STALE] NONE;
+    "sentinel|help" 2 [LOADING STALE] NONE;
+    "sentinel|master" 3 [LOADING STALE] NONE;
+    "sentinel|masters" 2 [LOADING STALE] NONE;
+    "sentinel|myid" 2 [LOADING STALE] NONE;
+    "sentinel|replicas" 3 [LOADING STALE] NONE;
+    "sentinel|sentinels" 3 [LOADING STALE] NONE;
+    "sentinel|slaves" 3 [LOADING STALE] NONE;
 };

@@ -86,13 +86,15 @@ pub struct Client {
     pub local: String,
 }
 
-/// A member as cluster clients see it.
+/// A member as Cluster and Sentinel clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// Its [`Settings::node`].
     pub node: NodeId,
     /// The advertised host and port for [`Mode::Cluster`], or `None` if that port is closed.
     pub cluster_addr: Option<(String, u16)>,
+    /// The same for [`Mode::Standalone`].
+    pub standalone_addr: Option<(String, u16)>,
 }
 
 /// Everything that happens to a server, apart from bytes that clients send.

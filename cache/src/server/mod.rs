@@ -84,6 +84,8 @@ pub struct Server {
 
     members: Vec<Member>,
     leader: Option<NodeId>,
+    /// The last owner's address, for `+switch-master`.
+    announced_master: Option<String>,
     /// The last term that had a known leader.
     epoch: u64,
     /// At most one of `uplink` and `owner` is set.
@@ -120,6 +122,7 @@ impl Server {
             refusals: VecDeque::new(),
             members: Vec::new(),
             leader: None,
+            announced_master: None,
             epoch: 0,
             uplink: None,
             owner: None,
@@ -227,6 +230,7 @@ impl Server {
         if self.time.now >= self.next_tick {
             self.next_tick = self.time.now.after(TICK);
             self.tick_links();
+            self.announce_master();
             self.for_each_call(Self::check_deadline);
         }
         if self.time.now >= self.next_sweep {

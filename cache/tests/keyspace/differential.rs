@@ -34,7 +34,8 @@ fn random_commands_get_the_replies_of_redis() {
 fn the_command_table_equals_that_of_redis() {
     let mut redis = Redis::start("table");
     let list = |names: Vec<&str>| names.iter().fold(format!("*{}", names.len()), |list, name| list + " +" + name);
-    for command in Command::rows().filter(|command| command.name != "client|setinfo") {
+    let differs = |name: &str| matches!(name, "client|setinfo" | "role") || name.starts_with("sentinel");
+    for command in Command::rows().filter(|command| !differs(command.name)) {
         let ((first, last, step), flags) = (command.key_range(), list(command.flags.names().collect()));
         let ours = format!(":{} {flags} :{first} :{last} :{step} {}", command.arity, list(command.categories()));
         let theirs = redis.call(&["COMMAND", "INFO", command.name])[3..].join(" ");

@@ -46,7 +46,11 @@ impl Node {
     pub(crate) fn start(index: usize, now: Nanos) -> Self {
         let clock = TestClock { now, ..TestClock::default() };
         let mut server = Server::new(Settings { node: id(index), seed: now.0, ..Settings::default() }, &clock);
-        let member = |index| Member { node: id(index), cluster_addr: Some(("host".into(), 7000 + index as u16)) };
+        let member = |index| Member {
+            node: id(index),
+            cluster_addr: Some(("host".into(), 7000 + index as u16)),
+            standalone_addr: Some(("host".into(), 6379 + index as u16)),
+        };
         server.step(&clock, Input::Members((0..3).map(member).collect()));
         Self { server, clock, isolated: false }
     }

@@ -192,3 +192,28 @@ fn flushall_is_not_refused_after_its_durable_half_has_run() {
     cluster.elect(2);
     cluster.expect(conn, "+OK");
 }
+
+#[test]
+fn a_sentinel_always_names_a_living_member_and_announces_the_new_owner() {
+    let mut cluster = Cluster::new();
+    let [client, subscriber] = [1; 2].map(|member| cluster.connect(member));
+    cluster.check(subscriber, "SUBSCRIBE +switch-master", "*3 $9 subscribe $14 +switch-master :1");
+    cluster.check(client, "SENTINEL get-master-addr-by-name other;ROLE", "*-1 *3 $6 master :0 *0");
+    let expect_master = |cluster: &mut Cluster, port: u16| {
+        cluster.advance(200);
+        cluster.check(client, "SENTINEL get-master-addr-by-name triune", &format!("*2 $4 host $4 {port}"));
+    };
+    expect_master(&mut cluster, 6379);
+    kill_owner(&mut cluster);
+    expect_master(&mut cluster, 6380);
+    cluster.elect(2);
+    expect_master(&mut cluster, 6381);
+    cluster.expect(subscriber, "*3 $7 message $14 +switch-master $26 triune host 6379 host 6381");
+    for (subcommand, listed) in
+        [("masters", "6381"), ("replicas triune", "6379 6380"), ("sentinels triune", "6379 6381")]
+    {
+        cluster.send(client, &format!("SENTINEL {subcommand}"));
+        let reply = cluster.output(client);
+        assert!(reply.split(" port $4 ").skip(1).map(|rest| &rest[..4]).eq(listed.split(' ')), "{reply}");
+    }
+}

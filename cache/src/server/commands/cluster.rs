@@ -8,11 +8,11 @@ use crate::server::connection::Connection;
 use crate::server::{Mode, Server};
 use crate::{Command, SLOTS, Writer, slot};
 
-/// A member whose cluster port is open.
-struct Node<'a> {
-    id: NodeId,
-    host: &'a str,
-    port: u16,
+/// A member with the address of one of its ports.
+pub(super) struct Node<'a> {
+    pub(super) id: NodeId,
+    pub(super) host: &'a str,
+    pub(super) port: u16,
 }
 
 impl Server {
@@ -40,7 +40,7 @@ impl Server {
     pub(super) fn cluster(&self, conn: &mut Connection, subcommand: &str, operands: &[&[u8]]) -> Result<(), Stop> {
         let out = &mut conn.reply();
         let master = self.remote_master().map_or(self.settings.node, |node| node.id);
-        let mut nodes: Vec<_> = self.nodes().collect();
+        let mut nodes: Vec<_> = self.nodes(Mode::Cluster).collect();
         nodes.sort_by_key(|node| node.id != master);
         match (subcommand, operands) {
             ("keyslot", [key]) => out.int(slot(key).into()),
@@ -56,16 +56,17 @@ impl Server {
         Ok(())
     }
 
-    fn nodes(&self) -> impl Iterator<Item = Node<'_>> {
-        self.members.iter().filter_map(|member| {
-            member.cluster_addr.as_ref().map(|(host, port)| Node { id: member.node, host, port: *port })
+    pub(super) fn nodes(&self, mode: Mode) -> impl Iterator<Item = Node<'_>> {
+        self.members.iter().filter_map(move |member| {
+            let addr = if mode == Mode::Cluster { &member.cluster_addr } else { &member.standalone_addr };
+            addr.as_ref().map(|(host, port)| Node { id: member.node, host, port: *port })
         })
     }
 
     /// If clients cannot go to the owner, this member presents itself as the master, and holds or forwards commands.
-    fn remote_master(&self) -> Option<Node<'_>> {
+    pub(super) fn remote_master(&self) -> Option<Node<'_>> {
         let leader = self.reachable_leader().filter(|leader| *leader != self.settings.node)?;
-        self.nodes().find(|node| node.id == leader)
+        self.nodes(Mode::Cluster).find(|node| node.id == leader)
     }
 
     /// The state stays `ok` during an election, because ioredis does not connect otherwise.
@@ -167,7 +168,7 @@ fn write_shards(nodes: &[Node<'_>], out: &mut Writer<'_>) {
 }
 
 /// Redis' node ids have 40 hex digits. Tools abbreviate them to the first few.
-fn name(node: NodeId) -> String {
+pub(super) fn name(node: NodeId) -> String {
     format!("{:016x}{:024}", node.0, 0)
 }
 

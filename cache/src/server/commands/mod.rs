@@ -8,6 +8,7 @@ mod info;
 mod introspection;
 mod multi;
 mod pubsub;
+mod sentinel;
 mod session;
 
 use super::calls::Stop;
@@ -31,6 +32,8 @@ impl Server {
             "command" => introspection::command(subcommand, operands, &mut conn.reply()),
             "config" => self.config_get(conn, operands),
             "info" => self.info(conn, operands),
+            "role" => self.role(conn.client.mode, &mut conn.reply()),
+            "sentinel" => self.sentinel(subcommand, operands, &mut conn.reply()),
             "multi" => multi::begin(conn),
             "exec" => self.exec(conn),
             "discard" => multi::discard(conn),

@@ -122,11 +122,15 @@ impl Handle {
     }
 
     pub(crate) fn set_members(&self, members: &[MemberRecord]) {
-        let cluster_addr = |record: &MemberRecord| {
-            let (host, port) = record.addrs.as_ref()?.redis_cluster.rsplit_once(':')?;
+        let split = |addr: &str| {
+            let (host, port) = addr.rsplit_once(':')?;
             Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
         };
-        let member = |record: &MemberRecord| Member { node: NodeId(record.disk), cluster_addr: cluster_addr(record) };
+        let member = |record: &MemberRecord| Member {
+            node: NodeId(record.disk),
+            cluster_addr: record.addrs.as_ref().and_then(|addrs| split(&addrs.redis_cluster)),
+            standalone_addr: record.addrs.as_ref().and_then(|addrs| split(&addrs.redis)),
+        };
         self.input(Input::Members(members.iter().map(member).collect()));
     }
 

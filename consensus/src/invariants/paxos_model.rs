@@ -31,7 +31,7 @@ use triune_storage::{Entry, Epoch, Index, Position, StreamBatch};
 use triune_transport::NodeId;
 
 use super::{Image, Model};
-use crate::paxos::{Paxos, PaxosState, config_of, ground_after, hard_state_of, repair_target_of};
+use crate::paxos::{Paxos, PaxosState, config_of, fence, ground_after, hard_state_of, repair_target_of};
 use crate::{EntryKind, Role, SnapshotMark};
 
 /// The specification's state.
@@ -162,7 +162,9 @@ impl PaxosModel {
         let promised = replica.state().promised;
         let stop_sign = self.stop_sign_of(replica);
         if role != Role::Candidate {
-            let known = self.stood.contains_key(&promised) || stop_sign.map(ground_after) == Some(promised);
+            let known = self.stood.contains_key(&promised)
+                || stop_sign.map(ground_after) == Some(promised)
+                || promised == fence(promised);
             return if known { Ok(()) } else { Err(format!("Promise: nobody stood with {promised:?}")) };
         }
         let first = *self.stood.entry(promised).or_insert(node);

@@ -11,6 +11,8 @@
 //! The *ground* ballot of a configuration has n = 0 and no proposer. A replica promises and accepts it when it learns
 //! that the preceding stop-sign is decided. A leader of the new configuration therefore adopts a log that includes the
 //! stop-sign.
+//!
+//! The highest rank has no proposer either. A replica promises such a *fence* to reject every leader it has followed.
 
 use triune_storage::Epoch;
 use triune_transport::NodeId;
@@ -18,6 +20,7 @@ use triune_transport::NodeId;
 use crate::Configuration;
 
 const RANK_BITS: u32 = 8;
+const FENCE_RANK: u64 = (1 << RANK_BITS) - 1;
 const N_BITS: u32 = 36;
 const CONFIG_SHIFT: u32 = RANK_BITS + N_BITS;
 
@@ -33,11 +36,16 @@ pub(super) const fn ground(config: u64) -> Epoch {
     Epoch(config << CONFIG_SHIFT)
 }
 
+/// The lowest fence at or above `ballot`.
+pub(crate) const fn fence(ballot: Epoch) -> Epoch {
+    Epoch(ballot.0 | FENCE_RANK)
+}
+
 /// The least ballot of `node` above `above`, drawn in configuration number `config`; `None`: `node` does not vote in it,
 /// or a later configuration has drawn already.
 pub(super) fn next(voters: &Configuration, config: u64, node: NodeId, above: Epoch) -> Option<Epoch> {
     let rank = voters.voters.iter().position(|voter| *voter == node)? as u64;
-    if config_of(above) > config || rank >= 1 << RANK_BITS {
+    if config_of(above) > config || rank >= FENCE_RANK {
         return None;
     }
     let above = above.max(ground(config));

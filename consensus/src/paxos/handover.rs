@@ -20,13 +20,16 @@
 //! 1. Only decided entries are handed over. What they replace here was never chosen.
 //! 2. A handover does not accept a ballot, except the ground after a stop-sign. Its entries do not help to choose
 //!    anything.
+//! 3. A handover that shortens the log promises a fence in the same write. The removed entries may have been
+//!    acknowledged to a deposed leader, whose late messages would otherwise look like proof of a lost disk. A higher
+//!    promise is always safe, and a leader that is still in office outbids it.
 
 use std::collections::BTreeMap;
 
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, NodeId};
 
-use super::{Paxos, prepare::SuffixFetch, wire::PaxosMsg};
+use super::{Paxos, ballot, prepare::SuffixFetch, wire::PaxosMsg};
 use crate::parts::{Progress, SendContext, Snapshots, StateHash};
 use crate::{Effect, Effects, Role};
 
@@ -192,9 +195,13 @@ impl Paxos {
         if last.index <= self.decided || last.index > decided || !self.log.matches(prev) || prev.index > self.decided {
             return;
         }
+        let last_before = self.log.last().index;
         // Known decided and part of the message already: that much is skipped.
         if !self.take_entries(entries) {
             return;
+        }
+        if self.log.last().index < last_before {
+            self.promise(ballot::fence(self.promised)); // Invariant 3.
         }
         self.promise(last.epoch.max(self.promised));
         self.decide_to(last.index, out);

@@ -72,6 +72,7 @@ mod wire;
 use triune_storage::{Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
+pub(crate) use self::ballot::fence;
 use self::bugs::Bug;
 use self::election::Connectivity;
 #[cfg(feature = "check")]
@@ -242,7 +243,7 @@ impl Protocol for Paxos {
         }
         let Intact { base, runs, lost } = intact(&from);
         let fresh = from.state.is_none();
-        let state = from.state.map(HardState::decode).transpose()?.unwrap_or_default();
+        let mut state = from.state.map(HardState::decode).transpose()?.unwrap_or_default();
         let mut log = Log::recover(base, runs)?;
         if fresh && log.last() != Position::ZERO && from.applied.is_none() {
             return Err(RecoverError::Inconsistent("the log has entries but the hard state is missing"));
@@ -257,6 +258,9 @@ impl Protocol for Paxos {
         let ahead = mark.filter(|mark| !log.matches(mark.position));
         let mut configs = match ahead {
             Some(mark) => {
+                if mark.position.index < log.last().index {
+                    state.promised = fence(state.promised); // `handover`, invariant 3.
+                }
                 log.reset(mark.position);
                 batch = Batch { reset: Some(mark.position), state: true, ..batch };
                 ConfigStack::new(mark.config_index, mark.config)

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
 use triune_transport::NodeId;
 
-use super::{Leader, Paxos, SnapshotHandover, wire::PaxosMsg};
+use super::{Leader, Paxos, SnapshotHandover, ballot, wire::PaxosMsg};
 use crate::parts::{Applying, ConfigStack, SendContext, SnapshotMsg, Snapshots};
 use crate::{Effect, Effects, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
 
@@ -160,6 +160,9 @@ impl Paxos {
     /// The state machine now stands at `mark`, and the log starts after it.
     fn rebase(&mut self, mark: &SnapshotMark) {
         let position = mark.position;
+        if position.index < self.log.last().index && matches!(self.source, Some((_, Epoch::ZERO))) {
+            self.promise(ballot::fence(self.promised)); // `handover`, invariant 3.
+        }
         self.log.reset(position);
         self.io.reset(position.index);
         tracing::debug!(index = ?mark.config_index, config = ?mark.config, "configuration restored from a snapshot");

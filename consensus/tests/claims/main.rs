@@ -3,6 +3,7 @@
 //! The files share one binary, so that their common code is compiled and linked once.
 
 mod common;
+mod paxos_handover;
 mod paxos_paper;
 mod paxos_priority;
 mod paxos_repair;

@@ -19,12 +19,12 @@ const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 const C: NodeId = NodeId(3);
 
-fn hear(pump: &mut Pump, from: NodeId, to: NodeId, msg: PaxosMsg) {
+pub(crate) fn hear(pump: &mut Pump, from: NodeId, to: NodeId, msg: PaxosMsg) {
     pump.step(to, Input::Message { from, link: LinkSession(1), msg });
 }
 
 /// Has `id` lead, as if a leader had handed over to it.
-fn lead(pump: &mut Pump, id: NodeId) {
+pub(crate) fn lead(pump: &mut Pump, id: NodeId) {
     let other = pump.nodes.keys().copied().find(|other| *other != id).unwrap();
     let ballot = pump.view(id).epoch;
     hear(pump, other, id, PaxosMsg::Lead { ballot });
@@ -57,7 +57,7 @@ fn repairing(pump: &Pump, id: NodeId) -> Option<Index> {
 }
 
 /// The member is as the leader is, and its disk holds all of it.
-fn assert_whole(pump: &mut Pump, id: NodeId) {
+pub(crate) fn assert_whole(pump: &mut Pump, id: NodeId) {
     pump.pass(Nanos::from_secs(2));
     let leader = pump.leader().unwrap();
     let node = &pump.nodes[&id];

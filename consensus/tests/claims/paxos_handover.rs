@@ -1,0 +1,77 @@
+//! Handover of decided entries and snapshots between replicas that do not lead.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+#![cfg(all(feature = "paxos", feature = "world"))]
+
+use triune_consensus::paxos::{Paxos, PaxosMsg};
+use triune_consensus::{Index, Input, Position};
+use triune_transport::{Nanos, NodeId};
+
+use crate::paxos_repair::{assert_whole, hear, lead};
+use crate::pump::{Flying, Pump};
+
+const A: NodeId = NodeId(1);
+const B: NodeId = NodeId(2);
+const C: NodeId = NodeId(3);
+const D: NodeId = NodeId(4);
+const E: NodeId = NodeId(5);
+
+/// C has acknowledged entries 2 to 4 to B, but the other three have since decided A's older entry 2.
+/// Returns one of those three that does not lead and can reach C, and a delayed heartbeat from B to C.
+fn acknowledged_to_a_deposed_leader() -> (Pump<Paxos>, NodeId, PaxosMsg) {
+    let mut pump = Pump::with(5, |cfg| cfg.keep_entries = 0);
+    pump.pass(Nanos::from_millis(400));
+    lead(&mut pump, A);
+    pump.put(A, 0, 1);
+    pump.settle();
+    pump.isolate(A);
+    pump.put(A, 0, 2);
+    pump.settle();
+
+    let lost = |flying: &Flying<PaxosMsg>| flying.to != C && matches!(flying.msg, PaxosMsg::Accept(_));
+    let ballot = pump.view(B).epoch;
+    hear(&mut pump, A, B, PaxosMsg::Lead { ballot });
+    pump.settle_until(lost);
+    for value in 3..6 {
+        pump.put(B, 0, value);
+    }
+    pump.settle_until(lost);
+    pump.net.clear();
+
+    pump.cut = [A, D, E].into_iter().flat_map(|id| [(id, B), (B, id), (id, C), (C, id)]).collect();
+    pump.now = pump.now.after(Nanos::from_millis(100));
+    pump.step(B, Input::Timeout);
+    let late = pump.net.iter().find(|flying| flying.to == C && matches!(flying.msg, PaxosMsg::Heartbeat { .. }));
+    let late = late.unwrap().msg.clone();
+    pump.pass(Nanos::from_secs(6));
+    assert_eq!((pump.view(A).commit, pump.view(C).last.index), (Index(2), Index(4)));
+    let source = if pump.leader() == Some(A) { D } else { A };
+    pump.cut.retain(|link| ![(source, C), (C, source)].contains(link));
+    (pump, source, late)
+}
+
+#[test]
+fn a_deposed_leader_does_not_cause_a_lost_disk_report() {
+    for (by_snapshot, restart) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut pump, source, late) = acknowledged_to_a_deposed_leader();
+        if by_snapshot {
+            pump.checkpoint(source);
+        }
+        if by_snapshot && restart {
+            // The snapshot is installed, but the crash loses the reset of the log.
+            pump.slow.insert(C);
+        }
+        let after = Position { epoch: pump.view(A).last.epoch, index: Index(1) };
+        hear(&mut pump, C, source, PaxosMsg::Missing { after });
+        pump.settle();
+        if restart {
+            pump.crash(C, 0);
+            pump.slow.clear();
+            pump.restart(C);
+        }
+        assert_eq!((pump.view(C).last.index, pump.view(C).base.index == Index(2)), (Index(2), by_snapshot));
+        hear(&mut pump, B, C, late);
+        assert!(!pump.view(C).detail.amnesia, "by snapshot: {by_snapshot}, restart: {restart}");
+        pump.cut.clear();
+        assert_whole(&mut pump, C);
+    }
+}

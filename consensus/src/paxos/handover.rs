@@ -60,6 +60,8 @@ impl Paxos {
         if stopped.index <= self.decided || self.receiver.is_installing() || self.amnesia {
             return false;
         }
+        // A peer that is ahead needs no announcement. Each further one would make a removed replica fetch a snapshot.
+        self.connectivity.note_knows(from);
         if self.role != Role::Follower {
             tracing::debug!(peer = %from, ?stopped, "stepping down: a peer knows a newer configuration");
             self.become_follower(self.promised, None, out);

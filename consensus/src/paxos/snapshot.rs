@@ -166,6 +166,9 @@ impl Paxos {
         self.log.reset(position);
         self.io.reset(position.index);
         tracing::debug!(index = ?mark.config_index, config = ?mark.config, "configuration restored from a snapshot");
+        if mark.config_index > self.configuration().0 {
+            self.connectivity.forget_knows();
+        }
         self.configs = ConfigStack::new(mark.config_index, mark.config.clone());
         (self.decided, self.apply) = (position.index, Applying::new(position.index));
         assert!(self.batch.entries.is_empty(), "a step resets the log before it appends");

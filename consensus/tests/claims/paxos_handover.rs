@@ -3,7 +3,7 @@
 #![cfg(all(feature = "paxos", feature = "world"))]
 
 use triune_consensus::paxos::{Paxos, PaxosMsg};
-use triune_consensus::{Index, Input, Position};
+use triune_consensus::{ConfigChange, Index, Input, Position};
 use triune_transport::{Nanos, NodeId};
 
 use crate::paxos_repair::{assert_whole, hear, lead};
@@ -74,4 +74,28 @@ fn a_deposed_leader_does_not_cause_a_lost_disk_report() {
         pump.cut.clear();
         assert_whole(&mut pump, C);
     }
+}
+
+#[test]
+fn a_removed_replica_stops_fetching_snapshots() {
+    let mut pump = Pump::with(3, |cfg| cfg.keep_entries = 0);
+    pump.pass(Nanos::from_millis(400));
+    lead(&mut pump, A);
+    pump.put(A, 0, 1);
+    pump.pass(Nanos::from_millis(300));
+    pump.change(A, ConfigChange::Remove(C));
+    pump.settle();
+    assert!(!pump.view(C).config.is_voter(C));
+    // The voters release their logs between any two announcements of C.
+    let mut write_for_five_seconds = || {
+        for value in 0..50 {
+            pump.put(A, 0, value);
+            pump.settle();
+            [A, B].into_iter().for_each(|id| pump.checkpoint(id));
+            pump.pass(Nanos::from_millis(100));
+        }
+        pump.view(C).commit
+    };
+    let before = write_for_five_seconds();
+    assert_eq!(write_for_five_seconds(), before);
 }

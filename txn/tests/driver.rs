@@ -529,20 +529,21 @@ async fn other_work_under_a_used_id_is_a_conflict_for_who_asks_it_and_for_nobody
     let coordinator = cluster.start(COORDINATOR, MemLog::new(), None).await;
     cluster.network.cut_one_way(NodeId(1), COORDINATOR);
     let txn = coordinator.begin();
-    let ask = |key| {
-        let coordinator = coordinator.clone();
-        tokio::spawn(async move { coordinator.commit(txn, vec![put(1, key), put(2, key)]).await })
-    };
-    let first = ask("k");
+    let client = coordinator.clone();
+    let first = tokio::spawn(async move { client.commit(txn, vec![put(1, "k"), put(2, "k")]).await });
     while banks.iter().any(|bank| bank.prepared() == 0) {
         tokio::task::yield_now().await;
     }
-    let (other, again) = (ask("other"), ask("k"));
-    tokio::time::sleep(Duration::from_millis(10)).await;
-    cluster.network.heal(NodeId(1), COORDINATOR);
+    let commit = |key| coordinator.commit(txn, vec![put(1, key), put(2, key)]);
+    // The driver takes requests in order, so it has seen both commits when it returns the view.
+    let heal = async {
+        coordinator.view().await.unwrap();
+        cluster.network.heal(NodeId(1), COORDINATOR);
+    };
+    let (other, again, ()) = tokio::join!(biased; commit("other"), commit("k"), heal);
     assert_eq!(first.await.unwrap(), Ok(Outcome::Commit));
-    assert_eq!(again.await.unwrap(), Ok(Outcome::Commit));
-    let conflict = other.await.unwrap().unwrap_err();
+    assert_eq!(again, Ok(Outcome::Commit));
+    let conflict = other.unwrap_err();
     assert_eq!(conflict, CommitFailure::Refused(CommitError::Conflict));
     assert_eq!(conflict.advice(), Advice::GiveUp);
     // Another coordinator's id, and a node that coordinates nothing.

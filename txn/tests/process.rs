@@ -5,7 +5,10 @@
 //! The parent is the client: it asks for a transfer, asks again under the same id when the coordinator was killed,
 //! and then looks whether both stores agree with the one outcome it heard, with nobody left in doubt.
 //!
-//! A child is this same binary, running the "test" `site_process` with its orders in the environment.
+//! The parent also owns the sites' clocks, and advances them only while all sites are idle. A running site therefore
+//! never times out, however busy the machine is. Three-phase commit is safe only under that condition.
+//!
+//! A child is this same binary, running the "test" `site_process` with its settings in the environment.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "a test")]
 
@@ -20,13 +23,19 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long a cluster may take to become quiet.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Half the sites' resend interval.
+const TICK_MS: u64 = 25;
+/// How long a killed participant stays down at most: long enough for the others to give up on it.
+const DOWN_TICKS: u64 = 60;
+/// Covers the lazy writes and the acknowledgements that follow an outcome.
+const CLEANUP_TICKS: u64 = 6;
 
 /// Only of use to the parent, which runs it in processes of its own.
 #[test]
 fn site_process() {
-    if let Ok(orders) = std::env::var(site::ORDERS) {
-        site::run(&orders);
+    if let Ok(settings) = std::env::var(site::SETTINGS) {
+        site::run(&settings);
     }
 }
 
@@ -42,6 +51,7 @@ struct Cluster {
     disk: &'static str,
     protocol: &'static str,
     processes: Vec<Option<Process>>,
+    flush_round: u64,
 }
 
 impl Cluster {
@@ -50,7 +60,7 @@ impl Cluster {
         let _ = std::fs::remove_dir_all(&dir);
         let sites = site::sites(protocol);
         let ports = (0..sites).map(|_| free_port()).collect();
-        Self { dir, ports, disk, protocol, processes: (0..sites).map(|_| None).collect() }
+        Self { dir, ports, disk, protocol, processes: (0..sites).map(|_| None).collect(), flush_round: 0 }
     }
 
     fn nodes(&self) -> std::ops::RangeInclusive<u64> {
@@ -66,10 +76,10 @@ impl Cluster {
         let dir = self.dir.join(node.to_string());
         std::fs::create_dir_all(&dir).unwrap();
         let ports = self.ports.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
-        let orders = format!("{node} {ports} {} {} {} {die_at}", dir.display(), self.disk, self.protocol);
+        let settings = format!("{node} {ports} {} {} {} {die_at}", dir.display(), self.disk, self.protocol);
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["site_process", "--exact", "--nocapture", "--test-threads=1"])
-            .env(site::ORDERS, orders)
+            .env(site::SETTINGS, settings)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -79,7 +89,7 @@ impl Cluster {
         self.processes[node as usize - 1] = Some(Process { child, stdin, stdout });
         // It may die before it is up.
         if self.answer(node).is_none() {
-            self.bury(node);
+            self.kill(node);
         }
     }
 
@@ -92,7 +102,7 @@ impl Cluster {
                 return None;
             }
             // The test harness talks too.
-            if let Some((_, answer)) = line.split_once(site::SAYS) {
+            if let Some((_, answer)) = line.split_once(site::REPLY_PREFIX) {
                 return Some(answer.trim().to_owned());
             }
         }
@@ -103,94 +113,115 @@ impl Cluster {
         let asked = writeln!(process.stdin, "{question}").and_then(|()| process.stdin.flush());
         let answer = asked.ok().and_then(|()| self.answer(node));
         if answer.is_none() {
-            self.bury(node);
+            self.kill(node);
         }
         answer
     }
 
-    fn bury(&mut self, node: u64) {
+    fn kill(&mut self, node: u64) {
         if let Some(mut process) = self.processes[node as usize - 1].take() {
             let _ = process.child.kill();
             let _ = process.child.wait();
         }
     }
 
-    fn bury_all(&mut self) {
-        self.nodes().for_each(|node| self.bury(node));
+    fn kill_all(&mut self) {
+        self.nodes().for_each(|node| self.kill(node));
     }
 
     /// Restarts every stopped site, without a planned crash.
-    fn revive(&mut self) {
+    fn restart_stopped(&mut self) {
         let dead = self.nodes().filter(|node| match &mut self.processes[*node as usize - 1] {
             Some(process) => process.child.try_wait().unwrap().is_some(),
             None => true,
         });
         let dead: Vec<u64> = dead.collect();
         for node in dead {
-            self.bury(node);
+            self.kill(node);
             self.start(node, 0);
+        }
+        self.settle();
+    }
+
+    /// Returns the answers of the sites that are running.
+    fn ask_all(&mut self, question: &str) -> Vec<String> {
+        self.nodes().filter_map(|node| self.ask(node, question)).collect()
+    }
+
+    /// Waits until all running sites are connected, and every frame sent so far has arrived or is lost.
+    fn flush_links(&mut self) {
+        let deadline = Instant::now() + TIMEOUT;
+        self.flush_round += 1;
+        loop {
+            let running = self.nodes().filter(|node| self.processes[*node as usize - 1].is_some());
+            let running = running.map(|node| node.to_string()).collect::<Vec<_>>().join(" ");
+            if self.ask_all(&format!("flush {} {running}", self.flush_round)).iter().all(|done| done == "true") {
+                return;
+            }
+            assert!(Instant::now() < deadline, "sites {running} do not connect");
+            std::thread::sleep(Duration::from_micros(200));
         }
     }
 
-    /// Moves 10 from node 1 to every other, asking under one id until there is an outcome.
+    /// Waits until no frame is in flight and no site has work to do.
+    fn settle(&mut self) {
+        loop {
+            let before = self.ask_all("steps");
+            self.flush_links();
+            if self.ask_all("steps") == before {
+                return;
+            }
+        }
+    }
+
+    /// Advances the clocks of a settled cluster, and settles it again.
+    fn tick(&mut self) {
+        self.ask_all(&format!("advance {TICK_MS}"));
+        self.settle();
+    }
+
+    /// Submits a transfer under one id until it has an outcome.
     fn transfer(&mut self) -> String {
-        let deadline = Instant::now() + PATIENCE;
-        let mut id = None;
+        let deadline = Instant::now() + TIMEOUT;
+        let (mut id, mut ticks) = (None, 0);
+        self.settle();
         loop {
             assert!(Instant::now() < deadline, "no outcome");
-            let id = match &id {
-                Some(id) => String::clone(id),
-                None => match self.ask(self.coordinator(), "begin") {
-                    Some(new) => id.insert(new).clone(),
-                    None => {
-                        self.revive();
-                        continue;
-                    }
-                },
-            };
-            match self.ask(self.coordinator(), &format!("transfer {id} 10")).as_deref() {
+            id = id.or_else(|| self.ask(self.coordinator(), "begin"));
+            ticks += 1;
+            match id.as_ref().and_then(|id| self.ask(self.coordinator(), &format!("transfer {id}"))).as_deref() {
                 Some(outcome @ ("commit" | "abort")) => return outcome.to_owned(),
-                Some("wait") | None => {
-                    self.revive();
-                }
+                Some("wait") if ticks % DOWN_TICKS != 0 => self.tick(),
+                Some("wait") | None => self.restart_stopped(),
                 other => panic!("{other:?}"),
             }
         }
     }
 
-    /// Moves 10 in a cluster that is whole. A late copy of another transaction may hold the lock for a moment, and a busy
-    /// machine may be late to vote.
-    fn transfer_all_well(&mut self) {
-        let deadline = Instant::now() + PATIENCE;
-        while self.transfer() != "commit" {
-            assert!(Instant::now() < deadline, "a whole cluster commits nothing");
-        }
-    }
-
     /// Waits until nobody holds anything, and returns how much has moved: by every balance the same.
     fn moved(&mut self) -> i64 {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            self.revive();
+            self.restart_stopped();
+            self.tick();
             let answers: Option<Vec<String>> = (1..self.coordinator()).map(|node| self.ask(node, "balance")).collect();
             let parse = |answer: &String| {
                 let (balance, held) = answer.split_once(' ').unwrap();
                 (held == "0").then(|| balance.parse::<i64>().unwrap())
             };
             let balances: Option<Vec<i64>> = answers.and_then(|answers| answers.iter().map(parse).collect());
-            if let Some([giver, takers @ ..]) = balances.as_deref() {
-                assert!(takers.iter().all(|taker| 100 - giver == *taker), "mixed: {giver}, {takers:?}");
-                return 100 - giver;
+            if let Some([payer, payees @ ..]) = balances.as_deref() {
+                assert!(payees.iter().all(|payee| -payer == *payee), "mixed: {payer}, {payees:?}");
+                return -payer;
             }
             assert!(Instant::now() < deadline, "somebody stays in doubt");
-            std::thread::sleep(Duration::from_millis(5));
         }
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        self.bury_all();
+        self.kill_all();
         remove(&self.dir);
     }
 }
@@ -219,20 +250,16 @@ fn kill_at_each_step(victim: u64, disk: &'static str, protocol: &'static str) ->
         let outcome = cluster.transfer();
         let before = if outcome == "commit" { 10 } else { 0 };
         cluster.moved();
-        // The victim may still die while it cleans up. Missing such a step ends the series early but fails nothing.
-        let limit = Instant::now() + Duration::from_millis(150);
-        while !cluster.died_before(victim, die_at) && Instant::now() < limit {
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        (0..CLEANUP_TICKS).for_each(|_| cluster.tick());
         let died = cluster.died_before(victim, die_at);
-        assert_eq!(cluster.moved(), before, "{victim} died at step {die_at}, heard {outcome}");
+        assert_eq!(cluster.moved(), before, "{victim} died at step {die_at}, outcome {outcome}");
         if !died {
             return die_at - 1;
         }
         // The cluster is whole: another one goes through, and a crash of all at once loses nothing.
         println!("{victim} died at step {die_at}");
-        cluster.transfer_all_well();
-        cluster.bury_all();
+        assert_eq!(cluster.transfer(), "commit");
+        cluster.kill_all();
         assert_eq!(cluster.moved(), before + 10, "{victim} died at step {die_at}, then all");
     }
     unreachable!("a transfer has an end")
@@ -245,7 +272,7 @@ impl Cluster {
     }
 }
 
-fn everybody(disk: &'static str, protocol: &'static str) {
+fn kill_each_site(disk: &'static str, protocol: &'static str) {
     for victim in 1..=site::sites(protocol) {
         let deaths = kill_at_each_step(victim, disk, protocol);
         println!("{protocol}, {disk} disk: node {victim} killed at {deaths} steps");
@@ -255,52 +282,52 @@ fn everybody(disk: &'static str, protocol: &'static str) {
 
 #[test]
 fn two_phase_killed_at_each_step_loses_and_mixes_nothing() {
-    everybody("plain", "two-phase");
+    kill_each_site("plain", "two-phase");
 }
 
 #[test]
 fn two_phase_killed_at_each_step_on_a_disk_that_forgets_what_was_not_synced() {
-    everybody("lossy", "two-phase");
+    kill_each_site("lossy", "two-phase");
 }
 
 #[test]
 fn presumed_commit_killed_at_each_step_on_a_disk_that_forgets() {
-    everybody("lossy", "presumed-commit");
+    kill_each_site("lossy", "presumed-commit");
 }
 
 #[test]
 fn three_phase_killed_at_each_step_loses_and_mixes_nothing() {
-    everybody("plain", "three-phase");
+    kill_each_site("plain", "three-phase");
 }
 
 #[test]
 fn three_phase_killed_at_each_step_on_a_disk_that_forgets() {
-    everybody("lossy", "three-phase");
+    kill_each_site("lossy", "three-phase");
 }
 
 #[test]
 fn e3pc_killed_at_each_step_loses_and_mixes_nothing() {
-    everybody("plain", "e3pc");
+    kill_each_site("plain", "e3pc");
 }
 
 #[test]
 fn e3pc_killed_at_each_step_on_a_disk_that_forgets() {
-    everybody("lossy", "e3pc");
+    kill_each_site("lossy", "e3pc");
 }
 
 #[test]
 fn paxos_commit_killed_at_each_step_loses_and_mixes_nothing() {
-    everybody("plain", "paxos-commit");
+    kill_each_site("plain", "paxos-commit");
 }
 
 #[test]
 fn paxos_commit_killed_at_each_step_on_a_disk_that_forgets() {
-    everybody("lossy", "paxos-commit");
+    kill_each_site("lossy", "paxos-commit");
 }
 
 #[test]
 fn faster_paxos_commit_killed_at_each_step_on_a_disk_that_forgets() {
-    everybody("lossy", "paxos-commit-faster");
+    kill_each_site("lossy", "paxos-commit-faster");
 }
 
 /// The tests above can fail: where syncs do nothing, a crash of all loses the money that was moved.
@@ -308,8 +335,8 @@ fn faster_paxos_commit_killed_at_each_step_on_a_disk_that_forgets() {
 fn without_syncs_the_same_crashes_lose_what_was_promised() {
     let mut cluster = Cluster::new("nosync", "lossy,nosync", "two-phase");
     cluster.nodes().for_each(|node| cluster.start(node, 0));
-    cluster.transfer_all_well();
+    assert_eq!(cluster.transfer(), "commit");
     assert_eq!(cluster.moved(), 10);
-    cluster.bury_all();
+    cluster.kill_all();
     assert_ne!(cluster.moved(), 10);
 }

@@ -183,7 +183,7 @@ impl Image {
     }
 
     fn set_len(&mut self, len: usize) {
-        self.current.resize(len, 0);
+        resize(&mut self.current, len);
         self.pending.push(Change::Len(len));
     }
 
@@ -193,7 +193,7 @@ impl Image {
             match change {
                 Change::Len(len) => {
                     if ask() != Fate::Lost {
-                        image.resize(*len, 0);
+                        resize(&mut image, *len);
                     }
                 }
                 Change::Write(offset, data) => {
@@ -219,11 +219,17 @@ impl Image {
 fn write_to(image: &mut Vec<u8>, offset: usize, data: &[u8]) {
     let end = offset + data.len();
     if image.len() < end {
-        image.resize(end, 0);
+        resize(image, end);
     }
     if let Some(target) = image.get_mut(offset..end) {
         target.copy_from_slice(data);
     }
+}
+
+/// `Vec::resize` with zeros. That one fills byte by byte in unoptimised builds, which dominated the time of crash tests.
+fn resize(image: &mut Vec<u8>, len: usize) {
+    image.truncate(len);
+    image.extend_from_slice(&vec![0; len - image.len()]);
 }
 
 fn apply_name(names: &mut BTreeMap<String, usize>, op: &NameOp) {

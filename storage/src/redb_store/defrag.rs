@@ -280,6 +280,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: .ci/run has it"]
     fn commits_between_steps_are_kept_and_cannot_outrun_the_copy() {
         let (disk, model) = (MemDisk::new(), MemStore::new());
         let store = open(&disk);
@@ -308,6 +309,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: .ci/run has it"]
     fn the_next_commits_do_not_take_the_space_again() {
         let disk = MemDisk::new();
         let store = open(&disk);
@@ -350,6 +352,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: .ci/run has it"]
     fn no_commit_is_lost_whichever_disk_operation_fails() {
         for (power_cut, fate) in [(true, Fate::Torn), (false, Fate::Lost), (false, Fate::Kept)] {
             let completed = (0..1_000).any(|operation| {

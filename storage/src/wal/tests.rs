@@ -271,6 +271,7 @@ fn script(bench: &mut Bench, seed: u64, steps: u64) -> Result<(), WalError> {
 }
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn every_crash_point_of_a_script_recovers_a_legal_picture() {
     let mut states = 0;
     for seed in [11, 23] {

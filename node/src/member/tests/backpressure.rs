@@ -1,9 +1,12 @@
 //! A member whose store file is slower than its log.
 
 use triune_transport::{Channel, Nanos};
+use triune_txn::mvcc::CompactOp;
 
 use super::kit::{Cluster, put};
 use crate::member::MemberLimits;
+use crate::member::api::{Call, Refusal, Reply};
+use crate::member::stores::kv;
 
 #[test]
 fn applying_stops_behind_a_slow_flush_and_continues_after_it() {
@@ -37,4 +40,47 @@ fn an_installed_snapshot_is_followed_by_a_flush() {
     let installed = c.member(follower).position();
     c.run_until(|c| c.held_flushes() == 1);
     assert!(c.flush_bytes(follower) > 0 && c.member(follower).position() == installed);
+}
+
+/// A physical compaction is answered only after a flush.
+fn compact(revision: i64) -> Call {
+    Call::write(kv::Op::Compact(CompactOp { revision, physical: true }))
+}
+
+#[test]
+fn commands_with_deferred_answers_leave_the_window_and_are_not_resent() {
+    // Room for any one of the commands below, but not for all the compactions.
+    let mut c = Cluster::with(3, MemberLimits { waiting_bytes_max: 128, ..MemberLimits::default() }, 10_000);
+    c.settle();
+    let n = c.a_follower();
+    c.hold_flushes = true;
+    let mut deferred = Vec::new();
+    for revision in 2..42 {
+        c.call(n, put("k", "v")).unwrap();
+        deferred.push(c.ask(n, compact(revision)));
+        c.run_for(Nanos::from_millis(10));
+    }
+    let logged = c.log_len();
+    c.run_for(Nanos::from_secs(2));
+    assert_eq!(c.log_len(), logged);
+    assert!(deferred.iter().skip(1).all(|id| !c.nodes[n].answers.contains_key(id)));
+    c.release_flushes();
+    for id in deferred {
+        assert_eq!(c.answer(n, id).1, Ok(Reply::Kv(kv::Answer::Compact)));
+    }
+}
+
+#[test]
+fn a_deferred_answer_times_out_once() {
+    let mut c = Cluster::ready(1);
+    c.hold_flushes = true;
+    for value in ["old", "new"] {
+        c.call(0, put("k", value)).unwrap();
+    }
+    let id = c.ask(0, compact(3));
+    assert_eq!(c.answer(0, id).1, Err(Refusal::TimedOut));
+    c.nodes[0].answers.clear();
+    c.release_flushes();
+    c.run_for(Nanos::from_secs(1));
+    assert!(c.nodes[0].answers.is_empty());
 }

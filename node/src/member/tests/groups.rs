@@ -1,6 +1,6 @@
 //! Behaviours of members with several groups, one each.
 
-use triune_transport::{Nanos, NodeId};
+use triune_transport::{Channel, Nanos, NodeId};
 
 use super::kit::*;
 use crate::member::api::*;
@@ -66,6 +66,21 @@ fn every_group_commits_whichever_member_is_asked() {
     }
     assert!(first.iter().all(|s| s.leader != 0 && s.voters == 3));
     assert_eq!(c.call(0, Call::Probe { group: 5 }), Err(Refusal::NoSuchGroup { group: 5, count: 5 }));
+}
+
+#[test]
+fn idle_groups_share_their_heartbeats_and_write_nothing() {
+    let [one, many] = [1, 31].map(|groups| {
+        let mut c = ready(3, groups);
+        c.run_for(secs(30));
+        let frames = |c: &Cluster| (0..3).flat_map(|n| Channel::ALL.map(|channel| c.sent(n, channel))).sum::<usize>();
+        let (sent, writes) = (frames(&c), c.log_writes);
+        c.run_for(secs(10));
+        assert_eq!(c.log_writes, writes, "{groups} groups");
+        frames(&c) - sent
+    });
+    // Each of the six directions carries at most ten node heartbeats per second, for all groups together.
+    assert!(many <= one + 6 * 10 * 10, "{one} frames with one group, {many} with 31");
 }
 
 #[test]

@@ -69,6 +69,8 @@ pub(super) struct Cluster {
     pub(super) hold_credit: bool,
     /// Flushes are not answered.
     pub(super) hold_flushes: bool,
+    /// Counts the writes of all members.
+    pub(super) log_writes: u64,
     held: Vec<(usize, Flush)>,
     pub(super) limits: MemberLimits,
     pub(super) keep_entries: u64,
@@ -126,6 +128,7 @@ impl Cluster {
             mute: None,
             hold_credit: false,
             hold_flushes: false,
+            log_writes: 0,
             held: Vec::new(),
             limits,
             keep_entries,
@@ -272,7 +275,10 @@ impl Cluster {
         let mut inputs = Vec::new();
         for effect in effects {
             match effect {
-                MachineEffect::Persist(batch) => inputs.push(self.nodes[n].disk.persist(batch)),
+                MachineEffect::Persist(batch) => {
+                    self.log_writes += 1;
+                    inputs.push(self.nodes[n].disk.persist(batch));
+                }
                 MachineEffect::Send { to, channel, frame } => {
                     let from = self.nodes[n].id;
                     *self.nodes[n].sent.entry(channel).or_default() += 1;

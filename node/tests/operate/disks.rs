@@ -224,15 +224,20 @@ fn a_follower_far_behind_catches_up_while_writes_go_on() {
         let good = GoodClient::start(&endpoints[0]);
         let began = std::time::Instant::now();
         cluster.launch(2);
+        // The first chunk creates this directory. The transfer then stays unfinished for as long as the follower is paused.
+        let snapshots = cluster.data(2).join(triune_storage::layout::group_snapshots(0));
+        until("the snapshot begins", || async { snapshots.exists().then_some(()) }).await;
+        cluster.pause(2);
+        let before = good.writes();
+        until("writes continue during the transfer", || async { (good.writes() > before + 10).then_some(()) }).await;
+        cluster.resume(2);
         let late = channel(&endpoints[2]);
         serving(&late).await;
-        let (took, (done, slowest)) = (began.elapsed(), good.progress());
+        let took = began.elapsed();
         let revision = put(&late, "last", b"1").await.unwrap();
         assert_eq!(hash_kv_at(&endpoints[0], revision).await, hash_kv_at(&endpoints[2], revision).await);
         assert!(cluster.log_text(2).contains("snapshot"), "it came by a snapshot, not entry by entry");
-        eprintln!("caught up in {took:?}, during which {done} writes were served, the slowest in {slowest:?}");
         assert!(took > Duration::from_secs(3), "the snapshot is held to its rate, and took {took:?}");
-        assert!(done > 1 && slowest < took, "the others served on: {done} writes, the slowest in {slowest:?}");
         good.saw_no_failure().await;
     });
 }
@@ -367,8 +372,8 @@ fn a_member_of_dev_whose_disk_fails_leaves_the_others_serving_and_comes_back() {
         let good = GoodClient::start(&dev.endpoint(2));
         serving(&first).await;
         assert_eq!(get(&first, "while", false).await.unwrap(), Some(b"1".to_vec()));
-        let (before, _) = good.progress();
-        until("writes continue after its return", || async { (good.progress().0 > before + 10).then_some(()) }).await;
+        let before = good.writes();
+        until("writes continue after its return", || async { (good.writes() > before + 10).then_some(()) }).await;
         good.saw_no_failure().await;
     });
 }

@@ -82,16 +82,12 @@ async fn serving(channel: &Channel) {
 struct GoodClient {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
-    /// The longest a write took, in ms.
-    slowest: Arc<AtomicU64>,
     task: JoinHandle<Vec<String>>,
 }
 
 impl GoodClient {
     fn start(endpoint: &str) -> Self {
         let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let slowest = Arc::new(AtomicU64::new(0));
-        let slow = Arc::clone(&slowest);
         let (stopped, count, channel) = (Arc::clone(&stop), Arc::clone(&done), channel(endpoint));
         let key = format!("good at {endpoint}");
         let task = tokio::spawn(async move {
@@ -100,10 +96,7 @@ impl GoodClient {
             while !stopped.load(Ordering::Relaxed) {
                 n += 1;
                 let value = n.to_string().into_bytes();
-                let began = Instant::now();
-                let written = put(&channel, &key, &value).await;
-                slow.fetch_max(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
-                match written {
+                match put(&channel, &key, &value).await {
                     Err(status) => {
                         failed.push(format!("put {n}: {status}"));
                         break;
@@ -122,12 +115,11 @@ impl GoodClient {
             }
             failed
         });
-        Self { stop, done, slowest, task }
+        Self { stop, done, task }
     }
 
-    /// Writes it has done, and how long the slowest took.
-    fn progress(&self) -> (u64, Duration) {
-        (self.done.load(Ordering::Relaxed), Duration::from_millis(self.slowest.load(Ordering::Relaxed)))
+    fn writes(&self) -> u64 {
+        self.done.load(Ordering::Relaxed)
     }
 
     /// Lets it do something, ends it; fails if one request failed.

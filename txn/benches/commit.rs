@@ -55,7 +55,7 @@ impl Variant {
     }
 }
 
-/// Every machine of `P` with so many participants, each at a node of its own.
+/// Every machine of `P` with this many participants, each at a node of its own.
 fn sites<P: Protocol>(participants: u64) -> Vec<Address> {
     let nodes = |role| match role {
         Role::Coordinator => vec![COORDINATOR],
@@ -174,7 +174,8 @@ async fn commits(coordinator: &DriverHandle, participants: u64, clients: u64, co
             let branches: Vec<_> = (1..=participants).map(|n| Branch { node: NodeId(n), body: body.clone() }).collect();
             let own = count / clients + u64::from(client < count % clients);
             for _ in 0..own {
-                // The locks of the transaction before go a moment after its outcome is told: then it is refused.
+                // The previous transaction releases its locks just after its outcome is reported, so this one may
+                // abort.
                 while coordinator.commit(coordinator.begin(), branches.clone()).await != Ok(Outcome::Commit) {}
             }
         });

@@ -1,4 +1,4 @@
-//! A transfer between two stores, the same workload for everybody in one run: two-phase commit (presumed abort) with
+//! A transfer between two stores, the same workload foreverybody in one run: two-phase commit (presumed abort) with
 //! fsync, links in memory and over TCP between processes, and two PostgreSQL servers with `PREPARE TRANSACTION`.
 //!
 //! ```text
@@ -280,8 +280,8 @@ async fn load(what: &str, coordinator: &DriverHandle, clients: u64, limit: Durat
             let mut latencies = Vec::new();
             while begun.elapsed() < limit {
                 let asked = Instant::now();
-                // Told before the participants have let go of the locks: the next one may come too early, and tries
-                // again; what that costs counts.
+                // The outcome arrives before the locks are released, so the next transaction may need a retry. That
+                // cost is included.
                 while coordinator.commit(coordinator.begin(), branches.to_vec()).await.unwrap() != Outcome::Commit {}
                 latencies.push(asked.elapsed());
             }

@@ -1,5 +1,5 @@
-//! A coordinator dies after its decision is durable and before anybody has heard it. Started again from its log, it
-//! finishes: `cargo run -p triune-txn --features driver --example recovery`
+//! A coordinator dies after its decision is durable and before any participant receives it. Started again from its log,
+//! it finishes: `cargo run -p triune-txn --features driver --example recovery`
 
 #![allow(clippy::print_stdout, reason = "an example")]
 
@@ -25,7 +25,7 @@ async fn start(net: &MemNetwork, dir: &str, id: u64, shop: &Arc<KvStore>) -> Don
 #[tokio::main]
 async fn main() -> Done<()> {
     let dir = std::env::temp_dir().join(format!("triune-recovery-{}", std::process::id()));
-    let dir = dir.to_str().ok_or("the directory's name is no text")?;
+    let dir = dir.to_str().ok_or("the directory's name is not UTF-8")?;
     let net = MemNetwork::new(MemConfig::default());
     let [one, two, three] = [1, 2, 3].map(|_| Arc::new(KvStore::new(Arc::new(MemStore::new()), Table(1))));
     let _sites = (start(&net, dir, 1, &one).await?, start(&net, dir, 2, &two).await?);
@@ -36,7 +36,7 @@ async fn main() -> Done<()> {
         let (coordinator, work) = (coordinator.clone(), work().into());
         async move { coordinator.commit(txn, work).await }
     });
-    // While the promises are being written: from now on nobody hears the coordinator.
+    // Cut off the coordinator while the votes are being logged.
     while one.prepared() + two.prepared() < 2 {
         tokio::task::yield_now().await;
     }

@@ -12,9 +12,9 @@
 //! and writes the results with one sync.
 //!
 //! 1. An effect is executed only when the write it waits for is durable ([`Gate`](crate::commit::Gate)).
-//! 2. Operations on one transaction reach the resource one after the other; a panic or an error there is an answer,
-//!    and touches no other transaction.
-//! 3. After a failed write nothing is written any more: clients hear [`CommitError::Stopped`], the driver ends.
+//! 2. Operations on one transaction reach the resource one at a time. A panic or error there affects only that
+//!    transaction.
+//! 3. After a failed write, clients get [`CommitError::Stopped`] and the driver stops without writing again.
 //! 4. Every queue is bounded ([`DriverConfig`]). When [`Limits::held_bytes_max`](crate::commit::Limits) bytes are
 //!    waiting for a full disk, the node votes no. At twice that, it stops processing messages until space is available.
 
@@ -62,7 +62,7 @@ pub struct DriverConfig {
     /// How long to delay a record that only an acknowledgement depends on, so that it can share a sync. Keep it well
     /// below `Config::resend`. Default 2 ms.
     pub ack_delay: Nanos,
-    /// How long a record nobody waits for may stay unwritten. Default 20 ms.
+    /// How long an unforced record may stay unwritten. Default 20 ms.
     pub lazy_flush: Nanos,
     /// Receives [`Event`]s. The default logs them at `warn`.
     pub on_event: EventFn,
@@ -71,7 +71,7 @@ pub struct DriverConfig {
 }
 
 impl DriverConfig {
-    /// The defaults around a machine configuration.
+    /// Creates a default configuration for the given machine settings.
     pub fn new(machine: Config) -> Self {
         let origin = Instant::now();
         Self {
@@ -116,7 +116,7 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// What the embedder does next.
+    /// Returns whether and when to retry.
     pub const fn advice(&self) -> Advice {
         match self {
             Self::Resource { .. } | Self::Thread(_) => Advice::Wait,
@@ -126,7 +126,7 @@ impl StartError {
     }
 }
 
-/// What a driver has done since it started.
+/// Counters since the driver started.
 #[derive(Debug, Default)]
 pub struct DriverStats {
     syncs: AtomicU64,
@@ -154,8 +154,8 @@ impl DriverStats {
 /// Recovers one node's machines from the log and starts them on a new thread. On return, the resource has restored its
 /// prepared branches and unfinished transactions are resuming.
 ///
-/// The driver runs until it is stopped or every [`DriverHandle`] is dropped. `resource` is needed where
-/// [`Role::Participant`] is played; its futures are polled on that thread, in a tokio runtime of its own.
+/// The driver runs until it is stopped or every [`DriverHandle`] is dropped. [`Role::Participant`] requires `resource`;
+/// its futures are polled on that thread, in a tokio runtime of its own.
 ///
 /// # Errors
 /// If the log is damaged or invalid, or the resource cannot restore a prepared branch. See [`StartError::advice`].
@@ -203,18 +203,17 @@ where
                 if is_ready { site.run(commands, answers).await } else { DriverExit::Stopped }
             })
         };
-        // The machines are gone with the thread: nobody sees what a panic left half done.
+        // A panic drops the machines, so their partial state is never observed.
         let how = catch_unwind(AssertUnwindSafe(run)).unwrap_or(DriverExit::Panicked);
         exit.send_replace(Some(how));
     })?;
-    // A panic on the way is what the handle's exit says.
+    // A panic during startup is reported by the handle's `exit`.
     if let Ok(Err(error)) = has_started.await {
         return Err(error);
     }
     Ok(DriverHandle::new(requests, exited, coordinator, stats))
 }
 
-/// A request to commit ended in an error.
 impl From<CommitError> for CommitFailure {
     fn from(error: CommitError) -> Self {
         Self::Refused(error)

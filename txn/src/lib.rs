@@ -55,8 +55,8 @@
 //! assert_eq!(answer, Some(Ok(Outcome::Commit)));
 //! # }
 //! ```
-//! With the driver it is `driver::spawn` at each node and `DriverHandle::commit` at the
-//! coordinator's: see `examples/transfer.rs`, `examples/recovery.rs` and `examples/nonblocking.rs`.
+//! With the driver, call `driver::spawn` at each node and `DriverHandle::commit` at the coordinator's: see
+//! `examples/transfer.rs`, `examples/recovery.rs` and `examples/nonblocking.rs`.
 //!
 //! **Duties of the embedder**, if it runs machines itself rather than with the driver:
 //! 1. Recover each machine from its own log, and execute the resulting effects.

@@ -211,7 +211,7 @@ struct Awkward {
     flushes: AtomicUsize,
     /// Lets those that hang come back.
     release: tokio::sync::Notify,
-    /// What it says when it is to take a branch up again.
+    /// The error that it returns from `recover`.
     recovers: Mutex<Option<ResourceError>>,
 }
 
@@ -277,7 +277,7 @@ async fn a_resource_that_errs_hangs_or_panics_aborts_its_own_transaction_and_no_
     // While one hangs, others go on.
     let other = coordinator.commit(coordinator.begin(), vec![put(2, "d")]);
     assert_eq!(tokio::join!(hanging, other), (Ok(Outcome::Abort), Ok(Outcome::Commit)));
-    // A resource that cannot commit is told again until it does.
+    // A failed commit is retried until it succeeds.
     hangs.hangs.store(false, Ordering::SeqCst);
     hangs.fails_to_commit.store(3, Ordering::SeqCst);
     while coordinator.commit(coordinator.begin(), impatient("e")).await != Ok(Outcome::Commit) {}
@@ -291,7 +291,7 @@ async fn a_resource_that_errs_hangs_or_panics_aborts_its_own_transaction_and_no_
     assert!(cluster.resource_events() >= 4, "{:?}", cluster.events.lock().unwrap());
 }
 
-/// A resource that cannot flush leaves its redo in the log, is asked again now and then, and holds up nobody.
+/// If a resource cannot flush, its redo data stays in the log and the flush is retried. Transactions continue.
 async fn one_that_cannot_flush_goes_on<P: Protocol<Msg: Send> + Send + 'static>() {
     let cluster = Cluster::new();
     let awkward = Arc::new(Awkward::default());
@@ -425,7 +425,7 @@ async fn fills_its_disk<P: Protocol<Msg: Send> + Send + 'static>() {
     for n in 0..200 {
         let put = |value: Vec<u8>| KvWork::new().put(format!("k{n}"), value);
         let branches = || vec![work(1, put(vec![0; 4 << 10])), work(2, put(vec![0]))];
-        // Where the others go on without who is silent, making room may cost an abort.
+        // In protocols that time out silent sites, making room may cause an abort.
         while one.commit(one.begin(), branches()).await != Ok(Outcome::Commit) {}
     }
 }
@@ -624,7 +624,7 @@ async fn a_branch_the_resource_lost_counts_as_aborted_by_hand_and_one_it_cannot_
     assert_eq!(coordinator.forget(Role::Coordinator, txn).await, Ok(Ok(())));
 }
 
-/// A branch in doubt at a participant whom nobody hears is settled, survives a crash as settled, and is seen to.
+/// An isolated participant's in-doubt branch is settled manually, survives a crash and is cleared.
 async fn settle_by_hand<P: Protocol<Msg: Send> + Send + 'static>() {
     let cluster = Cluster::hasty();
     let (bank, log) = (kv(), MemLog::new());
@@ -738,6 +738,6 @@ async fn a_log_with_a_changed_byte_is_damaged_and_nothing_starts_on_it() {
     let error = cluster.try_start::<TwoPhase>(NodeId(1), open().unwrap(), Some(kv())).await.unwrap_err();
     assert!(matches!(error, StartError::Log { source: LogError::Damaged { .. }, .. }), "{error}");
     assert_eq!(error.advice(), Advice::GiveUp);
-    // Nobody else is touched.
+    // Other transactions are unaffected.
     assert_eq!(coordinator.commit(coordinator.begin(), vec![put(2, "k")]).await, Ok(Outcome::Commit));
 }

@@ -33,8 +33,8 @@ fn dies(mutant: Mutant, kinds: &[Kind]) {
     assert!(survivors.is_empty(), "{mutant:?} survives in {survivors:?}");
 }
 
-/// The coordinator says *commit* and dies before it is written; up again, it presumes abort, and whoever had not heard
-/// undoes what the others have carried out.
+/// The coordinator sends *commit* and crashes before logging it. After the restart it presumes abort, and the remaining
+/// participants abort.
 #[test]
 fn a_decision_sent_before_it_is_durable_is_found() {
     use Kind::{E3pc, FasterPaxosCommit, PaxosCommit, PresumedAbort, PresumedCommit, PresumedNothing, ThreePhase};
@@ -44,14 +44,14 @@ fn a_decision_sent_before_it_is_durable_is_found() {
     );
 }
 
-/// A coordinator with no record answers the wrong way round: somebody in doubt commits what was aborted.
+/// A coordinator without a record presumes the wrong outcome, so a participant commits an aborted transaction.
 #[test]
 fn a_presumption_read_the_wrong_way_is_found() {
     use Kind::{E3pc, PaxosCommit, PresumedAbort, PresumedCommit};
     dies(Mutant::PresumptionReversed, &[PresumedAbort, PresumedCommit, E3pc, PaxosCommit]);
 }
 
-/// A copy of PREPARE comes when all is over; the branch is done again, held for ever or carried out twice.
+/// A duplicate PREPARE restarts a finished branch, which is then held forever or applied twice.
 #[test]
 fn a_late_prepare_that_joins_is_found() {
     use Kind::{E3pc, PaxosCommit, PresumedAbort, ThreePhase};
@@ -65,7 +65,7 @@ fn a_vote_changed_after_a_timeout_is_found() {
     dies(Mutant::VoteChangedAfterTimeout, &[PresumedAbort, ThreePhase, E3pc, PaxosCommit]);
 }
 
-/// A participant says yes and dies before the promise is written; up again, it has nothing to commit.
+/// A participant votes yes and crashes before logging it, so it has nothing to commit.
 #[test]
 fn a_vote_sent_before_it_is_durable_is_found() {
     use Kind::{E3pc, PaxosCommit, PresumedAbort, ThreePhase};
@@ -78,13 +78,13 @@ fn a_refusal_told_before_it_is_durable_is_found() {
     dies(Mutant::RefusalNotForced, &[Kind::PresumedAbort]);
 }
 
-/// The coordinator forgets a decision that somebody has not heard; asked, it presumes the opposite.
+/// The coordinator forgets an unacknowledged decision, and later presumes the opposite.
 #[test]
 fn a_decision_forgotten_before_all_acknowledged_is_found() {
     dies(Mutant::ForgottenBeforeAcks, &[Kind::PresumedAbort, Kind::PaxosCommit]);
 }
 
-/// A vote that the network doubled stands in for one that was never given.
+/// A duplicated vote is counted in place of a missing one.
 #[test]
 fn a_vote_counted_twice_is_found() {
     use Kind::{E3pc, PaxosCommit, PresumedAbort, ThreePhase};

@@ -2,8 +2,8 @@
 //! transaction: before and after each write of the log, before each message. Plain, and on the disk that forgets what
 //! was not synced.
 //!
-//! The parent is the client: it asks for a transfer, asks again under the same id when the coordinator was killed,
-//! and then looks whether both stores agree with the one outcome it heard, with nobody left in doubt.
+//! The parent is the client. It submits a transfer, retries with the same id if the coordinator is killed, and checks
+//! that all stores match the outcome with no branch in doubt.
 //!
 //! The parent also owns the sites' clocks, and advances them only while all sites are idle. A running site therefore
 //! never times out, however busy the machine is. Three-phase commit is safe only under that condition.
@@ -93,7 +93,7 @@ impl Cluster {
         }
     }
 
-    /// The next line it says to us; `None` when it is dead.
+    /// The site's next reply, or `None` if it is dead.
     fn answer(&mut self, node: u64) -> Option<String> {
         let process = self.processes[node as usize - 1].as_mut()?;
         loop {
@@ -198,7 +198,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until nobody holds anything, and returns how much has moved: by every balance the same.
+    /// Waits until no branch is held, checks that the balances agree, and returns the amount moved.
     fn moved(&mut self) -> i64 {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -214,7 +214,7 @@ impl Cluster {
                 assert!(payees.iter().all(|payee| -payer == *payee), "mixed: {payer}, {payees:?}");
                 return -payer;
             }
-            assert!(Instant::now() < deadline, "somebody stays in doubt");
+            assert!(Instant::now() < deadline, "a participant stays in doubt");
         }
     }
 }

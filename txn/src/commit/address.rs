@@ -12,7 +12,7 @@ pub enum Role {
     Coordinator = 0,
     /// Owns a resource, votes, and applies the outcome.
     Participant = 1,
-    /// Finishes what a coordinator left (termination and recovery protocols), where that is a machine of its own.
+    /// Finishes the transactions of a failed coordinator, in protocols that have a separate machine for this.
     Recovery = 2,
     /// Remembers votes for others (Paxos Commit).
     Acceptor = 3,
@@ -80,9 +80,9 @@ impl Address {
 pub struct TxnId {
     /// Only this node may presume the transaction's outcome.
     pub coordinator: NodeId,
-    /// Which boot of it ([`Recovered::boot`](crate::commit::Recovered)); from 1.
+    /// The coordinator's boot number ([`Recovered::boot`](crate::commit::Recovered)), from 1.
     pub incarnation: u64,
-    /// Which transaction of that boot, from 1.
+    /// The sequence number within that boot, from 1.
     pub seq: u64,
 }
 
@@ -106,7 +106,7 @@ impl TxnId {
 pub struct Mark {
     /// The coordinator's boot number.
     pub incarnation: u64,
-    /// Transaction of that boot.
+    /// The sequence number within that boot, from 1.
     pub seq: u64,
 }
 

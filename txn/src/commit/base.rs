@@ -1,19 +1,19 @@
-//! What coordinators and participants of three-phase commit, E3PC and Paxos Commit say to each other alike: how work
-//! comes, how an outcome is told, and how the coordinator learns that everybody knows it.
+//! The messages that three-phase commit, E3PC and Paxos Commit share. They distribute work, announce outcomes and
+//! collect acknowledgements.
 //!
 //! | message | from → to | when |
 //! |--|--|--|
-//! | `Prepare` | coordinator → participant | the work, who takes part, the low-water mark |
+//! | `Prepare` | coordinator → participant | the work, the participants, the low-water mark |
 //! | `Refused` | participant → coordinator | it has no promise and, durably, will give none |
-//! | `Decide` | whoever decided → participants, coordinator | the outcome |
+//! | `Decide` | deciding site → participants, coordinator | the outcome |
 //! | `Inquire` | participant → anybody | it is in doubt |
 //! | `Collect` | coordinator → participant | outcomes not yet acknowledged, many at a time |
 //! | `Done` | participant → coordinator | these outcomes are durable here |
-//! | `Forgotten` | anybody → who asked | below the low-water mark, and no record |
+//! | `Forgotten` | any site → requester | below the low-water mark, and no record |
 //!
-//! Outcomes are acknowledged in batches, when the coordinator asks (`Config::inquire` after a decision, or as soon as
-//! [`COLLECT_MAX`] wait at one participant): the release of a transaction costs no acknowledgement of its own, as in
-//! Gray and Lamport's count.
+//! Outcomes are acknowledged in batches. The coordinator asks `Config::inquire` after a decision, or as soon as
+//! [`COLLECT_MAX`] are outstanding at one participant. As in Gray and Lamport's count, a transaction therefore needs no
+//! acknowledgement of its own.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_transport::NodeId;
@@ -24,7 +24,7 @@ use super::{Digest, Mark, Outcome, TxnId, WireError};
 /// Outcomes in one `Collect`.
 pub(crate) const COLLECT_MAX: usize = 256;
 
-/// What three protocols say alike.
+/// A message shared by three-phase commit, E3PC and Paxos Commit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Base {
@@ -35,35 +35,35 @@ pub enum Base {
         mark: Mark,
         /// All participants, by node id.
         participants: Vec<NodeId>,
-        /// What the resource is to do.
+        /// The work for the resource.
         body: Bytes,
     },
-    /// This participant never promised, and never will.
+    /// A final no vote.
     Refused { txn: TxnId },
-    /// How a transaction ends.
+    /// Announces the outcome.
     Decide {
         txn: TxnId,
         /// The low-water mark of its coordinator as the sender knows it.
         mark: Mark,
         outcome: Outcome,
     },
-    /// How transactions ended, as far as this participant has not acknowledged.
+    /// The outcomes that this participant has not acknowledged.
     Collect {
         /// The coordinator's low-water mark.
         mark: Mark,
-        /// Which, and how.
+        /// The transactions and their outcomes.
         outcomes: Vec<(TxnId, Outcome)>,
     },
     /// These outcomes are durable here.
     Done { txns: Vec<TxnId> },
-    /// How did it end?
+    /// Requests the outcome.
     Inquire { txn: TxnId },
     /// Below the low-water mark, and no record.
     Forgotten { txn: TxnId },
 }
 
 impl Base {
-    /// The transaction it is about; the first of many.
+    /// Returns the message's transaction, or the first one of a batch.
     pub(crate) fn txn(&self) -> Option<TxnId> {
         match self {
             Self::Prepare { txn, .. }
@@ -136,7 +136,7 @@ impl Base {
         Ok(Some(base))
     }
 
-    /// What exhaustive search must tell apart, participants interchangeable.
+    /// Hashes the message for exhaustive search, treating participants as interchangeable.
     pub(crate) fn digest(&self, to: &mut Digest<'_>) {
         match self {
             Self::Prepare { txn, mark, participants, body } => {
@@ -171,7 +171,7 @@ impl Base {
     }
 }
 
-/// Whether a list is a set in order: not empty, each once.
+/// Whether the list is non-empty and strictly ascending.
 pub(crate) fn is_set(nodes: &[NodeId]) -> bool {
     !nodes.is_empty() && nodes.windows(2).all(|pair| matches!(pair, [a, b] if a < b))
 }

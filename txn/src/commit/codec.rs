@@ -1,7 +1,7 @@
-//! Bytes: fixed little-endian fields, and a cursor that believes no length before it has seen the bytes behind it.
+//! Little-endian encoding, and a cursor that checks every length against the remaining input.
 //!
-//! Decoding allocates no more than a small multiple of the input: a list's count is checked against what is left
-//! before room is made for it, and payloads share the frame's memory.
+//! Decoding allocates at most a small multiple of the input size. A list's count is checked before allocating, and
+//! payloads share the frame's memory.
 
 use std::fmt;
 use std::hash::Hash;
@@ -19,24 +19,24 @@ pub trait Wire: Sized + Clone + fmt::Debug + Eq + Ord + Hash {
     /// Reads what [`Wire::encode`] wrote; payloads share `bytes`' memory.
     ///
     /// # Errors
-    /// When the bytes are none of ours. The frame is dropped, the peer reported.
+    /// If the bytes are malformed. The caller drops the frame and reports the peer.
     fn decode(bytes: Bytes) -> Result<Self, WireError>;
 
-    /// The encoding in a buffer of its own.
+    /// Encodes into a new buffer.
     fn to_bytes(&self) -> Bytes {
         let mut buf = BytesMut::with_capacity(64);
         self.encode(&mut buf);
         buf.freeze()
     }
 
-    /// What exhaustive search must tell apart. The provided form hashes the encoding; a message that names nodes
-    /// overrides it if the search is to treat participants as interchangeable.
+    /// Hashes the message for exhaustive search. The default hashes the encoding. Override it if the message names
+    /// nodes and the search treats participants as interchangeable.
     fn digest(&self, to: &mut Digest) {
         to.bytes(&self.to_bytes());
     }
 }
 
-/// Bytes from a peer or a log that are not what they should be.
+/// Malformed bytes from a peer or a log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -44,16 +44,16 @@ pub enum WireError {
     /// The bytes end before the message does.
     #[error("message truncated")]
     Truncated,
-    /// Bytes are left over behind the message.
+    /// Extra bytes follow the message.
     #[error("{bytes} trailing bytes after the message")]
     Trailing { bytes: usize },
-    /// A field holds what it must not.
+    /// A field has an invalid value.
     #[error("malformed {field}")]
     Malformed { field: &'static str },
     /// Made by a newer version.
     #[error("unknown message kind {kind}")]
     UnknownKind { kind: u8 },
-    /// The frame is of a version this program does not read.
+    /// The frame version is not supported.
     #[error("unsupported frame version {found}")]
     Version { found: u8 },
 }
@@ -79,7 +79,7 @@ impl Cursor {
     /// One byte.
     ///
     /// # Errors
-    /// [`WireError::Truncated`], as all that follow.
+    /// [`WireError::Truncated`].
     pub fn u8(&mut self) -> Result<u8, WireError> {
         self.0.try_get_u8().map_err(|_| WireError::Truncated)
     }
@@ -146,7 +146,7 @@ impl Cursor {
     /// A list with a 16-bit count before it, each element at least `bytes_min` long.
     ///
     /// # Errors
-    /// [`WireError::Truncated`] when so many cannot follow, else what `element` says.
+    /// [`WireError::Truncated`] if the input is too short for the count, or the error of `element`.
     pub fn list<T>(
         &mut self,
         bytes_min: usize,
@@ -175,7 +175,7 @@ impl Cursor {
     /// A transaction id.
     ///
     /// # Errors
-    /// As its fields.
+    /// If the input is truncated or malformed.
     pub fn txn(&mut self) -> Result<TxnId, WireError> {
         Ok(TxnId { coordinator: self.node()?, incarnation: self.u64()?, seq: self.u64()? })
     }
@@ -183,7 +183,7 @@ impl Cursor {
     /// A low-water mark.
     ///
     /// # Errors
-    /// As its fields.
+    /// If the input is truncated or malformed.
     pub fn mark(&mut self) -> Result<Mark, WireError> {
         Ok(Mark { incarnation: self.u64()?, seq: self.u64()? })
     }
@@ -191,7 +191,7 @@ impl Cursor {
     /// An address.
     ///
     /// # Errors
-    /// As its fields.
+    /// If the input is truncated or malformed.
     pub fn address(&mut self) -> Result<Address, WireError> {
         let role = Role::from_u8(self.u8()?).ok_or(WireError::Malformed { field: "role" })?;
         Ok(Address { node: self.node()?, role })
@@ -200,15 +200,15 @@ impl Cursor {
     /// An outcome.
     ///
     /// # Errors
-    /// As its byte.
+    /// If the input is truncated or malformed.
     pub fn outcome(&mut self) -> Result<Outcome, WireError> {
         Ok(if self.bool("outcome")? { Outcome::Commit } else { Outcome::Abort })
     }
 
-    /// Something that may be absent: a byte 0 or 1, then it.
+    /// An optional value, preceded by a presence byte.
     ///
     /// # Errors
-    /// As its byte, or what `element` says.
+    /// If the presence byte is invalid, or `element` fails.
     pub fn option<T>(
         &mut self,
         element: impl FnOnce(&mut Self) -> Result<T, WireError>,
@@ -260,7 +260,7 @@ pub fn put_outcome(buf: &mut BytesMut, outcome: Outcome) {
     buf.put_u8(u8::from(outcome == Outcome::Commit));
 }
 
-/// Appends something that may be absent.
+/// Appends an optional value, preceded by a presence byte.
 pub fn put_option<T>(buf: &mut BytesMut, option: Option<T>, element: impl FnOnce(&mut BytesMut, T)) {
     buf.put_u8(u8::from(option.is_some()));
     if let Some(one) = option {

@@ -1,5 +1,5 @@
-//! The half of a participant that three-phase commit, E3PC and Paxos Commit share: the resource, the log, what is
-//! finished. The protocol's [`BranchState`] defines what a vote guarantees and which sites are queried.
+//! The participant logic that three-phase commit, E3PC and Paxos Commit share: resource calls, logging and finished
+//! branches. The protocol's [`BranchState`] defines what a vote guarantees and which sites are queried.
 //!
 //! ```text
 //!            yes, forced          told, asked, or agreed
@@ -7,13 +7,13 @@
 //!    ╰── no, too late, asked before the promise: a refusal, forced ────────▲
 //! ```
 //!
-//! 1. A promise leaves only when *prepared* is durable, with the redo of the resource in the same record.
-//! 2. A refusal is durable before anybody hears of it: others act on it for ever.
-//! 3. A finished id is kept until its coordinator's mark has passed it, so a late `Prepare` never joins. Below the mark
-//!    nothing is prepared any more.
-//! 4. The log forgets a redo only when the resource has said that its outcome is durable there.
-//! 5. A branch in doubt that an operator settles stays promised, so the protocol goes on as if nobody had; an outcome
-//!    that contradicts is reported, and kept until the operator has seen to it.
+//! 1. A yes vote is sent only after *prepared* is durable. The same record holds the resource's redo data.
+//! 2. A refusal is durable before it is sent, because other sites treat it as final.
+//! 3. A finished id is kept until its coordinator's mark passes it, so a late `Prepare` cannot restart it. Nothing
+//!    below the mark is prepared.
+//! 4. The log drops redo data only after the resource has made the outcome durable.
+//! 5. A branch that an operator settles stays prepared, and the protocol continues. A conflicting outcome is reported
+//!    and kept until the operator clears it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,15 +29,15 @@ use super::{
     Recovered, Redo, ResourceAnswer, ResourceOp, SettleError, Timers, TxnId, TxnView, Vote, WireError,
 };
 
-/// What a protocol keeps about a branch that works or has promised.
+/// Protocol-specific state of a working or prepared branch.
 pub(crate) trait BranchState: Clone + fmt::Debug + Eq {
-    /// Appends what must survive a crash.
+    /// Encodes the durable part.
     fn encode(&self, buf: &mut BytesMut);
     /// Reads what `encode` wrote.
     fn decode(cursor: &mut Cursor) -> Result<Self, WireError>;
-    /// Adds everything that influences the future; `journal` tells of writes which are durable.
+    /// Hashes all state that affects future behaviour. `journal` identifies the durable writes.
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>);
-    /// How it shows, and whose answer is awaited, once promised.
+    /// Returns the phase and the sites whose responses are outstanding.
     fn show(&self, txn: TxnId) -> (Phase, Vec<Address>);
 }
 
@@ -49,20 +49,20 @@ pub(crate) struct Cohort<S> {
     pub(crate) timers: Timers,
     pub(crate) marks: Marks,
     branches: BTreeMap<TxnId, Branch<S>>,
-    /// What the resource was told of branches that are forgotten, and has perhaps not made durable.
+    /// Outcomes of forgotten branches that the resource may not have made durable yet.
     unflushed: BTreeMap<TxnId, Completion>,
-    /// Numbers outcomes as the resource carries them out: the order in which they must be carried out again.
+    /// Numbers outcomes in the order the resource applied them. Recovery replays them in that order.
     completion_count: u64,
-    /// Who settled by hand, and why; kept until the operator has seen to it.
+    /// The operator and reason of each manual decision, until the operator clears it.
     by_hand: BTreeMap<TxnId, Bytes>,
-    /// Branches that are not finished. Invariant: their number.
+    /// The number of unfinished branches.
     live: usize,
-    /// Bytes of redo promised since they were last counted, and those counted then: no fewer than there are.
+    /// An upper bound on the redo bytes held: the last exact count plus all bytes added since.
     held_bytes: usize,
-    /// Outcomes carried out since the resource was last asked to flush, and the bytes of their redo.
+    /// Outcomes applied since the last flush request, and their redo bytes.
     carried: usize,
     carried_bytes: usize,
-    /// Whether room for redo is a reason to flush, so that the log shrinks with it.
+    /// The flush was triggered by a lack of room for redo data, so a checkpoint follows it.
     is_short: bool,
     /// Whether the resource was asked to flush.
     is_flushing: bool,
@@ -78,7 +78,7 @@ struct Branch<S> {
 #[derive(Clone, Debug)]
 enum Stage<S> {
     Working(S),
-    /// `by_hand`: what an operator had the resource do; the promise goes on as if nobody had.
+    /// `by_hand` is an operator's decision. It goes to the resource but does not affect the protocol.
     Prepared {
         branch_state: S,
         redo: Redo,
@@ -92,24 +92,23 @@ enum Stage<S> {
 #[derive(Clone, Debug)]
 struct Finished {
     outcome: Outcome,
-    /// The write that says so.
+    /// The write that records the outcome.
     after: IoSeq,
     told: Completion,
-    /// Whether an operator had told the resource before there was an outcome, perhaps otherwise.
+    /// An operator settled the branch before the outcome was known, possibly differently.
     is_by_hand: bool,
 }
 
-/// What the resource was told to do.
+/// An outcome passed to the resource.
 #[derive(Clone, Debug)]
 struct Completion {
     outcome: Outcome,
-    /// What it needs to do it again; `None` when it has made it durable, or never held anything.
+    /// The data needed to replay it. `None` if it is durable or the resource held nothing.
     redo: Option<Redo>,
-    /// Whether it has carried it out.
     is_applied: bool,
-    /// Whether the flush under way covers it.
+    /// Whether the flush in progress covers it.
     is_covered: bool,
-    /// The order among what it carried out; 0: not yet.
+    /// Its position in the order of application, or 0 if not applied yet.
     number: u64,
 }
 
@@ -128,7 +127,7 @@ impl<S> Stage<S> {
         }
     }
 
-    /// What was done without being told.
+    /// The heuristic outcome, if there is one.
     const fn heuristic(&self) -> Option<Outcome> {
         match self {
             Self::Prepared { by_hand: Some(told), .. } | Self::Finished(Finished { told, is_by_hand: true, .. }) => {
@@ -147,32 +146,31 @@ impl<S> Stage<S> {
     }
 }
 
-/// Where a branch stands.
 #[derive(Debug)]
 pub(crate) enum BranchStatus<'a, S> {
-    /// Nothing is known, and it may yet come.
+    /// Unknown, but its `Prepare` may still arrive.
     Unheard,
-    /// Nothing is known, and the mark says that it is over.
+    /// Unknown and below the low-water mark.
     Forgotten,
-    /// The resource works on it.
+    /// The resource is preparing it.
     Working,
-    /// Promised.
+    /// Voted yes.
     Prepared(&'a mut S),
-    /// Over; the write that says so.
+    /// The outcome and the write that records it.
     Finished(Outcome, IoSeq),
 }
 
-/// What became of a `Prepare`.
+/// The result of handling a `Prepare`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Taken {
-    /// The resource works, or nothing is to be done.
+    /// No response is due yet.
     Nothing,
-    /// The promise was given before: say it again.
+    /// The branch is already prepared. Resend the vote.
     Again,
 }
 
 impl<S: BranchState> Cohort<S> {
-    /// Rebuilds the branches from the log. Promised ones are returned for the protocol to go on with.
+    /// Rebuilds the branches from the log. Returns the prepared ones, which the protocol must resume.
     pub(crate) fn recover<M>(
         config: Arc<Config>,
         now: Nanos,
@@ -207,7 +205,6 @@ impl<S: BranchState> Cohort<S> {
         Ok((cohort, prepared))
     }
 
-    /// Where `txn` stands here.
     pub(crate) fn standing(&mut self, txn: TxnId) -> BranchStatus<'_, S> {
         if !self.branches.contains_key(&txn) && self.marks.covers(txn) {
             return BranchStatus::Forgotten;
@@ -220,7 +217,7 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
-    /// The stance of a branch that has promised.
+    /// The state of a prepared branch.
     pub(crate) fn promised(&mut self, txn: TxnId) -> Option<&mut S> {
         match self.standing(txn) {
             BranchStatus::Prepared(branch_state) => Some(branch_state),
@@ -228,7 +225,7 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
-    /// The stances of all branches that have promised.
+    /// The states of all prepared branches.
     #[cfg(any(feature = "three-phase", feature = "e3pc"))]
     pub(crate) fn promises(&self) -> impl Iterator<Item = &S> {
         self.branches.values().filter_map(|branch| match &branch.stage {
@@ -290,7 +287,7 @@ impl<S: BranchState> Cohort<S> {
         out.resource(ResourceOp::Prepare { txn, body }, IoSeq::NONE);
     }
 
-    /// The resource answers. Returns a branch that has just promised, and the write its promise waits for.
+    /// Handles a resource's response. Returns a newly prepared branch and the write that its vote waits for.
     pub(crate) fn on_resource<M: From<Base>>(
         &mut self,
         now: Nanos,
@@ -303,7 +300,7 @@ impl<S: BranchState> Cohort<S> {
             ResourceAnswer::Recovered { txn, is_held: false } => {
                 out.event(Event::Resource { txn, what: "lost a prepared branch" });
                 if matches!(self.standing(txn), BranchStatus::Prepared(_)) {
-                    // As good as aborted by hand: if that contradicts, the operator hears of it.
+                    // Treat it as a heuristic abort, so that a conflicting outcome is reported.
                     self.become_settled(now, txn, Outcome::Abort, Bytes::from_static(LOST), out);
                 }
             }
@@ -323,7 +320,7 @@ impl<S: BranchState> Cohort<S> {
         out: &mut Effects<M>,
     ) -> Option<(TxnId, IoSeq)> {
         let Some(branch) = self.branches.get_mut(&txn) else {
-            // It must not keep what nobody wants.
+            // The resource must release a branch that was not requested.
             out.event(Event::Resource { txn, what: "answered for an unknown transaction" });
             out.resource(ResourceOp::Finish { txn, outcome: Outcome::Abort }, IoSeq::NONE);
             return None;
@@ -357,14 +354,14 @@ impl<S: BranchState> Cohort<S> {
         Some((txn, after))
     }
 
-    /// Writes the stance of a promised branch.
+    /// Force-writes the state of a prepared branch.
     #[cfg(any(feature = "three-phase", feature = "e3pc"))]
     pub(crate) fn force_branch_state<M>(&mut self, txn: TxnId, out: &mut Effects<M>) -> IoSeq {
         let Some(branch_state) = self.promised(txn).cloned() else { return IoSeq::NONE };
         self.journal.force(Record::Moved { txn, branch_state }.to_bytes(), out)
     }
 
-    /// Refuses a branch that has not promised: it never will. Returns the write the refusal waits for.
+    /// Permanently refuses an unprepared branch. Returns the write that the refusal waits for.
     pub(crate) fn refuse<M: From<Base>>(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<M>) -> IoSeq {
         #[cfg(feature = "mutants")]
         if self.config.has(super::Mutant::RefusalNotForced) {
@@ -386,7 +383,7 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
-    /// Learns how `txn` ends. With `force` the resource is told only when that is durable.
+    /// Records the outcome. With `force`, the resource receives it only after the record is durable.
     pub(crate) fn learn<M>(
         &mut self,
         now: Nanos,
@@ -411,7 +408,7 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
-    /// The coordinator wants to know which outcomes are durable here.
+    /// Reports to the coordinator which outcomes are durable here.
     pub(crate) fn on_collect<M: From<Base>>(
         &mut self,
         now: Nanos,
@@ -451,7 +448,7 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
-    /// Pops what is due. Returns a promised branch whose wait is over; the protocol arms its timer again.
+    /// Handles expired timers. Returns a prepared branch that timed out; the protocol must rearm its timer.
     pub(crate) fn pop_due<M: From<Base>>(&mut self, now: Nanos, out: &mut Effects<M>) -> Option<TxnId> {
         while let Some(txn) = self.timers.pop_due(now) {
             match self.branches.get(&txn).map(|branch| &branch.stage) {
@@ -481,16 +478,14 @@ impl<S: BranchState> Cohort<S> {
         None
     }
 
-    /// Notes a completed write.
     pub(crate) fn on_persisted(&mut self, seq: IoSeq) {
         self.journal.persisted(seq);
     }
 
-    /// Asks the resource to flush when so much was carried out that a checkpoint may pay, or room is short; called at the
-    /// end of each step.
+    /// Requests a flush when a checkpoint is worthwhile or room is short. Called at the end of each step.
     pub(crate) fn flush_if_due<M>(&mut self, out: &mut Effects<M>) {
         self.is_short |= self.carried_bytes >= self.config.limits.held_bytes_max.div_ceil(4);
-        // What is not flushed would fill a checkpoint, and so never let one be due: it is a reason by itself.
+        // Unflushed outcomes enlarge a checkpoint and could postpone it indefinitely, so they trigger a flush too.
         let is_due = self.is_short || self.carried >= self.config.checkpoint_records || self.is_checkpoint_due();
         if self.is_flushing || !is_due {
             return;
@@ -504,12 +499,12 @@ impl<S: BranchState> Cohort<S> {
     }
 
     fn is_checkpoint_due(&self) -> bool {
-        // As many records as a checkpoint would have, or more: one must not make the next one due.
+        // An upper bound on the checkpoint's size, so that one checkpoint does not trigger the next.
         let records = (self.branches.len() + self.unflushed.len()) * 3 + self.marks.iter().count();
         self.journal.is_checkpoint_due(records)
     }
 
-    /// Whether so many bytes of redo more may be kept.
+    /// Whether this much additional redo data fits.
     fn has_room(&mut self, bytes: usize) -> bool {
         let has_room = self.held_bytes.saturating_add(bytes) <= self.config.limits.held_bytes_max;
         self.is_short |= !has_room;
@@ -527,7 +522,6 @@ impl<S: BranchState> Cohort<S> {
         self.branches.values().map(redo).sum::<usize>() + unflushed.map(Bytes::len).sum::<usize>()
     }
 
-    /// A line for each branch.
     pub(crate) fn views(&self) -> Vec<TxnView> {
         let view = |(txn, branch): (&TxnId, &Branch<S>)| {
             let (phase, outcome, waits_for) = match &branch.stage {
@@ -553,7 +547,7 @@ impl<S: BranchState> Cohort<S> {
         self.branches.iter().map(view).collect()
     }
 
-    /// Adds everything that influences the future.
+    /// Hashes all state that affects future behaviour.
     pub(crate) fn digest(&self, to: &mut Digest<'_>) {
         to.bool(self.is_stopped);
         to.bool(self.is_flushing);
@@ -611,11 +605,11 @@ impl<S: BranchState> Cohort<S> {
                 assert!(told.is_applied || told.redo.is_some(), "what is to be carried out can be: {txn:?}");
             }
             let is_by_hand = branch.stage.heuristic().is_some();
-            assert_eq!(is_by_hand, self.by_hand.contains_key(txn), "what was done by hand says by whose: {txn:?}");
+            assert_eq!(is_by_hand, self.by_hand.contains_key(txn), "a manual decision needs an audit note: {txn:?}");
         }
     }
 
-    /// Ends a branch: writes it, tells the resource. `is_told` = the resource must hear of it.
+    /// Logs the end of a branch, and passes the outcome to the resource if `is_told`.
     fn settle<M>(
         &mut self,
         now: Nanos,
@@ -654,8 +648,8 @@ impl<S: BranchState> Cohort<S> {
         after
     }
 
-    /// An operator settles a branch in doubt: the resource is told, and the promise goes on, so that an outcome that
-    /// contradicts is noticed.
+    /// Applies an operator's decision to the resource. The branch stays prepared, so that a conflicting outcome is
+    /// detected.
     pub(crate) fn on_settle<M>(
         &mut self,
         now: Nanos,
@@ -694,7 +688,7 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
-    /// The operator has seen to it.
+    /// The operator has cleared the heuristic outcome.
     pub(crate) fn on_forget<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
         let (result, after) = match self.branches.get_mut(&txn).map(|branch| &mut branch.stage) {
             Some(Stage::Finished(finished)) if finished.is_by_hand => {
@@ -718,7 +712,7 @@ impl<S: BranchState> Cohort<S> {
         let Some(told) = branch.stage.completion_mut() else { return };
         if !is_done {
             if !told.is_applied {
-                // It is told again when its timer falls due: at once would be a loop.
+                // Retry on the timer. An immediate retry would spin.
                 out.event(Event::Resource { txn, what: "could not apply the outcome" });
             }
             return;
@@ -740,8 +734,8 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
-    /// What the resource remembers by itself: a branch whose promise never became durable here was never promised.
-    /// It is refused: the resource is told until it lets go, and work that comes late does not meet it.
+    /// Handles the resource's list of prepared branches. One without a durable *prepared* record never voted yes. It is
+    /// refused and aborted, so that a late `Prepare` cannot revive it.
     fn on_holds<M>(&mut self, now: Nanos, txns: &[TxnId], out: &mut Effects<M>) {
         for txn in txns.iter().copied() {
             match self.standing(txn) {
@@ -755,7 +749,7 @@ impl<S: BranchState> Cohort<S> {
             let Some(Completion { outcome, redo, is_applied, is_covered, .. }) = told else { continue };
             let outcome = *outcome;
             redo.get_or_insert_default();
-            // A flush that is under way covers what was carried out before, not what is to be carried out anew.
+            // A flush in progress does not cover an outcome that must be applied again.
             (*is_applied, *is_covered) = (false, false);
             out.resource(ResourceOp::Finish { txn, outcome }, IoSeq::NONE);
             self.timers.arm(txn, now.after(self.config.resource_timeout));
@@ -774,7 +768,7 @@ impl<S: BranchState> Cohort<S> {
         self.unflushed.retain(|_, told| !(std::mem::take(&mut told.is_covered) && is_done));
         self.held_bytes = self.count_held();
         let shrinks = std::mem::take(&mut self.is_short) && is_done;
-        // One that cannot flush leaves a longer checkpoint: without any it would be asked at every step.
+        // Write a checkpoint even if the flush failed. Otherwise every step would request another flush.
         if shrinks || self.is_checkpoint_due() {
             let records = self.records();
             self.journal.checkpoint(records, out);
@@ -796,8 +790,7 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
-    /// The records that stand for everything known. What the resource has carried out comes first, in the order in
-    /// which it did: it is carried out again in that order.
+    /// Builds a checkpoint. Applied outcomes come first, in the order in which they must be replayed.
     fn records(&self) -> Vec<Bytes> {
         let mut records: Vec<Bytes> = Vec::with_capacity(self.branches.len() * 2);
         records.extend(self.marks.iter().map(|(node, mark)| Record::<S>::Mark { node, mark }.to_bytes()));
@@ -823,7 +816,8 @@ impl<S: BranchState> Cohort<S> {
                     records.extend(told.redo.clone().map(|redo| Record::<S>::Held { txn, redo }.to_bytes()));
                     records.push(Record::<S>::Finished { txn, outcome: *outcome }.to_bytes());
                     if !is_by_hand && told.outcome != *outcome && told.redo.is_some() {
-                        // Settled by hand, and seen to since: what the resource did then, it must do again.
+                        // The operator has cleared this manual decision, but recovery must still replay it at the
+                        // resource.
                         let settled =
                             Record::<S>::Settled { txn, outcome: told.outcome, by: Bytes::new(), is_flushed: false };
                         records.extend([settled.to_bytes(), Record::<S>::Forgotten { txn }.to_bytes()]);
@@ -838,7 +832,7 @@ impl<S: BranchState> Cohort<S> {
         records
     }
 
-    /// Takes one record of the log in; `None` when it contradicts those before.
+    /// Replays one record. Returns `None` if it contradicts earlier records.
     fn replay(&mut self, now: Nanos, record: Record<S>) -> Option<()> {
         match record {
             Record::Prepared { txn, redo, holds, branch_state } => {
@@ -903,7 +897,7 @@ impl<S: BranchState> Cohort<S> {
         Some(())
     }
 
-    /// Gives what the resource is to carry out again its place.
+    /// Assigns an outcome its position in the replay order.
     fn number(&mut self, txn: TxnId) {
         let Some(told) = self.branches.get_mut(&txn).and_then(|branch| branch.stage.completion_mut()) else { return };
         if told.redo.is_some() && told.number == 0 {
@@ -912,8 +906,8 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
-    /// After a crash: the resource carries out again what it may have lost, in the order in which it did, and takes
-    /// back what is in doubt. Returns the promised ones.
+    /// After a crash, replays unflushed outcomes in order and restores in-doubt branches at the resource. Returns the
+    /// prepared branches.
     fn resume<M>(&mut self, now: Nanos, out: &mut Effects<M>) -> Vec<TxnId> {
         let to_redo = |(txn, branch): (&TxnId, &Branch<S>)| {
             let told = branch.stage.told()?;
@@ -945,19 +939,19 @@ impl<S: BranchState> Cohort<S> {
 /// A record of a participant's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Record<S> {
-    /// Promised.
+    /// Voted yes.
     Prepared { txn: TxnId, redo: Redo, holds: bool, branch_state: S },
-    /// The protocol's word about a promise changed.
+    /// The protocol state of a prepared branch changed.
     Moved { txn: TxnId, branch_state: S },
-    /// In checkpoints, before the end of a branch that the resource has not made durable.
+    /// Redo data of an unflushed outcome. In checkpoints only, before `Finished`.
     Held { txn: TxnId, redo: Redo },
-    /// Over.
+    /// The branch has an outcome.
     Finished { txn: TxnId, outcome: Outcome },
-    /// An operator had the resource do this. `is_flushed`: the resource has made that durable (checkpoints only).
+    /// An operator's decision. `is_flushed`: the resource has made that durable (checkpoints only).
     Settled { txn: TxnId, outcome: Outcome, by: Bytes, is_flushed: bool },
-    /// The operator has seen to it.
+    /// The operator has cleared the heuristic outcome.
     Forgotten { txn: TxnId },
-    /// In checkpoints: what is below is forgotten.
+    /// A coordinator's low-water mark. In checkpoints only.
     Mark { node: NodeId, mark: Mark },
 }
 
@@ -1030,19 +1024,19 @@ impl<S: BranchState> Record<S> {
     }
 }
 
-/// Bytes of an operator's words that are kept.
+/// The length at which an operator's audit note is truncated.
 const AUDIT_BYTES_MAX: usize = 1_024;
-/// Who settles a branch that its resource has lost.
+/// The audit note for a branch that its resource has lost.
 const LOST: &[u8] = b"the resource has lost the branch";
 
-/// Adds how many writes are under way.
+/// Hashes the number of writes in progress.
 pub(crate) fn digest_journal(journal: &Journal, to: &mut Digest<'_>) {
     let last = journal.last();
     let pending = (0..=last.0).take_while(|back| !journal.is_durable(IoSeq(last.0 - back))).count();
     to.u64(pending as u64);
 }
 
-/// Adds whether a write is durable, or how many came after it: its number says nothing about the future.
+/// Hashes a write's durability and relative position. Its absolute number does not affect behaviour.
 pub(crate) fn digest_write(journal: &Journal, seq: IoSeq, to: &mut Digest<'_>) {
     to.u64(if journal.is_durable(seq) { u64::MAX } else { journal.last().0 - seq.0 });
 }

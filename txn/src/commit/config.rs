@@ -7,7 +7,7 @@ use super::{Branch, CommitError, Outcome};
 /// The settings of a state machine. [`Config::validate`] checks them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The node this machine is at.
+    /// The local node.
     pub node: NodeId,
     /// Limits on request size, concurrency and memory.
     pub limits: Limits,
@@ -29,7 +29,7 @@ pub struct Config {
     pub two_phase: TwoPhaseOptions,
     /// Paxos Commit's sites.
     pub paxos: PaxosOptions,
-    /// A bug to run with; absent from production.
+    /// An injected bug, for tests only.
     #[cfg(feature = "mutants")]
     pub mutant: Option<super::Mutant>,
 }
@@ -133,7 +133,7 @@ impl Default for PaxosOptions {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ConfigError {
-    /// An id of 0 names nobody.
+    /// Node id 0 is reserved.
     #[error("node id must not be 0")]
     NodeZero,
     /// A limit or duration of 0 would prevent progress.
@@ -145,7 +145,7 @@ pub enum ConfigError {
     /// A value is smaller than another setting requires.
     #[error("{field} must be at least {min}")]
     TooSmall { field: &'static str, min: usize },
-    /// Without a majority nothing is chosen; an even number tolerates no more than the odd one below it.
+    /// The number of acceptors must be odd. An even number tolerates no additional failure.
     #[error("the acceptors must be distinct and odd in number; found {count}")]
     Acceptors { count: usize },
 }
@@ -158,7 +158,7 @@ const REQUEST_BYTES_BOUND: usize = 64 << 20;
 /// Bound of [`Limits::held_bytes_max`]: a checkpoint and a turn's promises fit one batch of the log.
 const HELD_BYTES_BOUND: usize = 96 << 20;
 
-/// Bound of [`PaxosOptions::reserve`]: what a crash may leave to close.
+/// Bound of [`PaxosOptions::reserve`]: it limits the ids to resolve after a crash.
 pub(super) const RESERVE_BOUND: u64 = 65_536;
 
 impl Default for Limits {
@@ -174,10 +174,10 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Whether a transaction of these branches may be begun.
+    /// Checks a request against the limits.
     ///
     /// # Errors
-    /// Which limit it breaks.
+    /// The limit that it violates.
     pub fn check(&self, branches: &[Branch]) -> Result<(), CommitError> {
         if branches.is_empty() {
             return Err(CommitError::Empty);
@@ -220,7 +220,7 @@ impl Config {
     /// Checks the values and their relations.
     ///
     /// # Errors
-    /// The first that does not hold.
+    /// The first invalid setting.
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.node.0 == 0 {
             return Err(ConfigError::NodeZero);

@@ -1,7 +1,7 @@
-//! A hash of state for exhaustive search: two 64-bit lanes, the same on every machine, clocks left out by its users.
+//! A portable 128-bit state hash for exhaustive search. Callers leave clocks out of it.
 //!
-//! It may rename nodes on the way, so that a search can treat participants as interchangeable: hash under every
-//! renaming and keep the least. Collections ordered by node id are hashed with [`Digest::unordered`] for that reason.
+//! It can rename nodes, so that a search can treat participants as interchangeable: hash under every renaming and keep
+//! the least. Collections ordered by node id are hashed with [`Digest::unordered`] for that reason.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use triune_transport::NodeId;
 
 use super::{Address, Mark, Outcome, TxnId};
 
-/// The hash so far.
+/// An incremental hasher.
 #[derive(Clone, Debug)]
 pub struct Digest<'a> {
     low: u64,
@@ -40,7 +40,7 @@ impl<'a> Digest<'a> {
         self.high = mix(self.high.rotate_left(23) ^ n.wrapping_mul(0xff51_afd7_ed55_8ccd));
     }
 
-    /// Adds a truth.
+    /// Adds a boolean.
     pub const fn bool(&mut self, b: bool) {
         self.u64(b as u64);
     }
@@ -92,7 +92,7 @@ impl<'a> Digest<'a> {
         self.u64(count);
     }
 
-    /// Adds a set: the order in which its elements come does not show.
+    /// Adds a set, independently of the order of its elements.
     pub fn unordered<T>(&mut self, set: impl IntoIterator<Item = T>, mut one: impl FnMut(&mut Self, T)) {
         let (mut count, mut low, mut high) = (0, 0_u64, 0_u64);
         for element in set {

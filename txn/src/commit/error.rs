@@ -1,4 +1,4 @@
-//! What can go wrong, and what the caller does next.
+//! Errors, with advice for the caller.
 
 use triune_transport::NodeId;
 
@@ -7,11 +7,11 @@ use super::{ConfigError, Outcome, Role, WireError};
 /// What to do about an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Advice {
-    /// Ask again now, under the same id.
+    /// Retry now with the same id.
     Retry,
-    /// Ask again under the same id when time has passed: something must finish or come back first.
+    /// Retry later with the same id.
     Wait,
-    /// Asking again will not help.
+    /// Retrying will not help.
     GiveUp,
 }
 
@@ -65,7 +65,7 @@ pub enum CommitError {
 }
 
 impl CommitError {
-    /// What the caller does next.
+    /// Returns whether and when to retry.
     pub const fn advice(&self) -> Advice {
         match self {
             Self::Busy { .. } | Self::Stopped => Advice::Wait,
@@ -79,7 +79,7 @@ impl CommitError {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SettleError {
-    /// Nothing is known of it here. Look at the other sites.
+    /// The transaction is unknown here. Check the other sites.
     #[error("unknown transaction")]
     Unknown,
     /// It is already decided, and the decision is final.
@@ -88,13 +88,13 @@ pub enum SettleError {
     /// It is not in doubt: it may still be decided in the ordinary way. Wait.
     #[error("the transaction is not in doubt")]
     NotInDoubt,
-    /// This role settles nothing by hand: settle it at the participants.
+    /// This role does not take manual decisions. Settle the transaction at the participants.
     #[error("this role cannot settle transactions")]
     NotHere,
 }
 
 impl SettleError {
-    /// What the operator does next.
+    /// Returns whether and when to retry.
     pub const fn advice(&self) -> Advice {
         match self {
             Self::NotInDoubt => Advice::Wait,
@@ -117,15 +117,15 @@ pub enum RecoverError {
     /// A record is damaged or belongs to another role. Restore the log before starting.
     #[error("record {index} of the log: {source}")]
     Record {
-        /// Which record, from 0.
+        /// The record's position, from 0.
         index: usize,
-        /// What is wrong with it.
+        /// The decoding error.
         source: WireError,
     },
     /// The records are inconsistent. Restore the log before starting.
     #[error("log record {index} is inconsistent with earlier records")]
     Contradiction {
-        /// Which record, from 0.
+        /// The record's position, from 0.
         index: usize,
     },
 }

@@ -1,10 +1,10 @@
-//! A message on its way: version, protocol, roles, then the protocol's own bytes.
+//! The frame around a message: version, protocol and roles.
 //!
 //! ```text
 //!  0        1         2          3        4
 //!  | version| protocol| from role| to role| message …
 //! ```
-//! The nodes are the transport's business; whoever sends cannot claim another's.
+//! Node ids come from the transport, so a sender cannot claim another node's id.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_transport::NodeId;
@@ -19,11 +19,11 @@ pub const FRAME_HEADER_BYTES: usize = 4;
 /// A message of protocol `P` between two roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame<M> {
-    /// Who says it.
+    /// The sender.
     pub from: Address,
-    /// Which role at the receiving node is meant.
+    /// The destination role at the receiving node.
     pub to: Role,
-    /// What.
+    /// The payload.
     pub msg: M,
 }
 
@@ -39,7 +39,7 @@ impl<M: Wire> Frame<M> {
     /// Reads what [`Frame::encode`] wrote and `from` sent.
     ///
     /// # Errors
-    /// When the bytes are no message of `P`.
+    /// If the bytes are not a valid message of `P`.
     pub fn decode<P: Protocol<Msg = M>>(from: NodeId, mut frame: Bytes) -> Result<Self, WireError> {
         if frame.len() < FRAME_HEADER_BYTES {
             return Err(WireError::Truncated);

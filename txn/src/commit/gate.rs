@@ -12,7 +12,6 @@ use triune_storage::IoSeq;
 
 use super::{Address, Effect, Effects, TxnId};
 
-/// Who receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Receiver {
     Peer(Address),
@@ -21,13 +20,13 @@ enum Receiver {
     Operator,
 }
 
-/// What keeps its order.
+/// The unit within which effects stay in order.
 type Line = (Option<TxnId>, Receiver);
 
 /// Effects that wait for a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gate<M> {
-    /// Invariant: never falls.
+    /// Never decreases.
     durable: IoSeq,
     /// Invariant: no queue is empty, and the front of each waits for a write > `durable`.
     lines: BTreeMap<Line, VecDeque<(IoSeq, Effect<M>)>>,

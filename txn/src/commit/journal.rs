@@ -1,24 +1,22 @@
-//! A machine's log as the machine sees it: numbered writes out, records back at recovery, a checkpoint now and then.
+//! A machine's view of its log: numbered writes, recovery and checkpoints.
 
 use bytes::Bytes;
 use triune_storage::IoSeq;
 
 use super::{Effect, Effects};
 
-/// A write to a machine's log. Writes are made in the order they are asked.
+/// A write to a machine's log. Writes must be executed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogWrite {
     /// Its number, dense per machine.
     pub seq: IoSeq,
-    /// Whether somebody waits: sync now. Otherwise it may wait for the next write that is forced (or a pause), and a
-    /// crash may lose it.
+    /// Sync now. An unforced write may be delayed until the next sync, and a crash may lose it.
     pub force: bool,
-    /// Whether it may wait a moment for company although it is forced: no client and no vote waits for it, only an
-    /// acknowledgement that lets somebody forget.
+    /// The write is forced, but may wait briefly to share a sync, because only an acknowledgement depends on it.
     pub may_wait: bool,
-    /// A checkpoint: once durable, `records` stand for everything written before.
+    /// A checkpoint: once durable, `records` replace everything written before.
     pub replaces: bool,
-    /// What is written, opaque here. All or none.
+    /// Opaque records, written atomically.
     pub records: Vec<Bytes>,
 }
 
@@ -27,9 +25,9 @@ pub struct LogWrite {
 pub struct Recovered {
     /// The records since the last checkpoint, that of the checkpoint included, in the order they were written.
     pub records: Vec<Bytes>,
-    /// The number of the last write found; numbering goes on after it.
+    /// The number of the last write found. Numbering continues after it.
     pub last_seq: IoSeq,
-    /// Which opening of this log this is, from 1; larger than every earlier one. A coordinator's incarnation.
+    /// Increases each time the log is opened, from 1. A coordinator uses it as its incarnation.
     pub boot: u64,
 }
 
@@ -37,7 +35,7 @@ pub struct Recovered {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Journal {
     last: IoSeq,
-    /// The last write that is forced: what is before it needs no forcing of its own.
+    /// The last forced write. Its sync also covers all earlier writes.
     forced: IoSeq,
     durable: IoSeq,
     records: usize,
@@ -47,7 +45,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Goes on behind what was recovered; a checkpoint is due every `records_max` records.
+    /// Continues after the recovered writes. A checkpoint is due every `records_max` records.
     pub const fn recovered(from: &Recovered, records_max: usize) -> Self {
         Self {
             last: from.last_seq,
@@ -59,7 +57,7 @@ impl Journal {
         }
     }
 
-    /// Writes a record that somebody waits for; returns what to wait for.
+    /// Force-writes a record and returns the write's number.
     pub fn force<M>(&mut self, record: Bytes, out: &mut Effects<M>) -> IoSeq {
         self.write(vec![record], Urgency::Forced, false, out)
     }
@@ -69,29 +67,29 @@ impl Journal {
         self.write(vec![record], Urgency::Soon, false, out)
     }
 
-    /// Writes several records, all or none, that somebody waits for; returns what to wait for.
+    /// Force-writes several records atomically and returns the write's number.
     pub fn force_all<M>(&mut self, records: Vec<Bytes>, out: &mut Effects<M>) -> IoSeq {
         self.write(records, Urgency::Forced, false, out)
     }
 
-    /// Writes a record that nobody waits for.
+    /// Writes a record without forcing it.
     pub fn lazy<M>(&mut self, record: Bytes, out: &mut Effects<M>) -> IoSeq {
         self.write(vec![record], Urgency::Lazy, false, out)
     }
 
-    /// Replaces the log by `records`. Nobody waits for it.
+    /// Replaces the log with `records`, without forcing the write.
     pub fn checkpoint<M>(&mut self, records: Vec<Bytes>, out: &mut Effects<M>) -> IoSeq {
         (self.records, self.is_full) = (0, false);
         self.write(records, Urgency::Lazy, true, out)
     }
 
-    /// Whether the write `seq` is forced, or written before one that is: it will be durable without further ado.
+    /// Whether the write `seq` or a later one is forced.
     pub fn is_forced(&self, seq: IoSeq) -> bool {
         seq <= self.forced
     }
 
-    /// Whether so much was written since the last checkpoint that another pays. `live` is what one would write now: a
-    /// checkpoint that frees less than half is not worth it, unless the log is full.
+    /// Whether a checkpoint of `live` records is worthwhile. It must free at least half of the log, unless the log is
+    /// full.
     pub const fn is_checkpoint_due(&self, live: usize) -> bool {
         self.is_full || self.records >= self.records_max && self.records >= live.saturating_mul(2)
     }
@@ -130,7 +128,6 @@ impl Journal {
     }
 }
 
-/// Who waits for a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Urgency {
     Forced,

@@ -1,15 +1,15 @@
-//! The half of a coordinator that three-phase commit, E3PC and Paxos Commit share: who may begin what, which outcomes
-//! are remembered, who has acknowledged them, and the low-water mark. How a decision comes about is the protocol's.
+//! The coordinator logic that three-phase commit, E3PC and Paxos Commit share: admission, remembered outcomes,
+//! acknowledgements and the low-water mark. Each protocol makes its own decisions.
 //!
 //! ```text
 //!             decided, told        all acknowledged        beyond `remembered_max`
 //! OPEN ─────────────────▶ DECIDED ─────────────────▶ ENDED ──────────────────────▶ below the mark
 //! ```
 //!
-//! 1. One id, one request: asked again, it is answered and not done again.
-//! 2. The mark never passes a transaction that somebody has not acknowledged, nor one whose outcome is not durable here:
-//!    below the mark nobody else remembers it, and a crash must not leave this coordinator asking for ever.
-//! 3. Every list is bounded: `transactions_max` that are not ended, `remembered_max` that are.
+//! 1. A repeated request is answered but not executed again.
+//! 2. The mark passes a transaction only when its outcome is durable here and all participants have acknowledged it.
+//!    Other sites forget it below the mark, so this coordinator could not ask them after a crash.
+//! 3. At most `transactions_max` transactions are active, and at most `remembered_max` ended ones are kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,15 +27,14 @@ use super::{
     Recovered, Request, Timers, TxnId, TxnView, WireError,
 };
 
-/// What a protocol's coordinator keeps about an undecided transaction.
 pub(crate) trait CoordinatorState: Clone + fmt::Debug + Eq {
-    /// Appends what must survive a crash.
+    /// Encodes the durable part.
     fn encode(&self, buf: &mut BytesMut);
     /// Reads what `encode` wrote.
     fn decode(cursor: &mut Cursor) -> Result<Self, WireError>;
-    /// Adds everything that influences the future; `journal` tells of writes which are durable.
+    /// Hashes all state that affects future behaviour. `journal` identifies the durable writes.
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>);
-    /// How it shows, and whose answer is awaited.
+    /// Returns the phase and the sites whose responses are outstanding.
     fn show(&self, participants: &[NodeId]) -> (Phase, Vec<Address>);
 }
 
@@ -47,20 +46,20 @@ pub(crate) struct Ledger<C> {
     pub(crate) journal: Journal,
     pub(crate) timers: Timers,
     entries: BTreeMap<TxnId, Entry<C>>,
-    /// Transactions that are not ended. Invariant: exactly those.
+    /// Exactly the transactions that have not ended.
     live: BTreeSet<TxnId>,
-    /// Outcomes written without force, and the write. Invariant: the mark passes none, and none is durable.
+    /// Unforced outcomes that are not durable yet, with their writes. The mark does not pass them.
     unsure: BTreeMap<TxnId, IoSeq>,
-    /// Whose acknowledgement is missing, of what. Invariant: no set is empty; exactly the `missing` of the entries.
+    /// Outstanding acknowledgements by participant. Mirrors the entries' `missing`; no set is empty.
     undone: BTreeMap<NodeId, BTreeSet<TxnId>>,
     /// Ids that may have been given out: boot, first, how many. Only for protocols that begin without a forced write.
     reserved: Vec<(u64, u64, u64)>,
-    /// What is remembered no longer lies below; something that is may lie there too. Invariant: never falls.
+    /// Every evicted outcome is below this. Never decreases.
     floor: Mark,
-    /// The oldest id of an earlier boot that may have been begun, and of which nothing is known. Only for protocols that
-    /// begin without a forced write. Invariant: the mark does not pass it, and it does not fall.
+    /// The oldest unresolved id that an earlier boot may have used. Only for protocols that begin without a forced
+    /// write. It never decreases, and the mark does not pass it.
     unknown: Option<TxnId>,
-    /// How many such ids there are: each may fill a place elsewhere that a new transaction would need.
+    /// The number of such ids. They count towards the limit, because each may occupy a slot at another site.
     lost: usize,
     pub(crate) is_stopped: bool,
 }
@@ -86,16 +85,15 @@ enum Stage<C> {
 /// What to do about a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// Nothing: it is answered, or will be.
+    /// The request is answered, or will be.
     Answered,
-    /// Begin it.
     New,
     /// It may have been begun by an earlier boot that did not write it.
     Lost,
 }
 
 impl<C: CoordinatorState> Ledger<C> {
-    /// Rebuilds the ledger from the log. Undecided transactions are returned for the protocol to go on with.
+    /// Rebuilds the ledger from the log. Returns the undecided transactions, which the protocol must resume.
     pub(crate) fn recover(
         config: Arc<Config>,
         now: Nanos,
@@ -139,12 +137,12 @@ impl<C: CoordinatorState> Ledger<C> {
         Ok((ledger, open))
     }
 
-    /// The timer of the collection of acknowledgements; no transaction has this id.
+    /// The timer key for collecting acknowledgements. No transaction has this id.
     pub(crate) fn collection(&self) -> TxnId {
         TxnId::new(self.config.node, 0, 0)
     }
 
-    /// The timer of what a boot must find out; no transaction has this id.
+    /// The timer key for resolving the ids of earlier boots. No transaction has this id.
     #[cfg(feature = "paxos-commit")]
     pub(crate) fn recovery_scan(&self) -> TxnId {
         TxnId::new(self.config.node, 0, 1)
@@ -167,7 +165,7 @@ impl<C: CoordinatorState> Ledger<C> {
         self.unsure.retain(|_, write| *write > seq);
     }
 
-    /// Judges a request, and answers it where it needs no more.
+    /// Checks a request, and answers it if it is invalid or already decided.
     pub(crate) fn admit<M>(&mut self, request: &Request, out: &mut Effects<M>) -> Admission {
         match self.judge(request) {
             Ok(Some((outcome, after))) => out.reply(request.txn, Ok(outcome), after),
@@ -211,7 +209,7 @@ impl<C: CoordinatorState> Ledger<C> {
         Ok(None)
     }
 
-    /// Enters a new transaction, awaited by a client, and writes it.
+    /// Adds and logs a new transaction for which a client waits.
     pub(crate) fn open<M>(
         &mut self,
         now: Nanos,
@@ -229,7 +227,7 @@ impl<C: CoordinatorState> Ledger<C> {
         self.write(request.txn, force, out)
     }
 
-    /// Enters a transaction of an earlier boot that others have told about.
+    /// Adds a transaction of an earlier boot that another site reported.
     #[cfg(feature = "paxos-commit")]
     pub(crate) fn adopt<M>(
         &mut self,
@@ -249,8 +247,8 @@ impl<C: CoordinatorState> Ledger<C> {
         self.write(txn, false, out);
     }
 
-    /// Others have heard a mark above `txn` that a crash has lost here: it and all before it are over everywhere, and
-    /// how they ended is known no longer, but for those that are remembered.
+    /// Restores a mark above `txn` that other sites know but a crash lost here. All transactions up to `txn` are
+    /// finished everywhere.
     #[cfg(feature = "paxos-commit")]
     pub(crate) fn forget_upto<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
         let Mark { incarnation, seq } = txn.mark();
@@ -268,7 +266,7 @@ impl<C: CoordinatorState> Ledger<C> {
         self.journal.force(Record::<C>::Reserved { boot: self.boot, first, count }.to_bytes(), out)
     }
 
-    /// Every id that an earlier boot may have given out and of which nothing is known, in order.
+    /// The unresolved ids that earlier boots may have used, in order.
     #[cfg(feature = "paxos-commit")]
     pub(crate) fn lost(&self) -> BTreeSet<TxnId> {
         let node = self.config.node;
@@ -281,19 +279,19 @@ impl<C: CoordinatorState> Ledger<C> {
         before.flat_map(ids).filter(is_lost).collect()
     }
 
-    /// The oldest id of which nothing is known, and something may be.
+    /// The oldest unresolved id of an earlier boot.
     #[cfg(feature = "paxos-commit")]
     pub(crate) const fn unknown(&self) -> Option<TxnId> {
         self.unknown
     }
 
-    /// Notes of which ids nothing is known.
+    /// Records which ids are unresolved.
     #[cfg(feature = "paxos-commit")]
     pub(crate) fn set_lost(&mut self, ids: &BTreeSet<TxnId>) {
         (self.unknown, self.lost) = (ids.first().copied(), ids.len());
     }
 
-    /// Of what earlier boots reserved all is known, and below the mark: the next boot need not ask again.
+    /// Records that all ids reserved by earlier boots are resolved and below the mark.
     #[cfg(feature = "paxos-commit")]
     pub(crate) fn close<M>(&mut self, out: &mut Effects<M>) {
         let boot = self.boot;
@@ -301,7 +299,7 @@ impl<C: CoordinatorState> Ledger<C> {
         self.journal.lazy(Record::<C>::Closed { boot }.to_bytes(), out);
     }
 
-    /// Gives up an undecided transaction of which everybody else knows the outcome and nobody remembers it.
+    /// Drops an undecided transaction that all other sites have finished and forgotten.
     #[cfg(feature = "paxos-commit")]
     pub(crate) fn abandon<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
         if self.course(txn).is_none() {
@@ -314,13 +312,13 @@ impl<C: CoordinatorState> Ledger<C> {
         }
     }
 
-    /// Writes how an undecided transaction stands.
+    /// Logs the state of an undecided transaction.
     pub(crate) fn write<M>(&mut self, txn: TxnId, force: bool, out: &mut Effects<M>) -> IoSeq {
         let Some(record) = self.record(txn) else { return IoSeq::NONE };
         if force { self.journal.force(record, out) } else { self.journal.lazy(record, out) }
     }
 
-    /// What the protocol keeps about an undecided transaction.
+    /// The protocol state of an undecided transaction.
     pub(crate) fn course(&mut self, txn: TxnId) -> Option<&mut C> {
         match &mut self.entries.get_mut(&txn)?.stage {
             Stage::Open(course) => Some(course),
@@ -328,7 +326,7 @@ impl<C: CoordinatorState> Ledger<C> {
         }
     }
 
-    /// What the protocol keeps about all undecided transactions.
+    /// The protocol states of all undecided transactions.
     #[cfg(any(feature = "three-phase", feature = "e3pc"))]
     pub(crate) fn courses(&self) -> impl Iterator<Item = &C> {
         self.entries.values().filter_map(|entry| match &entry.stage {
@@ -337,7 +335,7 @@ impl<C: CoordinatorState> Ledger<C> {
         })
     }
 
-    /// Who takes part, as far as the transaction is known.
+    /// The participants, if the transaction is known.
     pub(crate) fn participants(&self, txn: TxnId) -> &[NodeId] {
         self.entries.get(&txn).map_or(&[], |entry| &entry.participants)
     }
@@ -347,7 +345,7 @@ impl<C: CoordinatorState> Ledger<C> {
         from == Address::participant(from.node) && self.participants(txn).binary_search(&from.node).is_ok()
     }
 
-    /// How a decided transaction ended, and what whoever is told waits for.
+    /// Returns the outcome and the write that must be durable before it is announced.
     pub(crate) fn outcome(&self, txn: TxnId) -> Option<(Outcome, IoSeq)> {
         match &self.entries.get(&txn)?.stage {
             Stage::Open(_) => None,
@@ -366,8 +364,8 @@ impl<C: CoordinatorState> Ledger<C> {
         !self.entries.contains_key(&txn)
     }
 
-    /// Decides `txn`: writes it, answers the client, and with `tell` the participants. Everybody waits for the write
-    /// if it is forced.
+    /// Logs the outcome, answers the client and, with `tell`, notifies the participants. These messages wait for a
+    /// forced write.
     pub(crate) fn decide<M: From<Base>>(
         &mut self,
         now: Nanos,
@@ -415,7 +413,7 @@ impl<C: CoordinatorState> Ledger<C> {
         }
     }
 
-    /// Another has decided: adopts it, or reports that this contradicts.
+    /// Adopts another site's decision, or reports a conflict.
     pub(crate) fn learn<M: From<Base>>(
         &mut self,
         now: Nanos,
@@ -468,7 +466,7 @@ impl<C: CoordinatorState> Ledger<C> {
         self.evict();
     }
 
-    /// The timer of the collection: asks everybody for what is missing.
+    /// Requests all outstanding acknowledgements.
     pub(crate) fn on_collection_timeout<M: From<Base>>(&mut self, now: Nanos, out: &mut Effects<M>) {
         let nodes: Vec<NodeId> = self.undone.keys().copied().collect();
         for node in nodes {
@@ -505,9 +503,9 @@ impl<C: CoordinatorState> Ledger<C> {
         }
     }
 
-    /// Replaces the log when that pays; called at the end of each step.
+    /// Writes a checkpoint if it is worthwhile. Called at the end of each step.
     pub(crate) fn checkpoint_if_due<M>(&mut self, out: &mut Effects<M>) {
-        // The log a crash left may hold more than is to be remembered, and nothing new is begun while it is too much.
+        // A recovered log may exceed the limit on remembered outcomes, which would block new transactions.
         self.evict();
         if !self.journal.is_checkpoint_due(self.entries.len() + self.reserved.len() + 1) {
             return;
@@ -524,7 +522,7 @@ impl<C: CoordinatorState> Ledger<C> {
         self.journal.checkpoint(records, out);
     }
 
-    /// A write failed: clients are told, and nothing more is said.
+    /// Fails all waiting clients after a write error. The machine sends nothing afterwards.
     pub(crate) fn stop<M>(&mut self, out: &mut Effects<M>) {
         self.is_stopped = true;
         for (txn, entry) in &mut self.entries {
@@ -534,7 +532,6 @@ impl<C: CoordinatorState> Ledger<C> {
         }
     }
 
-    /// A line for each transaction.
     pub(crate) fn views(&self) -> Vec<TxnView> {
         let view = |(txn, entry): (&TxnId, &Entry<C>)| {
             let (phase, outcome, waits_for) = match &entry.stage {
@@ -561,7 +558,7 @@ impl<C: CoordinatorState> Ledger<C> {
         self.entries.iter().map(view).collect()
     }
 
-    /// Adds everything that influences the future.
+    /// Hashes all state that affects future behaviour.
     pub(crate) fn digest(&self, to: &mut Digest<'_>) {
         to.bool(self.is_stopped);
         to.u64(self.lost as u64);
@@ -611,7 +608,7 @@ impl<C: CoordinatorState> Ledger<C> {
             assert_eq!(is_live, self.live.contains(txn), "live transactions are indexed: {txn:?}");
             live += usize::from(is_live);
             let Stage::Decided { missing, .. } = &entry.stage else { continue };
-            assert!(!missing.is_empty(), "decided, and nobody is missing: {txn:?}");
+            assert!(!missing.is_empty(), "fully acknowledged but not ended: {txn:?}");
             for node in missing {
                 let is_known = self.undone.get(node).is_some_and(|undone| undone.contains(txn));
                 assert!(is_known, "what is missing is indexed: {txn:?}");
@@ -659,7 +656,7 @@ impl<C: CoordinatorState> Ledger<C> {
     }
 }
 
-/// A record of a coordinator's log: how a transaction stands now, in place of how it stood.
+/// A coordinator's log record. It supersedes earlier records of the same transaction.
 enum Record<C> {
     Entry {
         txn: TxnId,
@@ -675,7 +672,7 @@ enum Record<C> {
         first: u64,
         count: u64,
     },
-    /// Of what boots before this one reserved all is known, and below the mark.
+    /// Records that all ids reserved by earlier boots are resolved and below the mark.
     Closed {
         boot: u64,
     },
@@ -763,7 +760,7 @@ impl<C: CoordinatorState> Record<C> {
     }
 }
 
-/// What tells two requests under one id apart; never 0. The order of the branches does not count.
+/// Distinguishes different requests with the same id. Never 0, and independent of the order of branches.
 fn hash_of(request: &Request) -> u128 {
     let mut digest = Digest::default();
     digest.unordered(&request.branches, |to, branch| {

@@ -25,17 +25,17 @@ impl Marks {
         self.0.get(&coordinator).copied().unwrap_or_default()
     }
 
-    /// Whether `txn` lies below its coordinator's mark: finished, and nobody needs its memory.
+    /// Whether `txn` is below its coordinator's mark, and so finished everywhere.
     pub fn covers(&self, txn: TxnId) -> bool {
         txn.mark() < self.of(txn.coordinator)
     }
 
-    /// All of them.
+    /// Iterates over the marks by coordinator.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, Mark)> + '_ {
         self.0.iter().map(|(node, mark)| (*node, *mark))
     }
 
-    /// Adds them to a hash.
+    /// Hashes the marks.
     pub fn digest(&self, to: &mut Digest<'_>) {
         to.unordered(self.iter(), |to, (node, mark)| {
             to.node(node);

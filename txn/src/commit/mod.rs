@@ -2,7 +2,7 @@
 //!
 //! **A protocol** is an enum of its roles' machines that implements [`Protocol`]: `two_phase::TwoPhase`, and beside it
 //! `three_phase`, `e3pc` and `paxos_commit`. One driver, one simulator and one exhaustive model run every protocol
-//! through that trait alone, so none of them may need more than it shows.
+//! through that trait alone.
 //!
 //! ```text
 //!  client ── Input::Commit ─▶ ┌─────────────┐ Effect::Send ─▶ machines of other roles, here or at other nodes
@@ -14,7 +14,7 @@
 //! **To add a protocol:**
 //! 1. Write a module with one file per role, each starting with its state table. Add a `Msg` that implements [`Wire`]
 //!    with [`codec`], and an enum of the roles that implements [`Protocol`].
-//! 2. A machine handles many transactions: one [`TxnId`] → one small state. It keeps one timer a transaction in
+//! 2. A machine handles many transactions: one [`TxnId`] → one small state. It keeps one timer per transaction in
 //!    [`Timers`] and writes its log through a [`Journal`], which numbers writes and says when a checkpoint is due.
 //! 3. Set `after` to the journal's [`IoSeq`] on every effect that must wait for a write.
 //! 4. Count retries in attempts (`Config::vote_attempts`), not in elapsed time. Future behaviour must depend only on
@@ -22,8 +22,8 @@
 //! 5. Make `step` total. A late, duplicate, misdirected or invalid message changes nothing or emits
 //!    [`Event::Misbehaved`], and never affects another transaction.
 //!
-//! Sites are told apart by [`Address`]: a node and the role there. One node may play several roles; messages between
-//! them still go through `Send`, and the embedder delivers them.
+//! An [`Address`] identifies a site by node and role. One node may run several roles. Messages between them still go
+//! through `Send`.
 
 mod address;
 #[cfg(any(feature = "three-phase", feature = "e3pc", feature = "paxos-commit"))]

@@ -1,12 +1,12 @@
 //! Known bugs, chosen at run time: the simulator must find each. Absent from production.
 
-/// A bug to run with.
+/// A bug that tests can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Mutant {
     /// A decision leaves the coordinator before it is durable.
     DecisionBeforeDurable,
-    /// A recovered coordinator reads its presumption the wrong way round.
+    /// A recovered coordinator inverts its presumption.
     PresumptionReversed,
     /// A late PREPARE joins a transaction that is finished.
     LatePrepareJoins,
@@ -14,15 +14,15 @@ pub enum Mutant {
     VoteChangedAfterTimeout,
     /// A vote leaves the participant before it is durable.
     VoteBeforeDurable,
-    /// A participant says 'aborted' to a peer before its refusal is durable.
+    /// A participant reports an abort to a peer before its refusal is durable.
     RefusalNotForced,
-    /// The coordinator forgets a decision before everybody has acknowledged it.
+    /// The coordinator forgets a decision before all participants have acknowledged it.
     ForgottenBeforeAcks,
-    /// One vote that came twice counts for two participants.
+    /// A duplicate vote counts for two participants.
     VoteCountedTwice,
-    /// After a crash the resource hears of outcomes by id, not in the order in which they were decided.
+    /// Recovery replays outcomes in id order instead of decision order.
     RedoOutOfOrder,
-    /// The log forgets what a resource needs to commit again before the resource has flushed it.
+    /// The log drops redo data before the resource has flushed.
     RedoForgottenBeforeFlush,
     /// An acceptor that has promised a higher ballot still takes votes of ballot 0.
     VoteAfterPromise,

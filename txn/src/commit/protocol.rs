@@ -12,8 +12,8 @@ use super::{Config, Digest, Effects, Input, RecoverError, Recovered, Role, View,
 
 /// The pure state machine of one role. It handles many transactions concurrently.
 ///
-/// It owns no file, socket, thread or clock. Time comes in as `now`, and everything it wants done goes out as effects.
-/// `Clone` is for exhaustive search. Implemented by an enum over the roles, one file each.
+/// It owns no file, socket, thread or clock. Time comes in as `now`, and all actions go out as effects. `Clone` is for
+/// exhaustive search. Implemented by an enum over the roles, one file each.
 pub trait Protocol: Sized + Clone + fmt::Debug {
     /// The messages that its machines exchange.
     type Msg: Wire;
@@ -56,7 +56,7 @@ pub trait Protocol: Sized + Clone + fmt::Debug {
     /// Panics if an invariant of the machine does not hold. For tests, after every step.
     fn check_invariants(&self);
 
-    /// [`Protocol::digest`] alone.
+    /// Returns the hash of [`Protocol::digest`].
     fn fingerprint(&self) -> u128 {
         let mut digest = Digest::default();
         self.digest(&mut digest);

@@ -1,4 +1,4 @@
-//! One timer a transaction: deadlines, and the earliest of them.
+//! One timer per transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// Arms the timer of `txn`, in place of one that may be armed.
+    /// Arms or resets the timer of `txn`.
     pub fn arm(&mut self, txn: TxnId, deadline: Nanos) {
         self.disarm(txn);
         self.by_txn.insert(txn, deadline);
@@ -50,7 +50,7 @@ impl Timers {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Adds which timers are armed and in which order they fall due, not when.
+    /// Hashes the armed timers in deadline order, without their deadlines.
     pub fn digest(&self, to: &mut Digest<'_>) {
         to.ordered(&self.by_deadline, |to, (_, txn)| to.txn(*txn));
     }

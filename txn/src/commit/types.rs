@@ -10,7 +10,7 @@ use triune_transport::{Nanos, NodeId};
 
 use super::{Address, CommitError, LogWrite, Mark, Role, SettleError, TxnId};
 
-/// How a transaction ends.
+/// Announces the outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Outcome {
     /// No participant applies its branch.
@@ -30,8 +30,8 @@ pub enum Vote {
     ReadOnly,
 }
 
-/// What a resource needs to carry out a prepared branch again after a crash: kept in the participant's log, so that
-/// one forced write serves both. Empty for a resource that keeps its own.
+/// The data that a resource needs to restore a prepared branch after a crash. It shares the participant's forced write.
+/// Empty if the resource has its own log.
 pub type Redo = Bytes;
 
 /// The work of one participant.
@@ -71,7 +71,7 @@ pub enum Input<M> {
     Settle {
         txn: TxnId,
         outcome: Outcome,
-        /// Who and why, for the audit; at most 1 KiB is kept.
+        /// The operator and reason, for the audit. At most 1 KiB is kept.
         by: Bytes,
     },
     /// An operator has resolved a heuristic outcome, so it can be forgotten. Answered by [`Effect::Settled`].
@@ -83,7 +83,7 @@ pub enum Input<M> {
     IoFailed,
 }
 
-/// What a participant asks of its resource. For one transaction asked in order; answered by [`ResourceAnswer`].
+/// A participant's request to its resource, answered by a [`ResourceAnswer`]. Requests for one transaction are ordered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -94,12 +94,12 @@ pub enum ResourceOp {
     Recover { txn: TxnId, redo: Redo },
     /// Apply an outcome. Must be idempotent.
     Finish { txn: TxnId, outcome: Outcome },
-    /// Make every outcome carried out so far durable, so that the log may forget it.
+    /// Make all applied outcomes durable, so that the log can drop their redo data.
     Flush,
 }
 
 impl ResourceOp {
-    /// The transaction it is for, if for one.
+    /// The transaction concerned, if any.
     pub const fn txn(&self) -> Option<TxnId> {
         match self {
             Self::Prepare { txn, .. } | Self::Recover { txn, .. } | Self::Finish { txn, .. } => Some(*txn),
@@ -113,7 +113,7 @@ impl ResourceOp {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ResourceAnswer {
-    /// To [`ResourceOp::Prepare`].
+    /// The response to [`ResourceOp::Prepare`].
     Prepared {
         txn: TxnId,
         vote: Vote,
@@ -123,16 +123,16 @@ pub enum ResourceAnswer {
     /// The response to [`ResourceOp::Finish`]. A failure is retried.
     Finished {
         txn: TxnId,
-        /// Whether it is carried out.
+        /// Whether the resource has applied the outcome.
         is_done: bool,
     },
-    /// To [`ResourceOp::Recover`]: it holds the branch again, or it has lost it.
+    /// The response to [`ResourceOp::Recover`]. The branch is either restored or lost.
     Recovered { txn: TxnId, is_held: bool },
     /// Sent once after startup: the prepared branches that the resource itself has on record.
     Holds { txns: Vec<TxnId> },
-    /// To [`ResourceOp::Flush`].
+    /// The response to [`ResourceOp::Flush`].
     Flushed {
-        /// Whether everything finished before the question is durable.
+        /// Whether all outcomes applied before the request are durable.
         is_done: bool,
     },
 }
@@ -149,36 +149,36 @@ pub enum Effect<M> {
         txn: TxnId,
         to: Address,
         msg: M,
-        /// Not before this write is durable.
+        /// The write that must be durable first.
         after: IoSeq,
     },
     /// Call the resource, and report the result as [`Input::Resource`].
     Resource {
         op: ResourceOp,
-        /// Not before this write is durable.
+        /// The write that must be durable first.
         after: IoSeq,
     },
-    /// Tell every client that asked about this transaction.
+    /// Answer every client that waits for this transaction.
     Reply {
         txn: TxnId,
-        /// How it ended, or why there is no answer.
+        /// The outcome, or the reason for rejecting the request.
         result: Result<Outcome, CommitError>,
-        /// Not before this write is durable.
+        /// The write that must be durable first.
         after: IoSeq,
     },
-    /// Tell the operator what came of [`Input::Settle`] or [`Input::Forget`].
+    /// The response to [`Input::Settle`] or [`Input::Forget`].
     Settled {
         txn: TxnId,
-        /// Done, or why not.
+        /// Whether the operation succeeded.
         result: Result<(), SettleError>,
-        /// Not before this write is durable.
+        /// The write that must be durable first.
         after: IoSeq,
     },
-    /// Something an operator should know. Waits for nothing.
+    /// Report an event to the operator immediately.
     Event(Event),
 }
 
-/// Something an operator should know.
+/// A condition to report to the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -187,15 +187,15 @@ pub enum Event {
     Heuristic {
         txn: TxnId,
         outcome: Outcome,
-        /// Who and why; empty for the configured one.
+        /// The operator and reason. Empty for an automatic decision.
         by: Bytes,
     },
     /// A heuristic outcome conflicts with the decision. An operator must repair the data.
     Damage {
         txn: TxnId,
-        /// Where the heuristic was taken.
+        /// The node that made the heuristic decision.
         node: NodeId,
-        /// What was done there.
+        /// The outcome that it applied.
         taken: Outcome,
         decided: Outcome,
     },
@@ -228,7 +228,7 @@ impl<M> Effects<M> {
         self.push(Effect::Send { txn, to, msg, after });
     }
 
-    /// Appends a question to the resource.
+    /// Appends a request to the resource.
     pub fn resource(&mut self, op: ResourceOp, after: IoSeq) {
         self.push(Effect::Resource { op, after });
     }
@@ -252,21 +252,21 @@ impl<M> Effects<M> {
 /// The state of a transaction at one machine, in terms common to all protocols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
-    /// The resource is doing the work; or a coordinator has not yet begun to ask.
+    /// The resource is preparing, or the coordinator has not requested votes yet.
     Working,
     /// Votes are collected (coordinator), or promises (leader).
     Voting,
     /// Voted yes and waiting for the outcome: in doubt.
     Prepared,
-    /// Voted yes and told that nobody voted no (3PC, E3PC): still in doubt.
+    /// Pre-committed (3PC, E3PC), and still in doubt.
     PreCommitted,
-    /// Told that the quorum turns to abort (E3PC): still in doubt.
+    /// Pre-aborted (E3PC), and still in doubt.
     PreAborted,
     /// A termination or recovery protocol is running.
     Terminating,
-    /// Decided; others are still to be told, or to acknowledge.
+    /// Decided, with notifications or acknowledgements outstanding.
     Deciding,
-    /// Over. Kept so that late messages and repeated questions are answered.
+    /// Complete, and kept to answer late or repeated messages.
     Finished,
 }
 
@@ -284,15 +284,15 @@ pub struct TxnView {
     pub txn: TxnId,
     /// Its progress at this machine.
     pub phase: Phase,
-    /// How it ended, if that is known here.
+    /// The outcome, if known here.
     pub outcome: Option<Outcome>,
-    /// How it was settled here without the coordinator, if it was.
+    /// The outcome applied here without the coordinator, if any.
     pub heuristic: Option<Outcome>,
     /// The operator and reason given to [`Input::Settle`]. Empty unless it was settled manually.
     pub settled_by: Bytes,
     /// The machines whose responses are outstanding.
     pub waits_for: Vec<Address>,
-    /// Since when it is in this phase, by this machine's clock.
+    /// When this phase began, by the local clock.
     pub since: Nanos,
 }
 
@@ -303,7 +303,7 @@ pub struct View {
     pub role: Role,
     /// Its transactions, by id.
     pub txns: Vec<TxnView>,
-    /// The low-water mark it announces; a coordinator's.
+    /// The low-water mark. Coordinators only.
     pub mark: Option<Mark>,
     /// Whether it stopped after a failed write.
     pub is_stopped: bool,

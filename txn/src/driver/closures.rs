@@ -16,8 +16,8 @@ type HeldFn = Arc<dyn Fn() -> Result<Vec<TxnId>, ResourceError> + Send + Sync>;
 
 /// A resource made of functions. They may block: each call runs on a thread of tokio's blocking pool.
 ///
-/// The other side keeps its own prepared transactions: `prepare` returns when they are durable there. `commit` and
-/// `rollback` may be called twice and for transactions the other side no longer knows; they say `Ok` then.
+/// The external system stores its own prepared transactions, and `prepare` returns once they are durable. `commit` and
+/// `rollback` must return `Ok` for repeated calls and unknown transactions.
 #[derive(Clone)]
 pub struct Closures {
     prepare: PrepareFn,
@@ -42,8 +42,7 @@ impl Closures {
         Self { prepare: Arc::new(prepare), commit: Arc::new(commit), rollback: Arc::new(rollback), held: None }
     }
 
-    /// Also lists the prepared transactions the other side holds, so that one prepared just before a crash, and never
-    /// promised, is rolled back.
+    /// Adds a function that lists the prepared transactions. Recovery rolls back those that never voted yes.
     #[must_use]
     pub fn with_held(mut self, held: impl Fn() -> Result<Vec<TxnId>, ResourceError> + Send + Sync + 'static) -> Self {
         self.held = Some(Arc::new(held));

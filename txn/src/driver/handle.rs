@@ -12,7 +12,6 @@ use super::DriverStats;
 use super::log::LogError;
 use crate::commit::{Advice, Branch, CommitError, Outcome, Request, Role, SettleError, TxnId, View};
 
-/// What the embedder asks.
 pub(super) enum Command {
     Commit { request: Request, reply: oneshot::Sender<Result<Outcome, CommitError>> },
     Settle { role: Role, txn: TxnId, outcome: Outcome, by: Bytes, reply: oneshot::Sender<Result<(), SettleError>> },
@@ -29,9 +28,9 @@ pub enum DriverExit {
     Stopped,
     /// The transport was shut down.
     TransportClosed,
-    /// A write failed. Open the log again and start anew.
+    /// A write failed. Reopen the log and restart the driver.
     LogFailed(LogError),
-    /// A machine panicked: a bug. The log is as it was.
+    /// A machine panicked because of a bug. The log is intact.
     Panicked,
 }
 
@@ -48,7 +47,7 @@ pub enum HandleError {
 }
 
 impl HandleError {
-    /// What the caller does next.
+    /// Returns whether and when to retry.
     pub const fn advice(&self) -> Advice {
         match self {
             Self::Busy | Self::Ended => Advice::Wait,
@@ -66,13 +65,13 @@ pub enum CommitFailure {
     /// The driver is busy or has stopped.
     #[error("{0}")]
     Driver(#[from] HandleError),
-    /// No outcome in the time given. The transaction goes on: ask again under the same id.
+    /// The wait timed out, but the transaction continues. Retry with the same id.
     #[error("timed out waiting for the outcome")]
     TimedOut,
 }
 
 impl CommitFailure {
-    /// What the caller does next, always under the same id.
+    /// Returns whether and when to retry. A retry must use the same id.
     pub const fn advice(&self) -> Advice {
         match self {
             Self::Refused(error) => error.advice(),
@@ -108,7 +107,7 @@ impl DriverHandle {
         Self { requests, exited, coordinator, next: Arc::new(AtomicU64::new(1)), stats }
     }
 
-    /// A new transaction's id. Nothing is begun yet.
+    /// Allocates a transaction id without starting any work.
     ///
     /// # Panics
     /// If this node does not run a coordinator.
@@ -122,17 +121,17 @@ impl DriverHandle {
     /// returns that outcome instead.
     ///
     /// # Errors
-    /// [`CommitFailure::advice`] says what to do; asking again under the same id never does the work twice.
+    /// See [`CommitFailure::advice`]. A retry with the same id never repeats the work.
     ///
     /// # Cancel safety
-    /// Once asked, the transaction goes on whether or not anybody waits.
+    /// A submitted transaction continues if the future is dropped.
     pub async fn commit(&self, txn: TxnId, branches: Vec<Branch>) -> Result<Outcome, CommitFailure> {
         let (reply, answer) = oneshot::channel();
         self.ask(Command::Commit { request: Request { txn, branches }, reply })?;
         answer.await.map_err(|_| HandleError::Ended)?.map_err(CommitFailure::Refused)
     }
 
-    /// As [`DriverHandle::commit`], and waits no longer than `limit`.
+    /// Like [`DriverHandle::commit`], with a timeout.
     ///
     /// # Errors
     /// Also [`CommitFailure::TimedOut`].
@@ -146,7 +145,7 @@ impl DriverHandle {
     }
 
     /// Every transaction the machines of this node hold. [`Phase::is_in_doubt`](crate::commit::Phase::is_in_doubt)
-    /// finds those that wait for somebody.
+    /// finds those that wait for an outcome.
     ///
     /// # Errors
     /// If the driver is busy or has stopped.
@@ -156,7 +155,7 @@ impl DriverHandle {
         answer.await.map_err(|_| HandleError::Ended)
     }
 
-    /// Settles an in-doubt transaction by hand. `by` says who and why, and is logged. It may contradict the
+    /// Settles an in-doubt transaction manually. `by` names the operator and reason for the log. It may contradict the
     /// coordinator's decision: then [`Event::Damage`](crate::commit::Event) is reported at both ends.
     ///
     /// # Errors
@@ -190,7 +189,7 @@ impl DriverHandle {
         self.exit().await
     }
 
-    /// Waits for the driver's end.
+    /// Waits until the driver stops.
     pub async fn exit(&self) -> DriverExit {
         let mut exited = self.exited.clone();
         match exited.wait_for(Option::is_some).await {

@@ -6,8 +6,8 @@
 //! ```
 //! 1. One transaction at a time locks a key. A conflicting one is rejected immediately, so deadlock is impossible.
 //! 2. Readers see committed values only.
-//! 3. The store holds the state after some prefix of the commits that were flushed; what came later is in the
-//!    participant's log, and done again after a crash in the same order.
+//! 3. The store holds a flushed prefix of the commits. After a crash, later commits are replayed in order from the
+//!    participant's log.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -144,7 +144,7 @@ pub struct KvStore {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Who holds which key.
+    /// The transaction that holds each key.
     locks: BTreeMap<Bytes, TxnId>,
     /// Invariant: holds the locks of its keys.
     prepared: BTreeMap<TxnId, Prepared>,
@@ -154,13 +154,13 @@ struct State {
 
 #[derive(Debug)]
 struct Prepared {
-    /// Every key it looked at.
+    /// Every key that it read or wrote.
     keys: Vec<Bytes>,
     writes: Writes,
 }
 
 impl KvStore {
-    /// A store in `table` of `store`. Nobody else writes there.
+    /// Uses `table` of `store`, which must have no other writer.
     pub fn new(store: Arc<dyn OrderedStore>, table: Table) -> Self {
         Self { store, table, state: Mutex::default() }
     }
@@ -174,7 +174,7 @@ impl KvStore {
         self.read(&state, key)
     }
 
-    /// The committed number under `key`; absent, or no number: 0.
+    /// Returns the committed number under `key`, or 0 if it is absent or not numeric.
     ///
     /// # Errors
     /// If the underlying store fails.
@@ -198,7 +198,7 @@ impl KvStore {
         }
     }
 
-    /// What the operations write, or why they cannot.
+    /// Computes the writes without applying them.
     fn compute(&self, state: &State, work: &KvWork) -> Result<Writes, ResourceError> {
         let mut writes = Writes::new();
         for op in &work.ops {
@@ -275,7 +275,7 @@ impl Resource for KvStore {
         if keys.is_empty() {
             return Ok(Promise::ReadOnly);
         }
-        // A condition must hold until the end, so its keys stay locked: no read-only vote for it.
+        // A condition must hold until the outcome, so its keys stay locked and the vote cannot be read-only.
         state.lock(txn, &keys)?;
         let redo = encode_redo(&keys, &writes);
         state.prepared.insert(txn, Prepared { keys, writes });
@@ -315,7 +315,7 @@ impl Resource for KvStore {
     }
 }
 
-/// Every key that was locked, and what is written there if anything is.
+/// Encodes each locked key and its new value, if any.
 fn encode_redo(keys: &[Bytes], writes: &Writes) -> Redo {
     let mut buf = BytesMut::new();
     put_list(&mut buf, keys, |buf, key| {

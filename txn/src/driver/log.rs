@@ -1,4 +1,4 @@
-//! Durable decisions: what a driver needs of a log, and a log in memory.
+//! The driver's log interface, and an in-memory implementation.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::commit::{Advice, IoSeq, LogWrite, Recovered, Role};
 
-/// What a log could not do.
+/// A failed log operation.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -16,7 +16,7 @@ pub enum LogError {
     /// The disk is full. Nothing was written and the log is intact; the driver retries later.
     #[error("no space left for the log")]
     NoSpace,
-    /// A write, sync or read failed. Nothing may be written any more: open the log again.
+    /// A write, sync or read failed. Reopen the log before writing again.
     #[error("log failed: {0}")]
     Failed(#[source] Arc<dyn Error + Send + Sync>),
     /// Acknowledged records are lost. Do not start. Restore the log, or retire the node's id and settle its
@@ -26,7 +26,7 @@ pub enum LogError {
 }
 
 impl LogError {
-    /// What the embedder does next.
+    /// Returns whether and when to retry.
     pub const fn advice(&self) -> Advice {
         match self {
             Self::NoSpace => Advice::Wait,
@@ -38,10 +38,10 @@ impl LogError {
 
 /// The log of one node's machines: a stream of records for each role, and a count of its openings.
 ///
-/// It is called from the driver's thread and blocks it: what arrives meanwhile shares the next sync.
+/// Calls block the driver's thread. Inputs that arrive meanwhile share the next sync.
 pub trait DecisionLog: Send + 'static {
-    /// What the machine of `role` finds. Called for each role before the first write. [`Recovered::boot`] is larger
-    /// at each opening, durably so before this returns.
+    /// Returns the records of `role`. Called for each role before the first write. [`Recovered::boot`] must increase
+    /// with each opening, and be durable before this returns.
     ///
     /// # Errors
     /// [`LogError::Damaged`] when records are lost.
@@ -51,7 +51,7 @@ pub trait DecisionLog: Send + 'static {
     /// reserved space, and frees the records that it replaces.
     ///
     /// # Errors
-    /// [`LogError::NoSpace`]: nothing happened, the same call may be made again. Anything else: never call again.
+    /// [`LogError::NoSpace`] means that nothing was written, and the call can be retried. Any other error is final.
     fn commit(&mut self, writes: &[(Role, LogWrite)]) -> Result<(), LogError>;
 
     /// Called once after the last write of a graceful stop.

@@ -1,4 +1,4 @@
-//! What takes part in a transaction: a store, a queue, another database.
+//! The interface to a transactional resource, such as a store, a queue or another database.
 
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,13 +14,13 @@ use crate::commit::{Outcome, Redo, ResourceAnswer, ResourceOp, TxnId, Vote};
 /// What a resource promises when it has prepared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Promise {
-    /// It can commit and can abort, whatever happens. `redo` is what it needs to do so after a crash; it is made
-    /// durable in the participant's log before the vote counts. Empty for a resource that keeps its own.
+    /// The resource can still commit or abort, even after a crash. `redo` is durable in the participant's log before
+    /// the vote is sent. It is empty if the resource has its own log.
     Yes {
         /// Given back by [`Resource::recover`].
         redo: Redo,
     },
-    /// It changed nothing, holds nothing, and does not care how the transaction ends.
+    /// The resource changed nothing, holds no locks and does not need the outcome.
     ReadOnly,
 }
 
@@ -46,7 +46,7 @@ pub enum ResourceError {
 /// calls hang and new work is rejected.
 #[async_trait]
 pub trait Resource: Send + Sync + 'static {
-    /// Does the work so that it can still be undone, and promises.
+    /// Does the work so that it can later be committed or aborted.
     ///
     /// # Errors
     /// The participant votes no.
@@ -56,9 +56,8 @@ pub trait Resource: Send + Sync + 'static {
     /// whose outcome may not be durable. Decided branches then receive their outcome.
     ///
     /// # Errors
-    /// [`ResourceError::Refused`]: it has lost the branch. That counts as aborted by hand: the operator is told, and so
-    /// is the coordinator if it contradicts. [`ResourceError::Failed`], a panic, or no answer in time: the driver does
-    /// not start.
+    /// [`ResourceError::Refused`] means that the branch is lost, which is reported as a heuristic abort. After
+    /// [`ResourceError::Failed`], a panic or a timeout, the driver does not start.
     async fn recover(&self, txn: TxnId, redo: Redo) -> Result<(), ResourceError>;
 
     /// Makes the work visible and releases its locks. Must return `Ok` for repeated calls and forgotten transactions.
@@ -77,7 +76,7 @@ pub trait Resource: Send + Sync + 'static {
     /// already are.
     ///
     /// # Errors
-    /// The log keeps what it has; asked again later.
+    /// The log keeps its redo data, and the flush is retried later.
     async fn flush(&self) -> Result<(), ResourceError> {
         Ok(())
     }
@@ -93,7 +92,7 @@ pub trait Resource: Send + Sync + 'static {
 
 pub(super) type Asked = Pin<Box<dyn Future<Output = ResourceAnswer> + Send>>;
 
-/// Asks `resource`, and puts what it says, or fails to, into the machine's words.
+/// Calls `resource` and converts the result into a machine input.
 pub(super) fn ask(resource: Arc<dyn Resource>, op: ResourceOp) -> Asked {
     Box::pin(async move {
         match op {
@@ -126,7 +125,7 @@ pub(super) fn ask(resource: Arc<dyn Resource>, op: ResourceOp) -> Asked {
     })
 }
 
-/// What a resource that panicked is taken to have said.
+/// The response substituted for a resource that panicked.
 pub(super) fn panicked(op: &ResourceOp) -> ResourceAnswer {
     match op {
         ResourceOp::Prepare { txn, .. } => no(*txn),
@@ -140,7 +139,7 @@ const fn no(txn: TxnId) -> ResourceAnswer {
     ResourceAnswer::Prepared { txn, vote: Vote::No, redo: Redo::new() }
 }
 
-/// The answer if it is there at once; `None`: it must be waited for.
+/// Returns the response if it is ready immediately.
 pub(super) fn poll_once(asked: &mut Asked, op: &ResourceOp) -> Option<ResourceAnswer> {
     let mut context = Context::from_waker(Waker::noop());
     // The future is not polled again after a panic, and the resource is shared behind a reference anyway.

@@ -1,9 +1,8 @@
 //! The thread that owns the machines of a node, and their log.
 //!
-//! A *turn*: wait for something, take what waits (bounded), read the clock, step each input and whatever it causes
-//! here, step passed deadlines, then write all that is due and sync once. What arrives during a sync waits for the
-//! next turn, and shares its sync: a thread of the log's own would add two hand-overs to each forced write, and they
-//! cost more than they save.
+//! In each *turn* the thread takes a bounded batch of inputs, reads the clock, steps the inputs and expired timers, and
+//! writes all due records with one sync. Inputs that arrive during a sync share the next one. A separate log thread
+//! would add two handoffs to each forced write, which costs more than it saves.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -25,33 +24,31 @@ use crate::commit::{
 
 /// Inputs of one kind taken in one turn: enough to share a sync, few enough that deadlines are met.
 const TURN_INPUTS_MAX: usize = 1_024;
-/// How long a full disk is left alone before the next try.
+/// The retry interval while the disk is full.
 const SPACE_RETRY: Nanos = Nanos::from_millis(250);
 /// Bytes of writes that share a batch of the log; a longer write has one of its own.
 const BATCH_BYTES_MAX: usize = 96 << 20;
-/// What a record costs beside its bytes: its place in the log, and what waits for it here.
+/// The overhead per record, in the log and in memory.
 const RECORD_BYTES: usize = 256;
 /// Clients that may wait for one transaction.
 const WAITERS_MAX: usize = 64;
 
-/// Whoever waits for an outcome.
 type Client = oneshot::Sender<Result<Outcome, CommitError>>;
 
-/// Clients that asked for the same work under the same id. The machine answers one asking at a time, so that who asks
-/// for other work under a used id hears of the conflict, and nobody else does.
+/// Clients that submitted identical work under one id. The machine sees one such group at a time, so only clients with
+/// different work get a conflict.
 struct PendingRequest {
     branches: Vec<Branch>,
     clients: Vec<Client>,
 }
 
-/// Whoever waits for a settling.
 type Operator = oneshot::Sender<Result<(), SettleError>>;
 
-/// A machine and what waits for its writes.
+/// A machine and the effects that wait for its writes.
 pub(super) struct Host<P: Protocol> {
     machine: P,
     gate: Gate<P::Msg>,
-    /// What recovery wants done.
+    /// The effects produced by recovery.
     recovery: Effects<P::Msg>,
 }
 
@@ -69,20 +66,19 @@ pub(super) struct Site<P: Protocol> {
     transport: Arc<dyn Transport>,
     completed: UnboundedSender<ResourceAnswer>,
     stats: Arc<DriverStats>,
-    /// What is to be stepped in this turn.
+    /// The inputs of this turn.
     inputs: VecDeque<(Role, Input<P::Msg>)>,
-    /// What is to be written when the log thread is free. Invariant: of each role, only the first replaces.
+    /// Pending writes. Only the first write of each role can be a checkpoint.
     writes: Vec<(Role, LogWrite)>,
-    /// Bytes of writes that came since the disk is full; `None`: it is not.
+    /// Bytes queued since the disk became full, or `None` if it has space.
     held_back: Option<usize>,
-    /// When it is to be written at the latest; `None`: nothing is.
+    /// The deadline of the pending writes, if there are any.
     write_by: Option<Nanos>,
-    /// Operations under way at the resource, and those behind them, by transaction.
+    /// For each transaction with a resource call in progress, the operations queued after it.
     under_way: BTreeMap<Option<TxnId>, VecDeque<ResourceOp>>,
-    /// Invariant: no queue is empty; the machine has been asked for the front of each.
+    /// No queue is empty, and the front of each has been submitted to the machine.
     clients: BTreeMap<TxnId, VecDeque<PendingRequest>>,
     operators: BTreeMap<(Role, TxnId), VecDeque<Operator>>,
-    /// Scratch.
     out: Effects<P::Msg>,
     released: Vec<Effect<P::Msg>>,
 }
@@ -120,7 +116,7 @@ where
         }
     }
 
-    /// Runs until it is stopped or cannot go on; the log is closed when it returns.
+    /// Runs until it is stopped or fails, then closes the log.
     pub(super) async fn run(
         mut self,
         commands: Receiver<Command>,
@@ -129,7 +125,7 @@ where
         let exit = self.serve(commands, completions).await;
         let mut writes = self.writes.as_slice();
         while matches!(exit, DriverExit::Stopped | DriverExit::TransportClosed) && !writes.is_empty() {
-            // Nobody waits for it any more, but the next start need not ask for it.
+            // Writing the remaining records saves inquiries after the next start.
             let (batch, rest) = writes.split_at(batch_len(writes));
             writes = if self.log.commit(batch).is_ok() { rest } else { &[] };
         }
@@ -167,7 +163,7 @@ where
                 }
                 () = pause => {}
             }
-            // What waits elsewhere shares this turn, and so its sync.
+            // Queued commands share this turn's sync.
             while let Ok(command) = commands.try_recv() {
                 asked.push(command);
                 if asked.len() >= TURN_INPUTS_MAX {
@@ -185,10 +181,10 @@ where
         }
     }
 
-    /// The resource takes its branches up again, one after the other; then what else recovery wants is done.
+    /// Restores the resource's branches one at a time, and executes the other effects of recovery.
     ///
     /// # Errors
-    /// When the resource does not say whether it holds a branch: others would be let in where it must hold.
+    /// If the resource cannot confirm whether it holds a branch. Starting anyway could violate that branch's locks.
     pub(super) async fn recover(&mut self) -> Result<(), StartError> {
         let limit = Duration::from(self.config.machine.resource_timeout);
         let roles: Vec<Role> = self.hosts.keys().copied().collect();
@@ -219,7 +215,7 @@ where
         Ok(())
     }
 
-    /// Steps what waits and what that causes here, and writes what is due.
+    /// Processes queued inputs and expired timers, then writes the due records.
     fn turn(&mut self) -> Result<(), LogError> {
         let now = (self.config.clock)();
         self.step_all(now);
@@ -249,7 +245,7 @@ where
         self.released = released;
     }
 
-    /// Writes all that one batch takes with one sync, and lets through what waited for it.
+    /// Writes one batch with one sync, and releases the effects that waited for it.
     fn write(&mut self, now: Nanos) -> Result<(), LogError> {
         let count = batch_len(&self.writes);
         let (batch, rest) = self.writes.split_at(count);
@@ -265,7 +261,7 @@ where
             }
             Err(error) => return Err(error),
         }
-        // A checkpoint may have found room where others do not: once more it would free nothing.
+        // A checkpoint may fit where other writes do not. Requesting another one would free nothing.
         if rest.is_empty() || !batch.iter().any(|(_, write)| write.replaces) {
             self.held_back = None;
         }
@@ -283,14 +279,14 @@ where
         Ok(())
     }
 
-    /// Until the earliest deadline.
+    /// Sleeps until the earliest deadline.
     fn pause(&self) -> impl Future<Output = ()> + use<P> {
         let deadlines = self.hosts.values().filter_map(|host| host.machine.next_deadline());
         let next = deadlines.chain(self.write_by).min();
         let now = (self.config.clock)();
         async move {
             match next {
-                // A timer rounds to whole milliseconds: a little late is on time.
+                // The timer rounds up to a millisecond, which is harmless.
                 Some(next) => tokio::time::sleep(Duration::from(next.since(now))).await,
                 None => std::future::pending().await,
             }
@@ -310,7 +306,7 @@ where
                     *bytes += bytes_of(&write);
                 }
                 if write.replaces {
-                    // What waits before it need not be written.
+                    // The checkpoint supersedes this role's queued writes.
                     self.writes.retain(|(whose, _)| *whose != role);
                     return self.writes.insert(0, (role, write));
                 }
@@ -332,7 +328,7 @@ where
         let frame = Frame { from, to: to.role, msg }.encode::<P>();
         self.stats.sends.fetch_add(1, Ordering::Relaxed);
         if let Err(error) = self.transport.send(to.node, CHANNEL, frame) {
-            // Loss: every protocol asks again.
+            // Every protocol retransmits lost messages.
             tracing::trace!(%error, to = %to.node, "frame not sent");
         }
     }
@@ -432,14 +428,13 @@ where
     fn on_resource_op(&mut self, op: ResourceOp) {
         let txn = op.txn();
         if let Some(behind) = self.under_way.get_mut(&txn) {
-            // Told again while it is still at it: once behind is enough.
+            // Queue a repeated operation only once.
             if !behind.contains(&op) {
                 behind.push_back(op);
             }
             return;
         }
-        // Each is a call the resource has not come back from: what it could not take now it must not be asked. Nor must
-        // it promise what the log has no room for.
+        // Vote no if too many resource calls are outstanding, or the log has no room for the vote.
         let is_busy = self.under_way.len() >= self.under_way_max() || self.holds_back(self.held_back_max());
         if let (ResourceOp::Prepare { txn, .. }, true) = (&op, is_busy) {
             let busy = panicked(&op);
@@ -453,7 +448,7 @@ where
         self.config.machine.limits.transactions_max
     }
 
-    /// Whether so much waits for a full disk that not even refusals may be added.
+    /// Whether the backlog for a full disk is too large even to add refusals.
     fn is_backlog_full(&self) -> bool {
         self.holds_back(self.held_back_max() * 2)
     }
@@ -494,7 +489,7 @@ where
     }
 }
 
-/// How many of `writes` make the next batch. A checkpoint is one by itself: the log may have room for it alone.
+/// The number of writes in the next batch. A checkpoint goes alone, because the log may have room only for it.
 fn batch_len(writes: &[(Role, LogWrite)]) -> usize {
     let mut bytes = 0;
     let shared = writes.iter().take_while(|(_, write)| {
@@ -508,7 +503,7 @@ fn bytes_of(write: &LogWrite) -> usize {
     write.records.iter().map(|record| record.len() + RECORD_BYTES).sum()
 }
 
-/// Asks the resource and waits, but not for ever; a task of its own, so that a panic stays there.
+/// Calls the resource with a timeout, in a separate task that contains a panic.
 async fn ask_and_wait(resource: Arc<dyn Resource>, op: ResourceOp, limit: Duration) -> ResourceAnswer {
     let asked = tokio::spawn(ask(resource, op.clone()));
     match tokio::time::timeout(limit, asked).await {
@@ -517,7 +512,7 @@ async fn ask_and_wait(resource: Arc<dyn Resource>, op: ResourceOp, limit: Durati
     }
 }
 
-/// Has the resource take up a branch it had prepared. It may say that it has lost it, but it must say.
+/// Restores a prepared branch. The resource may report it as lost, but must respond.
 async fn recover_branch(
     resource: Arc<dyn Resource>,
     txn: TxnId,
@@ -543,5 +538,5 @@ async fn recover_branch(
     Ok(ResourceAnswer::Recovered { txn, is_held })
 }
 
-/// All of it is small, and none of it may wait behind another kind.
+/// All messages share one channel, so that no kind has priority over another.
 const CHANNEL: Channel = Channel::Log;

@@ -1,6 +1,6 @@
 //! The log on disk: `triune-storage`'s write-ahead log, a stream for each role.
 //!
-//! A record is an entry; a checkpoint is the stream's hard state, which says up to which entry it stands for all:
+//! Each record is a log entry. A checkpoint is the stream's hard state, and names the last entry that it replaces:
 //!
 //! ```text
 //! state: | version u8 | upto u64 | length u32, record | length u32, record | …
@@ -122,10 +122,10 @@ impl DecisionLog for WalLog {
         if released.is_empty() {
             return Ok(());
         }
-        // Told at once: on a full disk the next write waits for the space.
+        // Release immediately, because the next write may need the space.
         released.into_iter().for_each(|(stream, upto)| wal.release(stream, upto));
         match wal.append_reserved(&[]).and_then(|_| wal.sync()) {
-            // The checkpoint stands, and the next write tells it.
+            // The checkpoint is durable. The next write records the release.
             Ok(()) | Err(WalError::NoSpace) => Ok(()),
             Err(error) => Err(failed(error)),
         }
@@ -152,7 +152,7 @@ fn encode_checkpoint(upto: Index, records: &[Bytes]) -> Bytes {
     buf.freeze()
 }
 
-/// Appends the records; returns the entry up to which they stand for all.
+/// Appends the checkpoint's records, and returns the last entry that they replace.
 fn decode_checkpoint(mut state: Bytes, records: &mut Vec<Bytes>) -> Option<Index> {
     if state.try_get_u8().ok()? != CHECKPOINT_VERSION {
         return None;
@@ -203,7 +203,7 @@ mod tests {
         let mut log = open().unwrap();
         let found = log.recover(Role::Participant).unwrap();
         assert_eq!((found.records, found.last_seq, found.boot), (vec!["ab".into(), "c".into()], IoSeq(3), 2));
-        // The entries a checkpoint stands for are freed: a thousand of them fit in a few segments.
+        // Checkpoints free the entries they replace, so a thousand fit in a few segments.
         for n in 4..1_000 {
             log.commit(&[write(n, n % 10 == 0, &["some record of a transaction"])]).unwrap();
         }

@@ -1,4 +1,4 @@
-//! The coordinator of E3PC: a site without a resource, with a vote of its own log (Keidar, Dolev 1998, 5.1).
+//! The coordinator of E3PC: a site without a resource, which votes with its own log (Keidar, Dolev 1998, 5.1).
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
@@ -13,10 +13,11 @@
 //! | decided | `inquire` passed | `Collect` | decided |
 //! | decided | `Done` of all | write *ended* | ended |
 //!
-//! 1. Nobody hears of a transaction before *begun* is durable, so a crash loses none.
-//! 2. Only while it has not moved may the coordinator abort alone: nobody can be in PC, and after a crash it never leads
-//!    attempt 1 again. Once it has elected another it has stopped voting.
-//! 3. Neither outcome is forced: what leads to it is durable at a quorum, or (abort in W) at nobody.
+//! 1. Nothing is sent before *begun* is durable, so a crash loses no transaction.
+//! 2. The coordinator may abort unilaterally only before its first move. No site can be in PC then, and it never leads
+//!    attempt 1 after a crash. It stops collecting votes when it elects another site.
+//! 3. Outcomes are not forced. They follow from state that is durable at a quorum, or, for an abort in W, from the
+//!    absence of any move.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ use crate::commit::{
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     ledger: Ledger<OpenTxn>,
-    /// Writes about attempts that this site leads, in the order of their numbers.
+    /// Pending writes for attempts that this site leads, in order.
     own_writes: Vec<(IoSeq, TxnId)>,
 }
 
@@ -61,7 +62,7 @@ impl Coordinator {
     /// Rebuilds the machine from its log.
     ///
     /// # Errors
-    /// When the log is none of a coordinator's.
+    /// If the log does not contain valid records of this role.
     pub fn recover(
         config: Arc<Config>,
         now: Nanos,
@@ -76,7 +77,7 @@ impl Coordinator {
         Ok(coordinator)
     }
 
-    /// Takes one input.
+    /// Processes one input.
     pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
             if let Input::Commit(request) = input {
@@ -102,13 +103,13 @@ impl Coordinator {
         self.ledger.timers.next_deadline()
     }
 
-    /// A line for each transaction.
+    /// Returns the status of each transaction.
     pub fn view(&self) -> View {
         let (txns, mark) = (self.ledger.views(), Some(self.ledger.mark()));
         View { role: Role::Coordinator, txns, mark, is_stopped: self.ledger.is_stopped }
     }
 
-    /// Adds everything that influences the future.
+    /// Hashes all state that affects future behaviour.
     pub fn digest(&self, to: &mut Digest<'_>) {
         self.ledger.digest(to);
     }
@@ -148,7 +149,7 @@ impl Coordinator {
             Msg::Voted { .. } => self.on_voted(now, from, txn, out),
             Msg::Base(Base::Refused { .. }) => self.on_refused(now, from, txn, out),
             Msg::Base(Base::Decide { outcome, .. }) => {
-                // Who leads passes on what it hears.
+                // The leader forwards the outcome.
                 let is_leading = self.site(txn).is_some_and(|site| site.lead.is_some());
                 self.ledger.learn(now, from, txn, outcome, is_leading, out);
             }
@@ -164,7 +165,7 @@ impl Coordinator {
         }
     }
 
-    /// A site in doubt asks: the outcome, if there is one.
+    /// Answers a site in doubt, if the outcome is known.
     fn on_asked(&mut self, now: Nanos, from: Address, txn: TxnId, msg: Msg, out: &mut Effects<Msg>) {
         if let Some((outcome, after)) = self.ledger.outcome(txn) {
             let mark = self.ledger.mark();
@@ -187,7 +188,7 @@ impl Coordinator {
         let txn = request.txn;
         match self.ledger.admit(&request, out) {
             Admission::Answered => {}
-            // *Begun* is forced, so an earlier boot did not begin it, and this one will not: its mark has passed it.
+            // *Begun* is forced, so no earlier boot began it. This boot cannot, because the mark has passed it.
             Admission::Lost => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
             Admission::New => {
                 let site = Site::new(self.me());
@@ -230,7 +231,7 @@ impl Coordinator {
 
     fn on_refused(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         if self.ledger.course(txn).is_some() {
-            // It never promised, so nobody moved to PC, and nobody will.
+            // This participant never voted yes, so no site can reach PC.
             self.ledger.decide(now, txn, Outcome::Abort, false, true, out);
         }
         match self.ledger.outcome(txn) {
@@ -268,7 +269,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends the work to those who have not voted, perhaps again.
+    /// Sends or resends the work to participants that have not voted.
     fn prepare(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let (mark, resend) = (self.ledger.mark(), self.ledger.config.resend);
         let participants = self.ledger.participants(txn).to_vec();

@@ -1,15 +1,15 @@
-//! What the sites of E3PC say to each other.
+//! The messages of E3PC.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::commit::codec::{Cursor, put_mark, put_txn};
 use crate::commit::{Base, Digest, Mark, OWN_KINDS, TxnId, Wire, WireError};
 
-/// The number of an attempt to decide. 1 is the coordinator's, at the beginning; whoever recovers takes a higher one.
+/// The number of an attempt to decide. The coordinator starts with 1, and a recovering site picks a higher number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Attempt(pub u32);
 
-/// What an undecided site that voted yes (or coordinates) holds.
+/// The state of an undecided coordinator or prepared participant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum State {
@@ -40,18 +40,18 @@ impl State {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Msg {
-    /// What three protocols say alike.
+    /// A message shared by three-phase commit, E3PC and Paxos Commit.
     Base(Base),
     /// Participant → coordinator: yes.
     Voted { txn: TxnId },
-    /// Recovering site → sites: elect me for this attempt, and say where you stand.
+    /// Recovering site → sites: requests election for this attempt, and the receiver's state.
     Elect {
         txn: TxnId,
         /// The low-water mark of the coordinator as the sender knows it.
         mark: Mark,
         attempt: Attempt,
     },
-    /// Site → recovering site: elected, and this is where it stands.
+    /// Site → recovering site: grants the election and reports its state.
     Report {
         txn: TxnId,
         /// The attempt it is elected for.
@@ -64,9 +64,9 @@ pub enum Msg {
     /// Site → coordinator or recovering site: another has been elected.
     Outdated {
         txn: TxnId,
-        /// What it was asked about.
+        /// The rejected attempt.
         attempt: Attempt,
-        /// What it has elected (the paper's last elected).
+        /// The paper's last elected attempt.
         last_elected: Attempt,
     },
     /// Coordinator or recovering site → sites: move to PC or PA.
@@ -76,12 +76,12 @@ pub enum Msg {
         /// PC or PA.
         state: State,
     },
-    /// Site → who moved it: done.
+    /// Site → leader: acknowledges a `Move`.
     Moved { txn: TxnId, attempt: Attempt },
 }
 
 impl Msg {
-    /// The transaction it is about; the first of many.
+    /// Returns the message's transaction, or the first one of a batch.
     pub(super) fn txn(&self) -> Option<TxnId> {
         match self {
             Self::Base(base) => base.txn(),
@@ -169,7 +169,7 @@ impl Wire for Msg {
     fn digest(&self, to: &mut Digest) {
         match self {
             Self::Base(base) => base.digest(to),
-            // The others name no node but the transaction's coordinator.
+            // The other messages name only the coordinator's node.
             _ => {
                 to.u64(u64::from(OWN_KINDS));
                 to.bytes(&self.to_bytes());

@@ -13,23 +13,23 @@
 //!      │                             ├──────────── Report, Moved ──────────────────▶│ Decide, at a quorum
 //! ```
 //!
-//! **Failure-free commit**, coordinator and N participants in processes of their own, to the last release, from the two
-//! state tables:
+//! **Cost of a failure-free commit** until the last participant releases its locks, with the coordinator and N
+//! participants in separate processes:
 //!
 //! | messages | forced writes | message delays to the decision, to the last release | forced writes on the way |
 //! |--|--|--|--|
 //! | N `Prepare` + N `Voted` + N `Move` + N `Moved` + N `Decide` = **5N** | *begun* + N *prepared* + PC + N PC = **2N + 2** | 4, 5 | 3 |
 //!
-//! The coordinator's own PC is written while the `Move`s travel. Acknowledgements of the outcome come later, many at a
-//! time ([`Base::Collect`](crate::commit::Base)). The sites are the coordinator and the participants, N + 1; a quorum is a
+//! The coordinator's own PC is written while the `Move`s travel. Acknowledgements of the outcome follow in batches
+//! ([`Base::Collect`](crate::commit::Base)). The sites are the coordinator and the participants, N + 1; a quorum is a
 //! majority of them.
 //!
-//! **Survives**: any minority of sites; loss, delay, doubling, reordering, partition. **Blocks**: without a connected
-//! majority. **Never**: a mixed outcome.
+//! **Survives**: any minority of sites; loss, delay, duplication, reordering, partition. **Blocks**: without a
+//! connected majority. **Never**: a mixed outcome.
 //!
-//! Deviations from the paper: see `site` (elections in one round) and `coordinator` (a refusal or silence before attempt
-//! 1 aborts at once); views and their changes are replaced by timers, which decide when somebody recovers and nothing
-//! else.
+//! Deviations from the paper: see `site` (elections in one round) and `coordinator` (a refusal or silence before
+//! attempt 1 aborts at once); views and their changes are replaced by timers, which only determine when recovery
+//! starts.
 
 mod coordinator;
 mod message;
@@ -124,7 +124,7 @@ impl Protocol for E3pc {
     }
 }
 
-/// A connected quorum never blocks here, so nobody settles by hand.
+/// A connected quorum never blocks, so this role takes no manual decisions.
 fn nothing_to_settle(txn: TxnId, out: &mut Effects<Msg>) {
     out.push(Effect::Settled { txn, result: Err(SettleError::NotHere), after: IoSeq::NONE });
 }

@@ -5,7 +5,7 @@
 //! | – | `Prepare` | resource works | WORKING (q) |
 //! | WORKING | resource: yes | force *prepared*, then `Voted` | W |
 //! | WORKING | resource: no, or nothing in time | force *refused*, then `Refused` to the coordinator | finished |
-//! | –, WORKING | `Elect` | force *refused*, then `Decide` abort to who asks | finished |
+//! | –, WORKING | `Elect` | force *refused*, then `Decide` abort to the sender | finished |
 //! | W, PC, PA | `Move` to PC or PA, not outdated | force it, then `Moved` | PC, PA |
 //! | W, PC, PA | `Elect`, not outdated | force the election, then `Report` | same |
 //! | W, PC, PA | `Decide` | write the outcome, resource carries it out | finished |
@@ -14,9 +14,9 @@
 //! | finished | `Prepare` | aborted: `Refused` again; committed: nothing | finished |
 //! | finished | `Collect` | `Done`, when the outcome is durable | finished |
 //!
-//! 1. Votes, elections and moves are durable before they are told.
-//! 2. The outcome is written without force: a quorum holds what leads to it.
-//! 3. A late `Prepare` never joins a finished transaction (see `cohort`).
+//! 1. Votes, elections and moves are durable before they are sent.
+//! 2. The outcome is not forced, because it follows from the state of a quorum.
+//! 3. A late `Prepare` never restarts a finished transaction (see `cohort`).
 
 use std::sync::Arc;
 
@@ -37,16 +37,16 @@ use crate::commit::{
 #[derive(Clone, Debug)]
 pub struct Participant {
     cohort: Cohort<Promise>,
-    /// Writes about attempts that this site leads, in the order of their numbers.
+    /// Pending writes for attempts that this site leads, in order.
     own_writes: Vec<(IoSeq, TxnId)>,
 }
 
-/// What a branch of E3PC knows.
+/// The protocol state of one branch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Promise {
     participants: Vec<NodeId>,
     site: Site,
-    /// Whether the coordinator was asked; next it is recovery's turn.
+    /// The coordinator has been asked, so the next timeout starts recovery.
     has_asked: bool,
 }
 
@@ -54,7 +54,7 @@ impl Participant {
     /// Rebuilds the machine from its log.
     ///
     /// # Errors
-    /// When the log is none of a participant's.
+    /// If the log does not contain valid records of this role.
     pub fn recover(
         config: Arc<Config>,
         now: Nanos,
@@ -69,7 +69,7 @@ impl Participant {
         Ok(participant)
     }
 
-    /// Takes one input.
+    /// Processes one input.
     pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.cohort.is_stopped {
             return;
@@ -117,13 +117,13 @@ impl Participant {
         self.cohort.timers.next_deadline()
     }
 
-    /// A line for each transaction.
+    /// Returns the status of each transaction.
     pub fn view(&self) -> View {
         let is_stopped = self.cohort.is_stopped;
         View { role: Role::Participant, txns: self.cohort.views(), mark: None, is_stopped }
     }
 
-    /// Adds everything that influences the future.
+    /// Hashes all state that affects future behaviour.
     pub fn digest(&self, to: &mut Digest<'_>) {
         self.cohort.digest(to);
     }
@@ -145,7 +145,7 @@ impl Participant {
             }
             Msg::Base(Base::Decide { txn, mark, outcome }) if is_site(from, txn) => {
                 self.cohort.raise_mark(txn.coordinator, mark);
-                // Who leads passes on what it hears.
+                // The leader forwards the outcome.
                 if self.site(txn).is_some_and(|site| site.lead.is_some()) {
                     self.decided(now, txn, outcome, out);
                 } else {
@@ -155,7 +155,7 @@ impl Participant {
             Msg::Base(Base::Collect { mark, outcomes }) if from.role == Role::Coordinator => {
                 self.cohort.on_collect(now, from, mark, &outcomes, out);
             }
-            // Whoever is in doubt has acknowledged nothing, so no mark has passed it: somebody errs, or is late.
+            // The mark cannot pass a branch that is in doubt, so this message is stale or wrong.
             Msg::Base(Base::Forgotten { .. }) => {}
             Msg::Elect { txn, mark, attempt } if is_site(from, txn) => {
                 self.cohort.raise_mark(txn.coordinator, mark);
@@ -181,8 +181,8 @@ impl Participant {
         }
     }
 
-    /// Whether this branch has promised and is undecided. If it has not promised, it refuses; then, and when it is
-    /// decided, whoever asks is told.
+    /// Whether the branch is prepared and undecided. An unprepared branch is refused. For a refused or decided branch,
+    /// the sender gets the outcome.
     fn is_open_to(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
         if matches!(self.cohort.standing(txn), BranchStatus::Unheard | BranchStatus::Working) {

@@ -6,11 +6,11 @@
 //!        ╰── overtaken: wait the longer the higher the number and the place, then higher ◀── or a quorum Moved: decided
 //! ```
 //!
-//! 1. `Elect` leaves only when this site's own election is durable, so a crash never repeats an attempt with other words.
-//! 2. `Move` need not wait for this site's own move: an attempt moves to one state, whoever remembers it.
-//! 3. A decided site answers everything with the outcome; a site that never promised refuses first, durably. So the
-//!    first two lines of the paper's rule (somebody aborted, somebody committed) need no quorum.
-//! 4. No attempt is given up for good: a site left alone with a quorum gets through with its next number.
+//! 1. `Elect` is sent only after this site's own election is durable, so a crash cannot cause an attempt to be reused.
+//! 2. `Move` need not wait for this site's own move, because an attempt has only one target state.
+//! 3. A decided site answers every message with the outcome, and an unprepared site first refuses durably. The first
+//!    two cases of the paper's rule (a site aborted, a site committed) therefore need no quorum.
+//! 4. Sites keep retrying. A site with a quorum and no rival succeeds in its next attempt.
 
 use triune_transport::Nanos;
 
@@ -18,25 +18,22 @@ use super::message::{Attempt, Msg, State};
 use super::site::{Lead, Next, Site, Stage, quorum_of};
 use crate::commit::{Address, Config, Effects, IoSeq, Mark, Outcome, TxnId};
 
-/// What the procedure needs of the machine it runs in.
+/// The interface between the recovery procedure and its machine.
 pub(super) trait Sites {
     fn config(&self) -> &Config;
     fn me(&self) -> Address;
-    /// The share of this site in a transaction that is undecided here.
     fn site(&mut self, txn: TxnId) -> Option<&mut Site>;
-    /// Every participant of it.
     fn participants(&mut self, txn: TxnId) -> Vec<Address>;
     /// The low-water mark of its coordinator as far as it is known here.
     fn mark(&self, txn: TxnId) -> Mark;
-    /// Writes the share of this site; returns what to wait for.
+    /// Force-writes this site's state and returns the write's number.
     fn force(&mut self, txn: TxnId, out: &mut Effects<Msg>) -> IoSeq;
     /// This site led the attempt that decided.
     fn decided(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>);
-    /// Arms the timer of the transaction.
     fn arm(&mut self, txn: TxnId, deadline: Nanos);
 }
 
-/// Another site wants to be elected.
+/// Handles another site's request for election.
 pub(super) fn on_elect<S: Sites>(
     sites: &mut S,
     now: Nanos,
@@ -117,14 +114,14 @@ pub(super) fn on_moved<S: Sites>(
     go_on(sites, now, txn, next, out);
 }
 
-/// A site has elected another: the next attempt goes above it.
+/// A site has elected a rival, so the next attempt needs a higher number.
 pub(super) fn on_outdated<S: Sites>(sites: &mut S, txn: TxnId, attempt: Attempt, last_elected: Attempt) {
     if let Some(site) = sites.site(txn) {
         site.on_outdated(attempt, last_elected);
     }
 }
 
-/// What this site wrote about `txn` is durable.
+/// This site's write for `txn` is durable.
 pub(super) fn on_durable<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
     let (me, quorum) = (sites.me(), quorum_of(sites.participants(txn).len()));
     let Some(site) = sites.site(txn) else { return };
@@ -132,7 +129,7 @@ pub(super) fn on_durable<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, out: &
     go_on(sites, now, txn, next, out);
 }
 
-/// In doubt for too long: leads an attempt, or says its words again if nobody has overtaken it.
+/// Starts a new attempt, or retransmits the current one unless it is outdated.
 pub(super) fn on_timeout<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
     let me = sites.me();
     let Some(site) = sites.site(txn) else { return };
@@ -145,7 +142,7 @@ pub(super) fn on_timeout<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, out: &
     wait(sites, now, txn, number);
 }
 
-/// Says what the attempt led here says, to the sites that have not answered.
+/// Sends the current attempt's message to the sites that have not answered.
 pub(super) fn say<S: Sites>(sites: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
     let (me, mark) = (sites.me(), sites.mark(txn));
     let coordinator = Address::coordinator(txn.coordinator);
@@ -189,7 +186,7 @@ fn write<S: Sites>(sites: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
     }
 }
 
-/// The wait grows with the place among the sites and with the number, so that one of several rivals gets through.
+/// The backoff grows with the site's rank and the attempt number, so that one of several rivals succeeds.
 fn wait<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, number: u32) {
     let me = sites.me();
     let place = sites.participants(txn).iter().position(|site| *site == me).map_or(0, |place| place as u64 + 1);
@@ -199,5 +196,5 @@ fn wait<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, number: u32) {
     sites.arm(txn, deadline);
 }
 
-/// The wait grows with the number no further than this many times.
+/// The largest backoff multiplier.
 const PATIENCE_MAX: u32 = 8;

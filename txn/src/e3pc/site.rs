@@ -1,5 +1,5 @@
-//! One site's share of E3PC: what it has elected, what it has attempted, and the attempt it leads, if it leads one
-//! (Keidar, Dolev 1998, 5, figure 6; the decision rule is figure 7).
+//! One site's state in E3PC: its last election, its last attempt and any attempt that it leads (Keidar, Dolev 1998, 5,
+//! figure 6; the decision rule is figure 7).
 //!
 //! | the site | on | does |
 //! |--|--|--|
@@ -10,15 +10,14 @@
 //! | leads, moving | `Moved` of a quorum, its own included | commit from PC, abort from PA |
 //! | leads | elects another | leads no more |
 //!
-//! 1. `last_elected` and `last_attempt` do not fall, and `last_attempt <= last_elected`.
-//! 2. One site is elected for an attempt by any site; so two quorums cannot elect two sites for one attempt, and one
-//!    attempt moves to one state.
-//! 3. A site's own answer counts when it is durable, like everybody's.
+//! 1. `last_elected` and `last_attempt` never decrease, and `last_attempt <= last_elected`.
+//! 2. Each site elects one leader per attempt. Quorums intersect, so an attempt has one leader and one target state.
+//! 3. A site counts its own answer only once it is durable.
 //! 4. An attempt that reached a quorum in PC (PA) is the highest seen by every later quorum or followed by attempts to
 //!    PC (PA) only: the rule follows the highest attempt.
 //!
 //! Deviation: the paper elects in two rounds, first the highest `last_elected`, then one above it. Here the number is
-//! guessed, one above the site's own, and `Outdated` teaches a better one.
+//! guessed, one above the site's own, and `Outdated` corrects it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,16 +32,16 @@ pub(super) const FIRST: Attempt = Attempt(1);
 /// No attempt.
 pub(super) const NEVER: Attempt = Attempt(0);
 
-/// Where one site stands in one undecided transaction.
+/// One site's state in an undecided transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Site {
     pub(super) last_elected: Attempt,
-    /// Who was elected for it.
+    /// The site elected for that attempt.
     pub(super) elected: Address,
-    /// When it came to `state`. Invariant: `NEVER` exactly while it waits.
+    /// The attempt that set `state`. `NEVER` exactly in state W.
     pub(super) last_attempt: Attempt,
     pub(super) state: State,
-    /// The write of all this.
+    /// The write that makes this state durable.
     pub(super) after: IoSeq,
     pub(super) lead: Option<Lead>,
     /// The highest attempt heard of.
@@ -54,26 +53,25 @@ pub(super) struct Site {
 pub(super) struct Lead {
     pub(super) attempt: Attempt,
     pub(super) stage: Stage,
-    /// Whether a site has elected another, for this attempt or a later one: the next timeout goes higher.
+    /// A site has elected a rival for this or a later attempt. The next timeout starts a higher one.
     pub(super) is_refused: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Who elected this site, and where they stand.
+    /// The sites that elected this one, with their states.
     Collecting(BTreeMap<Address, (State, Attempt)>),
-    /// Who has moved.
+    /// The target state and the sites that have moved.
     Moving(State, BTreeSet<Address>),
 }
 
-/// What an answer leads to.
+/// The action that follows a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// Wait on.
+    /// Keep waiting.
     Nothing,
     /// Move the sites, this one first.
     Move(State),
-    /// It is decided.
     Decided(Outcome),
 }
 
@@ -116,7 +114,7 @@ impl Site {
         is_new
     }
 
-    /// Begins to lead an attempt above all it has heard of. The election of itself must be written.
+    /// Starts an attempt above all known ones. The caller must log this site's own election.
     pub(super) fn run(&mut self, me: Address) -> Attempt {
         let attempt = Attempt(self.heard.max(self.last_elected).0.saturating_add(1));
         self.elect(attempt, me);
@@ -124,7 +122,7 @@ impl Site {
         attempt
     }
 
-    /// Leads the coordinator's first attempt: everybody voted yes.
+    /// Starts the coordinator's first attempt, after all participants voted yes.
     pub(super) fn first_attempt(&mut self, me: Address) {
         self.move_to(FIRST, me, State::PreCommit);
         let stage = Stage::Moving(State::PreCommit, BTreeSet::new());
@@ -149,7 +147,7 @@ impl Site {
         if standings.len() < quorum { Next::Nothing } else { Next::Move(decide(standings.values())) }
     }
 
-    /// What was collected leads to `state`. This site's own move must be written.
+    /// Starts moving the sites to `state`. The caller must log this site's own move.
     pub(super) fn attempt(&mut self, me: Address, state: State) {
         let Some(attempt) = self.lead.as_ref().map(|lead| lead.attempt) else { return };
         self.move_to(attempt, me, state);
@@ -173,7 +171,7 @@ impl Site {
         }
     }
 
-    /// What this site has written is durable: its own answer counts.
+    /// Counts this site's own answer, which is now durable.
     pub(super) fn on_own_durable(&mut self, me: Address, quorum: usize) -> Next {
         let stands = (self.state, self.last_attempt);
         match &self.lead {
@@ -189,7 +187,7 @@ impl Site {
         }
     }
 
-    /// Whether `site` has still to answer the attempt led here.
+    /// Whether the response of `site` to the current attempt is outstanding.
     pub(super) fn is_awaited(&self, site: Address) -> bool {
         match self.lead.as_ref().map(|lead| &lead.stage) {
             None => false,
@@ -198,7 +196,7 @@ impl Site {
         }
     }
 
-    /// A site has elected another: it was asked about `attempt`, and has elected for `last_elected`.
+    /// A site rejected `attempt`, because it has elected a rival for `last_elected`.
     pub(super) fn on_outdated(&mut self, attempt: Attempt, last_elected: Attempt) {
         self.heard = self.heard.max(last_elected);
         if let Some(lead) = &mut self.lead {
@@ -206,8 +204,8 @@ impl Site {
         }
     }
 
-    /// Whether this site leads nothing that is worth repeating. (Two may have taken one number: neither gets through
-    /// with it, so a refusal is enough.)
+    /// Whether a new attempt is needed. One refusal is enough, because two sites with the same number may block each
+    /// other.
     pub(super) fn is_outdated(&self) -> bool {
         self.lead.as_ref().is_none_or(|lead| lead.is_refused || self.heard > lead.attempt)
     }
@@ -266,15 +264,15 @@ impl Site {
     }
 }
 
-/// The decision rule of recovery for a quorum without a decided site (figure 7): PC if all who took part in the highest
-/// attempt are committable, which `Is_Max_Attempt_Committable` says, else PA. A quorum is never blocked.
+/// The decision rule for a quorum without a decided site (figure 7): PC if all sites in the highest attempt are
+/// committable (`Is_Max_Attempt_Committable`), otherwise PA.
 pub(super) fn decide<'a>(standings: impl Iterator<Item = &'a (State, Attempt)> + Clone) -> State {
     let max_attempt = standings.clone().map(|(_, attempt)| *attempt).max().unwrap_or(NEVER);
     let mut at_max = standings.filter(|(_, attempt)| *attempt == max_attempt);
     if at_max.all(|(state, _)| *state == State::PreCommit) { State::PreCommit } else { State::PreAbort }
 }
 
-/// How many of the sites are a quorum: a majority of coordinator and participants.
+/// The quorum size: a majority of the coordinator and the participants.
 pub(super) const fn quorum_of(participants: usize) -> usize {
     let sites = participants + 1;
     sites / 2 + 1

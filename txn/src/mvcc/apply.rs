@@ -1,5 +1,5 @@
-//! Applying the operations of the log. Deterministic: what is refused is refused from replicated state alone, before
-//! the first write; only a failing disk differs between members, and that stops the member.
+//! Applies logged operations deterministically. A rejection depends only on replicated state and precedes the first
+//! write. Only a disk failure can differ between members, and it stops the member.
 
 use triune_storage::{Index, StoreError};
 
@@ -125,7 +125,7 @@ impl Store {
         Ok(Applied { result: LeaseCheckpointResult { revision: self.revision }, events: Events::default() })
     }
 
-    /// Why state refuses the put, if it does. etcd looks for the lease first.
+    /// Checks a put against the current state. etcd checks the lease first.
     pub(super) fn check_put_state(&self, op: &PutOp) -> Result<(), PutError> {
         if op.lease != 0 && self.leases.get(op.lease).is_none() {
             return Err(PutError::LeaseNotFound);
@@ -148,8 +148,8 @@ impl Store {
         };
         let (mut value, mut lease) = (op.value.clone(), op.lease);
         if op.ignore_value || op.ignore_lease {
-            // The key was there before the transaction, that was checked. A step of it may have deleted the key since
-            // (etcd lets a deletion to the end of the keyspace pass, and then dies here): what was there is kept.
+            // The key existed before the transaction, but an earlier step may have deleted it. In that case, use the
+            // pair from before the transaction.
             let kept = match &previous {
                 Some(previous) => Some(previous.clone()),
                 None => self.reader().get(&op.key, write.main() - 1)?,

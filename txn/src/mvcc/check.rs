@@ -1,5 +1,5 @@
-//! The nine guarantees of a watch, as checks over what a client recorded: those etcd tests itself by, and a tenth,
-//! that a watch which had the time to finish is complete.
+//! Checks recorded watch responses against the nine guarantees that etcd tests. A tenth check requires a finished watch
+//! to be complete.
 //!
 //! | guarantee | says |
 //! |---|---|
@@ -21,39 +21,38 @@ use super::op::{KeyValue, Revision};
 use super::outcome::{Event, EventKind};
 use super::watch::{WatchCreate, WatchResponse};
 
-/// Everything that happened, in order, from the empty store on.
+/// All events since the store was empty, in order.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     events: Vec<Past>,
     live: BTreeMap<Bytes, KeyValue>,
 }
 
-/// What happened once.
 #[derive(Clone, Debug)]
 struct Past {
-    /// With the pair as it was before the whole revision.
+    /// Includes the pair from before the whole revision.
     event: Event,
-    /// Whether the key was there, changes earlier in the revision counted.
+    /// Whether the key existed, including earlier changes in the same revision.
     existed: bool,
 }
 
-/// What one watch was told, in order; progress of its whole stream included.
+/// The responses of one watch in order, including its stream's progress messages.
 #[derive(Clone, Debug, Default)]
 pub struct Recorded {
-    /// What it asked for.
+    /// The request that created the watch.
     pub watch_request: WatchCreate,
     /// The current revision when it was created.
     pub created_at: Revision,
-    /// What came.
+    /// In order of arrival.
     pub responses: Vec<WatchResponse>,
 }
 
-/// What the checker knows beside the record.
+/// Facts about the run that the record does not contain.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Known {
-    /// The highest compaction of the run: a pair as it was may be missing below it.
+    /// The highest compaction of the run. Previous pairs below it may be missing.
     pub compacted: Revision,
-    /// Every event up to here must have come, if the watch was not cancelled. 0 to leave that open.
+    /// All events up to this revision must have arrived, unless the watch was cancelled. 0 disables the check.
     pub complete_to: Revision,
 }
 
@@ -63,7 +62,7 @@ pub enum Violation {
     /// An event of an older revision followed.
     #[error("not ordered at revision {0}")]
     Ordered(Revision),
-    /// An event came twice.
+    /// An event was delivered twice.
     #[error("not unique at revision {0}")]
     Unique(Revision),
     /// A revision was split over responses.
@@ -72,25 +71,25 @@ pub enum Violation {
     /// An event followed the progress that covered it.
     #[error("not bookmarkable at revision {0}")]
     Bookmarkable(Revision),
-    /// An event is missing between two that came, or differs from what happened.
+    /// An event is missing between two delivered ones, or differs from the history.
     #[error("not reliable at revision {0}")]
     Reliable(Revision),
-    /// The first event is not the first there was to see.
+    /// The watch did not start with its first matching event.
     #[error("not resumable at revision {0}")]
     Resumable(Revision),
-    /// The pair as it was is wrong or missing.
+    /// The previous pair is wrong or missing.
     #[error("wrong previous pair at revision {0}")]
     PrevKv(Revision),
-    /// The event says it created a key that was there, or the other way round.
+    /// The event reports a creation as an update, or the reverse.
     #[error("wrong about creation at revision {0}")]
     IsCreate(Revision),
-    /// The event was not asked for.
+    /// The event does not match the watch.
     #[error("not asked for at revision {0}")]
     Filter(Revision),
     /// An event up to the end is missing.
     #[error("incomplete from revision {0} on")]
     Complete(Revision),
-    /// Cancelled as compacted although what it needed was still there.
+    /// The watch was cancelled as compacted although its history was available.
     #[error("cancelled for the compaction at {0} without need")]
     Compacted(Revision),
 }
@@ -126,7 +125,7 @@ impl History {
         self.check_events(record, known)
     }
 
-    /// A transaction may delete, write and delete a key: twice is too often only where history has it once.
+    /// A transaction can delete a key twice, so duplicates are counted against the history.
     fn check_unique(&self, record: &Recorded) -> Result<(), Violation> {
         let mut seen: BTreeMap<(Revision, &Bytes, bool), usize> = BTreeMap::new();
         for event in came(record) {
@@ -143,7 +142,7 @@ impl History {
         Ok(())
     }
 
-    /// Compares what came with what should have come: filter, reliable, resumable, prev-kv, is-create, complete.
+    /// Compares delivered and expected events: filter, reliable, resumable, prev-kv, is-create, complete.
     fn check_events(&self, record: &Recorded, known: Known) -> Result<(), Violation> {
         let start = match record.watch_request.start_revision {
             0 => record.created_at + 1,
@@ -167,7 +166,7 @@ impl History {
         }
         let canceled = record.responses.iter().find(|response| response.canceled.is_some());
         if let Some(canceled) = canceled {
-            // The next revision it needed is at most one behind the last that came.
+            // The next revision it needed is at most one past the last delivered one.
             let needless = canceled.compact_revision != 0 && canceled.compact_revision <= last + 1;
             return if needless { Err(Violation::Compacted(canceled.compact_revision)) } else { Ok(()) };
         }
@@ -187,7 +186,7 @@ fn check_one(record: &Recorded, event: &Event, expected: &Past, known: Known) ->
         return Err(Violation::IsCreate(revision));
     }
     let before = expected.event.prev_kv.as_ref();
-    // A key made in this revision has no pair to show, whatever was there before it.
+    // A key created in this revision has no previous pair.
     let may_miss = revision - 1 < known.compacted || event.is_create();
     let right = match &event.prev_kv {
         Some(prev) => record.watch_request.prev_kv && Some(prev) == before,
@@ -325,7 +324,7 @@ mod tests {
     #[test]
     fn a_false_creation_is_seen() {
         let mut history = History::new();
-        // History itself is inconsistent here: the second put claims to create what is there.
+        // This history is inconsistent: the second put claims to create an existing key.
         history.push(&[put("a", 2, 2)]);
         history.push(&[put("a", 3, 3)]);
         let watch_request = WatchCreate { key: Bytes::from_static(b"a"), start_revision: 2, ..WatchCreate::default() };

@@ -1,4 +1,4 @@
-//! The checks of a request before it is proposed, in etcd's order: what fails here never reaches the log.
+//! Validates requests in etcd's order. A request that fails here never reaches the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use super::op::{DeleteRangeOp, LeaseGrantOp, PutOp, RangeOp, Request, RequestOp,
 /// Limits checked before a request is proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestLimits {
-    /// Steps in one branch, and compares, of a transaction; nested ones have what the outer left. Default 128.
+    /// The limit on compares and on steps per branch. A nested transaction gets the remainder. Default 128.
     pub txn_ops_max: usize,
     /// Levels of a nested transaction, the outermost included. Default 48. Do not raise it: each level is two nested
     /// messages in the log, and the decoder bounds its stack by rejecting more than 100.
@@ -111,8 +111,8 @@ struct Footprint {
 }
 
 impl Footprint {
-    /// etcd compares the end as it is: a single zero byte, which deletes to the end of the keyspace, overlaps
-    /// nothing here. Such a transaction is allowed there and so here; its steps apply in order.
+    /// etcd compares the range end literally, so an open-ended deletion overlaps nothing. We also allow such a
+    /// transaction, and apply its steps in order.
     fn delete(&mut self, mut from: Bytes, end: Bytes) {
         let mut end = if end.is_empty() { [&from[..], &[0]].concat().into() } else { end };
         if end <= from {

@@ -1,5 +1,4 @@
-//! What an operation can be refused for, one enum each. A refusal inside the log is part of the replicated outcome:
-//! every member finds the same one.
+//! One error enum per operation. The rejection of a logged operation is the same on every member.
 
 use triune_storage::StoreError;
 
@@ -15,10 +14,10 @@ pub enum RequestError {
     /// A step of a transaction is empty. etcd: `etcdserver: key not found`.
     #[error("a step of the transaction is empty")]
     KeyNotFound,
-    /// A value beside `ignore_value`. etcd: `etcdserver: value is provided`.
+    /// A value was given with `ignore_value`. etcd: `etcdserver: value is provided`.
     #[error("value is provided together with ignore_value")]
     ValueProvided,
-    /// A lease beside `ignore_lease`. etcd: `etcdserver: lease is provided`.
+    /// A lease was given with `ignore_lease`. etcd: `etcdserver: lease is provided`.
     #[error("lease is provided together with ignore_lease")]
     LeaseProvided,
     /// etcd: `etcdserver: too many operations in txn request`.
@@ -47,7 +46,7 @@ pub enum RangeError {
         /// The oldest revision that can be read.
         compacted: Revision,
     },
-    /// It has not come yet. etcd: `etcdserver: mvcc: required revision is a future revision`.
+    /// It does not exist yet. etcd: `etcdserver: mvcc: required revision is a future revision`.
     #[error("the revision is in the future; the current revision is {current}")]
     FutureRev { current: Revision },
     /// The underlying store failed. Stop.
@@ -67,7 +66,7 @@ pub enum PutError {
     KeyNotFound,
 }
 
-/// Why a transaction was refused; nothing of it was done.
+/// Why a transaction was rejected. It had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -106,7 +105,7 @@ pub enum CompactError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaseGrantError {
-    /// The number is 0: draw one first. etcd: `etcdserver: requested lease not found`.
+    /// The id is 0; choose one first. etcd: `etcdserver: requested lease not found`.
     #[error("requested lease not found")]
     LeaseNotFound,
     /// etcd: `etcdserver: lease already exists`.
@@ -139,7 +138,7 @@ pub enum ApplyError<E: std::error::Error + 'static> {
     /// Every member rejects it in the same way. Answer the client and continue with the log.
     #[error(transparent)]
     Refused(E),
-    /// The store under it failed on this member. Stop; recover by opening again.
+    /// The underlying store failed on this member. Stop; recover by opening again.
     #[error(transparent)]
     Store(StoreError),
 }
@@ -155,7 +154,7 @@ impl<E: std::error::Error + 'static> From<StoreError> for ApplyError<E> {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum OpenError {
-    /// The store under it failed.
+    /// The underlying store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// Written by a later version; use that one.

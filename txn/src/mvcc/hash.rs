@@ -11,13 +11,13 @@ use super::outcome::HashKv;
 use super::revision::Rev;
 use super::store::{Change, Store, row_key, row_value};
 
-/// A hash under way, see [`Store::hash_begin`].
+/// A hash in progress, see [`Store::hash_begin`].
 #[derive(Clone, Debug)]
 pub struct HashWalk {
     hash_revision: Revision,
     /// The compaction in force when it began.
     compacted: Revision,
-    /// Of the rows at or below the compaction those count that a read here finds.
+    /// Rows at or below the compaction count only if they are visible at this revision.
     keep_at: Revision,
     /// The first row not visited yet.
     next: Rev,
@@ -42,11 +42,11 @@ impl Store {
     /// Begins the same hash in slices.
     ///
     /// # Errors
-    /// As a range at that revision.
+    /// The same as for a range at that revision.
     pub fn hash_begin(&self, revision: Revision) -> Result<HashWalk, RangeError> {
         let hash_revision = self.readable(revision)?;
-        // etcd's rule: of the rows at or below the compaction those count that a read at the hashed revision finds; if
-        // there is none, those that the compaction leaves.
+        // etcd's rule: rows at or below the compaction count if they are visible at the hashed revision. If none is,
+        // the rows that survive the compaction count.
         let empty = self.index.range(Span::From(b"")).all(|(_, versions)| versions.live_at(hash_revision).is_none());
         let keep_at = if empty { self.compacted } else { hash_revision };
         Ok(HashWalk {
@@ -61,7 +61,8 @@ impl Store {
     /// Runs the next slice of a hash. `None`: the budget is spent; call again.
     ///
     /// # Errors
-    /// As a range at that revision, which a compaction may make unreadable meanwhile, and when the store under it fails.
+    /// As a range at that revision, which a compaction may make unreadable meanwhile, and when the underlying store
+    /// fails.
     pub fn hash_on(&self, walk: &mut HashWalk, budget: &mut Budget) -> Result<Option<HashKv>, RangeError> {
         if walk.compacted < self.intact_from() {
             *walk = self.hash_begin(walk.hash_revision)?;

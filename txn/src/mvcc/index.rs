@@ -1,11 +1,11 @@
-//! The key index: for each key, which rows hold its versions. All of it in memory, values are elsewhere.
+//! The in-memory key index. It maps each key to the rows that hold its versions.
 //!
-//! An entry costs 56 bytes beside its key, plus 16 for each version above the first that no compaction took yet.
+//! An entry costs 56 bytes plus its key, and 16 bytes for each additional uncompacted version.
 //!
 //! Invariants:
 //! 1. An entry's points ascend by (main, sub); `head` is the last.
-//! 2. After the sweep of a compaction at C, at most one point of a key is < C, and only one that a read at C finds.
-//!    Everything made at C stays, deletions too: a watch from C on must still see it.
+//! 2. After sweeping a compaction at C, a key has at most one point below C, which is visible at C. All changes at C
+//!    stay, including deletions, because a watch from C must see them.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -51,9 +51,9 @@ impl Point {
 #[derive(Clone, Debug)]
 pub(crate) struct Versions {
     head: Point,
-    /// Of the current life; 0 after a deletion.
+    /// Of the current generation. 0 after a deletion.
     pub(crate) create_revision: Revision,
-    /// Of the current life; 0 after a deletion.
+    /// Of the current generation. 0 after a deletion.
     pub(crate) version: i64,
     /// Ascending, all below `head`. Boxed: most keys have none.
     #[expect(clippy::box_collection, reason = "8 bytes in each of a million entries, where a Vec takes 24")]
@@ -61,12 +61,12 @@ pub(crate) struct Versions {
 }
 
 impl Versions {
-    /// The newest version, be it a deletion.
+    /// The newest version, which may be a deletion.
     pub(crate) const fn head(&self) -> Point {
         self.head
     }
 
-    /// The newest version with `main ≤ revision`, be it a deletion.
+    /// The newest version with `main ≤ revision`, which may be a deletion.
     pub(crate) fn last_at(&self, revision: Revision) -> Option<Point> {
         if self.head.main <= revision {
             return Some(self.head);
@@ -95,10 +95,10 @@ impl Versions {
         self.head = point;
     }
 
-    /// Takes out what a compaction at `at` makes unreadable, into `doomed`. Whether nothing is left is answered.
+    /// Moves the versions that a compaction at `at` removes into `doomed`. Returns whether none remain.
     ///
-    /// What is left: all versions made at `at` or later, for watches from `at` on; and where none was made at `at`
-    /// itself, the last one before it, for reads, unless that is a tombstone.
+    /// Versions from `at` on remain, for watches. If there is none at `at`, the last earlier one also remains, for
+    /// reads, unless it is a tombstone.
     fn compact(&mut self, at: Revision, doomed: &mut Vec<Point>) -> bool {
         if let Some(older) = self.older.as_deref_mut() {
             let below = older.partition_point(|point| point.main < at);
@@ -180,7 +180,7 @@ impl KeyIndex {
         }
     }
 
-    /// Sweeps up to `keys_max` keys after `from` (`None`: from the first) for a compaction at `at`. Answers the last
+    /// Sweeps up to `keys_max` keys after `from` (`None`: from the first) for a compaction at `at`. Returns the last
     /// key looked at, or `None` when the end was reached.
     pub(crate) fn sweep(
         &mut self,
@@ -209,7 +209,7 @@ impl KeyIndex {
         last
     }
 
-    /// How many keys have an entry, deleted ones that no sweep took yet included.
+    /// The number of keys, including deleted ones that are not swept yet.
     pub(crate) fn len(&self) -> usize {
         self.keys.len()
     }

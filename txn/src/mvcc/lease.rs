@@ -1,10 +1,8 @@
-//! Leases: the replicated part, which says who is alive and what hangs on it, and the leader's part, which says for
-//! how long.
+//! Leases: a replicated table of leases and their keys, and the leader's clock for their expiry.
 //!
-//! The table changes by log entries alone and is equal on every member. The clock lives at the leader: nobody else's
-//! opinion on time counts. An expiry is the leader's decision to propose a revoke; the table changes when that
-//! revoke applies. A new leader gives every lease its whole (checkpointed) time again, for it cannot know what was
-//! kept alive at the last moment before.
+//! Only log entries change the table, so it is equal on every member. Only the leader tracks time. It expires a lease
+//! by proposing a revoke. A new leader restarts every lease with its full or checkpointed time, because it cannot know
+//! about recent renewals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +29,7 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Whether an operation on the lease that entry `granted` made means this one; 0 means any.
+    /// Whether this lease was created by log entry `granted`. 0 matches any lease.
     pub(crate) const fn is_of(&self, granted: u64) -> bool {
         granted == 0 || self.granted == granted
     }
@@ -64,13 +62,13 @@ impl LeaseTable {
         self.leases.values()
     }
 
-    /// How many there are.
+    /// The number of leases.
     #[must_use]
     pub fn len(&self) -> usize {
         self.leases.len()
     }
 
-    /// Whether there is none.
+    /// Whether the table is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
@@ -109,7 +107,7 @@ impl LeaseTable {
         self.dirty.insert(id);
     }
 
-    /// Whether the lease exists; the checkpoint is recorded then.
+    /// Records a checkpoint. Returns whether the lease exists.
     pub(crate) fn checkpoint(&mut self, id: LeaseId, remaining_s: i64, granted: u64) -> bool {
         let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.is_of(granted)) else { return false };
         lease.remaining_s = remaining_s.clamp(0, lease.ttl_s.max(0));
@@ -175,7 +173,7 @@ pub enum Renewal {
 pub struct LeaseClock {
     leading: bool,
     timers: BTreeMap<LeaseId, Timer>,
-    /// By the next moment something is due. Invariant: holds exactly `timers`' entries.
+    /// The entries of `timers`, ordered by due time.
     queue: BTreeSet<(Nanos, LeaseId)>,
 }
 
@@ -183,7 +181,7 @@ pub struct LeaseClock {
 struct Timer {
     ttl_s: i64,
     deadline: Nanos,
-    /// When it is looked at next: the deadline, a checkpoint before it, or a retry after it.
+    /// The next checkpoint, expiry or retry.
     due: Nanos,
     expired: bool,
     checkpointed: bool,
@@ -223,7 +221,7 @@ impl LeaseClock {
         *self = Self::default();
     }
 
-    /// Whether this member's clock counts.
+    /// Whether this member tracks expiry.
     #[must_use]
     pub const fn is_leading(&self) -> bool {
         self.leading
@@ -268,7 +266,7 @@ impl LeaseClock {
         self.timers.get(&id).map(|timer| timer.deadline.since(now))
     }
 
-    /// All leases, the one that runs out first at the front: the order etcd lists them in.
+    /// All leases in order of expiry, as etcd lists them.
     #[must_use]
     pub fn by_deadline(&self) -> Vec<LeaseId> {
         let mut ids: Vec<_> = self.timers.iter().map(|(id, timer)| (timer.deadline, *id)).collect();
@@ -285,7 +283,7 @@ impl LeaseClock {
         {
             let Some(mut timer) = self.timers.get(&id).copied() else { break };
             if timer.deadline > now {
-                // A checkpoint is due; [`LeaseClock::checkpoints`] was not asked. It waits for the deadline.
+                // The caller skipped [`LeaseClock::checkpoints`], so the next event is the expiry.
                 timer.due = timer.deadline;
             } else {
                 timer.expired = true;
@@ -298,7 +296,7 @@ impl LeaseClock {
     }
 
     /// Up to `max` leases whose remaining time is to be recorded, with the seconds. Call before
-    /// [`LeaseClock::expired`]. Only leases longer than [`CHECKPOINT_INTERVAL`] are.
+    /// [`LeaseClock::expired`]. Only leases longer than [`CHECKPOINT_INTERVAL`] get checkpoints.
     pub fn checkpoints(&mut self, now: Nanos, max: usize) -> Vec<(LeaseId, i64)> {
         let due: Vec<LeaseId> = self
             .queue
@@ -320,7 +318,7 @@ impl LeaseClock {
         found
     }
 
-    /// When [`LeaseClock::checkpoints`] or [`LeaseClock::expired`] has something next.
+    /// When [`LeaseClock::checkpoints`] or [`LeaseClock::expired`] next has work.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Nanos> {
         self.queue.first().map(|(due, _)| *due)
@@ -362,7 +360,7 @@ fn seconds(ttl_s: i64) -> Nanos {
 
 /// The longest lease, etcd's bound.
 pub const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
-/// Most leases a new leader lets run out in one second; etcd's ¾ of 1,000.
+/// The limit on expiries per second after a leader change. etcd uses ¾ of 1,000.
 pub const LEASE_EXPIRIES_PER_S_MAX: usize = 750;
 /// After this, a revoke that did not apply is proposed again.
 pub const REVOKE_RETRY: Nanos = Nanos::from_secs(3);

@@ -1,6 +1,6 @@
 //! A multi-version key-value store with etcd's semantics, as a pure state machine.
 //!
-//! One thread owns a `Store` and its `WatcherHub`. The calls, in the order an embedder meets them:
+//! One thread owns a `Store` and its `WatcherHub`. The calls, in order of use:
 //!
 //! ```text
 //! open      Store::open(Arc<dyn OrderedStore>, Tables, Limits) -> Result<Store, OpenError>

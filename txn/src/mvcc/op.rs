@@ -1,17 +1,17 @@
-//! The operations that travel in the replicated log, and the key-value pair they leave behind.
+//! The operations in the replicated log, and the stored key-value pair.
 //!
-//! Field numbers are etcd's own, so that what is stored and hashed here has the bytes etcd stores and hashes. A field
-//! added later gets a number above 1000; a number is never reused.
+//! Field numbers match etcd's, so stored and hashed bytes are identical. Our own fields use numbers above 1000. A
+//! number is never reused.
 
 use bytes::Bytes;
 
-/// A point in the history of the store. One per transaction that changed something; the empty store stands at 1.
+/// A point in the history of the store. One per transaction that changed something; the empty store is at 1.
 pub type Revision = i64;
 
 /// A lease's number, chosen by the door. 0 is "no lease".
 pub type LeaseId = i64;
 
-/// A key with its value, as it stood at `mod_revision`.
+/// A key and its value at `mod_revision`.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct KeyValue {
     /// The key; never empty.
@@ -94,7 +94,7 @@ pub struct RangeOp {
     /// Empty: `key` alone. One zero byte: every key ≥ `key`.
     #[prost(bytes = "bytes", tag = "2")]
     pub range_end: Bytes,
-    /// Most pairs to return; 0 and less for all.
+    /// The maximum number of pairs. 0 or less means no limit.
     #[prost(int64, tag = "3")]
     pub limit: i64,
     /// The revision to read at; 0 and less for the current one.
@@ -112,7 +112,7 @@ pub struct RangeOp {
     /// Leave the values out of the answer.
     #[prost(bool, tag = "8")]
     pub keys_only: bool,
-    /// Answer the count alone.
+    /// Return only the count.
     #[prost(bool, tag = "9")]
     pub count_only: bool,
     /// Least modification revision; 0 for any.
@@ -173,7 +173,7 @@ pub enum CompareTarget {
     Lease = 4,
 }
 
-/// A condition of a transaction. Over a range it must hold for every key.
+/// A condition of a transaction. Over a range it must hold forevery key.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Compare {
     /// A [`CompareResult`]. An unknown operator evaluates to true.
@@ -219,10 +219,10 @@ pub struct TxnOp {
     /// All must be true to select `success`.
     #[prost(message, repeated, tag = "1")]
     pub compares: Vec<Compare>,
-    /// Done when all hold.
+    /// Runs if all compares hold.
     #[prost(message, repeated, tag = "2")]
     pub success: Vec<RequestOp>,
-    /// Done when one does not.
+    /// Runs if any compare fails.
     #[prost(message, repeated, tag = "3")]
     pub failure: Vec<RequestOp>,
 }
@@ -247,15 +247,15 @@ pub enum Request {
     /// A deletion.
     #[prost(message, tag = "3")]
     DeleteRange(DeleteRangeOp),
-    /// A transaction in the transaction; its compares see the state before the outermost one.
+    /// A nested transaction; its compares see the state before the outermost one.
     #[prost(message, tag = "4")]
     Txn(TxnOp),
 }
 
-/// Forgets what was superseded before `revision`.
+/// Removes versions that were superseded before `revision`.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct CompactOp {
-    /// Reads at this revision and above go on working.
+    /// The oldest revision that stays readable.
     #[prost(int64, tag = "1")]
     pub revision: Revision,
     /// The client waits until the removal is on disk.
@@ -269,7 +269,7 @@ pub struct LeaseGrantOp {
     /// Time to live in seconds, already raised to the floor by the proposer.
     #[prost(int64, tag = "1")]
     pub ttl_s: i64,
-    /// Its number; never 0 here: the door draws one where the client sent 0.
+    /// Never 0. The door generates an id if the client sent 0.
     #[prost(int64, tag = "2")]
     pub id: LeaseId,
 }
@@ -286,7 +286,7 @@ pub struct LeaseRevokeOp {
     pub granted: u64,
 }
 
-/// Records how long leases still had, so that a new leader does not start long ones from the beginning.
+/// Records the remaining time of leases, so that a new leader does not restart long ones in full.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct LeaseCheckpointOp {
     /// One per lease; unknown leases are skipped.

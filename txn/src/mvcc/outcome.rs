@@ -1,4 +1,4 @@
-//! What operations answer, and the events they leave for watchers.
+//! The results of operations, and their watch events.
 
 use std::sync::Arc;
 
@@ -18,9 +18,9 @@ pub enum EventKind {
 pub struct Event {
     /// Whether the key was written or deleted.
     pub kind: EventKind,
-    /// The pair as it is now.
+    /// The pair after the change.
     pub kv: KeyValue,
-    /// The pair as it was, for watchers that asked for it; `None` if there was none.
+    /// The previous pair, for watchers that asked for it; `None` if there was none.
     pub prev_kv: Option<KeyValue>,
 }
 
@@ -56,7 +56,7 @@ pub struct Applied<T> {
 pub struct PutResult {
     /// The revision of the put.
     pub revision: Revision,
-    /// The pair as it was, if asked for and there was one.
+    /// The previous pair, if asked for and there was one.
     pub prev_kv: Option<KeyValue>,
 }
 
@@ -67,9 +67,9 @@ pub struct RangeResult {
     pub revision: Revision,
     /// The matching pairs, in the requested order.
     pub kvs: Vec<KeyValue>,
-    /// Keys in the range, whatever limit and revision filters say.
+    /// The number of keys in the range, ignoring the limit and the revision filters.
     pub count: i64,
-    /// Whether the limit cut the pairs.
+    /// Whether the limit truncated the result.
     pub more: bool,
 }
 
@@ -80,7 +80,7 @@ pub struct DeleteRangeResult {
     pub revision: Revision,
     /// The number of keys deleted.
     pub deleted: i64,
-    /// The pairs as they were, if asked for, by key.
+    /// The previous pairs, if asked for, by key.
     pub prev_kvs: Vec<KeyValue>,
 }
 
@@ -98,13 +98,13 @@ pub struct TxnResult {
 /// Answer to a step of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResult {
-    /// To a range.
+    /// The result of a range.
     Range(RangeResult),
-    /// To a put.
+    /// The result of a put.
     Put(PutResult),
-    /// To a deletion.
+    /// The result of a deletion.
     DeleteRange(DeleteRangeResult),
-    /// To a nested transaction.
+    /// The result of a nested transaction.
     Txn(TxnResult),
 }
 
@@ -131,7 +131,7 @@ pub struct LeaseGrantResult {
 pub struct LeaseRevokeResult {
     /// The store's revision after it.
     pub revision: Revision,
-    /// How many keys went with it.
+    /// The number of keys deleted with the lease.
     pub deleted: i64,
 }
 
@@ -149,7 +149,7 @@ pub struct HashKv {
     pub hash: u32,
     /// The compaction in force; -1 if there never was one.
     pub compact_revision: Revision,
-    /// Up to where was hashed.
+    /// The last revision included.
     pub hash_revision: Revision,
     /// The current revision.
     pub revision: Revision,

@@ -27,7 +27,6 @@ impl Reader<'_> {
         if self.view.is_none() {
             self.view = Some(self.store.disk.view()?);
         }
-        // Just filled.
         self.view.as_deref().map_or(Err(StoreError::Poisoned), |view| Ok(view as &dyn StoreView))
     }
 

@@ -1,4 +1,4 @@
-//! The store: current state, history, and the way between memory and disk.
+//! The store: current state, history and flushing.
 //!
 //! Invariants:
 //! 1. State is a function of the applied entries alone; nothing of it depends on when a flush ran.
@@ -26,7 +26,7 @@ use super::rows::{LeaseRow, MarkRow};
 pub(super) use super::tail::Change;
 use super::tail::Tail;
 
-/// The tables a store lives in; an embedder gives them numbers that nobody else uses.
+/// The store's tables. The embedder must reserve their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tables {
     /// One row per change: revision → pair.
@@ -52,7 +52,7 @@ impl Default for StoreLimits {
     }
 }
 
-/// What a flusher commits, elsewhere, while applies go on. Rows added to it become durable with it, atomically.
+/// A batch that another thread can commit while applies continue. Rows added to it are committed atomically with it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FlushBatch {
     /// The rows.
@@ -64,9 +64,9 @@ pub struct FlushBatch {
 /// What a flush makes durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlushMark {
-    /// Every entry up to here.
+    /// The last entry included.
     pub applied: Index,
-    /// The revision at it.
+    /// The revision after that entry.
     pub revision: Revision,
     seq: u64,
     swept: Revision,
@@ -101,7 +101,7 @@ pub struct Store {
     in_flight: Option<FlushMark>,
     /// The last batch was refused, and nothing was flushed since.
     refused: bool,
-    /// What the mark row on disk says.
+    /// The contents of the mark row on disk.
     durable: Durable,
 }
 
@@ -250,7 +250,7 @@ impl Store {
         *pin.0 >= self.intact_from()
     }
 
-    /// Passes an entry that does not concern this store.
+    /// Skips an entry that does not concern this store.
     pub fn skip(&mut self, index: Index) {
         assert!(index >= self.applied, "entries are applied in order");
         self.applied = index;
@@ -368,7 +368,7 @@ impl Store {
         self.tail.newest(self.last_changes).map(Change::event).collect()
     }
 
-    /// Records that an entry was refused: members must refuse alike.
+    /// Adds a rejection to the digest, because all members must reject the same entries.
     pub(super) fn refuse(&mut self, index: Index) {
         assert!(index >= self.applied, "entries are applied in order");
         self.applied = index;
@@ -404,14 +404,14 @@ impl Store {
         self.tail.push(change);
     }
 
-    /// Enters a change into index, lease table and accounts: the one way, for applies and for the restart.
+    /// Adds a change to the index, the lease table and the size accounting. Used by both apply and recovery.
     fn index_change(&mut self, change: &Change, bytes: u64) {
         let Change { rev, kind, kv } = change;
         let tombstone = *kind == EventKind::Delete;
         if let Some(old) = self.index.get(&kv.key).map(super::index::Versions::head)
             && !old.is_tombstone()
         {
-            // What a transaction wrote and deleted again is still seen by a watch from its revision on.
+            // A watch from this revision still sees a key that the transaction wrote and then deleted.
             self.freeable_at(rev.main.max(old.rev().main + 1), old.bytes());
         }
         self.bytes += bytes;
@@ -449,15 +449,15 @@ impl Store {
             self.bytes -= bytes;
             self.freeable.pop_front();
         }
-        // A sweep under way ends first; what it took stays taken.
+        // A sweep in progress finishes first.
         if self.sweep.at.is_none() {
             self.sweep.at = Some((at, None));
         }
     }
 
-    /// Answers the compaction whose removal is complete once `doomed` is gone.
+    /// Returns the compaction whose removal is complete once `doomed` is gone.
     fn sweep_slice(&mut self, doomed: &mut Vec<Point>) -> Revision {
-        // On a full disk a little at a time: each row removed may take another page before it frees one.
+        // Use small slices on a full disk, because removing a row may allocate a page before it frees one.
         let keys_max = if self.refused { SWEEP_KEYS_FULL } else { usize::MAX }.min(self.limits.sweep_keys_max);
         self.sweep.old_pins.retain(|(_, pin)| pin.strong_count() > 0);
         let pinned = self.sweep.old_pins.first().map_or(Revision::MAX, |(compacted, _)| *compacted);
@@ -551,7 +551,7 @@ fn lease_key(id: LeaseId) -> Bytes {
 
 /// Keys one flush looks at for a compaction while the disk is full.
 const SWEEP_KEYS_FULL: usize = 256;
-/// What a row costs beside its bytes: checksum, lengths, the tree above it.
+/// The overhead per row: checksum, lengths and tree nodes.
 const ROW_OVERHEAD: u64 = 32;
-/// What a lease counts for the quota.
+/// The size of a lease for the quota.
 const LEASE_BYTES: u64 = 64;

@@ -1,4 +1,4 @@
-//! The newest changes, in memory, in order: those not on disk yet, and behind them a bounded cache of those that are.
+//! The newest changes in memory: all unflushed ones, and a bounded cache of flushed ones.
 //!
 //! ```text
 //!        ◀─ cached, evictable ─▶◀─ in flight ─▶◀─ pending ─▶
@@ -43,7 +43,7 @@ pub(crate) struct Tail {
     changes: VecDeque<Change>,
     cached: usize,
     in_flight: usize,
-    /// Of the cached ones.
+    /// The size of the flushed changes.
     cached_bytes: usize,
 }
 
@@ -86,14 +86,14 @@ impl Tail {
         self.changes.len() > self.cached + self.in_flight
     }
 
-    /// Moves what is pending into flight, behind what a refused flush left there.
+    /// Marks pending changes as in flight, after any left by a refused flush.
     pub(crate) fn depart(&mut self) -> impl Iterator<Item = &Change> {
         let from = self.cached + self.in_flight;
         self.in_flight = self.changes.len() - self.cached;
         self.changes.range(from..)
     }
 
-    /// What was in flight is on disk: evictable from now on.
+    /// Marks the changes in flight as flushed and evictable.
     pub(crate) fn arrive(&mut self, cache_bytes_max: usize) {
         let landed = self.changes.range(self.cached..self.cached + self.in_flight);
         self.cached_bytes += landed.map(Change::cost).sum::<usize>();

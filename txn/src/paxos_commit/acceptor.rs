@@ -1,4 +1,4 @@
-//! An acceptor: remembers votes for others, and promises (Gray, Lamport 2006, 4.1, 4.2; Lamport 2001, 2.5).
+//! An acceptor stores votes and promises (Gray, Lamport 2006, 4.1, 4.2; Lamport 2001, 2.5).
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
@@ -11,14 +11,15 @@
 //! | any | `Phase2a` of its promise or of a higher round | force the vote, then `Phase2b` | PROMISED |
 //! | any | anything about what lies below the mark | `Forgotten` | – |
 //!
-//! 1. A vote or promise is durable before it is told.
-//! 2. Promises do not fall, and one ballot of a round is promised.
-//! 3. In ballot 0 an instance is either *prepared* or free: who refuses says so to the coordinator and proposes nothing.
-//! 4. An entry is dropped only below the coordinator's mark; then everything asked about it is answered `Forgotten`.
+//! 1. A vote or promise is durable before it is sent.
+//! 2. Promises never decrease, and only one ballot per round is promised.
+//! 3. In ballot 0 an instance is either *prepared* or free. A participant that refuses notifies the coordinator and
+//!    proposes nothing.
+//! 4. An entry is dropped only below the coordinator's mark. Later requests for it get `Forgotten`.
 //! 5. Each coordinator has room of its own (`entries_max`). Beyond it, only the transaction at its mark is admitted.
 //!
-//! Deviation: votes of ballot 0 wait in memory until the last of them came, so that one write and one message serve all
-//! instances (the bundling of section 4.2). A vote that is not told is no vote, so a crash may lose it.
+//! Deviation: ballot 0 votes stay in memory until all have arrived, so one write and one message serve all instances
+//! (the bundling of section 4.2). A crash may lose them, which is safe because they were not announced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,14 +42,14 @@ pub struct Acceptor {
     journal: Journal,
     marks: Marks,
     entries: BTreeMap<TxnId, Entry>,
-    /// How many of each coordinator. Invariant: their number; none is 0.
+    /// The number of entries per coordinator. Never 0.
     counts: BTreeMap<NodeId, usize>,
     is_stopped: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
-    /// Empty when nobody has said who takes part.
+    /// Empty while the participants are unknown.
     participants: Vec<NodeId>,
     promised: Ballot,
     /// Instances in which this acceptor voted *prepared* in ballot 0.
@@ -64,7 +65,7 @@ impl Acceptor {
     /// Rebuilds the machine from its log.
     ///
     /// # Errors
-    /// When the log is none of an acceptor's.
+    /// If the log does not contain valid records of this role.
     pub fn recover(config: Arc<Config>, now: Nanos, from: &Recovered) -> Result<Self, RecoverError> {
         config.validate()?;
         let journal = Journal::recovered(from, config.checkpoint_records);
@@ -77,7 +78,7 @@ impl Acceptor {
         Ok(acceptor)
     }
 
-    /// Takes one input.
+    /// Processes one input.
     pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.is_stopped {
             return;
@@ -93,12 +94,12 @@ impl Acceptor {
         self.checkpoint_if_due(out);
     }
 
-    /// Acceptors only answer.
+    /// Always `None`, because acceptors have no timers.
     pub const fn next_deadline(&self) -> Option<Nanos> {
         None
     }
 
-    /// A line for each transaction.
+    /// Returns the status of each transaction.
     pub fn view(&self) -> View {
         let view = |(txn, entry): (&TxnId, &Entry)| {
             let phase = if entry.is_complete() || entry.accepted.is_some() { Phase::Prepared } else { Phase::Voting };
@@ -122,7 +123,7 @@ impl Acceptor {
         View { role: Role::Acceptor, txns, mark: None, is_stopped: self.is_stopped }
     }
 
-    /// Adds everything that influences the future.
+    /// Hashes all state that affects future behaviour.
     pub fn digest(&self, to: &mut Digest<'_>) {
         to.bool(self.is_stopped);
         digest_journal(&self.journal, to);
@@ -261,7 +262,7 @@ impl Acceptor {
         out.send(txn, from, Msg::Phase2b { txn, ballot }, after);
     }
 
-    /// The entry of `txn`, made if there is room. `None` when it is forgotten (and the sender told), or not to be had.
+    /// Finds or creates the entry of `txn`. Returns `None` if there is no room, or after answering `Forgotten`.
     fn entry(
         &mut self,
         now: Nanos,
@@ -341,7 +342,7 @@ impl Acceptor {
             return;
         }
         let mut records: Vec<Bytes> = self.marks.iter().map(|(node, mark)| mark_record(node, mark)).collect();
-        // What was never written is not told, and need not survive.
+        // An entry that was never written was never announced, so it need not survive.
         let is_written = |entry: &Entry| entry.after > IoSeq::NONE || entry.is_complete() || entry.promised.round > 0;
         records.extend(
             self.entries
@@ -384,7 +385,7 @@ impl Entry {
         !self.participants.is_empty() && self.participants.iter().all(|node| self.prepared.contains(node))
     }
 
-    /// The mark goes with it: what a crash brings back is no more than there was.
+    /// Includes the mark, so that recovery does not restore dropped entries.
     fn record(&self, txn: TxnId, mark: Mark) -> Bytes {
         let mut buf = BytesMut::with_capacity(144);
         buf.put_u8(0);
@@ -399,8 +400,7 @@ impl Entry {
     }
 }
 
-/// What one coordinator may have here at a time: what it has begun, what it remembers, and what it closes after a crash.
-/// One coordinator cannot take the room of another.
+/// The quota per coordinator. It covers active transactions, remembered ones and ids being resolved after a crash.
 const fn entries_max(limits: &Limits) -> usize {
     limits.remembered_max.saturating_add(limits.transactions_max.saturating_mul(2))
 }

@@ -1,5 +1,5 @@
-//! The coordinator (the paper's transaction manager in its failure-free part): begins, hears that ballot 0 chose, tells.
-//! It leads no ballot: what is stuck it hands to a leader (Gray, Lamport 2006, 4.2).
+//! The coordinator is the failure-free part of the paper's transaction manager. It begins transactions, learns the
+//! result of ballot 0 and announces it. It passes stalled transactions to a leader (Gray, Lamport 2006, 4.2).
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
@@ -8,22 +8,22 @@
 //! | VOTING | `Accepted` of F+1 acceptors | write *commit* (no force), answer the client, `Decide` to the participants (not if faster) | DECIDED |
 //! | VOTING, RESOLVING | `Refused` | write *abort* (no force), answer the client, `Decide` to the participants | DECIDED |
 //! | VOTING | `resend` passed | `Prepare` again; after `vote_attempts` `Resolve` to a leader | VOTING, RESOLVING |
-//! | VOTING, RESOLVING | `Resolved` | as the leader says; it has told the participants | DECIDED |
+//! | VOTING, RESOLVING | `Resolved` | adopt the outcome; the leader has notified the participants | DECIDED |
 //! | RESOLVING | `resend` passed | `Resolve` to the next leader | RESOLVING |
 //! | DECIDED | `inquire` passed | `Collect` | DECIDED |
 //! | DECIDED | `Done` of all | write *ended* (no force) | ENDED |
 //! | – | request of an earlier boot, unknown, not to be closed (2) | answer *abort*: it never was, or was closed so | – |
 //! | recovered | – | what is begun and undecided: `Resolve`; what may have been begun: *close* it (2) | RESOLVING |
 //!
-//! 1. Nothing is forced in a transaction's way: the acceptors hold the outcome. A crash may lose that it was begun.
-//! 2. So ids are reserved, `PaxosOptions::reserve` at a time, by a forced write of which each transaction bears a
-//!    fraction, made before the ids are needed. After a crash every reserved id without a record is resolved by a
-//!    leader; if no acceptor has heard of it, that decides abort for it, for ever. The oldest are closed first, the mark
-//!    follows, and no more go ahead of it than acceptors have room for, however often this coordinator crashes. For the
-//!    same reason an id that may have been begun counts as begun until it is closed, where new ones are refused as too many.
+//! 1. No write is forced on the critical path, because the acceptors hold the outcome. A crash may lose the begin
+//!    record.
+//! 2. Ids are therefore reserved in advance, `PaxosOptions::reserve` per forced write. After a crash, a leader resolves
+//!    (*closes*) every reserved id without a record, and aborts it if no acceptor knows it. The oldest are closed first
+//!    and the mark follows, so that acceptors have room however often the coordinator crashes. For the same reason, ids
+//!    that are not closed count towards the limit on transactions.
 //! 3. The mark passes a transaction when every participant has acknowledged its outcome, or when it was closed and no
-//!    participant is known. What an acceptor forgets below it nobody needs who has acknowledged; whoever has not may
-//!    conclude that it was aborted.
+//!    participant is known. A participant that is still in doubt below the mark can therefore conclude that it was
+//!    aborted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -44,13 +44,13 @@ use crate::commit::{
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     ledger: Ledger<Voting>,
-    /// Blocks of ids of this boot that may be given out, and the write that says so.
+    /// This boot's reserved blocks of ids, each with the write that reserves it.
     reserved: BTreeMap<u64, IoSeq>,
     /// Ids of earlier boots that may have been begun. Invariant: none has an entry in the ledger, which knows the first.
     closing: BTreeSet<TxnId>,
-    /// The same, and those closed meanwhile that the mark has not passed: acceptors remember these too.
+    /// Those ids, plus the closed ones above the mark, which acceptors still store.
     recovery_scan: VecDeque<TxnId>,
-    /// The last of them that was asked about, and whom to ask.
+    /// The last id sent for resolution, and the leader to ask.
     asked: Option<TxnId>,
     turn: usize,
 }
@@ -72,7 +72,7 @@ impl Coordinator {
     /// Rebuilds the machine from its log, reserves ids, and asks about what is open.
     ///
     /// # Errors
-    /// When the log is none of a coordinator's.
+    /// If the log does not contain valid records of this role.
     pub fn recover(
         config: Arc<Config>,
         now: Nanos,
@@ -92,7 +92,7 @@ impl Coordinator {
         Ok(coordinator)
     }
 
-    /// Takes one input.
+    /// Processes one input.
     pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
             if let Input::Commit(request) = input {
@@ -119,13 +119,13 @@ impl Coordinator {
         self.ledger.timers.next_deadline()
     }
 
-    /// A line for each transaction.
+    /// Returns the status of each transaction.
     pub fn view(&self) -> View {
         let (txns, mark) = (self.ledger.views(), Some(self.ledger.mark()));
         View { role: Role::Coordinator, txns, mark, is_stopped: self.ledger.is_stopped }
     }
 
-    /// Adds everything that influences the future.
+    /// Hashes all state that affects future behaviour.
     pub fn digest(&self, to: &mut Digest<'_>) {
         self.ledger.digest(to);
         to.ordered(self.reserved.keys(), |to, block| to.u64(*block));
@@ -158,7 +158,7 @@ impl Coordinator {
             Msg::Base(Base::Inquire { txn }) if from.role == Role::Participant => self.on_inquire(from, txn, out),
             Msg::Base(Base::Forgotten { txn }) if from.role == Role::Leader => {
                 if self.closing.contains(&txn) || self.ledger.course(txn).is_some() {
-                    // Acceptors have heard a mark of ours that a crash has lost: it is over everywhere.
+                    // The acceptors know a mark that a crash lost here, so the transaction is finished everywhere.
                     self.ledger.forget_upto(txn, out);
                     self.ledger.abandon(txn, out);
                     let upto: Vec<TxnId> = self.closing.range(..=txn).copied().collect();
@@ -179,7 +179,7 @@ impl Coordinator {
                 self.ledger.open(now, &request, course(after), false, out);
                 self.prepare(now, txn, out);
             }
-            // What an earlier boot may have begun is known, or closed, or to be closed: this never was.
+            // Every id that an earlier boot may have used is known, closed or being closed. This one was never used.
             Admission::Lost if !self.closing.contains(&txn) => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
             Admission::Lost => {
                 self.ledger.open(now, &request, Voting::default(), false, out);
@@ -270,7 +270,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends the work, perhaps again.
+    /// Sends or resends the work.
     fn prepare(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let mark = self.ledger.mark();
         let participants = self.ledger.participants(txn).to_vec();
@@ -285,7 +285,7 @@ impl Coordinator {
         self.ledger.timers.arm(txn, now.after(resend));
     }
 
-    /// Asks the next leader to see to it.
+    /// Asks the next leader to resolve the transaction.
     fn resolve(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let (mark, config) = (self.ledger.mark(), Arc::clone(&self.ledger.config));
         let participants = self.ledger.participants(txn).to_vec();
@@ -317,7 +317,7 @@ impl Coordinator {
         self.ledger.timers.arm(recovery_scan, now.after(config.resend));
     }
 
-    /// What may have been begun is known.
+    /// Records that an id of an earlier boot is resolved.
     fn closed(&mut self, txn: TxnId) {
         if self.closing.remove(&txn) {
             self.ledger.set_lost(&self.closing);
@@ -328,7 +328,7 @@ impl Coordinator {
         }
     }
 
-    /// What lies below the mark no acceptor need remember: others may be closed in its place.
+    /// Acceptors drop ids below the mark, which makes room to close more.
     fn pass(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         let mark = self.ledger.mark();
         if self.recovery_scan.front().is_none_or(|txn| txn.mark() >= mark) {
@@ -349,8 +349,8 @@ impl Coordinator {
         CLOSING_MAX.min(self.ledger.config.limits.transactions_max)
     }
 
-    /// Makes sure that the id may be given out; returns the write to wait for. Half through a block it reserves the
-    /// next, so that the write is durable when that is needed.
+    /// Reserves the id if necessary, and returns the write to wait for. The next block is reserved halfway through this
+    /// one, so that it is durable in time.
     fn reserve_for(&mut self, seq: u64, out: &mut Effects<Msg>) -> IoSeq {
         let size = self.block_size();
         let (block, place) = (seq.saturating_sub(1) / size, seq.saturating_sub(1) % size);
@@ -374,7 +374,7 @@ impl Coordinator {
         after
     }
 
-    /// Ids reserved at a time: no more than may be begun at a time, since each is to be closed after a crash.
+    /// The ids per block. At most the limit on active transactions, because a crash requires closing each one.
     fn block_size(&self) -> u64 {
         let Config { paxos, limits, .. } = &*self.ledger.config;
         paxos.reserve.min(limits.transactions_max as u64)
@@ -407,5 +407,5 @@ impl CoordinatorState for Voting {
 }
 
 /// Ids closed ahead of the mark, or [`Limits::transactions_max`](crate::commit::Limits) if that is less: acceptors have
-/// room for so many.
+/// room for this many.
 const CLOSING_MAX: usize = 1_024;

@@ -1,4 +1,4 @@
-//! A leader: finishes what is stuck, in a ballot of its own (Gray, Lamport 2006, 4.2, "the leader's phase 1"; Lamport
+//! A leader resolves stalled transactions in its own ballot (Gray, Lamport 2006, 4.2, "the leader's phase 1"; Lamport
 //! 2001, 2.2). There may be several at once; they only delay each other.
 //!
 //! | state | on | does | next |
@@ -8,20 +8,20 @@
 //! | PROPOSING | `Phase2b` of F+1 acceptors | `Decide` to the participants, `Resolved` to the coordinator | DECIDED |
 //! | PROMISING, PROPOSING | `Preempted` | notes the round, waits for its timer | same |
 //! | PROMISING, PROPOSING | `resend` passed, preempted | `Phase1a` in a round above | PROMISING |
-//! | PROMISING, PROPOSING | `resend` passed | the same to those who have not answered | same |
-//! | PROMISING, PROPOSING | `Forgotten` | `Forgotten` to whoever asked | – |
-//! | PROMISING, PROPOSING | no room for another, and nobody asked since `resend` passed | gives up: who wants it asks again | – |
-//! | DECIDED | `Resolve` | the outcome to whoever asks | DECIDED |
+//! | PROMISING, PROPOSING | `resend` passed | resend to acceptors that have not answered | same |
+//! | PROMISING, PROPOSING | `Forgotten` | `Forgotten` to the requesters | – |
+//! | PROMISING, PROPOSING | no room for another, and no request since `resend` passed | drop the run; requesters retry | – |
+//! | DECIDED | `Resolve` | the outcome to the sender | DECIDED |
 //!
 //! 1. The outcome chosen is that of the highest round among F+1 answers; without one it is commit if every instance was
-//!    voted *prepared* in ballot 0 by somebody among them, else abort. If ballot 0 chose commit, F+1 acceptors voted
-//!    *prepared* in all instances, and one of them answers.
-//! 2. A ballot proposes once: it names the boot, and within a boot rounds of a transaction rise. So nothing need be
-//!    written here.
-//! 3. The wait grows with the round and the place among the leaders, so that one of two rivals gets through.
+//!    voted *prepared* in ballot 0 by one of them, else abort. If ballot 0 chose commit, F+1 acceptors voted *prepared*
+//!    in all instances, and one of them answers.
+//! 2. A ballot proposes only once, because it includes the boot number and rounds increase within a boot. The leader
+//!    therefore needs no log.
+//! 3. The backoff grows with the round and the leader's rank, so that one of two rivals succeeds.
 //!
 //! Deviation: from round 1 on all instances are decided as one. The paper's leader proposes *aborted* in each free
-//! instance; here it proposes *abort* for all, which is what the participants would make of it.
+//! instance; here it proposes *abort* for all, which gives the same outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,22 +43,22 @@ pub struct Leader {
     timers: Timers,
     marks: Marks,
     runs: BTreeMap<TxnId, Run>,
-    /// Runs that are decided. Invariant: their number.
+    /// The number of decided runs.
     decided: usize,
-    /// New runs begin above: no ballot of a forgotten run comes again. Invariant: never falls.
+    /// New runs start above this round, so that ballots of evicted runs are not reused. Never decreases.
     rounds_used: u32,
     is_stopped: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Run {
-    /// Empty while nobody has said who takes part.
+    /// Empty while the participants are unknown.
     participants: Vec<NodeId>,
     round: u32,
     /// The highest round an acceptor has promised to another.
     preempted: u32,
     askers: BTreeSet<Address>,
-    /// Whether it has waited in vain since somebody asked: then it makes room for others.
+    /// The run has timed out since the last request, so it may be evicted.
     is_idle: bool,
     stage: Stage,
     since: Nanos,
@@ -78,17 +78,17 @@ struct Promise {
 }
 
 impl Leader {
-    /// A leader knows nothing at start, but which boot this is.
+    /// Starts a leader. It recovers only its boot number.
     ///
     /// # Errors
-    /// When the configuration is impossible.
+    /// If the configuration is invalid.
     pub fn recover(config: Arc<Config>, from: &Recovered) -> Result<Self, RecoverError> {
         config.validate()?;
         let (timers, marks, runs) = (Timers::default(), Marks::default(), BTreeMap::new());
         Ok(Self { config, boot: from.boot, timers, marks, runs, decided: 0, rounds_used: 0, is_stopped: false })
     }
 
-    /// Takes one input.
+    /// Processes one input.
     pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.is_stopped {
             return;
@@ -111,7 +111,7 @@ impl Leader {
         self.timers.next_deadline()
     }
 
-    /// A line for each transaction.
+    /// Returns the status of each transaction.
     pub fn view(&self) -> View {
         let view = |(txn, run): (&TxnId, &Run)| {
             let silent = |heard: &dyn Fn(&NodeId) -> bool| {
@@ -137,7 +137,7 @@ impl Leader {
         View { role: Role::Leader, txns, mark: None, is_stopped: self.is_stopped }
     }
 
-    /// Adds everything that influences the future.
+    /// Hashes all state that affects future behaviour.
     pub fn digest(&self, to: &mut Digest<'_>) {
         to.bool(self.is_stopped);
         to.u64(self.boot);
@@ -150,7 +150,7 @@ impl Leader {
             to.u64(u64::from(run.round));
             to.u64(u64::from(run.preempted));
             to.unordered(&run.askers, |to, asker| to.address(*asker));
-            // It matters where room is short.
+            // Idleness matters only when the table is full.
             to.bool(run.is_idle && self.runs.len() >= self.config.limits.transactions_max);
             match &run.stage {
                 Stage::Promising(promises) => to.unordered(promises, |to, (node, promise)| {
@@ -309,7 +309,7 @@ impl Leader {
         }
     }
 
-    /// Says what the stage says to the acceptors that have not answered.
+    /// Sends the current stage's message to the acceptors that have not answered.
     fn ask(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let (Some(ballot), mark) = (self.ballot(txn), self.marks.of(txn.coordinator)) else { return };
         let Some(run) = self.runs.get(&txn) else { return };
@@ -362,7 +362,7 @@ impl Leader {
         }
     }
 
-    /// Gives up a run that nobody has asked about lately: whoever still wants it asks again, and it begins anew.
+    /// Evicts an idle run. A later request restarts it.
     fn displace(&mut self) -> bool {
         let is_idle = |(_, run): &(&TxnId, &Run)| run.is_idle && !matches!(run.stage, Stage::Decided(_));
         let idle = self.runs.iter().find(is_idle).map(|(txn, _)| *txn);
@@ -387,7 +387,7 @@ impl Leader {
     }
 }
 
-/// The outcome that F+1 promises leave (invariant 1).
+/// Selects the outcome from F+1 promises (invariant 1).
 fn choose(participants: &[NodeId], promises: &BTreeMap<NodeId, Promise>) -> Outcome {
     let voted = promises.values().filter_map(|promise| promise.accepted).max_by_key(|(ballot, _)| ballot.round);
     if let Some((_, outcome)) = voted {
@@ -397,14 +397,14 @@ fn choose(participants: &[NodeId], promises: &BTreeMap<NodeId, Promise>) -> Outc
     if !participants.is_empty() && participants.iter().all(is_prepared) { Outcome::Commit } else { Outcome::Abort }
 }
 
-/// The wait grows with the round no further than this many times.
+/// The largest backoff multiplier.
 const PATIENCE_MAX: u32 = 8;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Who was voted *prepared*, and the vote of a later round.
+    /// The instances voted *prepared*, and the vote of a later round.
     type Given<'a> = (&'a [u64], Option<(u32, Outcome)>);
 
     fn check(promises: &[Given<'_>], expected: Outcome) {

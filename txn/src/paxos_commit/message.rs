@@ -1,4 +1,4 @@
-//! What the roles of Paxos Commit say to each other, and the numbers of ballots.
+//! The messages and ballots of Paxos Commit.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_transport::NodeId;
@@ -8,14 +8,14 @@ use crate::commit::{Base, Digest, Mark, OWN_KINDS, Outcome, TxnId, Wire, WireErr
 
 /// The number of a ballot. Ballot 0 is the participants' own; the others belong to one boot of one leader.
 ///
-/// Only rounds are compared: an acceptor promises one ballot of a round, and the next round to anybody.
+/// Only rounds are compared. An acceptor promises one ballot per round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ballot {
     /// 0 for the participants.
     pub round: u32,
-    /// Whose; nobody's in round 0.
+    /// The ballot's owner. Unused in round 0.
     pub leader: NodeId,
-    /// Which boot of the leader: what it said before a crash it does not know, and must not contradict.
+    /// The leader's boot number, which prevents it from reusing a ballot after a crash.
     pub boot: u64,
 }
 
@@ -53,7 +53,7 @@ impl Ballot {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Msg {
-    /// What three protocols say alike.
+    /// A message shared by three-phase commit, E3PC and Paxos Commit.
     Base(Base),
     /// Participant → acceptors, phase 2a of ballot 0 of its own instance: prepared.
     Prepared {
@@ -64,7 +64,7 @@ pub enum Msg {
     },
     /// Acceptor → coordinator (faster: and participants), phase 2b of ballot 0, all instances in one: prepared.
     Accepted { txn: TxnId },
-    /// Anybody → leader: see to it that this is decided.
+    /// Any site → leader: requests a decision.
     Resolve {
         txn: TxnId,
         /// The coordinator's low-water mark as the sender knows it.
@@ -72,7 +72,7 @@ pub enum Msg {
         /// All participants; empty if the sender does not know them.
         participants: Vec<NodeId>,
     },
-    /// Leader → coordinator: decided, and this is who took part, as far as anybody knows.
+    /// Leader → coordinator: the outcome and the known participants.
     Resolved {
         txn: TxnId,
         outcome: Outcome,
@@ -88,7 +88,7 @@ pub enum Msg {
         /// All participants; empty if the leader does not know them.
         participants: Vec<NodeId>,
     },
-    /// Acceptor → leader: promised, and this is what it voted for.
+    /// Acceptor → leader: a promise, with the acceptor's earlier votes.
     Phase1b {
         txn: TxnId,
         ballot: Ballot,
@@ -103,7 +103,7 @@ pub enum Msg {
     Phase2a {
         txn: TxnId,
         ballot: Ballot,
-        /// All participants; empty if nobody knows them.
+        /// All participants, or empty if they are unknown.
         participants: Vec<NodeId>,
         /// Commit: prepared in every instance. Abort: aborted in one that was free.
         outcome: Outcome,
@@ -113,7 +113,7 @@ pub enum Msg {
     /// Acceptor → leader: it has promised another ballot.
     Preempted {
         txn: TxnId,
-        /// The ballot it was asked about.
+        /// The rejected ballot.
         ballot: Ballot,
         /// The one it has promised.
         promised: Ballot,
@@ -121,7 +121,7 @@ pub enum Msg {
 }
 
 impl Msg {
-    /// The transaction it is about; the first of many.
+    /// Returns the message's transaction, or the first one of a batch.
     pub(super) fn txn(&self) -> Option<TxnId> {
         match self {
             Self::Base(base) => base.txn(),
@@ -295,13 +295,13 @@ pub(super) fn accepted(cursor: &mut Cursor) -> Result<(Ballot, Outcome), WireErr
     Ok((Ballot::decode(cursor)?, cursor.outcome()?))
 }
 
-/// Nodes in order, each once; perhaps none.
+/// Reads a strictly ascending list of nodes, which may be empty.
 pub(super) fn set(cursor: &mut Cursor) -> Result<Vec<NodeId>, WireError> {
     let nodes = cursor.nodes()?;
     if nodes.is_empty() || is_set(&nodes) { Ok(nodes) } else { Err(WireError::Malformed { field: "nodes" }) }
 }
 
-/// Nodes in order, each once; at least one.
+/// Reads a strictly ascending, non-empty list of nodes.
 pub(super) fn known_set(cursor: &mut Cursor) -> Result<Vec<NodeId>, WireError> {
     let nodes = cursor.nodes()?;
     if is_set(&nodes) { Ok(nodes) } else { Err(WireError::Malformed { field: "nodes" }) }

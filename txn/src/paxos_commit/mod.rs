@@ -1,5 +1,5 @@
-//! Paxos Commit, classic and faster (Gray, Lamport: Consensus on Transaction Commit, 2006): one instance of consensus a
-//! participant, on whether it has prepared; 2F+1 acceptors, of which any F may fail, and no site whose loss blocks.
+//! Paxos Commit, classic and faster (Gray, Lamport: Consensus on Transaction Commit, 2006). One consensus instance per
+//! participant decides whether it has prepared. Any F of the 2F+1 acceptors may fail, and no single failure blocks.
 //!
 //! ```text
 //!  coordinator      participants (N)         acceptors (F+1 of 2F+1)          leader, only when something is stuck
@@ -11,19 +11,22 @@
 //!      │                                            ├──── Phase1b, Phase2b ───────────▶│    whoever is in doubt
 //! ```
 //!
-//! **Failure-free commit**, each role a process of its own, to the last release:
+//! **Cost of a failure-free commit** until the last participant releases its locks, with each role in a separate
+//! process:
 //!
 //! | | messages | forced writes | message delays to the decision, to the last release | forced writes on the way |
 //! |--|--|--|--|--|
 //! | classic | N `Prepare` + N(F+1) `Prepared` + (F+1) `Accepted` + N `Decide` = **N(F+3)+F+1** | N + F+1 | 3, 4 | 2 |
 //! | faster | N `Prepare` + N(F+1) `Prepared` + (N+1)(F+1) `Accepted` = **N(2F+3)+F+1** | N + F+1 | 3, 3 | 2 |
 //!
-//! The F+1 behind the faster count are for the coordinator, so that it can tell the client. Acknowledgements come later,
-//! many at a time ([`Base::Collect`]); reserved ids cost one forced write in [`PaxosOptions::reserve`] transactions. Gray
-//! and Lamport count N(F+3)−1+F+1 … with one participant and F+1 acceptors beside the coordinator; here they are apart.
+//! The extra F+1 messages of the faster variant go to the coordinator, so that it can tell the client. Acknowledgements
+//! follow in batches ([`Base::Collect`]); reserved ids cost one forced write in [`PaxosOptions::reserve`] transactions.
+//! Gray and Lamport count N(F+3)−1+F+1 … with one participant and F+1 acceptors beside the coordinator; here they are
+//! separate.
 //!
-//! **Survives**: any F acceptors, any coordinator, any leader while another is there; loss, delay, doubling, reordering,
-//! partition. **Blocks**: without F+1 connected acceptors, or without any leader. **Never**: a mixed outcome.
+//! **Survives**: any F acceptors, any coordinator, any leader while another is running; loss, delay, duplication,
+//! reordering, partition. **Blocks**: without F+1 connected acceptors, or without any leader. **Never**: a mixed
+//! outcome.
 //!
 //! Deviations from the paper: the roles of its transaction manager are two machines, a coordinator that only collects
 //! ballot 0 and a leader for ballots above; a refusal goes straight to the coordinator (it is final, see `participant`);
@@ -63,7 +66,7 @@ pub enum PaxosCommit {
     Participant(Participant),
     /// Remembers votes.
     Acceptor(Acceptor),
-    /// Finishes what is stuck.
+    /// Resolves stalled transactions.
     Leader(Leader),
 }
 
@@ -152,7 +155,7 @@ impl Protocol for PaxosCommit {
     }
 }
 
-/// Nobody blocks here for want of a person.
+/// This role never blocks, so it takes no manual decisions.
 fn nothing_to_settle(txn: TxnId, out: &mut Effects<Msg>) {
     out.push(Effect::Settled { txn, result: Err(SettleError::NotHere), after: IoSeq::NONE });
 }

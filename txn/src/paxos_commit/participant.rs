@@ -15,12 +15,12 @@
 //! | finished | `Prepare` | aborted: `Refused` again; committed: nothing | finished |
 //! | finished | `Collect` | `Done`, when the outcome is durable | finished |
 //!
-//! 1. *Prepared* is durable before any acceptor hears of it, a refusal before the coordinator does; there is never both.
-//!    So a refusal decides: no ballot can choose *prepared* in an instance whose participant never proposes it.
-//! 2. The outcome is written without force: acceptors and leaders can say it again until it is acknowledged.
-//! 3. A late `Prepare` never joins a finished transaction (see `cohort`).
+//! 1. A participant logs either *prepared* or a refusal, and the record is durable before it is announced. A refusal
+//!    decides the outcome, because no ballot can choose *prepared* unless the participant proposed it.
+//! 2. The outcome is not forced. Acceptors and leaders can repeat it until it is acknowledged.
+//! 3. A late `Prepare` never restarts a finished transaction (see `cohort`).
 //! 4. The mark passes a transaction when every participant has acknowledged its outcome, or when it was closed with no
-//!    participant known. Whoever is in doubt has acknowledged nothing, so it was closed, and that is an abort.
+//!    participant known. A participant in doubt has not acknowledged, so the transaction was closed, which means abort.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,13 +42,13 @@ pub struct Participant {
     cohort: Cohort<Promise>,
 }
 
-/// What a branch of Paxos Commit knows.
+/// The protocol state of one branch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Promise {
     participants: Vec<NodeId>,
     /// The write of the promise.
     after: IoSeq,
-    /// Whom to ask next: 0 the coordinator, then the leaders.
+    /// The next site to ask: 0 is the coordinator, followed by the leaders.
     asked: usize,
     /// Acceptors that accepted *prepared* in all instances (faster).
     accepted: BTreeSet<NodeId>,
@@ -58,7 +58,7 @@ impl Participant {
     /// Rebuilds the machine from its log.
     ///
     /// # Errors
-    /// When the log is none of a participant's.
+    /// If the log does not contain valid records of this role.
     pub fn recover(
         config: Arc<Config>,
         now: Nanos,
@@ -73,7 +73,7 @@ impl Participant {
         Ok(participant)
     }
 
-    /// Takes one input.
+    /// Processes one input.
     pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.cohort.is_stopped {
             return;
@@ -105,13 +105,13 @@ impl Participant {
         self.cohort.timers.next_deadline()
     }
 
-    /// A line for each transaction.
+    /// Returns the status of each transaction.
     pub fn view(&self) -> View {
         let is_stopped = self.cohort.is_stopped;
         View { role: Role::Participant, txns: self.cohort.views(), mark: None, is_stopped }
     }
 
-    /// Adds everything that influences the future.
+    /// Hashes all state that affects future behaviour.
     pub fn digest(&self, to: &mut Digest<'_>) {
         self.cohort.digest(to);
     }
@@ -182,7 +182,7 @@ impl Participant {
         }
     }
 
-    /// In doubt: asks the next who may know, in turn.
+    /// Asks the coordinator and the leaders for the outcome, in rotation.
     fn inquire(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let mark = self.cohort.marks.of(txn.coordinator);
         let config = Arc::clone(&self.cohort.config);

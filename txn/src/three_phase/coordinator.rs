@@ -5,17 +5,17 @@
 //! | – | request | force *begun*, then `Prepare` to the participants | w |
 //! | w | `Voted` of all | `PreCommit` to the participants | p |
 //! | w | `Refused` | write *abort*, answer the client, `Decide` | a |
-//! | w | `resend` passed | `Prepare` again; after `vote_attempts` who is silent is dead: as on `Refused` | w, a |
+//! | w | `resend` passed | `Prepare` again; after `vote_attempts` silent sites count as dead: as on `Refused` | w, a |
 //! | p | `PreCommitted` of all | write *commit*, answer the client, `Decide` | c |
-//! | p | `resend` passed | `PreCommit` again; after `vote_attempts` who is silent is dead: commit (3) | p, c |
+//! | p | `resend` passed | `PreCommit` again; after `vote_attempts` silent sites count as dead: commit (3) | p, c |
 //! | w, p | `Decide` of a backup coordinator | as it says | a, c |
 //! | recovered | – | `Recovered` to every participant; leads nothing any more | – |
 //! | recovered | `Decide` | as it says | a, c |
 //! | a, c | `Collect` is due | asks for acknowledgements | a, c |
 //!
-//! 1. Nobody hears of a transaction before *begun* is durable, so a crash loses none.
-//! 2. It aborts only while nobody has pre-committed, and commits only when no operational participant waits.
-//! 3. A commit is not forced while one participant at least has pre-committed, durably; without any it is.
+//! 1. Nothing is sent before *begun* is durable, so a crash loses no transaction.
+//! 2. It aborts only before any pre-commit, and commits only when no operational participant is in state w.
+//! 3. A commit is forced only if no participant has durably pre-committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,17 +42,17 @@ pub struct Coordinator {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Undecided {
     stage: Stage,
-    /// How often the words of this stage were said.
+    /// How often this stage's message was sent.
     attempts: u32,
-    /// The write that it has begun.
+    /// The write of the *begun* record.
     after: IoSeq,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Stage {
-    /// w.
+    /// State w.
     Voting { branches: Vec<Branch>, voted: BTreeSet<NodeId> },
-    /// p.
+    /// State p.
     PreCommitting { done: BTreeSet<NodeId> },
     /// After a crash.
     Recovered { stood: BTreeMap<Address, State> },
@@ -62,7 +62,7 @@ impl Coordinator {
     /// Rebuilds the machine from its log.
     ///
     /// # Errors
-    /// When the log is none of a coordinator's.
+    /// If the log does not contain valid records of this role.
     pub fn recover(
         config: Arc<Config>,
         now: Nanos,
@@ -77,7 +77,7 @@ impl Coordinator {
         Ok(coordinator)
     }
 
-    /// Takes one input.
+    /// Processes one input.
     pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
             if let Input::Commit(request) = input {
@@ -103,13 +103,13 @@ impl Coordinator {
         self.ledger.timers.next_deadline()
     }
 
-    /// A line for each transaction.
+    /// Returns the status of each transaction.
     pub fn view(&self) -> View {
         let (txns, mark) = (self.ledger.views(), Some(self.ledger.mark()));
         View { role: Role::Coordinator, txns, mark, is_stopped: self.ledger.is_stopped }
     }
 
-    /// Adds everything that influences the future.
+    /// Hashes all state that affects future behaviour.
     pub fn digest(&self, to: &mut Digest<'_>) {
         self.ledger.digest(to);
     }
@@ -159,7 +159,7 @@ impl Coordinator {
         let txn = request.txn;
         match self.ledger.admit(&request, out) {
             Admission::Answered => {}
-            // *Begun* is forced, so an earlier boot did not begin it, and this one will not: its mark has passed it.
+            // *Begun* is forced, so no earlier boot began it. This boot cannot, because the mark has passed it.
             Admission::Lost => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
             Admission::New => {
                 let stage = Stage::Voting { branches: request.branches.clone(), voted: BTreeSet::new() };
@@ -195,7 +195,7 @@ impl Coordinator {
 
     fn on_refused(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         if self.ledger.course(txn).is_some() {
-            // It never promised, so nobody has pre-committed, and nobody will.
+            // This participant never voted yes, so no site can pre-commit.
             self.ledger.decide(now, txn, Outcome::Abort, false, true, out);
         }
         match self.ledger.outcome(txn) {
@@ -234,7 +234,7 @@ impl Coordinator {
         }
     }
 
-    /// A participant in doubt: the outcome, or what it is to do next.
+    /// Answers a participant in doubt with the outcome or the current stage's message.
     fn on_inquire(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         match self.ledger.outcome(txn) {
             Some((outcome, after)) => {
@@ -266,7 +266,7 @@ impl Coordinator {
         }
     }
 
-    /// Says what the stage says, to who has not answered, or to one of them.
+    /// Sends the current stage's message to one or all of the participants that have not answered.
     fn say(&mut self, now: Nanos, txn: TxnId, only: Option<NodeId>, out: &mut Effects<Msg>) {
         let (mark, config) = (self.ledger.mark(), Arc::clone(&self.ledger.config));
         let participants = self.ledger.participants(txn).to_vec();
@@ -274,7 +274,7 @@ impl Coordinator {
         let after = undecided.after;
         let mut silent = undecided.silent(&participants);
         if only.is_none() && silent.is_empty() && matches!(undecided.stage, Stage::Recovered { .. }) {
-            // All stood undecided when they answered. One may have decided since, and its word been lost.
+            // All were undecided when they answered. One may have decided since, and its message may be lost.
             silent.clone_from(&participants);
         }
         for node in silent.into_iter().filter(|node| only.is_none_or(|only| only == *node)) {
@@ -299,7 +299,7 @@ impl Coordinator {
 }
 
 impl Undecided {
-    /// Who has not answered.
+    /// The participants that have not answered.
     fn silent(&self, participants: &[NodeId]) -> Vec<NodeId> {
         let has_answered = |node: &NodeId| match &self.stage {
             Stage::Voting { voted, .. } => voted.contains(node),
@@ -313,7 +313,7 @@ impl Undecided {
 impl CoordinatorState for Undecided {
     fn encode(&self, _: &mut BytesMut) {}
 
-    /// Only a crash reads it back.
+    /// Used only by crash recovery.
     fn decode(_: &mut Cursor) -> Result<Self, WireError> {
         Ok(Self { stage: Stage::Recovered { stood: BTreeMap::new() }, attempts: 0, after: IoSeq::NONE })
     }

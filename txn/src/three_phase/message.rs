@@ -1,20 +1,20 @@
-//! What the roles of three-phase commit say to each other.
+//! The messages of three-phase commit.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::commit::codec::{Cursor, put_txn};
 use crate::commit::{Base, Digest, OWN_KINDS, TxnId, Wire, WireError};
 
-/// Who leads: 0 the coordinator, k the participant number k (from 1, in the order of their ids, and round again).
+/// Identifies the leader: 0 is the coordinator, and k is the k-th participant in id order, wrapping around.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Rank(pub u32);
 
-/// Where a site stands that has promised and does not know.
+/// The state of a prepared, undecided site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum State {
-    /// w: nobody may have committed while an operational site is here.
+    /// w: no site has committed while an operational site is in this state.
     Wait,
-    /// p: nobody may have aborted while an operational site is here.
+    /// p: no site has aborted while an operational site is in this state.
     PreCommit,
 }
 
@@ -22,54 +22,54 @@ pub enum State {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Msg {
-    /// What three protocols say alike.
+    /// A message shared by three-phase commit, E3PC and Paxos Commit.
     Base(Base),
     /// Participant → coordinator: yes.
     Voted { txn: TxnId },
-    /// Who leads → participant: everybody voted yes.
+    /// Leader → participant: all participants voted yes.
     PreCommit {
         txn: TxnId,
-        /// Who leads.
+        /// The leader's rank.
         rank: Rank,
     },
-    /// Participant → who leads: so it stands.
+    /// Participant → leader: acknowledges a `PreCommit`.
     PreCommitted {
         txn: TxnId,
-        /// Who leads.
+        /// The leader's rank.
         rank: Rank,
     },
-    /// Participant → participant: everybody below this rank is dead, so lead.
+    /// Participant → participant: all lower ranks are dead, so the receiver must lead.
     Elected {
         txn: TxnId,
         /// The rank of the receiver.
         rank: Rank,
     },
-    /// Backup coordinator → participants: where do you stand?
+    /// Backup coordinator → participants: requests their state.
     StateReq {
         txn: TxnId,
-        /// Who leads.
+        /// The leader's rank.
         rank: Rank,
     },
     /// Participant → backup coordinator.
     Report {
         txn: TxnId,
-        /// Who leads.
+        /// The leader's rank.
         rank: Rank,
         state: State,
-        /// Whether it has crashed since it promised: then its state is no evidence, and it leads nothing.
+        /// The sender has crashed since it voted, so its state is ignored and it cannot lead.
         has_crashed: bool,
     },
-    /// A site that has crashed → every site: this is where it stood, how did it end?
+    /// Restarted site → all sites: reports its state before the crash.
     Recovered {
         txn: TxnId,
         state: State,
-        /// Whether it wants an answer.
+        /// Whether a response is requested.
         asks: bool,
     },
 }
 
 impl Msg {
-    /// The transaction it is about; the first of many.
+    /// Returns the message's transaction, or the first one of a batch.
     pub(super) fn txn(&self) -> Option<TxnId> {
         match self {
             Self::Base(base) => base.txn(),
@@ -160,7 +160,7 @@ impl Wire for Msg {
     fn digest(&self, to: &mut Digest) {
         match self {
             Self::Base(base) => base.digest(to),
-            // The others name no node but the transaction's coordinator.
+            // The other messages name only the coordinator's node.
             _ => {
                 to.u64(u64::from(OWN_KINDS));
                 to.bytes(&self.to_bytes());

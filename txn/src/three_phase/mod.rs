@@ -16,14 +16,14 @@
 //!      ├── Decide, when all did ────▶│ resource: commit         ◀─── PreCommit, Decide
 //! ```
 //!
-//! **Failure-free commit**, coordinator and N participants in processes of their own, to the last release, from the two
-//! state tables:
+//! **Cost of a failure-free commit** until the last participant releases its locks, with the coordinator and N
+//! participants in separate processes:
 //!
 //! | messages | forced writes | message delays to the decision, to the last release | forced writes on the way |
 //! |--|--|--|--|
 //! | N `Prepare` + N `Voted` + N `PreCommit` + N `PreCommitted` + N `Decide` = **5N** | *begun* + N *prepared* + N *pre-committed* = **2N + 1** | 4, 5 | 3 |
 //!
-//! Acknowledgements of the outcome come later, many at a time ([`Base::Collect`](crate::commit::Base)).
+//! Acknowledgements of the outcome follow in batches ([`Base::Collect`](crate::commit::Base)).
 //!
 //! **Within its model** it makes progress while one participant has not crashed. After a total failure it waits for all
 //! participants to return. **Outside the model** outcomes can be mixed; a site that detects this reports
@@ -54,7 +54,7 @@ use crate::commit::{
 /// The machine of one role of three-phase commit.
 #[derive(Clone, Debug)]
 pub enum ThreePhase {
-    /// Begins, tells.
+    /// Begins and decides transactions.
     Coordinator(Coordinator),
     /// Owns a resource; may become the backup coordinator.
     Participant(Participant),
@@ -125,7 +125,7 @@ impl Protocol for ThreePhase {
     }
 }
 
-/// Within its model it does not block, and outside a hand could only add to the damage.
+/// Within its model the protocol does not block. Outside it, a manual decision here could only add damage.
 fn nothing_to_settle(txn: TxnId, out: &mut Effects<Msg>) {
     out.push(Effect::Settled { txn, result: Err(SettleError::NotHere), after: IoSeq::NONE });
 }

@@ -8,16 +8,16 @@
 //! | –, q | a backup coordinator or a recovered site asks | force *refused*, then `Decide` abort | a |
 //! | w, p | `PreCommit`, of whom it follows or of a higher rank | force *pre-committed*, then `PreCommitted` | p |
 //! | w, p | `Decide` | write the outcome, resource carries it out | a, c |
-//! | w, p | timeout | `Inquire` of who leads, then the next is elected: see `termination` | w, p |
+//! | w, p | timeout | `Inquire` to the leader, then the next is elected: see `termination` | w, p |
 //! | w, p | `Elected` | leads: see `termination` | w, p |
 //! | w, p | `StateReq`, of whom it follows or of a higher rank | `Report` | w, p |
 //! | w, p, recovered | – | `Recovered` to every site; leads nothing | w, p |
 //! | a, c | anything asked | `Decide` | a, c |
 //! | a, c | `Collect` | `Done`, when the outcome is durable | a, c |
 //!
-//! 1. *Prepared*, *refused* and *pre-committed* are durable before they are told.
-//! 2. An outcome heard is written without force; one found by the termination protocol is forced (see there).
-//! 3. A late `Prepare` never joins a finished transaction (see `cohort`).
+//! 1. *Prepared*, *refused* and *pre-committed* are durable before they are sent.
+//! 2. A received outcome is not forced. One decided by the termination protocol is.
+//! 3. A late `Prepare` never restarts a finished transaction (see `cohort`).
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ pub struct Participant {
     cohort: Cohort<Promise>,
 }
 
-/// What a branch of three-phase commit knows.
+/// The protocol state of one branch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Promise {
     coordinator: NodeId,
@@ -52,7 +52,7 @@ impl Participant {
     /// Rebuilds the machine from its log.
     ///
     /// # Errors
-    /// When the log is none of a participant's.
+    /// If the log does not contain valid records of this role.
     pub fn recover(
         config: Arc<Config>,
         now: Nanos,
@@ -67,7 +67,7 @@ impl Participant {
         Ok(participant)
     }
 
-    /// Takes one input.
+    /// Processes one input.
     pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.cohort.is_stopped {
             return;
@@ -102,13 +102,13 @@ impl Participant {
         self.cohort.timers.next_deadline()
     }
 
-    /// A line for each transaction.
+    /// Returns the status of each transaction.
     pub fn view(&self) -> View {
         let is_stopped = self.cohort.is_stopped;
         View { role: Role::Participant, txns: self.cohort.views(), mark: None, is_stopped }
     }
 
-    /// Adds everything that influences the future.
+    /// Hashes all state that affects future behaviour.
     pub fn digest(&self, to: &mut Digest<'_>) {
         self.cohort.digest(to);
     }
@@ -118,7 +118,7 @@ impl Participant {
         self.cohort.check_invariants();
         for promise in self.cohort.promises() {
             let Termination { has_crashed, lead, .. } = &promise.termination;
-            assert!(!has_crashed || lead.is_none(), "who has crashed leads nothing");
+            assert!(!has_crashed || lead.is_none(), "a restarted participant must not lead");
             assert!(promise.participants.contains(&promise.me), "it takes part");
         }
     }
@@ -139,7 +139,7 @@ impl Participant {
             Msg::Base(Base::Collect { mark, outcomes }) if from.role == Role::Coordinator => {
                 self.cohort.on_collect(now, from, mark, &outcomes, out);
             }
-            // Whoever is in doubt has acknowledged nothing, so no mark has passed it: somebody errs, or is late.
+            // The mark cannot pass a branch that is in doubt, so this message is stale or wrong.
             Msg::Base(Base::Forgotten { .. }) => {}
             Msg::PreCommitted { txn, rank } if from.role == Role::Participant => {
                 self.on_pre_committed(now, from, txn, rank, out);
@@ -163,8 +163,8 @@ impl Participant {
         }
     }
 
-    /// Whether this branch has promised and is undecided. If it has not promised, it refuses; then, and when it is
-    /// decided, whoever asks is told.
+    /// Whether the branch is prepared and undecided. An unprepared branch is refused. For a refused or decided branch,
+    /// the sender gets the outcome.
     fn is_open_to(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
         if matches!(self.cohort.standing(txn), BranchStatus::Unheard | BranchStatus::Working) {
@@ -188,7 +188,7 @@ impl Participant {
         }
     }
 
-    /// Another site wants something of a promised branch.
+    /// Handles another site's request about a prepared branch.
     fn on_asked(&mut self, now: Nanos, from: Address, txn: TxnId, msg: Msg, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
         let Some(promise) = self.cohort.promised(txn) else { return };
@@ -231,7 +231,7 @@ impl Participant {
         }
     }
 
-    /// A site that has crashed says where it stood.
+    /// Handles the state report of a restarted site.
     fn on_recovered(
         &mut self,
         now: Nanos,
@@ -281,7 +281,7 @@ impl Participant {
             return;
         }
         if promise.termination.lead.is_none() {
-            // Elected, but it has crashed since: the next.
+            // The elected site has crashed since, so elect the next one.
             if stands.is_none() && from == promise.leader() {
                 self.suspect(now, txn, out);
             }
@@ -304,7 +304,7 @@ impl Participant {
         }
     }
 
-    /// An outcome is heard. Who leads passes it on.
+    /// Records an outcome, and forwards it if this site leads.
     fn on_decide(&mut self, now: Nanos, from: Address, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>) {
         let is_leading = self.cohort.promised(txn).is_some_and(|promise| promise.termination.lead.is_some());
         if is_leading && from.role == Role::Participant {
@@ -334,7 +334,7 @@ impl Participant {
         }
     }
 
-    /// Takes who leads for dead: the next.
+    /// Treats the leader as dead and elects the next one.
     fn suspect(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
         let Some(promise) = self.cohort.promised(txn) else { return };
@@ -344,7 +344,7 @@ impl Participant {
         if leader == promise.address() {
             self.lead(now, txn, out);
         } else {
-            // Whoever is elected answers soon, or is dead: no second question.
+            // A newly elected leader gets only one timeout.
             promise.termination.has_asked = true;
             out.send(txn, leader, Msg::Elected { txn, rank }, after);
             self.cohort.timers.arm(txn, now.after(inquire));
@@ -358,7 +358,7 @@ impl Participant {
         }
     }
 
-    /// Goes on as far as the answers let, or says the words again. With `are_dead` who has not answered is dead.
+    /// Advances the termination protocol, or retransmits. With `are_dead`, silent sites count as dead.
     fn go_on(&mut self, now: Nanos, txn: TxnId, are_dead: bool, out: &mut Effects<Msg>) {
         let resend = self.cohort.config.resend;
         #[cfg(feature = "mutants")]
@@ -390,7 +390,7 @@ impl Participant {
         }
     }
 
-    /// Says what a lead says to who has not answered, or to one of them.
+    /// Sends the current stage's message to one or all of the participants that have not answered.
     fn say(&mut self, txn: TxnId, only: Option<NodeId>, out: &mut Effects<Msg>) {
         let Some(promise) = self.cohort.promised(txn) else { return };
         let awaited = promise.termination.awaited(promise.me, &promise.participants);
@@ -419,7 +419,7 @@ impl Participant {
         }
     }
 
-    /// This participant has found the outcome: forces it, then tells everybody.
+    /// Force-writes an outcome decided here, then sends it to all sites.
     fn decide(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>) {
         let mark = self.cohort.marks.of(txn.coordinator);
         let Some(promise) = self.cohort.promised(txn) else { return };
@@ -432,7 +432,7 @@ impl Participant {
         }
     }
 
-    /// After a crash: says where it stood, and asks.
+    /// After a crash, reports this site's state and requests the outcome.
     fn announce_recovery(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
         let Some(promise) = self.cohort.promised(txn) else { return };
@@ -464,7 +464,7 @@ impl Promise {
         leader_of(self.termination.rank, self.coordinator, &self.participants)
     }
 
-    /// Every site but this.
+    /// All other sites.
     fn others(&self) -> Vec<Address> {
         let participants = self.participants.iter().filter(|node| **node != self.me);
         let coordinator = Address::coordinator(self.coordinator);
@@ -490,7 +490,7 @@ impl BranchState for Promise {
         buf.put_u8(self.termination.state.to_u8());
     }
 
-    /// Only a crash reads a promise back.
+    /// Used only by crash recovery.
     fn decode(cursor: &mut Cursor) -> Result<Self, WireError> {
         let (coordinator, me, participants) = (cursor.node()?, cursor.node()?, cursor.nodes()?);
         if !is_set(&participants) || !participants.contains(&me) {

@@ -13,17 +13,17 @@
 //! | rule (7.5) | among operational participants | does |
 //! |--|--|--|
 //! | TR1, TR2 | one has decided (it answers with the outcome) | the same |
-//! | TR3 | all wait | force *abort*, tell everybody |
-//! | TR4 | one has pre-committed | pre-commit those who wait, then force *commit*, tell everybody |
+//! | TR3 | all wait | force *abort*, notify all |
+//! | TR4 | one has pre-committed | pre-commit the waiting sites, then force *commit*, notify all |
 //!
-//! 1. While an operational participant waits, nobody has committed; while one has pre-committed, nobody has aborted. Both
-//!    hold only if a participant taken for dead is dead.
-//! 2. A participant that has crashed since its promise leads nothing, and where it stood is no evidence: others may have
-//!    decided meanwhile. It asks, and says so; whoever waits for it to lead elects the next.
-//! 3. When all have crashed, nobody is left to know better: once every site has said where it stood, what one had
-//!    pre-committed is committed, else all is aborted (the paper waits for the last to fail; that all came back includes
-//!    it). So pre-commitments and decisions of this protocol are forced.
-//! 4. A participant heeds no rank below the one it has heeded.
+//! 1. While an operational participant waits, no site has committed. While one has pre-committed, no site has aborted.
+//!    Both require accurate failure detection.
+//! 2. A participant that has crashed since voting never leads, and its state is ignored, because others may have
+//!    decided meanwhile. It announces its restart, and sites that wait for it elect the next leader.
+//! 3. After a total failure, every site must report its state. The outcome is commit if any had pre-committed, and
+//!    abort otherwise. (The paper waits for the last site to fail; waiting for all includes it.) This is why
+//!    pre-commits and this protocol's decisions are forced.
+//! 4. A participant ignores ranks below the one that it follows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,45 +32,45 @@ use crate::commit::cohort::digest_write;
 use crate::commit::{Address, Digest, IoSeq, Journal};
 use triune_transport::NodeId;
 
-/// Where a participant stands, whom it follows, and what it leads.
+/// A participant's state in the termination protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Termination {
     pub(super) state: State,
-    /// Whom it follows. Invariant: never falls.
+    /// The leader that it follows. Never decreases.
     pub(super) rank: Rank,
-    /// Whether it has asked that one in vain.
+    /// An inquiry to that leader is unanswered.
     pub(super) has_asked: bool,
     /// Whether it has crashed since its promise.
     pub(super) has_crashed: bool,
-    /// Where the other sites stood that have crashed too.
+    /// The states reported by other restarted sites.
     pub(super) stood: BTreeMap<Address, State>,
     pub(super) lead: Option<Lead>,
-    /// The last write of all this.
+    /// The write that makes this state durable.
     pub(super) after: IoSeq,
 }
 
-/// What a backup coordinator is about.
+/// The state of a backup coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Lead {
-    /// How often it has said its words.
+    /// How often this stage's message was sent.
     pub(super) attempts: u32,
     pub(super) stage: Stage,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Where participants stand; `None` if it has crashed.
+    /// The reported states. `None` for a participant that has crashed.
     Asking(BTreeMap<NodeId, Option<State>>),
-    /// Who is to pre-commit, and has not said so.
+    /// The participants that have not acknowledged the pre-commit.
     PreCommitting(BTreeSet<NodeId>),
 }
 
-/// What the rule says.
+/// The result of the termination rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
     /// TR3.
     Abort,
-    /// TR4: these first.
+    /// TR4: pre-commit these participants first.
     PreCommit(BTreeSet<NodeId>),
 }
 
@@ -102,11 +102,11 @@ impl Termination {
 
     /// Leads in its own rank.
     pub(super) fn begin(&mut self) {
-        assert!(!self.has_crashed, "who has crashed leads nothing");
+        assert!(!self.has_crashed, "a restarted participant must not lead");
         self.lead = Some(Lead { attempts: 0, stage: Stage::Asking(BTreeMap::new()) });
     }
 
-    /// Whom the lead waits for.
+    /// The participants that have not answered.
     pub(super) fn awaited(&self, me: NodeId, participants: &[NodeId]) -> Vec<NodeId> {
         match self.lead.as_ref().map(|lead| &lead.stage) {
             None => Vec::new(),
@@ -117,7 +117,8 @@ impl Termination {
         }
     }
 
-    /// The rule, once nobody is awaited, or who is awaited is dead. It counts who is operational, the leader included.
+    /// Applies the termination rule to the operational sites, including the leader. All others must have answered or be
+    /// dead.
     pub(super) fn rule(&self) -> Option<Rule> {
         let Some(Lead { stage: Stage::Asking(stands), .. }) = &self.lead else { return None };
         let operational = || stands.iter().filter_map(|(node, state)| state.map(|state| (*node, state)));
@@ -128,7 +129,7 @@ impl Termination {
         Some(Rule::PreCommit(operational().filter(|(_, s)| *s == State::Wait).map(|(node, _)| node).collect()))
     }
 
-    /// Whether every other site has crashed and said where it stood; then whether one had pre-committed.
+    /// If all other sites have reported a restart, returns whether any site had pre-committed.
     pub(super) fn total_failure(&self, sites: usize) -> Option<bool> {
         let is_total = self.has_crashed && self.stood.len() + 1 == sites;
         let is_committable = self.state == State::PreCommit || self.stood.values().any(|s| *s == State::PreCommit);
@@ -160,7 +161,7 @@ impl Termination {
     }
 }
 
-/// Who leads in `rank`.
+/// The site that leads in `rank`.
 pub(super) fn leader_of(rank: Rank, coordinator: NodeId, participants: &[NodeId]) -> Address {
     let place = (rank.0 as usize).checked_sub(1).and_then(|k| participants.get(k % participants.len().max(1)));
     place.map_or(Address::coordinator(coordinator), |node| Address::participant(*node))
@@ -178,7 +179,7 @@ mod tests {
         termination.rule()
     }
 
-    /// 7.5, TR3 and TR4; who has crashed is no evidence.
+    /// 7.5, TR3 and TR4. Crashed sites are ignored.
     #[test]
     fn the_rule_heeds_operational_participants_alone() {
         use State::{PreCommit, Wait};

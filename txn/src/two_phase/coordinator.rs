@@ -1,5 +1,5 @@
-//! The coordinator of two-phase commit: begins transactions, collects votes, decides, tells (Gray 1978, 5.8.3.3;
-//! Mohan, Lindsay, Obermarck 1986, 2–4).
+//! The coordinator of two-phase commit: begins transactions, collects votes, decides and announces outcomes (Gray 1978,
+//! 5.8.3.3; Mohan, Lindsay, Obermarck 1986, 2–4).
 //!
 //! ```text
 //!            all yes, last agent        it says
@@ -14,22 +14,21 @@
 //! | – | | `Commit`, one participant | send `Prepare` that decides | DELEGATED |
 //! | VOTING | whose votes are missing | `Vote` yes | the last: force *decided commit*, then tell | TELLING |
 //! | VOTING | | the last `Vote`, with a last agent | force *delegated*, then send `Prepare` that decides | DELEGATED |
-//! | VOTING | | `Vote` no, or asked `vote_attempts` times | decide abort; tell who voted yes or may yet | TELLING |
+//! | VOTING | | `Vote` no, or asked `vote_attempts` times | decide abort; notify possible yes voters | TELLING |
 //! | VOTING | | `Vote` read-only from all | nothing is written | remembered |
 //! | DELEGATED | the agent | `Answer` decided | write lazily: the agent can be asked again; tell the others | TELLING |
-//! | TELLING | who has not acknowledged | `Ack` | the last: write *ended*, lazily | remembered |
+//! | TELLING | missing acknowledgements | `Ack` | the last: write *ended*, lazily | remembered |
 //!
-//! In which cases a decision is written and acknowledged says the table of `ledger.rs`; what happens after a crash,
-//! that of `recovery.rs`.
+//! `ledger.rs` lists which decisions are logged and acknowledged. `recovery.rs` describes crash recovery.
 //!
 //! 1. No `Prepare` before *begun* is durable; no `Decision(commit)` before *decided* is; no deciding `Prepare` of a
 //!    last agent before *delegated* is.
-//! 2. One transaction, one decision; a participant's first vote counts.
+//! 2. After delegating, the coordinator does not decide, unless an operator intervenes.
 //! 3. Once delegated, the coordinator decides nothing (unless an operator does, audited).
 //!
-//! Deviations: the work travels with `Prepare`; a finished commit stays in the log until it falls below the horizon,
-//! so that a client that asks again after a crash hears the truth. A transaction in which everybody was read-only
-//! leaves no record and, asked about after a crash, counts as aborted: nothing was changed either way.
+//! Deviations: `Prepare` carries the work. A finished commit stays in the log until it is below the horizon, so that a
+//! client can retry after a crash. A fully read-only transaction leaves no record and counts as aborted after a crash,
+//! which is harmless because it changed nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,7 +51,7 @@ pub struct Coordinator {
     ledger: Ledger,
     /// Transactions of this boot without a decision.
     live: BTreeMap<TxnId, Live>,
-    /// What earlier boots left.
+    /// Unfinished transactions of earlier boots.
     recovery: Recovery,
     is_stopped: bool,
 }
@@ -62,7 +61,7 @@ struct Live {
     branches: Vec<Branch>,
     request: u128,
     presumption: Presumption,
-    /// The write no `Prepare` may overtake.
+    /// The write that must be durable before any `Prepare`.
     after: IoSeq,
     stage: Stage,
     since: Nanos,
@@ -76,12 +75,12 @@ enum Stage {
         yes: BTreeSet<NodeId>,
         /// How often they were asked.
         attempts: u32,
-        /// Who decides when all others have prepared.
+        /// The last agent, which decides once all others have prepared.
         agent: Option<NodeId>,
     },
     Delegated {
         agent: NodeId,
-        /// Who is prepared and waits.
+        /// The prepared participants that wait for the outcome.
         others: BTreeSet<NodeId>,
         /// Lone participant: nothing was written.
         is_one_phase: bool,
@@ -133,7 +132,7 @@ impl Coordinator {
         if self.is_stopped { None } else { self.ledger.timers.next_deadline() }
     }
 
-    /// What everybody may know.
+    /// Returns the status of each transaction.
     pub fn view(&self) -> View {
         let mut txns = Vec::new();
         self.ledger.view(&mut txns);
@@ -143,7 +142,7 @@ impl Coordinator {
         View { role: Role::Coordinator, txns, mark: Some(self.mark()), is_stopped: self.is_stopped }
     }
 
-    /// Adds what influences the future.
+    /// Hashes all state that affects future behaviour.
     pub fn digest(&self, to: &mut Digest<'_>) {
         self.ledger.digest(to);
         self.recovery.digest(to);
@@ -323,7 +322,7 @@ impl Coordinator {
         yes.extend(missing);
         let Live { presumption, request, .. } = live;
         let logged = match outcome {
-            // Everybody was read-only: nobody will ask, and nothing was changed.
+            // All votes were read-only, so no participant needs the outcome.
             Outcome::Commit if yes.is_empty() && presumption == Presumption::Commit => Logged::Lazily,
             Outcome::Commit if yes.is_empty() => Logged::Never,
             _ => logged(presumption, outcome),
@@ -384,7 +383,7 @@ impl Coordinator {
         self.ledger.timers.disarm(txn);
         let Live { presumption, request, stage, .. } = live;
         let Stage::Delegated { others, is_one_phase, .. } = stage else { return };
-        // A lone participant keeps the outcome itself: whoever asks after a crash is answered by it.
+        // A lone participant stores the outcome itself, and is asked for it after a crash.
         let logged = if is_one_phase { Logged::Never } else { logged };
         let decision = Decision { txn, presumption, outcome, participants: others, request: Some(request) };
         self.ledger.decide(now, decision, logged, mark, out);
@@ -415,7 +414,7 @@ impl Coordinator {
     fn on_settle(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, mut by: Bytes, out: &mut Effects<Msg>) {
         by.truncate(AUDIT_BYTES_MAX);
         let result = match self.live.get(&txn).map(|live| &live.stage) {
-            // Not yet decided: an abort is the coordinator's right, a commit is not.
+            // Before the decision, the coordinator may abort but not commit.
             Some(Stage::Voting { .. }) if outcome == Outcome::Abort => {
                 self.decide(now, txn, outcome, out);
                 Ok(())
@@ -492,7 +491,7 @@ impl Live {
         }
     }
 
-    /// What the log says of it.
+    /// The transaction's log record.
     fn record(&self, txn: TxnId) -> Option<CoordinatorRecord> {
         match &self.stage {
             Stage::Voting { .. } if self.presumption == Presumption::Commit => {
@@ -545,7 +544,7 @@ impl Live {
     }
 }
 
-/// Bytes of an operator's words that are kept.
+/// The length at which an operator's audit note is truncated.
 pub(super) const AUDIT_BYTES_MAX: usize = 1_024;
 
 fn hash_of(branches: &[Branch]) -> u128 {

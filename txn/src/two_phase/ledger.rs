@@ -1,10 +1,10 @@
-//! What coordinator and recovery share: the log, the outcomes remembered, and the decisions still to be told.
+//! State shared by the coordinator and recovery: the log, remembered outcomes and unacknowledged decisions.
 //!
-//! 1. A commit is remembered before anybody hears of it, and heard of only when it is durable.
-//! 2. A decision is forgotten only when nobody who may be in doubt needs more than the presumption (Mohan, Lindsay,
-//!    Obermarck 1986, 3: acknowledgements are what lets a coordinator forget).
-//! 3. The low-water mark never passes a transaction that is not finished, or whose decision, made by an agent, is not yet
-//!    durable here: the agent forgets it below the mark. It never falls.
+//! 1. A commit is remembered and durable before it is announced.
+//! 2. A decision is forgotten only when the presumption gives the right answer to every participant that may be in
+//!    doubt (Mohan, Lindsay, Obermarck 1986, 3).
+//! 3. The low-water mark never passes a transaction that is not finished, or whose decision, made by an agent, is not
+//!    yet durable here: the agent forgets it below the mark. It never decreases.
 //!
 //! | presumption | commit: record, acknowledged | abort: record, acknowledged | unknown means |
 //! |--|--|--|--|
@@ -32,17 +32,16 @@ pub(super) struct Ledger {
     pub(super) boot: u64,
     pub(super) journal: Journal,
     pub(super) timers: Timers,
-    /// Decisions somebody has still to acknowledge.
     unacked_decisions: BTreeMap<TxnId, UnackedDecision>,
     /// The outcomes of transactions, for repeated queries. Holds every key of `unacked_decisions`.
     remembered: BTreeMap<TxnId, Remembered>,
-    /// Below this, what is not remembered is forgotten. Invariant: never falls within a boot.
+    /// Outcomes below this may have been evicted. Never decreases within a boot.
     horizon: Mark,
-    /// Decisions written without force, and the write. Invariant: the mark passes none that is not durable.
+    /// Unforced outcomes that are not durable yet, with their writes. The mark does not pass them.
     unsure: BTreeMap<TxnId, IoSeq>,
-    /// Participants that did otherwise.
+    /// Participants whose heuristic outcome conflicts with the decision.
     damaged: BTreeMap<TxnId, Vec<Damage>>,
-    /// What an operator decided in an agent's stead, and who and why; kept until forgotten.
+    /// Manual decisions made in place of an agent, with their audit notes, until they are cleared.
     by_hand: BTreeMap<TxnId, (Outcome, Bytes)>,
 }
 
@@ -58,13 +57,13 @@ struct UnackedDecision {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Remembered {
     pub(super) outcome: Outcome,
-    /// The write that makes it durable; nothing to wait for if the presumption says the same.
+    /// The write that makes it durable. There is none if it matches the presumption.
     pub(super) after: IoSeq,
     /// A hash of the request, if this boot saw it.
     pub(super) request: Option<u128>,
-    /// Whether the log says so too, and must go on doing so.
+    /// The outcome is logged and must be kept in checkpoints.
     is_logged: bool,
-    /// Whether the log says so until it is ended.
+    /// The outcome stays in the log until the transaction ends.
     is_written: bool,
 }
 
@@ -75,24 +74,24 @@ struct Damage {
     decided: Outcome,
 }
 
-/// A decision to be made known.
+/// A decision to announce.
 pub(super) struct Decision {
     pub(super) txn: TxnId,
     pub(super) presumption: Presumption,
     pub(super) outcome: Outcome,
-    /// Who is, or may be, in doubt.
+    /// The participants that may be in doubt.
     pub(super) participants: BTreeSet<NodeId>,
     pub(super) request: Option<u128>,
 }
 
-/// How a decision must be written before it is told.
+/// How a decision is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Logged {
-    /// Nobody may hear of it before it is durable.
+    /// It must be durable before it is announced.
     Forced,
-    /// It can be found out again.
+    /// It can be recovered from another site.
     Lazily,
-    /// The presumption says the same.
+    /// It matches the presumption.
     Never,
 }
 
@@ -148,7 +147,7 @@ impl Ledger {
         self.unacked_decisions.len()
     }
 
-    /// Whether so much is remembered that nothing new may be begun: an old transaction holds the mark.
+    /// Whether too many outcomes are remembered to begin a transaction, because an old one holds back the mark.
     pub(super) fn is_full(&self) -> bool {
         let limits = &self.config.limits;
         self.remembered.len() >= limits.remembered_max.saturating_add(limits.transactions_max)
@@ -174,13 +173,13 @@ impl Ledger {
         self.unsure.retain(|_, write| *write > seq);
     }
 
-    /// Notes a decision of an earlier boot that nobody waits for.
+    /// Restores a fully acknowledged decision of an earlier boot.
     pub(super) fn remember(&mut self, txn: TxnId, outcome: Outcome, is_logged: bool) {
         let known = Remembered { outcome, after: IoSeq::NONE, request: None, is_logged, is_written: is_logged };
         self.remembered.insert(txn, known);
     }
 
-    /// Notes a decision of an earlier boot that the log has, and that is perhaps still to be told.
+    /// Restores a logged decision of an earlier boot, which may still need announcing.
     pub(super) fn remember_written(&mut self, txn: TxnId, outcome: Outcome) {
         let is_logged = outcome == Outcome::Commit;
         let known = Remembered { outcome, after: IoSeq::NONE, request: None, is_logged, is_written: true };
@@ -205,7 +204,7 @@ impl Ledger {
         let mut after = match logged {
             Logged::Forced => self.journal.force(record(), out),
             Logged::Lazily => {
-                // An agent may forget what it decided once the mark has passed it: not before the log has it.
+                // The agent forgets its decision below the mark, so the mark must wait for this write.
                 let write = self.journal.lazy(record(), out);
                 self.unsure.insert(txn, write);
                 IoSeq::NONE
@@ -223,7 +222,7 @@ impl Ledger {
         self.tell(now, decision, mark, after, out);
     }
 
-    /// Tells the participants of a decision that is written, and waits for them where the presumption wants it.
+    /// Announces a logged decision, and waits for acknowledgements if the presumption requires them.
     pub(super) fn tell(&mut self, now: Nanos, decision: Decision, mark: Mark, after: IoSeq, out: &mut Effects<Msg>) {
         let Decision { txn, presumption, outcome, participants, .. } = decision;
         let ack = is_acknowledged(presumption, outcome);
@@ -233,7 +232,7 @@ impl Ledger {
         #[cfg(feature = "mutants")]
         let ack = ack && !self.config.has(crate::commit::Mutant::ForgottenBeforeAcks);
         if participants.is_empty() {
-            // Nobody to hear from, and perhaps nothing written (a lone participant): there is no end to write either.
+            // No acknowledgement is outstanding, and a one-phase commit has no record, so no *ended* record is needed.
             self.unacked_decisions.remove(&txn);
             self.timers.disarm(txn);
             return;
@@ -245,7 +244,7 @@ impl Ledger {
         self.timers.arm(txn, now.after(self.config.resend));
     }
 
-    /// Nobody needs to be told any more.
+    /// Ends a transaction whose outcome all participants know.
     fn end(&mut self, txn: TxnId, presumption: Presumption, out: &mut Effects<Msg>) {
         self.unacked_decisions.remove(&txn);
         self.timers.disarm(txn);
@@ -275,7 +274,7 @@ impl Ledger {
 
     pub(super) fn on_ack(&mut self, from: NodeId, txn: TxnId, heuristic: Option<Outcome>, out: &mut Effects<Msg>) {
         if let Some(taken) = heuristic {
-            // It says so only when it was told otherwise, perhaps by a presumption.
+            // A participant reports this only after receiving the opposite outcome, possibly by presumption.
             let told = if taken == Outcome::Commit { Outcome::Abort } else { Outcome::Commit };
             let decided = self.remembered.get(&txn).map_or(told, |known| known.outcome);
             if taken != decided {
@@ -301,12 +300,12 @@ impl Ledger {
         out.event(Event::Damage { txn, node, taken, decided });
     }
 
-    /// Notes a damage found in the log.
+    /// Restores heuristic damage from the log.
     pub(super) fn recover_damage(&mut self, txn: TxnId, node: NodeId, taken: Outcome, decided: Outcome) {
         self.damaged.entry(txn).or_default().push(Damage { node, taken, decided });
     }
 
-    /// A decision taken here in an agent's stead turned out to contradict the agent's.
+    /// Records that a manual decision conflicts with the agent's.
     pub(super) fn on_contradiction(&mut self, txn: TxnId, agent: NodeId, theirs: Outcome, out: &mut Effects<Msg>) {
         let Some(ours) = self.remembered.get(&txn).map(|known| known.outcome) else { return };
         if ours != theirs {
@@ -314,18 +313,18 @@ impl Ledger {
         }
     }
 
-    /// An operator decided in an agent's stead.
+    /// An operator decided in place of the agent.
     pub(super) fn audit(&mut self, txn: TxnId, outcome: Outcome, by: Bytes) {
         self.by_hand.insert(txn, (outcome, by));
     }
 
-    /// The operator has seen to what was done by hand, and to its damage. Returns whether there was any.
+    /// Clears a manual decision and its damage. Returns whether there was any.
     pub(super) fn forget_by_hand(&mut self, txn: TxnId) -> bool {
         let is_audited = self.by_hand.remove(&txn).is_some();
         self.damaged.remove(&txn).is_some() || is_audited
     }
 
-    /// Tells those who have not acknowledged once more.
+    /// Resends the decision to participants that have not acknowledged it.
     pub(super) fn on_ack_timeout(&mut self, now: Nanos, txn: TxnId, mark: Mark, out: &mut Effects<Msg>) {
         let Some(unacked_decisions) = self.unacked_decisions.get(&txn) else { return };
         let after = self.remembered.get(&txn).map_or(IoSeq::NONE, |known| known.after);
@@ -336,7 +335,7 @@ impl Ledger {
         self.timers.arm(txn, now.after(self.config.resend));
     }
 
-    /// The records that stand for everything the ledger knows.
+    /// Returns the records of a checkpoint.
     pub(super) fn checkpoint(&self, records: &mut Vec<CoordinatorRecord>) {
         records.push(CoordinatorRecord::Horizon { mark: self.horizon });
         for (txn, known) in &self.remembered {
@@ -379,7 +378,7 @@ impl Ledger {
                 since: unacked_decisions.map_or(Nanos::ZERO, |t| t.since),
             });
         }
-        // What somebody has still to see to is shown below the horizon too.
+        // Uncleared damage and manual decisions are shown even below the horizon.
         let kept: BTreeSet<TxnId> = self.damaged.keys().chain(self.by_hand.keys()).copied().collect();
         txns.extend(kept.into_iter().filter(|txn| !self.remembered.contains_key(txn)).map(|txn| {
             let damage = self.damaged.get(&txn).and_then(|list| list.first());
@@ -396,7 +395,7 @@ impl Ledger {
         }));
     }
 
-    /// What was done without a decision, here or by a participant.
+    /// The heuristic outcome applied here or by a participant.
     fn heuristic(&self, txn: TxnId) -> Option<Outcome> {
         let damage = self.damaged.get(&txn).and_then(|list| list.first()).map(|damage| damage.taken);
         damage.or_else(|| self.by_hand.get(&txn).map(|(outcome, _)| *outcome))
@@ -435,8 +434,8 @@ impl Ledger {
     pub(super) fn check_invariants(&self) {
         for (txn, unacked_decisions) in &self.unacked_decisions {
             let known = self.remembered.get(txn).map(|known| known.outcome);
-            assert_eq!(known, Some(unacked_decisions.outcome), "{txn:?}: told otherwise than remembered");
-            assert!(!unacked_decisions.unacked.is_empty(), "{txn:?}: nobody is left to tell");
+            assert_eq!(known, Some(unacked_decisions.outcome), "{txn:?}: the announced and remembered outcomes differ");
+            assert!(!unacked_decisions.unacked.is_empty(), "{txn:?}: fully acknowledged but not ended");
         }
     }
 

@@ -5,7 +5,7 @@
 //! optimization*, 1993 (why a coordinator's memory is bounded by a mark); Bernstein, Hadzilacos, Goodman 1987, 7.4
 //! (cooperative termination).
 //!
-//! **Survives** any crash of any site that comes back with its log, any loss, delay, doubling and reordering of
+//! **Survives** any crash of any site that comes back with its log, any loss, delay, duplication and reordering of
 //! messages. **Blocks** while the coordinator is down and no live participant knows the outcome or has yet to vote.
 //!
 //! [`Coordinator`] and [`Participant`] are the two machines; recovery is a part of the coordinator, because it reads

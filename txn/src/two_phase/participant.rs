@@ -1,6 +1,6 @@
-//! A participant of two-phase commit: owns a resource, promises, is told (Gray 1978, 5.8.3.3; Mohan, Lindsay,
-//! Obermarck 1986, 2–4), and when it is not told, asks everybody (cooperative termination: Bernstein, Hadzilacos,
-//! Goodman 1987, 7.4).
+//! A participant of two-phase commit. It owns a resource, votes and applies the outcome (Gray 1978, 5.8.3.3; Mohan,
+//! Lindsay, Obermarck 1986, 2–4). If no outcome arrives, it asks all sites (cooperative termination: Bernstein,
+//! Hadzilacos, Goodman 1987, 7.4).
 //!
 //! ```text
 //!            yes             told, or it decides
@@ -26,14 +26,15 @@
 //! | FINISHING | resource: not done, or nothing in time | tell it again | FINISHING |
 //! | finished | `Prepare`, `Decision`, `Inquire` | the same answer again; never joins again | finished |
 //!
-//! 1. A yes vote leaves only when *prepared* is durable, and is never taken back but by the operator, who is told.
-//! 2. A refusal is durable before a peer hears *aborted*: the peer will act on it for ever.
+//! 1. A yes vote is sent only after *prepared* is durable. Only a heuristic decision overrides it, and that is
+//!    reported.
+//! 2. A refusal is durable before a peer receives *aborted*, because the peer treats it as final.
 //! 3. A finished id is kept until its coordinator's low-water mark passes it, or longer while the operator has a
-//!    heuristic outcome to see to. Below the mark nothing is prepared any more.
-//! 4. Read-only votes are not written, yet a crash must not turn one into a refusal. So a participant reserves ids,
-//!    64 at a time, before it drops out of the first of them; after a crash it says *unknown* about the reserved
-//!    ones, and refuses to prepare them.
-//! 5. The log may forget a branch's redo only when the resource has said that its outcome is durable there.
+//!    heuristic outcome to clear. Below the mark nothing is prepared any more.
+//! 4. Read-only votes are not written, yet a crash must not turn one into a refusal. So a participant reserves ids, 64
+//!    at a time, before it drops out of the first of them; after a crash it answers *unknown* for the reserved ones,
+//!    and refuses to prepare them.
+//! 5. The log drops redo data only after the resource has made the outcome durable.
 //!
 //! Deviations: the work comes with `Prepare`; the redo of the resource travels in the *prepared* record, so that one
 //! forced write serves both.
@@ -58,25 +59,25 @@ pub struct Participant {
     config: Arc<Config>,
     journal: Journal,
     timers: Timers,
-    /// Transactions that are not over here.
+    /// Unfinished transactions.
     live: BTreeMap<TxnId, Live>,
-    /// How the others ended here; kept until the mark.
+    /// Finished transactions, until the mark passes them.
     finished: BTreeMap<TxnId, Finished>,
-    /// Outcomes the resource has carried out, but perhaps not made durable.
+    /// Applied outcomes that the resource may not have made durable yet.
     unflushed: BTreeMap<TxnId, Unflushed>,
     /// While the resource flushes: the number of the last outcome it covers.
     flushing: Option<u64>,
-    /// So many outcomes not flushed are a reason to flush.
+    /// The number of unflushed outcomes that triggers a flush.
     flush_floor: usize,
-    /// Bytes of redo promised since they were last counted, and those counted then: no fewer than there are.
+    /// An upper bound on the redo bytes held: the last exact count plus all bytes added since.
     held_bytes: usize,
-    /// Bytes of redo carried out since the resource was last asked to flush.
+    /// Redo bytes applied since the last flush request.
     carried_bytes: usize,
-    /// Whether room for redo was the reason to flush, so that the log shrinks with it.
+    /// The flush was triggered by a lack of room for redo data, so a checkpoint follows it.
     is_short: bool,
-    /// Numbers outcomes as the resource carries them out: the order in which they must be carried out again.
+    /// Numbers outcomes in the order the resource applied them. Recovery replays them in that order.
     done_count: u64,
-    /// Who settled by hand, and why; kept as long as the heuristic outcome.
+    /// The operator and reason of each manual decision, until the operator clears it.
     by_hand: BTreeMap<TxnId, Bytes>,
     marks: Marks,
     /// Ids reserved for read-only votes of this boot, by coordinator.
@@ -103,20 +104,20 @@ enum Stage {
         redo: Redo,
         /// The write of the promise.
         after: IoSeq,
-        /// Questions asked in vain; counted no further than anybody cares.
+        /// Unanswered inquiries. Saturates at the highest relevant count.
         inquiries: u32,
     },
     Finishing {
         outcome: Outcome,
         redo: Redo,
         after: IoSeq,
-        /// What the resource was told before that, by hand; it is carried out in place of the outcome.
+        /// An earlier heuristic decision, which the resource applies instead of the outcome.
         taken: Option<Outcome>,
     },
     Settled {
         taken: Outcome,
         redo: Redo,
-        /// Whether the resource has carried it out.
+        /// Whether the resource has applied the outcome.
         is_done: bool,
     },
 }
@@ -125,23 +126,23 @@ enum Stage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Finished {
     fate: Resolution,
-    /// The write that says so.
+    /// The write that records the outcome.
     after: IoSeq,
-    /// What was done without being told.
+    /// The heuristic outcome, if there is one.
     heuristic: Option<Outcome>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Resolution {
-    /// It never promised and never will.
+    /// A final no vote.
     Refused,
-    /// It dropped out.
+    /// It voted read-only.
     ReadOnly,
-    /// It was told, or decided.
+    /// The outcome was received or decided here.
     Decided(Outcome),
 }
 
-/// An outcome carried out that the resource may lose in a crash.
+/// An applied outcome that the resource may lose in a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Unflushed {
     mode: Mode,
@@ -151,7 +152,7 @@ struct Unflushed {
 }
 
 impl Participant {
-    /// Rebuilds the participant from its log: takes its resource's branches up again, asks about those in doubt.
+    /// Rebuilds the participant from its log, restores the resource's branches and inquires about those in doubt.
     ///
     /// # Errors
     /// As [`Protocol::recover`](crate::commit::Protocol::recover).
@@ -217,7 +218,7 @@ impl Participant {
         if self.is_stopped { None } else { self.timers.next_deadline() }
     }
 
-    /// What everybody may know.
+    /// Returns the status of each transaction.
     pub fn view(&self) -> View {
         let mut txns: Vec<TxnView> = self.live.iter().map(|(txn, live)| live.view(*txn)).collect();
         txns.extend(self.finished.iter().map(|(txn, finished)| TxnView {
@@ -236,7 +237,7 @@ impl Participant {
         View { role: Role::Participant, txns, mark: None, is_stopped: self.is_stopped }
     }
 
-    /// Adds what influences the future.
+    /// Hashes all state that affects future behaviour.
     pub fn digest(&self, to: &mut Digest<'_>) {
         to.bool(self.is_stopped);
         self.timers.digest(to);
@@ -273,7 +274,6 @@ impl Participant {
     }
 }
 
-/// Messages.
 impl Participant {
     fn on_message(&mut self, now: Nanos, from: Address, msg: Msg, out: &mut Effects<Msg>) {
         let txn = msg.txn();
@@ -341,7 +341,7 @@ impl Participant {
                 (Resolution::Refused | Resolution::Decided(Outcome::Abort), false) => {
                     self.vote(txn, Vote::No, IoSeq::NONE, out)
                 }
-                // A copy that comes late: the coordinator has this participant's vote.
+                // A late duplicate. The coordinator already has this vote.
                 (Resolution::Decided(Outcome::Commit), false) | (Resolution::ReadOnly, true) => {}
             };
         }
@@ -349,7 +349,7 @@ impl Participant {
         let joins_late = self.config.has(crate::commit::Mutant::LatePrepareJoins);
         #[cfg(not(feature = "mutants"))]
         let joins_late = false;
-        // Who decides never drops out read-only, so what is reserved says nothing about it.
+        // A deciding participant never votes read-only, so reservations do not apply to it.
         let perhaps_read_only = self.sealed.covers(txn) && !mode.decides;
         if !joins_late && (self.marks.covers(txn) || perhaps_read_only) {
             // Finished, or perhaps voted on before a crash. A deciding one below the mark cannot be new either.
@@ -384,7 +384,7 @@ impl Participant {
         out.resource(ResourceOp::Prepare { txn, body }, IoSeq::NONE);
     }
 
-    /// The coordinator asks again: it has not heard the answer.
+    /// Handles a retransmitted `Prepare`.
     fn on_prepare_again(&mut self, txn: TxnId, mode: Mode, out: &mut Effects<Msg>) {
         let Some(live) = self.live.get(&txn) else { return };
         match live.stage {
@@ -393,7 +393,7 @@ impl Participant {
                 let to = Address::coordinator(txn.coordinator);
                 self.answer(txn, to, Answer::Decided(outcome), after, out);
             }
-            // Settled: what it promised it may have broken. Silence makes the coordinator abort.
+            // A settled branch may have broken its promise. Not answering makes the coordinator abort.
             Stage::Working | Stage::Prepared { .. } | Stage::Finishing { .. } | Stage::Settled { .. } => {}
         }
     }
@@ -406,7 +406,7 @@ impl Participant {
         out.send(txn, to, Msg::Answer { txn, answer }, after);
     }
 
-    /// Says no to a `Prepare`: a vote, or the decision where it decides.
+    /// Rejects a `Prepare` with a no vote, or with an abort if this participant decides.
     fn refuse_to(&mut self, from: Address, txn: TxnId, mode: Mode, out: &mut Effects<Msg>) {
         if mode.decides {
             return self.on_inquire(from, txn, out);
@@ -415,7 +415,7 @@ impl Participant {
         self.vote(txn, Vote::No, IoSeq::NONE, out);
     }
 
-    /// Notes that it never promises; returns the write.
+    /// Logs a final refusal and returns the write.
     fn refuse(&mut self, txn: TxnId, force: bool, out: &mut Effects<Msg>) -> IoSeq {
         let record = ParticipantRecord::Refused { txn }.to_bytes();
         let after = if force { self.journal.force(record, out) } else { self.journal.lazy(record, out) };
@@ -454,7 +454,7 @@ impl Participant {
         }
     }
 
-    /// A decision about a transaction of which nothing is known here.
+    /// Handles a decision for an unknown transaction.
     fn on_decision_unheard_of(
         &mut self,
         txn: TxnId,
@@ -471,7 +471,7 @@ impl Participant {
             return;
         }
         match outcome {
-            // Its `Prepare` is still on the way, and must find the door shut.
+            // Its `Prepare` may still arrive, and must be refused.
             Outcome::Abort => {
                 let after = self.refuse(txn, ack, out);
                 if ack {
@@ -544,7 +544,7 @@ impl Participant {
         }
     }
 
-    /// Heard how it ended, from the coordinator or a peer that knows.
+    /// Handles an outcome from the coordinator or a peer.
     fn on_told(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>) {
         let stage = self.live.get(&txn).map(|live| &live.stage);
         if matches!(stage, Some(Stage::Prepared { .. } | Stage::Settled { .. })) {
@@ -552,7 +552,7 @@ impl Participant {
         }
     }
 
-    /// The write that makes what is known of `txn` last, forced if it was not.
+    /// Returns the write that makes the state of `txn` durable, forcing one if necessary.
     fn make_durable(&mut self, txn: TxnId, out: &mut Effects<Msg>) -> IoSeq {
         if let Some(Live { stage: Stage::Finishing { outcome, after, .. }, .. }) = self.live.get_mut(&txn) {
             if !self.journal.is_forced(*after) {
@@ -573,15 +573,15 @@ impl Participant {
         finished.after
     }
 
-    /// A peer in doubt asks, or a coordinator that handed its decision here.
+    /// Answers a peer in doubt, or a coordinator that delegated its decision here.
     fn on_inquire(&mut self, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         match self.live.get(&txn).map(|live| live.stage.clone()) {
-            // No vote was given: it may still refuse, and must before it says so.
+            // It has not voted, so it can still refuse. It must do so before answering.
             Some(Stage::Working) => self.cancel(txn, true, out),
             Some(Stage::Prepared { .. } | Stage::Settled { .. }) => {
                 return self.answer(txn, from, Answer::Undecided, IoSeq::NONE, out);
             }
-            // The decision is durable at whoever made it; if that is here, it waits for its write.
+            // A remote decision is already durable. A local one waits for its write.
             Some(Stage::Finishing { outcome, after, .. }) => {
                 let made_here = self.live.get(&txn).is_some_and(|live| live.mode.decides);
                 let after = if made_here { after } else { IoSeq::NONE };
@@ -594,11 +594,11 @@ impl Participant {
                 return self.answer(txn, from, Answer::Unknown, IoSeq::NONE, out);
             }
             Some(Finished { fate: Resolution::Decided(outcome), .. }) => {
-                // Made elsewhere, or here before the resource was told: durable either way.
+                // The decision was durable before the resource received it.
                 return self.answer(txn, from, Answer::Decided(outcome), IoSeq::NONE, out);
             }
             Some(Finished { fate: Resolution::Refused, .. }) => {}
-            // A coordinator asks only whom it lets decide, and who decides never drops out read-only.
+            // A coordinator asks only its deciding participant, which never votes read-only.
             None if self.marks.covers(txn) || (self.sealed.covers(txn) && from.role == Role::Participant) => {
                 return self.answer(txn, from, Answer::Unknown, IoSeq::NONE, out);
             }
@@ -616,9 +616,9 @@ impl Participant {
     }
 }
 
-/// The resource, time, the operator.
+/// Resource responses, timers and operator requests.
 impl Participant {
-    /// Work that is no longer wanted: the resource undoes it, and it counts as refused.
+    /// Aborts work in progress and records a refusal.
     fn cancel(&mut self, txn: TxnId, force: bool, out: &mut Effects<Msg>) {
         self.live.remove(&txn);
         self.timers.disarm(txn);
@@ -626,7 +626,7 @@ impl Participant {
         out.resource(ResourceOp::Finish { txn, outcome: Outcome::Abort }, IoSeq::NONE);
     }
 
-    /// Tells the resource, and looks again later whether it did.
+    /// Passes the outcome to the resource and arms the retry timer.
     fn finish(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, after: IoSeq, out: &mut Effects<Msg>) {
         out.resource(ResourceOp::Finish { txn, outcome }, after);
         self.timers.arm(txn, now.after(self.config.resource_timeout));
@@ -639,7 +639,7 @@ impl Participant {
             ResourceAnswer::Recovered { txn, is_held: false } => {
                 out.event(Event::Resource { txn, what: "lost a prepared branch" });
                 if matches!(self.live.get(&txn), Some(Live { stage: Stage::Prepared { .. }, .. })) {
-                    // As good as aborted by hand: if that contradicts, both ends hear of it.
+                    // Treat it as a heuristic abort, so that a conflicting outcome is reported.
                     self.settle(now, txn, Outcome::Abort, Bytes::from_static(LOST), out);
                 }
             }
@@ -651,7 +651,7 @@ impl Participant {
 
     fn on_prepared(&mut self, now: Nanos, txn: TxnId, vote: Vote, redo: Redo, out: &mut Effects<Msg>) {
         let Some(live) = self.live.get_mut(&txn) else {
-            // Cancelled meanwhile: it was told to undo. Never asked: it must not keep what nobody wants.
+            // A cancelled branch is already being aborted. One that was never requested must be released.
             if !self.finished.contains_key(&txn) {
                 out.event(Event::Resource { txn, what: "answered for an unknown transaction" });
                 out.resource(ResourceOp::Finish { txn, outcome: Outcome::Abort }, IoSeq::NONE);
@@ -721,7 +721,7 @@ impl Participant {
 
     fn on_finished(&mut self, now: Nanos, txn: TxnId, is_done: bool, out: &mut Effects<Msg>) {
         if !is_done {
-            // Told again when the timer is due.
+            // Retry when the timer expires.
             self.timers.arm(txn, now.after(self.config.resource_timeout));
             return out.event(Event::Resource { txn, what: "could not apply an outcome" });
         }
@@ -749,7 +749,7 @@ impl Participant {
         }
     }
 
-    /// The resource has carried it out: until it flushes, the log keeps the redo.
+    /// Records an applied outcome. The log keeps its redo data until the resource flushes.
     fn note_done(&mut self, txn: TxnId, mode: Mode, redo: Redo, outcome: Outcome) {
         self.done_count += 1;
         self.carried_bytes += redo.len();
@@ -760,7 +760,7 @@ impl Participant {
         self.unflushed.insert(txn, Unflushed { mode, redo, outcome, number: self.done_count });
     }
 
-    /// The resource found branches it prepared. What was never promised is undone; what is decided is done.
+    /// Handles the resource's list of prepared branches: aborts those without a vote, and finishes the decided ones.
     fn on_holds(&mut self, txns: &[TxnId], out: &mut Effects<Msg>) {
         for txn in txns.iter().copied() {
             if self.live.contains_key(&txn) {
@@ -770,7 +770,7 @@ impl Participant {
                 Some(Resolution::Decided(outcome)) => outcome,
                 Some(Resolution::Refused | Resolution::ReadOnly) => Outcome::Abort,
                 None => {
-                    // Work that comes late must not meet it.
+                    // Refuse a late `Prepare` for it.
                     if !self.marks.covers(txn) {
                         self.refuse(txn, false, out);
                     }
@@ -789,7 +789,7 @@ impl Participant {
 
     fn on_txn_timeout(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let Some(live) = self.live.get_mut(&txn) else {
-            // It could not carry out what was over for everybody else; or, after a crash, not once more what it had.
+            // The resource failed to apply or replay a finished transaction.
             let outcome = match (self.unflushed.get(&txn), self.finished.get(&txn)) {
                 (Some(unflushed), _) => unflushed.outcome,
                 (None, Some(Finished { heuristic: Some(taken), .. })) => *taken,
@@ -845,7 +845,7 @@ impl Participant {
         }
     }
 
-    /// Asks the coordinator, and the others, how it ended.
+    /// Asks the coordinator and the peers for the outcome.
     fn inquire(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let Some(live) = self.live.get(&txn) else { return };
         let presumption = live.mode.presumption;
@@ -878,7 +878,7 @@ impl Participant {
         out.push(Effect::Settled { txn, result, after });
     }
 
-    /// Acts without being told. It goes on asking, so that damage is found.
+    /// Applies a heuristic decision. Inquiries continue, so that damage is detected.
     fn settle(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, by: Bytes, out: &mut Effects<Msg>) {
         let record = ParticipantRecord::Settled { txn, outcome, by: by.clone(), is_flushed: false };
         let after = self.journal.force(record.to_bytes(), out);
@@ -892,7 +892,7 @@ impl Participant {
         self.inquire(now, txn, out);
     }
 
-    /// The operator has seen to it.
+    /// The operator has cleared the heuristic outcome.
     fn on_forget(&mut self, txn: TxnId, out: &mut Effects<Msg>) {
         let has_heuristic = self.finished.get(&txn).is_some_and(|finished| finished.heuristic.is_some());
         if !has_heuristic {
@@ -913,7 +913,6 @@ impl Participant {
     }
 }
 
-/// The log.
 impl Participant {
     /// Asks the resource to flush when a checkpoint is due.
     fn flush_if_due(&mut self, out: &mut Effects<Msg>) {
@@ -926,7 +925,7 @@ impl Participant {
         }
     }
 
-    /// Whether so many bytes of redo more may be kept.
+    /// Whether this much additional redo data fits.
     fn has_room(&mut self, bytes: usize) -> bool {
         let has_room = self.held_bytes.saturating_add(bytes) <= self.config.limits.held_bytes_max;
         self.is_short |= !has_room;
@@ -944,7 +943,7 @@ impl Participant {
     }
 
     fn is_checkpoint_due(&self) -> bool {
-        // As many records as a checkpoint would have, or more: one must not make the next one due.
+        // An upper bound on the checkpoint's size, so that one checkpoint does not trigger the next.
         let ends = self.finished.len() * 2 + self.unflushed.len() * 3;
         let marks = self.marks.iter().count() + self.reserved.iter().count();
         self.journal.is_checkpoint_due(self.live.len() * 3 + ends + marks)
@@ -971,7 +970,7 @@ impl Participant {
         records.extend(self.marks.iter().map(|(coordinator, mark)| ParticipantRecord::Mark { coordinator, mark }));
         let reserved = self.reserved.iter();
         records.extend(reserved.map(|(coordinator, mark)| ParticipantRecord::Reserved { coordinator, mark }));
-        // In the order in which they were carried out: they are carried out again in that order.
+        // Recovery replays the outcomes in this order.
         for (txn, Unflushed { mode, redo, outcome, .. }) in self.unflushed_in_order() {
             if let Some(live) = self.live.get(&txn) {
                 self.live_records(txn, live, records);
@@ -979,11 +978,11 @@ impl Participant {
             }
             let (mode, redo) = (*mode, redo.clone());
             records.push(ParticipantRecord::Prepared { txn, mode, peers: Vec::new(), redo });
-            // Forgotten below the mark, and yet the resource may have to carry it out again.
+            // It is below the mark, but the resource may still need it replayed.
             let forgotten = Finished { fate: Resolution::Decided(*outcome), after: IoSeq::NONE, heuristic: None };
             let Finished { fate, heuristic, .. } = self.finished.get(&txn).copied().unwrap_or(forgotten);
             let decided = fate.outcome().unwrap_or(*outcome);
-            // Settled by hand, against the decision, and seen to since: what the resource did then, it must do again.
+            // The operator has cleared this manual decision, but recovery must still replay it at the resource.
             let is_seen_to = heuristic.is_none() && decided != *outcome;
             let taken = if is_seen_to { Some(*outcome) } else { heuristic };
             records.extend(taken.map(|taken| self.settled(txn, taken, false)));
@@ -999,7 +998,7 @@ impl Participant {
                     records.push(ParticipantRecord::Decided { txn, outcome });
                     records.push(self.settled(txn, taken, true));
                 }
-                // Known by its reservation.
+                // Covered by its reservation.
                 (Resolution::ReadOnly, _) => {}
             }
         }
@@ -1043,7 +1042,7 @@ impl Participant {
         unflushed
     }
 
-    /// Applies one record; `None` when it contradicts those before it.
+    /// Replays one record. Returns `None` if it contradicts earlier records.
     fn replay(&mut self, now: Nanos, record: ParticipantRecord) -> Option<()> {
         match record {
             ParticipantRecord::Prepared { txn, mode, peers, redo } => {
@@ -1085,7 +1084,7 @@ impl Participant {
     fn replay_settled(&mut self, txn: TxnId, taken: Outcome, by: Bytes, is_flushed: bool) -> Option<()> {
         self.by_hand.insert(txn, by);
         if let Some(finished) = self.finished.get_mut(&txn) {
-            // Known by a checkpoint.
+            // Already restored from a checkpoint.
             finished.heuristic = Some(taken);
             return Some(());
         }
@@ -1102,7 +1101,7 @@ impl Participant {
     fn replay_decided(&mut self, txn: TxnId, outcome: Outcome) -> Option<()> {
         let decided = |heuristic| Finished { fate: Resolution::Decided(outcome), after: IoSeq::NONE, heuristic };
         let Some(Live { mode, stage, .. }) = self.live.remove(&txn) else {
-            // Known by a checkpoint, or said twice.
+            // Already restored from a checkpoint, or logged twice.
             let known = self.finished.entry(txn).or_insert_with(|| decided(None));
             return (known.fate == Resolution::Decided(outcome)).then_some(());
         };
@@ -1118,7 +1117,7 @@ impl Participant {
         Some(())
     }
 
-    /// After the log is read: the resource takes its branches up again, and carries out again what it may have lost.
+    /// After reading the log, restores the resource's branches and replays unflushed outcomes.
     fn resume(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         let covered: Vec<TxnId> = self.finished.keys().copied().filter(|txn| self.marks.covers(*txn)).collect();
         for txn in covered {
@@ -1201,8 +1200,7 @@ impl Resolution {
     }
 }
 
-/// Ids reserved for read-only votes in one forced write: few, because a crash costs the transactions under way among
-/// them their votes.
+/// Ids reserved per forced write for read-only votes. Small, because the reserved ids cannot be prepared after a crash.
 const READ_ONLY_RESERVE: u64 = 64;
-/// Who settles a branch that its resource has lost.
+/// The audit note for a branch that its resource has lost.
 const LOST: &[u8] = b"the resource has lost the branch";

@@ -1,6 +1,6 @@
-//! What the two roles write to their logs.
+//! The log records of both roles.
 //!
-//! A log is replayed from its last checkpoint in the order it was written. Records of one write are there all or none.
+//! A log is replayed from its last checkpoint in the order it was written. Records of one write are atomic.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_transport::NodeId;
@@ -9,43 +9,41 @@ use super::wire::{Mode, mode, presumption, put_mode};
 use crate::commit::codec::{Cursor, put_bytes, put_mark, put_nodes, put_outcome, put_txn};
 use crate::commit::{Mark, Outcome, Presumption, Redo, TxnId, Wire, WireError};
 
-/// A coordinator's record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum CoordinatorRecord {
     /// Presumed commit's initiation ("collecting") record: if nothing follows, it aborts.
     Begun { txn: TxnId, participants: Vec<NodeId> },
     /// The decision was handed to `agent`; `others` are prepared and wait.
     Delegated { txn: TxnId, presumption: Presumption, agent: NodeId, others: Vec<NodeId> },
-    /// Decided; `participants` are still to be told, and to acknowledge if the presumption wants it.
+    /// `participants` must be notified, and must acknowledge if the presumption requires it.
     Decided { txn: TxnId, presumption: Presumption, outcome: Outcome, participants: Vec<NodeId> },
-    /// Everybody who must know knows.
+    /// No acknowledgement is outstanding.
     Ended { txn: TxnId },
-    /// Of transactions below this nothing is remembered (checkpoints only).
+    /// Outcomes below this were evicted (checkpoints only).
     Horizon { mark: Mark },
-    /// A participant did otherwise.
+    /// A participant applied the opposite outcome.
     Damaged { txn: TxnId, node: NodeId, taken: Outcome, decided: Outcome },
-    /// The operator has seen to the damage.
+    /// The operator has cleared the damage.
     Forgotten { txn: TxnId },
-    /// An operator decided in the agent's stead.
+    /// An operator decided in place of the agent.
     Audit { txn: TxnId, outcome: Outcome, by: Bytes },
 }
 
-/// A participant's record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum ParticipantRecord {
-    /// It can commit and can abort until told.
+    /// A yes vote, with the resource's redo data.
     Prepared { txn: TxnId, mode: Mode, peers: Vec<NodeId>, redo: Redo },
-    /// It will never promise.
+    /// A final no vote.
     Refused { txn: TxnId },
-    /// It was told, or decided itself.
+    /// The outcome was received or decided here.
     Decided { txn: TxnId, outcome: Outcome },
-    /// It settled without being told. `is_flushed`: the resource has made that durable (checkpoints only).
+    /// A heuristic decision. `is_flushed`: the resource has made that durable (checkpoints only).
     Settled { txn: TxnId, outcome: Outcome, by: Bytes, is_flushed: bool },
-    /// The operator has seen to a heuristic outcome.
+    /// The operator has cleared the heuristic outcome.
     Forgotten { txn: TxnId },
     /// The low-water mark of a coordinator (checkpoints only).
     Mark { coordinator: NodeId, mark: Mark },
-    /// It may have dropped out of transactions of this coordinator below `mark` and not remember it.
+    /// This coordinator's transactions below `mark` may have unlogged read-only votes.
     Reserved { coordinator: NodeId, mark: Mark },
 }
 

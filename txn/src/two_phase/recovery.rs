@@ -1,18 +1,17 @@
-//! Recovery: what the coordinator's earlier boots left (the recovery process of Mohan, Lindsay, Obermarck 1986, 2).
-//! It reads the log, tells the untold, asks the agents that were handed a decision, and answers by presumption. It
-//! begins nothing.
+//! Finishes the transactions of the coordinator's earlier boots (the recovery process of Mohan, Lindsay, Obermarck
+//! 1986, 2). It reads the log, resends decisions, queries last agents and answers by presumption.
 //!
 //! | the log says | the transaction is | what happens |
 //! |--|--|--|
-//! | nothing | never committed | whoever asks hears *abort*; a lone participant, which may have decided by itself, is asked |
-//! | begun | presumed commit, undecided | abort: written, told, acknowledged |
+//! | nothing | never committed | inquiries get *abort*; a lone participant, which may have decided by itself, is asked |
+//! | begun | presumed commit, undecided | abort: written, announced, acknowledged |
 //! | delegated | with the agent | *asking*: the agent is asked until it says, and a refusal it must force first counts |
-//! | decided | told perhaps | *telling*, until acknowledged, where the presumption wants that |
+//! | decided | possibly announced | *telling*, until acknowledged, where the presumption requires that |
 //! | ended | finished | remembered for clients |
 //! | below the horizon | forgotten | participants hear the presumption, clients `Forgotten` |
 //!
-//! 1. Only the coordinator an id names presumes, and only about ids of boots that were.
-//! 2. Nothing is presumed about a transaction whose decision may lie with another.
+//! 1. Only a transaction's own coordinator presumes its outcome, and never for a future boot.
+//! 2. Nothing is presumed if the decision may have been delegated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +26,7 @@ use crate::commit::{
     TxnId, TxnView, Wire,
 };
 
-/// The transactions of earlier boots whose decision lies with another.
+/// The transactions that earlier boots delegated.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Recovery {
     asking: BTreeMap<TxnId, AgentInquiry>,
@@ -36,15 +35,15 @@ pub(super) struct Recovery {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct AgentInquiry {
     agent: NodeId,
-    /// Who is prepared and waits.
+    /// The prepared participants that wait for the outcome.
     others: BTreeSet<NodeId>,
     presumption: Presumption,
-    /// Whether the log says that the agent has it; otherwise a client's question is all there is.
+    /// Whether the delegation is logged. Otherwise it is inferred from a client's retry.
     is_logged: bool,
     since: Nanos,
 }
 
-/// What the log last said of a transaction.
+/// A transaction's last logged state.
 enum Left {
     Begun(Vec<NodeId>),
     Delegated { presumption: Presumption, agent: NodeId, others: Vec<NodeId> },
@@ -153,7 +152,7 @@ impl Recovery {
         out.reply(txn, Ok(outcome), IoSeq::NONE);
     }
 
-    /// An agent says how it decided.
+    /// Handles an agent's decision.
     pub(super) fn on_answer(
         &mut self,
         ledger: &mut Ledger,
@@ -174,7 +173,7 @@ impl Recovery {
                 out.reply(txn, Ok(outcome), IoSeq::NONE);
             }
             Answer::Undecided => {}
-            // The agent forgot it below our mark: everybody was told before.
+            // The agent forgot it below our mark, so all participants already know the outcome.
             Answer::Unknown => {
                 let was_logged = asking.is_logged;
                 self.asking.remove(&txn);
@@ -187,7 +186,7 @@ impl Recovery {
         }
     }
 
-    /// The decision of an agent, or of an operator in its stead.
+    /// Adopts the decision of an agent or an operator.
     pub(super) fn decide(
         &mut self,
         ledger: &mut Ledger,
@@ -204,7 +203,7 @@ impl Recovery {
         ledger.decide(now, decision, if is_logged { logged } else { Logged::Never }, mark, out);
     }
 
-    /// The agent has not said: ask once more.
+    /// Asks the agent again.
     pub(super) fn on_timeout(&mut self, ledger: &mut Ledger, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let Some(asking) = self.asking.get(&txn).cloned() else { return false };
         self.ask(ledger, now, txn, asking, out);
@@ -256,7 +255,7 @@ impl Recovery {
     }
 }
 
-/// What is said of a transaction of which the log says nothing.
+/// The presumed outcome of a transaction without a log record.
 pub(super) fn presume(ledger: &Ledger, txn: TxnId, presumption: Presumption) -> Outcome {
     let is_forgotten = txn.mark() < ledger.horizon();
     let outcome = match presumption {
@@ -271,7 +270,7 @@ pub(super) fn presume(ledger: &Ledger, txn: TxnId, presumption: Presumption) -> 
     outcome
 }
 
-/// Applies one record; `None` when it contradicts those before it.
+/// Replays one record. Returns `None` if it contradicts earlier records.
 fn replay_record(ledger: &mut Ledger, left: &mut BTreeMap<TxnId, Left>, record: CoordinatorRecord) -> Option<()> {
     match record {
         CoordinatorRecord::Begun { txn, participants } => {

@@ -7,7 +7,7 @@
 //! | `Decision` | coordinator → participant | COMMIT, ABORT | says whether it wants the acknowledgement |
 //! | `Ack` | participant → coordinator | ACK | reports a heuristic outcome |
 //! | `Inquire` | participant → coordinator or participant; coordinator → deciding participant | inquiry | to participants: cooperative termination (Bernstein, Hadzilacos, Goodman 1987, 7.4) |
-//! | `Answer` | whoever was asked | response | also a deciding participant's decision |
+//! | `Answer` | the queried site | response | also a deciding participant's decision |
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_transport::NodeId;
@@ -15,7 +15,7 @@ use triune_transport::NodeId;
 use crate::commit::codec::{Cursor, put_bytes, put_mark, put_nodes, put_option, put_outcome, put_txn};
 use crate::commit::{Mark, Outcome, Presumption, TxnId, Vote, Wire, WireError};
 
-/// How a transaction is to be run: the coordinator's choice, carried with it.
+/// The options that the coordinator chose for a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mode {
     /// What its coordinator presumes.
@@ -31,7 +31,7 @@ pub struct Mode {
 /// What one site knows of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Answer {
-    /// It ended thus.
+    /// The outcome is known.
     Decided(Outcome),
     /// It is in doubt here too, or not yet decided.
     Undecided,
@@ -39,12 +39,12 @@ pub enum Answer {
     Unknown,
 }
 
-/// What one machine says to another.
+/// A message of two-phase commit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Msg {
-    /// Do this work and promise.
+    /// Delivers the work and requests a vote.
     Prepare {
         txn: TxnId,
         /// Its coordinator's low-water mark.
@@ -55,13 +55,13 @@ pub enum Msg {
         /// The receiver's work.
         body: Bytes,
     },
-    /// The promise, or its refusal.
+    /// The response to `Prepare`.
     Vote {
         txn: TxnId,
         /// Yes, no or read-only.
         vote: Vote,
     },
-    /// How it ended.
+    /// Announces the outcome.
     Decision {
         txn: TxnId,
         /// Its coordinator's low-water mark.
@@ -73,12 +73,12 @@ pub enum Msg {
     /// The decision is durable here.
     Ack {
         txn: TxnId,
-        /// What was done here without the decision, if anything was.
+        /// The heuristic outcome applied here, if any.
         heuristic: Option<Outcome>,
     },
-    /// How did it end?
+    /// Requests the outcome.
     Inquire { txn: TxnId, presumption: Presumption },
-    /// What is known here.
+    /// The response to `Inquire`.
     Answer { txn: TxnId, answer: Answer },
 }
 

@@ -68,7 +68,7 @@ fn cost_is_as_counted() {
     }
 }
 
-/// Section 5.1: commit needs a quorum in PC, not everybody.
+/// Section 5.1: commit needs a quorum in PC, not all sites.
 #[test]
 fn a_quorum_in_pc_commits() {
     let mut world = world();
@@ -84,7 +84,8 @@ fn a_quorum_in_pc_commits() {
     assert_eq!(world.outcome(c(), txn(1)), Some(Outcome::Commit));
 }
 
-/// Section 5.2, figure 7: whoever took part in the highest attempt is committable, so the quorum goes to PC; even one.
+/// Section 5.2, figure 7: if all sites of the highest attempt are committable, even a single one, the quorum moves to
+/// PC.
 #[test]
 fn one_site_in_pc_makes_the_quorum_commit() {
     let mut world = world();
@@ -97,7 +98,7 @@ fn one_site_in_pc_makes_the_quorum_commit() {
     assert_eq!(left_alone(&mut world, &live), Some(Outcome::Commit));
 }
 
-/// Section 5.2, figure 7: nobody has attempted, so the quorum goes to PA.
+/// Section 5.2, figure 7: no site has made an attempt, so the quorum goes to PA.
 #[test]
 fn a_quorum_that_waits_aborts() {
     let mut world = world();
@@ -142,8 +143,8 @@ fn a_quorum_lost_and_formed_again_is_not_blocked() {
     assert_eq!(left_alone(&mut world, &[p(1), p(2), p(3), c()]), Some(Outcome::Abort));
 }
 
-/// Notes 2.4, the partition that breaks three-phase commit: two sites in PC are split from one that waits. They are no
-/// quorum of four, so nobody decides; with the coordinator they are, and commit, and the third follows.
+/// The partition that breaks three-phase commit: two sites in PC are split from a waiting one. Two of four cannot
+/// decide. With the coordinator they commit, and the third follows.
 #[test]
 fn the_partition_that_breaks_3pc_only_delays() {
     let mut world = world();
@@ -202,7 +203,7 @@ fn an_outdated_attempt_is_told_so() {
     assert_eq!(answers(p(3)), vec![outdated(4), outdated(5)]);
 }
 
-/// Elections, moves and votes are told when they are on disk, not before.
+/// Elections, moves and votes are sent only once they are durable.
 #[test]
 fn nothing_is_told_before_it_is_durable() {
     let mut world = world();
@@ -230,7 +231,7 @@ fn nothing_is_told_before_it_is_durable() {
     assert_eq!(world.take(|letter| matches!(letter.msg, Msg::Moved { .. })).len(), 1);
 }
 
-/// A site asked before it promised refuses for ever; work that comes late never joins.
+/// A site that is queried before it votes refuses permanently, and ignores late work.
 #[test]
 fn a_site_asked_before_its_promise_refuses() {
     let mut world = world();
@@ -369,7 +370,7 @@ fn redo_is_bounded_and_a_flush_makes_room() {
     assert_eq!(outcome(&world, 31), Ok(Outcome::Commit));
 }
 
-/// The outcome is written without force, and yet a crash makes nobody ask for ever: the mark waits for the write.
+/// The outcome is not forced, but the mark waits for its write, so it is recoverable after a crash.
 #[test]
 fn the_mark_passes_no_outcome_that_a_crash_would_lose() {
     let few = |at| {
@@ -453,7 +454,7 @@ fn senseless_messages_change_nothing() {
     assert_eq!(before, after);
 }
 
-/// Bytes that are no message are refused, whatever they are, and a message survives its bytes.
+/// Arbitrary bytes are rejected safely, and messages survive a round trip.
 #[test]
 fn decoding_is_safe_on_garbage() {
     let mut choices = Choices::new(7);
@@ -467,7 +468,7 @@ fn decoding_is_safe_on_garbage() {
     }
 }
 
-/// Crashes, loss, doubling, reordering, early timeouts: never mixed, and in the end everybody knows.
+/// Under crashes, loss, duplication, reordering and early timeouts, all sites reach the same outcome.
 #[test]
 fn chaos_never_mixes_and_always_ends() {
     let (mut commits, mut aborts, mut steps) = (0, 0, 0);

@@ -45,7 +45,7 @@ fn prepared(world: &mut Paxos) {
     }
 }
 
-/// Until the first `count` acceptors have accepted ballot 0, and say so.
+/// Runs until the first `count` acceptors have acknowledged ballot 0.
 fn accepted(world: &mut Paxos, count: u64) {
     prepared(world);
     for k in 1..=count {
@@ -130,7 +130,7 @@ fn an_acceptor_bundles_its_votes_behind_one_write() {
     assert_eq!(world.forced_at(a(1)), 1);
 }
 
-/// Section 4.1: one participant that aborts aborts all, and nobody can choose otherwise any more.
+/// Section 4.1: one participant's abort is final for all.
 #[test]
 fn a_refusal_decides() {
     let mut world = world();
@@ -170,7 +170,7 @@ fn one_acceptor_less_changes_nothing() {
     }
 }
 
-/// Section 4.2: an instance in which nobody voted is free, and the leader proposes aborted for it.
+/// Section 4.2: an instance without votes is free, and the leader proposes aborted for it.
 #[test]
 fn a_leader_aborts_what_is_free() {
     let mut world = world();
@@ -212,7 +212,7 @@ fn an_acceptor_that_promised_takes_no_vote_of_ballot_0() {
     assert!((1..=3).all(|n| world.told(n, txn(1)) == Some(Outcome::Abort)));
 }
 
-/// Lamport 2001, 2.2: the value of the highest ballot among a majority is proposed again, whoever leads.
+/// Lamport 2001, 2.2: the value of the highest ballot among a majority is proposed again by any leader.
 #[test]
 fn a_second_leader_adopts_what_the_first_may_have_chosen() {
     let mut world = world();
@@ -299,7 +299,7 @@ impl IntoTimer for Address {
     }
 }
 
-/// Faster, section 5: a participant that missed the acceptors' word asks.
+/// Faster, section 5: a participant that missed the acceptors' messages inquires.
 #[test]
 fn faster_learns_from_the_coordinator_what_it_missed() {
     let mut world = world_of(3, 3, true);
@@ -364,13 +364,13 @@ fn what_a_crash_has_lost_is_closed_and_the_mark_passes_it() {
     late.into_iter().for_each(|letter| world.arrive(letter));
     world.run();
     assert!((1..=3).all(|n| world.told(n, txn(1)) == Some(Outcome::Abort)));
-    // And the client who asks again hears it: all that an earlier boot may have begun is known, and this is not among it.
+    // A client that retries gets this answer, because all ids of earlier boots are resolved.
     world.commit(request(txn(1), 3));
     assert_eq!(world.replies[&txn(1)], vec![Ok(Outcome::Abort)]);
 }
 
-/// However often a coordinator crashes before it has closed what it may have begun, no acceptor is filled by it: the
-/// oldest are closed first, the mark follows, and whoever comes up again need not begin from the start.
+/// Repeated coordinator crashes do not fill the acceptors. The oldest ids are closed first, and the mark preserves that
+/// progress.
 #[test]
 fn crashes_before_all_is_closed_leave_room_at_the_acceptors() {
     let small = |at| {
@@ -410,7 +410,7 @@ fn crashes_before_all_is_closed_leave_room_at_the_acceptors() {
     assert!(asked.iter().all(|letter| matches!(&letter.msg, Msg::Resolve { txn, .. } if txn.incarnation == 7)));
 }
 
-/// A leader that is busy with what nobody asks about any more, and cannot end it, makes room for who asks.
+/// A full leader evicts an idle run to serve a new request.
 #[test]
 fn a_leader_gives_up_what_nobody_asks_about() {
     let small = |at| {
@@ -435,7 +435,7 @@ fn a_leader_gives_up_what_nobody_asks_about() {
     assert_eq!(views.txn(txn(3)).and_then(|view| view.outcome), Some(Outcome::Abort));
 }
 
-/// The outcome is written without force, and yet a crash makes nobody ask for ever: the mark waits for the write.
+/// The outcome is not forced, but the mark waits for its write, so it is recoverable after a crash.
 #[test]
 fn the_mark_passes_no_outcome_that_a_crash_would_lose() {
     let few = |at| {
@@ -518,7 +518,7 @@ fn senseless_messages_change_nothing() {
     assert_eq!(before, after);
 }
 
-/// Bytes that are no message are refused, whatever they are, and a message survives its bytes.
+/// Arbitrary bytes are rejected safely, and messages survive a round trip.
 #[test]
 fn decoding_is_safe_on_garbage() {
     hand_decoding::<PaxosCommit>();
@@ -537,7 +537,7 @@ fn hand_decoding<P: Protocol>() {
     }
 }
 
-/// Crashes, loss, doubling, reordering, early timeouts: never mixed, and in the end everybody knows.
+/// Under crashes, loss, duplication, reordering and early timeouts, all sites reach the same outcome.
 #[test]
 fn chaos_never_mixes_and_always_ends() {
     let (mut commits, mut aborts, mut steps) = (0, 0, 0);

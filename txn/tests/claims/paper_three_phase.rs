@@ -48,8 +48,8 @@ fn phase(world: &Three, at: Address) -> Phase {
     world.machine(at).view().txn(txn(1)).unwrap().phase
 }
 
-/// Time passes for whoever waits for somebody dead, and for nobody else: the failure detector of the model. Only when
-/// nothing is on the way. (Who has crashed and come back without a promise does not know that it was asked.)
+/// The model's failure detector: when no message is in flight, only sites that wait for a dead one time out. A site
+/// that restarted before voting has forgotten the request.
 fn detect(world: &mut Three) -> bool {
     world.run();
     let waits_for_dead = |at: &Address| {
@@ -65,7 +65,7 @@ fn detect(world: &mut Three) -> bool {
     next.is_some()
 }
 
-/// The failure detector works until nobody has anything more to find out.
+/// Runs the failure detector until nothing changes.
 fn detect_all(world: &mut Three) {
     for _ in 0..60 {
         if !detect(world) {
@@ -104,7 +104,7 @@ fn nobody_commits_while_one_waits() {
     assert_eq!(world.outcome(c(), txn(1)), Some(Outcome::Commit));
 }
 
-/// TR3: the coordinator dies, all wait: abort, and nobody blocks.
+/// TR3: if the coordinator dies while all participants wait, they abort.
 #[test]
 fn participants_that_all_wait_abort() {
     let mut world = world();
@@ -174,7 +174,7 @@ fn a_backup_coordinator_that_dies_is_followed_by_the_next() {
     }
 }
 
-/// Section 7.5: who comes back asks, leads nothing, and gets what the others decided without it.
+/// Section 7.5: a restarted site never leads, and learns the outcome from the others.
 #[test]
 fn who_has_crashed_asks_and_leads_nothing() {
     let mut world = world();
@@ -233,7 +233,8 @@ fn a_commit_that_a_client_heard_survives_a_total_failure() {
     assert!((1..=3).all(|n| world.told(n, txn(1)) == Some(Outcome::Commit)));
 }
 
-/// A silent participant is dead, says the model: the coordinator aborts without its vote, commits without its word.
+/// A silent participant counts as dead. The coordinator aborts without its vote, and commits without its
+/// acknowledgement.
 #[test]
 fn the_coordinator_goes_on_without_the_dead() {
     let mut world = world();
@@ -253,7 +254,7 @@ fn the_coordinator_goes_on_without_the_dead() {
     assert_eq!(world.told(3, txn(1)), Some(Outcome::Commit));
 }
 
-/// A participant asked before it promised refuses for ever; work that comes late never joins.
+/// A site that is queried before it votes refuses permanently, and ignores late work.
 #[test]
 fn a_participant_asked_before_its_promise_refuses() {
     let mut world = world();
@@ -433,7 +434,7 @@ fn a_repeated_request_is_answered_and_not_done_again() {
     assert_eq!(world.replies[&txn(1)].last(), Some(&Ok(Outcome::Commit)));
 }
 
-/// The outcome is written without force, and yet a crash makes nobody ask for ever: the mark waits for the write.
+/// The outcome is not forced, but the mark waits for its write, so it is recoverable after a crash.
 #[test]
 fn the_mark_passes_no_outcome_that_a_crash_would_lose() {
     let few = |at| {
@@ -512,7 +513,7 @@ fn senseless_messages_change_nothing() {
     assert_eq!(before, after);
 }
 
-/// Bytes that are no message are refused, whatever they are, and a message survives its bytes.
+/// Arbitrary bytes are rejected safely, and messages survive a round trip.
 #[test]
 fn decoding_is_safe_on_garbage() {
     let mut choices = Choices::new(7);

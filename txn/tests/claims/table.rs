@@ -1,5 +1,5 @@
-//! The table of what commit costs, measured, and compared with what the papers and the state tables say: the page
-//! `docs/commit-table.md` is what this test prints. `TRIUNE_TABLE_WRITE=1` writes it anew.
+//! Measures the cost of each protocol and compares it with the papers. This test generates `docs/commit-table.md`;
+//! `TRIUNE_TABLE_WRITE=1` updates it.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "tests")]
 
 use crate::hand;
@@ -20,7 +20,7 @@ use hand::{World, a, c, l, p, request, txn};
 struct Cost {
     messages: usize,
     forced: usize,
-    /// Message delays until the client is told, and until the last resource lets go.
+    /// The delays until the client gets the outcome, and until the last resource releases its locks.
     delays: (usize, usize),
     /// Forced writes one behind the other on these ways.
     writes: (usize, usize),
@@ -232,7 +232,7 @@ fn quiet<P: Protocol>(world: &mut World<P>, act: impl Fn(&mut World<P>)) {
     }
 }
 
-/// Units of time until the client is told, and until the last participant is rid of the transaction.
+/// The delays until the client gets the outcome, and until the last resource releases its locks.
 fn ways<P: Protocol>(world: &mut World<P>, n: usize, mut unit: impl FnMut(&mut World<P>) -> bool) -> (usize, usize) {
     let (mut units, mut told, mut released) = (0, None, 0);
     world.commit(request(txn(2), n as u64));

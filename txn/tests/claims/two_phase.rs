@@ -1,5 +1,5 @@
-//! Two-phase commit as its embedder meets it: machines wired by a loop, nothing lost, every message and forced write
-//! counted. What faults do to it is the simulator's and the model's business; here stand the promises of the API.
+//! The API of two-phase commit, on a lossless network that counts messages and forced writes. The simulator and the
+//! model cover faults.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
@@ -28,7 +28,7 @@ struct Site {
     boot: u64,
     /// How the resource votes.
     vote: Vote,
-    /// What the resource was told at last, by transaction.
+    /// The last outcome that the resource received, by transaction.
     done: BTreeMap<TxnId, Outcome>,
     /// The resource answers no flush until the test does.
     holds_flush: bool,
@@ -273,7 +273,7 @@ fn a_lone_participant_answers_for_a_coordinator_that_forgot() {
     world.step(coordinator, Input::Commit(Request { txn, branches: branches.clone() }));
     world.settle_down();
     assert_eq!(world.replies.last(), Some(&(txn, Ok(Outcome::Commit))));
-    // An id that never was: the participant refuses it for ever, and says so.
+    // The participant permanently refuses an unknown id.
     let never = TxnId::new(COORDINATOR, 1, 77);
     world.step(coordinator, Input::Commit(Request { txn: never, branches }));
     world.settle_down();
@@ -375,7 +375,7 @@ fn below_the_mark_without_a_record_a_participant_says_unknown() {
     assert_eq!(world.forced, forced + 1);
     let aborted = Answer::Decided(Outcome::Abort);
     assert_eq!(world.wire.pop_back().unwrap().2, Msg::Answer { txn: above, answer: aborted });
-    // A client that asks so late hears that nobody knows.
+    // A client that asks this late learns that the outcome is forgotten.
     world.commit(1, [1, 2]);
     assert_eq!(world.replies.last(), Some(&(first, Err(CommitError::Forgotten))));
 }
@@ -455,7 +455,7 @@ fn a_heuristic_outcome_that_contradicts_is_reported_at_both_ends_and_kept_until_
     }
 }
 
-/// What the resource did at an operator's word it must do again after a crash, though the operator has seen to it since.
+/// A manual decision must be replayed after a crash, even if the operator has cleared it.
 #[test]
 fn an_outcome_by_hand_is_carried_out_again_after_a_checkpoint() {
     let me = Address::participant(NodeId(1));
@@ -581,7 +581,7 @@ fn limits_are_typed_errors_and_touch_nobody_else() {
     assert_eq!(world.replies, [(TxnId::new(COORDINATOR, 1, 5), Ok(Outcome::Commit))]);
 }
 
-/// Whoever asks about what an earlier boot may have begun is held to the same limits.
+/// Requests about ids of earlier boots have the same limits.
 #[test]
 fn questions_about_an_earlier_boot_are_bounded() {
     let coordinator = Address::coordinator(COORDINATOR);
@@ -637,7 +637,7 @@ fn a_resource_that_hangs_lies_or_prepares_twice_costs_its_own_transaction_only()
     }
     assert!(matches!(world.events[..], [Event::Resource { txn, .. }] if txn == never), "{:?}", world.events);
     assert_eq!(world.at(1).done.get(&txn), Some(&Outcome::Commit));
-    assert_eq!(world.at(1).done.get(&never), Some(&Outcome::Abort), "it must not keep what nobody wants");
+    assert_eq!(world.at(1).done.get(&never), Some(&Outcome::Abort), "an unrequested branch must be released");
 }
 
 #[test]

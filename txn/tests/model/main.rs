@@ -1,7 +1,7 @@
 //! Every order of every event in a small scope, on the production machines: one transaction, a coordinator and two or
-//! three participants (Paxos Commit: three acceptors and two leaders as well), every vote, up to two crashes, each with or
-//! without recovery; messages lost, delayed, doubled and reordered at will. What a scope is, and which orders count as
-//! one, `world.rs` says; how far each search goes, the bounds at each test.
+//! three participants (Paxos Commit: three acceptors and two leaders as well), every vote, up to two crashes, each with
+//! or without recovery; messages lost, delayed, duplicated and reordered at will. `world.rs` defines scopes and
+//! equivalent orders, and each test states its bounds.
 //!
 //! `cargo test -p triune-txn --test model -- --nocapture` prints states, transitions and what was seen. The searches run
 //! to an empty queue; one that meets a limit fails. Unoptimised code (a `debug` directory) searches small bounds; the
@@ -66,7 +66,7 @@ fn coordinator_and_participants(count: u8, config: impl Fn(NodeId) -> Config) ->
     addresses.map(|address| (address, Arc::new(config(address.node)))).collect()
 }
 
-/// Participants are alike: how many say no is all there is to draw.
+/// Participants are symmetric, so only the number of no votes matters.
 fn yes_and_no(count: usize) -> Vec<Vec<Vote>> {
     let vote = |n, noes| if n < noes { Vote::No } else { Vote::Yes };
     (0..=count).map(|noes| (0..count).map(|n| vote(n, noes)).collect()).collect()
@@ -90,7 +90,7 @@ fn multisets(of: &[Vote], count: usize) -> Vec<Vec<Vote>> {
     all
 }
 
-/// What is taken at once may be taken in any order, so states of one name go on alike only where nothing is.
+/// Eager steps can run in any order, so equal fingerprints imply equal successors only without them.
 fn explorer(is_plain: bool) -> Explorer {
     let twins_every = if is_plain { 50 } else { 0 };
     Explorer { states_max: 120_000_000, bytes_max: 9 << 30, graph: false, twins_every }
@@ -188,8 +188,8 @@ fn two_phase_commit_is_atomic_and_blocks_exactly_where_it_must() {
     }
 }
 
-/// Who voted read-only knows nothing and helps nobody, whether it has crashed since or not: when 2PC blocks is not asked
-/// here. Where everybody is read-only nothing is changed either way, and a crash may turn the answer: not searched.
+/// A read-only voter never knows the outcome, so blocking is not checked here. Fully read-only transactions are
+/// skipped, because a crash may harmlessly change their outcome.
 #[test]
 fn read_only_votes_one_phase_and_last_agent_are_atomic() {
     for bounds in in_full_or(&[bounds(3, 2, 2, 0)], &[bounds(3, 1, 1, 0)]) {
@@ -265,7 +265,7 @@ fn three_phase_commit_mixes_outcomes_where_messages_are_late() {
     let votes = vec![vec![Vote::Yes; 3]];
     let scope = three_phase_scope(bounds);
     let scope = Scope { votes, network: Network::Forever, attempts: 2, progress: |_| Progress::Any, ..scope };
-    // Each message by itself: the shortest way is told in full.
+    // Deliver messages one by one, so that the shortest trace is complete.
     let scope = Scope { is_plain: true, ..scope };
     let found = search("3PC, loss and early timeouts", bounds, scope, &[]).expect("3PC is not safe there");
     println!("the shortest way to a mixed outcome: {found}");
@@ -446,7 +446,7 @@ mod mutants {
         Mutant::VoteCountedTwice,
     ];
 
-    /// Forgetting early harms nobody here: a quorum knows.
+    /// Forgetting early is harmless here, because a quorum knows the outcome.
     const IN_E3PC: [Mutant; 7] = [
         Mutant::DecisionBeforeDurable,
         Mutant::PresumptionReversed,

@@ -4,23 +4,24 @@
 //! site is kept once and named by a number, each step of each site is computed once and remembered, and the world
 //! itself is a handful of numbers: a search over whole worlds costs look-ups.
 //!
-//! 1. **Network.** A message stays deliverable for ever: loss, delay and doubling in one. ([`Network::Reliable`]: it is
-//!    delivered once, or dies with its receiver.) A message that its receiver never heeds is not kept;
-//!    [`World::check_unheeded`] proves of each that nobody heeds it.
+//! 1. **Network.** A message stays deliverable forever, which models loss, delay and duplication.
+//!    ([`Network::Reliable`]: it is delivered once, or dies with its receiver.) A message that its receiver always
+//!    ignores is not kept; [`World::check_unheeded`] verifies this.
 //! 2. **Writes.** A step's writes are durable with it, or the site is *doomed*: from the first write that is lost on
-//!    nothing more becomes durable, until the site crashes. That is every crash between a write and its completion, told
-//!    beforehand: what does not wait for a lost write still leaves, and other sites may act between.
-//! 3. **Crashes.** With messages that wait for ever, a site that is down is one that is not scheduled, and coming back is
-//!    one action: crash, then recovery from the log. Staying down for good is judged where progress is: see 6.
-//!    A doomed site does nothing more that it would write and nobody would see.
-//! 4. **Answers at once.** Where messages wait for ever, one message more takes nothing away: whatever can happen without
-//!    it still can. So a step that only sends (an answer, a question repeated), or only brings a site nearer to what it
-//!    does once it has heard enough ([`Scope::adds_up`], [`Scope::asks`]), is taken at once with the step before it.
+//!    nothing more becomes durable, until the site crashes. This chooses in advance every crash between a write and its
+//!    completion: what does not wait for a lost write still leaves, and other sites may act between.
+//! 3. **Crashes.** With messages that wait forever, a site that is down is one that is not scheduled, and coming back
+//!    is one action: crash, then recovery from the log. Staying down permanently is judged where progress is: see 6. A
+//!    doomed site skips steps that no other site can observe.
+//! 4. **Answers at once.** Where messages wait forever, an extra message removes no behaviour: whatever can happen
+//!    without it still can. So a step that only sends (an answer, a question repeated), or only brings a site nearer to
+//!    what it does once it has heard enough ([`Scope::adds_up`], [`Scope::asks`]), is taken at once with the step
+//!    before it.
 //! 5. **Symmetry.** Participants that vote alike are interchangeable: a state is named by the least of the names it has
 //!    under all renamings of participants.
-//! 6. **Progress** is judged for every choice of sites that may be down for good, their messages lost, wherever the others
-//!    have delivered each other all that is deliverable: a run without further failures must decide, or must not, as the
-//!    scope says. A state with a message still to deliver has a successor that is judged.
+//! 6. **Progress** is judged for every choice of sites that may be down permanently, their messages lost, wherever the
+//!    others have delivered each other all that is deliverable: a run without further failures must decide, or must
+//!    not, as the scope says. A state with a message still to deliver has a successor that is judged.
 //! 7. A resource answers at once; how it votes is drawn by the root. Each site has a clock of its own, which a timeout
 //!    moves to its deadline: any order of timeouts is possible.
 
@@ -53,10 +54,10 @@ pub const fn participant(n: u8) -> NodeId {
 /// How messages travel, and when a timeout may strike.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Network {
-    /// Deliverable for ever, once sent; perhaps never delivered. Timeouts at any time.
+    /// Deliverable forever, once sent; perhaps never delivered. Timeouts at any time.
     Forever,
-    /// Each is delivered once, if its receiver lives. Timeouts only where somebody is waited for who has crashed, and
-    /// nothing is on its way: a perfect failure detector. Who has come back repeats its question likewise.
+    /// Each message is delivered once if its receiver is alive. A site times out only on a crashed peer with no message
+    /// in flight: a perfect failure detector. A restarted site retransmits under the same condition.
     Reliable,
 }
 
@@ -66,7 +67,7 @@ pub struct Scope<P: Protocol> {
     /// The roots: how each participant votes.
     pub votes: Vec<Vec<Vote>>,
     pub crashes: u8,
-    /// How many of them a site comes back from; the others are for good.
+    /// How many of the crashes are followed by recovery.
     pub recoveries: u8,
     pub network: Network,
     /// Whether renaming participants changes nothing.
@@ -75,12 +76,11 @@ pub struct Scope<P: Protocol> {
     pub attempt_of: fn(&P::Msg, Address) -> Option<u64>,
     /// How many of them there may be.
     pub attempts: u32,
-    /// Whether its receiver, whatever its state, can heed a message.
+    /// Whether a message can affect its receiver in any state.
     pub is_heeded: fn(&P::Msg, Role) -> bool,
-    /// Whether a site that hears one more such message, and says nothing yet, can do all that it could before, and is
-    /// only nearer to what it does when it has heard enough.
+    /// Whether receiving such a message without responding only adds to a count, and disables no behaviour.
     pub adds_up: fn(&P::Msg) -> bool,
-    /// Whether a timeout that says nothing but such messages leaves a site able to do all that it could before.
+    /// Whether a timeout that sends only such messages disables no behaviour.
     pub asks: fn(&P::Msg) -> bool,
     /// What a run without further failures must come to.
     pub progress: fn(&[Info]) -> Progress,
@@ -91,9 +91,9 @@ pub struct Scope<P: Protocol> {
 /// What a run without further failures must come to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// Everybody alive who has promised is told.
+    /// Every live, prepared participant learns the outcome.
     MustDecide,
-    /// Somebody alive who has promised is never told.
+    /// Some live, prepared participant never learns the outcome.
     MustBlock,
     /// Either: not asked.
     Any,
@@ -105,7 +105,7 @@ pub struct Info {
     pub address: Address,
     pub is_alive: bool,
     pub has_crashed: bool,
-    /// Promised, and not told.
+    /// Prepared, without an outcome.
     pub is_in_doubt: bool,
     /// Has not promised, and knows nothing.
     pub has_yet_to_vote: bool,
@@ -122,7 +122,7 @@ pub fn live_participants(infos: &[Info]) -> impl Iterator<Item = &Info> {
     infos.iter().filter(|info| info.is_alive && info.address.role == Role::Participant)
 }
 
-/// A message somebody sent.
+/// A message that has been sent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Letter<M> {
     from: Address,
@@ -178,7 +178,7 @@ enum Step {
     Timeout,
     /// The client asks, perhaps again. Coordinators only.
     Ask,
-    /// Crash and, where messages wait for ever, recovery.
+    /// Crash and, where messages wait forever, recovery.
     Crash,
     Recover,
     Deliver(u16),
@@ -214,7 +214,7 @@ struct Shared<P: Protocol> {
     letters: RefCell<Vec<Posted<P::Msg>>>,
     letter_ids: RefCell<HashMap<Letter<P::Msg>, u16>>,
     numbers: RefCell<Vec<usize>>,
-    /// Letters that nobody heeds.
+    /// Messages that are always ignored.
     unheeded: RefCell<HashMap<Letter<P::Msg>, usize>>,
     attempts: RefCell<Vec<u64>>,
     steps: RefCell<Vec<Stepped>>,
@@ -223,7 +223,7 @@ struct Shared<P: Protocol> {
     seen: RefCell<BTreeMap<&'static str, u64>>,
     fair_steps: Cell<u64>,
     broken: RefCell<String>,
-    /// Each site, down for good.
+    /// Each site, down permanently.
     dead: RefCell<Vec<u32>>,
 }
 
@@ -231,7 +231,7 @@ struct Shared<P: Protocol> {
 pub struct World<P: Protocol> {
     shared: Rc<Shared<P>>,
     sites: [u32; SITES_MAX],
-    /// Sent (network for ever), or on its way (reliable).
+    /// Sent (network forever), or on its way (reliable).
     letters: [u64; LETTER_WORDS],
     /// Attempts begun, a bit each.
     attempts: u64,
@@ -553,7 +553,7 @@ impl<P: Protocol> World<P> {
             let place = self.shared.scope.sites.iter().position(|(site, _)| site == address);
             place.is_some_and(|place| sites[self.sites[place] as usize].info.has_crashed)
         };
-        // Who has come back suspects nobody, and only repeats its question.
+        // A restarted site only repeats its inquiry.
         let is_back = known.info.has_crashed;
         self.letters == [0; LETTER_WORDS] && (is_back || known.waits_for.iter().any(has_crashed))
     }
@@ -582,7 +582,7 @@ impl<P: Protocol> World<P> {
         (shared.sites.borrow().len(), shared.steps.borrow().len(), letters, shared.fair_steps.get())
     }
 
-    /// Panics where somebody, in any state the search has met, heeds a message said to be heeded by nobody.
+    /// Panics if a supposedly ignored message affects any visited state.
     pub fn check_unheeded(&self) {
         let unheeded: Vec<_> = self.shared.unheeded.borrow().clone().into_iter().collect();
         let count = self.shared.sites.borrow().len();
@@ -603,7 +603,7 @@ impl<P: Protocol> World<P> {
         }
     }
 
-    /// Deliveries as actions; and for each receiver from whom something is still to be delivered, a bit each.
+    /// The possible deliveries, and for each receiver a bitmap of senders with pending messages.
     fn deliveries(&self, out: &mut Vec<Action<P>>) -> [u16; SITES_MAX] {
         let mut delivering = [0; SITES_MAX];
         for letter in self.on_the_way() {
@@ -636,7 +636,7 @@ impl<P: Protocol> World<P> {
         if is_offered && price <= self.crashes {
             out.push(self.action(at, step, 0, id));
         }
-        // Who is doomed already loses whatever it writes; but not what it writes after it has recovered.
+        // A doomed site loses all its writes until it recovers.
         if (!was_doomed || step == Step::Crash) && price < self.crashes {
             for doom in 1..=writes {
                 let id = self.step(at, step, doom);
@@ -653,7 +653,7 @@ impl<P: Protocol> World<P> {
         is_offered
     }
 
-    /// Whether anybody else can tell.
+    /// Whether another site can observe the step.
     fn is_seen(&self, stepped: &Stepped) -> bool {
         let ever = self.shared.sites.borrow()[stepped.site as usize].site.ever;
         ever & !self.ever != 0 || stepped.sent.iter().any(|letter| !self.has(*letter))
@@ -688,7 +688,7 @@ impl<P: Protocol> World<P> {
         Ok(())
     }
 
-    /// These are down for good: what they were no longer matters, and what they said is lost.
+    /// Stops these sites permanently, and drops their state and messages.
     fn kill(&mut self, dead: u16) {
         for at in (0..self.count()).filter(|at| dead & 1 << at != 0) {
             let site = self.shared.dead.borrow()[at];
@@ -722,7 +722,7 @@ impl<P: Protocol> World<P> {
         Ok(())
     }
 
-    /// Nobody fails any more: whether everybody alive who has promised learns how it ends.
+    /// Whether every live, prepared participant learns the outcome if no more failures occur.
     fn fair_run(mut self) -> (bool, String) {
         let shared = Rc::clone(&self.shared);
         let (mut way, mut rounds, mut turn) = (Vec::new(), 0, 0);
@@ -865,7 +865,7 @@ impl<P: Protocol> explore::World for World<P> {
         let sites = self.shared.sites.borrow();
         let votes_no = |site: &u32| sites[*site as usize].site.vote == Vote::No;
         if self.ever == 2 && self.sites[..self.count()].iter().any(votes_no) {
-            return Err("committed although somebody voted no".to_owned());
+            return Err("committed despite a no vote".to_owned());
         }
         Ok(())
     }
@@ -914,7 +914,7 @@ impl<P: Protocol> Shared<P> {
         let is_reliable = self.scope.network == Network::Reliable;
         match step {
             _ if stepped.writes > 0 => Adds::No,
-            // Nobody times out before it is delivered, and a crash forgets it: heard sooner or later is the same.
+            // No timeout precedes its delivery, and a crash forgets it, so its timing is irrelevant.
             Step::Deliver(letter) if is_reliable => {
                 let adds_up = (self.scope.adds_up)(&letters[usize::from(letter)].letter.msg);
                 if adds_up && stepped.sent.is_empty() && !only_sends { Adds::Always } else { Adds::No }
@@ -923,7 +923,7 @@ impl<P: Protocol> Shared<P> {
             Step::Deliver(_) | Step::Timeout if only_sends => Adds::Always,
             Step::Deliver(letter) if stepped.sent.is_empty() => {
                 let adds_up = (self.scope.adds_up)(&letters[usize::from(letter)].letter.msg);
-                // A leader that does not know who takes part may learn it: that is more than one voice more.
+                // A leader may also learn the participants from it, which is more than adding to a count.
                 let is_ignorant = || {
                     let sites = self.sites.borrow();
                     let Known { site, info, .. } = &sites[before as usize];
@@ -1005,7 +1005,7 @@ impl<P: Protocol> Site<P> {
             Some(address) => to.address(address),
             None => to.u64(1),
         });
-        // The boot matters to whoever names something after it; the others' machines know only their own log.
+        // The boot number matters only to roles that put it in ids or ballots.
         to.u64(if address.role == Role::Participant || address.role == Role::Acceptor { 0 } else { self.boot });
         to.u64(self.vote as u64);
         to.u64(u64::from(self.ever));
@@ -1065,7 +1065,7 @@ fn slot(step: Step, doom: u8, number: impl Fn(u16) -> usize) -> usize {
     place * usize::from(DOOMS) + usize::from(doom)
 }
 
-/// One step of one site under way.
+/// One step of one site in progress.
 struct Run<'a, P: Protocol> {
     shared: &'a Rc<Shared<P>>,
     at: usize,
@@ -1246,7 +1246,7 @@ const RENAMINGS: usize = 6;
 const DOOMS: u8 = 6;
 /// A step not computed yet.
 const UNKNOWN: u32 = u32::MAX;
-/// A run without failures that has not decided after so many timeouts never will.
+/// A run without failures that has not decided after this many timeouts never will.
 const FAIR_ROUNDS_MAX: usize = 100;
 /// Odd, so that multiplying loses nothing.
 const PRIME: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;

@@ -35,7 +35,7 @@ const MARKER: &[u8] = b"marker";
 
 /// How many sites a protocol runs on: participants, and the coordinator as the last.
 pub(super) fn sites(protocol: &str) -> u64 {
-    // E3PC goes on by quorums of sites, the coordinator among them: with four, a quorum is more than a pair.
+    // E3PC's quorums include the coordinator. With four sites, a quorum is more than a pair.
     if protocol == "e3pc" { 4 } else { 3 }
 }
 

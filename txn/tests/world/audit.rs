@@ -1,11 +1,11 @@
-//! What must hold, whoever fails: watched from outside, at every step, by what resources do and clients are told.
+//! Invariants checked at every step, from the actions of resources and the responses to clients.
 //!
 //! 1. *Atomic*: no resource carries out what another, or a client's answer, contradicts.
-//! 2. *Durable*: what a client was told once, it is told again, and the resources end so.
+//! 2. *Durable*: a client always gets the same outcome, and the resources apply it.
 //! 3. *Exactly once*: a resource's numbers are at all times the sum of the transactions that it was told to commit, each
 //!    counted once, but for those it holds promised again after a crash.
-//! 4. *Ended*: when the faults are over, everybody comes to know, nothing is held, and a transaction is carried out by
-//!    all of its participants that write, or by none.
+//! 4. *Terminating*: after the faults end, all sites learn the outcome, no locks remain, and either all writing
+//!    participants commit or none does.
 //!
 //! Where heuristics are on, a participant that took one is excused from 1 and 4; but then *every* contradiction must be
 //! reported where it was made. That the coordinator hears of it too is counted: its copy may be lost with a message.
@@ -17,7 +17,7 @@ use triune_txn::commit::{Outcome, TxnId};
 
 use super::store::{KEYS, Store, Work};
 
-/// Who shows how a transaction ends.
+/// The source of an observed outcome.
 #[derive(Clone, Copy, Debug)]
 enum By {
     Client,
@@ -29,15 +29,15 @@ enum By {
 #[derive(Debug)]
 struct Record {
     branches: Vec<(NodeId, Work)>,
-    /// How it ends, and who showed it first.
+    /// The outcome and its first source.
     fate: Option<(Outcome, By)>,
     /// Which resources carried it out, ever.
     applied: BTreeSet<NodeId>,
     /// Which resources undid it, ever.
     undone: BTreeSet<NodeId>,
-    /// What participants did without being told.
+    /// The participants' heuristic outcomes.
     heuristics: BTreeMap<NodeId, Outcome>,
-    /// Who was reported as having done otherwise: at the participant, at the coordinator.
+    /// The nodes with reported damage: at the participant, and at the coordinator.
     damage: [BTreeSet<NodeId>; 2],
     told: bool,
 }
@@ -74,7 +74,7 @@ impl Audit {
         self.txns.len()
     }
 
-    /// Somebody who cannot be mistaken says how `txn` ends.
+    /// Records an authoritative outcome of `txn`.
     fn claim(&mut self, txn: TxnId, outcome: Outcome, who: By) {
         let record = self.txns.get_mut(&txn).expect("it was begun");
         match &record.fate {
@@ -90,7 +90,7 @@ impl Audit {
 
     /// A client hears how it ended. Returns whether it is the first time.
     ///
-    /// Where everybody only reads nothing is written, and a crash may turn *committed* into *aborted*: it is the same.
+    /// A fully read-only transaction is not logged, so a crash may harmlessly turn *committed* into *aborted*.
     pub fn told(&mut self, txn: TxnId, outcome: Outcome) -> bool {
         if self.txns[&txn].branches.iter().any(|(_, work)| !work.is_empty()) {
             self.claim(txn, outcome, By::Client);
@@ -167,7 +167,7 @@ impl Audit {
         self.claim(txn, decided, By::Report);
     }
 
-    /// The faults are over, and everybody knows.
+    /// The final check, after all sites have learned the outcomes.
     ///
     /// Returns the transactions, those that heuristics mixed, and how many of these the coordinator heard of.
     pub fn finish(&self, stores: &BTreeMap<NodeId, &Store>) -> (u64, u64, u64) {

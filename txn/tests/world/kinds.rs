@@ -231,7 +231,7 @@ pub(super) fn calm(traits: &Traits) -> NetConfig {
     }
 }
 
-/// Who plays which role where.
+/// The roles of each node.
 pub(super) struct Layout {
     pub(super) coordinators: Vec<NodeId>,
     pub(super) participants: Vec<NodeId>,

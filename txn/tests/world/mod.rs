@@ -2,8 +2,8 @@
 //! ten clients at a time whose transactions overlap; everything fails as the seed says, and after every step what must
 //! hold is checked (`audit`).
 //!
-//! A seed draws its cluster (who plays which roles where), limits, timeouts, options and fault mix, runs to its number of
-//! steps, then the faults end, and within bounded time every transaction must.
+//! A seed draws its cluster (the placement of roles), limits, timeouts, options and fault mix, runs to its number of
+//! steps, then the faults end, and within bounded time every transaction must finish.
 
 #![allow(dead_code, reason = "each test file uses a part")]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs, unreachable_pub, reason = "test support")]
@@ -34,7 +34,7 @@ use self::kinds::{Layout, Traits};
 use self::log::{Log, Synced};
 use self::store::{Ended, KEYS, Make, Store, Work};
 
-/// Transactions under way at a time.
+/// Transactions in progress at a time.
 const CONCURRENT: usize = 10;
 
 /// A message between machines.
@@ -124,7 +124,7 @@ pub struct World<P: Protocol> {
     asked: BTreeMap<TxnId, Asked>,
     /// How many of those are not answered.
     open: usize,
-    /// The id whose question under way is a forged one.
+    /// The id whose question in progress is a forged one.
     forged: Option<TxnId>,
     sync_mean: Nanos,
     think_mean: Nanos,
@@ -258,7 +258,7 @@ impl<P: Protocol> World<P> {
             config.resource_timeout = millis(rng, &[10, 100, 5_000]);
             config.vote_attempts = *rng.pick(&[1, 3, 10]).unwrap();
         } else {
-            // Who is silent for 600 ms is dead: no message and no sync takes a tenth of that.
+            // A site counts as dead after 600 ms of silence. No message or sync takes a tenth of that.
             config.vote_attempts = *rng.pick(&[3, 10]).unwrap();
         }
         plan.kind.fix(&mut config);
@@ -337,7 +337,7 @@ impl<P: Protocol> World<P> {
         }
     }
 
-    /// Whether it happens now; a paused process finds it when it goes on.
+    /// Whether the event is handled now. A paused process gets it when it resumes.
     fn takes(&mut self, ix: usize, life: u32, happening: &Happening<P::Msg>) -> bool {
         let member = &mut self.members[ix];
         if member.life != life || !member.is_up() {
@@ -653,8 +653,7 @@ impl<P: Protocol> World<P> {
     /// One operation on a transaction at a time.
     fn on_resource_op(&mut self, ix: usize, op: ResourceOp) {
         let txn = op.txn();
-        // Told to undo what the participant has not heard a yes to: nobody has promised anything, and after a crash it may
-        // be prepared again.
+        // An abort before the yes vote is not final: the branch may be prepared again after a crash.
         let is_abort = matches!(op, ResourceOp::Finish { outcome: Outcome::Abort, .. });
         let is_unheard = txn.is_some_and(|txn| self.members[ix].unheard.contains(&txn));
         let is_cancel = is_abort && (is_unheard || self.members[ix].busy.contains_key(&txn));
@@ -761,7 +760,7 @@ impl<P: Protocol> World<P> {
 
 /// Clients and operators.
 impl<P: Protocol> World<P> {
-    /// Keeps ten transactions under way; sometimes asks again about one that was answered, or forges one.
+    /// Keeps ten transactions in progress; sometimes asks again about one that was answered, or forges one.
     fn on_clients(&mut self) {
         if self.is_over {
             return;
@@ -817,7 +816,7 @@ impl<P: Protocol> World<P> {
             if answered {
                 self.counters.hit("ids asked about again");
             }
-            // Sometimes somebody else uses the id for other work; a coordinator that crashed may not know better.
+            // Sometimes reuse the id for different work. A restarted coordinator may not detect this.
             let is_known = txn.incarnation == self.members[ix].boot;
             if answered && is_known && self.rng.chance(Ppm::percent(10)) {
                 let mut forged = request.clone();
@@ -911,7 +910,7 @@ impl<P: Protocol> World<P> {
                 }
             }
             Event::Heuristic { txn, outcome, .. } if role == Role::Participant => {
-                assert!(self.traits.heuristics, "violation: a heuristic that nobody asked for");
+                assert!(self.traits.heuristics, "violation: an unexpected heuristic decision");
                 self.counters.hit("heuristics");
                 self.audit.heuristic(txn, id, outcome);
             }
@@ -987,14 +986,14 @@ impl<P: Protocol> World<P> {
 
     fn has_ended(&self) -> bool {
         let is_over = |member: &Member<P>| {
-            // What acceptors remember goes with the mark; they wait for nobody.
+            // Acceptors wait for nothing. The mark removes their entries.
             let asked = member.hosts.iter().filter(|host| host.machine.role() != Role::Acceptor);
             let machines = asked.map(|host| host.machine.view());
             let holds = member.store.as_ref().is_some_and(|store| store.held().next().is_some());
             !holds
                 && member.busy.is_empty()
                 && machines.flat_map(|view| view.txns).all(|txn| {
-                    // Who settled by itself goes on asking, until it knows whether that was right.
+                    // After a heuristic decision, a participant keeps asking until it learns the outcome.
                     txn.phase == Phase::Finished && (txn.heuristic.is_none() || txn.outcome.is_some())
                 })
         };

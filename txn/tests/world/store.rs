@@ -49,7 +49,7 @@ pub struct Store {
 pub enum Ended {
     /// It held the branch, and has let go.
     Done,
-    /// It held the branch, but nobody had promised it.
+    /// It held the branch, but the participant never voted for it.
     Orphan,
     /// It holds no such branch.
     Nothing,
@@ -150,7 +150,7 @@ impl Store {
         }
     }
 
-    /// What it says it holds, by its own memory.
+    /// The branches that the resource itself lists as prepared.
     pub fn holds(&self) -> Vec<TxnId> {
         match self.make {
             Make::Volatile => Vec::new(),

@@ -1,4 +1,4 @@
-//! The hub: hands every event to the watches it concerns, and lets each stream take them at its own pace.
+//! The hub routes events to matching watches. Each stream consumes them at its own pace.
 //!
 //! A live watch receives events as they are applied. A watch that is behind receives them from history (`catch_up`):
 //!
@@ -70,7 +70,7 @@ struct Stream {
     behind: usize,
     /// The client asked for progress.
     progress_wanted: bool,
-    /// The answer to that, on its way.
+    /// The queued response to that request.
     progress: Option<(u64, Revision)>,
 }
 
@@ -89,9 +89,9 @@ struct Watcher {
     live: bool,
     /// It has filled a response from history, so it probably fills the next one soon.
     dense: bool,
-    /// What the client asked for: before it there is no progress to tell.
+    /// The requested start revision. No progress is reported before it.
     start: Revision,
-    /// The first revision the client has not been given nor has queued, if nothing above `seen` is meant.
+    /// The first revision that is neither delivered nor queued.
     next: Revision,
     queue: VecDeque<Item>,
     queued_bytes: usize,
@@ -177,7 +177,7 @@ impl WatcherHub {
         self.catch_up.keep_pace(events.len(), bytes_of(events));
         let mut cuts = Cuts::new(store, events);
         if let [event] = &**events {
-            // The common case, kept free of allocations beside the queues'.
+            // The common case allocates only in the queues.
             let mut concerned = Vec::new();
             self.spans.stab(&event.kv.key, &mut |watcher| concerned.push(watcher));
             for watcher in concerned {
@@ -222,14 +222,14 @@ impl WatcherHub {
         }
     }
 
-    /// The store was replaced by a later one, from a snapshot: every live watch reads what it missed from there.
+    /// Makes every live watch catch up from the store, after a snapshot has replaced it.
     pub fn resync(&mut self, store: &Store) {
         let live: Vec<WatcherKey> =
             self.watchers.iter().filter(|(_, watcher)| watcher.live).map(|(key, _)| *key).collect();
         for key in live {
             let Some(watcher) = self.watchers.get_mut(&key) else { continue };
             watcher.next = watcher.next.max(self.seen + 1);
-            // One whose start has still not come goes on waiting.
+            // A watch that starts in the future keeps waiting.
             if watcher.next <= store.revision() || !watcher.queue.is_empty() {
                 self.fall_behind(key);
             }
@@ -285,7 +285,7 @@ impl WatcherHub {
         if watch_request.start_revision < 0 {
             return Err(CancelReason::Compacted);
         }
-        // Copies: what the client sent may be a slice of something large.
+        // Copy the key, which may be a slice of a large request.
         let key = Bytes::copy_from_slice(if watch_request.key.is_empty() { b"\0" } else { &watch_request.key });
         let end = Bytes::copy_from_slice(&watch_request.range_end);
         let span = KeySpan::new(key, end).ok_or(CancelReason::EmptyRange)?;
@@ -392,13 +392,13 @@ impl WatcherHub {
         watcher.queued_bytes += batch.bytes;
         watcher.queue.push_back(Item { seq: self.seq, revision, batch });
         self.ready.insert(watcher.stream);
-        // A single revision is kept whatever its size: it is shared, and the store would only give it again.
+        // Keep a single revision of any size. It is shared, and rereading it would not make it smaller.
         if watcher.queued_bytes > self.limits.queue_bytes_max && watcher.queue.len() > 1 {
             self.fall_behind(key);
         }
     }
 
-    /// Drops a live watch's queue; the store has it.
+    /// Drops a live watch's queue. The watch will catch up from the store.
     fn fall_behind(&mut self, key: WatcherKey) {
         let Some(watcher) = self.watchers.get_mut(&key) else { return };
         let Some(state) = self.streams.get_mut(&watcher.stream) else { return };
@@ -415,7 +415,7 @@ impl WatcherHub {
         self.ready.insert(watcher.stream);
     }
 
-    /// Takes the oldest of what the stream has queued. Answers its bytes.
+    /// Takes the oldest of what the stream has queued. Returns its bytes.
     fn take_next(&mut self, stream: StreamKey, out: &mut Vec<WatchResponse>) -> Option<usize> {
         let state = self.streams.get_mut(&stream)?;
         let control = state.control.front().map_or(u64::MAX, |(seq, _)| *seq);
@@ -552,7 +552,7 @@ fn respond(watcher: &Watcher, revision: Revision, events: Events, fragment_bytes
     }
 }
 
-/// A response that tells progress, until something is added.
+/// An empty response, which reports progress.
 fn quiet(watch_id: WatchId, revision: Revision) -> WatchResponse {
     WatchResponse {
         watch_id,
@@ -569,7 +569,7 @@ fn bytes_of(events: &[Event]) -> usize {
     events.iter().map(|event| event.bytes() + EVENT_BYTES).sum()
 }
 
-/// What an event counts for beside its keys and values.
+/// The accounted overhead per event.
 const EVENT_BYTES: usize = 64;
-/// What a response without events counts for.
+/// The accounted size of a response without events.
 const CONTROL_BYTES: usize = 64;

@@ -1,8 +1,8 @@
-//! Which watches a key concerns: single keys by a map, ranges by a tree of intervals.
+//! Finds the watches of a key, with a map for single keys and an interval tree for ranges.
 //!
-//! The tree is a treap over (from, to), each node knowing the highest `to` below it, so that a key finds its ranges
-//! without meeting those that end before it. Watches of one range share a node. Priorities come from a counter run
-//! through a mixer: the shape is the same in every run.
+//! The tree is a treap over (from, to). Each node stores the highest `to` in its subtree, so a search skips ranges that
+//! end before the key. Watches of one range share a node. Priorities come from a hashed counter, so the shape is
+//! deterministic.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ pub(super) enum KeySpan {
 pub(super) enum Upper {
     /// Before this key.
     Before(Bytes),
-    /// Nowhere.
+    /// No upper bound.
     Endless,
 }
 

@@ -1,4 +1,4 @@
-//! What a watch stream asks and what it is told.
+//! The requests and responses of a watch stream.
 
 use bytes::Bytes;
 
@@ -24,9 +24,9 @@ pub struct WatchCreate {
     pub range_end: Bytes,
     /// The first revision wanted, which may be a future one; 0 for the next. Below 0: refused as compacted.
     pub start_revision: Revision,
-    /// Whether events carry the pair as it was.
+    /// Whether events carry the previous pair.
     pub prev_kv: bool,
-    /// Whether quiet watches are told of progress at each tick.
+    /// Whether an idle watch gets a progress message at each tick.
     pub progress_notify: bool,
     /// Whether a large revision may be split over responses.
     pub fragment: bool,
@@ -34,7 +34,7 @@ pub struct WatchCreate {
     pub no_put: bool,
     /// Leave deletions out.
     pub no_delete: bool,
-    /// The number the client chose; 0 leaves it to the stream.
+    /// The id chosen by the client, or 0 to assign one.
     pub watch_id: WatchId,
 }
 
@@ -83,7 +83,7 @@ pub struct WatchResponse {
 }
 
 impl WatchResponse {
-    /// Whether this only tells progress.
+    /// Whether this is only a progress notification.
     #[must_use]
     pub fn is_progress(&self) -> bool {
         self.events.is_empty() && !self.created && self.canceled.is_none() && self.compact_revision == 0

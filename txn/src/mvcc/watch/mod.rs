@@ -1,4 +1,4 @@
-//! Watches: every event of a key range from a revision on, in order, none lost, none twice.
+//! Watches deliver every event of a key range from a given revision, in order and exactly once.
 
 mod hub;
 mod interval;

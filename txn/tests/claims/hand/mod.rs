@@ -48,15 +48,15 @@ pub(crate) struct World<P: Protocol> {
     pub(crate) wire: Vec<Letter<P::Msg>>,
     /// Messages that ever left a machine.
     pub(crate) sent: usize,
-    /// What each resource was told to do.
+    /// The outcome that each resource applied.
     pub(crate) ends: BTreeMap<(TxnId, NodeId), BTreeSet<Outcome>>,
     pub(crate) replies: BTreeMap<TxnId, Vec<Result<Outcome, CommitError>>>,
     pub(crate) events: Vec<Event>,
     /// A line a step, for reading.
     pub(crate) trace: Vec<String>,
-    /// Who cannot hear whom.
+    /// The blocked directions.
     pub(crate) cuts: BTreeSet<(NodeId, NodeId)>,
-    /// Who has ever crashed.
+    /// The sites that have ever crashed.
     pub(crate) crashed: BTreeSet<Address>,
     /// Whether a mixed outcome is an error.
     pub(crate) is_atomic: bool,
@@ -175,10 +175,10 @@ impl<P: Protocol> World<P> {
         self.machine(at).view().txn(txn).and_then(|view| view.outcome)
     }
 
-    /// What the resource of `n` was told.
+    /// The outcome that the resource of `n` applied.
     pub(crate) fn told(&self, n: u64, txn: TxnId) -> Option<Outcome> {
         let told = self.ends.get(&(txn, NodeId(n)))?;
-        assert_eq!(told.len(), 1, "the resource of {n} was told both");
+        assert_eq!(told.len(), 1, "the resource of {n} received both outcomes");
         told.first().copied()
     }
 
@@ -344,7 +344,7 @@ impl<P: Protocol> World<P> {
         }
     }
 
-    /// Whether any client was told, or any resource did, both.
+    /// Whether any client or resource saw conflicting outcomes.
     pub(crate) fn mixed(&self) -> Option<TxnId> {
         let mut seen: BTreeMap<TxnId, BTreeSet<Outcome>> = BTreeMap::new();
         for ((txn, _), told) in &self.ends {
@@ -442,9 +442,8 @@ pub(crate) struct Faults {
     pub(crate) early_timeouts: bool,
 }
 
-/// The first of two transactions is over at everybody, and the coordinator's log does not have that yet, when it tells
-/// the outcome of the second; then it dies. Up again, it must come to know how both ended, and its clients with it: so
-/// the mark it told may not have made the others forget the first. `is_last`: the word that makes it decide.
+/// The coordinator announces a second outcome before the first is in its log, then crashes. It must recover both, so
+/// its mark must not have let the others forget the first. `is_last` selects the message that makes it decide.
 pub(crate) fn an_outcome_survives_until_the_mark_passes<P: Protocol>(
     world: &mut World<P>,
     is_last: impl Fn(&P::Msg, TxnId) -> bool,
@@ -504,8 +503,7 @@ impl Choices {
     }
 }
 
-/// Chaos for `steps`, then everything comes up, and within bounded time everybody must know.
-/// Returns how the transactions ended.
+/// Injects faults for `steps`, then requires all sites to learn all outcomes in bounded time. Returns the outcomes.
 pub(crate) fn chaos<P: Protocol>(
     world: &mut World<P>,
     seed: u64,
@@ -574,7 +572,7 @@ pub(crate) fn chaos<P: Protocol>(
     heal(world, &begun)
 }
 
-/// Everything comes up, nothing is lost any more: everybody must come to know.
+/// Restarts all sites and stops message loss. Every site must learn the outcomes.
 pub(crate) fn heal<P: Protocol>(world: &mut World<P>, begun: &BTreeSet<u64>) -> Vec<Option<Outcome>> {
     world.cuts.clear();
     for at in world.addresses() {
@@ -597,7 +595,7 @@ pub(crate) fn heal<P: Protocol>(world: &mut World<P>, begun: &BTreeSet<u64>) -> 
             break;
         }
     }
-    panic!("somebody is still in doubt\n{}", world.trace.join("\n"));
+    panic!("a participant is still in doubt\n{}", world.trace.join("\n"));
 }
 
 /// The first seed in which the bug shows: `run` panics. `None` if it survives all of them.

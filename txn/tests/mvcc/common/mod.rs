@@ -222,7 +222,7 @@ impl Model {
             value: op.value.clone(),
             lease: op.lease,
         };
-        // What a step before deleted counts as there, for who wants to keep it.
+        // A key deleted by an earlier step still provides the value or lease to keep.
         if let Some(kept) = old.clone().or_else(|| self.state_at(main - 1).remove(&op.key)) {
             if op.ignore_value {
                 kv.value = kept.value;

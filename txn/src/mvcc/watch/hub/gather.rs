@@ -168,9 +168,9 @@ impl Gathered {
 pub(super) struct Cuts<'a> {
     store: &'a Store,
     events: &'a Events,
-    /// With the pairs as they were; made for the first watch that asks.
+    /// The events with previous pairs, built on first use.
     with_prev: Option<Events>,
-    /// Parts made so far, by (which, with pairs as they were).
+    /// Parts made so far, by (which, with previous pairs).
     parts: BTreeMap<(Vec<u32>, bool), Batch>,
     whole: [Option<Batch>; 2],
 }
@@ -219,7 +219,7 @@ impl<'a> Cuts<'a> {
     }
 }
 
-/// The pair an event replaced, where the compaction left it.
+/// The pair that an event replaced, unless it is compacted.
 fn prev_of(store: &Store, reader: &mut Reader<'_>, event: &Event) -> Result<Option<KeyValue>, StoreError> {
     let before = event.kv.mod_revision - 1;
     if event.is_create() || before < store.compacted() {

@@ -51,7 +51,7 @@ struct Trio<P: Protocol> {
 }
 
 impl<P: Protocol> Trio<P> {
-    /// The first leads once it is told to stand.
+    /// Makes the first replica the leader.
     fn led(stand: Input<P::Msg>) -> Self {
         let ids = [1, 2, 3].map(NodeId);
         let replica = |id| {

@@ -69,6 +69,6 @@ async fn main() -> Result<(), Box<dyn Error>> {
         Some("paxos") => count::<triune_consensus::paxos::Paxos>().await,
         #[cfg(feature = "zab")]
         Some("zab") => count::<triune_consensus::zab::Zab>().await,
-        Some(other) => Err(format!("{other} is no protocol here").into()),
+        Some(other) => Err(format!("unknown protocol {other}").into()),
     }
 }

@@ -243,7 +243,7 @@ impl<M: Machine + 'static> Driver<M> {
     }
 }
 
-/// What the log and read threads tell the machine.
+/// A result from the log thread or the read thread.
 #[derive(Debug)]
 pub(crate) enum Completion {
     Persisted { group: triune_transport::GroupId, seq: crate::IoSeq },

@@ -14,7 +14,6 @@ use triune_transport::{Channel, NodeId};
 
 use crate::{Effect, Effects};
 
-/// What keeps its order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Line {
     Peer(NodeId, Channel),
@@ -28,7 +27,7 @@ type Waiting<M> = VecDeque<(IoSeq, Effect<M>)>;
 /// Effects that wait for a write.
 #[derive(Clone, Debug)]
 pub struct Gate<M> {
-    /// Invariant: never falls.
+    /// Never decreases.
     durable: IoSeq,
     /// An emptied queue stays for the next effect of its line.
     /// Invariant: ascending, and the front of each queue waits for a write > `durable`.
@@ -37,7 +36,7 @@ pub struct Gate<M> {
     waiting: usize,
 }
 
-/// Above so many lines the empty ones are dropped: peers come and go.
+/// Above this number of lines, the empty ones are dropped.
 const LINES_MAX: usize = 64;
 
 impl<M> Default for Gate<M> {

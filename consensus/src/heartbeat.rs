@@ -29,7 +29,7 @@ use crate::{FRAME_HEADER_BYTES, FRAME_VERSION, Wake};
 
 /// The second field of a beat's header; that of a replica's frame is 0.
 const BEAT: u16 = 1;
-/// Nodes kept in mind. More are not watched, so no group sleeps under them.
+/// The limit on tracked nodes. A group that depends on an untracked node stays awake.
 const PEERS_MAX: usize = 1_024;
 
 /// Returns the node-level heartbeat frame. Send it on [`triune_transport::Channel::Heartbeat`].
@@ -68,7 +68,7 @@ pub enum HeartbeatEffect {
 struct Peer {
     heard_at: Option<Nanos>,
     sent_at: Option<Nanos>,
-    /// Invariant: no group that minds it sleeps as a follower while it is set.
+    /// While this is set, no follower of this node sleeps.
     silent: bool,
     monitored_by: BTreeSet<GroupId>,
 }
@@ -248,7 +248,7 @@ mod tests {
             frames += at(&mut beat, now, HeartbeatBatcher::tick).len();
         }
         assert_eq!(frames, 50);
-        // What was sent anyway counts.
+        // Other traffic counts as a heartbeat.
         beat.sent(ms(6_050), A);
         at(&mut beat, ms(6_050), |b, now, out| b.heard(now, A, out));
         assert_eq!(at(&mut beat, ms(6_100), HeartbeatBatcher::tick), []);
@@ -274,7 +274,7 @@ mod tests {
             [(1, Wake::Silent(A)), (2, Wake::Silent(A))]
         );
         beat.awake(GroupId(1));
-        assert_eq!(wakes(at(&mut beat, ms(2_500), HeartbeatBatcher::tick)), [], "said once");
+        assert_eq!(wakes(at(&mut beat, ms(2_500), HeartbeatBatcher::tick)), [], "reported once");
         at(&mut beat, ms(2_500), |b, now, out| b.heard(now, B, out));
         assert_eq!(wakes(at(&mut beat, ms(2_600), |b, now, out| b.heard(now, A, out))), [(2, Wake::Heard(A))]);
         assert_eq!(wakes(at(&mut beat, ms(2_700), |b, now, out| b.heard(now, A, out))), []);
@@ -287,7 +287,7 @@ mod tests {
         assert_eq!(at(&mut beat, ms(3_000), |b, now, out| b.asleep(now, GroupId(1), peers(&[A, B]), out)), []);
         let woken = [HeartbeatEffect::Wake(GroupId(2), Wake::Silent(A))];
         assert_eq!(at(&mut beat, ms(3_000), |b, now, out| b.asleep(now, GroupId(2), Monitored::Leader(A), out)), woken);
-        // Back from the dead: the leader has something to tell it.
+        // The peer is back, so the leader must wake to update it.
         let back = at(&mut beat, ms(3_100), |b, now, out| b.heard(now, B, out));
         assert_eq!(back, [HeartbeatEffect::Wake(GroupId(1), Wake::Heard(B))]);
     }

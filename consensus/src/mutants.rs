@@ -3,10 +3,10 @@
 //!
 //! `docs/known-bugs.md` is generated from the table below.
 
-/// Makes the enum, and the card of each bug, of one table.
+/// Generates the enum and the bug descriptions from one table.
 macro_rules! known_bugs {
     ($($mutant:ident { protocol: $protocol:literal, source: $source:literal, seeds: $seeds:literal, story: $story:literal })*) => {
-        /// A bug to run with.
+        /// A bug that tests can inject.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
         pub enum Mutant {

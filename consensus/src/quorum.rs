@@ -76,7 +76,7 @@ static MAJORITY: QuorumSystem = QuorumSystem {
 };
 
 impl QuorumSystem {
-    /// Whether the sizes are those of plain majorities: witnesses and zones nobody asks for change no size.
+    /// Whether quorums are plain majorities. Witnesses and unrequired zones do not affect their size.
     fn counts_plainly(&self) -> bool {
         self.election == 0 && self.commit == 0 && self.commit_zones == 0 && self.weights.is_empty()
     }
@@ -85,14 +85,14 @@ impl QuorumSystem {
         self.weights.keys().chain(self.zones.keys()).chain(&self.witnesses).copied()
     }
 
-    /// Forgets what is said of nodes for which `keep` does not hold.
+    /// Removes the settings of nodes that `keep` rejects.
     fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
         self.weights.retain(|node, _| keep(*node));
         self.zones.retain(|node, _| keep(*node));
         self.witnesses.retain(|node| keep(*node));
     }
 
-    /// As far as it concerns these voters.
+    /// Restricts the system to these voters.
     fn of(&self, voters: &BTreeSet<NodeId>) -> Self {
         let mut own = self.clone();
         own.retain(|node| voters.contains(&node));
@@ -167,7 +167,7 @@ fn take_u16(bytes: &mut Bytes) -> Result<u16, WireError> {
     bytes.try_get_u16_le().map_err(|_| WireError::Truncated)
 }
 
-/// A count of items of `each` bytes, which are there.
+/// Reads a count, and checks that the input holds that many items of `each` bytes.
 fn take_count(bytes: &mut Bytes, each: usize) -> Result<usize, WireError> {
     let count = usize::from(take_u16(bytes)?);
     if bytes.len() < count * each { Err(WireError::Truncated) } else { Ok(count) }
@@ -209,12 +209,12 @@ impl Quorums {
         self.0.is_none()
     }
 
-    /// How [`Configuration::voters`] count.
+    /// The quorum system of [`Configuration::voters`].
     pub fn incoming(&self) -> &QuorumSystem {
         self.0.as_deref().map_or(&MAJORITY, |[incoming, _]| incoming)
     }
 
-    /// How [`Configuration::outgoing`] count.
+    /// The quorum system of [`Configuration::outgoing`].
     pub fn outgoing(&self) -> &QuorumSystem {
         self.0.as_deref().map_or(&MAJORITY, |[_, outgoing]| outgoing)
     }
@@ -267,7 +267,7 @@ pub enum QuorumError {
     /// The voter set is empty.
     #[error("at least one voter is required")]
     NoVoters,
-    /// Every voter is a witness: nobody could lead.
+    /// Every voter is a witness, so none can lead.
     #[error("every voter is a witness")]
     NoPayload,
     /// A quorum size exceeds the total weight.
@@ -316,7 +316,7 @@ impl Half<'_> {
         self.weight_of(|_| true)
     }
 
-    /// The weight that commits.
+    /// The weight needed to commit.
     fn commit(self) -> u64 {
         match self.system.commit {
             0 => self.total() / 2 + 1,
@@ -324,7 +324,7 @@ impl Half<'_> {
         }
     }
 
-    /// The weight that elects.
+    /// The weight needed to elect.
     fn election(self) -> u64 {
         let total = self.total();
         match self.system.election {
@@ -350,14 +350,14 @@ impl Half<'_> {
         payload && zones && self.outweighs(&has)
     }
 
-    /// In how many zones those are. O(n²) in the voters that have one, without an allocation.
+    /// Counts the zones of these voters. O(n²) in the voters that have one, without an allocation.
     fn zones_of(self, has: impl Fn(NodeId) -> bool) -> usize {
         let those = || self.system.zones.iter().filter(|(node, _)| has(**node));
         let is_first = |n: usize, zone: &Zone| !those().take(n).any(|(_, earlier)| earlier == zone);
         those().enumerate().filter(|(n, (_, zone))| is_first(*n, zone)).count()
     }
 
-    /// The largest index that is held where it takes to commit it.
+    /// The largest index that a commit quorum holds.
     fn commit_index(self, held: impl Fn(NodeId) -> Index) -> Index {
         let (mut few, mut many) = ([Index::ZERO; FEW_VOTERS], Vec::new());
         let indexes = self.voters.iter().map(|node| held(*node));
@@ -372,12 +372,12 @@ impl Half<'_> {
             }
         };
         sorted.sort_unstable();
-        // By its place alone: who says the same in words of his own is counted as it is written.
+        // Compare by address. An equal system built elsewhere takes the general path.
         let above = if std::ptr::eq(self.system, &raw const MAJORITY) {
-            // So many or more reach it: all but the (count - 1) / 2 smallest, which is a majority and no member more.
+            // All but the (count - 1) / 2 smallest reach this index, which is the smallest majority.
             sorted.len().div_ceil(2)
         } else {
-            // Who holds an index holds all below, and a quorum that grows stays one.
+            // The predicate is monotonic: logs are prefixes, and a superset of a quorum is a quorum.
             sorted.partition_point(|index| self.commits(|node| held(node) >= *index))
         };
         above.checked_sub(1).and_then(|at| sorted.get(at)).copied().unwrap_or_default()
@@ -412,7 +412,7 @@ impl Half<'_> {
     }
 }
 
-/// Up to so many voters are counted without an allocation.
+/// Up to this many voters are counted without an allocation.
 const FEW_VOTERS: usize = 8;
 
 impl Configuration {
@@ -505,7 +505,7 @@ impl Configuration {
         Ok(next)
     }
 
-    /// Whether every quorum here meets those of the next configuration as it must, so that no joint one is needed.
+    /// Whether the quorums of both configurations intersect, so that no joint step is needed.
     fn is_step_to(&self, voters: &BTreeSet<NodeId>, system: &QuorumSystem) -> bool {
         let before = self.quorums.incoming();
         let same = self.voters == *voters && before.of(&self.voters) == system.of(voters);
@@ -636,7 +636,7 @@ mod tests {
             }
             for ((_, commits, reads), those) in &sets {
                 prop_assert_eq!(*commits, commits_naively(&config, those));
-                prop_assert!(!commits || *reads, "who can commit can prove that it leads");
+                prop_assert!(!commits || *reads, "a commit quorum can confirm the leader");
             }
         }
 
@@ -652,7 +652,7 @@ mod tests {
             }
         }
 
-        /// Across a change: whatever elects before or behind it meets whatever commits or elects on the other side.
+        /// Every election quorum on one side of a change intersects every quorum on the other.
         #[test]
         fn a_change_never_lets_two_sides_decide_apart(from in valid(), to in configuration()) {
             let from = from.left();

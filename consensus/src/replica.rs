@@ -90,7 +90,7 @@ pub enum ReplicaOutput<R, N, D> {
     Refused { token: Token, error: RefusedError },
     /// A new leader replaced the command's entry, so it was not applied. Propose it again.
     Lost { token: Token },
-    /// The command may or may not have been applied: this replica skipped its place with a snapshot, or failed.
+    /// The command may or may not have been applied: this replica skipped its index with a snapshot, or failed.
     Unknown { token: Token },
     /// The response to a read or peek.
     Answer {
@@ -181,7 +181,7 @@ pub struct Replica<P: Protocol, A: App> {
     seat: Seat<P>,
     app: A,
     config: ReplicaConfig,
-    /// What the state is: the last entry applied, and the configuration there.
+    /// The last applied position and its configuration.
     mark: SnapshotMark,
     /// Empty between steps, as is `scratch`.
     effects: Vec<Effect<Bytes>>,
@@ -192,18 +192,18 @@ pub struct Replica<P: Protocol, A: App> {
 
     /// Proposals of this turn.
     proposals: Vec<Proposal>,
-    /// Proposals without a word yet.
+    /// Proposals that the protocol has not answered yet.
     asked: Ascending<ProposalId, Token>,
     /// Proposals in the log.
     accepted: Ascending<Index, (Epoch, Token)>,
-    /// Applied while proposals were without a word: one of them may turn out to be this. Invariant: empty if `asked` is.
+    /// Results applied while proposals were unanswered, which may belong to one of them. Empty if `asked` is.
     early: BTreeMap<Position, A::Response>,
 
     /// Reads of this turn.
     reads: Vec<ReadId>,
-    /// Questions without a word yet.
+    /// Reads that the protocol has not answered yet.
     questions: BTreeMap<ReadId, (Token, A::Query)>,
-    /// Questions that wait for an index to be applied.
+    /// Reads that wait for an index to be applied.
     ready: BTreeMap<Index, Vec<(Token, A::Query)>>,
     admins: BTreeMap<AdminId, Token>,
 
@@ -211,8 +211,8 @@ pub struct Replica<P: Protocol, A: App> {
     outgoing: BTreeMap<Position, (SnapshotMeta, Bytes)>,
     /// A state being received.
     incoming: Option<(SnapshotMeta, BytesMut)>,
-    /// The states handed out to be saved, oldest first, and whether each was received from a peer. At most two: the
-    /// log stands still until a received one is installed.
+    /// The states handed out to be saved, oldest first, and whether each was received from a peer. At most two: the log
+    /// is frozen until a received one is installed.
     saving: VecDeque<(SnapshotMark, bool)>,
     /// The index of the last state saved.
     saved: Index,
@@ -295,14 +295,14 @@ impl<P: Protocol, A: App> Replica<P, A> {
         self.asked.len() + self.accepted.len()
     }
 
-    /// Steps the protocol and carries out what it wants, until it wants no more.
+    /// Steps the protocol and executes its effects until there are no more.
     fn advance(&mut self, now: Nanos, input: Input<P::Msg>, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         self.seat.step(now, input, &mut self.scratch);
         self.settle(now, out);
     }
 
     fn settle(&mut self, now: Nanos, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
-        // In the order they came: what an answer leads to comes after everything before it.
+        // Process in order, so that follow-up effects come after all earlier ones.
         let mut effects = std::mem::take(&mut self.effects);
         while !self.scratch.is_empty() {
             std::mem::swap(&mut effects, &mut self.scratch);
@@ -379,7 +379,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
                 None if position.index <= self.mark.position.index => Some(ReplicaOutput::Unknown { token }),
                 None => {
                     let replaced = self.accepted.insert(position.index, (position.epoch, token));
-                    // A leader puts two commands at one index only if it led twice, and lost the first between.
+                    // Two commands share an index only if this replica led twice and the first was lost.
                     replaced.map(|(_, token)| ReplicaOutput::Lost { token })
                 }
             },
@@ -399,7 +399,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         entries.last().map(|_| Input::Applied { upto: self.mark.position.index })
     }
 
-    /// Questions that waited for what is applied now, by an entry or inside a snapshot.
+    /// Answers reads whose index has been applied or installed.
     fn answer_ready(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         let upto = self.mark.position.index;
         if self.ready.first_key_value().is_some_and(|(index, _)| *index <= upto) {
@@ -439,7 +439,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         out.push(MachineEffect::Output(output));
     }
 
-    /// What stood at or below the mark was skipped.
+    /// Fails proposals at or below a snapshot's mark, whose results are unknown.
     fn forget_skipped(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         while let Some((_, token)) = self.accepted.pop_upto(&self.mark.position.index) {
             out.push(MachineEffect::Output(ReplicaOutput::Unknown { token }));
@@ -447,7 +447,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
     }
 }
 
-// Questions.
+// Reads.
 impl<P: Protocol, A: App> Replica<P, A> {
     fn on_question(&mut self, token: Token, query: A::Query, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         if self.questions.len() + self.ready.len() >= self.config.pending_max {
@@ -474,7 +474,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
     }
 }
 
-// States of the program as a whole.
+// Snapshots.
 impl<P: Protocol, A: App> Replica<P, A> {
     fn on_snapshot_op(
         &mut self,
@@ -616,7 +616,7 @@ where
                 }
                 self.settle(now, out);
             }
-            // The bulk lane carries nothing whose loss a protocol must hear of.
+            // Protocols need no notification of loss on the bulk lane.
             MachineInput::Link { lane: Lane::Bulk, .. } => {}
             MachineInput::Link { peer, session, up, .. } => self.advance(now, Input::Link { peer, session, up }, out),
             MachineInput::Timeout => self.advance(now, Input::Timeout, out),
@@ -688,7 +688,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         }
     }
 
-    /// The log failed: everybody who waits gets a word.
+    /// Answers all waiting requests after a log failure.
     fn on_failed(&mut self, now: Nanos, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         self.failed = true;
         self.proposals.clear();
@@ -786,7 +786,7 @@ fn decode_saved(mut saved: Bytes) -> Option<(SnapshotMark, Bytes)> {
         return None;
     }
     let config: Configuration = ConfigEntry::decode(saved.split_to(config_len)).ok()?.config;
-    // The same bound as on the wire, so that counting on from the position cannot overflow.
+    // The same bound as on the wire, so that incrementing the position cannot overflow.
     let intact = crc32c::crc32c(&saved) == crc && position.epoch.0.max(position.index.0) <= u64::MAX / 2;
     intact.then_some((SnapshotMark { position, config, config_index }, saved))
 }

@@ -148,7 +148,7 @@ impl SessionTable {
         Opened { session: id, closed }
     }
 
-    /// Closes a session; its commands are refused from here on. Whether it was open.
+    /// Closes a session, so that its commands are refused. Returns whether it was open.
     pub fn close(&mut self, id: SessionId) -> bool {
         let Some(session) = self.sessions.remove(&id) else { return false };
         self.by_member.remove(&session.member);
@@ -161,7 +161,7 @@ impl SessionTable {
         let Some(session) = self.sessions.get_mut(&tag.session) else { return Verdict::UnknownSession };
         self.changed.insert(tag.session);
         session.used = index;
-        // A proposer never acknowledges what it is about to send; one that errs forgets no more than that.
+        // A correct proposer never acknowledges the command that it is sending, so cap the value.
         session.forget_below(tag.acked_below.min(tag.seq));
         if tag.seq < session.acked_below {
             Verdict::Stale
@@ -181,7 +181,7 @@ impl SessionTable {
         self.sessions.get(id).map(|session| (*id, session.boot))
     }
 
-    /// How many are open.
+    /// The number of open sessions.
     pub fn len(&self) -> usize {
         self.sessions.len()
     }
@@ -417,7 +417,7 @@ mod tests {
         assert_eq!(SessionTable::from_rows([(&key, reversed)]).unwrap_err(), SessionRowError::Inconsistent);
     }
 
-    /// What the table must do, said naively: remember everything for ever.
+    /// A naive reference that never forgets anything.
     #[derive(Default)]
     struct Model {
         open: BTreeMap<u64, (u64, u64, u64)>,

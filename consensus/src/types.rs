@@ -50,12 +50,12 @@ pub struct Configuration {
     pub outgoing: BTreeSet<NodeId>,
     /// Replicas that receive the log and count for no quorum.
     pub learners: BTreeSet<NodeId>,
-    /// How the voters count, and the outgoing ones. Default: more than half of each.
+    /// The quorum systems of both halves. Default: majorities.
     pub quorums: Quorums,
 }
 
 impl Configuration {
-    /// A configuration of these voters and nobody else, counted by majorities.
+    /// A majority configuration with exactly these voters.
     pub fn of(voters: impl IntoIterator<Item = NodeId>) -> Self {
         Self { voters: voters.into_iter().collect(), ..Self::default() }
     }
@@ -80,8 +80,8 @@ impl Configuration {
         self.voters.iter().chain(&self.outgoing).chain(&self.learners).copied().collect()
     }
 
-    /// Appends the three sets: `u16` count and ascending `u64` ids each, little-endian; behind them how they count, where
-    /// the first count says so by its highest bit. It is clear for majorities, as in all that older versions wrote.
+    /// Appends the three sets, each as a little-endian `u16` count and ascending `u64` ids. If the top bit of the first
+    /// count is set, the quorum systems follow. It is clear for majorities, as in older versions.
     pub(crate) fn put(&self, buf: &mut BytesMut) {
         let mut flag = if self.quorums.are_majorities() { 0 } else { QUORUMS_FOLLOW };
         for set in [&self.voters, &self.outgoing, &self.learners] {
@@ -97,7 +97,7 @@ impl Configuration {
         }
     }
 
-    /// Takes what [`Configuration::put`] wrote off the front of `bytes`. No count is believed before the ids are seen.
+    /// Takes what [`Configuration::put`] wrote off the front of `bytes`. Counts are checked against the input length.
     pub(crate) fn take(bytes: &mut Bytes) -> Result<Self, WireError> {
         let mut config = Self::default();
         let mut counted = false;
@@ -164,8 +164,8 @@ pub struct ConfigEntry {
 }
 
 impl ConfigEntry {
-    /// The head of an entry of kind [`EntryKind::Config`]: three sets, each `u16` count and `u64` ids, how they count
-    /// where it is not by majorities ([`Quorums::encode`]), then the context.
+    /// The head of an entry of kind [`EntryKind::Config`]: three sets, each `u16` count and `u64` ids, any non-default
+    /// quorum systems ([`Quorums::encode`]), then the context.
     pub fn encode(&self) -> Bytes {
         let members = self.config.voters.len() + self.config.outgoing.len() + self.config.learners.len();
         let mut buf = BytesMut::with_capacity(6 + members * 8 + self.context.len());
@@ -210,7 +210,7 @@ pub struct Config {
     pub append_bytes_max: usize,
     /// Proposed and not yet committed bytes before `Busy`. Default 64 MiB.
     pub uncommitted_bytes_max: usize,
-    /// Entries kept in memory behind the applied index for followers that lag a little. Default 32 MiB.
+    /// Entries kept in memory below the applied index for followers that lag a little. Default 32 MiB.
     pub cache_bytes_max: usize,
     /// Snapshot bytes in one message. Default 256 KiB.
     pub chunk_bytes_max: usize,
@@ -218,7 +218,7 @@ pub struct Config {
     pub snapshot_bytes_per_s: u64,
     /// Entries a learner may lag behind the commit to count as caught up. Default 1,024.
     pub promote_lag_max: u64,
-    /// Log entries kept for followers behind the index the embedder offers to compact. Default 10,000.
+    /// Log entries kept for followers below the index the embedder offers to compact. Default 10,000.
     pub keep_entries: u64,
     /// Limits the size of those retained entries. 0 means unlimited. Counts entries appended since startup, accurate to
     /// 1 MiB. Default 512 MiB.
@@ -263,7 +263,7 @@ pub enum ConfigError {
     /// A limit of 0 would prevent progress.
     #[error("{field} must be at least 1")]
     Zero {
-        /// Which limit.
+        /// The name of the setting.
         field: &'static str,
     },
 }
@@ -346,7 +346,7 @@ pub struct Recovered {
     pub holes: Vec<(Index, Index)>,
     /// What the state machine durably holds: the position it has applied, and the configuration there.
     pub applied: Option<SnapshotMark>,
-    /// The number of the last write found durable; numbering goes on after it.
+    /// The number of the last write found durable; numbering continues after it.
     pub last_seq: IoSeq,
     /// The configuration the cluster was formed with; used only where nothing newer is on disk.
     pub formed: Option<Configuration>,
@@ -509,7 +509,7 @@ pub enum Wake {
 pub struct SnapshotMark {
     /// The last position it contains.
     pub position: Position,
-    /// The configuration in force at that position.
+    /// The active configuration at that position.
     pub config: Configuration,
     /// The log index of that configuration.
     pub config_index: Index,
@@ -541,7 +541,7 @@ pub enum SnapshotOp {
         /// Identifies the response.
         req: FetchId,
         position: Position,
-        /// From which byte.
+        /// The chunk's byte offset.
         offset: u64,
         /// The maximum chunk size in bytes.
         len_max: usize,
@@ -549,11 +549,11 @@ pub enum SnapshotOp {
     /// Keep a received chunk; answered by [`SnapshotEvent::Written`]. Offset 0 of another snapshot discards the older.
     Write {
         meta: SnapshotMeta,
-        /// From which byte.
+        /// The chunk's byte offset.
         offset: u64,
         data: Bytes,
     },
-    /// All bytes are there: check them, replace the state durably, then answer [`SnapshotEvent::Installed`].
+    /// The snapshot is complete: check them, replace the state durably, then answer [`SnapshotEvent::Installed`].
     Install { meta: SnapshotMeta },
     /// The snapshot is no longer needed.
     Drop { position: Position },
@@ -569,7 +569,7 @@ pub enum SnapshotEvent {
     /// A chunk to send. `data` is `None` when that snapshot is gone.
     Chunk {
         req: FetchId,
-        /// From which byte.
+        /// The chunk's byte offset.
         offset: u64,
         data: Option<Bytes>,
     },
@@ -593,27 +593,27 @@ pub enum Effect<M> {
         to: NodeId,
         channel: Channel,
         msg: M,
-        /// Not before this write is durable.
+        /// The write that must be durable first.
         after: IoSeq,
     },
     /// Apply these entries, in order; they are committed. Answer [`Input::Applied`].
     Apply {
         /// Contiguous.
         entries: Vec<Entry>,
-        /// Not before this write is durable.
+        /// The write that must be durable first.
         after: IoSeq,
     },
     /// Report whether a proposal entered the log. Clients get their result when it is applied.
     Reply {
         id: ProposalId,
         outcome: ProposeOutcome,
-        /// Not before this write is durable.
+        /// The write that must be durable first.
         after: IoSeq,
     },
     /// A read is confirmed or rejected. Serve a confirmed read once its index is applied locally.
     Read {
         id: ReadId,
-        /// From which index on.
+        /// The index that must be applied before reading.
         outcome: Result<Index, ReadError>,
     },
     /// An administrative request was carried out or refused.
@@ -675,7 +675,7 @@ pub struct Effects<M> {
 
 /// Spare vectors kept of each kind.
 const SPARES_MAX: usize = 64;
-/// A vector with more places than this is not kept: one burst must not be paid for ever.
+/// Larger vectors are not reused, so that one burst does not hold memory permanently.
 const SPARE_ITEMS_MAX: usize = 4096;
 
 impl<M> Default for Effects<M> {
@@ -807,7 +807,7 @@ pub enum AdminError {
         /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// Another change or transfer is under way. Try again when it is done.
+    /// Another change or transfer is in progress. Try again when it is done.
     #[error("another change is in progress")]
     InProgress,
     /// This leader has not yet committed an entry of its own epoch. Try again shortly.
@@ -825,7 +825,7 @@ pub enum AdminError {
     /// The request is impossible for the current members. Do not retry it.
     #[error("invalid change: {0}")]
     Invalid(&'static str),
-    /// The transfer's deadline passed; the old leader goes on.
+    /// The transfer's deadline passed; the old leader continues.
     #[error("the transfer timed out")]
     TimedOut,
     /// The leader lost its role; the outcome is unknown.
@@ -877,7 +877,7 @@ pub struct View<D> {
     pub applied: Index,
     /// The log starts after this.
     pub base: Position,
-    /// The configuration in force.
+    /// The active configuration.
     pub config: Configuration,
     /// No other leader can be elected before this time on the leader's clock. Kept in every [`ReadMode`].
     pub lease: Option<Nanos>,

@@ -99,7 +99,7 @@ struct Cores<P: Protocol> {
 }
 
 impl<P: Protocol> Cores<P> {
-    /// The first leads once it is told to stand.
+    /// Makes the first replica the leader.
     fn led(stand: Input<P::Msg>) -> Self {
         let mut cores = Self {
             replicas: NODES.map(|id| P::recover(config(id), Nanos::ZERO, formed()).unwrap()),
@@ -172,7 +172,7 @@ enum Turn<M> {
 }
 
 impl<P: Protocol<Msg: Wire>> Seats<P> {
-    /// The first leads once it is told to stand.
+    /// Makes the first replica the leader.
     fn led(stand: Input<P::Msg>) -> Self {
         let mut seats = Self {
             seats: NODES.map(|id| Seat::recover(config(id), Nanos::ZERO, formed()).unwrap()),

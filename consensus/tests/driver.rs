@@ -1,7 +1,7 @@
-//! The driver's promises, on a machine that does what it is told and a log that fails on demand.
+//! The driver's guarantees, tested with a scripted machine and a log that fails on demand.
 //!
 //! No test sleeps to wait for the driver: each waits for an output, or for the log to be called.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test that cannot go on panics")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex, mpsc};
@@ -48,7 +48,7 @@ enum Output {
     Echo(u64),
 }
 
-/// Does what it is told; its log is one entry a write.
+/// A scripted machine that writes one entry per request.
 #[derive(Default)]
 struct Parrot {
     seq: u64,
@@ -372,7 +372,7 @@ fn an_abort_writes_nothing_more() {
     bench.ask(Ask::Say(1));
     bench.expect(Output::Echo(1));
     bench.handle.abort();
-    // The machine waits for nothing; the log thread for the write under way.
+    // The machine waits for nothing; the log thread for the write in progress.
     bench.log.set(Mood::Well);
     assert!(matches!(bench.exit(), DriverExit::StoppedEarly));
     assert_eq!(bench.log.entries(), vec!["under way"]);

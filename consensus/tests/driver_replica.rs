@@ -1,7 +1,7 @@
 //! Whole replicas on the driver: three of them in one process, over links and logs in memory.
 //!
 //! Nothing here sleeps: a test waits for outputs. Crashes are drivers that end while others go on.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test that cannot go on panics")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! The bug museum: each known bug is found by the seeded world within its budget of seeds, and the seed that finds it
-//! holds without the bug. `docs/known-bugs.md` is what this test prints; `TRIUNE_MUSEUM_WRITE=1` writes it anew.
+//! holds without the bug. `docs/known-bugs.md` is what this test prints; `TRIUNE_MUSEUM_WRITE=1` updates it.
 //! `TRIUNE_MUTANT` names one bug, `TRIUNE_MUTANT_SEEDS` another budget.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 #![cfg(all(feature = "mutants", feature = "world"))]
@@ -13,7 +13,7 @@ use triune_consensus::{Mutant, MutantSpec};
 use triune_sim::Plan as Seeds;
 
 const STEPS: u64 = 5_000;
-/// Bugs are looked for on so many threads.
+/// Bugs are looked for on this many threads.
 const THREADS: usize = 2;
 
 /// The seed that finds the bug. An error names a survivor, or a seed that fails for another reason.
@@ -63,7 +63,7 @@ fn every_known_bug_of_zab_is_found() {
     find_all::<triune_consensus::zab::Zab>();
 }
 
-/// What stands before the table.
+/// The text before the table.
 const WORDS: &str = "\
 # Known bugs
 

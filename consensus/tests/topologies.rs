@@ -1,6 +1,5 @@
-//! Partial partitions under a stopwatch, in virtual time: a write is acknowledged within four of the longest election
-//! timeouts after the links were cut, and from then on there is no silence longer than that. `TRIUNE_TOPOLOGY_SEEDS` is how
-//! many seeds a shape.
+//! Under partial partitions, no gap between acknowledged writes exceeds four maximum election timeouts of virtual time.
+//! `TRIUNE_TOPOLOGY_SEEDS` sets the seeds per shape.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 #![cfg(feature = "world")]
 
@@ -11,7 +10,7 @@ use triune_transport::Nanos;
 /// The longest election timeout of [`triune_consensus::Config`]'s defaults.
 const T: Nanos = Nanos::from_secs(2);
 const BOUND: Nanos = Nanos(4 * T.0);
-/// Elections in twenty timeouts. One is needed, and ties are drawn anew; more is flapping.
+/// Elections in twenty timeouts. One is needed, and ties add a few; more is flapping.
 const ELECTIONS_MAX: u64 = 4;
 
 #[cfg_attr(

@@ -1,4 +1,5 @@
-//! The load, the same for everybody: proposers in a closed loop, a fresh 128 B payload each time, every latency kept.
+//! The load, the same for all libraries: proposers in a closed loop, a fresh 128 B payload each time, every latency
+//! kept.
 
 use std::time::{Duration, Instant};
 

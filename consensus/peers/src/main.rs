@@ -39,7 +39,7 @@ impl Options {
         let mut args = std::env::args().skip(1);
         while let Some(arg) = args.next() {
             let mut value = || args.next().ok_or_else(|| format!("{arg} needs a value"));
-            let number = |text: String| text.parse::<usize>().map_err(|_| format!("{text} is no number"));
+            let number = |text: String| text.parse::<usize>().map_err(|_| format!("{text} is not a number"));
             match arg.as_str() {
                 "--table" => options.table = Some(value()?),
                 "--only" => options.only = Some(value()?),

@@ -57,7 +57,7 @@ impl Node {
     }
 
     fn propose(&mut self, payload: Bytes) {
-        self.paxos.append(Command(payload)).expect("nobody reconfigures");
+        self.paxos.append(Command(payload)).expect("the benchmark never reconfigures");
     }
 
     /// Applies what was decided; how many commands that were.
@@ -84,7 +84,7 @@ impl Node {
     }
 }
 
-/// Three nodes on one thread; what one sends, the next takes, until nobody has anything to say.
+/// Three nodes on one thread, exchanging messages until none remain.
 pub fn cores(proposers: usize, time: Duration) -> Figures {
     let mut nodes = [1, 2, 3].map(Node::new);
     let mut mail = Vec::new();

@@ -93,7 +93,7 @@ struct Router(Arc<Mutex<BTreeMap<u64, Node>>>);
 
 impl Router {
     fn nodes(&self) -> MutexGuard<'_, BTreeMap<u64, Node>> {
-        self.0.lock().expect("nobody panics here")
+        self.0.lock().expect("the lock is not poisoned")
     }
 
     fn node(&self, id: u64) -> Node {
@@ -161,7 +161,7 @@ impl Entries {
 
 impl Log {
     fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().expect("nobody panics here")
+        self.0.lock().expect("the lock is not poisoned")
     }
 }
 
@@ -255,7 +255,7 @@ fn snapshot(meta: SnapshotMeta<u64, BasicNode>, count: u64) -> Snapshot<Types> {
 
 impl Machine {
     fn lock(&self) -> MutexGuard<'_, Counted> {
-        self.0.lock().expect("nobody panics here")
+        self.0.lock().expect("the lock is not poisoned")
     }
 }
 

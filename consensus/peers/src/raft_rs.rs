@@ -94,7 +94,7 @@ impl Node {
     }
 }
 
-/// Three nodes on one thread; what one sends, the next takes, until nobody has anything to say.
+/// Three nodes on one thread, exchanging messages until none remain.
 pub fn cores(proposers: usize, time: Duration) -> Figures {
     cores_of([1, 2, 3].map(|id| Node::new(id, true)), proposers, time)
 }

@@ -108,7 +108,7 @@ impl<P: Protocol> Node<P> {
 
 type Mail<M> = VecDeque<(NodeId, NodeId, M)>;
 
-/// Three cores on one thread; what one sends, the next takes, until nobody has anything to say.
+/// Three nodes on one thread, exchanging messages until none remain.
 pub fn cores<P: Protocol>(proposers: usize, time: Duration) -> Figures {
     let mut nodes = NODES.map(Node::<P>::new);
     let mut mail = Mail::new();
@@ -231,7 +231,7 @@ impl App for Count {
     }
 }
 
-/// Who waits for which token.
+/// The waiting caller of each token.
 #[derive(Default)]
 struct Waiters {
     places: Vec<Option<oneshot::Sender<u64>>>,
@@ -273,7 +273,7 @@ impl<D> OutputSink<ReplicaOutput<u64, u64, D>> for Sink {
     }
 
     fn turn_end(&mut self) {
-        let mut waiters = self.waiters.lock().expect("nobody panics here");
+        let mut waiters = self.waiters.lock().expect("the lock is not poisoned");
         let answers = self.applied.drain(..).filter_map(|(token, count)| Some((waiters.leave(token)?, count)));
         self.answers.extend(answers);
         drop(waiters);
@@ -292,7 +292,7 @@ struct Leader {
 impl Cluster for Leader {
     async fn propose(&self, payload: Bytes) {
         let (answer, applied) = oneshot::channel();
-        let token = self.waiters.lock().expect("nobody panics here").enter(answer);
+        let token = self.waiters.lock().expect("the lock is not poisoned").enter(answer);
         let request = ReplicaRequest::Propose { token, head: payload, sections: Vec::new() };
         self.handle.request_wait(request).await.expect("the driver runs");
         applied.await.expect("the leader stays");

@@ -110,7 +110,7 @@ impl<R: Send + 'static> DriverHandle<R> {
         loop {
             let received = tokio::select! {
                 received = transport.recv_many(&mut events, PUMP_EVENTS) => received,
-                // Cancel safe: it only looks at a value.
+                // Cancel safe, because it only reads a value.
                 _ = exited.wait_for(Option::is_some) => 0,
             };
             if received == 0 || !sink.push_all_wait(&mut events).await {

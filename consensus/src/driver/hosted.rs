@@ -34,7 +34,7 @@ pub enum CallError {
     /// The change was not carried out.
     #[error(transparent)]
     Admin(#[from] AdminError),
-    /// The replica has stopped. A command under way may have been applied.
+    /// The replica has stopped. A command in progress may have been applied.
     #[error("the replica has stopped")]
     Stopped,
 }
@@ -50,14 +50,13 @@ pub struct Hosted<P: Protocol, A: App> {
     protocol: std::marker::PhantomData<fn() -> P>,
 }
 
-/// A call's way back.
 type Reply<T> = oneshot::Sender<Result<T, CallError>>;
 
-/// Who waits for an answer.
+/// The calls that wait for an answer.
 struct Waiting<A: App> {
     /// The last token given out.
     token: u64,
-    /// No answer will come any more.
+    /// The driver has stopped.
     over: bool,
     commands: BTreeMap<Token, Reply<A::Response>>,
     questions: BTreeMap<Token, Reply<A::Answer>>,
@@ -206,7 +205,7 @@ impl<A: App> Waiting<A> {
         }
     }
 
-    /// Whoever waits now would wait for ever: the dropped ends tell them.
+    /// Drops the reply channels, so that waiting callers get an error.
     fn end(&mut self) {
         *self = Self { token: self.token, over: true, ..Self::default() };
     }
@@ -214,12 +213,12 @@ impl<A: App> Waiting<A> {
 
 fn reply<T>(waiting: &mut BTreeMap<Token, Reply<T>>, token: Token, outcome: Result<T, CallError>) {
     if let Some(reply) = waiting.remove(&token) {
-        // Who no longer waits wants no answer.
+        // The caller may have been cancelled.
         let _ = reply.send(outcome);
     }
 }
 
-/// A panic elsewhere leaves nothing half done here: each change is one insert or remove.
+/// Ignores poisoning, because each change is a single insert or remove.
 fn lock<A: App>(waiting: &Mutex<Waiting<A>>) -> MutexGuard<'_, Waiting<A>> {
     waiting.lock().unwrap_or_else(PoisonError::into_inner)
 }

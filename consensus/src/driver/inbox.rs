@@ -1,12 +1,12 @@
-//! The machine's inbox: three bounded queues behind one lock, one sleeper.
+//! The machine's inbox: three bounded queues under one lock, with one consumer.
 //!
-//! *Completions* (of writes and reads) are always taken: their number is bounded by what the machine asked for.
-//! *Frames* are bounded by number and bytes; the pump waits, a pushing transport is told. *Requests* are bounded by a
-//! semaphore, so that waiters are served in order.
+//! *Completions* of writes and reads are always accepted, because the machine's own requests bound them. *Frames* are
+//! bounded by count and bytes; the pump waits, and a push is refused. *Requests* are bounded by a semaphore, which
+//! serves waiters in order.
 //!
 //! 1. Each queue keeps its order.
 //! 2. The sleeping machine is woken once, by the first input after it fell asleep.
-//! 3. A closed inbox takes nothing; what it took is stepped, unless the driver ends in failure.
+//! 3. A closed inbox accepts nothing. Accepted inputs are processed unless the driver fails.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,7 +22,6 @@ use super::DriverConfig;
 use super::neighbours::{Help, Neighbours};
 use crate::MachineInput;
 
-/// Why a request was not taken.
 pub(crate) enum Refused<R> {
     Full(R),
     Closed(R),
@@ -31,13 +30,13 @@ pub(crate) enum Refused<R> {
 /// Whether inputs are still taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// All are.
+    /// All inputs are accepted.
     Open,
     /// Completions only: the machine drains.
     Stopping,
-    /// Likewise, and nothing that waits is stepped any more.
+    /// Like `Stopping`, but queued inputs are dropped.
     Aborting,
-    /// None is.
+    /// No input is accepted.
     Closed,
 }
 
@@ -46,7 +45,7 @@ pub(crate) struct Inbox<R> {
     wake: Condvar,
     /// One permit per free place for a request.
     places: Semaphore,
-    /// Told when frames were taken after a push was refused, for the pump.
+    /// Wakes the pump when there is room again after a refused push.
     frames_taken: Notify,
     frames_max: usize,
     frame_bytes_max: usize,
@@ -73,7 +72,7 @@ struct State<R> {
     requests: VecDeque<R>,
     /// A push was refused for lack of room since frames were taken last.
     frames_refused: bool,
-    /// The machine sleeps and nobody has woken it yet: so it is woken.
+    /// Set while the machine sleeps and has not been woken.
     sleeper: Option<Sleeper>,
     phase: Phase,
 }
@@ -82,23 +81,22 @@ struct State<R> {
 pub(crate) enum Sleeper {
     /// It waits for [`Inbox::wake`].
     Thread,
-    /// Or somebody else makes its turns.
+    /// A task, whose turns a neighbour may run instead.
     Task { waker: Waker, help: Arc<dyn Help> },
     /// It drains, and waits for a completion.
     Drainer(Waker),
 }
 
-/// What a task took.
 pub(crate) enum Taken {
-    /// There is nothing: the sleeper will be woken.
+    /// The inbox is empty, and the sleeper is registered.
     Nothing,
-    /// There is something, for later.
+    /// Inputs are waiting, but the task yields first.
     Paused,
-    /// So many requests are among the inputs.
+    /// `requests` counts the requests among the inputs.
     Inputs { phase: Phase, requests: usize },
 }
 
-/// With more than this a machine is worth a worker of its own.
+/// Above this size, the machine's own task is woken.
 const NEIGHBOUR_BYTES_MAX: usize = 4 << 10;
 
 impl<R> fmt::Debug for Inbox<R> {
@@ -110,7 +108,7 @@ impl<R> fmt::Debug for Inbox<R> {
 /// How much a turn may take.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TurnLimit {
-    /// At most so many frames, and so many requests.
+    /// The limit on frames, and separately on requests.
     pub(crate) each_max: usize,
 }
 
@@ -163,7 +161,7 @@ impl<R: Send + 'static> Inbox<R> {
         self.enqueue(request)
     }
 
-    /// Takes a request whose place is held.
+    /// Queues a request for which the caller holds a permit.
     fn enqueue(&self, request: R) -> Result<(), R> {
         let mut state = self.lock();
         if state.phase != Phase::Open {
@@ -202,7 +200,7 @@ impl<R: Send + 'static> Inbox<R> {
         self.frames_taken.notify_one();
     }
 
-    /// Takes nothing further and forgets what waits.
+    /// Rejects further inputs and drops the queued ones.
     pub(crate) fn close(&self) {
         self.stop();
         let mut state = self.lock();
@@ -232,8 +230,8 @@ impl<R: Send + 'static> Inbox<R> {
         self.take_from(state, turn_limit, batch).0
     }
 
-    /// As [`Inbox::take`] for a task: it does not wait, but says who is to be woken. With `pause` it takes nothing the
-    /// first time there is something.
+    /// A non-blocking [`Inbox::take`] that registers a sleeper. With `pause`, it first reports waiting inputs without
+    /// taking them.
     pub(crate) fn take_or_sleep(
         &self,
         turn_limit: Option<TurnLimit>,
@@ -338,7 +336,7 @@ impl<R: Send + 'static> Inbox<R> {
         }
     }
 
-    /// Nobody panics while holding it; if somebody did, the queues would still be whole.
+    /// Ignores poisoning, because a panic would leave the queues consistent.
     fn lock(&self) -> MutexGuard<'_, State<R>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -350,7 +348,7 @@ impl<R> State<R> {
     }
 }
 
-/// What an event is to a machine; `None` for kinds that a later transport may add.
+/// Converts an event to an input. Returns `None` for unknown kinds.
 fn input_of<R>(event: Event) -> Option<MachineInput<R>> {
     match event {
         Event::Up { peer, lane, session } => Some(MachineInput::Link { peer, lane, session, up: true }),
@@ -411,9 +409,9 @@ impl EventSink {
         Self { inbox }
     }
 
-    /// Takes all of `events` and returns true, leaving it empty; or, when the queue is full, takes none and returns
-    /// false: then offer them again when [`super::Driver::on_room`]'s function is called. A stopped driver takes all
-    /// and forgets them. The queue refuses by what it already holds, so any batch is taken in the end.
+    /// Takes all of `events` and returns true, or takes none and returns false if the queue is full. In that case,
+    /// retry when the [`super::Driver::on_room`] callback runs. A stopped driver discards the events. The limit applies
+    /// to what is already queued, so a batch of any size is eventually accepted.
     pub fn push_all(&self, events: &mut Vec<Event>) -> bool {
         events.is_empty() || self.inbox.push_all(events)
     }

@@ -1,4 +1,4 @@
-//! A log that waits for nothing, written where the machine runs: no thread, no hand-over, no wake-up.
+//! A non-blocking log, written directly on the machine's thread.
 //!
 //! 1. Writes are made in the order handed over, and reported in the same turn.
 //! 2. After any error nothing is written any more, as on the log thread.
@@ -46,11 +46,10 @@ impl LogSide {
     }
 }
 
-/// What became of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Written {
     Done,
-    /// The driver was aborted: nothing was written, nothing may be reported, and the turns end.
+    /// The driver was aborted. Nothing was written or may be reported.
     CalledOff,
     /// It failed, and so does everything after it.
     Failed,
@@ -69,8 +68,8 @@ impl InlineLog {
         Self { writer, stats, aborted, failed: None }
     }
 
-    /// Makes `batches` durable as one, then frees what lies at and below each index, leaving `releases` empty. What is
-    /// left of the batches is for their vectors only.
+    /// Commits `batches` together, then drains `releases`. Afterwards the batches are useful only for their
+    /// allocations.
     pub(crate) fn write(&mut self, batches: &mut [StreamBatch], releases: &mut Vec<(StreamId, Index)>) -> Written {
         if self.aborted.load(Ordering::Acquire) {
             releases.clear();
@@ -97,7 +96,7 @@ impl InlineLog {
         if !batches.is_empty() {
             let bytes = batches.iter().map(batch_bytes).sum::<usize>() as u64;
             self.writer.commit_taking(batches, Space::Ordinary)?;
-            // It takes no time worth a look at the clock.
+            // Too fast to be worth timing.
             self.stats.sync(batches.len() as u64, bytes, 0);
         }
         releases.drain(..).try_for_each(|(stream, upto)| self.writer.release(stream, upto))

@@ -1,7 +1,7 @@
 //! What a driver needs of a log: one writer that appends and syncs, one reader that fetches old entries.
 //!
-//! The shipped one is `triune-storage`'s write-ahead log (`DriverLog::from(wal)`); [`super::MemLog`] stands in for it where nothing needs to
-//! survive the process.
+//! The standard implementation is the write-ahead log of `triune-storage` (`DriverLog::from(wal)`). Use
+//! [`super::MemLog`] if nothing needs to survive the process.
 
 use std::error::Error;
 use std::fmt;
@@ -25,7 +25,7 @@ pub enum LogError {
     /// The disk is full. Nothing was written and the log is intact; the driver retries later.
     #[error("no space left for the log")]
     NoSpace,
-    /// A write, sync or read failed. Nothing may be written any more; recover by opening the log again.
+    /// A write, sync or read failed. Reopen the log before writing again.
     #[error("log failed")]
     Failed(#[source] Arc<dyn Error + Send + Sync>),
     /// A stored entry is corrupt. The disk id must be retired.
@@ -38,7 +38,7 @@ pub trait LogWrite: Send + 'static {
     /// Appends all `batches` in order and makes them durable with one sync.
     ///
     /// # Errors
-    /// [`LogError::NoSpace`]: nothing happened, the same call may be made again. Anything else: never call again.
+    /// [`LogError::NoSpace`] means that nothing was written, and the call can be retried. Any other error is final.
     fn commit(&mut self, batches: &[StreamBatch], space: Space) -> Result<(), LogError>;
 
     /// Like [`LogWrite::commit`], but may move the entries out of the batches.

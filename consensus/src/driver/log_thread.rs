@@ -1,4 +1,4 @@
-//! The log thread: takes all writes that wait, appends them as one, syncs once, reports per group.
+//! The log thread appends all queued writes, syncs once and reports per group.
 //!
 //! 1. Writes are made in the order handed over; a `Persisted` follows the sync that covers it.
 //! 2. After any error but "no space" nothing is written any more, and [`super::DriverExit::Poisoned`] follows.
@@ -41,7 +41,7 @@ const COMMIT_BYTES_MAX: usize = 32 << 20;
 pub(crate) enum LogEnd {
     /// Everything handed over is durable and the log is closed.
     Closed,
-    /// It was told to stop at once, or could not finish.
+    /// It was aborted, or could not finish.
     Abandoned,
     Failed(LogError),
     Panicked(String),
@@ -77,7 +77,7 @@ impl LogThread {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// Hands over writes, leaving `batches` empty, and releases; takes the vectors of writes made before into `spent`.
+    /// Drains `batches` and releases into the queue. Returns the vectors of completed writes in `spent`.
     pub(crate) fn submit(
         &self,
         batches: &mut Vec<StreamBatch>,
@@ -110,7 +110,7 @@ impl LogThread {
         self.shared.writes.load(Acquire) == 0
     }
 
-    /// Ends the thread: after its queue (`finish`), or after the write under way. Waits for it.
+    /// Ends the thread: after its queue (`finish`), or after the write in progress. Waits for it.
     pub(crate) fn end(&mut self, finish: bool) -> LogEnd {
         let mut queue = self.shared.lock();
         queue.run_mode = if finish { RunMode::Finish } else { RunMode::Abandon };
@@ -127,7 +127,7 @@ impl LogThread {
 enum RunMode {
     #[default]
     Serve,
-    /// Write what waits, close, end.
+    /// Write the queue, then close the log.
     Finish,
     /// End without another write.
     Abandon,
@@ -145,11 +145,11 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Queue {
     batches: Vec<StreamBatch>,
-    /// The highest per stream; a lower one says nothing more.
+    /// The highest release per stream.
     releases: BTreeMap<StreamId, Index>,
     run_mode: RunMode,
     asleep: bool,
-    /// Emptied vectors of writes made, on their way back to the machine. At most [`SPENT_MAX`].
+    /// Empty vectors that the machine can reuse. At most [`SPENT_MAX`].
     spent: Vec<(StreamId, Vec<Entry>)>,
 }
 
@@ -247,7 +247,7 @@ impl Worker {
         queue.spent.extend(filled.take(room).map(|batch| (batch.stream, batch.entries)));
     }
 
-    /// Makes `batches` durable, however long the disk is full, and reports.
+    /// Commits `batches` and reports them, waiting for space if necessary.
     fn commit(&mut self, batches: &[StreamBatch]) -> Result<(), LogEnd> {
         if self.aborted.load(Acquire) {
             return Err(LogEnd::Abandoned);
@@ -310,7 +310,7 @@ impl Worker {
         }
     }
 
-    /// The disk is full to the last: waits, then frees what may be freed.
+    /// Waits while even the reserve is full, then executes pending releases.
     fn hold(&mut self) -> Result<(), LogEnd> {
         let mut queue = self.shared.lock();
         if queue.releases.is_empty() && queue.run_mode == RunMode::Serve {
@@ -348,7 +348,7 @@ pub(crate) fn batch_bytes(batch: &StreamBatch) -> usize {
     batch.entries.iter().map(Entry::payload_bytes).sum::<usize>() + batch.state.as_ref().map_or(0, bytes::Bytes::len)
 }
 
-/// What a panic said.
+/// Extracts the message of a panic.
 pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
     let words = panic.downcast_ref::<&str>().map(|words| (*words).to_owned());
     words.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "panic without a message".to_owned())

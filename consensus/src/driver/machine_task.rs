@@ -1,16 +1,15 @@
 //! The machine as a task of a tokio runtime: for machines whose turns are short and whose requests come from tasks there.
 //!
-//! A wake-up is then a place in the runtime's queue instead of a switch between threads, which on few cores costs more
-//! than the work. The machine must not block: it holds up a worker.
+//! A wake-up then costs a slot in the runtime's queue instead of a thread switch, which on few cores costs more than
+//! the work. The machine must not block its worker.
 //!
-//! *Neighbours.* Machines of one process that speak to each other would wake each other's tasks for every message, and
-//! each wake-up of a second task wakes a second thread. So a task whose turn gave a sleeping neighbour something small
-//! makes the neighbour's turn too, right after its own: it holds no lock of a transport then, and if anybody else has
-//! the neighbour it only wakes it.
+//! *Neighbours.* Machines in one process would wake each other's tasks for every message, and each such wake-up also
+//! wakes a thread. So a task that gives a sleeping neighbour a small input runs the neighbour's turn right after its
+//! own, when it holds no transport lock. If the neighbour is locked, the task only wakes it.
 //!
-//! *Crowds.* A runtime runs the task it was last asked to wake at once, so the first of many proposers would get a turn
-//! of its own, and so would the next. While turns have been taking several requests, the task goes to the back of the
-//! queue once before it takes more: everybody who is ready speaks first, and one turn serves them all.
+//! *Contention.* The runtime runs the most recently woken task first, so each of many proposers would get a separate
+//! turn. While turns contain several requests, the task therefore yields once before each turn, and one turn serves all
+//! ready proposers.
 
 use std::future::{Future, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,10 +30,10 @@ use super::neighbours::{Help, Neighbours};
 use super::turn::{Buffers, Next, Runner, Turns, TurnsEnd};
 use crate::Machine;
 
-/// For so many turns after one that took several requests, others speak first.
+/// The task yields before this many turns after one with several requests.
 const CONTENDED_TURNS: u32 = 32;
 
-/// After so many turns others speak first in any case, to see whether there is a crowd, and to hold up no other task.
+/// The task yields at least this often, to detect contention and let other tasks run.
 const TURNS_MAX: u32 = 64;
 
 /// Turns a helper gives one machine before it leaves it to its task.
@@ -58,7 +57,7 @@ pub(crate) fn spawn<M: Machine + 'static>(
         let turns = poll_fn(|cx| task.0.poll(cx)).await;
         let running = task.0.lock().running.take();
         if let Some((runner, exit)) = running {
-            // It may wait for a write under way.
+            // It may wait for a write in progress.
             tokio::task::spawn_blocking(move || runner.end(turns, &exit));
         }
     });
@@ -86,24 +85,23 @@ struct Shared<M: Machine> {
 struct Core<M: Machine> {
     /// `None` once it has ended.
     running: Option<(Runner<M>, watch::Sender<Option<DriverExit>>)>,
-    /// How the turns ended, until the task hears it.
+    /// The result of the last turn, until the task takes it.
     ended: Option<Turns>,
     buffers: Buffers<M>,
     yield_policy: YieldPolicy,
     alarm: Alarm,
 }
 
-/// What became of an attempt at a turn.
 enum TurnOutcome {
-    /// It was made, and another may follow.
+    /// The turn ran, and another may follow.
     On,
     /// There was nothing to take: the machine sleeps.
     Asleep,
-    /// Others speak first; the task is woken again.
+    /// The task yields and will be polled again.
     Paused,
-    /// It was made while draining: the next one after a completion, or after so long.
+    /// Draining. The next turn follows a completion or this delay.
     Look(Duration),
-    /// [`Core::ended`] says how.
+    /// The result is in [`Core::ended`].
     Ended,
 }
 
@@ -112,7 +110,7 @@ impl<M: Machine + 'static> Shared<M> {
         self.core.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All turns there are to be made now; ready when there will be no more.
+    /// Runs all pending turns. Ready once the machine has ended.
     fn poll(self: &Arc<Self>, cx: &mut Context<'_>) -> Poll<Turns> {
         let neighbours = Neighbours::gather();
         let mut core = self.lock();
@@ -150,7 +148,7 @@ impl<M: Machine + 'static> Shared<M> {
 }
 
 impl<M: Machine + 'static> Core<M> {
-    /// Takes what waits and steps it, or falls asleep.
+    /// Processes the queued inputs, or goes to sleep.
     fn turn(&mut self, shared: &Arc<Shared<M>>, waker: &Waker, pause: &mut bool) -> TurnOutcome {
         let (Some((runner, _)), None) = (&self.running, &self.ended) else { return TurnOutcome::Ended };
         let turn_limit = runner.turn_limit();
@@ -181,7 +179,7 @@ impl<M: Machine + 'static> Core<M> {
         TurnOutcome::Ended
     }
 
-    /// Waits for the deadline, and makes the turn it asks for.
+    /// Waits for the deadline and runs a turn.
     fn poll_alarm(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some((runner, _)) = &self.running else { return Poll::Pending };
         match guarded(|| runner.machine.next_deadline()) {
@@ -234,13 +232,13 @@ fn guarded<T>(work: impl FnOnce() -> T) -> std::thread::Result<T> {
     catch_unwind(AssertUnwindSafe(work))
 }
 
-/// Whether others who are ready should speak before the next turn.
+/// Decides whether to yield to other tasks before the next turn.
 #[derive(Default)]
 struct YieldPolicy {
-    /// Turns for which it is still taken to be there.
+    /// The remaining turns that count as contended.
     turns_left: u32,
     turns_since_pause: u32,
-    /// They are speaking now.
+    /// The task is yielding now.
     paused: bool,
 }
 
@@ -264,8 +262,8 @@ impl YieldPolicy {
     }
 }
 
-/// Wakes the task at the machine's deadline. One that moves later, as a follower's does with every message, is not set
-/// anew: the alarm goes off early once, and is then set for what the deadline has become.
+/// Wakes the task at the machine's deadline. A postponed deadline, such as a follower's after each message, does not
+/// reset the timer. The alarm fires early once and is then set again.
 #[derive(Default)]
 struct Alarm {
     sleep: Option<Pin<Box<Sleep>>>,

@@ -13,7 +13,7 @@ pub(crate) fn spawn<M: Machine + 'static>(
     exit: watch::Sender<Option<DriverExit>>,
 ) -> std::io::Result<()> {
     let name = format!("{}-machine", runner.config.name);
-    // The thread ends by itself and says so through `exit`; nobody joins it.
+    // The thread is detached, and reports its end through `exit`.
     std::thread::Builder::new().name(name).spawn(move || {
         let turns = catch_unwind(AssertUnwindSafe(|| turns(&mut runner)));
         runner.end(turns, &exit);

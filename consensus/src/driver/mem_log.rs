@@ -22,7 +22,7 @@ pub struct MemLog {
 struct Stream {
     state: Option<Bytes>,
     base: Position,
-    /// Invariant: contiguous, the first directly behind `base`.
+    /// Contiguous, starting directly after `base`.
     entries: VecDeque<Entry>,
     last_seq: IoSeq,
 }

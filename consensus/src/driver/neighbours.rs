@@ -1,4 +1,4 @@
-//! Machines that a task's turn gave something to, and that it can serve itself instead of waking their tasks.
+//! Lets a task run the turns of machines that it sent inputs to, instead of waking their tasks.
 //!
 //! 1. Only a task that gathers is offered neighbours, and only on its own thread.
 //! 2. Every neighbour taken is helped or woken.
@@ -8,9 +8,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::Waker;
 
-/// A sleeping machine whose turns somebody else may make.
+/// A sleeping machine whose turns another task may run.
 pub(crate) trait Help: Send + Sync {
-    /// Makes its turns until it sleeps again, or else wakes its task.
+    /// Runs its turns until it sleeps again, or wakes its task.
     fn help(self: Arc<Self>, waker: Waker);
 }
 
@@ -18,16 +18,16 @@ pub(crate) trait Help: Send + Sync {
 type Neighbour = (Arc<dyn Help>, Waker);
 
 thread_local! {
-    /// `None` while nobody gathers on this thread.
+    /// `None` unless this thread is collecting neighbours.
     static GATHERED: RefCell<Option<VecDeque<Neighbour>>> = const { RefCell::new(None) };
-    /// The ring of the last gathering, for the next.
+    /// An empty queue, kept for reuse.
     static SPARE: RefCell<VecDeque<Neighbour>> = const { RefCell::new(VecDeque::new()) };
 }
 
 /// Machines helped in one go.
 const HELPED_MAX: usize = 32;
 
-/// While it lives, what this thread would wake is gathered.
+/// A guard that collects this thread's wake-ups instead of executing them.
 pub(crate) struct Neighbours(());
 
 impl Neighbours {
@@ -37,7 +37,7 @@ impl Neighbours {
         Self(())
     }
 
-    /// Takes the machine if somebody gathers here, or gives it back.
+    /// Queues the machine if this thread is collecting, and returns it otherwise.
     pub(crate) fn offer(neighbour: Neighbour) -> Option<Neighbour> {
         GATHERED.with_borrow_mut(|gathered| match gathered {
             Some(gathered) => {
@@ -48,7 +48,7 @@ impl Neighbours {
         })
     }
 
-    /// Serves what was gathered, and what that gathers.
+    /// Runs the collected machines, and those that they wake in turn.
     pub(crate) fn help(&self) {
         for _ in 0..HELPED_MAX {
             let next = GATHERED.with_borrow_mut(|gathered| gathered.as_mut().and_then(VecDeque::pop_front));

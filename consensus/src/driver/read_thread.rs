@@ -20,7 +20,7 @@ use super::log_thread::{Deliver, panic_message};
 use super::{Completion, DriverConfig};
 use crate::FetchId;
 
-/// One wish for entries `first ..= last`.
+/// A request for entries `first ..= last`.
 #[derive(Debug)]
 pub(crate) struct Fetch {
     pub(crate) group: GroupId,
@@ -30,7 +30,7 @@ pub(crate) struct Fetch {
     pub(crate) bytes_max: usize,
 }
 
-/// How the read thread ended, unless in good order.
+/// Why the read thread failed.
 #[derive(Debug)]
 pub(crate) enum ReadEnd {
     Failed(LogError),
@@ -48,7 +48,7 @@ pub(crate) struct ReadThread {
 struct Shared {
     queue: Mutex<Queue>,
     wake: Condvar,
-    /// Wishes not answered yet.
+    /// The number of unanswered requests.
     backlog: AtomicUsize,
 }
 
@@ -72,12 +72,12 @@ impl ReadThread {
         self.shared.wake.notify_one();
     }
 
-    /// How many wishes are not answered yet.
+    /// The number of unanswered requests.
     pub(crate) fn backlog(&self) -> usize {
         self.shared.backlog.load(Acquire)
     }
 
-    /// Ends the thread after the read under way. Waits for it.
+    /// Ends the thread after the read in progress. Waits for it.
     pub(crate) fn end(&mut self) -> Option<ReadEnd> {
         self.shared.lock().ended = true;
         self.shared.wake.notify_one();
@@ -93,7 +93,7 @@ impl Shared {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next wish; `None` at the end.
+    /// Returns the next request, or `None` at shutdown.
     fn next(&self) -> Option<Fetch> {
         let mut queue = self.lock();
         loop {
@@ -129,7 +129,7 @@ impl Worker {
         while let Some(Fetch { group, req, first, last, bytes_max }) = self.shared.next() {
             let entries = self.reader.entries(StreamId(group.0), first, last, bytes_max)?;
             (self.deliver)(Completion::Fetched { group, req, entries });
-            // After it, so that a machine without a backlog has heard all answers.
+            // Decrement after delivery, so that an empty backlog means that all answers have arrived.
             self.shared.backlog.fetch_sub(1, AcqRel);
         }
         Ok(())

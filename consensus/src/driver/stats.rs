@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// What a driver has done since it started.
+/// Counters since the driver started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DriverStats {
@@ -24,7 +24,7 @@ pub struct DriverStats {
     pub sync_nanos_max: u64,
 }
 
-/// The same, while it is counted. Each is written by one thread or task at a time: none needs a locked addition.
+/// The live counters. Each has one writer at a time, so none needs an atomic addition.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     turns: AtomicU64,
@@ -70,7 +70,7 @@ impl Counters {
     }
 }
 
-/// Adds to a counter that nobody else writes.
+/// Adds to a counter that has no other writer.
 fn add(counter: &AtomicU64, more: u64) {
     counter.store(counter.load(Relaxed).wrapping_add(more), Relaxed);
 }

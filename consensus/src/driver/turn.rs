@@ -1,4 +1,4 @@
-//! A turn of the machine, and the end of them: the same on a thread of its own and as a task.
+//! A machine's turns and shutdown, shared by the thread and task variants.
 //!
 //! Nothing else touches the machine, so it needs no lock, and a command costs no hand-off between the socket and the log.
 
@@ -31,10 +31,9 @@ pub(crate) struct Runner<M: Machine> {
     pub(crate) stats: Arc<Counters>,
 }
 
-/// How often a draining machine looks whether the log is idle: the last completion comes just before it is.
+/// How often a draining machine checks the log, which becomes idle just after its last completion.
 const DRAIN_LOOK: Duration = Duration::from_millis(1);
 
-/// How the turns ended.
 pub(crate) enum TurnsEnd {
     Drained,
     DrainTimedOut,
@@ -45,15 +44,14 @@ pub(crate) enum TurnsEnd {
 /// How the turns ended, or the panic that ended them.
 pub(crate) type Turns = std::thread::Result<TurnsEnd>;
 
-/// What comes after a turn.
 pub(crate) enum Next {
     Turn,
-    /// While draining: a turn after the next completion, or after so long.
+    /// Draining. The next turn follows a completion or this delay.
     Look(Duration),
     End(TurnsEnd),
 }
 
-/// Buffers that live over turns.
+/// Buffers reused across turns.
 pub(crate) struct Buffers<M: Machine> {
     pub(crate) inputs: Vec<MachineInput<M::Request>>,
     effects: Vec<MachineEffect<M::Output>>,
@@ -106,14 +104,14 @@ impl<M: Machine> Runner<M> {
         Next::Turn
     }
 
-    /// Steps what was taken and carries out what it wants. Returns whether the log has failed.
+    /// Steps the inputs and executes their effects. Returns whether the log has failed.
     fn step_all(&mut self, buffers: &mut Buffers<M>) -> bool {
         let now = (self.config.clock)();
         let mut failed = false;
         self.stats.turn(buffers.inputs.len() as u64);
         for input in buffers.inputs.drain(..) {
             if failed {
-                // What the log or a peer said before its failure was reported is void: only requests still get word.
+                // After a log failure, only requests are processed, so that they get an answer.
                 if !matches!(input, MachineInput::Request(_)) {
                     continue;
                 }
@@ -132,8 +130,8 @@ impl<M: Machine> Runner<M> {
         failed
     }
 
-    /// Hands the turn's writes to the log as one. A log that waits for nothing makes them here, and what they let out
-    /// belongs to this turn. Returns whether the log has failed.
+    /// Submits the turn's writes as one batch. An inline log completes them within this turn. Returns whether the log
+    /// has failed.
     fn write(&mut self, now: Nanos, buffers: &mut Buffers<M>, failed: bool) -> bool {
         let mut looked = 0;
         loop {
@@ -221,8 +219,8 @@ impl<M: Machine> Runner<M> {
         Some(deadline.since(now).into())
     }
 
-    /// Ends everything after the last turn and says how. When this returns, all of the driver's threads but the caller
-    /// have ended. Waits for a write under way.
+    /// Shuts down after the last turn and returns the exit status. Waits for a write in progress and for the driver's
+    /// other threads.
     pub(crate) fn end(mut self, turns: Turns, exit: &watch::Sender<Option<DriverExit>>) {
         self.inbox.stop();
         let reads = self.reads.end();
@@ -230,7 +228,7 @@ impl<M: Machine> Runner<M> {
         let log = self.log.end(finish);
         self.inbox.close();
         let Self { machine, outputs, .. } = self;
-        // The embedder's drops may panic too: they must not hide how it ended.
+        // A panic in the embedder's destructors must not hide the exit status.
         let dropped = catch_unwind(AssertUnwindSafe(move || drop((machine, outputs))));
         let end = match (turns, log, reads) {
             (Err(panic), _, _) => DriverExit::Panicked(panic_message(panic.as_ref())),

@@ -14,7 +14,7 @@ pub struct Image {
     pub base: Position,
     /// The log, as it was written.
     pub entries: VecDeque<Entry>,
-    /// What of it does not read any more. The log knows that it was there.
+    /// Entries that are known to exist but are unreadable.
     pub damaged: BTreeSet<Index>,
     /// The hard state.
     pub state: Option<Bytes>,
@@ -59,7 +59,7 @@ impl Image {
         self.damaged = self.damaged.split_off(&self.base.index.next());
     }
 
-    /// Damages what is there of these entries.
+    /// Damages the existing entries in this range.
     pub fn damage(&mut self, first: Index, last: Index) {
         let there = first.0.max(self.base.index.0 + 1)..=last.0.min(self.last().index.0);
         self.damaged.extend(there.map(Index));
@@ -76,15 +76,15 @@ impl Image {
         self.entries.get(usize::try_from(at).ok()?)
     }
 
-    /// Whether the log or the state machine holds this (committed) position. What is damaged counts: it is known to have
-    /// been there, so its replica gives no vote that would forget it.
+    /// Whether the log or the state machine holds this committed position. A damaged entry counts, because its replica
+    /// casts no vote that could lose it.
     pub fn holds(&self, position: Position) -> bool {
         position.index <= self.base.index.max(self.applied.index)
             || self.entry(position.index).is_some_and(|e| e.position == position)
     }
 
-    /// Where what was written to the log ends, and where what can be read of it does. What the state machine holds is held,
-    /// whatever the log still has of it.
+    /// Returns the end of the written log and of its readable part. Entries that the state machine holds count as
+    /// readable.
     pub fn ends(&self) -> (Position, Position) {
         let (applied, last) = (self.applied, self.last());
         let holds_applied =
@@ -117,7 +117,7 @@ impl Image {
         (!entries.is_empty()).then_some(entries)
     }
 
-    /// What a start finds.
+    /// The state that recovery would find.
     pub fn recovered(&self, applied: Option<SnapshotMark>, formed: Option<Configuration>) -> Recovered {
         let mut runs: Vec<Run> = Vec::new();
         let mut holes: Vec<(Index, Index)> = Vec::new();

@@ -1,7 +1,7 @@
 //! Cluster-wide invariants, checked after every step of a simulation.
 //!
-//! [`Observer`] checks what every protocol promises, and has the protocol's own [`Watch`] check the rest. A [`Model`] is
-//! the protocol's specification, of which every step must be an action.
+//! [`Observer`] checks the invariants common to all protocols, and a [`Watch`] checks those of one protocol. A
+//! [`Model`] is a specification that every step must match.
 
 mod image;
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]

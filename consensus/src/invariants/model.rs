@@ -1,5 +1,4 @@
-//! Refinement: a protocol's specification as a small state machine, and the demand that every step of every replica is one
-//! of its actions.
+//! Refinement checking: every step of every replica must be an action of the protocol's specification.
 //!
 //! The [`super::Observer`] rejects bad states; a model rejects bad transitions. It catches a replica that reaches a
 //! valid state by a step that the paper does not allow.
@@ -12,12 +11,12 @@ use triune_transport::NodeId;
 use super::{Image, Subject};
 use crate::SnapshotMark;
 
-/// The specification of `S`. An error says which action was the nearest, and what is missing for it.
+/// The specification of `S`. An error names the closest action and its failed precondition.
 pub trait Model<S: Subject>: Clone + fmt::Debug + Default {
     /// `node` took one input, asked for `writes`, and is now `replica`: carries out the actions that explain it.
     ///
     /// # Errors
-    /// When no action does.
+    /// If no action explains the step.
     fn stepped(&mut self, node: NodeId, replica: &S, writes: &[StreamBatch]) -> Result<(), String>;
 
     /// The disk of `node` now holds this.
@@ -26,17 +25,17 @@ pub trait Model<S: Subject>: Clone + fmt::Debug + Default {
     /// `node` replaced its state machine's state by a snapshot, durably.
     ///
     /// # Errors
-    /// When it is not one that it could be given.
+    /// If no peer could have sent that snapshot.
     fn installed(&mut self, node: NodeId, mark: &SnapshotMark) -> Result<(), String>;
 
     /// `node` started from its disk, which holds `image`, as `replica`.
     ///
     /// # Errors
-    /// When it is not what its disk holds.
+    /// If the replica does not match its disk.
     fn restarted(&mut self, node: NodeId, replica: &S, image: &Image) -> Result<(), String>;
 }
 
-/// No specification: explains everything.
+/// The empty specification accepts every step.
 impl<S: Subject> Model<S> for () {
     fn stepped(&mut self, _: NodeId, _: &S, _: &[StreamBatch]) -> Result<(), String> {
         Ok(())

@@ -1,5 +1,4 @@
-//! The promises that Raft, Multi-Paxos and Zab share, over a whole cluster, checked from outside: a cluster that keeps
-//! them is correct whatever it does.
+//! Checks the cluster-wide safety invariants that Raft, Multi-Paxos and Zab share.
 //!
 //! | check | says | called |
 //! |--|--|--|
@@ -15,8 +14,8 @@
 //! | R4, P3, Z3 | a leader holds everything committed | `stepped` |
 //! | R10, Z8 | a snapshot ends at a committed position, above the commit | [`Observer::installed`] |
 //!
-//! Each panics with its name; a simulation turns that into a failed seed. An exhaustive search also calls
-//! [`Observer::hold`] in every state, and counts what is remembered here as state ([`Observer::hash_into`]).
+//! A violation panics with the invariant's name. Exhaustive search also calls [`Observer::hold`] in every state, and
+//! includes the observer in the state ([`Observer::hash_into`]).
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -27,14 +26,14 @@ use triune_transport::NodeId;
 use super::{Claim, Cluster, Image, State, Subject, Watch};
 use crate::{Role, SnapshotMark, StateHash};
 
-/// Remembers what was promised, and checks that it is kept.
+/// Records a cluster's history and checks the invariants against it.
 #[derive(Clone, Debug)]
 pub struct Observer<S: Subject> {
     ledger: Ledger,
     own: S::Watch,
 }
 
-/// What was promised, whichever the protocol.
+/// The protocol-independent history of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     /// What is committed, by index - 1: the entry's epoch, and that of the leader that committed it.
@@ -50,17 +49,17 @@ pub struct Ledger {
 #[derive(Clone, Copy, Debug, Default)]
 struct Seen {
     state: State,
-    /// The highest epoch it said anything in.
+    /// The highest epoch in which it sent a message.
     spoken: Epoch,
 }
 
 impl Ledger {
-    /// Who leads, or led, in `epoch`.
+    /// The leader of `epoch`, if it had one.
     pub fn leader_of(&self, epoch: Epoch) -> Option<NodeId> {
         self.leaders.get(&epoch).copied()
     }
 
-    /// In how many later epochs somebody led.
+    /// The number of later epochs that had a leader.
     pub fn leaders_after(&self, epoch: Epoch) -> usize {
         self.leaders.range(epoch.next()..).count()
     }
@@ -84,17 +83,17 @@ impl<S: Subject> Default for Observer<S> {
 }
 
 impl<S: Subject> Observer<S> {
-    /// An observer of a cluster that begins.
+    /// Creates an observer for a new cluster.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// What was promised so far.
+    /// The history recorded so far.
     pub const fn ledger(&self) -> &Ledger {
         &self.ledger
     }
 
-    /// The highest index anybody applied.
+    /// The highest index that any replica applied.
     pub fn applied_max(&self) -> Index {
         Index(self.ledger.applied.len() as u64)
     }
@@ -131,10 +130,10 @@ impl<S: Subject> Observer<S> {
         };
         let image = cluster.image(from).expect("a sender has a disk");
         let durable = image.state.as_ref().map_or(Epoch::ZERO, S::durable_epoch);
-        assert!(epoch <= durable, "G4: {from} speaks of {epoch:?}, its disk knows {durable:?}");
+        assert!(epoch <= durable, "G4: {from} sends {epoch:?}, but its disk has {durable:?}");
         let seen = self.ledger.seen.entry(from).or_default();
         seen.spoken = seen.spoken.max(epoch);
-        // In an epoch that is over, the log has since been another's to change.
+        // A later leader may have changed the log since.
         if let Some(index) = holds.filter(|_| durable == epoch) {
             let held = image.last().index.max(image.applied.index);
             assert!(index <= held, "G4: {from} confirms {index:?}, its disk ends at {held:?}");
@@ -219,7 +218,7 @@ impl<S: Subject> Observer<S> {
         self.own.applied(node, entry);
     }
 
-    /// A linearizable read that began when [`Observer::applied_max`] was `began_at` is let through from `index` on.
+    /// A linearizable read that began when [`Observer::applied_max`] was `began_at` may be served at `index`.
     pub fn read(&self, node: NodeId, began_at: Index, index: Index) {
         assert!(index >= began_at, "G9: a read at {node} is let through at {index:?}, {began_at:?} was applied before");
     }
@@ -241,9 +240,8 @@ impl<S: Subject> Observer<S> {
         seen.state = state;
     }
 
-    /// What must hold between any two steps of whomever: one leader an epoch among those up (R1), disks that agree on
-    /// all they hold in common (R3), what the protocol says of leaders, and, while nobody changed the configuration, all
-    /// that is committed on the disks of a quorum (G3).
+    /// Checks the invariants that hold between steps: one running leader per epoch (R1), log matching (R3), the
+    /// protocol's leader invariants and, if the configuration never changed, durability of commits on a quorum (G3).
     pub fn hold(&self, nodes: &[NodeId], cluster: &impl Cluster<S>) {
         hold_logs(nodes, cluster);
         let mut config = None;
@@ -266,8 +264,8 @@ impl<S: Subject> Observer<S> {
         }
     }
 
-    /// Adds to a fingerprint what is remembered here and decides a later check. Contents are left out: they are a
-    /// function of the position (R3, checked at every write), and who still holds an entry shows its content.
+    /// Hashes the state that affects later checks. Entry contents are omitted, because the position determines them
+    /// (R3, checked at every write).
     pub fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self { ledger: Ledger { committed, applied, entries, leaders, seen }, own } = self;
         hash.number(committed.len() as u64);
@@ -287,12 +285,12 @@ impl<S: Subject> Observer<S> {
             hash.number(epoch.0);
             hash.node(*leader);
         }
-        // In the order of the names, which is not that of the map.
+        // Ordered by the renamed nodes.
         hash.by_node(seen, |hash, seen| hash.number(seen.spoken.0));
         own.hash_into(hash);
     }
 
-    /// As [`Observer::hash_into`], contents included: what tells observers of different histories apart.
+    /// Like [`Observer::hash_into`], including entry contents.
     pub fn hash_whole(&self, hash: &mut StateHash<'_>) {
         self.hash_into(hash);
         let contents = self.ledger.entries.values().map(|(content, _)| content);
@@ -306,7 +304,7 @@ fn epoch_before<S: Subject>(replica: &S, entry: &Entry, batch: &StreamBatch) -> 
     within.map(|e| e.position.epoch).or_else(|| replica.epoch_at(before))
 }
 
-/// Whether this disk keeps a committed position from being forgotten: it holds it, or says that it did and must again.
+/// Whether this disk holds a committed position, or records that it must repair it.
 pub(super) fn answers_for<S: Subject>(image: &Image, position: Position) -> bool {
     image.holds(position) || image.state.as_ref().is_some_and(|state| S::repairing(state) >= position.index)
 }

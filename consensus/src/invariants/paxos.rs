@@ -1,17 +1,17 @@
-//! What only Multi-Paxos promises, over a whole cluster.
+//! Cluster-wide invariants specific to Multi-Paxos.
 //!
 //! | check | says | called |
 //! |--|--|--|
 //! | P1 | a disk's promise never falls, and it accepted nothing above it | `durable` |
 //! | P1, G4 | a promise names the log on the sender's disk | `sent` |
-//! | P2 | who speaks as the leader of a ballot leads with it | `sent` |
+//! | P2 | only a ballot's leader sends leader messages | `sent` |
 //! | P5 | only an undecided suffix is cut | `written` |
-//! | P5, G10 | what an acceptor confirms equals the leader's log, and leaders overrate nobody | `sent`, `hold_leader` |
-//! | P6 | behind a stop-sign stand only ballots of the next configuration, before it none | `applied` |
+//! | P5, G10 | what an acceptor confirms equals the leader's log, and `matched` is never too high | `sent`, `hold_leader` |
+//! | P6 | the next configuration's ballots begin exactly after the stop-sign | `applied` |
 //!
-//! P2's other half (one value a ballot and slot) and P3 (a leader holds whatever was decided) every protocol promises: R3
-//! and R4 of the [`super::Observer`]. P4 is G5 with the configuration that decides an index. P7 nobody outside can see, since
-//! it speaks of who was heard: a replica asserts it of itself, where it stands and after each round of questions.
+//! The rest of P2 (one value per ballot and slot) and P3 (a leader holds all decided entries) are R3 and R4 of the
+//! [`super::Observer`]. P4 is G5 with the configuration that decides an index. P7 is not visible from outside, so each
+//! replica asserts it when it campaigns and after each election round.
 
 use std::collections::BTreeMap;
 
@@ -80,11 +80,11 @@ impl Subject for Paxos {
     }
 }
 
-/// Remembers what the disks promised, and where the configurations end.
+/// Tracks durable promises and configuration boundaries.
 #[derive(Clone, Debug, Default)]
 pub struct PaxosWatch {
     promised: BTreeMap<NodeId, Epoch>,
-    /// The stop-sign applied last by anybody, and the number of the configuration it began.
+    /// The stop-sign applied last by any replica, and the number of the configuration it began.
     stopped: (Index, u64),
 }
 
@@ -111,7 +111,7 @@ impl Watch<Paxos> for PaxosWatch {
             PaxosMsg::Promise { ballot, accepted, last } => {
                 let image = cluster.image(from).expect("a sender has a disk");
                 let state = image.state.as_ref().and_then(hard_state_of).unwrap_or_default();
-                // Once it promised more, the log has since been another's to change.
+                // A later leader may have changed the log since.
                 if state.0 == *ballot && state.1 == *accepted {
                     assert!(image.holds(*last) || image.applied >= *last, "P1: {from} promises a log its disk lacks");
                 }
@@ -121,7 +121,7 @@ impl Watch<Paxos> for PaxosWatch {
             }
             PaxosMsg::Accept(accept) => assert_is_leader(from, accept.ballot, ledger),
             PaxosMsg::Heartbeat { ballot, .. } => assert_is_leader(from, *ballot, ledger),
-            // Ballot zero: handed over by one that does not lead.
+            // Ballot zero marks a handover from a non-leader.
             PaxosMsg::Offer { ballot, .. } | PaxosMsg::Chunk { ballot, .. } if *ballot > Epoch::ZERO => {
                 assert_is_leader(from, *ballot, ledger);
             }
@@ -160,7 +160,7 @@ impl Watch<Paxos> for PaxosWatch {
 }
 
 fn assert_is_leader(from: NodeId, ballot: Epoch, ledger: &Ledger) {
-    assert_eq!(ledger.leader_of(ballot), Some(from), "P2: {from} speaks as leader of {ballot:?}");
+    assert_eq!(ledger.leader_of(ballot), Some(from), "P2: {from} acts as leader of {ballot:?}");
 }
 
 fn confirmed(from: NodeId, to: NodeId, ballot: Epoch, index: Index, cluster: &impl Cluster<Paxos>) {

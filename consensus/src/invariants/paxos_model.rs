@@ -1,14 +1,14 @@
-//! Sequence Paxos as its paper has it (Haridi, Kroll, Carbone 2020; stop-signs: Omni-Paxos 6), small enough to be read at
-//! once: every step of every replica must be one of its actions.
+//! A compact specification of Sequence Paxos (Haridi, Kroll, Carbone 2020; stop-signs: Omni-Paxos 6). Every step of
+//! every replica must be one of its actions.
 //!
-//! A log is named by its last position, since one proposer a ballot makes one log of it: `history[b]` is the log of the
-//! leader of ballot b as far as it got, `synced` the part it took over, and whoever ends at (b, i) holds its first i
-//! entries.
+//! Each ballot has one proposer, so a log is identified by its last position. `history[b]` is the log of the leader of
+//! ballot b, and `synced` is the part that it adopted. A log that ends at (b, i) holds the first i entries of
+//! `history[b]`.
 //!
 //! | action | when | what changes |
 //! |--|--|--|
-//! | `Prepare` | any time, with a ballot of its own configuration that nobody else stood with | its promise |
-//! | `Promise` | somebody stood with that ballot, or it is the ground it may stand on | its promise |
+//! | `Prepare` | any time, with an unused ballot of its own configuration | its promise |
+//! | `Promise` | a candidate used that ballot, or it is the current ground, or a fence | its promise |
 //! | `Pull` | candidate in b | its log is a prefix of one that was promised to b |
 //! | `BecomeLeader` | its log is the best of a quorum whose disks promised b (P3) | `history[b]` is that log, accepted b |
 //! | `Propose` | leader of b, no undecided stop-sign before (P6) | `history[b]` and its log grow by entries of b |
@@ -22,8 +22,8 @@
 //! | `Restart` | any time | what its disk holds, up to the first hole above what is applied |
 //! | `Repair` | while it holds less than it did | what the hole left on its disk is cut |
 //!
-//! Who lost part of its log is as it was before, only that it promises nothing: what it accepted counts, and what is left of
-//! its log is in no phase-1 quorum.
+//! A replica with a damaged log makes no promises. Its earlier accepts still count, but its remaining log is in no
+//! phase-1 quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +38,7 @@ use crate::{EntryKind, Role, SnapshotMark};
 #[derive(Clone, Debug, Default)]
 pub struct PaxosModel {
     servers: BTreeMap<NodeId, Server>,
-    /// Who stood with each ballot.
+    /// The candidate of each ballot.
     stood: BTreeMap<Epoch, NodeId>,
     /// The logs that disks held while they had promised a ballot and not accepted it.
     promises: BTreeMap<Epoch, Vec<(NodeId, Promise)>>,
@@ -59,7 +59,6 @@ struct Server {
     decided: Index,
 }
 
-/// The log of an acceptor that promised.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Promise {
     accepted: Epoch,
@@ -67,7 +66,7 @@ struct Promise {
 }
 
 impl Promise {
-    /// What decides whose log is the best (P3).
+    /// The sort key that selects the best log (P3).
     const fn rank(self) -> (Epoch, Index) {
         (self.accepted, self.last.index)
     }
@@ -76,7 +75,7 @@ impl Promise {
 /// The log of one ballot's leader.
 #[derive(Clone, Debug, Default)]
 struct History {
-    /// The end of what it took over.
+    /// The end of the adopted log.
     synced: Index,
     /// The ballot of each entry, by index - 1.
     log: Vec<Epoch>,
@@ -106,7 +105,7 @@ impl Model<Paxos> for PaxosModel {
             let led = [before, after].into_iter().find(|server| server.role == Role::Leader);
             self.decide(replica, led.map(|server| server.promised), last, decided)?;
         }
-        // Of the configuration that what was decided may have begun.
+        // Checked last, because the decision may have started a new configuration.
         if promised != before.promised {
             self.promise(node, replica, role)?;
         }
@@ -165,11 +164,11 @@ impl PaxosModel {
             let known = self.stood.contains_key(&promised)
                 || stop_sign.map(ground_after) == Some(promised)
                 || promised == fence(promised);
-            return if known { Ok(()) } else { Err(format!("Promise: nobody stood with {promised:?}")) };
+            return if known { Ok(()) } else { Err(format!("Promise: no candidate used {promised:?}")) };
         }
         let first = *self.stood.entry(promised).or_insert(node);
         if first != node {
-            return Err(format!("Prepare: {first} stood with {promised:?}"));
+            return Err(format!("Prepare: {first} already used {promised:?}"));
         }
         if config_of(promised) != stop_sign.map_or(0, config_of) + 1 {
             return Err(format!("Prepare: {promised:?} is not of the configuration in force"));
@@ -177,7 +176,7 @@ impl PaxosModel {
         Ok(())
     }
 
-    /// `Pull`, `Accept`, `Handover` or `InstallSnapshot`: where its log ends after what it took from others.
+    /// `Pull`, `Accept`, `Handover` or `InstallSnapshot`: returns the end of the log after the copied entries.
     fn copy(
         &self,
         before: &Server,
@@ -185,7 +184,7 @@ impl PaxosModel {
         writes: &[StreamBatch],
         copied: Vec<&Entry>,
     ) -> Result<Position, String> {
-        // What damage left behind the end of a log is no part of it.
+        // Damaged entries after the end are not part of the log.
         let cut = |batch: &StreamBatch| batch.truncate_from.filter(|first| *first <= before.last.index);
         let mut end = before.last;
         for batch in writes {
@@ -232,7 +231,7 @@ impl PaxosModel {
     fn become_leader(&mut self, node: NodeId, replica: &Paxos, before: &Server, end: Position) -> Result<(), String> {
         let ballot = replica.state().promised;
         if before.role != Role::Candidate || before.promised != ballot || self.stood.get(&ballot) != Some(&node) {
-            return Err(format!("BecomeLeader: it did not stand with {ballot:?}"));
+            return Err(format!("BecomeLeader: it did not campaign with {ballot:?}"));
         }
         let promises = self.promises.get(&ballot).map(Vec::as_slice).unwrap_or_default();
         let own = Promise { accepted: before.accepted, last: end };
@@ -257,7 +256,7 @@ impl PaxosModel {
             return Err(format!("Propose: {:?} does not follow {end:?}", entry.position));
         }
         if end.index > decided && self.stop_signs.contains(&end) {
-            return Err(format!("Propose: {:?} stands behind an undecided stop-sign", entry.position));
+            return Err(format!("Propose: {:?} follows an undecided stop-sign", entry.position));
         }
         history.log.push(ballot);
         if entry.kind == EntryKind::Config as u8 {
@@ -301,7 +300,7 @@ impl PaxosModel {
         Ok(())
     }
 
-    /// The ballot of the stop-sign before the configuration in force.
+    /// The ballot of the stop-sign before the active configuration.
     fn stop_sign_of(&self, replica: &Paxos) -> Option<Epoch> {
         at(&self.decided, replica.state().config_index)
     }
@@ -317,7 +316,7 @@ impl PaxosModel {
     }
 }
 
-/// The entries of these writes that come from others, and those of the leader's own ballot.
+/// Splits the written entries into copied ones and the leader's own proposals.
 fn parts_of(writes: &[StreamBatch], own: Option<Epoch>) -> (Vec<&Entry>, Vec<&Entry>) {
     writes.iter().flat_map(|batch| &batch.entries).partition(|entry| Some(entry.position.epoch) != own)
 }

@@ -1,13 +1,13 @@
-//! What only Raft promises, over a whole cluster.
+//! Cluster-wide invariants specific to Raft.
 //!
 //! | check | says | called |
 //! |--|--|--|
 //! | G4, R7 | a vote granted, or asked for, is on the sender's disk; one a term | `durable`, `sent` |
-//! | R1 | who speaks as the leader of a term leads in it | `sent` |
+//! | R1 | only a term's leader sends leader messages | `sent` |
 //! | R2 | a leader only appends | `written` |
 //! | R6 | counting commits entries of the leader's own term | `commits` |
 //! | R8 | one uncommitted configuration, after a commit of the own term | `stepped` |
-//! | R9, G10 | what a follower confirms equals the leader's log, and leaders overrate nobody | `sent`, `hold_leader` |
+//! | R9, G10 | what a follower confirms equals the leader's log, and `matched` is never too high | `sent`, `hold_leader` |
 
 use std::collections::BTreeMap;
 
@@ -70,7 +70,7 @@ impl Subject for Raft {
 
     fn claim(msg: &RaftMsg) -> Claim {
         let epoch = match msg {
-            // Of a term that may never be.
+            // A pre-vote's term may never begin.
             RaftMsg::PreVote { .. } | RaftMsg::PreVoteReply { granted: true, .. } => None,
             msg => msg.term(),
         };
@@ -93,7 +93,7 @@ impl Subject for Raft {
 /// Remembers the votes on the disks.
 #[derive(Clone, Debug, Default)]
 pub struct RaftWatch {
-    /// For whom each disk voted, and where its log ended then.
+    /// Each durable vote, with the end of the voter's log at that time.
     votes: BTreeMap<(NodeId, Epoch), (NodeId, Position)>,
 }
 
@@ -130,7 +130,7 @@ impl Watch<Raft> for RaftWatch {
                 confirmed(from, to, term, *index, cluster);
             }
             RaftMsg::Append { .. } | RaftMsg::Heartbeat { .. } | RaftMsg::Offer { .. } | RaftMsg::Chunk { .. } => {
-                assert_eq!(ledger.leader_of(term), Some(from), "R1: {from} speaks as leader of {term:?}");
+                assert_eq!(ledger.leader_of(term), Some(from), "R1: {from} acts as leader of {term:?}");
             }
             _ => {}
         }

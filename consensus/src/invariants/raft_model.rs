@@ -1,13 +1,13 @@
-//! Raft as its specification has it (Ongaro's thesis, appendix B), small enough to be read at once: every step of every
-//! replica must be one of its actions.
+//! A compact specification of Raft (Ongaro's thesis, appendix B). Every step of every replica must be one of its
+//! actions.
 //!
-//! A log is named by its last position, since one leader a term makes one log of it: `history[t]` is the log of the
-//! leader of term t as far as it got, and whoever ends at (t, i) holds its first i entries.
+//! Each term has one leader, so a log is identified by its last position. `history[t]` is the log of the leader of term
+//! t. A log that ends at (t, i) holds its first i entries.
 //!
 //! | action | when | what changes |
 //! |--|--|--|
 //! | `Timeout` | any time | term + 1, a candidate |
-//! | `UpdateTerm` | somebody campaigned in that term | the term |
+//! | `UpdateTerm` | a replica campaigned in that term | the term |
 //! | `BecomeLeader` | a quorum's disks hold votes for it | `history[t]` is its log |
 //! | `ClientRequest` | leader of t | `history[t]` and its log grow by entries of t |
 //! | `AppendEntries` | follower in t | its log is a prefix of `history[t]` |
@@ -18,8 +18,8 @@
 //! | `Restart` | any time | what its disk holds, up to the first hole above what is applied |
 //! | `Repair` | with any write, while it holds less than it did | what the hole left on its disk is cut |
 //!
-//! Who lost part of its log still counts as holding it, since it elects nobody until it does again: a leader may have
-//! counted it before.
+//! Damaged entries still count as held. A leader may have counted them, and the replica does not vote until they are
+//! repaired.
 
 use std::collections::BTreeMap;
 
@@ -34,11 +34,11 @@ use crate::{Role, SnapshotMark};
 #[derive(Clone, Debug, Default)]
 pub struct RaftModel {
     servers: BTreeMap<NodeId, Server>,
-    /// Whose disk holds a vote, and for whom.
+    /// The durable votes.
     votes: BTreeMap<(NodeId, Epoch), NodeId>,
     /// The epochs of the entries of each term's leader, by index - 1.
     history: BTreeMap<Epoch, Vec<Epoch>>,
-    /// The newest term that anybody went to by itself.
+    /// The highest term in which a replica campaigned.
     started: Epoch,
     committed: Vec<Epoch>,
 }
@@ -51,7 +51,7 @@ struct Server {
     commit: Index,
     /// Where the log on its disk ends; while that is repaired, where it ended before.
     durable: Position,
-    /// Where what can be read of it ends.
+    /// The end of its readable part.
     intact: Position,
 }
 
@@ -100,7 +100,7 @@ impl Model<Raft> for RaftModel {
         let server = self.servers.entry(node).or_default();
         let (written, intact) = image.ends();
         server.intact = intact;
-        // What it held before counts until its own mark says that all of it is there again.
+        // The earlier end counts until the hard state marks the repair as complete.
         if image.state.as_ref().is_none_or(|state| repair_target_of(state) == Index::ZERO) {
             server.durable = written;
         }
@@ -122,7 +122,7 @@ impl Model<Raft> for RaftModel {
     }
 
     fn restarted(&mut self, node: NodeId, replica: &Raft, image: &Image) -> Result<(), String> {
-        // Not as after its last write: something was damaged since, or the state machine got past what is.
+        // The disk changed since its last write, by damage or by a checkpoint past the damage.
         self.durable(node, image);
         let RaftState { term, last, commit, .. } = replica.state();
         let server = self.servers.entry(node).or_default();
@@ -139,10 +139,10 @@ impl RaftModel {
     fn take_term(&mut self, server: &Server, term: Epoch, role: Role, writes: &[StreamBatch]) -> Result<(), String> {
         let before = server.term;
         let known = term > before && term <= self.started;
-        // What a pull cuts may have been confirmed in the term before.
+        // A pull may truncate entries acknowledged in the previous term.
         let pulls = writes.iter().any(|batch| server.cut(server.last, batch).is_some());
         if role != Role::Candidate && !pulls {
-            return if known { Ok(()) } else { Err(format!("UpdateTerm: nobody campaigned in {term:?}")) };
+            return if known { Ok(()) } else { Err(format!("UpdateTerm: no replica campaigned in {term:?}")) };
         }
         let from = Epoch(term.0.saturating_sub(1));
         if from != before && from > self.started {
@@ -225,8 +225,8 @@ impl RaftModel {
         Ok(last)
     }
 
-    /// The log that a follower in `term` takes entries from, of which the last is `ends`: the leader's; or, before there is
-    /// one, that of a voter who had a newer one (the pull rule).
+    /// The log from which a follower in `term` copies entries up to `ends`: the leader's or, before there is one, a
+    /// voter's (the pull rule).
     fn source(&self, term: Epoch, last: Position, ends: Option<Position>) -> Result<&[Epoch], String> {
         let leaders = self.history.get(&term);
         let Some(ends) = ends else {

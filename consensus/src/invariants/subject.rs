@@ -1,9 +1,9 @@
-//! What a protocol must tell of itself, beyond [`Protocol`], so that one checker, one seeded world and one exhaustive
-//! search serve all of them.
+//! The interface beyond [`Protocol`] that lets the checker, the simulation and the exhaustive search serve all
+//! protocols.
 //!
 //! - A [`Subject`] answers questions about one replica, one message, one durable hard state. It decides nothing.
-//! - A [`Watch`] is the part of the [`super::Observer`] that only one protocol has: R1–R11, P1–P7, Z1–Z10. What all promise
-//!   (G1–G12) is checked once, outside.
+//! - A [`Watch`] is the part of the [`super::Observer`] that only one protocol has: R1–R11, P1–P7, Z1–Z10. The observer
+//!   checks the common G1–G12.
 
 use std::fmt;
 
@@ -14,24 +14,24 @@ use triune_transport::NodeId;
 use super::{Image, Ledger, Model};
 use crate::{Config, Configuration, Hashed, Protocol, Role, StateHash};
 
-/// A replica in a few numbers: what observers compare between steps.
+/// A compact summary of a replica, which observers compare between steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct State {
-    /// The part it plays. Leader: it is established, and may commit.
+    /// `Leader` only once it is established and may commit.
     pub role: Role,
-    /// Its term, promised ballot or accepted epoch: the highest it takes part in. Never goes back.
+    /// Its term, promised ballot or accepted epoch. Never decreases.
     pub epoch: Epoch,
-    /// Who leads, as far as known.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
     /// Its last entry.
     pub last: Position,
     /// Known committed.
     pub commit: Index,
-    /// Applied.
+    /// The highest applied index.
     pub applied: Index,
     /// The log starts after this.
     pub base: Index,
-    /// Where the configuration in force stands.
+    /// The log index of the active configuration.
     pub config_index: Index,
 }
 
@@ -46,15 +46,15 @@ pub struct Claim {
 
 /// What the checker, the seeded world and the exhaustive search need of a protocol beyond [`Protocol`].
 pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
-    /// What only this protocol promises.
+    /// The protocol-specific invariants.
     type Watch: Watch<Self>;
-    /// Its specification, as far as there is one: `()` explains everything.
+    /// The specification, or `()` if there is none.
     type Model: Model<Self>;
 
-    /// What a seeded world must have seen of this protocol over many seeds, beside what it must see of any.
+    /// Protocol-specific events that must occur over many seeds.
     const SOMETIMES: &'static [&'static str];
-    /// Whether it needs links that tell of their losses ([`crate::Input::Link`]); without, it is also tried on a network
-    /// that loses, copies and reorders single messages.
+    /// Whether it needs links that report loss ([`crate::Input::Link`]). If not, it is also tested on a network that
+    /// loses, duplicates and reorders messages.
     const NEEDS_SESSIONS: bool;
     /// Whether idle groups fall asleep ([`crate::Config::sleep_after`]).
     const SLEEPS: bool;
@@ -75,25 +75,25 @@ pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
         let _ = (cfg, below);
     }
 
-    /// Checks what must hold between any two steps of one replica. Panics where it does not.
+    /// Panics if an invariant that must hold between steps is violated.
     fn check_invariants(&self);
 
-    /// The replica in a few numbers. Cheap: no allocation.
+    /// Returns a compact summary without allocating.
     fn state(&self) -> State;
 
     /// The epoch of the entry at `index`, if this replica knows it.
     fn epoch_at(&self, index: Index) -> Option<Epoch>;
 
-    /// The configuration in force, and where it stands in the log, committed or not.
+    /// The active configuration and its log index. It may be uncommitted.
     fn configuration(&self) -> (Index, &Configuration);
 
-    /// Every write ≤ this is durable, as far as this replica was told.
+    /// The last write that was reported durable.
     fn durable(&self) -> IoSeq;
 
     /// The state of this replica on one line.
     fn summary(&self) -> String;
 
-    /// Whether those for whom `holds` holds are enough for this replica, a leader, to commit the entry at `index`.
+    /// Whether the nodes that satisfy `holds` let this leader commit the entry at `index`.
     fn commits(&self, index: Index, holds: impl Fn(NodeId) -> bool) -> bool {
         let _ = index;
         self.configuration().1.is_commit_quorum(holds)
@@ -105,8 +105,7 @@ pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
     /// The highest epoch a durable hard state takes part in; zero when it is not this protocol's.
     fn durable_epoch(state: &Bytes) -> Epoch;
 
-    /// Up to where, by a durable hard state, its replica once held the log that it is repairing: until it does again it
-    /// helps nobody into office who may lack what it held. Zero: it repairs nothing.
+    /// Reads the repair target from a hard state. Zero means that no repair is in progress.
     fn repairing(state: &Bytes) -> Index {
         let _ = state;
         Index::ZERO
@@ -121,10 +120,9 @@ pub trait Cluster<S> {
     fn image(&self, node: NodeId) -> Option<&Image>;
 }
 
-/// What only one protocol promises, checked from outside: each panics with the promise's name. Called after the common
-/// checks of the same moment.
+/// Checks protocol-specific invariants after the common ones. A violation panics with the invariant's name.
 pub trait Watch<S: Subject>: Clone + fmt::Debug + Default {
-    /// A write was asked for by `replica`, which is as after its step; nothing of it is durable yet.
+    /// `replica` requested a write in its last step. The write is not durable yet.
     fn written(&mut self, node: NodeId, replica: &S, batch: &StreamBatch) {
         let _ = (node, replica, batch);
     }
@@ -144,7 +142,7 @@ pub trait Watch<S: Subject>: Clone + fmt::Debug + Default {
         let _ = (node, replica, before, after);
     }
 
-    /// A leader is about to commit what nobody committed before, up to `after.commit`.
+    /// A leader is about to commit new entries, up to `after.commit`.
     fn commits(&mut self, node: NodeId, replica: &S, after: &State, cluster: &impl Cluster<S>) {
         let _ = (node, replica, after, cluster);
     }
@@ -154,12 +152,12 @@ pub trait Watch<S: Subject>: Clone + fmt::Debug + Default {
         let _ = (node, entry);
     }
 
-    /// What must hold for a leader between any two steps of whomever.
+    /// Checks the leader invariants that hold between steps.
     fn hold_leader(&self, node: NodeId, replica: &S, cluster: &impl Cluster<S>) {
         let _ = (node, replica, cluster);
     }
 
-    /// Adds to a fingerprint what is remembered here and decides a later check.
+    /// Hashes the state that affects later checks.
     fn hash_into(&self, hash: &mut StateHash<'_>) {
         let _ = hash;
     }

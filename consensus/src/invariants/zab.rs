@@ -1,4 +1,4 @@
-//! What only Zab promises, over a whole cluster; that disks take only the paper's steps is checked by `zab_model`.
+//! Cluster-wide invariants specific to Zab. `zab_model` checks that disks follow the paper's steps.
 //!
 //! | check | says | called |
 //! |--|--|--|
@@ -11,7 +11,7 @@
 //! | Z7 | DIFF, NEWLEADER and proposals of one synchronization leave no gap, no commit comes before its proposal | `sent` |
 //! | Z8 | TRUNC cuts nothing that is committed | `sent` |
 //! | Z9 | no counter passes its end | [`Zab::check_invariants`] |
-//! | Z10, G10 | leaders overrate nobody | `hold_leader` |
+//! | Z10, G10 | `matched` is never too high | `hold_leader` |
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ use crate::{Config, Configuration, Entry, Protocol, Role, StateHash};
 
 impl Subject for Zab {
     type Watch = ZabWatch;
-    // Its model is written against disks, and asked by its watch.
+    // Zab's model works on disks, and its watch calls it.
     type Model = ();
 
     const SOMETIMES: &'static [&'static str] = &["logs damaged", "quorum systems", "quorums other than majorities"];
@@ -43,7 +43,7 @@ impl Subject for Zab {
     }
 
     fn draw(cfg: &mut Config, mut below: impl FnMut(u64) -> u64) {
-        // Most epochs end otherwise; some seeds see counters at their end.
+        // Some seeds exercise counter rollover.
         cfg.zxid_counter_max = if below(4) == 0 { 20 + below(200) } else { u64::from(u32::MAX) };
     }
 
@@ -96,16 +96,16 @@ impl Subject for Zab {
     }
 }
 
-/// Remembers what the disks promised, and what was said on the lines from leaders.
+/// Tracks durable promises and the message streams from leaders.
 #[derive(Clone, Debug, Default)]
 pub struct ZabWatch {
     /// f.p and f.a of each disk.
     epochs: BTreeMap<NodeId, (Epoch, Epoch)>,
     /// To whom each disk promised an epoch.
     promises: BTreeMap<(NodeId, Epoch), NodeId>,
-    /// Who was elected in an epoch.
+    /// The elected leader of each epoch.
     elected: BTreeMap<Epoch, NodeId>,
-    /// The end of what was said in the newest synchronization of a follower by a leader.
+    /// The last position sent in each follower's newest synchronization.
     lines: BTreeMap<(NodeId, NodeId), (SyncId, Option<Position>)>,
     /// Which epoch a replica leads, or led before its step.
     leads: BTreeMap<NodeId, Epoch>,
@@ -192,7 +192,8 @@ impl Watch<Zab> for ZabWatch {
                 assert!(*commit <= last.index, "Z7: {from} commits {commit:?} at {to} before it proposed it");
             }
             ZabMsg::Offer { meta, .. } => {
-                // It goes on behind the snapshot; or did so already, for an offer waits for a write that other messages do not.
+                // The stream continues after the snapshot. It may already have, because only the offer waits for a
+                // write.
                 let place = meta.mark.position;
                 if let Some(line) = self.lines.get_mut(&(from, to)) {
                     line.1 = line.1.filter(|said| *said >= place);
@@ -271,13 +272,13 @@ impl Watch<Zab> for ZabWatch {
 }
 
 impl ZabWatch {
-    /// Z1: who speaks as the leader that a quorum promised `epoch`.
+    /// Z1: only the elected leader of `epoch` sends leader messages.
     fn speaks(&mut self, node: NodeId, epoch: Epoch) {
         let first = *self.elected.entry(epoch).or_insert(node);
         assert_eq!(first, node, "Z1: two leaders in {epoch:?}");
     }
 
-    /// Z7: what is said in one synchronization continues what was said in it.
+    /// Z7: the messages of one synchronization have no gaps.
     fn continues(&mut self, from: NodeId, to: NodeId, sync: SyncId, prev: Position, last: Position) {
         let line = self.lines.entry((from, to)).or_default();
         if line.0 != sync {
@@ -290,7 +291,7 @@ impl ZabWatch {
     }
 }
 
-/// Where entries end that stand behind `prev` without a gap.
+/// The end of entries that follow `prev` without a gap.
 fn end_of(prev: Position, entries: &[Entry]) -> Position {
     let mut last = prev;
     for entry in entries {

@@ -1,7 +1,7 @@
 //! Zab as the paper's phases, over disks alone: every write that becomes durable must be a step of this machine.
 //!
-//! A disk is (f.p, f.a, h). An epoch is born when its leader takes its own history: then I_e is fixed, and β_e grows by what
-//! the leader proposes.
+//! A disk is (f.p, f.a, h). An epoch begins when its leader accepts its own history: then I_e is fixed, and β_e grows
+//! by what the leader proposes.
 //!
 //! | step | before → after | allowed when |
 //! |--|--|--|
@@ -24,7 +24,7 @@ use super::Image;
 use crate::StateHash;
 use crate::zab::{Zab, hard_state_of, repair_target_of};
 
-/// All disks, and all epochs that were born.
+/// All disks, and all epochs that have begun.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Model {
     disks: BTreeMap<NodeId, Disk>,
@@ -47,7 +47,7 @@ struct History {
     leader: NodeId,
     /// The end of I_e.
     initial: Index,
-    /// It is known above here: what is below was released, so it is committed.
+    /// Entries up to here were released, so they are committed.
     base: Index,
     /// The epoch of each transaction.
     epochs: BTreeMap<Index, Epoch>,
@@ -93,7 +93,7 @@ impl Model {
         self.disks.insert(node, after);
     }
 
-    /// Adds what decides whether a later write is a step.
+    /// Hashes the state that affects later checks.
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self { disks, epochs } = self;
         hash.by_node(disks, |hash, Disk { accepted, current, last }| {
@@ -124,7 +124,7 @@ impl Model {
         } else if after.current == after.accepted {
             assert!(after.last >= before.last, "accept: the history of {node} shrinks in {:?}", after.current);
         }
-        // While f.a is older the history becomes that of the epoch promised; a pull makes it one that is not born yet.
+        // While f.a is older, the history moves towards the promised epoch's. A pull precedes the start of that epoch.
         let towards = self.epochs.get(&after.current).filter(|_| after.current == after.accepted);
         let Some(history) = towards else {
             return;

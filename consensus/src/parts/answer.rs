@@ -10,7 +10,7 @@ use triune_transport::{Nanos, NodeId};
 use super::{Cursor, Log, Progress, State, StateHash, put_position};
 use crate::{Config, WireError};
 
-/// What a follower, or an acceptor, says to entries.
+/// The response of a follower or acceptor to an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendOutcome {
     /// Its log equals the leader's up to here, durably.
@@ -19,13 +19,13 @@ pub enum AppendOutcome {
     Rejected {
         /// The previous index it was asked for.
         prev: Index,
-        /// The last place where the two logs can agree.
+        /// The last position where the two logs can agree.
         hint: Position,
     },
 }
 
 impl AppendOutcome {
-    /// The last place where that peer's log and this one can agree.
+    /// The last position where that peer's log and this one can agree.
     pub(crate) fn agreed(&self, log: &Log) -> Index {
         match self {
             Self::Rejected { hint, .. } if hint.index >= log.base().index => {
@@ -50,7 +50,7 @@ impl AppendOutcome {
         }
     }
 
-    /// What [`AppendOutcome::put`] wrote, in this field.
+    /// Decodes the output of [`AppendOutcome::put`].
     pub(crate) fn read(cursor: &mut Cursor, field: &'static str) -> Result<Self, WireError> {
         match cursor.u8()? {
             0 => Ok(Self::Matched(cursor.index()?)),
@@ -72,8 +72,8 @@ impl AppendOutcome {
 }
 
 impl Progress {
-    /// The peer answered, and the two logs can agree up to `agreed`; this one ends at `last`. Whether it holds more than
-    /// was known.
+    /// Handles a response. The logs may agree up to `agreed`, and ours ends at `last`. Returns whether `matched`
+    /// advanced.
     pub(crate) fn answered(
         &mut self,
         from: NodeId,
@@ -102,7 +102,7 @@ impl Progress {
         }
     }
 
-    /// Begins again where nothing was confirmed for so long that what is out seems lost: a probe soon, a window later.
+    /// Returns to probing when messages in flight seem lost. A probe times out sooner than a window.
     pub(crate) fn probe_if_stalled(&mut self, now: Nanos, cfg: &Config) {
         let quick = Nanos(cfg.heartbeat.0 * 2);
         let timeout = if self.state == State::Probe { quick } else { Nanos(cfg.election_min.0 / 2).max(quick) };
@@ -112,13 +112,13 @@ impl Progress {
         }
     }
 
-    /// Whether it answered this leader, and lately. Whoever never did is not alive, however new the leader: what it
-    /// appends would wait for a dead voter, and with it everything after.
+    /// Whether the peer answered this leader recently. A new leader grants no grace period, because a configuration
+    /// that needs a dead voter would block the log.
     pub(crate) fn is_alive(&self, now: Nanos, cfg: &Config) -> bool {
         self.matched > Index::ZERO && now.since(self.heard_at) < cfg.election_min
     }
 
-    /// Whether it could vote at once: alive, and little behind.
+    /// Whether the peer is alive and lags little enough to become a voter.
     pub(crate) fn is_caught_up(&self, commit: Index, now: Nanos, cfg: &Config) -> bool {
         self.is_alive(now, cfg) && self.matched.0 + cfg.promote_lag_max >= commit.0
     }

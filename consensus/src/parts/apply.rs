@@ -31,24 +31,24 @@ pub(crate) struct Applying {
     fetch: Option<FetchId>,
 }
 
-/// What an answer of the disk was to the apply path.
+/// How the apply path handled fetched entries.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Fetched {
     /// Taken, or dropped since the log has changed.
     Taken,
-    /// The disk does not hold what it must hold.
+    /// Required entries are missing from the disk.
     Gone,
-    /// Somebody else asked.
+    /// The fetch belongs to another caller.
     NotAsked(Option<Vec<Entry>>),
 }
 
 impl Applying {
-    /// The state machine stands at `applied`.
+    /// Starts with the state machine at `applied`.
     pub(crate) const fn new(applied: Index) -> Self {
         Self { handed: applied, applied, ahead: VecDeque::new(), ahead_bytes: 0, fetch: None }
     }
 
-    /// Applied by it up to here.
+    /// The highest applied index.
     pub(crate) const fn applied(&self) -> Index {
         self.applied
     }
@@ -58,7 +58,7 @@ impl Applying {
         self.applied == self.handed
     }
 
-    /// Hands over what is committed; each batch waits until it is durable here, unless `ungated` (a known bug).
+    /// Emits committed entries; each batch waits until it is durable here, unless `ungated` (a known bug).
     pub(crate) fn emit<M>(
         &mut self,
         log: &Log,
@@ -104,7 +104,7 @@ impl Applying {
         }
     }
 
-    /// Entries came from our disk. A late answer, of a log that has changed since, is recognised and dropped.
+    /// Handles fetched entries. They are dropped if the log has changed since the request.
     pub(crate) fn on_entries<M>(
         &mut self,
         req: FetchId,
@@ -129,7 +129,7 @@ impl Applying {
         }
     }
 
-    /// What is being fetched is wanted no more.
+    /// Cancels the pending fetch.
     pub(crate) const fn forget_fetch(&mut self) {
         self.fetch = None;
     }

@@ -55,12 +55,12 @@ impl ConfigStack {
     }
 
     pub(crate) fn push(&mut self, index: Index, config: Configuration) {
-        assert!(index > self.latest().0, "configurations stand in the order of the log");
+        assert!(index > self.latest().0, "configurations must be in log order");
         tracing::debug!(?index, ?config, "configuration change appended");
         self.0.push((index, config));
     }
 
-    /// Forgets those from `index` on; whether there were any.
+    /// Removes configurations from `index` on. Returns whether there were any.
     pub(crate) fn truncate_from(&mut self, index: Index) -> bool {
         let before = self.0.len();
         self.0.retain(|(at, _)| *at < index);
@@ -81,7 +81,7 @@ impl ConfigStack {
         Ok(())
     }
 
-    /// Forgets what no truncation can bring back: all older than the one in force at `base`.
+    /// Removes configurations older than the one active at `base`. No truncation can restore them.
     pub(crate) fn release(&mut self, base: Index) {
         let keep = self.0.partition_point(|(at, _)| *at <= base).saturating_sub(1);
         self.0.drain(..keep);
@@ -103,7 +103,7 @@ impl ConfigStack {
     }
 }
 
-/// Lets the log go up to `target`, if there is one.
+/// Releases the log up to `target`, if there is one.
 pub(crate) fn release<M>(log: &mut Log, configs: &mut ConfigStack, target: Option<Index>, out: &mut Effects<M>) {
     if let Some(upto) = target {
         log.release(upto);

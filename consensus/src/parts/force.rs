@@ -18,34 +18,34 @@ use triune_transport::{GroupId, NodeId};
 use super::{ConfigStack, Intact, Log, intact};
 use crate::{ConfigEntry, Configuration, EntryKind, RecoverError, Recovered};
 
-/// What a forced configuration found and wants written.
+/// The result of forcing a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forced {
-    /// To be made durable as one write; `None` when it is there already.
+    /// The write to make durable, or `None` if it was already made.
     pub batch: Option<StreamBatch>,
-    /// Where the configuration of one stands.
+    /// The position of the single-voter configuration.
     pub at: Position,
-    /// The configuration it follows; without voters where there was none.
+    /// The previous configuration. It has no voters if there was none.
     pub was: Configuration,
-    /// Known committed before, by this replica. What lies above was in doubt, and stands from now on.
+    /// The previous commit index. Later entries were in doubt and are now committed.
     pub commit: Index,
 }
 
-/// What a hard state knows, whichever the protocol. The default: there is none.
+/// The protocol-independent part of a hard state. The default means that there is none.
 #[derive(Debug, Default)]
 pub(crate) struct Known {
     /// The newest epoch it ever took part in.
     pub(crate) epoch: Epoch,
-    /// A hint: what was known committed.
+    /// A lower bound on the commit index.
     pub(crate) committed: Index,
-    /// Up to here the log was held before it was damaged; 0: it is whole.
+    /// The repair target: the last index before the damage, or 0 if the log is intact.
     pub(crate) held: Index,
     pub(crate) configs: Vec<(Index, Configuration)>,
 }
 
 /// Makes `node` the only voter of `group`, from what the stopped replica's disk holds. `context` goes into the entry.
-/// `known` reads its hard state; `leads` makes the one that takes part in the new configuration's epoch, with these
-/// configurations, all of them committed.
+/// `known` reads its hard state; `leads` builds the hard state for the new epoch and the given committed
+/// configurations.
 pub(crate) fn force(
     group: GroupId,
     from: Recovered,
@@ -54,7 +54,7 @@ pub(crate) fn force(
     known: impl FnOnce(Bytes) -> Result<Known, RecoverError>,
     leads: impl FnOnce(Position, Vec<(Index, Configuration)>) -> Bytes,
 ) -> Result<Forced, RecoverError> {
-    assert!(node.0 != 0, "node id 0 names nobody");
+    assert!(node.0 != 0, "node id 0 is reserved");
     let Intact { base, runs, lost } = intact(&from);
     if let Some((first, last)) = lost {
         return Err(RecoverError::Faulty { first, last });

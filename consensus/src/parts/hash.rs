@@ -19,13 +19,13 @@ use triune_transport::{Nanos, NodeId};
 use super::RoundId;
 use crate::{ConfigEntry, Configuration, EntryKind, QuorumSystem, SnapshotMark, SnapshotMeta};
 
-/// What can be told apart by a hash: a replica, a message.
+/// A replica or message that exhaustive search can hash.
 pub trait Hashed {
-    /// Adds everything of it that decides what happens next.
+    /// Hashes all state that affects future behaviour.
     fn hash_into(&self, hash: &mut StateHash<'_>);
 }
 
-/// A 128-bit hash of replicas and of what belongs to them, in which nodes go by other names.
+/// A 128-bit state hash that can rename nodes.
 #[derive(Clone, Debug)]
 pub struct StateHash<'a> {
     order: Option<&'a [NodeId]>,
@@ -37,7 +37,8 @@ pub struct StateHash<'a> {
 }
 
 impl<'a> StateHash<'a> {
-    /// A hash of nothing. Nodes are named by their place in `order`, which must hold them all; `None`: by themselves.
+    /// Creates a hasher that renames nodes to their positions in `order`, which must contain them all. `None` keeps
+    /// their ids.
     pub const fn new(order: Option<&'a [NodeId]>) -> Self {
         Self {
             order,
@@ -49,7 +50,7 @@ impl<'a> StateHash<'a> {
         }
     }
 
-    /// A hash of nothing, under the same names.
+    /// Creates an empty hasher with the same renaming.
     #[must_use]
     pub const fn empty(&self) -> Self {
         Self::new(self.order)
@@ -66,7 +67,7 @@ impl<'a> StateHash<'a> {
         self.high = (self.high.rotate_left(23) ^ word).wrapping_mul(0xd6e8_feb8_6659_fd93) ^ self.low;
     }
 
-    /// Adds a node by the name it goes by.
+    /// Adds a renamed node.
     pub fn node(&mut self, node: NodeId) {
         let name = match self.order {
             None => node.0,
@@ -83,13 +84,13 @@ impl<'a> StateHash<'a> {
         self.replica_at(replica, Nanos::ZERO);
     }
 
-    /// Adds a replica as it will find itself at `now`.
+    /// Adds a replica as of time `now`.
     pub fn replica_at(&mut self, replica: &impl Hashed, now: Nanos) {
         self.now = now;
         replica.hash_into(self);
     }
 
-    /// What a replica says first: its own time, how old a moment may look, and which write is durable.
+    /// Sets a replica's reference points: its time, the largest relevant age and its last durable write.
     pub(crate) fn begin(&mut self, now: Nanos, age_max: Nanos, durable: IoSeq) {
         self.now = self.now.max(now);
         (self.age_max, self.durable) = (age_max, durable);
@@ -112,23 +113,23 @@ impl<'a> StateHash<'a> {
         self.number(flag as u64);
     }
 
-    /// A write, by how far it is from being durable.
+    /// Adds a write, relative to the last durable one.
     pub(crate) const fn write(&mut self, seq: IoSeq) {
         self.number(seq.0.saturating_sub(self.durable.0));
     }
 
-    /// How long ago a moment is, at the time as of which the replica is added.
+    /// The age of an instant at the reference time.
     #[cfg(any(feature = "raft", feature = "paxos"))]
     pub(crate) fn since(&self, at: Nanos) -> Nanos {
         self.now.since(at)
     }
 
-    /// A moment of the past, by how long ago it was.
+    /// Adds a past instant by its age.
     pub(crate) fn age(&mut self, at: Nanos) {
         self.number(self.now.since(at).min(self.age_max).0);
     }
 
-    /// A moment to come, by how far off it is.
+    /// Adds a future instant by its distance.
     pub(crate) fn until(&mut self, at: Nanos) {
         self.number(at.since(self.now).0);
     }
@@ -247,7 +248,7 @@ impl StateHash<'_> {
         msg.hash_into(self);
     }
 
-    /// Adds a write that is not yet durable, its number left out: the order of several says that.
+    /// Adds a pending write without its number, which follows from the order.
     pub fn batch(&mut self, batch: &StreamBatch) {
         let StreamBatch { stream: _, seq: _, epoch, reset, truncate_from, entries, state } = batch;
         self.epoch(*epoch);

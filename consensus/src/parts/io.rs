@@ -1,6 +1,6 @@
-//! The writes of a replica: what one step must make durable, and which writes are under way.
+//! A replica's writes: the current step's batch and the writes in progress.
 //!
-//! 1. At most one `Persist` a step; writes are numbered without gap.
+//! 1. At most one `Persist` per step; writes are numbered without gap.
 //! 2. [`Io::covers`] returns the write that makes an index durable. After a truncation, only the write of the
 //!    replacement entry covers the index.
 
@@ -37,7 +37,7 @@ impl Batch {
     }
 }
 
-/// The writes under way.
+/// The writes in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Io {
     /// The newest write asked for.
@@ -45,14 +45,14 @@ pub(crate) struct Io {
     durable: IoSeq,
     /// The write that holds the hard state as it is now.
     hard: IoSeq,
-    /// Writes with entries that are not yet durable, with the indexes each still stands for. Ascending in both.
+    /// Pending writes that contain entries, with the indexes that each still covers. Ascending.
     pending: VecDeque<(IoSeq, Index, Index)>,
     /// The log is durable up to here.
     durable_last: Index,
 }
 
 impl Io {
-    /// Nothing under way: writes are numbered after `last`, and the log is durable up to `durable_last`.
+    /// Starts without pending writes. Numbering continues after `last`, and the log is durable up to `durable_last`.
     pub(crate) const fn new(last: IoSeq, durable_last: Index) -> Self {
         Self { last, durable: last, hard: IoSeq::NONE, pending: VecDeque::new(), durable_last }
     }
@@ -96,7 +96,7 @@ impl Io {
         pending.map_or(self.last.next(), |(seq, _, _)| *seq)
     }
 
-    /// Entries from `index` on were overwritten: no write under way stands for them any more.
+    /// Entries from `index` on were overwritten, so pending writes no longer cover them.
     pub(crate) fn truncate_from(&mut self, index: Index) {
         self.pending.retain_mut(|(_, first, last)| {
             *last = (*last).min(index.prev());
@@ -105,15 +105,15 @@ impl Io {
         self.durable_last = self.durable_last.min(index.prev());
     }
 
-    /// The log starts anew after `base`, once this step's write is durable.
+    /// The log restarts after `base`, once this step's write is durable.
     pub(crate) fn reset(&mut self, base: Index) {
         self.pending.clear();
         self.durable_last = base.prev();
     }
 
-    /// Every write ≤ `seq` is durable; whether that is news.
+    /// Marks every write ≤ `seq` as durable. Returns whether that changed anything.
     pub(crate) fn persisted(&mut self, seq: IoSeq) -> bool {
-        assert!(seq <= self.last, "a completion of a write nobody asked for");
+        assert!(seq <= self.last, "completion of a write that was not requested");
         if seq <= self.durable {
             return false;
         }
@@ -166,12 +166,12 @@ impl Io {
     }
 }
 
-/// Names what is asked of the disk: a late answer to an older question is told apart.
+/// Issues fetch ids, so that stale responses can be recognised.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fetches(u64);
 
 impl Fetches {
-    /// A name that was never given before by this replica.
+    /// Returns an unused id.
     pub(crate) const fn next(&mut self) -> FetchId {
         self.0 += 1;
         FetchId(self.0)

@@ -9,7 +9,7 @@
 //! ```
 //! 1. `runs` covers `base.index + 1 ..= last.index` without gap, epochs strictly rising, the first ≥ `base.epoch`.
 //! 2. `cache` is a suffix of the log: empty, or ending at `last`.
-//! 3. What is not yet durable is in the cache; only [`Log::evict`] forgets, and its caller says up to where.
+//! 3. Entries that are not durable are cached. Only [`Log::evict`] removes entries, up to a limit from its caller.
 //! 4. `marks` track the bytes appended since startup. Older entries count as zero bytes and are released first.
 
 use std::collections::VecDeque;
@@ -31,7 +31,7 @@ pub(crate) struct Log {
     cache_bytes: usize,
     /// Bytes appended since the start.
     appended: u64,
-    /// (index, `appended` behind it), one each [`MARK_BYTES`].
+    /// Pairs of an index and the value of `appended` after it, one per [`MARK_BYTES`].
     marks: VecDeque<(Index, u64)>,
 }
 
@@ -124,7 +124,7 @@ impl Log {
         self.base
     }
 
-    /// The epochs of the entries above `index`; of more than `count_max` runs the newest.
+    /// The epochs of the entries above `index`, limited to the newest `count_max` runs.
     #[cfg(feature = "zab")]
     pub(crate) fn runs_above(&self, index: Index, count_max: usize) -> Vec<Run> {
         let first = self.runs.partition_point(|run| run.last <= index);
@@ -151,7 +151,7 @@ impl Log {
         self.last = position;
     }
 
-    /// The greatest index behind which at least `bytes` were appended, to within [`MARK_BYTES`]; 0: there is none.
+    /// The greatest index after which at least `bytes` were appended, to within [`MARK_BYTES`]; 0: there is none.
     pub(crate) fn behind(&self, bytes: u64) -> Index {
         let light = |(_, at): &(Index, u64)| self.appended - at >= bytes;
         let heavy = self.marks.partition_point(light);
@@ -178,7 +178,7 @@ impl Log {
         debug_assert_eq!(self.last.index, index.prev());
     }
 
-    /// Forgets everything: a snapshot at `base` stands for it.
+    /// Replaces the whole log with a snapshot at `base`.
     pub(crate) fn reset(&mut self, base: Position) {
         *self = Self::new(base);
     }
@@ -190,7 +190,7 @@ impl Log {
         };
         self.evict(upto, 0);
         self.base = base;
-        // The last mark at or below the base says what the first one above it weighs.
+        // Keep the last mark at or below the base, to measure the distance to the next one.
         while self.marks.get(1).is_some_and(|(at, _)| *at <= upto) {
             self.marks.pop_front();
         }
@@ -209,8 +209,8 @@ impl Log {
         }
     }
 
-    /// Copies cached entries `first ..= last` to the end of `into`, at least one, stopping before `bytes_max` of payload
-    /// are passed; what they cost. `None` when `first` is not in the cache.
+    /// Appends cached entries `first ..= last` to `into`, up to `bytes_max` of payload but at least one. Returns their
+    /// cost, or `None` if `first` is not cached.
     pub(crate) fn cached(&self, first: Index, last: Index, bytes_max: usize, into: &mut Vec<Entry>) -> Option<usize> {
         let cache_first = self.cache_first();
         if first < cache_first || first > last || last > self.last.index {
@@ -231,7 +231,7 @@ impl Log {
         Some(bytes)
     }
 
-    /// Whether `entries` are what this log holds from `first` on: a late answer of the disk may not be.
+    /// Whether `entries` match this log from `first` on. A stale fetch may not.
     pub(crate) fn confirms(&self, first: Index, entries: &[Entry]) -> bool {
         !entries.is_empty()
             && entries.iter().zip(first.0..).all(|(entry, index)| {
@@ -244,8 +244,8 @@ impl Log {
         entries.iter().position(|entry| !self.matches(entry.position)).unwrap_or(entries.len())
     }
 
-    /// Up to where the log may be released, of what is durably applied: what lagging followers are likely to need stays,
-    /// and so does what stands above a snapshot on its way, or its receiver would need another at once.
+    /// How much of the durably applied log may be released. Keeps entries that lagging followers probably need, and
+    /// those after a snapshot in transfer, whose receiver would otherwise need another one.
     pub(crate) fn release_target(
         &self,
         cfg: &Config,
@@ -260,9 +260,8 @@ impl Log {
         Some(Index(target)).filter(|target| *target > self.base.index)
     }
 
-    /// The same on a full disk, where a log kept for others keeps everybody's writes out: only followers in step, which
-    /// hold everything up to `in_step`, still find what they lack, within what is kept at other times. The rest need a
-    /// snapshot once there is room for one.
+    /// The release target on a full disk, where retained entries block all writes. Keeps only entries after `in_step`,
+    /// for followers that are keeping up, within the usual limits. Other followers need a snapshot later.
     pub(crate) fn squeeze_target(
         &self,
         cfg: &Config,
@@ -280,7 +279,7 @@ impl Log {
     }
 
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        // Weights decide what is released, a MiB at a time: far beyond any scope that is searched.
+        // Byte marks matter only for logs far larger than any searched scope.
         let Self { base, last, runs, cache, cache_bytes: _, appended: _, marks: _ } = self;
         hash.position(*base);
         hash.position(*last);
@@ -302,19 +301,19 @@ impl Log {
         }
         assert_eq!(last, self.last, "the last run does not end the log");
         if let Some(back) = self.cache.back() {
-            assert_eq!(back.position, self.last, "the cache is no suffix");
+            assert_eq!(back.position, self.last, "the cache is not a suffix of the log");
         }
         assert!(self.cache.len() as u64 <= self.last.index.0 - self.base.index.0, "the cache reaches below the base");
     }
 }
 
-/// What is kept above a snapshot on its way, even where `keep_entries` is small.
+/// Entries kept after a snapshot in transfer, even if `keep_entries` is small.
 const SENDING_KEEP_ENTRIES_MIN: u64 = 1_024;
 
-/// How finely the log is weighed.
+/// The granularity of the log's size accounting.
 const MARK_BYTES: u64 = 1 << 20;
 
-/// What an entry counts for in windows and caches.
+/// The accounted size of an entry in windows and caches.
 pub(crate) fn cost(entry: &Entry) -> usize {
     entry.payload_bytes() + ENTRY_OVERHEAD_BYTES
 }
@@ -395,7 +394,7 @@ mod tests {
         assert_eq!(log.marks.front().map(|(at, _)| *at), Some(Index(6)), "what is released weighs nothing more");
         log.check_invariants();
         let recovered = Log::recover(Position::ZERO, vec![Run { epoch: Epoch(1), first: Index(1), last: Index(9) }]);
-        assert_eq!(recovered.expect("whole").behind(0), Index::ZERO, "what stood before weighs nothing");
+        assert_eq!(recovered.expect("whole").behind(0), Index::ZERO, "earlier entries are not counted");
     }
 
     #[test]

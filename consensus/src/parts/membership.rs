@@ -8,8 +8,8 @@ use triune_transport::NodeId;
 
 use crate::{AdminError, ConfigChange, Configuration, Quorums};
 
-/// The configuration after `change`: joint where no single step will do ([`Configuration::settled`]), until the protocol
-/// ends it or, where it needs no joint step, at once.
+/// Returns the configuration after `change`. It is joint if a single step is unsafe ([`Configuration::settled`]), and
+/// the protocol decides when to leave it.
 pub(crate) fn changed(
     config: &Configuration,
     change: &ConfigChange,

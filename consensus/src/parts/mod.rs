@@ -6,7 +6,7 @@
 //! | module | responsibility |
 //! |--|--|
 //! | `log`, `configs` | the entries' epochs, the recent entries, the configurations above the base |
-//! | `io` | what a step must make durable, and which write stands for which index |
+//! | `io` | what a step must make durable, and which write covers which index |
 //! | `progress` | what a leader knows of a peer's log, and the windows to it |
 //! | `answer` | append responses and their effect on `progress` |
 //! | `uncommitted` | how much is proposed and not yet held by a quorum |

@@ -12,7 +12,7 @@
 //! ```
 //! Probe: one message at a time, until the logs are known to agree. Replicate: a window, optimistic. Snapshot: chunks.
 //!
-//! 1. `matched < next`. 2. `matched` never falls within a term and is at most what the peer holds durably.
+//! 1. `matched < next`. 2. `matched` never decreases within a term and is at most what the peer holds durably.
 
 use std::collections::VecDeque;
 
@@ -33,13 +33,13 @@ pub(crate) enum State {
 #[derive(Clone, Debug)]
 pub(crate) struct Sending {
     pub(crate) meta: SnapshotMeta,
-    /// The peer keeps everything below; `None` until it answered the offer.
+    /// The bytes that the peer has stored. `None` until it answers the offer.
     pub(crate) kept: Option<u64>,
     /// Sent up to here.
     pub(crate) sent: u64,
     /// The chunk being read from our disk.
     pub(crate) reading: Option<FetchId>,
-    /// When the peer last got further; it is asked again after a silence.
+    /// When the peer last made progress. The offer is repeated after a timeout.
     pub(crate) moved_at: Nanos,
 }
 
@@ -50,19 +50,19 @@ pub(crate) struct Progress {
     pub(crate) state: State,
     inflight: VecDeque<(Index, usize)>,
     inflight_bytes: usize,
-    /// When the outstanding probe left.
+    /// When the outstanding probe was sent.
     pub(crate) probed_at: Option<Nanos>,
     /// When `matched` last rose, or the window was last empty.
     pub(crate) moved_at: Nanos,
-    /// When it last said anything in this term.
+    /// When its last message in this term arrived.
     pub(crate) heard_at: Nanos,
     /// The newest heartbeat round it answered.
     pub(crate) round: u64,
-    /// Until when, by this leader's clock, it helps nobody else into office.
+    /// The peer votes for no other leader before this time, by the leader's clock.
     pub(crate) silent_until: Nanos,
     /// Entries for it being read from our disk.
     pub(crate) fetch: Option<FetchId>,
-    /// The commit it was last told.
+    /// The last commit index sent to it.
     pub(crate) commit_sent: Index,
     pub(crate) sending: Option<Sending>,
 }
@@ -86,17 +86,17 @@ impl Progress {
         }
     }
 
-    /// The peer answered this round, and promised to help nobody else into office for `silence`.
+    /// The peer answered this round, and will not vote for another leader for `silence`.
     pub(crate) fn heard_round(&mut self, round: RoundId, silence: Nanos, rounds: &Rounds, now: Nanos, cfg: &Config) {
         self.heard_at = now;
         if round.boot == cfg.boot && round.count >= self.round {
             self.round = round.count;
-            // It heard the round after that left; what an earlier one was promised holds all the same.
+            // The promise began after the round was sent. An earlier, longer promise still holds.
             self.silent_until = self.silent_until.max(rounds.silent_until(round.count, silence, cfg));
         }
     }
 
-    /// Whether another append may leave now.
+    /// Whether another append may be sent now.
     pub(crate) fn may_send(&self, cfg: &Config) -> bool {
         match self.state {
             State::Probe => self.probed_at.is_none() && self.fetch.is_none(),
@@ -109,7 +109,7 @@ impl Progress {
         }
     }
 
-    /// Notes that entries up to `last` left.
+    /// Notes that entries up to `last` were sent.
     pub(crate) fn sent(&mut self, last: Index, bytes: usize, now: Nanos) {
         debug_assert!(last >= self.next, "an append without entries is not counted");
         match self.state {
@@ -126,7 +126,7 @@ impl Progress {
         }
     }
 
-    /// Notes what the peer confirms; whether that is news.
+    /// Records an acknowledgement. Returns whether `matched` advanced.
     pub(crate) fn confirm(&mut self, matched: Index, now: Nanos) -> bool {
         while self.inflight.front().is_some_and(|(last, _)| *last <= matched) {
             self.inflight_bytes -= self.inflight.pop_front().map_or(0, |(_, bytes)| bytes);
@@ -194,8 +194,8 @@ impl Progress {
         }
     }
 
-    /// Sends the peer what it lacks and its window allows, as `append` words it; what is not in memory is fetched, and
-    /// what is released turns it to a snapshot. The leader's own write runs beside the send: it waits for nothing.
+    /// Sends missing entries within the peer's window, using `append` to build messages. Uncached entries are fetched,
+    /// and released ones require a snapshot. Sends do not wait for the leader's own write.
     pub(crate) fn fill<M>(
         &mut self,
         node: NodeId,
@@ -240,7 +240,7 @@ impl Progress {
         }
     }
 
-    /// Entries for it came from our disk; late ones are dropped.
+    /// Sends entries fetched for this peer, unless they are stale.
     pub(crate) fn on_fetched<M>(
         &mut self,
         node: NodeId,
@@ -277,7 +277,7 @@ impl Progress {
         send_context.send_after(node, Channel::Log, msg, IoSeq::NONE, out);
     }
 
-    /// What a peer that takes entries as they come holds already.
+    /// The matched index, if the peer is keeping up.
     pub(crate) fn in_step(&self) -> Option<Index> {
         (self.state == State::Replicate).then_some(self.matched)
     }

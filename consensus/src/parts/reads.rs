@@ -2,12 +2,12 @@
 //! start of the round then covers every acknowledged write.
 //!
 //! - All reads that arrive while a round is out share the next one.
-//! - A follower asks its leader for the index, one question at a time, and serves the read itself.
+//! - A follower asks its leader for the index, one request at a time, and serves the read itself.
 //! - Lease reads (6.4.1): a follower's reply carries its *silence*, which is its minimum election timeout. If the round
 //!   was *sent* at t, the follower votes for no other candidate until t + silence, less the clock drift. This promise
 //!   survives a restart, so members can use different timeouts and change them.
 //!
-//! 1. A round's name (boot, count) is never used again. 2. A round confirms only reads that arrived before it left.
+//! 1. A round's id (boot, count) is never reused. 2. A round confirms only reads that arrived before it was sent.
 //! 3. Reads are confirmed only after the leader knows the commit index. The protocol decides when that is.
 
 use std::collections::VecDeque;
@@ -23,24 +23,24 @@ const READS_MAX: usize = 65_536;
 /// Heartbeat rounds whose send time is remembered, for the lease.
 const ROUNDS_MAX: usize = 64;
 
-/// What a protocol's messages say of reads.
+/// Builds a protocol's read messages.
 pub(crate) trait ReadMsg: Sized {
-    /// To a question: reads are linearizable from `index` on.
+    /// The response to a read-index request: reads are linearizable from `index` on.
     fn answer(ctx: RoundId, index: Index) -> Self;
 }
 
-/// Where a replica stands, as far as its reads go.
+/// A replica's role in serving reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadRole {
     /// It leads and knows what is committed. `at_once`: no round is needed (the only voter, or a lease).
     Leader { commit: Index, at_once: bool },
     /// It follows.
     Follower(NodeId),
-    /// Nobody is known who could be asked.
+    /// No leader is known.
     Nobody,
 }
 
-/// What is to be said for the reads to go on.
+/// The message needed to advance the waiting reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadAction {
     /// Send this round of heartbeats.
@@ -49,12 +49,12 @@ pub(crate) enum ReadAction {
     Ask(NodeId, RoundId),
 }
 
-/// Reads that wait here; remote ones are questions of followers, at most one a follower and batch.
+/// Waiting reads. Remote ones are followers' requests, at most one per follower.
 #[derive(Clone, Debug, Default)]
 struct Batch {
     local: Vec<ReadId>,
     remote: Vec<(NodeId, RoundId)>,
-    /// When the first came.
+    /// When the first read arrived.
     since: Nanos,
 }
 
@@ -93,47 +93,47 @@ impl Batch {
     }
 }
 
-/// A batch whose proof is under way.
+/// A batch that waits for confirmation.
 #[derive(Clone, Debug)]
 struct Asked {
     batch: Batch,
-    /// The round (leader) or question (follower) that decides it.
+    /// The round (leader) or request (follower) that decides it.
     round: u64,
     /// The commit at the round's start; a follower learns it from the answer.
     index: Index,
-    /// When the question left.
+    /// When the request was sent.
     sent_at: Nanos,
 }
 
-/// The reads that wait in one replica, and the names of rounds and questions.
+/// A replica's waiting reads and its round counter.
 #[derive(Clone, Debug)]
 pub(crate) struct Reads {
     boot: u64,
-    /// Counts rounds and questions of this boot. Invariant: never falls.
+    /// Counts rounds and questions of this boot. Invariant: never decreases.
     count: u64,
     waiting: Batch,
     asked: Option<Asked>,
 }
 
 impl Reads {
-    /// No reads; rounds are named after this boot.
+    /// Round ids include `boot`.
     pub(crate) fn new(boot: u64) -> Self {
         Self { boot, count: 0, waiting: Batch::default(), asked: None }
     }
 
-    /// A round that was never named before. `reused` is a known bug.
+    /// Allocates a round number. `reused` injects a bug.
     pub(crate) const fn next_round(&mut self, reused: bool) -> u64 {
         self.count = if reused { 1 } else { self.count + 1 };
         self.count
     }
 
-    /// The newest round named.
+    /// The last round allocated.
     #[cfg(feature = "zab")]
     pub(crate) const fn last_round(&self) -> u64 {
         self.count
     }
 
-    /// The round's full name.
+    /// The round's full id.
     pub(crate) const fn id(&self, count: u64) -> RoundId {
         RoundId { boot: self.boot, count }
     }
@@ -151,7 +151,7 @@ impl Reads {
         }
     }
 
-    /// Queues a follower's question. It asks one at a time: a newer one means that it gave the older up.
+    /// Queues a follower's request, replacing its previous one.
     pub(crate) fn take_question(&mut self, from: NodeId, ctx: RoundId, now: Nanos) {
         self.note_first(now);
         self.waiting.remote.retain(|(node, _)| *node != from);
@@ -164,7 +164,7 @@ impl Reads {
         }
     }
 
-    /// Moves waiting reads on: into a round (leader) or a question (follower), which the caller sends.
+    /// Starts a heartbeat round (leader) or a read-index request (follower), which the caller sends.
     pub(crate) fn drive<M: ReadMsg>(
         &mut self,
         read_role: ReadRole,
@@ -193,7 +193,7 @@ impl Reads {
         }
     }
 
-    /// The leader's answer to a question; whether it was the one asked.
+    /// Handles the leader's response. Returns whether it matches the pending request.
     pub(crate) fn on_answer<M: ReadMsg>(&mut self, ctx: RoundId, index: Index, out: &mut Effects<M>) -> bool {
         let boot = self.boot;
         let asked = self.asked.take_if(|asked| ctx == RoundId { boot, count: asked.round });
@@ -214,7 +214,7 @@ impl Reads {
         }
     }
 
-    /// A new leader takes what it had asked as a follower into its own rounds.
+    /// Moves a new leader's pending follower reads into its own rounds.
     pub(crate) fn adopt(&mut self) {
         if let Some(asked) = self.asked.take() {
             let newer = std::mem::replace(&mut self.waiting, asked.batch);
@@ -222,7 +222,7 @@ impl Reads {
         }
     }
 
-    /// The leader changed: others' questions are theirs to repeat, own ones go to the new leader.
+    /// Redirects local reads to a new leader. Followers repeat their own requests.
     pub(crate) fn reroute(&mut self) {
         self.adopt();
         self.waiting.remote.clear();
@@ -236,14 +236,14 @@ impl Reads {
         asked.into_iter().chain(waiting).for_each(|batch| batch.give_up(out));
     }
 
-    /// This replica stops: nobody is left waiting.
+    /// Fails all waiting reads, because the replica stops.
     pub(crate) fn abandon<M>(&mut self, out: &mut Effects<M>) {
         let waiting = std::mem::take(&mut self.waiting);
         let asked = self.asked.take().map(|asked| asked.batch);
         asked.into_iter().chain([waiting]).for_each(|batch| batch.give_up(out));
     }
 
-    /// A follower's question that seems lost, to be asked again.
+    /// Returns a read-index request that is due for retransmission.
     pub(crate) fn repeat(&mut self, leader: NodeId, now: Nanos, cfg: &Config, reused: bool) -> Option<ReadAction> {
         if self.asked.as_ref().is_none_or(|asked| now.since(asked.sent_at) < read_index_timeout(cfg)) {
             return None;
@@ -255,12 +255,12 @@ impl Reads {
         Some(ReadAction::Ask(leader, self.id(round)))
     }
 
-    /// When a follower's question is repeated.
+    /// When a follower retransmits its read-index request.
     pub(crate) fn question_deadline(&self, cfg: &Config) -> Option<Nanos> {
         self.asked.as_ref().map(|asked| asked.sent_at.after(read_index_timeout(cfg)))
     }
 
-    /// When the oldest read gives up.
+    /// When the oldest read times out.
     pub(crate) fn deadline(&self, timeout: Nanos) -> Option<Nanos> {
         let asked = self.asked.as_ref().map(|asked| &asked.batch);
         let batches = asked.into_iter().chain(Some(&self.waiting));
@@ -296,7 +296,7 @@ const fn read_index_timeout(cfg: &Config) -> Nanos {
     Nanos(cfg.heartbeat.0 * 3)
 }
 
-/// The latest heartbeat rounds of a leader, and when they left.
+/// The latest heartbeat rounds of a leader, and when they were sent.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rounds(VecDeque<(u64, Nanos)>);
 
@@ -308,7 +308,7 @@ impl Rounds {
         self.0.push_back((count, now));
     }
 
-    /// Until when, by this clock, a peer that heard the round helps nobody else: it answered with that `silence`.
+    /// The local time until which a peer that answered the round with `silence` votes for no other leader.
     pub(crate) fn silent_until(&self, count: u64, silence: Nanos, cfg: &Config) -> Nanos {
         let sent_at = self.0.iter().find(|(round, _)| *round == count);
         sent_at.map_or(Nanos::ZERO, |(_, at)| at.after(by_own_clock(silence, cfg)))
@@ -322,14 +322,13 @@ impl Rounds {
     }
 }
 
-/// What is certainly left, by this clock, of a time that another measures: one may be fast and the other slow, each by
-/// the bound.
+/// Converts a peer's duration to a safe local one, assuming the worst drift of both clocks.
 pub(crate) fn by_own_clock(other: Nanos, cfg: &Config) -> Nanos {
     let drift = u128::from(other.0) * u128::from(cfg.drift_ppm) * 2;
     other.since(Nanos(u64::try_from(drift.div_ceil(1_000_000)).unwrap_or(u64::MAX)))
 }
 
-/// Until when a quorum helps nobody else into office, where `until` says so of each voter.
+/// The time until which a quorum votes for no other leader, given that time for each voter.
 pub(crate) fn lease_until(config: &Configuration, until: impl Fn(NodeId) -> Nanos) -> Option<Nanos> {
     let voters = config.voters.iter().chain(&config.outgoing);
     let silent = voters.map(|node| until(*node)).filter(|t| config.is_read_quorum(|n| until(n) >= *t)).max()?;

@@ -26,7 +26,7 @@ use triune_transport::Nanos;
 use super::{Batch, StateHash};
 use crate::Recovered;
 
-/// What of a recovered log counts.
+/// The usable part of a recovered log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Intact {
     /// The log starts after this.
@@ -37,19 +37,19 @@ pub(crate) struct Intact {
     pub(crate) lost: Option<(Index, Index)>,
 }
 
-/// Tells what counts of a log with holes.
+/// Finds the usable part of a log with holes.
 pub(crate) fn intact(from: &Recovered) -> Intact {
     let mark = from.applied.as_ref().map_or(from.base, |mark| mark.position);
     let runs = from.runs.iter().map(|run| (run.first, run.last));
     let last = runs.chain(from.holes.iter().copied()).map(|(_, last)| last).max().unwrap_or_default();
     let held = |index: Index| from.runs.iter().find(|run| run.first <= index && index <= run.last);
-    // The state machine may be ahead of a log that is to be reset: then the epoch there is another, or there is none.
+    // If the state machine is ahead of a pending log reset, the epoch at its index differs or is missing.
     let is_at_mark = mark == from.base || held(mark.index).is_some_and(|run| run.epoch == mark.epoch);
     let covers_mark = from.holes.iter().any(|(first, last)| *first <= mark.index && mark.index <= *last);
     let below = from.holes.iter().any(|(first, _)| *first <= mark.index);
     if covers_mark {
-        // Whether what stands above belongs to what was applied cannot be told. Nothing is said to be held, so the log is
-        // reset to the mark: with the hole left there, what is written behind it would be lost again at the next start.
+        // Later entries may not continue the applied state, so the log is reset to the mark. If the hole stayed, new
+        // entries after it would be lost again at the next start.
         let lost = Some((mark.index.next(), last)).filter(|(first, last)| first <= last);
         return Intact { base: from.base, runs: Vec::new(), lost };
     }
@@ -62,7 +62,7 @@ pub(crate) fn intact(from: &Recovered) -> Intact {
         (run.first <= run.last).then_some(run)
     };
     let runs = from.runs.iter().filter_map(clip).collect();
-    // A log that is about to be reset to what is applied loses what stands behind the hole as it loses all else.
+    // A pending reset discards the entries after the hole anyway.
     let lost = first.filter(|_| is_at_mark).map(|first| (first, last));
     Intact { base, runs, lost }
 }
@@ -71,30 +71,31 @@ pub(crate) fn intact(from: &Recovered) -> Intact {
 #[derive(Clone, Debug)]
 pub(crate) struct Repair {
     upto: Index,
-    /// From here on the disk still holds what is to be replaced.
+    /// The first damaged index that is still on disk.
     stale_from: Option<Index>,
     /// When the leader was last asked for more.
     asked_at: Option<Nanos>,
 }
 
 impl Repair {
-    /// Everything ≤ `upto` was held; from `stale_from` on the disk holds it no more, or not all of it.
+    /// The log reached `upto`, and is damaged from `stale_from` on.
     const fn new(upto: Index, stale_from: Option<Index>) -> Self {
         Self { upto, stale_from, asked_at: None }
     }
 
-    /// Of a log that ends at `last`: what was `lost` just now, or before and is not yet repaired, which `marked` says.
+    /// Returns the repair for a log that ends at `last`, from newly `lost` entries or an unfinished repair `marked` in
+    /// the hard state.
     pub(crate) fn found(lost: Option<(Index, Index)>, marked: Index, last: Index) -> Option<Self> {
         let upto = lost.map_or(marked, |(_, upto)| upto.max(marked));
         (upto > last).then(|| Self::new(upto, lost.map(|(first, _)| first)))
     }
 
-    /// What must be held again.
+    /// The index that the log must reach again.
     pub(crate) const fn upto(&self) -> Index {
         self.upto
     }
 
-    /// Lets this step's write replace what the disk still holds of the damaged part; the mark becomes durable with it.
+    /// Truncates the damaged part in this step's write, which also stores the repair target.
     pub(crate) fn cut(&mut self, batch: &mut Batch) {
         let Some(stale) = self.stale_from.take() else {
             return;
@@ -116,7 +117,7 @@ impl Repair {
         due
     }
 
-    /// An answer came, or whom to ask has changed.
+    /// Allows the next request, after a response or a leader change.
     #[cfg(any(feature = "raft", feature = "paxos"))]
     pub(crate) const fn answered(&mut self) {
         self.asked_at = None;

@@ -10,24 +10,24 @@ pub(crate) struct SendContext<'a> {
     pub(crate) cfg: &'a Config,
     pub(crate) now: Nanos,
     pub(crate) epoch: Epoch,
-    /// The write after which the hard state, as it is now, is durable: who speaks of the epoch waits for it.
+    /// The write that makes the current hard state durable. Messages that carry the epoch wait for it.
     pub(crate) after: IoSeq,
 }
 
 impl SendContext<'_> {
-    /// Says what speaks of the epoch.
+    /// Sends a message once the hard state is durable.
     pub(crate) fn send<M>(&self, to: NodeId, channel: Channel, msg: M, out: &mut Effects<M>) {
         self.send_after(to, channel, msg, self.after, out);
     }
 
-    /// Says something once a write is durable.
+    /// Sends a message once the given write is durable.
     pub(crate) fn send_after<M>(&self, to: NodeId, channel: Channel, msg: M, after: IoSeq, out: &mut Effects<M>) {
         debug_assert_ne!(to, self.cfg.node, "a replica does not write to itself");
         out.push(Effect::Send { to, channel, msg, after });
     }
 }
 
-/// Says the part played now, if it is not the one last said.
+/// Reports the role if it has changed.
 pub(crate) fn report_role<M>(cfg: &Config, said: &mut RoleChange, change: RoleChange, out: &mut Effects<M>) {
     if change != *said {
         tracing::debug!(node = %cfg.node, group = %cfg.group, from = ?said.role, ?change, "role changed");

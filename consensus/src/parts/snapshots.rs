@@ -22,9 +22,9 @@ use crate::{Config, Effect, Effects, FetchId, SnapshotMark, SnapshotMeta, Snapsh
 /// Chunks in flight to one follower.
 const CHUNKS_MAX: u64 = 4;
 
-/// What a protocol's messages say of snapshots.
+/// Builds a protocol's snapshot messages.
 pub(crate) trait SnapshotMsg: Sized {
-    /// Do you need this snapshot, and from which byte on?
+    /// Offers a snapshot. The receiver replies with the offset that it needs.
     fn offer(epoch: Epoch, meta: SnapshotMeta) -> Self;
     /// A piece of the offered snapshot.
     fn chunk(epoch: Epoch, position: Position, offset: u64, data: Bytes) -> Self;
@@ -36,20 +36,20 @@ pub(crate) trait SnapshotMsg: Sized {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Snapshots {
     meta: Option<SnapshotMeta>,
-    /// Earlier ones, that a peer may still be sent. Each is dropped when nobody is.
+    /// Older snapshots, kept while a transfer uses them.
     old: Vec<Position>,
     taking: bool,
-    /// Not asked again before this, after it could not be made.
+    /// The earliest retry after a failure to take a snapshot.
     ask_at: Nanos,
     pace: Pace,
 }
 
-/// How many bytes of snapshots may leave now, to all peers together.
+/// The rate limit on snapshot bytes, shared by all peers.
 ///
-/// Credit of one heartbeat is given, since a leader wakes at least as often: so the rate is kept without a timer.
+/// It allows a burst of one heartbeat interval. A leader wakes that often, so no timer is needed.
 #[derive(Clone, Copy, Debug, Default)]
 struct Pace {
-    /// What has left is paid for at this time.
+    /// The time at which the bytes sent so far are within the rate.
     paid_at: Nanos,
 }
 
@@ -67,7 +67,7 @@ impl Pace {
 }
 
 impl Snapshots {
-    /// Moves one peer's snapshot on, if it needs one; `base` is where the log starts.
+    /// Advances one peer's snapshot transfer, if it needs one; `base` is where the log starts.
     pub(crate) fn drive<M: SnapshotMsg>(
         &mut self,
         send_context: &SendContext<'_>,
@@ -93,7 +93,7 @@ impl Snapshots {
         }
     }
 
-    /// Offers the snapshot there is, or asks for one.
+    /// Offers the current snapshot, or requests one.
     fn begin<M: SnapshotMsg>(
         &mut self,
         send_context: &SendContext<'_>,
@@ -162,7 +162,7 @@ impl Snapshots {
         }
     }
 
-    /// The peer said how much it keeps.
+    /// The peer reported how many bytes it has stored.
     pub(crate) fn on_chunk_reply<M: SnapshotMsg>(
         send_context: &SendContext<'_>,
         from: NodeId,
@@ -180,7 +180,7 @@ impl Snapshots {
                 (sending.kept, sending.moved_at) = (Some(upto), send_context.now);
                 sending.sent = sending.sent.max(upto);
             }
-            // It lost what it kept.
+            // The peer lost bytes that it had stored.
             Some(kept) if upto < kept => offer(send_context, from, peer, out),
             Some(_) => {}
         }
@@ -205,7 +205,7 @@ impl Snapshots {
         }
     }
 
-    /// The leadership ends: nobody is sent anything any more.
+    /// Drops all snapshots when the leadership ends.
     pub(crate) fn drop_all<M>(self, out: &mut Effects<M>) {
         let newest = self.meta.map(|meta| meta.mark.position);
         for position in self.old.into_iter().chain(newest) {
@@ -214,7 +214,7 @@ impl Snapshots {
     }
 
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        // The pace decides when a chunk leaves, as the clock does, and never which.
+        // The rate limit affects only timing, so it is not hashed.
         let Self { meta, old, taking, ask_at, pace: _ } = self;
         hash.option(meta.as_ref(), StateHash::meta);
         hash.each(old.iter(), |hash, position| hash.position(*position));
@@ -258,7 +258,7 @@ struct Incoming {
     asked: u64,
     /// Kept by the embedder up to here.
     kept: u64,
-    /// Every byte was handed over (needed where there are none).
+    /// A chunk was written. Needed for an empty snapshot.
     begun: bool,
     installing: bool,
 }
@@ -268,12 +268,12 @@ impl Receiver {
         self.0.is_some()
     }
 
-    /// Whether the log stands still for it.
+    /// Whether an install is in progress, which freezes the log.
     pub(crate) fn is_installing(&self) -> bool {
         self.0.as_ref().is_some_and(|incoming| incoming.installing)
     }
 
-    /// Answers an offer of what is being received already; whether it was that.
+    /// Answers a repeated offer of the current snapshot. Returns whether it was one.
     pub(crate) fn answer<M: SnapshotMsg>(
         &self,
         send_context: &SendContext<'_>,
@@ -289,7 +289,7 @@ impl Receiver {
         true
     }
 
-    /// Takes an offer that is needed, in place of what was being received.
+    /// Accepts an offer, replacing any partial snapshot.
     pub(crate) fn accept<M: SnapshotMsg>(
         &mut self,
         send_context: &SendContext<'_>,
@@ -297,7 +297,7 @@ impl Receiver {
         meta: SnapshotMeta,
         out: &mut Effects<M>,
     ) {
-        assert!(!self.is_installing(), "the log stands still for one snapshot at a time");
+        assert!(!self.is_installing(), "only one snapshot can be installed at a time");
         let (empty, position) = (meta.bytes == 0, meta.mark.position);
         self.drop_half(out);
         self.0 = Some(Incoming { meta, asked: 0, kept: 0, begun: false, installing: false });
@@ -307,7 +307,7 @@ impl Receiver {
         send_context.send(from, Channel::Bulk, M::chunk_reply(send_context.epoch, position, 0), out);
     }
 
-    /// A piece came: it is kept if it is the next of what is being received.
+    /// Stores a chunk if it is the next one.
     pub(crate) fn on_chunk<M>(&mut self, position: Position, offset: u64, data: Bytes, out: &mut Effects<M>) {
         let Some(incoming) = self.0.as_ref().filter(|i| i.meta.mark.position == position && !i.installing) else {
             return;
@@ -327,7 +327,7 @@ impl Receiver {
         }
     }
 
-    /// The embedder keeps everything below `upto`; the leader is told.
+    /// Reports to the sender that all bytes below `upto` are stored.
     pub(crate) fn on_written<M: SnapshotMsg>(
         &mut self,
         send_context: &SendContext<'_>,
@@ -344,7 +344,7 @@ impl Receiver {
         }
     }
 
-    /// Its bytes were wrong, or could not be kept: the leader begins again.
+    /// Restarts the transfer after corrupt bytes or a failed write.
     pub(crate) fn on_failed<M: SnapshotMsg>(
         &mut self,
         send_context: &SendContext<'_>,
@@ -359,25 +359,25 @@ impl Receiver {
         }
     }
 
-    /// Forgets a snapshot half received.
+    /// Drops a partial snapshot.
     pub(crate) fn drop_half<M>(&mut self, out: &mut Effects<M>) {
         self.drop_upto(Index(u64::MAX), out);
     }
 
-    /// The same of one at or below `index`.
+    /// Drops a partial snapshot at or below `index`.
     pub(crate) fn drop_upto<M>(&mut self, index: Index, out: &mut Effects<M>) {
         if let Some(incoming) = self.0.take_if(|i| !i.installing && i.meta.mark.position.index <= index) {
             out.push(Effect::snapshot(SnapshotOp::Drop { position: incoming.meta.mark.position }));
         }
     }
 
-    /// The snapshot that is all here and not being installed.
+    /// The fully received snapshot, unless its install has begun.
     pub(crate) fn complete(&self) -> Option<&SnapshotMeta> {
         let whole = |i: &&Incoming| i.begun && i.kept == i.meta.bytes && !i.installing;
         self.0.as_ref().filter(whole).map(|incoming| &incoming.meta)
     }
 
-    /// Installs what is complete: from here on the log stands still.
+    /// Starts the install. The log is frozen until it ends.
     pub(crate) fn install<M>(&mut self, out: &mut Effects<M>) {
         if let Some(incoming) = self.0.as_mut() {
             incoming.installing = true;
@@ -385,7 +385,7 @@ impl Receiver {
         }
     }
 
-    /// The state is the snapshot's; whether it is the one that was being installed.
+    /// Ends the install. Returns whether `mark` is the expected snapshot.
     pub(crate) fn installed(&mut self, mark: &SnapshotMark) -> bool {
         self.0.take_if(|incoming| incoming.installing && incoming.meta.mark == *mark).is_some()
     }

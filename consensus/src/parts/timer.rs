@@ -35,7 +35,7 @@ impl ElectionTimer {
         self.at = now.after(cfg.election_min).after(Nanos(extra)).after(cfg.priority_delay());
     }
 
-    /// The silence lasted the shortest timeout already: only what is drawn beyond it is left.
+    /// Skips the minimum timeout, which has already passed, and leaves only the random part.
     #[cfg(feature = "raft")]
     pub(crate) fn skip_min_timeout(&mut self, now: Nanos, cfg: &Config) {
         self.restart(now, cfg);

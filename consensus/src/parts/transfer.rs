@@ -21,7 +21,7 @@ struct Asked {
 }
 
 impl Transfer {
-    /// Begins one; there must be none.
+    /// Begins a transfer. None may be in progress.
     pub(crate) fn begin(&mut self, id: AdminId, target: NodeId, deadline: Nanos) {
         assert!(self.0.is_none(), "one transfer at a time");
         self.0 = Some(Asked { id, target, deadline, told: false });
@@ -36,19 +36,19 @@ impl Transfer {
         self.0.as_ref().map(|asked| asked.deadline)
     }
 
-    /// The target, while it was not told to campaign.
+    /// The target, until it has been asked to campaign.
     pub(crate) fn unnotified_target(&self) -> Option<NodeId> {
         self.0.as_ref().filter(|asked| !asked.told).map(|asked| asked.target)
     }
 
-    /// Notes that the target was told.
+    /// Records that the target was asked to campaign.
     pub(crate) const fn tell(&mut self) {
         if let Some(asked) = self.0.as_mut() {
             asked.told = true;
         }
     }
 
-    /// A leader became known, or this replica stops: how the transfer ended.
+    /// Reports the result once a leader is known or this replica stops.
     pub(crate) fn settle<M>(&mut self, leader: Option<NodeId>, out: &mut Effects<M>) {
         if let Some(Asked { id, target, .. }) = self.0.take() {
             let outcome = if leader == Some(target) { Ok(()) } else { Err(AdminError::Unknown) };
@@ -56,7 +56,7 @@ impl Transfer {
         }
     }
 
-    /// Gives it up at its deadline.
+    /// Fails the transfer at its deadline.
     pub(crate) fn expire<M>(&mut self, now: Nanos, out: &mut Effects<M>) {
         if let Some(Asked { id, .. }) = self.0.take_if(|asked| now >= asked.deadline) {
             out.push(Effect::Admin { id, outcome: Err(AdminError::TimedOut) });

@@ -17,7 +17,7 @@ pub(crate) struct Uncommitted {
 }
 
 impl Uncommitted {
-    /// Makes entries of the proposals, from `next` on, as far as the bound allows; tells each proposer.
+    /// Turns proposals into entries from `next` on, within the limit, and answers each proposer.
     pub(crate) fn admit<M>(
         &mut self,
         proposals: &mut Vec<Proposal>,
@@ -68,7 +68,7 @@ impl Uncommitted {
     }
 }
 
-/// What a stopped replica answers.
+/// Rejects a request to a stopped replica.
 pub(crate) fn refuse_stopped<I, M>(input: Input<I>, out: &mut Effects<M>) {
     match input {
         Input::Propose(mut proposals) => refuse(&mut proposals, &ProposeError::Stopped, out),
@@ -84,7 +84,7 @@ pub(crate) fn refuse_stopped<I, M>(input: Input<I>, out: &mut Effects<M>) {
     }
 }
 
-/// Tells every proposer why it is not served here.
+/// Rejects all the proposals.
 pub(crate) fn refuse<M>(proposals: &mut Vec<Proposal>, error: &ProposeError, out: &mut Effects<M>) {
     for Proposal { id, .. } in proposals.drain(..) {
         let outcome = ProposeOutcome::Rejected(error.clone());

@@ -8,19 +8,19 @@ use triune_storage::{Entry, Epoch, Index, Position};
 
 use crate::{Configuration, RecoverError, SnapshotMark, SnapshotMeta, WireError};
 
-/// The name of one heartbeat round: never used twice, not even by another boot of the same replica.
+/// Identifies a heartbeat round, uniquely across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct RoundId {
     /// [`crate::Config::boot`] of the replica that counts.
     pub boot: u64,
-    /// Its count.
+    /// The round's number within that boot.
     pub count: u64,
 }
 
 /// Epoch, kind, section count and head length: the least an entry takes.
 const ENTRY_BYTES_MIN: usize = 8 + 1 + 2 + 4;
 
-/// What a message without entries or data takes at most, a configuration of few members included.
+/// The size limit of a message without entries or data, including a small configuration.
 pub(crate) const SMALL_BYTES_MAX: usize = 256;
 
 pub(crate) fn put_head(buf: &mut BytesMut, kind: u8, term: Epoch) {
@@ -56,7 +56,7 @@ pub(crate) fn put_entries(buf: &mut BytesMut, entries: &[Entry]) {
     }
 }
 
-/// The length of what [`put_entries`] writes, but for the count.
+/// The length of what [`put_entries`] writes, without the count.
 pub(crate) fn entries_len(entries: &[Entry]) -> usize {
     let entry = |entry: &Entry| ENTRY_BYTES_MIN + 4 * entry.sections.len() + entry.payload_bytes();
     entries.iter().map(entry).sum()
@@ -103,7 +103,7 @@ pub(crate) fn decode_tagged<T>(
     read.map_err(|_| RecoverError::BadState)
 }
 
-/// A reader that checks before it believes.
+/// A bounds-checked reader.
 pub(crate) struct Cursor(Bytes);
 
 impl Cursor {
@@ -179,7 +179,7 @@ impl Cursor {
         Ok(SnapshotMeta { mark, bytes: self.u64()?, crc: self.u32()? })
     }
 
-    /// Entries behind `prev`, in the vector of `spare`.
+    /// Entries after `prev`, in the vector of `spare`.
     pub(crate) fn entries(
         &mut self,
         prev: Position,
@@ -227,7 +227,7 @@ impl Cursor {
     }
 }
 
-/// Numbers near the end of `u64` come from nobody honest and would overflow when counted on.
+/// Rejects numbers near `u64::MAX`, which no correct peer sends and which could overflow.
 fn bounded(n: u64, field: &'static str) -> Result<u64, WireError> {
     if n > u64::MAX / 2 { Err(WireError::Malformed { field }) } else { Ok(n) }
 }

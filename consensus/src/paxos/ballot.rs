@@ -26,12 +26,12 @@ const CONFIG_SHIFT: u32 = RANK_BITS + N_BITS;
 
 const _: () = assert!(CONFIG_SHIFT < 63, "a ballot leaves the top bit free: the wire refuses it");
 
-/// Which configuration a ballot belongs to; that of ballot zero, which nobody used, is 0.
+/// The configuration number of a ballot. 0 for ballot zero.
 pub(super) const fn config_of(ballot: Epoch) -> u64 {
     ballot.0 >> CONFIG_SHIFT
 }
 
-/// Below every ballot that somebody of this configuration can draw.
+/// A ballot below that of any proposer in this configuration.
 pub(super) const fn ground(config: u64) -> Epoch {
     Epoch(config << CONFIG_SHIFT)
 }
@@ -41,8 +41,8 @@ pub(crate) const fn fence(ballot: Epoch) -> Epoch {
     Epoch(ballot.0 | FENCE_RANK)
 }
 
-/// The least ballot of `node` above `above`, drawn in configuration number `config`; `None`: `node` does not vote in it,
-/// or a later configuration has drawn already.
+/// The lowest ballot of `node` above `above` in configuration `config`. `None` if `node` is not a voter, or `above`
+/// belongs to a later configuration.
 pub(super) fn next(voters: &Configuration, config: u64, node: NodeId, above: Epoch) -> Option<Epoch> {
     let rank = voters.voters.iter().position(|voter| *voter == node)? as u64;
     if config_of(above) > config || rank >= FENCE_RANK {
@@ -53,7 +53,7 @@ pub(super) fn next(voters: &Configuration, config: u64, node: NodeId, above: Epo
     Some(Epoch(n << RANK_BITS | rank)).filter(|ballot| config_of(*ballot) == config)
 }
 
-/// A ballot as configuration.n.rank, for people.
+/// Formats a ballot as configuration.n.rank.
 pub(super) fn text(ballot: Epoch) -> String {
     let n = (ballot.0 >> RANK_BITS) & ((1 << N_BITS) - 1);
     format!("{}.{n}.{}", config_of(ballot), ballot.0 & ((1 << RANK_BITS) - 1))

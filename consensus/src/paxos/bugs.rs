@@ -2,7 +2,6 @@
 
 use crate::Config;
 
-/// A bug, where the code asks for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bug {
     PromiseBeforeDurable,

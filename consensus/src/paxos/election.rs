@@ -34,27 +34,26 @@ use crate::{Effects, Role};
 /// Rounds in one shortest election timeout.
 const ROUNDS_PER_TIMEOUT: u64 = 4;
 
-/// What a replica knows of who is there.
+/// The state of ballot leader election.
 #[derive(Clone, Debug)]
 pub(super) struct Connectivity {
-    /// The highest ballot this replica drew. Invariant (P2): never falls; below `elected` after a restart.
+    /// The highest ballot this replica drew. Invariant (P2): never decreases; below `elected` after a restart.
     ballot: Epoch,
     /// A quorum answered lately.
     connected: bool,
-    /// The highest ballot that somebody stood with, as far as known, and since when.
+    /// The highest known candidate ballot, and when it was first seen.
     elected: Epoch,
     elected_at: Nanos,
-    /// Since when nobody leads that a quorum hears. Kept only by who lets others draw first.
+    /// Since when a quorum has had no leader. Used only for the priority delay.
     vacant_since: Option<Nanos>,
     round: u64,
     heard: BTreeMap<NodeId, LastReply>,
-    /// Who is known to know the configuration in force.
+    /// The peers that are known to have the active configuration.
     knows: BTreeSet<NodeId>,
     /// The next round.
     at: Nanos,
 }
 
-/// What a voter last answered.
 #[derive(Clone, Copy, Debug)]
 struct LastReply {
     at: Nanos,
@@ -90,14 +89,14 @@ impl Connectivity {
         self.connected
     }
 
-    /// Somebody stands with this ballot: it is given some time.
+    /// Records a candidate's ballot, which then gets time to win.
     pub(super) fn note_elected(&mut self, ballot: Epoch, now: Nanos) {
         if ballot > self.elected {
             (self.elected, self.elected_at) = (ballot, now);
         }
     }
 
-    /// Somebody leads; or stands in vain, with a ballot too low, and will draw a higher one: others are let draw first anew.
+    /// Restarts the priority delay, because there is a leader or a candidate that will retry.
     pub(super) const fn wait_again(&mut self) {
         self.vacant_since = None;
     }
@@ -110,7 +109,7 @@ impl Connectivity {
         self.knows.insert(node);
     }
 
-    /// A configuration began, that nobody is known to know.
+    /// Call when a new configuration begins.
     pub(super) fn forget_knows(&mut self) {
         self.knows.clear();
     }
@@ -148,26 +147,26 @@ impl Paxos {
         Nanos(self.cfg.election_min.0 / ROUNDS_PER_TIMEOUT).max(self.cfg.heartbeat)
     }
 
-    /// The first round is at once where nobody else votes.
+    /// Schedules the first round, immediately for a sole voter.
     pub(super) fn begin_beats(&mut self) {
         let alone = self.is_quorum(|node| node == self.cfg.node);
         let first = if alone { self.now } else { self.now.after(self.beat()) };
         self.connectivity.at = first.max(if alone { self.no_promise_before } else { Nanos::ZERO });
     }
 
-    /// Whether this replica may lead: a voter of the configuration in force that holds what it held.
+    /// Whether this replica is a voter with an intact log.
     pub(super) fn may_campaign(&self) -> bool {
         let whole = !self.amnesia && self.repair.is_none();
         self.config().voters.contains(&self.cfg.node) && whole && !self.receiver.is_installing()
     }
 
-    /// Whether those for whom `has` holds are enough for both phases: connected to fewer, a leader could be elected and
+    /// Whether the nodes that satisfy `has` are a quorum for both phases. With fewer, a leader could be elected but
     /// decide nothing.
     fn is_quorum(&self, has: impl Fn(NodeId) -> bool) -> bool {
         self.config().is_election_quorum(&has) && self.config().is_commit_quorum(&has)
     }
 
-    /// Whether a leader was heard so recently that no other is helped into office.
+    /// Whether a recent message from a leader prevents voting for another.
     pub(super) fn is_led(&self) -> bool {
         self.role == Role::Leader
             || self.now < self.no_promise_before
@@ -179,7 +178,7 @@ impl Paxos {
         self.check_leader(out);
         assert!(
             self.connectivity.connected || self.role == Role::Follower,
-            "P7: it leads or stands, and hears no quorum"
+            "P7: a leader or candidate is not quorum-connected"
         );
         self.announce_stop_sign(out);
         self.connectivity.round += 1;
@@ -199,14 +198,14 @@ impl Paxos {
     }
 
     pub(super) fn on_beat_reply(&mut self, from: NodeId, round: RoundId, ballot: Epoch, connected: bool, led: bool) {
-        // An answer to what was asked longer ago says little of now.
+        // Ignore replies to old rounds.
         let lately = round.boot == self.cfg.boot && round.count + ROUNDS_PER_TIMEOUT > self.connectivity.round;
         if lately && self.config().is_voter(from) {
             self.connectivity.heard.insert(from, LastReply { at: self.now, ballot, connected, led });
         }
     }
 
-    /// `checkLeader`: what the answers of the last rounds say.
+    /// The paper's `checkLeader`: acts on the recent replies.
     fn check_leader(&mut self, out: &mut Effects<PaxosMsg>) {
         let (me, now, timeout) = (self.cfg.node, self.now, self.cfg.election_min);
         let answered = |node: NodeId| self.connectivity.answered(node, now, timeout);
@@ -243,7 +242,7 @@ impl Paxos {
         explain::log_problem(self.amnesia, self.repair.is_some(), self.receiver.is_installing())
     }
 
-    /// Not connected to a quorum: it leads nobody, and forgets whom it no longer hears.
+    /// Steps down, or forgets a silent leader, after losing the quorum.
     fn lose_quorum(&mut self, out: &mut Effects<PaxosMsg>) {
         self.connectivity.wait_again();
         if self.role != Role::Follower {
@@ -275,7 +274,7 @@ impl Paxos {
         let best = others.unwrap_or_default().max(self.connectivity.ballot);
         if best > self.connectivity.elected.max(self.promised) {
             let own = best == self.connectivity.ballot;
-            // One drawn for an election that another won is as good as drawn now.
+            // The priority delay also applies to a ballot left from a lost election.
             if own && self.defers() {
                 return;
             }
@@ -286,23 +285,23 @@ impl Paxos {
             }
         } else if now.since(self.connectivity.elected_at) >= Nanos(timeout.0 / 2) && !self.defers() {
             if ballot::config_of(self.connectivity.elected) > self.config_number() {
-                // Who stood in a configuration unknown here would have taught it by now. It may have lost it.
+                // A candidate from an unknown configuration would have handed it over by now. It may have lost it.
                 self.connectivity.elected = self.promised;
             }
-            // Alone, nobody's ballot has to be waited for.
+            // A sole voter need not wait for other ballots.
             if self.draw() && self.config().is_election_quorum(|node| node == me) {
                 self.become_candidate(false, false, out);
             }
         }
     }
 
-    /// Whether those that are wished for more may still draw first.
+    /// Whether this replica still waits for those with a higher priority.
     fn defers(&mut self) -> bool {
         let (now, priority_delay) = (self.now, self.cfg.priority_delay());
         priority_delay > Nanos::ZERO && now.since(*self.connectivity.vacant_since.get_or_insert(now)) < priority_delay
     }
 
-    /// Draws a ballot above all that were promised or elected here; whether it may.
+    /// Picks a ballot above all known ones. Returns false if it cannot.
     pub(super) fn draw(&mut self) -> bool {
         let above = self.promised.max(self.connectivity.elected).max(self.connectivity.ballot);
         match ballot::next(self.config(), self.config_number(), self.cfg.node, above) {

@@ -1,4 +1,4 @@
-//! What decides a Paxos replica's next step, and what tells its messages and its hard state apart, for exhaustive search.
+//! Hashes Paxos replicas, messages and hard states for exhaustive search.
 
 #[cfg(feature = "check")]
 use bytes::Bytes;
@@ -53,7 +53,7 @@ impl Hashed for Paxos {
         hash.write(*accepted_write);
         hash.number(*role as u64);
         hash.option(*leader, StateHash::node);
-        // Longer ago than the silence lasts is as good as never.
+        // An expired leader contact is equivalent to none.
         let heard = leader_heard.filter(|(_, at)| hash.since(*at) < cfg.election_min);
         hash.option(heard, |hash, (node, at)| {
             hash.node(node);
@@ -206,7 +206,7 @@ impl Hashed for PaxosMsg {
     }
 }
 
-/// Adds a hard state of Paxos'.
+/// Hashes an encoded hard state.
 #[cfg(feature = "check")]
 pub(crate) fn hash_hard_state(state: &Bytes, hash: &mut StateHash<'_>) {
     match HardState::decode(state.clone()) {

@@ -1,4 +1,4 @@
-//! Phase 2, the acceptor and learner (Sequence Paxos, Accept): what is accepted, what is known decided, what is applied.
+//! Phase 2 at the acceptor and learner (Sequence Paxos, Accept).
 //!
 //! ```text
 //!   Accept(b, synced, prev, entries, decided)
@@ -11,8 +11,8 @@
 //! 1. (P1) Nothing is accepted below the ballot promised.
 //! 2. Acknowledged entries are durable here. The ballot is durably accepted before an undecided entry at or after `synced`
 //!    is acknowledged, and before any entry of that ballot is, unless a snapshot covers it.
-//! 3. (P5) Only an undecided suffix is cut.
-//! 4. Late, repeated and reordered messages change nothing; so links may lose, and sessions are only a hint.
+//! 3. (P5) Only an undecided suffix is truncated.
+//! 4. Late, repeated and reordered messages are harmless. Links may lose messages, and sessions are only a hint.
 
 use triune_storage::{Entry, Epoch, Index, Position};
 use triune_transport::{Channel, NodeId};
@@ -25,8 +25,8 @@ use crate::parts::{Fetched, Progress, Repair, RoundId, release};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Role};
 
 impl Paxos {
-    /// A message that only a leader sends: follows it, unless a higher ballot is promised or this replica must not
-    /// confirm anything.
+    /// Follows the sender of a leader message. Returns false if it is deposed, or this replica has lost acknowledged
+    /// entries.
     pub(super) fn hear_leader(
         &mut self,
         from: NodeId,
@@ -56,8 +56,8 @@ impl Paxos {
         !self.amnesia
     }
 
-    /// A leader was heard: no other is helped into office for a while, not after a restart either, whatever that brings
-    /// in other settings.
+    /// Durably records how long this replica withholds its vote, so that a restart with other settings keeps the
+    /// promise.
     pub(super) fn promise_silence(&mut self) {
         if self.silence < self.cfg.election_min {
             self.silence = self.cfg.election_min;
@@ -77,7 +77,7 @@ impl Paxos {
         if !self.hear_leader(from, ballot, matched, out) {
             return;
         }
-        // At most `matched`, up to which the two logs are known equal; of a damaged log, what is left of it.
+        // The logs are known to match only up to `matched`, and a damaged log may be shorter.
         if decided <= matched && !self.receiver.is_installing() {
             self.decide_to(decided.min(self.log.last().index), out);
         }
@@ -92,7 +92,7 @@ impl Paxos {
             return;
         }
         if prev.index < self.decided {
-            // Late or repeated: what is decided here the leader has too.
+            // A late or repeated message. The leader has every entry decided here.
             self.confirm_decided(from, ballot, out);
             return;
         }
@@ -117,7 +117,7 @@ impl Paxos {
         self.continue_repair(out);
     }
 
-    /// Entries follow a place that is not in this log: says where the two may agree.
+    /// Rejects an append whose previous position is missing, with a hint where the logs may agree.
     fn reject(&mut self, from: NodeId, ballot: Epoch, prev: Position, out: &mut Effects<PaxosMsg>) {
         if self.repair.is_some() {
             self.repair_after_mismatch(prev, out);
@@ -128,7 +128,7 @@ impl Paxos {
         self.send(from, Channel::Log, PaxosMsg::Accepted { ballot, outcome }, self.after_hard(), out);
     }
 
-    /// Appends what is new, cutting what conflicts; whether the entries were sound.
+    /// Appends new entries, truncating any conflict. Returns whether they were valid.
     pub(super) fn take_entries(&mut self, mut entries: Vec<Entry>) -> bool {
         let sound = |entry: &Entry| {
             entry.kind != EntryKind::Config as u8
@@ -145,7 +145,7 @@ impl Paxos {
         self.cut_behind(first.prev());
         entries.drain(..new);
         entries.iter().for_each(|entry| self.append_to_log(entry.clone()));
-        // The message's own vector becomes the write's.
+        // Reuse the message's vector for the write.
         if self.batch.entries.is_empty() {
             self.batch.entries = entries;
         } else {
@@ -155,7 +155,7 @@ impl Paxos {
         true
     }
 
-    /// Cuts what stands behind `upto`, if anything does.
+    /// Truncates the log after `upto`.
     pub(super) fn cut_behind(&mut self, upto: Index) {
         if upto >= self.log.last().index {
             return;
@@ -187,8 +187,7 @@ impl Paxos {
         self.confirm_to(leader, ballot, self.decided, out);
     }
 
-    /// Tells the leader that everything ≤ `index` is accepted, as soon as that is durable. Nothing, while the log is
-    /// damaged.
+    /// Acknowledges everything ≤ `index` once it is durable. Does nothing during a repair.
     fn confirm_to(&self, leader: NodeId, ballot: Epoch, index: Index, out: &mut Effects<PaxosMsg>) {
         if self.repair.is_some() {
             return;
@@ -221,7 +220,7 @@ impl Paxos {
         }
     }
 
-    /// Entries came from our disk: to be applied, for a peer, or for one that takes over what it lacks.
+    /// Routes fetched entries to the state machine, a follower or a candidate.
     pub(super) fn on_entries(&mut self, req: FetchId, entries: Option<Vec<Entry>>, out: &mut Effects<PaxosMsg>) {
         let ungated = self.has(Bug::ApplyBeforeDurable);
         let log = (&self.log, &self.io, self.decided);
@@ -256,7 +255,7 @@ impl Paxos {
         release(&mut self.log, &mut self.configs, target, out);
     }
 
-    /// The same on a full disk.
+    /// Releases more of the log, because the disk is full.
     pub(super) fn on_squeeze(&mut self, upto: Index, out: &mut Effects<PaxosMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
@@ -265,7 +264,7 @@ impl Paxos {
         release(&mut self.log, &mut self.configs, target, out);
     }
 
-    /// Whether it answered a question of the last rounds.
+    /// Whether `node` answered a recent election round.
     pub(super) fn hears(&self, node: NodeId) -> bool {
         self.connectivity.hears(node, self.now, self.cfg.election_min)
     }

@@ -4,8 +4,8 @@
 //! ballot   … c.n.r (promised, perhaps to who is lost) │ (c+1).0.1     │ (c+2).0.0
 //!            all that was accepted, decided now       │ the stop-sign │ the ground of the configuration {node}
 //! ```
-//! 1. The stop-sign's ballot is above all that were ever promised here, and nobody can have drawn it: those drawn have
-//!    n ≥ 1. It belongs to the configuration after c, since the log may end with an undecided stop-sign of c (α = 0).
+//! 1. The stop-sign's ballot is above all that were ever promised here, and it is unused, because proposers use n ≥ 1.
+//!    It belongs to the configuration after c, since the log may end with an undecided stop-sign of c (α = 0).
 //! 2. The same write decides the stop-sign, so the node has promised and accepted the next ground ballot (P4). At
 //!    startup it campaigns with the first ballot above that.
 
@@ -28,7 +28,7 @@ pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: 
     };
     force(group, from, node, context, known, |at, configs| {
         let ground = ballot::ground(ballot::config_of(at.epoch) + 1);
-        // Whom the old disk promised its silence is of the cluster that ended.
+        // Promises to the old cluster's leader no longer apply.
         HardState { promised: ground, accepted: ground, decided: at.index, configs, ..HardState::default() }.encode()
     })
 }
@@ -46,7 +46,7 @@ mod tests {
     const GROUP: GroupId = GroupId(3);
     const NEW: NodeId = NodeId(77);
 
-    /// A ballot by what it consists of.
+    /// Builds a ballot from its parts.
     fn drawn(config: u64, n: u64, rank: u64) -> Epoch {
         Epoch(ballot::ground(config).0 | n << 8 | rank)
     }
@@ -95,7 +95,7 @@ mod tests {
         assert_eq!(entry, ConfigEntry { config: Configuration::of([NEW]), context: Bytes::from_static(b"why") });
         let state = HardState::decode(batch.state.unwrap()).unwrap();
         assert_eq!((state.promised, state.accepted), (ballot::ground(3), ballot::ground(3)));
-        assert_eq!((state.decided, state.silence), (Index(10), Nanos::ZERO), "it owes nobody its silence");
+        assert_eq!((state.decided, state.silence), (Index(10), Nanos::ZERO), "old lease promises are dropped");
     }
 
     #[test]

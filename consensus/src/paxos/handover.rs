@@ -33,7 +33,7 @@ use super::{Paxos, ballot, prepare::SuffixFetch, wire::PaxosMsg};
 use crate::parts::{Progress, SendContext, Snapshots, StateHash};
 use crate::{Effect, Effects, Role};
 
-/// Those who are handed a snapshot by one that does not lead.
+/// Snapshot transfers from a replica that does not lead.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SnapshotHandover {
     pub(super) recipients: BTreeMap<NodeId, Progress>,
@@ -49,13 +49,14 @@ impl SnapshotHandover {
 }
 
 impl Paxos {
-    /// The newest place here that is known to end a configuration: whoever holds it has all before it decided.
+    /// The position of the last decided stop-sign, or the log's base if it was released. Everything up to it is
+    /// decided.
     pub(super) fn stopped(&self) -> Position {
         let index = self.configs.at(self.decided).0;
         self.log.position_at(index).unwrap_or(self.log.base())
     }
 
-    /// Somebody ended a configuration at `stopped`; whether that is news here.
+    /// Handles a peer's stop-sign position. Returns whether it is ahead of what is decided here.
     pub(super) fn learn_stopped(&mut self, from: NodeId, stopped: Position, out: &mut Effects<PaxosMsg>) -> bool {
         if stopped.index <= self.decided || self.receiver.is_installing() || self.amnesia {
             return false;
@@ -74,7 +75,7 @@ impl Paxos {
         true
     }
 
-    /// A round passed: who does not vote in the configuration it knows tells those who do, while nobody leads them.
+    /// A non-voter without a leader announces its configuration to the voters in each round.
     pub(super) fn announce_stop_sign(&self, out: &mut Effects<PaxosMsg>) {
         let config = self.config();
         let knows = |node: NodeId| self.connectivity.knows(node);
@@ -86,7 +87,7 @@ impl Paxos {
         }
     }
 
-    /// Somebody said where its configuration began. One that does not vote wants to hear that it is known.
+    /// Records that a peer knows the configuration, and acknowledges a non-voter's announcement.
     pub(super) fn note_stopped(&mut self, from: NodeId, stopped: Position, out: &mut Effects<PaxosMsg>) {
         let own = self.stopped().index;
         if stopped.index >= own {
@@ -103,7 +104,7 @@ impl Paxos {
         self.send(to, Channel::Log, PaxosMsg::Missing { after }, IoSeq::NONE, out);
     }
 
-    /// Somebody lacks what is decided behind `after`.
+    /// Sends a peer the decided entries after `after`.
     pub(super) fn on_missing(&mut self, from: NodeId, after: Position, out: &mut Effects<PaxosMsg>) {
         if after.index < self.log.base().index {
             self.start_snapshot_handover(from, after.index);
@@ -141,14 +142,14 @@ impl Paxos {
         }
     }
 
-    /// Moves the snapshots on that are handed over here.
+    /// Advances the snapshot handovers.
     pub(super) fn drive_snapshot_handover(&mut self, out: &mut Effects<PaxosMsg>) {
         let Some(mut snapshot_handover) = self.snapshot_handover.take() else {
             return;
         };
         let (base, now, timeout) = (self.log.base().index, self.now, self.cfg.election_max);
         let SnapshotHandover { recipients, snapshots } = &mut *snapshot_handover;
-        // Leading, it serves them as a leader does.
+        // A leader sends snapshots through normal replication.
         recipients.retain(|_, recipient| self.lead.is_none() && now.since(recipient.heard_at) < timeout);
         if recipients.is_empty() {
             let SnapshotHandover { snapshots, .. } = *snapshot_handover;
@@ -178,7 +179,7 @@ impl Paxos {
         self.send(to, Channel::Log, msg, after, out);
     }
 
-    /// Decided entries came, whoever sends them.
+    /// Handles decided entries from any peer.
     pub(super) fn on_decided(
         &mut self,
         from: NodeId,
@@ -190,7 +191,7 @@ impl Paxos {
         let Some(last) = entries.last().map(|entry| entry.position) else {
             return;
         };
-        // A leader knows all its predecessors decided; a candidate named the log it has.
+        // A leader already has all decided entries, and a candidate's log must not change.
         if self.role != Role::Follower || self.receiver.is_installing() || self.amnesia {
             return;
         }
@@ -198,7 +199,7 @@ impl Paxos {
             return;
         }
         let last_before = self.log.last().index;
-        // Known decided and part of the message already: that much is skipped.
+        // Entries that are already in the log are skipped.
         if !self.take_entries(entries) {
             return;
         }

@@ -14,19 +14,19 @@ use crate::{Configuration, RecoverError, WireError};
 /// Names Paxos in a data directory.
 pub(crate) const PROTOCOL_TAG: u8 = 2;
 const VERSION: u8 = 1;
-/// Written while a log is repaired, and only then: a program that does not know of repair must not take it for whole.
+/// Written only during a repair, so that a version without repair does not treat the log as intact.
 const VERSION_REPAIRING: u8 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct HardState {
     pub(super) promised: Epoch,
-    /// The ballot whose whole log, as its leader took it over, is accepted here. Of the log, not of an entry.
+    /// The ballot whose adopted log this replica has accepted in full.
     pub(super) accepted: Epoch,
-    /// A hint: what was known decided when this was written. Exact at a stop-sign.
+    /// A lower bound on the decided index. Exact at a stop-sign.
     pub(super) decided: Index,
-    /// The longest silence it may still owe a leader after a restart.
+    /// How long to withhold votes after a restart, to protect a leader's lease.
     pub(super) silence: Nanos,
-    /// Up to here the log was held before it was damaged; 0: it is whole.
+    /// The repair target: the last index before the damage, or 0 if the log is intact.
     pub(super) repair: Index,
     pub(super) configs: Vec<(Index, Configuration)>,
 }
@@ -52,7 +52,7 @@ impl HardState {
         decode_tagged(PROTOCOL_TAG, bytes, Self::decode_body)
     }
 
-    /// What follows the tag.
+    /// Decodes the bytes after the protocol tag.
     fn decode_body(cursor: &mut Cursor) -> Result<Self, WireError> {
         let version = cursor.u8()?;
         if ![VERSION, VERSION_REPAIRING].contains(&version) {

@@ -1,4 +1,4 @@
-//! Phase 2, the proposer (Sequence Paxos, Accept): what it proposes, what each acceptor holds, and what is decided.
+//! Phase 2 at the proposer (Sequence Paxos, Accept).
 //!
 //! ```text
 //!        decided            synced               last
@@ -6,7 +6,7 @@
 //!          │ taken over in 1  │ proposed since     │
 //!            `AcceptSync`       `Accept`
 //! ```
-//! 1. The leader only appends; its own accept runs beside the sends and counts when durable.
+//! 1. The leader only appends; its own accept runs in parallel with the sends and counts when durable.
 //! 2. (P5) Acknowledgements below `synced` decide nothing. Entries of older ballots are decided only when a quorum has
 //!    the whole adopted log and has thereby accepted this ballot.
 //! 3. (P6) Nothing is proposed after an undecided stop-sign. Proposals wait in a bounded queue.
@@ -20,17 +20,16 @@ use super::{AcceptOutcome, Bug, Paxos, wire::Accept, wire::PaxosMsg};
 use crate::parts::{Progress, RoundId, Rounds, Snapshots, State, StateHash, Uncommitted, refuse};
 use crate::{AdminError, Effect, Effects, EntryKind, Proposal, ProposeError, Role};
 
-/// What only a leader has.
 #[derive(Clone, Debug)]
 pub(super) struct Leader {
-    /// Everybody it replicates to; never itself.
+    /// All other replicas.
     pub(super) peers: BTreeMap<NodeId, Progress>,
-    /// The end of the log it took over.
+    /// The end of the adopted log.
     pub(super) synced: Index,
     pub(super) heartbeat_at: Nanos,
     pub(super) rounds: Rounds,
     pub(super) uncommitted: Uncommitted,
-    /// A `Lead` left in this ballot: it has no lease any more.
+    /// `Lead` was sent in this ballot, which ends the lease.
     pub(super) lease_void: bool,
     pub(super) snapshots: Snapshots,
 }
@@ -47,7 +46,7 @@ impl Leader {
     }
 }
 
-/// Proposals that cannot be put into the log yet, since phase 1 or a stop-sign is not through.
+/// Proposals that wait for phase 1 or a stop-sign.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Held {
     proposals: VecDeque<Proposal>,
@@ -60,7 +59,7 @@ impl Held {
         self.proposals.is_empty()
     }
 
-    /// Keeps what fits; the rest is told to try again.
+    /// Queues the proposals that fit, and rejects the rest as busy.
     fn hold(&mut self, proposals: &mut Vec<Proposal>, bytes_max: usize, out: &mut Effects<PaxosMsg>) {
         let fits = |held: usize, more: usize| held == 0 || held + more <= bytes_max;
         let mut kept = 0;
@@ -81,7 +80,7 @@ impl Held {
         self.bytes = 0;
     }
 
-    /// The leadership is over: they were never put into a log.
+    /// Rejects the held proposals when the leadership ends. They are in no log.
     pub(super) fn refuse(&mut self, leader: Option<NodeId>, out: &mut Effects<PaxosMsg>) {
         if !self.is_empty() {
             let mut proposals = out.spare_proposals();
@@ -105,7 +104,7 @@ fn payload(proposal: &Proposal) -> usize {
 }
 
 impl Paxos {
-    /// Leads with the ballot a quorum promised: accepts itself what it took over, and says so.
+    /// Becomes leader after phase 1, and accepts the adopted log.
     pub(super) fn become_leader(&mut self, out: &mut Effects<PaxosMsg>) {
         assert_eq!(self.role, Role::Candidate, "only a candidate becomes leader");
         let Some(prepare) = self.prepare.take() else {
@@ -132,7 +131,7 @@ impl Paxos {
                 peer.probe(agreed.next());
             }
         }
-        // Its own stop-sign may have been cut by a log that it took over.
+        // The adopted log may have replaced its own stop-sign.
         let lost = |at: Index| self.configs.iter().all(|(index, _)| *index != at) && at > self.decided;
         if let Some((id, _)) = self.change.take_if(|(_, at)| lost(*at)) {
             out.push(Effect::Admin { id, outcome: Err(AdminError::Unknown) });
@@ -144,12 +143,12 @@ impl Paxos {
         self.release_held(out);
     }
 
-    /// Whether this leader knows all that is decided: what it took over is.
+    /// Whether the adopted log is decided, so that this leader knows all decisions.
     pub(super) fn is_ready(&self) -> bool {
         self.lead.as_ref().is_some_and(|lead| self.decided >= lead.synced)
     }
 
-    /// Whether a stop-sign stands in the log that is not decided.
+    /// Whether the log contains an undecided stop-sign.
     pub(super) fn is_stopping(&self) -> bool {
         self.configs.latest().0 > self.decided && !self.has(Bug::ProposeBehindStopSign)
     }
@@ -182,7 +181,7 @@ impl Paxos {
         }
     }
 
-    /// Proposes what waited.
+    /// Proposes the held proposals.
     pub(super) fn release_held(&mut self, out: &mut Effects<PaxosMsg>) {
         if self.role == Role::Leader && !self.is_stopping() && !self.held.is_empty() {
             let mut proposals = out.spare_proposals();
@@ -208,7 +207,7 @@ impl Paxos {
         }
     }
 
-    /// Sends every peer what it lacks and its window allows, and what is decided if it may not know it.
+    /// Sends each peer missing entries within its window, and any new decided index.
     pub(super) fn replicate(&mut self, out: &mut Effects<PaxosMsg>) {
         let Some(mut lead) = self.lead.take() else {
             return;
@@ -231,7 +230,7 @@ impl Paxos {
         self.lead = Some(lead);
     }
 
-    /// A peer that lacks nothing has still to accept the ballot: an `AcceptSync` without entries.
+    /// Sends an empty `AcceptSync`, because an up-to-date peer must still accept the ballot.
     fn sync_empty(&self, node: NodeId, peer: &mut Progress, synced: Index, out: &mut Effects<PaxosMsg>) {
         if peer.state == State::Probe
             && peer.may_send(&self.cfg)
@@ -284,7 +283,7 @@ impl Paxos {
         for (&to, peer) in &lead.peers {
             let decided = decided.min(peer.matched);
             let msg = PaxosMsg::Heartbeat { ballot, decided, matched: peer.matched, round };
-            // The ballot was promised durably here before anybody else promised it.
+            // This replica's promise was durable before any other.
             out.push(Effect::Send { to, channel: Channel::Heartbeat, msg, after: IoSeq::NONE });
         }
     }
@@ -309,7 +308,7 @@ impl Paxos {
         self.confirm_reads(out);
     }
 
-    /// What an acceptor confirms of this ballot.
+    /// Returns a peer's progress if this replica leads in `ballot`.
     fn peer_of_ballot(&mut self, from: NodeId, ballot: Epoch) -> Option<&mut Progress> {
         let current = ballot == self.promised || self.has(Bug::StaleAccepted);
         self.lead.as_mut().filter(|_| current).and_then(|lead| lead.peers.get_mut(&from))
@@ -332,7 +331,7 @@ impl Paxos {
         }
     }
 
-    /// Decides what a quorum has accepted in this ballot, and what follows from it.
+    /// Decides the entries that a quorum has accepted in this ballot.
     pub(super) fn advance_decided(&mut self, out: &mut Effects<PaxosMsg>) {
         while self.role == Role::Leader && self.decided < self.log.last().index {
             let Some(lead) = self.lead.as_ref() else {
@@ -362,7 +361,7 @@ impl Paxos {
         if self.io.durable() >= self.accepted_write { self.io.durable_last() } else { Index::ZERO }
     }
 
-    /// A new run of frames: what was in flight on the old one may be lost (the paper's `PrepareReq`).
+    /// A link has reconnected, so frames in flight may be lost (the paper's `PrepareReq`).
     pub(super) fn on_link(&mut self, peer: NodeId, up: bool) {
         let progress = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&peer));
         if let Some(progress) = progress.filter(|progress| up && progress.state != State::Snapshot) {

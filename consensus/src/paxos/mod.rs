@@ -4,8 +4,8 @@
 //!
 //! | file | role | decides | source |
 //! |--|--|--|--|
-//! | `ballot` | | who may use which number | *Paxos Made Simple* 2.2 |
-//! | `election` | everybody | who is quorum-connected and should lead | Omni-Paxos 5 |
+//! | `ballot` | | ballot numbering | *Paxos Made Simple* 2.2 |
+//! | `election` | everybody | which quorum-connected replica leads | Omni-Paxos 5 |
 //! | `prepare` | proposer, acceptor | phase 1: which log the new leader takes over | Sequence Paxos, Prepare |
 //! | `leader` | proposer | phase 2: what is accepted where, and so decided | Sequence Paxos, Accept |
 //! | `follower` | acceptor, learner | what it accepts, what it knows decided | |
@@ -49,7 +49,7 @@
 //! 6. (P6) Nothing is proposed after an undecided stop-sign (α = 0).
 //! 7. (P7) Only a quorum-connected replica leads.
 //! 8. (G12) A replica with a damaged log does not promise or acknowledge until it is repaired.
-//! 9. At most one `Persist` a step. `base ≤ applied ≤ handed ≤ decided ≤ last`.
+//! 9. At most one `Persist` per step. `base ≤ applied ≤ handed ≤ decided ≤ last`.
 
 mod ballot;
 mod bugs;
@@ -101,20 +101,20 @@ use crate::{
 pub struct Paxos {
     cfg: Config,
     now: Nanos,
-    /// Invariant (P1): never falls, also across a restart.
+    /// Invariant (P1): never decreases, also across a restart.
     promised: Epoch,
-    /// Invariant: ≤ `promised`; the log is a prefix of that ballot's, and no shorter than what its leader took over.
+    /// Invariant: ≤ `promised`; the log is a prefix of that ballot's, and no shorter than what its leader adopted.
     accepted: Epoch,
     /// The write that makes `accepted` durable.
     accepted_write: IoSeq,
     role: Role,
-    /// Who leads with the promised ballot, once heard.
+    /// The leader of the promised ballot, once known.
     leader: Option<NodeId>,
-    /// Which leader was last heard, and when: the promise of silence to it outlives the ballot.
+    /// The last leader contact. The promise not to vote outlasts that leader's epoch.
     leader_heard: Option<(NodeId, Nanos)>,
-    /// A restarted replica does not know whom it promised its silence: it keeps it towards all.
+    /// After a restart the last leader is unknown, so no candidate gets a vote before this time.
     no_promise_before: Nanos,
-    /// The longest silence it may owe a leader. Invariant: durable before a leader is told of it.
+    /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
     silence: Nanos,
     connectivity: Connectivity,
     log: Log,
@@ -125,25 +125,25 @@ pub struct Paxos {
     batch: Batch,
     fetches: Fetches,
     prepare: Option<Box<Preparing>>,
-    /// A candidate whose takeover of our log waits for our disk.
+    /// A peer that waits for entries from our disk.
     recipient: Option<SuffixFetch>,
     lead: Option<Box<Leader>>,
-    /// Who is handed a snapshot though this replica does not lead.
+    /// Snapshots that this replica sends without leading.
     snapshot_handover: Option<Box<SnapshotHandover>>,
-    /// Who sends the snapshot being received, and in which ballot; zero: it is handed over.
+    /// The sender and ballot of the incoming snapshot. Ballot zero marks a handover.
     source: Option<(NodeId, Epoch)>,
     /// Proposals that wait for phase 1, or for a stop-sign.
     held: Held,
-    /// The change under way, and where its stop-sign stands.
+    /// The change in progress, and the index of its stop-sign.
     change: Option<(AdminId, Index)>,
     reads: Reads,
     transfer: Transfer,
     receiver: Receiver,
-    /// What the log held is not all there: nothing is promised or confirmed.
+    /// Set while the log is damaged. The replica then neither votes nor acknowledges.
     repair: Option<Repair>,
-    /// A write failed: nothing more is said.
+    /// A write failed, so the replica sends nothing more.
     stopped: bool,
-    /// The leader knows of entries this disk no longer holds: nothing more is promised or accepted.
+    /// The disk lost acknowledged entries, so the replica no longer votes or acknowledges.
     amnesia: bool,
     reported_role: RoleChange,
 }
@@ -270,8 +270,8 @@ impl Protocol for Paxos {
         };
         let repair = Repair::found(lost, state.repair, log.last().index);
         if let Some((first, last)) = lost {
-            // What was decided last, and that a configuration began with it, nobody else need know whose quorums all need
-            // this replica.
+            // If every quorum needs this replica, no peer may know its last decision or a configuration that began
+            // there.
             let known = first.max(state.decided.max(applied)).prev();
             let needs = |config: &Configuration| {
                 config.is_voter(cfg.node) && !config.is_election_quorum(|node| node != cfg.node)
@@ -279,7 +279,7 @@ impl Protocol for Paxos {
             if configs.since(known).any(needs) {
                 return Err(RecoverError::Faulty { first, last });
             }
-            // Those at and behind the damage come again with what replaces it.
+            // Configurations from the damage on are restored by the repair.
             configs.truncate_damaged(first)?;
         }
         if configs.latest().0 > log.last().index {
@@ -498,7 +498,6 @@ impl Paxos {
         self.send_context().send_after(to, channel, msg, after, out);
     }
 
-    /// With what it speaks now.
     const fn send_context(&self) -> SendContext<'_> {
         SendContext { cfg: &self.cfg, now: self.now, epoch: self.promised, after: self.after_hard() }
     }
@@ -508,7 +507,7 @@ impl Paxos {
         self.io.after_hard(&self.batch)
     }
 
-    /// Follows: the ballot promised is at least ours. What a leader or candidate was about is over.
+    /// Becomes a follower in a ballot at least as high as ours, ending any campaign or leadership.
     fn become_follower(&mut self, promised: Epoch, leader: Option<NodeId>, out: &mut Effects<PaxosMsg>) {
         if promised > self.promised && self.role != Role::Follower {
             tracing::debug!(role = ?self.role, ballot = ?promised, ?leader, "stepping down: a peer has a higher ballot");
@@ -534,7 +533,7 @@ impl Paxos {
         }
     }
 
-    /// Promises a ballot (1b). Whose leader is not known yet.
+    /// Promises a ballot (1b). Its leader is not known yet.
     fn promise(&mut self, ballot: Epoch) {
         assert!(ballot >= self.promised, "P1: promises never go back");
         if ballot > self.promised {
@@ -545,7 +544,7 @@ impl Paxos {
         self.connectivity.note_elected(ballot, self.now);
     }
 
-    /// Has accepted the whole log that a ballot's leader took over.
+    /// Records that this log contains everything that the ballot's leader adopted.
     fn accept_log(&mut self, ballot: Epoch) {
         assert!(ballot <= self.promised, "P1: accepted above what was promised");
         if self.accepted < ballot {
@@ -606,13 +605,13 @@ impl Paxos {
             assert_eq!(*index, self.log.last().index, "P6: an entry behind an undecided stop-sign");
         }
         if self.role == Role::Leader {
-            assert_eq!(self.leader, Some(self.cfg.node), "a leader follows nobody");
+            assert_eq!(self.leader, Some(self.cfg.node), "a leader must name itself as leader");
             assert_eq!(self.accepted, self.promised, "a leader accepted what it took over");
             assert_eq!(self.promised, self.connectivity.ballot(), "P2: a leader leads with its own ballot");
             assert!(!self.receiver.is_installing(), "a leader installs no snapshot");
         }
         if let Some(repair) = &self.repair {
-            assert_eq!(self.role, Role::Follower, "G12: a replica whose log is damaged stands or leads");
+            assert_eq!(self.role, Role::Follower, "G12: a replica with a damaged log campaigns or leads");
             assert!(self.log.last().index < repair.upto(), "a log that is whole is still being repaired");
         }
         if self.role == Role::Candidate {
@@ -650,7 +649,7 @@ impl Paxos {
         (*index, config)
     }
 
-    /// The configuration whose quorums decide the entry at `index`: a stop-sign's is the one that it ends.
+    /// The configuration whose quorums decide the entry at `index`: for a stop-sign, the configuration that it ends.
     pub fn configuration_before(&self, index: Index) -> &Configuration {
         &self.configs.at(index.prev()).1
     }

@@ -1,5 +1,5 @@
-//! Phase 1 (*Paxos Made Simple* 2.2; Sequence Paxos, Prepare): the proposer asks for promises and takes the best log of
-//! its quorum over; the acceptor promises.
+//! Phase 1 (*Paxos Made Simple* 2.2; Sequence Paxos, Prepare): the proposer asks for promises and adopts the best log
+//! in its quorum.
 //!
 //! ```text
 //!   proposer                                  acceptor
@@ -29,17 +29,16 @@ use super::{Bug, Paxos, ballot, wire::PaxosMsg};
 use crate::parts::{StateHash, explain};
 use crate::{Effect, Effects, FetchId, Role};
 
-/// What only a candidate has.
 #[derive(Clone, Debug)]
 pub(super) struct Preparing {
-    /// The leader asked it to stand.
+    /// The leader asked it to campaign.
     transfer: bool,
     /// It led until now: its proposals wait.
     pub(super) renewing: bool,
     /// The write that makes its own promise durable.
     own_promise: IoSeq,
     promises: BTreeMap<NodeId, Promised>,
-    /// Whose log is being taken over, and up to where it is here.
+    /// The owner of the log being adopted, and how far it has been copied.
     source: Option<(NodeId, Position)>,
 }
 
@@ -52,7 +51,7 @@ struct Promised {
 }
 
 impl Preparing {
-    /// Where the logs of those that promised end.
+    /// The ends of the promised logs.
     pub(super) fn ends(&self) -> impl Iterator<Item = (NodeId, Position)> {
         self.promises.iter().map(|(node, promised)| (*node, promised.end))
     }
@@ -73,8 +72,7 @@ impl Preparing {
     }
 }
 
-/// Who is being served a part of our log, while our disk reads: a candidate that takes it over, or one that lacks what
-/// is decided.
+/// A pending disk read for a candidate, or for a peer that lacks decided entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SuffixFetch {
     node: NodeId,
@@ -103,18 +101,18 @@ impl SuffixFetch {
 
 // The proposer.
 impl Paxos {
-    /// Stands with the ballot it drew.
+    /// Campaigns with the ballot that it picked.
     pub(super) fn become_candidate(&mut self, transfer: bool, renewing: bool, out: &mut Effects<PaxosMsg>) {
         let ballot = self.connectivity.ballot();
-        assert_ne!(self.role, Role::Leader, "a leader renews before it stands again");
+        assert_ne!(self.role, Role::Leader, "a leader must campaign through `renew`");
         assert!(ballot > self.promised || self.has(Bug::BallotReused), "P2: a ballot is used once");
         let urged = transfer || renewing;
-        assert!(urged || self.connectivity.is_connected(), "P7: who hears no quorum stands of itself");
+        assert!(urged || self.connectivity.is_connected(), "P7: a replica campaigns without a quorum");
         self.promise(ballot.max(self.promised));
         tracing::debug!(?ballot, last = ?self.log.last(), transfer, renewing, "campaigning: requesting promises");
         self.role = Role::Candidate;
         self.leader = None;
-        // What was promised is over, or its leader lifted it; while this replica stands or leads it promises nothing.
+        // The promise to the last leader has expired or was lifted. A candidate or leader makes no such promise.
         self.silence = triune_transport::Nanos::ZERO;
         self.batch.state = true;
         let own_promise = self.io.next();
@@ -137,7 +135,7 @@ impl Paxos {
         }
     }
 
-    /// A round passed: what got lost is said again, and a log whose owner is gone is taken over from another.
+    /// Retransmits lost messages each round, and replaces a log source that is unreachable.
     pub(super) fn repeat_prepare(&mut self, out: &mut Effects<PaxosMsg>) {
         if let Some(prepare) = &self.prepare {
             tracing::debug!(
@@ -157,7 +155,7 @@ impl Paxos {
         }
     }
 
-    /// Who has the best log cannot hand it over: another quorum's best is as good.
+    /// Drops an acceptor that cannot send its log. The best log of another quorum is equally safe.
     fn do_without(&mut self, node: NodeId, out: &mut Effects<PaxosMsg>) {
         if let Some(prepare) = self.prepare.as_mut() {
             prepare.promises.remove(&node);
@@ -194,7 +192,7 @@ impl Paxos {
         }
     }
 
-    /// With a quorum of promises: takes over the log of the highest ballot accepted, the longest of these (P3).
+    /// With a quorum of promises, adopts the longest log of the highest accepted ballot (P3).
     fn choose_log(&mut self, out: &mut Effects<PaxosMsg>) {
         let Some(prepare) = self.prepare.as_ref().filter(|prepare| prepare.source.is_none()) else {
             return;
@@ -205,7 +203,7 @@ impl Paxos {
         let own = Promised { accepted: self.accepted, last: self.log.last().index, end: self.log.last() };
         let longest = self.has(Bug::LongestLogAdopted);
         let rank = |p: &Promised| if longest { (Epoch::ZERO, p.last) } else { (p.accepted, p.last) };
-        // Its own log counts as it is: a part of a better one may have been taken over since it promised.
+        // Use the current local log, which may include part of a better one by now.
         let others = prepare.promises.iter().filter(|(node, _)| **node != self.cfg.node);
         let best = others.max_by_key(|(_, promised)| rank(promised));
         match best.map(|(node, promised)| (*node, *promised)) {
@@ -249,7 +247,7 @@ impl Paxos {
             prepare.source = Some((from, upto));
         }
         if upto == last {
-            // Exactly that log: what stood behind it here was accepted in a lower ballot only.
+            // Adopt exactly that log. Later local entries were accepted only in a lower ballot.
             self.cut_behind(last.index);
             self.become_leader(out);
         } else {
@@ -257,8 +255,8 @@ impl Paxos {
         }
     }
 
-    /// A higher ballot is promised somewhere. A candidate gives way. A leader outbids it, if nobody follows it: it was
-    /// drawn by one that heard nobody, and now refuses everybody.
+    /// A peer has promised a higher ballot. A candidate steps down. A leader outbids that ballot if it has no leader,
+    /// because the peer would otherwise reject it indefinitely.
     pub(super) fn on_not_accepted(
         &mut self,
         from: NodeId,
@@ -275,7 +273,7 @@ impl Paxos {
         if promised == self.promised && source.is_some_and(|(node, _)| node == from) {
             self.do_without(from, out);
         }
-        // One bound by a configuration that neither it nor this replica knows has lost it: others decide without it.
+        // A peer that promised in a configuration that neither of us knows has lost it. Proceed without that peer.
         if promised <= self.promised || ballot::config_of(promised) > self.config_number() {
             return;
         }
@@ -288,7 +286,7 @@ impl Paxos {
         }
     }
 
-    /// A leader stands again with a higher ballot: phase 1 anew, while its proposals wait.
+    /// Repeats phase 1 with a higher ballot, holding proposals meanwhile.
     pub(super) fn renew(&mut self, out: &mut Effects<PaxosMsg>) {
         if let Some(lead) = self.lead.take() {
             lead.snapshots.drop_all(out);
@@ -315,18 +313,18 @@ impl Paxos {
         }
         if self.repair.is_some() && !self.has(Bug::HolePromises) {
             tracing::debug!(candidate = %from, ?ballot, reason = self.log_problem(), "vote refused");
-            // Where nobody can lead without this one, what is decided may make it whole.
+            // If no quorum exists without this replica, decided entries may complete its repair.
             self.ask_for_missing(from, out);
             return;
         }
         if ballot::config_of(ballot) > self.config_number() {
             log_refusal("the ballot belongs to a configuration that this replica has not learned yet");
-            // Bound by a configuration that it does not know it could help nobody of its own into office, and would wait for
-            // ever if those who know are lost. What is decided comes first.
+            // A promise in an unknown configuration would exclude all candidates of the known one, and block forever if
+            // the informed replicas fail. Learn the decided entries first.
             self.ask_for_missing(from, out);
             return;
         }
-        // The leader's own wish to renew its ballot breaks no promise to it.
+        // A leader that renews its own ballot does not violate its lease.
         let renews = self.role == Role::Follower && self.leader_heard.is_some_and(|(leader, _)| leader == from);
         if ballot > self.promised && self.is_led() && !transfer && !renews {
             log_refusal(explain::LEADER_ACTIVE);
@@ -334,7 +332,7 @@ impl Paxos {
         }
         if ballot > self.promised {
             self.become_follower(ballot, None, out);
-            // Its leader will be heard soon: no write of its own then.
+            // Saves a separate write when the new leader is first heard.
             self.promise_silence();
         }
         let (accepted, last) = (self.accepted, self.log.last());
@@ -353,8 +351,8 @@ impl Paxos {
         self.send(to, Channel::Vote, msg, self.after_hard(), out);
     }
 
-    /// The log of our promise is wanted, which stands still as long as no higher ballot is promised; or, of a leader, what a
-    /// follower's disk lost.
+    /// Serves the promised log to a candidate, or a leader's log to a follower under repair. A promised log is stable
+    /// until a higher promise.
     pub(super) fn on_pull(&mut self, from: NodeId, ballot: Epoch, after: Position, out: &mut Effects<PaxosMsg>) {
         if ballot == self.promised && self.role == Role::Leader {
             self.hand_to_follower(from, after, out);
@@ -364,7 +362,7 @@ impl Paxos {
             return;
         }
         if self.repair.is_some() {
-            // What was promised is not there any more: the candidate does without.
+            // The promised log is damaged, so the candidate must proceed without it.
             self.refuse_ballot(from, out);
             return;
         }
@@ -388,7 +386,7 @@ impl Paxos {
         out.push(Effect::Fetch { req, first, last, bytes_max });
     }
 
-    /// Entries for who takes them over came from our disk.
+    /// Sends fetched entries to the peer that requested them.
     pub(super) fn on_suffix_fetched(&mut self, req: FetchId, entries: Vec<Entry>, out: &mut Effects<PaxosMsg>) {
         let Some(SuffixFetch { node, after, decided, .. }) = self.recipient.take_if(|recipient| recipient.req == req)
         else {

@@ -28,7 +28,7 @@ impl Paxos {
         self.drive_reads(out);
     }
 
-    /// Whether no round is needed: the only voter, or a leader within its lease; and it knows what is decided.
+    /// Whether reads need no round: this leader knows all decisions, and is the sole voter or holds a lease.
     fn may_read_at_once(&self) -> bool {
         let alone = self.config().is_read_quorum(|node| node == self.cfg.node);
         let leased = self.cfg.read == ReadMode::Lease && self.lease_end().is_some_and(|until| self.now < until);
@@ -55,7 +55,7 @@ impl Paxos {
         }
     }
 
-    /// Moves waiting reads on: into a round (leader) or a question (follower).
+    /// Starts a heartbeat round (leader) or a read-index request (follower) for waiting reads.
     pub(super) fn drive_reads(&mut self, out: &mut Effects<PaxosMsg>) {
         if self.reads.is_empty() {
             return;
@@ -93,7 +93,7 @@ impl Paxos {
         }
     }
 
-    /// An acceptor answered a heartbeat: the round out may have its quorum now.
+    /// Confirms the waiting reads if a quorum has answered their round.
     pub(super) fn confirm_reads(&mut self, out: &mut Effects<PaxosMsg>) {
         let (Some(lead), Some(round)) = (self.lead.as_ref(), self.reads.round()) else {
             return;
@@ -106,13 +106,13 @@ impl Paxos {
         }
     }
 
-    /// The leader changed: others' questions are theirs to repeat, own ones go to the new leader.
+    /// Redirects local reads to a new leader. Followers repeat their own requests.
     pub(super) fn reroute_reads(&mut self, out: &mut Effects<PaxosMsg>) {
         self.reads.reroute();
         self.drive_reads(out);
     }
 
-    /// Gives up reads that waited for an election timeout; repeats a follower's question that seems lost.
+    /// Fails reads after an election timeout, and retransmits a follower's request.
     pub(super) fn expire_reads(&mut self, out: &mut Effects<PaxosMsg>) {
         self.reads.expire(self.now, self.cfg.election_max, out);
         if let Some(leader) = self.leader.filter(|_| self.role == Role::Follower) {
@@ -122,7 +122,7 @@ impl Paxos {
         self.drive_reads(out);
     }
 
-    /// When a follower's question is repeated.
+    /// When a follower retransmits its read-index request.
     pub(super) fn question_deadline(&self) -> Option<Nanos> {
         let asks = self.role == Role::Follower && self.leader.is_some();
         self.reads.question_deadline(&self.cfg).filter(|_| asks)

@@ -37,9 +37,9 @@ use super::{
 use crate::parts::Repair;
 use crate::{Effect, Effects};
 
-// Who lacks entries.
+// The replica under repair.
 impl Paxos {
-    /// Asks the leader for what follows the part that is intact, unless it was just asked.
+    /// Requests the entries after the intact part, unless a request is pending.
     pub(super) fn drive_repair(&mut self, out: &mut Effects<PaxosMsg>) {
         let timeout = Nanos(self.cfg.heartbeat.0 * 2);
         if self.leader.is_some()
@@ -56,8 +56,8 @@ impl Paxos {
         }
     }
 
-    /// An accept does not follow what is here. One beyond the end is the leader's going on; one that differs is answered
-    /// with where the logs may agree.
+    /// Handles an accept that does not continue this log. One beyond the end is normal replication. A conflicting one
+    /// triggers a request from where the logs may agree.
     pub(super) fn repair_after_mismatch(&mut self, prev: Position, out: &mut Effects<PaxosMsg>) {
         if prev.index > self.log.last().index {
             self.drive_repair(out);
@@ -66,7 +66,7 @@ impl Paxos {
         }
     }
 
-    /// An accept was taken: if that was news, the next piece is due.
+    /// Requests the next piece if an accept brought new entries.
     pub(super) fn continue_repair(&mut self, out: &mut Effects<PaxosMsg>) {
         if !self.batch.entries.is_empty() {
             self.repair.iter_mut().for_each(Repair::answered);
@@ -74,14 +74,13 @@ impl Paxos {
         self.drive_repair(out);
     }
 
-    /// The log got longer, or another: it may be as long as it ever was.
+    /// Ends the repair if the log has reached its former length.
     pub(super) fn check_repaired(&mut self) {
         if self.repair.as_ref().is_some_and(|repair| self.log.last().index >= repair.upto()) {
             self.finish_repair();
         }
     }
 
-    /// The log is whole again.
     pub(super) fn finish_repair(&mut self) {
         self.cut_damage();
         if self.repair.take().is_some() {
@@ -90,7 +89,7 @@ impl Paxos {
         }
     }
 
-    /// Lets this step's write replace what the disk still holds of the damaged part.
+    /// Truncates the damaged part in this step's write.
     pub(super) fn cut_damage(&mut self) {
         if let Some(repair) = self.repair.as_mut() {
             repair.cut(&mut self.batch);
@@ -100,8 +99,8 @@ impl Paxos {
 
 // The leader.
 impl Paxos {
-    /// A follower holds less than it confirmed, or may: it gets what follows the place where a log that ends at `after`
-    /// can agree with this one, beside what is sent to it anyway.
+    /// Sends a follower under repair the entries after the last position where its log may agree, in addition to normal
+    /// replication.
     pub(super) fn hand_to_follower(&mut self, to: NodeId, after: Position, out: &mut Effects<PaxosMsg>) {
         let (base, now) = (self.log.base().index, self.now);
         let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&to)) else {

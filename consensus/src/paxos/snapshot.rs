@@ -27,7 +27,7 @@ impl SnapshotMsg for PaxosMsg {
     }
 }
 
-// The sender: the leader, or whoever hands over.
+// The sender: a leader, or any replica during a handover.
 impl Paxos {
     pub(super) fn on_chunk_reply(
         &mut self,
@@ -61,7 +61,7 @@ impl Paxos {
 
 // The receiver.
 impl Paxos {
-    /// Whether this replica listens to who sends it a snapshot: its leader, or, while it has none, whoever hands one over.
+    /// Whether to accept a snapshot message: from the leader, or from any peer while there is no leader.
     fn hear_sender(&mut self, from: NodeId, ballot: Epoch, out: &mut Effects<PaxosMsg>) -> bool {
         if ballot > Epoch::ZERO {
             return self.hear_leader(from, ballot, Index::ZERO, out);
@@ -75,7 +75,7 @@ impl Paxos {
         }
         self.source = Some((from, ballot));
         if self.decline(&meta.mark, out) {
-            // Half of it may be here since the log did not reach so far; now this replica may hand out the same itself.
+            // Drop a partial copy. This replica may now send the same snapshot itself.
             self.receiver.drop_upto(self.decided, out);
             return;
         }
@@ -89,8 +89,8 @@ impl Paxos {
         self.receiver.accept(&send_context, from, meta, out);
     }
 
-    /// Whether the log already holds what the snapshot stands for; then its sender is told so. What stands above the mark
-    /// in such a log may be accepted, so it must not be cut, whether a leader is known or not.
+    /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the mark may be
+    /// acknowledged, so they must never be truncated.
     fn decline(&mut self, mark: &SnapshotMark, out: &mut Effects<PaxosMsg>) -> bool {
         if mark.position.index > self.decided && self.log.matches(mark.position) {
             self.decide_to(mark.position.index, out);
@@ -102,7 +102,7 @@ impl Paxos {
         held
     }
 
-    /// Tells who sent the snapshot that it is here: a leader goes on behind it, anybody else is asked for what is.
+    /// Acknowledges the snapshot to a leader, or asks any other sender for the entries after it.
     fn confirm_to_source(&mut self, out: &mut Effects<PaxosMsg>) {
         match self.source {
             Some((from, Epoch::ZERO)) => self.ask_for_missing(from, out),
@@ -127,7 +127,7 @@ impl Paxos {
         }
     }
 
-    /// Installs a snapshot that is all here, once nothing is being applied.
+    /// Installs a complete snapshot once no apply is in progress.
     pub(super) fn drive_install(&mut self, out: &mut Effects<PaxosMsg>) {
         let Some(meta) = self.receiver.complete().filter(|_| self.apply.is_idle()) else {
             return;
@@ -138,7 +138,7 @@ impl Paxos {
             return;
         }
         if self.role == Role::Candidate {
-            // It named the log it has. It stands again with the one that the snapshot stands for.
+            // The campaign was based on the current log, so it must restart after the install.
             tracing::debug!("campaign abandoned: installing a snapshot first");
             self.become_follower(self.promised, None, out);
         }
@@ -157,7 +157,7 @@ impl Paxos {
         self.confirm_to_source(out);
     }
 
-    /// The state machine now stands at `mark`, and the log starts after it.
+    /// The state machine is now at `mark`, and the log starts after it.
     fn rebase(&mut self, mark: &SnapshotMark) {
         let position = mark.position;
         if position.index < self.log.last().index && matches!(self.source, Some((_, Epoch::ZERO))) {

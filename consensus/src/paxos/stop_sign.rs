@@ -8,7 +8,8 @@
 //! ```
 //! - Every change uses a stop-sign, even for a learner, so that the log alone determines the configuration number. It
 //!   costs one phase 1, during which proposals wait.
-//! - The leader goes on at once with a ballot of the next configuration, if it votes there; else it names a successor.
+//! - The leader continues with a ballot of the next configuration if it is a voter there. Otherwise it names a
+//!   successor.
 //! - The log and state machine continue across configurations. New voters are promoted learners that already have the
 //!   log, so the new configuration can decide immediately.
 //!
@@ -30,14 +31,13 @@ use crate::{
     AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, QuorumError, Role,
 };
 
-/// A leader takes the best log over from its quorum, so whoever votes must be able to hand its payload over. A witness could
-/// not; and where its promise did not count for that, it would be no voter.
+/// A leader adopts the best log in its quorum, so every voter must be able to send payloads. A witness cannot.
 pub(super) fn refuse_witnesses(config: &Configuration) -> Result<(), QuorumError> {
     if config.has_witnesses() { Err(QuorumError::Witnesses) } else { Ok(()) }
 }
 
 impl Paxos {
-    /// The configuration in force: the newest whose stop-sign is decided.
+    /// The active configuration: the newest whose stop-sign is decided.
     pub(super) fn config(&self) -> &Configuration {
         if self.has(Bug::StopSignAtAppend) {
             return &self.configs.latest().1;
@@ -54,7 +54,7 @@ impl Paxos {
         self.log.epoch_at(index).map_or(0, ballot::config_of) + 1
     }
 
-    /// Promises and accepts the ground of the configuration in force.
+    /// Promises and accepts the ground of the active configuration.
     pub(super) fn accept_ground_ballot(&mut self) {
         let number = self.config_number();
         if number > 1 {
@@ -99,20 +99,20 @@ impl Paxos {
         let peer = |node: NodeId| lead.peers.get(&node);
         let caught_up = |node| peer(node).is_some_and(|peer| peer.is_caught_up(self.decided, self.now, &self.cfg));
         let alive = |node| node == self.cfg.node || peer(node).is_some_and(|peer| peer.is_alive(self.now, &self.cfg));
-        // The stop-sign parts the two: neither waits for the other's quorum, so no change goes joint.
+        // The stop-sign separates the two configurations, so no joint step is needed.
         let next = changed(self.config(), change, caught_up, alive)?.left();
         refuse_witnesses(&next)?;
         Ok(next)
     }
 
-    /// Notes the configuration that the stop-sign just appended at `index` names.
+    /// Records the configuration of the stop-sign appended at `index`.
     pub(super) fn note_stop_sign(&mut self, index: Index, head: Bytes) {
         let decoded = ConfigEntry::decode(head).expect("configurations are checked before they are appended");
         self.configs.push(index, decoded.config);
         self.batch.state = true;
     }
 
-    /// A leader talks to everybody in force.
+    /// Makes a leader track all members of the active configuration.
     pub(super) fn follow_configuration(&mut self) {
         let (me, now, last) = (self.cfg.node, self.now, self.log.last().index);
         let members = self.config().members();
@@ -128,7 +128,7 @@ impl Paxos {
         tracing::debug!(config = ?self.config(), "configuration change decided");
         match self.role {
             Role::Leader => self.broadcast_decide(out),
-            // Its ballot belongs to the configuration that ended. It stands again in this one.
+            // Its ballot belongs to the configuration that ended. It campaigns again in this one.
             Role::Candidate => self.become_follower(self.promised, None, out),
             _ => {}
         }
@@ -147,7 +147,7 @@ impl Paxos {
         }
     }
 
-    /// Tells all of the old configuration what is decided, in the ballot that decided it. Once: nobody depends on it.
+    /// Sends the decision to the old configuration, in the deciding ballot. Best effort.
     fn broadcast_decide(&mut self, out: &mut Effects<PaxosMsg>) {
         let Some(mut lead) = self.lead.take() else {
             return;

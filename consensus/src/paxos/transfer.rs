@@ -1,8 +1,8 @@
-//! Leadership transfer: stop proposing, bring the target up to date, tell it to draw a ballot; with a deadline. As in Raft
-//! (thesis 3.10); the papers leave it to priorities.
+//! Leadership transfer, as in Raft (thesis 3.10): stop proposing, update the target and ask it to campaign, all within
+//! a deadline. The Paxos papers use priorities instead.
 //!
-//! 1. From `Lead` on this leader serves no lease read in its ballot: that message lifts the acceptors' promise of
-//!    silence, and it may arrive late, even after the transfer was given up.
+//! 1. After sending `Lead`, the leader serves no lease reads in its ballot. That message lets acceptors vote early, and
+//!    may arrive after the transfer has timed out.
 //! 2. At the deadline the transfer ends and proposals resume.
 
 use triune_storage::Epoch;
@@ -36,7 +36,7 @@ impl Paxos {
         }
     }
 
-    /// The voter that was heard lately and holds most of the log.
+    /// The recently active voter with the longest matched log that can lead.
     pub(super) fn best_follower(&self) -> Option<NodeId> {
         let lead = self.lead.as_ref()?;
         let voters = lead.peers.iter().filter(|(node, peer)| {
@@ -45,7 +45,7 @@ impl Paxos {
         voters.max_by_key(|(node, peer)| (peer.matched, **node)).map(|(node, _)| *node)
     }
 
-    /// Tells the target to draw a ballot as soon as it holds the whole log.
+    /// Tells the target to campaign as soon as it holds the whole log.
     pub(super) fn drive_transfer(&mut self, out: &mut Effects<PaxosMsg>) {
         let (Some(lead), Some(target)) = (self.lead.as_mut(), self.transfer.unnotified_target()) else {
             return;

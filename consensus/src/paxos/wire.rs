@@ -8,7 +8,7 @@
 //! | `Pull`, `Suffix` | log | – | the fetch; the suffix travels once, in pieces, not with every promise |
 //! | `Pull` to a leader | log | – | a damaged log is repaired; the answer is an `Accept` |
 //! | `NotAccepted` | vote | Omni-Paxos 4 | also tells where a configuration ended |
-//! | `Missing`, `Decided` | log | Omni-Paxos 6.1 | decided entries, from whoever has them |
+//! | `Missing`, `Decided` | log | Omni-Paxos 6.1 | decided entries, from any replica |
 //! | `Accept` | log | 2a; `AcceptSync`, `Accept` and `Decide` in one | names the entry before it, so that a lost frame is seen |
 //! | `Accepted` | log | 2b | says where the logs may agree, when they do not |
 //! | `Heartbeat` | heartbeat | – | the leader's own: rounds for reads and leases, and what is decided |
@@ -16,7 +16,7 @@
 //! | `ReadIndex` | heartbeat | – | |
 //! | `Offer`, `Chunk` | bulk | – | |
 //!
-//! The layout of the fields is that of all protocols: `parts::wire`.
+//! All protocols share the field encodings in `parts::wire`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, Index, Position};
@@ -54,7 +54,7 @@ pub struct Accept {
 pub enum PaxosMsg {
     /// A connectivity probe for leader election (`HBRequest`).
     BeatRequest {
-        /// Comes back in the reply.
+        /// Echoed in the reply.
         round: RoundId,
     },
     /// The reply to a connectivity probe (`HBReply`).
@@ -68,13 +68,13 @@ pub enum PaxosMsg {
         /// The sender hears a leader and refuses other candidates.
         led: bool,
     },
-    /// Phase 1a: promise me this ballot.
+    /// Phase 1a: requests a promise.
     Prepare {
         ballot: Epoch,
         /// The leader requested this campaign.
         transfer: bool,
     },
-    /// Phase 1b: promised, durably; and the log it accepted.
+    /// Phase 1b: a durable promise, which describes the accepted log.
     Promise {
         ballot: Epoch,
         /// The ballot whose log it accepted.
@@ -85,14 +85,14 @@ pub enum PaxosMsg {
     /// A higher ballot was promised here.
     NotAccepted {
         promised: Epoch,
-        /// Its leader is heard.
+        /// That ballot has an active leader.
         led: bool,
         /// A configuration ends here: all up to it is decided.
         stopped: Position,
     },
     /// Requests the decided entries after the sender's own.
     Missing {
-        /// Decided at the asker.
+        /// The requester's last decided position.
         after: Position,
     },
     /// Decided entries.
@@ -101,13 +101,13 @@ pub enum PaxosMsg {
         prev: Position,
         /// Known decided at the sender.
         decided: Index,
-        /// Contiguous behind `prev`.
+        /// Contiguous after `prev`.
         entries: Vec<Entry>,
     },
     /// Requests a log suffix from an acceptor that promised, or from the leader during a repair.
     Pull {
         ballot: Epoch,
-        /// Decided at both; or where the asker's log ends, as far as it is intact.
+        /// A position decided at both replicas, or the end of the requester's intact log.
         after: Position,
     },
     /// One piece of the requested suffix.
@@ -117,7 +117,7 @@ pub enum PaxosMsg {
         prev: Position,
         /// The end of the log.
         last: Position,
-        /// Contiguous behind `prev`.
+        /// Contiguous after `prev`.
         entries: Vec<Entry>,
     },
     /// Phase 2a.
@@ -167,22 +167,22 @@ pub enum PaxosMsg {
         /// The leader's ballot.
         ballot: Epoch,
         position: Position,
-        /// From which byte.
+        /// The chunk's byte offset.
         offset: u64,
         data: Bytes,
     },
-    /// How much of a snapshot is kept.
+    /// Acknowledges snapshot bytes.
     ChunkReply {
         /// The leader's ballot.
         ballot: Epoch,
         position: Position,
-        /// Everything below this byte.
+        /// The number of bytes stored.
         upto: u64,
     },
 }
 
 impl PaxosMsg {
-    /// The ballot that its sender promised durably, where it says so. A drawn ballot is not promised yet.
+    /// The ballot that the sender has durably promised, if the message carries it.
     pub const fn ballot(&self) -> Option<Epoch> {
         match self {
             Self::Prepare { ballot, .. }

@@ -1,4 +1,4 @@
-//! Elections (thesis 3.4, 3.6.1; pre-vote 9.6; check-quorum and stickiness 6.2, 4.2.3). Decides who may lead.
+//! Elections (thesis 3.4, 3.6.1; pre-vote 9.6; check-quorum and stickiness 6.2, 4.2.3).
 //!
 //! ```text
 //!   Follower ──timeout──► PreCandidate ──quorum says "you could"──► Candidate ──quorum──► Leader
@@ -7,7 +7,7 @@
 //!      └────────── newer term, a leader of this term, refused, no quorum heard ◄───────────┘
 //! ```
 //! 1. One vote per term, durable before it is sent; one's own is counted only when durable.
-//! 2. Terms never go back. Pre-vote changes neither term nor vote.
+//! 2. Terms never decrease. Pre-vote changes neither term nor vote.
 //! 3. For the minimum election timeout after hearing a leader, a replica does not vote, even for itself, unless that
 //!    leader requests it.
 
@@ -19,18 +19,18 @@ use crate::parts::explain;
 use crate::{Effects, EntryKind, Role};
 
 impl Raft {
-    /// Draws the next election timeout anew: two replicas that tie once do not tie for ever.
+    /// Picks a new random timeout, so that ties do not repeat.
     pub(super) fn restart_election_timer(&mut self) {
         self.election.restart(self.now, &self.cfg);
     }
 
-    /// The silence lasted the shortest timeout already: only what is drawn beyond it is left.
+    /// Skips the minimum timeout, which has already passed, and leaves only the random part.
     pub(super) fn shorten_election_timeout(&mut self) {
         self.election.skip_min_timeout(self.now, &self.cfg);
     }
 
-    /// Whether this replica may campaign: a voter of the configuration in force, or of the one before while the
-    /// change that removes it is not known committed (thesis 4.2.2: it may be the only one with the newest log). A witness
+    /// Whether this replica may campaign: a voter of the active configuration, or of the one before while the change
+    /// that removes it is not known committed (thesis 4.2.2: it may be the only one with the newest log). A witness
     /// never does: it holds nothing to lead with.
     pub(super) fn may_campaign(&self) -> bool {
         let me = self.cfg.node;
@@ -43,7 +43,7 @@ impl Raft {
 
     pub(super) fn on_election_timeout(&mut self, out: &mut Effects<RaftMsg>) {
         debug_assert_ne!(self.role, Role::Leader);
-        // Whatever woke it early: its silence was promised, by itself too.
+        // An early timeout must not break the promise to the last leader.
         let heard = self.leader_heard_at.map_or(Nanos::ZERO, |at| at.after(self.cfg.election_min));
         let promised = heard.max(self.no_vote_before);
         if self.now < promised {
@@ -57,7 +57,7 @@ impl Raft {
         } else if self.role != Role::Follower {
             self.become_follower(self.term, None, out);
         } else {
-            // A learner, or a replica in no configuration: it only forgets whom it no longer hears.
+            // A non-voter only forgets its silent leader.
             self.leader = None;
             self.probe_all_voters(out);
             self.request_repair_from_all(out);
@@ -124,7 +124,7 @@ impl Raft {
         self.vote = Some(self.cfg.node);
         self.batch.state = true;
         self.votes.clear();
-        // What was promised is over, or its leader lifted it; while this replica stands or leads it promises nothing.
+        // The promise to the last leader has expired or was lifted. A candidate or leader makes no such promise.
         self.silence = Nanos::ZERO;
         self.restart_election_timer();
         // Both the term and the end of the log it names must be durable here: after a crash this replica could
@@ -210,7 +210,7 @@ impl Raft {
             self.term = term;
             self.vote = None;
             self.batch.state = true;
-            // A leader of this term will be heard soon: no write of its own then.
+            // Saves a separate write when the new leader is first heard.
             self.promise_silence();
             self.leader = None;
         }
@@ -230,8 +230,8 @@ impl Raft {
         }
     }
 
-    /// A leader was heard: no other is helped into office for a while, not after a restart either, whatever that brings
-    /// in other settings.
+    /// Durably records how long this replica withholds its vote, so that a restart with other settings keeps the
+    /// promise.
     pub(super) fn promise_silence(&mut self) {
         if self.silence < self.cfg.election_min {
             self.silence = self.cfg.election_min;
@@ -239,7 +239,7 @@ impl Raft {
         }
     }
 
-    /// Whether a leader was heard so recently that no other is helped into office.
+    /// Whether a recent message from a leader prevents voting for another.
     pub(super) fn is_sticky(&self) -> bool {
         self.role == Role::Leader
             || self.asleep
@@ -247,7 +247,7 @@ impl Raft {
             || self.leader_heard_at.is_some_and(|at| self.now.since(at) < self.cfg.election_min)
     }
 
-    /// A message of a newer term: whether to go on with it, after following it into that term where that is due.
+    /// Moves to a message's newer term if required. Returns whether to process the message.
     pub(super) fn meet_newer_term(&mut self, from: NodeId, msg: &RaftMsg, out: &mut Effects<RaftMsg>) -> bool {
         let Some(term) = msg.term().filter(|term| *term > self.term) else {
             return true;

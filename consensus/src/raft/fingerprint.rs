@@ -1,4 +1,4 @@
-//! What decides a Raft replica's next step, and what tells its messages and its hard state apart, for exhaustive search.
+//! Hashes Raft replicas, messages and hard states for exhaustive search.
 
 #[cfg(feature = "check")]
 use bytes::Bytes;
@@ -49,7 +49,7 @@ impl Hashed for Raft {
         hash.option(*vote, StateHash::node);
         hash.number(*role as u64);
         hash.option(*leader, StateHash::node);
-        // Longer ago than stickiness lasts is as good as never.
+        // An expired leader contact is equivalent to none.
         let heard_at = leader_heard_at.filter(|at| hash.since(*at) < cfg.election_min);
         hash.option(heard_at, StateHash::age);
         hash.until(*no_vote_before);
@@ -209,7 +209,7 @@ impl Hashed for RaftMsg {
     }
 }
 
-/// Adds a hard state of Raft's.
+/// Hashes an encoded hard state.
 #[cfg(feature = "check")]
 pub(crate) fn hash_hard_state(state: &Bytes, hash: &mut StateHash<'_>) {
     match HardState::decode(state.clone()) {

@@ -20,7 +20,7 @@ pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: 
     };
     force(group, from, node, context, known, |at, configs| {
         let (term, vote, commit) = (at.epoch, Some(node), at.index);
-        // Whom the old disk promised its silence is of the cluster that ended.
+        // Promises to the old cluster's leader no longer apply.
         HardState { term, vote, commit, silence: Some(Nanos::ZERO), repair: Index::ZERO, configs }.encode()
     })
 }
@@ -88,10 +88,7 @@ mod tests {
         let seq = persisted.max().expect("its own vote is written");
         raft.step(Nanos::from_secs(1), Input::Persisted(seq), &mut out);
         assert_eq!((raft.state().role, raft.state().term), (Role::Leader, Epoch(6)));
-        assert!(
-            !out.iter().any(|effect| matches!(effect, Effect::Send { .. })),
-            "it talks to nobody of the old cluster"
-        );
+        assert!(!out.iter().any(|effect| matches!(effect, Effect::Send { .. })), "it sends nothing to the old cluster");
     }
 
     #[test]
@@ -126,7 +123,7 @@ mod tests {
         assert_eq!(forced.was, Configuration::of([1, 2, 3].map(NodeId)));
     }
 
-    /// A start would not miss it either.
+    /// A normal start would not need those entries either.
     #[test]
     fn damage_below_what_is_applied_is_none() {
         let config = Configuration::of([1, 2, 3].map(NodeId));

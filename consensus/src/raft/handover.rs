@@ -30,19 +30,19 @@ use super::{Raft, wire::RaftMsg};
 use crate::parts::StateHash;
 use crate::{Effect, Effects, FetchId, Role};
 
-/// Entries being read from our disk for somebody who asked.
+/// A pending disk read for a peer that requested entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SuffixFetch {
     req: FetchId,
     to: NodeId,
     ctx: u64,
-    /// What they follow.
+    /// The position before the first entry.
     prev: Position,
 }
 
 impl SuffixFetch {
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        // Named by whom it is for: one at a time is read.
+        // The recipient identifies it, because only one read is pending.
         let Self { req: _, to, ctx, prev } = self;
         hash.node(*to);
         hash.number(*ctx);
@@ -50,12 +50,12 @@ impl SuffixFetch {
     }
 }
 
-/// The context of entries nobody asked for, and of those that a candidate asks for.
+/// The context of unsolicited entries, and of those that a candidate requests.
 const PULLED: u64 = 0;
 
-// Who has the entries.
+// The sender.
 impl Raft {
-    /// A candidate was refused whose log ends at `last`: if that is older than ours, it gets what it lacks.
+    /// Sends missing entries to a refused candidate whose log, ending at `last`, is older than ours.
     pub(super) fn hand_to_candidate(&mut self, to: NodeId, last: Position, out: &mut Effects<RaftMsg>) {
         if self.is_newer_than(last) && self.may_hand_over(to) {
             self.hand_over(to, last, PULLED, out);
@@ -66,7 +66,7 @@ impl Raft {
         last < self.log.last()
     }
 
-    /// Whether a candidate is helped: nobody leads that is heard of, and both vote.
+    /// Whether to help a candidate: there is no active leader, and both replicas are voters.
     fn may_hand_over(&self, to: NodeId) -> bool {
         let (me, config) = (self.cfg.node, self.config());
         !self.is_sticky()
@@ -95,8 +95,8 @@ impl Raft {
         }
     }
 
-    /// Sends what follows the place where a log that ends at `at` can agree with ours. Nothing, if the log does not
-    /// reach back so far.
+    /// Sends the entries after the last position where a log ending at `at` may agree with ours, unless they are
+    /// released.
     fn hand_over(&mut self, to: NodeId, at: Position, ctx: u64, out: &mut Effects<RaftMsg>) {
         if at.index < self.log.base().index {
             return;
@@ -121,7 +121,7 @@ impl Raft {
         self.send(to, Channel::Log, msg, self.after_hard(), out);
     }
 
-    /// Entries came from our disk: whether for somebody who asked. What has changed since is asked for again.
+    /// Returns whether the fetched entries were for a handover. The peer requests stale ones again.
     pub(super) fn on_handed(
         &mut self,
         req: FetchId,
@@ -139,9 +139,9 @@ impl Raft {
     }
 }
 
-// Who lacks them.
+// The receiver.
 impl Raft {
-    /// Whether its log is all it ever confirmed.
+    /// Whether the log still holds every acknowledged entry.
     pub(super) const fn holds_its_log(&self) -> bool {
         self.repair.is_none() && !self.amnesia
     }

@@ -16,18 +16,18 @@ use crate::{Configuration, RecoverError, WireError};
 /// Names Raft in a data directory.
 pub(crate) const PROTOCOL_TAG: u8 = 1;
 const VERSION: u8 = 2;
-/// Written while a log is repaired, and only then: a program that does not know of repair must not take it for whole.
+/// Written only during a repair, so that a version without repair does not treat the log as intact.
 const VERSION_REPAIRING: u8 = 3;
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct HardState {
     pub(super) term: Epoch,
     pub(super) vote: Option<NodeId>,
-    /// A hint: what was known committed when this was written.
+    /// A lower bound on the commit index.
     pub(super) commit: Index,
-    /// The longest silence it may still owe a leader after a restart; `None`: written by a version that did not say.
+    /// How long to withhold votes after a restart. `None` if an older version wrote the state.
     pub(super) silence: Option<Nanos>,
-    /// Up to here the log was held before it was damaged; 0: it is whole.
+    /// The repair target: the last index before the damage, or 0 if the log is intact.
     pub(super) repair: Index,
     pub(super) configs: Vec<(Index, Configuration)>,
 }
@@ -53,7 +53,7 @@ impl HardState {
         decode_tagged(PROTOCOL_TAG, bytes, Self::decode_body)
     }
 
-    /// What follows the tag.
+    /// Decodes the bytes after the protocol tag.
     fn decode_body(cursor: &mut Cursor) -> Result<Self, WireError> {
         let version = cursor.u8()?;
         if ![1, VERSION, VERSION_REPAIRING].contains(&version) {

@@ -1,6 +1,6 @@
 //! Membership changes (thesis 4): single steps, and joint consensus (4.3) for replacing a voter.
 //!
-//! 1. A configuration is in force from its append on, on every replica, committed or not; a truncation takes it back.
+//! 1. A configuration is active as soon as it is appended, even if uncommitted. A truncation reverts it.
 //! 2. At most one configuration is uncommitted, and none is proposed before this leader committed in its own term
 //!    (the 2015 single-server bug).
 //! 3. While joint, both halves decide everything; when the joint entry commits, the leader leaves it by itself.
@@ -19,7 +19,7 @@ use crate::parts::{Progress, changed};
 use crate::{AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, Role};
 
 impl Raft {
-    /// The configuration in force.
+    /// The active configuration.
     pub(super) fn config(&self) -> &Configuration {
         #[cfg(feature = "mutants")]
         if self.cfg.mutant == Some(crate::Mutant::ConfigAtApply) {
@@ -68,7 +68,7 @@ impl Raft {
         index
     }
 
-    /// Notes the configuration the entry just appended at `index` carries.
+    /// Activates the configuration appended at `index`.
     pub(super) fn adopt_config(&mut self, index: Index, head: Bytes) {
         let decoded = ConfigEntry::decode(head).expect("configurations are checked before they are appended");
         self.configs.push(index, decoded.config);
@@ -76,8 +76,7 @@ impl Raft {
         self.follow_configuration();
     }
 
-    /// Takes out of entries on their way to `to` what a witness is not to hold: each command that stands behind the
-    /// configuration which made it one.
+    /// If `to` is a witness, strips the commands that follow the configuration that made it one.
     pub(super) fn withhold(&self, to: NodeId, entries: &mut [Entry]) {
         if !self.config().is_witness(to) {
             return;
@@ -90,7 +89,7 @@ impl Raft {
         }
     }
 
-    /// A leader talks to everybody in force, and to those being removed until that is committed.
+    /// Makes a leader track all members, including removed ones until their removal commits.
     pub(super) fn follow_configuration(&mut self) {
         let (me, now, last) = (self.cfg.node, self.now, self.log.last().index);
         let (index, config) = self.configs.latest();
@@ -102,7 +101,7 @@ impl Raft {
             members.extend(old.members());
         }
         if let Some(lead) = self.lead.as_mut() {
-            // A peer that joins later is probed with the last entry at once: there may be no next one for long.
+            // Probe a new peer with the last entry, because the next one may not come soon.
             let known = if last < lead.first { last } else { last.prev() };
             lead.peers.retain(|node, _| members.contains(node));
             for node in members.into_iter().filter(|node| *node != me) {
@@ -111,7 +110,7 @@ impl Raft {
         }
     }
 
-    /// The commit passed a configuration: leave joint, answer, step down where removed.
+    /// After a configuration commits: leaves a joint one, answers the request, and steps down if removed.
     pub(super) fn on_config_committed(&mut self, out: &mut Effects<RaftMsg>) {
         self.notify_removed(out);
         self.follow_configuration();
@@ -136,7 +135,7 @@ impl Raft {
         }
     }
 
-    /// Tells those whose removal just committed so, that they campaign no more. Once: nobody depends on it.
+    /// Notifies removed replicas, so that they stop campaigning. Best effort.
     fn notify_removed(&mut self, out: &mut Effects<RaftMsg>) {
         let Some(mut lead) = self.lead.take() else {
             return;
@@ -147,7 +146,7 @@ impl Raft {
         self.lead = Some(lead);
     }
 
-    /// This leader is removed: it tells the rest what is committed, names a successor and steps down.
+    /// A removed leader sends the commit index, names a successor and steps down.
     fn leave(&mut self, out: &mut Effects<RaftMsg>) {
         self.replicate(out);
         let (successor, term) = (self.best_follower(), self.term);

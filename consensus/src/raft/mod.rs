@@ -2,7 +2,7 @@
 //!
 //! | file | decides | thesis |
 //! |--|--|--|
-//! | `election` | who may lead | 3.4, 3.6.1, 6.2, 9.6 |
+//! | `election` | leader election | 3.4, 3.6.1, 6.2, 9.6 |
 //! | `replication` | what the log is, what is committed | 3.5, 3.6.2, 10.2.1 |
 //! | `read` | which reads are linearizable | 6.4 |
 //! | `membership` | configuration changes | 4 |
@@ -19,12 +19,12 @@
 //! applies, and writes the batch as *one* record. `after_hard` and `Io::covers` return the write that an effect depends
 //! on.
 //!
-//! 1. At most one `Persist` a step; writes are numbered without gap.
+//! 1. At most one `Persist` per step; writes are numbered without gap.
 //! 2. `base ≤ applied ≤ applying ≤ commit ≤ last`.
 //! 3. A message that refers to the current term waits until the term is durable.
 //!
-//! Deviations from the thesis: read-index questions and heartbeats travel apart from appends; a leader sends before its
-//! own disk is done; a follower whose log is shorter than what its leader knows falls silent (its disk lost data).
+//! Deviations from the thesis: read-index requests and heartbeats are separate from appends; a leader sends before its
+//! own disk is done; a follower whose log is shorter than what its leader knows stops responding (its disk lost data).
 
 mod election;
 mod fingerprint;
@@ -68,17 +68,17 @@ use crate::{
 pub struct Raft {
     cfg: Config,
     now: Nanos,
-    /// Invariant: never falls, also across a restart.
+    /// Invariant: never decreases, also across a restart.
     term: Epoch,
     vote: Option<NodeId>,
     role: Role,
-    /// Who leads `term`. Invariant: once known, it stays for the term, unless forgotten.
+    /// The leader of `term`. It can be forgotten, but never changes within a term.
     leader: Option<NodeId>,
-    /// When a leader was last heard, of whichever term: the promise of silence outlives the term.
+    /// The last leader contact. The promise not to vote outlasts that leader's term.
     leader_heard_at: Option<Nanos>,
-    /// A restarted replica does not know whom it promised its silence: it keeps it towards all.
+    /// After a restart the last leader is unknown, so no candidate gets a vote before this time.
     no_vote_before: Nanos,
-    /// The longest silence it may owe a leader. Invariant: durable before a leader is told of it.
+    /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
     silence: Nanos,
     election: ElectionTimer,
     /// Its timer does not run.
@@ -97,37 +97,36 @@ pub struct Raft {
     reads: Reads,
     transfer: Transfer,
     receiver: Receiver,
-    /// Entries being read for somebody who follows nobody.
+    /// A pending disk read for a peer that requested entries.
     handing: Option<SuffixFetch>,
-    /// What the log held is not all there: nothing is confirmed, and nobody is voted for.
+    /// Set while the log is damaged. The replica then neither votes nor acknowledges.
     repair: Option<Repair>,
-    /// A write failed: nothing more is said.
+    /// A write failed, so the replica sends nothing more.
     stopped: bool,
-    /// The leader knows of entries this disk no longer holds: nothing more is confirmed.
+    /// The disk lost acknowledged entries, so the replica no longer votes or acknowledges.
     amnesia: bool,
     reported_role: RoleChange,
 }
 
-/// What only a leader has.
 #[derive(Clone, Debug)]
 struct Leader {
-    /// Everybody it replicates to; never itself.
+    /// All other replicas.
     peers: BTreeMap<NodeId, Progress>,
     /// The index of its barrier: its first own entry.
     first: Index,
     heartbeat_at: Nanos,
     rounds: Rounds,
     uncommitted: Uncommitted,
-    /// The change under way, and the index whose commit ends it.
+    /// The change in progress, and the index whose commit ends it.
     change: Option<(AdminId, Index)>,
-    /// A `TimeoutNow` left in this term: it has no lease any more.
+    /// `TimeoutNow` was sent in this term, which ends the lease.
     lease_void: bool,
     snapshots: Snapshots,
-    /// Somebody wanted something since the last heartbeat.
+    /// A request arrived since the last heartbeat.
     active: bool,
     /// Heartbeats in a row at which the group was idle.
     idle_beats: u32,
-    /// When it began to speak: elected, or woken. Who was not heard since is not held to be gone before its time.
+    /// When it was elected or woken. Peers get a full timeout from then to respond.
     awake_at: Nanos,
 }
 
@@ -254,12 +253,12 @@ impl Protocol for Raft {
         };
         let repair = Repair::found(lost, repair, log.last().index);
         if let Some((first, last)) = lost {
-            // Where a repair is under way somebody leads, whatever the configuration that came with it so far.
+            // A repair in progress implies a leader, whatever configuration has been restored so far.
             let (me, config) = (cfg.node, &configs.latest().1);
             if config.is_voter(me) && !config.is_election_quorum(|node| node != me) {
                 return Err(RecoverError::Faulty { first, last });
             }
-            // Those at and behind the damage come again with what replaces it.
+            // Configurations from the damage on are restored by the repair.
             configs.truncate_damaged(first)?;
         }
         if configs.latest().0 > log.last().index {
@@ -304,8 +303,8 @@ impl Protocol for Raft {
         raft.configs.release(raft.log.base().index);
         raft.restart_election_timer();
         if raft.config().is_election_quorum(|node| node == raft.cfg.node) {
-            // The only voter waits for nobody's vote, but for its own promise (thesis 6.4.1): where the change that made
-            // it the only one is new (4.2.2), the leader that goes may not know it committed, and reads by that lease.
+            // A sole voter must still keep its own promise (thesis 6.4.1). If it has just become the sole voter
+            // (4.2.2), the outgoing leader may still be serving lease reads.
             raft.election.set(now);
         }
         raft.election.set(raft.election.at().max(no_vote_before));
@@ -334,7 +333,7 @@ impl Protocol for Raft {
             Input::Entries { req, entries } => self.on_entries(req, entries, out),
             Input::Snapshot(event) => self.on_snapshot_event(event, out),
             Input::Link { peer, session: _, up } => self.on_link(peer, up, out),
-            // Who sleeps was woken above.
+            // A sleeping replica was woken above.
             Input::Wake(_) => {}
             Input::IoFailed => self.on_io_failed(out),
         }
@@ -433,8 +432,7 @@ impl Raft {
         self.expire_reads(out);
     }
 
-    /// A leader that cannot commit by those it heard from within the shortest election timeout steps down (thesis 6.2):
-    /// another may be able to.
+    /// Steps down unless a commit quorum answered within the minimum election timeout (thesis 6.2).
     fn on_heartbeat_timeout(&mut self, out: &mut Effects<RaftMsg>) {
         let heard = |node: NodeId| {
             let peer = self.lead.as_ref().and_then(|lead| lead.peers.get(&node));
@@ -472,7 +470,7 @@ impl Raft {
         self.advance_commit(out);
     }
 
-    /// A new run of frames: what was in flight on the old one may be lost.
+    /// A link has changed, so frames in flight may be lost.
     fn on_link(&mut self, peer: NodeId, up: bool, out: &mut Effects<RaftMsg>) {
         if up && self.leader.is_none() && !self.may_campaign() {
             self.probe_leader(peer, out);
@@ -529,7 +527,7 @@ impl Raft {
         report_role(&self.cfg, &mut self.reported_role, change, out);
     }
 
-    /// What a leader leaves behind when it steps down.
+    /// Clears the leader state when stepping down.
     fn resign(&mut self, lead: Leader, out: &mut Effects<RaftMsg>) {
         if let Some((id, _)) = lead.change {
             out.push(Effect::Admin { id, outcome: Err(AdminError::Unknown) });
@@ -549,7 +547,6 @@ impl Raft {
         out.push(Effect::Send { to, channel, msg, after });
     }
 
-    /// With what it speaks now.
     const fn send_context(&self) -> SendContext<'_> {
         SendContext { cfg: &self.cfg, now: self.now, epoch: self.term, after: self.after_hard() }
     }
@@ -603,11 +600,11 @@ impl Raft {
         );
         assert_eq!(self.lead.is_some(), self.role == Role::Leader, "a leader's state without the role");
         if self.role == Role::Leader {
-            assert_eq!(self.leader, Some(self.cfg.node), "a leader follows nobody");
+            assert_eq!(self.leader, Some(self.cfg.node), "a leader must name itself as leader");
             assert!(!self.receiver.is_installing(), "a leader installs no snapshot");
         }
         if let Some(repair) = &self.repair {
-            assert_eq!(self.role, Role::Follower, "G12: a replica whose log is damaged stands or leads");
+            assert_eq!(self.role, Role::Follower, "G12: a replica with a damaged log campaigns or leads");
             assert!(self.log.last().index < repair.upto(), "a log that is whole is still being repaired");
         }
         if matches!(self.role, Role::Candidate | Role::PreCandidate) {

@@ -60,7 +60,7 @@ impl Raft {
         }
     }
 
-    /// Moves waiting reads on: into a round (leader) or a question (follower).
+    /// Starts a heartbeat round (leader) or a read-index request (follower) for waiting reads.
     pub(super) fn drive_reads(&mut self, out: &mut Effects<RaftMsg>) {
         if self.reads.is_empty() {
             return;
@@ -94,7 +94,7 @@ impl Raft {
         }
     }
 
-    /// A follower answered a heartbeat: the round out may have its quorum now.
+    /// Confirms the waiting reads if a quorum has answered their round.
     pub(super) fn confirm_reads(&mut self, out: &mut Effects<RaftMsg>) {
         let (Some(lead), Some(round)) = (self.lead.as_ref(), self.reads.round()) else {
             return;
@@ -107,13 +107,13 @@ impl Raft {
         }
     }
 
-    /// The leader changed: others' questions are theirs to repeat, own ones go to the new leader.
+    /// Redirects local reads to a new leader. Followers repeat their own requests.
     pub(super) fn reroute_reads(&mut self, out: &mut Effects<RaftMsg>) {
         self.reads.reroute();
         self.drive_reads(out);
     }
 
-    /// Gives up reads that waited for an election timeout; repeats a follower's question that seems lost.
+    /// Fails reads after an election timeout, and retransmits a follower's request.
     pub(super) fn expire_reads(&mut self, out: &mut Effects<RaftMsg>) {
         self.reads.expire(self.now, self.cfg.election_max, out);
         if let Some(leader) = self.leader.filter(|_| self.role == Role::Follower) {
@@ -123,7 +123,7 @@ impl Raft {
         self.drive_reads(out);
     }
 
-    /// When a follower's question is repeated.
+    /// When a follower retransmits its read-index request.
     pub(super) fn question_deadline(&self) -> Option<Nanos> {
         let asks = self.role == Role::Follower && self.leader.is_some();
         self.reads.question_deadline(&self.cfg).filter(|_| asks)

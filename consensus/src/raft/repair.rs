@@ -17,7 +17,7 @@ use crate::Effects;
 use crate::parts::Repair;
 
 impl Raft {
-    /// Asks the leader for what follows the part that is intact, unless it was just asked.
+    /// Requests the entries after the intact part, unless a request is pending.
     pub(super) fn drive_repair(&mut self, out: &mut Effects<RaftMsg>) {
         let timeout = Nanos(self.cfg.heartbeat.0 * 2);
         let Some(leader) = self.leader.filter(|_| !self.receiver.is_installing()) else {
@@ -28,7 +28,7 @@ impl Raft {
         }
     }
 
-    /// Nobody leads that is heard of: a leader that sleeps is asked where it may be.
+    /// Asks all voters, because the leader is unknown and may be asleep.
     pub(super) fn request_repair_from_all(&self, out: &mut Effects<RaftMsg>) {
         if self.repair.is_some() {
             let others = self.config().members().into_iter().filter(|node| *node != self.cfg.node);
@@ -36,7 +36,7 @@ impl Raft {
         }
     }
 
-    /// What the leader has in place of what is damaged here.
+    /// Handles the leader's replacement for the damaged entries.
     pub(super) fn on_repair_suffix(
         &mut self,
         from: NodeId,
@@ -69,15 +69,15 @@ impl Raft {
         self.drive_repair(out);
     }
 
-    /// Lets this step's write replace what the disk still holds of the damaged part.
+    /// Truncates the damaged part in this step's write.
     pub(super) fn cut_damage(&mut self) {
         if let Some(repair) = self.repair.as_mut() {
             repair.cut(&mut self.batch);
         }
     }
 
-    /// The log is whole again: it reaches as far as it ever did, or holds all that the leader's does. What of it is
-    /// known to be the leader's, up to `verified`, is confirmed.
+    /// Ends the repair, once the log has its former length or all the leader's entries. Acknowledges entries up to
+    /// `verified`.
     fn finish_repair(&mut self, leader: NodeId, verified: Index, out: &mut Effects<RaftMsg>) {
         tracing::info!(node = %self.cfg.node, group = %self.cfg.group, last = ?self.log.last(), "log repair complete");
         self.cut_damage();

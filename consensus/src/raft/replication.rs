@@ -1,6 +1,6 @@
 //! Log replication (thesis 3.5, 3.6; pipelining 10.2.1): the leader's appends, the follower's answers, the commit.
 //!
-//! 1. The leader only appends (R2); its own write runs beside the send and counts when durable (10.2.1).
+//! 1. The leader only appends (R2); its own write runs in parallel with the send and counts when durable (10.2.1).
 //! 2. A follower acknowledges what equals the leader's log *and* is durable here (`after`).
 //! 3. Counting commits only entries of the leader's own term; older ones commit with them (3.6.2).
 //! 4. Late, repeated and reordered messages change nothing.
@@ -55,7 +55,7 @@ impl Raft {
         }
     }
 
-    /// Sends every peer what it lacks and its window allows, and the commit if it may not know it.
+    /// Sends each peer missing entries within its window, and any new commit index.
     pub(super) fn replicate(&mut self, out: &mut Effects<RaftMsg>) {
         let Some(mut lead) = self.lead.take() else {
             return;
@@ -75,7 +75,7 @@ impl Raft {
         self.lead = Some(lead);
     }
 
-    /// Entries behind `prev`, and the commit.
+    /// Builds an append of the entries after `prev`.
     fn append_msg(&self, node: NodeId, peer: &mut Progress, prev: Position, mut entries: Vec<Entry>) -> RaftMsg {
         peer.commit_sent = self.commit;
         self.withhold(node, &mut entries);
@@ -164,7 +164,7 @@ impl Raft {
         }
     }
 
-    /// The largest index a quorum of the configuration in force holds durably.
+    /// The largest index a quorum of the active configuration holds durably.
     fn quorum_index(&self) -> Index {
         let Some(lead) = self.lead.as_ref() else {
             return Index::ZERO;
@@ -182,7 +182,8 @@ impl Raft {
 
 // The follower.
 impl Raft {
-    /// A message that only a leader sends: follows it, unless it is deposed or this replica must not confirm anything.
+    /// Follows the sender of a leader message. Returns false if it is deposed, or this replica has lost acknowledged
+    /// entries.
     pub(super) fn hear_leader(
         &mut self,
         from: NodeId,
@@ -226,7 +227,7 @@ impl Raft {
         if !self.hear_leader(from, term, matched, out) {
             return;
         }
-        // At most `matched`, up to which the two logs are known equal; of a damaged log, what is left of it.
+        // The logs are known to match only up to `matched`, and a damaged log may be shorter.
         if commit <= matched && !self.receiver.is_installing() {
             self.commit_to(commit.min(self.log.last().index), out);
         }
@@ -254,7 +255,7 @@ impl Raft {
             return;
         }
         if prev.index < self.commit {
-            // Late or repeated: what is committed here the leader has too (R4).
+            // A late or repeated message. The leader has every entry committed here (R4).
             self.confirm_to(from, self.commit, out);
             return;
         }
@@ -275,7 +276,7 @@ impl Raft {
         }
     }
 
-    /// Appends what is new, cutting what conflicts; whether the message was sound.
+    /// Appends new entries, truncating any conflict. Returns whether they were valid.
     pub(super) fn take_entries(&mut self, mut entries: Vec<Entry>) -> bool {
         let sound = |entry: &Entry| {
             entry.kind != EntryKind::Config as u8
@@ -294,7 +295,7 @@ impl Raft {
         }
         entries.drain(..new);
         entries.iter().for_each(|entry| self.append_to_log(entry.clone()));
-        // The message's own vector becomes the write's.
+        // Reuse the message's vector for the write.
         if self.batch.entries.is_empty() {
             self.batch.entries = entries;
         } else {
@@ -316,7 +317,7 @@ impl Raft {
         }
     }
 
-    /// Tells the leader that everything ≤ `index` is here, as soon as it is durable. Nothing, while the log is damaged.
+    /// Acknowledges everything ≤ `index` once it is durable. Does nothing during a repair.
     pub(super) fn confirm_to(&self, leader: NodeId, index: Index, out: &mut Effects<RaftMsg>) {
         if self.repair.is_some() {
             return;
@@ -341,7 +342,7 @@ impl Raft {
         if config_at > before && config_at <= index {
             self.on_config_committed(out);
         } else if self.lead.as_ref().is_some_and(|lead| lead.first > before && lead.first <= index) {
-            // The first commit of a new leader: an older leader's joint configuration may wait to be left.
+            // A new leader may have to leave its predecessor's joint configuration.
             self.on_config_committed(out);
         }
     }
@@ -354,7 +355,7 @@ impl Raft {
         }
     }
 
-    /// Entries came from our disk. A late answer, of a log that has changed since, is recognised and dropped.
+    /// Handles fetched entries. They are dropped if the log has changed since the request.
     pub(super) fn on_entries(&mut self, req: FetchId, mut entries: Option<Vec<Entry>>, out: &mut Effects<RaftMsg>) {
         if self.on_handed(req, &mut entries, out) {
             return;
@@ -384,7 +385,7 @@ impl Raft {
         release(&mut self.log, &mut self.configs, target, out);
     }
 
-    /// The same on a full disk.
+    /// Releases more of the log, because the disk is full.
     pub(super) fn on_squeeze(&mut self, upto: Index, out: &mut Effects<RaftMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());

@@ -1,5 +1,5 @@
-//! Idle groups asleep: a group in which nothing happens sends nothing and has no timer. Not in the thesis; the idea is
-//! CockroachDB's quiescence, with the liveness of nodes told apart from that of groups ([`crate::heartbeat`]).
+//! An idle group sleeps: it sends nothing and has no timer. This follows CockroachDB's quiescence, which tracks the
+//! liveness of nodes separately from that of groups ([`crate::heartbeat`]).
 //!
 //! ```text
 //!                 idle for `sleep_after` heartbeats: Sleep(term, last) to all that hold the whole log
@@ -29,7 +29,7 @@ use crate::parts::{Progress, RoundId};
 use crate::{Effects, Input, Wake};
 
 impl Raft {
-    /// A heartbeat's time came: whether the group goes to sleep instead.
+    /// Puts an idle group to sleep instead of sending a heartbeat. Returns whether it did.
     pub(super) fn fall_asleep(&mut self, out: &mut Effects<RaftMsg>) -> bool {
         if self.cfg.sleep_after == 0 {
             return false;
@@ -51,16 +51,16 @@ impl Raft {
         true
     }
 
-    /// Whether nothing is under way, and every peer that answers holds everything.
+    /// Whether nothing is in progress, and every peer that answers holds everything.
     fn is_idle(&self) -> bool {
         let Some(lead) = self.lead.as_ref() else { return false };
         let last = self.log.last().index;
         let rests = self.commit == last && self.apply.applied() == last && self.io.durable_last() == last;
-        // Whole by what it made durable in this term: after a new link nothing is sent by which it could say so again.
+        // Use the index acknowledged in this term. After a reconnect, nothing prompts the peer to repeat it.
         let settled = |peer: &Progress| {
             peer.matched == last || self.now.since(peer.heard_at.max(lead.awake_at)) >= self.cfg.election_max
         };
-        // Not by the grace a woken leader has: it would fall asleep over a quorum that is gone.
+        // Ignore the grace period after waking, or the leader could sleep without a quorum.
         let lately = |peer: &Progress| self.now.since(peer.heard_at) < self.cfg.election_min;
         let heard = |node: NodeId| node == self.cfg.node || lead.peers.get(&node).is_some_and(lately);
         rests
@@ -73,7 +73,7 @@ impl Raft {
             && lead.peers.values().all(settled)
     }
 
-    /// The leader rests, and so may this replica if it lacks nothing.
+    /// Follows the leader into sleep if this log is up to date.
     pub(super) fn on_sleep(&mut self, from: NodeId, term: Epoch, last: Position, out: &mut Effects<RaftMsg>) {
         let whole = self.hear_leader(from, term, last.index, out) && self.repair.is_none();
         if !whole || self.receiver.is_installing() || self.log.last() != last {
@@ -85,9 +85,9 @@ impl Raft {
         self.asleep = self.cfg.sleep_after > 0 && self.commit == last.index && !busy;
     }
 
-    /// An input comes to a sleeping replica: wakes it if it concerns more than itself.
+    /// Wakes a sleeping replica if the input involves its peers.
     pub(super) fn wake_on_input(&mut self, input: &Input<RaftMsg>) {
-        debug_assert!(self.asleep, "only who sleeps is woken");
+        debug_assert!(self.asleep, "woke a replica that was not asleep");
         let leads = self.lead.is_some();
         let monitored = |node: &NodeId| match &self.lead {
             Some(lead) => lead.peers.contains_key(node),
@@ -100,7 +100,7 @@ impl Raft {
             Input::Link { peer, up, .. } => (*up || !leads) && monitored(peer),
             Input::Wake(Wake::Silent(_)) if !leads && self.mutant_sleep_through_silence() => false,
             Input::Wake(Wake::Silent(node) | Wake::Heard(node)) => monitored(node),
-            // Whoever asks is answered, a former peer too.
+            // Answer any requester, including a former peer.
             Input::Message { msg: RaftMsg::ReadIndex { .. }, .. } => leads,
             Input::Message { from, msg, .. } => monitored(from) && self.ends_sleep(msg),
             _ => false,
@@ -110,7 +110,7 @@ impl Raft {
         }
         self.wake();
         if let (Input::Wake(Wake::Silent(_)), false) = (input, leads) {
-            // The silence lasted the shortest timeout already: what is left is what is drawn beyond it.
+            // The minimum timeout has already passed, so only the random part remains.
             self.shorten_election_timeout();
         }
     }
@@ -119,19 +119,19 @@ impl Raft {
     fn ends_sleep(&self, msg: &RaftMsg) -> bool {
         match msg {
             RaftMsg::PreVote { .. } | RaftMsg::Vote { .. } | RaftMsg::SuffixAsk { .. } => true,
-            // Late answers to what was said before falling asleep are not news.
+            // Ignore late replies to messages sent before sleeping.
             RaftMsg::HeartbeatReply { term, round, .. } => {
                 self.lead.is_some() && (*term != self.term || *round == RoundId::default())
             }
             RaftMsg::AppendReply { term, outcome } => {
                 self.lead.is_some() && (*term != self.term || matches!(outcome, AppendOutcome::Rejected { .. }))
             }
-            // What a leader says wakes where it is taken; votes and the rest concern who is awake.
+            // Leader messages wake the replica in their handlers. The others do not wake it.
             _ => false,
         }
     }
 
-    /// Ends the sleep: a leader speaks at once, anybody else waits as long as for a leader just heard.
+    /// A woken leader sends a heartbeat immediately. Other replicas restart their election timer.
     pub(super) fn wake(&mut self) {
         if !std::mem::replace(&mut self.asleep, false) {
             return;
@@ -142,14 +142,14 @@ impl Raft {
         }
     }
 
-    /// Notes that somebody wants something of this leader.
+    /// Records activity, which postpones sleep.
     pub(super) fn note_active(&mut self) {
         if let Some(lead) = self.lead.as_mut() {
             lead.active = true;
         }
     }
 
-    /// A learner without a leader asks for word: it cannot campaign, and the leader may be asleep.
+    /// A learner cannot campaign, so it probes for a leader that may be asleep.
     pub(super) fn probe_leader(&self, to: NodeId, out: &mut Effects<RaftMsg>) {
         if self.cfg.sleep_after > 0 {
             let msg = RaftMsg::HeartbeatReply { term: self.term, round: RoundId::default(), silence: Nanos::ZERO };
@@ -157,7 +157,7 @@ impl Raft {
         }
     }
 
-    /// The same at every voter it knows.
+    /// Probes every known voter.
     pub(super) fn probe_all_voters(&self, out: &mut Effects<RaftMsg>) {
         if self.config().learners.contains(&self.cfg.node) {
             let voters = self.config().members().into_iter().filter(|node| self.config().is_voter(*node));
@@ -168,8 +168,8 @@ impl Raft {
     pub(super) fn check_sleep(&self) {
         if self.asleep {
             assert!(matches!(self.role, Role::Leader | Role::Follower), "a candidate does not sleep");
-            assert!(self.reads.is_empty(), "nobody waits for a replica that sleeps");
-            assert!(self.leader.is_some(), "who sleeps knows its leader");
+            assert!(self.reads.is_empty(), "a sleeping replica has waiting requests");
+            assert!(self.leader.is_some(), "a sleeping replica must know its leader");
             assert!(self.lease_end().is_none(), "a sleeping leader has no lease");
         }
     }

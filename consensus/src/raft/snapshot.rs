@@ -70,8 +70,8 @@ impl Raft {
         self.receiver = receiver;
     }
 
-    /// Whether the log already holds what the snapshot stands for; then the leader is told so. What stands above the
-    /// mark in such a log may be acknowledged, so it must not be cut, whether a leader is known or not.
+    /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the mark may be
+    /// acknowledged, so they must never be truncated.
     fn decline(&mut self, leader: Option<NodeId>, mark: &SnapshotMark, out: &mut Effects<RaftMsg>) -> bool {
         if mark.position.index > self.commit && self.log.matches(mark.position) {
             self.commit_to(mark.position.index, out);
@@ -97,7 +97,7 @@ impl Raft {
         }
     }
 
-    /// Installs a snapshot that is all here, once nothing is being applied.
+    /// Installs a complete snapshot once no apply is in progress.
     pub(super) fn drive_install(&mut self, out: &mut Effects<RaftMsg>) {
         let Some(meta) = self.receiver.complete().filter(|_| self.apply.is_idle()) else {
             return;
@@ -108,7 +108,7 @@ impl Raft {
             return;
         }
         if self.role != Role::Follower {
-            // A candidate was promised votes for the log it has.
+            // A candidate's votes are based on its current log.
             return;
         }
         self.apply.forget_fetch();
@@ -127,7 +127,7 @@ impl Raft {
         }
     }
 
-    /// The state machine now stands at `mark`, and the log starts after it.
+    /// The state machine is now at `mark`, and the log starts after it.
     fn rebase(&mut self, mark: &SnapshotMark) {
         let position = mark.position;
         self.log.reset(position);

@@ -1,7 +1,7 @@
 //! Leadership transfer (thesis 3.10): stop proposing, bring the target up to date, tell it to campaign; with a deadline.
 //!
-//! 1. From `TimeoutNow` on this leader serves no lease read in its term: that message lifts the voters' promise, and
-//!    it may arrive late, even after the transfer was given up.
+//! 1. After sending `TimeoutNow`, the leader serves no lease reads in its term. That message lets followers vote early,
+//!    and may arrive after the transfer has timed out.
 //! 2. At the deadline the transfer ends and proposals resume.
 
 use triune_storage::IoSeq;
@@ -36,7 +36,7 @@ impl Raft {
         }
     }
 
-    /// The voter that could lead, was heard lately and holds most of the log.
+    /// The recently active voter with the longest matched log that can lead.
     pub(super) fn best_follower(&self) -> Option<NodeId> {
         let lead = self.lead.as_ref()?;
         let heard = |at: Nanos| self.now.since(at) < self.cfg.election_min;

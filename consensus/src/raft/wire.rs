@@ -12,7 +12,7 @@
 //! | `Suffix`, `SuffixAsk` | log | none (`handover`, `repair`) | |
 //! | `Offer`, `Chunk` | bulk | figure 3.13 | the receiver says from where on it needs the bytes |
 //!
-//! The layout of the fields is that of all protocols: `parts::wire`.
+//! All protocols share the field encodings in `parts::wire`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, Index, Position};
@@ -64,7 +64,7 @@ pub enum RaftMsg {
         /// What the follower must hold before the first entry.
         prev: Position,
         commit: Index,
-        /// What the follower has acknowledged to this leader: less than that in its log means it lost its disk.
+        /// The follower's acknowledged index. A shorter log means that its disk lost data.
         matched: Index,
         /// Contiguous entries after `prev`. If empty, the message only carries the commit index and is answered only on
         /// a mismatch.
@@ -122,7 +122,7 @@ pub enum RaftMsg {
         /// The leader's term.
         term: Epoch,
         position: Position,
-        /// From which byte.
+        /// The chunk's byte offset.
         offset: u64,
         data: Bytes,
     },
@@ -144,15 +144,15 @@ pub enum RaftMsg {
         /// The sender's term.
         term: Epoch,
         at: Position,
-        /// Comes back in the answer: the boot of a replica that repairs its log, else 0.
+        /// Echoed in the reply: the boot of a replica that repairs its log, else 0.
         ctx: u64,
     },
-    /// How much of a snapshot is kept.
+    /// Acknowledges snapshot bytes.
     ChunkReply {
         /// The follower's term.
         term: Epoch,
         position: Position,
-        /// Everything below this byte.
+        /// The number of bytes stored.
         upto: u64,
     },
 }

@@ -1,5 +1,4 @@
-//! What is asked of the cluster: writes, reads, checkpoints, transfers, changes of the membership; and whether the
-//! answers can be those of one register each.
+//! The simulated workload (writes, reads, checkpoints, transfers and membership changes) and its linearizability check.
 
 use bytes::Bytes;
 use triune_sim::Ppm;
@@ -20,7 +19,7 @@ impl<S: Subject> World<S> {
         }
         let ids = self.members.ids();
         let anybody = one_of(&mut self.rng, &ids);
-        // Also the deposed ones, as long as they do not know it.
+        // Includes deposed leaders that have not noticed yet.
         let leads = |id: &&NodeId| self.members.replica(**id).is_some_and(|r| r.state().role == Role::Leader);
         let leaders: Vec<NodeId> = ids.iter().filter(leads).copied().collect();
         let node = self.rng.pick(&leaders).copied().filter(|_| self.rng.chance(Ppm(800_000))).unwrap_or(anybody);
@@ -93,9 +92,8 @@ impl<S: Subject> World<S> {
         self.step(node, Input::Admin { id: AdminId(id), op });
     }
 
-    /// Half of the time the next step of a sequence (add, promote, remove, in any order over the replicas), as an
-    /// operator would go on; else any change at all, most of them impossible. None while a log is damaged: it might leave
-    /// nobody who can elect without that member.
+    /// Half of the changes follow an operator's sequence (add, promote, remove). The rest are random and mostly
+    /// invalid. None is made while a log is damaged, because it could leave no quorum.
     fn change(&mut self, node: NodeId) {
         let ids = self.members.ids();
         if !ids.iter().all(|id| self.is_whole(*id)) {
@@ -125,14 +123,14 @@ impl<S: Subject> World<S> {
         }
     }
 
-    /// Another way to count: flexible, weighted, or majorities again. Most do not fit the voters.
+    /// A random quorum system: flexible, weighted or majority. Most do not fit the voters.
     fn quorum_system(&mut self, heavy: NodeId) -> QuorumSystem {
         let commit = one_of(&mut self.rng, &[0, 1, 2, 3]);
         let weights = self.rng.coin().then_some((heavy, 2)).into_iter().collect();
         QuorumSystem { commit, weights, ..QuorumSystem::default() }
     }
 
-    /// Whether what the clients saw can be explained by registers that take one operation after the other (G3, G9).
+    /// Checks that the client history is linearizable (G3, G9).
     pub(super) fn check_history(&self) -> Result<(), String> {
         let mut history: Vec<Call> = self.history.values().cloned().collect();
         // The world knows what the client does not: whether a write of unknown outcome took effect, and where. It may

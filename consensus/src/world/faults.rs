@@ -1,4 +1,4 @@
-//! What goes wrong: processes die, lose power, stand still; links break and clog; clocks drift.
+//! Fault injection: crashes, power loss, pauses, broken and clogged links, and clock drift.
 
 use triune_sim::Fault;
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -49,8 +49,8 @@ impl<S: Subject> World<S> {
         self.schedule(deliveries);
     }
 
-    /// Some entries of a log do not read any more, which the member finds when it starts: at once. Never so many members
-    /// that those with a whole log could not elect, now or in a configuration that is under way.
+    /// Damages log entries and restarts the member. The intact members always keep an election quorum, in current and
+    /// pending configurations.
     fn damage(&mut self, id: NodeId) {
         let Some((_, config)) = self.newest_configuration() else {
             return;
@@ -69,7 +69,7 @@ impl<S: Subject> World<S> {
             if member.node.found(member.clock.now_at(self.now)).is_ok() {
                 self.counters.hit("logs damaged");
             } else {
-                // By its own, older configuration nobody could lead without it; or its protocol repairs nothing.
+                // Its own older configuration has no quorum without it, or its protocol has no repair.
                 member.node.image.damaged.clear();
             }
         }
@@ -84,7 +84,7 @@ impl<S: Subject> World<S> {
         })
     }
 
-    /// That of whoever knows most, up or not: a member that is down may be the only one to know which is in force.
+    /// The newest configuration known to any member, including those that are down.
     fn newest_configuration(&self) -> Option<(Index, Configuration)> {
         let known = |replica: &S| {
             let (index, config) = replica.configuration();
@@ -97,7 +97,7 @@ impl<S: Subject> World<S> {
         self.members.0.values().filter_map(of).max()
     }
 
-    /// A process ends. What it wrote stays in the page cache (`keep_written`), or the power goes as well.
+    /// Crashes a process. With `keep_written`, unsynced writes survive in the page cache.
     pub(super) fn crash(&mut self, id: NodeId, keep_written: bool) {
         let member = self.members.at_mut(id);
         if !member.node.is_up() {
@@ -146,7 +146,7 @@ impl<S: Subject> World<S> {
         self.arm(id);
     }
 
-    /// What waited comes in its order, mixed with the timer that is long due.
+    /// Delivers the queued inputs in order, interleaved with the overdue timer.
     fn resume(&mut self, id: NodeId) {
         let member = self.members.at_mut(id);
         member.paused = false;

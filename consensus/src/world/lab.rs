@@ -1,5 +1,4 @@
-//! Partial partitions under a stopwatch: a calm cluster whose links are cut in one of the three shapes that make leader
-//! elections fail or flap.
+//! Measures outages under the three partial partitions that make leader elections fail or flap.
 //!
 //! ```text
 //!   quorum loss            constrained election          chained
@@ -9,7 +8,7 @@
 //!    ╱ ╲                    ╱ ╲   L hears nobody)         L still has a quorum)
 //!   C   D                  C   D
 //! ```
-//! L led before; A is the only one, but for L in the last shape, that hears a quorum.
+//! L is the old leader. Only A reaches a quorum, except in the last shape, where L does too.
 //!
 //! Source: Ng, Haridi and Carbone, "Omni-Paxos: breaking the barriers of partial connectivity" (EuroSys 2023), §2.
 
@@ -24,9 +23,9 @@ use crate::invariants::Subject;
 /// A partial partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// Everybody but one loses the quorum, the leader as well.
+    /// All members but one lose the quorum, including the leader.
     QuorumLoss,
-    /// As before, and who is left has an older log than those it hears.
+    /// Like `QuorumLoss`, but the connected member has an older log than its peers.
     Constrained,
     /// Two of three no longer hear each other.
     Chained,
@@ -43,9 +42,9 @@ pub struct Outage {
     pub elections: u64,
 }
 
-/// Longest election timeouts that a partition is watched for.
+/// The observation time, in maximum election timeouts.
 const WATCHED: u64 = 20;
-/// How long the middle of a constrained partition is alone before, so that its log is behind.
+/// How long the hub of a constrained partition is isolated first, so that its log lags.
 const ALONE: Nanos = Nanos::from_secs(5);
 
 /// Cuts a working cluster into `shape` and watches it for 20 of its longest election timeouts.
@@ -78,12 +77,12 @@ pub fn outage<S: Subject>(seed: u64, shape: Shape) -> Result<Outage, String> {
 }
 
 impl<S: Subject> World<S> {
-    /// Waits for a leader, then cuts the links around another; who that is.
+    /// Waits for a leader, then partitions the cluster around another member, which it returns.
     fn cut(&mut self, shape: Shape) -> Result<NodeId, String> {
         self.await_acks(50)?;
-        let leader = self.leader().ok_or("nobody leads")?.node.id();
+        let leader = self.leader().ok_or("there is no leader")?.node.id();
         let others: Vec<NodeId> = self.members.ids().into_iter().filter(|node| *node != leader).collect();
-        let middle = *others.first().ok_or("nobody else")?;
+        let middle = *others.first().ok_or("there is no other member")?;
         let mut deliveries = Vec::new();
         match shape {
             Shape::QuorumLoss => self.net.apply(self.now, &Topology::Star(middle), &mut deliveries),
@@ -93,7 +92,7 @@ impl<S: Subject> World<S> {
                 let end = self.now.after(ALONE);
                 self.run_until(|world| world.now >= end);
                 // The leader may have changed meanwhile, as long as it is not the one that is alone.
-                let leader = self.leader().ok_or("nobody leads")?.node.id();
+                let leader = self.leader().ok_or("there is no leader")?.node.id();
                 self.net.heal(self.now, &mut deliveries);
                 self.net.apply(self.now, &Topology::Isolate(leader), &mut deliveries);
                 self.net.apply(self.now, &Topology::Star(middle), &mut deliveries);

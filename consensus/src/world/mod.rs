@@ -20,8 +20,8 @@
 //! | `talk` | a readable trace |
 //!
 //! 1. A run is a function of its seed and its [`Plan`]: equal ones give equal traces, on any machine.
-//! 2. Links are what the transport gives: with sessions, frames of one session and channel arrive in order and once; a
-//!    frame lost ends its session. Replicas that need none are tried without as well.
+//! 2. Links behave like the transport: frames of one session and channel arrive once and in order, and a loss ends the
+//!    session. Protocols that need no sessions are also tested without them.
 //! 3. Any panic is a failure, of either the protocol or the simulator.
 
 mod clients;
@@ -55,7 +55,7 @@ use crate::heartbeat::HeartbeatBatcher;
 use crate::invariants::{Cluster, Image, Observer, Subject};
 use crate::{Config, Configuration, Index, Input, Position, QuorumSystem, ReadId};
 
-/// What must have been seen over many seeds, of any protocol.
+/// Events that must occur over many seeds, in every protocol.
 const SOMETIMES: [&str; 20] = [
     "settings differ",
     "leader changes",
@@ -108,7 +108,7 @@ pub const FAULTS: [FaultClass; 12] = [
     FaultClass::Drift,
 ];
 
-/// How one run is made.
+/// The parameters of one run.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
     /// Inputs given to replicas before the faults end.
@@ -123,7 +123,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// So many steps, nothing else.
+    /// A default plan with the given number of steps.
     pub fn of(steps: u64) -> Self {
         Self { steps, ..Self::default() }
     }
@@ -142,12 +142,12 @@ pub fn sometimes<S: Subject>() -> Vec<&'static str> {
 /// Runs one seed.
 ///
 /// # Errors
-/// Says what was not kept in the end. A promise broken on the way panics; [`triune_sim::Plan`] takes both.
+/// Describes a failed final check. A violation during the run panics; [`triune_sim::Plan`] handles both.
 pub fn run<S: Subject>(seed: u64, plan: &Plan) -> Result<SeedRun, String> {
     World::<S>::new(seed, plan).play(plan)
 }
 
-/// Runs one seed and tells its conversation as it happens.
+/// Runs one seed and reports each event as it happens.
 ///
 /// # Errors
 /// As [`run`].
@@ -157,7 +157,7 @@ pub fn watch<S: Subject>(seed: u64, plan: &Plan, told: impl FnMut(Line) + 'stati
     world.play(plan)
 }
 
-/// What travels: a replica's message, or its node's sign of life.
+/// A replica's message or a node heartbeat.
 #[derive(Clone, Debug)]
 enum Frame<M> {
     Replica(M),
@@ -186,7 +186,7 @@ struct Member<S: Subject> {
     locals: usize,
     paused: bool,
     deferred: Vec<Event<S::Msg>>,
-    /// Reads let through, waiting for the state machine.
+    /// Confirmed reads that wait for the state machine.
     reads_awaiting_apply: Vec<(Index, Op)>,
     /// The version of messages that it knows.
     version: u16,
@@ -218,7 +218,7 @@ impl<S: Subject> Cluster<S> for Members<S> {
     }
 }
 
-/// A read that was let through.
+/// A confirmed read.
 #[derive(Clone, Copy, Debug)]
 struct Op {
     id: u64,
@@ -247,7 +247,7 @@ struct World<S: Subject> {
     taken: BTreeMap<u64, Index>,
     /// The digest of the registers at an index, as first seen there.
     digests: BTreeMap<Index, u64>,
-    /// What the changes that have no answer yet ask for.
+    /// The kinds of the unanswered changes.
     asked: BTreeMap<u64, &'static str>,
     next_id: u64,
     /// The highest number of a write that was acknowledged.
@@ -261,17 +261,17 @@ struct World<S: Subject> {
     /// Idle groups sleep.
     sleeps: bool,
     differ: bool,
-    /// Messages become bytes and are read again.
+    /// Messages are encoded and decoded.
     wired: bool,
     /// Members know different versions of the messages.
     mixed: bool,
-    /// Clients want nothing any more.
+    /// The clients have stopped.
     still: bool,
     out: Output<S::Msg>,
     trace_sink: Option<TraceSink>,
 }
 
-/// Whoever reads the conversation.
+/// Receives the trace.
 type TraceSink = Box<dyn FnMut(Line)>;
 
 impl<S: Subject> World<S> {
@@ -430,7 +430,7 @@ impl<S: Subject> World<S> {
             Event::Client => {
                 self.on_client();
                 let gap = self.rng.exponential(self.client_mean);
-                // Now and then nobody wants anything for a while: only then does a group sleep.
+                // Clients pause occasionally, so that the group can sleep.
                 let rests = self.sleeps && self.rng.chance(Ppm(15_000));
                 let rest = if rests { self.rng.span(Nanos::ZERO, Nanos::from_secs(6)) } else { Nanos::ZERO };
                 self.queue.push(self.now.after(gap).after(rest), Event::Client);
@@ -438,7 +438,7 @@ impl<S: Subject> World<S> {
         }
     }
 
-    /// A paused process takes nothing; it finds everything when it goes on.
+    /// Queues an input until the paused process resumes.
     fn defer(&mut self, id: NodeId, event: Event<S::Msg>) {
         self.members.at_mut(id).deferred.push(event);
     }

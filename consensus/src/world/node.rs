@@ -22,14 +22,14 @@ use crate::{
     ReadId, RecoverError, RoleChange, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp,
 };
 
-/// What a member says to the outside.
+/// An output of a member, other than a message.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Notification {
-    /// What became of a proposal.
+    /// The result of a proposal.
     Reply(ProposalId, ProposeOutcome),
-    /// A read is let through, or not.
+    /// The result of a read request.
     Read(ReadId, Result<Index, ReadError>),
-    /// An administrative request was carried out, or not.
+    /// The result of an administrative request.
     Admin(AdminId, Result<(), AdminError>),
     /// An entry was applied.
     Applied(Entry),
@@ -37,18 +37,18 @@ pub enum Notification {
     Installed(SnapshotMark),
     /// The role, leader or epoch changed.
     Role(RoleChange),
-    /// The replica believes that its disk forgot.
+    /// The replica reports that its disk lost acknowledged entries.
     Forgot,
     /// The log up to here is gone.
     Released(Index),
 }
 
-/// What left a member in one step.
+/// A member's outputs in one step.
 #[derive(Debug)]
 pub struct Output<M> {
     /// Messages, in order.
     pub sends: Vec<(NodeId, Channel, M)>,
-    /// Words to the outside, in order.
+    /// Notifications, in order.
     pub told: Vec<Notification>,
     /// Writes asked for, in order; they are in [`Node::pending`] as well.
     pub writes: Vec<StreamBatch>,
@@ -76,7 +76,7 @@ pub struct Node<S: Subject> {
     pub pending: VecDeque<StreamBatch>,
     /// The state machine.
     pub machine: Registers,
-    /// What a crash leaves of it.
+    /// The state machine's last checkpoint.
     pub durable_machine: Registers,
     /// Answers of the disk and the state machine, in the order they come.
     pub local: VecDeque<Input<S::Msg>>,
@@ -114,7 +114,7 @@ impl<S: Subject> Node<S> {
         node
     }
 
-    /// Who it is.
+    /// The member's node id.
     pub const fn id(&self) -> NodeId {
         self.cfg.node
     }
@@ -151,7 +151,7 @@ impl<S: Subject> Node<S> {
     /// As [`crate::Protocol::recover`].
     ///
     /// # Panics
-    /// When it runs.
+    /// If it is already running.
     pub fn restart(&mut self, now: Nanos, boot: u64) -> Result<(), RecoverError> {
         assert!(self.replica.is_none(), "a member runs once");
         self.cfg.boot = boot;
@@ -169,7 +169,7 @@ impl<S: Subject> Node<S> {
         S::recover(self.cfg.clone(), now, self.image.recovered(applied, self.formed.clone()))
     }
 
-    /// The first `count` writes become durable; the number to report.
+    /// Makes the first `count` writes durable, and returns the number to report.
     pub fn sync(&mut self, count: usize) -> Option<IoSeq> {
         let mut seq = None;
         for batch in self.pending.drain(..count.min(self.pending.len())) {
@@ -179,13 +179,13 @@ impl<S: Subject> Node<S> {
         seq
     }
 
-    /// Checkpoints the state machine, so that the log before may go.
+    /// Checkpoints the state machine, so that the log can be released.
     pub fn checkpoint(&mut self) {
         let upto = self.save();
         self.local.push_back(Input::Compact { upto });
     }
 
-    /// The same on a full disk.
+    /// Checkpoints the state machine as on a full disk.
     pub fn squeeze(&mut self) {
         let upto = self.save();
         self.local.push_back(Input::Squeeze { upto });
@@ -197,7 +197,7 @@ impl<S: Subject> Node<S> {
         self.machine.mark.position.index
     }
 
-    /// Gives the replica an input and executes what comes of it. Nothing, while it is down.
+    /// Steps the replica and executes its effects. Does nothing while it is down.
     pub fn step(&mut self, now: Nanos, input: Input<S::Msg>, out: &mut Output<S::Msg>) {
         let Some(replica) = self.replica.as_mut() else {
             return;

@@ -19,7 +19,7 @@ pub struct Registers {
     pub mark: SnapshotMark,
     /// What each register holds.
     pub values: [u64; KEYS],
-    /// Over every entry applied, from the first: equal where equal entries were applied in one order.
+    /// A hash of all applied entries, in order.
     pub digest: u64,
 }
 
@@ -33,7 +33,7 @@ impl Registers {
     /// Applies the next entry.
     ///
     /// # Panics
-    /// When it is not the next, or nothing that a replica writes.
+    /// If the entry is out of order or malformed.
     pub fn apply(&mut self, entry: &Entry) {
         assert_eq!(entry.position.index, self.mark.position.index.next(), "G7: applied out of order");
         self.mark.position = entry.position;
@@ -77,7 +77,7 @@ impl Registers {
     /// Reads what [`Registers::encode`] wrote.
     ///
     /// # Panics
-    /// When the bytes end early: a chunk was lost, and nobody noticed.
+    /// If the snapshot is truncated.
     pub fn decode(mark: SnapshotMark, mut bytes: Bytes) -> Self {
         let mut registers = Self { mark, ..Self::default() };
         registers.values.iter_mut().for_each(|value| *value = bytes.get_u64_le());

@@ -13,7 +13,7 @@ use crate::{Configuration, EntryKind, Role};
 
 /// Writes that must go through after the faults.
 const WRITES_MIN: u64 = 20;
-/// In one of so many worlds a quorum is left alone.
+/// One run in this many continues with only a quorum.
 const SHRUNK_ONE_IN: u64 = 4;
 /// How far behind the leader's commit a member may be to count as caught up, since clients go on writing.
 const LAG_MAX: u64 = 20;
@@ -35,8 +35,7 @@ impl<S: Subject> World<S> {
         if self.has_settled(acked) { Ok(()) } else { Err(format!("liveness: no progress in 60 s\n{}", self.states())) }
     }
 
-    /// In some worlds, only a quorum is left of the configuration, drawn at random: it must go on alone, and take the
-    /// others in when they are back.
+    /// In some runs, stops all but a random quorum. It must make progress, and update the others when they return.
     pub(super) fn shrink(&mut self) -> Result<(), String> {
         let Some(replica) = self.leader().map(|leader| leader.node.up()) else { return Ok(()) };
         let (at, config) = replica.configuration();
@@ -72,8 +71,7 @@ impl<S: Subject> World<S> {
         if self.has_settled(acked) { Ok(()) } else { Err(format!("liveness: not whole in 60 s\n{}", self.states())) }
     }
 
-    /// Whether somebody's log holds a configuration above what is committed: it may yet be taken back, or, where one counts
-    /// from its commit on, begin to count.
+    /// Whether any log holds an uncommitted configuration.
     pub(super) fn is_changing(&self, commit: Index) -> bool {
         let changes = |entry: &Entry| entry.kind == EntryKind::Config as u8 && entry.position.index > commit;
         let of = |member: &Member<S>| {
@@ -83,8 +81,8 @@ impl<S: Subject> World<S> {
         self.members.0.values().any(of)
     }
 
-    /// Nobody wants anything any more: all fall asleep. One restarts, and all fall asleep again. Then their leader dies
-    /// for good, and the others elect.
+    /// Stops the clients and waits for sleep, restarts a member and waits again, then kills the leader and waits for an
+    /// election.
     pub(super) fn disturb_sleepers(&mut self) -> Result<(), String> {
         if !self.sleeps {
             return Ok(());
@@ -109,14 +107,10 @@ impl<S: Subject> World<S> {
         let elected = |world: &Self| world.leader().is_some_and(|member| epoch_of(member) > epoch);
         let end = self.now.after(Nanos::from_secs(15));
         self.run_until(|world| world.now >= end || elected(world));
-        if elected(self) {
-            Ok(())
-        } else {
-            Err(format!("nobody replaces a leader that died asleep\n{}", self.states()))
-        }
+        if elected(self) { Ok(()) } else { Err(format!("no election after a sleeping leader died\n{}", self.states())) }
     }
 
-    /// Until the whole group sleeps; its leader.
+    /// Waits until the whole group sleeps, and returns its leader.
     fn await_sleep(&mut self) -> Result<NodeId, String> {
         let end = self.now.after(Nanos::from_secs(20));
         self.run_until(|world| world.now >= end || world.sleeper().is_some());
@@ -131,7 +125,7 @@ impl<S: Subject> World<S> {
         config.members().iter().all(asleep).then(|| leader.node.id())
     }
 
-    /// Who leads in the newest epoch.
+    /// The leader of the newest epoch.
     pub(super) fn leader(&self) -> Option<&Member<S>> {
         let leads = |member: &&Member<S>| member.node.replica.as_ref().is_some_and(|r| r.state().role == Role::Leader);
         self.members.0.values().filter(leads).max_by_key(|member| epoch_of(member))
@@ -148,7 +142,7 @@ impl<S: Subject> World<S> {
             let state_of = self.members.replica(*id).map(S::state);
             state_of.is_some_and(|at| at.leader == Some(leader.node.id()) && at.applied.0 + LAG_MAX >= state.commit.0)
         };
-        // Snapshots nobody is sent any more are dropped.
+        // Unused snapshots must have been dropped.
         let tidy = |member: &Member<S>| member.node.outgoing.len() <= usize::from(member.node.id() == leader.node.id());
         self.counters.of("writes acknowledged") >= acked + WRITES_MIN
             && !config.is_joint()
@@ -168,7 +162,7 @@ impl<S: Subject> World<S> {
     }
 }
 
-/// Whether those for whom `up` holds can elect and commit.
+/// Whether the nodes that satisfy `up` can elect and commit.
 fn stays_able(config: &Configuration, up: impl Fn(NodeId) -> bool) -> bool {
     config.is_election_quorum(&up) && config.is_commit_quorum(&up)
 }

@@ -1,4 +1,4 @@
-//! What a seed draws before anything happens: the cluster, its limits, its network, its faults.
+//! The random setup of a run: cluster, limits, network and faults.
 
 use triune_sim::{FaultClass, NetConfig, Rng, Swarm};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -7,7 +7,6 @@ use super::{FAULTS, Plan};
 use crate::invariants::Subject;
 use crate::{Config, QuorumSystem, ReadMode, Zone};
 
-/// How a world is made.
 #[derive(Clone, Debug)]
 pub(super) struct Setup {
     pub(super) voters: u64,
@@ -24,11 +23,10 @@ pub(super) struct Setup {
     pub(super) changes: bool,
     /// Members are configured differently.
     pub(super) differ: bool,
-    /// Messages become bytes and are read again.
+    /// Messages are encoded and decoded.
     pub(super) wired: bool,
     /// Members know different versions of the messages.
     pub(super) mixed: bool,
-    /// How the voters count.
     pub(super) quorums: QuorumSystem,
 }
 
@@ -67,7 +65,7 @@ impl Setup {
         }
     }
 
-    /// Nothing goes wrong, and all are as they are by default.
+    /// No faults, and default settings.
     pub(super) fn calm(voters: u64) -> Self {
         let swarm = Swarm::calm();
         Self {
@@ -125,15 +123,14 @@ fn draw_config(rng: &mut Rng, plan: &Plan) -> Config {
     cfg
 }
 
-/// Members may differ in how they read and how long they are silent. The timeouts that bound an election's length are
-/// everybody's.
+/// Varies a member's read mode and vote delay. The timeouts that bound an election are shared.
 pub(super) fn differ(rng: &mut Rng, cfg: &mut Config) {
     cfg.read = one_of(rng, &[ReadMode::ReadIndex, ReadMode::Lease, ReadMode::Lease]);
     cfg.election_min = Nanos::from_millis(one_of(rng, &[300, 700, 1_000]));
     cfg.priority = one_of(rng, &[0, 128, u8::MAX]);
 }
 
-/// One of several, each as likely.
+/// Picks one uniformly.
 pub(super) fn one_of<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
     *rng.pick(choices).expect("there are choices")
 }

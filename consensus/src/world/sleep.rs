@@ -1,4 +1,4 @@
-//! Idle groups: what keeps a member's sign of life up while its replica sleeps, and what wakes the replica again.
+//! Node heartbeats and wake-ups for sleeping groups.
 
 use triune_sim::Delivery;
 use triune_transport::{Channel, GroupId, NodeId};
@@ -9,7 +9,7 @@ use crate::invariants::Subject;
 use crate::{Input, Role};
 
 impl<S: Subject> World<S> {
-    /// Keeps the beat up with whether the replica sleeps.
+    /// Updates the node heartbeat when the replica sleeps or wakes.
     pub(super) fn track_sleep(&mut self, id: NodeId, woken_by: Option<&'static str>) {
         let member = self.members.at_mut(id);
         let Some(replica) = member.node.replica.as_ref() else { return };
@@ -33,7 +33,7 @@ impl<S: Subject> World<S> {
         self.carry_out(id, effects);
     }
 
-    /// A frame arrived: its sender's node lives.
+    /// Any frame shows that its sender is alive.
     pub(super) fn heard(&mut self, id: NodeId, from: NodeId) {
         let member = self.members.at_mut(id);
         let mut effects = Vec::new();
@@ -41,7 +41,7 @@ impl<S: Subject> World<S> {
         self.carry_out(id, effects);
     }
 
-    /// The time of a member's sign of life may have come.
+    /// Sends a member's node heartbeat if it is due.
     pub(super) fn beat(&mut self, id: NodeId) {
         let member = self.members.at_mut(id);
         let local = member.clock.now_at(self.now);

@@ -1,4 +1,4 @@
-//! One input given to one replica, and all that comes of it: writes, words, messages, each seen by the observer.
+//! Steps one replica and passes its writes, notifications and messages to the observer.
 
 use triune_sim::Refused;
 use triune_sim::checker::register::{RegisterOp, RegisterRet, Seen};
@@ -39,7 +39,7 @@ impl<S: Subject> World<S> {
                 self.counters.hit("truncations");
             }
         }
-        // An install shows before the replica hears of it.
+        // The observer must see an install before the replica does.
         for told in &out.told {
             if let Notification::Installed(mark) = told {
                 self.on_installed(id, mark);
@@ -59,7 +59,7 @@ impl<S: Subject> World<S> {
             let local = member.clock.now_at(self.now);
             member.beat.sent(local, to);
             let Some(msg) = self.carried(to, msg) else { continue };
-            // What is refused is lost, and its session goes on: so does the driver.
+            // As in the driver, a refused frame is lost and its session continues.
             let sent = self.net.send(self.now, id, to, channel, Frame::Replica(msg), &mut deliveries);
             if let Err(Refused::Full(_)) = sent {
                 self.counters.hit("frames refused by a full queue");
@@ -147,7 +147,7 @@ impl<S: Subject> World<S> {
                 self.asked.remove(&kind);
                 self.counters.hit("removals refused for want of a quorum");
             }
-            // No disk of this world forgets what was durable: a replica that believes so is wrong.
+            // Simulated disks never lose durable writes, so this report is false.
             Notification::Forgot => panic!("{id:?} believes that its disk forgot"),
             Notification::Role(_)
             | Notification::Admin(..)
@@ -160,7 +160,7 @@ impl<S: Subject> World<S> {
         self.observer.applied(id, entry);
         let index = entry.position.index;
         if let Some(value) = value_of(entry) {
-            assert!(value <= self.next_id, "G2: {id} applies {value}, which nobody proposed");
+            assert!(value <= self.next_id, "G2: {id} applies {value}, which was never proposed");
             let first = *self.taken.entry(value).or_insert(index);
             assert_eq!(first, index, "G2: {value} is delivered twice");
         }
@@ -220,7 +220,7 @@ const fn kind_of<M>(input: &Input<M>) -> &'static str {
     }
 }
 
-/// What wakes a sleeper, if this does.
+/// The reason why this input wakes a sleeping replica, if it does.
 const fn woken_by<M>(input: &Input<M>) -> Option<&'static str> {
     match input {
         Input::Wake(Wake::Silent(_)) => Some("woken by silence"),

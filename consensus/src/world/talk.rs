@@ -1,4 +1,4 @@
-//! The conversation of one seed, line by line, as a person or a program reads it.
+//! The trace of one seed, as text or JSON.
 
 use std::fmt;
 
@@ -14,13 +14,13 @@ use crate::{Entry, EntryKind, Input, SnapshotEvent};
 pub struct Line {
     /// When, in the world's true time.
     pub at: Nanos,
-    /// To whom. `None`: to the world.
+    /// The node concerned, or `None` for a global event.
     pub node: Option<NodeId>,
     /// What kind of thing: `message`, `send`, `write`, `apply`, `role`, `fault`, …
     pub kind: &'static str,
-    /// With whom.
+    /// The other node involved.
     pub peer: Option<NodeId>,
-    /// What.
+    /// A description of the event.
     pub detail: String,
 }
 
@@ -88,7 +88,7 @@ pub(super) fn taken<M: fmt::Debug>(at: Nanos, node: NodeId, kind: &'static str, 
     Line { at, node: Some(node), kind, peer, detail }
 }
 
-/// What came of it.
+/// Traces the outputs of a step.
 pub(super) fn came_of<M: fmt::Debug>(at: Nanos, node: NodeId, out: &Output<M>) -> impl Iterator<Item = Line> {
     let own = move |kind, detail| Line { at, node: Some(node), kind, peer: None, detail };
     let writes = out.writes.iter().map(move |batch| own("write", written(batch)));

@@ -1,5 +1,4 @@
-//! What the wire does to a message: it becomes bytes and is read again; and a member that was not upgraded yet does not
-//! know the newest kinds.
+//! Simulates encoding and decoding, and members that do not know the newest message kinds yet.
 
 use bytes::BytesMut;
 use triune_transport::NodeId;

@@ -69,7 +69,7 @@ impl Zab {
         }
     }
 
-    /// How many more transactions this epoch has names for.
+    /// The number of zxids left in this epoch.
     pub(super) fn zxids_left(&self, initial: Index) -> usize {
         let newest = Zxid::at(self.current, initial, self.log.last().index);
         let left = newest.left(if self.mutant_counter_rolls() { u64::MAX } else { self.cfg.zxid_counter_max });
@@ -91,7 +91,7 @@ impl Zab {
         }
     }
 
-    /// Sends every peer what comes next on its line.
+    /// Sends each peer the next messages of its stream.
     pub(super) fn replicate(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(mut lead) = self.lead.take() else {
             return;
@@ -104,7 +104,7 @@ impl Zab {
                 self.broadcast_to(node, peer, epoch, out);
             }
             if peer.announced && peer.progress.state == State::Snapshot {
-                // What comes next on its line is released: only in a new synchronization does it take a snapshot.
+                // The next entries are released, and a snapshot needs a new synchronization.
                 peer.lose();
             }
             if peer.progress.state == State::Snapshot {
@@ -132,7 +132,7 @@ impl Zab {
         self.send_commit(node, peer, epoch, out);
     }
 
-    /// Entries for a peer came from our disk: they go where they are needed by now.
+    /// Sends fetched entries according to the peer's current stage.
     pub(super) fn send_fetched(
         &self,
         node: NodeId,
@@ -155,7 +155,7 @@ impl Zab {
         }
     }
 
-    /// COMMIT, if the follower was told less and everything up to there is on its line already.
+    /// Sends COMMIT if it has advanced and the entries up to it were already sent.
     pub(super) fn send_commit(&self, node: NodeId, peer: &mut Peer, epoch: Epoch, out: &mut Effects<ZabMsg>) {
         let commit = self.commit.min(peer.progress.next.prev());
         let overtakes = self.mutant_commit_overtakes();
@@ -171,7 +171,7 @@ impl Zab {
         }
     }
 
-    /// The peer, where a message belongs to what it is being told now.
+    /// Returns the peer if the message belongs to its current synchronization.
     pub(super) fn peer_in_sync(&mut self, from: NodeId, epoch: Epoch, sync: SyncId) -> Option<&mut Peer> {
         let lead = self.lead.as_mut().filter(|lead| lead.epoch == epoch)?;
         lead.peers.get_mut(&from).filter(|peer| peer.sync == Some(sync))
@@ -209,7 +209,7 @@ impl Zab {
         }
     }
 
-    /// What a voter holds for a quorum: from the leader's own too only what is durable, and only with its epoch.
+    /// The index that counts for a voter. The leader's own entries count once they and its epoch are durable.
     pub(super) fn held(&self, node: NodeId) -> Index {
         let Some(lead) = self.lead.as_ref() else {
             return Index::ZERO;
@@ -233,8 +233,8 @@ impl Zab {
         self.configs_in_question().all(|(_, config)| config.is_commit_quorum(took))
     }
 
-    /// The last index that may be committed. A change of the configuration needs quorums of the old *and* the new one, and
-    /// what stands behind it is counted by the new one.
+    /// The last index that may be committed. A change of the configuration needs quorums of the old *and* the new one,
+    /// and later entries are counted by the new one.
     pub(super) fn committable(&self) -> Index {
         let mut at = self.commit;
         loop {
@@ -256,7 +256,7 @@ impl Zab {
         self.send_pings(count, out);
     }
 
-    /// One round of pings: to everybody once a quorum promised, before that to those that did.
+    /// Pings all peers, or before election only those that promised.
     pub(super) fn send_pings(&mut self, count: u64, out: &mut Effects<ZabMsg>) {
         let now = self.now;
         let next = now.after(self.cfg.heartbeat);
@@ -274,7 +274,7 @@ impl Zab {
         }
     }
 
-    /// A ping beside the rounds: for one who asks for a leader.
+    /// Sends an extra ping to a replica that looks for a leader.
     pub(super) fn ping_one(&mut self, node: NodeId, out: &mut Effects<ZabMsg>) {
         if self.lead.as_ref().is_some_and(|lead| lead.peers.contains_key(&node)) {
             self.ping(node, self.reads.last_round(), out);
@@ -312,7 +312,7 @@ impl Zab {
         };
         *known = commit.max(*known);
         progress.heard_round(round, silence, &lead.rounds, now, &self.cfg);
-        // A commit that was refused by the way is said again, on its line.
+        // Resend a commit that the transport may have dropped.
         progress.commit_sent = progress.commit_sent.min(commit);
         if progress.stalled(now, timeout) && progress.state != State::Snapshot {
             self.lose_peer(from);
@@ -321,7 +321,7 @@ impl Zab {
         self.hand_over_if_removed(out);
     }
 
-    /// What was said to this peer may be lost: it is told to begin anew with the next ping.
+    /// Messages to this peer may be lost. The next ping makes it synchronize again.
     pub(super) fn lose_peer(&mut self, node: NodeId) {
         if let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&node)) {
             peer.lose();
@@ -329,7 +329,7 @@ impl Zab {
     }
 }
 
-/// How transactions are proposed; `commit`: what may be said committed with them.
+/// Builds a proposal, which also carries the commit index.
 fn propose(epoch: Epoch, sync: SyncId, commit: Index) -> impl Fn(&mut Progress, Position, Vec<Entry>) -> ZabMsg {
     move |peer, prev, entries| {
         let commit = commit.min(Index(prev.index.0 + entries.len() as u64));
@@ -356,7 +356,7 @@ impl Zab {
             return;
         }
         if self.follow.as_ref().is_some_and(|follow| follow.stage == Stage::Promised) {
-            // NEWLEADER did not come.
+            // NEWLEADER was lost.
             self.resync(out);
         } else if self.accept(prev, entries, out) && commit > Index::ZERO {
             self.learn_commit(commit, out);
@@ -379,7 +379,7 @@ impl Zab {
         if synced && (commit <= self.log.last().index || self.mutant_commit_overtakes()) {
             self.learn_commit(commit, out);
         } else {
-            // What it commits, or NEWLEADER, did not come.
+            // The committed entries or NEWLEADER were lost.
             self.resync(out);
         }
     }
@@ -403,7 +403,7 @@ impl Zab {
         }
     }
 
-    /// Somebody leads, or is about to.
+    /// Handles a ping from an established or prospective leader.
     #[expect(clippy::too_many_arguments, reason = "the fields of one message")]
     pub(super) fn on_ping(
         &mut self,
@@ -436,13 +436,13 @@ impl Zab {
         }
         self.look_after_sync(round, sync, out);
         if standing == LeaderPhase::Established {
-            // Whoever leads by now knows of every configuration that was in force before.
+            // The current leader knows every earlier configuration.
             self.withheld = None;
             self.on_leader_known(out);
         }
     }
 
-    /// Whether the ping is of the leader followed. A leader not followed yet is, where its epoch allows it.
+    /// Follows the sender if its epoch allows it. Returns whether it is the followed leader.
     fn hear_leader(&mut self, from: NodeId, epoch: Epoch, standing: LeaderPhase, out: &mut Effects<ZabMsg>) -> bool {
         if epoch < self.accepted {
             self.answer_older_leader(from, standing, out);
@@ -456,7 +456,7 @@ impl Zab {
         if standing == LeaderPhase::Prospective || self.receiver.is_installing() {
             return false;
         }
-        // A quorum promised it this epoch: whatever else goes on here is over.
+        // A quorum promised the sender this epoch, so any local campaign is over.
         if self.is_elected() && epoch == self.accepted {
             tracing::error!(peer = %from, ?epoch, "Z1: two leaders in one epoch");
             return false;
@@ -474,12 +474,12 @@ impl Zab {
             && !self.has_other_active_leader(from)
             && !self.amnesia
         {
-            // The later epoch came to nothing: this leader must begin a new one to be followed.
+            // The later epoch failed. This leader must start a new one before we can follow it.
             self.want_to_follow(from, out);
         }
     }
 
-    /// Begins to follow a leader that a quorum promised its epoch.
+    /// Begins to follow an elected leader.
     fn follow_elected(&mut self, from: NodeId, epoch: Epoch, standing: LeaderPhase, out: &mut Effects<ZabMsg>) {
         if self.lead.is_some() {
             tracing::debug!(leader = %from, ?epoch, "stepping down: another replica was elected");
@@ -493,7 +493,7 @@ impl Zab {
         self.want_to_follow(from, out);
     }
 
-    /// A follower that is not where its leader believes it, or gets no further, begins its synchronization again.
+    /// Restarts a synchronization that has stalled or disagrees with the leader's view.
     fn look_after_sync(&mut self, round: RoundId, sync: SyncId, out: &mut Effects<ZabMsg>) {
         let (now, timeout) = (self.now, self.sync_timeout());
         let Some(follow) = self.follow.as_ref() else {
@@ -515,7 +515,7 @@ impl Zab {
 
 // Both.
 impl Zab {
-    /// Appends what is new of entries that continue the history here; whether they were sound.
+    /// Appends the new entries that continue this history. Returns whether they were valid.
     pub(super) fn take_entries(&mut self, mut entries: Vec<Entry>) -> bool {
         let sound = |entry: &Entry| {
             let config = entry.kind == EntryKind::Config as u8;
@@ -529,7 +529,7 @@ impl Zab {
         }
         entries.drain(..known);
         entries.iter().for_each(|entry| self.append_to_log(entry.clone()));
-        // The message's own vector becomes the write's.
+        // Reuse the message's vector for the write.
         if self.batch.entries.is_empty() {
             self.batch.entries = entries;
         } else {
@@ -563,7 +563,7 @@ impl Zab {
             lead.uncommitted.commit(index);
         }
         if self.configs.iter().any(|(at, _)| *at > before && *at <= index) {
-            // In force from here on; a restart must know who counts.
+            // The configuration is now active, so it must survive a restart.
             self.batch.state = true;
             self.on_configs_committed(out);
         }

@@ -2,7 +2,7 @@
 
 use super::Zab;
 
-/// For each: the question the code asks, and the mutant that answers yes.
+/// Maps each predicate to the mutant that enables it.
 macro_rules! bugs {
     ($($question:ident => $mutant:ident,)*) => {
         #[cfg(feature = "mutants")]

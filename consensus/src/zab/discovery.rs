@@ -47,13 +47,13 @@ use super::{Following, Leader, Phase, Stage, Zab, zxid::last_common};
 use crate::parts::{Repair, explain};
 use crate::{Configuration, Effect, Effects, FetchId, Role, RoundId};
 
-/// What a follower said with its ACK-E.
+/// The contents of a follower's ACK-E.
 #[derive(Clone, Debug)]
 pub(super) struct Claimed {
     pub(super) sync: SyncId,
     /// It promised this leader the epoch.
     pub(super) promised: bool,
-    /// Up to here it held a history of which a part is lost; zero: it is whole.
+    /// The follower's repair target, or zero if its history is intact.
     pub(super) repairing: Index,
     pub(super) claim: Claim,
 }
@@ -77,7 +77,7 @@ pub(super) struct Serving {
 
 // The prospective leader.
 impl Zab {
-    /// l.1.1: asks for promises of an epoch that nobody was heard to have promised.
+    /// l.1.1: requests promises for an epoch above all known ones.
     pub(super) fn become_prospective(&mut self, epoch: Epoch, lifted: bool, out: &mut Effects<ZabMsg>) {
         assert!(epoch > self.accepted, "Z2: an epoch is promised once");
         self.clear_leader_state(out);
@@ -86,7 +86,7 @@ impl Zab {
         self.look = None;
         self.stop_following(out);
         self.accept_epoch(epoch, self.cfg.node);
-        // What was promised is over, or its leader lifted it; while this replica stands or leads it promises nothing.
+        // The promise to the last leader has expired or was lifted. A candidate or leader makes no such promise.
         self.silence = Nanos::ZERO;
         self.timer.restart(self.now, &self.cfg);
         let own = if self.mutant_epoch_reused() { IoSeq::NONE } else { self.io.next() };
@@ -98,7 +98,7 @@ impl Zab {
         self.choose(out);
     }
 
-    /// Says NEWEPOCH to all voters that did not answer yet.
+    /// Sends NEWEPOCH to all voters that did not answer yet.
     pub(super) fn ask_for_promises(&mut self, out: &mut Effects<ZabMsg>) {
         let mut voters = self.voters_in_question();
         let Some(lead) = self.lead.as_ref() else {
@@ -118,7 +118,7 @@ impl Zab {
         }
     }
 
-    /// f.1.1 as a leader hears it (l.3.3): somebody wants to follow.
+    /// Handles f.1.1 at the leader (l.3.3): a replica asks to follow.
     pub(super) fn on_cepoch(
         &mut self,
         from: NodeId,
@@ -143,14 +143,14 @@ impl Zab {
                 self.ask_for_promise(from, out);
             }
         } else {
-            // It promised a leader that came to nothing, and cannot follow in this epoch any more: a new one for all. An
-            // observer too: it voted when it promised, and would otherwise never hear that it does not any more.
+            // The peer promised a failed leader and cannot follow in this epoch, so start a new one. This includes an
+            // observer that promised as a voter, which would otherwise never learn of its demotion.
             tracing::debug!(peer = %from, epoch = ?accepted, "stepping down: a peer promised a newer epoch");
             self.become_prospective(accepted.next(), false, out);
         }
     }
 
-    /// A later epoch was promised by `from`, to somebody it does not say.
+    /// `from` has promised a later epoch.
     pub(super) fn on_outdated(&mut self, accepted: Epoch, out: &mut Effects<ZabMsg>) {
         if self.lead.as_ref().is_some_and(|lead| accepted > lead.epoch) {
             tracing::debug!(epoch = ?accepted, "stepping down: a peer promised a newer epoch");
@@ -158,7 +158,7 @@ impl Zab {
         }
     }
 
-    /// f.1.2 as the leader hears it.
+    /// Handles f.1.2 at the leader.
     pub(super) fn on_ack_epoch(&mut self, from: NodeId, epoch: Epoch, claimed: Claimed, out: &mut Effects<ZabMsg>) {
         let Some(lead) = self.lead.as_mut().filter(|lead| lead.epoch == epoch) else {
             return;
@@ -170,7 +170,7 @@ impl Zab {
         lead.claims.insert(from, claimed);
         match lead.phase {
             Phase::Discovery => self.choose(out),
-            // The best history is damaged where it lies: whoever stands next counts without it.
+            // The best history is damaged. The next candidate proceeds without it.
             Phase::Pulling(Pulling { source, .. }) if source == from && repairing => {
                 tracing::debug!(peer = %from, "campaign abandoned: the newest history is damaged");
                 self.become_follower_of_none(out);
@@ -180,7 +180,7 @@ impl Zab {
         }
     }
 
-    /// l.1.2: with promises of every quorum in question, takes the best history.
+    /// l.1.2: adopts the best history once all required quorums have promised.
     pub(super) fn choose(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(lead) = self.lead.as_ref().filter(|lead| lead.phase == Phase::Discovery) else {
             return;
@@ -199,8 +199,8 @@ impl Zab {
         let needed = configs_needed(promised.values().copied().chain([&own]), history);
         if !needed.iter().any(|(_, config)| config.is_voter(me)) {
             tracing::debug!("campaign abandoned: this replica is not a voter in a newer configuration");
-            // A configuration it did not know of took its vote away. It does not wait for those who have it now: while it
-            // waits it follows nobody, and they follow another.
+            // A newly learned configuration removed its vote. It gives up, so that it can follow the new voters'
+            // leader.
             self.become_follower_of_none(out);
             return;
         }
@@ -221,13 +221,13 @@ impl Zab {
         }
     }
 
-    /// Up to where this follower held a history of which a part is lost; zero: it is whole.
+    /// The follower's repair target, or zero if its history is intact.
     fn repairing_of(&self, node: NodeId) -> Index {
         let lead = self.lead.as_ref().filter(|_| !self.mutant_hole_counts());
         lead.and_then(|lead| lead.claims.get(&node)).map_or(Index::ZERO, |claimed| claimed.repairing)
     }
 
-    /// Asks voters of a configuration that only the answers told of.
+    /// Asks the voters of a configuration that it learned from the responses.
     fn ask_more(&mut self, voters: &BTreeSet<NodeId>, out: &mut Effects<ZabMsg>) {
         let known = self.voters_in_question();
         let Some(lead) = self.lead.as_mut() else {
@@ -240,7 +240,7 @@ impl Zab {
         }
     }
 
-    /// Takes over the history of `source`: cuts what it does not have, asks for what is missing.
+    /// Adopts the history of `source`: truncates the difference and requests the missing entries.
     fn pull(&mut self, source: NodeId, claim: &Claim, out: &mut Effects<ZabMsg>) {
         tracing::debug!(peer = %source, last = ?claim.last, "copying the newest history before leading");
         let common = last_common(&self.log, self.known_common(claim), &claim.runs);
@@ -255,13 +255,13 @@ impl Zab {
         self.pull_on(out);
     }
 
-    /// A place that this history and the best one surely share: both hold what is committed.
+    /// A committed position that both histories must contain.
     fn known_common(&self, claim: &Claim) -> Position {
         let own = self.log.position_at(self.commit).expect("the log reaches down to the commit");
         if self.log.matches(claim.committed) { own.max(claim.committed) } else { own }
     }
 
-    /// Asks for the next piece, or goes on when all is here.
+    /// Requests the next piece, or proceeds once the history is complete.
     pub(super) fn pull_on(&mut self, out: &mut Effects<ZabMsg>) {
         let (now, last) = (self.now, self.log.last());
         let Some(lead) = self.lead.as_mut() else {
@@ -304,13 +304,13 @@ impl Zab {
     }
 }
 
-/// What histories are compared by (l.1.2).
+/// The sort key of histories (l.1.2).
 const fn rank(claim: &Claim) -> (Epoch, Position) {
     (claim.current, claim.last)
 }
 
-/// The configurations of which a quorum must promise: the newest that anybody knows committed, and all above it in the
-/// history chosen.
+/// The configurations of which a quorum must promise: the newest known to be committed, and all above it in the history
+/// chosen.
 fn configs_needed<'a>(claims: impl Iterator<Item = &'a Claim>, history: &Claim) -> Vec<(Index, Configuration)> {
     let newest = claims.filter_map(|claim| claim.configs.first()).max_by_key(|(index, _)| *index);
     let mut needed: Vec<(Index, Configuration)> = newest.cloned().into_iter().collect();
@@ -345,7 +345,8 @@ impl Zab {
             return;
         }
         match self.follow.as_ref().filter(|follow| follow.leader == from && follow.epoch == epoch) {
-            // Its answer was lost, or is late. One that waited for a write could name what TRUNC has cut before it leaves.
+            // The answer was lost or is late. A repeat that waited for a write could name entries that TRUNC removes
+            // meanwhile.
             Some(follow) if follow.stage == Stage::Promised && self.io.durable() == self.after_all() => {
                 self.ack_epoch(out);
             }
@@ -411,7 +412,7 @@ impl Zab {
         }
     }
 
-    /// The prospective leader lacks what stands behind `after` here.
+    /// Sends the prospective leader the entries after `after`.
     pub(super) fn on_pull(&mut self, from: NodeId, epoch: Epoch, after: Position, out: &mut Effects<ZabMsg>) {
         let promised =
             |follow: &&Following| follow.leader == from && follow.epoch == epoch && follow.stage == Stage::Promised;
@@ -441,7 +442,7 @@ impl Zab {
         }
     }
 
-    /// A piece of the history came from our disk. Whether it was asked for by a prospective leader.
+    /// Returns whether the fetched entries were for a prospective leader.
     pub(super) fn on_history_read(
         &mut self,
         req: FetchId,

@@ -1,8 +1,8 @@
 //! Elects the prospective leader. The paper leaves this to an oracle (section 4, "phase 0"). This one selects by
 //! connectivity, not by history.
 //!
-//! ZooKeeper's fast leader election lets only the newest history lead, so where the one replica that reaches a quorum has
-//! an older one, nobody leads. Here it leads all the same, and discovery hands it the best history (the pull rule).
+//! ZooKeeper's fast leader election requires the newest history, so it fails if the only quorum-connected replica has
+//! an older one. Here that replica can lead, and discovery gives it the best history (the pull rule).
 //!
 //! ```text
 //!              timeout: Look                a quorum answers: CEPOCH (f.1.1)
@@ -33,22 +33,22 @@ use super::{Zab, wire::ZabMsg};
 use crate::parts::explain;
 use crate::{Configuration, Effects, Role, RoundId};
 
-/// A question who would follow.
+/// A pre-vote round.
 #[derive(Clone, Debug)]
 pub(super) struct Look {
     pub(super) round: RoundId,
     /// The leader asked this replica to take over.
     pub(super) transfer: bool,
-    /// Who would, and the newest epoch each promised. Its own is in it.
+    /// The replicas that would follow, including this one, with their promised epochs.
     pub(super) answers: BTreeMap<NodeId, Epoch>,
-    /// The newest configuration that anybody knows in force.
+    /// The newest active configuration that any of them knows.
     pub(super) newest: (Index, Configuration),
 }
 
 impl Zab {
     pub(super) fn on_election_timeout(&mut self, out: &mut Effects<ZabMsg>) {
         debug_assert!(!self.is_elected(), "a leader has another timer");
-        // Whatever woke it early: its silence was promised, by itself too.
+        // An early timeout must not break the promise to the last leader.
         if self.now < self.silent_until() {
             self.timer.set(self.silent_until());
             return;
@@ -59,7 +59,7 @@ impl Zab {
             self.start_looking(false, out);
         } else {
             tracing::debug!(reason = self.log_problem().unwrap_or(explain::NOT_A_VOTER), "not campaigning");
-            // An observer, or a replica in no configuration: it only forgets whom it no longer hears.
+            // A non-voter only forgets its silent leader.
             self.become_follower_of_none(out);
         }
     }
@@ -87,19 +87,19 @@ impl Zab {
         explain::log_problem(self.amnesia, self.repair.is_some(), self.receiver.is_installing())
     }
 
-    /// Until when this replica helps no new leader into office, as far as it promised.
+    /// The time until which this replica has promised not to support a new leader.
     pub(super) fn silent_until(&self) -> Nanos {
         let heard = self.heard.map_or(Nanos::ZERO, |(_, at)| at.after(self.cfg.election_min));
         heard.max(self.no_promise_before)
     }
 
-    /// Whether a leader other than `node` was heard so recently that `node` is not helped into office.
+    /// Whether a recent message from another leader prevents supporting `node`.
     pub(super) fn has_other_active_leader(&self, node: NodeId) -> bool {
         let other = self.heard.is_some_and(|(leader, at)| leader != node && self.now.since(at) < self.cfg.election_min);
         other || self.is_elected() || self.now < self.no_promise_before
     }
 
-    /// Whether this replica may lead: a voter of the configuration in force, or of one that may be in force already.
+    /// Whether this replica may lead: a voter of the active configuration, or of one that may be in force already.
     pub(super) fn may_lead(&self) -> bool {
         let voter = self.configs_in_question().any(|(_, config)| config.is_voter(self.cfg.node));
         voter && !self.amnesia && self.repair.is_none() && !self.receiver.is_installing()
@@ -141,7 +141,7 @@ impl Zab {
             return;
         }
         tracing::debug!(candidate = %from, "pre-vote granted");
-        // Its own timer runs on: it may be the only one that reaches a quorum, among many that ask.
+        // Keep the election timer running, because this may be the only replica that reaches a quorum.
         self.send(from, Channel::Vote, self.cepoch(round), self.after_hard(), out);
     }
 
@@ -150,7 +150,7 @@ impl Zab {
         ZabMsg::Cepoch { round, accepted: self.accepted, in_force }
     }
 
-    /// f.1.1 as the asker hears it: somebody would follow.
+    /// Handles f.1.1 at the requester: a replica would follow.
     pub(super) fn on_look_answer(
         &mut self,
         from: NodeId,

@@ -1,4 +1,4 @@
-//! What an exhaustive search must know of a Zab replica and its messages ([`StateHash`] says what is in it and what is not).
+//! Hashes Zab replicas, messages and hard states for exhaustive search. See [`StateHash`].
 
 use super::discovery::{Claimed, Pulling, Serving};
 use super::election::Look;
@@ -303,7 +303,7 @@ impl Hashed for ZabMsg {
     }
 }
 
-/// Adds a durable hard state.
+/// Hashes an encoded hard state.
 #[cfg(feature = "check")]
 pub(crate) fn hash_hard_state(bytes: &Bytes, hash: &mut StateHash<'_>) {
     match HardState::decode(bytes.clone()) {

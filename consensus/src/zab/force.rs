@@ -24,7 +24,7 @@ pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: 
     };
     force(group, from, node, context, known, |at, configs| {
         let (accepted, promised, current) = (at.epoch, Some(node), at.epoch);
-        // Whom the old disk promised its silence is of the cluster that ended.
+        // Promises to the old cluster's leader no longer apply.
         HardState { accepted, promised, current, committed: at.index, configs, ..HardState::default() }.encode()
     })
 }
@@ -85,7 +85,7 @@ mod tests {
         assert_eq!(entry, ConfigEntry { config: Configuration::of([NEW]), context: Bytes::from_static(b"why") });
         let state = HardState::decode(batch.state.unwrap()).unwrap();
         assert_eq!((state.accepted, state.promised, state.current), (Epoch(7), Some(NEW), Epoch(7)));
-        assert_eq!((state.committed, state.silence), (Index(10), Nanos::ZERO), "it owes nobody its silence");
+        assert_eq!((state.committed, state.silence), (Index(10), Nanos::ZERO), "old lease promises are dropped");
     }
 
     #[test]

@@ -17,22 +17,22 @@ use crate::{Configuration, RecoverError, WireError};
 /// Names Zab in a data directory.
 pub(crate) const PROTOCOL_TAG: u8 = 3;
 const VERSION: u8 = 1;
-/// Written while a history is repaired, and only then: a program that does not know of repair must not take it for whole.
+/// Written only during a repair, so that a version without repair does not treat the log as intact.
 const VERSION_REPAIRING: u8 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct HardState {
     /// f.p: the newest epoch promised (`acceptedEpoch`).
     pub(super) accepted: Epoch,
-    /// To whom.
+    /// The leader that received this promise.
     pub(super) promised: Option<NodeId>,
     /// f.a: the epoch of the newest leader whose history was taken (`currentEpoch`).
     pub(super) current: Epoch,
-    /// A hint: what was known committed when this was written.
+    /// A lower bound on the commit index.
     pub(super) committed: Index,
-    /// The longest silence it may still owe a leader after a restart.
+    /// How long to withhold votes after a restart, to protect a leader's lease.
     pub(super) silence: Nanos,
-    /// Up to here the history was held before it was damaged; 0: it is whole.
+    /// The repair target: the last index before the damage, or 0 if the log is intact.
     pub(super) repair: Index,
     pub(super) configs: Vec<(Index, Configuration)>,
 }
@@ -59,7 +59,7 @@ impl HardState {
         decode_tagged(PROTOCOL_TAG, bytes, Self::decode_body)
     }
 
-    /// What follows the tag.
+    /// Decodes the bytes after the protocol tag.
     fn decode_body(cursor: &mut Cursor) -> Result<Self, WireError> {
         let version = cursor.u8()?;
         if ![VERSION, VERSION_REPAIRING].contains(&version) {

@@ -3,7 +3,7 @@
 //!
 //! | file | decides | paper |
 //! |--|--|--|
-//! | `election` | who is the prospective leader | the oracle of section 4 |
+//! | `election` | the prospective leader | the oracle of section 4 |
 //! | `discovery` | the epoch, and the best history | phase 1 |
 //! | `synchronization` | that a quorum has the leader's history | phase 2 |
 //! | `broadcast` | what is proposed and committed | phase 3 |
@@ -32,7 +32,7 @@
 //! Each input is one `step`. Handlers update the state and collect changes in `batch`. `finish` then sends each peer
 //! its next messages, applies, and writes the batch as *one* record.
 //!
-//! 1. At most one `Persist` a step; writes are numbered without gap.
+//! 1. At most one `Persist` per step; writes are numbered without gap.
 //! 2. `base ≤ applied ≤ handed ≤ commit ≤ last`.
 //! 3. f.a ≤ f.p, and neither decreases (Z2). A message that refers to either waits until it is durable.
 //!
@@ -92,30 +92,30 @@ pub struct Zab {
     cfg: Config,
     now: Nanos,
     timer: ElectionTimer,
-    /// f.p, the newest epoch promised. Invariant: never falls, also across a restart.
+    /// f.p, the newest epoch promised. Invariant: never decreases, also across a restart.
     accepted: Epoch,
-    /// Whom it was promised.
+    /// The leader that received this promise.
     promised: Option<NodeId>,
-    /// f.a, the epoch of the newest leader whose history was taken. Invariant: never falls, ≤ `accepted`.
+    /// f.a, the epoch of the newest leader whose history was taken. Invariant: never decreases, ≤ `accepted`.
     current: Epoch,
     role: Role,
-    /// Invariant: only of a PreCandidate.
+    /// Invariant: set only on a PreCandidate.
     look: Option<Look>,
-    /// Invariant: only of a Follower.
+    /// Invariant: set only on a Follower.
     follow: Option<Following>,
-    /// Invariant: only of a Candidate or Leader.
+    /// Invariant: set only on a Candidate or Leader.
     lead: Option<Box<Leader>>,
-    /// Which leader was last heard, and when: the promise of silence outlives the epoch.
+    /// The last leader contact. The promise not to vote outlasts that leader's epoch.
     heard: Option<(NodeId, Nanos)>,
-    /// A restarted replica does not know whom it promised its silence: it keeps it towards all.
+    /// After a restart the last leader is unknown, so no candidate gets a vote before this time.
     no_promise_before: Nanos,
-    /// The longest silence it may owe a leader. Invariant: durable before a leader is told of it.
+    /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
     silence: Nanos,
     log: Log,
     configs: ConfigStack,
     commit: Index,
     applying: Applying,
-    /// Its own removal, committed here and perhaps known to nobody else: not applied before another knows (`reconfig`, 7).
+    /// Its own committed removal, which is not applied until another replica knows it (`reconfig`, 7).
     withheld: Option<Index>,
     io: Io,
     batch: Batch,
@@ -124,44 +124,42 @@ pub struct Zab {
     transfer: Transfer,
     receiver: Receiver,
     serving: Option<Serving>,
-    /// Invariant: only of a Follower, towards the leader it promised.
+    /// Invariant: set only on a Follower, towards the leader it promised.
     upload: Option<Box<SnapshotUpload>>,
-    /// What the history held is not all there: it counts for nothing. Invariant: only of a Follower, never of one in a
-    /// leader's history.
+    /// Set while the history is damaged and counts for no quorum. Only on a follower that is not synchronized.
     repair: Option<Repair>,
-    /// A write failed: nothing more is said.
+    /// A write failed, so the replica sends nothing more.
     stopped: bool,
-    /// The leader knows of entries this disk no longer holds: nothing more is confirmed.
+    /// The disk lost acknowledged entries, so the replica no longer votes or acknowledges.
     amnesia: bool,
     reported_role: RoleChange,
 }
 
-/// Where a follower is with its leader.
+/// A follower's progress with its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// CEPOCH was said.
+    /// CEPOCH was sent.
     Asked,
-    /// ACK-E was said; the history comes.
+    /// ACK-E was sent, and the history is arriving.
     Promised,
-    /// ACK-LD was said.
+    /// ACK-LD was sent.
     Synced,
     /// The leader is established.
     Broadcast,
 }
 
-/// What only a follower has.
 #[derive(Clone, Debug)]
 struct Following {
     leader: NodeId,
     epoch: Epoch,
     stage: Stage,
-    /// The synchronization under way, and what is broadcast after it.
+    /// Identifies the current synchronization and the broadcast after it.
     sync: SyncId,
-    /// How far the leader has come, as far as it said.
+    /// The leader's last reported phase.
     standing: LeaderPhase,
-    /// When the synchronization last got further.
+    /// When the synchronization last made progress.
     moved_at: Nanos,
-    /// Pings up to this round left before NEWLEADER.
+    /// Pings up to this round were sent before NEWLEADER.
     round: u64,
 }
 
@@ -172,7 +170,6 @@ impl Following {
     }
 }
 
-/// How far a leader is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Discovery,
@@ -181,33 +178,33 @@ enum Phase {
     Broadcast,
 }
 
-/// What only a leader has, prospective or established.
+/// The state of a prospective or established leader.
 #[derive(Clone, Debug)]
 struct Leader {
     epoch: Epoch,
     phase: Phase,
-    /// The leader before hands over: no promise of silence stands against this one.
+    /// The previous leader is transferring, so promises to it do not block this one.
     lifted: bool,
     /// The write that makes its own promise durable.
     promised: IoSeq,
-    /// The write that makes its own promise durable, and then its own epoch: what it does itself counts from there.
+    /// The write of its own promise, and later of its own epoch. Its own vote counts once this is durable.
     own: IoSeq,
-    /// When its phase began: who was not heard since is not held to be gone before its time.
+    /// When the phase began. Peers get a full timeout from then to respond.
     since: Nanos,
-    /// What followers said of their histories and was not yet used.
+    /// The followers' history reports that are not processed yet.
     claims: BTreeMap<NodeId, Claimed>,
-    /// Voters that only the answers told of.
+    /// Voters that it learned from the responses.
     asked: BTreeSet<NodeId>,
     /// The end of the initial history.
     initial: Index,
-    /// Everybody it talks to; never itself. Empty in discovery.
+    /// All other replicas. Empty in discovery.
     peers: BTreeMap<NodeId, Peer>,
     heartbeat_at: Nanos,
     rounds: Rounds,
     uncommitted: Uncommitted,
-    /// The change under way, and the index whose commit ends it.
+    /// The change in progress, and the index whose commit ends it.
     change: Option<(AdminId, Index)>,
-    /// `Lead` left in this epoch: it has no lease any more.
+    /// `Lead` was sent in this epoch, which ends the lease.
     lease_void: bool,
     snapshots: Snapshots,
 }
@@ -366,11 +363,11 @@ impl Protocol for Zab {
             if configs.iter().any(|(at, config)| in_force.contains(at) && alone(config)) {
                 return Err(RecoverError::Faulty { first, last });
             }
-            // Those at and behind the damage come again with what replaces it.
+            // Configurations from the damage on are restored by the repair.
             configs.truncate_damaged(first)?;
         }
         let repair = Repair::found(lost, state.repair, log.last().index);
-        // A mark that says no more than what is there would, once the history is cut, say that something is missing.
+        // Clear a repair target that has been reached. After a truncation it would wrongly indicate damage.
         batch.state |= repair.is_none() && state.repair > Index::ZERO;
         if configs.latest().0 > log.last().index {
             return Err(RecoverError::Inconsistent("a configuration refers to an index beyond the end of the log"));
@@ -417,7 +414,7 @@ impl Protocol for Zab {
         };
         zab.withhold_removal();
         let alone = zab.configs_in_question().all(|(_, config)| config.is_election_quorum(|node| node == zab.cfg.node));
-        // The only voter waits for nobody, but for its own promise.
+        // A sole voter waits only for its own promise to expire.
         let at = if alone { now } else { zab.timer.at() };
         zab.timer.set(at.max(no_promise_before));
         Ok(zab)
@@ -542,8 +539,7 @@ impl Zab {
         self.expire_reads(out);
     }
 
-    /// A leader that no quorum was heard from within the shortest election timeout steps down, and so does one whose best
-    /// history comes from nowhere.
+    /// Steps down if no quorum answered within the minimum election timeout, or the best history does not arrive.
     fn on_heartbeat_timeout(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(lead) = self.lead.as_ref() else {
             return;
@@ -596,7 +592,7 @@ impl Zab {
         }
     }
 
-    /// A run of frames from `peer` began or ended: what was said on the old one may be lost.
+    /// A link has changed, so frames in flight may be lost.
     fn on_link(&mut self, peer: NodeId, _: LinkSession, up: bool, out: &mut Effects<ZabMsg>) {
         if self.follow.as_ref().is_some_and(|follow| follow.leader == peer) && !self.receiver.is_installing() {
             if up {
@@ -631,7 +627,7 @@ impl Zab {
         release(&mut self.log, &mut self.configs, target, out);
     }
 
-    /// The same on a full disk.
+    /// Releases more of the log, because the disk is full.
     fn on_squeeze(&mut self, upto: Index, out: &mut Effects<ZabMsg>) {
         let upto = upto.min(self.applying.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| &peer.progress);
@@ -642,7 +638,7 @@ impl Zab {
         release(&mut self.log, &mut self.configs, target, out);
     }
 
-    /// The end of every step: say what comes next, apply, write.
+    /// The end of every step: replicate, apply, write.
     fn finish(&mut self, out: &mut Effects<ZabMsg>) {
         self.replicate(out);
         self.drive_upward(out);
@@ -675,7 +671,7 @@ impl Zab {
         report_role(&self.cfg, &mut self.reported_role, change, out);
     }
 
-    /// Follows nobody, leads nobody: until a leader is heard, or the timer runs out.
+    /// Becomes a follower without a leader, until one is heard or the timer expires.
     fn become_follower_of_none(&mut self, out: &mut Effects<ZabMsg>) {
         self.clear_leader_state(out);
         self.role = Role::Follower;
@@ -684,13 +680,13 @@ impl Zab {
         self.timer.restart(self.now, &self.cfg);
     }
 
-    /// What was begun for the leader followed is over.
+    /// Clears the state kept for the followed leader.
     fn stop_following(&mut self, out: &mut Effects<ZabMsg>) {
         (self.follow, self.serving) = (None, None);
         self.drop_upward(out);
     }
 
-    /// What a leader, prospective or not, leaves behind.
+    /// Clears the leader state when stepping down.
     fn clear_leader_state(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(lead) = self.lead.take() else {
             return;
@@ -703,19 +699,19 @@ impl Zab {
         self.reads.reroute();
     }
 
-    /// An established leader is known: how a transfer ended; reads go to it.
+    /// Ends any transfer, and directs reads to the established leader.
     fn on_leader_known(&mut self, out: &mut Effects<ZabMsg>) {
         self.settle_transfer(out);
         self.drive_reads(out);
     }
 
-    /// A leader was heard: no other is helped into office for a while.
+    /// Records a leader contact, which delays votes for others.
     fn hear(&mut self, leader: NodeId) {
         self.heard = Some((leader, self.now));
         self.timer.restart(self.now, &self.cfg);
     }
 
-    /// The silence promised with an answer outlives a restart.
+    /// Makes the promise not to vote durable.
     fn promise_silence(&mut self) {
         if self.silence < self.cfg.election_min {
             self.silence = self.cfg.election_min;
@@ -723,7 +719,7 @@ impl Zab {
         }
     }
 
-    /// Who leads, as far as known: a quorum took its history.
+    /// The established leader, if known.
     fn leader(&self) -> Option<NodeId> {
         if self.role == Role::Leader {
             return Some(self.cfg.node);
@@ -755,7 +751,7 @@ impl Zab {
         if self.batch.is_empty() { self.io.last() } else { self.io.next() }
     }
 
-    /// A name never used before, by no boot of this replica.
+    /// Returns a round id that is unique across restarts.
     fn next_round(&mut self) -> RoundId {
         let count = self.reads.next_round(false);
         self.reads.id(count)
@@ -839,7 +835,7 @@ impl Zab {
             assert!(follow.stage < Stage::Synced || self.current == follow.epoch, "Z4: ACK-LD before f.a");
         }
         if let Some(repair) = &self.repair {
-            assert_eq!(self.role, Role::Follower, "G12: a replica whose history is damaged stands or leads");
+            assert_eq!(self.role, Role::Follower, "G12: a replica with a damaged log campaigns or leads");
             assert!(self.log.last().index < repair.upto(), "a history that is whole is still being repaired");
             let taken = self.follow.as_ref().is_some_and(|follow| follow.stage >= Stage::Synced);
             assert!(!taken, "G12: ACK-LD of a damaged history");

@@ -37,7 +37,7 @@ impl Zab {
     }
 }
 
-/// How committed transactions are worded.
+/// Builds an INFORM.
 pub(super) fn inform(epoch: Epoch, sync: SyncId) -> impl Fn(&mut Progress, Position, Vec<Entry>) -> ZabMsg {
     move |peer, prev, entries| {
         peer.commit_sent = entries.last().map_or(peer.commit_sent, |entry| entry.position.index);

@@ -18,19 +18,19 @@ use crate::parts::{Progress, StateHash};
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) progress: Progress,
-    /// The synchronization under way, and what is broadcast after it.
+    /// Identifies the current synchronization and the broadcast after it.
     pub(super) sync: Option<SyncId>,
-    /// The newest that was begun: lost once, it is not taken up again, since the follower may be further in it.
+    /// The newest synchronization begun. A lost one is never resumed, because the follower may be further along in it.
     begun: SyncId,
     /// The DIFF ends here.
     pub(super) goal: Index,
-    /// NEWLEADER was said.
+    /// NEWLEADER was sent.
     pub(super) announced: bool,
     /// ACK-LD was heard, in this epoch.
     pub(super) took_history: bool,
-    /// Committed there, as far as it said: durable where a configuration is concerned.
+    /// The peer's reported commit index. Durable if it covers a configuration.
     pub(super) commit: Index,
-    /// UPTODATE was said, in this synchronization.
+    /// UPTODATE was sent, in this synchronization.
     pub(super) up_to_date: bool,
 }
 
@@ -61,14 +61,14 @@ impl Peer {
         (self.announced, self.up_to_date) = (false, false);
     }
 
-    /// What was said may be lost: the peer is to begin another. Nothing more leaves in this one.
+    /// Abandons the synchronization, because messages may be lost. The peer must begin another.
     pub(super) fn lose(&mut self) {
         self.sync = None;
         (self.announced, self.up_to_date) = (false, false);
         self.progress.probe(self.progress.matched.next());
     }
 
-    /// It is not known to hold anything of this epoch's history, or no longer.
+    /// Resets what the peer is known to hold in this epoch.
     pub(super) const fn forget(&mut self) {
         (self.progress.matched, self.commit, self.took_history) = (Index::ZERO, Index::ZERO, false);
     }

@@ -4,8 +4,8 @@
 //! index that a ping round has confirmed.
 //!
 //! 1. Only an established leader answers: it knows what is committed.
-//! 2. A follower answers a ping only while it promised no later epoch, so a quorum of answers to a round that left after
-//!    the read came means that no later leader committed anything before it.
+//! 2. A follower answers a ping only if it has promised no later epoch. If a quorum answers a round sent after a read
+//!    arrived, no later leader committed anything before that read.
 //! 3. The lease: after a round, a follower does not campaign or promise another leader for the time in its reply. That
 //!    commitment is durable before the reply is sent.
 
@@ -28,7 +28,7 @@ impl Zab {
         self.drive_reads(out);
     }
 
-    /// Moves waiting reads on: into a round (leader) or a question (follower).
+    /// Starts a heartbeat round (leader) or a read-index request (follower) for waiting reads.
     pub(super) fn drive_reads(&mut self, out: &mut Effects<ZabMsg>) {
         if self.reads.is_empty() {
             return;
@@ -71,7 +71,7 @@ impl Zab {
             let peer = lead.peers.get(&node);
             if node == self.cfg.node { own } else { peer.map_or(Nanos::ZERO, |peer| peer.progress.silent_until) }
         };
-        // A change that is under way may elect by either configuration.
+        // A change that is in progress may elect by either configuration.
         let leases = self.configs_in_question().map(|(_, config)| lease_until(config, until));
         leases.min().flatten()
     }
@@ -89,7 +89,7 @@ impl Zab {
         }
     }
 
-    /// A follower answered a ping: the round out may have its quorum now.
+    /// Confirms the waiting reads if a quorum has answered their round.
     pub(super) fn confirm_reads(&mut self, out: &mut Effects<ZabMsg>) {
         let (Some(lead), Some(round)) = (self.lead.as_ref(), self.reads.round()) else {
             return;
@@ -110,7 +110,7 @@ impl Zab {
         self.reads.adopt();
     }
 
-    /// Gives up reads that waited for an election timeout; repeats a follower's question that seems lost.
+    /// Fails reads after an election timeout, and retransmits a follower's request.
     pub(super) fn expire_reads(&mut self, out: &mut Effects<ZabMsg>) {
         self.reads.expire(self.now, self.cfg.election_max, out);
         if let ReadRole::Follower(leader) = self.read_role() {
@@ -120,7 +120,7 @@ impl Zab {
         self.drive_reads(out);
     }
 
-    /// When a follower's question is repeated.
+    /// When a follower retransmits its read-index request.
     pub(super) fn question_deadline(&self) -> Option<Nanos> {
         match self.read_role() {
             ReadRole::Follower(_) => self.reads.question_deadline(&self.cfg),

@@ -35,24 +35,24 @@ use crate::{
     AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, QuorumError, Role,
 };
 
-/// Where a configuration comes from outside: at the formation of a cluster, and with a change (8).
+/// Validates a configuration at cluster formation or in a change (8).
 pub(super) fn refuse_witnesses(config: &Configuration) -> Result<(), QuorumError> {
     if config.has_witnesses() { Err(QuorumError::Witnesses) } else { Ok(()) }
 }
 
 impl Zab {
-    /// The configuration in force.
+    /// The active configuration.
     pub(super) fn config(&self) -> &Configuration {
         &self.configs.at(self.commit).1
     }
 
-    /// The configuration in force as far as known here, and those above it: one of them is.
+    /// The configurations that may be active: the last committed one and all later ones.
     pub(super) fn configs_in_question(&self) -> impl Iterator<Item = &(Index, Configuration)> {
         let in_force = self.configs.at(self.commit).0;
         self.configs.iter().filter(move |(index, _)| *index >= in_force)
     }
 
-    /// Everybody else who votes in one of them.
+    /// The other voters of those configurations.
     pub(super) fn voters_in_question(&self) -> BTreeSet<NodeId> {
         let voters = self.configs_in_question().flat_map(|(_, config)| &config.voters);
         voters.copied().filter(|node| *node != self.cfg.node).collect()
@@ -95,7 +95,7 @@ impl Zab {
             return Err(AdminError::NotReady);
         }
         let (now, commit, cfg) = (self.now, self.commit, &self.cfg);
-        // Where nothing was ever proposed a peer can confirm nothing but the history.
+        // Before the first proposal, a peer can acknowledge only the history.
         let answers = |peer: &Peer| peer.took_history && now.since(peer.progress.heard_at) < cfg.election_min;
         let alive = |node: NodeId| node == cfg.node || lead.peers.get(&node).is_some_and(answers);
         let near = |peer: &Peer| answers(peer) && peer.progress.matched.0 + cfg.promote_lag_max >= commit.0;
@@ -114,7 +114,7 @@ impl Zab {
         self.follow_configuration();
     }
 
-    /// A leader talks to everybody in force, and in a change that is not.
+    /// Makes a leader track all members of the active and pending configurations.
     pub(super) fn follow_configuration(&mut self) {
         let members: BTreeSet<NodeId> = self.configs_in_question().flat_map(|(_, config)| config.members()).collect();
         let (me, now, last) = (self.cfg.node, self.now, self.log.last().index);
@@ -126,7 +126,8 @@ impl Zab {
         }
     }
 
-    /// The commit passed a configuration, or a leader began: tells who is gone, answers, hands over where it is gone itself.
+    /// After a configuration commits or a leader starts: notifies removed peers, answers the request, and hands over if
+    /// removed itself.
     pub(super) fn on_configs_committed(&mut self, out: &mut Effects<ZabMsg>) {
         tracing::debug!(config = ?self.config(), "configuration in force");
         if self.lead.is_some() {
@@ -145,7 +146,7 @@ impl Zab {
         self.hand_over_if_removed(out);
     }
 
-    /// Tells those whose removal just committed so, that they look for no leader more. Once: nobody depends on it.
+    /// Notifies removed replicas, so that they stop campaigning. Best effort.
     fn notify_removed(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(mut lead) = self.lead.take() else {
             return;
@@ -157,14 +158,14 @@ impl Zab {
         self.lead = Some(lead);
     }
 
-    /// Notes the configuration in force, if this replica is not in it and has not applied that.
+    /// Delays applying a configuration that removes this replica.
     pub(super) fn withhold_removal(&mut self) {
         let (index, config) = self.configs.at(self.commit);
         let removed = !config.contains(self.cfg.node) && *index > self.applying.applied();
         self.withheld = removed.then_some(*index);
     }
 
-    /// Whether those who count now know that they do.
+    /// Whether the new voters know the configuration.
     fn is_removal_known(&self) -> bool {
         let (index, config) = self.configs.at(self.commit);
         let knows = |node: NodeId| {
@@ -174,8 +175,8 @@ impl Zab {
         config.is_election_quorum(knows)
     }
 
-    /// A leader that is removed tells the rest what is committed; once a quorum of them says so, with its pings, it names a
-    /// successor and steps down.
+    /// A removed leader announces the commit. Once a quorum confirms it in ping replies, it names a successor and steps
+    /// down.
     pub(super) fn hand_over_if_removed(&mut self, out: &mut Effects<ZabMsg>) {
         if self.role != Role::Leader || self.is_voter_in_question(self.cfg.node) {
             return;

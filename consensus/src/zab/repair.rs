@@ -28,12 +28,12 @@ use super::{Stage, Zab};
 use crate::parts::Repair;
 
 impl Zab {
-    /// Everything ≤ this was held here, and is or will be again.
+    /// The end of the history, including entries under repair.
     pub(super) fn held_once(&self) -> Index {
         self.repair.as_ref().map_or(self.log.last().index, Repair::upto)
     }
 
-    /// Before the step's write: whether the history is whole now, and what the write must cut of the damaged part.
+    /// Before the step's write, ends a completed repair and truncates the damaged part.
     pub(super) fn drive_repair(&mut self) {
         let taken = self.follow.as_ref().is_some_and(|follow| follow.stage >= Stage::Synced);
         let last = self.log.last().index;

@@ -56,7 +56,7 @@ impl SnapshotUpload {
     }
 }
 
-// Who sends: a leader, or a follower its prospective leader.
+// The sender: a leader, or a follower that updates its prospective leader.
 impl Zab {
     /// The prospective leader lacks what this follower released.
     pub(super) fn send_upward(&mut self, to: NodeId, out: &mut Effects<ZabMsg>) {
@@ -139,7 +139,7 @@ impl Zab {
     }
 }
 
-// Who receives: a follower, or a prospective leader that pulls.
+// The receiver: a follower, or a prospective leader that pulls.
 impl Zab {
     /// Whether `from` may send a snapshot now.
     fn takes_snapshot_of(&self, from: NodeId, epoch: Epoch) -> bool {
@@ -150,7 +150,7 @@ impl Zab {
         epoch == self.accepted && (behind || self.pulls_from() == Some(from))
     }
 
-    /// Whom it pulls a better history from.
+    /// The peer from which it pulls a better history.
     fn pulls_from(&self) -> Option<NodeId> {
         match self.lead.as_ref().map(|lead| lead.phase) {
             Some(Phase::Pulling(Pulling { source, .. })) => Some(source),
@@ -175,8 +175,8 @@ impl Zab {
         self.receiver = receiver;
     }
 
-    /// Whether the history already holds what the snapshot stands for; then the leader is told so. What stands above the
-    /// mark in such a history may be acknowledged, so it must not be cut.
+    /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the mark may be
+    /// acknowledged, so they must never be truncated.
     fn decline(&mut self, mark: &SnapshotMark, out: &mut Effects<ZabMsg>) -> bool {
         if mark.position.index > self.commit && self.log.matches(mark.position) {
             self.commit_to(mark.position.index, out);
@@ -204,7 +204,7 @@ impl Zab {
         }
     }
 
-    /// Installs a snapshot that is all here, once nothing is being applied.
+    /// Installs a complete snapshot once no apply is in progress.
     pub(super) fn drive_install(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(meta) = self.receiver.complete().filter(|_| self.applying.is_idle()) else {
             return;
@@ -214,7 +214,7 @@ impl Zab {
             self.receiver.drop_half(out);
             return;
         }
-        // A prospective leader that asks for promises has said what its history is.
+        // A prospective leader's requests for promises are based on its current history.
         if self.role == Role::Follower || self.pulls_from().is_some() {
             self.applying.forget_fetch();
             self.receiver.install(out);
@@ -234,7 +234,7 @@ impl Zab {
         self.pull_on(out);
     }
 
-    /// The state machine now stands at `mark`, and the history starts after it.
+    /// The state machine is now at `mark`, and the history starts after it.
     fn rebase(&mut self, mark: &SnapshotMark) {
         let position = mark.position;
         self.log.reset(position);

@@ -47,7 +47,7 @@ impl Zab {
     pub(super) fn begin_synchronization(&mut self, out: &mut Effects<ZabMsg>) {
         let initial = self.log.last();
         let own = self.io.next();
-        // What somebody knows committed is in this history, and tells which configuration is in force.
+        // Every entry that a follower knows as committed is in this history, which determines the active configuration.
         let claims = self.lead.iter().flat_map(|lead| lead.claims.values());
         let known = claims.map(|claimed| claimed.claim.committed.index).max().unwrap_or_default();
         self.commit_to(known.min(initial.index), out);
@@ -67,7 +67,7 @@ impl Zab {
         self.advance_commit(out);
     }
 
-    /// l.2.1, l.3.3: makes this follower's history the leader's, as far as it said what it has.
+    /// l.2.1, l.3.3: synchronizes a follower, starting from its reported history.
     pub(super) fn synchronise_with(&mut self, node: NodeId, out: &mut Effects<ZabMsg>) {
         let participates = self.is_voter_in_question(node);
         let goal = if participates { self.log.last().index } else { self.commit };
@@ -112,7 +112,7 @@ impl Zab {
         let diff = diff(epoch, sync, hole);
         peer.progress.fill_upto(peer.goal, node, &send_context, &self.log, &mut self.fetches, diff, out);
         let whole = peer.progress.state == State::Replicate && peer.progress.next > peer.goal;
-        // A snapshot, or what an observer kept of a change that came to nothing, may end beyond the goal.
+        // A snapshot, or what an observer kept of an aborted change, may end beyond the goal.
         if whole && let Some(last) = self.log.position_at(peer.progress.next.prev()) {
             let round = self.reads.last_round();
             let msg = ZabMsg::NewLeader { epoch, sync, last, round };
@@ -124,7 +124,7 @@ impl Zab {
         }
     }
 
-    /// f.2.1 as the leader hears it.
+    /// Handles f.2.1 at the leader.
     pub(super) fn on_ack_leader(
         &mut self,
         from: NodeId,
@@ -159,7 +159,7 @@ impl Zab {
         self.send(node, Channel::Log, ZabMsg::UpToDate { epoch, sync, commit }, IoSeq::NONE, out);
     }
 
-    /// l.2.2: a quorum took the history, so it is this epoch's for ever; the leader broadcasts from here on.
+    /// l.2.2: a quorum accepted the initial history, so it is final and broadcast begins.
     pub(super) fn become_leader(&mut self, out: &mut Effects<ZabMsg>) {
         assert_eq!(self.role, Role::Candidate, "only a prospective leader becomes leader");
         assert_eq!(self.current, self.accepted, "Z4: a leader took its own history first");
@@ -192,7 +192,7 @@ impl Zab {
     }
 }
 
-/// How a piece of the DIFF is worded.
+/// Builds one message of the DIFF.
 pub(super) fn diff(epoch: Epoch, sync: SyncId, hole: bool) -> impl Fn(&mut Progress, Position, Vec<Entry>) -> ZabMsg {
     move |_, prev, mut entries| {
         if hole && entries.len() > 1 {
@@ -204,7 +204,7 @@ pub(super) fn diff(epoch: Epoch, sync: SyncId, hole: bool) -> impl Fn(&mut Progr
 
 // The follower.
 impl Zab {
-    /// Whether a message belongs to the synchronization under way, or what it became.
+    /// Whether a message belongs to the current synchronization or its broadcast.
     pub(super) fn is_in_sync(&self, from: NodeId, epoch: Epoch, sync: SyncId) -> bool {
         let ours = |f: &&Following| f.leader == from && f.epoch == epoch && f.sync == sync && f.stage != Stage::Asked;
         self.follow.as_ref().filter(ours).is_some() && !self.receiver.is_installing()
@@ -250,7 +250,7 @@ impl Zab {
         }
     }
 
-    /// Appends what continues the history here, and says so once it is durable. At a gap, all begins again.
+    /// Appends entries and acknowledges them once durable. A gap restarts the synchronization.
     pub(super) fn accept(&mut self, prev: Position, entries: Vec<Entry>, out: &mut Effects<ZabMsg>) -> bool {
         let held = self.log.known(&entries);
         let before = held.checked_sub(1).and_then(|at| entries.get(at)).map_or(prev, |entry| entry.position);
@@ -294,7 +294,7 @@ impl Zab {
         self.send(from, Channel::Log, ZabMsg::AckLeader { epoch, sync, last: last.index }, after, out);
     }
 
-    /// The line from the leader lost something, or may have: the way back is through CEPOCH.
+    /// Restarts with CEPOCH, because messages from the leader may be lost.
     pub(super) fn resync(&mut self, out: &mut Effects<ZabMsg>) {
         let now = self.now;
         let Some(follow) = self.follow.as_mut() else {
@@ -305,12 +305,12 @@ impl Zab {
         self.want_to_follow(leader, out);
     }
 
-    /// f.1.1, told to a leader that is heard.
+    /// Sends f.1.1 to an active leader.
     pub(super) fn want_to_follow(&self, leader: NodeId, out: &mut Effects<ZabMsg>) {
         self.send(leader, Channel::Vote, self.cepoch(RoundId::default()), self.after_hard(), out);
     }
 
-    /// How long nothing may come before a follower that is not yet up to date begins again.
+    /// How long a synchronization may stall before the follower restarts it.
     pub(super) const fn sync_timeout(&self) -> Nanos {
         Nanos(self.cfg.election_min.0 / 2)
     }

@@ -7,8 +7,8 @@
 //!   the target holds everything ── Lead ──▶   Look(transfer) ──────────▶  CEPOCH, whomever they hear
 //!                                             NEWEPOCH(lifted) ────────▶  ACK-E, whomever they hear
 //! ```
-//! 1. From `Lead` on this leader serves no lease read in its epoch: that message lifts the promises of silence, and it may
-//!    arrive late, even after the transfer was given up.
+//! 1. After sending `Lead`, the leader serves no lease reads in its epoch. That message lets followers vote early, and
+//!    may arrive after the transfer has timed out.
 //! 2. At the deadline the transfer ends and proposals resume.
 
 use triune_storage::{Epoch, IoSeq};
@@ -42,7 +42,7 @@ impl Zab {
         }
     }
 
-    /// The voter that was heard lately and holds most of the history.
+    /// The recently active voter with the longest matched log that can lead.
     pub(super) fn best_follower(&self) -> Option<NodeId> {
         let lead = self.lead.as_ref()?;
         let fit = |(node, peer): &(&NodeId, &Peer)| {
@@ -73,7 +73,7 @@ impl Zab {
         }
     }
 
-    /// A leader became known: how the transfer ended.
+    /// Reports the result of a transfer once a leader is known.
     pub(super) fn settle_transfer(&mut self, out: &mut Effects<ZabMsg>) {
         self.transfer.settle(self.leader(), out);
     }

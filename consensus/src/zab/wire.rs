@@ -2,9 +2,9 @@
 //!
 //! | message | channel | source | deviation |
 //! |--|--|--|--|
-//! | `Look` | vote | the leader oracle, left open in the paper | asks who would follow; changes nothing |
+//! | `Look` | vote | the leader oracle, left open in the paper | a pre-vote; changes nothing |
 //! | `Cepoch` | vote | f.1.1, l.3.3 | answers a `Look`, or a leader's `Ping` |
-//! | `NewEpoch` | vote | l.1.1 | `lifted`: a silence promised to the leader before does not stand against it |
+//! | `NewEpoch` | vote | l.1.1 | `lifted`: promises to the previous leader do not apply |
 //! | `AckEpoch` | vote | f.1.2 | carries the ends of the history; what the leader lacks it pulls |
 //! | `Outdated` | vote | – | tells a leader of an older epoch that it is one |
 //! | `Pull`, `History` | vote, log | l.1.2 | the best history, piece by piece, only where the leader's is another |
@@ -36,7 +36,7 @@ use crate::{Configuration, RoundId, SnapshotMeta, Wire, WireError};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct SyncId(pub RoundId);
 
-/// Runs of a history that a [`Claim`] names at most.
+/// The limit on runs in a [`Claim`].
 pub(super) const CLAIM_RUNS_MAX: usize = 64;
 
 /// A follower's summary of its history (f.1.2: f.a and h_f).
@@ -48,9 +48,9 @@ pub struct Claim {
     pub last: Position,
     /// Known committed; every leader's history holds it.
     pub committed: Position,
-    /// The epochs of its history above `committed`, ascending; the newest, where they are many.
+    /// The epochs of its history above `committed`, ascending; only the newest if there are many.
     pub runs: Vec<Run>,
-    /// The configuration in force as far as it knows, and those above, with their places. Never empty.
+    /// The configuration in force as far as it knows, and those above, with their indexes. Never empty.
     pub configs: Vec<(Index, Configuration)>,
 }
 
@@ -80,14 +80,14 @@ pub enum ZabMsg {
     },
     /// Agrees to follow (CEPOCH).
     Cepoch {
-        /// The question it answers; zero: it answers a `Ping`.
+        /// The round it answers; zero: it answers a `Ping`.
         round: RoundId,
         /// The newest epoch the follower promised.
         accepted: Epoch,
-        /// The configuration in force as far as the follower knows, and its place.
+        /// The configuration in force as far as the follower knows, and its index.
         in_force: Box<(Index, Configuration)>,
     },
-    /// Promise me this epoch.
+    /// Requests a promise for this epoch.
     NewEpoch {
         /// Later than every epoch a quorum had promised.
         epoch: Epoch,
@@ -100,12 +100,12 @@ pub enum ZabMsg {
         epoch: Epoch,
         /// Names the synchronization that may follow.
         sync: SyncId,
-        /// The epoch is promised to the one who asks; false: to another, so it counts for no quorum of promises.
+        /// False if the epoch was promised to another leader. The reply then counts for no quorum of promises.
         promised: bool,
         /// During a repair, the last index before the damage; otherwise zero. Releases without repair support reject a
         /// non-zero value.
         repairing: Index,
-        /// What history the follower has.
+        /// Describes the follower's history.
         claim: Box<Claim>,
     },
     /// A later epoch was promised, or is led.
@@ -142,7 +142,7 @@ pub enum ZabMsg {
         sync: SyncId,
         /// The position before the first entry.
         prev: Position,
-        /// Contiguous behind `prev`.
+        /// Contiguous after `prev`.
         entries: Vec<Entry>,
     },
     /// The histories now match; accept the epoch (NEWLEADER).
@@ -151,7 +151,7 @@ pub enum ZabMsg {
         epoch: Epoch,
         sync: SyncId,
         last: Position,
-        /// The newest round of pings when it left.
+        /// The newest ping round when it was sent.
         round: u64,
     },
     /// The history and epoch are durable (ACK-LD).
@@ -176,7 +176,7 @@ pub enum ZabMsg {
         /// The position before the first entry.
         prev: Position,
         commit: Index,
-        /// Contiguous behind `prev`.
+        /// Contiguous after `prev`.
         entries: Vec<Entry>,
     },
     /// Committed transactions, for an observer.
@@ -186,7 +186,7 @@ pub enum ZabMsg {
         sync: SyncId,
         /// The position before the first entry.
         prev: Position,
-        /// Contiguous behind `prev`.
+        /// Contiguous after `prev`.
         entries: Vec<Entry>,
     },
     /// Everything up to here is durable.
@@ -212,7 +212,7 @@ pub enum ZabMsg {
         round: RoundId,
         /// The synchronization of this follower as the leader knows it; zero: none, begin one.
         sync: SyncId,
-        /// What the follower acknowledged in this epoch: less than that in its log means it lost its disk.
+        /// The follower's acknowledged index. A shorter log means that its disk lost data.
         matched: Index,
     },
     /// The reply to a ping.
@@ -246,16 +246,16 @@ pub enum ZabMsg {
         /// The sender's epoch.
         epoch: Epoch,
         position: Position,
-        /// From which byte.
+        /// The chunk's byte offset.
         offset: u64,
         data: Bytes,
     },
-    /// How much of a snapshot is kept.
+    /// Acknowledges snapshot bytes.
     ChunkReply {
         /// The receiver's epoch.
         epoch: Epoch,
         position: Position,
-        /// Everything below this byte.
+        /// The number of bytes stored.
         upto: u64,
     },
 }
@@ -739,7 +739,7 @@ mod tests {
             let at = at.index(bytes.len());
             bytes[at] ^= 1 << bit;
             if let Ok(read) = ZabMsg::decode(bytes.into()) {
-                prop_assert_eq!(ZabMsg::decode(encoded(&read)), Ok(read), "what is believed is said the same way");
+                prop_assert_eq!(ZabMsg::decode(encoded(&read)), Ok(read), "a decoded message encodes to the same bytes");
             }
         }
     }

@@ -1,7 +1,7 @@
-//! Transaction identifiers (paper, section 3: ⟨epoch, counter⟩), and where two histories part.
+//! Transaction identifiers (paper, section 3: ⟨epoch, counter⟩), and where two histories diverge.
 //!
-//! The log's place of a transaction is [`Position`], dense over all epochs; its zxid counts within the epoch. Inside one
-//! history the two are in the same order, so positions are compared and only rollover needs the counter.
+//! A transaction's location in the log is a [`Position`], dense over all epochs; its zxid counts within the epoch.
+//! Inside one history the two are in the same order, so positions are compared and only rollover needs the counter.
 //!
 //! ```text
 //!   index    1    2    3    4    5    6    7
@@ -9,7 +9,7 @@
 //!   zxid   1:1  1:2  3:1  3:2  3:3  7:1  7:2
 //! ```
 //! 1. A counter begins at 1 in each epoch, and has no gap.
-//! 2. It never passes its greatest value: a new epoch begins before (Z9).
+//! 2. It never overflows, because a new epoch begins first (Z9).
 
 use std::fmt;
 
@@ -27,13 +27,13 @@ pub struct Zxid {
 }
 
 impl Zxid {
-    /// What the entry at `index` is called in `epoch`, whose leader's initial history ends at `initial`.
+    /// The zxid of the entry at `index` in `epoch`, whose leader's initial history ends at `initial`.
     pub(super) fn at(epoch: Epoch, initial: Index, index: Index) -> Self {
         assert!(index >= initial, "the initial history is of older epochs");
         Self { epoch, counter: index.0 - initial.0 }
     }
 
-    /// How many more of the same epoch there can be; 0: the counter has rolled over, and a new epoch must begin.
+    /// The number of zxids left in this epoch. At 0 a new epoch must begin.
     pub(super) const fn left(self, counter_max: u64) -> u64 {
         counter_max.saturating_sub(self.counter)
     }
@@ -45,7 +45,7 @@ impl fmt::Debug for Zxid {
     }
 }
 
-/// The last place that `log` shares with another history, of which the runs above a place known common are given.
+/// The last position that `log` shares with another history, given that history's runs above a known common position.
 ///
 /// Two histories that hold a transaction hold everything before it (a leader's history is accepted before anything it
 /// proposes), so the greatest common place bounds all common ones.
@@ -72,7 +72,7 @@ mod tests {
         log
     }
 
-    /// Histories as Zab makes them: each epoch's leader takes a prefix of what an earlier one left, and goes on.
+    /// Histories as Zab makes them: each epoch's leader takes a prefix of what an earlier one left, and extends it.
     fn histories() -> impl Strategy<Value = Vec<Vec<u64>>> {
         let step = (any::<prop::sample::Index>(), 0..6_usize, 0..4_usize);
         prop::collection::vec(step, 1..8).prop_map(|steps| {

@@ -27,7 +27,7 @@ fn hear(pump: &mut Pump, from: NodeId, to: NodeId, msg: PaxosMsg) {
     pump.step(to, Input::Message { from, link: LinkSession(1), msg });
 }
 
-/// Has `id` draw a ballot and stand, as a leader that hands over would.
+/// Makes `id` campaign, as in a leadership transfer.
 fn stand(pump: &mut Pump, id: NodeId) {
     let other = pump.nodes.keys().copied().find(|other| *other != id).unwrap();
     let ballot = pump.view(id).epoch;
@@ -41,7 +41,7 @@ fn lead(pump: &mut Pump, id: NodeId) {
     assert_eq!(pump.role(id), Role::Leader, "{}", pump.nodes[&id].up().summary());
 }
 
-/// A cluster in which everybody has heard everybody, and nobody has drawn a ballot yet.
+/// A fully connected cluster in which no replica has picked a ballot yet.
 fn met(mut pump: Pump) -> Pump {
     pump.pass(Nanos::from_millis(400));
     assert_eq!(pump.leader(), None);
@@ -54,7 +54,7 @@ fn led_by(size: u64, leader: NodeId) -> Pump {
     pump
 }
 
-/// Cuts every link for so long that nobody leads any more.
+/// Cuts all links until there is no leader.
 fn part_all(pump: &mut Pump) {
     let ids: Vec<_> = pump.nodes.keys().copied().collect();
     ids.iter().for_each(|id| pump.isolate(*id));
@@ -115,7 +115,7 @@ fn a_promise_is_durable_before_it_is_said() {
     assert_eq!(pump.role(A), Role::Leader);
 }
 
-/// *Paxos Made Simple* 2.5: a proposer never uses a number twice: it is durable here before anybody hears of it.
+/// *Paxos Made Simple* 2.5: a proposer never uses a number twice: it is durable here before it is sent.
 #[test]
 fn a_ballot_is_durable_before_anybody_hears_of_it() {
     let mut pump = met(Pump::new(3));
@@ -133,7 +133,7 @@ fn a_ballot_is_durable_before_anybody_hears_of_it() {
 #[test]
 fn p2c_the_log_of_the_highest_ballot_is_taken_over_not_the_longest() {
     let mut pump = led_by(3, A);
-    // A writes three that nobody hears; B leads with C and writes one, heard by C.
+    // A writes three entries in isolation. B then leads with C and replicates one entry to it.
     pump.isolate(A);
     for value in [1, 2, 3] {
         pump.put(A, 0, value);
@@ -196,7 +196,7 @@ fn a_long_suffix_is_taken_over_in_pieces_from_disk() {
     assert_eq!(values(&pump, C), (0..40).collect::<Vec<_>>());
 }
 
-/// The log's owner dies while it is taken over: with another quorum the leader goes on.
+/// The owner of the best log dies during adoption, and the candidate continues with another quorum.
 #[test]
 fn a_takeover_whose_owner_dies_goes_on_with_another() {
     let mut pump = led_by(5, A);
@@ -325,11 +325,11 @@ fn a_dead_leader_is_replaced_within_two_timeouts() {
     let first = pump.elect();
     pump.crash(first, 0);
     pump.pass(Nanos(2 * T.0));
-    let second = pump.leader().expect("somebody leads");
+    let second = pump.leader().expect("there is a leader");
     assert_ne!(first, second);
 }
 
-/// Omni-Paxos 5.2: who is not connected to a quorum draws no ballot.
+/// Omni-Paxos 5.2: a replica without a quorum picks no ballot.
 #[test]
 fn who_is_alone_draws_no_ballot() {
     let mut pump = led_by(3, A);
@@ -351,7 +351,7 @@ fn a_leader_without_a_quorum_steps_down() {
     assert_eq!(pump.role(A), Role::Follower);
 }
 
-/// Deviation: one broken link does not move the leadership, since whoever hears the leader says so.
+/// Deviation: one broken link does not change the leader, because the other replicas report it as active.
 #[test]
 fn a_leader_that_a_quorum_hears_is_not_deposed_by_one_that_does_not() {
     let mut pump = led_by(3, A);
@@ -361,7 +361,7 @@ fn a_leader_that_a_quorum_hears_is_not_deposed_by_one_that_does_not() {
     assert_eq!((pump.role(A), pump.view(A).epoch), (Role::Leader, ballot));
 }
 
-/// A ballot that was promised by nobody but its owner is outbid: its owner follows again.
+/// A ballot that only its owner promised is outbid, and its owner follows again.
 #[test]
 fn a_lone_higher_ballot_is_outbid() {
     let mut pump = led_by(3, A);
@@ -447,7 +447,7 @@ fn a_removed_leader_hands_over() {
     pump.settle();
     assert_eq!(admin(&pump, change), Some(Ok(())));
     pump.pass(T);
-    let leader = pump.leader().expect("somebody leads");
+    let leader = pump.leader().expect("there is a leader");
     assert_ne!(leader, A);
     pump.put(leader, 0, 2);
     pump.settle();
@@ -455,7 +455,7 @@ fn a_removed_leader_hands_over() {
     assert_eq!(pump.view(leader).config.voters, [B, C].into());
 }
 
-/// P4: old and new quorums that do not meet. Who did not learn of the stop-sign leads nobody, and loses nothing.
+/// P4 with disjoint old and new quorums. A replica that missed the stop-sign cannot lead, and nothing is lost.
 #[test]
 fn a_minority_that_missed_the_stop_sign_does_not_undo_it() {
     let mut pump = with_learner();
@@ -475,8 +475,7 @@ fn a_minority_that_missed_the_stop_sign_does_not_undo_it() {
     assert_eq!(values(&pump, leader), [1, 2]);
 }
 
-/// Not in the papers (seed 1003807): bound by a ballot of a configuration it does not know, a replica could help nobody of
-/// its own into office, and those who know may be lost.
+/// Not in the papers (seed 1003807): a promise in an unknown configuration would block all candidates of the known one.
 #[test]
 fn a_ballot_of_an_unknown_configuration_is_not_promised() {
     let mut pump = led_by(3, A);
@@ -606,7 +605,7 @@ fn a_survivor_is_made_the_sole_voter_serves_with_its_whole_log_and_takes_learner
     let mut pump = led_by(3, A);
     pump.put(A, 0, 1);
     pump.settle();
-    // The last entry is on B's disk, and nobody ever learns that it is.
+    // The last entry is on B's disk, but no other replica learns that.
     pump.isolate(C);
     pump.cut.insert((B, A));
     pump.put(A, 0, 2);

@@ -1,4 +1,4 @@
-//! Priorities: who is wished for leads where it can be heard, and nobody is refused for being wished for less.
+//! The replica with the highest priority leads if it is reachable. A low priority never causes a refused vote.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "paxos", feature = "world"))]
 
@@ -10,7 +10,7 @@ use triune_transport::{Nanos, NodeId};
 
 type Pump = pump::Pump<Paxos>;
 
-/// Five members, of which only this one is wished for; their rounds begin so far apart.
+/// Five members, of which one is preferred, with staggered election rounds.
 fn five(wished: u64, apart: Nanos) -> Pump {
     let mut pump = Pump::new(0);
     let config = triune_consensus::Configuration::of((1..=5).map(NodeId));
@@ -23,7 +23,7 @@ fn five(wished: u64, apart: Nanos) -> Pump {
     pump
 }
 
-/// Whoever is wished for, and whenever the members look around.
+/// Runs with each preferred member and each offset between rounds.
 fn each() -> impl Iterator<Item = (u64, Pump)> {
     let apart = [0, 10, 49, 50, 70, 130].map(Nanos::from_millis);
     (1..=5).flat_map(move |wished| apart.map(|apart| (wished, five(wished, apart))))
@@ -41,7 +41,7 @@ fn who_is_wished_for_leads_while_it_can_be_heard() {
 fn who_is_wished_for_leads_with_an_older_log_too() {
     for (wished, mut pump) in each() {
         let first = pump.elect();
-        // Somebody else leads, and goes.
+        // Another member leads, and then fails.
         pump.isolate(first);
         let second = std::iter::repeat_with(|| pump.elect()).take(50).find(|leader| *leader != first).unwrap();
         pump.put(second, 0, 7);

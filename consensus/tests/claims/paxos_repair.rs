@@ -65,7 +65,7 @@ pub(crate) fn assert_whole(pump: &mut Pump, id: NodeId) {
     assert_eq!(node.machine, pump.nodes[&leader].machine);
     assert_eq!(node.image.last(), pump.view(leader).last);
     assert!(node.image.recovered(None, None).holes.is_empty());
-    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Notification::Forgot)), "it is no lost disk");
+    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Notification::Forgot)), "wrongly reported a lost disk");
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn it_comes_in_pieces_and_goes_on_after_a_crash() {
     assert_whole(&mut pump, B);
 }
 
-/// G12: a replica that lost what it accepted does not help anybody into office, nor stand.
+/// G12: a replica that lost acknowledged entries neither votes nor campaigns.
 #[test]
 fn until_it_is_whole_it_neither_promises_nor_stands() {
     let mut pump = written(|_| {});
@@ -134,8 +134,7 @@ fn accepts_are_not_confirmed_meanwhile() {
     assert!(!pump.net.iter().any(|flying| confirms(&flying.msg)));
 }
 
-/// What it confirmed to this leader, and the other never got, comes back from the leader though nobody decided it: without
-/// that neither could go on.
+/// The leader also restores undecided entries that only this replica had acknowledged. Otherwise neither could proceed.
 #[test]
 fn what_only_the_leader_has_is_handed_over_undecided() {
     let mut pump = written(|_| {});
@@ -240,7 +239,7 @@ fn a_handover_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
     assert!(pump.nodes[&B].outgoing.is_empty());
 }
 
-/// Entries that nobody decided, and of which a later leader has none: its log takes the place of them.
+/// A repair does not wait for uncommitted entries that a later leader lacks.
 #[test]
 fn what_a_higher_ballot_does_without_is_not_waited_for() {
     let mut pump = written(|_| {});
@@ -284,7 +283,8 @@ fn a_candidate_does_without_a_log_that_was_damaged_since_it_was_promised() {
     assert_eq!(pump.nodes[&C].machine.values[0], 77);
 }
 
-/// It alone knew that a stop-sign is decided, stood in the next configuration, and lost both: its ballot binds nobody else.
+/// A replica alone knew that a stop-sign was decided, campaigned in the next configuration and lost that entry. Its
+/// ballot must not block the others.
 #[test]
 fn who_lost_the_configuration_it_stood_in_keeps_nobody_from_leading() {
     let mut pump = written(|_| {});
@@ -331,7 +331,7 @@ fn a_candidate_of_a_configuration_that_ended_stands_in_the_next() {
     assert_whole(&mut pump, C);
 }
 
-/// Its weight alone was a quorum, so what it lost may be decided and known to nobody, whoever is a quorum by now.
+/// It was a quorum by itself, so the lost entries may be decided but unknown to all others.
 #[test]
 fn who_decided_alone_what_it_lost_does_not_start() {
     let mut pump = written(|_| {});
@@ -480,7 +480,7 @@ fn any_minority_is_repaired() {
     }
 }
 
-/// A witness may have the best log of a quorum and could not hand its payload over: there is none.
+/// Witnesses are rejected, because one could have the best log without its payload.
 #[test]
 fn a_witness_is_refused() {
     let system = QuorumSystem { witnesses: [C].into(), ..QuorumSystem::default() };

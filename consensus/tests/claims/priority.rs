@@ -1,5 +1,5 @@
-//! Priorities: who is wished for leads where it can be heard, and nobody is refused for being wished for less. In Raft and
-//! Zab alike; Paxos draws ballots by it (`paxos_priority.rs`).
+//! In Raft and Zab, the replica with the highest priority leads if it is reachable. A low priority never causes a
+//! refused vote. See `paxos_priority.rs` for Paxos.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(any(feature = "raft", feature = "zab"), feature = "check"))]
 
@@ -10,7 +10,7 @@ use triune_consensus::Config;
 use triune_consensus::invariants::Subject;
 use triune_transport::{Nanos, NodeId};
 
-/// Five members, of which only 2 is wished for; timers drawn by this seed.
+/// Five members, of which only 2 is preferred; timers drawn by this seed.
 fn five<S: Subject>(seed: u64) -> Pump<S> {
     Pump::with(5, |cfg: &mut Config| {
         cfg.boot += seed << 20;
@@ -24,8 +24,8 @@ fn who_is_wished_for_leads_while_it_can_be_heard<S: Subject>() {
     }
 }
 
-/// Even if it holds an older log than those around it: in Raft it pulls what it lacks before they stand, in Zab discovery hands
-/// it the best.
+/// Even if it holds an older log than those around it: in Raft it pulls what it lacks before they campaign, in Zab
+/// discovery hands it the best.
 fn who_is_wished_for_leads_with_an_older_log_too<S: Subject>() {
     for seed in 0..40 {
         let mut pump = five::<S>(seed);

@@ -72,7 +72,7 @@ fn vote(term: u64, last: (u64, u64)) -> RaftMsg {
     RaftMsg::Vote { term: Epoch(term), last: Position::new(last.0, last.1), transfer: false }
 }
 
-/// 3.4: a cluster that hears from nobody elects one leader.
+/// 3.4: a cluster without a leader elects one.
 #[test]
 fn three_replicas_elect_one_leader() {
     let mut pump = Pump::new(3);
@@ -193,7 +193,7 @@ fn granted(pump: &mut Pump, from: u64) -> bool {
     sent(pump, from).iter().any(|(_, msg)| matches!(msg, RaftMsg::VoteReply { granted: true, .. }))
 }
 
-/// What a member said last about the log of a leader, since the last look.
+/// A member's last append response since the previous call.
 fn outcome(pump: &mut Pump, from: u64) -> Option<AppendOutcome> {
     let outcomes = sent(pump, from).into_iter().filter_map(|(_, msg)| match msg {
         RaftMsg::AppendReply { outcome, .. } => Some(outcome),
@@ -258,7 +258,7 @@ fn a_leader_heartbeats_while_there_is_nothing_to_say() {
     assert_eq!(next.since(pump.now), Nanos::from_millis(100));
 }
 
-/// 3.4: one vote a term, to the first who asks; the same candidate is answered the same again.
+/// 3.4: one vote per term, for the first candidate. A repeated request gets the same answer.
 #[test]
 fn one_vote_a_term() {
     let mut pump = Pump::new(3);
@@ -311,7 +311,7 @@ fn a_candidate_yields_to_a_leader_of_its_term_and_to_no_older_one() {
     assert_eq!((pump.role(NodeId(3)), pump.view(NodeId(3)).leader), (Role::Follower, Some(NodeId(2))));
 }
 
-/// 3.4: half is no majority, whatever the size.
+/// 3.4: half of the voters are not a majority.
 #[test]
 fn a_candidate_needs_more_than_half() {
     for size in 2..=7_u64 {
@@ -332,7 +332,7 @@ fn a_candidate_needs_more_than_half() {
     }
 }
 
-/// 3.4: a vote counted twice is one vote, and a refusal is none.
+/// 3.4: duplicate votes count once, and refusals do not count.
 #[test]
 fn repeated_votes_and_refusals_count_for_nothing() {
     let mut pump = Pump::new(5);
@@ -348,7 +348,7 @@ fn repeated_votes_and_refusals_count_for_nothing() {
     assert_eq!(pump.role(NodeId(1)), Role::Candidate);
 }
 
-/// 3.4: timeouts are drawn anew from a range, so that a tie does not repeat for ever.
+/// 3.4: timeouts are random, so that ties do not repeat.
 #[test]
 fn election_timeouts_are_drawn_anew_from_their_range() {
     let mut pump = Pump::new(3);
@@ -544,7 +544,7 @@ fn a_transfer_hands_over_within_a_round_trip() {
     assert!(pump.told.contains(&(leader, Notification::Admin(id, Ok(())))));
 }
 
-/// 3.10: while it waits for the target the leader takes nothing; at the deadline it goes on.
+/// 3.10: the leader rejects proposals while it waits for the target, and resumes at the deadline.
 #[test]
 fn a_transfer_to_a_dead_target_ends_at_its_deadline() {
     let mut pump = Pump::new(3);
@@ -648,11 +648,11 @@ fn a_voter_that_never_answered_a_new_leader_carries_no_removal() {
     assert!(pump.told.contains(&(leader, Notification::Admin(refused, Err(AdminError::NoQuorum)))));
     pump.put(leader, 0, 3);
     pump.settle();
-    assert_eq!(pump.nodes[&leader].machine.values[0], 3, "the two go on");
+    assert_eq!(pump.nodes[&leader].machine.values[0], 3, "the other two continue");
     assert_eq!(change(&mut pump, leader, ConfigChange::Remove(NodeId(3))), Some(Ok(())));
 }
 
-/// 4.2.3: a removed replica learns of it and campaigns no more; had it not, nobody would have been disturbed.
+/// 4.2.3: a removed replica is notified and stops campaigning. Its campaigns would not disturb the others anyway.
 #[test]
 fn a_removed_replica_is_told_and_disturbs_nobody() {
     for told in [true, false] {
@@ -763,7 +763,7 @@ fn a_read_waits_for_a_quorum_of_heartbeats() {
     pump.isolate(leader);
     let lost = pump.read(leader);
     pump.settle();
-    assert_eq!(read_outcome(&pump, lost), None, "nobody confirmed it");
+    assert_eq!(read_outcome(&pump, lost), None, "the read was not confirmed");
     pump.pass(Nanos::from_secs(3));
     assert_eq!(read_outcome(&pump, lost), Some(false), "given up");
 }
@@ -860,7 +860,7 @@ fn a_transfer_ends_the_lease() {
     assert_eq!(read_outcome(&pump, read), None);
 }
 
-/// 6.4.1: a replica that restarts does not know whom it promised its silence, and keeps it for a whole timeout.
+/// 6.4.1: a restarted replica withholds its vote for a whole timeout.
 #[test]
 fn a_restarted_replica_keeps_the_promise_it_may_have_made() {
     for heard in [false, true] {
@@ -938,7 +938,7 @@ fn a_restarted_last_voter_keeps_its_promise_to_the_leader_being_removed() {
     assert_eq!(pump.role(heir), Role::Leader);
 }
 
-/// 9.6: a replica that was cut off comes back without deposing anybody: asking changes no term.
+/// 9.6: pre-vote changes no term, so a replica that was cut off does not depose the leader.
 #[test]
 fn a_replica_that_was_cut_off_deposes_nobody() {
     let mut pump = Pump::new(3);
@@ -953,7 +953,7 @@ fn a_replica_that_was_cut_off_deposes_nobody() {
     assert_eq!(pump.view(NodeId(3)).leader, Some(leader));
 }
 
-/// 9.6: a pre-vote is no vote: it is given to many and writes nothing.
+/// 9.6: a pre-vote can be granted to many candidates, and writes nothing.
 #[test]
 fn a_pre_vote_binds_nobody() {
     let mut pump = Pump::new(3);
@@ -1012,7 +1012,7 @@ fn appends_are_pipelined_up_to_the_window() {
     assert_eq!(pump.view(NodeId(2)).last.index, Index(11));
 }
 
-/// 3.8: a replica whose disk failed says nothing more that needs it, and leaves nobody waiting.
+/// 3.8: a replica whose disk failed answers all waiting requests, then stays silent.
 #[test]
 fn a_replica_whose_disk_failed_answers_what_waits_and_falls_silent() {
     let mut pump = Pump::new(3);
@@ -1031,8 +1031,8 @@ fn a_replica_whose_disk_failed_answers_what_waits_and_falls_silent() {
     assert_eq!(pump.nodes[&leader].up().next_deadline(), None);
 }
 
-/// Figure 3.1 asks for a durable log. A disk whose leader knows of entries it confirmed and no longer holds says so once,
-/// acknowledges nothing, and grants no vote: whoever counted it then must not be outvoted by it now.
+/// Figure 3.1 requires a durable log. A replica that lost acknowledged entries reports it once, and then neither
+/// acknowledges nor votes.
 #[test]
 fn a_disk_that_forgot_what_it_confirmed_says_nothing_more() {
     let mut pump = Pump::new(3);

@@ -48,7 +48,7 @@ fn put(pump: &mut Pump, leader: NodeId, values: std::ops::RangeInclusive<u64>) {
     }
 }
 
-/// Whether a write of whoever leads commits within four of the longest election timeouts.
+/// Whether a write commits within four maximum election timeouts.
 fn recovers(pump: &mut Pump) -> bool {
     let begun = pump.now;
     let longest = pump.nodes[&NodeId(1)].cfg.election_max;
@@ -81,8 +81,8 @@ fn quorum_loss_heals_within_four_timeouts() {
     }
 }
 
-/// The only replica that is connected to a quorum holds an older log than those around it: nobody may vote for it, and
-/// nobody else can win.
+/// The only quorum-connected replica has an older log than its peers, so it gets no votes, and no other replica can
+/// win.
 #[test]
 fn the_constrained_topology_heals_within_four_timeouts() {
     for seed in 0..60 {
@@ -100,7 +100,7 @@ fn the_constrained_topology_heals_within_four_timeouts() {
     }
 }
 
-/// Three in a chain, the leader at one end: it stays, and the other end deposes nobody.
+/// Three replicas in a chain. The leader at one end is not deposed by the other end.
 #[test]
 fn a_chain_stays_with_its_leader() {
     for seed in 0..60 {
@@ -228,7 +228,7 @@ fn who_hears_a_leader_hands_nothing_over() {
     assert!(ask(&mut pump), "once it has not heard it for long");
 }
 
-/// A log released beyond the candidate's end is no help to it, and nobody is asked for ever.
+/// A log released beyond the candidate's end cannot help it, and the requests stop.
 #[test]
 fn a_log_that_does_not_reach_back_is_not_handed_over() {
     let mut pump = Pump::with(3, |cfg| cfg.keep_entries = 0);

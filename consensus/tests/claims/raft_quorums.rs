@@ -1,4 +1,4 @@
-//! Quorum systems in Raft, one claim a test: who is elected, what is committed, and what is read, by whom.
+//! Elections, commits and reads with Raft's quorum systems, one claim per test.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "raft", feature = "check"))]
 
@@ -72,7 +72,7 @@ fn two_of_five_commit_and_four_of_five_elect() {
     pump.restart(NodeId(2));
     let leader = pump.elect();
     pump.pass(Nanos::from_millis(500));
-    assert_eq!(pump.nodes[&leader].machine.values[0], 7, "2 held it, and hands it to whoever stands");
+    assert_eq!(pump.nodes[&leader].machine.values[0], 7, "2 held it, and sends it to any candidate");
 }
 
 /// Reads and leases need a set that meets every election quorum: the one that commits does.
@@ -144,7 +144,7 @@ fn a_leader_cut_off_from_a_zone_steps_down_and_one_that_is_not_leads() {
     panic!("nobody that reaches both zones leads");
 }
 
-/// Pâris 1986: a witness keeps the count, and from office whoever lacks what it acknowledged; it never leads.
+/// Pâris 1986: a witness counts for quorums and refuses candidates that lack its entries. It never leads.
 #[test]
 fn a_witness_acknowledges_votes_and_never_campaigns() {
     let mut pump = counted(3, QuorumSystem { witnesses: [NodeId(3)].into(), ..QuorumSystem::default() });

@@ -1,5 +1,4 @@
-//! Repair of a damaged log from the leader: until it is whole the replica confirms nothing and votes for nobody, and
-//! what it acknowledged is never lost for it.
+//! Repair of a damaged log from the leader. Until it completes, the replica neither acknowledges nor votes.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "raft", feature = "check"))]
 
@@ -13,7 +12,7 @@ use triune_transport::{LinkSession, Nanos, NodeId};
 
 type Pump = pump::Pump<Raft>;
 
-/// Three members led by 1, with so many writes behind the barrier, applied by all and checkpointed by none.
+/// Three members led by 1, with this many writes after the barrier, applied by all and checkpointed by none.
 fn written(writes: u64, tune: impl Fn(&mut Config)) -> Pump {
     let mut pump = Pump::with(3, tune);
     let leader = pump.elect_this(1);
@@ -44,7 +43,7 @@ fn assert_whole(pump: &mut Pump, id: u64) {
     assert_eq!(node.machine, pump.nodes[&leader].machine);
     assert_eq!(node.image.last(), pump.view(leader).last);
     assert!(node.image.recovered(None, None).holes.is_empty());
-    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Notification::Forgot)), "it is no lost disk");
+    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Notification::Forgot)), "wrongly reported a lost disk");
 }
 
 #[test]
@@ -114,7 +113,7 @@ fn a_repair_goes_on_whatever_configuration_came_with_it_so_far() {
     assert_whole(&mut pump, 2);
 }
 
-/// G12: a replica that lost what it acknowledged does not help anybody into office, nor stand.
+/// G12: a replica that lost acknowledged entries neither votes nor campaigns.
 #[test]
 fn until_it_is_whole_it_neither_votes_nor_stands() {
     let mut pump = written(5, |_| {});
@@ -148,8 +147,8 @@ fn appends_are_not_confirmed_meanwhile() {
     assert!(!pump.net.iter().any(|flying| matches!(flying.msg, RaftMsg::AppendReply { .. })));
 }
 
-/// What stands behind a hole counts no more once anything was written since, or a later start would take it for whole
-/// and miss the configurations in it.
+/// The first write truncates the entries after a hole. Otherwise a later start would treat them as intact and miss
+/// their configurations.
 #[test]
 fn the_first_write_cuts_what_the_damage_left() {
     let mut pump = written(10, |_| {});
@@ -231,7 +230,7 @@ fn a_repair_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
     assert_whole(&mut pump, 2);
 }
 
-/// Entries that nobody committed, and of which a later leader has none: its log is the measure.
+/// A repair does not wait for uncommitted entries that a later leader lacks.
 #[test]
 fn what_the_leader_never_had_is_not_waited_for() {
     let mut pump = written(3, |_| {});

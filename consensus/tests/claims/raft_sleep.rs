@@ -335,7 +335,7 @@ fn a_dead_follower_keeps_nobody_awake_and_is_brought_up_when_it_is_back() {
     c.run_for(ms(4_000));
     assert_eq!(c.applied(dead), c.applied(leader));
     assert!(c.all_asleep(), "{}", c.states());
-    assert_eq!(c.leader(), Some(leader), "its return deposes nobody");
+    assert_eq!(c.leader(), Some(leader), "its return does not depose the leader");
 }
 
 #[test]
@@ -400,7 +400,7 @@ fn a_leader_that_restarts_is_not_waited_for() {
     assert!(c.all_asleep(), "{}", c.states());
 }
 
-/// Nothing is appended after it by which the peer could say again that it is whole: found by the seeded world.
+/// No later append prompts the peer to acknowledge its log again. Found by simulation.
 #[test]
 fn a_new_link_wakes_the_group_and_does_not_keep_it_awake() {
     let mut cluster = Cluster::sleeping();

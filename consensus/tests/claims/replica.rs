@@ -1,6 +1,6 @@
 //! A replica with a program on top, stepped by hand: no thread, no clock, one order of events each.
 #![cfg(feature = "raft")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on panics")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_consensus::raft::{Raft, RaftDetail, RaftMsg, RoundId};
@@ -49,7 +49,7 @@ impl App for Journal {
 
 type Output = ReplicaOutput<usize, Vec<u64>, RaftDetail>;
 
-/// A follower whose writes are durable at once, with what it said and answered since last asked.
+/// A follower with instant writes, and its outputs since the last check.
 struct Follower {
     replica: Replica<Raft, Journal>,
     sent: Vec<RaftMsg>,
@@ -96,7 +96,7 @@ impl Follower {
         self.step(MachineInput::Frame { from: LEADER, session, channel, frame });
     }
 
-    /// Hears its leader, and asks it for `token`'s question from which index on to answer; the leader says `index`.
+    /// Submits the read `token`, to which the leader responds with `index`.
     fn question_that_waits_for(&mut self, token: Token, index: Index) {
         let (commit, matched) = (Index::ZERO, Index::ZERO);
         self.hear(&RaftMsg::Heartbeat { term: TERM, commit, matched, round: RoundId { boot: 1, count: 1 } });
@@ -132,7 +132,7 @@ fn a_question_that_waits_is_answered_by_a_snapshot_once_that_was_handed_out() {
     follower.question_that_waits_for(Token(7), Index(5));
     assert!(follower.outputs().is_empty(), "nothing is applied yet");
     follower.receive(&Journal(vec![1, 2]), Index(5));
-    // No entry will follow: only the snapshot can answer. Who is answered may count on the state having been handed out.
+    // Only the snapshot can answer the read. The state must be handed out before the answer.
     match follower.outputs().as_slice() {
         [ReplicaOutput::Save(_), ReplicaOutput::Answer { token: Token(7), answer: Ok(journal) }] => {
             assert_eq!(journal, &[1, 2]);

@@ -74,10 +74,14 @@ fn looking_for_a_leader_changes_nothing() {
     pump.isolate(C);
     pump.pass(Nanos::from_secs(30));
     assert_eq!(pump.role(C), Role::PreCandidate);
-    assert_eq!(pump.view(C).epoch, Epoch(1), "who reaches no quorum promises itself nothing");
+    assert_eq!(pump.view(C).epoch, Epoch(1), "a replica without a quorum promises nothing");
     pump.cut.clear();
     pump.pass(T);
-    assert_eq!((pump.view(A).role, pump.view(A).epoch), (Role::Leader, Epoch(1)), "and deposes nobody on its return");
+    assert_eq!(
+        (pump.view(A).role, pump.view(A).epoch),
+        (Role::Leader, Epoch(1)),
+        "its return does not depose the leader"
+    );
     assert_eq!(pump.view(C).leader, Some(A));
 }
 
@@ -135,12 +139,12 @@ fn l_1_1_the_leaders_own_promise_is_durable_before_it_asks_for_others() {
     pump.slow.clear();
     pump.restart(A);
     pump.elect_this(1);
-    assert_eq!(pump.view(A).epoch, Epoch(1), "nobody heard of the epoch, so it is free");
+    assert_eq!(pump.view(A).epoch, Epoch(1), "the epoch was never sent, so it is free");
     pump.crash(A, 0);
     pump.restart(A);
     pump.isolate(C);
     pump.elect_this(1);
-    assert_eq!(pump.view(A).epoch, Epoch(2), "an epoch that was said is never used again");
+    assert_eq!(pump.view(A).epoch, Epoch(2), "an epoch that was sent is never reused");
 }
 
 #[test]
@@ -150,7 +154,7 @@ fn f_1_2_a_promise_is_durable_before_ack_e() {
     pump.campaign(1);
     pump.settle();
     assert_eq!(pump.view(B).epoch, Epoch(1), "promised");
-    assert_eq!(pump.role(A), Role::Candidate, "and not yet said");
+    assert_eq!(pump.role(A), Role::Candidate, "and not yet sent");
     pump.slow.remove(&B);
     pump.settle();
     assert_eq!(pump.role(A), Role::Leader);
@@ -266,7 +270,7 @@ fn f_2_1_ack_ld_waits_for_history_and_epoch_in_one_write() {
     assert_eq!(pump.role(B), Role::Candidate, "and not acknowledged: the leader has no quorum");
     pump.crash(C, 0);
     pump.restart(C);
-    assert_eq!(current(&pump, C), Epoch(1), "what was not durable was not said");
+    assert_eq!(current(&pump, C), Epoch(1), "nothing is sent before it is durable");
     pump.slow.clear();
     pump.pass(T);
     assert_eq!(pump.role(B), Role::Leader);
@@ -386,7 +390,7 @@ fn snap_comes_where_the_leader_released_what_is_lacking() {
 fn a_follower_that_lags_behind_what_is_released_in_the_midst_of_the_broadcast_is_synchronised_anew() {
     let mut pump = Pump::with(3, |cfg| (cfg.keep_entries, cfg.inflight_msgs_max) = (0, 1));
     pump.elect_this(1);
-    // One proposal is under way to C, whose answer is late; the rest waits for the window, and is released.
+    // One proposal is in progress to C, whose answer is late; the rest waits for the window, and is released.
     for value in 1..=4 {
         pump.put(A, 0, value);
         pump.settle_until(|f| f.from == C && matches!(f.msg, ZabMsg::Ack { .. }));
@@ -467,7 +471,7 @@ fn up_to_date_carries_the_newest_commit() {
 #[test]
 fn a_leader_that_hears_of_a_later_epoch_begins_one_itself() {
     let mut pump = led_by(3, 1);
-    // C promised an epoch to B, who came to nothing.
+    // C promised an epoch to B, whose campaign failed.
     let msg = ZabMsg::NewEpoch { epoch: Epoch(7), lifted: true };
     pump.step(C, Input::Message { from: B, link: LinkSession(1), msg });
     pump.net.clear();
@@ -743,7 +747,7 @@ fn a_leader_that_is_removed_hands_over() {
     pump.settle();
     assert_eq!(pump.view(leader).config, Configuration::of([B, C]));
     pump.pass(Nanos::from_secs(20));
-    assert_eq!(pump.leader(), Some(leader), "the one that is gone disturbs nobody");
+    assert_eq!(pump.leader(), Some(leader), "the removed replica causes no election");
 }
 
 #[test]
@@ -807,7 +811,7 @@ fn a_lease_lasts_as_long_as_a_quorum_promised_its_silence() {
     let read = pump.read(A);
     assert!(pump.told.iter().any(|(_, told)| matches!(told, Notification::Read(r, Ok(_)) if *r == read)), "at once");
     pump.isolate(A);
-    // Who promised its silence helps nobody before it is over, after a restart neither.
+    // The promise not to vote holds until it expires, even across a restart.
     for id in [B, C] {
         pump.crash(id, 0);
         pump.restart(id);
@@ -937,7 +941,7 @@ fn a_survivor_is_made_the_sole_voter_serves_with_its_whole_history_and_takes_obs
     let mut pump = led_by(3, 1);
     pump.put(A, 0, 1);
     pump.settle();
-    // The last transaction is on B's disk, and nobody ever learns that it is.
+    // The last entry is on B's disk, but no other replica learns that.
     pump.isolate(C);
     pump.cut.insert((B, A));
     pump.put(A, 0, 2);
@@ -957,7 +961,7 @@ fn a_survivor_is_made_the_sole_voter_serves_with_its_whole_history_and_takes_obs
     let proposal = pump.put(NEW, 0, 3);
     pump.settle();
     assert!(matches!(outcome(&pump, proposal), Some(ProposeOutcome::Accepted(_))));
-    assert_eq!(applied_values(&pump, NEW), [1, 2, 3], "what was in doubt stands");
+    assert_eq!(applied_values(&pump, NEW), [1, 2, 3], "entries that were in doubt are kept");
 
     pump.add(4, None, |_| ());
     pump.change(NEW, ConfigChange::AddLearner(D));

@@ -13,7 +13,7 @@ use triune_transport::{Nanos, NodeId};
 
 type Pump = pump::Pump<Zab>;
 
-/// Three members led by 1, with so many writes, applied by all and checkpointed by none.
+/// Three members led by 1, with this many writes, applied by all and checkpointed by none.
 fn written(writes: u64, tune: impl Fn(&mut Config)) -> Pump {
     let mut pump = Pump::with(3, tune);
     let leader = pump.elect_this(1);
@@ -44,7 +44,7 @@ fn assert_whole(pump: &mut Pump, id: u64) {
     assert_eq!(node.machine, pump.nodes[&leader].machine);
     assert_eq!(node.image.last(), pump.view(leader).last);
     assert!(node.image.recovered(None, None).holes.is_empty());
-    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Notification::Forgot)), "it is no lost disk");
+    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Notification::Forgot)), "wrongly reported a lost disk");
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn a_hole_is_filled_by_the_leader_of_the_same_epoch() {
         pump.restart(NodeId(2));
         assert_eq!(repairing(&pump, 2), Some(Index(10)), "whatever is left behind it");
         assert_whole(&mut pump, 2);
-        assert_eq!(pump.view(NodeId(1)).epoch, Epoch(1), "nobody had to be elected for it");
+        assert_eq!(pump.view(NodeId(1)).epoch, Epoch(1), "the repair needed no election");
     }
 }
 
@@ -86,7 +86,7 @@ fn it_comes_in_pieces_and_goes_on_after_a_crash() {
     assert_whole(&mut pump, 2);
 }
 
-/// G12: a replica that lost what it acknowledged helps nobody into office who may lack that, nor does it stand.
+/// G12: a replica that lost acknowledged entries does not campaign, or support a candidate that may lack them.
 #[test]
 fn until_it_is_whole_it_speaks_for_nothing_and_does_not_stand() {
     let mut pump = written(5, |_| {});
@@ -106,7 +106,7 @@ fn until_it_is_whole_it_speaks_for_nothing_and_does_not_stand() {
     assert_eq!(pump.nodes[&NodeId(3)].machine.values[0], 7);
 }
 
-/// Of two voters each holds what is committed: one alone says what that is, and needs but the promise of the other.
+/// With two voters, each holds all committed entries. The intact one needs only the other's promise.
 #[test]
 fn its_promise_counts_where_others_met_every_quorum_that_commits() {
     let mut pump = Pump::new(2);
@@ -172,7 +172,7 @@ fn a_history_that_does_not_reach_back_is_replaced_by_a_snapshot() {
     assert!(pump.told.iter().any(|(id, told)| *id == NodeId(2) && matches!(told, Notification::Installed(_))));
 }
 
-/// Entries that nobody committed, and of which a later leader has none: its history is the measure.
+/// A repair does not wait for uncommitted entries that a later leader lacks.
 #[test]
 fn what_the_leader_never_had_is_not_waited_for() {
     let mut pump = written(3, |_| {});
@@ -190,7 +190,7 @@ fn what_the_leader_never_had_is_not_waited_for() {
     assert_whole(&mut pump, 1);
 }
 
-/// Whoever is to lead takes the best history from a follower that turns out to have lost a part of it.
+/// The follower with the best history turns out to have lost part of it.
 #[test]
 fn a_history_damaged_while_it_is_taken_is_done_without() {
     let mut pump = written(5, |_| {});

@@ -1,9 +1,9 @@
 //! A small cluster as a value to be searched: production replicas behind their gates, disks with a written and a durable
 //! part, a network, and what the observer remembers. It knows no protocol but what [`Explored`] tells.
 //!
-//! - **Network.** Without sessions: a set of messages, each deliverable for ever: loss is a message not delivered, a copy
-//!   one delivered twice, and any order is possible. With sessions: queues; a session may break with all that is under
-//!   way in it, and a single message may be refused to its sender, which shows only where another behind it arrives. A
+//! - **Network.** Without sessions: a set of messages, each deliverable forever: loss is a message not delivered, a
+//!   copy one delivered twice, and any order is possible. With sessions: queues; a session may break with all that is
+//!   under way in it, and a single message may be refused to its sender, which shows only where a later one arrives. A
 //!   message is dropped once it can change nothing any more: an answer in an epoch older than what the receiver's disk
 //!   knows.
 //! - **Disk.** A write completes at once, or the disk hangs before it ([`Step::hangs`]): then no write completes until
@@ -12,9 +12,9 @@
 //!   share of a commit), and the network can be as late with these or with what caused the write. The replica starts
 //!   again from its disk at once (to be down is to be sent nothing); what of its messages was to arrive arrived before
 //!   the crash, or not. Applying and reading entries back are done at once.
-//! - **Time.** Each member has its own, and it stands still but for three actions: `Timeout` lets the longest election
-//!   timeout pass and fires it, `Beat` fires a leader's timer after 600 ms (so that what it sent looks stalled), `Quiet`
-//!   after so long that nobody was heard. A vote asked of somebody who just heard a leader comes soon or late.
+//! - **Time.** Each member has its own, and it advances only by three actions: `Timeout` lets the longest election
+//!   timeout pass and fires it, `Beat` fires a leader's timer after 600 ms (so that what it sent looks stalled),
+//!   `Quiet` after all contacts have expired. A vote asked of a member that just heard a leader comes soon or late.
 //! - **Symmetry.** States that differ only in which of the equal members is which are one, unless names decide something.
 
 use std::cell::RefCell;
@@ -41,10 +41,10 @@ use crate::scope::{Budget, Scope};
 /// Shorter than the shortest election timeout, longer than a leader's patience with what it sent.
 const BEAT: Nanos = Nanos::from_millis(600);
 
-/// Something that happens, and whether the disk of whom it happens to hangs on the way.
+/// An event, and whether the member's disk hangs during it.
 pub struct Step<M> {
     action: Action<M>,
-    /// After so many more writes, until the crash.
+    /// After this many more writes, until the crash.
     hangs: Option<u8>,
 }
 
@@ -74,12 +74,12 @@ pub enum Action<M> {
     Propose(NodeId),
     Read(NodeId),
     Change(NodeId, usize),
-    /// A member loses power, and with it all but so many of the writes that wait; it starts again.
+    /// A member loses power, and with it all but this many of the writes that wait; it starts again.
     Crash(NodeId, usize),
     /// The session of the frames from the second to the first ends, and the next begins.
     Break(NodeId, NodeId),
-    /// A message arrives; `late`: long after the receiver last heard anything; `refused`: so many before it in its queue
-    /// could not be handed over, and the session went on.
+    /// A message arrives; `late`: long after the receiver last heard anything; `refused`: this many before it in its
+    /// queue could not be handed over, and the session went on.
     Deliver {
         flying: Rc<Flying<M>>,
         late: bool,
@@ -154,8 +154,7 @@ pub struct Frame<S: Explored> {
     known: RefCell<Known<S>>,
 }
 
-/// Parts that many states have in common, each kept once: of members and observers that go on alike, the first met. They
-/// are found by fingerprint, never listed.
+/// Interns the members and observers that many states share. They are looked up by fingerprint, never iterated.
 struct Known<S: Explored> {
     members: HashMap<(NodeId, u128), Rc<Member<S>>>,
     observers: HashMap<u128, Rc<Observer<S>>>,
@@ -173,7 +172,7 @@ impl<S: Explored> Frame<S> {
         (node.0 <= self.scope.voters).then(|| self.formed.clone())
     }
 
-    /// Whether it matters to somebody that he is heard.
+    /// Whether the time of the last contact matters in this scope.
     fn ticks(&self) -> bool {
         self.scope.budget.beats > 0
     }
@@ -227,7 +226,7 @@ impl<S: Explored> Cluster<S> {
         cluster
     }
 
-    /// The cluster with this leader, everything committed and applied everywhere, and nothing under way.
+    /// The cluster with this leader, everything committed and applied everywhere, and nothing in flight.
     pub fn led_by(scope: Scope, leader: NodeId) -> Self {
         let mut cluster = Self::new(scope);
         let budget = std::mem::replace(&mut cluster.left, Budget { elections: 1, ..Budget::default() });
@@ -315,7 +314,7 @@ impl<S: Explored> Cluster<S> {
                 seen.add("promotions", u64::from(outcome.is_ok() && promotes));
             }
             Effect::Reply { .. } | Effect::Role(_) => {}
-            Effect::Forgot => panic!("G3: {node:?} is said to have forgotten what its disk confirmed"),
+            Effect::Forgot => panic!("G3: {node:?} wrongly reports a lost disk"),
             Effect::Snapshot(_) | Effect::Release { .. } | _ => unreachable!("nothing is compacted in this world"),
         }
     }
@@ -344,8 +343,8 @@ impl<S: Explored> Cluster<S> {
         if S::NEEDS_SESSIONS { net.put(flying) } else { net.put_loose(flying, scope.window) }
     }
 
-    /// The session of the frames from `from` ends, with all that is under way in it, and the next begins. `to` is told of
-    /// the end if it knew of the session.
+    /// The session of the frames from `from` ends, with all that is in flight in it, and the next begins. `to` is told
+    /// of the end if it knew of the session.
     fn connect(&mut self, to: NodeId, from: NodeId, knew: bool, seen: &mut Counters) {
         let on_link = |flying: &Flying<S::Msg>| (flying.from, flying.to) == (from, to);
         Rc::make_mut(&mut self.net).retain(|flying| !on_link(flying) || flying.channel.lane() == Lane::Bulk);
@@ -437,7 +436,7 @@ impl<S: Explored> Cluster<S> {
         fold([hash.finish(), net].into_iter().chain(members))
     }
 
-    /// Everybody tells a member that it should lead.
+    /// All peers grant a member's pre-vote.
     fn urge(&mut self, node: NodeId, seen: &mut Counters) {
         for from in self.others(node).into_iter().chain([node]) {
             if let Some(input) = self.members.at(node).replica.urged(from) {
@@ -502,7 +501,7 @@ impl<S: Explored> Cluster<S> {
             out.extend((0..=member.pending.len()).map(|kept| Action::Crash(node, kept)));
         }
         if self.left.breaks > 0 {
-            // A session with nothing under way ends unseen, but that its receiver begins anew.
+            // Ending an empty session only resets its receiver.
             out.extend(member.sessions.keys().map(|from| Action::Break(node, *from)));
         }
     }
@@ -644,7 +643,7 @@ impl<S: Explored> explore::World for Cluster<S> {
         if let Action::Change(node, number) = *action
             && self.members.at(node).prints == refused
         {
-            // It was refused and nothing came of it: as if nobody had asked.
+            // A rejected change does not count towards the limit.
             self.left.changes += 1;
             self.asked &= !(1 << number);
         }

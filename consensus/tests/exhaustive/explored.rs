@@ -8,16 +8,16 @@ use triune_transport::NodeId;
 /// What a message is to a scope.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Weight {
-    /// Entries for somebody who follows nobody, or a question for them.
+    /// Entries for a replica without a leader, or a request for them.
     Pull,
-    /// Asks or answers whether somebody could lead, and changes nothing. Lost where a scope has no rehearsals: there
-    /// [`Explored::urged`] stands for any answer they could give.
+    /// A pre-vote request or reply. Dropped in scopes without rehearsals, where [`Explored::urged`] replaces the
+    /// replies.
     Rehearsal,
-    /// Says that somebody lives. Lost where a scope has no heartbeats.
+    /// A heartbeat. Dropped in scopes without heartbeats.
     Beat,
-    /// Refuses a leader or a candidate that is outbid. Lost where a scope has no refusals: there such a one is deposed by
-    /// the words of its successor alone, and does not stand again.
-    #[cfg_attr(not(feature = "paxos"), expect(dead_code, reason = "Paxos alone has such words"))]
+    /// Rejects an outbid leader or candidate. Dropped in scopes without refusals, where only its successor's messages
+    /// depose it.
+    #[cfg_attr(not(feature = "paxos"), expect(dead_code, reason = "only Paxos has such messages"))]
     Refusal,
     /// Everything else.
     Word,
@@ -25,11 +25,10 @@ pub enum Weight {
 
 /// A protocol that is searched.
 pub trait Explored: Subject {
-    /// Whether the members' names decide something, as a ballot's rank does: then states that differ only in who is who
-    /// are not alike.
+    /// Whether node ids affect behaviour, as a ballot's rank does. That disables symmetry reduction.
     const RANKED: bool = false;
 
-    /// A step makes at most so many writes, one after the other: what a write lets through may lead to the next.
+    /// A step makes at most this many writes, one after the other: what a write lets through may lead to the next.
     const WRITES_MAX: u8 = 2;
 
     /// What a message is to a scope.
@@ -38,11 +37,11 @@ pub trait Explored: Subject {
     /// Whether a voter that just heard its leader does not listen to this.
     fn is_disturbance(msg: &Self::Msg) -> bool;
 
-    /// Whether whoever takes this has heard its leader.
+    /// Whether this message counts as contact with the leader.
     fn is_of_leader(msg: &Self::Msg) -> bool;
 
-    /// Whether a message can change nothing any more at a replica that is `at`, not even after a crash: its disk knows the
-    /// epoch `durable`. `ticks`: it matters to somebody that he is heard.
+    /// Whether a message can change nothing any more at a replica that is `at`, not even after a crash: its disk knows
+    /// the epoch `durable`. `ticks`: the time of the last contact matters.
     fn is_over(msg: &Self::Msg, at: &State, durable: Epoch, ticks: bool) -> bool;
 
     /// What is counted when a message of this kind changes where its receiver's log ends.

@@ -104,8 +104,8 @@ fn elections() -> Scope {
     Scope { crashing: Some(NodeId(3)), ..Scope::new(3, budget) }
 }
 
-/// From a leader: one command, which reaches whom it does, and two election timeouts. Who stands with an older log is
-/// handed the newer one, late or never, and may stand again; who handed it over may stand as well.
+/// Starting with a leader: one command and two election timeouts. A candidate with an older log may receive the newer
+/// one, and either replica may campaign next.
 fn pulls() -> Scope {
     let budget = Budget { elections: 2, proposals: 1, ..Budget::default() };
     Scope { pulls: true, window: 1, copies: false, shares: true, ..Scope::new(3, budget) }
@@ -120,9 +120,8 @@ fn pulls_and_a_crash() -> Scope {
 /// What a scope of the membership must have seen.
 const CHANGED: [&str; 4] = ["elections won", "commits", "changes carried out", "crashes that lost writes"];
 
-/// From a leader: so many changes, each any of these, one after the other or at once as the leader allows, and one crash.
-/// Who leads changes where a leader removes itself and hands over, and by so many election timeouts. A link carries one
-/// message, once.
+/// Starting with a leader: a number of these changes, and one crash. The leader changes when it removes itself, or by
+/// election timeouts. A link carries one message, once.
 ///
 /// Exhausted: any two changes where anybody may be removed; any three of add, promote and remove of one voter, the leader
 /// or another. Not within minutes: one with a timeout, which the simulator searches at random.
@@ -130,7 +129,7 @@ fn membership(changes: u8, elections: u8, removed: impl IntoIterator<Item = u64>
     membership_of(3, changes, elections, removed)
 }
 
-/// The same from so many voters; the last may crash.
+/// The same from this many voters; the last may crash.
 fn membership_of(voters: u64, changes: u8, elections: u8, removed: impl IntoIterator<Item = u64>) -> Scope {
     let budget = Budget { elections, changes, crashes: 1, ..Budget::default() };
     let new = NodeId(voters + 1);
@@ -278,8 +277,7 @@ mod zab_scopes {
         Scope { budget: Budget { proposals, drops, ..scope.budget }, ..scope }
     }
 
-    /// A leader that removed itself leads on until the others say that they know, which they do with their pings alone: none
-    /// here.
+    /// A removed leader waits for confirmation in ping replies, which this scope does not have.
     const UNTOLD: [&str; 3] = ["commits", "changes carried out", "crashes that lost writes"];
 
     /// A learner hears of its leader by a ping, so it is brought in, and can be promoted, only where the leader's timer fires.

@@ -38,7 +38,7 @@ impl<M: Hashed> Flying<M> {
     }
 }
 
-/// Every message under way.
+/// Every message in flight.
 pub struct Net<M>(Vec<Rc<Flying<M>>>);
 
 impl<M> Clone for Net<M> {
@@ -84,7 +84,7 @@ impl<M: Hashed + PartialEq> Net<M> {
         (!self.0.is_empty()).then(|| self.0.remove(0))
     }
 
-    /// Takes this message out, and so many before it in its queue.
+    /// Takes this message out, and this many before it in its queue.
     pub fn take(&mut self, flying: &Rc<Flying<M>>, before: u8) {
         for _ in 0..before {
             let first = self.0.iter().position(|other| other.link() == flying.link()).expect("a queue that long");

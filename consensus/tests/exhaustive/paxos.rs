@@ -11,7 +11,7 @@ use crate::explored::{Explored, Weight};
 impl Explored for Paxos {
     const RANKED: bool = true;
 
-    // Who is left alone stands, accepts what it took over, decides the stop-sign in it and stands behind that, and accepts.
+    // A sole voter campaigns, accepts its log, decides the stop-sign in it, then campaigns and accepts again.
     const WRITES_MAX: u8 = 4;
 
     fn weight(msg: &PaxosMsg) -> Weight {
@@ -33,7 +33,7 @@ impl Explored for Paxos {
     }
 
     fn is_over(msg: &PaxosMsg, at: &State, durable: Epoch, _: bool) -> bool {
-        // Nobody becomes candidate or leader again in a ballot that is durable here.
+        // A replica never becomes candidate or leader again in a ballot that is durable here.
         let over = |ballot: Epoch, role: Role| ballot <= durable && (at.epoch != ballot || at.role != role);
         match msg {
             PaxosMsg::HeartbeatReply { ballot, .. } | PaxosMsg::Lead { ballot } => *ballot < durable,
@@ -47,7 +47,7 @@ impl Explored for Paxos {
     }
 
     fn urged(&self, from: NodeId) -> Option<Input<PaxosMsg>> {
-        // As a leader that hands over would: the acceptors may promise, whoever they heard.
+        // As in a leadership transfer, acceptors may promise despite an active leader.
         let state = self.state();
         let msg = PaxosMsg::Lead { ballot: state.promised };
         let asks = state.role == Role::Follower;

@@ -29,10 +29,10 @@ impl Explored for Raft {
     }
 
     fn is_over(msg: &RaftMsg, at: &State, durable: Epoch, ticks: bool) -> bool {
-        // Nobody becomes candidate or leader again in a term that is durable here.
+        // A replica never becomes candidate or leader again in a term that is durable here.
         let over = |term: Epoch, role: Role| term <= durable && (at.epoch != term || at.role != role);
         match msg {
-            // It says that somebody answered, and a leader whose clock stands still has just heard everybody.
+            // A leader whose clock is stopped already counts all peers as recently heard.
             RaftMsg::HeartbeatReply { term, round, .. } if round.count == 0 && !ticks => *term <= durable,
             RaftMsg::PreVoteReply { term, .. }
             | RaftMsg::HeartbeatReply { term, .. }

@@ -12,24 +12,24 @@ pub struct Scope {
     pub budget: Budget,
     /// Changes that may be asked of a leader, each at most once.
     pub changes: Vec<ConfigChange>,
-    /// Who may crash, and whose disk may hang before.
+    /// The member that may crash, and whose disk may hang first.
     pub crashing: Option<NodeId>,
-    /// The disk of whom may crash is slow as well: each write completes at any time before the crash.
+    /// That member's disk is slow as well: each write completes at any time before the crash.
     pub slow: bool,
     /// Rehearsals of elections are asked and answered, and voters may be sticky. Without: a timeout campaigns at once,
     /// which a rehearsal may allow or not, and no vote comes so soon that the voter still clings to a leader.
     pub rehearsals: bool,
     /// A message that arrived can arrive again. Not on links with sessions.
     pub copies: bool,
-    /// Parts of states that go on alike are kept once: slower, in much less memory. Not with a slow disk: the print of a
-    /// member leaves out what waits there and is in the network already.
+    /// Interns equivalent parts of states, which is slower but saves much memory. Not valid with a slow disk, because a
+    /// member's fingerprint omits gated messages that are already in the network.
     pub shares: bool,
-    /// How many messages a link (sender, receiver, channel) carries: the newest so many can be delivered at any time, in
+    /// How many messages a link (sender, receiver, channel) carries: the newest ones can be delivered at any time, in
     /// any order; older ones are lost. A link with sessions carries any number, in order.
     pub window: usize,
     /// Heartbeats arrive; without, they are lost.
     pub heartbeats: bool,
-    /// Who stands with an older log is handed the newer one; without, what hands it over is lost.
+    /// Enables the pull rule. Otherwise its messages are dropped.
     pub pulls: bool,
     /// Refusals of what is outbid arrive; without, they are lost.
     pub refusals: bool,
@@ -48,7 +48,7 @@ pub struct Budget {
     pub beats: u8,
     pub changes: u8,
     pub reads: u8,
-    /// Sessions that end, with all that is under way in them.
+    /// Sessions that end, with all that is in flight in them.
     pub breaks: u8,
     /// Single messages of a session that its sender could not hand over.
     pub drops: u8,

@@ -82,13 +82,13 @@ fn a_ballot_is_not_drawn_twice_after_a_restart() {
     let effects = proposer.step(SynodInput::Propose(9));
     let Some(SynodEffect::Persist { seq, state }) = effects.first() else { panic!("{effects:?}") };
     let waits = effects.iter().skip(1).all(|e| matches!(e, SynodEffect::Send { after, .. } if after == seq));
-    assert!(waits, "nobody hears of a ballot that could be drawn again");
+    assert!(waits, "a ballot is not sent before it is durable");
     let mut again = Synod::recover(IDS[0], IDS, state.clone());
     let next = again.step(SynodInput::Propose(8));
     assert_eq!(replies(&next).first(), Some(&&SynodMsg::Phase1a { ballot: ballot(2, 1) }));
 }
 
-/// A stranger's words count for nothing.
+/// Messages from non-members are ignored.
 #[test]
 fn only_members_are_heard() {
     let mut learner = Synod::new(IDS[0], IDS);
@@ -97,8 +97,9 @@ fn only_members_are_heard() {
     }
 }
 
-/// A message sent stays in flight for ever: it can arrive late, again, or never. A write completes at once, or is lost with
-/// the process, which starts again from its disk: a slow disk shows only by late messages, and those the network has already.
+/// A message sent stays in flight forever: it can arrive late, again, or never. A write completes at once, or is lost
+/// with the process, which starts again from its disk: a slow disk shows only by late messages, and those the network
+/// has already.
 #[derive(Clone)]
 struct World {
     processes: [Synod<u8>; 3],
@@ -134,7 +135,7 @@ impl World {
         next
     }
 
-    /// What comes of it where the power goes before the write is durable: what waited for that was never said.
+    /// Crashes before the step's write is durable, dropping the messages that waited for it.
     fn step_and_crash(&self, input: SynodInput<u8>) -> Self {
         let mut next = Self { crashes: self.crashes - 1, ..self.clone() };
         let effects = next.processes[CRASHES].step(input);
@@ -188,7 +189,8 @@ impl World {
         all
     }
 
-    /// Of what decides how it goes on. Two of a few million states have one with a probability of less than one in a million.
+    /// Hashes all state that affects behaviour. A collision among a few million states has a probability below one in a
+    /// million.
     fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         let Self { processes, disk, net, tries, crashes } = self;

@@ -1,7 +1,7 @@
 //! Zab, to be searched.
 //!
-//! A leader that is elected pings everybody, and bids those that it has no synchronization with to begin one: how a
-//! deposed leader comes back. Every other ping says that its leader lives, or bids again.
+//! An elected leader's ping makes an unsynchronized peer start a synchronization, which brings back a deposed leader.
+//! All other pings are heartbeats or repeats.
 
 use triune_consensus::invariants::State;
 use triune_consensus::zab::{LeaderPhase, SyncId, Zab, ZabMsg};
@@ -15,7 +15,7 @@ impl Explored for Zab {
     fn weight(msg: &ZabMsg) -> Weight {
         match msg {
             ZabMsg::Look { .. } => Weight::Rehearsal,
-            // One with round zero is no answer to a `Look`: it asks a leader to be taken in.
+            // With round zero, it asks to follow a leader instead of answering a `Look`.
             ZabMsg::Cepoch { round, .. } if *round != RoundId::default() => Weight::Rehearsal,
             ZabMsg::Ping { sync, standing: LeaderPhase::Elected, .. } if *sync == SyncId::default() => Weight::Word,
             ZabMsg::Ping { .. } | ZabMsg::Pong { .. } => Weight::Beat,
@@ -32,7 +32,8 @@ impl Explored for Zab {
     }
 
     fn is_over(msg: &ZabMsg, at: &State, durable: Epoch, _: bool) -> bool {
-        // Nobody leads an epoch again that is durable here, and a follower follows only in the newest it promised.
+        // A replica never leads an epoch again that is durable here, and a follower follows only in the newest it
+        // promised.
         let led = |epoch: Epoch, roles: &[Role]| epoch <= durable && (at.epoch != epoch || !roles.contains(&at.role));
         match msg {
             ZabMsg::AckEpoch { epoch, .. } | ZabMsg::AckLeader { epoch, .. } | ZabMsg::Ack { epoch, .. } => {
@@ -54,7 +55,7 @@ impl Explored for Zab {
     }
 
     fn urged(&self, from: NodeId) -> Option<Input<ZabMsg>> {
-        // Whoever answers promised nothing later than the asker, and knows of no configuration that it does not.
+        // The responder has no later promise or configuration than the requester.
         let round = self.question()?;
         let (place, config) = self.configuration();
         let in_force = Box::new((place, config.clone()));

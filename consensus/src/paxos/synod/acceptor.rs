@@ -5,7 +5,7 @@
 //! | 1a | silence | promise it (1b) |
 //! | 2a | silence | promise and accept it (2b) |
 //!
-//! Invariant (P1): `accepted.ballot ≤ promised`, and neither falls.
+//! Invariant (P1): `accepted.ballot ≤ promised`, and neither decreases.
 
 use super::{Ballot, Vote};
 

@@ -1,6 +1,6 @@
 //! The learner (*Paxos Made Simple* 2.3): a value is chosen once a majority accepted it in one ballot.
 //!
-//! Invariant: what was learned stays, whatever comes after.
+//! A learned value never changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ impl<V: Clone + Eq> Learner<V> {
         self.chosen.as_ref()
     }
 
-    /// Phase 2b came; what is chosen, if that is news.
+    /// Handles phase 2b. Returns the value if it is newly chosen.
     pub(super) fn on_vote(&mut self, from: NodeId, vote: Vote<V>, quorum: usize) -> Option<V> {
         let voters = self.votes.entry(vote.ballot).or_default();
         voters.insert(from);

@@ -20,7 +20,8 @@
 //! future entries.
 //!
 //! 1. (P1) An acceptor accepts a ballot if and only if it promised none above it.
-//! 2. (P2c) A proposer proposes in ballot b the value of the highest ballot below b that anybody of a majority accepted.
+//! 2. (P2c) A proposer proposes in ballot b the value of the highest ballot below b that any member of a majority
+//!    accepted.
 //! 3. Promises, votes and new ballots are durable before any message refers to them (`after`).
 //!
 //! It does not elect a proposer or retry. Two proposers can outbid each other indefinitely (2.4), so the embedder
@@ -65,7 +66,7 @@ use self::proposer::Proposer;
 /// A unique ballot, ordered by number and then by proposer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Ballot {
-    /// From 1; zero is below all that are drawn.
+    /// From 1. Zero is below every proposer's ballot.
     pub n: u64,
     /// Breaks ties between equal numbers.
     pub proposer: NodeId,
@@ -74,9 +75,9 @@ pub struct Ballot {
 /// A vote: a ballot, and the value accepted in it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Vote<V> {
-    /// In which ballot.
+    /// The ballot of the vote.
     pub ballot: Ballot,
-    /// What was accepted.
+    /// The accepted value.
     pub value: V,
 }
 
@@ -101,9 +102,9 @@ impl<V> Default for Durable<V> {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SynodMsg<V> {
-    /// Promise me this ballot (`prepare`, `NextBallot`).
+    /// Requests a promise (`prepare`, `NextBallot`).
     Phase1a { ballot: Ballot },
-    /// Promised; and what was accepted before (`promise`, `LastVote`).
+    /// A promise, with the previous vote (`promise`, `LastVote`).
     Phase1b {
         ballot: Ballot,
         /// The vote in the highest ballot below it, if any.
@@ -121,7 +122,7 @@ pub enum SynodMsg<V> {
 pub enum SynodInput<V> {
     /// Try to have this value chosen, in a ballot above all seen. Another may be chosen instead.
     Propose(V),
-    /// A message came. It may be late, or have come before.
+    /// A message, which may be late or duplicated.
     Message { from: NodeId, msg: SynodMsg<V> },
     /// Every write ≤ this is durable.
     Persisted(IoSeq),
@@ -131,7 +132,7 @@ pub enum SynodInput<V> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SynodEffect<V> {
-    /// Make this durable, in place of what was; then [`SynodInput::Persisted`].
+    /// Durably replace the stored state, then send [`SynodInput::Persisted`].
     Persist {
         /// Numbered without gap.
         seq: IoSeq,
@@ -194,13 +195,13 @@ impl<V: Clone + Ord> Synod<V> {
             SynodInput::Propose(value) => self.propose(value, &mut out),
             SynodInput::Message { from, msg } if self.members.contains(&from) => self.on_message(from, msg, &mut out),
             SynodInput::Message { .. } => {}
-            // What waits is the embedder's to hold: it knows what each write lets through.
-            SynodInput::Persisted(seq) => assert!(seq <= self.written, "a completion of a write nobody asked for"),
+            // The embedder holds the effects that wait for a write.
+            SynodInput::Persisted(seq) => assert!(seq <= self.written, "completion of a write that was not requested"),
         }
         out
     }
 
-    /// What was learned to be chosen.
+    /// The chosen value, once learned.
     pub fn chosen(&self) -> Option<&V> {
         self.learner.chosen()
     }
@@ -226,7 +227,7 @@ impl<V: Clone + Ord> Synod<V> {
                 let quorum = self.quorum();
                 let proposer = self.proposer.as_mut().filter(|proposer| proposer.ballot() == ballot);
                 if let Some(vote) = proposer.and_then(|proposer| proposer.on_promise(from, accepted, quorum)) {
-                    // The ballot was durable before anybody promised it.
+                    // The ballot was durable before any acceptor promised it.
                     self.send_all(&SynodMsg::Phase2a(vote), IoSeq::NONE, out);
                 }
             }
@@ -244,7 +245,7 @@ impl<V: Clone + Ord> Synod<V> {
         }
     }
 
-    /// So many are a majority: any two have a process in common.
+    /// The size of a majority.
     fn quorum(&self) -> usize {
         self.members.len() / 2 + 1
     }
@@ -255,7 +256,7 @@ impl<V: Clone + Ord> Synod<V> {
         }
     }
 
-    /// The write that holds what is said next: a new one, or the newest, which holds it already.
+    /// Writes the state if it changed. Returns the write that the next message must wait for.
     fn persist_if(&mut self, changed: bool, out: &mut Vec<SynodEffect<V>>) -> IoSeq {
         if changed { self.persist(out) } else { self.written }
     }

@@ -14,7 +14,7 @@ use super::{Ballot, Vote};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Proposer<V> {
     ballot: Ballot,
-    /// Its own wish.
+    /// The value to propose if no acceptor has voted.
     value: V,
     promises: BTreeMap<NodeId, Option<Vote<V>>>,
     proposed: bool,
@@ -29,7 +29,7 @@ impl<V: Clone> Proposer<V> {
         self.ballot
     }
 
-    /// Phase 1b came; with a quorum of them, what to propose (P2c).
+    /// Handles phase 1b. With a quorum, returns the value to propose (P2c).
     pub(super) fn on_promise(&mut self, from: NodeId, accepted: Option<Vote<V>>, quorum: usize) -> Option<Vote<V>> {
         if self.proposed {
             return None;

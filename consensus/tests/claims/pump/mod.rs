@@ -158,7 +158,7 @@ impl<S: Subject> Pump<S> {
         self.now = end;
     }
 
-    /// Lets time pass until somebody leads.
+    /// Advances time until there is a leader.
     pub fn elect(&mut self) -> NodeId {
         for _ in 0..200 {
             self.pass(Nanos::from_millis(100));
@@ -166,7 +166,7 @@ impl<S: Subject> Pump<S> {
                 return id;
             }
         }
-        panic!("nobody leads");
+        panic!("there is no leader");
     }
 
     /// The longest silence passes, and this one notices.

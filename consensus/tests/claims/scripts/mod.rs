@@ -9,7 +9,7 @@
 //! | `campaign 1` | the longest election timeout passes, and 1 notices |
 //! | `timeout 1` | 1's next deadline comes |
 //! | `pass 1500ms` | time passes; deadlines fire in order and everything settles after each |
-//! | `sleep 500ms` | time passes, nobody notices |
+//! | `sleep 500ms` | time passes without firing timers |
 //! | `propose 1 x`, `read 2` | a client's command, a client's read |
 //! | `transfer 1 2` | hand the leadership over |
 //! | `change 1 add-learner 4`, `… promote 4`, `… remove 3`, `… replace 3 4` | change the configuration |
@@ -43,7 +43,7 @@ use triune_consensus::{
 };
 use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
 
-/// How a protocol's words read.
+/// Formats a protocol's messages for scripts.
 pub trait Spoken: Subject {
     /// What its epochs are called.
     const EPOCH: &'static str;
@@ -485,7 +485,7 @@ fn show_log<S: Spoken>(id: u64, node: &Node<S>) -> String {
 }
 
 fn number(word: &str) -> u64 {
-    word.parse().unwrap_or_else(|_| panic!("{word} is no number"))
+    word.parse().unwrap_or_else(|_| panic!("{word} is not a number"))
 }
 
 fn millis(word: &str) -> Nanos {

@@ -77,7 +77,7 @@ impl Commit for Bare {
     }
 }
 
-/// Entries made durable in a second by so many appenders.
+/// Entries made durable in a second by this many appenders.
 fn round(committer: &mut dyn Commit, appenders: usize, payload: &Bytes) -> f64 {
     let (ask, asked) = channel::<SyncSender<()>>();
     let begin = Arc::new(Barrier::new(appenders + 1));
@@ -99,7 +99,7 @@ fn round(committer: &mut dyn Commit, appenders: usize, payload: &Bytes) -> f64 {
     begin.wait();
     let rate = serve(committer, &asked, appenders, payload);
     over.store(true, Ordering::Relaxed);
-    // Who asked meanwhile is let go; the last one's end ends this.
+    // Release the remaining appenders. The loop ends with the last one.
     asked.iter().for_each(|done| done.send(()).unwrap());
     for thread in threads {
         thread.join().unwrap();

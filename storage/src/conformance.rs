@@ -26,7 +26,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{rule}: {detail}")]
 pub struct Violation {
-    /// The rule, as the trait's documentation has it.
+    /// The rule, as the trait documents it.
     pub rule: &'static str,
     /// What was seen, with the seed.
     pub detail: String,
@@ -163,7 +163,7 @@ pub fn disk_survives_power_loss(make: Make<'_, Box<dyn PowerLoss>>, seeds: u64) 
         told(rule, file.write_at(0, &kept))?;
         told(rule, file.sync())?;
         told(rule, disk.sync_dir("d"))?;
-        // Unsynced from here on: behind the kept bytes, so that those must not change.
+        // The remaining writes are unsynced. They follow the synced bytes, which must not change.
         told(rule, file.write_at(kept.len() as u64, &[7; 3000]))?;
         told(rule, disk.open("d/new", OpenMode::Create).map(drop))?;
         told(rule, disk.rename("d/a", "d/b"))?;
@@ -204,7 +204,7 @@ pub fn log_survives_power_loss(make: Make<'_, Box<dyn PowerLoss>>, seeds: u64) -
             let last = stream.map_or(0, |s| s.last.index.0);
             let seen = format!("seed {seed}: durable {durable}, written {written}, recovered {last}");
             expect(rule, (durable..=written).contains(&last), &seen)?;
-            expect("power loss is no damage", !recovered.is_faulty(), &seen)?;
+            expect("power loss is not reported as damage", !recovered.is_faulty(), &seen)?;
             base = base.max(stream.map_or(0, |s| s.base.index.0));
             if last > base {
                 let found = told(rule, wal.reader().read(StreamId(1), Index(base + 1)..=Index(last), usize::MAX))?;
@@ -352,7 +352,7 @@ fn told<T, E: fmt::Display>(rule: &'static str, result: Result<T, E>) -> Result<
     result.map_err(|error| Violation::new(rule, error))
 }
 
-/// A small generator, so that a seed is all a failure needs (splitmix64).
+/// splitmix64, so that a seed reproduces a failure.
 struct Draw(u64);
 
 impl Draw {

@@ -48,7 +48,7 @@ pub struct StreamBatch {
     pub state: Option<Bytes>,
 }
 
-/// Where a piece of an entry lies on disk.
+/// Where a piece of an entry is stored on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Location {
     /// The segment's sequence number.

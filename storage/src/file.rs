@@ -87,7 +87,7 @@ impl Disk for FileDisk {
         let mut names = Vec::new();
         for entry in entries {
             let entry = entry.map_err(|e| error(dir, "list", &e))?;
-            // Names that are no UTF-8 are not ours.
+            // Skip names that are not UTF-8. We never create them.
             names.extend(entry.file_name().into_string());
         }
         names.sort();
@@ -116,7 +116,7 @@ impl Disk for FileDisk {
     fn space(&self) -> Result<Option<DiskSpace>, DiskError> {
         let found = rustix::fs::statvfs(&self.root).map_err(|e| error("", "statvfs", &e.into()))?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-        // Some file systems, of a network or in user space, report no size.
+        // Some network and user-space file systems report a size of 0.
         let known = found.f_blocks > 0;
         Ok(known.then(|| DiskSpace { total: bytes(found.f_blocks), free: bytes(found.f_bavail) }))
     }
@@ -195,7 +195,7 @@ impl DiskFile for OpenFile {
                 Err(rustix::io::Errno::INTR) => {}
                 Err(rustix::io::Errno::OPNOTSUPP) => return self.fill_to(len),
                 Err(e) => {
-                    // A partial reservation would hold what others need.
+                    // Release a partial reservation, which would waste space.
                     let e = self.error("allocate", &e.into());
                     if matches!(e, DiskError::NoSpace { .. }) {
                         self.set_len(self.len()?)?;
@@ -212,7 +212,7 @@ impl DiskFile for OpenFile {
 }
 
 impl OpenFile {
-    /// Reserves by writing zeros, where the file system cannot do better.
+    /// Reserves space by writing zeros, for file systems without `fallocate`.
     fn fill_to(&self, len: u64) -> Result<(), DiskError> {
         let zeros = vec![0; 1 << 16];
         let mut at = self.len()?;
@@ -235,7 +235,7 @@ fn error(path: &str, op: &'static str, e: &io::Error) -> DiskError {
     }
 }
 
-/// Most parts one `pwritev` takes (Linux: UIO_MAXIOV).
+/// The limit on buffers per `pwritev` (Linux: UIO_MAXIOV).
 const IOV_MAX: usize = 1024;
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ pub struct Identity {
     /// The member id in the cluster (etcd's), when known; 0 before.
     #[prost(uint64, tag = "8")]
     pub member: u64,
-    /// The salt of the log, where it is not `disk`: the disk id the log was made under. 0: `disk`.
+    /// The disk id under which the log was created, or 0 if that is `disk`.
     #[prost(uint64, tag = "9")]
     pub log_salt: u64,
     /// Set while a new cluster is being forced from this directory. A normal start is not allowed until that finishes.
@@ -109,7 +109,7 @@ impl Identity {
     /// # Panics
     /// If `disk` is 0, which is reserved.
     pub fn blank(name: &str, disk: u64) -> Self {
-        assert!(disk != 0, "disk id 0 names nobody");
+        assert!(disk != 0, "disk id 0 is reserved");
         Self { name: name.to_owned(), disk, ..Self::default() }
     }
 
@@ -211,7 +211,7 @@ const VERSION: u16 = 2;
 /// Of a file without the fields that came with version 2.
 const VERSION_PLAIN: u16 = 1;
 const HEADER: usize = 20;
-/// A list of a few hundred members fits; anything longer is no identity.
+/// Enough for a few hundred members. A longer file is rejected.
 const BYTES_MAX: u64 = 1 << 20;
 
 #[cfg(test)]

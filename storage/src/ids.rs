@@ -16,7 +16,7 @@ pub struct IoSeq(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Epoch(pub u64);
 
-/// A place in one stream's log, dense from 1. 0 is before the first entry.
+/// A position in one stream's log, dense from 1. 0 is before the first entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Index(pub u64);
 

@@ -84,9 +84,9 @@ struct Shared {
 
 #[derive(Default)]
 struct Names {
-    /// Opened or made here: the current name of each.
+    /// The files opened or created here, by current name.
     files: BTreeMap<String, Arc<Mutex<Inode>>>,
-    /// Names that are on the disk under us and gone here.
+    /// Names that were removed here but still exist on the underlying disk.
     hidden: BTreeSet<String>,
     pending: Vec<NameOp>,
 }
@@ -115,11 +115,11 @@ impl NameOp {
     }
 }
 
-/// One file's bytes: what the disk has, and what it has not.
+/// One file's synced and unsynced contents.
 struct Inode {
     /// The real file, once its name is durable.
     real: Option<Arc<dyn DiskFile>>,
-    /// Pages written since the last sync; or, without a real file, since ever.
+    /// Pages written since the last sync, or since creation if there is no real file.
     dirty: BTreeMap<u64, Box<[u8; PAGE]>>,
     /// Without a real file: pages as of the last sync, and the length then.
     synced: BTreeMap<u64, Box<[u8; PAGE]>>,
@@ -151,7 +151,7 @@ impl Shared {
             let reason = format!("injected failure (fail-sync={n})");
             return Err(DiskError::Io { path: path.to_owned(), op: "sync", reason });
         }
-        // Who a member is survives even then: what must be seen to be missing is data.
+        // The identity is always synced, so that tests see lost data instead of a new member.
         let who = path.is_empty() || path == layout::IDENTITY || path == layout::IDENTITY_NEW;
         Ok(!self.mode.nosync || who)
     }
@@ -173,7 +173,7 @@ impl Shared {
         Ok(Some(inode))
     }
 
-    /// Does the pending name operations that `which` picks, for real.
+    /// Applies the selected pending name operations to the real disk.
     fn settle(&self, names: &mut Names, which: impl Fn(&NameOp) -> bool) -> Result<(), DiskError> {
         let pending = std::mem::take(&mut names.pending);
         let mut rest = pending.into_iter();
@@ -297,7 +297,7 @@ impl Disk for LossyDisk {
         let mut names = self.shared.names();
         let below = format!("{dir}/");
         if self.shared.mode.lossy {
-            // What concerns something below may hang on anything before it, so then all is settled; else nothing need be.
+            // An operation below the directory may depend on any earlier one, so apply all of them.
             if names.pending.iter().any(|op| op.is_below(&below)) {
                 self.shared.settle(&mut names, |_| true)?;
             }
@@ -476,7 +476,7 @@ impl Inode {
         real.sync()
     }
 
-    /// The name became durable: what was synced goes to the real file, what was not stays here.
+    /// Creates the real file with the synced contents, once its name is durable.
     fn materialize(&mut self, real: Arc<dyn DiskFile>) -> Result<(), DiskError> {
         real.set_len(0)?;
         if self.allocate > 0 {

@@ -1,5 +1,5 @@
 //! [`OrderedStore`] on redb, over our [`Disk`]: one redb table per [`Table`], one redb transaction per batch, durable
-//! with two syncs (commit and quick repair), so that an opening after a crash costs nothing.
+//! with two syncs (commit and quick repair), so that reopening after a crash needs no repair.
 //!
 //! A stored value is `CRC32C(table, key, value) little-endian ‖ value`: a decayed page is reported, never served.
 //!
@@ -60,7 +60,7 @@ impl RedbStore {
             Err(error) => return Err(error.into()),
         };
         if !there {
-            // Half made it would be no store: it gets its name when it is one.
+            // Create it under a temporary name, so that a crash leaves no partial store.
             let making = format!("{path}.making");
             let file = disk.open(&making, OpenMode::Create)?;
             file.set_len(0)?;
@@ -119,7 +119,7 @@ impl Engine {
         Ok(Self { file, config, database, writer: Mutex::new(()), commits: AtomicU64::new(0) })
     }
 
-    /// Works with the database, and opens it before if a full disk closed it.
+    /// Runs an operation on the database, reopening it first if a full disk closed it.
     fn with<T>(&self, work: impl FnOnce(&Database) -> Result<T, StoreError>) -> Result<T, StoreError> {
         loop {
             if let Some(database) = &*self.database.read().unwrap_or_else(PoisonError::into_inner) {
@@ -132,7 +132,7 @@ impl Engine {
         }
     }
 
-    /// Lets reads of a page end; views find the engine closed.
+    /// Waits for page reads in progress, then closes the engine.
     fn close(&self) {
         *self.database.write().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -144,7 +144,7 @@ impl Engine {
         Ok(Snapshot { txn, tables: BTreeMap::new(), commits })
     }
 
-    /// For a read that failed beside a commit: once that has ended, the engine it broke is closed.
+    /// Retries a read that failed during a commit, after that commit has closed the failed engine.
     fn snapshot_after_commit(&self) -> Result<Snapshot, StoreError> {
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         self.snapshot()
@@ -203,7 +203,7 @@ impl OrderedStore for RedbStore {
             Ok(()) => {}
             Err(StoreError::Disk(DiskError::NoSpace { .. })) => {
                 engine.close();
-                // Now, so that no read waits for it; the next one tries again if it fails.
+                // Reopen now, so that reads need not wait. If this fails, the next read retries.
                 if let Err(error) = engine.with(|_| Ok(())) {
                     tracing::warn!(%error, "the store could not be reopened after the disk filled up");
                 }
@@ -236,7 +236,7 @@ struct Snapshot {
     txn: ReadTransaction,
     /// Tables opened so far; `None` for one that no batch wrote yet.
     tables: BTreeMap<Table, Opened>,
-    /// The commits it shows, or fewer.
+    /// A lower bound on the commits that it includes.
     commits: u64,
 }
 
@@ -261,7 +261,7 @@ impl RedbView {
         Ok(opened)
     }
 
-    /// Reads, and once more where a full disk closed the engine meanwhile and nothing was committed since.
+    /// Reads, and retries once if a full disk closed the engine and nothing was committed since.
     fn read<T>(&self, mut read: impl FnMut() -> Result<T, StoreError>) -> Result<T, StoreError> {
         let failed = match read() {
             Err(error @ StoreError::Engine(_)) => error,
@@ -337,7 +337,7 @@ impl StorageBackend for Backend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        // Growing reserves: a full disk shows here, and not in the middle of a write.
+        // Reserve space when growing, so that a full disk fails here instead of during a write.
         let grows = self.0.len().map_err(io::Error::other)? < len;
         let done = if grows { self.0.allocate(len) } else { self.0.set_len(len) };
         done.map_err(io::Error::other)
@@ -358,7 +358,7 @@ fn open_engine(file: &Arc<dyn DiskFile>, config: &RedbConfig) -> Result<Database
     builder.create_with_backend(Backend(Arc::clone(file))).map_err(|e| engine_error(e.into()))
 }
 
-/// Finds our own error again in what redb wrapped around it.
+/// Extracts our own error from redb's wrapper.
 fn engine_error(error: redb::Error) -> StoreError {
     match &error {
         redb::Error::Io(io) => match io.get_ref().and_then(|inner| inner.downcast_ref::<DiskError>()) {

@@ -21,7 +21,7 @@ pub struct Table(pub u8);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The disk under it failed. Stop; recover by opening again.
+    /// The underlying disk failed. Stop; recover by opening again.
     #[error("store: {0}")]
     Disk(#[from] DiskError),
     /// A value's checksum does not match: the disk id must be retired.
@@ -76,7 +76,7 @@ pub trait StoreView: Send {
     /// [`StoreError::Corrupt`] on a checksum mismatch, or a disk error.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// Calls `visit` with each pair of `range` in ascending order (descending if `reverse`) until it says `false`.
+    /// Calls `visit` with each pair of `range` in ascending order (descending if `reverse`) until it returns `false`.
     ///
     /// # Errors
     /// As [`StoreView::get`].

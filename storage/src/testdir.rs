@@ -1,4 +1,4 @@
-//! A directory name of its own for each test, removed when it passes.
+//! A unique directory per test, removed when the test passes.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};

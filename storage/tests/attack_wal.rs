@@ -58,7 +58,7 @@ fn state(stream: u32, seq: u64, words: &str) -> StreamBatch {
 /// What one stream holds, as its writer knows it.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Stream {
-    /// The base as the last append told it.
+    /// The base that the last append recorded.
     said: Position,
     /// The base as the last `release` asked for it.
     released: Position,
@@ -519,12 +519,12 @@ fn ordinary_writes_leave_the_reserve_to_those_that_free_space() {
     wal.sync().unwrap();
     // The segment in use is the reserve now; the disk is as full as before.
     let put = [write(1, last + 2, vec![entry(1, last + 2, 0, 20, 0)])];
-    assert_eq!(wal.append(&put), Err(WalError::NoSpace), "the reserve is not for everybody");
+    assert_eq!(wal.append(&put), Err(WalError::NoSpace), "ordinary writes must not use the reserve");
     wal.append_reserved(&put).unwrap();
     wal.sync().unwrap();
     drop(wal);
     disk.kill();
-    // A new process on the full disk is no richer.
+    // A restart does not free any space.
     let (mut wal, _) = open(&disk).unwrap();
     let put = [write(1, last + 3, vec![entry(1, last + 3, 0, 20, 0)])];
     assert_eq!(wal.append(&put), Err(WalError::NoSpace));

@@ -1,5 +1,5 @@
 //! The log's bytes. All numbers little-endian; all checksums CRC32C; *salted* means that the segment's salt comes
-//! first, so that bytes of another segment, another log or a client's value never pass for ours.
+//! first, so that bytes of another segment, another log or a client's value are never mistaken for valid records.
 //!
 //! ```text
 //! segment file  wal/<seq, 16 hex>.seg           batch (starts and ends on a block of 512)
@@ -56,7 +56,7 @@ use crate::{Epoch, Index, IoSeq, Position, StreamId};
 
 /// Batches start on multiples of this.
 pub(super) const BLOCK: usize = 512;
-/// Where the first batch of a segment starts: behind the header and its twin.
+/// Where the first batch of a segment starts: after the header and its twin.
 pub(super) const DATA_START: u64 = 2 * BLOCK as u64;
 pub(super) const BATCH_HEADER: usize = 64;
 pub(super) const COMMIT: usize = 32;
@@ -65,7 +65,7 @@ pub(super) const WRITE_RECORD: usize = 88;
 pub(super) const ENTRY_RECORD: usize = 48;
 pub(super) const BASE_RECORD: usize = 32;
 pub(super) const TABLE_RECORD: usize = 88;
-/// A record's length is told in 16 bits, in units of 8.
+/// A record's length is stored in 16 bits, in units of 8.
 pub(super) const SECTIONS_MAX: usize = u16::MAX as usize - ENTRY_RECORD / 8;
 
 pub(super) const FLAG_OPEN: u16 = 1;
@@ -254,7 +254,7 @@ impl CommitFrame {
     }
 }
 
-/// Where a byte string lies in its segment.
+/// Where a byte string is stored in its segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Piece {
     pub(super) offset: u32,
@@ -483,7 +483,7 @@ impl RecordWriter<'_> {
     }
 
     fn end(&mut self, start: usize, len: usize) {
-        assert_eq!(self.out.len() - start, len, "a record has the length it says");
+        assert_eq!(self.out.len() - start, len, "a record matches its declared length");
         let Some(record) = self.out.get_mut(start..) else { return };
         let crc = match (record.get(..4), record.get(8..)) {
             (Some(front), Some(rest)) => crc32c::crc32c_append(self.salt.crc(front), rest),

@@ -18,7 +18,7 @@ use super::format::Salt;
 use super::types::Hole;
 use crate::{DiskFile, Epoch, Index, Position, Run, StreamId};
 
-/// An open segment file. Whoever holds an `Arc` of it keeps it from being reused.
+/// An open segment file. It is not reused while an `Arc` of it exists.
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) seq: u64,
@@ -100,7 +100,7 @@ impl StreamLog {
         }
     }
 
-    /// Marks everything behind the last entry up to `upto` as existing and lost.
+    /// Marks everything after the last entry up to `upto` as existing and lost.
     pub(super) fn push_holes(&mut self, upto: Index) {
         let last = self.last_index();
         if upto <= last {
@@ -139,7 +139,7 @@ impl StreamLog {
         *self = Self { base, ..Self::default() };
     }
 
-    /// Moves the base up; all up to it is forgotten.
+    /// Raises the base and drops the entries up to it.
     pub(super) fn release(&mut self, base: Position) {
         if base.index <= self.base.index {
             return;

@@ -67,7 +67,7 @@ pub struct Wal {
     moved: BTreeSet<StreamId>,
     /// The oldest segment still needed, as the last batch says; what is older is freed once it is durable.
     first_segment: u64,
-    /// Writes of unknown streams may be lost (see [`Recovered::doubt`]); every checkpoint says so again.
+    /// Writes of unknown streams may be lost (see [`Recovered::doubt`]); every checkpoint repeats the flag.
     doubt: bool,
     poisoned: bool,
     /// Scratch for one batch: header, directory, small payloads, commit frame. Kept, so that a write allocates nothing.
@@ -154,7 +154,7 @@ impl Wal {
         disk.create_dir_all(dir)?;
         let replay = recovery::recover(&*disk, dir)?;
         let recovered = replay.recovered();
-        // What was read may be in a cache only: names first, then the batches that no watermark proves.
+        // Recovered data may be only in the page cache. Sync the names, then the batches that no watermark proves.
         for dir in above(dir) {
             disk.sync_dir(dir)?;
         }
@@ -195,7 +195,7 @@ impl Wal {
         }
         index.segments = replay.segments.range(replay.first_segment..).map(|(k, v)| (*k, Arc::clone(v))).collect();
         let tail = replay.tail.as_ref();
-        // What only a segment of doubtful name calls free is not free yet.
+        // Do not free segments on the word of one whose name may not be durable.
         let is_nameless = tail.is_some_and(|tail| tail.nameless.is_some());
         let free_below = if is_nameless { 0 } else { replay.first_segment };
         let pool = Pool::open(Arc::clone(&disk), dir, &config, free_below)?;
@@ -224,8 +224,8 @@ impl Wal {
         })
     }
 
-    /// Puts `bytes`, all that `segment` holds, under its name once more. The sync of the directory may have failed
-    /// when it was made, and a later one that succeeds proves nothing of that name; a batch behind the checkpoint does.
+    /// Recreates `segment` from `bytes`. Its directory sync may have failed, and a later successful sync proves nothing
+    /// about that name. Only a batch after the checkpoint does.
     fn rewrite_segment(&mut self, segment: &Segment, bytes: &[u8]) -> Result<(), DiskError> {
         let (path, file) = self.pool.take(segment.size, true)?;
         file.write_at(0, bytes)?;
@@ -237,7 +237,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Marks this opening, durably: whatever was cut can no longer chain to anything.
+    /// Durably marks this opening, so that truncated batches can no longer join the chain.
     fn write_open_marker(&mut self) -> Result<(), OpenError> {
         let content = Content { flags: FLAG_OPEN, batches: &[], bases: false, tables: false };
         self.put(content, true).and_then(|_| self.sync()).map_err(|error| match error {
@@ -277,7 +277,7 @@ impl Wal {
         }
         let content = Content { flags: 0, batches, bases: true, tables: false };
         match self.put(content, reserved) {
-            // Full to the last, and a release not yet told: telling it may free a segment.
+            // The disk is full, but writing a pending release may free a segment.
             Err(WalError::NoSpace) if reserved && !self.moved.is_empty() => {
                 self.put(Content { batches: &[], ..content }, true)?;
                 self.sync()?;
@@ -287,7 +287,7 @@ impl Wal {
         }
     }
 
-    /// Makes every appended batch durable, and frees the segments that nobody needs any more.
+    /// Makes every appended batch durable, and frees the segments that are no longer needed.
     ///
     /// # Errors
     /// The log is poisoned: what was not durable is lost or unknown. Stop and open again.
@@ -348,7 +348,7 @@ impl Wal {
         }
     }
 
-    /// Whether the entries of `batches` fit behind what the streams hold.
+    /// Checks that the entries of `batches` continue their streams.
     fn check_places(&mut self, batches: &[StreamBatch]) -> Result<(), WalError> {
         self.places.clear();
         for batch in batches {
@@ -379,7 +379,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Ordinary writes wait until the reserve is whole again: what it has left is for those that free space.
+    /// Blocks ordinary writes until the reserve is restored. The rest of it is for writes that free space.
     fn keep_reserve(&mut self) -> Result<(), WalError> {
         match self.pool.fill_reserve() {
             Ok(()) if self.pool.lacks_reserve() => Err(WalError::NoSpace),
@@ -398,7 +398,7 @@ impl Wal {
         if !fits {
             self.roll(content.flags & FLAG_OPEN, plan.total(), reserved)?;
             if content.batches.is_empty() && content.flags & FLAG_CLEAN == 0 {
-                // The checkpoint has said it all.
+                // The checkpoint already contains everything.
                 return Ok(Appended { seq: self.next_seq - 1, bytes: self.position });
             }
             content.bases = false;
@@ -596,7 +596,7 @@ impl Wal {
         }
         let index = self.shared.read();
         let oldest = index.streams.values().filter_map(StreamLog::first_segment).min();
-        // Never back: what an earlier batch declared free may be gone already.
+        // Never move back, because segments declared free may be gone.
         oldest.unwrap_or(current).min(current).max(self.first_segment)
     }
 
@@ -699,7 +699,7 @@ fn piece(bytes: &Bytes, offset: u32) -> Piece {
     Piece { offset, len: bytes.len() as u32, crc: crc32c::crc32c(bytes) }
 }
 
-/// One write: `buf`, with `cuts` (place in `buf`, bytes) let in.
+/// Writes `buf` in one call, with each of `cuts` (offset in `buf`, bytes) inserted.
 fn write_parts(segment: &Segment, position: u64, buf: &[u8], cuts: &[(usize, &[u8])]) -> Result<(), DiskError> {
     if cuts.is_empty() {
         return segment.file.write_at(position, buf);
@@ -737,8 +737,8 @@ fn above(dir: &str) -> impl Iterator<Item = &str> {
 const SEGMENT_BYTES_MIN: u64 = 8 << 10;
 /// Keeps offsets within 32 bits. It also bounds a segment that is enlarged to hold one large batch.
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
-/// Room that writes leave at the end of a segment for a batch without any: releases, or the mark of an opening. So a
-/// disk that is full to the last still takes the release that frees a segment.
+/// Space kept at the end of a segment for releases and open markers. A completely full disk can then still record the
+/// release that frees a segment.
 const MARKS_BYTES: u64 = format::BLOCK as u64;
 /// Payload pieces below this are copied beside their headers; larger ones are written from where they are.
 const COPY_BYTES_MAX: usize = 2048;

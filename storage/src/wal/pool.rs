@@ -1,4 +1,4 @@
-//! Segment files that are not in use: spares to write over, and one reserve for the day the disk is full.
+//! Unused segment files: spares for reuse, and one reserve for a full disk.
 //!
 //! ```text
 //! in use ──freed──▶ unpinned? ──▶ reserve missing: wal/reserve
@@ -24,12 +24,12 @@ pub(super) struct Pool {
     has_reserve: bool,
     spares: Vec<String>,
     next_spare: u64,
-    /// Freed, but somebody still reads them.
+    /// Freed segments that readers still hold.
     pinned: Vec<Arc<Segment>>,
 }
 
 impl Pool {
-    /// Takes stock of `dir`, and removes segments older than `first_segment`.
+    /// Scans `dir`, and removes segments older than `first_segment`.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
         dir: &str,
@@ -73,7 +73,7 @@ impl Pool {
         Ok(self.disk.open(path, OpenMode::Read)?.len()? == self.segment_bytes)
     }
 
-    /// A file of `size` bytes under a name of no meaning.
+    /// Returns a file of `size` bytes with a temporary name.
     pub(super) fn take(&mut self, size: u64, reserved: bool) -> Result<(String, Arc<dyn DiskFile>), DiskError> {
         if size == self.segment_bytes
             && let Some(path) = self.spares.last()
@@ -128,7 +128,7 @@ impl Pool {
         self.wants_reserve && !self.has_reserve
     }
 
-    /// Takes freed segments; those that somebody still holds wait.
+    /// Recycles freed segments once no reader holds them.
     pub(super) fn give_back(&mut self, freed: impl Iterator<Item = Arc<Segment>>) -> Result<(), DiskError> {
         self.pinned.extend(freed);
         let mut i = 0;

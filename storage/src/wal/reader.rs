@@ -1,4 +1,4 @@
-//! Reading the log while it is written. A reader looks up places under a short lock and reads the disk without it.
+//! Reading the log while it is written. A reader looks up locations under a short lock and reads the disk without it.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -58,7 +58,7 @@ impl WalReader {
         Ok(entries)
     }
 
-    /// Where a piece of an entry lies. `None` when there is no such section. One small disk read.
+    /// Where a piece of an entry is stored. `None` when there is no such section. One small disk read.
     ///
     /// # Errors
     /// See [`ReadError`].

@@ -1,9 +1,9 @@
 //! Log recovery. Classifies every batch and entry as *ok*, *torn*, *faulty* or *absent*.
 //!
 //! The scan walks each segment batch by batch; a batch must chain to the one before (seq, commit CRC, boot). Where the
-//! walk breaks, behind batch `n`, everything further on in the segment is searched for **proof**: the highest
-//! watermark of an intact header or commit frame behind the break, and the first batch of any later segment (a roll
-//! syncs the old segment before the new one gets its name). A segment's own checkpoint is proven by its name.
+//! walk breaks, after batch `n`, everything further on in the segment is searched for **proof**: the highest watermark
+//! of an intact header or commit frame after the break, and the first batch of any later segment (a roll syncs the old
+//! segment before the new one gets its name). A segment's own checkpoint is proven by its name.
 //!
 //! ```text
 //!          n          break                      proof ≤ n: torn. Nobody was told: cut here.
@@ -30,7 +30,7 @@ use super::index::{Segment, Slot, StreamLog};
 use super::types::{OpenError, Recovered, RecoveredStream, Verdicts};
 use crate::{Disk, DiskFile, Epoch, Index, IoSeq, OpenMode, StreamId};
 
-/// Everything `open` needs to go on writing.
+/// Everything `open` needs to continue writing.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     pub(super) streams: BTreeMap<StreamId, StreamReplay>,
@@ -42,9 +42,9 @@ pub(super) struct Replay {
     /// The oldest segment still needed.
     pub(super) first_segment: u64,
     pub(super) last_segment: u64,
-    /// Where writing goes on; `None` when the last segment is unusable.
+    /// Where writing continues; `None` when the last segment is unusable.
     pub(super) tail: Option<Tail>,
-    /// A lost batch may have held the only writes of a stream nobody knows of.
+    /// A lost batch may have held the only writes of an unknown stream.
     pub(super) doubt: bool,
     clean: bool,
     watermark: u64,
@@ -79,13 +79,13 @@ pub(super) struct StreamReplay {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Doubt {
-    /// A damaged place may have held a write of this stream.
+    /// A damaged region may have held a write of this stream.
     Suspect,
-    /// It did: entries up to here may be others than we hold.
+    /// A write was lost, so entries up to this index may be stale.
     Tainted(Index),
 }
 
-/// A header or commit frame found behind a break.
+/// A header or commit frame found after a break.
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
     start: usize,
@@ -113,7 +113,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &str) -> Result<Replay, OpenError> {
     let replay = replay_from(&files, 0)?;
     let stale_damage = replay.faulty_in.keys().any(|segment| *segment < replay.first_segment);
     if stale_damage {
-        // The damage lies below what is needed (a freed segment came back, say): read again without it.
+        // The damage is in a segment that is no longer needed, so replay without it.
         return replay_from(&files, replay.first_segment);
     }
     Ok(replay)
@@ -243,7 +243,7 @@ impl Replay {
         }
     }
 
-    /// Judges the break at `at`. `Some(next)`: faulty, read on there. `None`: the log ends here.
+    /// Classifies the break at `at`. Returns where to continue after damage, or `None` if the log ends here.
     fn cross_break(&mut self, segment: &Segment, bytes: &[u8], at: usize, floor: u64) -> Option<usize> {
         let n = self.seq;
         let candidates = self.candidates(bytes, at, segment.salt);
@@ -275,7 +275,7 @@ impl Replay {
         Some(end)
     }
 
-    /// A proven batch with an intact header and damage elsewhere: what is intact alone is kept.
+    /// Keeps the intact records of a proven batch that is damaged outside its header.
     fn salvage_batch(&mut self, segment: &Segment, bytes: &[u8], at: usize, header: &BatchHeader) -> usize {
         let end = at + header.total as usize;
         self.count_faulty(segment.seq, 1);
@@ -292,7 +292,7 @@ impl Replay {
         end
     }
 
-    /// Batches existed and are lost, and nobody knows whose writes they held.
+    /// Records the loss of batches whose streams are unknown.
     fn lose(&mut self, segment: u64, batches: u64) {
         tracing::warn!(segment, batches, "log batches are damaged");
         self.count_faulty(segment, batches);
@@ -312,7 +312,7 @@ impl Replay {
         }
     }
 
-    /// All intact headers and commit frames behind a break that claim to come later, one a batch, by start.
+    /// Finds the intact headers and commit frames of later batches after a break, one per batch, by offset.
     fn candidates(&self, bytes: &[u8], at: usize, salt: Salt) -> Vec<Candidate> {
         let mut found: BTreeMap<usize, Candidate> = BTreeMap::new();
         for start in (at..bytes.len()).step_by(BLOCK) {
@@ -383,7 +383,7 @@ impl Replay {
         }
     }
 
-    /// What to tell the embedder.
+    /// Builds the report for the embedder.
     pub(super) fn recovered(&self) -> Recovered {
         let mut verdicts = self.verdicts;
         verdicts.batches_faulty =
@@ -498,7 +498,7 @@ impl StreamReplay {
     }
 }
 
-/// The first whole batch behind a break that the proof covers, or that brings the proof.
+/// The first whole batch after a break that the proof covers, or that brings the proof.
 fn next_whole(bytes: &[u8], candidates: &[Candidate], n: u64, proof: u64, salt: Salt) -> Option<Candidate> {
     let headers = candidates.iter().filter_map(|c| c.header);
     let best = headers.max_by_key(|h| (h.watermark, h.seq))?;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::{Entry, Fate, Location, MemDisk, Section};
 
-/// A small generator, so that a seed is all a failure needs (splitmix64).
+/// splitmix64, so that a seed reproduces a failure.
 struct Rng(u64);
 
 impl Rng {
@@ -62,7 +62,7 @@ fn apply_to(model: &mut Model, batch: &StreamBatch) {
     }
 }
 
-/// A log under test with every picture it may legally come back with.
+/// A log under test, with every state that recovery may legally return.
 struct Bench {
     disk: MemDisk,
     wal: Wal,
@@ -146,11 +146,11 @@ impl Bench {
         batch
     }
 
-    /// Power loss, opening, and the check that what came back is one of the legal pictures.
+    /// Cuts the power, reopens the log and checks that its state is legal.
     fn crash(self, seed: u64, fate: &mut dyn FnMut(u64) -> Fate) -> Self {
         let disk = self.disk.power_loss(fate);
         let (wal, recovered) = open(&disk).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
-        assert!(!recovered.is_faulty(), "seed {seed}: power loss is no damage: {recovered:?}");
+        assert!(!recovered.is_faulty(), "seed {seed}: power loss was reported as damage: {recovered:?}");
         let bases = &self.now;
         let found = self.pictures.iter().position(|m| matches(m, bases, &wal, &recovered));
         let Some(found) = found else {
@@ -288,7 +288,7 @@ fn every_crash_point_of_a_script_recovers_a_legal_picture() {
                 let done = script(&mut bench, seed, 45);
                 assert!(done.is_err() || stop == ops, "the power is gone at {stop} of {ops}");
                 let mut bench = bench.crash(stop, &mut *fate);
-                // Life goes on, over whatever the torn tail left behind; and fails again.
+                // Keep writing over the torn tail, then crash again.
                 let mut rng = Rng(stop);
                 for _ in 0..3 {
                     step(&mut bench, &mut rng).unwrap();
@@ -338,7 +338,7 @@ fn what_an_opening_found_in_a_cache_is_durable_when_it_returns() {
             let batch = bench.batch(&mut rng);
             bench.append(&[batch]).unwrap();
         }
-        // The process dies, the machine lives: the next one reads bytes that no device has yet. Then the power fails.
+        // After a process crash, recovery reads unsynced bytes from the page cache. Then the power fails.
         let Bench { disk, wal, now, .. } = bench;
         drop(wal);
         let (wal, told) = open(&disk).unwrap();
@@ -443,8 +443,8 @@ fn a_flipped_byte_below_a_watermark_is_faulty_never_torn_or_silent() {
     assert!(holes > 1000 && doubts > 100);
 }
 
-/// Repair from a peer: one write cuts from the first hole on and brings what belongs there. Before it is durable the
-/// hole is still known for one, whatever the crash leaves of it; then the stream is whole.
+/// A repair truncates from the first hole and appends the replacement in one write. Until that write is durable,
+/// recovery must still report the hole.
 #[test]
 fn a_hole_is_whole_again_once_its_replacement_is_durable_and_not_before() {
     let (disk, model) = synced_log();

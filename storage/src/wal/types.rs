@@ -37,7 +37,7 @@ pub struct Recovered {
     pub streams: BTreeMap<StreamId, RecoveredStream>,
     /// A damaged batch may have held the only writes of a stream that is not listed here.
     pub doubt: bool,
-    /// How many batches and entries got which verdict.
+    /// Counts of intact, torn and faulty batches and entries.
     pub verdicts: Verdicts,
     /// Whether the log was closed cleanly ([`Wal::close`](crate::Wal::close)).
     pub clean: bool,
@@ -102,7 +102,7 @@ pub struct Hole {
     pub last: Index,
 }
 
-/// How many batches and entries got which verdict.
+/// Counts of intact, torn and faulty batches and entries.
 ///
 /// *Absent* needs no count: it is all that follows the last entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

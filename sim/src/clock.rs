@@ -63,7 +63,7 @@ impl Clock {
         self.base_true.after(Nanos(u64::try_from(elapsed).unwrap_or(u64::MAX)))
     }
 
-    /// Changes the drift from true time `t` on. Timers must be set anew with [`Clock::true_time_of`].
+    /// Changes the drift from true time `t` on. Timers must be set again with [`Clock::true_time_of`].
     pub fn set_drift(&mut self, t: Nanos, drift_ppm: i32) {
         let local = self.now_at(t);
         *self = Self {

@@ -4,7 +4,7 @@
 //! cloneable state that lists its enabled actions, applies one, and checks its invariants. [`Explorer::run`] visits
 //! each reachable state once.
 //!
-//! 1. States are told apart by [`World::fingerprint`] alone. Whatever can influence what happens later, or whether a
+//! 1. States are distinguished by [`World::fingerprint`] alone. Whatever can influence what happens later, or whether a
 //!    check holds, must be in it. [`Explorer::twins_every`] checks that on samples: two states with one fingerprint
 //!    must have the same successors.
 //! 2. The order of states, and so the first violation and its trace, depend on the roots alone: no clock, no
@@ -134,7 +134,7 @@ pub fn fingerprint_of(value: &(impl Hash + ?Sized)) -> u128 {
 
 /// Folds fingerprints that have no order into one: a bag of messages, nodes of equal rank.
 pub fn fingerprint_of_bag(parts: impl IntoIterator<Item = u128>) -> u128 {
-    // Each is well mixed, so that a sum tells bags apart, and how often something is in it.
+    // The hashes are well mixed, so their sum distinguishes multisets.
     let (mut sum, mut count) = (0_u128, 0_u64);
     for part in parts {
         sum = sum.wrapping_add(part);
@@ -195,7 +195,7 @@ pub struct Explored {
 /// How a search ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// Every reachable state was visited and held.
+    /// Every reachable state was visited and passed its checks.
     Exhausted,
     /// A state or transition violated an invariant.
     Violated(Counterexample),
@@ -209,7 +209,7 @@ pub enum Ended {
 /// A violation and a shortest trace to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counterexample {
-    /// What does not hold.
+    /// The failed check.
     pub message: String,
     /// Which root it starts from.
     pub root: usize,
@@ -246,7 +246,7 @@ impl Explorer {
     /// Searches everything reachable from `roots`.
     ///
     /// # Panics
-    /// Where a state has more than 65,535 actions, or there are more roots.
+    /// If there are more than 65,535 roots, or actions in one state.
     pub fn run<W: World>(&self, roots: impl IntoIterator<Item = W>) -> Explored {
         self.run_watched(roots, |_| ())
     }
@@ -279,7 +279,7 @@ impl Explorer {
 }
 
 impl Explored {
-    /// Whether every reachable state was visited and held.
+    /// Whether every reachable state was visited and passed its checks.
     pub fn is_exhausted(&self) -> bool {
         self.ended == Ended::Exhausted
     }
@@ -339,7 +339,7 @@ impl fmt::Display for Counterexample {
     }
 }
 
-/// A search under way.
+/// A search in progress.
 struct Search<'a, W: World> {
     how: &'a Explorer,
     roots: &'a [W],
@@ -412,7 +412,7 @@ impl<'a, W: World> Search<'a, W> {
         let last = actions.len().wrapping_sub(1);
         let mut world = Some(world);
         for (choice, action) in actions.iter().enumerate() {
-            // The last action may have the state itself.
+            // The last action can consume the state without cloning it.
             let next = if choice == last { world.take() } else { world.clone() };
             let Some(next) = next else { break };
             let fault = faults.get(choice).copied().unwrap_or_default();
@@ -426,7 +426,7 @@ impl<'a, W: World> Search<'a, W> {
         self.actions = actions;
     }
 
-    /// Does one action; whether the search goes on.
+    /// Applies one action. Returns whether the search continues.
     fn follow(&mut self, from: Id, choice: usize, action: &W::Action, mut next: W, fault: bool) -> bool {
         self.figures.transitions += 1;
         let counters = &mut self.figures.counters;
@@ -442,7 +442,7 @@ impl<'a, W: World> Search<'a, W> {
             }
         };
         let (id, new) = self.visited.insert(fingerprint, Some(from), choice);
-        // A state that was met before held then: what a check reads is in the fingerprint.
+        // A known state has already passed, because the fingerprint covers everything that checks read.
         if let Err(message) = if new { guarded(|| next.check()) } else { Ok(()) } {
             self.violated_by(message, from, choice);
             return false;
@@ -538,8 +538,7 @@ impl<'a, W: World> Search<'a, W> {
     }
 }
 
-/// The fingerprints one action away, without order, each once.
-/// What one of two states can do that the other cannot.
+/// Compares the sets of successor fingerprints of two states.
 fn difference<W: World>(known: &W, met: &W) -> String {
     let mut text = String::new();
     for (one, other) in [(known, met), (met, known)] {
@@ -574,7 +573,7 @@ fn successors<W: World>(world: &W) -> Vec<u128> {
     next
 }
 
-/// Walks a trace and tells it.
+/// Replays a trace and describes each step.
 fn narrate<W: World>(mut world: W, choices: &[usize]) -> Vec<String> {
     let mut seen = Counters::new();
     let mut lines = Vec::with_capacity(choices.len());
@@ -599,7 +598,7 @@ fn narrate<W: World>(mut world: W, choices: &[usize]) -> Vec<String> {
     lines
 }
 
-/// A panic becomes what does not hold.
+/// Converts a panic into a violation.
 fn guarded<T>(what: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     // What was half-changed by a panic is dropped with the search.
     catch_unwind(AssertUnwindSafe(what)).unwrap_or_else(|payload| {

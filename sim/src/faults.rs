@@ -38,9 +38,9 @@ pub enum FaultClass {
     PowerLoss,
     /// Power cuts of all members at once.
     PowerLossOfAll,
-    /// Processes that stand still.
+    /// Paused processes.
     Pause,
-    /// Disks that take long.
+    /// Slow syncs.
     SlowDisk,
     /// Bits flipped on the platter.
     BitFlip,
@@ -97,7 +97,7 @@ impl FaultClass {
     }
 }
 
-/// The classes one seed has on, each with its strength: 1 ppm is the faintest, [`Ppm::ALWAYS`] the strongest.
+/// The classes one seed has on, each with its strength: 1 ppm is the weakest, [`Ppm::ALWAYS`] the strongest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Swarm {
     classes: BTreeMap<FaultClass, Ppm>,
@@ -180,7 +180,7 @@ pub enum Fault {
     PowerLoss(NodeId),
     /// A dead node starts again. For a live one, nothing.
     Start(NodeId),
-    /// The process stands still: it takes no input until [`Fault::Resume`].
+    /// The process is paused: it takes no input until [`Fault::Resume`].
     Pause(NodeId),
     /// A paused process continues.
     Resume(NodeId),
@@ -249,7 +249,7 @@ impl Chaos {
         &self.swarm
     }
 
-    /// When [`Chaos::next`] has something; `None` when no event class is on.
+    /// When [`Chaos::next`] returns the next fault; `None` when no event class is on.
     pub fn next_at(&self) -> Option<Nanos> {
         self.events.peek_at()
     }
@@ -292,8 +292,8 @@ impl Chaos {
         self.damaged.retain(|node| members.contains(node));
     }
 
-    /// Ends the chaos and says what to do for the liveness phase. With `core` set only its nodes come back, the others
-    /// stay dead and cut off; else all do.
+    /// Ends fault injection and returns the actions that start the liveness phase. With `core`, only those nodes
+    /// recover. Otherwise all do.
     pub fn finish(&mut self, core: Option<&BTreeSet<NodeId>>) -> Vec<Fault> {
         self.events = EventQueue::new();
         self.swarm = Swarm::calm();

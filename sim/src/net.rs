@@ -1,6 +1,6 @@
 //! The simulated network: it decides the fate and the delay of every frame, and keeps the sessions of links.
 //!
-//! It holds no queue of its own. What shall happen comes out as [`Delivery`]s, which the embedder puts into its
+//! It holds no queue of its own. Future events are returned as [`Delivery`]s, which the embedder puts into its
 //! [`EventQueue`](crate::EventQueue) and hands back to [`Net::arrive`] when they are due; only then is it decided
 //! whether the frame still arrives. It is generic over the frame, so that a simulation of bare state machines sends
 //! their messages without encoding them.
@@ -45,13 +45,13 @@ pub struct NetConfig {
     pub duplication: Ppm,
     /// Frames held back by up to `reorder_span`, so that later ones overtake them. Without sessions only. Default never.
     pub reorder: Ppm,
-    /// The most a held-back frame waits. Default 50 ms.
+    /// The longest delay of a held-back frame. Default 50 ms.
     pub reorder_span: Nanos,
-    /// The most it takes each end to learn that a session ended. Default 200 ms.
+    /// The longest time until each end notices that a session ended. Default 200 ms.
     pub detect_max: Nanos,
     /// The mean of the exponential pause before a new session. Default 50 ms.
     pub reconnect_mean: Nanos,
-    /// Frames under way per link and channel; more are refused as [`Refused::Full`]. Default 4,096.
+    /// Frames in flight per link and channel; more are refused as [`Refused::Full`]. Default 4,096.
     pub queue_frames_max: u32,
 }
 
@@ -132,7 +132,7 @@ pub enum NetEvent<F> {
 /// Why a frame was rejected. Each variant returns the frame.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused<F> {
-    /// Too many frames are under way on this link and channel.
+    /// Too many frames are in flight on this link and channel.
     #[error("queue full")]
     Full(F),
     /// There is no session now.
@@ -192,7 +192,7 @@ struct Link {
     mark_at: Nanos,
     /// When the newest frame of each channel arrives.
     last_at: [Nanos; Channel::ALL.len()],
-    /// Frames under way per channel.
+    /// Frames in flight per channel.
     under_way: [u32; Channel::ALL.len()],
     /// Whether a `Reconnect` is in the event queue.
     reconnecting: bool,
@@ -202,7 +202,7 @@ struct Link {
 enum LinkState {
     Idle,
     Up,
-    /// Until `noticed_at` the sender believes in the session.
+    /// The sender does not notice the break until `noticed_at`.
     Broken {
         noticed_at: Nanos,
     },
@@ -275,7 +275,7 @@ impl Net {
         }
     }
 
-    /// Sends one frame. Its fate is drawn now; what will come of it is appended to `out`.
+    /// Sends one frame, and appends the resulting deliveries to `out`.
     ///
     /// # Errors
     /// [`Refused`] returns the frame. Loss is no error: the sender cannot know.
@@ -300,7 +300,7 @@ impl Net {
         result
     }
 
-    /// A delivery is due: says what the receiver sees, if anything. May append to `out`.
+    /// A delivery is due: returns what the receiver sees, if anything. May append to `out`.
     pub fn arrive<F>(&mut self, now: Nanos, delivery: Delivery<F>, out: &mut Vec<Delivery<F>>) -> Option<Arrival<F>> {
         let Delivery { from, to, carried, .. } = delivery;
         let alive = self.nodes.get(&to).copied().unwrap_or(false);
@@ -318,7 +318,7 @@ impl Net {
         Some(Arrival { to, from, event })
     }
 
-    /// Stops frames from `from` to `to`, those under way included. The other direction goes on.
+    /// Stops frames from `from` to `to`, those under way included. The other direction is unaffected.
     pub fn block<F>(&mut self, now: Nanos, from: NodeId, to: NodeId, out: &mut Vec<Delivery<F>>) {
         if from == to || !self.blocked.insert((from, to)) {
             return;
@@ -359,7 +359,7 @@ impl Net {
         self.clogged.insert((from, to), until);
     }
 
-    /// Changes the behaviour from now on; deliveries under way keep theirs. `sessions` cannot change.
+    /// Changes the behaviour from now on; deliveries in flight keep theirs. `sessions` cannot change.
     pub fn set_config(&mut self, config: NetConfig) {
         assert_eq!(config.sessions, self.config.sessions, "a world keeps its kind of network");
         self.config = config;
@@ -375,13 +375,13 @@ impl Net {
         self.stats
     }
 
-    /// Frames under way on a channel from `from` to `to`.
+    /// Frames in flight on a channel from `from` to `to`.
     pub fn under_way(&self, from: NodeId, to: NodeId, channel: Channel) -> u32 {
         let link = self.links.get(&(from, to, channel.lane()));
         link.and_then(|link| link.under_way.get(channel as usize)).copied().unwrap_or(0)
     }
 
-    /// Frames under way from `from` to anybody.
+    /// The frames in flight from `from` to any node.
     pub fn frames_from(&self, from: NodeId) -> u32 {
         let links = self.links.iter().filter(|((sender, _, _), _)| *sender == from);
         links.flat_map(|(_, link)| link.under_way).sum()
@@ -535,7 +535,7 @@ impl Net {
     }
 
     /// Ends the session of a link that has one: the receiver learns it by a `Down`, the sender in a while, and a new
-    /// session is tried after both. With `now_cut` even frames under way are lost.
+    /// session is tried after both. With `now_cut` even frames in flight are lost.
     fn end_session<F>(&mut self, now: Nanos, key: LinkKey, now_cut: bool, out: &mut Vec<Delivery<F>>) {
         let (from, to, lane) = key;
         let down = now.after(self.rng.span(Nanos::ZERO, self.config.detect_max));

@@ -13,14 +13,14 @@ use triune_transport::Nanos;
 #[derive(Clone, Debug)]
 pub struct EventQueue<T> {
     heap: BinaryHeap<Reverse<Key>>,
-    /// Invariant: the place of each key of the heap holds an event, every other place is free.
+    /// Each key in the heap refers to an occupied slot. All other slots are free.
     events: Vec<Option<T>>,
     free: Vec<usize>,
     pushed: u64,
     now: Nanos,
 }
 
-/// When, in which order among equals, and where.
+/// An event's time, insertion order and slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     at: Nanos,

@@ -41,7 +41,7 @@ impl fmt::Debug for Ppm {
     }
 }
 
-/// A seeded generator. Cloning it clones its future.
+/// A seeded generator. A clone produces the same sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rng {
     state: [u64; 4],

@@ -22,7 +22,7 @@ struct Progress {
 
 impl Plan {
     /// Runs the seeds on `threads` threads, starting none after `budget`. Seeds are handed out in order and each one
-    /// started is finished, so [`Summary::next_seed`] is where to go on.
+    /// started is finished, so [`Summary::next_seed`] is where to continue.
     ///
     /// Without a budget the summary is that of [`Plan::run`], whatever the number of threads: results are added in the
     /// order of the seeds, and what was run beyond the first failure or the limit of steps is left out.

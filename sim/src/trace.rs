@@ -115,7 +115,7 @@ impl Default for TraceHasher {
 }
 
 impl TraceHasher {
-    /// The hash of nothing.
+    /// Creates an empty hasher.
     pub const fn new() -> Self {
         Self { low: 0x243f_6a88_85a3_08d3, high: 0x1319_8a2e_0370_7344 }
     }

@@ -1,8 +1,8 @@
 //! The async `Transport` trait over the simulated network, and the poll-only executor that runs it. A shell.
 //!
-//! No runtime and no thread: a poll of an empty receiver lets the network work, in virtual time, until something arrives
-//! there or nothing is left to happen. So whoever awaits `recv` moves the clock; whoever has a clock of its own calls
-//! [`SimNetwork::run_for`].
+//! No runtime and no thread: a poll of an empty receiver lets the network work, in virtual time, until something
+//! arrives there or nothing is left to happen. Awaiting `recv` therefore advances the clock. Callers with their own
+//! clock use [`SimNetwork::run_for`].
 //!
 //! 1. Frames that arrived and were not received count against the sender's queue, as with a socket nobody reads.
 //! 2. Equal seeds and equal calls give equal events.
@@ -21,7 +21,7 @@ use triune_transport::{Channel, Event, Nanos, NodeId, SendError, Transport};
 
 use crate::{Arrival, Delivery, EventQueue, Net, NetConfig, NetEvent, NetStats, Refused, Rng, Topology};
 
-/// A simulated network whose ends speak the async `Transport` trait. Clones share it.
+/// A simulated network whose endpoints implement the async `Transport` trait. Clones share it.
 #[derive(Clone)]
 pub struct SimNetwork {
     shared: Arc<Mutex<Shared>>,
@@ -60,7 +60,7 @@ impl SimNetwork {
         Self { shared: Arc::new(Mutex::new(shared)) }
     }
 
-    /// A new end, linked soon with all others. An id that was shut down may come back.
+    /// Adds an endpoint, which then connects to all others. An id can be reused after shutdown.
     pub fn end(&self, local: NodeId) -> SimTransport {
         let mut shared = self.lock();
         shared.inboxes.insert(local, Inbox::default());
@@ -82,7 +82,7 @@ impl SimNetwork {
         }
     }
 
-    /// Lets the network do the next thing; false if there is none.
+    /// Processes the next network event. Returns false if there is none.
     pub fn step(&self) -> bool {
         self.lock().step()
     }
@@ -112,8 +112,7 @@ impl SimNetwork {
         self.lock().net.stats()
     }
 
-    /// Polls `future` to its end, letting the network work whenever it waits. `None` if it waits and nothing is left to
-    /// happen: a deadlock, told instead of hung.
+    /// Runs `future` to completion, advancing the network while it waits. Returns `None` on a deadlock.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         let woken = Arc::new(Woken(AtomicBool::new(false)));
         let waker = Waker::from(Arc::clone(&woken));

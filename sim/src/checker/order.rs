@@ -1,12 +1,11 @@
-//! Checks a history against *the* order: the revisions that a watch from the first one gave, at each member.
+//! Checks a history against the total order of revisions, as reported by a watch from revision 1 on each member.
 //!
-//! Where a store numbers its writes and shows them all, no search is needed and keys need not be looked at one by one:
-//! transactions and ranges are checked whole.
+//! The store numbers its writes, so no search is needed, and transactions and ranges are checked as a whole.
 //!
 //! 1. The orders seen at all members are equal, and each is one a store can have produced (revisions without gap,
 //!    versions counted).
-//! 2. Each acknowledged write stands at its revision with exactly its effect, and nobody else's. Whether it is there at
-//!    all is asked first: what else is wrong follows from a loss.
+//! 2. Each acknowledged write appears at its revision with exactly its own effect. Lost writes are reported first,
+//!    because they cause other violations.
 //! 3. Each read equals the model at its revision; so does each comparison of a transaction.
 //! 4. Revisions follow real time: what was called after an answer came shows at least that answer's revision, and a
 //!    write a later one. (A serializable read may be old; it must still be true.)
@@ -24,10 +23,10 @@ pub use self::model::{Act, ActResult, Compare, Event, Key, KeyRange, Kv, Op, Rel
 use self::model::{Effect, Timeline};
 use super::{Malformed, Operation, validate};
 
-/// The order one member's watch gave.
+/// The revisions that one member's watch reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberOrder {
-    /// Whose watch.
+    /// The member's name.
     pub member: String,
     /// From the first revision to the last.
     pub revisions: Vec<Revision>,
@@ -38,7 +37,7 @@ pub struct MemberOrder {
 pub struct Report {
     /// Revisions in the order.
     pub revisions: usize,
-    /// Acknowledged writes that stand at their revision.
+    /// Acknowledged writes that appear at their revision.
     pub writes: usize,
     /// Acknowledged operations without effect: reads, failed comparisons, deletes of nothing.
     pub reads: usize,
@@ -52,7 +51,7 @@ pub struct Report {
     pub leases_ended: usize,
 }
 
-/// What is wrong. Operations are given by their number in the history.
+/// A failed check. Operations are identified by their position in the history.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -78,25 +77,25 @@ pub enum Violation {
     #[error("lost write: {op} was acknowledged at revision {revision}, which contains {found}")]
     Lost {
         op: Described,
-        /// The revision it was told.
+        /// The revision in the response.
         revision: i64,
         /// What the order shows there instead.
         found: String,
     },
-    /// An answer from a revision that there is not.
+    /// A response names a revision that does not exist.
     #[error("{op} was answered at revision {revision}, the order ends at {last}")]
     BeyondTheEnd {
         op: Described,
-        /// The revision it was told.
+        /// The revision in the response.
         revision: i64,
-        /// The last revision there is.
+        /// The last revision in the order.
         last: i64,
     },
-    /// An acknowledged write had another effect than it must.
+    /// An acknowledged write had the wrong effect.
     #[error("{op} was acknowledged at revision {revision}, which shows {found} instead of {expected}")]
     WrongEffect {
         op: Described,
-        /// The revision it was told.
+        /// The revision in the response.
         revision: i64,
         /// What the model says it does there.
         expected: String,
@@ -114,7 +113,7 @@ pub enum Violation {
         expected: String,
         found: String,
     },
-    /// Revisions run against real time.
+    /// The revisions contradict real-time order.
     #[error("{op} was answered at revision {revision}, though revision {seen} had been seen before it was called")]
     AgainstTime {
         op: Described,
@@ -122,12 +121,12 @@ pub enum Violation {
         /// The revision answered before.
         seen: i64,
     },
-    /// A revision nobody asked for: an invented write, or one applied twice.
+    /// No request explains this revision: a write was invented or applied twice.
     #[error("no operation explains revision {revision}: {found}")]
     NoCause { revision: i64, found: String },
 }
 
-/// An operation as told in a violation.
+/// The description of an operation in a violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Described {
     /// Its number in the history.
@@ -142,8 +141,8 @@ impl fmt::Display for Described {
     }
 }
 
-/// Checks `history` against the orders that the members' watches gave. `may_end` says of a lease whether it may run out by
-/// itself. O(n log n), but for unknown outcomes that could explain several revisions.
+/// Checks `history` against the orders that the members' watches gave. `may_end` returns whether a lease may expire.
+/// O(n log n), except for unknown outcomes that could explain several revisions.
 ///
 /// # Errors
 /// The first violation found.
@@ -160,7 +159,8 @@ pub fn check(
     let mut check = Check { history, timeline, seen, claimed: BTreeMap::new(), report: Report::default() };
     check.report.revisions = revisions.len();
     check.presence()?;
-    // An answer to a revoke does not tell whether it removed anything: a revision is its own if nobody else claims it.
+    // A revoke's response does not show whether it removed keys. It owns its revision only if no other operation claims
+    // it.
     let is_revoke = |number: &usize| matches!(history.get(*number).map(|o| &o.op), Some(Op::LeaseRevoke(_)));
     let (revokes, others): (Vec<_>, Vec<_>) = (0..history.len()).partition(is_revoke);
     for number in others.iter().chain(&revokes) {
@@ -218,7 +218,7 @@ impl Check<'_> {
         Described { number, text: text.unwrap_or_default() }
     }
 
-    /// Promise 2, its first half.
+    /// Rule 2, its first half.
     fn presence(&self) -> Result<(), Violation> {
         for (number, Operation { op, ret, .. }) in self.history.iter().enumerate() {
             let Some((_, reply)) = ret.as_ref().filter(|(_, reply)| reply.claims_effect()) else { continue };
@@ -231,7 +231,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Promises 2 and 3, for one operation that was answered.
+    /// Rules 2 and 3, for one operation that was answered.
     fn acknowledged(&mut self, number: usize) -> Result<(), Violation> {
         let Some(Operation { op, ret: Some((_, reply)), .. }) = self.history.get(number) else { return Ok(()) };
         let revision = reply.revision;
@@ -239,13 +239,12 @@ impl Check<'_> {
             let last = self.timeline.last();
             return Err(Violation::BeyondTheEnd { op: self.describe(number), revision, last });
         }
-        // A write with effect stands at its revision, on top of the one before; anything else is a read of its own.
+        // An effective write is evaluated on the previous revision. Anything else is a read at its own.
         let written = self.timeline.effect(op, revision - 1, revision);
         let read = self.timeline.effect(op, revision, revision);
         let writes = op.may_write() && !written.events.is_empty() && written.agrees(reply);
         let reads = read.events.is_empty() && read.agrees(reply);
-        // An answer that does not tell (a revoke's) may be either: it is a write if the revision is as it would write it
-        // and still free.
+        // A revoke counts as a write if the revision matches its effect and is unclaimed.
         let free = !self.claimed.contains_key(&revision) && self.seen(number) < revision;
         if writes && (!reads || (free && self.timeline.events(revision) == written.events)) {
             return self.claim(number, revision, &written);
@@ -275,7 +274,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Promise 4.
+    /// Rule 4.
     fn real_time(&self) -> Result<(), Violation> {
         for (number, operation) in self.history.iter().enumerate() {
             let Operation { op, ret: Some((_, Reply { revision, .. })), .. } = operation else { continue };
@@ -292,7 +291,7 @@ impl Check<'_> {
         self.seen.get(number).copied().unwrap_or(0)
     }
 
-    /// Promise 5: gives each revision that nobody was acknowledged a cause of its own, by augmenting paths.
+    /// Rule 5: matches each unclaimed revision with a distinct cause, by augmenting paths.
     fn causes(&mut self, revisions: &[Revision], may_end: impl Fn(i64) -> bool) -> Result<(), Violation> {
         let unknown: Vec<_> =
             self.history.iter().enumerate().filter(|(_, o)| o.ret.is_none() && o.op.may_write()).collect();

@@ -1,9 +1,8 @@
-//! The model of one key of an etcd-like store: put, compare-and-set, delete, get, with as much of versions and revisions
-//! as the answers tell.
+//! The model of one key of an etcd-like store: put, compare-and-set, delete, get, with versions and revisions where the
+//! responses include them.
 //!
-//! The revision of a write whose answer never came is not known: the state says so, and the first read that shows it
-//! fills it in. What is not known never makes a violation; it may hide one, which the check against the total order
-//! ([`order`](super::order)) then finds.
+//! The revision of an unanswered write is unknown until a read shows it. An unknown revision never causes a violation.
+//! It may hide one, which the [`order`](super::order) check then finds.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -17,7 +16,7 @@ use crate::TraceHasher;
 #[derive(Clone, Copy, Debug)]
 pub struct Register<V>(PhantomData<V>);
 
-/// What can be asked of one key.
+/// A client's operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum RegisterOp<V> {
@@ -44,7 +43,7 @@ pub enum Expect<V> {
     Version(i64),
 }
 
-/// What can be answered. A revision that the door does not tell is `None`.
+/// A response. A revision is `None` if the protocol does not report it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum RegisterRet<V> {
@@ -67,7 +66,7 @@ pub enum RegisterRet<V> {
     Get(Option<Seen<V>>),
 }
 
-/// A value as read, with what the door told of it.
+/// A value as read, with any metadata that the protocol reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen<V> {
     /// The value.
@@ -90,7 +89,7 @@ pub struct RegisterState<V> {
 struct Cell<V> {
     value: V,
     version: i64,
-    /// `None` while nobody was told. Invariant: if known, it is the floor; if not, it is above it.
+    /// `None` until a response reports it. Equal to the floor if known, and above it otherwise.
     mod_revision: Option<i64>,
 }
 
@@ -107,7 +106,7 @@ impl<V> Register<V> {
     }
 }
 
-/// What a comparison comes to, as far as the state tells.
+/// The result of a comparison, if the state determines it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Holds {
     Yes,
@@ -230,8 +229,8 @@ impl<V: Clone + Eq + Hash + fmt::Debug> Model for Register<V> {
         }
     }
 
-    /// A value that nobody read or compared with is as good as any other such. A write without an answer, whose value
-    /// somebody read at a revision and nobody else wrote, has that revision.
+    /// Values that were never observed are interchangeable. An unanswered write of a unique value has the revision at
+    /// which that value was read.
     fn hindsight(&self, history: &[(&Self::Op, Option<&Self::Ret>)]) -> Vec<Hindsight<Self::Op>> {
         let sightings = ObservedValues::of(history);
         let told = |(op, ret): &(&Self::Op, Option<&Self::Ret>)| Hindsight {
@@ -245,16 +244,16 @@ impl<V: Clone + Eq + Hash + fmt::Debug> Model for Register<V> {
     }
 }
 
-/// Something told of values; found by value only, so that no order shows.
+/// Used only for lookups, so that its order cannot affect results.
 type ByValue<'a, V, T> = HashMap<&'a V, T, BuildHasherDefault<TraceHasher>>;
 
-/// What became of values.
+/// How the history uses each value.
 struct ObservedValues<'a, V> {
     /// How often each was to be written.
     writers: ByValue<'a, V, usize>,
-    /// Those that somebody read or compared with, at the revision it was read at, if that was told.
+    /// The values that were read or compared, with their revisions if known.
     seen: ByValue<'a, V, Option<i64>>,
-    /// Stands for all values that nobody saw.
+    /// Represents all unobserved values.
     unseen: Option<&'a V>,
 }
 

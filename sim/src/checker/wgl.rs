@@ -8,11 +8,11 @@
 //! 2. *Absorption*: an observation ([`Model::observes`]) that may come next and is true of the state comes next. Any order
 //!    with it later is still an order with it now, so there is no choice to make: reads cost nothing.
 //! 3. *Known order* ([`Hindsight::order`]): where answers carry revisions, writes are tried in that order only.
-//! 4. *Unknown outcomes* come after answered ones, unless they explain an open read at once. Of those that nobody can tell
-//!    apart ([`Hindsight::op`]) only the one called first is tried: any order with another is one with it.
-//! 5. *Less spent*: what was tried in vain need not be tried again with more of the unknown ones used up.
+//! 4. *Unknown outcomes* come after answered ones, unless they explain an open read at once. Of those that are
+//!    indistinguishable ([`Hindsight::op`]) only the one called first is tried.
+//! 5. *Dominance*: a failed state is not retried with more of the unknown operations used up.
 //!
-//! The search is bounded; a search that reaches its bound says [`Verdict::CutShort`], which is not a pass.
+//! The search is bounded; a search that reaches its bound returns [`Verdict::CutShort`], which is not a pass.
 //!
 //! Source: Wing and Gong, "Testing and verifying concurrent objects" (1993); Lowe, "Testing for linearizability" (2017);
 //! Horn and Kroening, "Faster linearizability checking via P-compositionality" (2015); Athalye's Porcupine.
@@ -28,9 +28,9 @@ use crate::TraceHasher;
 
 /// The sequential specification.
 pub trait Model {
-    /// What can be asked.
+    /// A client's operation.
     type Op: Clone + PartialEq + fmt::Debug;
-    /// What can be answered.
+    /// The response to an operation.
     type Ret: Clone + fmt::Debug;
     /// The object's state.
     type State: Clone + Eq + Hash + fmt::Debug;
@@ -52,16 +52,15 @@ pub trait Model {
         None
     }
 
-    /// Whether an operation answered so only looked: wherever it can be answered so, it leaves the object as it is and at
-    /// most adds to what the state knows. `false` is always right and costs time; `true` for an answer that does not tell
-    /// (a put, which here and now happens to put what is there) makes violations of histories that are none.
+    /// Whether an operation with this response is a pure read in every state. `false` is always correct but slower. A
+    /// wrong `true`, such as for a put that happens to write the current value, causes false violations.
     fn observes(&self, op: &Self::Op, ret: &Self::Ret) -> bool {
         let _ = (op, ret);
         false
     }
 
-    /// What the whole history tells of each of its operations, given with their answers. It must not change whether there
-    /// is an order, only how soon that is found. By default what each operation's own answer tells.
+    /// Derives hints for each operation from the whole history. They may speed up the search but must not change its
+    /// result. The default uses only each operation's own response.
     fn hindsight(&self, history: &[(&Self::Op, Option<&Self::Ret>)]) -> Vec<Hindsight<Self::Op>> {
         let own = |(op, ret): &(&Self::Op, Option<&Self::Ret>)| Hindsight {
             op: (*op).clone(),
@@ -71,11 +70,10 @@ pub trait Model {
     }
 }
 
-/// What a history tells of one operation.
+/// Search hints for one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hindsight<O> {
-    /// The operation, or another that nobody in this history can tell from it: those of unknown outcome that are equal
-    /// here are interchangeable.
+    /// The operation in canonical form. Equal operations with unknown outcomes are interchangeable.
     pub op: O,
     /// As [`Model::order`]. One of unknown outcome that has one took effect.
     pub order: Option<i64>,
@@ -100,9 +98,9 @@ type HistoryOp<M> = Operation<<M as Model>::Op, <M as Model>::Ret>;
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Verdict<M: Model> {
-    /// There is an order.
+    /// A valid order exists.
     Linearizable { states: usize },
-    /// There is none.
+    /// No valid order exists.
     Violation(Box<Counterexample<M>>),
     /// The bound was reached first. Not a pass.
     CutShort { states: usize },
@@ -115,14 +113,15 @@ impl<M: Model> Verdict<M> {
     }
 }
 
-/// The shortest beginning of a history that no order explains.
+/// The shortest prefix of a history that no order explains.
 #[derive(Clone, Debug)]
 pub struct Counterexample<M: Model> {
     /// The best order found for what came before.
     pub explained: Vec<Operation<M::Op, M::Ret>>,
     /// The state after it.
     pub state: M::State,
-    /// Those that may come next, none of which can: the one that returned last is the first that cannot be explained.
+    /// The candidates for the next operation, none of which is valid. The last to return is the first that cannot be
+    /// explained.
     pub stuck: Vec<Operation<M::Op, M::Ret>>,
     /// Those of unknown outcome that were not needed so far.
     pub unknown: Vec<Operation<M::Op, M::Ret>>,
@@ -154,7 +153,7 @@ impl<K, M: Model> Report<K, M> {
 /// Checks each key's operations on their own.
 ///
 /// # Errors
-/// When the history itself cannot be: see [`Malformed`].
+/// If the history is [`Malformed`].
 pub fn check_by_key<M: Model, K: Ord>(
     model: &M,
     history: &[Operation<M::Op, M::Ret>],
@@ -188,7 +187,7 @@ pub fn check_by_key<M: Model, K: Ord>(
 /// Checks one object's history.
 ///
 /// # Errors
-/// When the history itself cannot be: see [`Malformed`].
+/// If the history is [`Malformed`].
 pub fn check<M: Model>(
     model: &M,
     history: &[Operation<M::Op, M::Ret>],
@@ -210,8 +209,7 @@ fn check_refs<M: Model>(model: &M, history: &[&Operation<M::Op, M::Ret>], limits
     }
 }
 
-/// Cuts a history that has no order at the first return that makes it so. A beginning of a linearizable history is
-/// linearizable, so bisection finds it.
+/// Finds the shortest non-linearizable prefix by bisection. Every prefix of a linearizable history is linearizable.
 fn shortest<M: Model>(model: &M, history: &[&Operation<M::Op, M::Ret>], limits: Limits) -> Counterexample<M> {
     let mut returns: Vec<_> = history.iter().filter_map(|o| o.ret.as_ref().map(|(at, _)| *at)).collect();
     returns.sort_unstable();
@@ -232,7 +230,7 @@ enum Outcome {
 /// One answered operation or one of unknown outcome, ready for the search.
 struct Item<'a, M: Model> {
     operation: &'a Operation<M::Op, M::Ret>,
-    /// In hindsight.
+    /// The canonical form from [`Model::hindsight`].
     op: M::Op,
     ret: Option<&'a M::Ret>,
     call: Nanos,
@@ -242,7 +240,8 @@ struct Item<'a, M: Model> {
     rank: Option<usize>,
 }
 
-/// What was tried: by the answered operations done and the state, each set of operations done with it that holds no other.
+/// The visited configurations. For each state and set of answered operations, only the minimal sets of all operations
+/// are kept.
 type Tried<S> = HashMap<(Box<[u64]>, S), Vec<Box<[u64]>>, BuildHasherDefault<TraceHasher>>;
 
 /// Invariant: the linked list holds exactly the items whose bit is clear, by call time.
@@ -260,7 +259,7 @@ struct Search<'a, M: Model> {
     /// The words of `done` that are of answered operations.
     answered: Box<[u64]>,
     tried: Tried<M::State>,
-    /// How many sets `tried` was given.
+    /// The number of sets added to `tried`.
     states: usize,
     trail: Vec<usize>,
     deepest: (usize, Vec<usize>, M::State),
@@ -357,8 +356,8 @@ impl<'a, M: Model> Search<'a, M> {
         (item.ret.is_some() || after != *state).then_some(after)
     }
 
-    /// Whether nothing was tried yet from which as much can follow as from here: the same answered operations done, the
-    /// same state, and no unknown one spent that is still to be had here. Notes that it is tried now.
+    /// Records this configuration. Returns false if a visited one has the same state and answered operations, and used
+    /// a subset of the unknown ones.
     fn is_new(&mut self, state: &M::State) -> bool {
         let answered = self.done.iter().zip(&self.answered).map(|(done, answered)| done & answered).collect();
         let tried = self.tried.entry((answered, state.clone())).or_default();
@@ -422,7 +421,7 @@ impl<'a, M: Model> Search<'a, M> {
         candidates.into_iter().map(|(_, i)| i).collect()
     }
 
-    /// Whether the unknown `i` would make what some observation that may come next saw.
+    /// Whether the unknown operation `i` would explain a read that may come next.
     fn explains_a_read(&self, state: &M::State, i: usize, window: &[usize]) -> bool {
         let Some(after) = self.step(state, i) else { return false };
         window.iter().any(|j| self.is_seen(&after, *j))

@@ -40,13 +40,13 @@ pub enum DiskOp {
 /// How many operations and faults a disk saw.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskStats {
-    /// Reads asked for.
+    /// Reads requested.
     pub reads: u64,
-    /// Writes asked for.
+    /// Writes requested.
     pub writes: u64,
-    /// Syncs of files asked for.
+    /// Syncs of files requested.
     pub syncs: u64,
-    /// Syncs of directories asked for.
+    /// Syncs of directories requested.
     pub dir_syncs: u64,
     /// Operations that failed with EIO.
     pub errors: u64,
@@ -76,7 +76,7 @@ pub(super) struct Device {
     rng: Rng,
     /// Operations to go until one of this kind fails; 1 is the next.
     countdown: BTreeMap<DiskOp, u64>,
-    /// Handles opened under another generation belong to a process that is gone.
+    /// Handles from another generation belong to a dead process.
     generation: u64,
     open: BTreeMap<Ino, u32>,
 }

@@ -73,22 +73,22 @@ impl SimDisk {
         device.crashed(report)
     }
 
-    /// The process dies and the machine goes on: nothing is lost, all handles die.
+    /// Kills the process but not the machine. No data is lost, and all handles become invalid.
     pub fn kill(&self) {
         self.device().kill();
     }
 
-    /// The number of things a crash would decide about.
+    /// The number of unsynced pieces that a crash may keep or lose.
     pub fn pending(&self) -> usize {
         self.device().image.pending()
     }
 
-    /// A picture of the disk, unsynced writes included. Cheap: pages are shared.
+    /// A snapshot of the disk, unsynced writes included. Cheap: pages are shared.
     pub fn snapshot(&self) -> DiskImage {
         self.device().image.clone()
     }
 
-    /// Puts the disk back to a picture. All handles die; faults, counters and random state stay as they are.
+    /// Puts the disk back to a snapshot. All handles die; faults, counters and random state stay as they are.
     pub fn restore(&self, image: &DiskImage) {
         self.device().restore(image.clone());
     }
@@ -98,7 +98,8 @@ impl SimDisk {
         self.device().flip(path, offset, bit)
     }
 
-    /// Flips a random bit in `range` of a file's durable image, or of a random file if `path` is `None`. Says where.
+    /// Flips a random bit in `range` of a file's durable image, or of a random file if `path` is `None`. Returns the
+    /// location.
     pub fn flip_random(&self, path: Option<&str>, range: std::ops::Range<u64>, rng: &mut Rng) -> Option<(String, u64)> {
         let mut device = self.device();
         let candidates: Vec<_> = match path {
@@ -212,7 +213,7 @@ impl fmt::Debug for SimFile {
     }
 }
 
-/// The trait's rule on paths: a path that leaves the data directory is the caller's bug, told as an error.
+/// Rejects a path that leaves the data directory.
 fn check(path: &str, op: &'static str) -> Result<(), DiskError> {
     if path.split('/').any(|name| name == "..") {
         return Err(io(path, op, "the path is outside the data directory"));

@@ -8,7 +8,7 @@ use triune_storage::{DiskError, OpenMode};
 use super::content::Content;
 use crate::Rng;
 
-/// What a disk writes whole: a crash leaves a sector old or new.
+/// The unit of atomic writes: a crash leaves a sector old or new.
 pub const SECTOR_BYTES: u64 = 512;
 
 /// Everything on one disk, and what of it is durable. Cloning shares all pages.
@@ -103,7 +103,7 @@ impl DiskImage {
         Some(self.file_at(path)?.durable.bytes())
     }
 
-    /// The number of things a crash decides about: unsynced sectors, lengths and names.
+    /// The number of unsynced sectors, lengths and names.
     pub fn pending(&self) -> usize {
         let pieces = |op: &Pending| match op {
             Pending::Bytes { offset, data } => sectors(*offset, data).count(),
@@ -141,7 +141,7 @@ impl DiskImage {
         report
     }
 
-    /// Power fails, and chance decides: nothing unsynced survives, or all, or a prefix, or any subset.
+    /// Cuts the power. At random, it keeps none, all, a prefix or a subset of the unsynced pieces.
     pub fn crash(&mut self, rng: &mut Rng) -> CrashReport {
         let pending = self.pending() as u64;
         match rng.below(4) {
@@ -267,7 +267,7 @@ impl DiskImage {
         }
     }
 
-    /// A sync that fails: chance decides what reaches the platter; the rest looks written and never will be.
+    /// A failed sync makes a random part durable. The rest stays readable but never becomes durable.
     pub(super) fn sync_failing(&mut self, ino: Ino, rng: &mut Rng) {
         let Some(file) = self.file_mut(ino) else { return };
         let mut report = CrashReport::default();
@@ -366,7 +366,7 @@ impl DiskImage {
         Ok(())
     }
 
-    /// Forgets files that have no name, live, durable or pending, and that nobody has open.
+    /// Drops closed files that have no live, durable or pending name.
     pub(super) fn collect(&mut self, open: &BTreeSet<Ino>) {
         let mut named: BTreeSet<Ino> = open.clone();
         named.insert(ROOT);

@@ -313,7 +313,7 @@ fn what_was_synced_survives_any_history() {
                     }
                 }
                 _ => {
-                    // Beyond what is synced, so that the synced part must stand.
+                    // Write beyond the synced part, which must stay unchanged.
                     let from = synced.get(&path).map_or(0, Vec::len) as u64;
                     file.write_at(from + rng.below(2_000), &vec![rng.next_u64() as u8; 700]).unwrap();
                 }

@@ -1,13 +1,13 @@
-//! Who follows whom, and from where a goal can be reached: the second pass over a search.
+//! The transition graph, for finding states that cannot reach a goal.
 //!
-//! Edges are kept in the order in which states are expanded, which is the order of their ids; the second pass turns
-//! them round and walks back from the goals.
+//! Edges are kept in the order in which states are expanded, which is the order of their ids; the second pass reverses
+//! them and walks back from the goals.
 
 use super::visited::Id;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Graph {
-    /// Of every state in the order of ids, whom it leads to.
+    /// The successors of all states, in id order.
     edges: Vec<Id>,
     /// Where the edges of each state end. Invariant: as long as the number of states expanded, rising.
     ends: Vec<u64>,
@@ -58,7 +58,7 @@ impl Graph {
         (count, reached.iter().position(|reached| !reached).and_then(|id| Id::try_from(id).ok()))
     }
 
-    /// The edges turned round: from where each state's predecessors start, and the predecessors.
+    /// Reverses the edges. Returns each state's offset, and the predecessors.
     fn turned(&self) -> (Vec<u64>, Vec<Id>) {
         let mut starts = vec![0_u64; self.ends.len() + 1];
         for to in &self.edges {
@@ -89,7 +89,7 @@ impl Graph {
     }
 }
 
-/// Marks a state; whether it was not marked before.
+/// Marks a state. Returns whether it was unmarked.
 fn mark(reached: &mut [bool], id: Id) -> bool {
     reached.get_mut(id as usize).is_some_and(|reached| !std::mem::replace(reached, true))
 }

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Peterson's lock for two, one shared word an action; `order` says whether the flag is raised before the turn is given.
+/// Peterson's lock for two, one shared word per action; `order` says whether the flag is raised before the turn is
+/// given.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Peterson {
     pc: [u8; 2],
@@ -74,7 +75,7 @@ fn the_turn_given_before_the_flag_is_raised_breaks_the_lock_in_the_fewest_steps(
     assert_eq!(Explorer::default().run([Peterson::new(false)]).ended, Ended::Violated(found), "not deterministic");
 }
 
-/// `N` counters that each go up to 3; what matters is how many stand where.
+/// `N` interchangeable counters that each go up to 3.
 #[derive(Clone, Hash)]
 struct Counts<const N: usize> {
     at: [u8; N],

@@ -1,6 +1,6 @@
 //! The states found so far: their fingerprints, and from where each was first reached.
 //!
-//! 33 to 46 bytes a state: the fingerprint by id, an open-addressed table of ids, a parent and a choice.
+//! 33 to 46 bytes per state: the fingerprint by id, an open-addressed table of ids, a parent and a choice.
 //!
 //! 1. Ids are dense, in the order of discovery; a parent's id is smaller than its child's.
 //! 2. The table is at most half full, its size a power of two.
@@ -14,9 +14,9 @@ const SLOTS_MIN: usize = 1 << 10;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Visited {
     fingerprints: Vec<u128>,
-    /// From which state, or `EMPTY` for a root.
+    /// The parent state, or `EMPTY` for a root.
     parents: Vec<Id>,
-    /// By which of its actions; of a root, which it is.
+    /// The parent's action, or a root's number.
     choices: Vec<u16>,
     /// How many actions from a root, by first id of each level: `levels[d]` is the first state at depth d.
     levels: Vec<Id>,
@@ -71,7 +71,7 @@ impl Visited {
         }
     }
 
-    /// What is held.
+    /// The memory in use.
     pub(super) const fn bytes(&self) -> u64 {
         let per_state = size_of::<u128>() + size_of::<Id>() + size_of::<u16>();
         (self.fingerprints.capacity() * per_state + self.slots.capacity() * size_of::<Id>()) as u64

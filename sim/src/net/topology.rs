@@ -11,30 +11,30 @@ use triune_transport::NodeId;
 
 use crate::Rng;
 
-/// Which nodes still hear which.
+/// The links that still work.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Topology {
-    /// `node` neither speaks nor hears.
+    /// `node` can neither send nor receive.
     Isolate(NodeId),
-    /// `node` hears all and is heard by none.
+    /// `node` can receive but not send.
     Mute(NodeId),
-    /// `node` is heard by all and hears none.
+    /// `node` can send but not receive.
     Deaf(NodeId),
     /// Frames from the first to the second are lost; the other direction works.
     OneWay(NodeId, NodeId),
-    /// Those named hear each other; all others hear each other; no frame crosses.
+    /// Separates these nodes from all others.
     Split(BTreeSet<NodeId>),
     /// Only links with the hub work. With the old leader among the leaves: quorum loss.
     Star(NodeId),
-    /// Two sides that hear only themselves and the middle, which hears all.
+    /// Two sides, connected only through the middle node.
     Bridge {
-        /// Hears all.
+        /// Connected to all nodes.
         middle: NodeId,
-        /// One side; who is neither here nor the middle is on the other.
+        /// One side. All remaining nodes form the other.
         left: BTreeSet<NodeId>,
     },
-    /// Each hears only its neighbours in this order; who is not in it hears nobody.
+    /// Each node reaches only its neighbours in this list. Other nodes are isolated.
     Chain(Vec<NodeId>),
 }
 

@@ -1,4 +1,4 @@
-//! The store the order is checked against: every key's past, and what an operation does at a revision.
+//! The reference store: the history of every key, and the effect of an operation at a revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ pub struct KeyRange {
     pub end: Option<Key>,
 }
 
-/// A key and its value as the store tells them.
+/// A key-value pair as the store returns it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kv {
     /// The key.
@@ -53,7 +53,7 @@ pub struct Revision {
     pub events: Vec<Event>,
 }
 
-/// What can be asked.
+/// A client's operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Op {
@@ -99,7 +99,7 @@ pub enum Act {
 pub struct Compare {
     /// The key.
     pub key: Key,
-    /// What of it.
+    /// The field to compare, with its operand.
     pub target: Target,
     /// How it must relate to the target's value.
     pub relation: Relation,
@@ -133,26 +133,26 @@ pub enum Relation {
     Greater,
 }
 
-/// What was answered.
+/// The response to an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
     /// The revision in the answer's header.
     pub revision: i64,
-    /// Whether the comparisons held; `None` if the answer does not tell.
+    /// Whether the comparisons held; `None` if the answer omits it.
     pub succeeded: Option<bool>,
-    /// One for each act of the branch taken. Empty if the answer was not kept, which only puts and revokes allow: what
-    /// may come to nothing (a delete, a comparison) must say so, or it is taken for a write.
+    /// One result per act of the chosen branch. Only puts and revokes may leave it empty. An operation that can have no
+    /// effect must report its result, or it counts as a write.
     pub results: Vec<ActResult>,
 }
 
-/// The answer to one act. Of a put and a delete it may show what was there before, or not.
+/// The result of one act. Puts and deletes may include the previous pairs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ActResult {
     /// A key was set.
     Put,
-    /// A key was set, and this was there.
+    /// A key was set, replacing this pair.
     Replaced(Option<Kv>),
-    /// So many keys were removed.
+    /// The number of keys removed.
     Deleted(i64),
     /// These were removed, by key.
     Removed(Vec<Kv>),
@@ -160,7 +160,7 @@ pub enum ActResult {
     Range {
         /// The pairs, at most as many as the limit.
         kvs: Vec<Kv>,
-        /// How many there are, whatever the limit.
+        /// The number of keys in the range, ignoring the limit.
         count: usize,
     },
 }
@@ -196,7 +196,7 @@ impl Op {
         }
     }
 
-    /// Whether its effect may be `events`, by a quick look: there are some, and a plain put is among them.
+    /// A quick check of whether `events` can be this operation's effect.
     pub(super) fn may_stand_as(&self, events: &[Event]) -> bool {
         let puts = |event: &Event| match (self, event) {
             (Self::Txn { compares, success, .. }, Event::Put(kv)) if compares.is_empty() => match success.as_slice() {
@@ -226,7 +226,7 @@ impl Reply {
 }
 
 impl ActResult {
-    /// Whether this answer says the same as the whole one, as far as it says anything.
+    /// Whether this possibly partial result is consistent with the full one.
     fn agrees(&self, whole: &Self) -> bool {
         match (self, whole) {
             (Self::Put, Self::Replaced(_)) => true,

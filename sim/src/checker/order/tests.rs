@@ -21,7 +21,7 @@ enum Bug {
     LateRevision,
 }
 
-/// A reference store of its own making: a map and a log, unlike the checker's timeline.
+/// An independent reference store, built from a map and a log.
 struct Store {
     map: BTreeMap<Key, Kv>,
     before: BTreeMap<Key, Kv>,
@@ -280,7 +280,7 @@ fn every_seeded_bug_is_named() {
             let (history, orders, strikes) = run(bug, seed);
             fired += u32::from(strikes > 0);
             if let Err(violation) = check(&history, &orders, |_| true) {
-                assert!(allowed.contains(&name(&violation).as_str()), "{bug:?} told as {violation}");
+                assert!(allowed.contains(&name(&violation).as_str()), "{bug:?} reported as {violation}");
                 caught += 1;
             }
         }

@@ -20,7 +20,7 @@ enum Bug {
     StaleRead,
     /// A write is applied again later.
     DoubleApply,
-    /// A compare-and-set does not look.
+    /// A compare-and-set skips its comparison.
     BlindCas,
     /// A read shows a write that was never asked for.
     Invented,
@@ -247,7 +247,7 @@ fn the_counterexample_is_the_first_read_that_cannot_be_explained() {
 
 #[test]
 fn unknown_writes_that_nobody_can_tell_apart_are_tried_once() {
-    // Which of them were the two before the last that is known, and which the three after it, makes no difference.
+    // It does not matter which two came before the last known write and which three after it.
     let seen = |at, value, mod_revision, version| {
         let seen = Seen { value, mod_revision: Some(mod_revision), version: Some(version) };
         op(99, at, at + 1, Op::Get, RegisterRet::Get(Some(seen)))
@@ -268,8 +268,7 @@ fn unknown_writes_that_nobody_can_tell_apart_are_tried_once() {
 
 #[test]
 fn a_search_that_reaches_its_bound_says_so() {
-    // Many unknown writes, each of which somebody can tell from the others, and a read that none explains: only
-    // exhaustion would tell.
+    // Many distinguishable unknown writes and an impossible read: only a full search would find the violation.
     let mut history: History = (0..40).map(|n| unknown(n, 0, Op::Put(n))).collect();
     history.extend((0..40).map(|n| unknown(40 + n, 0, Op::Cas { expect: Expect::Value(n), value: 777 })));
     history.push(op(99, 10, 11, Op::Get, got(1_000)));

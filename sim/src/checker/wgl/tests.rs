@@ -6,7 +6,7 @@ use super::*;
 use crate::Rng;
 use crate::checker::register::{Expect, Register, RegisterOp, RegisterRet, Seen};
 
-/// A cell whose answers tell nothing but what is read: two puts of one value look alike.
+/// A register without revisions, so two puts of one value are indistinguishable.
 struct Cell;
 
 #[derive(Clone, PartialEq, Debug)]
@@ -53,7 +53,7 @@ fn explained<M: Model>(model: &M, state: &M::State, left: &History<M>) -> bool {
     })
 }
 
-/// Holds the search against the other; gives how many histories had an order, and how many had none.
+/// Compares both searches. Returns the numbers of linearizable and non-linearizable histories.
 fn compare<M: Model>(model: &M, histories: impl Iterator<Item = History<M>>) -> (u32, u32) {
     let (mut good, mut bad) = (0, 0);
     for (seed, history) in histories.enumerate() {
@@ -101,7 +101,7 @@ fn cell_history(seed: u64) -> History<Cell> {
     history
 }
 
-/// The same of a key with versions and revisions, told or not; values repeat, so that writes look alike.
+/// The same for a key with optional versions and revisions. Values repeat, so that writes look alike.
 fn register_history(seed: u64) -> History<Register<u64>> {
     let mut rng = Rng::new(seed);
     let tells = rng.coin();

@@ -1,5 +1,5 @@
-//! Stock clients, the same session on Debian's etcd and on ours: what they print must be equal, once ids, addresses,
-//! times and sizes are replaced by words.
+//! Runs the same session of stock clients against Debian's etcd and Triune. The output must match after masking ids,
+//! addresses, times and sizes.
 //!
 //! Behind the feature `clients`, because it needs `etcd`, `etcdctl` and `bash`; with the feature on, a missing one
 //! fails. Each session starts on a fresh cluster, so that revisions are compared as they are.
@@ -35,7 +35,7 @@ use std::{
 
 use cluster::{Cluster, MEMBERS, Server};
 
-/// The session says the same whichever member of etcd it talks to: what differs elsewhere is a difference of servers.
+/// The output does not depend on the etcd member, so any other difference is one between the servers.
 #[test]
 fn the_etcdctl_session_is_the_same_on_every_run() {
     assert_equal("member 2 of etcd", etcd(), &session_of_etcd(2));
@@ -126,7 +126,7 @@ fn assert_equal(whose: &str, expected: &str, actual: &str) {
     panic!("etcdctl sees a difference:\n{report}");
 }
 
-/// A session cut at its commands.
+/// Splits a session's output by command.
 fn blocks(session: &str) -> Vec<String> {
     let mut blocks = vec![String::new()];
     for line in session.lines() {

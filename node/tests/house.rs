@@ -67,8 +67,7 @@ fn arrows_point_only_where_the_design_allows() {
     assert!(seen >= 10, "only {seen} arrows found: the manifests are no longer understood");
 }
 
-/// Who imports consensus to replicate something never builds the simulator: only the feature `world` has it, and no other
-/// feature has that.
+/// Users of the consensus crate build the simulator only with the feature `world`, which no other feature enables.
 #[test]
 fn the_seeded_world_is_an_option_of_consensus() {
     let manifest = manifest("consensus");

@@ -1,4 +1,4 @@
-//! `triune sim`, as a person or a script meets it: what it prints, and the code it exits with.
+//! The output and exit codes of `triune sim`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
 use std::process::{Command, Output, Stdio};

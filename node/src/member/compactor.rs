@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn periodic_forgets_what_is_older_than_the_retention() {
-        // Ten minutes: looked at each minute, compacted each ten, to what was there ten minutes before.
+        // With ten minutes kept, it samples every minute and compacts every ten, to the revision of ten minutes
+        // earlier.
         let done = run(Keep::Time(Nanos(MINUTE.0 * 10)), 40, |_| true);
         assert_eq!(done, [(11, 1), (21, 11), (31, 21)]);
     }

@@ -130,7 +130,7 @@ pub enum Refusal {
     /// Another replacement was committed first, and nothing was changed. Retry if this disk is still in use.
     #[error("the disk of member {name} was replaced concurrently; retry")]
     Overtaken { name: String },
-    /// A member with this id, name or disk is there already.
+    /// A member with this id, name or disk already exists.
     #[error("the member already exists; choose another name, or remove it first")]
     MemberExists,
     /// Another member has this peer address.
@@ -166,7 +166,7 @@ pub enum Refusal {
     /// The member is shutting down, or was removed; this call was not carried out.
     #[error("stopped")]
     Stopped,
-    /// The member was removed while the call was under way: the outcome is unknown.
+    /// The member was removed while the call was in progress: the outcome is unknown.
     #[error("stopped: outcome unknown")]
     Ended,
     /// The cluster has fewer groups.

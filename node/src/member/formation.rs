@@ -226,7 +226,7 @@ impl Formation {
         self.identity = identity;
     }
 
-    /// L: everybody's (name, disk), sorted.
+    /// L: the sorted (name, disk) pairs of all members.
     fn list(&self) -> Vec<ListedMember> {
         let own = ListedMember { name: self.identity.name.clone(), disk: self.identity.disk };
         let others = self.received.values().map(|remote| ListedMember { name: remote.name.clone(), disk: remote.disk });

@@ -29,7 +29,7 @@ use crate::member::{OtherGroups, StateError, shared};
 use super::end::End;
 use super::restore;
 
-/// The group that has a store of its own.
+/// The group that has its own store file.
 pub(super) const GROUP: GroupId = GroupId(0);
 
 /// The rows of group 0: the queue's records in segment files, everything else in one store file.
@@ -353,7 +353,7 @@ mod tests {
     use crate::config::Layers;
     use crate::config::keys;
 
-    /// A directory of its own, gone at the end.
+    /// A temporary directory.
     struct Dir(PathBuf);
 
     impl Dir {

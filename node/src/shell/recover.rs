@@ -128,7 +128,7 @@ fn force_log(
     disk.create_dir_all(&layout::group_dir(data_dir::GROUP.0))?;
     let store = data_dir::open_main_store(disk)?;
     let (applied, members) = data_dir::read_state(&*store).map_err(|end| anyhow::anyhow!("{end}"))?;
-    // Those beside group 0 share a store; a cluster of one group has none.
+    // All groups except 0 share one store, which a single-group cluster lacks.
     let mut marks = BTreeMap::new();
     if found.streams.keys().any(|stream| stream.0 != data_dir::GROUP.0) {
         let file = data_dir::open_shared(disk).map_err(|end| anyhow::anyhow!("{end}"))?;

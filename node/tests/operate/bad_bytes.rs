@@ -10,7 +10,7 @@ use tonic::Code;
 use super::cluster::{Cluster, Server};
 use super::{GoodClient, PATIENCE, channel, put, runtime, serving};
 
-/// What is thrown at each port: noise, the beginnings of protocols, and lengths that promise gigabytes.
+/// Random bytes, truncated protocol headers and huge length fields.
 fn rubbish() -> Vec<Vec<u8>> {
     let mut noise = Vec::new();
     let mut x = 0x9e37_79b9_7f4a_7c15_u64;
@@ -35,7 +35,7 @@ fn rubbish() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Sends `bytes` and says whether the server closed, or answered, within `within`.
+/// Sends `bytes` and returns whether the server closed, or answered, within `within`.
 async fn throw(addr: &str, bytes: &[u8], within: Duration) -> bool {
     let mut stream = TcpStream::connect(addr).await.unwrap();
     let _ = stream.write_all(bytes).await;
@@ -57,7 +57,7 @@ fn bad_bytes_on_every_port_harm_nobody_else() {
                 let _ = throw(port, &bytes, Duration::from_millis(50)).await;
             }
         }
-        // Whoever says nothing, or stops in the middle of a hello, is shown the door after ten seconds.
+        // A connection that sends nothing, or half a hello, is closed after ten seconds.
         let silent = cluster
             .peer_addrs()
             .into_iter()

@@ -1,4 +1,4 @@
-//! Wrong flags, wrong directories, ports in use: an exit code, and words that say what to do.
+//! Invalid flags, wrong directories and ports in use give an exit code and an explanatory error.
 
 use std::net::TcpListener;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ fn triune(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_triune")).args(args).stdin(Stdio::null()).output().unwrap()
 }
 
-/// Runs it and expects it to end by itself, not well, with these words on stderr.
+/// Runs the command and expects it to fail with this text on stderr.
 fn refused(args: &[&str], words: &[&str]) {
     let output = triune(args);
     let text = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -1,4 +1,4 @@
-//! What a cluster does by itself, and what it tells those who ask by HTTP.
+//! Automatic compaction and HTTP health checks.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -49,7 +49,7 @@ fn history_is_forgotten_by_itself_and_health_is_told_by_http() {
 
         cluster.kill(1);
         cluster.kill(2);
-        until("one of three says that it is not well", || async {
+        until("a member without a quorum reports that it is unhealthy", || async {
             let health = http_get(&endpoints[0], "/health").await;
             (health.starts_with("HTTP/1.1 503") && health.contains("\"health\":\"false\"")).then_some(())
         })

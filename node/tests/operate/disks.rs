@@ -17,7 +17,7 @@ use triune_node::pb::etcdserverpb::{HashKvRequest, MemberListRequest, MemberRemo
 use super::cluster::{Cluster, Server};
 use super::{GoodClient, channel, get, put, runtime, serving, until};
 
-/// Once the member has applied so much.
+/// Waits until the member has applied `revision`.
 async fn hash_kv_at(endpoint: &str, revision: i64) -> u32 {
     let channel = channel(endpoint);
     until("the member hashes its state", || async {
@@ -87,7 +87,7 @@ fn a_wiped_member_comes_back_by_itself_and_votes_again() {
     });
 }
 
-/// Flips a bit of a value in a stopped member's log: the one so many values before the newest there.
+/// Flips a bit in a stopped member's log, in a value counted back from the newest.
 fn damage_log(data: &Path, prefix: &str, before_newest: usize) {
     let mut found = BTreeMap::new();
     for file in std::fs::read_dir(data.join("wal")).unwrap() {
@@ -109,7 +109,7 @@ fn damage_log(data: &Path, prefix: &str, before_newest: usize) {
 
 const DIGITS: usize = 8;
 
-/// What stands behind the last flush of the state is needed from the log: damaged there, it comes from the leader.
+/// Entries after the last flush are still needed, so damaged ones are fetched from the leader.
 #[test]
 fn a_damaged_log_is_repaired_from_the_leader_and_the_member_votes_again() {
     runtime().block_on(async {
@@ -164,7 +164,7 @@ fn a_damaged_log_is_repaired_from_the_leader_and_the_member_votes_again() {
     });
 }
 
-/// Of two voters neither leads alone: a new disk id would wait for ever to be taken in.
+/// With two voters, the other cannot lead alone, so a new disk id could never be admitted.
 #[test]
 fn a_damaged_log_that_nobody_could_repair_stays_where_it_is() {
     runtime().block_on(async {
@@ -254,7 +254,7 @@ impl Dev {
         Self::start_in(super::cluster::scratch(), super::cluster::free_ports_offset(), extra)
     }
 
-    /// Until it says how to talk to it, or ends.
+    /// Returns once it has printed its instructions, or exited.
     fn start_in(dir: std::path::PathBuf, offset: u16, extra: &[&str]) -> (Self, String) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_triune"));
         command.args(["dev", "--port-offset", &offset.to_string(), "--data-dir"]).arg(&dir).args(extra);
@@ -334,7 +334,7 @@ fn dev_refuses_members_of_different_clusters() {
         put(&channel(&dev.endpoint(1)), "one", b"1").await.unwrap();
         dev.child.kill().unwrap();
         dev.child.wait().unwrap();
-        // A cluster of its own by the operator's hand; the other two still are a majority of the old one.
+        // Force one member into a new cluster. The other two remain a majority of the old one.
         let mut recover = Command::new(env!("CARGO_BIN_EXE_triune"));
         recover.args(["recover", "--force-new-cluster", "--data-dir"]).arg(dev.dir.join("m1"));
         let recovered = recover.stdin(Stdio::null()).output().unwrap();
@@ -367,7 +367,7 @@ fn a_member_of_dev_whose_disk_fails_leaves_the_others_serving_and_comes_back() {
             dev.log().contains("storage failed, and the member stopped writing").then_some(())
         })
         .await;
-        // A leader that falls takes an election with it; from there on the other two serve.
+        // If it was the leader, the other two serve only after an election.
         until("the others serve", || async { put(&second, "while", b"1").await.ok() }).await;
         let good = GoodClient::start(&dev.endpoint(2));
         serving(&first).await;
@@ -440,7 +440,7 @@ fn a_full_disk_refuses_writes_loses_nothing_and_is_left_by_deleting() {
         for key in &written {
             assert!(get(&client, key, false).await.unwrap().is_some(), "{key} was acknowledged and is lost");
         }
-        // Deletes and compaction go on.
+        // Deletes and compactions still work.
         let delete =
             DeleteRangeRequest { key: "full".into(), range_end: "fulm".into(), ..DeleteRangeRequest::default() };
         let revision = until("a delete is taken", || async {

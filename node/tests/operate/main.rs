@@ -1,5 +1,5 @@
-//! What an operator meets, on real processes: bad bytes on every port, wrong starts, a lost disk, a follower far behind,
-//! a full disk, a member of `dev` that dies from inside. In each, a good client elsewhere sees no failed request.
+//! Operational tests with real processes: malformed input, failed starts, lost and full disks, and lagging or failed
+//! members. Other clients must see no errors.
 
 #![allow(
     clippy::unwrap_used,
@@ -68,12 +68,12 @@ async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut attempt: impl F
         if let Ok(Some(value)) = tokio::time::timeout(Duration::from_secs(10), attempt()).await {
             return value;
         }
-        assert!(started.elapsed() < PATIENCE, "waited {PATIENCE:?} in vain until {what}");
+        assert!(started.elapsed() < PATIENCE, "timed out after {PATIENCE:?} waiting until {what}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Until the member behind `channel` serves a linearizable read.
+/// Waits until the member serves a linearizable read.
 async fn serving(channel: &Channel) {
     until("the member serves", || async { get(channel, "?", false).await.ok() }).await;
 }
@@ -122,7 +122,7 @@ impl GoodClient {
         self.done.load(Ordering::Relaxed)
     }
 
-    /// Lets it do something, ends it; fails if one request failed.
+    /// Waits for some writes, stops the client and asserts that no request failed.
     async fn saw_no_failure(self) {
         while self.done.load(Ordering::Relaxed) <= 10 && !self.task.is_finished() {
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -1,4 +1,4 @@
-//! Three server processes on loopback: ours, or Debian's etcd to prove the tests themselves.
+//! Three server processes on loopback: ours, or Debian's etcd to validate the tests themselves.
 //!
 //! A cluster kills only what it started, and on drop all of that. Ports lie below the ephemeral range, so that a
 //! member that is down does not lose its port to an outgoing connection. On a panic the directory stays, with a log
@@ -49,7 +49,7 @@ struct Member {
     /// Of the admin door, where it is open.
     admin_port: Option<u16>,
     child: Option<Child>,
-    /// Whether it formed the cluster with the first; else what it is told at its start.
+    /// The flags of a member that joins later. `None` for an initial member.
     joins: Option<Vec<(&'static str, String)>>,
 }
 
@@ -69,7 +69,7 @@ impl Member {
 }
 
 impl Cluster {
-    /// Starts three members; they form a cluster on their own time.
+    /// Starts three members without waiting for the cluster to form.
     #[allow(dead_code, reason = "shared with the operate tests")]
     pub fn start(server: Server) -> Self {
         Self::start_with(server, &[])
@@ -116,7 +116,7 @@ impl Cluster {
         Self { server, etcd_binary: "etcd".into(), founders, extra: Vec::new(), dir, members }
     }
 
-    /// One more flag, or value of one, for every member started from now on.
+    /// One more flag, or value of one, forevery member started from now on.
     pub fn flag(&mut self, flag: &'static str) {
         self.extra.push(flag);
     }
@@ -139,18 +139,18 @@ impl Cluster {
         self.members[at].child.as_ref().expect("a running member").id()
     }
 
-    /// A place for one more member, which does not run yet; gives its number.
+    /// Reserves a member without starting it, and returns its number.
     pub fn reserve(&mut self) -> usize {
         self.members.push(Member { joins: Some(Vec::new()), ..Member::new() });
         self.members.len() - 1
     }
 
-    /// With what a member is started from now on, in place of the list that formed the cluster.
+    /// Replaces a member's initial-cluster flags for later starts.
     pub fn start_by(&mut self, at: usize, flags: &[(&'static str, String)]) {
         self.members[at].joins = Some(flags.to_vec());
     }
 
-    /// From its next start on peers reach a member elsewhere; gives where.
+    /// Gives a member a new peer address from its next start, and returns it.
     #[allow(dead_code, reason = "shared with the operate tests")]
     pub fn move_peer(&mut self, at: usize) -> String {
         self.members[at].peer_port = free_port();
@@ -162,7 +162,7 @@ impl Cluster {
         self.signal(at, Signal::TERM);
     }
 
-    /// How a member that may end by itself has ended, if it has.
+    /// The exit status of a member, if it has exited.
     pub fn exited(&mut self, at: usize) -> Option<ExitStatus> {
         let status = self.members[at].child.as_mut()?.try_wait().expect("our own child can be awaited")?;
         self.members[at].child = None;
@@ -206,7 +206,7 @@ impl Cluster {
         self.members.iter().map(|member| format!("127.0.0.1:{}", member.kafka_port)).collect()
     }
 
-    /// Where the data and logs lie.
+    /// The directory of the data and logs.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -391,7 +391,7 @@ pub fn free_ports_offset() -> u16 {
         .expect("a free range of ports")
 }
 
-/// Members of every cluster here, at its beginning.
+/// The initial size of every cluster.
 pub const MEMBERS: usize = 3;
 const PORT_FIRST: u16 = 10_000;
 /// Up to 32,000: Linux hands out ephemeral ports from 32,768 on.

@@ -1,4 +1,4 @@
-//! What happens to the processes, spread evenly over the requests, and only while all three serve.
+//! Process faults, spread evenly over the requests and injected only while all three members serve.
 
 use std::time::Duration;
 

@@ -65,7 +65,7 @@ pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, full: 
     groups.await_rest(&[0, 1, 2]).await;
     groups.agree(&[0, 1, 2]).await;
 
-    // All that is left is one directory: the logs of most groups are in their rows by now.
+    // Only one directory survives. Most groups have flushed their logs into rows by now.
     let held = groups.list(2).await;
     groups.cluster.kill_all();
     for at in [0, 1] {
@@ -94,7 +94,7 @@ pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, full: 
     Ok(())
 }
 
-/// A cluster that is told of some number of groups.
+/// A cluster started with `--groups`.
 struct Groups {
     cluster: Cluster,
     count: u32,
@@ -135,7 +135,7 @@ impl Groups {
     async fn until(&self, what: &str, done: impl AsyncFn(&Self) -> bool) {
         let patience = Instant::now() + PATIENCE;
         while !done(self).await {
-            assert!(Instant::now() < patience, "in vain until {what}; see {}", self.cluster.dir().display());
+            assert!(Instant::now() < patience, "timed out waiting until {what}; see {}", self.cluster.dir().display());
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -175,7 +175,7 @@ impl Groups {
         probe(&self.admin[at], group).await;
     }
 
-    /// The same for every group, 16 at a time.
+    /// The same forevery group, 16 at a time.
     async fn probe_all(&self, members: &[usize]) {
         let mut lanes = tokio::task::JoinSet::new();
         for (at, lane) in members.iter().flat_map(|at| (0..16).map(move |lane| (*at, lane))) {
@@ -191,7 +191,7 @@ impl Groups {
         }
     }
 
-    /// Until every group but 0 sleeps, everywhere.
+    /// Waits until all groups except 0 sleep on these members.
     async fn await_rest(&self, members: &[usize]) {
         self.until("all groups but 0 sleep", async |groups| {
             for at in members {
@@ -229,7 +229,7 @@ impl Groups {
         }
     }
 
-    /// Every group has one state, wherever it has a replica.
+    /// Waits until all replicas of each group have the same state.
     async fn agree(&self, members: &[usize]) {
         let state =
             |group: &Value| (id(group), group["applied"].clone(), group["digest"].clone(), group["leader"].clone());
@@ -259,7 +259,7 @@ fn id(group: &Value) -> u64 {
     group["group"].as_u64().expect("a group's number")
 }
 
-/// User and system time of a process, in ticks: fields 14 and 15, counted behind the name in parentheses.
+/// User and system time of a process, in ticks: fields 14 and 15, counted after the name in parentheses.
 fn cpu_ticks(pid: u32) -> u64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("our own child");
     let (_, fields) = stat.rsplit_once(')').expect("a name in parentheses");
@@ -295,11 +295,11 @@ const TRANSIENT_MAX: usize = GROUPS as usize / 8;
 const NOBODY: &str = "0000000000000000";
 /// How long CPU time is counted.
 const REST: Duration = Duration::from_secs(10);
-/// Of one core, all of a member's groups at rest, group 0 and its clocks included.
+/// The share of one core that an idle member may use, including group 0.
 const CPU_MAX: f64 = 0.02;
-/// In that time, to two peers, ten times a second, two each; and a few to spare.
+/// Two frames to each of two peers, ten times a second, plus a margin.
 const FRAMES_MAX: u64 = 2 * 2 * 10 * REST.as_secs() + 20;
-/// What Linux counts in, everywhere.
+/// `USER_HZ` on Linux.
 const TICKS_PER_S: f64 = 100.0;
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(90);

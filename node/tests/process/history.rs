@@ -18,7 +18,7 @@ pub enum Request {
     Revoke { lease: i64 },
 }
 
-/// Its answer, with no headers but the one outside.
+/// A response, without nested headers.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Response {
     Range(RangeResponse),
@@ -42,7 +42,6 @@ pub struct Record {
     pub outcome: Outcome,
 }
 
-/// What became of it.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Outcome {
     /// Answered, at this revision of the store.
@@ -53,7 +52,7 @@ pub enum Outcome {
     Failed,
 }
 
-/// The time of a run as the judges count it.
+/// Converts to the checkers' time.
 pub fn nanos(time: Duration) -> Nanos {
-    Nanos(u64::try_from(time.as_nanos()).expect("a run is no century"))
+    Nanos(u64::try_from(time.as_nanos()).expect("the duration fits in 64 bits"))
 }

@@ -1,8 +1,8 @@
-//! The history held against linearizability, key by key, with the order of the watch left aside: only what clients
-//! asked, saw, and when. A request on several keys counts on each of them with its part.
+//! Checks the client history for linearizability, key by key, without the watch's order. A multi-key request counts
+//! once for each key.
 //!
-//! Of unknown requests only those are offered to the search that the watch shows to have happened; they may still
-//! stand anywhere after their beginning, or nowhere.
+//! The search includes only those unknown requests that the watch shows to have happened. It may place them anywhere
+//! after their start, or omit them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,13 +21,12 @@ use triune_sim::checker::{
 
 use super::history::{Outcome, Record, Request, Response, nanos};
 
-/// One key: its value and the lease it hangs on, if it is there.
+/// The model of one key: its value and lease, if it exists.
 #[derive(Debug)]
 struct Key;
 
 type State = Option<(Bytes, i64)>;
 
-/// What is asked of one key.
 #[derive(Debug, Clone, PartialEq)]
 enum Ask {
     Put {
@@ -39,14 +38,13 @@ enum Ask {
         value: Bytes,
     },
     Delete,
-    /// Gone if it hangs on this lease.
+    /// Deletes the key if it has this lease.
     Revoke {
         lease: i64,
     },
     Get,
 }
 
-/// What is answered.
 #[derive(Debug, Clone, PartialEq)]
 enum Answer {
     /// It happened, at this revision.
@@ -120,7 +118,7 @@ impl Model for Key {
     }
 }
 
-/// Searches an order for each key. Fails with the shortest beginning that has none, or if the search is cut short.
+/// Searches an order for each key. Fails with the shortest prefix that has none, or if the search is cut short.
 pub fn check(records: &[Record], summary: &Report, events: &[Event]) -> Result<String, String> {
     let projection = Projection::of(records, summary, events);
     let report = wgl::check_by_key(&Key, &projection.operations, |(key, _)| key.clone(), Limits::default());
@@ -261,8 +259,8 @@ impl Projection {
         }
     }
 
-    /// Keys of leases that may run out are left to the other check: nobody saw when they went. Each part counts as a
-    /// client of its own, because the parts of one request overlap.
+    /// Skips keys with expiring leases, whose deletion time is unknown. Each part gets its own client number, because
+    /// the parts of one request overlap.
     fn push(&mut self, record: &Record, key: &Bytes, ask: Ask, answer: Option<Answer>) {
         if !key.starts_with(CONTENDED) {
             return;
@@ -311,8 +309,8 @@ mod tests {
     use super::*;
     use crate::order;
 
-    /// A lease whose key was put anew with another one: its revoke removes nothing, and answers with the revision at which
-    /// the other's revoke did.
+    /// After a key moves to another lease, revoking the first one removes nothing, but may return the revision of the
+    /// second revoke.
     #[test]
     fn a_revoke_that_removed_nothing_is_not_given_what_another_removed() {
         let record = |at: u32, request, revision, response| {

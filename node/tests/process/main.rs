@@ -1,9 +1,9 @@
-//! Three real processes under `kill -9`, SIGSTOP and the death of all at once, while 32 clients write: nothing that
-//! was acknowledged is lost, and what everybody saw fits into one order.
+//! Three real processes under `kill -9`, SIGSTOP and simultaneous crashes, with 32 writing clients. No acknowledged
+//! write may be lost, and the history must be linearizable.
 //!
-//! `cargo test --test process` runs Raft's short form, `.ci/run` all of it; `TRIUNE_FULL=1` runs 55,000 requests and 20 faults. With
-//! `TRIUNE_PROCESS_SERVER=etcd` the same runs against Debian's etcd, which proves the test on a server known to be
-//! good. `TRIUNE_SEED` repeats the choice of requests and faults; what the machine interleaves it does not repeat.
+//! `cargo test --test process` runs Raft's short form, `.ci/run` all of it; `TRIUNE_FULL=1` runs 55,000 requests and 20
+//! faults. With `TRIUNE_PROCESS_SERVER=etcd` the same runs against Debian's etcd, which proves the test on a server
+//! known to be good. `TRIUNE_SEED` repeats the choice of requests and faults, but not their interleaving.
 
 #![allow(
     clippy::unwrap_used,
@@ -36,7 +36,7 @@ use cluster::{Cluster, Server};
 use order::Violation;
 use workload::{Random, Shared};
 
-/// What holds whichever protocol replicates the log.
+/// The tests that run with each consensus protocol.
 macro_rules! on_each_protocol {
     ($($(#[$when:meta])? $protocol:ident),*) => {$(
         mod $protocol {
@@ -112,7 +112,7 @@ fn a_backup_under_load_has_each_order_in_all_three_stores_or_in_none() {
     });
 }
 
-/// The test of the test: without syncs the loss is found, and the write is named.
+/// Validates the test itself: without syncs, it must name a lost write.
 #[cfg(feature = "mutants")]
 #[test]
 fn a_disk_that_does_not_sync_is_caught() {
@@ -123,7 +123,7 @@ fn a_disk_that_does_not_sync_is_caught() {
     }
 }
 
-/// Runs a scenario of ours, and nothing beside it.
+/// Runs a scenario while no other one is running.
 fn alone<F: Future<Output = Result<(), Violation>>>(
     protocol: &'static str,
     scenario: impl FnOnce(&'static str, u64, bool) -> F,

@@ -1,8 +1,8 @@
-//! The cluster changes while 32 clients load it: members are added, promoted, removed, replaced by a blank disk, restarted
-//! one after the other; the leadership is handed to a member that stands still, the leader is removed; and two of three
-//! directories are lost for good. Nothing acknowledged is lost, and no client that retries is left unserved.
+//! Membership changes under the load of 32 clients: adding, promoting, removing, replacing and restarting members,
+//! transferring leadership to a paused member, and losing two of three directories. No acknowledged write may be lost,
+//! and every retrying client must be served.
 //!
-//! An operator's hand is the `triune` binary itself, so its commands are tested with it.
+//! The changes use the `triune` binary, so its commands are tested too.
 
 use std::process::{Command, Output, Stdio};
 use std::rc::Rc;
@@ -33,7 +33,7 @@ impl World {
         let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
         cluster.flag("--protocol");
         cluster.flag(protocol);
-        // Places for those that come, so that clients know all addresses from the beginning.
+        // Reserve the future members, so that clients know all addresses from the start.
         for _ in 0..COMING {
             cluster.reserve();
         }
@@ -60,7 +60,7 @@ impl World {
         Self { cluster, shared, clients, began: Instant::now() }
     }
 
-    /// Ends the load, and checks what everybody saw.
+    /// Stops the load and checks the history.
     async fn finish(mut self) -> Result<(), Violation> {
         self.say("the load ends");
         self.shared.released.set(true);
@@ -79,7 +79,7 @@ impl World {
         let stuck = self.shared.stuck.borrow();
         assert!(stuck.is_empty(), "clients that retried were not served: {stuck:?}");
         eprintln!(
-            "{} requests, {} revisions: {} writes and {} reads stand in the order; {linear}",
+            "{} requests, {} revisions: {} writes and {} reads match the order; {linear}",
             records.len(),
             summary.revisions,
             summary.writes,
@@ -99,7 +99,7 @@ impl World {
         until("the clients are served", async || (self.shared.sent() >= goal).then_some(())).await;
     }
 
-    /// Members that are asked, by number.
+    /// The members that clients use.
     fn active(&self) -> Vec<usize> {
         self.shared.active.borrow().clone()
     }
@@ -108,7 +108,7 @@ impl World {
         self.shared.channels[at].clone()
     }
 
-    /// Endpoints of all that are asked, by commas.
+    /// Their endpoints, comma-separated.
     fn endpoints(&self) -> String {
         let all = self.cluster.endpoints();
         self.shared.active.borrow().iter().map(|at| all[*at].clone()).collect::<Vec<_>>().join(",")
@@ -122,7 +122,7 @@ impl World {
         triune(all).await
     }
 
-    /// As the operator would: again while the cluster is busy with something else, until `done` says so.
+    /// Repeats a command while the cluster is busy, until `done` returns true.
     async fn member_until(&self, args: &[&str], done: impl Fn(&[Value]) -> bool) {
         let patience = Instant::now() + PATIENCE;
         loop {
@@ -131,7 +131,7 @@ impl World {
                 return;
             }
             let words = String::from_utf8_lossy(&output.stderr).into_owned();
-            assert!(Instant::now() < patience, "triune member {args:?} in vain: {words}");
+            assert!(Instant::now() < patience, "triune member {args:?} keeps failing: {words}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -177,7 +177,7 @@ impl World {
         self.shared.active.borrow_mut().push(at);
     }
 
-    /// Removes member `at`; it says so to its clients, ends well, and does not start again.
+    /// Removes member `at`, which must notify its clients, exit with 0 and refuse to restart.
     async fn remove(&mut self, at: usize) {
         let name = format!("m{at}");
         let told = tokio::task::spawn_local(hear_the_end(self.channel(at)));
@@ -190,7 +190,7 @@ impl World {
         self.stays_out(at).await;
     }
 
-    /// Started once more, a removed member is refused, with words.
+    /// A removed member fails to start, with an explanatory error.
     async fn stays_out(&mut self, at: usize) {
         self.cluster.launch(at);
         let status = until("the removed member is refused", async || self.cluster.exited(at)).await;
@@ -215,7 +215,7 @@ impl World {
         .await
     }
 
-    /// Asks a member to stop, and waits until it has, well; the load goes on.
+    /// Stops a member gracefully while the load continues.
     async fn stop(&mut self, at: usize) {
         self.cluster.terminate(at);
         let status = until("the member stops", async || self.cluster.exited(at)).await;
@@ -301,7 +301,7 @@ pub async fn grow_shrink_heal_upgrade(protocol: &'static str, seed: u64, full: b
     world.finish().await
 }
 
-/// A member is restarted where another address is its: the others are told first, and go on reaching it.
+/// Updates a member's peer address, then restarts it there.
 async fn moves(world: &mut World, at: usize) {
     let name = format!("m{at}");
     let before = world.cluster.peer_addrs()[at].clone();
@@ -316,10 +316,10 @@ async fn moves(world: &mut World, at: usize) {
     world.stop(at).await;
     world.cluster.launch(at);
     world.await_service(at).await;
-    assert!(there(&world.members().await, &after), "what it says of itself at its start is the same");
+    assert!(there(&world.members().await, &after), "it announces the same address at startup");
 }
 
-/// The leadership is handed to a member that is paused: the hand-over is given up in time, and writes go on.
+/// A leadership transfer to a paused member times out, and writes continue.
 async fn transfer_to_one_that_stands_still(world: &mut World) {
     let leader = world.leader().await;
     let paused = world.active().into_iter().find(|at| *at != leader).unwrap();
@@ -331,7 +331,7 @@ async fn transfer_to_one_that_stands_still(world: &mut World) {
     let mut client = MaintenanceClient::new(world.channel(leader));
     let asked = client.move_leader(MoveLeaderRequest { target_id });
     let answer = tokio::time::timeout(PATIENCE, asked).await.expect("the transfer has a deadline");
-    assert!(answer.is_err(), "a member that stands still cannot take over: {answer:?}");
+    assert!(answer.is_err(), "a paused member cannot take over: {answer:?}");
     // Goes through the log, and leaves nothing behind that the history would have to explain.
     let nothing = DeleteRangeRequest { key: "t/nothing".into(), ..DeleteRangeRequest::default() };
     until("a write succeeds", async || {
@@ -344,7 +344,7 @@ async fn transfer_to_one_that_stands_still(world: &mut World) {
         None
     })
     .await;
-    // A leader that is asked to stop waits for the same member no longer.
+    // A leader that shuts down does not wait longer for that member.
     let leader = world.leader().await;
     world.say(&format!("m{leader} stops, and m{paused}, which is paused, does not take over"));
     world.stop(leader).await;
@@ -353,7 +353,7 @@ async fn transfer_to_one_that_stands_still(world: &mut World) {
     survey::await_service(&mut world.cluster, &world.shared.asked()).await;
 }
 
-/// Two of three directories are lost for good, the leader's not; the third becomes a new cluster, which grows again.
+/// Two of three directories are lost. The leader's becomes a new cluster, which grows again.
 pub async fn majority_lost(protocol: &'static str, seed: u64, full: bool) -> Result<(), Violation> {
     let mut world = World::start(protocol, seed, full).await;
     let some = if full { 5_000 } else { 500 };
@@ -371,8 +371,8 @@ pub async fn majority_lost_with_the_leader(protocol: &'static str, seed: u64, fu
     go_on_alone(world, survivor, some).await
 }
 
-/// One member stands still, so whatever is acknowledged from then on, and so all before it, two hold: the leader, which is
-/// lost at once with the one that stands still, and its follower.
+/// Pausing one member ensures that the other follower has every acknowledged write. The leader and the paused member
+/// are then lost together.
 async fn follower_survives(world: &mut World, some: usize) -> usize {
     let leader = world.leader().await;
     let survivor = (0..MEMBERS).find(|at| *at != leader).unwrap();
@@ -455,7 +455,7 @@ async fn go_on_alone(mut world: World, survivor: usize, some: usize) -> Result<(
     world.finish().await
 }
 
-/// Asks a member until it says that it stopped; `false` if it ends without a word.
+/// Polls a member until it reports that it has stopped. Returns false if it exits first.
 async fn hear_the_end(channel: Channel) -> bool {
     let patience = Instant::now() + PATIENCE;
     let mut gone = 0;
@@ -477,14 +477,14 @@ async fn triune(args: Vec<String>) -> Output {
     tokio::task::spawn_blocking(run).await.unwrap()
 }
 
-/// Tries until there is something.
+/// Polls until there is a result.
 async fn until<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
     let patience = Instant::now() + PATIENCE;
     loop {
         if let Some(found) = attempt().await {
             return found;
         }
-        assert!(Instant::now() < patience, "waited {PATIENCE:?} in vain until {what}");
+        assert!(Instant::now() < patience, "timed out after {PATIENCE:?} waiting until {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

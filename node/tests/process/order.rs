@@ -1,6 +1,5 @@
-//! The history held against the order that the watch from revision 1 gives: records and events put into the words of
-//! [`triune_sim::checker::order`], which judges. What those words cannot say (an answer that shows what was not asked
-//! for) is judged here, on the way.
+//! Translates records and watch events for [`triune_sim::checker::order`]. Also checks what that model cannot express,
+//! such as response fields that were not requested.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -20,7 +19,6 @@ use triune_sim::checker::{
 
 use super::history::{Outcome, Record, Request, Response, nanos};
 
-/// What the history shows that must not be.
 #[derive(Debug)]
 pub enum Violation {
     /// An acknowledged write is not at its revision.
@@ -39,7 +37,7 @@ impl fmt::Display for Violation {
 }
 
 impl Violation {
-    /// The judge's words, with the member that was asked.
+    /// Adds the member's name to the checker's message.
     fn told(violation: &order::Violation, asked: impl Fn(usize) -> usize) -> Self {
         use order::Violation as Judged;
         let through = match violation {
@@ -86,7 +84,7 @@ pub fn kv(kv: &KeyValue) -> Kv {
     Kv { key, value, create_revision, mod_revision, version, lease }
 }
 
-/// The events by their revision, as they come: whether that is an order the judge sees.
+/// Groups events by revision in arrival order. The checker validates that order.
 fn revisions(events: &[Event]) -> Vec<Revision> {
     let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
     let event = |event: &Event| {
@@ -212,7 +210,7 @@ fn act_result(op: &RequestOp, response: &ResponseOp) -> Result<ActResult, &'stat
 fn ranged(response: &RangeResponse) -> Result<ActResult, &'static str> {
     let count = usize::try_from(response.count).map_err(|_| "a negative count")?;
     if response.more != (count > response.kvs.len()) {
-        return Err("there is more, or not, and it says otherwise");
+        return Err("the `more` flag is wrong");
     }
     Ok(ActResult::Range { kvs: response.kvs.iter().map(kv).collect(), count })
 }

@@ -1,5 +1,4 @@
-//! What the members hold when the load is over: the watch from revision 1, all keys, and the hash, of each; and whether
-//! they serve at all.
+//! Reads each member's watch history, keys and hash after the load.
 
 use std::time::{Duration, Instant};
 
@@ -76,7 +75,7 @@ fn agreement(surveys: &[Held]) -> Result<(), String> {
 }
 
 impl Survey {
-    /// All members must hold the same, and the keys must be what the events make of the empty store.
+    /// All members must agree, and replaying the events must produce their keys.
     pub fn check_end(&self) -> Result<(), String> {
         self.agreement.clone()?;
         let equal = order::contents(&self.events)?.into_iter().eq(self.keys.iter().map(order::kv));
@@ -122,7 +121,7 @@ async fn watch_until(channel: &Channel, revision: i64) -> Result<Vec<Event>, Str
     Ok(events)
 }
 
-/// A linearizable read of all keys that begin so.
+/// A linearizable read of all keys with this prefix.
 async fn read(channel: &Channel, prefix: &str) -> Result<RangeResponse, tonic::Status> {
     let (key, range_end) = (Bytes::from(prefix.to_owned()), Bytes::from(format!("{prefix}\u{7f}")));
     let request = RangeRequest { key, range_end, ..RangeRequest::default() };

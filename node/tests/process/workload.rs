@@ -1,9 +1,8 @@
 //! Clients that put, compare-and-swap, delete, read and lease a few contended keys through all three members.
 //!
-//! What may be retried as it is: nothing. A request whose outcome is unknown is written down as unknown, and its client
-//! goes on under the same number with another request, at another member; a client that is served by nobody is named.
-//! Values are unique, so that each change names its request. A contended key is replaced by a fresh one after
-//! [`KEY_OPS_MAX`] requests, so that the search per key stays small.
+//! No request is retried unchanged. An unknown outcome is recorded, and the client sends a new request to another
+//! member. A client that no member serves is reported. Values are unique, so that each change names its request. A
+//! contended key is replaced by a fresh one after [`KEY_OPS_MAX`] requests, so that the search per key stays small.
 
 use std::{
     cell::{Cell, RefCell},
@@ -40,15 +39,15 @@ pub struct Shared {
     sent: Cell<usize>,
     /// Set when all faults are over: from then on the goal ends the run.
     pub released: Cell<bool>,
-    /// Whom clients ask, by number: members come and go.
+    /// The members that clients currently use.
     pub active: RefCell<Vec<usize>>,
-    /// How long a client rests between two requests.
+    /// How long a client pauses between two requests.
     pub pace: Duration,
     /// No new request is begun.
     pub held: Cell<bool>,
-    /// Requests under way.
+    /// Requests in progress.
     under_way: Cell<usize>,
-    /// Clients that tried again and again, at one member after the other, and were not served.
+    /// Clients that no member served despite retries.
     pub stuck: RefCell<Vec<String>>,
     slots: Vec<Slot>,
     pub records: RefCell<Vec<Record>>,
@@ -58,11 +57,11 @@ pub struct Shared {
     pub lost_leases: RefCell<Vec<String>>,
 }
 
-/// A place for one contended key after the other.
+/// Holds the current contended key.
 struct Slot {
     generation: Cell<u32>,
     ops: Cell<u32>,
-    /// A value and a revision that somebody saw here, to compare with.
+    /// A recently seen value and revision, for compares.
     seen: RefCell<(Bytes, i64)>,
 }
 
@@ -71,7 +70,7 @@ impl Shared {
         Self::paced(endpoints, goal, Duration::ZERO)
     }
 
-    /// The same with rests between requests. Only the first three endpoints are asked at the beginning.
+    /// The same with pauses between requests. Only the first three endpoints are asked at the beginning.
     pub fn paced(endpoints: &[String], goal: usize, pace: Duration) -> Rc<Self> {
         let slot = |_| Slot { generation: Cell::new(0), ops: Cell::new(0), seen: RefCell::new((Bytes::new(), 0)) };
         Rc::new(Self {
@@ -97,7 +96,7 @@ impl Shared {
         self.sent.get()
     }
 
-    /// Lets no new request begin, and waits until those under way have ended.
+    /// Lets no new request begin, and waits until those in progress have ended.
     pub async fn hold(&self) {
         self.held.set(true);
         while self.under_way.get() > 0 {
@@ -143,9 +142,9 @@ pub async fn client(shared: Rc<Shared>, number: usize, seed: u64) {
 struct Client {
     shared: Rc<Shared>,
     number: usize,
-    /// Which of the active members it asks mostly; the next one after a failure, as etcd's clients do.
+    /// Its preferred member. Like etcd's clients, it moves on after a failure.
     at: usize,
-    /// When it began to fail, in vain until now.
+    /// The start of the current series of failures.
     unserved_since: Option<Instant>,
     random: Random,
     values: u64,
@@ -296,8 +295,8 @@ impl Client {
         (member, self.shared.channels[member].clone())
     }
 
-    /// Notes whether somebody served the request, if only by refusing it by rule. One that was not served is tried
-    /// again: with a new value, so that the history can tell the tries apart, and at the next member.
+    /// Records whether a member served or validly rejected the request. Otherwise the client tries the next member,
+    /// with a new value that distinguishes the attempts.
     fn note(&mut self, served: bool) {
         if served {
             self.unserved_since = None;
@@ -312,7 +311,7 @@ impl Client {
         }
     }
 
-    /// Sends one request and writes down what became of it.
+    /// Sends one request and records its outcome.
     async fn send(&mut self, request: Request, slot: Option<usize>) {
         let (member, channel) = self.channel();
         let invoked = self.shared.began.elapsed();
@@ -467,9 +466,9 @@ impl Random {
 const SLOTS: usize = 4;
 /// Requests on one key before a fresh one takes its place.
 pub const KEY_OPS_MAX: u32 = 200;
-/// Longer than a pause by SIGSTOP and an election, shorter than patience.
+/// Longer than a SIGSTOP pause plus an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// An election or two, a removed member's leadership, a machine that is busy: no client waits longer, whatever changes.
+/// The longest that a client may go unserved. Allows for two elections on a busy machine.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 const FAILURE_PAUSE: Duration = Duration::from_millis(20);
 const LONG_TTL_S: i64 = 3_600;

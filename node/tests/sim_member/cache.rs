@@ -19,7 +19,7 @@ use triune_node::member::stores::cache::{Answer, Op, Query};
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 
-/// What many seeds together must have seen.
+/// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 7] = [
     "cache job",
     "cache write in group 0",

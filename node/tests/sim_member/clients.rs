@@ -1,4 +1,4 @@
-//! Clients: what they ask, what they were answered, and the two judges' view of it.
+//! Simulated clients, and their history for the two checkers.
 //!
 //! Keys `s…` see operations on themselves alone and are judged by WGL too; keys `t…` see transactions, ranges and
 //! leases as well, and are judged by the order alone.
@@ -20,7 +20,7 @@ use crate::orders::Orders;
 pub type Single = (Bytes, RegisterOp<Bytes>);
 pub type Judge = register::Keyed<Bytes, register::Register<Bytes>>;
 
-/// A call under way.
+/// A call in progress.
 #[derive(Debug)]
 pub struct Open {
     pub at: Nanos,
@@ -30,7 +30,7 @@ pub struct Open {
     pub chunks: Vec<mvcc::KeyValue>,
 }
 
-/// What was asked, as the judges see it. `None`: it changes no key.
+/// A request as the checkers see it. `None` if it changes no key.
 #[derive(Debug)]
 pub struct Asked {
     pub op: Option<Op>,
@@ -54,7 +54,6 @@ pub struct Histories {
     pub single: Vec<Operation<Single, RegisterRet<Bytes>>>,
 }
 
-/// What clients know.
 pub struct Clients {
     rng: Rng,
     values: u64,
@@ -237,7 +236,7 @@ impl Clients {
         )
     }
 
-    /// Takes an answer. Gives what is known to be wrong with it.
+    /// Records a response, and returns any immediate violation.
     pub fn answered(
         &mut self,
         client: u64,
@@ -256,7 +255,7 @@ impl Clients {
             (_, result) => result,
         };
         match result {
-            // Nobody knows.
+            // The outcome is unknown.
             Err(Refusal::TimedOut | Refusal::Unknown | Refusal::Ended) => histories.lost(client, at, asked),
             // Never carried out.
             Err(
@@ -317,7 +316,7 @@ impl Clients {
 }
 
 impl Histories {
-    /// No answer came, or one that says nothing: it happened once, or never.
+    /// Records an unknown outcome: the call took effect once or never.
     pub fn lost(&mut self, client: u64, at: Nanos, asked: Asked) {
         if let Some(op) = asked.single {
             self.single.push(Operation { client, call: at, op, ret: None });

@@ -1,6 +1,6 @@
 //! One process of the world: a member, its write-ahead log on a simulated disk, and a store whose commits are atomic.
 //!
-//! What survives a crash: the disk's durable image, and every batch whose commit ended; the batch under way survives
+//! What survives a crash: the disk's durable image, and every batch whose commit ended; the batch in progress survives
 //! or not, whole.
 
 use std::collections::VecDeque;
@@ -35,9 +35,9 @@ pub struct Node {
     pub id: NodeId,
     /// Disk ids it had before, lost with their disks.
     pub former: Vec<NodeId>,
-    /// The id under which the faults know it: that of the last disk that was a member's.
+    /// The id that the fault injector uses: that of its last admitted disk.
     pub drawn_as: NodeId,
-    /// Its disk is blank and new: it must be taken in before it starts.
+    /// Its disk is blank, and must be admitted before it starts.
     pub blank: bool,
     /// The formation knows nothing of its disk.
     pub late: bool,
@@ -45,7 +45,7 @@ pub struct Node {
     pub added: bool,
     /// Its member was removed: the process ended, and starts no more.
     pub gone: bool,
-    /// Where it says peers reach it.
+    /// Its advertised peer address.
     pub addr: String,
     pub drained: bool,
     /// The term and the end of the lease under which its cache would serve.
@@ -65,11 +65,11 @@ pub struct Node {
     pub member: Option<Member>,
     pub wal: Option<Wal>,
     pub paused: bool,
-    /// What came while it stood still.
+    /// Inputs that arrived while it was paused.
     pub held: Vec<MachineInput<Request>>,
     /// Writes asked for and not begun.
     pub writes: Vec<StreamBatch>,
-    /// Writes of which the sync is under way.
+    /// Writes of which the sync is in progress.
     pub syncing: Vec<StreamBatch>,
     /// The log writes into its reserve.
     pub in_reserve: bool,
@@ -133,7 +133,7 @@ impl Node {
         let (wal, found) = Wal::open(Arc::new(self.disk.clone()), "wal", config).map_err(|e| e.to_string())?;
         assert!(
             !found.is_faulty(),
-            "{}: acknowledged bytes are damaged, and nobody damaged them: {found:?}",
+            "{}: acknowledged bytes are damaged without an injected fault: {found:?}",
             self.name
         );
         let stream = found.streams.get(&Stream(GROUP.0)).cloned().unwrap_or_default();
@@ -154,7 +154,7 @@ impl Node {
         replica.keep_entries = 40;
         replica.snapshot_bytes_per_s = 128 << 10;
         replica.chunk_bytes_max = 4 << 10;
-        // Members differ in how they read and how long they are silent, and from start to start.
+        // The read mode and vote delay vary between members and between starts.
         if !boot.is_multiple_of(3) {
             replica.read = ReadMode::Lease;
         }
@@ -207,7 +207,7 @@ impl Node {
         self.id == id || self.former.contains(&id)
     }
 
-    /// The process ends. `commits`: whether the store's write under way got through.
+    /// The process ends. `commits`: whether the store's write in progress got through.
     pub fn end(&mut self, commits: bool) {
         (self.member, self.asleep) = (None, 0);
         self.wal = None;
@@ -226,7 +226,7 @@ impl Node {
         self.turn_planned = false;
     }
 
-    /// What a person wants to know of it.
+    /// Describes the node for a failure report.
     pub fn describe(&self) -> String {
         let view = self.member.as_ref().and_then(Member::view);
         let at = self.member.as_ref().map(|m| (m.position(), m.store().revision(), m.store().leases().len()));
@@ -259,7 +259,7 @@ impl Node {
         self.clock.now_at(now)
     }
 
-    /// Does the store's next job, a flush only if the disk has room for it; gives what the member hears of it.
+    /// Runs the store's next job and returns its result for the member. A flush needs disk space.
     pub fn do_job(&mut self, has_room: bool) -> Option<Request> {
         self.job_under_way = false;
         match self.jobs.pop_front()? {

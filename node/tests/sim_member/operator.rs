@@ -1,24 +1,23 @@
-//! Operators: people who change who is a member while the world goes wrong. Each has one errand at a time and asks again,
-//! at any door, until it is done or clearly refused; an errand that never ends is a failure of the cluster.
+//! Simulated operators change the membership during faults. Each retries one task at any member until it succeeds or is
+//! rejected. A task that never ends is a failure.
 
 use triune_node::member::api::{Call, Refusal, Reply};
 use triune_node::member::stores::system::MemberRecord;
 use triune_sim::{Counters, Rng};
 use triune_transport::{Nanos, NodeId};
 
-/// What one is about.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Errand {
     /// A new member: the address it will have, its name, whether the name is said at once, whether it waits for a
     /// promotion by hand.
     Add { addr: String, name: String, named: bool, learner: bool },
-    /// A learner shall vote.
+    /// Promote a learner.
     Promote { member: u64 },
-    /// A member shall go. `led`: it led when that was wished.
+    /// Remove a member. `led` is whether it was the leader when the task began.
     Remove { member: u64, led: bool },
     /// A member has another address from now on.
     Update { member: u64, addr: String },
-    /// The leadership shall go to this member, which stands still just then or not.
+    /// Transfer the leadership to this member, which may be paused.
     Move { member: u64, paused: bool },
     /// Every process is restarted, one after the other, each after it gave its leadership away.
     Restart { left: Vec<usize>, step: RestartStep },
@@ -29,37 +28,35 @@ pub enum Errand {
 pub enum RestartStep {
     /// The next process is told to drain.
     Begin,
-    /// It drains; no later than this it is stopped.
+    /// It is draining, and is stopped at this deadline at the latest.
     Drains { n: usize, until: Nanos },
     /// It is back and must answer before the next one goes.
     Returns { n: usize, since: Nanos },
 }
 
-/// How a call of an errand went.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Went {
-    /// The errand is done.
+    /// The task is complete.
     Done,
-    /// Refused for good reason: somebody else must do something first.
+    /// Rejected for a valid reason.
     GivenUp,
     /// Ask again.
     Again,
-    /// It cannot have been refused like that.
+    /// Rejected for an impossible reason.
     Wrong,
 }
 
-/// One of them.
 #[derive(Debug, Default)]
 pub struct Operator {
     pub errand: Option<Errand>,
-    /// A call of it is under way.
+    /// A call of it is in progress.
     pub asked: bool,
     /// How often it was asked.
     pub tries: u32,
 }
 
 impl Errand {
-    /// The call that carries it out; `None`: it is no call.
+    /// The call that executes the task, if there is one.
     pub fn call(&self) -> Option<Call> {
         Some(match self.clone() {
             Self::Add { addr, name, named, learner } => {
@@ -77,7 +74,7 @@ impl Errand {
     pub fn judge(&self, result: &Result<Reply, Refusal>) -> Went {
         match (self, result) {
             (_, Ok(_)) => Went::Done,
-            // Nobody knows, or nobody was there to know.
+            // The outcome is unknown, or no member was available.
             (
                 _,
                 Err(
@@ -123,7 +120,7 @@ impl Errand {
     }
 }
 
-/// What may be done in a seed.
+/// The operations allowed in a seed.
 #[derive(Clone, Copy, Debug)]
 pub struct Licence {
     /// Members change at all.
@@ -133,7 +130,7 @@ pub struct Licence {
     pub removes: bool,
 }
 
-/// What an operator sees when it looks for something to do.
+/// The state from which an operator picks a task.
 pub struct Sight<'a> {
     pub table: &'a [MemberRecord],
     pub leader: Option<NodeId>,
@@ -142,7 +139,6 @@ pub struct Sight<'a> {
     pub next_name: usize,
 }
 
-/// Draws an errand.
 pub fn draw(rng: &mut Rng, licence: Licence, sight: &Sight<'_>) -> Option<Errand> {
     let Sight { table, leader, .. } = sight;
     let leads = |record: &MemberRecord| *leader == Some(record.node());

@@ -21,7 +21,7 @@ use triune_transport::Nanos;
 
 use crate::transactions::TransactionalClient;
 
-/// What many seeds together must have seen.
+/// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 5] =
     ["batch acknowledged", "batch repeated", "fetch from memory", "fetch from the store", "fetch without records"];
 

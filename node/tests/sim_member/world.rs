@@ -4,8 +4,9 @@
 //! 2. Every answered operation is explained by WGL (per key) and by the order the watches gave (everything).
 //! 3. The watches of all members, resumed over restarts, give one order, without gap.
 //! 4. When the faults end, every member answers, and all come to one state.
-//! 5. Whatever is changed: every voter of the configuration applied is a disk the table names, wherever one looks.
-//! 6. When the faults end, every errand of the operators ends, table and configuration agree, and who was removed knows.
+//! 5. On every member, each voter of the applied configuration is a disk in the member table.
+//! 6. After the faults end, all operator tasks finish, the table matches the configuration, and removed members know
+//!    it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +33,7 @@ use crate::node::{Job, Node, protocols};
 use crate::operator::{self, Errand, Licence, Operator, RestartStep, Sight, Went};
 use crate::queue::QueueClients;
 
-/// What many seeds together must have seen.
+/// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 34] = [
     "order committed",
     "snapshot of another group",
@@ -70,7 +71,7 @@ pub const SOMETIMES: [&str; 34] = [
     "rolling restart",
 ];
 
-/// What they must have seen where the protocol lets idle groups sleep: Raft alone.
+/// Additional events for protocols whose idle groups sleep (only Raft).
 pub const OF_SLEEP: [&str; 2] = ["group fell asleep", "group woken"];
 
 /// What some thousand seeds together must have seen as well.
@@ -131,17 +132,17 @@ struct World {
     queue: QueueClients,
     cleanup: CleanupClients,
     open: BTreeMap<RequestId, (u64, Open)>,
-    /// Requests to take a blank disk in: whose, and which disk.
+    /// Pending join requests, with their node and disk.
     joins: BTreeMap<RequestId, (usize, NodeId)>,
     operators: Vec<Operator>,
     licence: Licence,
-    /// Calls of operators: whose, and at which door.
+    /// Pending operator calls, with their operator and member.
     errands: BTreeMap<RequestId, (usize, usize)>,
     next_request: u64,
-    /// What each member's watch gave, over its lives.
+    /// Each member's watch history, across restarts.
     orders: Vec<Vec<Revision>>,
     digests: BTreeMap<Position, u64>,
-    /// The same of the groups beside 0.
+    /// The same for groups other than 0.
     other_digests: BTreeMap<(GroupId, Position), u64>,
     groups: u32,
     /// Probes on their way, and the groups that answered one in this phase.
@@ -154,7 +155,7 @@ struct World {
     boots: u64,
     quiet: bool,
     no_space_seen: bool,
-    /// Clients ask no more.
+    /// The clients have stopped.
     stopped: bool,
     /// When the phase of the liveness check began.
     phase_at: Nanos,
@@ -250,8 +251,8 @@ impl World {
         self.judge()
     }
 
-    /// Faults end: what was begun must come to its end; then a quorum alone must serve, then all must, and come to one
-    /// state.
+    /// After the faults, pending tasks must finish. Then a quorum alone must serve, and finally all members must serve
+    /// and converge.
     fn liveness(&mut self) -> Result<(), String> {
         if self.licence.changes {
             // Which voters are a quorum is only known once nothing changes any more.
@@ -260,7 +261,7 @@ impl World {
                 self.carry_out(fault)?;
             }
             self.quiet = true;
-            // One that could not start when it was its turn to.
+            // Start any member whose earlier start failed.
             for n in 0..self.nodes.len() {
                 self.start(n)?;
             }
@@ -268,7 +269,7 @@ impl World {
                 Ok(w.operators.iter().all(|operator| operator.errand.is_none()))
             })?;
             self.expect("the configuration is what the table says", Nanos::from_secs(60), |w| Ok(w.agrees()))?;
-            self.expect("who was removed knows", Nanos::from_secs(30), |w| Ok(w.removed_know()))?;
+            self.expect("removed members know of their removal", Nanos::from_secs(30), |w| Ok(w.removed_know()))?;
             self.set_members();
         }
         let voters = self.voters();
@@ -382,7 +383,7 @@ impl World {
     }
 
     fn turn(&mut self) -> Result<(), String> {
-        let Some((at, event)) = self.events.pop() else { return Err("the world stands still".into()) };
+        let Some((at, event)) = self.events.pop() else { return Err("the event queue is empty".into()) };
         self.now = at;
         match event {
             Ev::Net(delivery) => self.deliver(delivery)?,
@@ -521,7 +522,7 @@ impl World {
         Ok(())
     }
 
-    /// A blank disk asks any member to be taken in, until one says yes; when the table names it, it counts as whole.
+    /// A blank disk asks to join until a member accepts. It counts as repaired once it is in the table.
     fn rejoin(&mut self, n: usize) -> Result<(), String> {
         let (id, name) = (self.nodes[n].id, self.nodes[n].name.clone());
         if self.nodes[n].gone {
@@ -529,7 +530,7 @@ impl World {
         }
         let tables = || self.nodes.iter().filter_map(|node| node.member.as_ref());
         let is_listed = |id: NodeId| tables().any(|m| m.members().any(|r| r.disk == id.0));
-        // Until it is told so itself it does not start.
+        // It starts only after it has received the acceptance.
         if is_listed(id) && !self.nodes[n].blank {
             // A disk not yet replaced goes on counting as damaged, under the id it was drawn for.
             self.nodes[n].drawn_as = id;
@@ -557,7 +558,7 @@ impl World {
         Ok(())
     }
 
-    /// Those the faults know: everybody who is, or is to be, a member.
+    /// Gives the fault injector all current and future members.
     fn set_members(&mut self) {
         let here = |node: &&Node| !(node.gone || node.added && node.blank);
         let ids: Vec<NodeId> = self.nodes.iter().filter(here).map(|node| node.drawn_as).collect();
@@ -629,7 +630,7 @@ impl World {
                     self.counters.hit("power loss of all");
                 }
             }
-            // More than the voters of now survive: see the licence.
+            // The current voters could not survive this loss.
             Fault::LoseDisk(id) if !self.may_lose(find(self, id)) => self.chaos.repaired(id),
             Fault::FailSync(id) if self.licence.changes && self.voters().len() < 3 => self.chaos.repaired(id),
             Fault::LoseDisk(id) => {
@@ -828,7 +829,7 @@ impl World {
         let mut node = Node::new(id, name, self.groups, &mut self.rng);
         (node.blank, node.late, node.added, node.addr) = (true, true, true, addr);
         self.nodes.push(node);
-        // Its watch goes on where another client's stood, so that it begins at a revision that is still there.
+        // Resume from another watch's position, which is not compacted yet.
         let longest = self.orders.iter().max_by_key(|order| order.len()).cloned().unwrap_or_default();
         self.orders.push(longest);
         let at = self.now.after(self.rng.exponential(Nanos::from_millis(500)));
@@ -893,7 +894,7 @@ impl World {
         Ok(())
     }
 
-    /// Lets the member's machines go on for a while, in any order.
+    /// Runs the member's machines for a while, in random order.
     fn poke(&mut self, n: usize) -> Result<(), String> {
         let to_the_end = self.rng.below(3) > 0;
         let rounds = if to_the_end { u64::MAX } else { self.rng.range(1, 12) };
@@ -1365,7 +1366,7 @@ impl World {
         self.counters.add("order committed", self.clients.orders.judge(member, now)?);
         let orders = self.nodes.iter().zip(&self.orders);
         let longest = self.orders.iter().max_by_key(|order| order.len()).expect("at least one member");
-        // Who is gone saw the beginning of the same order.
+        // A removed member must have seen a prefix of the same order.
         if let Some((node, _)) = orders.clone().find(|(_, order)| !longest.starts_with(order)) {
             return Err(format!("{} saw another order", node.name));
         }
@@ -1385,7 +1386,7 @@ impl World {
     }
 }
 
-/// What of an input goes into the trace: its kind and size.
+/// Traces only an input's kind and size.
 fn format_args_hash(input: &MachineInput<Request>) -> (u8, usize) {
     match input {
         MachineInput::Frame { frame, .. } => (1, frame.len()),

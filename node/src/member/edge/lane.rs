@@ -303,7 +303,7 @@ fn resend_at(pending: &Pending) -> Nanos {
     pending.sent_at.after(Nanos(first << pending.tries.saturating_sub(1).min(3)))
 }
 
-/// A command waits another [`RESEND_FIRST`] for every so many bytes of its size.
+/// A command waits another [`RESEND_FIRST`] for each multiple of this size.
 const RESEND_STEP_BYTES: usize = 4 << 20;
 /// Bytes of commands in one frame. A larger command travels alone.
 const FRAME_BYTES: usize = 1 << 20;

@@ -6,7 +6,7 @@
 //! the local replicas show the change ──▶ probe each group's log, twice ──▶ all answers show the change ──▶ the step
 //!                                         ╰── starts over if the table or group 0's configuration changes
 //! ```
-//! 1. The local replicas may lag. A probe returns the configuration in force at its own position in the log.
+//! 1. The local replicas may lag. A probe returns the active configuration at its own position in the log.
 //! 2. After the first probe, no leader of the group acts on a member table older than the one that requires the step
 //!    (`Probe::table_index_min`), so the change is not reverted.
 //! 3. The first probe shows that the change is committed, and the second is proposed only after that. Once the second is

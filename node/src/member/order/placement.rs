@@ -155,7 +155,7 @@ impl Order {
     }
 }
 
-/// The next change on the way from one configuration to another; `None`: there, or one is under way.
+/// The next change towards the goal, or `None` if it is reached or a change is in progress.
 fn step_towards(from: &Configuration, to: &Configuration) -> Option<ConfigChange> {
     if from.is_joint() || to.voters.is_empty() || from.voters.is_empty() {
         return None;
@@ -174,13 +174,13 @@ fn step_towards(from: &Configuration, to: &Configuration) -> Option<ConfigChange
     }
 }
 
-/// How often what is left to do is looked at.
+/// The interval between reviews of the remaining work.
 const REVIEW_EVERY: Nanos = Nanos::from_secs(1);
-/// The same after a request came to its end.
+/// The interval after a request has completed.
 const STEP_EVERY: Nanos = Nanos::from_millis(200);
-/// The same while the member shuts down.
+/// The interval during shutdown.
 const DRAIN_EVERY: Nanos = Nanos::from_millis(100);
-/// Groups handed over at one look.
+/// The limit on leadership transfers per review.
 const MOVES_MAX: usize = 16;
 /// Heartbeats of idleness before a group goes to sleep.
 const SLEEP_AFTER: u32 = 10;
@@ -196,7 +196,7 @@ mod tests {
         Configuration { voters: set(voters), learners: set(learners), ..Configuration::default() }
     }
 
-    /// Carries the changes out until there is none; their number.
+    /// Applies changes until none remain, and returns their number.
     fn walk(mut from: Configuration, to: &Configuration) -> usize {
         for steps in 0..20 {
             match step_towards(&from, to) {

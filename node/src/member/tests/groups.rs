@@ -1,4 +1,4 @@
-//! Behaviours of members with several groups, one each.
+//! Members with several groups.
 
 use triune_transport::{Channel, Nanos, NodeId};
 
@@ -92,7 +92,7 @@ fn leaders_are_spread_evenly_and_stay() {
     assert_eq!((leads(&c, 1), leads(&c, 2)), (counts.clone(), counts.clone()));
     let before = c.other_leaders(0);
     c.run_for(secs(30));
-    assert_eq!(c.other_leaders(0), before, "a spread that is even moves nobody");
+    assert_eq!(c.other_leaders(0), before, "an even spread causes no transfer");
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn a_draining_member_gives_the_lead_away() {
     assert_eq!(c.call(leader, get("k")), Err(Refusal::Stopped));
     let mut c = Cluster::ready(1);
     c.step(0, MachineInput::Request(Request::Drain));
-    assert!(c.nodes[0].drained, "nobody to give it to");
+    assert!(c.nodes[0].drained, "there is no transfer target");
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn add_member(c: &mut Cluster, at: usize, name: &str, learner: bool) -> u64 {
     member.member_id
 }
 
-/// Adds a member, starts its process, and waits until it learns.
+/// Adds a member, starts its process, and waits until it is a learner.
 fn join_member(c: &mut Cluster, at: usize, name: &str, disk: u64, learner: bool) -> (usize, u64) {
     let id = add_member(c, at, name, learner);
     let join = Call::Join { name: name.to_owned(), disk: NodeId(disk), peer_addr: format!("{name}:2380") };
@@ -174,7 +174,7 @@ fn a_learner_serves_every_call_and_waits_for_its_promotion() {
     watch_all(&mut c, n, 1, 1);
     c.run_for(secs(3));
     assert_eq!(events(&c, n, 1).len(), 1);
-    assert!(c.member(at).members().any(|r| r.disk == 40 && r.learner), "nobody promotes it");
+    assert!(c.member(at).members().any(|r| r.disk == 40 && r.learner), "it is not promoted automatically");
     let Ok(Reply::System(system::Answer::MemberList(list))) = c.call(n, Call::MemberPromote { member: id }) else {
         panic!()
     };
@@ -205,7 +205,7 @@ fn any_member_can_be_removed_the_leader_too_and_each_ends() {
     for left in (3..=5).rev() {
         let leader = c.leader().unwrap();
         let asked = (0..5).find(|n| *n != leader && c.nodes[*n].fatal.is_none()).unwrap();
-        // The leader at even counts, a follower at odd ones; asked of itself, or of another.
+        // Remove the leader at even counts and a follower at odd ones, through itself or another member.
         let goes = if left % 2 == 0 { leader } else { asked };
         let member = id_of(&c, goes);
         let Ok(Reply::System(system::Answer::MemberList(list))) = c.call(asked, Call::MemberRemove { member }) else {
@@ -292,7 +292,7 @@ fn what_waits_at_a_member_that_is_removed_is_answered() {
     let mut c = Cluster::ready(3);
     let leader = c.leader().unwrap();
     let member = id_of(&c, leader);
-    // The others hear of the removal and of nothing the leader is asked after that.
+    // The others receive the removal, but none of the leader's later proposals.
     let removal = c.ask(leader, Call::MemberRemove { member });
     c.run_for(Nanos::from_micros(500));
     let ids = [

@@ -268,7 +268,7 @@ fn a_full_disk_raises_the_alarm_and_refuses_what_grows() {
     assert_eq!(c.call(follower, put("k", "v")), Err(Refusal::NoSpace));
     c.run_for(secs(1));
     let leader = c.leader().unwrap();
-    assert_eq!(c.call(leader, put("k", "v")), Err(Refusal::NoSpace), "the alarm is everybody's");
+    assert_eq!(c.call(leader, put("k", "v")), Err(Refusal::NoSpace), "all members have the alarm");
     assert!(c.call(leader, get("k")).is_ok());
     c.step(follower, MachineInput::SpaceAgain);
     let clear = Call::Alarm { action: AlarmAction::Deactivate, member: 0, alarm: Some(AlarmKind::NoSpace) };
@@ -336,7 +336,7 @@ fn a_late_answer_about_a_lease_is_not_taken_for_another_question_after_a_restart
     let mut c = Cluster::ready(3);
     let follower = c.a_follower();
     let lease = grant(&mut c, follower, 60);
-    // The leader hears the question and cannot prove that it leads until the asking member has started again.
+    // The leader receives the request, but cannot confirm its leadership until the requester has restarted.
     c.mute = Some(Channel::Heartbeat);
     c.ask(follower, Call::ask(LeaderRequest::Kv(kv::Request::keep_alive(12_345))));
     c.run_for(Nanos::from_millis(10));

@@ -96,7 +96,7 @@ impl World {
         }
     }
 
-    /// The leader looks at what is applied and appends a step, if no change of it is under way.
+    /// The leader looks at what is applied and appends a step, if no change of it is in progress.
     fn lead(&mut self) -> bool {
         if self.unapplied > 0 {
             return false;

@@ -245,9 +245,9 @@ fn response_bytes(response: &mvcc::WatchResponse) -> usize {
     RESPONSE_BYTES + response.events.iter().map(|event| EVENT_BYTES + event.bytes()).sum::<usize>()
 }
 
-/// What a response costs beside its events.
+/// What a response costs in addition to its events.
 const RESPONSE_BYTES: usize = 64;
-/// What an event costs beside its keys and values.
+/// What an event costs in addition to its keys and values.
 const EVENT_BYTES: usize = 64;
 /// Unsent control responses at which a stream is ended. The door stops reading from a client that does not read, so
 /// this is a last resort. It has room for a progress notice and a cancellation for each of a stream's 100,000 watches.

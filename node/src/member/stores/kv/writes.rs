@@ -4,8 +4,8 @@
 //! change the keys ─▶ hand the events to the watches ─▶ answer
 //! ```
 //!
-//! While such an entry is half applied, the state machine takes nothing from its inbox, so nobody sees a part of it.
-//! The other two machines go on: heartbeats, votes and replication do not wait.
+//! While such an entry is half applied, the state machine takes nothing from its inbox, so no client sees a part of it.
+//! The other two machines continue: heartbeats, votes and replication do not wait.
 
 use triune_storage::StoreError;
 use triune_txn::mvcc::{self, Budget, Store, WatcherHub};

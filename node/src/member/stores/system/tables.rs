@@ -237,7 +237,7 @@ impl System {
         concerned
     }
 
-    /// The alarms of this member (0: of all) of this kind (`None`: of any).
+    /// Filters the alarms by member (0 for any) and kind (`None` for any).
     pub(crate) fn alarms_of(&self, member: u64, kind: Option<AlarmKind>) -> Vec<(u64, AlarmKind)> {
         let concerns = |(m, k): &&(u64, AlarmKind)| (member == 0 || *m == member) && kind.is_none_or(|kind| *k == kind);
         self.alarms.iter().filter(concerns).copied().collect()
@@ -310,7 +310,7 @@ pub const LEARNERS_MAX: usize = 27;
 /// How many removed members are remembered. If one of them reconnects, it is instructed to stop. Older ones are
 /// ignored.
 pub const GONE_MAX: usize = 256;
-/// Replaced disks remembered of one member.
+/// The number of replaced disks remembered per member.
 pub(super) const FORMER_DISKS_MAX: usize = 16;
 const ORDINAL_KEY: &[u8] = b"ordinal";
 const GONE_PREFIX: &[u8] = b"gone/";

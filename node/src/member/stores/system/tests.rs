@@ -224,7 +224,7 @@ fn an_added_member_starts_learns_and_votes() {
     let mut system = of_three();
     let added = system.add(&add("d:2380", "", false), 77).unwrap();
     assert_eq!((added.ordinal, added.disk, added.learner, added.promote), (4, 0, true, true));
-    assert_eq!(added.peers().count(), 0, "there is nobody to dial yet");
+    assert_eq!(added.peers().count(), 0, "there is no peer to dial yet");
     assert_eq!(system.bind(&bind("x", 40, "e:2380")), Err(Refusal::NotAdded));
     assert_eq!(system.bind(&bind("a", 40, "d:2380")), Err(Refusal::MemberExists), "the name is taken");
     assert_eq!(system.bind(&bind("d", 40, "d:2380")), Ok(()));
@@ -253,7 +253,7 @@ fn a_process_is_matched_by_its_address_or_by_the_name_it_was_added_with() {
 
 #[test]
 fn a_disk_that_came_later_replays_the_log_to_the_same_table() {
-    // It was told nothing of the configuration at the beginning; the others were.
+    // Unlike the others, this member was not given the initial configuration.
     let told = Configuration::of([10, 20, 30].map(NodeId));
     let mut first = System { config: Arc::new(told), ..System::default() };
     let mut late = System::default();

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_beat_is_told_from_a_replicas_frame() {
+    fn a_heartbeat_is_distinguished_from_a_replica_frame() {
         assert!(is_heartbeat(&heartbeat_frame()));
         assert!(!is_heartbeat(&[1, 0, 0, 0, 0, 0, 0, 0]));
         assert!(!is_heartbeat(&[1, 0, 1, 0, 0, 0, 0, 0, 9]) && !is_heartbeat(&[]));
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_wakes_everybody_under_the_node_once_and_its_return_those_who_still_sleep() {
+    fn a_silent_node_wakes_its_groups_once_and_its_return_wakes_the_rest() {
         let mut beat = beat();
         at(&mut beat, ms(1_000), |b, now, out| b.heard(now, A, out));
         at(&mut beat, ms(1_000), |b, now, out| b.heard(now, B, out));

@@ -688,7 +688,7 @@ mod tests {
         }
 
         #[test]
-        fn garbage_is_no_quorum_system(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn a_malformed_quorum_system_is_rejected(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             if let Ok(quorums) = Quorums::decode(bytes.clone().into()) {
                 prop_assert!(quorums.are_majorities() || quorums.encode() == bytes);
             }
@@ -696,7 +696,7 @@ mod tests {
     }
 
     #[test]
-    fn majorities_are_written_as_ever() {
+    fn majorities_keep_their_old_encoding() {
         let mut buf = BytesMut::new();
         Configuration { learners: nodes([9]), ..Configuration::of(nodes([1, 2])) }.put(&mut buf);
         let old = [&[2, 0][..], &1_u64.to_le_bytes(), &2_u64.to_le_bytes(), &[0, 0, 1, 0], &9_u64.to_le_bytes()];
@@ -715,7 +715,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused_with_its_reason() {
+    fn invalid_settings_are_rejected_with_a_reason() {
         let checks = [
             (sized(3, 2), QuorumError::PhasesApart { election: 3, commit: 2, total: 5 }),
             (sized(2, 4), QuorumError::ElectionsApart { election: 2, total: 5 }),
@@ -790,7 +790,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_is_forgotten_and_who_comes_in_its_place_stands_for_it() {
+    fn a_removed_voter_is_forgotten_and_a_replacement_inherits_its_settings() {
         let system = QuorumSystem {
             weights: [(NodeId(5), 2)].into(),
             zones: zones(&[(5, 7)]),

@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acknowledged_is_forgotten_and_never_let_through_again() {
+    fn acknowledged_commands_are_forgotten_and_never_applied_again() {
         let mut table = SessionTable::new();
         open(&mut table, 5, 1, 77);
         for seq in 1..=3 {

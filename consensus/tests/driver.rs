@@ -309,7 +309,7 @@ fn a_failed_write_poisons_for_good() {
 }
 
 #[test]
-fn a_panic_of_the_machine_ends_the_driver_with_its_words() {
+fn a_machine_panic_ends_the_driver_with_its_message() {
     let bench = Bench::start(Mood::Well, DriverConfig::default());
     bench.ask(Ask::Append("kept"));
     bench.expect(Output::Durable(1));
@@ -319,7 +319,7 @@ fn a_panic_of_the_machine_ends_the_driver_with_its_words() {
 }
 
 #[test]
-fn a_full_disk_goes_on_in_the_reserve_and_back() {
+fn a_full_disk_switches_to_the_reserve_and_back() {
     let config = DriverConfig { space_retry: Nanos::from_millis(1), ..DriverConfig::default() };
     let bench = Bench::start(Mood::OrdinaryFull, config);
     bench.ask(Ask::Append("a"));
@@ -400,7 +400,7 @@ fn old_entries_come_back_and_released_ones_do_not() {
 }
 
 #[test]
-fn a_deadline_wakes_a_machine_that_hears_nothing() {
+fn a_deadline_wakes_an_idle_machine() {
     let bench = Bench::start(Mood::Well, DriverConfig::default());
     bench.ask(Ask::Wake { after: Nanos::from_millis(5) });
     bench.expect(Output::Woken);
@@ -472,7 +472,7 @@ async fn futures_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> Option<F:
 }
 
 #[test]
-fn a_pushing_transport_is_refused_when_frames_wait_and_told_of_room() {
+fn a_pushing_transport_is_refused_when_full_and_notified_of_room() {
     let (sink, go, said) = stuck_sink();
     let driver = Driver::<Parrot>::new(DriverConfig { frames_max: 2, ..DriverConfig::default() });
     let events = driver.event_sink();
@@ -592,7 +592,7 @@ async fn tasks_give_each_other_frames_and_write_where_they_run() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_task_ends_with_a_panics_words_and_with_a_failed_log() {
+async fn a_task_ends_on_a_panic_and_on_a_log_failure() {
     let ends = [1, 2].map(|id| Arc::new(join(&MemNetwork::new(MemConfig::default()), id)));
     let (panics, _) = start_task(&ends[0], MemLog::new().open(), DriverConfig::default());
     panics.request(Ask::Panic).unwrap();

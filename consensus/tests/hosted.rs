@@ -77,7 +77,7 @@ async fn a_command_is_answered_by_the_leader_and_read_everywhere() {
 }
 
 #[tokio::test]
-async fn whoever_waits_is_told_when_the_replica_stops() {
+async fn waiting_calls_fail_when_the_replica_stops() {
     // Alone of three: nothing is ever let through.
     let replicas = start(&MemNetwork::new(MemConfig::default()), &NODES[..1]);
     let alone = &replicas[0];

@@ -48,7 +48,7 @@ mod raft {
     }
 
     #[test]
-    fn goes_on_where_the_leader_is_one_end_of_a_chain() {
+    fn continues_when_the_leader_is_one_end_of_a_chain() {
         recovers::<Raft>(Shape::Chained);
     }
 }
@@ -70,7 +70,7 @@ mod zab {
     }
 
     #[test]
-    fn goes_on_where_the_leader_is_one_end_of_a_chain() {
+    fn continues_when_the_leader_is_one_end_of_a_chain() {
         recovers::<Zab>(Shape::Chained);
     }
 }
@@ -92,7 +92,7 @@ mod paxos {
     }
 
     #[test]
-    fn goes_on_where_the_leader_is_one_end_of_a_chain() {
+    fn continues_when_the_leader_is_one_end_of_a_chain() {
         recovers::<Paxos>(Shape::Chained);
     }
 }

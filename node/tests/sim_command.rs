@@ -14,7 +14,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn one_seed_tells_the_same_conversation_twice() {
+fn one_seed_prints_the_same_trace_twice() {
     for protocol in PROTOCOLS {
         let run = || sim(&["--protocol", protocol, "--seed", "7", "--steps", "600"]);
         let (first, second) = (run(), run());
@@ -65,7 +65,7 @@ fn a_calm_world_draws_no_fault() {
 }
 
 #[test]
-fn wrong_flags_exit_with_2_and_name_what_there_is() {
+fn wrong_flags_exit_with_2_and_list_the_valid_values() {
     let unknown = sim(&["--protocol", "viewstamped"]);
     assert_eq!(unknown.status.code(), Some(2));
     assert!(text(&unknown.stderr).contains("raft"), "{}", text(&unknown.stderr));

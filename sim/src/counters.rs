@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_required_name_that_never_happened_is_told() {
+    fn a_required_event_that_never_happened_is_reported() {
         let (mut a, mut b) = (Counters::new(), Counters::new());
         sometimes!(a, "leader_changed");
         sometimes!(a, "torn", false);

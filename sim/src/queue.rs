@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_used_again_and_whoever_is_forgotten_frees_one() {
+    fn slots_of_removed_events_are_reused() {
         let mut queue = EventQueue::new();
         for round in 0..100_u64 {
             (0..10).for_each(|n| queue.push(Nanos(round), n));

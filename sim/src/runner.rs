@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_and_threads_come_to_what_one_go_does() {
+    fn slices_and_threads_give_the_same_summary_as_one_run() {
         let whole = plan(0, 40).run(scenario);
         let (mut a, b) = (plan(0, 15).run(scenario), plan(15, 25).run(scenario));
         assert_eq!(a.next_seed, 15);

@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_for_what_never_comes_is_told() {
+    fn a_deadlock_is_reported() {
         let network = SimNetwork::new(NetConfig::default(), &Rng::new(1));
         let end = network.end(NodeId(1));
         assert_eq!(network.block_on(end.recv()), None);

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forced_cluster_knows_nobody_of_the_old_one_and_reads_the_old_log() {
+    fn a_forced_cluster_drops_the_old_members_and_keeps_the_log() {
         let old = sample();
         let new = old.forced(Forcing { disk: 70, cluster: 90 });
         assert_eq!(new.listed, [ListedMember { name: "m1".into(), disk: 70 }]);

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_two_writes_the_last_word_on_each_key_is_left() {
+    fn merged_writes_keep_the_last_value_of_each_key() {
         let op = |table, key: &'static str, value: Option<&'static str>| {
             (Table(table), Bytes::from_static(key.as_bytes()), value.map(|value| Bytes::from_static(value.as_bytes())))
         };

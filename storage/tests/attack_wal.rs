@@ -477,7 +477,7 @@ fn a_checkpoint_that_decays_is_faulty_because_its_segment_has_a_name() {
 }
 
 #[test]
-fn writes_of_one_stream_in_one_commit_are_placed_behind_each_other() {
+fn writes_of_one_stream_in_one_commit_are_consecutive() {
     let disk = blank(1);
     let (mut wal, _) = open(&disk).unwrap();
     let reset = |index| StreamBatch { reset: Some(Position::new(2, index)), ..write(1, 1, Vec::new()) };

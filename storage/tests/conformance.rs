@@ -67,7 +67,7 @@ fn redb(disk: &dyn Disk) -> Result<Box<dyn OrderedStore>, Violation> {
 }
 
 #[test]
-fn disks_keep_their_word() {
+fn disks_conform() {
     conformance::check_disk_contract(&mut || Ok(Arc::new(MemDisk::new()))).unwrap();
     let dir = TestDir::new();
     conformance::check_disk_contract(&mut || Ok(Arc::new(FileDisk::open(&dir.0).unwrap()))).unwrap();
@@ -91,7 +91,7 @@ fn the_log_survives_power_loss_on_each_disk() {
 }
 
 #[test]
-fn stores_keep_their_word() {
+fn stores_conform() {
     conformance::check_store_contract(&mut || Ok(Box::new(MemStore::new()))).unwrap();
     conformance::check_store_contract(&mut || redb(&MemDisk::new())).unwrap();
 }

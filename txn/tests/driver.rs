@@ -375,7 +375,7 @@ impl DecisionLog for Full {
 }
 
 #[tokio::test]
-async fn a_full_disk_holds_back_a_bounded_queue_and_all_goes_on_when_there_is_room() {
+async fn a_full_disk_queues_a_bounded_backlog_and_resumes_when_there_is_room() {
     const HELD_BYTES_MAX: usize = 32 << 10;
     let cluster = Cluster::hasty();
     let log = Full::default();
@@ -469,7 +469,7 @@ async fn an_in_doubt_transaction_is_shown_settled_by_hand_and_the_damage_reporte
 }
 
 #[tokio::test]
-async fn functions_become_a_resource_and_what_they_hold_unpromised_is_rolled_back() {
+async fn closures_form_a_resource_whose_orphaned_branches_are_rolled_back() {
     let cluster = Cluster::new();
     let held: Arc<Mutex<Vec<TxnId>>> = Arc::default();
     let orphan = TxnId::new(COORDINATOR, 1, 999);
@@ -522,7 +522,7 @@ async fn a_damaged_log_and_a_missing_resource_are_start_errors() {
 }
 
 #[tokio::test]
-async fn other_work_under_a_used_id_is_a_conflict_for_who_asks_it_and_for_nobody_else() {
+async fn different_work_under_a_used_id_fails_only_its_own_client() {
     let cluster = Cluster::new();
     let banks = [kv(), kv()];
     let parts = cluster.participants(&banks).await;
@@ -672,7 +672,7 @@ async fn settle_by_hand<P: Protocol<Msg: Send> + Send + 'static>() {
 }
 
 #[tokio::test]
-async fn a_participant_of_any_protocol_is_settled_by_hand_and_says_by_whom() {
+async fn every_protocol_audits_a_manual_decision() {
     settle_by_hand::<TwoPhase>().await;
     settle_by_hand::<E3pc>().await;
     settle_by_hand::<PaxosCommit>().await;
@@ -701,7 +701,7 @@ async fn last_writer_wins_again<P: Protocol<Msg: Send> + Send + 'static>() {
 }
 
 #[tokio::test]
-async fn what_was_carried_out_is_carried_out_again_in_the_same_order() {
+async fn outcomes_are_replayed_in_their_original_order() {
     last_writer_wins_again::<TwoPhase>().await;
     last_writer_wins_again::<ThreePhase>().await;
     last_writer_wins_again::<E3pc>().await;

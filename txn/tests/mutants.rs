@@ -74,7 +74,7 @@ fn a_vote_sent_before_it_is_durable_is_found() {
 
 /// A participant tells a peer that it never promised, and so *aborted*, dies, forgets that, and promises.
 #[test]
-fn a_refusal_told_before_it_is_durable_is_found() {
+fn a_refusal_sent_before_it_is_durable_is_found() {
     dies(Mutant::RefusalNotForced, &[Kind::PresumedAbort]);
 }
 

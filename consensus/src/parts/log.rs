@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_weighed_from_its_end_and_forgets_the_weight_of_what_goes() {
+    fn log_size_is_measured_from_the_end_and_excludes_removed_entries() {
         let heavy = |index| Entry { sections: vec![vec![0; 1 << 20].into()], ..entry(1, index) };
         let mut log = log(&[]);
         (1..=10).for_each(|index| log.append(heavy(index)));

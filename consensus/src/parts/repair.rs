@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_below_what_is_applied_is_none() {
+    fn damage_below_the_applied_index_is_ignored() {
         check(&[run(1, 1, 2), run(1, 5, 6), run(2, 7, 9)], &[(3, 4)], (1, 6), (6, &[run(2, 7, 9)], None));
     }
 

@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_vote_draws_nothing() {
+    fn a_non_voter_has_no_ballot() {
         assert_eq!(draw(&[1, 2], 1, 9, Epoch::ZERO), None);
     }
 }

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_replica_elects_itself_and_talks_to_nobody_of_the_old_cluster() {
+    fn the_replica_elects_itself_and_sends_nothing_to_the_old_cluster() {
         let before = survivor();
         let batch = force(&before).batch.unwrap();
         let mut paxos =

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_accepts_above_what_it_promised() {
+    fn an_accepted_ballot_above_the_promise_is_rejected() {
         let wrong = HardState { promised: Epoch(6), ..state() };
         assert_eq!(HardState::decode(wrong.encode()), Err(RecoverError::BadState));
     }

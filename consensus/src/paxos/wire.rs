@@ -496,7 +496,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_decoded(msg in prop_oneof![large(), offer(), small()]) {
+        fn encoding_round_trips(msg in prop_oneof![large(), offer(), small()]) {
             prop_assert_eq!(PaxosMsg::decode(encoded(&msg)), Ok(msg));
         }
 

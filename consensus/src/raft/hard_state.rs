@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_version_did_not_say_what_was_promised() {
+    fn version_1_has_no_vote_delay() {
         let new = state().encode();
         let old = [&[PROTOCOL_TAG, 1], &new[2..26], &new[34..]].concat();
         assert_eq!(HardState::decode(old.into()), Ok(HardState { silence: None, ..state() }));

@@ -421,7 +421,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_decoded(msg in prop_oneof![append(), offer(), small()]) {
+        fn encoding_round_trips(msg in prop_oneof![append(), offer(), small()]) {
             prop_assert_eq!(RaftMsg::decode(encoded(&msg)), Ok(msg));
         }
 
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_without_the_bytes_behind_it_allocates_nothing() {
+    fn a_count_beyond_the_input_allocates_nothing() {
         let msg = RaftMsg::Append {
             term: Epoch(1),
             prev: Position::ZERO,

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_taken_and_never_promised_is_no_state_of_this_protocol() {
+    fn a_current_epoch_above_the_promised_one_is_rejected() {
         let wrong = HardState { current: Epoch(8), ..state() };
         assert_eq!(HardState::decode(wrong.encode()), Err(RecoverError::BadState), "Z2");
     }

@@ -710,7 +710,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_decoded(msg in any_message()) {
+        fn encoding_round_trips(msg in any_message()) {
             prop_assert_eq!(ZabMsg::decode(encoded(&msg)), Ok(msg));
         }
 
@@ -721,7 +721,7 @@ mod tests {
         }
 
         #[test]
-        fn a_message_with_something_behind_it_is_refused(msg in any_message()) {
+        fn a_message_with_trailing_bytes_is_rejected(msg in any_message()) {
             let bytes = [&encoded(&msg)[..], &[0]].concat();
             prop_assert!(ZabMsg::decode(bytes.into()).is_err());
         }
@@ -745,7 +745,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_without_the_bytes_behind_it_allocates_nothing() {
+    fn a_count_beyond_the_input_allocates_nothing() {
         let (epoch, prev) = (Epoch(1), Position::ZERO);
         let mut bytes = encoded(&ZabMsg::History { epoch, prev, entries: Vec::new() }).to_vec();
         let at = bytes.len() - 4;

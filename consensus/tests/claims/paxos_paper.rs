@@ -104,7 +104,7 @@ fn p1a_nothing_is_accepted_below_the_promise() {
 
 /// *Paxos Made Simple* 2.5: an acceptor records its response in stable storage before it sends it.
 #[test]
-fn a_promise_is_durable_before_it_is_said() {
+fn a_promise_is_durable_before_it_is_sent() {
     let mut pump = met(Pump::new(3));
     pump.slow.extend([B, C]);
     stand(&mut pump, A);
@@ -117,7 +117,7 @@ fn a_promise_is_durable_before_it_is_said() {
 
 /// *Paxos Made Simple* 2.5: a proposer never uses a number twice: it is durable here before it is sent.
 #[test]
-fn a_ballot_is_durable_before_anybody_hears_of_it() {
+fn a_ballot_is_durable_before_it_is_sent() {
     let mut pump = met(Pump::new(3));
     pump.slow.insert(A);
     stand(&mut pump, A);
@@ -198,7 +198,7 @@ fn a_long_suffix_is_taken_over_in_pieces_from_disk() {
 
 /// The owner of the best log dies during adoption, and the candidate continues with another quorum.
 #[test]
-fn a_takeover_whose_owner_dies_goes_on_with_another() {
+fn log_adoption_continues_with_another_source_when_the_first_dies() {
     let mut pump = led_by(5, A);
     pump.cut.extend([(A, D), (A, NodeId(5))]);
     pump.put(A, 0, 1);
@@ -230,7 +230,7 @@ fn a_takeover_whose_owner_dies_goes_on_with_another() {
 
 /// Sequence Paxos, AcceptSync: what was taken over counts only when a quorum holds all of it (Raft's figure 8).
 #[test]
-fn what_was_taken_over_is_decided_only_as_a_whole() {
+fn an_adopted_log_is_decided_only_as_a_whole() {
     let mut pump = met(Pump::with(3, |cfg| cfg.append_bytes_max = 1));
     lead(&mut pump, A);
     pump.isolate(A);
@@ -260,7 +260,7 @@ fn what_was_taken_over_is_decided_only_as_a_whole() {
 
 /// Sequence Paxos: an acceptor that missed phase 1 may accept: it promises by accepting.
 #[test]
-fn phase_2_may_go_to_who_missed_phase_1() {
+fn phase_2_may_reach_an_acceptor_that_missed_phase_1() {
     let mut pump = met(Pump::new(3));
     pump.isolate(C);
     lead(&mut pump, A);
@@ -331,7 +331,7 @@ fn a_dead_leader_is_replaced_within_two_timeouts() {
 
 /// Omni-Paxos 5.2: a replica without a quorum picks no ballot.
 #[test]
-fn who_is_alone_draws_no_ballot() {
+fn an_isolated_replica_picks_no_ballot() {
     let mut pump = led_by(3, A);
     let ballot = pump.view(A).epoch;
     pump.isolate(C);
@@ -565,7 +565,7 @@ fn a_transfer_to_the_dead_is_given_up() {
 
 /// A replica that is far behind is sent a snapshot, and the log behind it.
 #[test]
-fn who_is_far_behind_gets_a_snapshot() {
+fn a_lagging_replica_gets_a_snapshot() {
     let mut pump = met(Pump::with(3, |cfg| (cfg.keep_entries, cfg.keep_bytes) = (0, 0)));
     lead(&mut pump, A);
     pump.isolate(C);

@@ -30,7 +30,7 @@ fn each() -> impl Iterator<Item = (u64, Pump)> {
 }
 
 #[test]
-fn who_is_wished_for_leads_while_it_can_be_heard() {
+fn the_preferred_replica_leads_while_it_is_reachable() {
     for (wished, mut pump) in each() {
         assert_eq!(pump.elect(), NodeId(wished));
     }
@@ -38,7 +38,7 @@ fn who_is_wished_for_leads_while_it_can_be_heard() {
 
 /// Even if it holds an older log than those around it: it takes the best one over.
 #[test]
-fn who_is_wished_for_leads_with_an_older_log_too() {
+fn the_preferred_replica_leads_even_with_an_older_log() {
     for (wished, mut pump) in each() {
         let first = pump.elect();
         // Another member leads, and then fails.
@@ -57,7 +57,7 @@ fn who_is_wished_for_leads_with_an_older_log_too() {
 
 /// Never at the cost of a leader: without it the others elect, by at most the span of a timeout later.
 #[test]
-fn where_nobody_wished_for_is_left_another_leads() {
+fn another_replica_leads_when_no_preferred_one_is_left() {
     for (wished, mut pump) in each() {
         pump.crash(NodeId(wished), 0);
         let begun = pump.now;

@@ -80,7 +80,7 @@ fn a_hole_is_filled_by_the_leader() {
 }
 
 #[test]
-fn it_comes_in_pieces_and_goes_on_after_a_crash() {
+fn a_repair_arrives_in_pieces_and_resumes_after_a_crash() {
     let mut pump = written(|cfg| (cfg.append_bytes_max, cfg.cache_bytes_max) = (1, 0));
     damage(&mut pump, B, 3, 3);
     pump.restart(B);
@@ -101,7 +101,7 @@ fn it_comes_in_pieces_and_goes_on_after_a_crash() {
 
 /// G12: a replica that lost acknowledged entries neither votes nor campaigns.
 #[test]
-fn until_it_is_whole_it_neither_promises_nor_stands() {
+fn a_replica_under_repair_neither_promises_nor_campaigns() {
     let mut pump = written(|_| {});
     pump.isolate(C);
     pump.put(A, 0, 77);
@@ -136,7 +136,7 @@ fn accepts_are_not_confirmed_meanwhile() {
 
 /// The leader also restores undecided entries that only this replica had acknowledged. Otherwise neither could proceed.
 #[test]
-fn what_only_the_leader_has_is_handed_over_undecided() {
+fn a_repair_restores_undecided_entries_that_only_the_leader_has() {
     let mut pump = written(|_| {});
     pump.isolate(C);
     pump.slow.insert(A);
@@ -157,7 +157,7 @@ fn what_only_the_leader_has_is_handed_over_undecided() {
 
 /// Below what the state machine holds nothing is missed.
 #[test]
-fn damage_below_what_is_applied_needs_nobody() {
+fn damage_below_the_applied_index_needs_no_repair() {
     let mut pump = written(|_| {});
     pump.checkpoint(B);
     damage(&mut pump, B, 3, 8);
@@ -241,7 +241,7 @@ fn a_handover_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
 
 /// A repair does not wait for uncommitted entries that a later leader lacks.
 #[test]
-fn what_a_higher_ballot_does_without_is_not_waited_for() {
+fn a_repair_skips_entries_that_a_higher_ballot_lacks() {
     let mut pump = written(|_| {});
     pump.isolate(A);
     for value in 20..=30 {
@@ -286,7 +286,7 @@ fn a_candidate_does_without_a_log_that_was_damaged_since_it_was_promised() {
 /// A replica alone knew that a stop-sign was decided, campaigned in the next configuration and lost that entry. Its
 /// ballot must not block the others.
 #[test]
-fn who_lost_the_configuration_it_stood_in_keeps_nobody_from_leading() {
+fn a_candidate_that_lost_its_configuration_does_not_block_elections() {
     let mut pump = written(|_| {});
     pump.change(A, ConfigChange::AddLearner(NodeId(4)));
     let tells = |msg: &PaxosMsg| match msg {
@@ -311,7 +311,7 @@ fn who_lost_the_configuration_it_stood_in_keeps_nobody_from_leading() {
 
 /// A follower that hands over a snapshot shows a candidate that its configuration has ended.
 #[test]
-fn a_candidate_of_a_configuration_that_ended_stands_in_the_next() {
+fn a_candidate_of_an_ended_configuration_campaigns_in_the_next() {
     let mut pump = written(|_| {});
     pump.cut.insert((B, A));
     pump.change(A, ConfigChange::AddLearner(NodeId(4)));
@@ -333,7 +333,7 @@ fn a_candidate_of_a_configuration_that_ended_stands_in_the_next() {
 
 /// It was a quorum by itself, so the lost entries may be decided but unknown to all others.
 #[test]
-fn who_decided_alone_what_it_lost_does_not_start() {
+fn a_replica_that_lost_entries_it_decided_alone_does_not_start() {
     let mut pump = written(|_| {});
     let heavy = QuorumSystem { weights: [(A, 3)].into(), ..QuorumSystem::default() };
     pump.change(A, ConfigChange::Quorums(Box::new(heavy)));
@@ -440,7 +440,7 @@ fn an_entry_acknowledged_by_declining_a_snapshot_is_repaired() {
 }
 
 #[test]
-fn who_has_nobody_to_be_repaired_from_does_not_start() {
+fn a_replica_without_a_repair_source_does_not_start() {
     let mut pump = Pump::new(1);
     let leader = pump.elect();
     for value in 1..=3 {

@@ -18,7 +18,7 @@ fn five<S: Subject>(seed: u64) -> Pump<S> {
     })
 }
 
-fn who_is_wished_for_leads_while_it_can_be_heard<S: Subject>() {
+fn the_preferred_replica_leads_while_it_is_reachable<S: Subject>() {
     for seed in 0..40 {
         assert_eq!(five::<S>(seed).elect(), NodeId(2), "seed {seed}");
     }
@@ -26,7 +26,7 @@ fn who_is_wished_for_leads_while_it_can_be_heard<S: Subject>() {
 
 /// Even if it holds an older log than those around it: in Raft it pulls what it lacks before they campaign, in Zab
 /// discovery hands it the best.
-fn who_is_wished_for_leads_with_an_older_log_too<S: Subject>() {
+fn the_preferred_replica_leads_even_with_an_older_log<S: Subject>() {
     for seed in 0..40 {
         let mut pump = five::<S>(seed);
         let leader = pump.elect_this(1);
@@ -42,7 +42,7 @@ fn who_is_wished_for_leads_with_an_older_log_too<S: Subject>() {
 }
 
 /// Never at the cost of a leader: without it the others elect, by at most the span of a timeout later.
-fn where_nobody_wished_for_is_left_another_leads<S: Subject>() {
+fn another_replica_leads_when_no_preferred_one_is_left<S: Subject>() {
     for seed in 0..40 {
         let mut pump = five::<S>(seed);
         pump.crash(NodeId(2), 0);
@@ -59,18 +59,18 @@ mod raft {
     use triune_consensus::raft::Raft;
 
     #[test]
-    fn who_is_wished_for_leads_while_it_can_be_heard() {
-        super::who_is_wished_for_leads_while_it_can_be_heard::<Raft>();
+    fn the_preferred_replica_leads_while_it_is_reachable() {
+        super::the_preferred_replica_leads_while_it_is_reachable::<Raft>();
     }
 
     #[test]
-    fn who_is_wished_for_leads_with_an_older_log_too() {
-        super::who_is_wished_for_leads_with_an_older_log_too::<Raft>();
+    fn the_preferred_replica_leads_even_with_an_older_log() {
+        super::the_preferred_replica_leads_even_with_an_older_log::<Raft>();
     }
 
     #[test]
-    fn where_nobody_wished_for_is_left_another_leads() {
-        super::where_nobody_wished_for_is_left_another_leads::<Raft>();
+    fn another_replica_leads_when_no_preferred_one_is_left() {
+        super::another_replica_leads_when_no_preferred_one_is_left::<Raft>();
     }
 }
 
@@ -79,17 +79,17 @@ mod zab {
     use triune_consensus::zab::Zab;
 
     #[test]
-    fn who_is_wished_for_leads_while_it_can_be_heard() {
-        super::who_is_wished_for_leads_while_it_can_be_heard::<Zab>();
+    fn the_preferred_replica_leads_while_it_is_reachable() {
+        super::the_preferred_replica_leads_while_it_is_reachable::<Zab>();
     }
 
     #[test]
-    fn who_is_wished_for_leads_with_an_older_log_too() {
-        super::who_is_wished_for_leads_with_an_older_log_too::<Zab>();
+    fn the_preferred_replica_leads_even_with_an_older_log() {
+        super::the_preferred_replica_leads_even_with_an_older_log::<Zab>();
     }
 
     #[test]
-    fn where_nobody_wished_for_is_left_another_leads() {
-        super::where_nobody_wished_for_is_left_another_leads::<Zab>();
+    fn another_replica_leads_when_no_preferred_one_is_left() {
+        super::another_replica_leads_when_no_preferred_one_is_left::<Zab>();
     }
 }

@@ -84,7 +84,7 @@ fn three_replicas_elect_one_leader() {
 
 /// 3.5: what the leader takes is applied by all, in the same order.
 #[test]
-fn what_the_leader_takes_is_applied_by_all() {
+fn accepted_proposals_are_applied_by_all() {
     let mut pump = Pump::new(3);
     let leader = pump.elect();
     for value in 1..=10 {
@@ -247,7 +247,7 @@ fn a_follower_that_hears_its_leader_does_not_campaign() {
 
 /// 3.4: a leader heartbeats by itself, at its interval.
 #[test]
-fn a_leader_heartbeats_while_there_is_nothing_to_say() {
+fn an_idle_leader_sends_heartbeats() {
     let mut pump = Pump::new(3);
     let leader = pump.elect_this(1);
     pump.now = pump.nodes[&leader].up().next_deadline().unwrap();
@@ -350,7 +350,7 @@ fn repeated_votes_and_refusals_count_for_nothing() {
 
 /// 3.4: timeouts are random, so that ties do not repeat.
 #[test]
-fn election_timeouts_are_drawn_anew_from_their_range() {
+fn election_timeouts_are_randomised_within_their_range() {
     let mut pump = Pump::new(3);
     let mut drawn = std::collections::BTreeSet::new();
     for _ in 0..50 {
@@ -365,7 +365,7 @@ fn election_timeouts_are_drawn_anew_from_their_range() {
 
 /// 3.5: the leader sends what precedes its entries, and a follower without that refuses them.
 #[test]
-fn a_follower_takes_nothing_behind_a_gap_or_a_conflict() {
+fn a_follower_rejects_entries_after_a_gap_or_a_conflict() {
     let mut pump = Pump::new(3);
     hand(&mut pump, 1, 3, append(2, (0, 0), 0, entries(1, &[1, 1])));
     sync(&mut pump, 3);
@@ -654,7 +654,7 @@ fn a_voter_that_never_answered_a_new_leader_carries_no_removal() {
 
 /// 4.2.3: a removed replica is notified and stops campaigning. Its campaigns would not disturb the others anyway.
 #[test]
-fn a_removed_replica_is_told_and_disturbs_nobody() {
+fn a_removed_replica_is_notified_and_causes_no_election() {
     for told in [true, false] {
         let mut pump = Pump::new(3);
         let leader = pump.elect_this(1);
@@ -833,7 +833,7 @@ fn a_new_leader_serves_no_read_before_its_first_commit() {
 
 /// 6.4.1: with a lease the leader reads at once, until a timeout less the drift of two clocks after the round left.
 #[test]
-fn a_lease_ends_before_anybody_else_can_be_elected() {
+fn a_lease_ends_before_another_leader_can_be_elected() {
     let mut pump = Pump::with(3, |cfg| cfg.read = ReadMode::Lease);
     let leader = pump.elect_this(1);
     pump.pass(Nanos::from_millis(150));
@@ -940,7 +940,7 @@ fn a_restarted_last_voter_keeps_its_promise_to_the_leader_being_removed() {
 
 /// 9.6: pre-vote changes no term, so a replica that was cut off does not depose the leader.
 #[test]
-fn a_replica_that_was_cut_off_deposes_nobody() {
+fn a_reconnected_replica_does_not_depose_the_leader() {
     let mut pump = Pump::new(3);
     let leader = pump.elect_this(1);
     let term = pump.view(leader).epoch;
@@ -955,7 +955,7 @@ fn a_replica_that_was_cut_off_deposes_nobody() {
 
 /// 9.6: a pre-vote can be granted to many candidates, and writes nothing.
 #[test]
-fn a_pre_vote_binds_nobody() {
+fn a_pre_vote_is_not_binding() {
     let mut pump = Pump::new(3);
     for from in [1, 2] {
         hand(&mut pump, from, 3, RaftMsg::PreVote { term: Epoch(1), last: Position::ZERO });
@@ -1014,7 +1014,7 @@ fn appends_are_pipelined_up_to_the_window() {
 
 /// 3.8: a replica whose disk failed answers all waiting requests, then stays silent.
 #[test]
-fn a_replica_whose_disk_failed_answers_what_waits_and_falls_silent() {
+fn a_replica_whose_disk_failed_answers_waiting_requests_and_stops() {
     let mut pump = Pump::new(3);
     let leader = pump.elect_this(1);
     pump.isolate(leader);
@@ -1034,7 +1034,7 @@ fn a_replica_whose_disk_failed_answers_what_waits_and_falls_silent() {
 /// Figure 3.1 requires a durable log. A replica that lost acknowledged entries reports it once, and then neither
 /// acknowledges nor votes.
 #[test]
-fn a_disk_that_forgot_what_it_confirmed_says_nothing_more() {
+fn a_replica_that_lost_acknowledged_entries_stops_responding() {
     let mut pump = Pump::new(3);
     let known = RaftMsg::Heartbeat {
         term: Epoch(4),

@@ -168,7 +168,7 @@ fn forsaken(terms: &[u64]) -> Pump {
 }
 
 #[test]
-fn pulled_entries_are_confirmed_to_nobody_and_campaigned_with() {
+fn pulled_entries_count_in_a_campaign_but_are_not_acknowledged() {
     let mut pump = forsaken(&[1, 1]);
     hand(&mut pump, 3, 1, suffix(4, (1, 2), &[3, 4]));
     let sent = |pump: &mut Pump| std::mem::take(&mut pump.net).into_iter().map(|flying| flying.msg).collect::<Vec<_>>();
@@ -204,7 +204,7 @@ fn a_pull_that_cuts_goes_to_a_new_term() {
 }
 
 #[test]
-fn neither_a_leader_nor_who_hears_one_pulls() {
+fn a_leader_and_its_followers_do_not_pull() {
     let mut pump = Pump::new(3);
     let leader = pump.elect_this(1);
     let before = pump.view(leader).last;
@@ -215,7 +215,7 @@ fn neither_a_leader_nor_who_hears_one_pulls() {
 }
 
 #[test]
-fn who_hears_a_leader_hands_nothing_over() {
+fn a_follower_with_an_active_leader_hands_nothing_over() {
     let mut pump = Pump::new(3);
     pump.elect_this(1);
     pump.net.clear();
@@ -247,7 +247,7 @@ fn a_log_that_does_not_reach_back_is_not_handed_over() {
 
 /// A leader that lost its followers' count by a pull is not told of what they cut.
 #[test]
-fn an_old_leader_counts_nothing_of_who_pulled() {
+fn an_old_leader_does_not_count_a_follower_that_pulled() {
     let mut pump = forsaken(&[1, 2]);
     hand(&mut pump, 3, 1, suffix(4, (0, 0), &[3, 3, 3]));
     while pump.finish_io(NodeId(1)) {}

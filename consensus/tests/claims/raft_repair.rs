@@ -58,7 +58,7 @@ fn a_hole_is_filled_by_the_leader() {
 }
 
 #[test]
-fn it_comes_in_pieces_and_goes_on_after_a_crash() {
+fn a_repair_arrives_in_pieces_and_resumes_after_a_crash() {
     let small = |cfg: &mut Config| (cfg.append_bytes_max, cfg.cache_bytes_max) = (200, 0);
     let mut pump = written(20, small);
     damage(&mut pump, 2, 3, 3);
@@ -82,7 +82,7 @@ fn it_comes_in_pieces_and_goes_on_after_a_crash() {
 
 /// The piece it has so far ends under a configuration in which nobody could lead without it.
 #[test]
-fn a_repair_goes_on_whatever_configuration_came_with_it_so_far() {
+fn a_repair_continues_under_any_intermediate_configuration() {
     let small = |cfg: &mut Config| (cfg.append_bytes_max, cfg.cache_bytes_max) = (200, 0);
     let mut pump = written(3, small);
     let three = NodeId(3);
@@ -115,7 +115,7 @@ fn a_repair_goes_on_whatever_configuration_came_with_it_so_far() {
 
 /// G12: a replica that lost acknowledged entries neither votes nor campaigns.
 #[test]
-fn until_it_is_whole_it_neither_votes_nor_stands() {
+fn a_replica_under_repair_neither_votes_nor_campaigns() {
     let mut pump = written(5, |_| {});
     pump.isolate(NodeId(3));
     pump.put(NodeId(1), 0, 7);
@@ -150,7 +150,7 @@ fn appends_are_not_confirmed_meanwhile() {
 /// The first write truncates the entries after a hole. Otherwise a later start would treat them as intact and miss
 /// their configurations.
 #[test]
-fn the_first_write_cuts_what_the_damage_left() {
+fn the_first_write_truncates_the_damaged_suffix() {
     let mut pump = written(10, |_| {});
     damage(&mut pump, 2, 5, 5);
     pump.restart(NodeId(2));
@@ -165,7 +165,7 @@ fn the_first_write_cuts_what_the_damage_left() {
 
 /// Below what the state machine holds nothing is missed.
 #[test]
-fn damage_below_what_is_applied_needs_nobody() {
+fn damage_below_the_applied_index_needs_no_repair() {
     let mut pump = written(10, |_| {});
     pump.nodes.get_mut(&NodeId(2)).unwrap().checkpoint();
     pump.settle();
@@ -232,7 +232,7 @@ fn a_repair_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
 
 /// A repair does not wait for uncommitted entries that a later leader lacks.
 #[test]
-fn what_the_leader_never_had_is_not_waited_for() {
+fn a_repair_skips_entries_that_the_leader_never_had() {
     let mut pump = written(3, |_| {});
     pump.isolate(NodeId(1));
     for value in 10..=20 {
@@ -250,7 +250,7 @@ fn what_the_leader_never_had_is_not_waited_for() {
 
 /// An answer to an earlier boot may say that the leader's log ended sooner.
 #[test]
-fn an_answer_nobody_asked_for_repairs_nothing() {
+fn an_unsolicited_answer_repairs_nothing() {
     let mut pump = written(5, |_| {});
     damage(&mut pump, 2, 3, 3);
     pump.restart(NodeId(2));
@@ -263,7 +263,7 @@ fn an_answer_nobody_asked_for_repairs_nothing() {
 }
 
 #[test]
-fn who_has_nobody_to_be_repaired_from_does_not_start() {
+fn a_replica_without_a_repair_source_does_not_start() {
     let mut pump = Pump::new(1);
     let leader = pump.elect_this(1);
     pump.put(leader, 0, 1);

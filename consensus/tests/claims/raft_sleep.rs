@@ -322,7 +322,7 @@ fn a_leader_cut_off_from_its_quorum_wakes_and_steps_down() {
 }
 
 #[test]
-fn a_dead_follower_keeps_nobody_awake_and_is_brought_up_when_it_is_back() {
+fn a_dead_follower_does_not_prevent_sleep_and_catches_up_on_return() {
     let mut c = Cluster::sleeping();
     let leader = c.leader().unwrap();
     let dead = c.others(leader)[0];
@@ -433,7 +433,7 @@ fn a_learner_that_restarts_under_a_sleeping_leader_knocks() {
 }
 
 #[test]
-fn a_wake_means_nothing_to_who_is_awake() {
+fn waking_an_awake_replica_has_no_effect() {
     let mut c = Cluster::new(|cfg| cfg.sleep_after = 0);
     c.run_for(ms(5_000));
     let leader = c.leader().unwrap();

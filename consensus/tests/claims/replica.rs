@@ -145,7 +145,7 @@ fn a_question_that_waits_is_answered_by_a_snapshot_once_that_was_handed_out() {
 }
 
 #[test]
-fn a_question_is_answered_by_a_snapshot_that_nobody_saves() {
+fn a_read_is_answered_by_an_unsaved_snapshot() {
     let mut follower = Follower::of(ReplicaConfig { durable: false, ..ReplicaConfig::default() });
     follower.question_that_waits_for(Token(7), Index(5));
     follower.receive(&Journal(vec![1, 2]), Index(5));

@@ -86,7 +86,7 @@ fn looking_for_a_leader_changes_nothing() {
 }
 
 #[test]
-fn a_follower_that_hears_its_leader_follows_nobody_else() {
+fn a_follower_with_an_active_leader_rejects_other_candidates() {
     let mut pump = led_by(3, 1);
     pump.cut.extend([(A, C), (C, A)]);
     for _ in 0..20 {
@@ -97,7 +97,7 @@ fn a_follower_that_hears_its_leader_follows_nobody_else() {
 }
 
 #[test]
-fn a_replica_of_an_older_configuration_binds_nobody_by_a_promise() {
+fn a_promise_in_an_older_configuration_does_not_block_others() {
     let mut pump = led_by(3, 3);
     pump.isolate(A);
     for gone in [A, B] {
@@ -366,7 +366,7 @@ fn trunc_cuts_what_the_leader_does_not_have_and_diff_brings_the_rest() {
 }
 
 #[test]
-fn snap_comes_where_the_leader_released_what_is_lacking() {
+fn snap_is_used_when_the_missing_entries_are_released() {
     let mut pump = Pump::with(3, |cfg| (cfg.keep_entries, cfg.chunk_bytes_max) = (0, 10));
     pump.elect_this(1);
     pump.isolate(C);
@@ -387,7 +387,7 @@ fn snap_comes_where_the_leader_released_what_is_lacking() {
 }
 
 #[test]
-fn a_follower_that_lags_behind_what_is_released_in_the_midst_of_the_broadcast_is_synchronised_anew() {
+fn a_follower_that_lags_behind_the_released_log_is_synchronised_again() {
     let mut pump = Pump::with(3, |cfg| (cfg.keep_entries, cfg.inflight_msgs_max) = (0, 1));
     pump.elect_this(1);
     // One proposal is in progress to C, whose answer is late; the rest waits for the window, and is released.
@@ -422,7 +422,7 @@ fn a_snapshot_that_is_installed_and_not_followed_by_newleader_leaves_the_epoch_a
 }
 
 #[test]
-fn l_3_3_who_comes_late_gets_what_is_proposed_meanwhile_behind_its_diff() {
+fn l_3_3_a_late_follower_gets_new_proposals_after_its_diff() {
     let mut pump = Pump::with(3, |cfg| (cfg.append_bytes_max, cfg.inflight_msgs_max) = (1, 1));
     pump.elect_this(1);
     pump.isolate(C);
@@ -522,7 +522,7 @@ fn f_3_2_an_ack_waits_for_the_write() {
 }
 
 #[test]
-fn a_commit_travels_behind_its_proposal_on_one_line() {
+fn a_commit_follows_its_proposal_on_one_channel() {
     let mut pump = led_by(3, 1);
     for value in 1..=3 {
         pump.put(A, 0, value);
@@ -635,7 +635,7 @@ fn with_observer() -> Pump {
 }
 
 #[test]
-fn an_observer_is_told_only_what_is_committed_and_counts_for_no_quorum() {
+fn an_observer_gets_only_committed_entries_and_counts_for_no_quorum() {
     let mut pump = with_observer();
     assert_eq!(pump.role(D), Role::Learner);
     pump.isolate(B);
@@ -691,7 +691,7 @@ fn a_change_is_committed_by_a_quorum_of_the_old_and_of_the_new() {
 }
 
 #[test]
-fn what_is_behind_a_change_waits_for_it_and_is_counted_by_the_new_configuration() {
+fn entries_after_a_change_wait_for_it_and_use_the_new_quorum() {
     let mut pump = with_observer();
     pump.slow.extend([C, D]);
     pump.change(A, ConfigChange::Promote(D));
@@ -762,7 +762,7 @@ fn a_replacement_is_one_change() {
 // Transfer, reads, amnesia.
 
 #[test]
-fn a_transfer_goes_to_who_holds_everything_and_ends_at_its_deadline() {
+fn a_transfer_needs_an_up_to_date_target_and_ends_at_its_deadline() {
     let mut pump = led_by(3, 1);
     pump.put(A, 0, 1);
     pump.settle();
@@ -830,7 +830,7 @@ fn a_lease_lasts_as_long_as_a_quorum_promised_its_silence() {
 }
 
 #[test]
-fn a_disk_that_lost_what_it_confirmed_is_found_out() {
+fn the_loss_of_acknowledged_entries_is_detected() {
     let mut pump = led_by(3, 1);
     pump.put(A, 0, 1);
     pump.settle();

@@ -69,7 +69,7 @@ fn a_hole_is_filled_by_the_leader_of_a_later_epoch() {
 }
 
 #[test]
-fn it_comes_in_pieces_and_goes_on_after_a_crash() {
+fn a_repair_arrives_in_pieces_and_resumes_after_a_crash() {
     let small = |cfg: &mut Config| (cfg.append_bytes_max, cfg.cache_bytes_max) = (1, 0);
     let mut pump = written(20, small);
     damage(&mut pump, 2, 3, 3);
@@ -88,7 +88,7 @@ fn it_comes_in_pieces_and_goes_on_after_a_crash() {
 
 /// G12: a replica that lost acknowledged entries does not campaign, or support a candidate that may lack them.
 #[test]
-fn until_it_is_whole_it_speaks_for_nothing_and_does_not_stand() {
+fn a_history_under_repair_does_not_count_and_cannot_lead() {
     let mut pump = written(5, |_| {});
     pump.isolate(NodeId(3));
     pump.put(NodeId(1), 0, 7);
@@ -145,7 +145,7 @@ fn it_counts_for_no_commit_meanwhile() {
 
 /// Below what the state machine holds nothing is missed.
 #[test]
-fn damage_below_what_is_applied_needs_nobody() {
+fn damage_below_the_applied_index_needs_no_repair() {
     let mut pump = written(10, |_| {});
     pump.nodes.get_mut(&NodeId(2)).unwrap().checkpoint();
     pump.settle();
@@ -174,7 +174,7 @@ fn a_history_that_does_not_reach_back_is_replaced_by_a_snapshot() {
 
 /// A repair does not wait for uncommitted entries that a later leader lacks.
 #[test]
-fn what_the_leader_never_had_is_not_waited_for() {
+fn a_repair_skips_entries_that_the_leader_never_had() {
     let mut pump = written(3, |_| {});
     pump.isolate(NodeId(1));
     for value in 10..=20 {
@@ -216,7 +216,7 @@ fn a_history_damaged_while_it_is_taken_is_done_without() {
 }
 
 #[test]
-fn who_has_nobody_to_be_repaired_from_does_not_start() {
+fn a_replica_without_a_repair_source_does_not_start() {
     let mut pump = Pump::new(1);
     let leader = pump.elect_this(1);
     (1..=2).for_each(|value| {

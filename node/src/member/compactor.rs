@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_asks_nothing_and_goes_on_as_leader_with_what_it_saw() {
+    fn a_follower_only_samples_revisions_and_uses_them_as_leader() {
         let keep = Keep::Time(Nanos(MINUTE.0 * 10));
         assert!(run(keep, 40, |_| false).is_empty());
         assert_eq!(run(keep, 25, |minute| minute >= 25), [(25, 15)]);

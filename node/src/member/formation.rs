@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_lists_before_everybody_was_heard() {
+    fn the_list_is_saved_only_after_all_members_are_heard() {
         let mut members = three();
         deliver(&mut members, 1, 0).unwrap();
         assert_eq!(members[0].step(), Step::Wait { missing: vec!["m2".to_owned()] });

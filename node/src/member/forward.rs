@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_without_bytes_behind_it_allocates_nothing() {
+    fn a_count_beyond_the_input_allocates_nothing() {
         let mut buf = BytesMut::new();
         header(&mut buf, PROPOSE, GroupId(0));
         Envelope::default().put(&mut buf);

@@ -79,7 +79,7 @@ mod tests {
     use crate::member::api::Call;
 
     #[tokio::test]
-    async fn before_there_is_a_member_calls_and_watches_hear_that_there_is_no_leader() {
+    async fn calls_and_watches_get_no_leader_before_the_member_starts() {
         let bridge = Arc::new(Bridge::new());
         let _port = MemberPort::connect(&bridge);
         let refused = bridge.call(Call::Health, None, false).await.unwrap_err();

@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dry_run_changes_nothing_and_tells_the_same() {
+    fn a_dry_run_changes_nothing_and_reports_the_same() {
         let disk = survivor();
         let before = log_of(&disk);
         let overlay = DiskMode { lossy: true, nosync: true, fail_sync: None }.wrap(dyn_disk(&disk));
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_formed_or_is_another_members_is_refused() {
+    fn an_unformed_or_foreign_directory_is_rejected() {
         let blank = MemDisk::new();
         assert!(force(&dyn_disk(&blank), None, IDS, false).unwrap_err().to_string().contains("holds no member"));
         Identity::blank("m1", 4).save(&blank).unwrap();

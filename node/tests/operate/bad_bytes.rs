@@ -44,7 +44,7 @@ async fn throw(addr: &str, bytes: &[u8], within: Duration) -> bool {
 }
 
 #[test]
-fn bad_bytes_on_every_port_harm_nobody_else() {
+fn bad_bytes_on_any_port_do_not_affect_other_clients() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(Server::Triune { disk: "real" });
         for endpoint in cluster.endpoints() {
@@ -73,7 +73,7 @@ fn bad_bytes_on_every_port_harm_nobody_else() {
 }
 
 #[test]
-fn a_request_over_the_limit_is_refused_with_etcds_words_and_harms_nobody_else() {
+fn an_oversized_request_gets_etcds_error_and_does_not_affect_other_clients() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(Server::Triune { disk: "real" });
         let endpoints = cluster.endpoints();

@@ -18,7 +18,7 @@ pub async fn http_get(endpoint: &str, path: &str) -> String {
 }
 
 #[test]
-fn history_is_forgotten_by_itself_and_health_is_told_by_http() {
+fn history_is_compacted_automatically_and_health_is_served_over_http() {
     runtime().block_on(async {
         let flags = ["--auto-compaction-retention", "2s"];
         let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);

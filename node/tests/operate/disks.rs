@@ -166,7 +166,7 @@ fn a_damaged_log_is_repaired_from_the_leader_and_the_member_votes_again() {
 
 /// With two voters, the other cannot lead alone, so a new disk id could never be admitted.
 #[test]
-fn a_damaged_log_that_nobody_could_repair_stays_where_it_is() {
+fn a_damaged_log_that_cannot_be_repaired_is_left_in_place() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(Server::Triune { disk: "real" });
         let endpoints = cluster.endpoints();
@@ -294,7 +294,7 @@ impl Drop for Dev {
 }
 
 #[test]
-fn dev_says_how_to_talk_to_it_once_all_are_ready() {
+fn dev_prints_instructions_once_all_members_are_ready() {
     runtime().block_on(async {
         let (dev, block) = Dev::start(&[]);
         assert!(block.contains(&dev.endpoint(1)), "{block}");

@@ -86,7 +86,7 @@ fn the_survivor_of_a_lost_majority_becomes_a_new_cluster_that_grows() {
 
 #[test]
 #[ignore = "a minute: .ci/run has it, optimised"]
-fn two_hundred_groups_rest_wake_elect_and_outlive_their_majority() {
+fn two_hundred_groups_sleep_wake_elect_and_survive_a_lost_majority() {
     alone("raft", groups::rest_wake_elect_recover);
 }
 

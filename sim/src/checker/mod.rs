@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recorder_at_fault_is_told() {
+    fn a_malformed_history_is_reported() {
         assert_eq!(validate(&[op(1, 5, Some(9)), op(1, 0, Some(5)), op(2, 3, None), op(2, 4, Some(5))]), Ok(()));
         assert!(matches!(validate(&[op(1, 5, Some(4))]), Err(Malformed::AnsweredBeforeCall { client: 1, .. })));
         assert!(matches!(validate(&[op(1, 0, Some(9)), op(1, 8, None)]), Err(Malformed::Overlap { client: 1, .. })));

@@ -290,7 +290,7 @@ fn every_crash_state_of_a_small_history_is_enumerated() {
 }
 
 #[test]
-fn what_was_synced_survives_any_history() {
+fn synced_data_survives_any_history() {
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
         let disk = disk(seed);

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_behind_a_one_way_street_are_trapped() {
+    fn states_with_no_path_to_a_goal_are_trapped() {
         // 0 → 1 → 2 (goal), 0 → 3 → 4 → 3.
         let mut graph = Graph::default();
         for (id, edges) in (0..).zip([&[1, 3][..], &[2], &[], &[4], &[3]]) {

@@ -55,7 +55,7 @@ impl World for Peterson {
 }
 
 #[test]
-fn petersons_lock_excludes_and_lets_everybody_in_again() {
+fn petersons_lock_is_exclusive_and_live() {
     let explored = Explorer { graph: true, twins_every: 1, ..Explorer::default() }.run([Peterson::new(true)]);
     assert!(explored.is_exhausted(), "{explored}");
     assert_eq!((explored.states, explored.transitions, explored.at_rest), (20, 34, 0), "{explored}");
@@ -139,7 +139,7 @@ fn a_fingerprint_that_hides_a_difference_is_found_out() {
 }
 
 #[test]
-fn a_limit_is_no_proof() {
+fn a_search_that_hits_a_limit_is_not_exhausted() {
     let few = Explorer { states_max: 100, ..Explorer::default() }.run([Counts::<4>::new(false)]);
     assert!(matches!(few.ended, Ended::Limit { waiting } if waiting > 0), "{few}");
     assert!(few.states <= 100 && !few.is_exhausted() && few.trapped.is_none());
@@ -215,7 +215,7 @@ impl World for Road {
 }
 
 #[test]
-fn what_only_a_fault_could_mend_is_trapped() {
+fn a_state_that_only_a_fault_can_leave_is_trapped() {
     let explorer = Explorer { graph: true, ..Explorer::default() };
     let road = Road { at: 0, broken: false, panics: false, repair: true };
     assert_eq!(explorer.run([road.clone()]).trapped, Some(Trapped { states: 0, first: None }));

@@ -272,7 +272,7 @@ fn script(bench: &mut Bench, seed: u64, steps: u64) -> Result<(), WalError> {
 
 #[test]
 #[ignore = "slow: .ci/run has it"]
-fn every_crash_point_of_a_script_recovers_a_legal_picture() {
+fn every_crash_point_of_a_script_recovers_a_legal_state() {
     let mut states = 0;
     for seed in [11, 23] {
         let ops = {
@@ -329,7 +329,7 @@ fn power_lost_while_opening_loses_nothing() {
 }
 
 #[test]
-fn what_an_opening_found_in_a_cache_is_durable_when_it_returns() {
+fn recovered_cached_writes_are_durable_when_open_returns() {
     for seed in 0..60 {
         let mut rng = Rng(seed);
         let mut bench = Bench::new();

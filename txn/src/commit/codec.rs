@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_count_larger_than_the_bytes_behind_it_makes_no_room() {
+    fn a_count_larger_than_the_input_allocates_nothing() {
         let mut cursor = Cursor::new(Bytes::from_static(&[0xff, 0xff, 1, 2, 3]));
         assert_eq!(cursor.nodes(), Err(WireError::Truncated));
         let mut cursor = Cursor::new(Bytes::from_static(&[0xff, 0xff, 0xff, 0xff, 1]));

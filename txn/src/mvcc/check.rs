@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn each_guarantee_is_seen_to_break() {
+    fn a_violation_of_each_guarantee_is_detected() {
         let (two, four) = (response(2, &[put("a", 2, 2)]), response(4, &[put("a", 4, 2)]));
         let three = response(3, &[put("a", 3, 2), put("b", 3, 3)]);
         let good = [two.clone(), three.clone(), response(3, &[]), four.clone(), response(5, &[])];

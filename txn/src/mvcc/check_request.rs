@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_fault_in_etcds_order_is_the_one_told() {
+    fn the_first_error_in_etcds_order_is_reported() {
         let empty = txn(&[RequestOp { request: None }], &[]);
         check(&empty, Err(RequestError::KeyNotFound));
         check(&txn(&[put("")], &[]), Err(RequestError::EmptyKey));

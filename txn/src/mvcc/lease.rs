@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_ran_out_is_not_renewed_even_if_nobody_looked() {
+    fn an_expired_lease_is_not_renewed_even_before_its_expiry_is_noticed() {
         let mut clock = LeaseClock::new();
         clock.promote(at(0), &LeaseTable::default(), Nanos::ZERO);
         clock.granted(at(0), 1, 5);

@@ -420,7 +420,7 @@ mod tests {
 
     /// Invariant 1, every case.
     #[test]
-    fn the_highest_round_chooses_and_else_what_is_free_aborts() {
+    fn the_highest_round_wins_and_free_instances_abort() {
         use Outcome::{Abort, Commit};
         check(&[(&[], None), (&[], None)], Abort);
         check(&[(&[1], None), (&[1], None)], Abort);

@@ -181,7 +181,7 @@ mod tests {
 
     /// 7.5, TR3 and TR4. Crashed sites are ignored.
     #[test]
-    fn the_rule_heeds_operational_participants_alone() {
+    fn the_rule_counts_only_operational_participants() {
         use State::{PreCommit, Wait};
         assert_eq!(rule(Wait, &[(2, Some(Wait)), (3, Some(Wait))]), Some(Rule::Abort));
         assert_eq!(rule(Wait, &[(2, None), (3, Some(Wait))]), Some(Rule::Abort));

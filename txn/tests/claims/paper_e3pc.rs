@@ -171,7 +171,7 @@ fn the_partition_that_breaks_3pc_only_delays() {
 
 /// Section 5.2: a site answers only the site it has elected last; an older coordinator finds no quorum.
 #[test]
-fn an_outdated_coordinator_moves_nobody() {
+fn an_outdated_coordinator_cannot_move_sites() {
     let mut world = world();
     moving(&mut world);
     let old: Vec<Letter<Msg>> = world.take(|letter| letter.from == c());
@@ -185,7 +185,7 @@ fn an_outdated_coordinator_moves_nobody() {
 
 /// A site that has elected another tells an outdated one, and what it has elected.
 #[test]
-fn an_outdated_attempt_is_told_so() {
+fn an_outdated_attempt_is_rejected() {
     let mut world = world();
     voted(&mut world);
     let elect = |attempt| Msg::Elect { txn: txn(1), mark: Mark::default(), attempt: Attempt(attempt) };
@@ -205,7 +205,7 @@ fn an_outdated_attempt_is_told_so() {
 
 /// Elections, moves and votes are sent only once they are durable.
 #[test]
-fn nothing_is_told_before_it_is_durable() {
+fn nothing_is_sent_before_it_is_durable() {
     let mut world = world();
     world.commit(request(txn(1), 3));
     assert!(world.wire.is_empty(), "begun is forced first");
@@ -335,7 +335,7 @@ fn a_repeated_request_is_answered_and_not_done_again() {
 
 /// A branch that the resource holds by its own memory, and that was never promised, is undone, and not begun again.
 #[test]
-fn what_was_held_and_never_promised_is_refused() {
+fn a_held_branch_without_a_vote_is_refused() {
     let mut world = world();
     world.commit(request(txn(1), 3));
     world.sync(c());

@@ -172,7 +172,7 @@ fn one_acceptor_less_changes_nothing() {
 
 /// Section 4.2: an instance without votes is free, and the leader proposes aborted for it.
 #[test]
-fn a_leader_aborts_what_is_free() {
+fn a_leader_aborts_a_free_instance() {
     let mut world = world();
     world.commit(request(txn(1), 3));
     world.sync_all();
@@ -347,7 +347,7 @@ fn a_coordinator_that_crashed_answers_the_repeated_request() {
 /// What a crash has lost is closed: an id that may have been given out, and of which no acceptor knows, is aborted; the
 /// mark passes it, and a participant that heard of it late concludes the same.
 #[test]
-fn what_a_crash_has_lost_is_closed_and_the_mark_passes_it() {
+fn ids_lost_in_a_crash_are_closed_and_the_mark_passes_them() {
     let mut world = world();
     prepared(&mut world);
     let late = world.take(|letter| letter.to.role == Role::Acceptor);
@@ -412,7 +412,7 @@ fn crashes_before_all_is_closed_leave_room_at_the_acceptors() {
 
 /// A full leader evicts an idle run to serve a new request.
 #[test]
-fn a_leader_gives_up_what_nobody_asks_about() {
+fn a_leader_evicts_idle_runs() {
     let small = |at| {
         let mut config = config(false, 3)(at);
         config.limits.transactions_max = 2;

@@ -89,7 +89,7 @@ fn cost_is_as_counted() {
 
 /// Skeen 1981, 5: no state lies next to both a commit and an abort; the coordinator commits when all have pre-committed.
 #[test]
-fn nobody_commits_while_one_waits() {
+fn no_site_commits_while_one_waits() {
     let mut world = world();
     pre_committing(&mut world);
     for n in 1..=2 {
@@ -132,7 +132,7 @@ fn one_that_pre_committed_commits_all() {
 
 /// TR1, TR2: one has heard the outcome: all get it.
 #[test]
-fn one_that_has_heard_tells_the_others() {
+fn a_participant_that_knows_the_outcome_forwards_it() {
     let mut world = world();
     pre_committing(&mut world);
     for n in 1..=3 {
@@ -176,7 +176,7 @@ fn a_backup_coordinator_that_dies_is_followed_by_the_next() {
 
 /// Section 7.5: a restarted site never leads, and learns the outcome from the others.
 #[test]
-fn who_has_crashed_asks_and_leads_nothing() {
+fn a_restarted_participant_inquires_and_never_leads() {
     let mut world = world();
     pre_committing(&mut world);
     world.crash(p(1));
@@ -236,7 +236,7 @@ fn a_commit_that_a_client_heard_survives_a_total_failure() {
 /// A silent participant counts as dead. The coordinator aborts without its vote, and commits without its
 /// acknowledgement.
 #[test]
-fn the_coordinator_goes_on_without_the_dead() {
+fn the_coordinator_continues_without_dead_participants() {
     let mut world = world();
     world.commit(request(txn(1), 3));
     world.sync_all();

@@ -302,7 +302,7 @@ fn measured() -> String {
 }
 
 #[test]
-fn the_page_says_what_is_measured() {
+fn the_page_matches_the_measurements() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/commit-table.md");
     let page = std::fs::read_to_string(path).expect("the page");
     let (begin, end) = ("<!-- measured -->\n", "<!-- end -->");

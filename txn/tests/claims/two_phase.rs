@@ -220,7 +220,7 @@ fn shortcuts_cost_less() {
 }
 
 #[test]
-fn a_no_aborts_everywhere_and_the_presumption_says_at_what_price() {
+fn a_no_vote_aborts_everywhere_at_the_cost_of_the_presumption() {
     for (presumption, messages) in [(Presumption::Nothing, 8), (Presumption::Abort, 7), (Presumption::Commit, 8)] {
         let mut world = World::new(3, with(presumption));
         world.at(3).vote = Vote::No;
@@ -281,7 +281,7 @@ fn a_lone_participant_answers_for_a_coordinator_that_forgot() {
 }
 
 #[test]
-fn participants_in_doubt_are_told_by_presumption_after_the_coordinator_comes_back() {
+fn participants_in_doubt_get_the_presumed_outcome_after_a_restart() {
     let coordinator = Address::coordinator(COORDINATOR);
     for presumption in [Presumption::Nothing, Presumption::Abort, Presumption::Commit] {
         let mut world = World::new(3, with(presumption));
@@ -303,7 +303,7 @@ fn participants_in_doubt_are_told_by_presumption_after_the_coordinator_comes_bac
 }
 
 #[test]
-fn a_decision_survives_the_coordinator_and_reaches_whoever_was_away() {
+fn a_decision_survives_a_coordinator_crash_and_reaches_absent_participants() {
     let coordinator = Address::coordinator(COORDINATOR);
     for presumption in [Presumption::Nothing, Presumption::Abort, Presumption::Commit] {
         let mut world = World::new(2, |config| {
@@ -327,7 +327,7 @@ fn a_decision_survives_the_coordinator_and_reaches_whoever_was_away() {
 }
 
 #[test]
-fn a_peer_that_has_not_voted_refuses_and_one_that_knows_tells() {
+fn a_queried_peer_refuses_if_unprepared_and_reports_a_known_outcome() {
     let coordinator = Address::coordinator(COORDINATOR);
     let mut world = World::new(2, |_| ());
     let txn = world.commit(1, [1, 2]);
@@ -381,7 +381,7 @@ fn below_the_mark_without_a_record_a_participant_says_unknown() {
 }
 
 #[test]
-fn a_read_only_vote_is_no_refusal_after_a_crash() {
+fn a_crash_does_not_turn_a_read_only_vote_into_a_refusal() {
     let me = Address::participant(NodeId(3));
     let mut world = World::new(3, |_| ());
     world.at(3).vote = Vote::ReadOnly;
@@ -548,7 +548,7 @@ fn a_last_agent_decides_and_is_asked_again_by_a_coordinator_that_crashed() {
 }
 
 #[test]
-fn limits_are_typed_errors_and_touch_nobody_else() {
+fn limits_give_typed_errors_and_do_not_affect_other_transactions() {
     let mut world = World::new(3, |config| {
         config.limits.participants_max = 2;
         config.limits.request_bytes_max = 10;

@@ -197,7 +197,7 @@ fn events(responses: &[WatchResponse]) -> Vec<String> {
 // Revisions.
 
 #[test]
-fn the_empty_store_stands_at_revision_one() {
+fn the_empty_store_is_at_revision_one() {
     let world = World::new();
     assert_eq!((world.store.revision(), world.store.compacted()), (1, -1));
     let empty = RangeResult { revision: 1, kvs: Vec::new(), count: 0, more: false };
@@ -225,7 +225,7 @@ fn events_of_a_transaction_come_in_the_order_of_its_steps() {
 }
 
 #[test]
-fn what_changes_nothing_leaves_the_revision() {
+fn an_operation_without_effect_keeps_the_revision() {
     let mut world = World::new();
     world.put("a", "1");
     assert_eq!(world.delete("x", "z"), (2, 0));
@@ -250,7 +250,7 @@ fn an_old_read_answers_with_the_current_revision() {
 // Puts.
 
 #[test]
-fn a_key_counts_its_versions_anew_after_a_deletion() {
+fn versions_restart_after_a_deletion() {
     let mut world = World::new();
     let pair = |world: &World| {
         let kv = world.store.range(&range("a", "")).unwrap().kvs.remove(0);
@@ -281,7 +281,7 @@ fn ignore_flags_keep_what_is_there_and_need_it() {
 }
 
 #[test]
-fn an_unknown_lease_is_told_before_a_missing_key_but_not_in_a_transaction() {
+fn an_unknown_lease_is_reported_before_a_missing_key_except_in_a_transaction() {
     let mut world = World::new();
     let op = PutOp { lease: 9, ignore_value: true, ..put("a", "") };
     assert_eq!(world.put_op(op.clone()), Err(PutError::LeaseNotFound));
@@ -669,7 +669,7 @@ fn a_revoke_deletes_its_keys_in_one_revision_by_key() {
 // Watches.
 
 #[test]
-fn an_empty_key_is_the_least_one_and_a_zero_end_is_no_end() {
+fn an_empty_key_is_the_lowest_and_a_zero_end_is_unbounded() {
     let mut world = World::new();
     let (least, endless, prefix) = (
         world.watch(&watch_request("", "", 0)),
@@ -712,7 +712,7 @@ fn numbers_left_to_the_stream_pass_over_taken_ones() {
 }
 
 #[test]
-fn a_watch_of_the_future_waits_and_says_nothing_before() {
+fn a_watch_of_a_future_revision_is_silent_until_then() {
     let mut world = World::new();
     world.put("a", "1");
     let stream = world.watch(&WatchCreate { progress_notify: true, ..watch_request("a", "", 5) });
@@ -773,7 +773,7 @@ fn filters_leave_out_a_kind() {
 }
 
 #[test]
-fn the_pair_as_it_was_comes_to_who_asked() {
+fn previous_pairs_go_only_to_watches_that_request_them() {
     let mut world = World::new();
     let (with, without) = (
         world.watch(&WatchCreate { prev_kv: true, ..watch_request("a", "", 0) }),
@@ -791,7 +791,7 @@ fn the_pair_as_it_was_comes_to_who_asked() {
 }
 
 #[test]
-fn a_revision_is_split_only_for_who_allowed_it() {
+fn a_revision_is_split_only_for_watches_that_allow_fragments() {
     let mut world = World::with(WatchLimits { fragment_bytes: 300, ..WatchLimits::default() });
     let (whole, split) = (
         world.watch(&watch_request("\0", "\0", 0)),
@@ -807,7 +807,7 @@ fn a_revision_is_split_only_for_who_allowed_it() {
 }
 
 #[test]
-fn progress_is_told_once_and_only_when_all_watches_are_level() {
+fn progress_is_reported_once_when_all_watches_have_caught_up() {
     let mut world = World::with(WatchLimits { catch_up_revisions: 2, ..WatchLimits::default() });
     for _ in 0..10 {
         world.put("a", "1");
@@ -845,7 +845,7 @@ fn periodic_progress_goes_to_the_quiet_watches_that_asked() {
 }
 
 #[test]
-fn a_cancelled_watch_is_told_so_and_an_unknown_one_is_passed_over() {
+fn a_cancellation_is_confirmed_and_an_unknown_watch_is_ignored() {
     let mut world = World::new();
     let stream = world.watch(&watch_request("a", "", 0));
     world.put("a", "1");

@@ -342,7 +342,7 @@ fn every_answer_equals_the_models_over_flushes_crashes_and_compactions() {
 }
 
 #[test]
-fn what_is_not_a_store_is_refused_at_opening() {
+fn an_invalid_store_is_rejected_at_open() {
     let check = |table: Table, key: &'static [u8], value: &'static [u8], expected: OpenError| {
         let disk = Arc::new(MemStore::default());
         let ops = vec![(table, Bytes::from_static(key), Some(Bytes::from_static(value)))];

@@ -129,7 +129,7 @@ fn a_member_that_shuts_down_hands_all_its_groups_over() {
 }
 
 #[test]
-fn a_restarted_member_has_its_groups_where_they_were_and_the_log_lets_go_of_them() {
+fn a_restart_keeps_all_groups_after_their_logs_are_released() {
     let mut c = ready(3, 4);
     for group in 1..4 {
         assert!((0..3).all(|n| probe(&mut c, n, group) > 0));

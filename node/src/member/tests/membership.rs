@@ -288,7 +288,7 @@ fn a_removal_that_relies_on_a_voter_is_refused_until_that_voter_is_stable() {
 }
 
 #[test]
-fn what_waits_at_a_member_that_is_removed_is_answered() {
+fn a_removed_member_answers_its_waiting_calls() {
     let mut c = Cluster::ready(3);
     let leader = c.leader().unwrap();
     let member = id_of(&c, leader);
@@ -325,7 +325,7 @@ fn an_address_changed_by_hand_stays_until_the_next_start() {
 }
 
 #[test]
-fn a_join_without_an_add_is_refused_with_what_to_do() {
+fn a_join_without_an_add_is_refused_with_advice() {
     let mut c = Cluster::ready(1);
     let join = Call::Join { name: "m9".into(), disk: NodeId(90), peer_addr: "m9:2380".into() };
     let Err(refusal) = c.call(0, join) else { panic!() };

@@ -218,7 +218,7 @@ fn an_entry_that_arrives_inside_a_snapshot_is_answered_unknown() {
 }
 
 #[test]
-fn the_quota_raises_the_alarm_and_deletes_go_on() {
+fn the_quota_raises_the_alarm_and_still_allows_deletes() {
     let limits = MemberLimits { quota_bytes: 4_000, ..MemberLimits::default() };
     let mut c = Cluster::with(3, limits, 10_000);
     c.settle();
@@ -282,7 +282,7 @@ fn put_leased(key: &str, lease: i64) -> Call {
 }
 
 #[test]
-fn a_lease_that_nobody_renews_ends_and_takes_its_keys() {
+fn an_unrenewed_lease_expires_with_its_keys() {
     let mut c = Cluster::ready(3);
     let follower = c.a_follower();
     let lease = grant(&mut c, follower, 5);
@@ -504,7 +504,7 @@ fn members_hash_alike_and_status_reports_the_leader() {
 }
 
 #[test]
-fn a_flush_that_found_no_room_goes_out_with_the_next_without_what_was_deleted() {
+fn a_refused_flush_is_merged_into_the_next_without_deleted_rows() {
     let mut c = Cluster::ready(1);
     c.hold_flushes = true;
     let big = "x".repeat(10_000);

@@ -128,7 +128,7 @@ fn a_compaction_waits_for_a_range_but_not_for_a_stream() {
 }
 
 #[test]
-fn heartbeats_go_on_during_a_large_deletion_and_nobody_sees_a_part_of_it() {
+fn a_large_deletion_is_atomic_and_does_not_block_heartbeats() {
     let lease_expiry = None;
     for call in [
         Some(Call::write(kv::Op::DeleteRange(delete_all()))),

@@ -336,7 +336,7 @@ fn two_like_unknown_writes_find_a_cause_each() {
 }
 
 #[test]
-fn an_order_no_store_can_write_is_told() {
+fn an_impossible_order_is_reported() {
     let mut gap = order(&["x", "y"]);
     gap[0].revisions.remove(0);
     assert!(matches!(check(&[], &gap, |_| true), Err(Violation::Impossible { revision: 3, .. })));
@@ -360,7 +360,7 @@ fn a_lost_write_names_itself() {
 }
 
 #[test]
-fn a_loss_is_told_before_what_follows_from_it() {
+fn a_lost_write_is_reported_before_its_consequences() {
     let seen = Kv { key: "a".into(), value: "x".into(), create_revision: 2, mod_revision: 2, version: 1, lease: 0 };
     let results = vec![ActResult::Range { kvs: vec![seen], count: 1 }];
     let reply = Reply { revision: 2, succeeded: None, results };
@@ -371,7 +371,7 @@ fn a_loss_is_told_before_what_follows_from_it() {
 }
 
 #[test]
-fn what_an_answer_shows_of_before_must_have_been_there() {
+fn previous_pairs_in_a_response_must_have_existed() {
     let with = |prev: Option<Kv>| {
         let mut second = put(1, 5, Some((6, 3)), "y");
         second.ret.as_mut().unwrap().1.results = vec![ActResult::Replaced(prev)];
@@ -400,7 +400,7 @@ fn a_lease_that_may_not_end_by_itself_did_not() {
 }
 
 #[test]
-fn a_revoke_that_found_nothing_leaves_the_revision_to_who_removed_the_key() {
+fn an_empty_revoke_does_not_claim_the_revision_of_another_deletion() {
     let mut orders = order(&["x"]);
     let Event::Put(kv) = &mut orders[0].revisions[0].events[0] else { panic!("a put") };
     kv.lease = 7;

@@ -246,7 +246,7 @@ fn the_counterexample_is_the_first_read_that_cannot_be_explained() {
 }
 
 #[test]
-fn unknown_writes_that_nobody_can_tell_apart_are_tried_once() {
+fn indistinguishable_unknown_writes_are_tried_once() {
     // It does not matter which two came before the last known write and which three after it.
     let seen = |at, value, mod_revision, version| {
         let seen = Seen { value, mod_revision: Some(mod_revision), version: Some(version) };

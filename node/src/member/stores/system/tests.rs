@@ -266,7 +266,7 @@ fn a_disk_that_came_later_replays_the_log_to_the_same_table() {
 }
 
 #[test]
-fn nobody_is_added_before_the_first_table_is_written() {
+fn no_member_is_added_before_the_first_table_is_written() {
     let mut system = System::default();
     assert_eq!(system.add(&add("d:2380", "", false), 1), Err(Refusal::Unhealthy));
     assert!(system.form(first_records(ClusterId(9), &formed())));
@@ -274,7 +274,7 @@ fn nobody_is_added_before_the_first_table_is_written() {
 }
 
 #[test]
-fn what_must_not_be_added_is_refused() {
+fn invalid_additions_are_rejected() {
     let mut system = of_three();
     assert_eq!(system.add(&add("a:2380", "", false), 1), Err(Refusal::PeerUrlExists));
     assert_eq!(system.add(&add("d:2380", "a", false), 1), Err(Refusal::MemberExists));

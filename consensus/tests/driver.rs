@@ -50,12 +50,12 @@ enum Output {
 
 /// A scripted machine that writes one entry per request.
 #[derive(Default)]
-struct Parrot {
+struct ScriptedMachine {
     seq: u64,
     deadline: Option<Nanos>,
 }
 
-impl Machine for Parrot {
+impl Machine for ScriptedMachine {
     type Request = Ask;
     type Output = Output;
 
@@ -230,7 +230,7 @@ impl Bench {
         outputs: impl OutputSink<Output>,
     ) -> Self {
         let log = MoodyLog::new(mood);
-        let handle = Driver::new(config).start(Parrot::default(), log.open(), transport, outputs).unwrap();
+        let handle = Driver::new(config).start(ScriptedMachine::default(), log.open(), transport, outputs).unwrap();
         Self { handle, said, log }
     }
 
@@ -474,12 +474,12 @@ async fn futures_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> Option<F:
 #[test]
 fn a_pushing_transport_is_refused_when_full_and_notified_of_room() {
     let (sink, go, said) = stuck_sink();
-    let driver = Driver::<Parrot>::new(DriverConfig { frames_max: 2, ..DriverConfig::default() });
+    let driver = Driver::<ScriptedMachine>::new(DriverConfig { frames_max: 2, ..DriverConfig::default() });
     let events = driver.event_sink();
     let (room, has_room) = mpsc::channel();
     let room = Mutex::new(room);
     driver.on_room(move || room.lock().unwrap().send(()).unwrap_or_default());
-    let handle = driver.start(Parrot::default(), MemLog::new().open(), transport(), sink).unwrap();
+    let handle = driver.start(ScriptedMachine::default(), MemLog::new().open(), transport(), sink).unwrap();
     handle.request(Ask::Say(0)).unwrap();
     assert_eq!(said.recv_timeout(PATIENCE).unwrap(), Output::Echo(0));
     let mut three = (0..3).map(frame).collect::<Vec<_>>();
@@ -531,7 +531,7 @@ async fn frames_cross_from_one_driver_to_another() {
         let outputs = move |output| drop(tell.send(output));
         let config = DriverConfig::default();
         let log = MemLog::new().open();
-        handles.push(Driver::spawn(Parrot::default(), log, Arc::clone(end), outputs, config).unwrap());
+        handles.push(Driver::spawn(ScriptedMachine::default(), log, Arc::clone(end), outputs, config).unwrap());
         heard.push(said);
     }
     handles[0].request(Ask::Send { to: NodeId(2), text: "hello" }).unwrap();
@@ -559,7 +559,7 @@ fn start_task(
     driver.on_room(move || room.upgrade().iter().for_each(|end| end.resume()));
     let runtime = tokio::runtime::Handle::current();
     let transport = Arc::clone(end) as Arc<dyn Transport>;
-    (driver.start_on(&runtime, Parrot::default(), log, transport, outputs).unwrap(), said)
+    (driver.start_on(&runtime, ScriptedMachine::default(), log, transport, outputs).unwrap(), said)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -99,50 +99,54 @@ pub fn check_disk_contract(make: Make<'_, Arc<dyn Disk>>) -> Result<(), Violatio
         matches!(disk.open("a", OpenMode::Write), Err(DiskError::NotFound { .. })),
         "write of an absent file",
     )?;
-    let file = told(rule, disk.open("a", OpenMode::CreateNew))?;
+    let file = or_violation(rule, disk.open("a", OpenMode::CreateNew))?;
     expect(rule, matches!(disk.open("a", OpenMode::CreateNew), Err(DiskError::Exists { .. })), "create new twice")?;
-    told(rule, disk.open("a", OpenMode::Create))?;
+    or_violation(rule, disk.open("a", OpenMode::Create))?;
 
     let rule = "writes are read back, gaps read as zero";
-    told(rule, file.write_at(10, b"ten"))?;
-    told(rule, file.write_vectored_at(20, &[b"twenty", b"", b" one"]))?;
+    or_violation(rule, file.write_at(10, b"ten"))?;
+    or_violation(rule, file.write_vectored_at(20, &[b"twenty", b"", b" one"]))?;
     let mut buf = [9; 40];
-    let got = told(rule, file.read_at(0, &mut buf))?;
+    let got = or_violation(rule, file.read_at(0, &mut buf))?;
     let mut wanted = [0; 30];
     wanted.get_mut(10..13).unwrap_or_default().copy_from_slice(b"ten");
     wanted.get_mut(20..30).unwrap_or_default().copy_from_slice(b"twenty one");
     expect(rule, buf.get(..got) == Some(wanted.as_slice()), format!("{:?}", buf.get(..got)))?;
-    expect(rule, told(rule, file.read_at(99, &mut buf))? == 0, "a read behind the end returns bytes")?;
+    expect(rule, or_violation(rule, file.read_at(99, &mut buf))? == 0, "a read behind the end returns bytes")?;
 
     let rule = "lengths";
-    told(rule, file.set_len(12))?;
-    told(rule, file.set_len(20))?;
-    let got = told(rule, file.read_at(10, &mut buf))?;
+    or_violation(rule, file.set_len(12))?;
+    or_violation(rule, file.set_len(20))?;
+    let got = or_violation(rule, file.read_at(10, &mut buf))?;
     expect(rule, buf.get(..got) == Some(b"te\0\0\0\0\0\0\0\0".as_slice()), "cut bytes came back")?;
-    told(rule, file.allocate(5000))?;
-    expect(rule, told(rule, file.len())? == 5000, "allocate grows the file")?;
-    told(rule, file.allocate(100))?;
-    expect(rule, told(rule, file.len())? == 5000, "allocate does not shrink it")?;
+    or_violation(rule, file.allocate(5000))?;
+    expect(rule, or_violation(rule, file.len())? == 5000, "allocate grows the file")?;
+    or_violation(rule, file.allocate(100))?;
+    expect(rule, or_violation(rule, file.len())? == 5000, "allocate does not shrink it")?;
 
     let rule = "names";
-    told(rule, disk.create_dir_all("d/e"))?;
-    told(rule, disk.open("d/e/f", OpenMode::Create))?;
-    told(rule, disk.open("d/b", OpenMode::Create))?;
-    expect(rule, told(rule, disk.list("d"))? == ["b", "e"], "list is sorted, files and directories")?;
-    expect(rule, told(rule, disk.list("nowhere"))?.is_empty(), "an absent directory is empty")?;
-    told(rule, disk.rename("a", "d/b"))?;
-    expect(rule, told(rule, told(rule, disk.open("d/b", OpenMode::Read))?.len())? == 5000, "rename replaces")?;
-    expect(rule, told(rule, file.len())? == 5000, "an open file outlives its rename")?;
+    or_violation(rule, disk.create_dir_all("d/e"))?;
+    or_violation(rule, disk.open("d/e/f", OpenMode::Create))?;
+    or_violation(rule, disk.open("d/b", OpenMode::Create))?;
+    expect(rule, or_violation(rule, disk.list("d"))? == ["b", "e"], "list is sorted, files and directories")?;
+    expect(rule, or_violation(rule, disk.list("nowhere"))?.is_empty(), "an absent directory is empty")?;
+    or_violation(rule, disk.rename("a", "d/b"))?;
+    expect(
+        rule,
+        or_violation(rule, or_violation(rule, disk.open("d/b", OpenMode::Read))?.len())? == 5000,
+        "rename replaces",
+    )?;
+    expect(rule, or_violation(rule, file.len())? == 5000, "an open file outlives its rename")?;
     expect(rule, matches!(disk.rename("a", "z"), Err(DiskError::NotFound { .. })), "rename of an absent file")?;
-    told(rule, disk.remove("d/b"))?;
-    told(rule, file.read_at(0, &mut buf))?;
+    or_violation(rule, disk.remove("d/b"))?;
+    or_violation(rule, file.read_at(0, &mut buf))?;
     expect(rule, matches!(disk.remove("d/b"), Err(DiskError::NotFound { .. })), "remove of an absent file")?;
-    told(rule, disk.rename("d", "moved"))?;
-    expect(rule, told(rule, disk.list("moved/e"))? == ["f"], "a directory moves with all below")?;
-    told(rule, disk.remove_dir_all("moved"))?;
-    told(rule, disk.remove_dir_all("moved"))?;
-    expect(rule, told(rule, disk.list("moved"))?.is_empty(), "remove_dir_all leaves something")?;
-    told(rule, disk.sync_dir(""))
+    or_violation(rule, disk.rename("d", "moved"))?;
+    expect(rule, or_violation(rule, disk.list("moved/e"))? == ["f"], "a directory moves with all below")?;
+    or_violation(rule, disk.remove_dir_all("moved"))?;
+    or_violation(rule, disk.remove_dir_all("moved"))?;
+    expect(rule, or_violation(rule, disk.list("moved"))?.is_empty(), "remove_dir_all leaves something")?;
+    or_violation(rule, disk.sync_dir(""))
 }
 
 /// Checks, for `seeds` rounds, that synced bytes and names survive a power loss, and that an unsynced rename leaves one
@@ -155,32 +159,32 @@ pub fn disk_survives_power_loss(make: Make<'_, Box<dyn PowerLoss>>, seeds: u64) 
         let mut power = make()?;
         let rule = "synced bytes under synced names survive";
         let disk = power.disk()?;
-        told(rule, disk.create_dir_all("d"))?;
-        told(rule, disk.sync_dir(""))?;
-        let file = told(rule, disk.open("d/a", OpenMode::CreateNew))?;
+        or_violation(rule, disk.create_dir_all("d"))?;
+        or_violation(rule, disk.sync_dir(""))?;
+        let file = or_violation(rule, disk.open("d/a", OpenMode::CreateNew))?;
         let mut draw = Draw(seed);
         let kept: Vec<u8> = (0..draw.below(20_000) + 1).map(|_| draw.next() as u8).collect();
-        told(rule, file.write_at(0, &kept))?;
-        told(rule, file.sync())?;
-        told(rule, disk.sync_dir("d"))?;
+        or_violation(rule, file.write_at(0, &kept))?;
+        or_violation(rule, file.sync())?;
+        or_violation(rule, disk.sync_dir("d"))?;
         // The remaining writes are unsynced. They follow the synced bytes, which must not change.
-        told(rule, file.write_at(kept.len() as u64, &[7; 3000]))?;
-        told(rule, disk.open("d/new", OpenMode::Create).map(drop))?;
-        told(rule, disk.rename("d/a", "d/b"))?;
+        or_violation(rule, file.write_at(kept.len() as u64, &[7; 3000]))?;
+        or_violation(rule, disk.open("d/new", OpenMode::Create).map(drop))?;
+        or_violation(rule, disk.rename("d/a", "d/b"))?;
         drop((file, disk));
         power.cut(seed);
 
         let disk = power.disk()?;
-        let names = told(rule, disk.list("d"))?;
+        let names = or_violation(rule, disk.list("d"))?;
         let rule = "a rename is all or nothing";
         let found: Vec<&String> = names.iter().filter(|name| *name == "a" || *name == "b").collect();
         let [name] = found.as_slice() else {
             return Err(Violation::new(rule, format!("seed {seed}: {names:?}")));
         };
         let rule = "synced bytes under synced names survive";
-        let file = told(rule, disk.open(&format!("d/{name}"), OpenMode::Write))?;
+        let file = or_violation(rule, disk.open(&format!("d/{name}"), OpenMode::Write))?;
         let mut back = vec![0; kept.len()];
-        let got = told(rule, file.read_at(0, &mut back))?;
+        let got = or_violation(rule, file.read_at(0, &mut back))?;
         expect(rule, got == kept.len() && back == kept, format!("seed {seed}: {got} bytes read back, or others"))?;
     }
     Ok(())
@@ -199,7 +203,7 @@ pub fn log_survives_power_loss(make: Make<'_, Box<dyn PowerLoss>>, seeds: u64) -
         let mut draw = Draw(seed);
         let (mut written, mut durable, mut base) = (0u64, 0u64, 0u64);
         for _ in 0..4 {
-            let (mut wal, recovered) = told(rule, Wal::open(power.disk()?, "wal", config()))?;
+            let (mut wal, recovered) = or_violation(rule, Wal::open(power.disk()?, "wal", config()))?;
             let stream = recovered.streams.get(&StreamId(1));
             let last = stream.map_or(0, |s| s.last.index.0);
             let seen = format!("seed {seed}: durable {durable}, written {written}, recovered {last}");
@@ -207,7 +211,8 @@ pub fn log_survives_power_loss(make: Make<'_, Box<dyn PowerLoss>>, seeds: u64) -
             expect("power loss is not reported as damage", !recovered.is_faulty(), &seen)?;
             base = base.max(stream.map_or(0, |s| s.base.index.0));
             if last > base {
-                let found = told(rule, wal.reader().read(StreamId(1), Index(base + 1)..=Index(last), usize::MAX))?;
+                let found =
+                    or_violation(rule, wal.reader().read(StreamId(1), Index(base + 1)..=Index(last), usize::MAX))?;
                 let same = found.iter().zip(base + 1..).all(|(entry, i)| *entry == sample(i));
                 expect(rule, same && found.len() as u64 == last - base, &seen)?;
             }
@@ -222,10 +227,10 @@ pub fn log_survives_power_loss(make: Make<'_, Box<dyn PowerLoss>>, seeds: u64) -
                     entries,
                     ..StreamBatch::default()
                 };
-                told(rule, wal.append(&[batch]))?;
+                or_violation(rule, wal.append(&[batch]))?;
                 written += n;
                 if draw.below(3) == 0 {
-                    told(rule, wal.sync())?;
+                    or_violation(rule, wal.sync())?;
                     durable = written;
                 }
                 if draw.below(8) == 0 {
@@ -249,18 +254,24 @@ pub fn check_store_contract(make: Make<'_, Box<dyn OrderedStore>>) -> Result<(),
     let rule = "a batch is applied in order, tables are apart";
     let key = |k: &'static str| Bytes::from_static(k.as_bytes());
     let put = |t, k, v| (t, key(k), Some(key(v)));
-    told(rule, store.commit(StoreBatch { ops: vec![put(t1, "b", "2"), put(t1, "a", "1"), put(t1, "b", "3")] }))?;
-    told(rule, store.commit(StoreBatch { ops: vec![put(t1, "c", ""), put(t2, "b", "other"), put(t1, "d", "4")] }))?;
-    let get = |t, k: &str| told(rule, store.get(t, k.as_bytes()));
+    or_violation(
+        rule,
+        store.commit(StoreBatch { ops: vec![put(t1, "b", "2"), put(t1, "a", "1"), put(t1, "b", "3")] }),
+    )?;
+    or_violation(
+        rule,
+        store.commit(StoreBatch { ops: vec![put(t1, "c", ""), put(t2, "b", "other"), put(t1, "d", "4")] }),
+    )?;
+    let get = |t, k: &str| or_violation(rule, store.get(t, k.as_bytes()));
     expect(rule, get(t1, "b")? == Some(key("3")), "the later of two puts wins")?;
     expect(rule, get(t2, "b")? == Some(key("other")), "another table")?;
     expect(rule, get(t1, "c")? == Some(Bytes::new()), "an empty value is a value")?;
     expect(rule, get(t1, "x")?.is_none() && get(Table(200), "b")?.is_none(), "absent keys and tables")?;
 
     let rule = "a view does not change while it is held";
-    let view = told(rule, store.view())?;
-    told(rule, store.commit(StoreBatch { ops: vec![(t1, key("a"), None), put(t1, "b", "5")] }))?;
-    let old = (told(rule, view.get(t1, b"a"))?, told(rule, view.get(t1, b"b"))?);
+    let view = or_violation(rule, store.view())?;
+    or_violation(rule, store.commit(StoreBatch { ops: vec![(t1, key("a"), None), put(t1, "b", "5")] }))?;
+    let old = (or_violation(rule, view.get(t1, b"a"))?, or_violation(rule, view.get(t1, b"b"))?);
     expect(rule, old == (Some(key("1")), Some(key("3"))), format!("{old:?}"))?;
     drop(view);
     expect(rule, get(t1, "a")?.is_none() && get(t1, "b")? == Some(key("5")), "a new view sees the commit")?;
@@ -268,12 +279,12 @@ pub fn check_store_contract(make: Make<'_, Box<dyn OrderedStore>>) -> Result<(),
     let rule = "scans are ordered, bounded and stop when told";
     let scan = |low: Bound<&[u8]>, high: Bound<&[u8]>, reverse: bool, limit: usize| {
         let mut seen = String::new();
-        let view = told(rule, store.view())?;
+        let view = or_violation(rule, store.view())?;
         let visit = &mut |k: &[u8], _: &[u8]| {
             seen.push_str(&String::from_utf8_lossy(k));
             seen.len() < limit
         };
-        told(rule, view.scan(t1, (low, high), reverse, visit))?;
+        or_violation(rule, view.scan(t1, (low, high), reverse, visit))?;
         Ok(seen)
     };
     use Bound::{Excluded, Included, Unbounded};
@@ -311,12 +322,12 @@ pub fn store_survives_power_loss(
         for _ in 0..3 {
             let store = open(power.disk()?)?;
             let mut seen = Vec::new();
-            let view = told(rule, store.view())?;
+            let view = or_violation(rule, store.view())?;
             let visit = &mut |_: &[u8], value: &[u8]| {
                 seen.push(value.to_vec());
                 true
             };
-            told(rule, view.scan(Table(1), (Bound::Unbounded, Bound::Unbounded), false, visit))?;
+            or_violation(rule, view.scan(Table(1), (Bound::Unbounded, Bound::Unbounded), false, visit))?;
             let wanted = committed.to_le_bytes();
             let whole = seen.iter().all(|value| *value == wanted) && (committed == 0 || seen.len() == KEYS as usize);
             expect(rule, whole, format!("seed {seed}: batch {committed}, found {seen:?}"))?;
@@ -324,7 +335,7 @@ pub fn store_survives_power_loss(
             for _ in 0..draw.below(6) {
                 let value = Bytes::copy_from_slice(&(committed + 1).to_le_bytes());
                 let ops = (0..KEYS).map(|k| (Table(1), Bytes::copy_from_slice(&[k]), Some(value.clone()))).collect();
-                told(rule, store.commit(StoreBatch { ops }))?;
+                or_violation(rule, store.commit(StoreBatch { ops }))?;
                 committed += 1;
             }
             drop(store);
@@ -348,7 +359,7 @@ fn expect(rule: &'static str, held: bool, detail: impl fmt::Display) -> Result<(
     if held { Ok(()) } else { Err(Violation::new(rule, detail)) }
 }
 
-fn told<T, E: fmt::Display>(rule: &'static str, result: Result<T, E>) -> Result<T, Violation> {
+fn or_violation<T, E: fmt::Display>(rule: &'static str, result: Result<T, E>) -> Result<T, Violation> {
     result.map_err(|error| Violation::new(rule, error))
 }
 

@@ -199,7 +199,7 @@ async fn a_participant_on_disk_comes_back_with_everything_it_promised() {
 
 /// What a resource does wrong.
 #[derive(Default)]
-struct Awkward {
+struct FaultyResource {
     panics: AtomicBool,
     hangs: AtomicBool,
     /// How often it was asked to prepare.
@@ -216,7 +216,7 @@ struct Awkward {
 }
 
 #[async_trait]
-impl Resource for Awkward {
+impl Resource for FaultyResource {
     async fn prepare(&self, _: TxnId, body: Bytes) -> Result<Promise, ResourceError> {
         self.asked.fetch_add(1, Ordering::SeqCst);
         assert!(!self.panics.load(Ordering::SeqCst), "the resource panics");
@@ -260,17 +260,17 @@ impl Resource for Awkward {
 #[tokio::test]
 async fn a_resource_that_errs_hangs_or_panics_aborts_its_own_transaction_and_no_other() {
     let cluster = Cluster::new();
-    let (awkward, bank) = (Arc::new(Awkward::default()), kv());
-    let _one = cluster.start(NodeId(1), MemLog::new(), Some(awkward.clone())).await;
+    let (faulty, bank) = (Arc::new(FaultyResource::default()), kv());
+    let _one = cluster.start(NodeId(1), MemLog::new(), Some(faulty.clone())).await;
     let _two = cluster.start(NodeId(2), MemLog::new(), Some(bank.clone())).await;
     let coordinator = cluster.start(COORDINATOR, MemLog::new(), None).await;
     let both = |body: &'static str, key| vec![Branch { node: NodeId(1), body: body.into() }, put(2, key)];
 
     assert_eq!(coordinator.commit(coordinator.begin(), both("fail", "a")).await, Ok(Outcome::Abort));
-    awkward.panics.store(true, Ordering::SeqCst);
+    faulty.panics.store(true, Ordering::SeqCst);
     assert_eq!(coordinator.commit(coordinator.begin(), both("", "b")).await, Ok(Outcome::Abort));
-    awkward.panics.store(false, Ordering::SeqCst);
-    let hangs = Arc::new(Awkward { hangs: AtomicBool::new(true), ..Awkward::default() });
+    faulty.panics.store(false, Ordering::SeqCst);
+    let hangs = Arc::new(FaultyResource { hangs: AtomicBool::new(true), ..FaultyResource::default() });
     let _impatient = cluster.start(IMPATIENT, MemLog::new(), Some(hangs.clone())).await;
     let impatient = |key| vec![Branch { node: IMPATIENT, body: Bytes::new() }, put(2, key)];
     let hanging = coordinator.commit(coordinator.begin(), impatient("c"));
@@ -294,9 +294,9 @@ async fn a_resource_that_errs_hangs_or_panics_aborts_its_own_transaction_and_no_
 /// If a resource cannot flush, its redo data stays in the log and the flush is retried. Transactions continue.
 async fn one_that_cannot_flush_goes_on<P: Protocol<Msg: Send> + Send + 'static>() {
     let cluster = Cluster::new();
-    let awkward = Arc::new(Awkward::default());
-    awkward.fails_to_flush.store(true, Ordering::SeqCst);
-    let _one = cluster.try_start::<P>(NodeId(1), MemLog::new(), Some(awkward.clone())).await.unwrap();
+    let faulty = Arc::new(FaultyResource::default());
+    faulty.fails_to_flush.store(true, Ordering::SeqCst);
+    let _one = cluster.try_start::<P>(NodeId(1), MemLog::new(), Some(faulty.clone())).await.unwrap();
     let _two = cluster.try_start::<P>(NodeId(2), MemLog::new(), Some(kv())).await.unwrap();
     let coordinator = cluster.try_start::<P>(COORDINATOR, MemLog::new(), None).await.unwrap();
     for _ in 0..100 {
@@ -305,7 +305,7 @@ async fn one_that_cannot_flush_goes_on<P: Protocol<Msg: Send> + Send + 'static>(
         // The other may still hold the key.
         assert!(outcome.is_ok(), "{}: {outcome:?}", P::NAME);
     }
-    let flushes = awkward.flushes.load(Ordering::SeqCst);
+    let flushes = faulty.flushes.load(Ordering::SeqCst);
     assert!((1..100).contains(&flushes), "{}: asked {flushes} times", P::NAME);
 }
 
@@ -555,25 +555,25 @@ async fn different_work_under_a_used_id_fails_only_its_own_client() {
 #[tokio::test]
 async fn calls_that_hang_are_bounded_and_new_work_is_refused_until_one_comes_back() {
     let cluster = Cluster::new();
-    let awkward = Arc::new(Awkward::default());
+    let faulty = Arc::new(FaultyResource::default());
     let mut config = config(IMPATIENT, Role::Participant, &cluster.events);
     let mut machine = (*config.machine).clone();
     machine.limits.transactions_max = 2;
     config.machine = Arc::new(machine);
     let transport = Arc::new(cluster.network.join(IMPATIENT).unwrap());
     let log = Box::new(MemLog::new());
-    let _one = driver::spawn::<TwoPhase>(config, log, Some(awkward.clone()), transport).await.unwrap();
+    let _one = driver::spawn::<TwoPhase>(config, log, Some(faulty.clone()), transport).await.unwrap();
     let coordinator = cluster.start(COORDINATOR, MemLog::new(), None).await;
     let work = || vec![Branch { node: IMPATIENT, body: Bytes::new() }];
-    awkward.hangs.store(true, Ordering::SeqCst);
+    faulty.hangs.store(true, Ordering::SeqCst);
     for _ in 0..2 {
         assert_eq!(coordinator.commit(coordinator.begin(), work()).await, Ok(Outcome::Abort));
     }
     // It would work again, but two calls have not come back.
-    awkward.hangs.store(false, Ordering::SeqCst);
+    faulty.hangs.store(false, Ordering::SeqCst);
     assert_eq!(coordinator.commit(coordinator.begin(), work()).await, Ok(Outcome::Abort));
-    awkward.release.notify_waiters();
-    while awkward.aborted.load(Ordering::SeqCst) < 2 {
+    faulty.release.notify_waiters();
+    while faulty.aborted.load(Ordering::SeqCst) < 2 {
         tokio::task::yield_now().await;
     }
     // Sooner or later it answers in time.
@@ -583,30 +583,30 @@ async fn calls_that_hang_are_bounded_and_new_work_is_refused_until_one_comes_bac
 #[tokio::test]
 async fn a_branch_the_resource_lost_counts_as_aborted_by_hand_and_one_it_cannot_take_up_stops_the_start() {
     let cluster = Cluster::new();
-    let (awkward, bank, log) = (Arc::new(Awkward::default()), kv(), MemLog::new());
-    let one = cluster.start(NodeId(1), log.clone(), Some(awkward.clone())).await;
+    let (faulty, bank, log) = (Arc::new(FaultyResource::default()), kv(), MemLog::new());
+    let one = cluster.start(NodeId(1), log.clone(), Some(faulty.clone())).await;
     let _two = cluster.start(NodeId(2), MemLog::new(), Some(bank.clone())).await;
     let coordinator = cluster.start(COORDINATOR, MemLog::new(), None).await;
     let txn = coordinator.begin();
     let (client, branches) = (coordinator.clone(), vec![Branch { node: NodeId(1), body: Bytes::new() }, put(2, "k")]);
-    awkward.hangs.store(true, Ordering::SeqCst);
+    faulty.hangs.store(true, Ordering::SeqCst);
     let asked = tokio::spawn(async move { client.commit(txn, branches).await });
-    while awkward.asked.load(Ordering::SeqCst) == 0 {
+    while faulty.asked.load(Ordering::SeqCst) == 0 {
         tokio::task::yield_now().await;
     }
     // It is about to promise, and hears no more.
     cluster.network.cut_one_way(COORDINATOR, NodeId(1));
     cluster.network.cut_one_way(NodeId(2), NodeId(1));
-    awkward.release.notify_one();
+    faulty.release.notify_one();
     assert_eq!(asked.await.unwrap(), Ok(Outcome::Commit));
-    assert_eq!(awkward.committed.load(Ordering::SeqCst), 0);
+    assert_eq!(faulty.committed.load(Ordering::SeqCst), 0);
     one.stop().await;
-    *awkward.recovers.lock().unwrap() = Some(ResourceError::Failed { why: "not up yet".into() });
-    let refused = cluster.try_start::<TwoPhase>(NodeId(1), log.clone(), Some(awkward.clone())).await.unwrap_err();
+    *faulty.recovers.lock().unwrap() = Some(ResourceError::Failed { why: "not up yet".into() });
+    let refused = cluster.try_start::<TwoPhase>(NodeId(1), log.clone(), Some(faulty.clone())).await.unwrap_err();
     assert!(matches!(refused, StartError::Resource { txn: of, .. } if of == txn), "{refused}");
     assert_eq!(refused.advice(), Advice::Wait);
-    *awkward.recovers.lock().unwrap() = Some(ResourceError::Refused { why: "never heard of it".into() });
-    let one = cluster.start(NodeId(1), log, Some(awkward)).await;
+    *faulty.recovers.lock().unwrap() = Some(ResourceError::Refused { why: "never heard of it".into() });
+    let one = cluster.start(NodeId(1), log, Some(faulty)).await;
     for node in [COORDINATOR, NodeId(2)] {
         cluster.network.heal(node, NodeId(1));
     }

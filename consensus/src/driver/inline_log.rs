@@ -50,7 +50,7 @@ impl LogSide {
 pub(crate) enum Written {
     Done,
     /// The driver was aborted. Nothing was written or may be reported.
-    CalledOff,
+    Aborted,
     /// It failed, and so does everything after it.
     Failed,
 }
@@ -73,7 +73,7 @@ impl InlineLog {
     pub(crate) fn write(&mut self, batches: &mut [StreamBatch], releases: &mut Vec<(StreamId, Index)>) -> Written {
         if self.aborted.load(Ordering::Acquire) {
             releases.clear();
-            return Written::CalledOff;
+            return Written::Aborted;
         }
         match self.try_write(batches, releases) {
             Ok(()) => Written::Done,

@@ -179,7 +179,7 @@ impl<M: Machine> Runner<M> {
 
     /// Executes everything but the writes, in order.
     fn execute(&mut self, buffers: &mut Buffers<M>, failed: bool) {
-        let mut told = false;
+        let mut notified = false;
         for effect in buffers.effects.drain(..) {
             match effect {
                 MachineEffect::Persist(_) | MachineEffect::Release { .. } => {}
@@ -196,11 +196,11 @@ impl<M: Machine> Runner<M> {
                 }
                 MachineEffect::Output(output) => {
                     self.outputs.output(output);
-                    told = true;
+                    notified = true;
                 }
             }
         }
-        if told {
+        if notified {
             self.outputs.turn_end();
         }
     }

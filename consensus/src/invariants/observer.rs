@@ -50,7 +50,7 @@ pub struct Ledger {
 struct Seen {
     state: State,
     /// The highest epoch in which it sent a message.
-    spoken: Epoch,
+    epoch_sent_max: Epoch,
 }
 
 impl Ledger {
@@ -132,7 +132,7 @@ impl<S: Subject> Observer<S> {
         let durable = image.state.as_ref().map_or(Epoch::ZERO, S::durable_epoch);
         assert!(epoch <= durable, "G4: {from} sends {epoch:?}, but its disk has {durable:?}");
         let seen = self.ledger.seen.entry(from).or_default();
-        seen.spoken = seen.spoken.max(epoch);
+        seen.epoch_sent_max = seen.epoch_sent_max.max(epoch);
         // A later leader may have changed the log since.
         if let Some(index) = holds.filter(|_| durable == epoch) {
             let held = image.last().index.max(image.applied.index);
@@ -236,7 +236,7 @@ impl<S: Subject> Observer<S> {
     pub fn restarted(&mut self, node: NodeId, replica: &S) {
         let seen = self.ledger.seen.entry(node).or_default();
         let state = replica.state();
-        assert!(state.epoch >= seen.spoken, "G6: {node} forgot {:?}, in which it spoke", seen.spoken);
+        assert!(state.epoch >= seen.epoch_sent_max, "G6: {node} forgot {:?}, in which it spoke", seen.epoch_sent_max);
         seen.state = state;
     }
 
@@ -286,7 +286,7 @@ impl<S: Subject> Observer<S> {
             hash.node(*leader);
         }
         // Ordered by the renamed nodes.
-        hash.by_node(seen, |hash, seen| hash.number(seen.spoken.0));
+        hash.by_node(seen, |hash, seen| hash.number(seen.epoch_sent_max.0));
         own.hash_into(hash);
     }
 

@@ -39,7 +39,7 @@ use crate::{EntryKind, Role, SnapshotMark};
 pub struct PaxosModel {
     servers: BTreeMap<NodeId, Server>,
     /// The candidate of each ballot.
-    stood: BTreeMap<Epoch, NodeId>,
+    candidates: BTreeMap<Epoch, NodeId>,
     /// The logs that disks held while they had promised a ballot and not accepted it.
     promises: BTreeMap<Epoch, Vec<(NodeId, Promise)>>,
     history: BTreeMap<Epoch, History>,
@@ -161,12 +161,12 @@ impl PaxosModel {
         let promised = replica.state().promised;
         let stop_sign = self.stop_sign_of(replica);
         if role != Role::Candidate {
-            let known = self.stood.contains_key(&promised)
+            let known = self.candidates.contains_key(&promised)
                 || stop_sign.map(ground_after) == Some(promised)
                 || promised == fence(promised);
             return if known { Ok(()) } else { Err(format!("Promise: no candidate used {promised:?}")) };
         }
-        let first = *self.stood.entry(promised).or_insert(node);
+        let first = *self.candidates.entry(promised).or_insert(node);
         if first != node {
             return Err(format!("Prepare: {first} already used {promised:?}"));
         }
@@ -217,8 +217,8 @@ impl PaxosModel {
         if before.role == Role::Leader && before.promised == after.promised {
             return Err("Propose: a leader only appends".to_owned());
         }
-        let stands = before.role == Role::Candidate && before.promised == after.promised;
-        let promised = self.promises.get(&after.promised).filter(|_| stands).into_iter().flatten();
+        let campaigns = before.role == Role::Candidate && before.promised == after.promised;
+        let promised = self.promises.get(&after.promised).filter(|_| campaigns).into_iter().flatten();
         let pulled = promised.filter_map(|(_, promise)| self.log_of(promise.last).ok());
         let led = self.history.get(&after.promised).map(|history| history.log.as_slice());
         if pulled.chain(led).chain([self.decided.as_slice()]).any(|log| begins_with(log, end)) {
@@ -230,7 +230,7 @@ impl PaxosModel {
     /// With a log that ends at `end`, which must be the best of a quorum.
     fn become_leader(&mut self, node: NodeId, replica: &Paxos, before: &Server, end: Position) -> Result<(), String> {
         let ballot = replica.state().promised;
-        if before.role != Role::Candidate || before.promised != ballot || self.stood.get(&ballot) != Some(&node) {
+        if before.role != Role::Candidate || before.promised != ballot || self.candidates.get(&ballot) != Some(&node) {
             return Err(format!("BecomeLeader: it did not campaign with {ballot:?}"));
         }
         let promises = self.promises.get(&ballot).map(Vec::as_slice).unwrap_or_default();

@@ -172,21 +172,21 @@ impl Watch<Zab> for ZabWatch {
                 );
             }
             ZabMsg::Trunc { sync, to: place, epoch, .. } => {
-                self.speaks(from, *epoch);
+                self.check_leader_message(from, *epoch);
                 self.lines.insert((from, to), (*sync, Some(*place)));
                 cuts_nothing_committed(to, *epoch, *place, ledger, cluster);
             }
             ZabMsg::Diff { epoch, sync, prev, entries } | ZabMsg::Inform { epoch, sync, prev, entries } => {
-                self.speaks(from, *epoch);
+                self.check_leader_message(from, *epoch);
                 self.continues(from, to, *sync, *prev, end_of(*prev, entries));
             }
             ZabMsg::NewLeader { epoch, sync, last, .. } => {
-                self.speaks(from, *epoch);
+                self.check_leader_message(from, *epoch);
                 self.continues(from, to, *sync, *last, *last);
                 holds_committed(from, *epoch, ledger, cluster);
             }
             ZabMsg::Propose { epoch, sync, prev, commit, entries } => {
-                self.speaks(from, *epoch);
+                self.check_leader_message(from, *epoch);
                 let last = end_of(*prev, entries);
                 self.continues(from, to, *sync, *prev, last);
                 assert!(*commit <= last.index, "Z7: {from} commits {commit:?} at {to} before it proposed it");
@@ -200,7 +200,7 @@ impl Watch<Zab> for ZabWatch {
                 }
             }
             ZabMsg::Commit { epoch, sync, commit } | ZabMsg::UpToDate { epoch, sync, commit } => {
-                self.speaks(from, *epoch);
+                self.check_leader_message(from, *epoch);
                 let said = self.lines.get(&(from, to)).filter(|(of, _)| of == sync).and_then(|(_, last)| *last);
                 let said = said.map(|last| last.index);
                 assert!(said >= Some(*commit), "Z7: {from} commits {commit:?} at {to} before it proposed it");
@@ -273,7 +273,7 @@ impl Watch<Zab> for ZabWatch {
 
 impl ZabWatch {
     /// Z1: only the elected leader of `epoch` sends leader messages.
-    fn speaks(&mut self, node: NodeId, epoch: Epoch) {
+    fn check_leader_message(&mut self, node: NodeId, epoch: Epoch) {
         let first = *self.elected.entry(epoch).or_insert(node);
         assert_eq!(first, node, "Z1: two leaders in {epoch:?}");
     }

@@ -67,7 +67,7 @@ impl Model {
             && promised == node
             && accepted == current
         {
-            self.epochs.entry(current).or_insert_with(|| born(node, replica, batch));
+            self.epochs.entry(current).or_insert_with(|| initial_history(node, replica, batch));
         }
         for entry in &batch.entries {
             let Position { epoch, index } = entry.position;
@@ -137,7 +137,7 @@ impl Model {
 }
 
 /// I_e, as its leader has it before this write's own proposals.
-fn born(node: NodeId, replica: &Zab, batch: &StreamBatch) -> History {
+fn initial_history(node: NodeId, replica: &Zab, batch: &StreamBatch) -> History {
     let state = replica.state();
     let own = batch.entries.iter().find(|entry| entry.position.epoch == state.current).map(|e| e.position.index.prev());
     let initial = own.unwrap_or(state.last.index);

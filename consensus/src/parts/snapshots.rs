@@ -299,7 +299,7 @@ impl Receiver {
     ) {
         assert!(!self.is_installing(), "only one snapshot can be installed at a time");
         let (empty, position) = (meta.bytes == 0, meta.mark.position);
-        self.drop_half(out);
+        self.drop_partial(out);
         self.0 = Some(Incoming { meta, asked: 0, kept: 0, begun: false, installing: false });
         if empty {
             self.write(Bytes::new(), out);
@@ -360,7 +360,7 @@ impl Receiver {
     }
 
     /// Drops a partial snapshot.
-    pub(crate) fn drop_half<M>(&mut self, out: &mut Effects<M>) {
+    pub(crate) fn drop_partial<M>(&mut self, out: &mut Effects<M>) {
         self.drop_upto(Index(u64::MAX), out);
     }
 

@@ -17,14 +17,14 @@ struct Asked {
     id: AdminId,
     target: NodeId,
     deadline: Nanos,
-    told: bool,
+    notified: bool,
 }
 
 impl Transfer {
     /// Begins a transfer. None may be in progress.
     pub(crate) fn begin(&mut self, id: AdminId, target: NodeId, deadline: Nanos) {
         assert!(self.0.is_none(), "one transfer at a time");
-        self.0 = Some(Asked { id, target, deadline, told: false });
+        self.0 = Some(Asked { id, target, deadline, notified: false });
     }
 
     /// Whether proposals are held off.
@@ -38,13 +38,13 @@ impl Transfer {
 
     /// The target, until it has been asked to campaign.
     pub(crate) fn unnotified_target(&self) -> Option<NodeId> {
-        self.0.as_ref().filter(|asked| !asked.told).map(|asked| asked.target)
+        self.0.as_ref().filter(|asked| !asked.notified).map(|asked| asked.target)
     }
 
     /// Records that the target was asked to campaign.
     pub(crate) const fn tell(&mut self) {
         if let Some(asked) = self.0.as_mut() {
-            asked.told = true;
+            asked.notified = true;
         }
     }
 
@@ -64,11 +64,11 @@ impl Transfer {
     }
 
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        hash.option(self.0.as_ref(), |hash, Asked { id, target, deadline, told }| {
+        hash.option(self.0.as_ref(), |hash, Asked { id, target, deadline, notified }| {
             hash.number(id.0);
             hash.node(*target);
             hash.until(*deadline);
-            hash.flag(*told);
+            hash.flag(*notified);
         });
     }
 }

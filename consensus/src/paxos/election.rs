@@ -199,8 +199,8 @@ impl Paxos {
 
     pub(super) fn on_beat_reply(&mut self, from: NodeId, round: RoundId, ballot: Epoch, connected: bool, led: bool) {
         // Ignore replies to old rounds.
-        let lately = round.boot == self.cfg.boot && round.count + ROUNDS_PER_TIMEOUT > self.connectivity.round;
-        if lately && self.config().is_voter(from) {
+        let recent = round.boot == self.cfg.boot && round.count + ROUNDS_PER_TIMEOUT > self.connectivity.round;
+        if recent && self.config().is_voter(from) {
             self.connectivity.heard.insert(from, LastReply { at: self.now, ballot, connected, led });
         }
     }

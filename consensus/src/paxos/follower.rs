@@ -107,7 +107,7 @@ impl Paxos {
         }
         let early = self.has(Bug::AcceptedBeforeSynced);
         if (last_new >= synced || early) && self.accepted < ballot {
-            self.cut_behind(last_new);
+            self.truncate_after(last_new);
             self.accept_log(ballot);
         }
         self.decide_to(decided.min(last_new), out);
@@ -142,7 +142,7 @@ impl Paxos {
             tracing::error!(?first, decided = ?self.decided, "rejected entries that conflict with the decided log or contain an invalid configuration");
             return false;
         }
-        self.cut_behind(first.prev());
+        self.truncate_after(first.prev());
         entries.drain(..new);
         entries.iter().for_each(|entry| self.append_to_log(entry.clone()));
         // Reuse the message's vector for the write.
@@ -156,7 +156,7 @@ impl Paxos {
     }
 
     /// Truncates the log after `upto`.
-    pub(super) fn cut_behind(&mut self, upto: Index) {
+    pub(super) fn truncate_after(&mut self, upto: Index) {
         if upto >= self.log.last().index {
             return;
         }

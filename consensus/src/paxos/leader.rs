@@ -112,7 +112,7 @@ impl Paxos {
         };
         self.role = Role::Leader;
         self.leader = Some(self.cfg.node);
-        self.receiver.drop_half(out);
+        self.receiver.drop_partial(out);
         self.accept_log(self.promised);
         let last = self.log.last().index;
         self.lead = Some(Box::new(Leader {

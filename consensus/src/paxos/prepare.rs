@@ -151,12 +151,12 @@ impl Paxos {
         if self.hears(node) {
             self.pull(out);
         } else {
-            self.do_without(node, out);
+            self.drop_source(node, out);
         }
     }
 
     /// Drops an acceptor that cannot send its log. The best log of another quorum is equally safe.
-    fn do_without(&mut self, node: NodeId, out: &mut Effects<PaxosMsg>) {
+    fn drop_source(&mut self, node: NodeId, out: &mut Effects<PaxosMsg>) {
         if let Some(prepare) = self.prepare.as_mut() {
             prepare.promises.remove(&node);
             prepare.source = None;
@@ -248,7 +248,7 @@ impl Paxos {
         }
         if upto == last {
             // Adopt exactly that log. Later local entries were accepted only in a lower ballot.
-            self.cut_behind(last.index);
+            self.truncate_after(last.index);
             self.become_leader(out);
         } else {
             self.pull(out);
@@ -271,7 +271,7 @@ impl Paxos {
         self.note_stopped(from, stopped, out);
         let source = self.prepare.as_ref().and_then(|prepare| prepare.source);
         if promised == self.promised && source.is_some_and(|(node, _)| node == from) {
-            self.do_without(from, out);
+            self.drop_source(from, out);
         }
         // A peer that promised in a configuration that neither of us knows has lost it. Proceed without that peer.
         if promised <= self.promised || ballot::config_of(promised) > self.config_number() {

@@ -46,11 +46,11 @@ impl Paxos {
             && !self.receiver.is_installing()
             && self.repair.as_mut().is_some_and(|repair| repair.ask(self.now, timeout))
         {
-            self.ask_leader_behind(self.log.last(), out);
+            self.ask_leader_after(self.log.last(), out);
         }
     }
 
-    fn ask_leader_behind(&self, after: Position, out: &mut Effects<PaxosMsg>) {
+    fn ask_leader_after(&self, after: Position, out: &mut Effects<PaxosMsg>) {
         if let Some(leader) = self.leader {
             self.send(leader, Channel::Log, PaxosMsg::Pull { ballot: self.promised, after }, self.after_hard(), out);
         }
@@ -62,7 +62,7 @@ impl Paxos {
         if prev.index > self.log.last().index {
             self.drive_repair(out);
         } else {
-            self.ask_leader_behind(self.log.last_at_most(prev.index, prev.epoch), out);
+            self.ask_leader_after(self.log.last_at_most(prev.index, prev.epoch), out);
         }
     }
 

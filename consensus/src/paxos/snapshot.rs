@@ -134,7 +134,7 @@ impl Paxos {
         };
         let mark = meta.mark.clone();
         if self.decline(&mark, out) {
-            self.receiver.drop_half(out);
+            self.receiver.drop_partial(out);
             return;
         }
         if self.role == Role::Candidate {

@@ -185,7 +185,7 @@ impl Raft {
         self.role = Role::Leader;
         self.leader = Some(self.cfg.node);
         self.votes.clear();
-        self.receiver.drop_half(out);
+        self.receiver.drop_partial(out);
         self.lead = Some(Box::new(Leader::new(self.log.last().index.next(), self.now)));
         self.follow_configuration();
         // The barrier: nothing of an older term commits before an entry of this one does (thesis 3.6.2, 6.4).

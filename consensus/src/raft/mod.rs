@@ -437,8 +437,8 @@ impl Raft {
         let heard = |node: NodeId| {
             let peer = self.lead.as_ref().and_then(|lead| lead.peers.get(&node));
             let awake_at = self.lead.as_ref().map_or(Nanos::ZERO, |lead| lead.awake_at);
-            let lately = |peer: &Progress| self.now.since(peer.heard_at.max(awake_at)) < self.cfg.election_min;
-            node == self.cfg.node || peer.is_some_and(lately)
+            let recent = |peer: &Progress| self.now.since(peer.heard_at.max(awake_at)) < self.cfg.election_min;
+            node == self.cfg.node || peer.is_some_and(recent)
         };
         if self.config().is_commit_quorum(heard) {
             self.tidy_snapshots(out);

@@ -44,8 +44,8 @@ impl Raft {
         }
         self.asleep = true;
         let whole = |(node, peer): (&NodeId, &Progress)| (peer.matched == last.index).then_some(*node);
-        let told: Vec<NodeId> = self.lead.iter().flat_map(|lead| &lead.peers).filter_map(whole).collect();
-        for node in told {
+        let notified: Vec<NodeId> = self.lead.iter().flat_map(|lead| &lead.peers).filter_map(whole).collect();
+        for node in notified {
             self.send(node, Channel::Heartbeat, RaftMsg::Sleep { term: self.term, last }, IoSeq::NONE, out);
         }
         true
@@ -61,8 +61,8 @@ impl Raft {
             peer.matched == last || self.now.since(peer.heard_at.max(lead.awake_at)) >= self.cfg.election_max
         };
         // Ignore the grace period after waking, or the leader could sleep without a quorum.
-        let lately = |peer: &Progress| self.now.since(peer.heard_at) < self.cfg.election_min;
-        let heard = |node: NodeId| node == self.cfg.node || lead.peers.get(&node).is_some_and(lately);
+        let recent = |peer: &Progress| self.now.since(peer.heard_at) < self.cfg.election_min;
+        let heard = |node: NodeId| node == self.cfg.node || lead.peers.get(&node).is_some_and(recent);
         rests
             && self.config().is_commit_quorum(heard)
             && self.has_committed_in_term()

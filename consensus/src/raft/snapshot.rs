@@ -104,7 +104,7 @@ impl Raft {
         };
         let mark = meta.mark.clone();
         if self.decline(self.leader, &mark, out) {
-            self.receiver.drop_half(out);
+            self.receiver.drop_partial(out);
             return;
         }
         if self.role != Role::Follower {

@@ -151,9 +151,9 @@ pub fn run<S: Subject>(seed: u64, plan: &Plan) -> Result<SeedRun, String> {
 ///
 /// # Errors
 /// As [`run`].
-pub fn watch<S: Subject>(seed: u64, plan: &Plan, told: impl FnMut(Line) + 'static) -> Result<SeedRun, String> {
+pub fn watch<S: Subject>(seed: u64, plan: &Plan, sink: impl FnMut(Line) + 'static) -> Result<SeedRun, String> {
     let mut world = World::<S>::new(seed, plan);
-    world.trace_sink = Some(Box::new(told));
+    world.trace_sink = Some(Box::new(sink));
     world.play(plan)
 }
 

@@ -49,14 +49,14 @@ pub struct Output<M> {
     /// Messages, in order.
     pub sends: Vec<(NodeId, Channel, M)>,
     /// Notifications, in order.
-    pub told: Vec<Notification>,
+    pub notifications: Vec<Notification>,
     /// Writes asked for, in order; they are in [`Node::pending`] as well.
     pub writes: Vec<StreamBatch>,
 }
 
 impl<M> Default for Output<M> {
     fn default() -> Self {
-        Self { sends: Vec::new(), told: Vec::new(), writes: Vec::new() }
+        Self { sends: Vec::new(), notifications: Vec::new(), writes: Vec::new() }
     }
 }
 
@@ -227,23 +227,23 @@ impl<S: Subject> Node<S> {
             Effect::Apply { entries, .. } => {
                 for entry in entries {
                     self.machine.apply(&entry);
-                    out.told.push(Notification::Applied(entry));
+                    out.notifications.push(Notification::Applied(entry));
                 }
                 self.local.push_back(Input::Applied { upto: self.machine.mark.position.index });
             }
-            Effect::Reply { id, outcome, .. } => out.told.push(Notification::Reply(id, outcome)),
-            Effect::Read { id, outcome } => out.told.push(Notification::Read(id, outcome)),
-            Effect::Admin { id, outcome } => out.told.push(Notification::Admin(id, outcome)),
+            Effect::Reply { id, outcome, .. } => out.notifications.push(Notification::Reply(id, outcome)),
+            Effect::Read { id, outcome } => out.notifications.push(Notification::Read(id, outcome)),
+            Effect::Admin { id, outcome } => out.notifications.push(Notification::Admin(id, outcome)),
             Effect::Fetch { req, first, last, bytes_max } => {
                 self.local.push_back(Input::Entries { req, entries: self.image.read(first, last, bytes_max) });
             }
             Effect::Snapshot(op) => self.snapshot(*op, out),
             Effect::Release { upto } => {
                 self.image.release(upto);
-                out.told.push(Notification::Released(upto));
+                out.notifications.push(Notification::Released(upto));
             }
-            Effect::Role(change) => out.told.push(Notification::Role(change)),
-            Effect::Forgot => out.told.push(Notification::Forgot),
+            Effect::Role(change) => out.notifications.push(Notification::Role(change)),
+            Effect::Forgot => out.notifications.push(Notification::Forgot),
         }
     }
 
@@ -292,7 +292,7 @@ impl<S: Subject> Node<S> {
         self.machine = Registers::decode(meta.mark.clone(), bytes.into());
         self.durable_machine = self.machine.clone();
         self.image.applied = self.machine.mark.position;
-        out.told.push(Notification::Installed(meta.mark.clone()));
+        out.notifications.push(Notification::Installed(meta.mark.clone()));
         self.local.push_back(Input::Snapshot(SnapshotEvent::Installed(meta.mark.clone())));
     }
 }

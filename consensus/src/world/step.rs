@@ -25,7 +25,7 @@ impl<S: Subject> World<S> {
         let is = replica.state();
         self.trace.event(self.now, id, kind, &(is.epoch, is.last, is.commit, is.applied));
         if let Some(trace_sink) = &mut self.trace_sink {
-            talk::came_of(self.now, id, &out).for_each(trace_sink);
+            talk::trace_outputs(self.now, id, &out).for_each(trace_sink);
         }
         if is.role == Role::Leader && was.role != Role::Leader {
             self.counters.hit("leader changes");
@@ -40,8 +40,8 @@ impl<S: Subject> World<S> {
             }
         }
         // The observer must see an install before the replica does.
-        for told in &out.told {
-            if let Notification::Installed(mark) = told {
+        for notification in &out.notifications {
+            if let Notification::Installed(mark) = notification {
                 self.on_installed(id, mark);
             }
         }
@@ -49,8 +49,8 @@ impl<S: Subject> World<S> {
         let explained = self.model.stepped(id, self.members.at(id).node.up(), &out.writes);
         explained.unwrap_or_else(|words| panic!("refinement: {id}: {words}"));
         out.writes.clear();
-        for told in out.told.drain(..) {
-            self.on_notification(id, told);
+        for notification in out.notifications.drain(..) {
+            self.on_notification(id, notification);
         }
         let mut deliveries = Vec::new();
         for (to, channel, msg) in out.sends.drain(..) {
@@ -58,7 +58,7 @@ impl<S: Subject> World<S> {
             let member = self.members.at_mut(id);
             let local = member.clock.now_at(self.now);
             member.beat.sent(local, to);
-            let Some(msg) = self.carried(to, msg) else { continue };
+            let Some(msg) = self.transmit(to, msg) else { continue };
             // As in the driver, a refused frame is lost and its session continues.
             let sent = self.net.send(self.now, id, to, channel, Frame::Replica(msg), &mut deliveries);
             if let Err(Refused::Full(_)) = sent {
@@ -119,8 +119,8 @@ impl<S: Subject> World<S> {
         }
     }
 
-    fn on_notification(&mut self, id: NodeId, told: Notification) {
-        match told {
+    fn on_notification(&mut self, id: NodeId, notification: Notification) {
+        match notification {
             Notification::Applied(entry) => self.on_applied(id, &entry),
             Notification::Reply(ProposalId(op), ProposeOutcome::Accepted(position)) => {
                 self.placed.insert((id, position.index), (position, op));

@@ -89,10 +89,10 @@ pub(super) fn taken<M: fmt::Debug>(at: Nanos, node: NodeId, kind: &'static str, 
 }
 
 /// Traces the outputs of a step.
-pub(super) fn came_of<M: fmt::Debug>(at: Nanos, node: NodeId, out: &Output<M>) -> impl Iterator<Item = Line> {
+pub(super) fn trace_outputs<M: fmt::Debug>(at: Nanos, node: NodeId, out: &Output<M>) -> impl Iterator<Item = Line> {
     let own = move |kind, detail| Line { at, node: Some(node), kind, peer: None, detail };
     let writes = out.writes.iter().map(move |batch| own("write", written(batch)));
-    let told = out.told.iter().map(move |told| match told {
+    let notifications = out.notifications.iter().map(move |notification| match notification {
         Notification::Applied(entry) => own("apply", applied(entry)),
         Notification::Role(change) => {
             own("role", format!("{:?} of {:?}, leader {:?}", change.role, change.epoch, change.leader))
@@ -111,7 +111,7 @@ pub(super) fn came_of<M: fmt::Debug>(at: Nanos, node: NodeId, out: &Output<M>) -
         peer: Some(*to),
         detail: format!("{channel:?} {msg:?}"),
     });
-    writes.chain(told).chain(sends)
+    writes.chain(notifications).chain(sends)
 }
 
 fn written(batch: &StreamBatch) -> String {

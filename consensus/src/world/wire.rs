@@ -10,7 +10,7 @@ use crate::invariants::Subject;
 
 impl<S: Subject> World<S> {
     /// The message as `to` reads it. `None`: of a kind that `to` does not know; such a frame is dropped.
-    pub(super) fn carried(&mut self, to: NodeId, msg: S::Msg) -> Option<S::Msg> {
+    pub(super) fn transmit(&mut self, to: NodeId, msg: S::Msg) -> Option<S::Msg> {
         let version = self.members.0.get(&to).map_or(S::WIRE_VERSION, |member| member.version);
         if S::wire_version(&msg) > version {
             self.counters.hit("messages newer than their receiver");

@@ -434,7 +434,7 @@ impl Zab {
             let msg = ZabMsg::Pong { epoch, round, silence, commit: self.commit };
             self.send(from, Channel::Heartbeat, msg, self.after_hard(), out);
         }
-        self.look_after_sync(round, sync, out);
+        self.check_sync(round, sync, out);
         if standing == LeaderPhase::Established {
             // The current leader knows every earlier configuration.
             self.withheld = None;
@@ -494,7 +494,7 @@ impl Zab {
     }
 
     /// Restarts a synchronization that has stalled or disagrees with the leader's view.
-    fn look_after_sync(&mut self, round: RoundId, sync: SyncId, out: &mut Effects<ZabMsg>) {
+    fn check_sync(&mut self, round: RoundId, sync: SyncId, out: &mut Effects<ZabMsg>) {
         let (now, timeout) = (self.now, self.sync_timeout());
         let Some(follow) = self.follow.as_ref() else {
             return;

@@ -544,8 +544,8 @@ impl Zab {
         let Some(lead) = self.lead.as_ref() else {
             return;
         };
-        let lately = |peer: &Peer| self.now.since(peer.progress.heard_at.max(lead.since)) < self.cfg.election_min;
-        let heard = |node: NodeId| node == self.cfg.node || lead.peers.get(&node).is_some_and(lately);
+        let recent = |peer: &Peer| self.now.since(peer.progress.heard_at.max(lead.since)) < self.cfg.election_min;
+        let heard = |node: NodeId| node == self.cfg.node || lead.peers.get(&node).is_some_and(recent);
         match lead.phase {
             Phase::Discovery => {
                 self.ask_for_promises(out);

@@ -211,7 +211,7 @@ impl Zab {
         };
         let mark = meta.mark.clone();
         if self.decline(&mark, out) {
-            self.receiver.drop_half(out);
+            self.receiver.drop_partial(out);
             return;
         }
         // A prospective leader's requests for promises are based on its current history.

@@ -6,8 +6,8 @@ use triune_consensus::paxos::{Paxos, PaxosMsg};
 use triune_consensus::{ConfigChange, Index, Input, Position};
 use triune_transport::{Nanos, NodeId};
 
-use crate::paxos_repair::{assert_whole, hear, lead};
-use crate::pump::{Flying, Pump};
+use crate::paxos_repair::{assert_repaired, hear, lead};
+use crate::pump::{InFlight, Pump};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
@@ -27,7 +27,7 @@ fn acknowledged_to_a_deposed_leader() -> (Pump<Paxos>, NodeId, PaxosMsg) {
     pump.put(A, 0, 2);
     pump.settle();
 
-    let lost = |flying: &Flying<PaxosMsg>| flying.to != C && matches!(flying.msg, PaxosMsg::Accept(_));
+    let lost = |flying: &InFlight<PaxosMsg>| flying.to != C && matches!(flying.msg, PaxosMsg::Accept(_));
     let ballot = pump.view(B).epoch;
     hear(&mut pump, A, B, PaxosMsg::Lead { ballot });
     pump.settle_until(lost);
@@ -72,7 +72,7 @@ fn a_deposed_leader_does_not_cause_a_lost_disk_report() {
         hear(&mut pump, B, C, late);
         assert!(!pump.view(C).detail.amnesia, "by snapshot: {by_snapshot}, restart: {restart}");
         pump.cut.clear();
-        assert_whole(&mut pump, C);
+        assert_repaired(&mut pump, C);
     }
 }
 

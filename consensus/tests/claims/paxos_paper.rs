@@ -28,7 +28,7 @@ fn hear(pump: &mut Pump, from: NodeId, to: NodeId, msg: PaxosMsg) {
 }
 
 /// Makes `id` campaign, as in a leadership transfer.
-fn stand(pump: &mut Pump, id: NodeId) {
+fn start_campaign(pump: &mut Pump, id: NodeId) {
     let other = pump.nodes.keys().copied().find(|other| *other != id).unwrap();
     let ballot = pump.view(id).epoch;
     hear(pump, other, id, PaxosMsg::Lead { ballot });
@@ -36,7 +36,7 @@ fn stand(pump: &mut Pump, id: NodeId) {
 
 /// Has `id` lead.
 fn lead(pump: &mut Pump, id: NodeId) {
-    stand(pump, id);
+    start_campaign(pump, id);
     pump.settle();
     assert_eq!(pump.role(id), Role::Leader, "{}", pump.nodes[&id].up().summary());
 }
@@ -63,21 +63,23 @@ fn part_all(pump: &mut Pump) {
 }
 
 fn values(pump: &Pump, id: NodeId) -> Vec<u64> {
-    let applied = pump.told.iter().filter(|(node, _)| *node == id);
+    let applied = pump.notifications.iter().filter(|(node, _)| *node == id);
     applied
-        .filter_map(|(_, told)| if let Notification::Applied(entry) = told { value_of(entry) } else { None })
+        .filter_map(
+            |(_, notification)| if let Notification::Applied(entry) = notification { value_of(entry) } else { None },
+        )
         .collect()
 }
 
 fn outcome(pump: &Pump, id: ProposalId) -> Option<ProposeOutcome> {
-    pump.told.iter().rev().find_map(|(_, told)| match told {
+    pump.notifications.iter().rev().find_map(|(_, notification)| match notification {
         Notification::Reply(reply, outcome) if *reply == id => Some(outcome.clone()),
         _ => None,
     })
 }
 
 fn admin(pump: &Pump, id: triune_consensus::AdminId) -> Option<Result<(), AdminError>> {
-    pump.told.iter().rev().find_map(|(_, told)| match told {
+    pump.notifications.iter().rev().find_map(|(_, notification)| match notification {
         Notification::Admin(reply, outcome) if *reply == id => Some(outcome.clone()),
         _ => None,
     })
@@ -107,7 +109,7 @@ fn p1a_nothing_is_accepted_below_the_promise() {
 fn a_promise_is_durable_before_it_is_sent() {
     let mut pump = met(Pump::new(3));
     pump.slow.extend([B, C]);
-    stand(&mut pump, A);
+    start_campaign(&mut pump, A);
     pump.settle();
     assert_eq!(pump.role(A), Role::Candidate);
     pump.slow.clear();
@@ -120,7 +122,7 @@ fn a_promise_is_durable_before_it_is_sent() {
 fn a_ballot_is_durable_before_it_is_sent() {
     let mut pump = met(Pump::new(3));
     pump.slow.insert(A);
-    stand(&mut pump, A);
+    start_campaign(&mut pump, A);
     pump.settle();
     assert_eq!(pump.view(B).epoch, Epoch::ZERO);
     pump.crash(A, 0);
@@ -146,7 +148,7 @@ fn p2c_the_log_of_the_highest_ballot_is_taken_over_not_the_longest() {
     pump.cut.clear();
     pump.crash(B, 0);
     // It learns of B's ballot, and draws one above it.
-    stand(&mut pump, A);
+    start_campaign(&mut pump, A);
     pump.settle();
     lead(&mut pump, A);
     assert_eq!((values(&pump, A), values(&pump, C)), (vec![9], vec![9]));
@@ -180,7 +182,7 @@ fn a_long_suffix_is_taken_over_in_pieces_from_disk() {
     pump.settle();
     pump.crash(A, 0);
     pump.cut.clear();
-    stand(&mut pump, C);
+    start_campaign(&mut pump, C);
     let mut pieces = 0;
     for _ in 0..10_000 {
         let Some(flying) = pump.net.pop_front() else {
@@ -205,7 +207,7 @@ fn log_adoption_continues_with_another_source_when_the_first_dies() {
     pump.settle();
     pump.crash(A, 0);
     pump.cut.clear();
-    stand(&mut pump, D);
+    start_campaign(&mut pump, D);
     // D hears of B's log, and no more of B.
     for _ in 0..1_000 {
         let Some(flying) = pump.net.pop_front() else {
@@ -240,7 +242,7 @@ fn an_adopted_log_is_decided_only_as_a_whole() {
     part_all(&mut pump);
     pump.cut.clear();
     pump.cut.extend([(A, B), (B, A)]);
-    stand(&mut pump, A);
+    start_campaign(&mut pump, A);
     // The first entry reaches C, the second does not.
     for _ in 0..1_000 {
         let Some(flying) = pump.net.pop_front() else {
@@ -311,8 +313,12 @@ fn a_lost_disk_is_noticed_and_silent() {
     pump.nodes.insert(C, fresh);
     pump.pass(Nanos::from_millis(300));
     assert!(pump.view(C).detail.amnesia);
-    assert!(pump.told.iter().any(|(node, told)| *node == C && matches!(told, Notification::Forgot)));
-    stand(&mut pump, C);
+    assert!(
+        pump.notifications
+            .iter()
+            .any(|(node, notification)| *node == C && matches!(notification, Notification::Forgot))
+    );
+    start_campaign(&mut pump, C);
     assert_eq!(pump.role(C), Role::Follower);
 }
 
@@ -366,7 +372,7 @@ fn a_leader_that_a_quorum_hears_is_not_deposed_by_one_that_does_not() {
 fn a_lone_higher_ballot_is_outbid() {
     let mut pump = led_by(3, A);
     pump.isolate(C);
-    stand(&mut pump, C);
+    start_campaign(&mut pump, C);
     pump.settle();
     let lone = pump.view(C).epoch;
     assert!(lone > pump.view(A).epoch);
@@ -503,7 +509,7 @@ fn a_leader_reads_only_what_it_knows_decided() {
     let read = pump.read(A);
     pump.settle();
     let answered = |pump: &Pump| {
-        pump.told.iter().find_map(|(_, told)| match told {
+        pump.notifications.iter().find_map(|(_, notification)| match notification {
             Notification::Read(id, outcome) if *id == read => Some(outcome.clone()),
             _ => None,
         })
@@ -517,7 +523,7 @@ fn a_leader_reads_only_what_it_knows_decided() {
 
 /// Phase 1 goes through, then the acceptors' disks hang.
 fn lead_slowly(pump: &mut Pump, id: NodeId) {
-    stand(pump, id);
+    start_campaign(pump, id);
     for _ in 0..1_000 {
         if pump.role(id) == Role::Leader {
             break;
@@ -578,7 +584,11 @@ fn a_lagging_replica_gets_a_snapshot() {
     pump.settle();
     pump.cut.clear();
     pump.pass(Nanos(2 * T.0));
-    assert!(pump.told.iter().any(|(node, told)| *node == C && matches!(told, Notification::Installed(_))));
+    assert!(
+        pump.notifications
+            .iter()
+            .any(|(node, notification)| *node == C && matches!(notification, Notification::Installed(_)))
+    );
     assert_eq!(pump.view(C).commit, pump.view(A).commit);
 }
 

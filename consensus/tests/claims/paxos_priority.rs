@@ -11,12 +11,12 @@ use triune_transport::{Nanos, NodeId};
 type Pump = pump::Pump<Paxos>;
 
 /// Five members, of which one is preferred, with staggered election rounds.
-fn five(wished: u64, apart: Nanos) -> Pump {
+fn five(preferred: u64, apart: Nanos) -> Pump {
     let mut pump = Pump::new(0);
     let config = triune_consensus::Configuration::of((1..=5).map(NodeId));
     for id in 1..=5 {
         pump.add(id, Some(config.clone()), |cfg: &mut Config| {
-            cfg.priority = if cfg.node == NodeId(wished) { u8::MAX } else { 0 };
+            cfg.priority = if cfg.node == NodeId(preferred) { u8::MAX } else { 0 };
         });
         pump.now = pump.now.after(apart);
     }
@@ -26,20 +26,20 @@ fn five(wished: u64, apart: Nanos) -> Pump {
 /// Runs with each preferred member and each offset between rounds.
 fn each() -> impl Iterator<Item = (u64, Pump)> {
     let apart = [0, 10, 49, 50, 70, 130].map(Nanos::from_millis);
-    (1..=5).flat_map(move |wished| apart.map(|apart| (wished, five(wished, apart))))
+    (1..=5).flat_map(move |preferred| apart.map(|apart| (preferred, five(preferred, apart))))
 }
 
 #[test]
 fn the_preferred_replica_leads_while_it_is_reachable() {
-    for (wished, mut pump) in each() {
-        assert_eq!(pump.elect(), NodeId(wished));
+    for (preferred, mut pump) in each() {
+        assert_eq!(pump.elect(), NodeId(preferred));
     }
 }
 
 /// Even if it holds an older log than those around it: it takes the best one over.
 #[test]
 fn the_preferred_replica_leads_even_with_an_older_log() {
-    for (wished, mut pump) in each() {
+    for (preferred, mut pump) in each() {
         let first = pump.elect();
         // Another member leads, and then fails.
         pump.isolate(first);
@@ -49,17 +49,17 @@ fn the_preferred_replica_leads_even_with_an_older_log() {
         pump.crash(second, 0);
         pump.cut.clear();
         pump.pass(Nanos::from_millis(100));
-        assert_eq!(pump.elect(), NodeId(wished));
+        assert_eq!(pump.elect(), NodeId(preferred));
         pump.pass(Nanos::from_millis(500));
-        assert_eq!(pump.nodes[&NodeId(wished)].machine.values[0], 7);
+        assert_eq!(pump.nodes[&NodeId(preferred)].machine.values[0], 7);
     }
 }
 
 /// Never at the cost of a leader: without it the others elect, by at most the span of a timeout later.
 #[test]
 fn another_replica_leads_when_no_preferred_one_is_left() {
-    for (wished, mut pump) in each() {
-        pump.crash(NodeId(wished), 0);
+    for (preferred, mut pump) in each() {
+        pump.crash(NodeId(preferred), 0);
         let begun = pump.now;
         pump.elect();
         let cfg = Config::new(triune_transport::GroupId(0), NodeId(1), 1);

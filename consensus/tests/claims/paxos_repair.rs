@@ -57,7 +57,7 @@ fn repairing(pump: &Pump, id: NodeId) -> Option<Index> {
 }
 
 /// The member is as the leader is, and its disk holds all of it.
-pub(crate) fn assert_whole(pump: &mut Pump, id: NodeId) {
+pub(crate) fn assert_repaired(pump: &mut Pump, id: NodeId) {
     pump.pass(Nanos::from_secs(2));
     let leader = pump.leader().unwrap();
     let node = &pump.nodes[&id];
@@ -65,7 +65,10 @@ pub(crate) fn assert_whole(pump: &mut Pump, id: NodeId) {
     assert_eq!(node.machine, pump.nodes[&leader].machine);
     assert_eq!(node.image.last(), pump.view(leader).last);
     assert!(node.image.recovered(None, None).holes.is_empty());
-    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Notification::Forgot)), "wrongly reported a lost disk");
+    assert!(
+        !pump.notifications.iter().any(|(_, notification)| matches!(notification, Notification::Forgot)),
+        "wrongly reported a lost disk"
+    );
 }
 
 #[test]
@@ -75,7 +78,7 @@ fn a_hole_is_filled_by_the_leader() {
         damage(&mut pump, B, first, last);
         pump.restart(B);
         assert_eq!(repairing(&pump, B), Some(Index(10)), "whatever is left behind it");
-        assert_whole(&mut pump, B);
+        assert_repaired(&mut pump, B);
     }
 }
 
@@ -96,7 +99,7 @@ fn a_repair_arrives_in_pieces_and_resumes_after_a_crash() {
     assert!(image.last().index < Index(10) && image.recovered(None, None).holes.is_empty(), "{:?}", image.last());
     pump.restart(B);
     assert_eq!(repairing(&pump, B), Some(Index(10)), "the mark is there though the hole is not");
-    assert_whole(&mut pump, B);
+    assert_repaired(&mut pump, B);
 }
 
 /// G12: a replica that lost acknowledged entries neither votes nor campaigns.
@@ -115,7 +118,7 @@ fn a_replica_under_repair_neither_promises_nor_campaigns() {
     assert_eq!((repairing(&pump, B), pump.role(B)), (Some(Index(11)), Role::Follower));
     pump.restart(A);
     pump.elect();
-    assert_whole(&mut pump, B);
+    assert_repaired(&mut pump, B);
     assert_eq!(pump.nodes[&C].machine.values[0], 77);
 }
 
@@ -151,7 +154,7 @@ fn a_repair_restores_undecided_entries_that_only_the_leader_has() {
     assert_eq!((pump.view(A).commit, pump.view(B).last.index), (Index(10), Index(14)));
     assert_eq!(repairing(&pump, B), None);
     pump.slow.clear();
-    assert_whole(&mut pump, B);
+    assert_repaired(&mut pump, B);
     assert_eq!(pump.nodes[&B].machine.values[0], 14);
 }
 
@@ -193,8 +196,12 @@ fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
     pump.checkpoint(A);
     pump.restart(B);
     pump.put(A, 0, 12);
-    assert_whole(&mut pump, B);
-    assert!(pump.told.iter().any(|(id, told)| *id == B && matches!(told, Notification::Installed(_))));
+    assert_repaired(&mut pump, B);
+    assert!(
+        pump.notifications
+            .iter()
+            .any(|(id, notification)| *id == B && matches!(notification, Notification::Installed(_)))
+    );
 }
 
 #[test]
@@ -215,7 +222,7 @@ fn a_repair_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
     pump.nodes.get_mut(&A).unwrap().squeeze();
     pump.finish_all_io(A);
     assert_eq!(pump.view(A).base.index, base.next());
-    assert_whole(&mut pump, B);
+    assert_repaired(&mut pump, B);
 }
 
 #[test]
@@ -225,7 +232,7 @@ fn a_handover_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
     pump.put(A, 0, 11);
     pump.pass(Nanos::from_secs(2));
     pump.checkpoint(B);
-    let request = |flying: &pump::Flying<PaxosMsg>| matches!(flying.msg, PaxosMsg::Missing { .. });
+    let request = |flying: &pump::InFlight<PaxosMsg>| matches!(flying.msg, PaxosMsg::Missing { .. });
     let after = pump.view(C).last;
     hear(&mut pump, C, B, PaxosMsg::Missing { after });
     pump.settle_until(request);
@@ -253,7 +260,7 @@ fn a_repair_skips_entries_that_a_higher_ballot_lacks() {
     assert_eq!(repairing(&pump, A), Some(Index(21)));
     pump.elect();
     pump.cut.clear();
-    assert_whole(&mut pump, A);
+    assert_repaired(&mut pump, A);
     assert_eq!(pump.view(A).last.index, Index(10));
 }
 
@@ -278,7 +285,7 @@ fn a_candidate_does_without_a_log_that_was_damaged_since_it_was_promised() {
     assert_eq!(pump.role(C), Role::Candidate, "B's promise does not count any more");
     pump.elect();
     for id in [A, B, C] {
-        assert_whole(&mut pump, id);
+        assert_repaired(&mut pump, id);
     }
     assert_eq!(pump.nodes[&C].machine.values[0], 77);
 }
@@ -305,7 +312,7 @@ fn a_candidate_that_lost_its_configuration_does_not_block_elections() {
     pump.restart(A);
     assert_eq!((pump.view(A).commit, repairing(&pump, A)), (Index(10), Some(Index(11))));
     pump.elect();
-    assert_whole(&mut pump, A);
+    assert_repaired(&mut pump, A);
     assert_eq!(pump.view(A).commit, Index(11));
 }
 
@@ -328,7 +335,7 @@ fn a_candidate_of_an_ended_configuration_campaigns_in_the_next() {
     assert_eq!((pump.role(C), pump.view(C).commit), (Role::Follower, Index(11)));
     pump.cut.clear();
     pump.elect();
-    assert_whole(&mut pump, C);
+    assert_repaired(&mut pump, C);
 }
 
 /// It was a quorum by itself, so the lost entries may be decided but unknown to all others.
@@ -380,7 +387,7 @@ fn a_late_accept_repairs_nothing() {
 /// ends at entry 10 and has not been delivered.
 fn handed_over() -> (Pump, PaxosMsg) {
     let mut pump = written(|_| {});
-    let delayed = |flying: &pump::Flying<PaxosMsg>| flying.to == C && matches!(flying.msg, PaxosMsg::Accept(_));
+    let delayed = |flying: &pump::InFlight<PaxosMsg>| flying.to == C && matches!(flying.msg, PaxosMsg::Accept(_));
     let ballot = pump.view(B).epoch;
     hear(&mut pump, A, B, PaxosMsg::Lead { ballot });
     pump.settle_until(delayed);
@@ -411,7 +418,7 @@ fn a_late_sync_does_not_end_the_repair_of_an_acknowledged_entry() {
     pump.restart(C);
     hear(&mut pump, B, C, sync);
     assert_eq!(repairing(&pump, C), Some(Index(11)));
-    assert_whole(&mut pump, C);
+    assert_repaired(&mut pump, C);
 }
 
 #[test]
@@ -422,7 +429,7 @@ fn a_late_sync_does_not_truncate_an_acknowledged_entry_after_a_restart() {
     pump.restart(C);
     hear(&mut pump, B, C, sync);
     assert_eq!(pump.view(C).last.index, Index(11));
-    assert_whole(&mut pump, C);
+    assert_repaired(&mut pump, C);
 }
 
 #[test]
@@ -436,7 +443,7 @@ fn an_entry_acknowledged_by_declining_a_snapshot_is_repaired() {
     pump.restart(C);
     hear(&mut pump, B, C, sync);
     assert_eq!(repairing(&pump, C), Some(Index(11)));
-    assert_whole(&mut pump, C);
+    assert_repaired(&mut pump, C);
 }
 
 #[test]
@@ -496,5 +503,7 @@ fn a_witness_is_refused() {
     pump.settle();
     let asked = pump.change(A, ConfigChange::Quorums(Box::new(stranger)));
     pump.settle();
-    assert!(pump.told.contains(&(A, Notification::Admin(asked, Err(AdminError::Quorums(QuorumError::Witnesses))))));
+    assert!(
+        pump.notifications.contains(&(A, Notification::Admin(asked, Err(AdminError::Quorums(QuorumError::Witnesses)))))
+    );
 }

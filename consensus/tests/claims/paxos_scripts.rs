@@ -7,11 +7,11 @@
 
 use crate::scripts;
 
-use scripts::{Spoken, describe_entry, number_of as number, place};
+use scripts::{ScriptFormat, describe_entry, number_of as number, place};
 use triune_consensus::paxos::{Accept, AcceptOutcome, Paxos, PaxosDetail, PaxosMsg};
 use triune_consensus::{Entry, View};
 
-impl Spoken for Paxos {
+impl ScriptFormat for Paxos {
     const EPOCH: &'static str = "ballot";
     const BEATS: &'static [&'static str] = &["BeatRequest", "BeatReply", "Heartbeat"];
 

@@ -41,7 +41,7 @@ fn sent(pump: &mut Pump, from: u64) -> Vec<(u64, RaftMsg)> {
 fn change(pump: &mut Pump, leader: NodeId, change: ConfigChange) -> Option<Result<(), AdminError>> {
     let id = pump.admin(leader, AdminOp::Change { change, context: Bytes::new() });
     pump.settle();
-    pump.told.iter().find_map(|(_, told)| match told {
+    pump.notifications.iter().find_map(|(_, notification)| match notification {
         Notification::Admin(of, outcome) if *of == id => Some(outcome.clone()),
         _ => None,
     })
@@ -203,7 +203,7 @@ fn outcome(pump: &mut Pump, from: u64) -> Option<AppendOutcome> {
 }
 
 fn read_outcome(pump: &Pump, id: triune_consensus::ReadId) -> Option<bool> {
-    pump.told.iter().find_map(|(_, told)| match told {
+    pump.notifications.iter().find_map(|(_, notification)| match notification {
         Notification::Read(of, outcome) if *of == id => Some(outcome.is_ok()),
         _ => None,
     })
@@ -541,7 +541,7 @@ fn a_transfer_hands_over_within_a_round_trip() {
     let id = pump.admin(leader, AdminOp::Transfer { to: Some(NodeId(2)) });
     pump.settle();
     assert_eq!((pump.leader(), pump.now), (Some(NodeId(2)), before));
-    assert!(pump.told.contains(&(leader, Notification::Admin(id, Ok(())))));
+    assert!(pump.notifications.contains(&(leader, Notification::Admin(id, Ok(())))));
 }
 
 /// 3.10: the leader rejects proposals while it waits for the target, and resumes at the deadline.
@@ -555,7 +555,7 @@ fn a_transfer_to_a_dead_target_ends_at_its_deadline() {
     pump.put(leader, 0, 1);
     assert_eq!(pump.view(leader).last, last, "taken during the transfer");
     pump.pass(Nanos::from_millis(2_000));
-    assert!(pump.told.contains(&(leader, Notification::Admin(id, Err(AdminError::TimedOut)))));
+    assert!(pump.notifications.contains(&(leader, Notification::Admin(id, Err(AdminError::TimedOut)))));
     pump.put(leader, 0, 2);
     pump.settle();
     assert_eq!((pump.leader(), pump.nodes[&leader].machine.values[0]), (Some(leader), 2));
@@ -585,7 +585,7 @@ fn a_change_waits_for_an_own_commit_and_for_the_change_before() {
     let remove = |node| AdminOp::Change { change: ConfigChange::Remove(NodeId(node)), context: Bytes::new() };
     pump.admin(leader, remove(4));
     let second = pump.admin(leader, remove(3));
-    assert!(pump.told.contains(&(leader, Notification::Admin(second, Err(AdminError::InProgress)))));
+    assert!(pump.notifications.contains(&(leader, Notification::Admin(second, Err(AdminError::InProgress)))));
 
     let mut pump = Pump::new(3);
     for id in 1..=3 {
@@ -598,7 +598,7 @@ fn a_change_waits_for_an_own_commit_and_for_the_change_before() {
     hand(&mut pump, 2, 1, RaftMsg::VoteReply { term: Epoch(1), granted: true });
     assert_eq!(pump.role(NodeId(1)), Role::Leader);
     let early = pump.admin(NodeId(1), remove(3));
-    assert!(pump.told.contains(&(NodeId(1), Notification::Admin(early, Err(AdminError::NotReady)))));
+    assert!(pump.notifications.contains(&(NodeId(1), Notification::Admin(early, Err(AdminError::NotReady)))));
 }
 
 /// 4.2.1: a replica without a configuration takes entries and never campaigns; a learner neither votes nor counts.
@@ -645,7 +645,7 @@ fn a_voter_that_never_answered_a_new_leader_carries_no_removal() {
     let leader = pump.elect_this(1);
     let remove = |node| AdminOp::Change { change: ConfigChange::Remove(NodeId(node)), context: Bytes::new() };
     let refused = pump.admin(leader, remove(2));
-    assert!(pump.told.contains(&(leader, Notification::Admin(refused, Err(AdminError::NoQuorum)))));
+    assert!(pump.notifications.contains(&(leader, Notification::Admin(refused, Err(AdminError::NoQuorum)))));
     pump.put(leader, 0, 3);
     pump.settle();
     assert_eq!(pump.nodes[&leader].machine.values[0], 3, "the other two continue");
@@ -655,22 +655,23 @@ fn a_voter_that_never_answered_a_new_leader_carries_no_removal() {
 /// 4.2.3: a removed replica is notified and stops campaigning. Its campaigns would not disturb the others anyway.
 #[test]
 fn a_removed_replica_is_notified_and_causes_no_election() {
-    for told in [true, false] {
+    for notified in [true, false] {
         let mut pump = Pump::new(3);
         let leader = pump.elect_this(1);
-        if !told {
+        if !notified {
             pump.isolate(NodeId(3));
         }
         assert_eq!(change(&mut pump, leader, ConfigChange::Remove(NodeId(3))), Some(Ok(())));
         pump.cut.clear();
         let term = pump.view(leader).epoch;
         let campaigned = |pump: &Pump| {
-            pump.told.iter().any(|(id, told)| {
-                *id == NodeId(3) && matches!(told, Notification::Role(change) if change.role == Role::PreCandidate)
+            pump.notifications.iter().any(|(id, notification)| {
+                *id == NodeId(3)
+                    && matches!(notification, Notification::Role(change) if change.role == Role::PreCandidate)
             })
         };
         pump.pass(Nanos::from_secs(10));
-        assert_eq!(campaigned(&pump), !told);
+        assert_eq!(campaigned(&pump), !notified);
         assert_eq!((pump.leader(), pump.view(leader).epoch), (Some(leader), term));
     }
 }
@@ -736,7 +737,11 @@ fn a_replica_far_behind_gets_a_snapshot_and_the_rest() {
     pump.cut.clear();
     pump.put(leader, 3, 9);
     pump.pass(Nanos::from_secs(3));
-    assert!(pump.told.iter().any(|(id, told)| *id == NodeId(3) && matches!(told, Notification::Installed(_))));
+    assert!(
+        pump.notifications
+            .iter()
+            .any(|(id, notification)| *id == NodeId(3) && matches!(notification, Notification::Installed(_)))
+    );
     assert_eq!(pump.nodes[&NodeId(3)].machine.values, pump.nodes[&leader].machine.values);
     assert_eq!(pump.view(NodeId(3)).last, pump.view(leader).last);
 }
@@ -798,7 +803,7 @@ fn a_follower_serves_reads_at_the_leaders_index() {
     pump.settle();
     let read = pump.read(NodeId(3));
     pump.settle();
-    let index = pump.told.iter().find_map(|(id, told)| match told {
+    let index = pump.notifications.iter().find_map(|(id, notification)| match notification {
         Notification::Read(of, Ok(index)) if *of == read && *id == NodeId(3) => Some(*index),
         _ => None,
     });
@@ -1006,7 +1011,7 @@ fn appends_are_pipelined_up_to_the_window() {
         pump.put(leader, 0, value);
     }
     let to_two =
-        |flying: &&pump::Flying<RaftMsg>| flying.to == NodeId(2) && matches!(flying.msg, RaftMsg::Append { .. });
+        |flying: &&pump::InFlight<RaftMsg>| flying.to == NodeId(2) && matches!(flying.msg, RaftMsg::Append { .. });
     assert_eq!(pump.net.iter().filter(to_two).count(), 4);
     pump.settle();
     assert_eq!(pump.view(NodeId(2)).last.index, Index(11));
@@ -1024,7 +1029,7 @@ fn a_replica_whose_disk_failed_answers_waiting_requests_and_stops() {
     pump.net.clear();
     pump.step(leader, Input::IoFailed);
     assert_eq!(read_outcome(&pump, read), Some(false));
-    assert!(pump.told.contains(&(leader, Notification::Admin(transfer, Err(AdminError::Unknown)))));
+    assert!(pump.notifications.contains(&(leader, Notification::Admin(transfer, Err(AdminError::Unknown)))));
     hand(&mut pump, 2, 1, heartbeat(9));
     hand(&mut pump, 2, 1, vote(9, (9, 9)));
     assert_eq!(sent(&mut pump, 1), []);
@@ -1045,7 +1050,11 @@ fn a_replica_that_lost_acknowledged_entries_stops_responding() {
     hand(&mut pump, 2, 3, known.clone());
     hand(&mut pump, 2, 3, known);
     sync(&mut pump, 3);
-    let forgot = pump.told.iter().filter(|(of, told)| *of == NodeId(3) && matches!(told, Notification::Forgot)).count();
+    let forgot = pump
+        .notifications
+        .iter()
+        .filter(|(of, notification)| *of == NodeId(3) && matches!(notification, Notification::Forgot))
+        .count();
     assert_eq!(forgot, 1);
     hand(&mut pump, 2, 3, append(4, (0, 0), 0, entries(1, &[4])));
     hand(&mut pump, 1, 3, vote(5, (9, 9)));

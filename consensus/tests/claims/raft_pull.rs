@@ -242,7 +242,11 @@ fn a_log_that_does_not_reach_back_is_not_handed_over() {
     pump.elect();
     assert_eq!(pump.leader(), Some(NodeId(2)));
     pump.pass(Nanos::from_secs(3));
-    assert!(pump.told.iter().any(|(id, told)| *id == NodeId(3) && matches!(told, Notification::Installed(_))));
+    assert!(
+        pump.notifications
+            .iter()
+            .any(|(id, notification)| *id == NodeId(3) && matches!(notification, Notification::Installed(_)))
+    );
 }
 
 /// A leader that lost its followers' count by a pull is not told of what they cut.

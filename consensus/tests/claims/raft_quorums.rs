@@ -49,7 +49,7 @@ fn commits(pump: &mut Pump, leader: NodeId) -> bool {
 fn change(pump: &mut Pump, leader: NodeId, change: ConfigChange) -> Option<Result<(), AdminError>> {
     let id = pump.admin(leader, AdminOp::Change { change, context: Bytes::new() });
     pump.settle();
-    pump.told.iter().find_map(|(_, told)| match told {
+    pump.notifications.iter().find_map(|(_, notification)| match notification {
         Notification::Admin(of, outcome) if *of == id => Some(outcome.clone()),
         _ => None,
     })
@@ -83,13 +83,13 @@ fn a_read_round_is_answered_by_a_commit_quorum() {
     isolate(&mut pump, [3, 4, 5]);
     pump.read(leader);
     pump.settle();
-    assert!(pump.told.iter().any(|(_, told)| matches!(told, Notification::Read(_, Ok(_)))));
+    assert!(pump.notifications.iter().any(|(_, notification)| matches!(notification, Notification::Read(_, Ok(_)))));
     isolate(&mut pump, [2]);
-    let before = pump.told.len();
+    let before = pump.notifications.len();
     pump.read(leader);
     pump.settle();
     assert!(
-        !pump.told[before..].iter().any(|(_, told)| matches!(told, Notification::Read(..))),
+        !pump.notifications[before..].iter().any(|(_, notification)| matches!(notification, Notification::Read(..))),
         "alone it knows nothing"
     );
 }
@@ -117,7 +117,7 @@ fn a_commit_waits_for_every_zone_asked_for_and_a_read_does_not() {
     assert!(!commits(&mut pump, leader), "three of five, all in one zone");
     pump.read(leader);
     pump.settle();
-    assert!(pump.told.iter().any(|(_, told)| matches!(told, Notification::Read(_, Ok(_)))));
+    assert!(pump.notifications.iter().any(|(_, notification)| matches!(notification, Notification::Read(_, Ok(_)))));
     pump.cut.retain(|(a, b)| *a == NodeId(5) || *b == NodeId(5));
     pump.pass(Nanos::from_millis(600));
     let view = pump.view(leader);
@@ -155,11 +155,10 @@ fn a_witness_acknowledges_votes_and_never_campaigns() {
     pump.cut.clear();
     pump.pass(Nanos::from_secs(10));
     assert_eq!(pump.leader(), None, "2 lacks what the witness acknowledged, and the witness has nothing to lead with");
-    let roles = |id| pump.told.iter().filter(move |(node, _)| *node == NodeId(id));
-    let campaigned =
-        |told: &Notification| matches!(told, Notification::Role(change) if change.role == Role::PreCandidate);
-    assert!(!roles(3).any(|(_, told)| campaigned(told)));
-    assert!(roles(2).any(|(_, told)| campaigned(told)));
+    let roles = |id| pump.notifications.iter().filter(move |(node, _)| *node == NodeId(id));
+    let campaigned = |notification: &Notification| matches!(notification, Notification::Role(change) if change.role == Role::PreCandidate);
+    assert!(!roles(3).any(|(_, notification)| campaigned(notification)));
+    assert!(roles(2).any(|(_, notification)| campaigned(notification)));
     pump.restart(leader);
     let elected = pump.elect();
     pump.pass(Nanos::from_millis(500));
@@ -183,7 +182,7 @@ fn a_witness_holds_no_payload_and_serves_no_read() {
     assert_eq!(pump.nodes[&NodeId(3)].machine.values[0], 0);
     let read = pump.read(NodeId(3));
     pump.settle();
-    assert!(pump.told.contains(&(NodeId(3), Notification::Read(read, Err(ReadError::Witness)))));
+    assert!(pump.notifications.contains(&(NodeId(3), Notification::Read(read, Err(ReadError::Witness)))));
 }
 
 #[test]
@@ -194,7 +193,7 @@ fn leadership_is_handed_to_no_witness() {
     pump.settle();
     let id = pump.admin(leader, AdminOp::Transfer { to: Some(NodeId(3)) });
     let refused = Notification::Admin(id, Err(AdminError::Invalid("a witness cannot lead")));
-    assert!(pump.told.iter().any(|(_, told)| *told == refused), "{:?}", pump.told);
+    assert!(pump.notifications.iter().any(|(_, notification)| *notification == refused), "{:?}", pump.notifications);
     pump.admin(leader, AdminOp::Transfer { to: None });
     pump.settle();
     assert_eq!(pump.leader(), Some(NodeId(2)));

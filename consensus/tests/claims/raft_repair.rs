@@ -35,7 +35,7 @@ fn repairing(pump: &Pump, id: u64) -> Option<Index> {
 }
 
 /// The member is as the leader is, and its disk holds all of it.
-fn assert_whole(pump: &mut Pump, id: u64) {
+fn assert_repaired(pump: &mut Pump, id: u64) {
     pump.pass(Nanos::from_secs(2));
     let leader = pump.leader().unwrap();
     let node = &pump.nodes[&NodeId(id)];
@@ -43,7 +43,10 @@ fn assert_whole(pump: &mut Pump, id: u64) {
     assert_eq!(node.machine, pump.nodes[&leader].machine);
     assert_eq!(node.image.last(), pump.view(leader).last);
     assert!(node.image.recovered(None, None).holes.is_empty());
-    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Notification::Forgot)), "wrongly reported a lost disk");
+    assert!(
+        !pump.notifications.iter().any(|(_, notification)| matches!(notification, Notification::Forgot)),
+        "wrongly reported a lost disk"
+    );
 }
 
 #[test]
@@ -53,7 +56,7 @@ fn a_hole_is_filled_by_the_leader() {
         damage(&mut pump, 2, first, last);
         pump.restart(NodeId(2));
         assert_eq!(repairing(&pump, 2), Some(Index(11)), "whatever is left behind it");
-        assert_whole(&mut pump, 2);
+        assert_repaired(&mut pump, 2);
     }
 }
 
@@ -77,7 +80,7 @@ fn a_repair_arrives_in_pieces_and_resumes_after_a_crash() {
     assert!(image.last().index < Index(21) && image.recovered(None, None).holes.is_empty(), "{:?}", image.last());
     pump.restart(NodeId(2));
     assert_eq!(repairing(&pump, 2), Some(Index(21)), "the mark is there though the hole is not");
-    assert_whole(&mut pump, 2);
+    assert_repaired(&mut pump, 2);
 }
 
 /// The piece it has so far ends under a configuration in which nobody could lead without it.
@@ -110,7 +113,7 @@ fn a_repair_continues_under_any_intermediate_configuration() {
     pump.restart(NodeId(2));
     assert!(repairing(&pump, 2).is_some(), "the test stopped it halfway");
     assert_eq!(pump.view(NodeId(2)).config.voters.len(), 2);
-    assert_whole(&mut pump, 2);
+    assert_repaired(&mut pump, 2);
 }
 
 /// G12: a replica that lost acknowledged entries neither votes nor campaigns.
@@ -129,7 +132,7 @@ fn a_replica_under_repair_neither_votes_nor_campaigns() {
     assert_eq!((repairing(&pump, 2), pump.role(NodeId(2))), (Some(Index(7)), Role::Follower));
     pump.restart(NodeId(1));
     pump.elect();
-    assert_whole(&mut pump, 2);
+    assert_repaired(&mut pump, 2);
     assert_eq!(pump.nodes[&NodeId(3)].machine.values[0], 7);
 }
 
@@ -204,8 +207,12 @@ fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
     pump.settle();
     pump.restart(NodeId(2));
     pump.put(NodeId(1), 0, 12);
-    assert_whole(&mut pump, 2);
-    assert!(pump.told.iter().any(|(id, told)| *id == NodeId(2) && matches!(told, Notification::Installed(_))));
+    assert_repaired(&mut pump, 2);
+    assert!(
+        pump.notifications
+            .iter()
+            .any(|(id, notification)| *id == NodeId(2) && matches!(notification, Notification::Installed(_)))
+    );
 }
 
 #[test]
@@ -227,7 +234,7 @@ fn a_repair_gets_a_newer_snapshot_if_the_log_is_released_beyond_the_first() {
     pump.nodes.get_mut(&leader).unwrap().squeeze();
     pump.finish_all_io(leader);
     assert_eq!(pump.view(leader).base.index, base.next());
-    assert_whole(&mut pump, 2);
+    assert_repaired(&mut pump, 2);
 }
 
 /// A repair does not wait for uncommitted entries that a later leader lacks.
@@ -245,7 +252,7 @@ fn a_repair_skips_entries_that_the_leader_never_had() {
     assert_eq!(repairing(&pump, 1), Some(Index(15)));
     pump.elect();
     pump.cut.clear();
-    assert_whole(&mut pump, 1);
+    assert_repaired(&mut pump, 1);
 }
 
 /// An answer to an earlier boot may say that the leader's log ended sooner.

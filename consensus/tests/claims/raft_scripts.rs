@@ -6,11 +6,11 @@
 
 use crate::scripts;
 
-use scripts::{Spoken, describe_entry, place};
+use scripts::{ScriptFormat, describe_entry, place};
 use triune_consensus::View;
 use triune_consensus::raft::{AppendOutcome, Raft, RaftDetail, RaftMsg};
 
-impl Spoken for Raft {
+impl ScriptFormat for Raft {
     const EPOCH: &'static str = "term";
     const BEATS: &'static [&'static str] = &["Heartbeat"];
 

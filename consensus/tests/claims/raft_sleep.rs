@@ -40,7 +40,7 @@ struct Cluster {
     cut: BTreeSet<(NodeId, NodeId)>,
     /// Frames sent, beats among them.
     sent: usize,
-    told: Vec<(NodeId, Notification)>,
+    notifications: Vec<(NodeId, Notification)>,
     tune: fn(&mut Config),
 }
 
@@ -54,7 +54,7 @@ impl Cluster {
             down: BTreeSet::new(),
             cut: BTreeSet::new(),
             sent: 0,
-            told: Vec::new(),
+            notifications: Vec::new(),
             tune,
         };
         (1..=3).for_each(|id| cluster.add(id, true));
@@ -103,7 +103,7 @@ impl Cluster {
             return;
         }
         node.step(self.now, input, &mut out);
-        self.told.extend(out.told.into_iter().map(|told| (id, told)));
+        self.notifications.extend(out.notifications.into_iter().map(|notification| (id, notification)));
         for (to, _, msg) in out.sends {
             self.beats.get_mut(&id).unwrap().0.sent(self.now, to);
             self.send(id, to, Frame::Raft(msg));
@@ -264,9 +264,10 @@ fn a_read_on_a_sleeping_follower_is_proven_by_a_round() {
     let follower = c.others(c.leader().unwrap())[0];
     c.step(follower, Input::Read(vec![ReadId(7)]));
     c.run_for(ms(10));
-    let answered =
-        |(id, told): &(NodeId, Notification)| *id == follower && matches!(told, Notification::Read(ReadId(7), Ok(_)));
-    assert!(c.told.iter().any(answered));
+    let answered = |(id, notification): &(NodeId, Notification)| {
+        *id == follower && matches!(notification, Notification::Read(ReadId(7), Ok(_)))
+    };
+    assert!(c.notifications.iter().any(answered));
 }
 
 #[test]
@@ -281,7 +282,9 @@ fn a_sleeping_leader_has_no_lease_and_asks_before_it_answers() {
     c.cut.extend(rest.iter().flat_map(|other| [(leader, *other), (*other, leader)]));
     c.step(leader, Input::Read(vec![ReadId(9)]));
     c.run_for(ms(900));
-    assert!(!c.told.iter().any(|(_, told)| matches!(told, Notification::Read(ReadId(9), Ok(_)))));
+    assert!(
+        !c.notifications.iter().any(|(_, notification)| matches!(notification, Notification::Read(ReadId(9), Ok(_))))
+    );
 }
 
 #[test]

@@ -46,8 +46,8 @@ fn current(pump: &Pump, id: NodeId) -> Epoch {
 }
 
 fn applied_values(pump: &Pump, id: NodeId) -> Vec<u64> {
-    let applied = pump.told.iter().filter(|(node, _)| *node == id);
-    let values = applied.filter_map(|(_, told)| match told {
+    let applied = pump.notifications.iter().filter(|(node, _)| *node == id);
+    let values = applied.filter_map(|(_, notification)| match notification {
         Notification::Applied(entry) => triune_consensus::world::value_of(entry),
         _ => None,
     });
@@ -55,7 +55,7 @@ fn applied_values(pump: &Pump, id: NodeId) -> Vec<u64> {
 }
 
 fn outcome(pump: &Pump, id: ProposalId) -> Option<ProposeOutcome> {
-    pump.told.iter().rev().find_map(|(_, told)| match told {
+    pump.notifications.iter().rev().find_map(|(_, notification)| match notification {
         Notification::Reply(reply, outcome) if *reply == id => Some(outcome.clone()),
         _ => None,
     })
@@ -379,7 +379,11 @@ fn snap_is_used_when_the_missing_entries_are_released() {
     assert_eq!(pump.view(A).base.index, Index(4));
     pump.cut.clear();
     pump.pass(T);
-    assert!(pump.told.iter().any(|(id, told)| *id == C && matches!(told, Notification::Installed(_))));
+    assert!(
+        pump.notifications
+            .iter()
+            .any(|(id, notification)| *id == C && matches!(notification, Notification::Installed(_)))
+    );
     pump.put(A, 0, 5);
     pump.settle();
     assert_eq!((last(&pump, C), commit(&pump, C)), (Position::new(1, 5), Index(5)));
@@ -463,9 +467,9 @@ fn up_to_date_carries_the_newest_commit() {
     pump.cut.clear();
     pump.step(C, Input::Link { peer: A, session: LinkSession(2), up: true });
     pump.settle_until(|f| matches!(f.msg, ZabMsg::UpToDate { .. }));
-    let told =
+    let informed =
         in_flight(&pump, A, C, |msg| if let ZabMsg::UpToDate { commit, .. } = msg { Some(*commit) } else { None });
-    assert_eq!(told, [Index(3)]);
+    assert_eq!(informed, [Index(3)]);
 }
 
 #[test]
@@ -709,7 +713,7 @@ fn one_change_at_a_time() {
     pump.slow.extend([B, C, D]);
     pump.change(A, ConfigChange::Promote(D));
     let second = pump.change(A, ConfigChange::Remove(C));
-    assert!(pump.told.contains(&(A, Notification::Admin(second, Err(AdminError::InProgress)))));
+    assert!(pump.notifications.contains(&(A, Notification::Admin(second, Err(AdminError::InProgress)))));
 }
 
 #[test]
@@ -735,7 +739,7 @@ fn a_leader_that_is_removed_hands_over() {
     let mut pump = led_by(3, 1);
     let asked = pump.change(A, ConfigChange::Remove(A));
     pump.settle();
-    assert!(pump.told.contains(&(A, Notification::Admin(asked, Ok(())))));
+    assert!(pump.notifications.contains(&(A, Notification::Admin(asked, Ok(())))));
     let place = pump.view(A).commit;
     assert_eq!(pump.leader(), Some(A), "B and C have not said yet that they know");
     assert!(pump.view(A).applied < place, "its owner would end");
@@ -769,13 +773,13 @@ fn a_transfer_needs_an_up_to_date_target_and_ends_at_its_deadline() {
     let asked = pump.admin(A, AdminOp::Transfer { to: Some(C) });
     pump.settle();
     assert_eq!((pump.leader(), pump.view(C).epoch), (Some(C), Epoch(2)));
-    assert!(pump.told.contains(&(A, Notification::Admin(asked, Ok(())))));
+    assert!(pump.notifications.contains(&(A, Notification::Admin(asked, Ok(())))));
     pump.isolate(A);
     let asked = pump.admin(C, AdminOp::Transfer { to: Some(A) });
     let refused = pump.put(C, 0, 2);
     assert_eq!(outcome(&pump, refused), Some(ProposeOutcome::Rejected(ProposeError::Transferring)));
     pump.pass(T);
-    assert!(pump.told.contains(&(C, Notification::Admin(asked, Err(AdminError::TimedOut)))));
+    assert!(pump.notifications.contains(&(C, Notification::Admin(asked, Err(AdminError::TimedOut)))));
     pump.put(C, 0, 3);
     pump.settle();
     assert_eq!(applied_values(&pump, B), [1, 3]);
@@ -788,15 +792,24 @@ fn a_read_waits_for_a_round_of_pings_and_a_followers_read_for_its_leaders() {
     pump.settle();
     for id in [A, B] {
         let read = pump.read(id);
-        assert!(!pump.told.iter().any(|(_, told)| matches!(told, Notification::Read(r, _) if *r == read)), "unproved");
+        assert!(
+            !pump
+                .notifications
+                .iter()
+                .any(|(_, notification)| matches!(notification, Notification::Read(r, _) if *r == read)),
+            "unproved"
+        );
         pump.settle();
-        assert!(pump.told.contains(&(id, Notification::Read(read, Ok(Index(1))))));
+        assert!(pump.notifications.contains(&(id, Notification::Read(read, Ok(Index(1))))));
     }
     pump.isolate(A);
     let read = pump.read(A);
     pump.settle();
     assert!(
-        !pump.told.iter().any(|(_, told)| matches!(told, Notification::Read(r, Ok(_)) if *r == read)),
+        !pump
+            .notifications
+            .iter()
+            .any(|(_, notification)| matches!(notification, Notification::Read(r, Ok(_)) if *r == read)),
         "nobody answers"
     );
 }
@@ -809,7 +822,12 @@ fn a_lease_lasts_as_long_as_a_quorum_promised_its_silence() {
     let until = pump.view(A).lease.expect("a quorum answered");
     assert!(until > pump.now);
     let read = pump.read(A);
-    assert!(pump.told.iter().any(|(_, told)| matches!(told, Notification::Read(r, Ok(_)) if *r == read)), "at once");
+    assert!(
+        pump.notifications
+            .iter()
+            .any(|(_, notification)| matches!(notification, Notification::Read(r, Ok(_)) if *r == read)),
+        "at once"
+    );
     pump.isolate(A);
     // The promise not to vote holds until it expires, even across a restart.
     for id in [B, C] {
@@ -839,7 +857,7 @@ fn the_loss_of_acknowledged_entries_is_detected() {
     lost.cfg.boot += 9;
     pump.nodes.insert(B, lost);
     pump.pass(T);
-    assert!(pump.told.contains(&(B, Notification::Forgot)));
+    assert!(pump.notifications.contains(&(B, Notification::Forgot)));
     pump.crash(A, 0);
     pump.pass(Nanos(T.0 * 4));
     assert_eq!(pump.leader(), None, "it gives no promise and takes no history any more");
@@ -855,7 +873,7 @@ fn recovers(pump: &mut Pump, links: &[(NodeId, NodeId)]) -> NodeId {
             pump.cut.insert((a, b));
         }
     }
-    let before = pump.told.len();
+    let before = pump.notifications.len();
     let end = pump.now.after(Nanos(T.0 * 4));
     let mut value = 1_000;
     while pump.now < end {
@@ -865,8 +883,8 @@ fn recovers(pump: &mut Pump, links: &[(NodeId, NodeId)]) -> NodeId {
                 value += 1;
                 pump.put(id, 0, value);
                 pump.settle();
-                let done = |(_, told): &(NodeId, Notification)| matches!(told, Notification::Applied(e) if triune_consensus::world::value_of(e) == Some(value));
-                if pump.told[before..].iter().any(done) {
+                let done = |(_, notification): &(NodeId, Notification)| matches!(notification, Notification::Applied(e) if triune_consensus::world::value_of(e) == Some(value));
+                if pump.notifications[before..].iter().any(done) {
                     return id;
                 }
             }
@@ -995,5 +1013,9 @@ fn witnesses_are_refused() {
     let system = QuorumSystem { witnesses: [D].into(), ..system };
     let id = pump.change(A, ConfigChange::Quorums(Box::new(system)));
     let refused = AdminError::Quorums(QuorumError::Witnesses);
-    assert!(pump.told.iter().any(|(_, told)| *told == Notification::Admin(id, Err(refused.clone()))));
+    assert!(
+        pump.notifications
+            .iter()
+            .any(|(_, notification)| *notification == Notification::Admin(id, Err(refused.clone())))
+    );
 }

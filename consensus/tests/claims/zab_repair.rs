@@ -36,7 +36,7 @@ fn repairing(pump: &Pump, id: u64) -> Option<Index> {
 }
 
 /// The member is as the leader is, and its disk holds all of it.
-fn assert_whole(pump: &mut Pump, id: u64) {
+fn assert_repaired(pump: &mut Pump, id: u64) {
     pump.pass(Nanos::from_secs(2));
     let leader = pump.leader().unwrap();
     let node = &pump.nodes[&NodeId(id)];
@@ -44,7 +44,10 @@ fn assert_whole(pump: &mut Pump, id: u64) {
     assert_eq!(node.machine, pump.nodes[&leader].machine);
     assert_eq!(node.image.last(), pump.view(leader).last);
     assert!(node.image.recovered(None, None).holes.is_empty());
-    assert!(!pump.told.iter().any(|(_, told)| matches!(told, Notification::Forgot)), "wrongly reported a lost disk");
+    assert!(
+        !pump.notifications.iter().any(|(_, notification)| matches!(notification, Notification::Forgot)),
+        "wrongly reported a lost disk"
+    );
 }
 
 #[test]
@@ -54,7 +57,7 @@ fn a_hole_is_filled_by_the_leader_of_the_same_epoch() {
         damage(&mut pump, 2, first, last);
         pump.restart(NodeId(2));
         assert_eq!(repairing(&pump, 2), Some(Index(10)), "whatever is left behind it");
-        assert_whole(&mut pump, 2);
+        assert_repaired(&mut pump, 2);
         assert_eq!(pump.view(NodeId(1)).epoch, Epoch(1), "the repair needed no election");
     }
 }
@@ -65,7 +68,7 @@ fn a_hole_is_filled_by_the_leader_of_a_later_epoch() {
     damage(&mut pump, 1, 3, 5);
     pump.elect();
     pump.restart(NodeId(1));
-    assert_whole(&mut pump, 1);
+    assert_repaired(&mut pump, 1);
 }
 
 #[test]
@@ -83,7 +86,7 @@ fn a_repair_arrives_in_pieces_and_resumes_after_a_crash() {
     assert!(image.last().index < Index(20) && image.recovered(None, None).holes.is_empty(), "{:?}", image.last());
     pump.restart(NodeId(2));
     assert_eq!(repairing(&pump, 2), Some(Index(20)), "the mark is there though the hole is not");
-    assert_whole(&mut pump, 2);
+    assert_repaired(&mut pump, 2);
 }
 
 /// G12: a replica that lost acknowledged entries does not campaign, or support a candidate that may lack them.
@@ -102,7 +105,7 @@ fn a_history_under_repair_does_not_count_and_cannot_lead() {
     assert_eq!((repairing(&pump, 2), pump.role(NodeId(2))), (Some(Index(6)), Role::Follower));
     pump.restart(NodeId(1));
     pump.elect();
-    assert_whole(&mut pump, 2);
+    assert_repaired(&mut pump, 2);
     assert_eq!(pump.nodes[&NodeId(3)].machine.values[0], 7);
 }
 
@@ -120,7 +123,7 @@ fn its_promise_counts_where_others_met_every_quorum_that_commits() {
     pump.restart(NodeId(1));
     pump.restart(NodeId(2));
     assert_eq!(pump.elect(), NodeId(1));
-    assert_whole(&mut pump, 2);
+    assert_repaired(&mut pump, 2);
     assert_eq!(pump.nodes[&NodeId(2)].machine.values[0], 5);
 }
 
@@ -131,7 +134,7 @@ fn it_counts_for_no_commit_meanwhile() {
     damage(&mut pump, 2, 3, 3);
     pump.restart(NodeId(2));
     pump.isolate(NodeId(3));
-    let is_held = |flying: &pump::Flying<ZabMsg>| matches!(flying.msg, ZabMsg::NewLeader { .. });
+    let is_held = |flying: &pump::InFlight<ZabMsg>| matches!(flying.msg, ZabMsg::NewLeader { .. });
     pump.now = pump.nodes[&NodeId(1)].up().next_deadline().unwrap();
     pump.step(NodeId(1), Input::Timeout);
     pump.settle_until(is_held);
@@ -139,7 +142,7 @@ fn it_counts_for_no_commit_meanwhile() {
     pump.put(NodeId(1), 0, 7);
     pump.settle_until(is_held);
     assert_eq!((pump.view(NodeId(1)).commit, pump.view(NodeId(1)).last.index), (Index(5), Index(6)));
-    assert_whole(&mut pump, 2);
+    assert_repaired(&mut pump, 2);
     assert_eq!(pump.view(NodeId(1)).commit, Index(6));
 }
 
@@ -168,8 +171,12 @@ fn a_history_that_does_not_reach_back_is_replaced_by_a_snapshot() {
     pump.settle();
     pump.restart(NodeId(2));
     pump.put(NodeId(1), 0, 12);
-    assert_whole(&mut pump, 2);
-    assert!(pump.told.iter().any(|(id, told)| *id == NodeId(2) && matches!(told, Notification::Installed(_))));
+    assert_repaired(&mut pump, 2);
+    assert!(
+        pump.notifications
+            .iter()
+            .any(|(id, notification)| *id == NodeId(2) && matches!(notification, Notification::Installed(_)))
+    );
 }
 
 /// A repair does not wait for uncommitted entries that a later leader lacks.
@@ -187,7 +194,7 @@ fn a_repair_skips_entries_that_the_leader_never_had() {
     assert_eq!(repairing(&pump, 1), Some(Index(14)));
     pump.elect();
     pump.cut.clear();
-    assert_whole(&mut pump, 1);
+    assert_repaired(&mut pump, 1);
 }
 
 /// The follower with the best history turns out to have lost part of it.
@@ -211,7 +218,7 @@ fn a_history_damaged_while_it_is_taken_is_done_without() {
     damage(&mut pump, 2, last, last);
     [2, 3].into_iter().for_each(|id| pump.restart(NodeId(id)));
     pump.elect();
-    assert_whole(&mut pump, 2);
+    assert_repaired(&mut pump, 2);
     assert_eq!(pump.nodes[&NodeId(2)].machine.values[0], 7);
 }
 

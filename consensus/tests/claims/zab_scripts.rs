@@ -6,11 +6,11 @@
 
 use crate::scripts;
 
-use scripts::{Spoken, describe_entry, place};
+use scripts::{ScriptFormat, describe_entry, place};
 use triune_consensus::zab::{SyncId, Zab, ZabDetail, ZabMsg};
 use triune_consensus::{Entry, View};
 
-impl Spoken for Zab {
+impl ScriptFormat for Zab {
     const EPOCH: &'static str = "epoch";
     const BEATS: &'static [&'static str] = &["Ping", "Pong"];
 

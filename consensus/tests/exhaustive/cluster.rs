@@ -35,7 +35,7 @@ use triune_transport::{Channel, GroupId, Lane, LinkSession, Nanos, NodeId};
 use crate::explored::{Explored, Weight};
 use crate::fold;
 use crate::member::{LONG, Member, Members};
-use crate::network::{Flying, Net};
+use crate::network::{InFlight, Net};
 use crate::scope::{Budget, Scope};
 
 /// Shorter than the shortest election timeout, longer than a leader's patience with what it sent.
@@ -81,7 +81,7 @@ pub enum Action<M> {
     /// A message arrives; `late`: long after the receiver last heard anything; `refused`: this many before it in its
     /// queue could not be handed over, and the session went on.
     Deliver {
-        flying: Rc<Flying<M>>,
+        flying: Rc<InFlight<M>>,
         late: bool,
         refused: u8,
     },
@@ -338,7 +338,7 @@ impl<S: Explored> Cluster<S> {
         if lost || self.members.find(to).is_none_or(|member| member.is_deaf_to(&msg, self.frame.ticks())) {
             return;
         }
-        let flying = Flying::new(from, to, channel, msg, &self.frame.orders);
+        let flying = InFlight::new(from, to, channel, msg, &self.frame.orders);
         let net = Rc::make_mut(&mut self.net);
         if S::NEEDS_SESSIONS { net.put(flying) } else { net.put_loose(flying, scope.window) }
     }
@@ -346,7 +346,7 @@ impl<S: Explored> Cluster<S> {
     /// The session of the frames from `from` ends, with all that is in flight in it, and the next begins. `to` is told
     /// of the end if it knew of the session.
     fn connect(&mut self, to: NodeId, from: NodeId, knew: bool, seen: &mut Counters) {
-        let on_link = |flying: &Flying<S::Msg>| (flying.from, flying.to) == (from, to);
+        let on_link = |flying: &InFlight<S::Msg>| (flying.from, flying.to) == (from, to);
         Rc::make_mut(&mut self.net).retain(|flying| !on_link(flying) || flying.channel.lane() == Lane::Bulk);
         let ended = self.members.at(to).sessions.get(&from).copied();
         if let Some(session) = ended.filter(|_| knew) {
@@ -521,7 +521,7 @@ impl<S: Explored> Cluster<S> {
         // Answers to what is now over.
         let ticks = self.frame.ticks();
         let member = self.members.at(node);
-        let is_over = |flying: &Flying<S::Msg>| flying.to == node && member.is_deaf_to(&flying.msg, ticks);
+        let is_over = |flying: &InFlight<S::Msg>| flying.to == node && member.is_deaf_to(&flying.msg, ticks);
         if self.net.any(is_over) {
             Rc::make_mut(&mut self.net).retain(|flying| !is_over(flying));
         }
@@ -560,7 +560,7 @@ impl<S: Explored> Cluster<S> {
         hash.finish()
     }
 
-    fn deliver(&mut self, flying: &Rc<Flying<S::Msg>>, late: bool, refused: u8, seen: &mut Counters) {
+    fn deliver(&mut self, flying: &Rc<InFlight<S::Msg>>, late: bool, refused: u8, seen: &mut Counters) {
         self.left.drops -= refused;
         seen.add("messages refused", refused.into());
         let (from, to) = (flying.from, flying.to);

@@ -10,7 +10,7 @@ use triune_sim::explore::fingerprint_of_bag;
 use triune_transport::{Channel, NodeId};
 
 /// A message that was sent.
-pub struct Flying<M> {
+pub struct InFlight<M> {
     pub from: NodeId,
     pub to: NodeId,
     pub channel: Channel,
@@ -19,7 +19,7 @@ pub struct Flying<M> {
     prints: Vec<u128>,
 }
 
-impl<M: Hashed> Flying<M> {
+impl<M: Hashed> InFlight<M> {
     pub fn new(from: NodeId, to: NodeId, channel: Channel, msg: M, orders: &[Vec<NodeId>]) -> Self {
         let prints = orders.iter().map(|order| {
             let mut hash = StateHash::new(Some(order));
@@ -39,7 +39,7 @@ impl<M: Hashed> Flying<M> {
 }
 
 /// Every message in flight.
-pub struct Net<M>(Vec<Rc<Flying<M>>>);
+pub struct Net<M>(Vec<Rc<InFlight<M>>>);
 
 impl<M> Clone for Net<M> {
     fn clone(&self) -> Self {
@@ -55,8 +55,8 @@ impl<M> Default for Net<M> {
 
 impl<M: Hashed + PartialEq> Net<M> {
     /// Takes a message on a link that remembers `window` of them. One that it knows already becomes its newest.
-    pub fn put_loose(&mut self, flying: Flying<M>, window: usize) {
-        let on_link = |other: &Rc<Flying<M>>| other.link() == flying.link();
+    pub fn put_loose(&mut self, flying: InFlight<M>, window: usize) {
+        let on_link = |other: &Rc<InFlight<M>>| other.link() == flying.link();
         let known = self.0.iter().rposition(|other| on_link(other) && other.msg == flying.msg);
         if known.is_some() && (window == usize::MAX || known == self.0.iter().rposition(on_link)) {
             return;
@@ -75,17 +75,17 @@ impl<M: Hashed + PartialEq> Net<M> {
     }
 
     /// Takes a message on a link with sessions.
-    pub fn put(&mut self, flying: Flying<M>) {
+    pub fn put(&mut self, flying: InFlight<M>) {
         self.0.push(Rc::new(flying));
     }
 
     /// Takes the oldest message out.
-    pub fn pop(&mut self) -> Option<Rc<Flying<M>>> {
+    pub fn pop(&mut self) -> Option<Rc<InFlight<M>>> {
         (!self.0.is_empty()).then(|| self.0.remove(0))
     }
 
     /// Takes this message out, and this many before it in its queue.
-    pub fn take(&mut self, flying: &Rc<Flying<M>>, before: u8) {
+    pub fn take(&mut self, flying: &Rc<InFlight<M>>, before: u8) {
         for _ in 0..before {
             let first = self.0.iter().position(|other| other.link() == flying.link()).expect("a queue that long");
             self.0.remove(first);
@@ -93,11 +93,11 @@ impl<M: Hashed + PartialEq> Net<M> {
         self.0.retain(|other| !Rc::ptr_eq(other, flying));
     }
 
-    pub fn retain(&mut self, keep: impl Fn(&Flying<M>) -> bool) {
+    pub fn retain(&mut self, keep: impl Fn(&InFlight<M>) -> bool) {
         self.0.retain(|flying| keep(flying));
     }
 
-    pub fn any(&self, is: impl Fn(&Flying<M>) -> bool) -> bool {
+    pub fn any(&self, is: impl Fn(&InFlight<M>) -> bool) -> bool {
         self.0.iter().any(|flying| is(flying))
     }
 
@@ -106,13 +106,13 @@ impl<M: Hashed + PartialEq> Net<M> {
     }
 
     /// What may arrive next: everything, or of each queue the oldest.
-    pub fn next(&self, sessions: bool) -> impl Iterator<Item = &Rc<Flying<M>>> {
+    pub fn next(&self, sessions: bool) -> impl Iterator<Item = &Rc<InFlight<M>>> {
         let is_first = |at: usize| !self.0.iter().take(at).any(|other| other.link() == self.0[at].link());
         (0..self.0.len()).filter(move |at| !sessions || is_first(*at)).map(|at| &self.0[at])
     }
 
     /// What would arrive next if some before it in its queue were refused, up to `refused_max`; with how many.
-    pub fn behind(&self, refused_max: u8) -> impl Iterator<Item = (u8, &Rc<Flying<M>>)> {
+    pub fn behind(&self, refused_max: u8) -> impl Iterator<Item = (u8, &Rc<InFlight<M>>)> {
         let before = |at: usize| self.0.iter().take(at).filter(|other| other.link() == self.0[at].link()).count();
         let placed = (0..self.0.len()).map(move |at| (u8::try_from(before(at)).unwrap_or(u8::MAX), &self.0[at]));
         placed.filter(move |(before, _)| (1..=refused_max).contains(before))

@@ -180,7 +180,7 @@ impl World {
     /// Removes member `at`, which must notify its clients, exit with 0 and refuse to restart.
     async fn remove(&mut self, at: usize) {
         let name = format!("m{at}");
-        let told = tokio::task::spawn_local(hear_the_end(self.channel(at)));
+        let told = tokio::task::spawn_local(await_stop_notice(self.channel(at)));
         self.member_until(&["remove", &name], |members| members.iter().all(|member| member["name"] != *name)).await;
         self.shared.active.borrow_mut().retain(|active| *active != at);
         let status = until("the removed member ends", async || self.cluster.exited(at)).await;
@@ -359,7 +359,7 @@ pub async fn majority_lost(protocol: &'static str, seed: u64, full: bool) -> Res
     let some = if full { 5_000 } else { 500 };
     world.load(some).await;
     let survivor = leader_survives(&mut world).await;
-    go_on_alone(world, survivor, some).await
+    recover_survivor(world, survivor, some).await
 }
 
 /// The leader's directory is lost as well, in the middle of the load.
@@ -368,7 +368,7 @@ pub async fn majority_lost_with_the_leader(protocol: &'static str, seed: u64, fu
     let some = if full { 5_000 } else { 500 };
     world.load(some).await;
     let survivor = follower_survives(&mut world, some).await;
-    go_on_alone(world, survivor, some).await
+    recover_survivor(world, survivor, some).await
 }
 
 /// Pausing one member ensures that the other follower has every acknowledged write. The leader and the paused member
@@ -411,7 +411,7 @@ async fn leader_survives(world: &mut World) -> usize {
 }
 
 /// The survivor becomes a new cluster, which grows to three and then does without it.
-async fn go_on_alone(mut world: World, survivor: usize, some: usize) -> Result<(), Violation> {
+async fn recover_survivor(mut world: World, survivor: usize, some: usize) -> Result<(), Violation> {
     *world.shared.active.borrow_mut() = vec![survivor];
     world.shared.hold().await;
     let data = world.cluster.data(survivor).display().to_string();
@@ -456,7 +456,7 @@ async fn go_on_alone(mut world: World, survivor: usize, some: usize) -> Result<(
 }
 
 /// Polls a member until it reports that it has stopped. Returns false if it exits first.
-async fn hear_the_end(channel: Channel) -> bool {
+async fn await_stop_notice(channel: Channel) -> bool {
     let patience = Instant::now() + PATIENCE;
     let mut gone = 0;
     while Instant::now() < patience && gone < 20 {

@@ -7,7 +7,7 @@ use triune_sim::{Counters, Rng};
 use triune_transport::{Nanos, NodeId};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Errand {
+pub enum Task {
     /// A new member: the address it will have, its name, whether the name is said at once, whether it waits for a
     /// promotion by hand.
     Add { addr: String, name: String, named: bool, learner: bool },
@@ -35,7 +35,7 @@ pub enum RestartStep {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Went {
+pub enum TaskResult {
     /// The task is complete.
     Done,
     /// Rejected for a valid reason.
@@ -48,14 +48,14 @@ pub enum Went {
 
 #[derive(Debug, Default)]
 pub struct Operator {
-    pub errand: Option<Errand>,
+    pub task: Option<Task>,
     /// A call of it is in progress.
     pub asked: bool,
     /// How often it was asked.
     pub tries: u32,
 }
 
-impl Errand {
+impl Task {
     /// The call that executes the task, if there is one.
     pub fn call(&self) -> Option<Call> {
         Some(match self.clone() {
@@ -71,9 +71,9 @@ impl Errand {
     }
 
     /// What an answer means for it.
-    pub fn judge(&self, result: &Result<Reply, Refusal>) -> Went {
+    pub fn judge(&self, result: &Result<Reply, Refusal>) -> TaskResult {
         match (self, result) {
-            (_, Ok(_)) => Went::Done,
+            (_, Ok(_)) => TaskResult::Done,
             // The outcome is unknown, or no member was available.
             (
                 _,
@@ -87,20 +87,22 @@ impl Errand {
                     | Refusal::Busy
                     | Refusal::NotLeader,
                 ),
-            ) => Went::Again,
+            ) => TaskResult::Again,
             // The first table is not written yet.
-            (Self::Add { .. }, Err(Refusal::Unhealthy)) => Went::Again,
+            (Self::Add { .. }, Err(Refusal::Unhealthy)) => TaskResult::Again,
             // An earlier try of the same was carried out after all.
-            (Self::Add { .. }, Err(Refusal::PeerUrlExists | Refusal::MemberExists)) => Went::Done,
-            (Self::Remove { .. }, Err(Refusal::MemberNotFound)) => Went::Done,
-            (Self::Promote { .. }, Err(Refusal::NotLearner)) => Went::Done,
-            (Self::Add { .. }, Err(Refusal::TooManyVoters { .. } | Refusal::TooManyLearners { .. })) => Went::GivenUp,
-            (Self::Promote { .. }, Err(Refusal::LearnerNotReady)) => Went::Again,
-            (Self::Promote { .. }, Err(Refusal::MemberNotFound | Refusal::TooManyVoters { .. })) => Went::GivenUp,
-            (Self::Remove { .. }, Err(Refusal::Unhealthy | Refusal::NotEnoughStarted)) => Went::GivenUp,
-            (Self::Update { .. }, Err(Refusal::MemberNotFound)) => Went::GivenUp,
-            (Self::Move { .. }, Err(Refusal::BadTransferee | Refusal::TransferTimedOut)) => Went::GivenUp,
-            (_, Err(_)) => Went::Wrong,
+            (Self::Add { .. }, Err(Refusal::PeerUrlExists | Refusal::MemberExists)) => TaskResult::Done,
+            (Self::Remove { .. }, Err(Refusal::MemberNotFound)) => TaskResult::Done,
+            (Self::Promote { .. }, Err(Refusal::NotLearner)) => TaskResult::Done,
+            (Self::Add { .. }, Err(Refusal::TooManyVoters { .. } | Refusal::TooManyLearners { .. })) => {
+                TaskResult::GivenUp
+            }
+            (Self::Promote { .. }, Err(Refusal::LearnerNotReady)) => TaskResult::Again,
+            (Self::Promote { .. }, Err(Refusal::MemberNotFound | Refusal::TooManyVoters { .. })) => TaskResult::GivenUp,
+            (Self::Remove { .. }, Err(Refusal::Unhealthy | Refusal::NotEnoughStarted)) => TaskResult::GivenUp,
+            (Self::Update { .. }, Err(Refusal::MemberNotFound)) => TaskResult::GivenUp,
+            (Self::Move { .. }, Err(Refusal::BadTransferee | Refusal::TransferTimedOut)) => TaskResult::GivenUp,
+            (_, Err(_)) => TaskResult::Wrong,
         }
     }
 
@@ -122,7 +124,7 @@ impl Errand {
 
 /// The operations allowed in a seed.
 #[derive(Clone, Copy, Debug)]
-pub struct Licence {
+pub struct AllowedTasks {
     /// Members change at all.
     pub changes: bool,
     /// Members are removed. Then no disk is lost: a removal in force and a lost disk together may be more than the
@@ -131,7 +133,7 @@ pub struct Licence {
 }
 
 /// The state from which an operator picks a task.
-pub struct Sight<'a> {
+pub struct ClusterView<'a> {
     pub table: &'a [MemberRecord],
     pub leader: Option<NodeId>,
     /// Processes that run, by number.
@@ -139,38 +141,38 @@ pub struct Sight<'a> {
     pub next_name: usize,
 }
 
-pub fn draw(rng: &mut Rng, licence: Licence, sight: &Sight<'_>) -> Option<Errand> {
-    let Sight { table, leader, .. } = sight;
+pub fn draw(rng: &mut Rng, allowed_tasks: AllowedTasks, sight: &ClusterView<'_>) -> Option<Task> {
+    let ClusterView { table, leader, .. } = sight;
     let leads = |record: &MemberRecord| *leader == Some(record.node());
     let any = |rng: &mut Rng, which: &dyn Fn(&&MemberRecord) -> bool| {
         let found: Vec<&MemberRecord> = table.iter().filter(which).collect();
         rng.pick(&found).copied().cloned()
     };
     match rng.below(12) {
-        0..4 if licence.changes && table.len() < MEMBERS_MAX => {
+        0..4 if allowed_tasks.changes && table.len() < MEMBERS_MAX => {
             let name = format!("m{}", sight.next_name);
             let (named, learner) = (rng.coin(), rng.below(3) == 0);
-            Some(Errand::Add { addr: format!("{name}:2380"), name, named, learner })
+            Some(Task::Add { addr: format!("{name}:2380"), name, named, learner })
         }
-        4 | 5 if licence.changes => {
+        4 | 5 if allowed_tasks.changes => {
             let record = any(rng, &|r| r.learner && r.is_started())?;
-            Some(Errand::Promote { member: record.member_id })
+            Some(Task::Promote { member: record.member_id })
         }
-        6 | 7 if licence.removes => {
+        6 | 7 if allowed_tasks.removes => {
             let of_leader = rng.below(3) == 0;
             let record = any(rng, &|r| !of_leader || leads(r))?;
-            Some(Errand::Remove { member: record.member_id, led: leads(&record) })
+            Some(Task::Remove { member: record.member_id, led: leads(&record) })
         }
         8 => {
             let record = any(rng, &|r| r.is_started())?;
             let addr = format!("{}-{}:2380", record.name, rng.below(1_000));
-            Some(Errand::Update { member: record.member_id, addr })
+            Some(Task::Update { member: record.member_id, addr })
         }
         9 | 10 => {
             let record = any(rng, &|r| !r.learner && !leads(r))?;
-            Some(Errand::Move { member: record.member_id, paused: rng.coin() })
+            Some(Task::Move { member: record.member_id, paused: rng.coin() })
         }
-        11 => Some(Errand::Restart { left: sight.running.clone(), step: RestartStep::Begin }),
+        11 => Some(Task::Restart { left: sight.running.clone(), step: RestartStep::Begin }),
         _ => None,
     }
 }

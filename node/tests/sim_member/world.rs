@@ -30,7 +30,7 @@ use crate::cache::CacheClients;
 use crate::cleanup::CleanupClients;
 use crate::clients::{Clients, Histories, Judge, Kind, Open, disarm, event_of};
 use crate::node::{Job, Node, protocols};
-use crate::operator::{self, Errand, Licence, Operator, RestartStep, Sight, Went};
+use crate::operator::{self, AllowedTasks, ClusterView, Operator, RestartStep, Task, TaskResult};
 use crate::queue::QueueClients;
 
 /// Events that must occur over many seeds.
@@ -135,9 +135,9 @@ struct World {
     /// Pending join requests, with their node and disk.
     joins: BTreeMap<RequestId, (usize, NodeId)>,
     operators: Vec<Operator>,
-    licence: Licence,
+    allowed_tasks: AllowedTasks,
     /// Pending operator calls, with their operator and member.
-    errands: BTreeMap<RequestId, (usize, usize)>,
+    tasks: BTreeMap<RequestId, (usize, usize)>,
     next_request: u64,
     /// Each member's watch history, across restarts.
     orders: Vec<Vec<Revision>>,
@@ -176,14 +176,14 @@ pub fn run(seed: u64, steps_max: u64) -> Result<SeedRun, String> {
     let swarm = Swarm::draw(&mut rng, &FAULTS, Nanos::from_millis(500));
     let mut care = rng.fork("care");
     let changes = care.below(3) > 0;
-    let licence = Licence { changes, removes: changes && care.below(3) > 0 };
+    let allowed_tasks = AllowedTasks { changes, removes: changes && care.below(3) > 0 };
     let groups = std::env::var("TRIUNE_SIM_GROUPS").map_or(groups, |text| text.parse().expect("a number"));
-    let about = format!("{count} members, {groups} groups, {}, {swarm}, {licence:?}", protocols());
+    let about = format!("{count} members, {groups} groups, {}, {swarm}, {allowed_tasks:?}", protocols());
     let mut world = World {
         now: Nanos::ZERO,
         operators: (0..OPERATORS).map(|_| Operator::default()).collect(),
-        licence,
-        errands: BTreeMap::new(),
+        allowed_tasks,
+        tasks: BTreeMap::new(),
         net: Net::new(swarm.net_config(true), &rng),
         nodes: formed.iter().map(|member| Node::new(member.disk, member.name.clone(), groups, &mut rng)).collect(),
         // A sync takes 200 µs, or up to 50 ms where slow disks are on.
@@ -234,7 +234,7 @@ impl World {
         for client in 0..CLIENTS {
             self.events.push(Nanos::from_millis(client * 10), Ev::Client(client));
         }
-        if self.licence.changes {
+        if self.allowed_tasks.changes {
             for o in 0..OPERATORS {
                 self.events.push(Nanos::from_millis(1_500 + o as u64), Ev::Operator(o));
             }
@@ -254,7 +254,7 @@ impl World {
     /// After the faults, pending tasks must finish. Then a quorum alone must serve, and finally all members must serve
     /// and converge.
     fn liveness(&mut self) -> Result<(), String> {
-        if self.licence.changes {
+        if self.allowed_tasks.changes {
             // Which voters are a quorum is only known once nothing changes any more.
             self.set_members();
             for fault in self.chaos.finish(None) {
@@ -266,15 +266,15 @@ impl World {
                 self.start(n)?;
             }
             self.expect("every errand ends", Nanos::from_secs(60), |w| {
-                Ok(w.operators.iter().all(|operator| operator.errand.is_none()))
+                Ok(w.operators.iter().all(|operator| operator.task.is_none()))
             })?;
             self.expect("the configuration is what the table says", Nanos::from_secs(60), |w| Ok(w.agrees()))?;
             self.expect("removed members know of their removal", Nanos::from_secs(30), |w| Ok(w.removed_know()))?;
             self.set_members();
         }
         let voters = self.voters();
-        let quorum = if self.licence.changes { voters.len() } else { self.nodes.len() } / 2 + 1;
-        let core = if self.licence.changes {
+        let quorum = if self.allowed_tasks.changes { voters.len() } else { self.nodes.len() } / 2 + 1;
+        let core = if self.allowed_tasks.changes {
             let mut voters = voters;
             self.rng.shuffle(&mut voters);
             // The faults know each by the id it was drawn for.
@@ -597,7 +597,7 @@ impl World {
                 self.next_call(client);
             }
         }
-        for (_, (o, _)) in self.errands.extract_if(.., |_, (_, door)| *door == n).collect::<Vec<_>>() {
+        for (_, (o, _)) in self.tasks.extract_if(.., |_, (_, door)| *door == n).collect::<Vec<_>>() {
             self.operators[o].asked = false;
         }
     }
@@ -632,7 +632,7 @@ impl World {
             }
             // The current voters could not survive this loss.
             Fault::LoseDisk(id) if !self.may_lose(find(self, id)) => self.chaos.repaired(id),
-            Fault::FailSync(id) if self.licence.changes && self.voters().len() < 3 => self.chaos.repaired(id),
+            Fault::FailSync(id) if self.allowed_tasks.changes && self.voters().len() < 3 => self.chaos.repaired(id),
             Fault::LoseDisk(id) => {
                 let n = find(self, id);
                 self.stop(n, true);
@@ -700,13 +700,13 @@ impl World {
     /// Whether the cluster survives the loss of this disk: nobody is removed in this seed, no other disk is missing, and
     /// the voters are at least three under every configuration any member knows of.
     fn may_lose(&self, n: usize) -> bool {
-        if !self.licence.changes {
+        if !self.allowed_tasks.changes {
             return true;
         }
         let views = || self.nodes.iter().filter_map(|node| node.member.as_ref()?.view());
         let whole = |node: &Node| !node.blank || node.added;
         let formed = |half: &BTreeSet<NodeId>| half.is_empty() || half.len() >= 3;
-        !self.licence.removes
+        !self.allowed_tasks.removes
             && !self.nodes[n].added
             && self.nodes.iter().all(whole)
             && self
@@ -740,51 +740,51 @@ impl World {
         if self.operators[o].asked {
             return Ok(());
         }
-        if self.operators[o].errand.is_none() && !self.quiet && self.rng.below(3) == 0 {
-            self.begin_errand(o)?;
+        if self.operators[o].task.is_none() && !self.quiet && self.rng.below(3) == 0 {
+            self.begin_task(o)?;
         }
-        let Some(errand) = self.operators[o].errand.clone() else { return Ok(()) };
-        if let Errand::Restart { left, step } = errand {
+        let Some(task) = self.operators[o].task.clone() else { return Ok(()) };
+        if let Task::Restart { left, step } = task {
             return self.restart(o, left, step);
         }
         let running = self.running();
         let leader = running.iter().copied().find(|n| self.leads(*n));
-        let door = match errand {
+        let door = match task {
             // Only the leader can.
-            Errand::Move { .. } => leader,
+            Task::Move { .. } => leader,
             _ => self.rng.pick(&running).copied(),
         };
-        if let Errand::Move { .. } = errand
+        if let Task::Move { .. } = task
             && (self.operators[o].tries > 20 || self.quiet)
         {
-            self.operators[o].errand = None;
+            self.operators[o].task = None;
             return Ok(());
         }
-        let (Some(door), Some(call)) = (door, errand.call()) else { return Ok(()) };
+        let (Some(door), Some(call)) = (door, task.call()) else { return Ok(()) };
         self.next_request += 1;
         let id = RequestId(self.next_request);
-        self.errands.insert(id, (o, door));
+        self.tasks.insert(id, (o, door));
         self.operators[o].asked = true;
         self.operators[o].tries += 1;
         self.input(door, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
     }
 
-    fn begin_errand(&mut self, o: usize) -> Result<(), String> {
+    fn begin_task(&mut self, o: usize) -> Result<(), String> {
         let running = self.running();
         let Some(member) = self.newest() else { return Ok(()) };
         let table: Vec<MemberRecord> = member.members().cloned().collect();
         let leader = running.iter().find(|n| self.leads(**n)).map(|n| self.nodes[*n].id);
-        let restarting = self.operators.iter().any(|op| matches!(op.errand, Some(Errand::Restart { .. })));
-        let adding = self.operators.iter().any(|op| matches!(op.errand, Some(Errand::Add { .. })));
-        let sight = Sight { table: &table, leader, running, next_name: self.nodes.len() + 1 };
-        let errand = operator::draw(&mut self.rng, self.licence, &sight);
-        let errand = errand.filter(|errand| match errand {
-            Errand::Restart { left, .. } => !restarting && !left.is_empty(),
+        let restarting = self.operators.iter().any(|op| matches!(op.task, Some(Task::Restart { .. })));
+        let adding = self.operators.iter().any(|op| matches!(op.task, Some(Task::Add { .. })));
+        let sight = ClusterView { table: &table, leader, running, next_name: self.nodes.len() + 1 };
+        let task = operator::draw(&mut self.rng, self.allowed_tasks, &sight);
+        let task = task.filter(|task| match task {
+            Task::Restart { left, .. } => !restarting && !left.is_empty(),
             // Their names are given by number.
-            Errand::Add { .. } => !adding,
+            Task::Add { .. } => !adding,
             _ => true,
         });
-        if let Some(Errand::Move { member, paused: true }) = &errand {
+        if let Some(Task::Move { member, paused: true }) = &task {
             let record = table.iter().find(|r| r.member_id == *member);
             let target = record.and_then(|r| self.nodes.iter().position(|node| node.id == r.node()));
             if let Some(n) = target.filter(|n| self.nodes[*n].member.is_some() && !self.nodes[*n].paused) {
@@ -792,7 +792,7 @@ impl World {
                 self.events.push(self.now.after(self.rng.exponential(Nanos::from_secs(2))), Ev::Resume(n));
             }
         }
-        self.operators[o] = Operator { errand, asked: false, tries: 0 };
+        self.operators[o] = Operator { task, asked: false, tries: 0 };
         Ok(())
     }
 
@@ -804,22 +804,22 @@ impl World {
         self.nodes[n].member.as_ref().and_then(Member::view).is_some_and(|view| view.role == Role::Leader)
     }
 
-    fn errand_answered(&mut self, o: usize, result: &Result<Reply, Refusal>) -> Result<(), String> {
+    fn task_answered(&mut self, o: usize, result: &Result<Reply, Refusal>) -> Result<(), String> {
         self.operators[o].asked = false;
-        let Some(errand) = self.operators[o].errand.clone() else { return Ok(()) };
-        self.trace.event(self.now, NodeId(0), "errand", &(&errand, result.is_ok()));
-        match errand.judge(result) {
-            Went::Again => return Ok(()),
-            Went::Wrong => return Err(format!("{errand:?} was answered {result:?}")),
-            Went::GivenUp => self.counters.hit("errand refused"),
-            Went::Done => {
-                errand.count(&mut self.counters);
-                if let Errand::Add { addr, name, .. } = errand {
+        let Some(task) = self.operators[o].task.clone() else { return Ok(()) };
+        self.trace.event(self.now, NodeId(0), "errand", &(&task, result.is_ok()));
+        match task.judge(result) {
+            TaskResult::Again => return Ok(()),
+            TaskResult::Wrong => return Err(format!("{task:?} was answered {result:?}")),
+            TaskResult::GivenUp => self.counters.hit("errand refused"),
+            TaskResult::Done => {
+                task.count(&mut self.counters);
+                if let Task::Add { addr, name, .. } = task {
                     self.arrive(name, addr);
                 }
             }
         }
-        self.operators[o].errand = None;
+        self.operators[o].task = None;
         Ok(())
     }
 
@@ -841,8 +841,8 @@ impl World {
             RestartStep::Begin => {
                 left.retain(|n| !self.nodes[*n].gone);
                 let Some(n) = left.pop() else {
-                    Errand::Restart { left, step }.count(&mut self.counters);
-                    self.operators[o].errand = None;
+                    Task::Restart { left, step }.count(&mut self.counters);
+                    self.operators[o].task = None;
                     return Ok(());
                 };
                 self.input(n, MachineInput::Request(Request::Drain))?;
@@ -862,7 +862,7 @@ impl World {
                 if answers || self.nodes[n].gone || self.nodes[n].blank { RestartStep::Begin } else { step }
             }
         };
-        self.operators[o].errand = Some(Errand::Restart { left, step });
+        self.operators[o].task = Some(Task::Restart { left, step });
         Ok(())
     }
 
@@ -1045,7 +1045,7 @@ impl World {
             Output::Reply { id, result, .. } if self.joins.contains_key(&id) => {
                 let (node, disk) = self.joins.remove(&id).expect("just seen");
                 let unknown = matches!(result, Err(Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberNotFound));
-                if unknown && self.licence.removes && self.nodes[node].id == disk {
+                if unknown && self.allowed_tasks.removes && self.nodes[node].id == disk {
                     self.counters.hit("removed before it was let in");
                     self.retire(node);
                     return Ok(());
@@ -1055,9 +1055,9 @@ impl World {
                     self.events.push(self.now.after(Nanos::from_millis(5)), Ev::Restart(node));
                 }
             }
-            Output::Reply { id, result, .. } if self.errands.contains_key(&id) => {
-                let (o, _) = self.errands.remove(&id).expect("just seen");
-                self.errand_answered(o, &result)?;
+            Output::Reply { id, result, .. } if self.tasks.contains_key(&id) => {
+                let (o, _) = self.tasks.remove(&id).expect("just seen");
+                self.task_answered(o, &result)?;
             }
             Output::Reply { id, result, .. } if self.cache.waits_for(id) => {
                 self.cache.answered(id, result, &mut self.counters)?;
@@ -1120,7 +1120,7 @@ impl World {
             }
             // It drains, or its member was removed.
             Output::Store { event: Event::Kv(kv::Event::End { refusal: Refusal::Stopped, .. }), .. }
-                if self.licence.changes => {}
+                if self.allowed_tasks.changes => {}
             Output::Store { event: Event::Kv(kv::Event::End { refusal, .. }), .. } => {
                 return Err(format!("a watch ended: {refusal}"));
             }
@@ -1151,7 +1151,7 @@ impl World {
                     self.counters.hit(if group.0 == 0 { "leader" } else { "leader of another group" });
                 }
             }
-            Output::Fatal(Fatal::Removed) if self.licence.removes => {
+            Output::Fatal(Fatal::Removed) if self.allowed_tasks.removes => {
                 self.counters.hit("removed member ended");
                 self.retire(n);
             }

@@ -223,7 +223,7 @@ impl Check<'_> {
         for (number, Operation { op, ret, .. }) in self.history.iter().enumerate() {
             let Some((_, reply)) = ret.as_ref().filter(|(_, reply)| reply.claims_effect()) else { continue };
             let (revision, events) = (reply.revision, self.timeline.events(reply.revision));
-            if !op.may_stand_as(&events) {
+            if !op.may_produce(&events) {
                 let found = if events.is_empty() { "nothing".into() } else { format!("{events:?}") };
                 return Err(Violation::Lost { op: self.describe(number), revision, found });
             }

@@ -60,8 +60,8 @@ pub(crate) struct Cohort<S> {
     /// An upper bound on the redo bytes held: the last exact count plus all bytes added since.
     held_bytes: usize,
     /// Outcomes applied since the last flush request, and their redo bytes.
-    carried: usize,
-    carried_bytes: usize,
+    applied_count: usize,
+    applied_bytes: usize,
     /// The flush was triggered by a lack of room for redo data, so a checkpoint follows it.
     is_short: bool,
     /// Whether the resource was asked to flush.
@@ -94,7 +94,7 @@ struct Finished {
     outcome: Outcome,
     /// The write that records the outcome.
     after: IoSeq,
-    told: Completion,
+    completion: Completion,
     /// An operator settled the branch before the outcome was known, possibly differently.
     is_by_hand: bool,
 }
@@ -119,20 +119,19 @@ impl Completion {
 }
 
 impl<S> Stage<S> {
-    const fn told(&self) -> Option<&Completion> {
+    const fn completion(&self) -> Option<&Completion> {
         match self {
             Self::Working(_) => None,
             Self::Prepared { by_hand, .. } => by_hand.as_ref(),
-            Self::Finished(finished) => Some(&finished.told),
+            Self::Finished(finished) => Some(&finished.completion),
         }
     }
 
     /// The heuristic outcome, if there is one.
     const fn heuristic(&self) -> Option<Outcome> {
         match self {
-            Self::Prepared { by_hand: Some(told), .. } | Self::Finished(Finished { told, is_by_hand: true, .. }) => {
-                Some(told.outcome)
-            }
+            Self::Prepared { by_hand: Some(completion), .. }
+            | Self::Finished(Finished { completion, is_by_hand: true, .. }) => Some(completion.outcome),
             _ => None,
         }
     }
@@ -141,7 +140,7 @@ impl<S> Stage<S> {
         match self {
             Self::Working(_) => None,
             Self::Prepared { by_hand, .. } => by_hand.as_mut(),
-            Self::Finished(finished) => Some(&mut finished.told),
+            Self::Finished(finished) => Some(&mut finished.completion),
         }
     }
 }
@@ -162,7 +161,7 @@ pub(crate) enum BranchStatus<'a, S> {
 
 /// The result of handling a `Prepare`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Taken {
+pub(crate) enum PrepareResult {
     /// No response is due yet.
     Nothing,
     /// The branch is already prepared. Resend the vote.
@@ -190,8 +189,8 @@ impl<S: BranchState> Cohort<S> {
             by_hand: BTreeMap::new(),
             live: 0,
             held_bytes: 0,
-            carried: 0,
-            carried_bytes: 0,
+            applied_count: 0,
+            applied_bytes: 0,
             is_short: false,
             is_flushing: false,
             is_stopped: false,
@@ -205,7 +204,7 @@ impl<S: BranchState> Cohort<S> {
         Ok((cohort, prepared))
     }
 
-    pub(crate) fn standing(&mut self, txn: TxnId) -> BranchStatus<'_, S> {
+    pub(crate) fn branch_status(&mut self, txn: TxnId) -> BranchStatus<'_, S> {
         if !self.branches.contains_key(&txn) && self.marks.covers(txn) {
             return BranchStatus::Forgotten;
         }
@@ -219,7 +218,7 @@ impl<S: BranchState> Cohort<S> {
 
     /// The state of a prepared branch.
     pub(crate) fn promised(&mut self, txn: TxnId) -> Option<&mut S> {
-        match self.standing(txn) {
+        match self.branch_status(txn) {
             BranchStatus::Prepared(branch_state) => Some(branch_state),
             _ => None,
         }
@@ -242,28 +241,28 @@ impl<S: BranchState> Cohort<S> {
         (txn, mark, participants, body): (TxnId, Mark, &[NodeId], Bytes),
         branch_state: S,
         out: &mut Effects<M>,
-    ) -> Taken {
+    ) -> PrepareResult {
         if from != Address::coordinator(txn.coordinator) {
             out.event(Event::Misbehaved { from, txn, what: "sent Prepare for another coordinator's transaction" });
-            return Taken::Nothing;
+            return PrepareResult::Nothing;
         }
         self.raise_mark(txn.coordinator, mark);
         #[cfg(feature = "mutants")]
         if self.config.has(super::Mutant::LatePrepareJoins)
-            && matches!(self.standing(txn), BranchStatus::Finished(..) | BranchStatus::Forgotten)
+            && matches!(self.branch_status(txn), BranchStatus::Finished(..) | BranchStatus::Forgotten)
         {
             self.branches.remove(&txn);
             self.begin(now, txn, body, branch_state, out);
-            return Taken::Nothing;
+            return PrepareResult::Nothing;
         }
-        match self.standing(txn) {
+        match self.branch_status(txn) {
             BranchStatus::Working | BranchStatus::Forgotten | BranchStatus::Finished(Outcome::Commit, _) => {
-                Taken::Nothing
+                PrepareResult::Nothing
             }
-            BranchStatus::Prepared(_) => Taken::Again,
+            BranchStatus::Prepared(_) => PrepareResult::Again,
             BranchStatus::Finished(Outcome::Abort, after) => {
                 out.send(txn, from, Base::Refused { txn }.into(), after);
-                Taken::Nothing
+                PrepareResult::Nothing
             }
             BranchStatus::Unheard => {
                 let limits = &self.config.limits;
@@ -275,7 +274,7 @@ impl<S: BranchState> Cohort<S> {
                 } else {
                     self.begin(now, txn, body, branch_state, out);
                 }
-                Taken::Nothing
+                PrepareResult::Nothing
             }
         }
     }
@@ -296,10 +295,10 @@ impl<S: BranchState> Cohort<S> {
     ) -> Option<(TxnId, IoSeq)> {
         match answer {
             ResourceAnswer::Prepared { txn, vote, redo } => return self.on_vote(now, txn, vote, redo, out),
-            ResourceAnswer::Finished { txn, is_done } => self.on_carried(txn, is_done, out),
+            ResourceAnswer::Finished { txn, is_done } => self.on_applied(txn, is_done, out),
             ResourceAnswer::Recovered { txn, is_held: false } => {
                 out.event(Event::Resource { txn, what: "lost a prepared branch" });
-                if matches!(self.standing(txn), BranchStatus::Prepared(_)) {
+                if matches!(self.branch_status(txn), BranchStatus::Prepared(_)) {
                     // Treat it as a heuristic abort, so that a conflicting outcome is reported.
                     self.become_settled(now, txn, Outcome::Abort, Bytes::from_static(LOST), out);
                 }
@@ -378,7 +377,7 @@ impl<S: BranchState> Cohort<S> {
     }
 
     fn send_refusal<M: From<Base>>(&mut self, txn: TxnId, out: &mut Effects<M>) {
-        if let BranchStatus::Finished(Outcome::Abort, after) = self.standing(txn) {
+        if let BranchStatus::Finished(Outcome::Abort, after) = self.branch_status(txn) {
             out.send(txn, Address::coordinator(txn.coordinator), Base::Refused { txn }.into(), after);
         }
     }
@@ -394,7 +393,7 @@ impl<S: BranchState> Cohort<S> {
         out: &mut Effects<M>,
     ) {
         let node = self.config.node;
-        match self.standing(txn) {
+        match self.branch_status(txn) {
             BranchStatus::Finished(taken, _) if taken != outcome => {
                 out.event(Event::Damage { txn, node, taken, decided: outcome });
             }
@@ -429,7 +428,7 @@ impl<S: BranchState> Cohort<S> {
                 continue;
             }
             self.learn(now, from, *txn, *outcome, false, out);
-            match self.standing(*txn) {
+            match self.branch_status(*txn) {
                 BranchStatus::Finished(_, write) => after = after.max(write),
                 BranchStatus::Forgotten => {}
                 _ => continue,
@@ -466,8 +465,8 @@ impl<S: BranchState> Cohort<S> {
                     out.event(Event::Resource { txn, what: "did not prepare in time" });
                     self.refuse(now, txn, out);
                 }
-                Some(Stage::Finished(finished)) if !finished.told.is_applied => {
-                    let (outcome, after) = (finished.told.outcome, IoSeq::NONE);
+                Some(Stage::Finished(finished)) if !finished.completion.is_applied => {
+                    let (outcome, after) = (finished.completion.outcome, IoSeq::NONE);
                     out.event(Event::Resource { txn, what: "did not apply the outcome in time" });
                     out.resource(ResourceOp::Finish { txn, outcome }, after);
                     self.timers.arm(txn, now.after(self.config.resource_timeout));
@@ -484,16 +483,16 @@ impl<S: BranchState> Cohort<S> {
 
     /// Requests a flush when a checkpoint is worthwhile or room is short. Called at the end of each step.
     pub(crate) fn flush_if_due<M>(&mut self, out: &mut Effects<M>) {
-        self.is_short |= self.carried_bytes >= self.config.limits.held_bytes_max.div_ceil(4);
+        self.is_short |= self.applied_bytes >= self.config.limits.held_bytes_max.div_ceil(4);
         // Unflushed outcomes enlarge a checkpoint and could postpone it indefinitely, so they trigger a flush too.
-        let is_due = self.is_short || self.carried >= self.config.checkpoint_records || self.is_checkpoint_due();
+        let is_due = self.is_short || self.applied_count >= self.config.checkpoint_records || self.is_checkpoint_due();
         if self.is_flushing || !is_due {
             return;
         }
-        (self.is_flushing, self.carried, self.carried_bytes) = (true, 0, 0);
-        self.unflushed.values_mut().for_each(|told| told.is_covered = true);
-        for told in self.branches.values_mut().filter_map(|branch| branch.stage.completion_mut()) {
-            told.is_covered = told.is_applied;
+        (self.is_flushing, self.applied_count, self.applied_bytes) = (true, 0, 0);
+        self.unflushed.values_mut().for_each(|completion| completion.is_covered = true);
+        for completion in self.branches.values_mut().filter_map(|branch| branch.stage.completion_mut()) {
+            completion.is_covered = completion.is_applied;
         }
         out.resource(ResourceOp::Flush, IoSeq::NONE);
     }
@@ -516,9 +515,9 @@ impl<S: BranchState> Cohort<S> {
         let redo = |branch: &Branch<S>| match &branch.stage {
             Stage::Working(_) => 0,
             Stage::Prepared { redo, .. } => redo.len(),
-            Stage::Finished(finished) => finished.told.redo.as_ref().map_or(0, Bytes::len),
+            Stage::Finished(finished) => finished.completion.redo.as_ref().map_or(0, Bytes::len),
         };
-        let unflushed = self.unflushed.values().filter_map(|told| told.redo.as_ref());
+        let unflushed = self.unflushed.values().filter_map(|completion| completion.redo.as_ref());
         self.branches.values().map(redo).sum::<usize>() + unflushed.map(Bytes::len).sum::<usize>()
     }
 
@@ -530,7 +529,7 @@ impl<S: BranchState> Cohort<S> {
                     let (phase, waits_for) = branch_state.show(*txn);
                     (if by_hand.is_some() { Phase::Finished } else { phase }, None, waits_for)
                 }
-                Stage::Finished(f) if f.told.is_applied => (Phase::Finished, Some(f.outcome), Vec::new()),
+                Stage::Finished(f) if f.completion.is_applied => (Phase::Finished, Some(f.outcome), Vec::new()),
                 Stage::Finished(f) => (Phase::Deciding, Some(f.outcome), Vec::new()),
             };
             let settled_by = self.by_hand.get(txn).cloned().unwrap_or_default();
@@ -552,15 +551,15 @@ impl<S: BranchState> Cohort<S> {
         to.bool(self.is_stopped);
         to.bool(self.is_flushing);
         to.bool(self.is_short);
-        to.u64(self.carried as u64);
+        to.u64(self.applied_count as u64);
         to.u64(self.held_bytes as u64);
-        to.u64(self.carried_bytes as u64);
+        to.u64(self.applied_bytes as u64);
         digest_journal(&self.journal, to);
         self.timers.digest(to);
         self.marks.digest(to);
-        to.unordered(&self.unflushed, |to, (txn, told)| {
+        to.unordered(&self.unflushed, |to, (txn, completion)| {
             to.txn(*txn);
-            to.bool(told.is_covered);
+            to.bool(completion.is_covered);
         });
         to.unordered(&self.branches, |to, (txn, branch)| {
             to.txn(*txn);
@@ -582,10 +581,10 @@ impl<S: BranchState> Cohort<S> {
                 }
             }
             to.outcome(branch.stage.heuristic());
-            if let Some(told) = branch.stage.told() {
-                to.bool(told.redo.is_some());
-                to.bool(told.is_applied);
-                to.bool(told.is_covered);
+            if let Some(completion) = branch.stage.completion() {
+                to.bool(completion.redo.is_some());
+                to.bool(completion.is_applied);
+                to.bool(completion.is_covered);
             }
         });
     }
@@ -596,35 +595,38 @@ impl<S: BranchState> Cohort<S> {
         assert_eq!(live, self.live, "live branches are counted");
         assert!(self.count_held() <= self.held_bytes, "what is kept is counted");
         for (txn, branch) in &self.branches {
-            let is_over = matches!(&branch.stage, Stage::Finished(finished) if finished.told.is_applied);
+            let is_over = matches!(&branch.stage, Stage::Finished(finished) if finished.completion.is_applied);
             assert_eq!(is_over, !self.timers.is_armed(*txn), "what is not over has a timer: {txn:?}");
             if let Stage::Finished(finished) = &branch.stage {
                 assert!(finished.after <= self.journal.last(), "an end waits for a write that was asked for");
             }
-            if let Some(told) = branch.stage.told() {
-                assert!(told.is_applied || told.redo.is_some(), "what is to be carried out can be: {txn:?}");
+            if let Some(completion) = branch.stage.completion() {
+                assert!(
+                    completion.is_applied || completion.redo.is_some(),
+                    "what is to be carried out can be: {txn:?}"
+                );
             }
             let is_by_hand = branch.stage.heuristic().is_some();
             assert_eq!(is_by_hand, self.by_hand.contains_key(txn), "a manual decision needs an audit note: {txn:?}");
         }
     }
 
-    /// Logs the end of a branch, and passes the outcome to the resource if `is_told`.
+    /// Logs the end of a branch, and passes the outcome to the resource if `notify_resource`.
     fn settle<M>(
         &mut self,
         now: Nanos,
         txn: TxnId,
         outcome: Outcome,
         force: bool,
-        is_told: bool,
+        notify_resource: bool,
         out: &mut Effects<M>,
     ) -> IoSeq {
         let mut by_hand = None;
         let redo = match self.branches.get(&txn).map(|branch| &branch.stage) {
             None => None,
-            Some(Stage::Working(_)) => is_told.then(Bytes::new),
-            Some(Stage::Prepared { redo, holds, by_hand: told, .. }) => {
-                by_hand.clone_from(told);
+            Some(Stage::Working(_)) => notify_resource.then(Bytes::new),
+            Some(Stage::Prepared { redo, holds, by_hand: completion, .. }) => {
+                by_hand.clone_from(completion);
                 holds.then(|| redo.clone())
             }
             Some(Stage::Finished(finished)) => return finished.after,
@@ -633,12 +635,12 @@ impl<S: BranchState> Cohort<S> {
         let record = Record::<S>::Finished { txn, outcome }.to_bytes();
         let after = if force { self.journal.force(record, out) } else { self.journal.lazy(record, out) };
         let is_by_hand = by_hand.is_some();
-        let told = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
-        if told.outcome != outcome {
-            out.event(Event::Damage { txn, node: self.config.node, taken: told.outcome, decided: outcome });
+        let completion = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
+        if completion.outcome != outcome {
+            out.event(Event::Damage { txn, node: self.config.node, taken: completion.outcome, decided: outcome });
         }
-        let (is_applied, tell) = (told.is_applied, told.outcome);
-        let finished = Finished { outcome, after, told, is_by_hand };
+        let (is_applied, tell) = (completion.is_applied, completion.outcome);
+        let finished = Finished { outcome, after, completion, is_by_hand };
         self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
         self.timers.disarm(txn);
         if !is_applied {
@@ -664,7 +666,9 @@ impl<S: BranchState> Cohort<S> {
                 self.become_settled(now, txn, outcome, by, out);
                 Ok(())
             }
-            Some(Stage::Prepared { by_hand: Some(told), .. }) => Err(SettleError::Decided { outcome: told.outcome }),
+            Some(Stage::Prepared { by_hand: Some(completion), .. }) => {
+                Err(SettleError::Decided { outcome: completion.outcome })
+            }
             Some(Stage::Working(_)) => Err(SettleError::NotInDoubt),
             Some(Stage::Finished(finished)) => Err(SettleError::Decided { outcome: finished.outcome }),
             None => Err(SettleError::Unknown),
@@ -675,9 +679,9 @@ impl<S: BranchState> Cohort<S> {
     fn become_settled<M>(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, by: Bytes, out: &mut Effects<M>) {
         let Some(branch) = self.branches.get_mut(&txn) else { return };
         let Stage::Prepared { redo, holds, by_hand, .. } = &mut branch.stage else { return };
-        let told = Completion::new(outcome, holds.then(|| redo.clone()));
-        let is_applied = told.is_applied;
-        *by_hand = Some(told);
+        let completion = Completion::new(outcome, holds.then(|| redo.clone()));
+        let is_applied = completion.is_applied;
+        *by_hand = Some(completion);
         branch.since = now;
         let record = Record::<S>::Settled { txn, outcome, by: by.clone(), is_flushed: false };
         let after = self.journal.force(record.to_bytes(), out);
@@ -706,25 +710,25 @@ impl<S: BranchState> Cohort<S> {
         out.push(Effect::Settled { txn, result, after });
     }
 
-    fn on_carried<M>(&mut self, txn: TxnId, is_done: bool, out: &mut Effects<M>) {
+    fn on_applied<M>(&mut self, txn: TxnId, is_done: bool, out: &mut Effects<M>) {
         let Some(branch) = self.branches.get_mut(&txn) else { return }; // one it held by itself
         let is_finished = matches!(branch.stage, Stage::Finished(_));
-        let Some(told) = branch.stage.completion_mut() else { return };
+        let Some(completion) = branch.stage.completion_mut() else { return };
         if !is_done {
-            if !told.is_applied {
+            if !completion.is_applied {
                 // Retry on the timer. An immediate retry would spin.
                 out.event(Event::Resource { txn, what: "could not apply the outcome" });
             }
             return;
         }
-        if !told.is_applied {
-            self.carried += 1;
-            self.carried_bytes += told.redo.as_ref().map_or(0, Bytes::len);
+        if !completion.is_applied {
+            self.applied_count += 1;
+            self.applied_bytes += completion.redo.as_ref().map_or(0, Bytes::len);
         }
-        told.is_applied = true;
-        if told.number == 0 {
+        completion.is_applied = true;
+        if completion.number == 0 {
             self.completion_count += 1;
-            told.number = self.completion_count;
+            completion.number = self.completion_count;
         }
         if is_finished {
             self.timers.disarm(txn);
@@ -738,15 +742,15 @@ impl<S: BranchState> Cohort<S> {
     /// refused and aborted, so that a late `Prepare` cannot revive it.
     fn on_holds<M>(&mut self, now: Nanos, txns: &[TxnId], out: &mut Effects<M>) {
         for txn in txns.iter().copied() {
-            match self.standing(txn) {
+            match self.branch_status(txn) {
                 BranchStatus::Working | BranchStatus::Prepared(_) => continue,
                 BranchStatus::Unheard | BranchStatus::Forgotten => {
                     self.settle(now, txn, Outcome::Abort, true, false, out);
                 }
                 BranchStatus::Finished(..) => {}
             }
-            let told = self.branches.get_mut(&txn).and_then(|branch| branch.stage.completion_mut());
-            let Some(Completion { outcome, redo, is_applied, is_covered, .. }) = told else { continue };
+            let completion = self.branches.get_mut(&txn).and_then(|branch| branch.stage.completion_mut());
+            let Some(Completion { outcome, redo, is_applied, is_covered, .. }) = completion else { continue };
             let outcome = *outcome;
             redo.get_or_insert_default();
             // A flush in progress does not cover an outcome that must be applied again.
@@ -760,12 +764,12 @@ impl<S: BranchState> Cohort<S> {
         if !std::mem::take(&mut self.is_flushing) {
             return;
         }
-        for told in self.branches.values_mut().filter_map(|branch| branch.stage.completion_mut()) {
-            if std::mem::take(&mut told.is_covered) && is_done {
-                told.redo = None;
+        for completion in self.branches.values_mut().filter_map(|branch| branch.stage.completion_mut()) {
+            if std::mem::take(&mut completion.is_covered) && is_done {
+                completion.redo = None;
             }
         }
-        self.unflushed.retain(|_, told| !(std::mem::take(&mut told.is_covered) && is_done));
+        self.unflushed.retain(|_, completion| !(std::mem::take(&mut completion.is_covered) && is_done));
         self.held_bytes = self.count_held();
         let shrinks = std::mem::take(&mut self.is_short) && is_done;
         // Write a checkpoint even if the flush failed. Otherwise every step would request another flush.
@@ -779,13 +783,12 @@ impl<S: BranchState> Cohort<S> {
     fn sweep(&mut self, coordinator: NodeId) {
         let Mark { incarnation, seq } = self.marks.of(coordinator);
         let (first, end) = (TxnId::new(coordinator, 0, 0), TxnId::new(coordinator, incarnation, seq));
-        let is_over =
-            |branch: &Branch<S>| matches!(&branch.stage, Stage::Finished(f) if f.told.is_applied && !f.is_by_hand);
+        let is_over = |branch: &Branch<S>| matches!(&branch.stage, Stage::Finished(f) if f.completion.is_applied && !f.is_by_hand);
         let over = self.branches.range(first..end).filter(|(_, branch)| is_over(branch)).map(|(txn, _)| *txn);
         for txn in over.collect::<Vec<_>>() {
             let Some(Branch { stage: Stage::Finished(finished), .. }) = self.branches.remove(&txn) else { continue };
-            if finished.told.redo.is_some() {
-                self.unflushed.insert(txn, finished.told);
+            if finished.completion.redo.is_some() {
+                self.unflushed.insert(txn, finished.completion);
             }
         }
     }
@@ -794,16 +797,17 @@ impl<S: BranchState> Cohort<S> {
     fn records(&self) -> Vec<Bytes> {
         let mut records: Vec<Bytes> = Vec::with_capacity(self.branches.len() * 2);
         records.extend(self.marks.iter().map(|(node, mark)| Record::<S>::Mark { node, mark }.to_bytes()));
-        let number =
-            |told: Option<&Completion>| told.map(|told| told.number).filter(|number| *number > 0).unwrap_or(u64::MAX);
-        let branches = self.branches.iter().map(|(txn, branch)| (number(branch.stage.told()), *txn));
-        let unflushed = self.unflushed.iter().map(|(txn, told)| (number(Some(told)), *txn));
+        let number = |completion: Option<&Completion>| {
+            completion.map(|completion| completion.number).filter(|number| *number > 0).unwrap_or(u64::MAX)
+        };
+        let branches = self.branches.iter().map(|(txn, branch)| (number(branch.stage.completion()), *txn));
+        let unflushed = self.unflushed.iter().map(|(txn, completion)| (number(Some(completion)), *txn));
         let mut order: Vec<(u64, TxnId)> = branches.chain(unflushed).collect();
         order.sort_unstable();
         for (_, txn) in order {
-            if let Some(told) = self.unflushed.get(&txn) {
-                records.extend(told.redo.clone().map(|redo| Record::<S>::Held { txn, redo }.to_bytes()));
-                records.push(Record::<S>::Finished { txn, outcome: told.outcome }.to_bytes());
+            if let Some(completion) = self.unflushed.get(&txn) {
+                records.extend(completion.redo.clone().map(|redo| Record::<S>::Held { txn, redo }.to_bytes()));
+                records.push(Record::<S>::Finished { txn, outcome: completion.outcome }.to_bytes());
             }
             let Some(branch) = self.branches.get(&txn) else { continue };
             match &branch.stage {
@@ -812,20 +816,24 @@ impl<S: BranchState> Cohort<S> {
                     let (branch_state, redo) = (branch_state.clone(), redo.clone());
                     records.push(Record::Prepared { txn, redo, holds: *holds, branch_state }.to_bytes());
                 }
-                Stage::Finished(Finished { outcome, told, is_by_hand, .. }) => {
-                    records.extend(told.redo.clone().map(|redo| Record::<S>::Held { txn, redo }.to_bytes()));
+                Stage::Finished(Finished { outcome, completion, is_by_hand, .. }) => {
+                    records.extend(completion.redo.clone().map(|redo| Record::<S>::Held { txn, redo }.to_bytes()));
                     records.push(Record::<S>::Finished { txn, outcome: *outcome }.to_bytes());
-                    if !is_by_hand && told.outcome != *outcome && told.redo.is_some() {
+                    if !is_by_hand && completion.outcome != *outcome && completion.redo.is_some() {
                         // The operator has cleared this manual decision, but recovery must still replay it at the
                         // resource.
-                        let settled =
-                            Record::<S>::Settled { txn, outcome: told.outcome, by: Bytes::new(), is_flushed: false };
+                        let settled = Record::<S>::Settled {
+                            txn,
+                            outcome: completion.outcome,
+                            by: Bytes::new(),
+                            is_flushed: false,
+                        };
                         records.extend([settled.to_bytes(), Record::<S>::Forgotten { txn }.to_bytes()]);
                     }
                 }
             }
-            if let (Some(outcome), Some(told)) = (branch.stage.heuristic(), branch.stage.told()) {
-                let (by, is_flushed) = (self.by_hand.get(&txn).cloned().unwrap_or_default(), told.redo.is_none());
+            if let (Some(outcome), Some(completion)) = (branch.stage.heuristic(), branch.stage.completion()) {
+                let (by, is_flushed) = (self.by_hand.get(&txn).cloned().unwrap_or_default(), completion.redo.is_none());
                 records.push(Record::<S>::Settled { txn, outcome, by, is_flushed }.to_bytes());
             }
         }
@@ -848,25 +856,25 @@ impl<S: BranchState> Cohort<S> {
                 _ => return None,
             },
             Record::Held { txn, redo } => {
-                let (outcome, told) = (Outcome::Abort, Completion::new(Outcome::Abort, Some(redo)));
-                let finished = Finished { outcome, after: IoSeq::NONE, told, is_by_hand: false };
+                let (outcome, completion) = (Outcome::Abort, Completion::new(Outcome::Abort, Some(redo)));
+                let finished = Finished { outcome, after: IoSeq::NONE, completion, is_by_hand: false };
                 self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
             }
             Record::Finished { txn, outcome } => {
                 let mut by_hand = None;
                 let redo = match self.branches.remove(&txn).map(|branch| branch.stage) {
                     None => None,
-                    Some(Stage::Prepared { redo, holds, by_hand: told, .. }) => {
+                    Some(Stage::Prepared { redo, holds, by_hand: completion, .. }) => {
                         self.live -= 1;
-                        by_hand = told;
+                        by_hand = completion;
                         holds.then_some(redo)
                     }
-                    Some(Stage::Finished(finished)) => finished.told.redo,
+                    Some(Stage::Finished(finished)) => finished.completion.redo,
                     Some(Stage::Working(_)) => return None,
                 };
                 let is_by_hand = by_hand.is_some();
-                let told = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
-                let finished = Finished { outcome, after: IoSeq::NONE, told, is_by_hand };
+                let completion = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
+                let finished = Finished { outcome, after: IoSeq::NONE, completion, is_by_hand };
                 self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
                 self.number(txn);
             }
@@ -878,7 +886,7 @@ impl<S: BranchState> Cohort<S> {
                     }
                     Stage::Finished(finished) => {
                         finished.is_by_hand = true;
-                        finished.told.outcome = outcome;
+                        finished.completion.outcome = outcome;
                     }
                 }
                 self.by_hand.insert(txn, by);
@@ -899,10 +907,12 @@ impl<S: BranchState> Cohort<S> {
 
     /// Assigns an outcome its position in the replay order.
     fn number(&mut self, txn: TxnId) {
-        let Some(told) = self.branches.get_mut(&txn).and_then(|branch| branch.stage.completion_mut()) else { return };
-        if told.redo.is_some() && told.number == 0 {
+        let Some(completion) = self.branches.get_mut(&txn).and_then(|branch| branch.stage.completion_mut()) else {
+            return;
+        };
+        if completion.redo.is_some() && completion.number == 0 {
             self.completion_count += 1;
-            told.number = self.completion_count;
+            completion.number = self.completion_count;
         }
     }
 
@@ -910,8 +920,8 @@ impl<S: BranchState> Cohort<S> {
     /// prepared branches.
     fn resume<M>(&mut self, now: Nanos, out: &mut Effects<M>) -> Vec<TxnId> {
         let to_redo = |(txn, branch): (&TxnId, &Branch<S>)| {
-            let told = branch.stage.told()?;
-            Some((told.number, *txn, told.redo.clone()?, told.outcome))
+            let completion = branch.stage.completion()?;
+            Some((completion.number, *txn, completion.redo.clone()?, completion.outcome))
         };
         let mut again: Vec<_> = self.branches.iter().filter_map(to_redo).collect();
         again.sort_unstable_by_key(|(number, ..)| *number);

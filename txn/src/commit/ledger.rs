@@ -49,9 +49,9 @@ pub(crate) struct Ledger<C> {
     /// Exactly the transactions that have not ended.
     live: BTreeSet<TxnId>,
     /// Unforced outcomes that are not durable yet, with their writes. The mark does not pass them.
-    unsure: BTreeMap<TxnId, IoSeq>,
+    unsynced_outcomes: BTreeMap<TxnId, IoSeq>,
     /// Outstanding acknowledgements by participant. Mirrors the entries' `missing`; no set is empty.
-    undone: BTreeMap<NodeId, BTreeSet<TxnId>>,
+    unacked_by_node: BTreeMap<NodeId, BTreeSet<TxnId>>,
     /// Ids that may have been given out: boot, first, how many. Only for protocols that begin without a forced write.
     reserved: Vec<(u64, u64, u64)>,
     /// Every evicted outcome is below this. Never decreases.
@@ -108,8 +108,8 @@ impl<C: CoordinatorState> Ledger<C> {
             timers: Timers::default(),
             entries: BTreeMap::new(),
             live: BTreeSet::new(),
-            unsure: BTreeMap::new(),
-            undone: BTreeMap::new(),
+            unsynced_outcomes: BTreeMap::new(),
+            unacked_by_node: BTreeMap::new(),
             reserved: Vec::new(),
             floor: Mark::default(),
             unknown: None,
@@ -124,11 +124,11 @@ impl<C: CoordinatorState> Ledger<C> {
         for (txn, entry) in &ledger.entries {
             if let Stage::Decided { missing, .. } = &entry.stage {
                 missing.iter().for_each(|node| {
-                    ledger.undone.entry(*node).or_default().insert(*txn);
+                    ledger.unacked_by_node.entry(*node).or_default().insert(*txn);
                 });
             }
         }
-        if !ledger.undone.is_empty() {
+        if !ledger.unacked_by_node.is_empty() {
             let collection = ledger.collection();
             ledger.timers.arm(collection, now.after(ledger.config.inquire));
         }
@@ -156,13 +156,17 @@ impl<C: CoordinatorState> Ledger<C> {
 
     /// The oldest transaction that the mark must not pass.
     fn oldest(&self) -> Option<TxnId> {
-        [self.live.first(), self.unsure.keys().next(), self.unknown.as_ref()].into_iter().flatten().min().copied()
+        [self.live.first(), self.unsynced_outcomes.keys().next(), self.unknown.as_ref()]
+            .into_iter()
+            .flatten()
+            .min()
+            .copied()
     }
 
     /// Every write up to `seq` is durable.
     pub(crate) fn on_persisted(&mut self, seq: IoSeq) {
         self.journal.persisted(seq);
-        self.unsure.retain(|_, write| *write > seq);
+        self.unsynced_outcomes.retain(|_, write| *write > seq);
     }
 
     /// Checks a request, and answers it if it is invalid or already decided.
@@ -214,14 +218,19 @@ impl<C: CoordinatorState> Ledger<C> {
         &mut self,
         now: Nanos,
         request: &Request,
-        course: C,
+        txn_state: C,
         force: bool,
         out: &mut Effects<M>,
     ) -> IoSeq {
         let mut participants: Vec<NodeId> = request.branches.iter().map(|branch| branch.node).collect();
         participants.sort_unstable();
-        let entry =
-            Entry { request: hash_of(request), participants, stage: Stage::Open(course), is_awaited: true, since: now };
+        let entry = Entry {
+            request: hash_of(request),
+            participants,
+            stage: Stage::Open(txn_state),
+            is_awaited: true,
+            since: now,
+        };
         self.entries.insert(request.txn, entry);
         self.live.insert(request.txn);
         self.write(request.txn, force, out)
@@ -234,14 +243,14 @@ impl<C: CoordinatorState> Ledger<C> {
         now: Nanos,
         txn: TxnId,
         participants: Vec<NodeId>,
-        course: C,
+        txn_state: C,
         out: &mut Effects<M>,
     ) {
         debug_assert!(is_set(&participants), "decoding has checked it");
         if self.entries.contains_key(&txn) {
             return;
         }
-        let entry = Entry { request: 0, participants, stage: Stage::Open(course), is_awaited: false, since: now };
+        let entry = Entry { request: 0, participants, stage: Stage::Open(txn_state), is_awaited: false, since: now };
         self.entries.insert(txn, entry);
         self.live.insert(txn);
         self.write(txn, false, out);
@@ -302,7 +311,7 @@ impl<C: CoordinatorState> Ledger<C> {
     /// Drops an undecided transaction that all other sites have finished and forgotten.
     #[cfg(feature = "paxos-commit")]
     pub(crate) fn abandon<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
-        if self.course(txn).is_none() {
+        if self.txn_state(txn).is_none() {
             return;
         }
         self.timers.disarm(txn);
@@ -319,18 +328,18 @@ impl<C: CoordinatorState> Ledger<C> {
     }
 
     /// The protocol state of an undecided transaction.
-    pub(crate) fn course(&mut self, txn: TxnId) -> Option<&mut C> {
+    pub(crate) fn txn_state(&mut self, txn: TxnId) -> Option<&mut C> {
         match &mut self.entries.get_mut(&txn)?.stage {
-            Stage::Open(course) => Some(course),
+            Stage::Open(txn_state) => Some(txn_state),
             _ => None,
         }
     }
 
     /// The protocol states of all undecided transactions.
     #[cfg(any(feature = "three-phase", feature = "e3pc"))]
-    pub(crate) fn courses(&self) -> impl Iterator<Item = &C> {
+    pub(crate) fn txn_states(&self) -> impl Iterator<Item = &C> {
         self.entries.values().filter_map(|entry| match &entry.stage {
-            Stage::Open(course) => Some(course),
+            Stage::Open(txn_state) => Some(txn_state),
             _ => None,
         })
     }
@@ -385,7 +394,7 @@ impl<C: CoordinatorState> Ledger<C> {
         entry.since = now;
         let is_awaited = std::mem::take(&mut entry.is_awaited);
         let write = self.write(txn, force, out);
-        self.unsure.insert(txn, write);
+        self.unsynced_outcomes.insert(txn, write);
         let after = if force { write } else { IoSeq::NONE };
         #[cfg(feature = "mutants")]
         let after = if self.config.has(super::Mutant::DecisionBeforeDurable) { IoSeq::NONE } else { after };
@@ -401,9 +410,9 @@ impl<C: CoordinatorState> Ledger<C> {
             if tell {
                 out.send(txn, Address::participant(node), Base::Decide { txn, mark, outcome }.into(), after);
             }
-            let undone = self.undone.entry(node).or_default();
-            undone.insert(txn);
-            if undone.len().is_multiple_of(COLLECT_MAX) {
+            let unacked_by_node = self.unacked_by_node.entry(node).or_default();
+            unacked_by_node.insert(txn);
+            if unacked_by_node.len().is_multiple_of(COLLECT_MAX) {
                 self.collect_from(node, out);
             }
         }
@@ -441,16 +450,16 @@ impl<C: CoordinatorState> Ledger<C> {
             #[cfg(feature = "mutants")]
             if self.config.has(super::Mutant::ForgottenBeforeAcks) {
                 missing.clear();
-                self.undone.values_mut().for_each(|undone| {
-                    undone.remove(txn);
+                self.unacked_by_node.values_mut().for_each(|unacked_by_node| {
+                    unacked_by_node.remove(txn);
                 });
-                self.undone.retain(|node, undone| *node == from || !undone.is_empty());
+                self.unacked_by_node.retain(|node, unacked_by_node| *node == from || !unacked_by_node.is_empty());
             }
             let (outcome, is_ended) = (*outcome, missing.is_empty());
-            if let Some(undone) = self.undone.get_mut(&from) {
-                undone.remove(txn);
-                if undone.is_empty() {
-                    self.undone.remove(&from);
+            if let Some(unacked_by_node) = self.unacked_by_node.get_mut(&from) {
+                unacked_by_node.remove(txn);
+                if unacked_by_node.is_empty() {
+                    self.unacked_by_node.remove(&from);
                 }
             }
             if is_ended {
@@ -459,7 +468,7 @@ impl<C: CoordinatorState> Ledger<C> {
                 self.write(*txn, false, out);
             }
         }
-        if self.undone.is_empty() {
+        if self.unacked_by_node.is_empty() {
             let collection = self.collection();
             self.timers.disarm(collection);
         }
@@ -468,11 +477,11 @@ impl<C: CoordinatorState> Ledger<C> {
 
     /// Requests all outstanding acknowledgements.
     pub(crate) fn on_collection_timeout<M: From<Base>>(&mut self, now: Nanos, out: &mut Effects<M>) {
-        let nodes: Vec<NodeId> = self.undone.keys().copied().collect();
+        let nodes: Vec<NodeId> = self.unacked_by_node.keys().copied().collect();
         for node in nodes {
             self.collect_from(node, out);
         }
-        if !self.undone.is_empty() {
+        if !self.unacked_by_node.is_empty() {
             let collection = self.collection();
             self.timers.arm(collection, now.after(self.config.inquire));
         }
@@ -480,9 +489,10 @@ impl<C: CoordinatorState> Ledger<C> {
 
     fn collect_from<M: From<Base>>(&mut self, node: NodeId, out: &mut Effects<M>) {
         let mark = self.mark();
-        let undone: Vec<TxnId> = self.undone.get(&node).into_iter().flatten().take(COLLECT_MAX).copied().collect();
+        let unacked_by_node: Vec<TxnId> =
+            self.unacked_by_node.get(&node).into_iter().flatten().take(COLLECT_MAX).copied().collect();
         let known = |txn: &TxnId| self.outcome(*txn).map(|(outcome, after)| (*txn, outcome, after));
-        let outcomes: Vec<_> = undone.iter().filter_map(known).collect();
+        let outcomes: Vec<_> = unacked_by_node.iter().filter_map(known).collect();
         let after = outcomes.iter().map(|(_, _, after)| *after).max().unwrap_or(IoSeq::NONE);
         let outcomes: Vec<_> = outcomes.into_iter().map(|(txn, outcome, _)| (txn, outcome)).collect();
         if let Some((first, _)) = outcomes.first().copied() {
@@ -494,7 +504,7 @@ impl<C: CoordinatorState> Ledger<C> {
     fn evict(&mut self) {
         while self.entries.len() > self.config.limits.remembered_max {
             let Some((txn, Entry { stage: Stage::Ended { .. }, .. })) = self.entries.first_key_value() else { return };
-            if self.unsure.contains_key(txn) || self.unknown.is_some_and(|unknown| unknown < *txn) {
+            if self.unsynced_outcomes.contains_key(txn) || self.unknown.is_some_and(|unknown| unknown < *txn) {
                 return;
             }
             let Mark { incarnation, seq } = txn.mark();
@@ -535,8 +545,8 @@ impl<C: CoordinatorState> Ledger<C> {
     pub(crate) fn views(&self) -> Vec<TxnView> {
         let view = |(txn, entry): (&TxnId, &Entry<C>)| {
             let (phase, outcome, waits_for) = match &entry.stage {
-                Stage::Open(course) => {
-                    let (phase, waits_for) = course.show(&entry.participants);
+                Stage::Open(txn_state) => {
+                    let (phase, waits_for) = txn_state.show(&entry.participants);
                     (phase, None, waits_for)
                 }
                 Stage::Decided { outcome, missing, .. } => {
@@ -566,16 +576,16 @@ impl<C: CoordinatorState> Ledger<C> {
         to.mark(self.floor);
         digest_journal(&self.journal, to);
         self.timers.digest(to);
-        to.ordered(self.unsure.keys(), |to, txn| to.txn(*txn));
+        to.ordered(self.unsynced_outcomes.keys(), |to, txn| to.txn(*txn));
         to.ordered(&self.entries, |to, (txn, entry)| {
             to.txn(*txn);
             to.u64(entry.request as u64);
             to.bool(entry.is_awaited);
             to.unordered(&entry.participants, |to, node| to.node(*node));
             match &entry.stage {
-                Stage::Open(course) => {
+                Stage::Open(txn_state) => {
                     to.u64(0);
-                    course.digest(&self.journal, to);
+                    txn_state.digest(&self.journal, to);
                 }
                 Stage::Decided { outcome, after, missing } => {
                     to.u64(1);
@@ -595,11 +605,11 @@ impl<C: CoordinatorState> Ledger<C> {
     pub(crate) fn check_invariants(&self) {
         let oldest = self.oldest();
         assert!(oldest.is_none_or(|txn| txn.mark() >= self.mark()), "the mark passes nothing unfinished or unsure");
-        for (txn, write) in &self.unsure {
+        for (txn, write) in &self.unsynced_outcomes {
             assert!(!self.journal.is_durable(*write), "what is durable is sure: {txn:?}");
             assert!(self.outcome(*txn).is_some(), "only an outcome is unsure: {txn:?}");
         }
-        let (mut live, mut undone) = (0, 0);
+        let (mut live, mut unacked_by_node) = (0, 0);
         for (txn, entry) in &self.entries {
             assert!(is_set(&entry.participants), "participants are a set: {txn:?}");
             let is_open = matches!(entry.stage, Stage::Open(_));
@@ -610,15 +620,19 @@ impl<C: CoordinatorState> Ledger<C> {
             let Stage::Decided { missing, .. } = &entry.stage else { continue };
             assert!(!missing.is_empty(), "fully acknowledged but not ended: {txn:?}");
             for node in missing {
-                let is_known = self.undone.get(node).is_some_and(|undone| undone.contains(txn));
+                let is_known =
+                    self.unacked_by_node.get(node).is_some_and(|unacked_by_node| unacked_by_node.contains(txn));
                 assert!(is_known, "what is missing is indexed: {txn:?}");
             }
-            undone += missing.len();
+            unacked_by_node += missing.len();
         }
         assert_eq!(live, self.live.len(), "nothing else is live");
-        assert_eq!(undone, self.undone.values().map(BTreeSet::len).sum(), "nothing else is missing");
-        assert!(self.undone.values().all(|undone| !undone.is_empty()), "no set is empty");
-        assert!(self.undone.is_empty() || self.timers.is_armed(self.collection()), "what is missing is asked for");
+        assert_eq!(unacked_by_node, self.unacked_by_node.values().map(BTreeSet::len).sum(), "nothing else is missing");
+        assert!(self.unacked_by_node.values().all(|unacked_by_node| !unacked_by_node.is_empty()), "no set is empty");
+        assert!(
+            self.unacked_by_node.is_empty() || self.timers.is_armed(self.collection()),
+            "what is missing is asked for"
+        );
     }
 
     fn unfinished(&self) -> BTreeSet<TxnId> {
@@ -628,7 +642,7 @@ impl<C: CoordinatorState> Ledger<C> {
     fn record(&self, txn: TxnId) -> Option<Bytes> {
         let entry = self.entries.get(&txn)?;
         let end = match &entry.stage {
-            Stage::Open(course) => End::Open(course.clone()),
+            Stage::Open(txn_state) => End::Open(txn_state.clone()),
             Stage::Decided { outcome, .. } => End::Decided(*outcome),
             Stage::Ended { outcome } => End::Ended(*outcome),
         };
@@ -643,7 +657,7 @@ impl<C: CoordinatorState> Ledger<C> {
             Record::Closed { boot } => self.reserved.retain(|(of, _, _)| *of >= boot),
             Record::Entry { txn, request, participants, end } => {
                 let stage = match end {
-                    End::Open(course) => Stage::Open(course),
+                    End::Open(txn_state) => Stage::Open(txn_state),
                     End::Decided(outcome) => {
                         let missing = participants.iter().copied().collect();
                         Stage::Decided { outcome, after: IoSeq::NONE, missing }
@@ -694,9 +708,9 @@ impl<C: CoordinatorState> Record<C> {
                 buf.put_u128_le(*request);
                 put_nodes(&mut buf, participants);
                 match end {
-                    End::Open(course) => {
+                    End::Open(txn_state) => {
                         buf.put_u8(0);
-                        course.encode(&mut buf);
+                        txn_state.encode(&mut buf);
                     }
                     End::Decided(outcome) => {
                         buf.put_u8(1);

@@ -75,7 +75,7 @@ pub(super) struct Site<P: Protocol> {
     /// The deadline of the pending writes, if there are any.
     write_by: Option<Nanos>,
     /// For each transaction with a resource call in progress, the operations queued after it.
-    under_way: BTreeMap<Option<TxnId>, VecDeque<ResourceOp>>,
+    in_flight: BTreeMap<Option<TxnId>, VecDeque<ResourceOp>>,
     /// No queue is empty, and the front of each has been submitted to the machine.
     clients: BTreeMap<TxnId, VecDeque<PendingRequest>>,
     operators: BTreeMap<(Role, TxnId), VecDeque<Operator>>,
@@ -108,7 +108,7 @@ where
             writes: Vec::new(),
             held_back: None,
             write_by: None,
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             clients: BTreeMap::new(),
             operators: BTreeMap::new(),
             out: Effects::default(),
@@ -427,7 +427,7 @@ where
     /// One operation on a transaction at a time.
     fn on_resource_op(&mut self, op: ResourceOp) {
         let txn = op.txn();
-        if let Some(behind) = self.under_way.get_mut(&txn) {
+        if let Some(behind) = self.in_flight.get_mut(&txn) {
             // Queue a repeated operation only once.
             if !behind.contains(&op) {
                 behind.push_back(op);
@@ -435,7 +435,7 @@ where
             return;
         }
         // Vote no if too many resource calls are outstanding, or the log has no room for the vote.
-        let is_busy = self.under_way.len() >= self.under_way_max() || self.holds_back(self.held_back_max());
+        let is_busy = self.in_flight.len() >= self.in_flight_max() || self.holds_back(self.held_back_max());
         if let (ResourceOp::Prepare { txn, .. }, true) = (&op, is_busy) {
             let busy = panicked(&op);
             tracing::debug!(%txn, "too much is under way at the resource, or waits for the log: votes no");
@@ -444,7 +444,7 @@ where
         self.start(op);
     }
 
-    fn under_way_max(&self) -> usize {
+    fn in_flight_max(&self) -> usize {
         self.config.machine.limits.transactions_max
     }
 
@@ -468,7 +468,7 @@ where
         if let Some(answer) = poll_once(&mut asked, &op) {
             return self.inputs.push_back((Role::Participant, Input::Resource(answer)));
         }
-        self.under_way.insert(op.txn(), VecDeque::new());
+        self.in_flight.insert(op.txn(), VecDeque::new());
         let completed = self.completed.clone();
         tokio::spawn(async move {
             let answer = tokio::spawn(asked).await.unwrap_or_else(|_| panicked(&op));
@@ -484,7 +484,7 @@ where
             ResourceAnswer::Holds { .. } | ResourceAnswer::Flushed { .. } => None,
         };
         self.inputs.push_back((Role::Participant, Input::Resource(answer)));
-        let behind = self.under_way.remove(&txn).unwrap_or_default();
+        let behind = self.in_flight.remove(&txn).unwrap_or_default();
         behind.into_iter().for_each(|op| self.on_resource_op(op));
     }
 }

@@ -86,8 +86,9 @@ impl DecisionLog for WalLog {
         let (mut records, mut upto) = (Vec::new(), found.base.index);
         if let Some(state) = &found.state {
             let checkpoint = decode_checkpoint(state.clone(), &mut records).filter(|end| *end <= found.last.index);
-            let stands_for = checkpoint.ok_or_else(|| LogError::Damaged { what: format!("{id:?}: no checkpoint") })?;
-            upto = upto.max(stands_for);
+            let replaces_upto =
+                checkpoint.ok_or_else(|| LogError::Damaged { what: format!("{id:?}: no checkpoint") })?;
+            upto = upto.max(replaces_upto);
         }
         self.read(id, upto.next(), found.last.index, &mut records)?;
         Ok(Recovered { records, last_seq: found.last_seq, boot: self.boot })

@@ -117,10 +117,13 @@ impl Coordinator {
     /// Panics if an invariant does not hold.
     pub fn check_invariants(&self) {
         self.ledger.check_invariants();
-        for standing in self.ledger.courses() {
-            standing.site.check_invariants();
-            if standing.voting.is_some() {
-                assert_eq!(standing.site, Site { after: standing.site.after, ..Site::new(standing.site.elected) });
+        for branch_status in self.ledger.txn_states() {
+            branch_status.site.check_invariants();
+            if branch_status.voting.is_some() {
+                assert_eq!(
+                    branch_status.site,
+                    Site { after: branch_status.site.after, ..Site::new(branch_status.site.elected) }
+                );
             }
         }
     }
@@ -177,10 +180,10 @@ impl Coordinator {
             Msg::Move { attempt, state, .. } => recovery::on_move(self, now, from, txn, (attempt, state), out),
             _ => return,
         }
-        if let Some(standing) = self.ledger.course(txn)
-            && standing.site.last_elected > FIRST
+        if let Some(branch_status) = self.ledger.txn_state(txn)
+            && branch_status.site.last_elected > FIRST
         {
-            standing.voting = None;
+            branch_status.voting = None;
         }
     }
 
@@ -194,8 +197,8 @@ impl Coordinator {
                 let site = Site::new(self.me());
                 let voting = Voting { branches: request.branches.clone(), attempts: 0, voted: BTreeSet::new() };
                 let after = self.ledger.open(now, &request, OpenTxn { site, voting: Some(voting) }, true, out);
-                if let Some(standing) = self.ledger.course(txn) {
-                    standing.site.after = after;
+                if let Some(branch_status) = self.ledger.txn_state(txn) {
+                    branch_status.site.after = after;
                 }
                 self.prepare(now, txn, out);
             }
@@ -209,7 +212,7 @@ impl Coordinator {
         let is_twice_mutant = self.ledger.config.has(crate::commit::Mutant::VoteCountedTwice);
         #[cfg(feature = "mutants")]
         let participants = self.ledger.participants(txn).to_vec();
-        let Some(OpenTxn { site, voting }) = self.ledger.course(txn) else { return };
+        let Some(OpenTxn { site, voting }) = self.ledger.txn_state(txn) else { return };
         let Some(Voting { voted, .. }) = voting else { return };
         #[cfg(feature = "mutants")]
         if is_twice_mutant && voted.contains(&from.node) {
@@ -222,15 +225,15 @@ impl Coordinator {
         *voting = None;
         site.first_attempt(me);
         let after = self.force(txn, out);
-        if let Some(standing) = self.ledger.course(txn) {
-            standing.site.after = after;
+        if let Some(branch_status) = self.ledger.txn_state(txn) {
+            branch_status.site.after = after;
         }
-        recovery::say(self, txn, out);
+        recovery::send_stage(self, txn, out);
         self.arm(txn, now.after(resend));
     }
 
     fn on_refused(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
-        if self.ledger.course(txn).is_some() {
+        if self.ledger.txn_state(txn).is_some() {
             // This participant never voted yes, so no site can reach PC.
             self.ledger.decide(now, txn, Outcome::Abort, false, true, out);
         }
@@ -259,7 +262,8 @@ impl Coordinator {
                 self.ledger.on_collection_timeout(now, out);
                 continue;
             }
-            let attempts = self.ledger.course(txn).map(|standing| standing.voting.as_ref().map(|v| v.attempts));
+            let attempts =
+                self.ledger.txn_state(txn).map(|branch_status| branch_status.voting.as_ref().map(|v| v.attempts));
             match attempts {
                 None => {}
                 Some(None) => recovery::on_timeout(self, now, txn, out),
@@ -273,7 +277,7 @@ impl Coordinator {
     fn prepare(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let (mark, resend) = (self.ledger.mark(), self.ledger.config.resend);
         let participants = self.ledger.participants(txn).to_vec();
-        let Some(OpenTxn { site, voting: Some(voting) }) = self.ledger.course(txn) else { return };
+        let Some(OpenTxn { site, voting: Some(voting) }) = self.ledger.txn_state(txn) else { return };
         voting.attempts += 1;
         for Branch { node, body } in voting.branches.iter().filter(|branch| !voting.voted.contains(&branch.node)) {
             let (participants, body) = (participants.clone(), body.clone());
@@ -294,7 +298,7 @@ impl Sites for Coordinator {
     }
 
     fn site(&mut self, txn: TxnId) -> Option<&mut Site> {
-        self.ledger.course(txn).map(|standing| &mut standing.site)
+        self.ledger.txn_state(txn).map(|branch_status| &mut branch_status.site)
     }
 
     fn participants(&mut self, txn: TxnId) -> Vec<Address> {

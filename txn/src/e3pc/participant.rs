@@ -27,7 +27,7 @@ use super::message::{Msg, State};
 use super::recovery::{self, Sites};
 use super::site::Site;
 use crate::commit::codec::{Cursor, put_nodes};
-use crate::commit::cohort::{BranchState, BranchStatus, Cohort, Taken};
+use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Mark, Outcome, Phase, RecoverError,
     Recovered, Role, TxnId, View, WireError, is_set,
@@ -139,7 +139,7 @@ impl Participant {
             Msg::Base(Base::Prepare { txn, mark, participants, body }) => {
                 let promise = Promise::new(txn, participants.clone());
                 let work = (txn, mark, participants.as_slice(), body);
-                if self.cohort.on_prepare(now, from, work, promise, out) == Taken::Again {
+                if self.cohort.on_prepare(now, from, work, promise, out) == PrepareResult::Again {
                     self.vote(txn, out);
                 }
             }
@@ -185,10 +185,10 @@ impl Participant {
     /// the sender gets the outcome.
     fn is_open_to(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
-        if matches!(self.cohort.standing(txn), BranchStatus::Unheard | BranchStatus::Working) {
+        if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working) {
             self.cohort.refuse(now, txn, out);
         }
-        match self.cohort.standing(txn) {
+        match self.cohort.branch_status(txn) {
             BranchStatus::Prepared(promise) if !promise.is_site(from, txn) => {
                 out.event(Event::Misbehaved { from, txn, what: "is not a participant in the transaction" });
                 false

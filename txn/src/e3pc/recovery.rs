@@ -96,7 +96,7 @@ pub(super) fn on_report<S: Sites>(
     let quorum = quorum_of(sites.participants(txn).len());
     let Some(site) = sites.site(txn) else { return };
     let next = site.on_report(from, attempt, (state, last_attempt), quorum);
-    go_on(sites, now, txn, next, out);
+    advance_termination(sites, now, txn, next, out);
 }
 
 /// A site answers `Move`.
@@ -111,7 +111,7 @@ pub(super) fn on_moved<S: Sites>(
     let quorum = quorum_of(sites.participants(txn).len());
     let Some(site) = sites.site(txn) else { return };
     let next = site.on_moved(from, attempt, quorum);
-    go_on(sites, now, txn, next, out);
+    advance_termination(sites, now, txn, next, out);
 }
 
 /// A site has elected a rival, so the next attempt needs a higher number.
@@ -126,7 +126,7 @@ pub(super) fn on_durable<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, out: &
     let (me, quorum) = (sites.me(), quorum_of(sites.participants(txn).len()));
     let Some(site) = sites.site(txn) else { return };
     let next = site.on_own_durable(me, quorum);
-    go_on(sites, now, txn, next, out);
+    advance_termination(sites, now, txn, next, out);
 }
 
 /// Starts a new attempt, or retransmits the current one unless it is outdated.
@@ -137,13 +137,13 @@ pub(super) fn on_timeout<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, out: &
         site.run(me);
         write(sites, txn, out);
     }
-    say(sites, txn, out);
+    send_stage(sites, txn, out);
     let number = sites.site(txn).map_or(1, |site| site.last_elected.0);
     wait(sites, now, txn, number);
 }
 
 /// Sends the current attempt's message to the sites that have not answered.
-pub(super) fn say<S: Sites>(sites: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
+pub(super) fn send_stage<S: Sites>(sites: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
     let (me, mark) = (sites.me(), sites.mark(txn));
     let coordinator = Address::coordinator(txn.coordinator);
     let others = sites.participants(txn).into_iter().chain([coordinator]).filter(|to| *to != me);
@@ -160,7 +160,7 @@ pub(super) fn say<S: Sites>(sites: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
     }
 }
 
-fn go_on<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, next: Next, out: &mut Effects<Msg>) {
+fn advance_termination<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, next: Next, out: &mut Effects<Msg>) {
     match next {
         Next::Nothing => {}
         Next::Move(state) => {
@@ -173,7 +173,7 @@ fn go_on<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, next: Next, out: &mut 
                 site.attempt(me, state);
             }
             write(sites, txn, out);
-            say(sites, txn, out);
+            send_stage(sites, txn, out);
         }
         Next::Decided(outcome) => sites.decided(now, txn, outcome, out),
     }
@@ -191,10 +191,10 @@ fn wait<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, number: u32) {
     let me = sites.me();
     let place = sites.participants(txn).iter().position(|site| *site == me).map_or(0, |place| place as u64 + 1);
     let config = sites.config();
-    let patience = config.resend.0.saturating_mul(place * u64::from(number.min(PATIENCE_MAX)));
-    let deadline = now.after(config.inquire).after(Nanos(patience));
+    let backoff = config.resend.0.saturating_mul(place * u64::from(number.min(BACKOFF_FACTOR_MAX)));
+    let deadline = now.after(config.inquire).after(Nanos(backoff));
     sites.arm(txn, deadline);
 }
 
 /// The largest backoff multiplier.
-const PATIENCE_MAX: u32 = 8;
+const BACKOFF_FACTOR_MAX: u32 = 8;

@@ -134,7 +134,7 @@ impl Site {
         &mut self,
         from: Address,
         attempt: Attempt,
-        stands: (State, Attempt),
+        reported: (State, Attempt),
         quorum: usize,
     ) -> Next {
         let Some(Lead { attempt: mine, stage: Stage::Collecting(standings), .. }) = &mut self.lead else {
@@ -143,7 +143,7 @@ impl Site {
         if *mine != attempt {
             return Next::Nothing;
         }
-        standings.insert(from, stands);
+        standings.insert(from, reported);
         if standings.len() < quorum { Next::Nothing } else { Next::Move(decide(standings.values())) }
     }
 
@@ -173,12 +173,12 @@ impl Site {
 
     /// Counts this site's own answer, which is now durable.
     pub(super) fn on_own_durable(&mut self, me: Address, quorum: usize) -> Next {
-        let stands = (self.state, self.last_attempt);
+        let reported = (self.state, self.last_attempt);
         match &self.lead {
             None => Next::Nothing,
             Some(Lead { attempt, stage: Stage::Collecting(_), .. }) => {
                 let attempt = *attempt;
-                self.on_report(me, attempt, stands, quorum)
+                self.on_report(me, attempt, reported, quorum)
             }
             Some(Lead { attempt, stage: Stage::Moving(..), .. }) => {
                 let attempt = *attempt;

@@ -157,7 +157,7 @@ impl Coordinator {
             }
             Msg::Base(Base::Inquire { txn }) if from.role == Role::Participant => self.on_inquire(from, txn, out),
             Msg::Base(Base::Forgotten { txn }) if from.role == Role::Leader => {
-                if self.closing.contains(&txn) || self.ledger.course(txn).is_some() {
+                if self.closing.contains(&txn) || self.ledger.txn_state(txn).is_some() {
                     // The acceptors know a mark that a crash lost here, so the transaction is finished everywhere.
                     self.ledger.forget_upto(txn, out);
                     self.ledger.abandon(txn, out);
@@ -171,12 +171,12 @@ impl Coordinator {
 
     fn on_commit(&mut self, now: Nanos, request: Request, out: &mut Effects<Msg>) {
         let txn = request.txn;
-        let course = |after| Voting { branches: request.branches.clone(), after, ..Voting::default() };
+        let txn_state = |after| Voting { branches: request.branches.clone(), after, ..Voting::default() };
         match self.ledger.admit(&request, out) {
             Admission::Answered => {}
             Admission::New => {
                 let after = self.reserve_for(txn.seq, out);
-                self.ledger.open(now, &request, course(after), false, out);
+                self.ledger.open(now, &request, txn_state(after), false, out);
                 self.prepare(now, txn, out);
             }
             // Every id that an earlier boot may have used is known, closed or being closed. This one was never used.
@@ -193,7 +193,7 @@ impl Coordinator {
     fn on_accepted(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         let config = Arc::clone(&self.ledger.config);
         let (majority, tell) = (config.paxos.acceptors.len() / 2 + 1, !config.paxos.faster);
-        let Some(voting) = self.ledger.course(txn) else { return };
+        let Some(voting) = self.ledger.txn_state(txn) else { return };
         #[cfg(feature = "mutants")]
         let is_twice = config.has(crate::commit::Mutant::VoteCountedTwice) && voting.accepted.contains(&from.node);
         #[cfg(feature = "mutants")]
@@ -262,7 +262,7 @@ impl Coordinator {
 
     fn on_vote_timeout(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let attempts_max = self.ledger.config.vote_attempts;
-        let Some(voting) = self.ledger.course(txn) else { return };
+        let Some(voting) = self.ledger.txn_state(txn) else { return };
         if voting.resolving.is_none() && !voting.branches.is_empty() && voting.attempts < attempts_max {
             self.prepare(now, txn, out);
         } else {
@@ -275,7 +275,7 @@ impl Coordinator {
         let mark = self.ledger.mark();
         let participants = self.ledger.participants(txn).to_vec();
         let resend = self.ledger.config.resend;
-        let Some(voting) = self.ledger.course(txn) else { return };
+        let Some(voting) = self.ledger.txn_state(txn) else { return };
         voting.attempts += 1;
         for Branch { node, body } in &voting.branches {
             let (participants, body) = (participants.clone(), body.clone());
@@ -289,7 +289,7 @@ impl Coordinator {
     fn resolve(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let (mark, config) = (self.ledger.mark(), Arc::clone(&self.ledger.config));
         let participants = self.ledger.participants(txn).to_vec();
-        let Some(voting) = self.ledger.course(txn) else { return };
+        let Some(voting) = self.ledger.txn_state(txn) else { return };
         let turn = voting.resolving.unwrap_or(0);
         voting.resolving = Some((turn + 1) % config.paxos.leaders.len().max(1));
         let after = voting.after;

@@ -327,8 +327,8 @@ impl Leader {
             out.send(txn, Address::acceptor(*node), msg, IoSeq::NONE);
         }
         let place = self.config.paxos.leaders.iter().position(|node| *node == self.config.node).unwrap_or(0);
-        let patience = u64::from(run.round.min(PATIENCE_MAX)) * (place as u64 + 1);
-        self.timers.arm(txn, now.after(Nanos(self.config.resend.0.saturating_mul(patience))));
+        let backoff = u64::from(run.round.min(BACKOFF_FACTOR_MAX)) * (place as u64 + 1);
+        self.timers.arm(txn, now.after(Nanos(self.config.resend.0.saturating_mul(backoff))));
     }
 
     fn tell(&mut self, txn: TxnId, told: BTreeSet<Address>, out: &mut Effects<Msg>) {
@@ -398,7 +398,7 @@ fn choose(participants: &[NodeId], promises: &BTreeMap<NodeId, Promise>) -> Outc
 }
 
 /// The largest backoff multiplier.
-const PATIENCE_MAX: u32 = 8;
+const BACKOFF_FACTOR_MAX: u32 = 8;
 
 #[cfg(test)]
 mod tests {

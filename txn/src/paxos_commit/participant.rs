@@ -30,7 +30,7 @@ use triune_transport::{Nanos, NodeId};
 
 use super::message::{Msg, known_set};
 use crate::commit::codec::{Cursor, put_nodes};
-use crate::commit::cohort::{BranchState, BranchStatus, Cohort, Taken, digest_write};
+use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult, digest_write};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
     Role, TxnId, View, WireError,
@@ -126,7 +126,7 @@ impl Participant {
             Msg::Base(Base::Prepare { txn, mark, participants, body }) => {
                 let promise = Promise::new(participants.clone());
                 let work = (txn, mark, participants.as_slice(), body);
-                if self.cohort.on_prepare(now, from, work, promise, out) == Taken::Again {
+                if self.cohort.on_prepare(now, from, work, promise, out) == PrepareResult::Again {
                     self.propose(txn, usize::MAX, out);
                 }
             }
@@ -170,7 +170,7 @@ impl Participant {
     /// Phase 2b of ballot 0, all instances in one. With F+1 of them everything is chosen.
     fn on_accepted(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         let majority = self.cohort.config.paxos.acceptors.len() / 2 + 1;
-        match self.cohort.standing(txn) {
+        match self.cohort.branch_status(txn) {
             BranchStatus::Prepared(promise) => {
                 promise.accepted.insert(from.node);
                 if promise.accepted.len() >= majority {

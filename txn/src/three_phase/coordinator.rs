@@ -55,7 +55,7 @@ enum Stage {
     /// State p.
     PreCommitting { done: BTreeSet<NodeId> },
     /// After a crash.
-    Recovered { stood: BTreeMap<Address, State> },
+    Recovered { recovered_states: BTreeMap<Address, State> },
 }
 
 impl Coordinator {
@@ -72,7 +72,7 @@ impl Coordinator {
         let (ledger, open) = Ledger::recover(config, now, from)?;
         let mut coordinator = Self { ledger };
         for txn in open {
-            coordinator.say(now, txn, None, out);
+            coordinator.send_stage(now, txn, None, out);
         }
         Ok(coordinator)
     }
@@ -117,7 +117,7 @@ impl Coordinator {
     /// Panics if an invariant does not hold.
     pub fn check_invariants(&self) {
         self.ledger.check_invariants();
-        for undecided in self.ledger.courses() {
+        for undecided in self.ledger.txn_states() {
             if let Stage::Voting { branches, voted } = &undecided.stage {
                 assert!(voted.len() < branches.len(), "all have voted, and it still waits");
             }
@@ -165,10 +165,10 @@ impl Coordinator {
                 let stage = Stage::Voting { branches: request.branches.clone(), voted: BTreeSet::new() };
                 let undecided = Undecided { stage, attempts: 0, after: IoSeq::NONE };
                 let after = self.ledger.open(now, &request, undecided, true, out);
-                if let Some(undecided) = self.ledger.course(txn) {
+                if let Some(undecided) = self.ledger.txn_state(txn) {
                     undecided.after = after;
                 }
-                self.say(now, txn, None, out);
+                self.send_stage(now, txn, None, out);
             }
         }
     }
@@ -179,7 +179,7 @@ impl Coordinator {
         let is_twice_mutant = self.ledger.config.has(crate::commit::Mutant::VoteCountedTwice);
         #[cfg(feature = "mutants")]
         let participants = self.ledger.participants(txn).to_vec();
-        let Some(undecided) = self.ledger.course(txn) else { return };
+        let Some(undecided) = self.ledger.txn_state(txn) else { return };
         let Stage::Voting { voted, .. } = &mut undecided.stage else { return };
         #[cfg(feature = "mutants")]
         if is_twice_mutant && voted.contains(&from.node) {
@@ -189,12 +189,12 @@ impl Coordinator {
         if voted.len() == count {
             undecided.stage = Stage::PreCommitting { done: BTreeSet::new() };
             undecided.attempts = 0;
-            self.say(now, txn, None, out);
+            self.send_stage(now, txn, None, out);
         }
     }
 
     fn on_refused(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
-        if self.ledger.course(txn).is_some() {
+        if self.ledger.txn_state(txn).is_some() {
             // This participant never voted yes, so no site can pre-commit.
             self.ledger.decide(now, txn, Outcome::Abort, false, true, out);
         }
@@ -206,7 +206,7 @@ impl Coordinator {
 
     fn on_pre_committed(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         let count = self.ledger.participants(txn).len();
-        let Some(undecided) = self.ledger.course(txn) else { return };
+        let Some(undecided) = self.ledger.txn_state(txn) else { return };
         let Stage::PreCommitting { done } = &mut undecided.stage else { return };
         done.insert(from.node);
         if done.len() == count {
@@ -223,9 +223,9 @@ impl Coordinator {
         (state, asks): (State, bool),
         out: &mut Effects<Msg>,
     ) {
-        match self.ledger.course(txn) {
-            Some(Undecided { stage: Stage::Recovered { stood }, after, .. }) => {
-                stood.insert(from, state);
+        match self.ledger.txn_state(txn) {
+            Some(Undecided { stage: Stage::Recovered { recovered_states }, after, .. }) => {
+                recovered_states.insert(from, state);
                 if asks {
                     out.send(txn, from, Msg::Recovered { txn, state: State::Wait, asks: false }, *after);
                 }
@@ -241,7 +241,7 @@ impl Coordinator {
                 let mark = self.ledger.mark();
                 out.send(txn, from, Base::Decide { txn, mark, outcome }.into(), after);
             }
-            None => self.say(now, txn, Some(from.node), out),
+            None => self.send_stage(now, txn, Some(from.node), out),
         }
     }
 
@@ -252,7 +252,7 @@ impl Coordinator {
                 self.ledger.on_collection_timeout(now, out);
                 continue;
             }
-            match self.ledger.course(txn) {
+            match self.ledger.txn_state(txn) {
                 None => {}
                 Some(Undecided { stage: Stage::Voting { .. }, attempts, .. }) if *attempts >= attempts_max => {
                     self.ledger.decide(now, txn, Outcome::Abort, false, true, out);
@@ -261,16 +261,16 @@ impl Coordinator {
                     let is_held_elsewhere = !done.is_empty();
                     self.ledger.decide(now, txn, Outcome::Commit, !is_held_elsewhere, true, out);
                 }
-                Some(_) => self.say(now, txn, None, out),
+                Some(_) => self.send_stage(now, txn, None, out),
             }
         }
     }
 
     /// Sends the current stage's message to one or all of the participants that have not answered.
-    fn say(&mut self, now: Nanos, txn: TxnId, only: Option<NodeId>, out: &mut Effects<Msg>) {
+    fn send_stage(&mut self, now: Nanos, txn: TxnId, only: Option<NodeId>, out: &mut Effects<Msg>) {
         let (mark, config) = (self.ledger.mark(), Arc::clone(&self.ledger.config));
         let participants = self.ledger.participants(txn).to_vec();
-        let Some(undecided) = self.ledger.course(txn) else { return };
+        let Some(undecided) = self.ledger.txn_state(txn) else { return };
         let after = undecided.after;
         let mut silent = undecided.silent(&participants);
         if only.is_none() && silent.is_empty() && matches!(undecided.stage, Stage::Recovered { .. }) {
@@ -304,7 +304,7 @@ impl Undecided {
         let has_answered = |node: &NodeId| match &self.stage {
             Stage::Voting { voted, .. } => voted.contains(node),
             Stage::PreCommitting { done } => done.contains(node),
-            Stage::Recovered { stood } => stood.contains_key(&Address::participant(*node)),
+            Stage::Recovered { recovered_states } => recovered_states.contains_key(&Address::participant(*node)),
         };
         participants.iter().filter(|node| !has_answered(node)).copied().collect()
     }
@@ -315,7 +315,7 @@ impl CoordinatorState for Undecided {
 
     /// Used only by crash recovery.
     fn decode(_: &mut Cursor) -> Result<Self, WireError> {
-        Ok(Self { stage: Stage::Recovered { stood: BTreeMap::new() }, attempts: 0, after: IoSeq::NONE })
+        Ok(Self { stage: Stage::Recovered { recovered_states: BTreeMap::new() }, attempts: 0, after: IoSeq::NONE })
     }
 
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {
@@ -330,9 +330,9 @@ impl CoordinatorState for Undecided {
                 to.u64(1);
                 to.unordered(done, |to, node| to.node(*node));
             }
-            Stage::Recovered { stood } => {
+            Stage::Recovered { recovered_states } => {
                 to.u64(2);
-                to.unordered(stood, |to, (site, state)| {
+                to.unordered(recovered_states, |to, (site, state)| {
                     to.address(*site);
                     to.u64(u64::from(state.to_u8()));
                 });

@@ -27,7 +27,7 @@ use triune_transport::{Nanos, NodeId};
 use super::message::{Msg, Rank, State};
 use super::termination::{Lead, Rule, Stage, Termination, leader_of};
 use crate::commit::codec::{Cursor, put_nodes};
-use crate::commit::cohort::{BranchState, BranchStatus, Cohort, Taken};
+use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
     Role, TxnId, View, WireError, is_set,
@@ -128,7 +128,7 @@ impl Participant {
             Msg::Base(Base::Prepare { txn, mark, participants, body }) => {
                 let promise = Promise::new(txn.coordinator, self.cohort.config.node, participants.clone());
                 let work = (txn, mark, participants.as_slice(), body);
-                if self.cohort.on_prepare(now, from, work, promise, out) == Taken::Again {
+                if self.cohort.on_prepare(now, from, work, promise, out) == PrepareResult::Again {
                     self.vote(txn, out);
                 }
             }
@@ -145,8 +145,8 @@ impl Participant {
                 self.on_pre_committed(now, from, txn, rank, out);
             }
             Msg::Report { txn, rank, state, has_crashed } if from.role == Role::Participant => {
-                let stands = (!has_crashed).then_some(state);
-                self.on_report(now, from, txn, rank, stands, out);
+                let reported = (!has_crashed).then_some(state);
+                self.on_report(now, from, txn, rank, reported, out);
             }
             Msg::PreCommit { txn, .. }
             | Msg::Elected { txn, .. }
@@ -167,10 +167,10 @@ impl Participant {
     /// the sender gets the outcome.
     fn is_open_to(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
-        if matches!(self.cohort.standing(txn), BranchStatus::Unheard | BranchStatus::Working) {
+        if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working) {
             self.cohort.refuse(now, txn, out);
         }
-        match self.cohort.standing(txn) {
+        match self.cohort.branch_status(txn) {
             BranchStatus::Prepared(promise) if !promise.is_site(from) => {
                 out.event(Event::Misbehaved { from, txn, what: "is not a participant in the transaction" });
                 false
@@ -209,13 +209,13 @@ impl Participant {
             }
             Msg::StateReq { rank, .. } if is_leader(rank) => {
                 if promise.termination.follow(rank) {
-                    promise.stands(txn, from, rank, out);
+                    promise.reported(txn, from, rank, out);
                     self.cohort.timers.arm(txn, now.after(inquire));
                 }
             }
             Msg::Elected { rank, .. } if is_mine(rank) => self.on_elected(now, from, txn, rank, out),
             Msg::Recovered { state, asks, .. } => self.on_recovered(now, from, txn, state, asks, out),
-            Msg::Base(Base::Inquire { .. }) => self.say(txn, Some(from.node), out),
+            Msg::Base(Base::Inquire { .. }) => self.send_stage(txn, Some(from.node), out),
             msg => super::misbehaved(from, &msg, out),
         }
     }
@@ -223,9 +223,9 @@ impl Participant {
     fn on_elected(&mut self, now: Nanos, from: Address, txn: TxnId, rank: Rank, out: &mut Effects<Msg>) {
         let Some(promise) = self.cohort.promised(txn) else { return };
         if promise.termination.has_crashed {
-            promise.stands(txn, from, rank, out);
+            promise.reported(txn, from, rank, out);
         } else if rank == promise.termination.rank && promise.termination.lead.is_some() {
-            self.say(txn, Some(from.node), out);
+            self.send_stage(txn, Some(from.node), out);
         } else if promise.termination.follow(rank) {
             self.lead(now, txn, out);
         }
@@ -245,14 +245,14 @@ impl Participant {
         let leader = promise.leader();
         let termination = &mut promise.termination;
         if termination.has_crashed {
-            termination.stood.insert(from, state);
+            termination.recovered_states.insert(from, state);
             let (state, after) = (termination.state, termination.after);
             if asks {
                 out.send(txn, from, Msg::Recovered { txn, state, asks: false }, after);
             }
             self.on_total_failure(now, txn, out);
         } else if termination.lead.is_some() {
-            self.say(txn, Some(from.node), out);
+            self.send_stage(txn, Some(from.node), out);
         } else if from == leader {
             self.suspect(now, txn, out);
         }
@@ -273,7 +273,7 @@ impl Participant {
         from: Address,
         txn: TxnId,
         rank: Rank,
-        stands: Option<State>,
+        reported: Option<State>,
         out: &mut Effects<Msg>,
     ) {
         let Some(promise) = self.cohort.promised(txn) else { return };
@@ -282,14 +282,14 @@ impl Participant {
         }
         if promise.termination.lead.is_none() {
             // The elected site has crashed since, so elect the next one.
-            if stands.is_none() && from == promise.leader() {
+            if reported.is_none() && from == promise.leader() {
                 self.suspect(now, txn, out);
             }
             return;
         }
         if let Some(Lead { stage: Stage::Asking(all), .. }) = &mut promise.termination.lead {
-            all.insert(from.node, stands);
-            self.go_on(now, txn, false, out);
+            all.insert(from.node, reported);
+            self.advance_termination(now, txn, false, out);
         }
     }
 
@@ -300,7 +300,7 @@ impl Participant {
         }
         if let Some(Lead { stage: Stage::PreCommitting(waiting), .. }) = &mut promise.termination.lead {
             waiting.remove(&from.node);
-            self.go_on(now, txn, false, out);
+            self.advance_termination(now, txn, false, out);
         }
     }
 
@@ -324,7 +324,7 @@ impl Participant {
             self.announce_recovery(now, txn, out);
         } else if let Some(lead) = &termination.lead {
             let are_dead = lead.attempts >= attempts_max;
-            self.go_on(now, txn, are_dead, out);
+            self.advance_termination(now, txn, are_dead, out);
         } else if std::mem::replace(&mut termination.has_asked, true) {
             self.suspect(now, txn, out);
         } else {
@@ -354,12 +354,12 @@ impl Participant {
     fn lead(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         if let Some(promise) = self.cohort.promised(txn) {
             promise.termination.begin();
-            self.go_on(now, txn, false, out);
+            self.advance_termination(now, txn, false, out);
         }
     }
 
     /// Advances the termination protocol, or retransmits. With `are_dead`, silent sites count as dead.
-    fn go_on(&mut self, now: Nanos, txn: TxnId, are_dead: bool, out: &mut Effects<Msg>) {
+    fn advance_termination(&mut self, now: Nanos, txn: TxnId, are_dead: bool, out: &mut Effects<Msg>) {
         let resend = self.cohort.config.resend;
         #[cfg(feature = "mutants")]
         let is_reversed = self.cohort.config.has(crate::commit::Mutant::PresumptionReversed);
@@ -370,7 +370,7 @@ impl Participant {
         let is_new = promise.termination.lead.as_ref().is_some_and(|lead| lead.attempts == 0);
         if !awaited.is_empty() && !are_dead {
             if is_new || !self.cohort.timers.is_armed(txn) {
-                self.say(txn, None, out);
+                self.send_stage(txn, None, out);
                 self.cohort.timers.arm(txn, now.after(resend));
             }
             return;
@@ -384,14 +384,14 @@ impl Participant {
             Some(Rule::PreCommit(waiting)) => {
                 promise.termination.lead = Some(Lead { attempts: 0, stage: Stage::PreCommitting(waiting) });
                 self.pre_commit(txn, out);
-                self.go_on(now, txn, false, out);
+                self.advance_termination(now, txn, false, out);
             }
             None => self.decide(now, txn, Outcome::Commit, out),
         }
     }
 
     /// Sends the current stage's message to one or all of the participants that have not answered.
-    fn say(&mut self, txn: TxnId, only: Option<NodeId>, out: &mut Effects<Msg>) {
+    fn send_stage(&mut self, txn: TxnId, only: Option<NodeId>, out: &mut Effects<Msg>) {
         let Some(promise) = self.cohort.promised(txn) else { return };
         let awaited = promise.termination.awaited(promise.me, &promise.participants);
         let (rank, after) = (promise.termination.rank, promise.termination.after);
@@ -425,7 +425,7 @@ impl Participant {
         let Some(promise) = self.cohort.promised(txn) else { return };
         let (me, others) = (promise.address(), promise.others());
         self.cohort.learn(now, me, txn, outcome, true, out);
-        if let BranchStatus::Finished(outcome, after) = self.cohort.standing(txn) {
+        if let BranchStatus::Finished(outcome, after) = self.cohort.branch_status(txn) {
             for to in others {
                 out.send(txn, to, Base::Decide { txn, mark, outcome }.into(), after);
             }
@@ -437,7 +437,8 @@ impl Participant {
         let inquire = self.cohort.config.inquire;
         let Some(promise) = self.cohort.promised(txn) else { return };
         let (state, after) = (promise.termination.state, promise.termination.after);
-        let silent = promise.others().into_iter().filter(|site| !promise.termination.stood.contains_key(site));
+        let silent =
+            promise.others().into_iter().filter(|site| !promise.termination.recovered_states.contains_key(site));
         for to in silent {
             out.send(txn, to, Msg::Recovered { txn, state, asks: true }, after);
         }
@@ -476,7 +477,7 @@ impl Promise {
             || from.role == Role::Participant && self.participants.binary_search(&from.node).is_ok()
     }
 
-    fn stands(&self, txn: TxnId, to: Address, rank: Rank, out: &mut Effects<Msg>) {
+    fn reported(&self, txn: TxnId, to: Address, rank: Rank, out: &mut Effects<Msg>) {
         let Termination { state, has_crashed, after, .. } = self.termination;
         out.send(txn, to, Msg::Report { txn, rank, state, has_crashed }, after);
     }
@@ -505,9 +506,9 @@ impl BranchState for Promise {
     }
 
     fn show(&self, _: TxnId) -> (Phase, Vec<Address>) {
-        let Termination { state, has_crashed, lead, stood, .. } = &self.termination;
+        let Termination { state, has_crashed, lead, recovered_states, .. } = &self.termination;
         let waits_for = if *has_crashed {
-            self.others().into_iter().filter(|site| !stood.contains_key(site)).collect()
+            self.others().into_iter().filter(|site| !recovered_states.contains_key(site)).collect()
         } else if lead.is_some() {
             let awaited = self.termination.awaited(self.me, &self.participants);
             awaited.into_iter().map(Address::participant).collect()

@@ -43,7 +43,7 @@ pub(super) struct Termination {
     /// Whether it has crashed since its promise.
     pub(super) has_crashed: bool,
     /// The states reported by other restarted sites.
-    pub(super) stood: BTreeMap<Address, State>,
+    pub(super) recovered_states: BTreeMap<Address, State>,
     pub(super) lead: Option<Lead>,
     /// The write that makes this state durable.
     pub(super) after: IoSeq,
@@ -81,7 +81,7 @@ impl Termination {
             rank: Rank(0),
             has_asked: false,
             has_crashed,
-            stood: BTreeMap::new(),
+            recovered_states: BTreeMap::new(),
             lead: None,
             after: IoSeq::NONE,
         }
@@ -110,8 +110,8 @@ impl Termination {
     pub(super) fn awaited(&self, me: NodeId, participants: &[NodeId]) -> Vec<NodeId> {
         match self.lead.as_ref().map(|lead| &lead.stage) {
             None => Vec::new(),
-            Some(Stage::Asking(stands)) => {
-                participants.iter().filter(|node| **node != me && !stands.contains_key(node)).copied().collect()
+            Some(Stage::Asking(reported)) => {
+                participants.iter().filter(|node| **node != me && !reported.contains_key(node)).copied().collect()
             }
             Some(Stage::PreCommitting(waiting)) => waiting.iter().copied().collect(),
         }
@@ -120,8 +120,8 @@ impl Termination {
     /// Applies the termination rule to the operational sites, including the leader. All others must have answered or be
     /// dead.
     pub(super) fn rule(&self) -> Option<Rule> {
-        let Some(Lead { stage: Stage::Asking(stands), .. }) = &self.lead else { return None };
-        let operational = || stands.iter().filter_map(|(node, state)| state.map(|state| (*node, state)));
+        let Some(Lead { stage: Stage::Asking(reported), .. }) = &self.lead else { return None };
+        let operational = || reported.iter().filter_map(|(node, state)| state.map(|state| (*node, state)));
         let is_committable = self.state == State::PreCommit || operational().any(|(_, s)| s == State::PreCommit);
         if !is_committable {
             return Some(Rule::Abort);
@@ -131,8 +131,9 @@ impl Termination {
 
     /// If all other sites have reported a restart, returns whether any site had pre-committed.
     pub(super) fn total_failure(&self, sites: usize) -> Option<bool> {
-        let is_total = self.has_crashed && self.stood.len() + 1 == sites;
-        let is_committable = self.state == State::PreCommit || self.stood.values().any(|s| *s == State::PreCommit);
+        let is_total = self.has_crashed && self.recovered_states.len() + 1 == sites;
+        let is_committable =
+            self.state == State::PreCommit || self.recovered_states.values().any(|s| *s == State::PreCommit);
         is_total.then_some(is_committable)
     }
 
@@ -142,14 +143,14 @@ impl Termination {
         to.bool(self.has_asked);
         to.bool(self.has_crashed);
         digest_write(journal, self.after, to);
-        to.unordered(&self.stood, |to, (site, state)| {
+        to.unordered(&self.recovered_states, |to, (site, state)| {
             to.address(*site);
             to.u64(u64::from(state.to_u8()));
         });
         to.u64(self.lead.as_ref().map_or(0, |lead| 1 + u64::from(lead.attempts)));
         match self.lead.as_ref().map(|lead| &lead.stage) {
             None => {}
-            Some(Stage::Asking(stands)) => to.unordered(stands, |to, (node, state)| {
+            Some(Stage::Asking(reported)) => to.unordered(reported, |to, (node, state)| {
                 to.node(*node);
                 to.u64(state.map_or(2, |state| u64::from(state.to_u8())));
             }),
@@ -171,11 +172,11 @@ pub(super) fn leader_of(rank: Rank, coordinator: NodeId, participants: &[NodeId]
 mod tests {
     use super::*;
 
-    fn rule(own: State, stands: &[(u64, Option<State>)]) -> Option<Rule> {
+    fn rule(own: State, reported: &[(u64, Option<State>)]) -> Option<Rule> {
         let mut termination = Termination::new(own, false);
         termination.begin();
-        let stands = stands.iter().map(|(node, state)| (NodeId(*node), *state)).collect();
-        termination.lead = Some(Lead { attempts: 1, stage: Stage::Asking(stands) });
+        let reported = reported.iter().map(|(node, state)| (NodeId(*node), *state)).collect();
+        termination.lead = Some(Lead { attempts: 1, stage: Stage::Asking(reported) });
         termination.rule()
     }
 
@@ -206,9 +207,9 @@ mod tests {
     #[test]
     fn a_total_failure_is_known_when_all_are_back() {
         let mut termination = Termination::new(State::Wait, true);
-        termination.stood.insert(Address::participant(NodeId(2)), State::PreCommit);
+        termination.recovered_states.insert(Address::participant(NodeId(2)), State::PreCommit);
         assert_eq!(termination.total_failure(3), None);
-        termination.stood.insert(Address::coordinator(NodeId(9)), State::Wait);
+        termination.recovered_states.insert(Address::coordinator(NodeId(9)), State::Wait);
         assert_eq!(termination.total_failure(3), Some(true));
     }
 }

@@ -38,7 +38,7 @@ pub(super) struct Ledger {
     /// Outcomes below this may have been evicted. Never decreases within a boot.
     horizon: Mark,
     /// Unforced outcomes that are not durable yet, with their writes. The mark does not pass them.
-    unsure: BTreeMap<TxnId, IoSeq>,
+    unsynced_outcomes: BTreeMap<TxnId, IoSeq>,
     /// Participants whose heuristic outcome conflicts with the decision.
     damaged: BTreeMap<TxnId, Vec<Damage>>,
     /// Manual decisions made in place of an agent, with their audit notes, until they are cleared.
@@ -124,7 +124,7 @@ impl Ledger {
             unacked_decisions: BTreeMap::new(),
             remembered: BTreeMap::new(),
             horizon: Mark::default(),
-            unsure: BTreeMap::new(),
+            unsynced_outcomes: BTreeMap::new(),
             damaged: BTreeMap::new(),
             by_hand: BTreeMap::new(),
         }
@@ -162,15 +162,15 @@ impl Ledger {
 
     /// The oldest transaction that the mark must not pass.
     fn oldest(&self, undecided: Option<TxnId>) -> Option<TxnId> {
-        let (unacked_decisions, unsure) =
-            (self.unacked_decisions.keys().next().copied(), self.unsure.keys().next().copied());
-        [undecided, unacked_decisions, unsure].into_iter().flatten().min()
+        let (unacked_decisions, unsynced_outcomes) =
+            (self.unacked_decisions.keys().next().copied(), self.unsynced_outcomes.keys().next().copied());
+        [undecided, unacked_decisions, unsynced_outcomes].into_iter().flatten().min()
     }
 
     /// Every write up to `seq` is durable.
     pub(super) fn on_persisted(&mut self, seq: IoSeq) {
         self.journal.persisted(seq);
-        self.unsure.retain(|_, write| *write > seq);
+        self.unsynced_outcomes.retain(|_, write| *write > seq);
     }
 
     /// Restores a fully acknowledged decision of an earlier boot.
@@ -206,7 +206,7 @@ impl Ledger {
             Logged::Lazily => {
                 // The agent forgets its decision below the mark, so the mark must wait for this write.
                 let write = self.journal.lazy(record(), out);
-                self.unsure.insert(txn, write);
+                self.unsynced_outcomes.insert(txn, write);
                 IoSeq::NONE
             }
             Logged::Never => IoSeq::NONE,
@@ -421,7 +421,7 @@ impl Ledger {
             to.bool(known.is_logged);
             to.bool(self.journal.is_durable(known.after));
         });
-        to.ordered(&self.unsure, |to, (txn, _)| to.txn(*txn));
+        to.ordered(&self.unsynced_outcomes, |to, (txn, _)| to.txn(*txn));
         to.ordered(&self.damaged, |to, (txn, list)| {
             to.txn(*txn);
             to.unordered(list, |to, damage| {

@@ -72,7 +72,7 @@ pub struct Participant {
     /// An upper bound on the redo bytes held: the last exact count plus all bytes added since.
     held_bytes: usize,
     /// Redo bytes applied since the last flush request.
-    carried_bytes: usize,
+    applied_bytes: usize,
     /// The flush was triggered by a lack of room for redo data, so a checkpoint follows it.
     is_short: bool,
     /// Numbers outcomes in the order the resource applied them. Recovery replays them in that order.
@@ -125,7 +125,7 @@ enum Stage {
 /// How a transaction ended here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Finished {
-    fate: Resolution,
+    resolution: Resolution,
     /// The write that records the outcome.
     after: IoSeq,
     /// The heuristic outcome, if there is one.
@@ -172,7 +172,7 @@ impl Participant {
             flushing: None,
             flush_floor: config.checkpoint_records,
             held_bytes: 0,
-            carried_bytes: 0,
+            applied_bytes: 0,
             is_short: false,
             config,
             done_count: 0,
@@ -224,7 +224,7 @@ impl Participant {
         txns.extend(self.finished.iter().map(|(txn, finished)| TxnView {
             txn: *txn,
             phase: Phase::Finished,
-            outcome: finished.fate.outcome(),
+            outcome: finished.resolution.outcome(),
             heuristic: finished.heuristic,
             settled_by: Bytes::new(),
             waits_for: Vec::new(),
@@ -247,7 +247,7 @@ impl Participant {
         });
         to.ordered(&self.finished, |to, (txn, finished)| {
             to.txn(*txn);
-            to.u64(finished.fate.number());
+            to.u64(finished.resolution.number());
             to.outcome(finished.heuristic);
             to.bool(self.journal.is_durable(finished.after));
         });
@@ -260,7 +260,7 @@ impl Participant {
         to.bool(self.flushing.is_some());
         to.bool(self.is_short);
         to.u64(self.held_bytes as u64);
-        to.u64(self.carried_bytes as u64);
+        to.u64(self.applied_bytes as u64);
         to.bool(self.journal.is_durable(self.reserved_after));
         [&self.marks, &self.reserved, &self.sealed].into_iter().for_each(|marks| marks.digest(to));
     }
@@ -292,7 +292,7 @@ impl Participant {
             }
             Msg::Answer { answer, .. } if is_coordinator || self.is_peer(txn, from) => {
                 if let Answer::Decided(outcome) = answer {
-                    self.on_told(now, txn, outcome, out);
+                    self.on_outcome(now, txn, outcome, out);
                 }
             }
             _ => out.event(Event::Misbehaved { from, txn, what: "sent a message that it is not allowed to send" }),
@@ -328,13 +328,13 @@ impl Participant {
         if self.live.contains_key(&txn) {
             return self.on_prepare_again(txn, mode, out);
         }
-        if let Some(Finished { fate, after, .. }) = self.finished.get(&txn).copied() {
+        if let Some(Finished { resolution, after, .. }) = self.finished.get(&txn).copied() {
             #[cfg(feature = "mutants")]
             if self.config.has(crate::commit::Mutant::LatePrepareJoins) {
                 self.finished.remove(&txn);
                 return self.work(now, txn, (mode, peers, body), out);
             }
-            return match (fate, mode.decides) {
+            return match (resolution, mode.decides) {
                 (Resolution::Decided(outcome), true) => self.answer(txn, from, Answer::Decided(outcome), after, out),
                 (Resolution::Refused, true) => self.on_inquire(from, txn, out),
                 (Resolution::ReadOnly, false) => self.vote(txn, Vote::ReadOnly, IoSeq::NONE, out),
@@ -419,7 +419,7 @@ impl Participant {
     fn refuse(&mut self, txn: TxnId, force: bool, out: &mut Effects<Msg>) -> IoSeq {
         let record = ParticipantRecord::Refused { txn }.to_bytes();
         let after = if force { self.journal.force(record, out) } else { self.journal.lazy(record, out) };
-        self.finished.insert(txn, Finished { fate: Resolution::Refused, after, heuristic: None });
+        self.finished.insert(txn, Finished { resolution: Resolution::Refused, after, heuristic: None });
         after
     }
 
@@ -439,7 +439,7 @@ impl Participant {
         let Some(finished) = self.finished.get(&txn).copied() else {
             return self.on_decision_unheard_of(txn, from, outcome, ack, out);
         };
-        let is_contrary = match finished.fate {
+        let is_contrary = match finished.resolution {
             Resolution::Refused => outcome == Outcome::Commit,
             Resolution::ReadOnly => false,
             Resolution::Decided(before) => before != outcome,
@@ -538,14 +538,14 @@ impl Participant {
                 }
                 self.live.remove(&txn);
                 self.timers.disarm(txn);
-                let finished = Finished { fate: Resolution::Decided(outcome), after, heuristic: Some(taken) };
+                let finished = Finished { resolution: Resolution::Decided(outcome), after, heuristic: Some(taken) };
                 self.finished.insert(txn, finished);
             }
         }
     }
 
     /// Handles an outcome from the coordinator or a peer.
-    fn on_told(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>) {
+    fn on_outcome(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>) {
         let stage = self.live.get(&txn).map(|live| &live.stage);
         if matches!(stage, Some(Stage::Prepared { .. } | Stage::Settled { .. })) {
             self.on_decided(now, txn, outcome, false, out);
@@ -563,7 +563,7 @@ impl Participant {
         }
         let Some(finished) = self.finished.get_mut(&txn) else { return IoSeq::NONE };
         if !self.journal.is_forced(finished.after) {
-            let record = match finished.fate {
+            let record = match finished.resolution {
                 Resolution::Refused => ParticipantRecord::Refused { txn },
                 Resolution::Decided(outcome) => ParticipantRecord::Decided { txn, outcome },
                 Resolution::ReadOnly => return IoSeq::NONE,
@@ -590,14 +590,14 @@ impl Participant {
             None => {}
         }
         match self.finished.get(&txn).copied() {
-            Some(Finished { fate: Resolution::ReadOnly, .. }) => {
+            Some(Finished { resolution: Resolution::ReadOnly, .. }) => {
                 return self.answer(txn, from, Answer::Unknown, IoSeq::NONE, out);
             }
-            Some(Finished { fate: Resolution::Decided(outcome), .. }) => {
+            Some(Finished { resolution: Resolution::Decided(outcome), .. }) => {
                 // The decision was durable before the resource received it.
                 return self.answer(txn, from, Answer::Decided(outcome), IoSeq::NONE, out);
             }
-            Some(Finished { fate: Resolution::Refused, .. }) => {}
+            Some(Finished { resolution: Resolution::Refused, .. }) => {}
             // A coordinator asks only its deciding participant, which never votes read-only.
             None if self.marks.covers(txn) || (self.sealed.covers(txn) && from.role == Role::Participant) => {
                 return self.answer(txn, from, Answer::Unknown, IoSeq::NONE, out);
@@ -715,7 +715,7 @@ impl Participant {
             self.reserved_after = self.journal.force(record.to_bytes(), out);
         }
         let after = self.reserved_after;
-        self.finished.insert(txn, Finished { fate: Resolution::ReadOnly, after, heuristic: None });
+        self.finished.insert(txn, Finished { resolution: Resolution::ReadOnly, after, heuristic: None });
         self.vote(txn, Vote::ReadOnly, after, out);
     }
 
@@ -733,7 +733,7 @@ impl Participant {
                 self.timers.disarm(txn);
                 self.note_done(txn, mode, redo, taken.unwrap_or(outcome));
                 if !self.marks.covers(txn) || taken.is_some() {
-                    let finished = Finished { fate: Resolution::Decided(outcome), after, heuristic: taken };
+                    let finished = Finished { resolution: Resolution::Decided(outcome), after, heuristic: taken };
                     self.finished.insert(txn, finished);
                 }
             }
@@ -752,7 +752,7 @@ impl Participant {
     /// Records an applied outcome. The log keeps its redo data until the resource flushes.
     fn note_done(&mut self, txn: TxnId, mode: Mode, redo: Redo, outcome: Outcome) {
         self.done_count += 1;
-        self.carried_bytes += redo.len();
+        self.applied_bytes += redo.len();
         #[cfg(feature = "mutants")]
         if self.config.has(crate::commit::Mutant::RedoForgottenBeforeFlush) {
             return;
@@ -766,7 +766,7 @@ impl Participant {
             if self.live.contains_key(&txn) {
                 continue;
             }
-            let outcome = match self.finished.get(&txn).map(|finished| finished.fate) {
+            let outcome = match self.finished.get(&txn).map(|finished| finished.resolution) {
                 Some(Resolution::Decided(outcome)) => outcome,
                 Some(Resolution::Refused | Resolution::ReadOnly) => Outcome::Abort,
                 None => {
@@ -793,7 +793,7 @@ impl Participant {
             let outcome = match (self.unflushed.get(&txn), self.finished.get(&txn)) {
                 (Some(unflushed), _) => unflushed.outcome,
                 (None, Some(Finished { heuristic: Some(taken), .. })) => *taken,
-                (None, Some(Finished { fate: Resolution::Decided(outcome), .. })) => *outcome,
+                (None, Some(Finished { resolution: Resolution::Decided(outcome), .. })) => *outcome,
                 (None, Some(_) | None) => Outcome::Abort,
             };
             return out.resource(ResourceOp::Finish { txn, outcome }, IoSeq::NONE);
@@ -869,7 +869,7 @@ impl Participant {
             Some(Stage::Finishing { outcome, .. } | Stage::Settled { taken: outcome, .. }) => {
                 Err(SettleError::Decided { outcome: *outcome })
             }
-            None => match self.finished.get(&txn).and_then(|finished| finished.fate.outcome()) {
+            None => match self.finished.get(&txn).and_then(|finished| finished.resolution.outcome()) {
                 Some(outcome) => Err(SettleError::Decided { outcome }),
                 None => Err(SettleError::Unknown),
             },
@@ -916,11 +916,11 @@ impl Participant {
 impl Participant {
     /// Asks the resource to flush when a checkpoint is due.
     fn flush_if_due(&mut self, out: &mut Effects<Msg>) {
-        self.is_short |= self.carried_bytes >= self.config.limits.held_bytes_max.div_ceil(4);
+        self.is_short |= self.applied_bytes >= self.config.limits.held_bytes_max.div_ceil(4);
         let is_due = self.is_short || self.unflushed.len() >= self.flush_floor || self.is_checkpoint_due();
         if self.flushing.is_none() && is_due {
             self.flushing = Some(self.done_count);
-            self.carried_bytes = 0;
+            self.applied_bytes = 0;
             out.resource(ResourceOp::Flush, IoSeq::NONE);
         }
     }
@@ -979,19 +979,19 @@ impl Participant {
             let (mode, redo) = (*mode, redo.clone());
             records.push(ParticipantRecord::Prepared { txn, mode, peers: Vec::new(), redo });
             // It is below the mark, but the resource may still need it replayed.
-            let forgotten = Finished { fate: Resolution::Decided(*outcome), after: IoSeq::NONE, heuristic: None };
-            let Finished { fate, heuristic, .. } = self.finished.get(&txn).copied().unwrap_or(forgotten);
-            let decided = fate.outcome().unwrap_or(*outcome);
+            let forgotten = Finished { resolution: Resolution::Decided(*outcome), after: IoSeq::NONE, heuristic: None };
+            let Finished { resolution, heuristic, .. } = self.finished.get(&txn).copied().unwrap_or(forgotten);
+            let decided = resolution.outcome().unwrap_or(*outcome);
             // The operator has cleared this manual decision, but recovery must still replay it at the resource.
-            let is_seen_to = heuristic.is_none() && decided != *outcome;
-            let taken = if is_seen_to { Some(*outcome) } else { heuristic };
+            let is_cleared = heuristic.is_none() && decided != *outcome;
+            let taken = if is_cleared { Some(*outcome) } else { heuristic };
             records.extend(taken.map(|taken| self.settled(txn, taken, false)));
             records.push(ParticipantRecord::Decided { txn, outcome: decided });
-            records.extend(is_seen_to.then_some(ParticipantRecord::Forgotten { txn }));
+            records.extend(is_cleared.then_some(ParticipantRecord::Forgotten { txn }));
         }
         for (txn, finished) in self.finished.iter().filter(|(txn, _)| !self.unflushed.contains_key(txn)) {
             let txn = *txn;
-            match (finished.fate, finished.heuristic) {
+            match (finished.resolution, finished.heuristic) {
                 (Resolution::Refused, _) => records.push(ParticipantRecord::Refused { txn }),
                 (Resolution::Decided(outcome), None) => records.push(ParticipantRecord::Decided { txn, outcome }),
                 (Resolution::Decided(outcome), Some(taken)) => {
@@ -1058,7 +1058,7 @@ impl Participant {
                 if self.live.contains_key(&txn) {
                     return None;
                 }
-                let refused = Finished { fate: Resolution::Refused, after: IoSeq::NONE, heuristic: None };
+                let refused = Finished { resolution: Resolution::Refused, after: IoSeq::NONE, heuristic: None };
                 self.finished.insert(txn, refused);
             }
             ParticipantRecord::Settled { txn, outcome: taken, by, is_flushed } => {
@@ -1099,11 +1099,11 @@ impl Participant {
     }
 
     fn replay_decided(&mut self, txn: TxnId, outcome: Outcome) -> Option<()> {
-        let decided = |heuristic| Finished { fate: Resolution::Decided(outcome), after: IoSeq::NONE, heuristic };
+        let decided = |heuristic| Finished { resolution: Resolution::Decided(outcome), after: IoSeq::NONE, heuristic };
         let Some(Live { mode, stage, .. }) = self.live.remove(&txn) else {
             // Already restored from a checkpoint, or logged twice.
             let known = self.finished.entry(txn).or_insert_with(|| decided(None));
-            return (known.fate == Resolution::Decided(outcome)).then_some(());
+            return (known.resolution == Resolution::Decided(outcome)).then_some(());
         };
         let heuristic = match stage {
             Stage::Prepared { redo, .. } => {

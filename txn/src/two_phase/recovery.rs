@@ -44,7 +44,7 @@ struct AgentInquiry {
 }
 
 /// A transaction's last logged state.
-enum Left {
+enum LoggedState {
     Begun(Vec<NodeId>),
     Delegated { presumption: Presumption, agent: NodeId, others: Vec<NodeId> },
     Decided { presumption: Presumption, outcome: Outcome, participants: Vec<NodeId> },
@@ -66,7 +66,7 @@ impl Recovery {
             replay_record(ledger, &mut left, record).ok_or(RecoverError::Contradiction { index })?;
         }
         let mut recovery = Self::default();
-        let first = left.iter().find(|(_, l)| !matches!(l, Left::Ended(_))).map(|(txn, _)| *txn);
+        let first = left.iter().find(|(_, l)| !matches!(l, LoggedState::Ended(_))).map(|(txn, _)| *txn);
         let mark = ledger.mark(first);
         for (txn, left) in left {
             recovery.resume(ledger, now, (txn, mark), left, out);
@@ -79,17 +79,17 @@ impl Recovery {
         ledger: &mut Ledger,
         now: Nanos,
         (txn, mark): (TxnId, Mark),
-        left: Left,
+        left: LoggedState,
         out: &mut Effects<Msg>,
     ) {
         match left {
-            Left::Begun(participants) => {
+            LoggedState::Begun(participants) => {
                 let (presumption, outcome) = (Presumption::Commit, Outcome::Abort);
                 let participants = participants.into_iter().collect();
                 let decision = Decision { txn, presumption, outcome, participants, request: None };
                 ledger.decide(now, decision, logged(presumption, outcome), mark, out);
             }
-            Left::Delegated { presumption, agent, others } => {
+            LoggedState::Delegated { presumption, agent, others } => {
                 let others = others.into_iter().collect();
                 self.ask(
                     ledger,
@@ -99,7 +99,7 @@ impl Recovery {
                     out,
                 );
             }
-            Left::Decided { presumption, outcome, participants } => {
+            LoggedState::Decided { presumption, outcome, participants } => {
                 ledger.remember_written(txn, outcome);
                 if is_acknowledged(presumption, outcome) && !participants.is_empty() {
                     let participants = participants.into_iter().collect();
@@ -107,8 +107,8 @@ impl Recovery {
                     ledger.tell(now, decision, mark, IoSeq::NONE, out);
                 }
             }
-            Left::Ended(Some(outcome)) => ledger.remember(txn, outcome, outcome == Outcome::Commit),
-            Left::Ended(None) => {}
+            LoggedState::Ended(Some(outcome)) => ledger.remember(txn, outcome, outcome == Outcome::Commit),
+            LoggedState::Ended(None) => {}
         }
     }
 
@@ -271,34 +271,39 @@ pub(super) fn presume(ledger: &Ledger, txn: TxnId, presumption: Presumption) -> 
 }
 
 /// Replays one record. Returns `None` if it contradicts earlier records.
-fn replay_record(ledger: &mut Ledger, left: &mut BTreeMap<TxnId, Left>, record: CoordinatorRecord) -> Option<()> {
+fn replay_record(
+    ledger: &mut Ledger,
+    left: &mut BTreeMap<TxnId, LoggedState>,
+    record: CoordinatorRecord,
+) -> Option<()> {
     match record {
         CoordinatorRecord::Begun { txn, participants } => {
-            if left.insert(txn, Left::Begun(participants)).is_some() {
+            if left.insert(txn, LoggedState::Begun(participants)).is_some() {
                 return None;
             }
         }
         CoordinatorRecord::Delegated { txn, presumption, agent, others } => {
-            if !matches!(left.get(&txn), None | Some(Left::Begun(_))) {
+            if !matches!(left.get(&txn), None | Some(LoggedState::Begun(_))) {
                 return None;
             }
-            left.insert(txn, Left::Delegated { presumption, agent, others });
+            left.insert(txn, LoggedState::Delegated { presumption, agent, others });
         }
         CoordinatorRecord::Decided { txn, presumption, outcome, participants } => {
-            if let Some(Left::Decided { outcome: before, .. } | Left::Ended(Some(before))) = left.get(&txn)
+            if let Some(LoggedState::Decided { outcome: before, .. } | LoggedState::Ended(Some(before))) =
+                left.get(&txn)
                 && *before != outcome
             {
                 return None;
             }
-            left.insert(txn, Left::Decided { presumption, outcome, participants });
+            left.insert(txn, LoggedState::Decided { presumption, outcome, participants });
         }
         CoordinatorRecord::Ended { txn } => {
             let outcome = match left.get(&txn)? {
-                Left::Decided { outcome, .. } => Some(*outcome),
-                Left::Delegated { .. } => None,
-                Left::Begun(_) | Left::Ended(_) => return None,
+                LoggedState::Decided { outcome, .. } => Some(*outcome),
+                LoggedState::Delegated { .. } => None,
+                LoggedState::Begun(_) | LoggedState::Ended(_) => return None,
             };
-            left.insert(txn, Left::Ended(outcome));
+            left.insert(txn, LoggedState::Ended(outcome));
         }
         CoordinatorRecord::Horizon { mark } => ledger.raise_horizon(mark),
         CoordinatorRecord::Damaged { txn, node, taken, decided } => ledger.recover_damage(txn, node, taken, decided),

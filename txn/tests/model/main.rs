@@ -127,7 +127,7 @@ fn search<P: Protocol>(
         Ended::Exhausted => {}
         Ended::Limit { .. } => panic!("{name}: the queue was not exhausted"),
     }
-    roots[0].check_unheeded();
+    roots[0].check_ignored();
     for what in sometimes {
         assert!(seen.contains_key(what), "{name}: never happened: {what}");
     }
@@ -165,7 +165,7 @@ fn two_phase_scope(bounds: Bounds, options: TwoPhaseOptions) -> Scope<two_phase:
         attempts: 0,
         adds_up: |msg| matches!(msg, two_phase::Msg::Vote { vote: Vote::Yes, .. } | two_phase::Msg::Ack { .. }),
         asks: |msg| matches!(msg, two_phase::Msg::Inquire { .. }),
-        is_heeded: |msg, to| {
+        is_relevant: |msg, to| {
             let says_nothing = matches!(
                 msg,
                 two_phase::Msg::Answer { answer: two_phase::Answer::Undecided | two_phase::Answer::Unknown, .. }
@@ -241,7 +241,7 @@ fn three_phase_scope(bounds: Bounds) -> Scope<three_phase::ThreePhase> {
             heard || matches!(msg, Msg::Base(Base::Done { .. }))
         },
         asks: |_| false,
-        is_heeded: |msg, _| !matches!(msg, three_phase::Msg::Base(Base::Forgotten { .. })),
+        is_relevant: |msg, _| !matches!(msg, three_phase::Msg::Base(Base::Forgotten { .. })),
         progress: |infos| {
             let never_crashed = live_participants(infos).any(|info| !info.has_crashed);
             if never_crashed { Progress::MustDecide } else { Progress::Any }
@@ -289,7 +289,7 @@ fn e3pc_scope(bounds: Bounds) -> Scope<e3pc::E3pc> {
             matches!(msg, e3pc::Msg::Voted { .. } | e3pc::Msg::Moved { .. } | e3pc::Msg::Base(Base::Done { .. }))
         },
         asks: |msg| matches!(msg, e3pc::Msg::Base(Base::Inquire { .. })),
-        is_heeded: |msg, _| !matches!(msg, e3pc::Msg::Base(Base::Forgotten { .. })),
+        is_relevant: |msg, _| !matches!(msg, e3pc::Msg::Base(Base::Forgotten { .. })),
         progress: |infos| {
             let sites = alive(infos, Role::Coordinator) + alive(infos, Role::Participant);
             if sites > infos.len() / 2 { Progress::MustDecide } else { Progress::Any }
@@ -339,7 +339,7 @@ fn paxos_scope(bounds: Bounds, faster: bool) -> Scope<paxos_commit::PaxosCommit>
             use paxos_commit::Msg;
             matches!(msg, Msg::Prepared { .. } | Msg::Resolve { .. } | Msg::Base(Base::Inquire { .. }))
         },
-        is_heeded: |_, _| true,
+        is_relevant: |_, _| true,
         progress: |infos| {
             if alive(infos, Role::Acceptor) >= 2 && alive(infos, Role::Leader) >= 1 {
                 Progress::MustDecide

@@ -6,7 +6,7 @@
 //!
 //! 1. **Network.** A message stays deliverable forever, which models loss, delay and duplication.
 //!    ([`Network::Reliable`]: it is delivered once, or dies with its receiver.) A message that its receiver always
-//!    ignores is not kept; [`World::check_unheeded`] verifies this.
+//!    ignores is not kept; [`World::check_ignored`] verifies this.
 //! 2. **Writes.** A step's writes are durable with it, or the site is *doomed*: from the first write that is lost on
 //!    nothing more becomes durable, until the site crashes. This chooses in advance every crash between a write and its
 //!    completion: what does not wait for a lost write still leaves, and other sites may act between.
@@ -77,7 +77,7 @@ pub struct Scope<P: Protocol> {
     /// How many of them there may be.
     pub attempts: u32,
     /// Whether a message can affect its receiver in any state.
-    pub is_heeded: fn(&P::Msg, Role) -> bool,
+    pub is_relevant: fn(&P::Msg, Role) -> bool,
     /// Whether receiving such a message without responding only adds to a count, and disables no behaviour.
     pub adds_up: fn(&P::Msg) -> bool,
     /// Whether a timeout that sends only such messages disables no behaviour.
@@ -215,7 +215,7 @@ struct Shared<P: Protocol> {
     letter_ids: RefCell<HashMap<Letter<P::Msg>, u16>>,
     numbers: RefCell<Vec<usize>>,
     /// Messages that are always ignored.
-    unheeded: RefCell<HashMap<Letter<P::Msg>, usize>>,
+    ignored: RefCell<HashMap<Letter<P::Msg>, usize>>,
     attempts: RefCell<Vec<u64>>,
     steps: RefCell<Vec<Stepped>>,
     /// Whether a run without failures from here decides.
@@ -299,7 +299,7 @@ pub fn roots<P: Protocol>(scope: Scope<P>) -> Vec<World<P>> {
         letters: RefCell::default(),
         letter_ids: RefCell::default(),
         numbers: RefCell::new(numbers),
-        unheeded: RefCell::default(),
+        ignored: RefCell::default(),
         attempts: RefCell::default(),
         steps: RefCell::default(),
         verdicts: RefCell::default(),
@@ -583,10 +583,10 @@ impl<P: Protocol> World<P> {
     }
 
     /// Panics if a supposedly ignored message affects any visited state.
-    pub fn check_unheeded(&self) {
-        let unheeded: Vec<_> = self.shared.unheeded.borrow().clone().into_iter().collect();
+    pub fn check_ignored(&self) {
+        let ignored: Vec<_> = self.shared.ignored.borrow().clone().into_iter().collect();
         let count = self.shared.sites.borrow().len();
-        for (letter, to) in unheeded {
+        for (letter, to) in ignored {
             for id in 0..count {
                 let (site, info) = {
                     let sites = self.shared.sites.borrow();
@@ -1131,10 +1131,10 @@ impl<'a, P: Protocol> Run<'a, P> {
         let shared = &**self.shared;
         let Some(place) = shared.scope.sites.iter().position(|(address, _)| *address == to) else { return };
         let attempt = (shared.scope.attempt_of)(&msg, self.address);
-        let is_heeded = (shared.scope.is_heeded)(&msg, to.role);
+        let is_relevant = (shared.scope.is_relevant)(&msg, to.role);
         let letter = Letter { from: self.address, to, msg };
-        if !is_heeded {
-            shared.unheeded.borrow_mut().insert(letter, place);
+        if !is_relevant {
+            shared.ignored.borrow_mut().insert(letter, place);
             return;
         }
         let mut ids = shared.letter_ids.borrow_mut();

@@ -14,7 +14,7 @@ use triune_consensus::{
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Flying<M> {
+pub struct InFlight<M> {
     pub from: NodeId,
     pub to: NodeId,
     pub channel: Channel,
@@ -24,8 +24,8 @@ pub struct Flying<M> {
 pub struct Pump<S: Subject> {
     pub now: Nanos,
     pub nodes: BTreeMap<NodeId, Node<S>>,
-    pub net: VecDeque<Flying<S::Msg>>,
-    pub told: Vec<(NodeId, Notification)>,
+    pub net: VecDeque<InFlight<S::Msg>>,
+    pub notifications: Vec<(NodeId, Notification)>,
     /// Directions that deliver nothing.
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// Members whose disk does not finish.
@@ -43,7 +43,7 @@ impl<S: Subject> Pump<S> {
             now: Nanos::from_secs(1),
             nodes: BTreeMap::new(),
             net: VecDeque::new(),
-            told: Vec::new(),
+            notifications: Vec::new(),
             cut: BTreeSet::new(),
             slow: BTreeSet::new(),
             next_id: 0,
@@ -63,12 +63,12 @@ impl<S: Subject> Pump<S> {
     pub fn step(&mut self, id: NodeId, input: Input<S::Msg>) {
         let mut out = Output::default();
         self.nodes.get_mut(&id).unwrap().step(self.now, input, &mut out);
-        self.net.extend(out.sends.into_iter().map(|(to, channel, msg)| Flying { from: id, to, channel, msg }));
-        self.told.extend(out.told.into_iter().map(|told| (id, told)));
+        self.net.extend(out.sends.into_iter().map(|(to, channel, msg)| InFlight { from: id, to, channel, msg }));
+        self.notifications.extend(out.notifications.into_iter().map(|notification| (id, notification)));
     }
 
-    pub fn deliver(&mut self, flying: Flying<S::Msg>) {
-        let Flying { from, to, msg, .. } = flying;
+    pub fn deliver(&mut self, flying: InFlight<S::Msg>) {
+        let InFlight { from, to, msg, .. } = flying;
         if !self.cut.contains(&(from, to)) && self.nodes.get(&to).is_some_and(Node::is_up) {
             self.step(to, Input::Message { from, link: LinkSession(1), msg });
         }
@@ -110,14 +110,14 @@ impl<S: Subject> Pump<S> {
     }
 
     /// Delivers what is in flight and chosen, once; all else stays in flight.
-    pub fn settle_only(&mut self, chosen: impl Fn(&Flying<S::Msg>) -> bool) {
+    pub fn settle_only(&mut self, chosen: impl Fn(&InFlight<S::Msg>) -> bool) {
         let (now, later): (Vec<_>, Vec<_>) = std::mem::take(&mut self.net).into_iter().partition(chosen);
         self.net.extend(later);
         now.into_iter().for_each(|flying| self.deliver(flying));
     }
 
     /// As [`Pump::settle`], but what is `held` stays in flight.
-    pub fn settle_until(&mut self, held: impl Fn(&Flying<S::Msg>) -> bool) {
+    pub fn settle_until(&mut self, held: impl Fn(&InFlight<S::Msg>) -> bool) {
         let mut kept = VecDeque::new();
         for _ in 0..100_000 {
             match self.net.pop_front() {

@@ -44,7 +44,7 @@ use triune_consensus::{
 use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
 
 /// Formats a protocol's messages for scripts.
-pub trait Spoken: Subject {
+pub trait ScriptFormat: Subject {
     /// What its epochs are called.
     const EPOCH: &'static str;
     /// Messages that `brief` leaves out.
@@ -62,7 +62,7 @@ pub trait Spoken: Subject {
 
 /// Runs every script of `testdata/{directory}` and compares. `TRIUNE_REWRITE=1` writes what happens now into the files; a
 /// change there is a change of the protocol and needs a reason.
-pub fn check<S: Spoken>(directory: &str) {
+pub fn check<S: ScriptFormat>(directory: &str) {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata").join(directory);
     let files = std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Vec<_> = files.filter(|path| path.extension().is_some_and(|extension| extension == "txt")).collect();
@@ -83,7 +83,7 @@ pub fn check<S: Spoken>(directory: &str) {
 }
 
 /// Runs a script; the same text with the outputs that happened.
-pub fn run<S: Spoken>(script: &str) -> String {
+pub fn run<S: ScriptFormat>(script: &str) -> String {
     let mut world = World::<S>::new();
     let mut text = String::new();
     let mut lines = script.lines();
@@ -133,15 +133,15 @@ pub fn diff(expected: &str, actual: &str) -> String {
     shown
 }
 
-struct Flying<M> {
+struct InFlight<M> {
     from: u64,
     to: u64,
     msg: M,
 }
 
-type Flight<M> = VecDeque<Flying<M>>;
+type Flight<M> = VecDeque<InFlight<M>>;
 
-struct World<S: Spoken> {
+struct World<S: ScriptFormat> {
     now: Nanos,
     nodes: BTreeMap<u64, Node<S>>,
     net: Flight<S::Msg>,
@@ -156,7 +156,7 @@ struct World<S: Spoken> {
     out: String,
 }
 
-impl<S: Spoken> World<S> {
+impl<S: ScriptFormat> World<S> {
     const fn new() -> Self {
         Self {
             now: Nanos::ZERO,
@@ -237,10 +237,10 @@ impl<S: Spoken> World<S> {
             }
             ["duplicate", which @ ..] => {
                 let (now, mut later) = self.chosen(which);
-                for Flying { from, to, msg } in now {
-                    later.push_back(Flying { from, to, msg: msg.clone() });
+                for InFlight { from, to, msg } in now {
+                    later.push_back(InFlight { from, to, msg: msg.clone() });
                     self.net.clear();
-                    self.deliver(Flying { from, to, msg });
+                    self.deliver(InFlight { from, to, msg });
                     later.append(&mut self.net);
                 }
                 self.net = later;
@@ -248,7 +248,7 @@ impl<S: Spoken> World<S> {
             ["drop", which @ ..] => {
                 let (lost, later) = self.chosen(which);
                 self.net = later;
-                for Flying { from, to, msg } in lost {
+                for InFlight { from, to, msg } in lost {
                     self.say(&format!("{from} -> {to} {} is lost", S::describe(&msg)));
                 }
             }
@@ -335,20 +335,20 @@ impl<S: Spoken> World<S> {
             assert_eq!(leader, id, "two leaders in {} {}", S::EPOCH, view.epoch.0);
         }
         let (roles, others): (Vec<_>, Vec<_>) =
-            out.told.into_iter().partition(|told| matches!(told, Notification::Role(_)));
-        roles.iter().for_each(|told| self.tell(id, told));
+            out.notifications.into_iter().partition(|notification| matches!(notification, Notification::Role(_)));
+        roles.iter().for_each(|notification| self.tell(id, notification));
         for batch in writes {
             self.say(&describe_write(id, &batch, &S::describe_state(&view)));
         }
-        others.iter().for_each(|told| self.tell(id, told));
+        others.iter().for_each(|notification| self.tell(id, notification));
         for (to, _, msg) in out.sends {
             self.say(&format!("{id} -> {} {}", to.0, S::describe(&msg)));
-            self.net.push_back(Flying { from: id, to: to.0, msg });
+            self.net.push_back(InFlight { from: id, to: to.0, msg });
         }
     }
 
-    fn tell(&mut self, id: u64, told: &Notification) {
-        let line = match told {
+    fn tell(&mut self, id: u64, notification: &Notification) {
+        let line = match notification {
             Notification::Role(change) => {
                 let leader = change.leader.map_or_else(|| "nobody".to_owned(), |leader| leader.0.to_string());
                 format!("{id} is {} in {} {}, led by {leader}", role(change.role), S::EPOCH, number_of(change.epoch))
@@ -371,8 +371,8 @@ impl<S: Spoken> World<S> {
         self.say(&line);
     }
 
-    fn deliver(&mut self, flying: Flying<S::Msg>) {
-        let Flying { from, to, msg } = flying;
+    fn deliver(&mut self, flying: InFlight<S::Msg>) {
+        let InFlight { from, to, msg } = flying;
         if !self.cut.contains(&(from, to)) {
             self.step(to, Input::Message { from: NodeId(from), link: LinkSession(1), msg });
         }
@@ -466,7 +466,7 @@ impl<S: Spoken> World<S> {
     }
 }
 
-fn show_log<S: Spoken>(id: u64, node: &Node<S>) -> String {
+fn show_log<S: ScriptFormat>(id: u64, node: &Node<S>) -> String {
     let mut written = node.image.clone();
     node.pending.iter().cloned().for_each(|batch| written.write(batch));
     let durable = written.entries.iter().take_while(|entry| node.image.entry(entry.position.index) == Some(*entry));

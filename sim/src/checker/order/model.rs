@@ -197,7 +197,7 @@ impl Op {
     }
 
     /// A quick check of whether `events` can be this operation's effect.
-    pub(super) fn may_stand_as(&self, events: &[Event]) -> bool {
+    pub(super) fn may_produce(&self, events: &[Event]) -> bool {
         let puts = |event: &Event| match (self, event) {
             (Self::Txn { compares, success, .. }, Event::Put(kv)) if compares.is_empty() => match success.as_slice() {
                 [Act::Put { key, value, .. }] => kv.key == *key && kv.value == *value,

@@ -388,7 +388,7 @@ fn old_entries_come_back_and_released_ones_do_not() {
     bench.ask(Ask::Fetch { first: 2, last: 3 });
     bench.expect(Output::Fetched(Some(vec!["b".into(), "c".into()])));
     bench.ask(Ask::Release(2));
-    // The next write is made behind the release.
+    // The next write is made after the release.
     bench.ask(Ask::Append("d"));
     bench.expect(Output::Durable(4));
     bench.ask(Ask::Append("e"));
@@ -510,7 +510,7 @@ fn a_disk_that_falls_behind_stops_requests_but_not_completions() {
     bench.ask(Ask::Append("two bytes and more"));
     bench.log.await_calls(1);
     bench.ask(Ask::Say(1));
-    // The machine is deaf to requests now: the only thing it can hear is that the write is durable.
+    // The machine takes only the write's completion now, not requests.
     assert!(bench.said.try_recv().is_err(), "a request was heard while the disk was behind");
     bench.log.set(Mood::Well);
     // Which of the two it hears first is open once the disk has caught up.

@@ -124,7 +124,7 @@ fn holds(picture: &Picture, now: &Picture, wal: &Wal, found: &Recovered) -> bool
         })
 }
 
-/// A log with every picture it may legally come back with, in order of their appends.
+/// A log with every state that recovery may legally return, in append order.
 struct Bench {
     seed: u64,
     disk: SimDisk,

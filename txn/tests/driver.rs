@@ -197,7 +197,7 @@ async fn a_participant_on_disk_comes_back_with_everything_it_promised() {
     assert_eq!(other.number(b"n").unwrap(), 120);
 }
 
-/// What a resource does wrong.
+/// A resource with injectable faults.
 #[derive(Default)]
 struct FaultyResource {
     panics: AtomicBool,
@@ -209,7 +209,7 @@ struct FaultyResource {
     aborted: AtomicUsize,
     fails_to_flush: AtomicBool,
     flushes: AtomicUsize,
-    /// Lets those that hang come back.
+    /// Releases the hanging calls.
     release: tokio::sync::Notify,
     /// The error that it returns from `recover`.
     recovers: Mutex<Option<ResourceError>>,
@@ -594,7 +594,7 @@ async fn a_branch_the_resource_lost_counts_as_aborted_by_hand_and_one_it_cannot_
     while faulty.asked.load(Ordering::SeqCst) == 0 {
         tokio::task::yield_now().await;
     }
-    // It is about to promise, and hears no more.
+    // Cut its incoming links just before it votes.
     cluster.network.cut_one_way(COORDINATOR, NodeId(1));
     cluster.network.cut_one_way(NodeId(2), NodeId(1));
     faulty.release.notify_one();

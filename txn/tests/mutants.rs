@@ -58,7 +58,7 @@ fn a_late_prepare_that_joins_is_found() {
     dies(Mutant::LatePrepareJoins, &[PresumedAbort, ThreePhase, E3pc, PaxosCommit]);
 }
 
-/// A participant that promised waits too long, and aborts by itself what the others commit.
+/// A prepared participant times out and aborts, while the others commit.
 #[test]
 fn a_vote_changed_after_a_timeout_is_found() {
     use Kind::{E3pc, PaxosCommit, PresumedAbort, ThreePhase};
@@ -72,7 +72,7 @@ fn a_vote_sent_before_it_is_durable_is_found() {
     dies(Mutant::VoteBeforeDurable, &[PresumedAbort, ThreePhase, E3pc, PaxosCommit]);
 }
 
-/// A participant tells a peer that it never promised, and so *aborted*, dies, forgets that, and promises.
+/// A participant reports *aborted* to a peer, loses that refusal in a crash, and then votes yes.
 #[test]
 fn a_refusal_sent_before_it_is_durable_is_found() {
     dies(Mutant::RefusalNotForced, &[Kind::PresumedAbort]);
@@ -91,13 +91,13 @@ fn a_vote_counted_twice_is_found() {
     dies(Mutant::VoteCountedTwice, &[PresumedAbort, ThreePhase, E3pc, PaxosCommit]);
 }
 
-/// Two commits wrote one number; after a crash the resource hears of them by id, and the older value wins.
+/// Recovery replays two commits to one key in id order, so the older value wins.
 #[test]
 fn a_redo_out_of_order_is_found() {
     dies(Mutant::RedoOutOfOrder, &[Kind::PresumedAbort, Kind::E3pc, Kind::PaxosCommit, Kind::ThreePhase]);
 }
 
-/// The participant's log lets go of what a resource needs to commit again, while the resource has it only in memory.
+/// The log drops redo data that the resource holds only in memory.
 #[test]
 fn a_redo_forgotten_before_the_flush_is_found() {
     dies(Mutant::RedoForgottenBeforeFlush, &[Kind::PresumedAbort]);

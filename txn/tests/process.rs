@@ -31,7 +31,7 @@ const DOWN_TICKS: u64 = 60;
 /// Covers the lazy writes and the acknowledgements that follow an outcome.
 const CLEANUP_TICKS: u64 = 6;
 
-/// Only of use to the parent, which runs it in processes of its own.
+/// The entry point of the child processes.
 #[test]
 fn site_process() {
     if let Ok(settings) = std::env::var(site::SETTINGS) {
@@ -256,7 +256,7 @@ fn kill_at_each_step(victim: u64, disk: &'static str, protocol: &'static str) ->
         if !died {
             return die_at - 1;
         }
-        // The cluster is whole: another one goes through, and a crash of all at once loses nothing.
+        // With all sites running, another transfer commits and survives a crash of all.
         println!("{victim} died at step {die_at}");
         assert_eq!(cluster.transfer(), "commit");
         cluster.kill_all();

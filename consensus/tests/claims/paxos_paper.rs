@@ -230,7 +230,7 @@ fn log_adoption_continues_with_another_source_when_the_first_dies() {
 
 // Phase 2.
 
-/// Sequence Paxos, AcceptSync: what was taken over counts only when a quorum holds all of it (Raft's figure 8).
+/// Sequence Paxos, AcceptSync: an adopted log counts only when a quorum holds all of it (Raft's figure 8).
 #[test]
 fn an_adopted_log_is_decided_only_as_a_whole() {
     let mut pump = met(Pump::with(3, |cfg| cfg.append_bytes_max = 1));
@@ -426,7 +426,7 @@ fn a_learner_has_the_log_before_it_votes() {
     assert_eq!(values(&pump, D), [1, 2], "two of the new three are enough");
 }
 
-/// Omni-Paxos 6: nothing is decided behind a stop-sign in its configuration; what waits goes into the next.
+/// Omni-Paxos 6: nothing is decided after a stop-sign in its configuration; waiting proposals go into the next.
 #[test]
 fn proposals_wait_behind_a_stop_sign() {
     let mut pump = with_learner();
@@ -569,7 +569,7 @@ fn a_transfer_to_the_dead_is_given_up() {
     assert_eq!(values(&pump, A), [1, 2]);
 }
 
-/// A replica that is far behind is sent a snapshot, and the log behind it.
+/// A replica that is far behind is sent a snapshot, and the log after it.
 #[test]
 fn a_lagging_replica_gets_a_snapshot() {
     let mut pump = met(Pump::with(3, |cfg| (cfg.keep_entries, cfg.keep_bytes) = (0, 0)));

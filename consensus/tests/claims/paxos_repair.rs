@@ -1,5 +1,4 @@
-//! Repair of a damaged log: until it is whole the replica promises and confirms nothing, and what it accepted is never lost
-//! for it.
+//! Repair of a damaged log. Until it completes, the replica neither promises nor acknowledges.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "paxos", feature = "world"))]
 
@@ -46,7 +45,7 @@ fn written(tune: impl Fn(&mut triune_consensus::Config)) -> Pump {
     pump
 }
 
-/// The member loses power, and then what its disk holds of these entries.
+/// Crashes the member and damages these entries.
 fn damage(pump: &mut Pump, id: NodeId, first: u64, last: u64) {
     pump.crash(id, 0);
     pump.nodes.get_mut(&id).unwrap().image.damage(Index(first), Index(last));
@@ -158,7 +157,7 @@ fn a_repair_restores_undecided_entries_that_only_the_leader_has() {
     assert_eq!(pump.nodes[&B].machine.values[0], 14);
 }
 
-/// Below what the state machine holds nothing is missed.
+/// Damage below the applied index needs no repair.
 #[test]
 fn damage_below_the_applied_index_needs_no_repair() {
     let mut pump = written(|_| {});
@@ -174,7 +173,7 @@ fn damage_below_the_applied_index_needs_no_repair() {
     assert_eq!(pump.nodes[&B].machine.values[0], 11);
 }
 
-/// What was written since behind a hole that nothing was missed by is there at the next start.
+/// Entries written after a harmless hole survive the next start.
 #[test]
 fn a_hole_at_what_is_applied_costs_nothing_later() {
     let mut pump = written(|_| {});

@@ -1,4 +1,4 @@
-//! Scripts of Multi-Paxos: each file of `testdata/paxos` is commands and, behind `----`, what the replicas then do.
+//! Scripts of Multi-Paxos: each file of `testdata/paxos` holds commands and, after `----`, their expected output.
 //!
 //! A script reads like the protocol and is reviewed like one. The commands are listed in `scripts/mod.rs`. Ballots are
 //! shown as configuration.n.rank.

@@ -378,7 +378,7 @@ fn a_follower_rejects_entries_after_a_gap_or_a_conflict() {
     }
 }
 
-/// Delivers all but what the pull rule adds to the thesis: by that a candidate takes what a follower has more.
+/// Delivers everything except the pull rule's messages, which are not in the thesis.
 fn settle_without_pull(pump: &mut Pump) {
     for _ in 0..20 {
         pump.net.retain(|flying| !matches!(flying.msg, RaftMsg::Suffix { .. }));
@@ -875,7 +875,7 @@ fn a_restarted_replica_keeps_the_promise_it_may_have_made() {
         }
         sync(&mut pump, 3);
         pump.crash(NodeId(3), 0);
-        // It read by the leader's index before as well, and its timeout gets shorter: what it promised stays.
+        // Its promise holds even with read-index reads and a shorter timeout after the restart.
         pump.configure(NodeId(3), |cfg| cfg.election_min = Nanos::from_millis(400));
         pump.restart(NodeId(3));
         hand(&mut pump, 2, 3, vote(5, (4, 9)));

@@ -189,7 +189,7 @@ fn an_older_log_is_not_pulled() {
     assert_eq!(pump.view(NodeId(1)).last, Position::new(2, 3));
 }
 
-/// What it confirmed in its term to that term's leader is cut in a later one only.
+/// Entries acknowledged in a term are truncated only in a later term.
 #[test]
 fn a_pull_that_cuts_goes_to_a_new_term() {
     for terms in [[3, 3, 3], [1, 3, 3]] {
@@ -249,7 +249,7 @@ fn a_log_that_does_not_reach_back_is_not_handed_over() {
     );
 }
 
-/// A leader that lost its followers' count by a pull is not told of what they cut.
+/// A follower that truncates its log in a pull no longer counts for the old leader.
 #[test]
 fn an_old_leader_does_not_count_a_follower_that_pulled() {
     let mut pump = forsaken(&[1, 2]);

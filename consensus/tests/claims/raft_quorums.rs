@@ -124,7 +124,7 @@ fn a_commit_waits_for_every_zone_asked_for_and_a_read_does_not() {
     assert_eq!(view.commit, view.last.index, "4 is in the other zone");
 }
 
-/// A leader that cannot commit by those it hears makes room for one that may.
+/// A leader without a commit quorum steps down.
 #[test]
 fn a_leader_cut_off_from_a_zone_steps_down_and_one_that_is_not_leads() {
     let mut pump = counted(5, zoned());

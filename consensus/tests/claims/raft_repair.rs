@@ -24,7 +24,7 @@ fn written(writes: u64, tune: impl Fn(&mut Config)) -> Pump {
     pump
 }
 
-/// The member loses power, and then what its disk holds of these entries.
+/// Crashes the member and damages these entries.
 fn damage(pump: &mut Pump, id: u64, first: u64, last: u64) {
     pump.crash(NodeId(id), 0);
     pump.nodes.get_mut(&NodeId(id)).unwrap().image.damage(Index(first), Index(last));
@@ -83,7 +83,7 @@ fn a_repair_arrives_in_pieces_and_resumes_after_a_crash() {
     assert_repaired(&mut pump, 2);
 }
 
-/// The piece it has so far ends under a configuration in which nobody could lead without it.
+/// The partly repaired log ends in a configuration whose quorums all need this replica.
 #[test]
 fn a_repair_continues_under_any_intermediate_configuration() {
     let small = |cfg: &mut Config| (cfg.append_bytes_max, cfg.cache_bytes_max) = (200, 0);
@@ -166,7 +166,7 @@ fn the_first_write_truncates_the_damaged_suffix() {
     assert_eq!(repairing(&pump, 2), Some(Index(11)));
 }
 
-/// Below what the state machine holds nothing is missed.
+/// Damage below the applied index needs no repair.
 #[test]
 fn damage_below_the_applied_index_needs_no_repair() {
     let mut pump = written(10, |_| {});
@@ -183,7 +183,7 @@ fn damage_below_the_applied_index_needs_no_repair() {
     assert_eq!(pump.nodes[&NodeId(2)].machine.values[0], 11);
 }
 
-/// What was written since behind a hole that nothing was missed by is there at the next start.
+/// Entries written after a harmless hole survive the next start.
 #[test]
 fn a_hole_at_what_is_applied_costs_nothing_later() {
     let mut pump = written(10, |_| {});

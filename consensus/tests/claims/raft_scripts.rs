@@ -1,4 +1,4 @@
-//! Scripts of Raft: each file of `testdata/raft` is commands and, behind `----`, what the replicas then do.
+//! Scripts of Raft: each file of `testdata/raft` holds commands and, after `----`, their expected output.
 //!
 //! A script reads like the protocol and is reviewed like one. The commands are listed in `scripts/mod.rs`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "tests")]

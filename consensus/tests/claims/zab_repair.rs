@@ -1,5 +1,5 @@
-//! Repair of a damaged history from the leader: until it is whole it counts for nothing, though its replica promises epochs,
-//! and what was acknowledged is never lost for it.
+//! Repair of a damaged history from the leader. Until it completes, the replica promises epochs but its history does
+//! not count.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(feature = "zab", feature = "check"))]
 
@@ -25,7 +25,7 @@ fn written(writes: u64, tune: impl Fn(&mut Config)) -> Pump {
     pump
 }
 
-/// The member loses power, and then what its disk holds of these entries.
+/// Crashes the member and damages these entries.
 fn damage(pump: &mut Pump, id: u64, first: u64, last: u64) {
     pump.crash(NodeId(id), 0);
     pump.nodes.get_mut(&NodeId(id)).unwrap().image.damage(Index(first), Index(last));
@@ -146,7 +146,7 @@ fn it_counts_for_no_commit_meanwhile() {
     assert_eq!(pump.view(NodeId(1)).commit, Index(6));
 }
 
-/// Below what the state machine holds nothing is missed.
+/// Damage below the applied index needs no repair.
 #[test]
 fn damage_below_the_applied_index_needs_no_repair() {
     let mut pump = written(10, |_| {});

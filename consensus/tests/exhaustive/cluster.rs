@@ -38,7 +38,7 @@ use crate::member::{LONG, Member, Members};
 use crate::network::{InFlight, Net};
 use crate::scope::{Budget, Scope};
 
-/// Shorter than the shortest election timeout, longer than a leader's patience with what it sent.
+/// Shorter than the minimum election timeout, and longer than a leader's retransmission timeout.
 const BEAT: Nanos = Nanos::from_millis(600);
 
 /// An event, and whether the member's disk hangs during it.
@@ -518,7 +518,7 @@ impl<S: Explored> Cluster<S> {
         if !self.frame.scope.rehearsals && self.members.at(node).replica.state().role != Role::Leader {
             self.members.at_mut(node).pass(LONG);
         }
-        // Answers to what is now over.
+        // Drop obsolete responses.
         let ticks = self.frame.ticks();
         let member = self.members.at(node);
         let is_over = |flying: &InFlight<S::Msg>| flying.to == node && member.is_deaf_to(&flying.msg, ticks);

@@ -5,7 +5,7 @@ use triune_consensus::invariants::{State, Subject};
 use triune_storage::Epoch;
 use triune_transport::NodeId;
 
-/// What a message is to a scope.
+/// A message's category, which scopes use to filter it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Weight {
     /// Entries for a replica without a leader, or a request for them.
@@ -31,7 +31,7 @@ pub trait Explored: Subject {
     /// A step makes at most this many writes, one after the other: what a write lets through may lead to the next.
     const WRITES_MAX: u8 = 2;
 
-    /// What a message is to a scope.
+    /// A message's category, which scopes use to filter it.
     fn weight(msg: &Self::Msg) -> Weight;
 
     /// Whether a voter that just heard its leader does not listen to this.

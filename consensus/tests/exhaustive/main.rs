@@ -117,7 +117,7 @@ fn pulls_and_a_crash() -> Scope {
     Scope { crashing: Some(NodeId(3)), budget: Budget { crashes: 1, ..scope.budget }, ..scope }
 }
 
-/// What a scope of the membership must have seen.
+/// Events that must occur in a membership scope.
 const CHANGED: [&str; 4] = ["elections won", "commits", "changes carried out", "crashes that lost writes"];
 
 /// Starting with a leader: a number of these changes, and one crash. The leader changes when it removes itself, or by
@@ -145,7 +145,7 @@ fn first_term() -> Scope {
     Scope { crashing: Some(NodeId(3)), slow: true, window: 2, ..Scope::new(3, budget) }
 }
 
-/// What scope S must have seen.
+/// Events that must occur in scope S.
 const CHANGED_LEADERS: [&str; 5] =
     ["elections won", "commits", "truncations", "crashes that lost writes", "entries read back"];
 

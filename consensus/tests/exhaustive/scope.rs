@@ -16,8 +16,8 @@ pub struct Scope {
     pub crashing: Option<NodeId>,
     /// That member's disk is slow as well: each write completes at any time before the crash.
     pub slow: bool,
-    /// Rehearsals of elections are asked and answered, and voters may be sticky. Without: a timeout campaigns at once,
-    /// which a rehearsal may allow or not, and no vote comes so soon that the voter still clings to a leader.
+    /// Enables pre-votes and leader stickiness. Otherwise a timeout starts a campaign directly, and voters are never
+    /// sticky.
     pub rehearsals: bool,
     /// A message that arrived can arrive again. Not on links with sessions.
     pub copies: bool,
@@ -44,7 +44,7 @@ pub struct Budget {
     pub elections: u8,
     pub proposals: u8,
     pub crashes: u8,
-    /// Timers of leaders, or of those who wait to hear more of one.
+    /// The limit on leader and synchronization timeouts.
     pub beats: u8,
     pub changes: u8,
     pub reads: u8,

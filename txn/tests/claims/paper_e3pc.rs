@@ -183,7 +183,7 @@ fn an_outdated_coordinator_cannot_move_sites() {
     assert_eq!(world.outcome(c(), txn(1)), Some(Outcome::Abort));
 }
 
-/// A site that has elected another tells an outdated one, and what it has elected.
+/// A site rejects an outdated attempt and reports its last election.
 #[test]
 fn an_outdated_attempt_is_rejected() {
     let mut world = world();
@@ -346,7 +346,7 @@ fn a_held_branch_without_a_vote_is_refused() {
     assert_eq!(phase(&world, p(1)), Phase::Finished);
 }
 
-/// What is in doubt keeps its redo, so there is room for so much of it; what was carried out makes room with a flush.
+/// Redo data of in-doubt branches is bounded. A flush frees that of applied outcomes.
 #[test]
 fn redo_is_bounded_and_a_flush_makes_room() {
     let small = |at| {
@@ -385,7 +385,7 @@ fn the_mark_passes_no_outcome_that_a_crash_would_lose() {
     );
 }
 
-/// Every role comes back from its log alone, with checkpoints as often as can be, and forgets what is finished.
+/// Every role recovers from its log, with the most frequent checkpoints possible.
 #[test]
 fn every_role_recovers_from_its_log() {
     let settings = |at| {

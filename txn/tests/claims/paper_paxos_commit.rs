@@ -88,7 +88,7 @@ fn cost_of_the_faster_protocol_is_as_counted() {
     }
 }
 
-/// Acknowledgements come in batches when the coordinator asks: two messages a participant for many transactions.
+/// Acknowledgements come in batches when the coordinator asks: two messages per participant for many transactions.
 #[test]
 fn acknowledgements_are_collected_many_at_a_time() {
     let mut world = world();
@@ -187,7 +187,7 @@ fn a_leader_aborts_a_free_instance() {
     world.tick(p(1));
     world.run();
     assert_eq!((world.told(1, txn(1)), world.told(2, txn(1))), (Some(Outcome::Abort), None.or(Some(Outcome::Abort))));
-    // The work comes late: it never joins.
+    // Late work is ignored.
     late.into_iter().for_each(|letter| world.arrive(letter));
     world.run();
     assert_eq!(phase(&world, p(3)), Some(Phase::Finished));
@@ -344,8 +344,8 @@ fn a_coordinator_that_crashed_answers_the_repeated_request() {
     assert!((1..=3).all(|n| world.told(n, txn(1)) == Some(Outcome::Commit)));
 }
 
-/// What a crash has lost is closed: an id that may have been given out, and of which no acceptor knows, is aborted; the
-/// mark passes it, and a participant that heard of it late concludes the same.
+/// After a crash, a reserved id that no acceptor knows is aborted. The mark passes it, and a late participant reaches
+/// the same outcome.
 #[test]
 fn ids_lost_in_a_crash_are_closed_and_the_mark_passes_them() {
     let mut world = world();
@@ -384,7 +384,7 @@ fn crashes_before_all_is_closed_leave_room_at_the_acceptors() {
         world.sync_all();
         world.crash(c());
         world.start(c());
-        // Some of it is heard: what it asks about, but not the answers.
+        // Deliver its requests, but not the responses.
         while world.deliver_one(|letter| letter.to != c()) {}
     }
     let known = |world: &Paxos| world.machine(c()).view().mark.unwrap();
@@ -450,7 +450,7 @@ fn the_mark_passes_no_outcome_that_a_crash_would_lose() {
     );
 }
 
-/// Every role comes back from its log alone, again and again, with checkpoints as often as can be.
+/// Every role recovers from its log, with the most frequent checkpoints possible.
 #[test]
 fn every_role_recovers_from_its_log() {
     let settings = |at| {
@@ -553,7 +553,7 @@ fn chaos_never_mixes_and_always_ends() {
     assert!(commits > 50 && aborts > 50, "{commits} commits, {aborts} aborts");
 }
 
-/// The seeds see what they are meant to see: bugs that need no rare order of events show soon.
+/// Validates the seeds: they quickly find bugs that need no rare order of events.
 #[cfg(feature = "mutants")]
 #[test]
 fn known_bugs_show_in_the_seeds() {

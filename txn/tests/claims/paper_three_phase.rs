@@ -190,7 +190,7 @@ fn a_restarted_participant_inquires_and_never_leads() {
     assert_eq!(world.outcome(c(), txn(1)), Some(Outcome::Abort));
 }
 
-/// Total failure: when all have crashed, the last one back knows enough: what one had pre-committed is committed.
+/// After a total failure, all sites commit if any had pre-committed.
 #[test]
 fn after_a_total_failure_all_must_be_back() {
     for pre_committed in [false, true] {
@@ -215,7 +215,7 @@ fn after_a_total_failure_all_must_be_back() {
     }
 }
 
-/// What a client has heard survives everything: with all logs back, a commit stays a commit.
+/// A commit reported to a client survives a total failure.
 #[test]
 fn a_commit_that_a_client_heard_survives_a_total_failure() {
     let mut world = world();
@@ -449,7 +449,7 @@ fn the_mark_passes_no_outcome_that_a_crash_would_lose() {
     );
 }
 
-/// Every role comes back from its log alone, with checkpoints as often as can be, and forgets what is finished.
+/// Every role recovers from its log, with the most frequent checkpoints possible.
 #[test]
 fn every_role_recovers_from_its_log() {
     let settings = |at| {

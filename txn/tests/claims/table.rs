@@ -22,11 +22,11 @@ struct Cost {
     forced: usize,
     /// The delays until the client gets the outcome, and until the last resource releases its locks.
     delays: (usize, usize),
-    /// Forced writes one behind the other on these ways.
+    /// The sequential forced writes on these paths.
     writes: (usize, usize),
 }
 
-/// A row: how it is called, what it should cost with `n` participants, how it is measured.
+/// A row's name, expected cost for `n` participants, and measurement.
 struct Row {
     name: &'static str,
     messages: (&'static str, fn(usize) -> usize),
@@ -174,7 +174,7 @@ fn paxos(n: usize, faster: bool) -> Cost {
     measure::<PaxosCommit>(n, sites(n).into_iter().chain(more).collect(), config, 0)
 }
 
-/// A world that has committed once: what is paid once for many transactions is paid.
+/// A world that has committed once, so that amortised costs are already paid.
 fn warm<P: Protocol>(
     n: usize,
     sites: &[Address],

@@ -408,7 +408,7 @@ fn ids_reserved_for_read_only_votes_do_not_keep_a_restarted_participant_from_dec
     let led = world.commit(3, [1, 2]);
     world.settle_down();
     assert_eq!(world.replies[1..], [(lone, Ok(Outcome::Commit)), (led, Ok(Outcome::Commit))]);
-    // Handed over and never arrived: the coordinator that comes back asks the agent, and others are in doubt till then.
+    // The delegation is lost. The others stay in doubt until the restarted coordinator asks the agent.
     let lost = world.commit(4, [1, 2]);
     while world.sites[&coordinator].machine.view().txn(lost).map(|view| view.phase) != Some(Phase::Terminating) {
         let (from, to, msg) = world.wire.pop_front().unwrap();
@@ -596,7 +596,7 @@ fn questions_about_an_earlier_boot_are_bounded() {
     assert_eq!(world.replies.drain(..).map(|(_, result)| result).collect::<Vec<_>>(), refused);
 }
 
-/// What is in doubt keeps its redo, so there is room for so much of it; what was carried out makes room with a flush.
+/// Redo data of in-doubt branches is bounded. A flush frees that of applied outcomes.
 #[test]
 fn redo_is_bounded_and_a_flush_makes_room() {
     let mut world = World::new(2, |config| {

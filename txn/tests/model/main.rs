@@ -365,8 +365,8 @@ fn faster_paxos_commit_is_atomic_and_a_quorum_of_acceptors_decides() {
     }
 }
 
-/// States of one name have the same successors: what a site's name leaves out, and the renaming of participants, hides
-/// nothing. Nothing is taken at once here.
+/// States with one fingerprint have the same successors, so omitted state and symmetry hide nothing. Eager steps are
+/// off.
 #[test]
 fn names_hide_nothing() {
     let once = bounds(2, 1, 1, 1);
@@ -394,7 +394,7 @@ mod mutants {
         Scope { sites: scope.sites.into_iter().map(with).collect(), ..scope }
     }
 
-    /// The length of the shortest way to what the mutant breaks.
+    /// The length of the shortest trace that exposes the mutant.
     fn killed<P: Protocol>(name: &str, mutant: Mutant, scope: Scope<P>) -> bool {
         let explored = explorer(false).run(roots(with(mutant, scope)));
         match &explored.ended {

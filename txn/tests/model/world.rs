@@ -82,13 +82,13 @@ pub struct Scope<P: Protocol> {
     pub adds_up: fn(&P::Msg) -> bool,
     /// Whether a timeout that sends only such messages disables no behaviour.
     pub asks: fn(&P::Msg) -> bool,
-    /// What a run without further failures must come to.
+    /// The required result of a run without further failures.
     pub progress: fn(&[Info]) -> Progress,
     /// Whether nothing is taken at once: more states, and states of one name have the same successors.
     pub is_plain: bool,
 }
 
-/// What a run without further failures must come to.
+/// The required result of a run without further failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// Every live, prepared participant learns the outcome.
@@ -184,7 +184,7 @@ enum Step {
     Deliver(u16),
 }
 
-/// What came of it.
+/// The result of a step.
 #[derive(Clone)]
 struct Stepped {
     site: u32,
@@ -194,7 +194,7 @@ struct Stepped {
     adds: Adds,
 }
 
-/// Whether a step takes nothing away from what could happen.
+/// Whether a step preserves all possible behaviours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Adds {
     /// It may.
@@ -663,7 +663,7 @@ impl<P: Protocol> World<P> {
         Action { shared: Rc::clone(&self.shared), at, step, doom, stepped, is_broken: false }
     }
 
-    /// Wherever everything is delivered that can be: what does a run without further failures come to?
+    /// Checks progress in states where all deliverable messages have been delivered.
     fn check_progress(&self, delivering: &[u16; SITES_MAX]) -> Result<(), String> {
         let doomed = (0..self.count()).filter(|at| self.is_doomed(*at)).fold(0_u16, |mask, at| mask | 1 << at);
         if self.is_reliable() {
@@ -756,7 +756,7 @@ impl<P: Protocol> World<P> {
                 _ => break false,
             }
         };
-        // A way that ends in nothing proves nothing of what lies on it but its start: whose turn it was may matter.
+        // A run without a decision proves something only about its first state, because the order of turns may matter.
         way.truncate(if decides { way.len() } else { 1 });
         shared.verdicts.borrow_mut().extend(way.into_iter().map(|name| (name, decides)));
         (decides, self.line())
@@ -999,7 +999,7 @@ impl<P: Protocol> Site<P> {
         }
         let mut bytes = |bytes: &[u8]| to.bytes(&renamed(bytes, renaming));
         self.durable.iter().for_each(|record| bytes(record));
-        // What waits for a lost write never leaves, nor does what waits behind it: which lines are shut is all that counts.
+        // A lost write blocks its line permanently, so only the set of blocked lines matters.
         let shut: BTreeSet<Option<Address>> = self.gate.waiting().map(receiver).collect();
         to.unordered(shut, |to, receiver| match receiver {
             Some(address) => to.address(address),

@@ -355,7 +355,7 @@ fn another_target_without_an_order_sorts_upwards() {
     world.put("c", "2");
     let by_value = RangeOp { sort_target: SortTarget::Value as i32, ..all() };
     assert_eq!(world.keys(&by_value), ["b", "c", "a"]);
-    // The limit is not lifted for it: the order is made of what was fetched, one more than asked.
+    // The limit still applies first, so only `limit + 1` keys are sorted.
     assert_eq!(world.keys(&RangeOp { limit: 1, ..by_value.clone() }), ["b"]);
     let without_values = RangeOp { keys_only: true, ..by_value };
     assert_eq!(world.keys(&without_values), ["b", "c", "a"]);

@@ -48,7 +48,7 @@ impl Plan {
     }
 }
 
-/// What must have been seen over many seeds, of every kind.
+/// Events that must occur over many seeds, in every protocol.
 const ALWAYS: [&str; 11] = [
     "commits",
     "aborts",
@@ -63,7 +63,7 @@ const ALWAYS: [&str; 11] = [
     "messages overtaken",
 ];
 
-/// What must have been seen where everything fails.
+/// Events that must occur with all faults enabled.
 const FAULTS: [&str; 10] = [
     "in doubt",
     "in doubt after a restart",
@@ -77,10 +77,10 @@ const FAULTS: [&str; 10] = [
     "blocked while the coordinator is down",
 ];
 
-/// What must have been seen of two-phase commit.
+/// Events that must occur in two-phase commit.
 const SHORTCUTS: [&str; 2] = ["last agents that commit", "one-phase commits"];
 
-/// What must have been seen where heuristics are on.
+/// Events that must occur with heuristics.
 const HEURISTICS: [&str; 5] = [
     "heuristics",
     "settled by hand",
@@ -89,7 +89,7 @@ const HEURISTICS: [&str; 5] = [
     "mixed by heuristics, and heard of by the coordinator",
 ];
 
-/// What must have been seen over many seeds of `kind`.
+/// Events that must occur over many seeds of `kind`.
 pub fn sometimes(kind: Kind) -> Vec<&'static str> {
     let mut names = ALWAYS.to_vec();
     if kind != Kind::ThreePhase {

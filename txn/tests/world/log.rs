@@ -10,7 +10,7 @@ use triune_storage::WalConfig;
 use triune_txn::commit::{IoSeq, LogWrite, Recovered, Role};
 use triune_txn::driver::{DecisionLog, LogError, WalLog};
 
-/// What a sync came to.
+/// The result of a sync.
 #[derive(Debug)]
 pub enum Synced {
     /// Up to here all is durable, role by role.
@@ -127,8 +127,8 @@ impl Log {
         }
     }
 
-    /// The process dies, by a power cut or alone. What it had not synced is lost, but for a part that it cannot choose.
-    /// Returns how many writes were lost.
+    /// Crashes the process, with or without a power cut. A random part of the unsynced writes survives. Returns how
+    /// many were lost.
     pub fn crash(&mut self, power: bool, rng: &mut Rng) -> usize {
         let pending = self.pending.len();
         let kept = rng.range(0, pending as u64) as usize;

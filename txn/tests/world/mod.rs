@@ -73,7 +73,7 @@ struct Member<P: Protocol> {
     log: Log,
     store: Option<Store>,
     clock: Clock,
-    /// Rises with each crash: what was to happen in an older life does not.
+    /// Increases with each crash, which cancels older events.
     life: u32,
     paused: bool,
     deferred: Vec<Happening<P::Msg>>,
@@ -638,7 +638,7 @@ impl<P: Protocol> World<P> {
         let deferred = std::mem::take(&mut member.deferred);
         let spread = deferred.len() as u64 * 50;
         for (n, happening) in (0..).zip(deferred) {
-            // What waited comes in its order, mixed with timers that are long due.
+            // Deliver the queued events in order, interleaved with overdue timers.
             let delay = match happening {
                 Happening::Timer(..) => Nanos::from_micros(self.rng.range(0, spread)),
                 _ => Nanos::from_micros(n * 50),
@@ -926,7 +926,7 @@ impl<P: Protocol> World<P> {
         }
     }
 
-    /// Settles what is in doubt by hand, and sees to what was settled.
+    /// Settles in-doubt branches manually, and clears settled ones.
     fn on_operator(&mut self) {
         if self.is_over {
             return;

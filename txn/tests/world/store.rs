@@ -44,7 +44,7 @@ pub struct Store {
     orphans: BTreeSet<TxnId>,
 }
 
-/// What came of an outcome.
+/// The result of applying an outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
     /// It held the branch, and has let go.

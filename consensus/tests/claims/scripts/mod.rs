@@ -53,7 +53,7 @@ pub trait ScriptFormat: Subject {
     /// A message on one line; its first word is its name.
     fn describe(msg: &Self::Msg) -> String;
 
-    /// What a written hard state holds, of a replica that looks so.
+    /// Describes the hard state that a replica with this view writes.
     fn describe_state(view: &View<Self::Detail>) -> String;
 
     /// What `status` shows beside the leader: begins with a comma, or is empty.

@@ -34,7 +34,7 @@ struct Site<P: Protocol> {
     durable: Vec<Bytes>,
     last_seq: IoSeq,
     boot: u64,
-    /// What does not, yet.
+    /// Writes that are not durable yet.
     writes: Vec<LogWrite>,
     answers: Vec<ResourceAnswer>,
     vote: Vote,
@@ -306,7 +306,7 @@ impl<P: Protocol> World<P> {
         }
     }
 
-    /// The machine is gone, with what it had not synced.
+    /// Crashes the machine, losing its unsynced writes.
     pub(crate) fn crash(&mut self, at: Address) {
         self.trace.push(format!("{at:?} crashes"));
         self.crashed.insert(at);
@@ -471,7 +471,7 @@ pub(crate) fn an_outcome_survives_until_the_mark_passes<P: Protocol>(
     }
 }
 
-/// As [`World::run`], but what `held` fits stays on the way, and the disk at `slow` is not synced.
+/// Like [`World::run`], but messages that match `held` stay in flight, and the disk at `slow` is not synced.
 fn run_but<P: Protocol>(world: &mut World<P>, slow: Option<Address>, held: impl Fn(&P::Msg) -> bool) {
     loop {
         let sites = world.addresses();

@@ -115,7 +115,7 @@ impl Model {
         }
         let filters = [op.min_mod_revision, op.max_mod_revision, op.min_create_revision, op.max_create_revision];
         let limit = if op.limit > 0 { op.limit as usize } else { usize::MAX };
-        // A sort target without an order sees only what the limit left, plus the one that tells of more.
+        // A sort target without an order sorts only the first `limit + 1` keys.
         if op.sort_order == 0 && filters == [0; 4] {
             kvs.truncate(limit.saturating_add(1));
         }

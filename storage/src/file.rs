@@ -5,7 +5,7 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -34,15 +34,23 @@ pub enum LockError {
     Disk(#[from] DiskError),
 }
 
+/// Syncs the name of each new directory. Otherwise a power failure could lose it with everything in it.
+fn create_root(root: &Path) -> io::Result<()> {
+    let root = std::path::absolute(root)?;
+    let missing = root.ancestors().take_while(|dir| !dir.exists()).count();
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
+    root.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+}
+
 impl FileDisk {
-    /// Makes `root` if needed, and locks it.
+    /// Locks `root`. If it is missing, creates it with access for its owner only.
     ///
     /// # Errors
     /// [`LockError::InUse`] if another process holds the lock. A lock is released when its process exits.
     pub fn open(root: impl AsRef<Path>) -> Result<Self, LockError> {
         let root = root.as_ref().to_path_buf();
         let shown = root.display().to_string();
-        std::fs::create_dir_all(&root).map_err(|e| error(&shown, "create directory", &e))?;
+        create_root(&root).map_err(|e| error(&shown, "create directory", &e))?;
         let path = root.join(layout::LOCK);
         let lock = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
         let lock = lock.map_err(|e| error(&shown, "open LOCK", &e))?;

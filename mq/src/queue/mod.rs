@@ -193,6 +193,20 @@ impl Queue {
         Ok(topic.describe())
     }
 
+    /// Prepares restored rows: skips the producer ids that the old cluster may have issued after its backup. Two
+    /// producers with one id would have their batches dropped as duplicates.
+    ///
+    /// # Errors
+    /// If the store fails or the row is damaged.
+    pub fn skip_producer_ids(view: &dyn triune_storage::StoreView, batch: &mut StoreBatch) -> Result<(), StoreError> {
+        let totals = Totals::decode(view.get(tables::TOTALS, &[])?.unwrap_or_default());
+        let mut totals = totals.map_err(|_| rows::corrupt(tables::TOTALS))?;
+        totals.next_producer_id = totals.next_producer_id.saturating_add(1 << 32);
+        totals.remembered_from = totals.next_producer_id;
+        batch.ops.push((tables::TOTALS, Bytes::new(), Some(rows::encode(&totals))));
+        Ok(())
+    }
+
     /// Issues a new id for an idempotent producer, which starts at epoch 0.
     pub fn init_producer(&mut self) -> i64 {
         let id = self.totals.next_producer_id;

@@ -42,6 +42,7 @@ pub fn detach(store: &dyn OrderedStore, revision_bump: i64) -> Result<(), StateE
         kv.revision = kv.revision.saturating_add(revision_bump);
         kv.compacted = kv.revision;
     }
+    triune_mq::Queue::skip_producer_ids(&*view, &mut batch)?;
     // The stores rely on time never going back.
     let stamp_ms = Mark::read(&*view)?.map_or(0, |old| old.stamp_ms);
     let mark = Mark { position: Position::new(0, kv.applied), stamp_ms, ..Mark::default() };

@@ -8,7 +8,9 @@ use tonic::transport::Endpoint;
 use tonic::{Status, Streaming};
 use triune_mq::wire::*;
 use triune_mq::{Batch, Sequence};
-use triune_node::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient};
+use triune_node::pb::etcdserverpb::{
+    AlarmRequest, AlarmType, SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient,
+};
 
 use crate::cluster::{Cluster, Server, triune};
 use crate::kafka::client::{Client, eventually, produce, record};
@@ -36,6 +38,10 @@ fn a_backup_has_offsets_producers_and_the_durable_cache_and_bad_restores_are_rej
     let report = save(&old, &file).unwrap();
     assert_eq!(triune(&[&"restore", &file, &"--check"]), Ok(report));
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let lost_id = kafka.call(&InitProducerIdRequest::default()).producer_id;
+    let corrupt = AlarmRequest { action: 1, member_id: 0, alarm: AlarmType::Corrupt.into() };
+    runtime().block_on(async { MaintenanceClient::new(channel(&old.endpoints()[0])).alarm(corrupt).await.unwrap() });
+    assert!(save(&old, &file).unwrap_err().contains("corrupt cluster"));
     old.kill_all();
     assert!(restore(&file, &old.data(0)).unwrap_err().contains("already holds data"));
 
@@ -43,6 +49,8 @@ fn a_backup_has_offsets_producers_and_the_durable_cache_and_bad_restores_are_rej
     assert_eq!(Redis::connect(&new.redis_addrs()[0]).call("GET k;SELECT 8;GET k"), "$-1 +OK $7 durable");
     let mut kafka = Client::connect(&new.kafka_addrs()[0]);
     assert_eq!([0, 1].map(|first| kafka.produce(&numbered(first))), [Ok(0), Ok(1)], "the repeated batch is recognised");
+    assert!(kafka.call(&InitProducerIdRequest::default()).producer_id > lost_id);
+    assert_eq!(new.data(0).metadata().unwrap().permissions().mode() & 0o777, 0o700);
     let offsets = kafka.call(&OffsetFetchRequest { group_id: "g".into(), ..Default::default() });
     assert_eq!(offsets.topics[0].partitions[0].committed_offset, 1);
 
@@ -99,7 +107,7 @@ fn clients_that_stop_reading_delay_no_write_and_free_their_places_when_they_leav
 #[cfg(feature = "clients")]
 #[test]
 fn a_full_disk_on_either_side_ends_only_the_backup() {
-    use triune_node::pb::etcdserverpb::{CompactionRequest, kv_client::KvClient};
+    use triune_node::pb::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, kv_client::KvClient};
 
     let mut cluster = Cluster::prepare_sized(SERVER, 1);
     let _disks = crate::disks::SmallDisks::mount(&cluster);

@@ -25,7 +25,7 @@ use crate::shell::start::on_signals;
 pub(crate) struct Options {
     /// The file to write. An existing one is replaced when the new backup is complete
     file: PathBuf,
-    /// If the member cannot reach a quorum, save the data that it has, which may lack recent writes
+    /// Without a quorum or under the CORRUPT alarm, save what a member has; it may lack recent writes
     #[arg(long)]
     allow_stale: bool,
     #[command(flatten)]
@@ -43,7 +43,13 @@ pub(crate) async fn run(options: Options) -> anyhow::Result<ExitCode> {
 
 async fn save(options: &Options) -> anyhow::Result<()> {
     let mut part = PartFile::create(&options.file)?;
-    let (mut download, first) = Download::from_any(options).await?;
+    let (mut download, first) = match Download::from_any(options, "linearizable").await {
+        Err(error) if options.allow_stale => {
+            eprintln!("warning: this backup may lack recent writes: {error}");
+            Download::from_any(options, "allow-stale").await?
+        }
+        result => result?,
+    };
     let header = Header::decode(&first).ok().with_context(|| {
         format!("{} did not send a Triune backup; for an etcd server, use `etcdctl snapshot save`", download.endpoint)
     })?;
@@ -70,10 +76,10 @@ struct Download<'a> {
 
 impl<'a> Download<'a> {
     /// Tries the endpoints in order, until one sends its first chunk.
-    async fn from_any(options: &'a Options) -> anyhow::Result<(Self, Bytes)> {
+    async fn from_any(options: &'a Options, consistency: &str) -> anyhow::Result<(Self, Bytes)> {
         let mut errors = Vec::new();
         for endpoint in options.target.endpoints() {
-            match Self::begin(options, endpoint).await {
+            match Self::begin(options, endpoint, consistency).await {
                 Ok(begun) => return Ok(begun),
                 Err(error) => errors.push(format!("{error:#}")),
             }
@@ -81,9 +87,8 @@ impl<'a> Download<'a> {
         bail!(errors.join("; "))
     }
 
-    async fn begin(options: &Options, endpoint: &'a str) -> anyhow::Result<(Self, Bytes)> {
+    async fn begin(options: &Options, endpoint: &'a str, consistency: &str) -> anyhow::Result<(Self, Bytes)> {
         let mut request = Request::new(SnapshotRequest {});
-        let consistency = if options.allow_stale { "allow-stale" } else { "linearizable" };
         request.metadata_mut().insert(BACKUP_HEADER, consistency.parse()?);
         let mut client = MaintenanceClient::new(options.target.connect(endpoint).await?);
         let responses = client.snapshot(request).await.map_err(|status| refused(endpoint, &status))?.into_inner();

@@ -23,7 +23,7 @@ use super::streams::{self, Responder, Responses};
 use super::{CallOptions, EtcdDoor, mismatch, status_of};
 use crate::backup::{self, ChecksumWriter, TRAILER_BYTES, etcd, native};
 use crate::doors::views::View;
-use crate::member::api::{Call, Refusal, Reply};
+use crate::member::api::{AlarmKind, Call, Refusal, Reply};
 use crate::member::restore::kv_mark;
 use crate::member::stores::auth::Principal;
 use crate::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
@@ -100,6 +100,11 @@ impl Backup {
         }
         match bridge.call(Call::Status, None, false).await.map_err(|error| status_of(&error.refusal))? {
             (_, Reply::Status(status)) if status.applied == 0 => Err(failed("this member has no data yet")),
+            (_, Reply::Status(status))
+                if !self.allow_stale && status.alarms.iter().any(|(_, kind)| *kind == AlarmKind::Corrupt) =>
+            {
+                Err(Refusal::Corrupt.into())
+            }
             (header, Reply::Status(status)) => Ok((ClusterId(header.cluster_id), status.applied)),
             _ => Err(mismatch()),
         }

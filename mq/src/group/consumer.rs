@@ -62,7 +62,9 @@ impl Group {
             (request.member_epoch, None)
         } else {
             let resubscribed = self.update_consumer(rows, known_id.as_deref(), &id, heartbeat)?;
-            if self.refresh_topics(entry, &id) || resubscribed {
+            // New partitions enlarge the stored assignments, so they wait until there is room.
+            let has_room = resubscribed || !rows.are_full(&self.id, Budget::Members);
+            if (has_room && self.refresh_topics(entry, &id)) || resubscribed {
                 self.retarget(rows);
             }
             self.reconcile(rows, &id, request)?

@@ -65,6 +65,7 @@ impl Offsets {
         producer_id: Option<i64>,
         exists: &dyn Fn(&str, i32) -> bool,
     ) -> Vec<OffsetCommitResponseTopic> {
+        let mut seen = BTreeSet::new();
         request.results(|topic, new| {
             let (partition, metadata) = (new.partition_index, new.committed_metadata.clone().unwrap_or_default());
             if !exists(topic, partition) {
@@ -74,6 +75,10 @@ impl Offsets {
                 return ErrorCode::OFFSET_METADATA_TOO_LARGE;
             }
             let key = (topic.to_owned(), partition);
+            // Each mention rewrites all pending offsets of the partition. Clients send a map, so they never repeat one.
+            if producer_id.is_some() && !seen.insert(key.clone()) {
+                return ErrorCode::INVALID_REQUEST;
+            }
             let mut pending = self.pending.get(&key).filter(|_| producer_id.is_some()).cloned().unwrap_or_default();
             pending.retain(|other| Some(other.producer_id) != producer_id);
             let grows =

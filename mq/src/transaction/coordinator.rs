@@ -130,7 +130,9 @@ impl Coordinator {
             return Ok(());
         }
         for (used_ms, oldest) in self.idle.iter().take(2).cloned().collect::<Vec<_>>() {
-            if self.by_id.len() >= IDS_MAX || stamp_ms.saturating_sub(used_ms) >= IDLE_MS_MAX {
+            // Even a full table keeps the ids of producers that are at work.
+            let idle_ms_max = if self.by_id.len() >= IDS_MAX { TIMEOUT_MS_MAX as u64 } else { IDLE_MS_MAX };
+            if stamp_ms.saturating_sub(used_ms) >= idle_ms_max {
                 self.remove(&oldest);
                 self.dirty.insert(oldest);
             }
@@ -190,12 +192,14 @@ impl Coordinator {
     ) -> Result<(), ErrorCode> {
         let present = &self.by_id.get(id).ok_or(UNKNOWN_ID)?.participants;
         wanted.retain(|participant| !present.contains(participant));
+        // A quarter of all places is reserved for small transactions.
+        let reserved = if present.len() + wanted.len() > PARTICIPANTS_MAX / 100 { ALL_PARTICIPANTS_MAX / 4 } else { 0 };
         if wanted.is_empty() {
             return Ok(());
         } else if !may_add {
             return Err(ErrorCode::INVALID_TXN_STATE);
         } else if present.len() + wanted.len() > PARTICIPANTS_MAX
-            || self.participants + wanted.len() > ALL_PARTICIPANTS_MAX
+            || self.participants + wanted.len() + reserved > ALL_PARTICIPANTS_MAX
         {
             return Err(ErrorCode::POLICY_VIOLATION);
         }

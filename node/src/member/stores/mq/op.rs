@@ -37,7 +37,7 @@ pub enum Op {
     Group(Box<group::Op>),
     /// Like `Produce`, from a producer with a transactional id.
     ProduceAs(Box<Sender>, Vec<Append>),
-    /// Changes a Kafka transaction. It is accepted on a full disk, because an open transaction holds consumers back.
+    /// Changes a Kafka transaction. It can end on a full disk, because an open transaction holds consumers back.
     Transaction(Box<transaction::Op>),
 }
 
@@ -71,7 +71,11 @@ struct Cleanups(#[prost(message, repeated, tag = "1")] Vec<Cleanup>);
 impl Op {
     /// Whether the queue's quota applies to it.
     pub(crate) const fn appends_records(&self) -> bool {
-        matches!(self, Self::Produce(_) | Self::ProduceAs(..) | Self::Txn(_))
+        match self {
+            // Each added partition gets a marker, which cannot be refused later.
+            Self::Transaction(op) => matches!(op.action, transaction::Action::AddPartitions(_)),
+            op => matches!(op, Self::Produce(_) | Self::ProduceAs(..) | Self::Txn(_)),
+        }
     }
 }
 
@@ -134,6 +138,7 @@ impl Operation for Op {
     fn weight(&self) -> Weight {
         match self {
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
+            Self::Transaction(_) if self.appends_records() => Weight::Growing,
             Self::Clean(_) | Self::AlterTopics(_) | Self::DeleteRecords(_) => Weight::Neutral,
             Self::Produce(_) | Self::ProduceAs(..) | Self::CreateTopics(_) | Self::Txn(_) => Weight::Growing,
             Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) | Self::Transaction(_) => Weight::Neutral,

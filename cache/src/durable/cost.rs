@@ -28,7 +28,9 @@ impl Keyspace {
     pub(super) fn cost_of(&self, call: Call<'_>) -> u64 {
         let Call { command, args, db, .. } = call;
         // Looking up millions of keys would take long itself.
-        if args.len() > ARGS_MAX {
+        // For each key of these commands, the estimate reads all arguments.
+        let is_quadratic = || command.name.ends_with("mpop") || command.name.starts_with("xread");
+        if args.len() > ARGS_MAX || (args.len() > ARGS_MAX.isqrt() && is_quadratic()) {
             return u64::MAX;
         }
         let entries = || command.keys(args).filter_map(|key| self.stored(db, key));

@@ -93,9 +93,7 @@ impl Run {
             (Ok(_), None) => out.error(Error::NO_SUCH_DB),
             (Ok(command), _) if !self.replies_wanted && !command.is_write() => {}
             (Ok(command), _) if is_full && !command.is_write() => out.error("ERR the replies exceed 512 MiB"),
-            (Ok(command), _) if command.flags.contains(Flags::DENYOOM) && keyspace.exceeds(ceiling) => {
-                out.error(Error::OOM)
-            }
+            (Ok(command), _) if keyspace.exceeds(ceiling) && can_grow(command) => out.error(Error::OOM),
             (Ok(_), Some(call)) => {
                 if let Outcome::Blocked { timeout_ms } = keyspace.execute(call, &mut out) {
                     self.replies.end = End::Blocked { timeout_ms };
@@ -127,6 +125,11 @@ impl Run {
     pub(super) fn may_end_early(&self) -> bool {
         !self.batch.multi && self.batch.revision > 0 && !self.replies.ends.is_empty()
     }
+}
+
+/// Redis lets consumers of a stream work when memory is full, although their pending entries take more.
+fn can_grow(command: &Command) -> bool {
+    command.flags.contains(Flags::DENYOOM) || matches!(command.name, "xreadgroup" | "xclaim" | "xautoclaim")
 }
 
 fn select(args: &[&[u8]], selected: &mut Option<u8>, out: &mut Writer<'_>) {

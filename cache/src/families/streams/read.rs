@@ -13,7 +13,7 @@ use crate::families::args::{int, keyword};
 use crate::families::common::limit_repeats;
 use crate::families::{Args, Context};
 use crate::number::parse_int;
-use crate::resp::{Protocol, Writer};
+use crate::resp::{BULK_BYTES_MAX, Protocol, Writer};
 use crate::value::{Delivery, Edit, Id, Stream};
 
 /// `[GROUP group consumer] [COUNT count] [BLOCK ms] [NOACK] STREAMS key ... id ...`
@@ -44,6 +44,10 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
     let (mut body, mut served) = (Vec::new(), 0);
     let (out, now_ms) = (&mut Writer::new(&mut body, cx.out.protocol()), cx.db.now_ms);
     for (key, &start) in read.keys.iter().zip(&starts) {
+        // The remaining streams keep their entries for the next read.
+        if out.buffer.len() > BULK_BYTES_MAX {
+            break;
+        }
         let Some(entry) = cx.db.peek(key) else { continue };
         let ids = read.select(entry.downcast()?, start, usize::MAX).unwrap_or_default();
         if ids.is_empty() && !matches!(start, Start::Pending(_)) {

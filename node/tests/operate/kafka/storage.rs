@@ -68,6 +68,8 @@ fn records_survive_a_snapshot_a_defragmentation_a_power_loss_and_a_lost_file() {
     cluster.kill_all();
     segments(&cluster, 0).iter().for_each(|file| fs::remove_file(file).unwrap());
     (0..3).for_each(|member| cluster.launch(member));
+    // When member 0 finds its files missing, it closes all connections and starts again.
+    crate::runtime().block_on(async { crate::serving(&crate::channel(&cluster.endpoints()[0])).await });
     for member in [2, 1, 0] {
         assert!(read(&mut connect(&cluster, member), "t", written.len()) == written, "member {member}");
     }

@@ -91,5 +91,5 @@ pub(super) fn import(file: &mut dyn Source, store: &dyn OrderedStore) -> Result<
     importer.commit()
 }
 
-const MAGIC: &[u8] = b"TRIUNEB";
+pub(crate) const MAGIC: &[u8] = b"TRIUNEB";
 const VERSION: u8 = b'1';

@@ -12,7 +12,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use tokio::sync::watch;
-use triune_storage::layout::{DEV_MARK, IDENTITY, LOCK};
+use triune_storage::layout::{DEV_MARK, GROUPS, IDENTITY, LOCK};
 
 use crate::config::Dev;
 
@@ -21,6 +21,9 @@ use super::end::End;
 
 /// Creates and marks the members' directories. With `--fresh`, empties them first.
 pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(), End> {
+    if Path::new(&dev.root).join(GROUPS).is_dir() {
+        return Err(End::refused(format!("{} holds the data of one member; run it with `triune start`", dev.root)));
+    }
     let mut dirs: Vec<_> = dev.members.iter().map(|member| member.node.data_dir.clone()).collect();
     if dev.fresh
         && let Some(first) = dev.members.first()

@@ -38,6 +38,7 @@ fn a_backup_has_offsets_producers_and_the_durable_cache_and_bad_restores_are_rej
     let report = save(&old, &file).unwrap();
     assert_eq!(triune(&[&"restore", &file, &"--check"]), Ok(report));
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    assert!(save(&old, &old.dir().join("m0.log")).unwrap_err().contains("is not a backup"));
     let lost_id = kafka.call(&InitProducerIdRequest::default()).producer_id;
     let corrupt = AlarmRequest { action: 1, member_id: 0, alarm: AlarmType::Corrupt.into() };
     runtime().block_on(async { MaintenanceClient::new(channel(&old.endpoints()[0])).alarm(corrupt).await.unwrap() });

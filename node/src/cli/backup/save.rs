@@ -1,7 +1,7 @@
 //! `triune backup`: downloads a backup. The file gets its name only when it is complete, verified and synced.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -15,7 +15,7 @@ use tonic::{Request, Streaming};
 
 use super::progress::ProgressBar;
 use crate::backup::Verifier;
-use crate::backup::native::Header;
+use crate::backup::native::{Header, MAGIC};
 use crate::cli::client::{Target, print_line, refused};
 use crate::doors::etcd::BACKUP_HEADER;
 use crate::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient};
@@ -23,7 +23,7 @@ use crate::shell::start::on_signals;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The file to write. An existing one is replaced when the new backup is complete
+    /// The file to write. An older backup is replaced when the new backup is complete
     file: PathBuf,
     /// Without a quorum or under the CORRUPT alarm, save what a member has; it may lack recent writes
     #[arg(long)]
@@ -117,6 +117,11 @@ impl PartFile {
         // Renaming would replace a device or a link such as /dev/stdout.
         if destination.symlink_metadata().is_ok_and(|existing| !existing.is_file()) {
             return Err(io::Error::other("it exists and is not a regular file"));
+        }
+        let mut start = Vec::new();
+        let _missing = File::open(destination).and_then(|old| old.take(MAGIC.len() as u64).read_to_end(&mut start));
+        if !MAGIC.starts_with(&start) {
+            return Err(io::Error::other("it exists and is not a backup; remove it, or choose another name"));
         }
         // Process IDs repeat in containers, so the time makes the name unique.
         let unique = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();

@@ -289,6 +289,11 @@ impl Logins<'_> {
             while self.enable_if_required().await.is_err() {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
+            if self.accounts().is_enabled() && !self.is_required() {
+                tracing::warn!(
+                    "authentication was enabled earlier, so clients must log in; pass --root-password-file too"
+                );
+            }
             self.0.auth.ready.send_replace(true);
             let _sender_lives = accounts.wait_for(|table| table.is_enabled() && table.users().next().is_none()).await;
         }

@@ -59,6 +59,13 @@ impl Incoming {
         ))
     }
 
+    /// Reads the body of a refused request for up to a second. Otherwise the answer is followed by a reset of the
+    /// stream, and curl 7.88 reports the reset instead of the answer.
+    pub(super) async fn discard(&mut self) {
+        let reading = async { while let Some(Ok(_)) = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {} };
+        let _still_open = tokio::time::timeout(Duration::from_secs(1), reading).await;
+    }
+
     pub(super) fn owner(&self) -> Owner {
         client(&self.extensions).map(|client| client.remote)
     }

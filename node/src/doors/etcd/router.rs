@@ -63,7 +63,12 @@ async fn admit(logins: Logins<'_>, audience: Audience, incoming: &mut Incoming) 
             return Ok(None);
         }
         Ok(None) if audience != Audience::Anyone || !logins.accounts().is_enabled() => return Ok(None),
-        Err(error) if audience != Audience::Anyone => return Err(error.into()),
+        Err(error) if audience != Audience::Anyone => {
+            if let Some(_guest) = logins.admit_guest(remote_ip(&incoming.extensions)) {
+                Box::pin(incoming.discard()).await;
+            }
+            return Err(error.into());
+        }
         Ok(None) => {}
         Err(error) => _ = incoming.extensions.insert(error),
     }
@@ -206,6 +211,12 @@ mod tests {
         assert_eq!(open.iter().filter_map(code).collect::<Vec<_>>(), [Code::ResourceExhausted]);
         open.clear();
         assert_eq!(code(&call("/grpc.health.v1.Health/Watch").await), None);
+
+        let (read, was_read) = std::sync::mpsc::channel();
+        let body = futures_util::stream::once(async move { read.send(()).map(|()| Bytes::new()) });
+        let request = Request::post("/etcdserverpb.KV/Put").body(Body::new(axum::body::Body::from_stream(body)));
+        router.call(request.unwrap()).await.unwrap();
+        was_read.try_recv().expect("a refused request is read to its end");
     }
 
     #[tokio::test]

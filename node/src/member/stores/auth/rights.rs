@@ -165,8 +165,11 @@ pub(super) fn pattern_of(permission: &Permission) -> Result<Option<(Namespace, V
         return Err(AuthError::InvalidChange.into());
     }
     let named = PREFIXES.iter().find_map(|(space, prefix)| Some((*space, key.strip_prefix(prefix.as_bytes())?)));
-    let Some((namespace, name)) = named else { return Ok(None) };
     let invalid = |reason: &str| Refusal::Invalid(reason.into());
+    let Some((namespace, name)) = named else {
+        let unknown = || invalid("expected cache/, channel/, mq/, group/ or transaction/ after .triune/");
+        return if key.starts_with(b".triune/") { Err(unknown()) } else { Ok(None) };
+    };
     let mut pattern = match namespace {
         Namespace::Cache => name
             .strip_prefix(b"*/")

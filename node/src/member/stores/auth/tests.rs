@@ -105,7 +105,14 @@ fn rights_in_the_cache_and_the_queue_must_be_granted_by_name() {
 
 #[test]
 fn a_permission_that_would_not_mean_what_it_says_is_rejected() {
-    for (key, end) in [("", ""), ("b", "a"), (".triune/cache/8/k", ""), (".triune/mq/t/0", ""), (".triune/mq/a", "z")] {
+    for (key, end) in [
+        ("", ""),
+        ("b", "a"),
+        (".triune/topic/t", ""),
+        (".triune/cache/8/k", ""),
+        (".triune/mq/t/0", ""),
+        (".triune/mq/a", "z"),
+    ] {
         assert!(rights::pattern_of(&permission(Permission::READ, key, end)).is_err(), "{key}");
     }
 }

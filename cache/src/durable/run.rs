@@ -61,7 +61,7 @@ impl Run {
             && let Ok(Some(args)) = parser.parse(commands.split_at(commands.len() - self.batch.commands.len()).1)
         {
             let command = Command::resolve(&args);
-            let call = command.as_ref().ok().filter(|command| self.replies_wanted || command.is_write());
+            let call = command.as_ref().ok().filter(|command| self.replies_wanted || self.runs_everywhere(command));
             let call = call.and_then(|command| self.call(command, &args));
             if !budget.spend(|| call.map_or(args.consumed as u64, |call| keyspace.cost_of(call))) {
                 return false;
@@ -73,7 +73,7 @@ impl Run {
             if !budget.spend(|| copy_cost(self.replies.bytes.len() - start + growth)) {
                 *budget = Budget(0);
             }
-            self.end_reply(start, call.is_some_and(|call| call.command.is_write()));
+            self.end_reply(start, call.is_some_and(|call| self.runs_everywhere(call.command)));
             self.batch.commands.advance(args.consumed);
         }
         true
@@ -81,6 +81,7 @@ impl Run {
 
     fn execute(&mut self, keyspace: &mut Keyspace, command: Result<&'static Command, Error>, args: &[&[u8]]) {
         let call = command.as_ref().ok().and_then(|command| self.call(command, args));
+        let may_skip = call.is_some_and(|call| !self.runs_everywhere(call.command));
         let is_full = self.replies.bytes.len() > BULK_BYTES_MAX;
         let Batch { resp3, bytes_max, .. } = self.batch;
         let ceiling = if bytes_max == 0 { 0 } else { bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };
@@ -91,8 +92,8 @@ impl Run {
             (Err(error), _) => out.error(error),
             (Ok(command), _) if command.name == "select" => select(args, &mut self.selected, &mut out),
             (Ok(_), None) => out.error(Error::NO_SUCH_DB),
-            (Ok(command), _) if !self.replies_wanted && !command.is_write() => {}
-            (Ok(command), _) if is_full && !command.is_write() => out.error("ERR the replies exceed 512 MiB"),
+            _ if may_skip && !self.replies_wanted => {}
+            _ if may_skip && is_full => out.error("ERR the replies exceed 512 MiB"),
             (Ok(command), _) if keyspace.exceeds(ceiling) && can_grow(command) => out.error(Error::OOM),
             (Ok(_), Some(call)) => {
                 if let Outcome::Blocked { timeout_ms } = keyspace.execute(call, &mut out) {
@@ -102,13 +103,18 @@ impl Run {
         }
     }
 
-    fn end_reply(&mut self, start: usize, is_write: bool) {
-        if is_write {
+    /// A read that blocks ends the batch. If a replica skipped it, only that replica would run the writes after it.
+    fn runs_everywhere(&self, command: &Command) -> bool {
+        command.is_write() || (command.flags.contains(Flags::BLOCKING) && !self.batch.multi)
+    }
+
+    fn end_reply(&mut self, start: usize, ran_everywhere: bool) {
+        if ran_everywhere {
             self.write_reply_bytes += self.replies.bytes.len() - start;
         }
         if !self.replies_wanted {
             self.replies.bytes.clear();
-        } else if is_write && start > BULK_BYTES_MAX && !self.may_end_early() {
+        } else if ran_everywhere && start > BULK_BYTES_MAX && !self.may_end_early() {
             // The command had to run, because the other replicas skip reads and have shorter replies.
             self.replies.bytes.truncate(start);
             self.replies.bytes.extend(b"-ERR the command ran, but the replies exceed 512 MiB\r\n");

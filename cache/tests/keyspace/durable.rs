@@ -79,6 +79,15 @@ fn a_replica_that_pauses_restarts_and_serves_reads_equals_one_that_only_applies(
 }
 
 #[test]
+fn a_read_that_blocks_ends_the_batch_on_every_replica() {
+    for replies_wanted in [true, false] {
+        let mut replica = Replica::default();
+        replica.state.apply(&batch("XREAD BLOCK 0 STREAMS x $;SET k v"), STAMP, replies_wanted);
+        assert_eq!(replica.run("EXISTS k"), ":0");
+    }
+}
+
+#[test]
 fn a_small_change_to_a_large_collection_writes_few_rows() {
     let mut replica = Replica::default();
     (0..500).for_each(|n| drop(replica.run(&format!("RPUSH l {n}; HSET h {n} v; SADD s {n}; ZADD z {n} {n}"))));

@@ -13,7 +13,7 @@ use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use triune_mq::group::{Answer, Coordinator, Entry, Op, Query};
+use triune_mq::group::{Answer, Coordinator, Entry, Op, Query, Topic};
 use triune_mq::wire::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest,
 };
@@ -99,8 +99,10 @@ impl Folder {
         let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
         let topics = vec![OffsetCommitRequestTopic { name: TOPIC.into(), partitions }];
         let op = Op::Commit(OffsetCommitRequest { group_id: GROUP.into(), topics, ..Default::default() });
-        let partition_exists = &|topic: &str, partition| self.queue.offsets(topic, partition).is_some();
-        match self.groups.apply(Entry { stamp_ms: now_ms, unique: now_ms.into(), partition_exists }, &op) {
+        let topic = &|name: &str| {
+            self.queue.topic(name).map(|it| Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })
+        };
+        match self.groups.apply(Entry { stamp_ms: now_ms, unique: now_ms.into(), topic }, &op) {
             _ if self.committed_offset() == Some(committed_offset) => Ok(()),
             answer => Err(format!("cannot commit the offset: {answer:?}").into()),
         }

@@ -28,7 +28,7 @@ fn history_is_compacted_automatically_and_health_is_served_over_http() {
             let health = http_get(endpoint, "/health").await;
             assert!(health.starts_with("HTTP/1.1 200") && health.contains("{\"health\":\"true\""), "{health}");
         }
-        let nothing = http_get(&endpoints[0], "/v3/kv/put").await;
+        let nothing = http_get(&endpoints[0], "/v3/nothing").await;
         assert!(nothing.starts_with("HTTP/1.1 404"), "{nothing}");
         let version = http_get(&endpoints[0], "/version").await;
         assert!(version.contains("\"etcdserver\":\"3.") && version.contains("\"etcdcluster\":\"3."), "{version}");

@@ -15,7 +15,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 /// Which server runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -244,9 +244,11 @@ impl Cluster {
         }
     }
 
-    /// SIGSTOP.
+    /// Sends SIGSTOP and waits for its effect. On a busy machine, some threads run on after the signal.
     pub fn pause(&self, at: usize) {
         self.signal(at, Signal::STOP);
+        let pid = Pid::from_child(self.members[at].child.as_ref().unwrap());
+        waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT).unwrap();
     }
 
     /// SIGCONT.

@@ -306,6 +306,6 @@ mod tests {
         let mut half = read(Some(kv("a", 2)), (4, 5), 2);
         let kvs = vec![kv("a", 2)];
         half.outcome = answered(Response::Range(RangeResponse { kvs, count: 2, ..RangeResponse::default() }));
-        assert!(verdict(&[put("a", (0, 1), Some(2)), half], &[event("a", 2)]).contains("there is more"));
+        assert!(verdict(&[put("a", (0, 1), Some(2)), half], &[event("a", 2)]).contains("`more` flag"));
     }
 }

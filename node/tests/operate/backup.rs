@@ -108,7 +108,7 @@ fn clients_that_stop_reading_delay_no_write_and_free_their_places_when_they_leav
 #[cfg(feature = "clients")]
 #[test]
 fn a_full_disk_on_either_side_ends_only_the_backup() {
-    use triune_node::pb::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, kv_client::KvClient};
+    use triune_node::pb::etcdserverpb::{CompactionRequest, kv_client::KvClient};
 
     let mut cluster = Cluster::prepare_sized(SERVER, 1);
     let _disks = crate::disks::SmallDisks::mount(&cluster);

@@ -15,7 +15,7 @@ use crate::member::stores::auth::{Principal, Token};
 pub(super) struct Tokens {
     pub(super) ttl_ms: u64,
     pub(super) jwt: Option<JwtKey>,
-    /// By digest. A token moves to `used` when a client first presents it here.
+    /// By digest. A token is copied to `used` when a client first presents it here.
     issued: Mutex<Sessions>,
     used: Mutex<Sessions>,
 }

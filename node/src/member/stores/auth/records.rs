@@ -104,7 +104,7 @@ impl Permission {
     pub const READ_WRITE: i32 = 2;
 }
 
-/// A user who has logged in, or by default an anonymous client.
+/// A logged-in user. The default value is an anonymous client.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Principal {
     /// Empty if anonymous.

@@ -1,0 +1,234 @@
+"""Three server processes on loopback, and the faults to inject into them: kills, pauses and network partitions.
+
+    with Cluster(["--doors=kafka,admin"]) as cluster:
+        cluster.start_all()
+        for fault in cluster.faults(50):
+            cluster.until("the clients make progress", ...)
+
+The members reach each other through proxies in this process. Clients connect directly, so they still reach a member
+that is cut off from the others. TRIUNE names the binary. TRIUNE_PORT_OFFSET moves the ports, and TRIUNE_FAULT_SEED
+repeats the choice of faults. After a failure, the data and the logs are kept.
+"""
+
+import os
+import random
+import shutil
+import signal
+import socket
+import sys
+import tempfile
+import threading
+import time
+import urllib.request
+from contextlib import suppress
+from pathlib import Path
+from subprocess import PIPE, Popen
+
+HOST = "127.0.0.1"
+MEMBERS = range(3)
+PORTS = ("peer", "etcd", "redis", "redis-cluster", "kafka", "admin")
+PATIENCE_SECONDS = 120
+# A short run takes the first few.
+FAULTS = [
+    ("kill", "leader"),
+    ("isolate", "leader"),
+    ("pause", "leader"),
+    ("kill", "all"),
+    ("kill", "any"),
+    ("cut one link of", "leader"),
+    ("pause", "any"),
+    ("isolate", "any"),
+    ("deafen", "leader"),
+]
+# Shorter and longer than an election timeout.
+FAULT_SECONDS = (0.3, 3.0)
+
+
+class Cluster:
+    """`flags` go to every member. The admin door must stay open. Without `proxied`, there are no network faults."""
+
+    def __init__(self, flags=(), proxied=True):
+        self.binary, self.flags = os.environ["TRIUNE"], list(flags)
+        self.seed = int(os.environ.get("TRIUNE_FAULT_SEED", random.randrange(1 << 32)))
+        self.random = random.Random(self.seed)
+        self.directory = Path(tempfile.mkdtemp(prefix="triune-faults-"))
+        free = free_ports()
+        self.ports = [{name: next(free) for name in PORTS} for _ in MEMBERS]
+        self.advertised = [next(free) if proxied else ports["peer"] for ports in self.ports]
+        self.network = Network()
+        for member in MEMBERS if proxied else ():
+            self.network.listen(member, self.advertised[member], self.ports[member]["peer"])
+        self.processes = {}
+
+    def __enter__(self):
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+        return self
+
+    def __exit__(self, failure, *_):
+        self.stop(*self.processes)
+        self.network.close()
+        if failure:
+            print(f"TRIUNE_FAULT_SEED={self.seed}; data and logs are kept in {self.directory}", file=sys.stderr)
+        else:
+            shutil.rmtree(self.directory)
+
+    def addresses(self, door):
+        return [f"{HOST}:{ports[door]}" for ports in self.ports]
+
+    def spawn(self, name, command, **options):
+        """Starts a process that writes NAME.out and NAME.log. If it exits with an error, `until` fails."""
+        with open(self.directory / f"{name}.out", "a") as output, open(self.directory / f"{name}.log", "a") as log:
+            self.processes[name] = Popen(command, stdin=PIPE, stdout=output, stderr=log, bufsize=0, **options)
+        return self.processes[name]
+
+    def stop(self, *names):
+        """Kills all of them before it waits, so that none can react to another's death."""
+        for name in names:
+            self.processes[name].kill()
+        for name in names:
+            self.processes.pop(name).wait()
+
+    def log(self, name):
+        return (self.directory / f"{name}.log").read_text(errors="replace")
+
+    def start(self, member, **options):
+        peers = ",".join(f"m{n}={HOST}:{port}" for n, port in enumerate(self.advertised))
+        flags = [f"--name=m{member}", f"--data-dir={self.directory}/m{member}", f"--initial-cluster={peers}"]
+        flags += [f"--{name}-addr={HOST}:{port}" for name, port in self.ports[member].items()]
+        flags += [f"--peer-advertise={HOST}:{self.advertised[member]}", *self.flags]
+        self.spawn(f"m{member}", [self.binary, "start", *flags], env={}, **options)
+
+    def start_all(self, **options):
+        for member in MEMBERS:
+            self.start(member, **options)
+        self.await_service()
+
+    def metric(self, member, name):
+        """The value of a metric, or None if the member does not answer. The name includes any labels."""
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with suppress(OSError), opener.open(f"http://{self.addresses('admin')[member]}/metrics", timeout=10) as page:
+            lines = page.read().decode().splitlines()
+            return next((float(line.split()[-1]) for line in lines if line.startswith(f"{name} ")), None)
+
+    def leader(self):
+        """The member that leads group 0."""
+
+        def sole_leader():
+            leaders = [member for member in MEMBERS if self.metric(member, "etcd_server_is_leader")]
+            return len(leaders) == 1 and leaders
+
+        return self.until("there is one leader", sole_leader)[0]
+
+    def await_service(self):
+        names = "triune_caught_up", "etcd_server_has_leader"
+        self.until("all members serve", lambda: all(self.metric(n, name) for n in MEMBERS for name in names))
+
+    def until(self, what, condition):
+        deadline = time.monotonic() + PATIENCE_SECONDS
+        while True:
+            for name, process in self.processes.items():
+                assert not process.poll(), f"{name} exited with {process.returncode}:\n{self.log(name)[-3000:]}"
+            if result := condition():
+                return result
+            assert time.monotonic() < deadline, f"timed out waiting until {what}"
+            time.sleep(0.2)
+
+    def faults(self, count):
+        """Injects one fault at a time. Yields its entry in FAULTS when it is over and all members serve again."""
+        for number in range(count):
+            action, target = FAULTS[number % len(FAULTS)]
+            victims = {"leader": [self.leader()], "any": [self.random.choice(MEMBERS)], "all": list(MEMBERS)}[target]
+            # The first faults of the leader last long enough for an election.
+            seconds = FAULT_SECONDS[1] if number < 3 else self.random.uniform(*FAULT_SECONDS)
+            now = time.strftime("%T", time.gmtime())
+            print(f"{now} fault {number + 1} of {count}: {action} {target} {victims} for {seconds:.1f} s", flush=True)
+            self.inject(action, victims, seconds)
+            self.await_service()
+            yield action, target
+
+    def inject(self, action, victims, seconds):
+        victim = victims[0]
+        if action == "kill":
+            self.stop(*(f"m{member}" for member in victims))
+            time.sleep(seconds)
+            for member in victims:
+                self.start(member)
+        elif action == "pause":
+            self.processes[f"m{victim}"].send_signal(signal.SIGSTOP)
+            time.sleep(seconds)
+            self.processes[f"m{victim}"].send_signal(signal.SIGCONT)
+        else:
+            others = self.random.sample([member for member in MEMBERS if member != victim], 2)
+            inward, outward = [(other, victim) for other in others], [(victim, other) for other in others]
+            links = {"isolate": inward + outward, "deafen": inward, "cut one link of": [inward[0], outward[0]]}
+            self.network.cut(links[action])
+            time.sleep(seconds)
+            self.network.heal(reset=self.random.random() < 0.5)
+
+
+class Network:
+    """A proxy for each peer port. A link is a pair of sender and receiver. While it is cut, its bytes wait."""
+
+    def __init__(self):
+        self.listeners, self.cut_links, self.reset, self.changed = [], [], False, threading.Condition()
+
+    def listen(self, member, port, target_port):
+        self.listeners.append(socket.create_server((HOST, port)))
+        background(self._accept, self.listeners[-1], member, target_port)
+
+    def cut(self, links):
+        self.cut_links = links
+
+    def heal(self, reset=False):
+        """The waiting bytes arrive late. With `reset` they are lost, and their connections are closed."""
+        with self.changed:
+            self.cut_links, self.reset = [], reset
+            self.changed.notify_all()
+
+    def close(self):
+        self.heal(reset=True)
+        for listener in self.listeners:
+            listener.shutdown(socket.SHUT_RDWR)
+            listener.close()
+
+    def _accept(self, listener, member, target_port):
+        with suppress(OSError):
+            while True:
+                background(self._serve, listener.accept()[0], member, target_port)
+
+    def _serve(self, near, member, target_port):
+        with suppress(OSError), near, socket.create_connection((HOST, target_port)) as far:
+            # The dialer's name is at byte 46 of the handshake; see transport/src/tcp/hello.rs.
+            name = near.recv(48, socket.MSG_PEEK | socket.MSG_WAITALL)[46:]
+            dialer = {b"m%d" % n: n for n in MEMBERS}.get(name)
+            backward = background(self._forward, far, near, (member, dialer))
+            self._forward(near, far, (dialer, member))
+            backward.join()
+
+    def _forward(self, source, sink, link):
+        with suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while chunk := source.recv(1 << 16):
+                if link in self.cut_links:
+                    with self.changed:
+                        self.changed.wait_for(lambda: link not in self.cut_links)
+                    if self.reset:
+                        break
+                sink.sendall(chunk)
+        for end in source, sink:
+            with suppress(OSError):
+                end.shutdown(socket.SHUT_RDWR)
+
+
+def background(function, *arguments):
+    thread = threading.Thread(target=function, args=arguments, daemon=True)
+    thread.start()
+    return thread
+
+
+def free_ports():
+    # Below the ephemeral range, so that no outgoing connection takes the port of a stopped member.
+    for port in range(9100 + int(os.environ.get("TRIUNE_PORT_OFFSET", random.randrange(22900, 23600))), 32768):
+        with socket.socket() as probe:
+            if probe.connect_ex((HOST, port)):
+                yield port

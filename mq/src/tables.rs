@@ -24,7 +24,7 @@ pub const RECORDS: Table = Table(21);
 /// Partition → start offset, and the progress of retention and compaction. There is no row before the first of them.
 pub const CLEANUPS: Table = Table(22);
 /// The files of a [`SegmentStore`](crate::SegmentStore). It describes one disk and must stay out of snapshots.
-pub(crate) const SEGMENTS: Table = Table(23);
+pub const SEGMENTS: Table = Table(23);
 /// The rows of the [`Coordinator`](crate::group::Coordinator): consumer groups, their members and committed offsets.
 pub const GROUPS: Table = Table(24);
 /// Transactional id → its producer and transaction: the rows of the [`Coordinator`](crate::transaction::Coordinator).

@@ -14,7 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use triune_storage::StoreError;
-use triune_transport::{Nanos, NodeId};
+use triune_transport::{GroupId, Nanos, NodeId};
 use triune_txn::mvcc;
 
 use super::auth::{self, AuthSettings, Logins};
@@ -96,6 +96,15 @@ pub struct Topology {
     pub leader: Option<NodeId>,
     /// The epoch of this member's replica of group 0.
     pub epoch: u64,
+    /// See [`Topology::leader_of`].
+    pub other_leaders: HashMap<GroupId, Option<NodeId>>,
+}
+
+impl Topology {
+    /// Returns the leader of any group, if one is known.
+    pub fn leader_of(&self, group: GroupId) -> Option<NodeId> {
+        if group.0 == 0 { self.leader } else { self.other_leaders.get(&group).copied().flatten() }
+    }
 }
 
 /// Joins doors to one member. Shared behind an `Arc`.

@@ -32,7 +32,7 @@ pub enum Request {
     Resume { group: GroupId, input: Input },
     /// The last [`Output::Flush`] of this file is durable.
     Flushed(StoreFile),
-    /// The disk had no room for this flush, and nothing of it was written.
+    /// The disk had no room for this flush, and each group's part was written whole or not at all.
     FlushRefused(Flush),
     /// A store file failed, and the member must stop. If it is `corrupt`, the disk id must be retired too.
     StoreFailed { group: GroupId, corrupt: bool },
@@ -64,8 +64,8 @@ pub enum Call {
     Read { group: GroupId, query: Query, linearizable: bool },
     /// Answered by the group's leader.
     Ask { group: GroupId, request: LeaderRequest },
-    /// Like `call`, but a write or read of group 0 is refused unless `principal` has the rights. For any other call,
-    /// the door must check them.
+    /// Like `call`, but a write or read is refused unless `principal` has the rights. Outside group 0, the rights are
+    /// those that this member knows when the call arrives. For any other call, the door must check them.
     By { principal: Principal, call: Box<Self> },
     /// Raises, clears or lists alarms. Member 0 selects all members, and `None` all kinds.
     Alarm { action: AlarmAction, member: u64, alarm: Option<AlarmKind> },
@@ -174,7 +174,7 @@ pub enum Output {
     Drained,
 }
 
-/// Rows to commit atomically. Each file has at most one flush in flight.
+/// Rows to commit, atomically for each group. Each file has at most one flush in flight.
 #[derive(Debug)]
 pub struct Flush {
     /// The file that all of `batches` belong to.

@@ -56,12 +56,10 @@ pub struct FirstGroup {
 /// What the disk holds of the groups other than 0.
 #[derive(Debug)]
 pub struct OtherGroups {
-    /// The number of groups including group 0, so at least 1. It must match the cluster's, or the member stops.
-    pub count: u32,
     /// Their logs and hard states. The member fills in `applied` and `formed`.
     pub streams: BTreeMap<GroupId, Recovered>,
-    /// Their [shared](super::shared) store file. Required if `count` is above 1.
-    pub store: Option<Arc<dyn OrderedStore>>,
+    /// Their rows, from group 1 on. The number must match the cluster's, or the member stops.
+    pub stores: Vec<Arc<dyn OrderedStore>>,
 }
 
 /// Bounds on what a member accepts and holds.
@@ -75,7 +73,7 @@ pub struct MemberLimits {
     pub waiting_max: usize,
     /// Bytes of writes that may wait. One write with its payload may take half of it. Default 64 MiB.
     pub waiting_bytes_max: usize,
-    /// The longest that a change of group 0 waits for a flush. Default 100 ms.
+    /// The longest that a change waits for a flush. Default 100 ms.
     pub flush_every: Nanos,
     /// A file is flushed early once its groups have applied this much. Default 16 MiB.
     pub flush_bytes: usize,

@@ -49,6 +49,7 @@ use prost::Message as _;
 use triune_consensus::{
     Configuration, Machine, MachineEffect, MachineInput, Position, RecoverError, SnapshotEvent, View,
 };
+use triune_storage::OrderedStore;
 use triune_transport::{Channel, GroupId, Lane, LinkSession, Nanos, NodeId};
 use triune_txn::mvcc;
 
@@ -114,13 +115,14 @@ impl Member {
     /// # Errors
     /// See [`MemberError`]. The member must not start.
     pub fn recover(config: MemberConfig, now: Nanos) -> Result<Self, MemberError> {
-        let stored =
-            (0..config.others.count).map(|group| read_state(&config, GroupId(group))).collect::<Result<_, _>>()?;
+        let stores = (0..).map(GroupId).zip([&config.first.store].into_iter().chain(&config.others.stores));
+        let stored: Vec<_> = stores.map(|(group, rows)| read_state(&config, group, rows)).collect::<Result<_, _>>()?;
+        let groups = stored.len() as u32;
         let MemberConfig { cluster, node, boot, limits, protocols, first, others, .. } = config;
         let (election_min, election_max) = (first.replica.election_min, first.replica.election_max);
 
         let local = Local { cluster_id: cluster.0, member_id: 0, node, boot, waiting_max: limits.waiting_max };
-        let setup = Setup { now, election_min, election_max };
+        let setup = Setup { group: FIRST_GROUP, groups, now, election_min, election_max };
         let mut state = State::new(stored, local, &limits, &setup, protocols.to_string());
         let mut queues = Queues::default();
         state
@@ -129,14 +131,14 @@ impl Member {
 
         let MemberConfig { formed, version, peer_addr, client_urls, addrs, wall_ms, .. } = config;
         let members = first_records(cluster, &formed);
-        let form = FormCluster { members, groups: others.count, protocols: protocols.to_string() };
+        let form = FormCluster { members, groups, protocols: protocols.to_string() };
         let announce = MemberUpdate { disk: node.0, version, peer_addr, client_urls, addrs: Some(Box::new(addrs)) };
         let edge = Edge::new(EdgeConfig { node, boot, form, announce, limits, election_min, election_max });
 
         let formed = first.recovered.formed.clone();
         let replica = protocols.of(FIRST_GROUP).recover(first.replica.clone(), now, first.recovered);
         let replica = replica.map_err(|source| MemberError::Replica { group: FIRST_GROUP, source })?;
-        let factory = Factory { protocols, config: first.replica, streams: others.streams, formed };
+        let factory = Factory { groups, protocols, config: first.replica, streams: others.streams, formed };
         let order = Order::new(node, boot, replica, factory, LeaderClock::new(now, wall_ms));
         Ok(Self { order, state, edge, queues, fatal: None })
     }
@@ -325,15 +327,9 @@ pub fn forced_context(name: &str, from: NodeId) -> Bytes {
         .into()
 }
 
-fn read_state(config: &MemberConfig, group: GroupId) -> Result<StoredState, MemberError> {
-    let read = || match group {
-        FIRST_GROUP => StoredState::read(group, Arc::clone(&config.first.store)),
-        _ => {
-            let file = config.others.store.as_ref().expect("a member with several groups has the shared file");
-            StoredState::read(group, Arc::new(shared::GroupRows::open(file, group)?))
-        }
-    };
-    let mut stored = read().map_err(|source| MemberError::State { group, source })?;
+fn read_state(config: &MemberConfig, group: GroupId, rows: &Arc<dyn OrderedStore>) -> Result<StoredState, MemberError> {
+    let mut stored =
+        StoredState::read(group, Arc::clone(rows)).map_err(|source| MemberError::State { group, source })?;
     if stored.mark.position == Position::ZERO {
         stored.mark.config = Arc::new(config.first.recovered.formed.clone().unwrap_or_default());
     }
@@ -398,9 +394,10 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
 
 fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
     match request {
-        Request::Call { id, within, needs_leader, call } => {
-            turn.queues.edge.push_back(ToEdge::Call { id, within, needs_leader, call });
-        }
+        Request::Call { id, within, needs_leader, call } => match state.first().stores.authorize_for_others(call) {
+            Ok(call) => turn.queues.edge.push_back(ToEdge::Call { id, within, needs_leader, call }),
+            Err(refusal) => turn.reply(id, state.first().header(), Err(refusal)),
+        },
         Request::Cancel(id) => turn.queues.edge.push_back(ToEdge::Cancel(id)),
         Request::Store { group, input } => turn.push_group(group, ToGroup::Input(input)),
         Request::Resume { group, input } => state.step_group(turn, group, ToGroup::Input(input)),

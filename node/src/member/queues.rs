@@ -135,6 +135,10 @@ pub(super) enum ToReplica {
         upto: Index,
         disk_full: bool,
     },
+    /// These entries are too old to be kept for lagging followers.
+    Expire {
+        upto: Index,
+    },
     Snapshot(SnapshotEvent),
     /// See `Probe::table_index_min`.
     TableIndexMin(Index),

@@ -63,7 +63,7 @@ impl GroupRows {
     pub(crate) fn clear(&self) -> Result<(), StoreError> {
         loop {
             let (view, mut ops) = (self.view()?, Vec::new());
-            for table in state_tables() {
+            for table in state_tables().into_iter().chain([triune_mq::tables::SEGMENTS]) {
                 view.scan(table, (Unbounded, Unbounded), false, &mut |key, _| {
                     ops.push((table, Bytes::copy_from_slice(key), None));
                     ops.len() < CLEAR_ROWS_MAX

@@ -27,6 +27,7 @@ use crate::member::stores::system::{MemberRecord, member_table};
 use crate::member::{OtherGroups, StateError, shared};
 
 use super::end::End;
+use super::group_stores::GroupStores;
 use super::restore;
 
 /// The group that has its own store file.
@@ -40,6 +41,7 @@ pub(super) struct Stored {
     pub(super) wal: Wal,
     pub(super) recovered: Recovered,
     pub(super) store: Arc<MainStore>,
+    pub(super) shared: Option<GroupStores>,
     pub(super) others: OtherGroups,
     pub(super) members: Vec<MemberRecord>,
 }
@@ -271,9 +273,12 @@ pub(super) fn open(disk: &Arc<dyn Disk>, identity: &Identity, config: &Resolved)
     let (mark, members) = read_state(&*store)?;
     // A cluster of one group has no such file.
     let count = config.node.groups;
-    let others = OtherGroups { count, streams, store: (count > 1).then(|| open_shared(disk)).transpose()? };
+    let open_groups = || GroupStores::open(disk, open_shared(disk)?, count).map_err(store_failed);
+    let shared = (count > 1).then(open_groups).transpose()?;
+    let stores = shared.iter().flat_map(GroupStores::iter).map(|store| Arc::clone(store) as _).collect();
+    let others = OtherGroups { streams, stores };
     let recovered = Recovered { applied: mark, ..Recovered::from_log(stream) };
-    Ok(Stored { wal, recovered, store, others, members })
+    Ok(Stored { wal, recovered, store, shared, others, members })
 }
 
 /// Opens a group's store.

@@ -223,7 +223,6 @@ impl Lifecycle {
 
         let store = Arc::clone(&stored.store);
         let boot = data_dir::random_id().map_err(End::Refused)?;
-        let shared = stored.others.store.clone();
         let mut member_config = member_config(config, &identity, boot, stored.recovered, store.clone(), stored.others);
         member_config.first.replica.keep_bytes = data_dir::log_share(&*self.disk, config).keep_bytes;
         let (cluster_id, node) = (identity.cluster, NodeId(identity.disk));
@@ -231,7 +230,7 @@ impl Lifecycle {
         let member = Member::recover(member_config, clock()).map_err(|error| member_failed(&error, self.alone))?;
         self.bridge.logins().load(member.accounts());
 
-        let stores = Stores { disk: Arc::clone(&self.disk), main: store, shared };
+        let stores = Stores { disk: Arc::clone(&self.disk), main: store, shared: stored.shared };
         let store =
             StoreThread::spawn(&config.node.name, stores, Arc::new(self.port.clone()), Arc::clone(&self.metrics));
         let store = self.store.insert(store.map_err(End::Refused)?);

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`start`], [`dev`], [`recover`], `restore` | the commands with these names |
 //! | `lifecycle`, `end` | one run of a member, and why it ended |
-//! | `data_dir`, `dev_dirs`, `member_config` | opening the data directory and recovering the member from it |
+//! | `data_dir`, `group_stores`, `dev_dirs`, `member_config` | opening the data directory and recovering the member from it |
 //! | `bootstrap`, `peers` | forming or joining a cluster; the addresses of the other members |
 //! | `open_doors`, `listen` | the client ports |
 //! | `port`, `outputs` | requests to the member, and its outputs |
@@ -24,6 +24,7 @@ pub(crate) mod dev_dirs;
 mod dev_examples;
 mod end;
 pub mod fuzz;
+mod group_stores;
 mod health;
 mod lifecycle;
 mod listen;

@@ -53,6 +53,7 @@ impl OutputSink<Output> for Outputs {
             Some(Output::Snapshot { group, op }) => self.jobs.push(Job::Snapshot { group, op }),
             Some(Output::Role { group, role, leader, epoch }) if group != GROUP => {
                 tracing::debug!(%group, ?role, leader_disk = leader.map(tracing::field::display), epoch, "role changed");
+                self.bridge.update_topology(|topology| _ = topology.other_leaders.insert(group, leader));
             }
             Some(Output::Role { group, role, leader, epoch }) => {
                 tracing::info!(%group, ?role, leader_disk = leader.map(tracing::field::display), epoch, "role changed");

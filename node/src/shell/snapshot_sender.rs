@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use triune_consensus::{Index, Position, SnapshotEvent, SnapshotMeta, SnapshotOp};
 use triune_mq::PinnedView;
-use triune_storage::{StoreError, StoreView};
+use triune_storage::StoreError;
 use triune_transport::GroupId;
 
 use super::metrics::Metrics;
@@ -20,16 +20,11 @@ use crate::member::snapshot::Stream;
 
 pub(super) enum Job {
     Take {
-        view: Result<View, StoreError>,
+        view: Result<Box<PinnedView>, StoreError>,
         at_least: Index,
     },
     /// A read or a drop.
     Use(SnapshotOp),
-}
-
-pub(super) enum View {
-    Main(Box<PinnedView>),
-    Shared(Box<dyn StoreView>),
 }
 
 pub(super) struct SnapshotSender {
@@ -87,14 +82,11 @@ impl SnapshotSender {
     fn take(
         &mut self,
         group: GroupId,
-        view: Result<View, StoreError>,
+        view: Result<Box<PinnedView>, StoreError>,
         at_least: Index,
     ) -> anyhow::Result<SnapshotMeta> {
         let began = Instant::now();
-        let stream = match view? {
-            View::Main(view) => Stream::pinned(view)?,
-            View::Shared(view) => Stream::new(view)?,
-        };
+        let stream = Stream::pinned(view?)?;
         let meta = stream.meta().clone();
         anyhow::ensure!(meta.mark.position.index >= at_least, "the store is behind the start of the log");
         self.open.insert((group, meta.mark.position), (stream, Instant::now()));

@@ -10,6 +10,7 @@
 //! groups/<id>/snap/incoming      a snapshot that is being received
 //! groups/light                   the store of the groups beside 0
 //! mq/                            the queue's segment files; `state` lists the valid ones
+//! mq/<id>/                       the same for the other groups
 //! ```
 //! 1. `state` is replaced by rename only, when the new one is complete, checked and synced.
 //! 2. Nothing in `snap/` survives a start: all of it can be made or asked for again.
@@ -24,17 +25,18 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use triune_consensus::{SnapshotEvent, SnapshotMeta, SnapshotOp};
+use triune_mq::PinnedView;
 use triune_storage::{Disk, DiskError, DiskFile, OpenMode, OrderedStore, StoreBatch, StoreError, layout};
 use triune_transport::GroupId;
 
 use super::data_dir::{GROUP, MainStore, open_main_store, open_store};
 use super::defrag::{Caller, Defragmenter};
+use super::group_stores::GroupStores;
 use super::metrics::Metrics;
-use super::snapshot_sender::{self, SnapshotSender, View};
+use super::snapshot_sender::{self, SnapshotSender};
 use crate::doors::Port;
 use crate::doors::views::{self, ViewSender, ViewSource};
 use crate::member::api::{Flush, Request, StoreFile};
-use crate::member::shared::{self, GroupRows};
 use crate::member::{StoredState, snapshot};
 
 /// Jobs that may wait before snapshot chunks are dropped; a sender's window is far smaller.
@@ -49,27 +51,33 @@ pub(super) struct Stores {
     pub(super) disk: Arc<dyn Disk>,
     /// The store of group 0.
     pub(super) main: Arc<MainStore>,
-    /// The store that the other groups share.
-    pub(super) shared: Option<Arc<dyn OrderedStore>>,
+    /// The stores of the other groups, if there are any.
+    pub(super) shared: Option<GroupStores>,
 }
 
 impl Stores {
-    fn shared(&self) -> &Arc<dyn OrderedStore> {
+    fn shared(&self) -> &GroupStores {
         self.shared.as_ref().expect("a member with several groups has the shared file")
     }
 
-    fn rows(&self, group: GroupId) -> Result<Arc<dyn OrderedStore>, StoreError> {
-        Ok(if group == GROUP { self.main.clone() } else { Arc::new(GroupRows::open(self.shared(), group)?) })
+    fn rows(&self, group: GroupId) -> Arc<dyn OrderedStore> {
+        if group == GROUP { self.main.clone() } else { self.shared().get(group).clone() }
     }
 
-    fn view(&self, group: GroupId) -> Result<View, StoreError> {
-        Ok(if group == GROUP { View::Main(self.main.pinned_view()?) } else { View::Shared(self.rows(group)?.view()?) })
+    fn view(&self, group: GroupId) -> Result<Box<PinnedView>, StoreError> {
+        if group == GROUP { self.main.pinned_view() } else { self.shared().get(group).pinned_view() }
+    }
+
+    /// Takes one step in the first group that has unused space, and returns whether there was one.
+    fn reclaim(&self) -> Result<bool, StoreError> {
+        let mut others = self.shared.iter().flat_map(GroupStores::iter);
+        others.try_fold(self.main.reclaim()?, |stepped, store| Ok(stepped || store.reclaim()?))
     }
 
     fn commit(&self, flush: &Flush) -> Result<(), StoreError> {
         match flush.file {
             StoreFile::First => flush.batches.iter().try_for_each(|(_, batch)| self.main.commit(batch.clone())),
-            StoreFile::Shared => shared::commit(self.shared(), &flush.batches),
+            StoreFile::Shared => self.shared().commit(&flush.batches),
         }
     }
 
@@ -79,10 +87,8 @@ impl Stores {
         group: GroupId,
         fill: impl FnOnce(&dyn OrderedStore) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        if group != GROUP {
-            let next = GroupRows::open(self.shared(), group)?.next_generation()?;
-            fill(&next).inspect_err(|_| _ = next.clear())?;
-            return Ok(next.activate()?);
+        if let Some(shared) = self.shared.as_mut().filter(|_| group != GROUP) {
+            return shared.replace(group, |blank| fill(blank));
         }
         let path = layout::group_state(GROUP.0);
         let new_path = format!("{path}.new");
@@ -275,7 +281,7 @@ impl Worker {
                 Err(TryRecvError::Disconnected) => return,
             }
             // A failed commit also poisons the store, so the next flush stops the member.
-            let reclaimed = self.stores.main.reclaim();
+            let reclaimed = self.stores.reclaim();
             reclaiming =
                 reclaimed.inspect_err(|error| tracing::warn!(%error, "cannot shrink segment files")) == Ok(true);
             if self.defragmenter.is_running() {
@@ -345,7 +351,7 @@ impl Worker {
         if !matches!(event, SnapshotEvent::Installed(_)) {
             return Some(Request::Snapshot { group, event, state: None });
         }
-        Some(match self.stores.rows(group).map_err(Into::into).and_then(|rows| StoredState::read(group, rows)) {
+        Some(match StoredState::read(group, self.stores.rows(group)) {
             Ok(read) => Request::Snapshot { group, event, state: Some(Box::new(read)) },
             Err(error) => {
                 tracing::error!(%group, %error, "an installed snapshot cannot be read");

@@ -61,6 +61,11 @@ impl Files {
         Some(Request::Snapshot { group, state: matches!(event, SnapshotEvent::Installed(_)).then(read), event })
     }
 
+    /// The stores of the groups from 1 to `groups`, exclusive.
+    pub(crate) fn others(&self, groups: u32) -> Vec<Arc<dyn OrderedStore>> {
+        (1..groups).map(|group| self.rows(GroupId(group))).collect()
+    }
+
     fn rows(&self, group: GroupId) -> Arc<dyn OrderedStore> {
         if group == FIRST_GROUP { self.first.clone() } else { Arc::new(GroupRows::open(&self.shared, group).unwrap()) }
     }

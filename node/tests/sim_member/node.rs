@@ -139,7 +139,7 @@ impl Node {
         let stream = found.streams.get(&Stream(GROUP.0)).cloned().unwrap_or_default();
         let streams = found.streams.iter().filter(|(id, _)| id.0 != GROUP.0);
         let streams = streams.map(|(id, stream)| (GroupId(id.0), Recovered::from_log(stream))).collect();
-        let shared = (self.groups > 1).then(|| self.files.shared.clone());
+        let stores = self.files.others(self.groups);
         let view = self.files.first.view().unwrap();
         let recovered = Recovered {
             state: stream.state,
@@ -152,6 +152,7 @@ impl Node {
         };
         let mut replica = Config::new(GROUP, self.id, boot);
         replica.keep_entries = 40;
+        replica.keep_bytes = 32 << 10;
         replica.snapshot_bytes_per_s = 128 << 10;
         replica.chunk_bytes_max = 4 << 10;
         // The read mode and vote delay vary between members and between starts.
@@ -182,7 +183,7 @@ impl Node {
             limits,
             protocols: protocols(),
             first: FirstGroup { replica, recovered, store: self.files.first.clone() },
-            others: OtherGroups { count: self.groups, streams, store: shared },
+            others: OtherGroups { streams, stores },
         };
         let member = Member::recover(config, self.clock.now_at(now));
         self.drained = false;

@@ -6,13 +6,14 @@
 mod clock;
 mod placement;
 mod propose;
+mod retention;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
 use bytes::{Bytes, BytesMut};
 use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored, heartbeat_frame, is_heartbeat};
-use triune_consensus::{Effect, Index, Input, MachineEffect, RoleChange, View};
+use triune_consensus::{Effect, Index, Input, MachineEffect, RoleChange, SnapshotOp, View};
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
 use super::api::{FIRST_GROUP, Fatal, GroupStatus, Output, Status};
@@ -25,6 +26,7 @@ pub(super) use clock::LeaderClock;
 pub(super) use placement::Factory;
 use placement::Placement;
 use propose::Proposals;
+use retention::Retention;
 
 pub(super) struct Order {
     node: NodeId,
@@ -41,6 +43,7 @@ pub(super) struct Order {
     heartbeat_frame: Bytes,
     factory: Factory,
     placement: Placement,
+    retention: Retention,
     clock: LeaderClock,
     /// The end of the lease on group 0, as last published.
     lease: Option<Nanos>,
@@ -78,6 +81,7 @@ impl Order {
             links: BTreeMap::new(),
             beat: HeartbeatBatcher::new(factory.config.heartbeat, factory.config.election_min),
             heartbeat_frame: heartbeat_frame(),
+            retention: Retention::new(factory.config.keep_bytes),
             factory,
             placement: Placement::default(),
             clock,
@@ -141,6 +145,7 @@ impl Order {
 
     fn insert(&mut self, group: GroupId, replica: Box<dyn Replica>) {
         let view = replica.view();
+        self.retention.on_durable(group, view.applied);
         let slot = Slot {
             role: RoleState { role: view.role, leader: view.leader, epoch: view.epoch, last: view.last.index },
             replica,
@@ -176,8 +181,13 @@ impl Order {
             ToReplica::Persisted(seq) => self.input(turn, group, Input::Persisted(seq)),
             ToReplica::Fetched { req, entries } => self.input(turn, group, Input::Entries { req, entries }),
             ToReplica::Admin { id, op } => self.input(turn, group, Input::Admin { id, op }),
-            ToReplica::Compact { upto, disk_full: false } => self.input(turn, group, Input::Compact { upto }),
-            ToReplica::Compact { upto, disk_full: true } => self.input(turn, group, Input::Squeeze { upto }),
+            ToReplica::Compact { upto, disk_full: false } => {
+                self.retention.on_durable(group, upto);
+                self.input(turn, group, Input::Compact { upto });
+            }
+            ToReplica::Compact { upto, disk_full: true } | ToReplica::Expire { upto } => {
+                self.input(turn, group, Input::Squeeze { upto })
+            }
             ToReplica::Snapshot(event) => self.input(turn, group, Input::Snapshot(event)),
         }
     }
@@ -260,7 +270,13 @@ impl Order {
                     self.beat.sent(turn.now, to);
                     turn.out.push(MachineEffect::Send { to, channel, frame: msg });
                 }
-                Effect::Apply { entries, after: _ } => turn.push_group(group, ToGroup::Apply(entries)),
+                Effect::Apply { entries, after: _ } => {
+                    if self.slots.len() > 1 {
+                        self.retention
+                            .on_applied(&entries, |old, upto| turn.push_replica(old, ToReplica::Expire { upto }));
+                    }
+                    turn.push_group(group, ToGroup::Apply(entries));
+                }
                 Effect::Reply { id, outcome, after: _ } => self.on_resolved(turn, group, id, &outcome),
                 Effect::Read { id, outcome } => turn.push_lane(group, ToLane::ReadReady { id, outcome }),
                 Effect::Admin { id, .. } if group != FIRST_GROUP => self.placement.on_done(turn.now, group, id),
@@ -268,7 +284,12 @@ impl Order {
                 Effect::Fetch { req, first, last, bytes_max } => {
                     turn.out.push(MachineEffect::Fetch { group, req, first, last, bytes_max });
                 }
-                Effect::Snapshot(op) => turn.push_group(group, ToGroup::SnapshotOp(*op)),
+                Effect::Snapshot(op) => {
+                    if matches!(*op, SnapshotOp::Read { .. }) {
+                        self.retention.on_snapshot_read(group);
+                    }
+                    turn.push_group(group, ToGroup::SnapshotOp(*op));
+                }
                 Effect::Release { upto } => turn.out.push(MachineEffect::Release { group, upto }),
                 Effect::Role(change) => self.on_role(turn, group, change),
                 Effect::Forgot => self.fatal = Some(Fatal::Corrupt(group)),

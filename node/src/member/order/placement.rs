@@ -27,6 +27,8 @@ use crate::member::queues::Turn;
 
 /// What the replicas of the other groups are made from.
 pub(crate) struct Factory {
+    /// Including group 0.
+    pub(crate) groups: u32,
     pub(crate) protocols: Protocols,
     /// The settings of group 0's replica.
     pub(crate) config: Config,
@@ -75,11 +77,10 @@ impl Placement {
 
 impl Order {
     pub(super) fn open_group(&mut self, turn: &mut Turn<'_>, group: GroupId, applied: Option<SnapshotMark>) {
-        let Factory { protocols, config, streams, formed } = &mut self.factory;
+        let Factory { groups, protocols, config, streams, formed } = &mut self.factory;
         let recovered = Recovered { applied, formed: formed.clone(), ..streams.remove(&group).unwrap_or_default() };
-        // An idle group must not hold segments of the shared log, so it keeps no entries for lagging followers.
-        let config =
-            Config { group, keep_entries: 0, cache_bytes_max: CACHE_BYTES, sleep_after: SLEEP_AFTER, ..config.clone() };
+        let cache_bytes_max = (config.cache_bytes_max / *groups as usize).max(CACHE_BYTES_MIN);
+        let config = Config { group, cache_bytes_max, sleep_after: SLEEP_AFTER, ..config.clone() };
         match protocols.of(group).recover(config, turn.now, recovered) {
             Ok(replica) => self.insert(group, replica),
             Err(error) => {
@@ -184,8 +185,8 @@ const DRAIN_EVERY: Nanos = Nanos::from_millis(100);
 const MOVES_MAX: usize = 16;
 /// Heartbeats of idleness before a group goes to sleep.
 const SLEEP_AFTER: u32 = 10;
-/// Entries of one group kept in memory.
-const CACHE_BYTES: usize = 64 << 10;
+/// Entries of one group kept in memory, however many groups share the budget.
+const CACHE_BYTES_MIN: usize = 64 << 10;
 
 #[cfg(test)]
 mod tests {

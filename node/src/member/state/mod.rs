@@ -65,16 +65,16 @@ impl State {
         setup: &Setup,
         protocols: String,
     ) -> Self {
-        let group = |(id, stored)| Group::new(GroupId(id), stored, local, &limits.stores, setup);
+        let group = |(id, stored)| Group::new(stored, local, &limits.stores, &Setup { group: GroupId(id), ..*setup });
         Self {
-            touched: (1..stored.len() as u32).map(GroupId).collect(),
+            touched: (1..setup.groups).map(GroupId).collect(),
             groups: (0..).zip(stored).map(group).collect(),
             deadlines: BTreeMap::new(),
             paused: None,
             stalled_since: None,
             needs_turn: false,
             first_file: Flusher::new(StoreFile::First, limits.flush_every, limits.flush_bytes),
-            shared_file: Flusher::new(StoreFile::Shared, SHARED_FLUSH_EVERY, limits.flush_bytes),
+            shared_file: Flusher::new(StoreFile::Shared, limits.flush_every, limits.flush_bytes),
             log_full: false,
             disk_full: false,
             roster: Roster::default(),
@@ -262,10 +262,10 @@ impl State {
 
     /// This must follow the placement that results from the same entries. See `Order::may_change`.
     ///
-    /// The replica hands out a bounded amount beyond the last report. Withholding it stops group 0 from applying faster
+    /// The replica hands out a bounded amount beyond the last report. Withholding it stops a group from applying faster
     /// than this member's disk can write, which a quorum of faster members would otherwise cause.
     fn report_applied(&self, turn: &mut Turn<'_>, id: GroupId) {
-        let withheld = id == FIRST_GROUP && self.first_file.is_overloaded();
+        let withheld = if id == FIRST_GROUP { &self.first_file } else { &self.shared_file }.is_overloaded();
         if !self.is_mid_entry() && !withheld {
             let mark = &self.group(id).mark;
             turn.push_replica(id, ToReplica::Applied { upto: mark.position.index, stamp_ms: mark.stamp_ms });
@@ -287,10 +287,10 @@ impl State {
     }
 
     fn finish_flush(&mut self, turn: &mut Turn<'_>, file: StoreFile, durable: bool) -> Vec<GroupId> {
-        let was_overloaded = self.first_file.is_overloaded();
+        let was_overloaded = self.flusher(file).is_overloaded();
         let groups = self.flusher(file).finish(turn.now, durable);
         if was_overloaded {
-            self.report_applied(turn, FIRST_GROUP);
+            self.groups.iter().for_each(|group| self.report_applied(turn, group.id));
         }
         groups
     }
@@ -321,13 +321,10 @@ impl State {
             }
         }
         if write_refused {
-            // The other groups keep no entries for lagging followers.
-            self.first().release_log(turn, true);
+            self.groups.iter().for_each(|group| group.release_log(turn, true));
         }
     }
 }
 
-/// Long enough for a follower that is only slow: these groups send a snapshot for whatever they have flushed.
-const SHARED_FLUSH_EVERY: Nanos = Nanos::from_secs(5);
 /// A shorter stall endangers no lease: clients renew with two thirds of the time left.
 const STALL_MIN: Nanos = Nanos::from_millis(500);

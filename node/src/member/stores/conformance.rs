@@ -83,7 +83,13 @@ struct Replica<E: Engine> {
 
 impl<E: Engine<Query: Clone, Limits: Default>> Replica<E> {
     fn open(rows: Arc<dyn OrderedStore>, now: Nanos) -> Self {
-        let setup = Setup { now, election_min: Nanos::from_secs(1), election_max: Nanos::from_secs(2) };
+        let setup = Setup {
+            group: crate::member::api::FIRST_GROUP,
+            groups: 1,
+            now,
+            election_min: Nanos::from_secs(1),
+            election_max: Nanos::from_secs(2),
+        };
         let store = E::new(E::load(&rows).unwrap(), &E::Limits::default(), &setup);
         Self { store, rows, refused: StoreBatch::default(), now }
     }

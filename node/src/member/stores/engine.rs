@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, OrderedStore, StoreBatch, StoreError, Table};
-use triune_transport::{Nanos, NodeId};
+use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::member::command::{Body, CommandError, Payload};
 use crate::member::error::{Refusal, StateError};
@@ -183,6 +183,9 @@ pub(crate) enum Weight {
 /// Facts about the member that a store gets when it is created.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Setup {
+    pub(crate) group: GroupId,
+    /// How many groups the cluster has.
+    pub(crate) groups: u32,
     pub(crate) now: Nanos,
     pub(crate) election_min: Nanos,
     pub(crate) election_max: Nanos,

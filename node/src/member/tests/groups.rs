@@ -48,6 +48,15 @@ fn probe(c: &mut Cluster, n: usize, group: u32) -> u64 {
     }
 }
 
+/// Writes more to group 0 than all groups together keep for followers.
+fn age_logs(c: &mut Cluster, n: usize) {
+    c.run_for(secs(1));
+    for _ in 0..10 {
+        c.call(n, put("filler", &"x".repeat(1 << 10))).unwrap();
+    }
+    c.run_for(secs(1));
+}
+
 #[test]
 fn every_group_commits_whichever_member_is_asked() {
     let mut c = ready(3, 5);
@@ -135,7 +144,9 @@ fn a_restart_keeps_all_groups_after_their_logs_are_released() {
         assert!((0..3).all(|n| probe(&mut c, n, group) > 0));
     }
     c.run_for(secs(7));
-    assert!(c.nodes.iter().all(|node| node.disk.other_entries() == 0), "a flushed group holds no entry");
+    assert!(c.nodes.iter().all(|node| node.disk.other_entries() >= 9), "entries are kept for followers");
+    age_logs(&mut c, 0);
+    assert!(c.nodes.iter().all(|node| node.disk.other_entries() == 0), "an idle group does not hold the shared log");
     let before = status(&mut c, 1);
     (0..3).for_each(|n| c.stop(n));
     (0..3).for_each(|n| c.start(n));
@@ -157,6 +168,7 @@ fn a_member_that_was_away_comes_back_by_a_snapshot_of_each_group() {
     let asked = c.leader().unwrap();
     assert!((0..9).all(|n| probe(&mut c, asked, 1 + n % 2) > 0));
     c.run_for(secs(7));
+    age_logs(&mut c, asked);
     c.start(away);
     c.run_for(secs(10));
     let (here, there) = (status(&mut c, asked), status(&mut c, away));

@@ -198,9 +198,12 @@ impl Cluster {
         let applied: Option<SnapshotMark> = applied_mark(&*disk.files.first.view().unwrap()).unwrap();
         let formed = (!node.formed.is_empty()).then(|| Configuration::of(node.formed.iter().map(|m| m.disk)));
         let recovered = Recovered { applied, formed, ..zero };
-        let shared = (self.groups > 1).then(|| disk.files.shared.clone());
+        let stores = disk.files.others(self.groups);
         let mut replica = Config::new(GroupId(0), node.id, boot);
         replica.keep_entries = self.keep_entries;
+        if self.groups > 1 {
+            replica.keep_bytes = 8 << 10;
+        }
         let config = MemberConfig {
             cluster: ClusterId(99),
             node: node.id,
@@ -214,7 +217,7 @@ impl Cluster {
             limits: self.limits.clone(),
             protocols: self.protocols.clone(),
             first: FirstGroup { replica, recovered, store: node.disk.files.first.clone() },
-            others: OtherGroups { count: self.groups, streams, store: shared },
+            others: OtherGroups { streams, stores },
         };
         node.member = Some(Member::recover(config, now)?);
         let peers: Vec<NodeId> = self.nodes.iter().filter(|p| p.member.is_some()).map(|p| p.id).collect();

@@ -15,7 +15,10 @@ const DENIED: Result<Reply, Refusal> = Err(Refusal::Auth(AuthError::PermissionDe
 
 /// A cluster with authentication enabled and a user whose role has no permissions.
 fn secured() -> Cluster {
-    let mut c = Cluster::with(3, MemberLimits::default(), 4);
+    secure(Cluster::with(3, MemberLimits::default(), 4))
+}
+
+fn secure(mut c: Cluster) -> Cluster {
     c.settle();
     let user = User { name: "app".into(), roles: vec!["app".into()], ..User::default() };
     for op in [Op::Bootstrap(Box::default()), Op::AddRole("app".into()), Op::PutUser(user.into())] {
@@ -120,4 +123,14 @@ fn no_request_succeeds_after_a_revocation_under_partitions_and_restarts() {
             assert_eq!(c.member(stale).accounts(), c.member(other).accounts(), "seed {seed}");
         }
     }
+}
+
+#[test]
+fn the_users_of_group_0_apply_to_the_other_groups() {
+    let mut c = secure(Cluster::with_groups(1, 2, MemberLimits::default(), 4));
+    let ops = crate::member::stores::Ops::One(example::Op::default().into());
+    let write = by_app(Call::Write { group: triune_transport::GroupId(1), ops });
+    assert_eq!(c.call(0, write.clone()), DENIED);
+    c.call(0, Call::write(Op::Enable(false))).unwrap();
+    c.call(0, write).unwrap();
 }

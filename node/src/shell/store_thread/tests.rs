@@ -99,3 +99,20 @@ fn a_failed_import_leaves_the_old_store_and_no_other_files() {
     flush(&follower, chunk(1, 9));
     assert_eq!(sizes(&follower), [5, 9, 0]);
 }
+
+#[test]
+fn another_group_has_its_own_segments_through_imports_and_restarts() {
+    let (Stores { disk, .. }, _) = stores(1, 5);
+    let file = open_store(&disk, layout::SHARED_STATE).unwrap();
+    let mut groups = GroupStores::open(&disk, file.clone(), 3).unwrap();
+    let batch = |bytes| StoreBatch { ops: vec![chunk(0, bytes)] };
+    groups.commit(&[(GroupId(1), batch(10)), (GroupId(2), batch(20))]).unwrap();
+    for bytes in [11, 12] {
+        groups.replace(GroupId(1), |blank| Ok(blank.commit(batch(bytes))?)).unwrap();
+    }
+    let interrupted = groups.replace(GroupId(2), |blank| Ok(blank.commit(batch(21)).and(Err(StoreError::Poisoned))?));
+    assert!(interrupted.is_err());
+    assert_eq!(["mq/1", "mq/2"].map(|dir| disk.list(dir).unwrap().len()), [1, 1]);
+    let groups = GroupStores::open(&disk, file, 3).unwrap();
+    assert!(groups.iter().map(|store| store.get(RECORDS, &[0; 8]).unwrap().unwrap().len()).eq([12, 20]));
+}

@@ -64,9 +64,9 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    pub(super) fn new(id: GroupId, stored: StoredState, local: Local, limits: &Limits, setup: &Setup) -> Self {
+    pub(super) fn new(stored: StoredState, local: Local, limits: &Limits, setup: &Setup) -> Self {
         Self {
-            id,
+            id: setup.group,
             rows: Rows::durable_at(stored.mark.position.index),
             mark: stored.mark,
             sessions: stored.sessions,

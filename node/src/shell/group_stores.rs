@@ -1,0 +1,87 @@
+//! The stores of the groups other than 0. Their rows share one file, and each has its segment files in `mq/<group>/`.
+//!
+//! A flush is atomic for each group. If the disk refuses a part of it, the member sends all of it again, which changes
+//! nothing in the groups that had room.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use triune_mq::{SegmentStore, tables};
+use triune_storage::{Disk, DiskError, OrderedStore, StoreBatch, StoreError, layout};
+use triune_transport::GroupId;
+
+use crate::member::shared::{self, GroupRows};
+
+pub(super) type GroupStore = SegmentStore<GroupRows>;
+
+pub(super) struct GroupStores {
+    file: Arc<dyn OrderedStore>,
+    by_group: BTreeMap<GroupId, Arc<GroupStore>>,
+}
+
+impl GroupStores {
+    /// `count` includes group 0.
+    pub(super) fn open(disk: &Arc<dyn Disk>, file: Arc<dyn OrderedStore>, count: u32) -> Result<Self, StoreError> {
+        let mut by_group = BTreeMap::new();
+        for group in (1..count).map(GroupId) {
+            let (rows, dir) = (GroupRows::open(&file, group)?, format!("{}/{}", layout::MQ, group.0));
+            by_group.insert(group, Arc::new(SegmentStore::open(rows, Arc::clone(disk), &dir)?));
+        }
+        // A store makes only the name of its own directory durable, not that of `mq`.
+        disk.sync_dir("")?;
+        Ok(Self { file, by_group })
+    }
+
+    pub(super) fn get(&self, group: GroupId) -> &Arc<GroupStore> {
+        self.by_group.get(&group).expect("the member names existing groups")
+    }
+
+    /// Returns the stores in the order of their groups.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<GroupStore>> {
+        self.by_group.values()
+    }
+
+    /// The groups that change no segment file share one sync.
+    pub(super) fn commit(&self, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
+        let (mut plain, mut outcome) = (Vec::new(), Ok(()));
+        for (group, batch) in batches.iter().cloned() {
+            if !batch.ops.iter().any(|(table, ..)| [tables::RECORDS, tables::TOPICS].contains(table)) {
+                plain.push((group, batch));
+                continue;
+            }
+            match self.get(group).commit(batch) {
+                // The deletions of a later group may make room for the next attempt.
+                full @ Err(StoreError::Disk(DiskError::NoSpace { .. })) => outcome = full,
+                result => result?,
+            }
+        }
+        if !plain.is_empty() {
+            shared::commit(&*self.file, &plain)?;
+        }
+        outcome
+    }
+
+    /// Lets `fill` write a blank store, which then replaces the group's rows and files atomically.
+    pub(super) fn replace(
+        &mut self,
+        group: GroupId,
+        fill: impl FnOnce(&GroupStore) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let old = self.get(group);
+        let next = old.successor(old.inner().next_generation()?)?;
+        if let Err(error) = fill(&next).and_then(|()| Ok(next.inner().activate()?)) {
+            match next.inner().clear() {
+                Ok(()) | Err(StoreError::Disk(DiskError::NoSpace { .. })) => old.clean_up()?,
+                // It is unknown whether the switch was written, so the files of both stores must stay.
+                Err(_) => old.poison(),
+            }
+            return Err(error);
+        }
+        old.poison();
+        if let Err(error) = next.clean_up() {
+            tracing::warn!(%group, %error, "cannot remove the files that a snapshot replaced; the next start does it");
+        }
+        self.by_group.insert(group, Arc::new(next));
+        Ok(())
+    }
+}

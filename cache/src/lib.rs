@@ -68,6 +68,7 @@ mod glob;
 mod hash;
 mod keyspace;
 mod number;
+pub mod partition;
 mod resp;
 pub mod server;
 mod slot;

@@ -108,6 +108,11 @@ impl Command {
         Self::all().flat_map(|command| [command].into_iter().chain(command.subcommands))
     }
 
+    /// Whether it concerns all keys of a database.
+    pub(crate) fn spans_slots(&self) -> bool {
+        matches!(self.name, "dbsize" | "keys" | "scan" | "randomkey" | "flushdb" | "flushall" | "swapdb")
+    }
+
     /// Whether [`Keyspace::execute`](crate::Keyspace::execute) runs it.
     pub fn is_data(&self) -> bool {
         self.handler.is_some()

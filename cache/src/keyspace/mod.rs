@@ -264,6 +264,22 @@ impl Keyspace {
     }
 }
 
+impl Stats {
+    /// Adds the figures of another group.
+    pub(crate) fn plus(mut self, other: Self) -> Self {
+        self.used_bytes += other.used_bytes;
+        self.hits += other.hits;
+        self.misses += other.misses;
+        self.expired += other.expired;
+        self.evicted += other.evicted;
+        for (sum, db) in self.databases.iter_mut().zip(other.databases) {
+            sum.keys += db.keys;
+            sum.expires += db.expires;
+        }
+        self
+    }
+}
+
 impl<T> Index<u8> for PerDatabase<T> {
     type Output = T;
 

@@ -195,7 +195,7 @@ impl Server {
         // The next attempt is refused. One that is in flight may still succeed, and its element must not be lost.
         match call.target {
             _ if conn.may_run_first_command() => {}
-            Target::Owner => self.send_to_owner(ToOwner::Cancel(call.id)),
+            Target::Owner => self.send_to_owner(conn.progress.group, ToOwner::Cancel(call.id)),
             Target::Element => self.retry_call(conn),
             Target::Log | Target::Leader | Target::Users => conn.progress.signalled = true,
         }

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_transport::{Nanos, NodeId};
+use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::acl::{Password, Update, User, Users};
+use crate::partition::GROUPS_MAX;
 use crate::txn::Txn;
 use crate::{Batch, Policy, Replies, Stats};
 
@@ -16,6 +17,8 @@ pub struct Settings {
     pub node: NodeId,
     /// A random number that differs at every start. It seeds hash tables and names links.
     pub seed: u64,
+    /// The number of consensus groups. It is the same on all members.
+    pub groups: u32,
     /// The memory limit of each class in bytes, or 0 for no limit.
     pub maxmemory: u64,
     /// What the memory class does at the limit.
@@ -42,8 +45,14 @@ pub struct Reading {
     pub now: Nanos,
     /// Milliseconds since 1970. Only key expiry and `TIME` use it.
     pub unix_ms: u64,
-    /// `None` if this member does not lead or has given up its lease.
-    pub lease: Option<Lease>,
+    /// By group. `None` if this member does not lead or has given up its lease, or if the group is asleep.
+    pub leases: [Option<Lease>; GROUPS_MAX],
+}
+
+impl Reading {
+    pub(super) fn lease(&self, group: GroupId) -> Option<Lease> {
+        *self.leases.get(group.0 as usize)?
+    }
 }
 
 /// A guarantee that no later leader exists yet.
@@ -101,9 +110,9 @@ pub struct Member {
 #[derive(Debug)]
 pub enum Input {
     /// The group's leader, as far as this member knows, and the term.
-    Leader(Option<NodeId>, u64),
+    Leader(GroupId, Option<NodeId>, u64),
     /// This member, named by an earlier `Leader` for this term, has applied all entries of earlier terms.
-    Begin(u64),
+    Begin(GroupId, u64),
     /// The complete member list has changed.
     Members(Vec<Member>),
     /// Another member's [`Effect::Send`] has arrived.
@@ -138,7 +147,7 @@ pub enum Effect {
     /// Send a frame to another member. It may be lost, repeated or reordered.
     Send(NodeId, Bytes),
     /// Carry out the request and answer with [`Input::Durable`] under the same number.
-    Durable(u64, DurableRequest),
+    Durable(u64, GroupId, DurableRequest),
     /// Carry out the request and answer with [`Input::User`] under the same number.
     User(u64, UserRequest),
     /// Nobody waits for this durable or user request any more.
@@ -146,7 +155,7 @@ pub enum Effect {
     /// The keys are fenced and the transaction carries its evaluation. Propose it.
     Prepared(TxnId, Txn),
     /// This member leads but has given up its lease, as after a failed leadership transfer. Start a new term.
-    Resign,
+    Resign(GroupId),
 }
 
 /// A request to the replicated state of the durable class.

@@ -10,13 +10,13 @@
 use std::mem;
 
 use bytes::Buf as _;
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
 
 use super::connection::Connection;
 use super::message::{Action, Job, Reply, Status, ToOwner};
 use super::routing::SUSPECT_AFTER;
 use super::{DurableRequest, Effect, Flow, Mode, Server, TICK, UserResult};
-use crate::Batch;
+use crate::{Batch, Class};
 
 /// Why a handler has not written a reply.
 #[derive(Debug)]
@@ -36,10 +36,14 @@ impl<T: AsRef<[u8]>> From<T> for Stop {
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     pub(super) call: Option<PendingCall>,
+    /// Where the call goes.
+    pub(super) group: GroupId,
     /// The input sizes of the commands in the call, if their replies go straight to the client.
     pub(super) pipeline: Vec<usize>,
-    from_owner: Option<Reply>,
-    from_log: Option<Reply>,
+    /// The results of earlier calls. The group is set if the command asks several.
+    pub(super) replies: Vec<(Class, Option<GroupId>, Reply)>,
+    /// Set while the command asks one of several groups.
+    one_of_several: Option<(Class, GroupId)>,
     pub(super) from_users: Option<UserResult>,
     pub(super) started_at: Option<Nanos>,
     /// Like `started_at`, but restarted when a blocked command loses its owner.
@@ -87,7 +91,23 @@ impl Progress {
 
     /// Whether the command, or a part of it, has taken effect and can no longer be refused.
     pub(super) fn has_run(&self) -> bool {
-        self.from_owner.is_some() || self.from_log.is_some() || self.from_users.is_some() || self.withholds_output
+        !self.replies.is_empty() || self.from_users.is_some() || self.withholds_output
+    }
+
+    /// Makes the next request of this class use the reply of this group only.
+    pub(super) fn select_reply(&mut self, class: Class, group: GroupId) {
+        self.one_of_several = Some((class, group));
+    }
+
+    fn selected(&self, class: Class) -> Option<GroupId> {
+        self.one_of_several.filter(|(of, _)| *of == class).map(|(_, group)| group)
+    }
+
+    fn reply(&self, class: Class) -> Option<&Reply> {
+        self.replies
+            .iter()
+            .find(|(of, group, _)| (*of, *group) == (class, self.selected(class)))
+            .map(|(.., reply)| reply)
     }
 
     pub(super) fn rewrite(&mut self, request: &[u8]) {
@@ -104,32 +124,32 @@ impl Progress {
 impl Server {
     /// Returns the owner's reply, or sends the job and returns [`Stop::Wait`].
     pub(super) fn ask_owner(&mut self, conn: &mut Connection, action: Action, batch: Batch) -> Result<Reply, Stop> {
-        if let Some(reply) = &conn.progress.from_owner {
+        if let Some(reply) = conn.progress.reply(Class::Memory) {
             return accepted(reply);
         }
         self.require_leader(conn)?;
         let waited_ms = conn.progress.started_at.map_or(0, |at| self.time.now.since(at).as_millis());
         let call = self.start_call(conn, Target::Owner, action == Action::Write);
-        self.counters.forwarded += u64::from(self.owner.is_none());
+        self.counters.forwarded += u64::from(self.shards[conn.progress.group].owner.is_none());
         let job = Job { call, action: action.into(), batch, watch_epoch: conn.watch_epoch, waited_ms };
-        self.send_to_owner(ToOwner::Job(job));
+        self.send_to_owner(conn.progress.group, ToOwner::Job(job));
         Err(Stop::Wait)
     }
 
     /// Like [`Self::ask_owner`], for the durable class.
     pub(super) fn ask_log(&mut self, conn: &mut Connection, request: DurableRequest) -> Result<Reply, Stop> {
-        if let Some(reply) = &conn.progress.from_log {
+        if let Some(reply) = conn.progress.reply(Class::Durable) {
             return accepted(reply);
         }
         self.require_leader(conn)?;
         let call = self.start_call(conn, Target::Log, matches!(request, DurableRequest::Write(_)));
-        self.effects.push(Effect::Durable(call, request));
+        self.effects.push(Effect::Durable(call, conn.progress.group, request));
         Err(Stop::Wait)
     }
 
     /// Holds the command until a leader is reachable, and refuses it once it is overdue.
     pub(super) fn require_leader(&mut self, conn: &mut Connection) -> Result<(), Stop> {
-        let reachable = self.reachable_leader().is_some();
+        let reachable = self.reachable_leader(conn.progress.group).is_some();
         if conn.progress.overdue || conn.progress.optional && !reachable {
             self.counters.unavailable += u64::from(!conn.progress.optional);
             return Err(if conn.client.mode == Mode::Cluster { CLUSTER_DOWN } else { LOADING }.into());
@@ -161,10 +181,9 @@ impl Server {
         conn.progress.overdue = false;
         if !conn.progress.pipeline.is_empty() {
             self.answer_pipeline(conn, &reply);
-        } else if call.target == Target::Owner {
-            conn.progress.from_owner = Some(reply);
         } else {
-            conn.progress.from_log = Some(reply);
+            let class = if call.target == Target::Owner { Class::Memory } else { Class::Durable };
+            conn.progress.replies.push((class, conn.progress.selected(class), reply));
         }
     }
 
@@ -184,6 +203,15 @@ impl Server {
     pub(super) fn retry_calls(&mut self, target: Target) {
         self.for_each_call(|server, conn| {
             if conn.progress.waits_for(target) {
+                server.retry_call(conn);
+            }
+        });
+    }
+
+    /// The group's owner will not answer any more.
+    pub(super) fn retry_jobs(&mut self, group: GroupId) {
+        self.for_each_call(|server, conn| {
+            if conn.progress.waits_for(Target::Owner) && conn.progress.group == group {
                 if conn.progress.has_write_at_owner() {
                     (conn.progress.in_doubt, conn.progress.overdue) = (true, false);
                 }
@@ -200,7 +228,9 @@ impl Server {
 
     pub(super) fn abandon_call(&mut self, conn: &mut Connection) {
         match self.end_call(conn) {
-            Some(PendingCall { id, target: Target::Owner, .. }) => self.send_to_owner(ToOwner::Cancel(id)),
+            Some(PendingCall { id, target: Target::Owner, .. }) => {
+                self.send_to_owner(conn.progress.group, ToOwner::Cancel(id))
+            }
             Some(PendingCall { id, target: Target::Log | Target::Users, .. }) => self.effects.push(Effect::Cancel(id)),
             _ => {}
         }
@@ -237,7 +267,7 @@ impl Server {
         };
         // The next tick would be too late.
         let held = self.time.now.since(since).after(TICK);
-        let silence = self.owner_silence().min(held);
+        let silence = self.owner_silence(conn.progress.group).min(held);
         let overdue = held > if optional { OPTIONAL_HOLD } else { hold_limit(conn) };
         let refuse = match call.target {
             _ if optional => overdue,
@@ -247,7 +277,7 @@ impl Server {
             Target::Owner if overdue && !in_doubt && !blocking => {
                 // Only the owner knows whether the job has run. If it has not, the answer is `NotRun`.
                 if !mem::replace(&mut conn.progress.overdue, true) {
-                    self.send_to_owner(ToOwner::Cancel(call.id));
+                    self.send_to_owner(conn.progress.group, ToOwner::Cancel(call.id));
                 }
                 !call.writes && silence >= SUSPECT_AFTER
             }

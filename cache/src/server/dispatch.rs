@@ -11,8 +11,10 @@ use super::calls::{Stop, Target};
 use super::commands::cluster::slot_of;
 use super::connection::Connection;
 use super::message::Reply;
+use super::shard::{FIRST, locate};
 use super::waiters::lines_of;
 use super::{Clock, Flow, Mode, OUTPUT_PAUSE_BYTES, Server};
+use crate::partition::SlotMap;
 use crate::{Call, Class, Command, Parser, encode_request};
 
 /// Where a command runs.
@@ -87,15 +89,21 @@ impl Server {
 
     /// The hot path: runs memory-class commands straight from the input into the output. Returns the bytes consumed.
     fn run_in_place(&mut self, clock: &dyn Clock, conn: &mut Connection, parser: &mut Parser, input: &[u8]) -> usize {
-        let (Some(owner), false) = (&mut self.owner, self.users.is_outdated) else { return 0 };
+        if self.shards.owners().next().is_none() || self.users.is_outdated {
+            return 0;
+        }
         if Class::of(conn.db) != Class::Memory || conn.multi.is_some() || conn.is_resp2_subscriber() {
             return 0;
         }
         let (mut consumed, mut writes, output_start) = (0, false, conn.output.len());
+        let mut chosen = None;
         while let Some(rest @ [_, ..]) = input.get(consumed..)
             && conn.output.len() < OUTPUT_PAUSE_BYTES
             && let Ok(Some(request)) = parser.parse(rest)
             && let Some(command) = batchable(conn, Class::Memory, &request).filter(|command| command.is_data())
+            && let Ok(group) = locate(&self.map, command, &request)
+            && *chosen.get_or_insert(group) == group
+            && let Some(owner) = &mut self.shards[group].owner
         {
             let call = Call { command, args: &request, db: conn.db, now_ms: self.time.unix_ms, in_multi: false };
             if !owner.run_in_place(&self.time, call, &mut conn.reply()) {
@@ -106,18 +114,16 @@ impl Server {
             conn.last_command = command.name;
             self.counters.commands += 1;
         }
-        if consumed == 0 {
-            return 0;
-        }
+        let Some(group) = chosen.filter(|_| consumed > 0) else { return 0 };
         self.time = clock.read();
-        if owner.serves(&self.time) {
+        if self.shards[group].owner.as_ref().is_some_and(|owner| owner.serves(&self.time)) {
             return consumed;
         }
         // The lease ended meanwhile. Treat the commands like a job whose reply is not confirmed yet.
         *parser = Parser::default();
-        conn.progress.pipeline = vec![consumed];
+        (conn.progress.pipeline, conn.progress.group) = (vec![consumed], group);
         let caller = (self.settings.node, self.start_call(conn, Target::Owner, writes));
-        self.with_owner(|owner, _| owner.reply(caller, Reply::single(conn.output.split_off(output_start))));
+        self.with_owner(group, |owner, _| owner.reply(caller, Reply::single(conn.output.split_off(output_start))));
         0
     }
 
@@ -151,6 +157,7 @@ impl Server {
 
     /// `input` holds the command's own bytes and the bytes after it.
     fn run_command(&mut self, conn: &mut Connection, args: &[&[u8]], input: (&[u8], &[u8])) -> Result<(), Stop> {
+        conn.progress.group = FIRST;
         let command = self.admit(conn, args).inspect_err(|stop| {
             if let (Stop::Error(_), Some(multi)) = (stop, &mut conn.multi) {
                 multi.failed = true;
@@ -164,6 +171,8 @@ impl Server {
             Route::Both => return self.flush_all(conn, args),
             Route::To(class) => class,
         };
+        let group = locate(&self.map, command, args)?;
+        conn.progress.group = group;
         let mut pipeline = Pipeline::default();
         pipeline.push(command, args, input.0.len());
         conn.progress.blocking = command.may_block(args);
@@ -175,8 +184,10 @@ impl Server {
             if class == Class::Durable {
                 self.durable_waiters.insert(conn.id, lines_of(conn.db, command, args));
             }
-        } else if !conn.progress.travels_alone && (conn.client.mode == Mode::Standalone || self.owner.is_some()) {
-            pipeline.extend(conn, class, input.1);
+        } else if !conn.progress.travels_alone
+            && (conn.client.mode == Mode::Standalone || self.shards[group].owner.is_some())
+        {
+            pipeline.extend(&self.map, conn, class, input.1);
         }
         conn.progress.pipeline = pipeline.sizes;
         self.ask(conn, class, conn.batch(pipeline.commands), pipeline.writes).map(drop)
@@ -241,12 +252,13 @@ impl Pipeline {
         self.writes |= has_effect(command);
     }
 
-    fn extend(&mut self, conn: &Connection, class: Class, input: &[u8]) {
+    fn extend(&mut self, map: &SlotMap, conn: &Connection, class: Class, input: &[u8]) {
         let mut parser = Parser::default();
         let mut rest = input.get(..BATCH_BYTES_MAX.saturating_sub(self.commands.len())).unwrap_or(input);
         while self.sizes.len() < BATCH_COMMANDS_MAX
             && let Ok(Some(request)) = parser.parse(rest)
             && let Some(command) = batchable(conn, class, &request)
+            && locate(map, command, &request) == Ok(conn.progress.group)
         {
             self.push(command, &request, request.consumed);
             rest = rest.get(request.consumed..).unwrap_or_default();

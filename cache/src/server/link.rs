@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes, BytesMut};
 use prost::Message;
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
 
 use super::message::{Envelope, ToDoor};
 
@@ -34,11 +34,13 @@ pub(super) struct Frame {
     /// The owner has closed this link.
     #[prost(bool, tag = "7")]
     pub(super) closed: bool,
+    #[prost(uint32, tag = "13")]
+    pub(super) group: u32,
 }
 
 impl Frame {
-    pub(super) fn closed(epoch: u64, link: u64) -> Self {
-        Self { epoch, link, closed: true, ..Self::default() }
+    pub(super) fn refusal(&self) -> Self {
+        Self { group: self.group, epoch: self.epoch, link: self.link, closed: true, ..Self::default() }
     }
 }
 
@@ -46,6 +48,7 @@ impl Frame {
 pub(super) struct Link {
     pub(super) id: u64,
     pub(super) heard_at: Nanos,
+    group: GroupId,
     epoch: u64,
 
     /// The outgoing stream from position `acknowledged` on. The first `in_flight` bytes have been sent.
@@ -67,8 +70,8 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(epoch: u64, id: u64, now: Nanos) -> Self {
-        Self { epoch, id, heard_at: now, ..Self::default() }
+    pub(super) fn new(group: GroupId, epoch: u64, id: u64, now: Nanos) -> Self {
+        Self { group, epoch, id, heard_at: now, ..Self::default() }
     }
 
     pub(super) fn send(&mut self, envelope: &Envelope) {
@@ -104,6 +107,7 @@ impl Link {
             bytes: Bytes::copy_from_slice(bytes),
             probe: self.probe,
             closed: false,
+            group: self.group.0,
         };
         self.in_flight += bytes.len();
         (self.reported, self.owes_frame, self.probe) = (self.received, false, false);

@@ -23,12 +23,13 @@ mod link;
 mod message;
 mod owner;
 mod routing;
+mod shard;
 mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 
-use triune_transport::{Nanos, NodeId};
+use triune_transport::Nanos;
 
 use self::access::Login;
 pub use self::api::{
@@ -38,13 +39,13 @@ pub use self::api::{
 use self::commands::acl_log;
 use self::connection::Connection;
 use self::interests::Topic;
-use self::link::Link;
 use self::message::Usage;
 use self::owner::Owner;
-use self::routing::Uplink;
+use self::shard::{FIRST, Shards};
 use self::waiters::Waiters;
 use crate::Stats;
 use crate::acl::Users;
+use crate::partition::SlotMap;
 
 /// All Redis connections of one member and, while the member leads, the values of the memory class.
 ///
@@ -83,17 +84,11 @@ pub struct Server {
     refusals: VecDeque<acl_log::Entry>,
 
     members: Vec<Member>,
-    leader: Option<NodeId>,
     /// The last owner's address, for `+switch-master`.
     announced_master: Option<String>,
-    /// The last term that had a known leader.
-    epoch: u64,
-    /// At most one of `uplink` and `owner` is set.
-    uplink: Option<Uplink>,
-    owner: Option<Owner>,
-    downlinks: BTreeMap<NodeId, Link>,
-    /// Links that the owner closed in this term. Reopening one would run its jobs twice.
-    closed_links: BTreeSet<(NodeId, u64)>,
+    shards: Shards,
+    /// The newest that this member knows. A group refuses keys that it does not hold.
+    map: SlotMap,
 }
 
 impl Server {
@@ -101,6 +96,8 @@ impl Server {
     pub fn new(settings: Settings, clock: &dyn Clock) -> Self {
         let time = clock.read();
         Self {
+            shards: Shards::new(settings.groups),
+            map: SlotMap::default(),
             settings,
             time,
             started: time.now,
@@ -121,13 +118,7 @@ impl Server {
             users: Users::default().with_default(),
             refusals: VecDeque::new(),
             members: Vec::new(),
-            leader: None,
             announced_master: None,
-            epoch: 0,
-            uplink: None,
-            owner: None,
-            downlinks: BTreeMap::new(),
-            closed_links: BTreeSet::new(),
         }
     }
 
@@ -174,14 +165,15 @@ impl Server {
     pub fn step(&mut self, clock: &dyn Clock, input: Input) {
         self.time = clock.read();
         match input {
-            Input::Leader(leader, epoch) => self.set_leader(leader, epoch),
-            Input::Begin(epoch) if epoch == self.epoch => self.with_owner(Owner::begin),
-            Input::Begin(_) => {}
+            Input::Leader(group, ..) | Input::Begin(group, _) if !self.shards.has(group) => {}
+            Input::Leader(group, leader, epoch) => self.set_leader(group, leader, epoch),
+            Input::Begin(group, epoch) if epoch == self.shards[group].epoch => self.with_owner(group, Owner::begin),
+            Input::Begin(..) => {}
             Input::Members(members) => self.members = members,
             Input::Frame(from, frame) => self.on_frame(from, frame),
-            Input::PeerDown(node) => self.on_peer_down(node),
-            Input::Prepare(id, txn) => self.with_owner(|owner, time| owner.prepare(time, id, txn)),
-            Input::Conclude(id, held) => self.with_owner(|owner, time| owner.conclude(time, id, held)),
+            Input::PeerDown(node) => self.groups().for_each(|group| self.on_peer_down(group, node)),
+            Input::Prepare(id, txn) => self.with_owner(FIRST, |owner, time| owner.prepare(time, id, txn)),
+            Input::Conclude(id, held) => self.with_owner(FIRST, |owner, time| owner.conclude(time, id, held)),
             Input::Durable(call, result) => self.on_durable_result(call, result),
             Input::DurableReady(keys) => self.on_durable_ready(keys),
             Input::Users(users) => self.set_users(users),
@@ -204,13 +196,13 @@ impl Server {
     /// Appends the pending effects to `out`. Messages for the same member share a frame, so call it once for many steps.
     pub fn take_effects(&mut self, out: &mut Vec<Effect>) {
         self.needs_flush = false;
-        self.flush_links();
+        self.groups().for_each(|group| self.flush_links(group));
         out.append(&mut self.effects);
     }
 
     /// Returns when to step with [`Input::Wake`].
     pub fn next_deadline(&self) -> Nanos {
-        let owner = self.owner.as_ref().map_or(Nanos::MAX, Owner::next_deadline);
+        let owner = self.shards.owners().map(Owner::next_deadline).min().unwrap_or(Nanos::MAX);
         self.next_tick.min(owner).min(self.durable_waiters.next_deadline())
     }
 
@@ -219,17 +211,18 @@ impl Server {
         self.counters
     }
 
-    /// Returns the figures of the memory class if this member is its owner.
+    /// Returns the figures of the memory class in the groups that this member leads, if any.
     pub fn stats(&self) -> Option<Stats> {
-        self.owner.as_ref().map(Owner::stats)
+        self.shards.owners().map(Owner::stats).reduce(Stats::plus)
     }
 
     fn on_wake(&mut self) {
-        self.with_owner(Owner::wake);
+        self.for_each_owner(Owner::wake);
         self.expire_durable_waiters();
         if self.time.now >= self.next_tick {
             self.next_tick = self.time.now.after(TICK);
-            self.tick_links();
+            self.check_contact();
+            self.groups().for_each(|group| self.tick_links(group));
             self.announce_master();
             self.for_each_call(Self::check_deadline);
         }
@@ -242,9 +235,10 @@ impl Server {
     /// Lets the owner and the connections take turns until both have to wait.
     fn settle(&mut self, clock: &dyn Clock) {
         loop {
-            if let Some(owner) = &mut self.owner {
+            for group in self.groups() {
+                let Some(owner) = &mut self.shards[group].owner else { continue };
                 for (node, message) in owner.run(clock, &mut self.effects) {
-                    self.send_to_door(node, message);
+                    self.send_to_door(group, node, message);
                 }
             }
             if self.runnable.is_empty() {
@@ -270,12 +264,6 @@ impl Server {
         let Some(mut conn) = self.connections.get_mut(&id).and_then(Option::take) else { return };
         work(self, &mut conn);
         self.connections.insert(id, Some(conn));
-    }
-
-    fn with_owner(&mut self, work: impl FnOnce(&mut Owner, &Reading)) {
-        if let Some(owner) = &mut self.owner {
-            work(owner, &self.time);
-        }
     }
 
     /// All connections except the one that is running a command.

@@ -1,4 +1,4 @@
-//! The owner of the memory class. It exists on the leader for one term and starts empty.
+//! The owner of one group's part of the memory class. It exists on the leader for one term and starts empty.
 //!
 //! ```text
 //! job ─▶ queue ── lease, no fence ──▶ run ─▶ unconfirmed ── lease ──▶ outbox
@@ -17,7 +17,7 @@ use std::mem;
 use std::ops::{ControlFlow, RangeBounds};
 
 use bytes::Bytes;
-use triune_transport::{Nanos, NodeId};
+use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::commands::cluster::keys_in_slot;
 use super::fences::Fences;
@@ -30,6 +30,7 @@ use crate::{Batch, Call, Command, DATABASES, Error, Flags, Keyspace, Outcome, Pa
 
 #[derive(Debug)]
 pub(super) struct Owner {
+    group: GroupId,
     epoch: u64,
     keyspace: Keyspace,
     begun: bool,
@@ -75,10 +76,11 @@ enum Attempt {
 }
 
 impl Owner {
-    pub(super) fn new(settings: &Settings, epoch: u64, now: Nanos, others: BTreeSet<NodeId>) -> Self {
+    pub(super) fn new(settings: &Settings, group: GroupId, epoch: u64, now: Nanos, others: BTreeSet<NodeId>) -> Self {
         let mut keyspace = Keyspace::new(settings.seed ^ epoch);
         keyspace.set_limit(settings.maxmemory, settings.policy);
         Self {
+            group,
             epoch,
             keyspace,
             begun: false,
@@ -112,7 +114,7 @@ impl Owner {
     }
 
     pub(super) fn serves(&self, time: &Reading) -> bool {
-        self.begun && time.lease.is_some_and(|lease| lease.epoch == self.epoch && time.now < lease.until)
+        self.begun && time.lease(self.group).is_some_and(|lease| lease.epoch == self.epoch && time.now < lease.until)
     }
 
     pub(super) fn stats(&self) -> Stats {
@@ -213,7 +215,7 @@ impl Owner {
     }
 
     pub(super) fn wake(&mut self, time: &Reading) {
-        if time.lease.is_some() {
+        if time.lease(self.group).is_some() {
             self.had_lease_at = time.now;
         }
         if time.now.since(self.elected_at) >= REGISTRATION_WAIT {
@@ -246,11 +248,11 @@ impl Owner {
             }
             if self.begun
                 && !self.held.is_empty()
-                && time.lease.is_none()
+                && time.lease(self.group).is_none()
                 && time.now.since(self.had_lease_at) >= RESIGN_WAIT
             {
                 self.had_lease_at = time.now;
-                effects.push(Effect::Resign);
+                effects.push(Effect::Resign(self.group));
             }
         }
         if !self.unconfirmed.is_empty() && self.serves(&clock.read()) {

@@ -1,15 +1,16 @@
-//! Follows the leader and carries messages between the doors and the owner.
+//! Follows each group's leader and carries messages between the doors and the owner.
 //!
-//! Each other member opens one link to the owner in each term. A link never outlives its term.
+//! Each other member opens one link to each owner in each term. A link never outlives its term.
 
 use bytes::Bytes;
 use prost::Message as _;
-use triune_transport::{Nanos, NodeId};
+use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::calls::Target;
 use super::link::{Frame, Link};
 use super::message::{Action, Envelope, Job, ToDoor, ToOwner};
 use super::owner::Owner;
+use super::shard::{FIRST, Shard};
 use super::{Effect, Flow, Server};
 
 /// A door's link to the owner on another member.
@@ -23,93 +24,103 @@ pub(super) struct Uplink {
 
 impl Server {
     /// The leader, if it is worth sending it a command. A command that is held instead has a definite outcome.
-    pub(super) fn reachable_leader(&self) -> Option<NodeId> {
-        self.leader.filter(|_| !self.users.is_outdated && self.uplink.as_ref().is_none_or(|uplink| uplink.connected))
+    pub(super) fn reachable_leader(&self, group: GroupId) -> Option<NodeId> {
+        self.shards[group].leader.filter(|_| {
+            !self.users.is_outdated && self.shards[group].uplink.as_ref().is_none_or(|uplink| uplink.connected)
+        })
     }
 
     /// How long an owner on another member has sent nothing. While calls wait, it is probed at every tick.
-    pub(super) fn owner_silence(&self) -> Nanos {
-        self.uplink.as_ref().map_or(Nanos::ZERO, |uplink| self.time.now.since(uplink.link.heard_at))
+    pub(super) fn owner_silence(&self, group: GroupId) -> Nanos {
+        self.shards[group].uplink.as_ref().map_or(Nanos::ZERO, |uplink| self.time.now.since(uplink.link.heard_at))
     }
 
-    pub(super) fn set_leader(&mut self, leader: Option<NodeId>, epoch: u64) {
+    pub(super) fn set_leader(&mut self, group: GroupId, leader: Option<NodeId>, epoch: u64) {
         let me = self.settings.node;
-        let followed = self.owner.as_ref().map(|_| me).or(self.uplink.as_ref().map(|uplink| uplink.node));
-        self.leader = leader;
+        let followed = self.shards[group]
+            .owner
+            .as_ref()
+            .map(|_| me)
+            .or(self.shards[group].uplink.as_ref().map(|uplink| uplink.node));
+        self.shards[group].leader = leader;
         match leader {
             // A follower that loses contact keeps its link, because the same owner may come back with the replies.
-            None if self.owner.is_none() => return,
-            None => self.end_term(),
-            Some(_) if (leader, epoch) == (followed, self.epoch) => {}
+            None if self.shards[group].owner.is_none() => return,
+            None => self.end_term(group),
+            Some(_) if (leader, epoch) == (followed, self.shards[group].epoch) => {}
             Some(node) => {
-                self.end_term();
-                self.epoch = epoch;
+                self.end_term(group);
+                self.shards[group].epoch = epoch;
                 if node == me {
                     let others = self.members.iter().map(|member| member.node).filter(|node| *node != me);
-                    self.owner = Some(Owner::new(&self.settings, epoch, self.time.now, others.collect()));
-                    self.register_subscriptions();
+                    self.shards[group].owner =
+                        Some(Owner::new(&self.settings, group, epoch, self.time.now, others.collect()));
+                    self.register_subscriptions(group);
                 } else {
-                    self.open_uplink(node);
+                    self.open_uplink(group, node);
                 }
             }
         }
         self.retry_calls(Target::Leader);
     }
 
-    pub(super) fn send_to_owner(&mut self, message: ToOwner) {
+    pub(super) fn send_to_owner(&mut self, group: GroupId, message: ToOwner) {
         self.needs_flush = true;
-        if let Some(owner) = &mut self.owner {
+        if let Some(owner) = &mut self.shards[group].owner {
             owner.receive(&self.time, self.settings.node, message);
-        } else if let Some(uplink) = &mut self.uplink {
+        } else if let Some(uplink) = &mut self.shards[group].uplink {
             uplink.link.send(&Envelope { to_owner: Some(message), to_door: None });
         }
     }
 
-    pub(super) fn send_to_door(&mut self, node: NodeId, message: ToDoor) {
+    pub(super) fn send_to_door(&mut self, group: GroupId, node: NodeId, message: ToDoor) {
         self.needs_flush = true;
         if node == self.settings.node {
-            return self.on_message(message);
+            return self.on_message(group, message);
         }
-        let Some(link) = self.downlinks.get_mut(&node) else { return };
+        let Some(link) = self.shards[group].downlinks.get_mut(&node) else { return };
         // Replies are bounded by one call for each connection. Publications are not.
         if matches!(message, ToDoor::Publication(_)) && link.publication_bytes > BACKLOG_BYTES_MAX {
-            self.close_downlink(node);
+            self.close_downlink(group, node);
         } else {
             link.send(&Envelope { to_owner: None, to_door: Some(message) });
         }
-        self.pace_publishers();
+        self.pace_publishers(group);
     }
 
     pub(super) fn on_frame(&mut self, from: NodeId, frame: Bytes) {
-        let Some(frame) = Frame::decode(frame).ok().filter(|frame| frame.epoch == self.epoch) else { return };
+        let Ok(frame) = Frame::decode(frame) else { return };
+        let group = GroupId(frame.group);
+        if !self.shards.has(group) || frame.epoch != self.shards[group].epoch {
+            return;
+        }
         self.needs_flush = true;
-        if self.owner.is_some() {
-            self.on_frame_from_door(from, &frame)
+        if self.shards[group].owner.is_some() {
+            self.on_frame_from_door(group, from, &frame)
         } else {
-            self.on_frame_from_owner(from, &frame)
+            self.on_frame_from_owner(group, from, &frame)
         }
     }
 
-    pub(super) fn on_peer_down(&mut self, node: NodeId) {
-        if let Some(uplink) = self.uplink.as_mut().filter(|uplink| uplink.node == node) {
+    pub(super) fn on_peer_down(&mut self, group: GroupId, node: NodeId) {
+        if let Some(uplink) = self.shards[group].uplink.as_mut().filter(|uplink| uplink.node == node) {
             uplink.connected = false;
         }
         // An element popped for a dead member would be lost. A living member sends its jobs again.
-        self.with_owner(|owner, _| owner.cancel_member(node));
+        self.with_owner(group, |owner, _| owner.cancel_member(node));
     }
 
-    pub(super) fn tick_links(&mut self) {
-        self.check_contact();
+    pub(super) fn tick_links(&mut self, group: GroupId) {
         self.needs_flush = true;
-        if let Some(Uplink { link, connected, .. }) = &mut self.uplink {
+        if let Some(Uplink { link, connected, .. }) = &mut self.shards[group].uplink {
             link.tick();
             if !*connected || !self.calls.is_empty() || !self.subscribers.is_empty() {
                 link.probe();
             }
         }
-        let Some(owner) = &mut self.owner else { return };
+        let Shard { owner: Some(owner), downlinks, .. } = &mut self.shards[group] else { return };
         let mut dead = Vec::new();
-        for (node, link) in &mut self.downlinks {
+        for (node, link) in downlinks {
             link.tick();
             let silence = self.time.now.since(link.heard_at);
             if silence >= SUSPECT_AFTER {
@@ -119,13 +130,14 @@ impl Server {
                 dead.push(*node);
             }
         }
-        dead.into_iter().for_each(|node| self.close_downlink(node));
-        self.pace_publishers();
+        dead.into_iter().for_each(|node| self.close_downlink(group, node));
+        self.pace_publishers(group);
     }
 
-    pub(super) fn flush_links(&mut self) {
-        let uplink = self.uplink.iter_mut().map(|uplink| (&uplink.node, &mut uplink.link));
-        for (node, link) in uplink.chain(&mut self.downlinks) {
+    pub(super) fn flush_links(&mut self, group: GroupId) {
+        let Shard { uplink, downlinks, .. } = &mut self.shards[group];
+        let uplink = uplink.iter_mut().map(|uplink| (&uplink.node, &mut uplink.link));
+        for (node, link) in uplink.chain(downlinks) {
             while let Some(frame) = link.next_frame() {
                 self.effects.push(Effect::Send(*node, frame));
             }
@@ -133,20 +145,22 @@ impl Server {
     }
 
     /// A publisher must not outrun the link to a living member. A dead member must not stop it.
-    fn pace_publishers(&mut self) {
-        let mut living = self.downlinks.values().filter(|link| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
+    fn pace_publishers(&mut self, group: GroupId) {
+        let mut living =
+            self.shards[group].downlinks.values().filter(|link| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
         let congested = living.any(|link| link.publication_bytes > CONGESTION_BYTES);
-        self.with_owner(|owner, _| owner.set_congested(congested));
+        self.with_owner(group, |owner, _| owner.set_congested(congested));
     }
 
     /// The other members may have a new owner, which knows nothing of this member's subscribers.
-    fn check_contact(&mut self) {
+    pub(super) fn check_contact(&mut self) {
         if self.time.now.since(self.contact_at) >= CLOSE_AFTER {
             self.close_subscribers();
         }
-        if self.subscribers.is_empty() || self.owner.as_ref().is_some_and(|owner| owner.serves(&self.time)) {
+        let first = &self.shards[FIRST];
+        if self.subscribers.is_empty() || first.owner.as_ref().is_some_and(|owner| owner.serves(&self.time)) {
             self.contact_at = self.time.now;
-        } else if let Some(uplink) = self.uplink.as_ref().filter(|uplink| uplink.connected) {
+        } else if let Some(uplink) = first.uplink.as_ref().filter(|uplink| uplink.connected) {
             self.contact_at = self.contact_at.max(uplink.link.heard_at);
         }
     }
@@ -157,56 +171,61 @@ impl Server {
         }
     }
 
-    fn end_term(&mut self) {
-        for (node, message) in self.owner.take().map(Owner::end).unwrap_or_default() {
-            self.send_to_door(node, message);
+    fn end_term(&mut self, group: GroupId) {
+        for (node, message) in self.shards[group].owner.take().map(Owner::end).unwrap_or_default() {
+            self.send_to_door(group, node, message);
         }
-        self.uplink = None;
-        self.flush_links();
-        self.downlinks.clear();
-        self.closed_links.clear();
-        self.retry_calls(Target::Owner);
+        self.shards[group].uplink = None;
+        self.flush_links(group);
+        self.shards[group].downlinks.clear();
+        self.shards[group].closed_links.clear();
+        self.retry_jobs(group);
     }
 
-    fn open_uplink(&mut self, node: NodeId) {
+    fn open_uplink(&mut self, group: GroupId, node: NodeId) {
         self.sequence += 1;
-        let link = Link::new(self.epoch, self.settings.seed.wrapping_add(self.sequence), self.time.now);
-        self.uplink = Some(Uplink { node, link, connected: false });
-        self.register_subscriptions();
-        self.send_to_owner(ToOwner::Job(Job { action: Action::Barrier.into(), ..Job::default() }));
+        let link =
+            Link::new(group, self.shards[group].epoch, self.settings.seed.wrapping_add(self.sequence), self.time.now);
+        self.shards[group].uplink = Some(Uplink { node, link, connected: false });
+        self.register_subscriptions(group);
+        self.send_to_owner(group, ToOwner::Job(Job { action: Action::Barrier.into(), ..Job::default() }));
     }
 
-    fn close_downlink(&mut self, node: NodeId) {
-        if let Some(link) = self.downlinks.remove(&node) {
-            self.closed_links.insert((node, link.id));
-            self.with_owner(|owner, _| owner.forget(node));
+    fn close_downlink(&mut self, group: GroupId, node: NodeId) {
+        if let Some(link) = self.shards[group].downlinks.remove(&node) {
+            self.shards[group].closed_links.insert((node, link.id));
+            self.with_owner(group, |owner, _| owner.forget(node));
         }
     }
 
-    fn on_frame_from_door(&mut self, from: NodeId, frame: &Frame) {
-        if self.closed_links.contains(&(from, frame.link)) {
-            return self.effects.push(Effect::Send(from, Frame::closed(self.epoch, frame.link).encode_to_vec().into()));
+    fn on_frame_from_door(&mut self, group: GroupId, from: NodeId, frame: &Frame) {
+        if self.shards[group].closed_links.contains(&(from, frame.link)) {
+            return self.effects.push(Effect::Send(from, frame.refusal().encode_to_vec().into()));
         }
-        if self.downlinks.get(&from).is_some_and(|link| link.id != frame.link) {
-            self.close_downlink(from);
+        if self.shards[group].downlinks.get(&from).is_some_and(|link| link.id != frame.link) {
+            self.close_downlink(group, from);
         }
-        let link = self.downlinks.entry(from).or_insert_with(|| Link::new(self.epoch, frame.link, self.time.now));
+        let link = self.shards[group]
+            .downlinks
+            .entry(from)
+            .or_insert_with(|| Link::new(group, frame.epoch, frame.link, self.time.now));
         for message in link.receive(self.time.now, frame).into_iter().filter_map(|envelope| envelope.to_owner) {
-            self.with_owner(|owner, time| owner.receive(time, from, message));
+            self.with_owner(group, |owner, time| owner.receive(time, from, message));
         }
-        self.pace_publishers();
+        self.pace_publishers(group);
     }
 
-    fn on_frame_from_owner(&mut self, from: NodeId, frame: &Frame) {
-        let Some(uplink) = self.uplink.as_mut().filter(|up| (up.node, up.link.id) == (from, frame.link)) else {
+    fn on_frame_from_owner(&mut self, group: GroupId, from: NodeId, frame: &Frame) {
+        let Some(uplink) = self.shards[group].uplink.as_mut().filter(|up| (up.node, up.link.id) == (from, frame.link))
+        else {
             return;
         };
         if frame.closed {
-            return self.on_uplink_closed(from);
+            return self.on_uplink_closed(group, from);
         }
         let was_connected = std::mem::replace(&mut uplink.connected, true);
         for message in uplink.link.receive(self.time.now, frame).into_iter().filter_map(|envelope| envelope.to_door) {
-            self.on_message(message);
+            self.on_message(group, message);
         }
         if !was_connected {
             self.retry_calls(Target::Leader);
@@ -214,20 +233,24 @@ impl Server {
     }
 
     /// The owner still has its values but has dropped replies and messages. The clients concerned must find out.
-    fn on_uplink_closed(&mut self, node: NodeId) {
+    fn on_uplink_closed(&mut self, group: GroupId, node: NodeId) {
         self.for_each_call(|server, conn| {
-            if conn.progress.has_write_at_owner() {
+            if conn.progress.has_write_at_owner() && conn.progress.group == group {
                 server.close_in_doubt(conn);
             }
         });
         self.close_subscribers();
-        self.open_uplink(node);
-        self.retry_calls(Target::Owner);
+        self.open_uplink(group, node);
+        self.retry_jobs(group);
     }
 
-    fn on_message(&mut self, message: ToDoor) {
+    fn on_message(&mut self, group: GroupId, message: ToDoor) {
         match message {
-            ToDoor::Reply(reply) => self.with_caller(reply.call, |server, conn| server.complete_call(conn, reply)),
+            ToDoor::Reply(reply) => self.with_caller(reply.call, |server, conn| {
+                if conn.progress.group == group {
+                    server.complete_call(conn, reply);
+                }
+            }),
             ToDoor::Publication(publication) => self.deliver(&publication),
         }
     }

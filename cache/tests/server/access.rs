@@ -179,7 +179,7 @@ fn a_lost_right_reaches_subscribers_transactions_and_blocked_clients() {
     cluster.call(queued, "MULTI;INCR b;INCR a");
     cluster.call(blocked, "BLPOP b 0");
     cluster.call(durable, "SELECT 8;BLPOP b 0");
-    let Some((_, Effect::Durable(call, _))) = cluster.effects.pop() else { panic!("the pop was not proposed") };
+    let Some((_, Effect::Durable(call, ..))) = cluster.effects.pop() else { panic!("the pop was not proposed") };
     let empty = Replies { end: End::Blocked { timeout_ms: 0 }, ..Replies::default() };
     cluster.step(1, Input::Durable(call, DurableResult::Replies(empty)));
 

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use triune_cache::server::{
     Client, Clock, ConnectionId, Effect, Flow, Input, Lease, Member, Mode, Reading, Server, Settings,
 };
-use triune_transport::{Nanos, NodeId};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+pub(crate) const FIRST: GroupId = GroupId(0);
 
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
@@ -38,7 +40,11 @@ pub(crate) type Conn = (usize, ConnectionId);
 impl Clock for TestClock {
     fn read(&self) -> Reading {
         let lease = if self.revoke_after_read.take() { self.lease.take() } else { self.lease.get() };
-        Reading { now: self.now, unix_ms: self.now.as_millis(), lease }
+        Reading {
+            now: self.now,
+            unix_ms: self.now.as_millis(),
+            leases: std::array::from_fn(|group| lease.filter(|_| group == 0)),
+        }
     }
 }
 
@@ -73,7 +79,7 @@ impl Cluster {
         self.grant_lease(leader, Nanos::MAX);
         for index in 0..3 {
             if !self.nodes[index].isolated {
-                self.step(index, Input::Leader(Some(id(leader)), self.epoch));
+                self.step(index, Input::Leader(FIRST, Some(id(leader)), self.epoch));
             }
         }
         self.deliver();
@@ -81,8 +87,8 @@ impl Cluster {
 
     pub(crate) fn begin_term(&mut self, leader: usize) {
         self.epoch += 1;
-        self.step(leader, Input::Leader(Some(id(leader)), self.epoch));
-        self.step(leader, Input::Begin(self.epoch));
+        self.step(leader, Input::Leader(FIRST, Some(id(leader)), self.epoch));
+        self.step(leader, Input::Begin(FIRST, self.epoch));
     }
 
     pub(crate) fn grant_lease(&mut self, index: usize, until: Nanos) {

@@ -55,7 +55,7 @@ fn a_durable_pop_does_not_miss_a_push_that_overtakes_its_answer() {
     cluster.check(conn, "SELECT 8;BLPOP q 1", "+OK");
     cluster.step(1, Input::DurableReady(Some(vec![(8, "q".into())])));
     for _ in 0..2 {
-        let Some((_, Effect::Durable(call, _))) = cluster.effects.pop() else { panic!("the pop was not proposed") };
+        let Some((_, Effect::Durable(call, ..))) = cluster.effects.pop() else { panic!("the pop was not proposed") };
         let blocked = Replies { bytes: Vec::new(), ends: Vec::new(), end: End::Blocked { timeout_ms: 1000 } };
         cluster.step(1, Input::Durable(call, DurableResult::Replies(blocked)));
     }
@@ -157,7 +157,7 @@ fn a_half_closed_bulk_load_runs_to_its_end_although_the_log_is_slow() {
     cluster.send(conn, "SELECT 8;INCR a;PING;INCR a");
     for _ in 0..2 {
         cluster.advance(500);
-        let Some((_, Effect::Durable(call, _))) = cluster.effects.pop() else { panic!("a command was dropped") };
+        let Some((_, Effect::Durable(call, ..))) = cluster.effects.pop() else { panic!("a command was dropped") };
         let replies = Replies { bytes: b":1\r\n".to_vec(), ends: vec![4], end: End::Complete };
         cluster.step(1, Input::Durable(call, DurableResult::Replies(replies)));
         cluster.step(1, Input::EndOfInput(conn.1));

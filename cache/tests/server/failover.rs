@@ -4,7 +4,7 @@ use triune_cache::server::{DurableResult, Effect, Input, Mode, TxnId};
 use triune_cache::txn::{Step, Txn};
 use triune_transport::Nanos;
 
-use crate::cluster::{Cluster, id};
+use crate::cluster::{Cluster, FIRST, id};
 
 const LOADING: &str = "-LOADING Redis is loading the dataset in memory";
 
@@ -39,13 +39,13 @@ fn a_leader_serves_only_after_its_term_has_begun_and_starts_empty() {
     let conn = cluster.connect(0);
     cluster.check(conn, "SET a 1", "+OK");
     cluster.epoch = 2;
-    cluster.step(0, Input::Leader(Some(id(0)), 2));
+    cluster.step(0, Input::Leader(FIRST, Some(id(0)), 2));
     cluster.grant_lease(0, Nanos::MAX);
     // The state machine lags behind the election.
-    cluster.step(0, Input::Begin(1));
+    cluster.step(0, Input::Begin(FIRST, 1));
     cluster.step(0, Input::Prepare(TxnId(1), set_txn("a", "2")));
     cluster.check(conn, "GET a", "");
-    cluster.step(0, Input::Begin(2));
+    cluster.step(0, Input::Begin(FIRST, 2));
     cluster.expect(conn, "$-1");
 }
 
@@ -110,7 +110,7 @@ fn a_leader_that_gave_up_its_lease_resigns_when_commands_wait() {
     cluster.advance(5000);
     assert!(cluster.effects.is_empty());
     cluster.check(conn, "GET a", "");
-    assert!(matches!(cluster.effects[..], [(0, Effect::Resign)]));
+    assert!(matches!(cluster.effects[..], [(0, Effect::Resign(FIRST))]));
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn flushall_is_not_refused_after_its_durable_half_has_run() {
     let conn = cluster.connect(1);
     cluster.send(conn, "FLUSHALL");
     kill_owner(&mut cluster);
-    let Some((_, Effect::Durable(call, _))) = cluster.effects.pop() else { panic!("nothing was proposed") };
+    let Some((_, Effect::Durable(call, ..))) = cluster.effects.pop() else { panic!("nothing was proposed") };
     cluster.step(1, Input::Durable(call, DurableResult::Replies(Default::default())));
     cluster.advance(5000);
     cluster.elect(2);

@@ -15,7 +15,7 @@ use triune_cache::server::{Effect, Input, TxnId};
 use triune_sim::Rng;
 use triune_transport::Nanos;
 
-use crate::cluster::{Cluster, Conn, Node, id};
+use crate::cluster::{Cluster, Conn, FIRST, Node, id};
 use crate::failover::set_txn;
 
 #[test]
@@ -165,7 +165,7 @@ impl World {
             self.cluster.grant_lease(member, now.after(self.lease));
         } else {
             let leader = self.leader.filter(|leader| self.is_reachable(*leader));
-            self.cluster.step(member, Input::Leader(leader.map(id), self.cluster.epoch));
+            self.cluster.step(member, Input::Leader(FIRST, leader.map(id), self.cluster.epoch));
         }
     }
 

@@ -15,7 +15,7 @@ impl Log {
     /// Sends the commands, and serves the durable class until nothing is left to do.
     fn call(&mut self, cluster: &mut Cluster, conn: Conn, commands: &str) -> String {
         cluster.send(conn, commands);
-        while let Some((member, Effect::Durable(call, request))) = cluster.effects.pop() {
+        while let Some((member, Effect::Durable(call, _, request))) = cluster.effects.pop() {
             let (DurableRequest::Read(batch) | DurableRequest::Write(batch)) = request else { panic!("{request:?}") };
             self.requests += 1;
             let (replies, ready) =

@@ -45,6 +45,7 @@ pub(super) fn cache_settings(config: &Resolved, identity: &Identity, seed: u64) 
     triune_cache::server::Settings {
         node: NodeId(identity.disk),
         seed,
+        groups: 1,
         maxmemory: config.cache.maxmemory,
         policy: config.cache.maxmemory_policy,
         connections_max: config.redis.connections_max,

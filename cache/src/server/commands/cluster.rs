@@ -5,6 +5,7 @@ use triune_transport::NodeId;
 use super::{integer, integer_field, text_field};
 use crate::server::calls::Stop;
 use crate::server::connection::Connection;
+use crate::server::shard::{FIRST, common};
 use crate::server::{Mode, Server};
 use crate::{Command, SLOTS, Writer, slot};
 
@@ -65,14 +66,14 @@ impl Server {
 
     /// If clients cannot go to the owner, this member presents itself as the master, and holds or forwards commands.
     pub(super) fn remote_master(&self) -> Option<Node<'_>> {
-        let leader = self.reachable_leader().filter(|leader| *leader != self.settings.node)?;
+        let leader = self.reachable_leader(FIRST).filter(|leader| *leader != self.settings.node)?;
         self.nodes(Mode::Cluster).find(|node| node.id == leader)
     }
 
     /// The state stays `ok` during an election, because ioredis does not connect otherwise.
     fn cluster_info(&self, nodes: usize) -> String {
         let (state, slots) = if nodes == 0 { ("fail", 0) } else { ("ok", SLOTS) };
-        let epoch = self.epoch;
+        let epoch = self.shards[FIRST].epoch;
         format!(
             "cluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\n\
              cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{nodes}\r\ncluster_size:1\r\n\
@@ -87,7 +88,7 @@ impl Server {
         } else {
             (format!("slave {}", name(master)), String::new())
         };
-        format!("{} {host}:{port}@0 {myself}{role} 0 0 {} connected{slots}\n", name(*id), self.epoch)
+        format!("{} {host}:{port}@0 {myself}{role} 0 0 {} connected{slots}\n", name(*id), self.shards[FIRST].epoch)
     }
 }
 
@@ -99,13 +100,8 @@ pub(in crate::server) fn slot_of(command: &Command, args: &[&[u8]]) -> Result<Op
         ("copy", [_, _, _, options @ ..]) if options.iter().any(|option| integer(option).is_ok_and(|db| db != 0)) => {
             Err("ERR Copying to another database is not allowed in cluster mode")
         }
-        _ => common_slot(command.keys(args).map(slot)),
+        _ => common(command.keys(args).map(slot)),
     }
-}
-
-pub(super) fn common_slot(mut slots: impl Iterator<Item = u16>) -> Result<Option<u16>, &'static str> {
-    let first = slots.next();
-    if slots.all(|slot| Some(slot) == first) { Ok(first) } else { Err(CROSS_SLOT) }
 }
 
 /// Answers `CLUSTER COUNTKEYSINSLOT` and `CLUSTER GETKEYSINSLOT` at the owner. It visits all keys.
@@ -172,4 +168,4 @@ pub(super) fn name(node: NodeId) -> String {
     format!("{:016x}{:024}", node.0, 0)
 }
 
-const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
+pub(in crate::server) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";

@@ -6,6 +6,7 @@ use super::{REDIS_VERSION, keyword, text_field};
 use crate::server::calls::Stop;
 use crate::server::connection::Connection;
 use crate::server::message::{Action, Reply, Usage};
+use crate::server::shard::FIRST;
 use crate::server::{DurableRequest, INPUT_BYTES_MAX, Mode, Server};
 use crate::{Batch, DATABASES, glob_match};
 
@@ -102,8 +103,8 @@ impl Server {
                 ("role", if self.is_replica(conn.client.mode) { &"slave" } else { &"master" }),
                 ("connected_slaves", &0),
                 ("master_repl_offset", &0),
-                ("triune_owner", &u8::from(self.owner.is_some())),
-                ("triune_term", &self.epoch),
+                ("triune_owner", &u8::from(self.shards.owners().next().is_some())),
+                ("triune_term", &self.shards[FIRST].epoch),
             ]),
             "Cluster" => lines(&[("cluster_enabled", &u8::from(cluster))]),
             _ => (0..DATABASES.into()).filter_map(|db| self.database_line(db)).collect(),

@@ -9,13 +9,13 @@ use std::mem;
 
 use bytes::Bytes;
 
-use super::cluster::common_slot;
 use super::session::database;
 use crate::acl::Denial;
 use crate::server::calls::Stop;
 use crate::server::connection::{Connection, Multi};
 use crate::server::dispatch::{Route, any_database, has_effect};
 use crate::server::message::{Action, Reply, Status};
+use crate::server::shard::{FIRST, common};
 use crate::server::{DurableRequest, Flow, Mode, Server};
 use crate::{Batch, Class, Command, Watch, encode_request, slot};
 
@@ -82,6 +82,7 @@ impl Server {
         if conn.multi.is_some() {
             return Err("ERR WATCH inside MULTI is not allowed".into());
         }
+        conn.progress.group = common(keys.iter().map(|key| self.group_of(key)))?.unwrap_or(FIRST);
         let db = conn.db;
         let keys = keys.iter().map(|key| Bytes::copy_from_slice(key));
         let watch = |key, version| Watch { db: db.into(), key, version };
@@ -90,7 +91,7 @@ impl Server {
         } else {
             let watches = keys.clone().map(|key| watch(key, 0)).collect();
             let reply = self.ask_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })?;
-            conn.watch_epoch.get_or_insert(self.epoch);
+            conn.watch_epoch.get_or_insert(self.shards[conn.progress.group].epoch);
             reply
         };
         conn.watches.extend(keys.zip(reply.versions).map(|(key, version)| watch(key, version)));
@@ -133,7 +134,7 @@ impl Server {
     }
 
     fn run_plan(&mut self, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
-        self.redirect(conn, common_slot(plan.slots.iter().copied())?, plan.memory.writes)?;
+        self.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes)?;
         let (first, second) = match (plan.memory.has_keys, plan.durable.has_keys) {
             (true, true) => return Err(discarded(BOTH_CLASSES.into())),
             (false, true) => (Class::Durable, Class::Memory),

@@ -1,18 +1,19 @@
 //! The `SUBSCRIBE` family and the delivery of messages to this member's connections.
 //!
-//! A confirmation is withheld until the owner knows the subscription. A message published on any member after the
+//! A confirmation is withheld until each owner knows the subscription. A message published on any member after the
 //! confirmation therefore reaches the subscriber.
 
 use std::mem;
 
 use bytes::Bytes;
+use triune_transport::GroupId;
 
-use crate::Batch;
 use crate::server::calls::Stop;
 use crate::server::connection::Connection;
 use crate::server::interests::{Kind, Topic, matching};
 use crate::server::message::{Action, Interest, Publication, ToOwner};
 use crate::server::{Effect, Flow, Server};
+use crate::{Batch, Class};
 
 impl Server {
     pub(super) fn change_subscriptions(
@@ -39,7 +40,9 @@ impl Server {
             return Ok(());
         }
         conn.progress.withholds_output = true;
-        match self.ask_owner(conn, Action::Barrier, Batch::default()) {
+        let barrier =
+            |server: &mut Self, conn: &mut Connection| server.ask_owner(conn, Action::Barrier, Batch::default());
+        match self.ask_each(conn, Class::Memory, self.groups(), barrier) {
             Err(Stop::Wait) => Err(Stop::Wait),
             // If there is no owner, the next one learns the subscription when this member registers.
             _ => Ok(()),
@@ -55,9 +58,9 @@ impl Server {
     }
 
     /// Tells a new owner about all subscriptions on this member.
-    pub(in crate::server) fn register_subscriptions(&mut self) {
+    pub(in crate::server) fn register_subscriptions(&mut self, group: GroupId) {
         for topic in self.subscribers.keys().cloned().collect::<Vec<_>>() {
-            self.register(topic);
+            self.register(group, topic);
         }
     }
 
@@ -94,12 +97,12 @@ impl Server {
         if ids.is_empty() {
             self.subscribers.remove(&topic);
         }
-        self.register(topic);
+        self.groups().for_each(|group| self.register(group, topic.clone()));
     }
 
-    fn register(&mut self, topic: Topic) {
+    fn register(&mut self, group: GroupId, topic: Topic) {
         let count = self.subscribers.get(&topic).map_or(0, |ids| ids.len() as u32);
-        self.send_to_owner(ToOwner::Interest(Interest { kind: topic.0.into(), name: topic.1, count }));
+        self.send_to_owner(group, ToOwner::Interest(Interest { kind: topic.0.into(), name: topic.1, count }));
     }
 }
 

@@ -10,6 +10,7 @@ use super::text_field;
 use crate::Writer;
 use crate::server::calls::Stop;
 use crate::server::message::Publication;
+use crate::server::shard::FIRST;
 use crate::server::{Mode, Server};
 
 impl Server {
@@ -54,7 +55,7 @@ impl Server {
 
     /// Tells this member's subscribers of `+switch-master` about a new owner.
     pub(in crate::server) fn announce_master(&mut self) {
-        let Some(Node { host, port, .. }) = self.reachable_leader().and(self.sentinel_master()) else { return };
+        let Some(Node { host, port, .. }) = self.reachable_leader(FIRST).and(self.sentinel_master()) else { return };
         let new = format!("{host} {port}");
         if let Some(old) = self.announced_master.replace(new.clone()).filter(|old| *old != new) {
             let payload = format!("{SERVICE} {old} {new}").into();
@@ -65,11 +66,12 @@ impl Server {
     /// During an election this member names itself, because it holds commands until there is an owner.
     fn sentinel_master(&self) -> Option<Node<'_>> {
         let find = |id| self.nodes(Mode::Standalone).find(|node| node.id == id);
-        self.reachable_leader().and_then(find).or_else(|| find(self.settings.node))
+        self.reachable_leader(FIRST).and_then(find).or_else(|| find(self.settings.node))
     }
 
     fn write_master(&self, master: &Node<'_>, out: &mut Writer<'_>) {
-        let (others, epoch) = ((self.nodes(Mode::Standalone).count() - 1).to_string(), self.epoch.to_string());
+        let (others, epoch) =
+            ((self.nodes(Mode::Standalone).count() - 1).to_string(), self.shards[FIRST].epoch.to_string());
         let counts = [("num-slaves", &*others), ("num-other-sentinels", &others), ("config-epoch", &epoch)];
         write_instance(SERVICE, master, "master", &counts, out);
     }

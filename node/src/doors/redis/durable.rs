@@ -3,22 +3,26 @@
 use std::sync::Arc;
 
 use triune_cache::server::{DurableRequest, DurableResult};
+use triune_transport::GroupId;
 
 use crate::doors::Bridge;
 use crate::member::api::{Call, Refusal, Reply};
+use crate::member::stores::Ops;
 use crate::member::stores::cache::{Answer, Op, Query};
 
-pub(super) async fn call(bridge: Arc<Bridge>, request: DurableRequest, now_ms: u64) -> DurableResult {
+pub(super) async fn call(bridge: Arc<Bridge>, group: GroupId, request: DurableRequest, now_ms: u64) -> DurableResult {
     let writes = matches!(request, DurableRequest::Write(_));
+    let write = |op: Op| Call::Write { group, ops: Ops::One(op.into()) };
+    let read = |query: Query, linearizable| Call::Read { group, query: query.into(), linearizable };
     let mut call = match request {
-        DurableRequest::Write(batch) => Call::write(Op::Batch(batch)),
-        DurableRequest::Read(batch) => Call::read(Query::Batch { batch, now_ms }, true),
-        DurableRequest::Versions(db, keys) => Call::read(Query::Versions { db, keys }, true),
-        DurableRequest::Stats => Call::read(Query::Stats, false),
+        DurableRequest::Write(batch) => write(Op::Batch(batch)),
+        DurableRequest::Read(batch) => read(Query::Batch { batch, now_ms }, true),
+        DurableRequest::Versions(db, keys) => read(Query::Versions { db, keys }, true),
+        DurableRequest::Stats => read(Query::Stats, false),
     };
     loop {
         call = match bridge.call(call, None, false).await.map(|(_, reply)| reply) {
-            Ok(Reply::Cache(Answer::NeedsLog(batch))) => Call::write(Op::Batch(batch)),
+            Ok(Reply::Cache(Answer::NeedsLog(batch))) => write(Op::Batch(batch)),
             Ok(Reply::Cache(Answer::Replies(replies))) => return DurableResult::Replies(replies),
             Ok(Reply::Cache(Answer::Versions(versions))) => return DurableResult::Versions(versions),
             Ok(Reply::Cache(Answer::Stats(stats))) => return DurableResult::Stats(stats),

@@ -86,8 +86,8 @@ impl EventLoop {
             Effect::Send(to, frame) => {
                 let _resent_if_lost = self.transport.send(to, Channel::Forward, with_header(&frame));
             }
-            Effect::Durable(call, request) => {
-                let result = durable::call(Arc::clone(&self.bridge), request, (self.inbox.shared.unix_ms)());
+            Effect::Durable(call, group, request) => {
+                let result = durable::call(Arc::clone(&self.bridge), group, request, (self.inbox.shared.unix_ms)());
                 let task = self.tasks.spawn_local(async move { Ok(Some(Input::Durable(call, result.await))) });
                 self.calls.insert(call, task);
             }
@@ -101,7 +101,7 @@ impl EventLoop {
                 group: FIRST_GROUP,
                 input: stores::Input::Cache(cache::Input::Prepared(id, txn.clone())),
             }),
-            Effect::Resign => {
+            Effect::Resign(_) => {
                 tracing::warn!("the cache has no lease after a failed leadership transfer; starting another transfer");
                 self.tell_member(|| Request::Resign);
             }

@@ -102,14 +102,14 @@ impl Handle {
                 cache::Event::Ready(keys) => Input::DurableReady(Some(keys)),
                 cache::Event::Job(_) => unreachable!("the shell runs jobs"),
                 cache::Event::Installed => Input::DurableReady(None),
-                cache::Event::Begin(epoch) => Input::Begin(epoch),
+                cache::Event::Begin(epoch) => Input::Begin(FIRST_GROUP, epoch),
                 cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),
                 cache::Event::Conclude(id, held) => Input::Conclude(id, held),
             }),
             // Other groups own no slots.
             Output::Store { event: stores::Event::Cache(_), .. } => {}
             Output::Role { group: FIRST_GROUP, leader, epoch, .. } => {
-                self.input(Input::Leader(leader, epoch));
+                self.input(Input::Leader(FIRST_GROUP, leader, epoch));
                 return Some(output);
             }
             Output::Members(ref members) => {
@@ -170,7 +170,11 @@ impl Handle {
 impl Clock for Shared {
     fn read(&self) -> Reading {
         let lease = *self.lease.lock();
-        Reading { lease, now: (self.now)(), unix_ms: (self.unix_ms)() }
+        Reading {
+            leases: std::array::from_fn(|group| lease.filter(|_| group == 0)),
+            now: (self.now)(),
+            unix_ms: (self.unix_ms)(),
+        }
     }
 }
 

@@ -1,0 +1,5 @@
+//! Which group holds which slots.
+
+mod map;
+
+pub use map::{GROUPS_MAX, SlotMap, SlotSet, Span};

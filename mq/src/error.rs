@@ -3,7 +3,7 @@
 //! The enums are exhaustive so that the compiler checks their mapping to a protocol's error codes.
 
 use crate::wire::ErrorCode;
-use crate::{BATCH_BYTES_MAX, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX};
+use crate::{BATCH_BYTES_MAX, INFLATED_BYTES_MAX, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX};
 
 /// Why bytes are not an acceptable record batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -20,9 +20,9 @@ pub enum BatchError {
     /// It breaks a rule of the format. Do not retry.
     #[error("invalid record batch: {0}")]
     Invalid(&'static str),
-    /// The batch is valid, but this crate has no codecs. Read it with a Kafka client.
-    #[error("the record batch is compressed")]
-    Compressed,
+    /// Split it.
+    #[error("the records of the batch exceed {INFLATED_BYTES_MAX} bytes when decompressed")]
+    InflatesTooFar,
 }
 
 /// Why an operation on one topic or partition failed. It changed nothing.
@@ -64,9 +64,6 @@ pub enum QueueError {
     /// Give every record a key.
     #[error("a compacted topic accepts only records with a key")]
     KeyRequired,
-    /// Send the records uncompressed.
-    #[error("a compacted topic accepts only uncompressed batches; set compression.type=none in the producer")]
-    CompressionUnsupported,
     /// Add `delete` to the topic's policy first.
     #[error("records cannot be deleted from a topic with cleanup.policy=compact")]
     OnlyCompacted,

@@ -54,10 +54,11 @@ pub mod tables;
 pub mod transaction;
 pub mod wire;
 
+pub use batch::compression::{Compression, INFLATED_BYTES_MAX};
 pub use batch::marker::CommittedFilter;
 pub(crate) use batch::marker::Marker;
 pub use batch::record::Record;
-pub use batch::{BATCH_BYTES_MAX, Batch, Compression, Sequence};
+pub use batch::{BATCH_BYTES_MAX, Batch, Sequence};
 pub use error::{BatchError, QueueError, SettingError, TxnError};
 pub use partitioner::partition_for_key;
 pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};

@@ -6,15 +6,20 @@
 //! 12 leader epoch i32     21 attributes i16    35 max timestamp i64        53 base sequence i32
 //! ```
 //! Big-endian. The length counts from byte 12 and the CRC-32C from byte 21, so assigning offsets needs no new checksum.
-//! Compressed records are passed through without being decoded.
+//! Compressed records are validated and then stored as they came. Between validation and storage, the leader epoch of a
+//! compressed batch says whether all records have a key, so that the state machine need not decompress them.
 //!
 //! Source: Apache Kafka's documentation, "Message Format".
 
+pub(crate) mod compression;
 pub(crate) mod marker;
 pub(crate) mod record;
 
+use std::borrow::Cow;
+
 use bytes::{BufMut, Bytes};
 
+use self::compression::Compression;
 use self::record::{Record, RecordView};
 use crate::BatchError;
 
@@ -36,19 +41,8 @@ pub struct Sequence {
     pub first: i32,
 }
 
-/// The codec of a batch's records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the variants are the codecs' names")]
-pub enum Compression {
-    None,
-    Gzip,
-    Snappy,
-    Lz4,
-    Zstd,
-}
-
 impl Batch {
-    /// Validates what a producer sent for one partition, in time linear in its size.
+    /// Validates what a producer sent for one partition, in time linear in its uncompressed size.
     ///
     /// # Errors
     /// Unless `bytes` is exactly one batch that a producer may send.
@@ -61,16 +55,29 @@ impl Batch {
             return Err(BatchError::Invalid("expected exactly one batch per partition"));
         }
         view.check_header()?;
-        if view.compression() == Compression::None {
-            let max_timestamp_ms = view.check_records()?;
-            // Some clients leave this field unset. The time index needs it, and Kafka corrects it too.
-            if max_timestamp_ms != view.max_timestamp_ms() {
-                let mut copy = bytes.to_vec();
-                overwrite(&mut copy, MAX_TIMESTAMP, max_timestamp_ms.to_be_bytes());
-                return Ok(Self::seal(copy));
-            }
+        let (max_timestamp_ms, has_keys) = view.inflate()?.check_records()?;
+        if view.compression() == Compression::None && max_timestamp_ms == view.max_timestamp_ms() {
+            return Ok(Self(bytes));
         }
-        Ok(Self(bytes))
+        let mut copy = bytes.to_vec();
+        // Some clients leave this field unset. The time index needs it, and Kafka corrects it too.
+        overwrite(&mut copy, MAX_TIMESTAMP, max_timestamp_ms.to_be_bytes());
+        overwrite(&mut copy, LEADER_EPOCH, if has_keys { ALL_KEYS } else { [0; 4] });
+        Ok(Self::seal(copy))
+    }
+
+    /// Returns whether [`Batch::parse`] would have to decompress these bytes, which can take tens of milliseconds.
+    pub fn is_slow_to_parse(bytes: &[u8]) -> bool {
+        BatchView::first(bytes).is_some_and(|view| view.compression() != Compression::None)
+    }
+
+    /// Returns the batch with another codec. There is no encoder for zstd, so gzip takes its place.
+    ///
+    /// # Errors
+    /// As [`Batch::parse`].
+    pub fn compress(&self, codec: Compression) -> Result<Self, BatchError> {
+        let view = self.view();
+        Self::parse(view.with_records(&view.inflate()?.bytes, view.count(), codec).0)
     }
 
     /// Builds an uncompressed batch. The records' offsets are ignored.
@@ -124,15 +131,17 @@ impl Batch {
         self.view().compression()
     }
 
-    /// Decodes the records. Their keys, values and headers share the batch's memory.
+    /// Decodes the records. Their keys, values and headers share one buffer, which is the batch's own unless
+    /// it is compressed.
     ///
     /// # Errors
-    /// If they are compressed or malformed.
+    /// If they are malformed, or exceed [`INFLATED_BYTES_MAX`](crate::INFLATED_BYTES_MAX).
     pub fn records(&self) -> Result<Vec<Record>, BatchError> {
-        if self.compression() != Compression::None {
-            return Err(BatchError::Compressed);
-        }
-        self.view().records().map(|record| Ok(record?.to_record(&self.0))).collect()
+        let bytes = match self.view().inflate()?.bytes {
+            Cow::Borrowed(bytes) => self.0.slice_ref(bytes),
+            Cow::Owned(bytes) => bytes.into(),
+        };
+        self.view().records_in(&bytes).map(|record| Ok(record?.to_record(&bytes))).collect()
     }
 
     pub(crate) fn view(&self) -> BatchView<'_> {
@@ -196,7 +205,7 @@ impl<'a> BatchView<'a> {
 
     /// The time from which the batch's age counts. `None` if the producer gave no timestamps.
     pub(crate) fn time_ms(self) -> Option<i64> {
-        // Some clients leave the highest timestamp unset, and in a compressed batch it is not corrected.
+        // Some clients leave the highest timestamp unset, and earlier releases did not correct it in compressed batches.
         [self.max_timestamp_ms(), self.base_timestamp_ms()].into_iter().find(|time_ms| *time_ms > 0)
     }
 
@@ -222,7 +231,27 @@ impl<'a> BatchView<'a> {
 
     /// Iterates over an uncompressed batch, and ends after the first error.
     pub(crate) fn records(self) -> impl Iterator<Item = Result<RecordView<'a>, BatchError>> {
-        let mut rest = self.0.split_at(HEADER_BYTES).1;
+        self.records_in(self.0.split_at(HEADER_BYTES).1)
+    }
+
+    /// Decompresses the records if necessary. The state machine must not call it.
+    pub(crate) fn inflate(self) -> Result<Inflated<'a>, BatchError> {
+        let bytes = match (self.compression(), self.0.split_at(HEADER_BYTES).1) {
+            (Compression::None, records) => records.into(),
+            (codec, compressed) => codec.decode(compressed)?.into(),
+        };
+        Ok(Inflated { batch: self, bytes })
+    }
+
+    /// Whether every record has a key. It is valid for a batch that is not stored yet.
+    pub(crate) fn has_keys(self) -> bool {
+        match self.compression() {
+            Compression::None => self.records().flatten().all(|record| record.key.is_some()),
+            _ => self.field(LEADER_EPOCH) == ALL_KEYS,
+        }
+    }
+
+    fn records_in(self, mut rest: &'a [u8]) -> impl Iterator<Item = Result<RecordView<'a>, BatchError>> {
         let (base_offset, base_ms) = (self.base_offset(), self.base_timestamp_ms());
         std::iter::from_fn(move || {
             (!rest.is_empty()).then(|| {
@@ -244,17 +273,13 @@ impl<'a> BatchView<'a> {
         overwrite(out, start + LEADER_EPOCH, [0; 4]);
     }
 
-    /// Appends an uncompressed batch to `out` with only some of its records, and returns their number. The header keeps
-    /// its offsets and timestamps.
-    pub(crate) fn filter(self, keep: &mut dyn FnMut(&RecordView<'_>) -> bool, out: &mut Vec<u8>) -> i32 {
-        let (mut kept, mut count) = (self.0.split_at(HEADER_BYTES).0.to_vec(), 0_i32);
-        for record in self.records().flatten().filter(|record| keep(record)) {
-            kept.extend_from_slice(record.encoded);
-            count += 1;
-        }
-        overwrite(&mut kept, COUNT, count.to_be_bytes());
-        out.extend_from_slice(&Batch::seal(kept).0);
-        count
+    /// The header keeps its offsets and timestamps.
+    fn with_records(self, records: &[u8], count: i32, codec: Compression) -> Batch {
+        let mut bytes = self.0.split_at(HEADER_BYTES).0.to_vec();
+        let codec = codec.encode(records, &mut bytes);
+        overwrite(&mut bytes, ATTRIBUTES, (self.attributes() & !CODEC | codec as u16).to_be_bytes());
+        overwrite(&mut bytes, COUNT, count.to_be_bytes());
+        Batch::seal(bytes)
     }
 
     fn check_header(self) -> Result<(), BatchError> {
@@ -273,19 +298,6 @@ impl<'a> BatchView<'a> {
         require(self.sequence().is_none_or(|sequence| sequence.first >= 0), "negative sequence number")
     }
 
-    /// Returns the highest timestamp.
-    fn check_records(self) -> Result<i64, BatchError> {
-        let (base_offset, mut count, mut max_timestamp_ms) = (self.base_offset(), 0, i64::MIN);
-        for record in self.records() {
-            let record = record?;
-            require(record.offset == base_offset.wrapping_add(count), "the offsets are not consecutive")?;
-            max_timestamp_ms = max_timestamp_ms.max(record.timestamp_ms);
-            count += 1;
-        }
-        require(count == self.count().into(), "the record count does not match the records")?;
-        Ok(max_timestamp_ms)
-    }
-
     fn attributes(self) -> u16 {
         u16::from_be_bytes(self.field(ATTRIBUTES))
     }
@@ -300,6 +312,53 @@ impl<'a> BatchView<'a> {
 
     fn field<const N: usize>(self, at: usize) -> [u8; N] {
         *self.0.split_at(at).1.first_chunk().expect("the header is whole")
+    }
+}
+
+/// A batch and its uncompressed records.
+pub(crate) struct Inflated<'a> {
+    batch: BatchView<'a>,
+    bytes: Cow<'a, [u8]>,
+}
+
+impl Inflated<'_> {
+    /// The size that the batch would have without compression.
+    pub(crate) fn len(&self) -> usize {
+        HEADER_BYTES + self.bytes.len()
+    }
+
+    /// Ends after the first error.
+    pub(crate) fn records(&self) -> impl Iterator<Item = Result<RecordView<'_>, BatchError>> {
+        self.batch.records_in(&self.bytes)
+    }
+
+    /// Returns the batch with only some of its records. If it is compressed, it can be larger than before.
+    pub(crate) fn filter(&self, keep: &mut dyn FnMut(&RecordView<'_>) -> bool) -> Batch {
+        let (mut kept, mut count) = (Vec::new(), 0);
+        for record in self.records().flatten().filter(|record| keep(record)) {
+            kept.extend_from_slice(record.encoded);
+            count += 1;
+        }
+        match count {
+            0 => self.batch.with_records(&[], 0, Compression::None),
+            _ if count == self.batch.count() => Batch(Bytes::copy_from_slice(self.batch.0)),
+            _ => self.batch.with_records(&kept, count, self.batch.compression()),
+        }
+    }
+
+    /// Returns the highest timestamp, and whether every record has a key.
+    fn check_records(&self) -> Result<(i64, bool), BatchError> {
+        let (base_offset, mut count, mut max_timestamp_ms, mut has_keys) =
+            (self.batch.base_offset(), 0, i64::MIN, true);
+        for record in self.records() {
+            let record = record?;
+            require(record.offset == base_offset.wrapping_add(count), "the offsets are not consecutive")?;
+            max_timestamp_ms = max_timestamp_ms.max(record.timestamp_ms);
+            has_keys &= record.key.is_some();
+            count += 1;
+        }
+        require(count == self.batch.count().into(), "the record count does not match the records")?;
+        Ok((max_timestamp_ms, has_keys))
     }
 }
 
@@ -325,6 +384,8 @@ const PRODUCER_EPOCH: usize = 51;
 const BASE_SEQUENCE: usize = 53;
 const COUNT: usize = 57;
 pub(crate) const HEADER_BYTES: usize = 61;
+
+const ALL_KEYS: [u8; 4] = *b"KEYS";
 
 // Bits of the attributes.
 const CODEC: u16 = 0b111;
@@ -409,8 +470,17 @@ mod tests {
     }
 
     #[test]
-    fn compressed_records_are_not_decoded() {
-        let batch = parse_with(ATTRIBUTES, [0, 4]).unwrap();
-        assert_eq!((batch.compression(), batch.records()), (Compression::Zstd, Err(BatchError::Compressed)));
+    fn compressed_records_are_validated_like_others() {
+        let (plain, codec) = (sample(), Compression::Lz4);
+        let batch = plain.compress(codec).unwrap();
+        assert_eq!((batch.compression(), batch.records().unwrap()), (codec, records().into()));
+        let one_missing = plain.view().with_records(plain.view().records().next().unwrap().unwrap().encoded, 2, codec);
+        for result in [Batch::parse(one_missing.0), parse_with(ATTRIBUTES, [0, 4])] {
+            assert!(matches!(result, Err(BatchError::Invalid(_))), "{result:?}");
+        }
+        let mut forged = batch.0.to_vec();
+        overwrite(&mut forged, LEADER_EPOCH, ALL_KEYS);
+        overwrite(&mut forged, MAX_TIMESTAMP, [0xff; 8]);
+        assert!(!batch.view().has_keys() && Batch::parse(Batch::seal(forged).0) == Ok(batch));
     }
 }

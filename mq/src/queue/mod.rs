@@ -235,7 +235,7 @@ impl Queue {
         let batch = append.batch.view();
         let end_offset = self.partitions.get(id).end_offset();
         let allowed = topic.check_batch(batch);
-        // A compressed batch can claim 2^31 records, so an overflow is within reach of a hostile client.
+        // A batch from `Batch::split` can claim 2^31 records, so an overflow is within reach.
         if end_offset > i64::MAX / 2 {
             return Err(QueueError::OffsetOutOfRange);
         }

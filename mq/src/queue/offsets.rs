@@ -10,9 +10,9 @@ use bytes::Bytes;
 use super::Queue;
 use super::plan::{Plan, Store};
 use super::rows::PartitionId;
+use crate::QueueError;
 use crate::batch::BatchView;
 use crate::batch::record::RecordView;
-use crate::{Compression, QueueError};
 
 /// A search in one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct OffsetQuery {
     pub target: OffsetTarget,
 }
 
-/// What an [`OffsetQuery`] looks for. A search by time that ends in a compressed batch finds that batch's first record.
+/// What an [`OffsetQuery`] looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OffsetTarget {
     /// The lowest offset.
@@ -165,12 +165,15 @@ impl TimeSearch {
     }
 
     fn visit_batch(&mut self, batch: BatchView<'_>) {
-        if batch.compression() != Compression::None {
+        // Only if the record with the highest timestamp is gone can a search for it end at a lower one.
+        let may_match = self.wants_highest || batch.max_timestamp_ms() >= self.timestamp_ms;
+        let Some(inflated) = may_match.then(|| batch.inflate().ok()).flatten() else {
             let first =
                 FoundOffset { offset: batch.base_offset().max(self.offset), timestamp_ms: batch.base_timestamp_ms() };
             return self.consider(batch.max_timestamp_ms(), first);
-        }
-        for RecordView { offset, timestamp_ms, .. } in batch.records().flatten() {
+        };
+        self.read_bytes += inflated.len().saturating_sub(batch.len());
+        for RecordView { offset, timestamp_ms, .. } in inflated.records().flatten() {
             self.consider(timestamp_ms, FoundOffset { offset, timestamp_ms });
         }
     }

@@ -71,7 +71,8 @@ impl Partition {
 
     /// The size of the batches that remain.
     pub(super) fn bytes(&self) -> u64 {
-        self.end.bytes.saturating_sub(self.progress().removed_bytes)
+        let Progress { grown_bytes, removed_bytes, .. } = self.progress();
+        (self.end.bytes + grown_bytes).saturating_sub(removed_bytes)
     }
 
     pub(super) fn progress(&self) -> Progress {

@@ -12,7 +12,7 @@ use triune_storage::{StoreBatch, StoreError, StoreView};
 use super::Totals;
 use super::rows::{self, PartitionId};
 use crate::batch::BatchView;
-use crate::{Compression, QueueError, Setting, SettingEdit, Settings, tables};
+use crate::{QueueError, Setting, SettingEdit, Settings, tables};
 
 /// The most partitions that one topic can have.
 pub const TOPIC_PARTITIONS_MAX: i32 = 10_000;
@@ -107,11 +107,7 @@ impl Topic {
     pub(super) fn check_batch(&self, batch: BatchView<'_>) -> Result<(), QueueError> {
         if batch.len() as i64 > self.settings.get(Setting::MaxMessageBytes) {
             Err(QueueError::RecordTooLarge)
-        } else if !self.settings.compacts() {
-            Ok(())
-        } else if batch.compression() != Compression::None {
-            Err(QueueError::CompressionUnsupported)
-        } else if batch.records().flatten().any(|record| record.key.is_none()) {
+        } else if self.settings.compacts() && !batch.has_keys() {
             Err(QueueError::KeyRequired)
         } else {
             Ok(())

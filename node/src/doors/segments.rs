@@ -14,12 +14,20 @@ pub async fn finish<P: Plan>(plan: P) -> Vec<Result<P::Item, QueueError>> {
     if !plan.is_slow() {
         return plan.finish();
     }
-    let permit = READERS.acquire().await;
-    let read = tokio::task::spawn_blocking(move || {
+    blocking(&READERS, || plan.finish()).await
+}
+
+/// Runs `work` on a thread that may block. It holds a permit of `threads` until it ends.
+pub(crate) async fn blocking<T: Send + 'static>(
+    threads: &'static Semaphore,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    let permit = threads.acquire().await;
+    let task = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        plan.finish()
+        work()
     });
-    match read.await {
+    match task.await {
         Ok(results) => results,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         // The runtime is shutting down and will drop this task.

@@ -7,8 +7,8 @@
 //! 2. Rewriting goes from the oldest record to the newest. So wherever a pass is abandoned, no record below
 //!    `compacted_end` has an older one with its key, and removing a tombstone there brings no value back.
 //! 3. A compacted chunk keeps its last batch, if need be without records, so that consumers reach its end.
-//! 4. Compressed batches, which a topic accepts only while it is not compacted, stay whole. The tombstones after such
-//!    a batch stay too.
+//! 4. A compressed batch that loses records is compressed again. It is skipped if it cannot be decoded or would grow
+//!    too much. The tombstones after a skipped batch stay.
 //! 5. Aborted records replace nothing and are removed, as are commit markers. Abort markers stay: without one, a consumer
 //!    would skip the producer's later transactions too.
 //!
@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use super::{Cleanup, Job, Progress, STEP_READ_BYTES};
 use crate::batch::BatchView;
 use crate::batch::record::RecordView;
-use crate::{Compression, QueueError, Setting};
+use crate::{BATCH_BYTES_MAX, Batch, Compression, QueueError, Setting};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pass {
@@ -31,7 +31,8 @@ pub(super) struct Pass {
     mapped_end: i64,
     mapped_bytes: u64,
     rewritten_end: i64,
-    passed_compressed: bool,
+    skipped_end: i64,
+    passed_skipped: bool,
     kept_tombstone: bool,
 }
 
@@ -52,12 +53,15 @@ struct Rewrite {
     read_bytes: usize,
     /// The part of `read_bytes` that was compacted before.
     reread_bytes: usize,
+    /// `read_bytes` after decompression.
+    inflated_bytes: usize,
+    has_changed: bool,
 }
 
 impl Job {
     pub(super) fn needs_compaction(&self) -> bool {
         let (progress, settings) = (&self.progress, self.settings());
-        let dirty_bytes = self.appended_bytes.saturating_sub(progress.removed_bytes + progress.compacted_bytes);
+        let dirty_bytes = self.total_bytes().saturating_sub(progress.removed_bytes + progress.compacted_bytes);
         let has_waited = dirty_bytes.cast_signed() >= settings.get(Setting::SegmentBytes)
             || progress.compacted_ms.or(progress.oldest_ms).is_some_and(|ms| self.has_elapsed(Setting::SegmentMs, ms));
         let is_dirty = has_waited && settings.is_dirty_enough(dirty_bytes, progress.compacted_bytes);
@@ -89,7 +93,8 @@ impl Pass {
             mapped_end: job.progress.compacted_end.max(job.progress.trimmed_end),
             mapped_bytes: 0,
             rewritten_end: job.progress.trimmed_end,
-            passed_compressed: false,
+            skipped_end: job.progress.skipped_end.unwrap_or(job.progress.compacted_end),
+            passed_skipped: false,
             kept_tombstone: false,
             job,
         }
@@ -106,9 +111,10 @@ impl Pass {
     fn map(&mut self) -> Result<(), QueueError> {
         let (mut read_bytes, mut ended) = (0, false);
         self.job.store.clone().read(self.job.id, self.mapped_end, &mut |chunk| {
-            read_bytes += chunk.len();
-            ended = !BatchView::all(chunk).all(|batch| self.map_batch(batch));
-            ended || read_bytes >= STEP_READ_BYTES
+            BatchView::all(chunk).any(|batch| {
+                ended = !self.map_batch(batch, &mut read_bytes);
+                ended || read_bytes >= STEP_READ_BYTES
+            })
         })?;
         if ended || read_bytes < STEP_READ_BYTES {
             let is_worthwhile = self.is_map_full()
@@ -120,14 +126,19 @@ impl Pass {
     }
 
     /// Returns false if the pass must end before this batch.
-    fn map_batch(&mut self, batch: BatchView<'_>) -> bool {
+    fn map_batch(&mut self, batch: BatchView<'_>, read_bytes: &mut usize) -> bool {
         if self.is_map_full() || !self.job.may_compact(batch) {
             return false;
         }
         self.mapped_end = batch.end_offset();
         self.mapped_bytes += batch.len() as u64;
-        if batch.compression() == Compression::None && !batch.is_marker() && !self.job.aborted.contain(batch) {
-            for (key, offset) in batch.records().flatten().filter_map(|record| Some((record.key?, record.offset))) {
+        *read_bytes += batch.len();
+        if !batch.is_marker()
+            && !self.job.aborted.contain(batch)
+            && let Ok(inflated) = batch.inflate()
+        {
+            *read_bytes += inflated.len().saturating_sub(batch.len());
+            for (key, offset) in inflated.records().flatten().filter_map(|record| Some((record.key?, record.offset))) {
                 if self.last_offsets.insert(key.to_vec(), offset).is_none() {
                     self.map_bytes += key.len() + MAP_ENTRY_BYTES;
                 }
@@ -150,19 +161,23 @@ impl Pass {
                 step.replaced.push(self.rewritten_end);
                 step.reread_bytes = step.read_bytes;
             }
-            self.rewritten_end >= end || step.chunk.len() >= CHUNK_BYTES_MIN || step.read_bytes >= STEP_READ_BYTES
+            self.rewritten_end >= end
+                || step.chunk.len() >= CHUNK_BYTES_MIN
+                || step.read_bytes.max(step.inflated_bytes) >= STEP_READ_BYTES
         })?;
         if step.chunk.is_empty() {
             // Another cleaner has removed the batch at which this pass ends.
             return Err(QueueError::Storage);
         } else if self.rewritten_end >= end {
             self.finish(&mut next);
-        } else if step.replaced == [self.rewritten_end] && step.chunk.len() == step.read_bytes {
+        } else if step.replaced == [self.rewritten_end] && step.chunk.len() == step.read_bytes && !step.has_changed {
             return Ok(None);
         }
         next.compacted_end = next.compacted_end.max(self.rewritten_end);
         next.compacted_bytes = next.compacted_bytes.saturating_sub(step.reread_bytes as u64) + step.chunk.len() as u64;
-        next.removed_bytes += (step.read_bytes - step.chunk.len()) as u64;
+        next.removed_bytes += step.read_bytes.saturating_sub(step.chunk.len()) as u64;
+        next.grown_bytes += step.chunk.len().saturating_sub(step.read_bytes) as u64;
+        next.skipped_end = Some(self.skipped_end);
         (next.oldest_ms, next.first_bytes) = (None, 0);
         Ok(Some(Cleanup { replaced: step.replaced, chunk: step.chunk.into(), ..self.job.advance(next) }))
     }
@@ -172,16 +187,26 @@ impl Pass {
         step.chunk.truncate(start);
         step.read_bytes += batch.len();
         self.rewritten_end = batch.end_offset();
-        let is_aborted = self.job.aborted.contain(batch);
         if batch.is_marker() {
             batch.stamp(batch.base_offset(), &mut step.chunk);
             step.empty_tail = batch.is_commit_marker().then_some(start);
-        } else if batch.compression() != Compression::None {
-            self.passed_compressed = true;
+        } else if let Some(kept) = self.filter(batch, step) {
+            step.chunk.extend_from_slice(kept.bytes());
+            step.has_changed |= kept.view().count() != batch.count();
+            step.empty_tail = (kept.view().count() == 0).then_some(start);
+        } else {
+            (self.passed_skipped, self.skipped_end) = (true, self.skipped_end.max(batch.end_offset()));
             batch.stamp(batch.base_offset(), &mut step.chunk);
-        } else if batch.filter(&mut |record| !is_aborted && self.keeps(record), &mut step.chunk) == 0 {
-            step.empty_tail = Some(start);
         }
+    }
+
+    /// Returns `None` if the batch must be skipped.
+    fn filter(&mut self, batch: BatchView<'_>, step: &mut Rewrite) -> Option<Batch> {
+        self.passed_skipped |= batch.compression() != Compression::None && batch.base_offset() < self.skipped_end;
+        let (inflated, is_aborted) = (batch.inflate().ok()?, self.job.aborted.contain(batch));
+        step.inflated_bytes += inflated.len();
+        let kept = inflated.filter(&mut |record| !is_aborted && self.keeps(record));
+        (kept.bytes().len() <= BATCH_BYTES_MAX.min(GROWTH_MAX * batch.len())).then_some(kept)
     }
 
     /// As in Kafka, records without a key, from before the topic was compacted, are dropped.
@@ -193,7 +218,7 @@ impl Pass {
         if !is_last || record.value.is_some() {
             return is_last || is_newest;
         }
-        let keeps = self.passed_compressed || record.offset >= self.job.expired_tombstones_end();
+        let keeps = self.passed_skipped || record.offset >= self.job.expired_tombstones_end();
         self.kept_tombstone |= keeps;
         keeps || is_newest
     }
@@ -212,6 +237,8 @@ impl Pass {
 }
 
 const MAP_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 128 << 20 };
+/// A rewritten batch is at most this many times as large, so that a chunk fits into a log entry.
+const GROWTH_MAX: usize = 8;
 const MAP_ENTRY_BYTES: usize = 64;
 /// Smaller chunks are merged with their successors.
 const CHUNK_BYTES_MIN: usize = if cfg!(test) { 200 } else { 96 << 10 };

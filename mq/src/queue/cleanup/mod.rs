@@ -81,7 +81,7 @@ pub(super) struct Progress {
     pub(super) start_offset: i64,
     #[prost(int64, tag = "3")]
     pub(super) trimmed_end: i64,
-    /// Of all bytes that were ever appended.
+    /// Of all bytes that were ever appended, and of `grown_bytes`.
     #[prost(uint64, tag = "4")]
     pub(super) removed_bytes: u64,
     /// The time of the first remaining batch, if known. It saves reading partitions in which nothing has expired.
@@ -103,6 +103,13 @@ pub(super) struct Progress {
     /// The size of the first remaining batch, or 0 if unknown. It serves retention by size as `oldest_ms` does by time.
     #[prost(uint64, tag = "11")]
     first_bytes: u64,
+    /// Compressed batches below this offset may hold replaced records. Earlier releases left it unset, and never
+    /// compacted such batches.
+    #[prost(int64, optional, tag = "12")]
+    skipped_end: Option<i64>,
+    /// What compaction has added, where it compressed worse than the producer.
+    #[prost(uint64, tag = "13")]
+    pub(super) grown_bytes: u64,
 }
 
 /// Works out the cleanups of some topics. It does not borrow the queue, and belongs on a thread that may block.
@@ -251,6 +258,11 @@ impl Cleaner {
 impl Job {
     const fn settings(&self) -> &Settings {
         &self.topic.settings
+    }
+
+    /// What the partition would hold if nothing had been removed.
+    const fn total_bytes(&self) -> u64 {
+        self.appended_bytes + self.progress.grown_bytes
     }
 
     /// Whether the time that `setting` names has passed.

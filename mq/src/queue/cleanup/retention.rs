@@ -45,6 +45,7 @@ impl Job {
             if prefix.end_offset <= next.trimmed_end.max(next.compacted_end) {
                 return true;
             }
+            let prefix = Prefix { bytes: prefix.bytes + next.grown_bytes, ..prefix };
             let removable = self.is_removable(prefix);
             if removable {
                 (next.trimmed_end, next.removed_bytes) = (prefix.end_offset, prefix.bytes);
@@ -75,7 +76,7 @@ impl Job {
 
     fn leaves_enough(&self, removed_bytes: u64) -> bool {
         let limit = self.settings().retention(Setting::RetentionBytes);
-        limit.is_some_and(|limit| removed_bytes + limit.cast_unsigned() <= self.appended_bytes)
+        limit.is_some_and(|limit| removed_bytes + limit.cast_unsigned() <= self.total_bytes())
     }
 
     fn is_expired(&self, time_ms: i64) -> bool {

@@ -8,7 +8,7 @@ use triune_storage::{MemDisk, StoreBatch};
 use super::*;
 use crate::Setting::*;
 use crate::queue::tests::{append, fetch, record, restart, search, setup, take};
-use crate::{Append, Batch, OffsetTarget, Plan, Publish, Record, TopicChange, Txn};
+use crate::{Append, Batch, Compression, OffsetTarget, Plan, Publish, Record, TopicChange, Txn};
 
 const COMPACT: [(Setting, &str); 4] =
     [(CleanupPolicy, "compact"), (SegmentBytes, "1"), (MinCleanableDirtyRatio, "0"), (DeleteRetentionMs, "50")];
@@ -183,9 +183,10 @@ fn a_compacted_topic_rejects_what_it_cannot_compact() {
     compressed[22] = 1;
     let compressed = Batch::split(compressed.into()).next().unwrap();
     let send = |queue: &mut Queue, batch| queue.append(&Append { topic: "t".into(), partition: 0, batch }, 0).err();
-    assert_eq!(send(&mut queue, compressed.clone()), None);
+    assert_eq!(send(&mut queue, compressed), None);
     set(&mut queue, &COMPACT);
-    assert_eq!(send(&mut queue, compressed), Some(QueueError::CompressionUnsupported));
+    let keyless = Batch::build(&[keyed("a", None), record(1)], None).compress(Compression::Gzip).unwrap();
+    assert_eq!(send(&mut queue, keyless), Some(QueueError::KeyRequired));
     assert_eq!(send(&mut queue, Batch::build(&[keyed("a", None), record(1)], None)), Some(QueueError::KeyRequired));
     let txn = Txn { success: vec![Publish { topic: "t".into(), ..Publish::default() }], ..Txn::default() };
     assert_eq!(queue.check_txn(&txn, true).unwrap_err().error, QueueError::KeyRequired);
@@ -195,8 +196,43 @@ fn a_compacted_topic_rejects_what_it_cannot_compact() {
     assert_eq!(
         [100, 999].map(|now_ms| clean(&mut queue, now_ms)),
         [[1, 2]; 2],
-        "the compressed value must stay deleted"
+        "the value in the undecodable batch must stay deleted"
     );
+}
+
+fn append_compressed(queue: &mut Queue, records: &[Record], codec: Compression) {
+    let batch = Batch::build(records, None).compress(codec).unwrap();
+    queue.append(&Append { topic: "t".into(), partition: 0, batch }, 0).unwrap();
+}
+
+#[test]
+fn compressed_batches_are_searched_and_compacted() {
+    let (mut queue, _) = setup_with(&COMPACT);
+    let records =
+        [("a", 10), ("b", 30), ("c", 20)].map(|(key, timestamp_ms)| Record { timestamp_ms, ..keyed(key, Some("1")) });
+    append_compressed(&mut queue, &records, Compression::Gzip);
+    for target in [OffsetTarget::Time(11), OffsetTarget::MaxTimestamp] {
+        assert_eq!(search(&mut queue, 0, target), Ok((1, 30)));
+    }
+    append_compressed(&mut queue, &[keyed("b", None), keyed("c", Some("2"))], Compression::Lz4);
+    assert_eq!([100, 999].map(|now_ms| clean(&mut queue, now_ms)), [vec![0, 3, 4], vec![0, 4]]);
+    assert!(batches(&mut queue).iter().map(Batch::compression).eq([Compression::Gzip, Compression::Lz4]));
+}
+
+#[test]
+fn a_batch_that_grows_in_compaction_is_counted() {
+    let (mut queue, _) = setup_with(&COMPACT);
+    // A zstd frame with one raw block has less overhead than gzip, which replaces it.
+    let plain = Batch::build(&[keyed("a", None), keyed("a", Some("1"))], None);
+    let (header, records) = plain.bytes().split_at(crate::batch::HEADER_BYTES);
+    let mut bytes = [header, b"\x28\xb5\x2f\xfd\0\0", &[(records.len() as u8) << 3 | 1, 0, 0], records].concat();
+    (bytes[11], bytes[22]) = (bytes[11] + 9, Compression::Zstd as u8);
+    let (crc, before) = (crc32c::crc32c(&bytes[21..]), bytes.len() as u64);
+    bytes[17..21].copy_from_slice(&crc.to_be_bytes());
+    queue.append(&Append { topic: "t".into(), partition: 0, batch: Batch::parse(bytes.into()).unwrap() }, 0).unwrap();
+    assert!(clean(&mut queue, 100) == [1] && queue.stats().stored_bytes > before);
+    set(&mut queue, &[(CleanupPolicy, "delete"), (RetentionBytes, "0")]);
+    assert_eq!(clean(&mut queue, 100), []);
 }
 
 /// What a consumer that reads all these records ends up with.
@@ -222,7 +258,9 @@ fn competing_cleaners_keep_every_last_value_on_every_replica() {
                         let record = keyed(&rng.below(5 + 3 * seed).to_string(), (rng.below(4) > 0).then_some("v"));
                         model.push(Record { offset, timestamp_ms: now as i64, ..record });
                     }
-                    replicas.iter_mut().for_each(|(queue, _)| _ = append(queue, 0, &model[base..]));
+                    let codec =
+                        [Compression::None, Compression::Snappy, Compression::Lz4][rng.below(1 + seed % 3) as usize];
+                    replicas.iter_mut().for_each(|(queue, _)| append_compressed(queue, &model[base..], codec));
                 }
                 10 => {
                     let below = rng.below(base as u64 / 3 + 1) as i64;

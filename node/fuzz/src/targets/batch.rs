@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use triune_mq::{
-    Append, Batch, BatchError, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, Queue, Record,
+    Append, Batch, Compression, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, Queue, Record,
     Sequence,
 };
 use triune_storage::MemStore;
@@ -14,13 +14,14 @@ use super::{PAYLOAD, seal};
 pub(super) fn produce(input: &[u8]) -> bool {
     let mut bytes = input.to_vec();
     seal(&mut bytes, 17, crc32c::crc32c(input.get(21..).unwrap_or_default()).swap_bytes());
-    let Ok(batch) = Cap::BINARY.check(input.len(), || Batch::parse(bytes.into())) else { return false };
+    let cap = if Batch::is_slow_to_parse(input) { Cap::INFLATED } else { Cap::BINARY };
+    let Ok(batch) = cap.check(input.len(), || Batch::parse(bytes.into())) else { return false };
     let fetched = append_and_fetch(batch.clone());
     assert_eq!(fetched.bytes()[16..], batch.bytes()[16..]);
-    // Only clients decode records. An empty header takes 2 bytes on the wire and 64 in memory.
-    match Cap::REPEATED.check(input.len(), || fetched.records()) {
-        Ok(records) => assert_eq!(Batch::build(&records, None).records(), Ok(records)),
-        Err(error) => assert_eq!(error, BatchError::Compressed),
+    if let Ok(plain) = fetched.compress(Compression::None) {
+        // An empty header takes 2 bytes on the wire and 64 in memory.
+        let records = Cap::REPEATED.check(plain.bytes().len(), || plain.records()).unwrap();
+        assert_eq!(Batch::build(&records, None).records(), fetched.records());
     }
     true
 }
@@ -39,7 +40,19 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let plain = Record { value: Some(PAYLOAD.into()), ..Record::default() };
     let full = Record { timestamp_ms: 300, key: Some("k".into()), headers: vec![("h".into(), None)], ..plain.clone() };
     let (records, sequence) = ([plain, full], Sequence { producer_id: 1, epoch: 0, first: 0 });
-    [Batch::build(&records[..1], None), Batch::build(&records, Some(sequence))]
-        .map(|batch| batch.bytes().to_vec())
-        .into()
+    let codecs = [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4];
+    let mut seeds =
+        codecs.map(|codec| Batch::build(&records, Some(sequence)).compress(codec).unwrap().bytes().to_vec()).to_vec();
+    seeds.push(with_zstd(&Batch::build(&records[..1], None)));
+    seeds
+}
+
+/// Wraps the records in a frame with one raw block.
+fn with_zstd(batch: &Batch) -> Vec<u8> {
+    let (header, records) = batch.bytes().split_at(61);
+    let mut bytes = [header, b"\x28\xb5\x2f\xfd\0\x58", &(records.len() << 3 | 1).to_le_bytes()[..3], records].concat();
+    let length = bytes.len() as u32 - 12;
+    bytes[8..12].copy_from_slice(&length.to_be_bytes());
+    bytes[22] = Compression::Zstd as u8;
+    bytes
 }

@@ -22,6 +22,8 @@ impl Cap {
     /// Protobuf with repeated fields. An empty element takes 2 bytes on the wire. A transaction's operation takes 128
     /// bytes in memory, and a vector starts with room for four.
     pub(crate) const REPEATED: Self = Self { factor: 256, constant: 4 << 10 };
+    /// A compressed record batch: the limit of its records in a vector that doubles, and the codec's buffers.
+    pub(crate) const INFLATED: Self = Self { factor: 16, constant: 4 * triune_mq::INFLATED_BYTES_MAX };
     /// A restore: such protobuf in users and roles, and the buffers for reading a file.
     pub(crate) const RESTORE: Self = Self { factor: 256, constant: 192 << 10 };
 

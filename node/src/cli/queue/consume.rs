@@ -57,7 +57,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
         }
         for (partition, batch, is_visible) in fetch(&mut client, &topic, &unread)? {
             let range = unread.get_mut(&partition).context("the response has an unexpected partition")?;
-            let hint = || format!("cannot print offset {} of partition {partition}; use kcat", range.start);
+            let hint = || format!("cannot print offset {} of partition {partition}", range.start);
             for record in if is_visible { batch.records().with_context(hint)? } else { Vec::new() } {
                 if range.contains(&record.offset) && progress.records < wanted {
                     progress.add(1, print(&mut output, record, key_separator.as_deref())?);

@@ -66,8 +66,8 @@ impl From<BatchError> for Rejection {
     fn from(error: BatchError) -> Self {
         let code = match error {
             BatchError::Corrupt => ErrorCode::CORRUPT_MESSAGE,
-            BatchError::TooLarge { .. } => ErrorCode::MESSAGE_TOO_LARGE,
-            BatchError::Invalid(_) | BatchError::Compressed => ErrorCode::INVALID_RECORD,
+            BatchError::TooLarge { .. } | BatchError::InflatesTooFar => ErrorCode::MESSAGE_TOO_LARGE,
+            BatchError::Invalid(_) => ErrorCode::INVALID_RECORD,
         };
         Self::new(code, error)
     }
@@ -82,7 +82,6 @@ impl From<QueueError> for Rejection {
             QueueError::TopicExists => ErrorCode::TOPIC_ALREADY_EXISTS,
             QueueError::InvalidPartitions | QueueError::PartitionsNotIncreased => ErrorCode::INVALID_PARTITIONS,
             QueueError::KeyRequired => ErrorCode::INVALID_RECORD,
-            QueueError::CompressionUnsupported => ErrorCode::UNSUPPORTED_COMPRESSION_TYPE,
             QueueError::TooManyPartitions | QueueError::OnlyCompacted => ErrorCode::POLICY_VIOLATION,
             QueueError::RecordTooLarge => ErrorCode::MESSAGE_TOO_LARGE,
             QueueError::OutOfOrderSequence => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,

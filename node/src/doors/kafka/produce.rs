@@ -3,17 +3,20 @@
 //! Whatever `acks` says, a request ends when a quorum has synced its batches. Only one entry per connection is in
 //! flight, because two could change places when they are sent again after an election.
 
+use bytes::Bytes;
+use tokio::sync::Semaphore;
 use triune_mq::transaction::Sender;
 use triune_mq::wire::{
-    ErrorCode, InitProducerIdResponse, PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse,
-    RequestHeader, TopicProduceResponse, Writer,
+    ErrorCode, InitProducerIdResponse, PartitionProduceResponse, ProduceRequest, ProduceResponse, RequestHeader,
+    TopicProduceResponse, Writer,
 };
-use triune_mq::{Append, Appended, Batch, QueueError, check_topic_name};
+use triune_mq::{Append, Appended, Batch, BatchError, QueueError, check_topic_name};
 
 use super::errors::{Kind, Rejection, Results, all_refused, code_of, merge};
 use super::frames::Closed;
 use super::rights::{Need, Rights};
 use super::{KafkaDoor, unexpected};
+use crate::doors::segments::blocking;
 use crate::member::api::Refusal;
 use crate::member::stores::mq::{Answer, Op};
 
@@ -85,9 +88,12 @@ impl KafkaDoor {
             for topic in &request.topic_data {
                 let allowed = may_send.and(rights.topic(Need::Write, &topic.name));
                 for partition in &topic.partition_data {
-                    let valid =
-                        allowed.map_err(Rejection::from).and_then(|()| validate(request, &topic.name, partition));
-                    checks.push(valid.map(|append| appends.push(append)));
+                    let batch = match allowed.map_err(Rejection::from).and_then(|()| validate(request, &topic.name)) {
+                        Ok(()) => parse(&partition.records).await.map_err(Rejection::from),
+                        Err(rejection) => Err(rejection),
+                    };
+                    let append = |batch| Append { topic: topic.name.clone(), partition: partition.index, batch };
+                    checks.push(batch.map(|batch| appends.push(append(batch))));
                     if partition.records.len() > YIELD_AFTER_BYTES {
                         tokio::task::yield_now().await;
                     }
@@ -142,12 +148,23 @@ impl KafkaDoor {
     }
 }
 
-fn validate(request: &ProduceRequest, topic: &str, partition: &PartitionProduceData) -> Result<Append, Rejection> {
+fn validate(request: &ProduceRequest, topic: &str) -> Result<(), Rejection> {
     if !matches!(request.acks, -1..=1) {
         return Err(ErrorCode::INVALID_REQUIRED_ACKS.into());
     }
     check_topic_name(topic).or(Err(QueueError::UnknownTopicOrPartition))?;
-    Ok(Append { topic: topic.to_owned(), partition: partition.index, batch: Batch::parse(partition.records.clone())? })
+    Ok(())
+}
+
+async fn parse(records: &Bytes) -> Result<Batch, BatchError> {
+    /// Bounds the threads and the memory that decompression takes.
+    static DECODERS: Semaphore = Semaphore::const_new(4);
+    let records = records.clone();
+    if Batch::is_slow_to_parse(&records) {
+        blocking(&DECODERS, || Batch::parse(records)).await
+    } else {
+        Batch::parse(records)
+    }
 }
 
 /// Larger entries would delay the other clients of the log.

@@ -2,6 +2,7 @@
 //!
 //! The enums are exhaustive so that the compiler checks their mapping to a protocol's error codes.
 
+use crate::queue::shard::TOPIC_COPIES_MAX;
 use crate::wire::ErrorCode;
 use crate::{BATCH_BYTES_MAX, INFLATED_BYTES_MAX, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX};
 
@@ -31,6 +32,21 @@ pub enum QueueError {
     /// Create the topic, or look up its partitions again.
     #[error("the topic or partition does not exist")]
     UnknownTopicOrPartition,
+    /// Look up the topic's [`Placement`](crate::Placement) again.
+    #[error("the partition is in another group")]
+    OtherShard,
+    /// Use a topic whose partitions are all in shard 0.
+    #[error("a transaction across stores reaches only partitions in group 0; create the topic with triune.group=0")]
+    OutsideFirstShard,
+    /// Choose a lower number.
+    #[error("triune.group must be below the number of groups")]
+    NoSuchShard,
+    /// Create another topic.
+    #[error("triune.group cannot be changed after the topic is created")]
+    PlacementFixed,
+    /// Retry after deleting topics.
+    #[error("the number of topics times the number of groups is at most {TOPIC_COPIES_MAX}; delete unused topics")]
+    TooManyTopics,
     /// Continue at the partition's earliest or latest offset.
     #[error("the offset is outside the partition")]
     OffsetOutOfRange,

@@ -62,11 +62,14 @@ pub use batch::{BATCH_BYTES_MAX, Batch, Sequence};
 pub use error::{BatchError, QueueError, SettingError, TxnError};
 pub use partitioner::partition_for_key;
 pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
-pub use queue::fetch::{Fetch, FetchPartition, FetchPlan, Fetched};
+pub use queue::fetch::{FETCH_BYTES_MAX, Fetch, FetchPartition, FetchPlan, Fetched};
 pub use queue::isolation::Aborted;
 pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
 pub use queue::plan::Plan;
 pub use queue::polls::Polls;
+pub use queue::shard::message::Delivery;
+pub use queue::shard::outbox::Positions;
+pub use queue::shard::{Placement, SHARDS_MAX, Shard};
 pub use queue::topics::{
     NewTopic, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX, TopicChange, TopicDescription, check_topic_name,
 };

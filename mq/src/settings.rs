@@ -27,6 +27,8 @@ pub enum Setting {
     SegmentBytes = 8,
     /// The time between two compactions of a partition that stays below [`Setting::SegmentBytes`].
     SegmentMs = 9,
+    /// The [`Shard`](crate::Shard) of all partitions. -1 spreads them. It is fixed when the topic is created.
+    Group = 40,
 }
 
 /// What a topic overrides.
@@ -51,7 +53,7 @@ pub struct SettingEdit {
 
 impl Setting {
     /// Ordered by name.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::CleanupPolicy,
         Self::DeleteRetentionMs,
         Self::MaxMessageBytes,
@@ -61,6 +63,7 @@ impl Setting {
         Self::RetentionMs,
         Self::SegmentBytes,
         Self::SegmentMs,
+        Self::Group,
     ];
 
     /// Returns Kafka's name, such as `retention.ms`.
@@ -75,6 +78,7 @@ impl Setting {
             Self::RetentionMs => "retention.ms",
             Self::SegmentBytes => "segment.bytes",
             Self::SegmentMs => "segment.ms",
+            Self::Group => "triune.group",
         }
     }
 
@@ -115,7 +119,7 @@ impl Setting {
             Self::MaxMessageBytes => BATCH_BYTES_MAX as i64,
             Self::MinCleanableDirtyRatio => RATIO_ONE / 2,
             Self::MinCompactionLagMs => 0,
-            Self::RetentionBytes | Self::RetentionMs => -1,
+            Self::RetentionBytes | Self::RetentionMs | Self::Group => -1,
             Self::SegmentBytes => 1 << 30,
             Self::SegmentMs => 7 * DAY_MS,
         }
@@ -132,6 +136,7 @@ impl Setting {
             Self::RetentionBytes | Self::RetentionMs => (-1..=i64::MAX, "an integer of at least -1"),
             Self::DeleteRetentionMs | Self::MinCompactionLagMs => (0..=i64::MAX, "an integer of at least 0"),
             Self::SegmentBytes => (1..=i32::MAX.into(), "an integer from 1 to 2147483647"),
+            Self::Group => (-1..=i64::from(crate::SHARDS_MAX) - 1, "an integer from -1 to 63"),
             Self::SegmentMs => (1..=i64::MAX, "a positive integer"),
         };
         text.parse().ok().filter(|value| range.contains(value)).ok_or(self.expects(expected))
@@ -182,6 +187,11 @@ impl Settings {
                 None => self.overrides.remove(&edit.setting),
             };
         }
+        self
+    }
+
+    pub(crate) fn pinned(mut self, shard: i64) -> Self {
+        self.overrides.insert(Setting::Group as u32, shard);
         self
     }
 

@@ -28,8 +28,11 @@ pub const SEGMENTS: Table = Table(23);
 /// The rows of the [`Coordinator`](crate::group::Coordinator): consumer groups, their members and committed offsets.
 pub const GROUPS: Table = Table(24);
 /// Transactional id → its producer and transaction: the rows of the [`Coordinator`](crate::transaction::Coordinator).
+/// The byte 0xff and an id → the local participants of a transaction that another shard coordinates.
 pub const TRANSACTIONS: Table = Table(25);
 /// Partition and producer id → the first offset of the producer's open transaction.
 pub const OPEN_TRANSACTIONS: Table = Table(26);
 /// Partition and offset of a marker → the [`Aborted`](crate::Aborted) transaction that it ends.
 pub const ABORTED_TRANSACTIONS: Table = Table(27);
+/// Stream (4 bytes) → its counters, and stream and position (8 bytes) → a message to another [`Shard`](crate::Shard).
+pub const OUTBOX: Table = Table(28);

@@ -1,5 +1,6 @@
 //! How far consumer groups are behind the ends of their partitions.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::Coordinator;
@@ -34,8 +35,31 @@ pub struct PartitionLag {
     pub partition: i32,
     /// The next offset that the group reads.
     pub committed: i64,
-    /// The distance to the high watermark, at least 0.
+    /// The distance to the high watermark, at least 0. Before [`LagReport::merge`], -1 for a partition of another shard.
     pub lag: i64,
+}
+
+impl LagReport {
+    /// Combines the reports of all shards.
+    pub fn merge(reports: Vec<Self>) -> Self {
+        let (mut all, mut topics) = (Self::default(), BTreeMap::<_, Vec<Range<i64>>>::new());
+        for report in reports {
+            for (name, offsets) in report.topics {
+                let known = topics.entry(name).or_insert_with(|| offsets.clone());
+                known.iter_mut().zip(offsets).filter(|(_, new)| new.end > 0).for_each(|(old, new)| *old = new);
+            }
+            all.groups.extend(report.groups);
+            all.is_truncated |= report.is_truncated;
+        }
+        for (topic, partitions) in all.groups.iter_mut().flat_map(|group| &mut group.topics) {
+            partitions.retain_mut(|at| {
+                let offsets = topics.get(topic).and_then(|offsets| offsets.get(at.partition as usize));
+                at.lag = offsets.map_or(at.lag, |offsets| (offsets.end - at.committed).max(0));
+                at.lag >= 0
+            });
+        }
+        Self { topics: topics.into_iter().collect(), ..all }
+    }
 }
 
 impl Coordinator {
@@ -47,7 +71,8 @@ impl Coordinator {
             if rows > rows_max {
                 break;
             }
-            let offsets = (0..topic.partitions).filter_map(|index| queue.offsets(&topic.name, index)).collect();
+            let offsets =
+                (0..topic.partitions).map(|index| queue.offsets(&topic.name, index).unwrap_or(0..0)).collect();
             report.topics.push((topic.name, offsets));
         }
         report.is_truncated = std::mem::take(&mut rows) > rows_max;
@@ -58,9 +83,9 @@ impl Coordinator {
                 break;
             }
             let topics = group.offsets.topics().map(|(topic, partitions)| {
-                let lags = partitions.iter().filter(|(_, at)| at.offset >= 0).filter_map(|(&partition, at)| {
-                    let lag = (queue.offsets(topic, partition)?.end - at.offset).max(0);
-                    Some(PartitionLag { partition, committed: at.offset, lag })
+                let lags = partitions.iter().filter(|(_, at)| at.offset >= 0).map(|(&partition, at)| {
+                    let lag = queue.offsets(topic, partition).map_or(-1, |offsets| (offsets.end - at.offset).max(0));
+                    PartitionLag { partition, committed: at.offset, lag }
                 });
                 (topic.clone(), lags.collect())
             });

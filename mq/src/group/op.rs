@@ -120,6 +120,17 @@ pub enum Phase {
     Stable = 3,
 }
 
+impl Query {
+    /// Returns `None` if the query concerns all groups.
+    pub fn group_id(&self) -> Option<&str> {
+        match self {
+            Self::Offsets(OffsetFetchRequest { group_id, .. }) | Self::Wait(Wait { group_id, .. }) => Some(group_id),
+            Self::Describe(id) | Self::DescribeConsumers(id) => Some(id),
+            Self::List => None,
+        }
+    }
+}
+
 impl Op {
     /// Returns the group that the operation changes.
     pub fn group_id(&self) -> &str {

@@ -198,7 +198,7 @@ fn size(records: &[Bytes]) -> usize {
 }
 
 /// Bounds the memory that one slow consumer can hold.
-const FETCH_BYTES_MAX: usize = 16 << 20;
+pub const FETCH_BYTES_MAX: usize = 16 << 20;
 
 /// A chunk is read whole, however little of it is wanted. After this much, the remaining partitions return nothing.
 const READ_BYTES_MAX: usize = 2 * FETCH_BYTES_MAX;

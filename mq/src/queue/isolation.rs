@@ -63,7 +63,7 @@ impl AbortedRanges {
 }
 
 impl Queue {
-    /// Ends the producer's transaction in a partition, unless the partition was deleted. A marker takes one offset.
+    /// Ends the producer's transaction in a partition, if this shard holds it. A marker takes one offset.
     pub(crate) fn write_marker(&mut self, topic: &str, partition: i32, marker: Marker, now_ms: u64) {
         let Ok(id) = self.topics.partition(topic, partition) else { return };
         let offset = self.push(id, Batch::of_marker(marker, now_ms.cast_signed()).view()).base_offset;
@@ -72,27 +72,33 @@ impl Queue {
 
     /// Lists the idempotent and transactional producers that partitions remember. A repeated partition is left out.
     pub fn describe_producers(&self, topics: Vec<TopicPartitions>) -> Vec<TopicProducers> {
-        let mut seen = BTreeSet::new();
-        let mut describe = |topic: &str, partition_index| {
+        let describe = |topic: &str, partition_index| {
             let blank = PartitionProducers { partition_index, ..Default::default() };
             let Ok(id) = self.topics.partition(topic, partition_index) else {
-                return Some(PartitionProducers { error_code: ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, ..blank });
+                return PartitionProducers { error_code: ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, ..blank };
             };
             let states = self.producers.describe(id).map(|state| ProducerState {
                 current_txn_start_offset: self.isolation.first_offset(id, state.producer_id).unwrap_or(-1),
                 ..state
             });
-            seen.insert(id).then(|| PartitionProducers { active_producers: states.collect(), ..blank })
+            PartitionProducers { active_producers: states.collect(), ..blank }
         };
-        let described = topics.into_iter().map(|TopicPartitions { name, partitions }| TopicProducers {
-            partitions: partitions.into_iter().filter_map(|index| describe(&name, index)).collect(),
-            name,
+        let mut seen = BTreeMap::<_, BTreeSet<_>>::new();
+        let described = topics.into_iter().map(|TopicPartitions { name, mut partitions }| {
+            let seen = seen.entry(name.clone()).or_default();
+            partitions.retain(|index| seen.insert(*index));
+            TopicProducers { partitions: partitions.into_iter().map(|index| describe(&name, index)).collect(), name }
         });
         described.collect()
     }
 
+    /// It may be held by any shard.
     pub(crate) fn has_partition(&self, topic: &str, partition: i32) -> bool {
-        self.topics.partition(topic, partition).is_ok()
+        self.shard_of(topic, partition).is_some()
+    }
+
+    pub(crate) fn check_held(&self, topic: &str, partition: i32) -> Result<(), crate::QueueError> {
+        self.topics.partition(topic, partition).map(drop)
     }
 
     pub(super) fn last_stable_offset(&self, id: PartitionId) -> i64 {

@@ -19,6 +19,7 @@ pub(crate) mod plan;
 pub(crate) mod polls;
 mod producers;
 mod rows;
+pub(crate) mod shard;
 mod sweep;
 pub(crate) mod topics;
 pub(crate) mod txn;
@@ -34,6 +35,8 @@ use self::partitions::Partitions;
 use self::plan::Store;
 use self::producers::Producers;
 use self::rows::PartitionId;
+use self::shard::Shard;
+use self::shard::outbox::Outbox;
 use self::topics::{NewTopic, TopicChange, TopicDescription, Topics};
 use crate::batch::BatchView;
 use crate::wire::ErrorCode;
@@ -50,6 +53,7 @@ pub struct Queue {
     partitions: Partitions,
     producers: Producers,
     isolation: Isolation,
+    outbox: Outbox,
 }
 
 /// A batch and its destination.
@@ -108,6 +112,12 @@ struct Totals {
     /// No issued producer id at or above this one had state in a deleted topic.
     #[prost(int64, tag = "6")]
     undeleted_from: i64,
+    #[prost(message, optional, tag = "20")]
+    shard: Option<Shard>,
+    #[prost(uint64, tag = "21")]
+    hold_id: u64,
+    #[prost(uint64, tag = "22")]
+    held_until_ms: u64,
 }
 
 impl Queue {
@@ -127,6 +137,7 @@ impl Queue {
             partitions: Partitions::load(&*view)?,
             producers: Producers::load(&*view)?,
             isolation: Isolation::load(&*view)?,
+            outbox: Outbox::load(&*view)?,
         })
     }
 
@@ -146,8 +157,9 @@ impl Queue {
     /// As [`Queue::create_topic`].
     pub fn validate_topic(&self, topic: &NewTopic) -> Result<TopicDescription, QueueError> {
         self.topics.check_new(&topic.name, topic.partitions, 0)?;
+        self.check_copies(1)?;
         let NewTopic { name, partitions, settings } = topic.clone();
-        Ok(TopicDescription { name, id: [0; 16], partitions, settings })
+        Ok(TopicDescription { name, id: [0; 16], partitions, settings, placement: self.place(topic)? })
     }
 
     /// Creates an empty topic. The random `seed` makes its id differ from those of other queues.
@@ -155,9 +167,11 @@ impl Queue {
     /// # Errors
     /// If the name is invalid or taken, or the number of partitions is out of bounds.
     pub fn create_topic(&mut self, topic: &NewTopic, seed: u64) -> Result<TopicDescription, QueueError> {
-        let created = self.topics.create(topic, &self.totals, seed)?;
+        let placement = self.validate_topic(topic)?.placement;
+        let created = self.topics.create(topic, &self.totals, seed, placement);
         self.totals.next_topic += 1;
         self.chain([seed, crc32c::crc32c(topic.name.as_bytes()).into(), topic.partitions as u64]);
+        self.announce(&topic.name);
         Ok(created)
     }
 
@@ -176,7 +190,9 @@ impl Queue {
     pub fn alter_topic(&mut self, change: &TopicChange) -> Result<TopicDescription, QueueError> {
         let topic = self.topics.changed(change)?;
         self.chain([topic.number, topic.partitions as u64, crc32c::crc32c(&rows::encode(&topic.settings)).into()]);
-        Ok(self.topics.put(topic))
+        let altered = self.topics.put(topic);
+        self.announce(&change.name);
+        Ok(altered)
     }
 
     /// Deletes a topic. Its name is free at once, and its segment files with the next checkpoint.
@@ -188,13 +204,16 @@ impl Queue {
         self.partitions.delete_topic(topic.number);
         self.isolation.delete_topic(topic.number);
         let dropped = self.producers.delete_topic(topic.number);
+        // Any producer may have had state in another shard.
+        let dropped = if self.totals.shard.is_some() { Some(i64::MAX) } else { dropped };
         self.totals.undeleted_from = self.totals.undeleted_from.max(self.id_above(dropped));
         self.chain([topic.number]);
+        self.announce(name);
         Ok(topic.describe())
     }
 
     /// Prepares restored rows: skips the producer ids that the old cluster may have issued after its backup. Two
-    /// producers with one id would have their batches dropped as duplicates.
+    /// producers with one id would have their batches dropped as duplicates. It also ends the backup's hold.
     ///
     /// # Errors
     /// If the store fails or the row is damaged.
@@ -203,14 +222,17 @@ impl Queue {
         let mut totals = totals.map_err(|_| rows::corrupt(tables::TOTALS))?;
         totals.next_producer_id = totals.next_producer_id.saturating_add(1 << 32);
         totals.remembered_from = totals.next_producer_id;
+        totals.held_until_ms = 0;
         batch.ops.push((tables::TOTALS, Bytes::new(), Some(rows::encode(&totals))));
         Ok(())
     }
 
     /// Issues a new id for an idempotent producer, which starts at epoch 0.
     pub fn init_producer(&mut self) -> i64 {
-        let id = self.totals.next_producer_id;
-        self.totals.next_producer_id += 1;
+        // Each shard issues the ids with its own remainder.
+        let (Shard { index, count, .. }, next) = (self.shard(), self.totals.next_producer_id);
+        let id = next + (i64::from(index) - next).rem_euclid(count.into());
+        self.totals.next_producer_id = id + 1;
         self.chain([id.cast_unsigned()]);
         id
     }
@@ -241,7 +263,9 @@ impl Queue {
         }
         if let Some(sequence) = batch.sequence() {
             let remembered_from = self.totals.remembered_from.max(topic.remembered_from);
-            let remembered = (remembered_from..self.totals.next_producer_id).contains(&sequence.producer_id);
+            // A shard does not know how many ids the others have issued.
+            let issued_below = if self.totals.shard.is_some() { i64::MAX / 2 } else { self.totals.next_producer_id };
+            let remembered = (remembered_from..issued_below).contains(&sequence.producer_id);
             let span = producers::Span::new(sequence, batch.last_offset_delta(), end_offset);
             if let Some(base_offset) = self.producers.check(id, sequence, span, remembered)? {
                 return Ok(self.appended(id, base_offset));
@@ -257,7 +281,9 @@ impl Queue {
             // An id from another cluster must never be issued here: its new owner's batches would pass for duplicates.
             if (self.totals.next_producer_id..i64::MAX / 2).contains(&sequence.producer_id) {
                 self.totals.next_producer_id = sequence.producer_id + 1;
-                self.totals.remembered_from = self.totals.next_producer_id;
+                if sequence.producer_id >= issued_below {
+                    self.totals.remembered_from = self.totals.next_producer_id;
+                }
             }
             let dropped = self.producers.expire(now_ms);
             self.totals.remembered_from = self.totals.remembered_from.max(self.id_above(dropped));
@@ -278,6 +304,7 @@ impl Queue {
         self.partitions.take_rows(batch);
         self.producers.take_rows(batch);
         self.isolation.take_rows(batch);
+        self.outbox.take_rows(batch);
     }
 
     /// Ends a checkpoint: all rows taken so far are committed. Evicts the oldest committed records until memory holds

@@ -12,7 +12,7 @@ use triune_storage::{StoreBatch, StoreError, StoreView};
 use super::Totals;
 use super::rows::{self, PartitionId};
 use crate::batch::BatchView;
-use crate::{QueueError, Setting, SettingEdit, Settings, tables};
+use crate::{Placement, QueueError, Setting, SettingEdit, Settings, tables};
 
 /// The most partitions that one topic can have.
 pub const TOPIC_PARTITIONS_MAX: i32 = 10_000;
@@ -66,6 +66,8 @@ pub struct TopicDescription {
     pub partitions: i32,
     /// They apply to all its partitions.
     pub settings: Settings,
+    /// It never changes.
+    pub placement: Placement,
 }
 
 /// Applies Kafka's rules for topic names.
@@ -81,7 +83,7 @@ pub fn check_topic_name(name: &str) -> Result<(), QueueError> {
 
 /// A row of [`tables::TOPICS`].
 #[derive(Clone, PartialEq, Eq, Message)]
-pub(super) struct Topic {
+pub(crate) struct Topic {
     #[prost(uint64, tag = "1")]
     pub(super) number: u64,
     #[prost(string, tag = "2")]
@@ -101,6 +103,11 @@ pub(super) struct Topic {
     /// Counts the topic's changes.
     #[prost(uint64, tag = "8")]
     pub(super) version: u64,
+    #[prost(message, required, tag = "20")]
+    pub(super) placement: Placement,
+    /// The shard that has this copy of the row.
+    #[prost(uint32, tag = "21")]
+    pub(super) copy_in: u32,
 }
 
 impl Topic {
@@ -115,15 +122,26 @@ impl Topic {
     }
 
     pub(super) fn partition(&self, index: i32) -> Result<PartitionId, QueueError> {
-        let exists = (0..self.partitions).contains(&index);
-        exists.then_some(PartitionId { topic: self.number, index }).ok_or(QueueError::UnknownTopicOrPartition)
+        if !(0..self.partitions).contains(&index) {
+            Err(QueueError::UnknownTopicOrPartition)
+        } else if self.placement.shard_of(index) != self.copy_in {
+            Err(QueueError::OtherShard)
+        } else {
+            Ok(PartitionId { topic: self.number, index })
+        }
     }
 
     pub(super) fn describe(&self) -> TopicDescription {
         // Version 8 and the variant bits of RFC 9562. They also rule out 0 and 1, which Kafka reserves.
         let (high, low) = ((self.seed & !0xf000) | 0x8000, self.number | (1 << 63));
         let id = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
-        TopicDescription { name: self.name.clone(), id, partitions: self.partitions, settings: self.settings.clone() }
+        TopicDescription {
+            name: self.name.clone(),
+            id,
+            partitions: self.partitions,
+            settings: self.settings.clone(),
+            placement: self.placement,
+        }
     }
 }
 
@@ -195,11 +213,11 @@ impl Topics {
         new: &NewTopic,
         totals: &Totals,
         seed: u64,
-    ) -> Result<TopicDescription, QueueError> {
-        self.check_new(&new.name, new.partitions, 0)?;
+        placement: Placement,
+    ) -> TopicDescription {
         let (number, remembered_from) = (totals.next_topic, totals.undeleted_from);
         let NewTopic { name, partitions, settings } = new.clone();
-        Ok(self.put(Topic { number, name, seed, partitions, round_robin: 0, remembered_from, settings, version: 0 }))
+        self.put(Topic { number, name, seed, partitions, remembered_from, settings, placement, ..Topic::default() })
     }
 
     /// Returns the topic as it would be after the change.
@@ -210,7 +228,14 @@ impl Topics {
         }
         let partitions = change.partitions.unwrap_or(old.partitions);
         self.check_partitions(partitions, -old.partitions)?;
-        Ok(Topic { partitions, settings: old.settings.with(&change.edits), version: old.version + 1, ..old })
+        let pin = old.settings.get(Setting::Group);
+        let settings = match old.settings.with(&change.edits) {
+            new if new.get(Setting::Group) == pin => new,
+            new if new.overrides(Setting::Group) => return Err(QueueError::PlacementFixed),
+            // AlterConfigs resets every setting that it does not name.
+            new => new.pinned(pin),
+        };
+        Ok(Topic { partitions, settings, version: old.version + 1, ..old })
     }
 
     pub(super) fn put(&mut self, topic: Topic) -> TopicDescription {

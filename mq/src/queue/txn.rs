@@ -76,9 +76,12 @@ impl Queue {
         let reserved = created.len() as i32 * partitions_default;
         if existing.is_none() && created.insert(&step.topic) {
             self.topics.check_new(&step.topic, partitions_default, reserved)?;
+            self.check_copies(created.len())?;
         }
         if step.partition.is_some_and(|index| !(0..existing.unwrap_or(partitions_default)).contains(&index)) {
             Err(QueueError::UnknownTopicOrPartition)
+        } else if !self.holds(step) {
+            Err(QueueError::OutsideFirstShard)
         } else if HEADER_BYTES + step.record(0).encoded_len() > settings.get(Setting::MaxMessageBytes) as usize {
             Err(QueueError::RecordTooLarge)
         } else if step.key.is_none() && settings.compacts() {
@@ -88,9 +91,20 @@ impl Queue {
         }
     }
 
+    /// A step without a partition needs all of them, so that success does not depend on its key.
+    fn holds(&self, step: &Publish) -> bool {
+        // The first two partitions of a spread topic are in different shards.
+        let partitions = step.partition.map_or([0, 1], |index| [index; 2]);
+        partitions.iter().all(|index| self.check_held(&step.topic, *index) != Err(QueueError::OtherShard))
+    }
+
     fn publish(&mut self, step: &Publish, partitions: i32, now_ms: u64, seed: u64) -> Result<Appended, QueueError> {
         if self.topics.get(&step.topic).is_none() {
-            self.create_topic(&NewTopic::new(&step.topic, partitions), seed)?;
+            let mut topic = NewTopic::new(&step.topic, partitions);
+            if let Some(shard) = self.totals.shard {
+                topic.settings = topic.settings.pinned(shard.index.into());
+            }
+            self.create_topic(&topic, seed)?;
         }
         let index = match step.partition {
             Some(index) => index,

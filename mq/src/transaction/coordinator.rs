@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use super::branches::{self, Branch, Branches};
 use super::op::{Action, Answer, Op, Producer, Query, Sender};
 use super::participants::{Participant, Participants};
-use super::state::Transaction;
+use super::state::{Scope, Transaction};
+use crate::queue::shard::message::Message;
 use crate::wire::{
     DecodeError, DescribedTransaction, ErrorCode, ListedTransaction, OffsetCommitRequest, TopicPartitions, from_stored,
     to_stored,
@@ -17,6 +19,7 @@ use crate::{Append, Appended, QueueError, group};
 #[derive(Debug, Default, PartialEq)]
 pub struct Coordinator {
     pub(super) by_id: BTreeMap<String, Transaction>,
+    pub(crate) branches: Branches,
     /// The ids without an ongoing transaction, by the time of their last use.
     idle: BTreeSet<(u64, String)>,
     participants: usize,
@@ -40,14 +43,15 @@ impl Coordinator {
         sender: &Sender,
         append: &Append,
     ) -> Result<Appended, QueueError> {
-        let Some(sequence) = append.batch.transaction() else { return all.queue.append(append, all.stamp_ms) };
-        if !all.queue.has_partition(&append.topic, append.partition) {
-            return Err(QueueError::UnknownTopicOrPartition);
-        }
-        let (id, producer) = (&sender.transactional_id, Producer { id: sequence.producer_id, epoch: sequence.epoch });
-        let partition = Participant::Partition(append.topic.clone(), append.partition);
-        let admitted =
-            self.check(id, producer).and_then(|()| self.include(id, vec![partition], sender.v2, all.stamp_ms));
+        let Some(producer) = Producer::of(&append.batch) else { return all.queue.append(append, all.stamp_ms) };
+        all.queue.check_held(&append.topic, append.partition)?;
+        let (id, partition) =
+            (&sender.transactional_id, Participant::Partition(append.topic.clone(), append.partition));
+        let admitted = if all.coordinates(id) {
+            self.check(id, producer).and_then(|()| self.include(id, vec![partition], sender.v2, all.stamp_ms))
+        } else {
+            self.branches.check(id, producer, &[partition])
+        };
         admitted.map_err(|code| match code {
             ErrorCode::PRODUCER_FENCED => QueueError::StaleProducerEpoch,
             code => QueueError::Transaction(code),
@@ -58,6 +62,18 @@ impl Coordinator {
     /// Takes time in proportion to the answer, or to all ids for [`Query::List`].
     pub fn read(&self, query: Query) -> Answer {
         match query {
+            Query::Check(id, sender) => {
+                self.check(&id, sender).map_or_else(Answer::Failed, |()| Answer::Producer(sender))
+            }
+            Query::Joined(op) => {
+                let wanted = match op.action {
+                    Action::AddPartitions(topics) => Participant::partitions(&topics),
+                    Action::AddGroup(id) => vec![Participant::Group(id)],
+                    _ => Vec::new(),
+                };
+                let joined = self.branches.check(&op.transactional_id, op.producer, &wanted);
+                joined.map_or_else(Answer::Failed, |()| Answer::Producer(op.producer))
+            }
             Query::Describe(ids) => {
                 let error_code = ErrorCode::TRANSACTIONAL_ID_NOT_FOUND;
                 let described = ids.into_iter().map(|transactional_id| match self.by_id.get(&transactional_id) {
@@ -80,10 +96,11 @@ impl Coordinator {
 
     /// Returns the rows that changed since the last call. `None` deletes a row.
     pub fn take_rows(&mut self) -> impl Iterator<Item = (Bytes, Option<Bytes>)> {
-        std::mem::take(&mut self.dirty).into_iter().map(|id| {
+        let own = std::mem::take(&mut self.dirty).into_iter().map(|id| {
             let row = self.by_id.get(&id).map(to_stored);
             (id.into(), row)
-        })
+        });
+        own.chain(self.branches.take_rows())
     }
 
     /// Adds a stored row to a new coordinator.
@@ -91,8 +108,12 @@ impl Coordinator {
     /// # Errors
     /// If the row is damaged or was written by a newer version.
     pub fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
-        let id = str::from_utf8(key).or(Err(DecodeError::Malformed("not a transactional id")))?;
-        self.insert(id, from_stored(Bytes::copy_from_slice(value))?);
+        let (branch, value) = (key.strip_prefix(branches::KEY_PREFIX), Bytes::copy_from_slice(value));
+        let id = str::from_utf8(branch.unwrap_or(key)).or(Err(DecodeError::Malformed("not a transactional id")))?;
+        if branch.is_some() {
+            return self.branches.load_row(id, value);
+        }
+        self.insert(id, from_stored(value)?);
         Ok(())
     }
 
@@ -103,20 +124,25 @@ impl Coordinator {
 
     fn try_apply(&mut self, all: &mut Participants<'_>, op: &Op) -> Result<Answer, ErrorCode> {
         let (id, sender, stamp_ms) = (&op.transactional_id, op.producer, all.stamp_ms);
+        if !all.coordinates(op.routing_name()) {
+            return Err(ErrorCode::NOT_COORDINATOR);
+        }
+        let scope = &mut Scope { id, participants: all };
         match &op.action {
             Action::Init { timeout_ms } => {
                 self.create(id, *timeout_ms, stamp_ms)?;
-                self.change(id, stamp_ms, |transaction| transaction.init(all, sender, *timeout_ms))
+                self.change(id, stamp_ms, |transaction| transaction.init(scope, sender, *timeout_ms))
             }
             Action::AddPartitions(topics) => self.add_partitions(all, op, topics),
             Action::AddGroup(group_id) => {
-                self.include_group(op, group_id, true, stamp_ms).map(|()| Answer::Producer(sender))
+                group::check_id(group_id)?;
+                self.add(all, op, vec![Participant::Group(group_id.clone())]).map(|()| Answer::Producer(sender))
             }
             Action::CommitOffsets(request) => self.commit_offsets(all, op, request),
             Action::End { commit } => {
-                self.change(id, stamp_ms, |transaction| transaction.end(all, sender, *commit, op.v2))
+                self.change(id, stamp_ms, |transaction| transaction.end(scope, sender, *commit, op.v2))
             }
-            Action::Expire { number } => self.change(id, stamp_ms, |transaction| transaction.expire(all, *number)),
+            Action::Expire { number } => self.change(id, stamp_ms, |transaction| transaction.expire(scope, *number)),
         }
     }
 
@@ -146,15 +172,13 @@ impl Coordinator {
 
     fn add_partitions(
         &mut self,
-        all: &Participants<'_>,
+        all: &mut Participants<'_>,
         op: &Op,
         topics: &[TopicPartitions],
     ) -> Result<Answer, ErrorCode> {
         let named = || topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (&topic.name, *index)));
         let code = if named().all(|(topic, index)| all.queue.has_partition(topic, index)) {
-            self.check(&op.transactional_id, op.producer)?;
-            let partitions = named().map(|(topic, index)| Participant::Partition(topic.clone(), index));
-            self.include(&op.transactional_id, partitions.collect(), true, all.stamp_ms)?;
+            self.add(all, op, Participant::partitions(topics))?;
             ErrorCode::NONE
         } else {
             ErrorCode::OPERATION_NOT_ATTEMPTED
@@ -171,15 +195,34 @@ impl Coordinator {
         op: &Op,
         request: &OffsetCommitRequest,
     ) -> Result<Answer, ErrorCode> {
-        self.include_group(op, &request.group_id, op.v2, all.stamp_ms)?;
+        group::check_id(&request.group_id)?;
+        let (id, group) = (&op.transactional_id, vec![Participant::Group(request.group_id.clone())]);
+        if all.coordinates(id) {
+            self.check(id, op.producer)?;
+            self.include(id, group, op.v2, all.stamp_ms)?;
+        } else {
+            self.branches.check(id, op.producer, &group)?;
+        }
         let exists = |topic: &str, index| all.queue.has_partition(topic, index);
         Ok(Answer::Partitions(all.groups.commit_pending(all.stamp_ms, request, op.producer.id, &exists)))
     }
 
-    fn include_group(&mut self, op: &Op, group_id: &str, may_add: bool, stamp_ms: u64) -> Result<(), ErrorCode> {
-        group::check_id(group_id)?;
-        self.check(&op.transactional_id, op.producer)?;
-        self.include(&op.transactional_id, vec![Participant::Group(group_id.into())], may_add, stamp_ms)
+    /// Other shards get a join even for known participants: a topic may have been created again in other shards.
+    fn add(&mut self, all: &mut Participants<'_>, op: &Op, mut wanted: Vec<Participant>) -> Result<(), ErrorCode> {
+        let (id, producer) = (&op.transactional_id, op.producer);
+        self.check(id, producer)?;
+        let mut joins = BTreeMap::<_, BTreeSet<_>>::new();
+        for participant in &wanted {
+            if let Some(shard) = all.other_shard(participant) {
+                joins.entry(shard).or_default().insert(participant.clone());
+            }
+        }
+        wanted.extend(joins.keys().copied().map(Participant::Shard));
+        self.include(id, wanted, true, all.stamp_ms)?;
+        for (shard, participants) in joins {
+            all.queue.send(shard, &Message::Join(id.clone(), Branch { producer, participants }));
+        }
+        Ok(())
     }
 
     /// Succeeds if all of `wanted` are participants afterwards.

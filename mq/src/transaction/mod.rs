@@ -12,11 +12,12 @@
 //! 3. The [`Coordinator`] decides. The [`Participants`] learn the decision only through markers.
 //! 4. With [`Op::v2`], each transaction has its own epoch, so a delayed request cannot enter the next one (KIP-890).
 //!
-//! All participants share the coordinator's log, and the entry that decides also writes the markers. Kafka's states
-//! PrepareCommit and PrepareAbort therefore never show.
+//! The entry that decides also writes the markers of its own [shard](crate::Shard), and puts those for other shards into
+//! the outbox. The next transaction queues behind them, so Kafka's states PrepareCommit and PrepareAbort are not needed.
 //!
 //! These are not the transactions across stores ([`Txn`](crate::Txn)), which take one entry and need no markers.
 
+mod branches;
 mod coordinator;
 mod op;
 mod participants;
@@ -25,6 +26,7 @@ mod state;
 mod tests;
 mod timers;
 
+pub(crate) use branches::Branch;
 pub use coordinator::Coordinator;
 pub use op::{Action, Answer, Op, Producer, Query, Sender};
 pub use participants::Participants;

@@ -63,12 +63,16 @@ pub struct Sender {
 }
 
 /// A question that any replica answers from its own state.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Query {
     /// The current or last transaction of each of these ids.
     Describe(Vec<String>),
     /// All ids whose current or last transaction began before this time, in ms since 1970.
     List(i64),
+    /// Asks the coordinator whether this is the id's current producer.
+    Check(String, Producer),
+    /// Asks a shard other than the coordinator's whether all that this operation adds has joined there.
+    Joined(Box<Op>),
 }
 
 /// The result of an [`Op`] or a [`Query`].
@@ -86,7 +90,19 @@ pub enum Answer {
     Listed(Vec<ListedTransaction>),
 }
 
+impl Producer {
+    /// Returns `None` unless the batch is transactional.
+    pub fn of(batch: &crate::Batch) -> Option<Self> {
+        batch.transaction().map(|sequence| Self { id: sequence.producer_id, epoch: sequence.epoch })
+    }
+}
+
 impl Op {
+    /// Returns the name whose [shard](crate::Shard::of_name) must apply the operation.
+    pub fn routing_name(&self) -> &str {
+        if let Action::CommitOffsets(request) = &self.action { &request.group_id } else { &self.transactional_id }
+    }
+
     /// Encodes the operation for the log.
     pub fn to_bytes(&self) -> Bytes {
         to_stored(self)

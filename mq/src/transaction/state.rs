@@ -24,6 +24,12 @@ messages! {
     }
 }
 
+/// What a transaction needs to send its markers.
+pub(super) struct Scope<'a, 'b> {
+    pub(super) id: &'a str,
+    pub(super) participants: &'a mut Participants<'b>,
+}
+
 /// Clients see the names of the variants, which are Kafka's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum State {
@@ -58,7 +64,7 @@ impl Transaction {
     /// A new client sends no identity. A running one sends its own to recover from an error (KIP-360).
     pub(super) fn init(
         &mut self,
-        all: &mut Participants<'_>,
+        scope: &mut Scope<'_, '_>,
         sender: Producer,
         timeout_ms: i32,
     ) -> Result<(), ErrorCode> {
@@ -66,7 +72,7 @@ impl Transaction {
             if sender.id >= 0 && self.producer.id >= 0 && sender != self.producer {
                 return Err(ErrorCode::PRODUCER_FENCED);
             }
-            self.decide(all, false, true);
+            self.decide(scope, false, true);
             self.previous = sender;
         }
         (self.state, self.timeout_ms, self.started_ms) = (State::Empty, timeout_ms, -1);
@@ -85,7 +91,7 @@ impl Transaction {
 
     pub(super) fn end(
         &mut self,
-        all: &mut Participants<'_>,
+        scope: &mut Scope<'_, '_>,
         sender: Producer,
         commit: bool,
         v2: bool,
@@ -94,7 +100,7 @@ impl Transaction {
             self.check(sender)?;
             // In version 2, the client cannot know whether a Produce that failed has begun the transaction.
             if self.is_ongoing() || (v2 && !commit) {
-                self.decide(all, commit, v2);
+                self.decide(scope, commit, v2);
             } else if v2 {
                 return Err(ErrorCode::INVALID_TXN_STATE);
             }
@@ -103,11 +109,11 @@ impl Transaction {
     }
 
     /// The new epoch keeps the producer from committing the rest of the transaction as a new one.
-    pub(super) fn expire(&mut self, all: &mut Participants<'_>, number: u64) -> Result<(), ErrorCode> {
+    pub(super) fn expire(&mut self, scope: &mut Scope<'_, '_>, number: u64) -> Result<(), ErrorCode> {
         if !self.is_ongoing() || number != self.number {
             return Err(ErrorCode::INVALID_TXN_STATE);
         }
-        self.decide(all, false, true);
+        self.decide(scope, false, true);
         Ok(())
     }
 
@@ -151,17 +157,17 @@ impl Transaction {
         sender.id >= 0 && sender == self.previous
     }
 
-    fn decide(&mut self, all: &mut Participants<'_>, commit: bool, new_epoch: bool) {
+    fn decide(&mut self, scope: &mut Scope<'_, '_>, commit: bool, new_epoch: bool) {
         self.state = State::complete(commit);
         if new_epoch {
             self.previous = self.producer;
             self.producer.epoch += 1;
         }
         let marker = Marker { producer_id: self.producer.id, epoch: self.producer.epoch, commit };
-        all.write_markers(marker, std::mem::take(&mut self.participants));
+        scope.participants.write_markers(scope.id, marker, std::mem::take(&mut self.participants));
         // The highest epoch is reserved for the last marker of a producer id.
         if self.producer.id < 0 || self.producer.epoch == i16::MAX {
-            self.producer = Producer { id: all.queue.init_producer(), epoch: 0 };
+            self.producer = Producer { id: scope.participants.queue.init_producer(), epoch: 0 };
         }
     }
 }

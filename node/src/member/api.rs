@@ -123,6 +123,15 @@ impl Call {
         Self::Ask { group: FIRST_GROUP, request }
     }
 
+    /// Directs a write, a read or a question to another group.
+    #[must_use]
+    pub const fn in_group(mut self, other: GroupId) -> Self {
+        if let Self::Write { group, .. } | Self::Read { group, .. } | Self::Ask { group, .. } = &mut self {
+            *group = other;
+        }
+        self
+    }
+
     /// Makes the member check the rights of `principal`. See [`Call::By`].
     #[must_use]
     pub fn by(self, principal: Principal) -> Self {

@@ -1,9 +1,11 @@
-//! Runs the queue's retention and compaction while this member leads: reads on a blocking thread, and logs each step.
+//! Runs the queue's retention and compaction in the groups that this member leads: reads on a blocking thread, and
+//! logs each step.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use triune_mq::Cleaner;
+use triune_mq::{Cleaner, SHARDS_MAX};
+use triune_transport::GroupId;
 
 use super::member_config::wall_ms;
 use crate::doors::Bridge;
@@ -14,22 +16,29 @@ use crate::member::stores::mq::{Answer, Op, Query};
 pub(super) async fn run(bridge: Arc<Bridge>, interval: Duration) {
     loop {
         tokio::time::sleep(interval).await;
-        let mut next_topic = Some(String::new());
-        while let Some(first_topic) = next_topic {
-            let query = Call::read(Query::Cleaner { first_topic, now_ms: wall_ms() }, false);
-            let Some(Answer::Cleaner(cleaner)) = call_if_leader(&bridge, query).await else { break };
-            next_topic = cleaner.next_topic().map(str::to_owned);
-            clean(&bridge, cleaner).await;
+        for group in (0..SHARDS_MAX).map(GroupId) {
+            visit_topics(&bridge, group).await;
         }
     }
 }
 
-async fn clean(bridge: &Bridge, mut cleaner: Box<Cleaner>) {
+async fn visit_topics(bridge: &Bridge, group: GroupId) {
+    let mut next_topic = Some(String::new());
+    while let Some(first_topic) = next_topic {
+        let query = Call::read(Query::Cleaner { first_topic, now_ms: wall_ms() }, false);
+        let Some(Answer::Cleaner(cleaner)) = call_if_leader(bridge, group, query).await else { break };
+        next_topic = cleaner.next_topic().map(str::to_owned);
+        clean(bridge, group, cleaner).await;
+    }
+}
+
+async fn clean(bridge: &Bridge, group: GroupId, mut cleaner: Box<Cleaner>) {
     while !cleaner.is_done() {
         let step = tokio::task::spawn_blocking(move || (cleaner.step(), cleaner));
         let Ok((Some(cleanups), rest)) = step.await else { return };
         if !cleanups.is_empty() {
-            let Some(Answer::Cleaned(true)) = call_if_leader(bridge, Call::write(Op::Clean(cleanups))).await else {
+            let Some(Answer::Cleaned(true)) = call_if_leader(bridge, group, Call::write(Op::Clean(cleanups))).await
+            else {
                 return tracing::debug!("a cleanup of the queue was not confirmed; the next round starts over");
             };
         }
@@ -37,12 +46,12 @@ async fn clean(bridge: &Bridge, mut cleaner: Box<Cleaner>) {
     }
 }
 
-async fn call_if_leader(bridge: &Bridge, call: Call) -> Option<Answer> {
+async fn call_if_leader(bridge: &Bridge, group: GroupId, call: Call) -> Option<Answer> {
     let node = bridge.topology().borrow().node;
-    if bridge.topology().borrow().leader != Some(node) {
+    if bridge.topology().borrow().leader_of(group) != Some(node) {
         return None;
     }
-    let result = bridge.call(call, None, false).await;
+    let result = bridge.call(call.in_group(group), None, false).await;
     match result
         .inspect_err(|error| tracing::warn!(reason = %error.refusal, "cannot clean the queue; it will be retried"))
     {

@@ -19,6 +19,7 @@ use triune_node::member::api::{Call, Refusal, Reply, RequestId};
 use triune_node::member::stores::mq::{Answer, Op, Query};
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
+use triune_transport::GroupId;
 
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 4] = ["partition trimmed", "partition compacted", "cleanup outdated", "records deleted"];
@@ -27,6 +28,8 @@ const TOPIC: &str = "table";
 const RETENTION_MS_MIN: i64 = 20;
 
 pub struct CleanupClients {
+    /// The topic is pinned to it.
+    group: GroupId,
     rng: Rng,
     idle: Vec<Role>,
     /// Each call's member and client.
@@ -48,8 +51,9 @@ enum Role {
 }
 
 impl CleanupClients {
-    pub fn new(rng: &Rng) -> Self {
+    pub fn new(rng: &Rng, group: GroupId) -> Self {
         Self {
+            group,
             rng: rng.fork("cleanup"),
             idle: vec![Role::Writer, Role::Admin, Role::Cleaner(None, ""), Role::Cleaner(None, "")],
             open: BTreeMap::new(),
@@ -65,7 +69,7 @@ impl CleanupClients {
     pub fn call(&mut self, id: RequestId, members: &[usize]) -> Option<(usize, Call)> {
         let member = *self.rng.pick(members)?;
         let mut role = self.idle.swap_remove(self.rng.index(self.idle.len())?);
-        let call = self.next_call(&mut role);
+        let call = self.next_call(&mut role).in_group(if self.has_topic { self.group } else { GroupId(0) });
         self.open.insert(id, (member, role));
         Some((member, call))
     }
@@ -135,6 +139,7 @@ impl CleanupClients {
         if !self.has_topic {
             let texts = [(CleanupPolicy, "compact,delete"), (SegmentBytes, "1"), (DeleteRetentionMs, "5")];
             let settings = Settings::default().with(&texts.map(|(setting, text)| setting.set(text).unwrap()));
+            let settings = settings.with(&[Setting::Group.set(&self.group.0.to_string()).unwrap()]);
             return Call::write(Op::CreateTopics(vec![NewTopic { settings, ..NewTopic::new(TOPIC, 1) }]));
         }
         Call::write(match role {

@@ -256,6 +256,18 @@ impl Node {
         applied_mark(&*self.files.first.view().unwrap()).unwrap().map(|mark| mark.position)
     }
 
+    /// The stores of all groups.
+    pub fn stores(&self) -> Vec<Arc<dyn triune_storage::OrderedStore>> {
+        [vec![self.files.first.clone()], self.files.others(self.groups)].concat()
+    }
+
+    /// Whether this disk holds all that `member` has applied in the groups other than 0.
+    pub fn has_flushed_others(&self, member: &Member) -> bool {
+        let marks =
+            self.files.others(self.groups).into_iter().map(|rows| applied_mark(&*rows.view().unwrap()).unwrap());
+        marks.map(|mark| mark.unwrap_or_default().position).eq(member.groups().map(|(_, position, _)| position))
+    }
+
     pub fn local(&self, now: Nanos) -> Nanos {
         self.clock.now_at(now)
     }

@@ -10,14 +10,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_mq::{
-    Append, Appended, Batch, Fetch, FetchPartition, Fetched, NewTopic, Plan, Publish, Queue, QueueError, Record,
-    Sequence, Txn,
+    Append, Appended, Batch, Fetch, FetchPartition, Fetched, NewTopic, Placement, Plan, Publish, Queue, QueueError,
+    Record, Sequence, Shard, Txn,
 };
 use triune_node::member::api::{Call, Refusal, Reply, RequestId};
 use triune_node::member::stores::mq::{Answer, Op, Query};
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
 
 use crate::transactions::TransactionalClient;
 
@@ -36,7 +36,9 @@ pub struct QueueClients {
     idle: Vec<Client>,
     /// Each call's member and client.
     open: BTreeMap<RequestId, (usize, Client)>,
+    shard: Option<Shard>,
     has_topic: bool,
+    placement: Option<Placement>,
     next_value: u64,
     seen: Records,
     transactional: TransactionalClient,
@@ -74,7 +76,9 @@ impl QueueClients {
             rng,
             idle,
             open: BTreeMap::new(),
+            shard: None,
             has_topic: false,
+            placement: None,
             next_value: 0,
             seen: Records::new(),
             transactional: TransactionalClient::default(),
@@ -84,14 +88,28 @@ impl QueueClients {
     /// Lets an idle client call one of the `members`.
     pub fn call(&mut self, id: RequestId, members: &[usize]) -> Option<(usize, Call)> {
         let member = *self.rng.pick(members)?;
-        if self.transactional.open.is_none() && self.rng.below(4) == 0 {
+        if let Some(shard) = self.shard
+            && self.transactional.open.is_none()
+            && self.rng.below(2) == 0
+        {
             self.transactional.open = Some((id, member));
-            return Some((member, self.transactional.call()));
+            return Some((member, self.transactional.call(shard)));
         }
         let mut client = self.idle.swap_remove(self.rng.index(self.idle.len())?);
-        let call = self.next_call(&mut client);
+        let call = match self.placement.map(|placement| GroupId(placement.shard_of(client.partition))) {
+            None if !self.is_ready() => Call::read(Query::Shard, false),
+            None if !self.has_topic => Call::write(Op::CreateTopics(vec![NewTopic::new(TOPIC, PARTITIONS)])),
+            None => Call::read(Query::Topics(Some(vec![TOPIC.into()])), true),
+            Some(_) if matches!(client.role, Role::Idempotent(None)) => Call::write(Op::InitProducer),
+            Some(group) => self.next_call(&mut client, group).in_group(group),
+        };
         self.open.insert(id, (member, client));
         Some((member, call))
+    }
+
+    /// Like the door, no client starts before the queue is spread over the groups.
+    pub const fn is_ready(&self) -> bool {
+        self.shard.is_some()
     }
 
     pub fn waits_for(&self, id: RequestId) -> bool {
@@ -128,10 +146,11 @@ impl QueueClients {
     }
 
     /// Checks the members' stores after their last flush.
-    pub fn judge(&self, stores: impl Iterator<Item = Arc<dyn OrderedStore>>) -> Result<(), String> {
+    pub fn judge(&self, stores: impl Iterator<Item = Vec<Arc<dyn OrderedStore>>>) -> Result<(), String> {
         let stores: Vec<_> = stores.collect();
-        stores.iter().try_for_each(|store| self.transactional.judge(Arc::clone(store)))?;
-        let all: BTreeSet<Records> = stores.into_iter().map(read_all).collect();
+        stores.iter().try_for_each(|shards| self.transactional.judge(shards))?;
+        let all: BTreeSet<Records> =
+            stores.into_iter().map(|shards| shards.into_iter().flat_map(read_all).collect()).collect();
         let (1, Some(stored)) = (all.len(), all.first()) else { return Err("queue: the members differ".into()) };
         if let Some(lost) = self.seen.iter().find(|(at, value)| stored.get(at) != Some(value)) {
             return Err(format!("queue: {lost:?} is lost"));
@@ -141,10 +160,7 @@ impl QueueClients {
         twice.map_or(Ok(()), |value| Err(format!("queue: {value:?} is stored twice")))
     }
 
-    fn next_call(&mut self, client: &mut Client) -> Call {
-        if !self.has_topic {
-            return Call::write(Op::CreateTopics(vec![NewTopic::new(TOPIC, PARTITIONS)]));
-        }
+    fn next_call(&mut self, client: &mut Client, group: GroupId) -> Call {
         let partition = client.partition;
         let end = self.seen.range((partition, 0)..(partition + 1, 0)).next_back().map_or(0, |((_, last), _)| last + 1);
         let sequence = match &mut client.role {
@@ -154,7 +170,6 @@ impl QueueClients {
                 let fetch = fetch(partition, *offset, self.rng.below(600) as usize);
                 return Call::read(Query::Fetch(fetch), client.end_min.is_some());
             }
-            Role::Idempotent(None) => return Call::write(Op::InitProducer),
             Role::Idempotent(sequence) => *sequence,
             Role::Plain => None,
         };
@@ -165,7 +180,7 @@ impl QueueClients {
             client.end_min = Some(end);
         }
         let values = client.values.iter().cloned();
-        if sequence.is_none() && self.rng.coin() {
+        if sequence.is_none() && group.0 == 0 && self.rng.coin() {
             let steps =
                 values.map(|value| Publish { topic: TOPIC.into(), partition: Some(partition), key: None, value });
             return Call::write(Op::Txn(Txn { success: steps.collect(), ..Txn::default() }));
@@ -180,7 +195,11 @@ impl QueueClients {
 
     fn check_answer(&mut self, client: &mut Client, answer: Answer, counters: &mut Counters) -> Result<(), String> {
         match answer {
-            Answer::Topics(_) => self.has_topic = true,
+            Answer::Shard(shard) => self.shard = self.shard.or(shard),
+            Answer::Topics(topics) => {
+                self.has_topic = true;
+                self.placement = topics[0].as_ref().ok().map(|topic| topic.placement).or(self.placement);
+            }
             Answer::Producer(producer_id) => {
                 client.role = Role::Idempotent(Some(Sequence { producer_id, epoch: 0, first: 0 }))
             }

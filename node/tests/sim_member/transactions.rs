@@ -1,31 +1,44 @@
-//! A Kafka producer that writes each number to two partitions in one transaction, and the checker of the result.
+//! A Kafka producer that writes each number to two partitions and as a group's offset in one transaction, and the
+//! checker of the result. With several groups, each of these may be in another one than the coordinator.
 //!
 //! It repeats a request at random members until it gets an answer. Its timeout is short, so leaders abort some of its
 //! transactions. Both partitions must finally show exactly the numbers whose commits were acknowledged.
 
+use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
 use triune_mq::transaction::{self, Action, Producer, Sender};
-use triune_mq::wire::ErrorCode;
+use triune_mq::wire::{self, ErrorCode};
 use triune_mq::{
-    Append, Batch, CommittedFilter, Fetch, FetchPartition, NewTopic, Plan, Queue, QueueError, Record, Sequence,
+    Append, Batch, CommittedFilter, Fetch, FetchPartition, NewTopic, Placement, Plan, Queue, QueueError, Record,
+    Sequence, Shard, group, tables,
 };
 use triune_node::member::api::{Call, Refusal, Reply, RequestId};
-use triune_node::member::stores::mq::{Answer, Op};
+use triune_node::member::stores::mq::{Answer, Op, Query};
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
+use triune_transport::GroupId;
 
 /// What many seeds together must have seen.
-pub const SOMETIMES: [&str; 3] = ["Kafka transaction committed", "Kafka transaction aborted", "Kafka transaction lost"];
+pub const SOMETIMES: [&str; 4] = [
+    "Kafka transaction committed",
+    "Kafka transaction aborted",
+    "Kafka transaction lost",
+    "Kafka transaction over groups",
+];
 
 /// The topic and the transactional id.
 const NAME: &str = "pairs";
+const GROUP: &str = "readers";
+
+const NOT_JOINED: QueueError = QueueError::Transaction(ErrorCode::INVALID_TXN_STATE);
 
 #[derive(Default)]
 pub struct TransactionalClient {
     /// The unanswered call and its member.
     pub open: Option<(RequestId, usize)>,
     step: Step,
+    placement: Placement,
     producer: Producer,
     number: i64,
     committed: Vec<i64>,
@@ -37,26 +50,40 @@ pub struct TransactionalClient {
 enum Step {
     #[default]
     Create,
+    Locate,
     Init,
+    AddPartitions,
     Send(i32),
+    AddGroup,
+    SendOffset,
     End(bool),
 }
 
 impl TransactionalClient {
-    pub fn call(&self) -> Call {
+    pub fn call(&self, shard: Shard) -> Call {
         let (transactional_id, Producer { id: producer_id, epoch }) = (NAME.into(), self.producer);
         let (producer, action) = match self.step {
             Step::Create => return Call::write(Op::CreateTopics(vec![NewTopic::new(NAME, 2)])),
+            Step::Locate => return Call::read(Query::Topics(Some(vec![NAME.into()])), true),
+            Step::AddPartitions => (
+                self.producer,
+                Action::AddPartitions(vec![wire::TopicPartitions { name: NAME.into(), partitions: vec![0, 1] }]),
+            ),
+            Step::AddGroup => (self.producer, Action::AddGroup(GROUP.into())),
+            Step::SendOffset => (self.producer, Action::CommitOffsets(offset_commit(self.number))),
             Step::Send(partition) => {
                 let record = Record { timestamp_ms: self.number, ..Record::default() };
                 let batch = Batch::build_transactional(&[record], Sequence { producer_id, epoch, first: 0 });
                 let appends = vec![Append { topic: NAME.into(), partition, batch }];
-                return Call::write(Op::ProduceAs(Sender { transactional_id, v2: true }.into(), appends));
+                return Call::write(Op::ProduceAs(Sender { transactional_id, v2: true }.into(), appends))
+                    .in_group(GroupId(self.placement.shard_of(partition)));
             }
-            Step::Init => (Producer::default(), Action::Init { timeout_ms: 300 }),
+            Step::Init => (Producer::default(), Action::Init { timeout_ms: [2000, 300][self.number as usize % 2] }),
             Step::End(commit) => (self.producer, Action::End { commit }),
         };
-        Call::write(Op::Transaction(transaction::Op { transactional_id, producer, v2: true, action }.into()))
+        let op = transaction::Op { transactional_id, producer, v2: true, action };
+        let group = GroupId(shard.of_name(op.routing_name()));
+        Call::write(Op::Transaction(op.into())).in_group(group)
     }
 
     pub fn answered(
@@ -65,12 +92,22 @@ impl TransactionalClient {
         rng: &mut Rng,
         counters: &mut Counters,
     ) -> Result<(), String> {
-        use transaction::Answer::{Failed, Producer};
+        use transaction::Answer::{Failed, Partitions, Producer};
+        let is_spread = self.placement != Placement::default();
         let Ok(Reply::Mq(answer)) = result else { return Ok(()) };
         self.step = match (self.step, answer) {
-            (Step::Create, _) => Step::Init,
+            (Step::Create, _) => Step::Locate,
+            (Step::Locate, Answer::Topics(topics)) => {
+                self.placement = topics[0].as_ref().unwrap().placement;
+                Step::Init
+            }
+            (Step::AddPartitions, Answer::Transaction(Partitions(_))) => Step::Send(0),
+            (Step::AddGroup, Answer::Transaction(Producer(_))) => Step::SendOffset,
+            (Step::SendOffset, Answer::Transaction(Partitions(_))) => Step::End(rng.below(3) > 0),
+            (Step::AddPartitions | Step::AddGroup | Step::SendOffset, Answer::Transaction(Failed(_))) => Step::Init,
             (Step::Send(0), Answer::Produce(results)) if results[0].is_ok() => Step::Send(1),
-            (Step::Send(_), Answer::Produce(results)) if results[0].is_ok() => Step::End(rng.below(3) > 0),
+            (Step::Send(_), Answer::Produce(results)) if results[0].is_ok() => Step::AddGroup,
+            (Step::Send(_), Answer::Produce(results)) if is_spread && results[0] == Err(NOT_JOINED) => Step::Init,
             (Step::Send(_), Answer::Produce(results)) if results[0] == Err(QueueError::StaleProducerEpoch) => {
                 Step::Init
             }
@@ -82,19 +119,26 @@ impl TransactionalClient {
             (step, Answer::Transaction(Producer(producer))) => {
                 if let Step::End(commit) = step {
                     counters.hit(SOMETIMES[usize::from(!commit)]);
+                    if is_spread {
+                        counters.hit(SOMETIMES[3]);
+                    }
                     self.committed.extend(commit.then_some(self.number));
                 }
                 (self.producer, self.number) = (producer, self.number + 1);
-                Step::Send(0)
+                if is_spread { Step::AddPartitions } else { Step::Send(0) }
             }
             other => return Err(format!("Kafka transaction: unexpected {other:?}")),
         };
         Ok(())
     }
 
-    pub fn judge(&self, store: Arc<dyn OrderedStore>) -> Result<(), String> {
-        let queue = Queue::load(store).unwrap();
-        let [first, second] = [0, 1].map(|partition| read_committed(&queue, partition));
+    pub fn judge(&self, shards: &[Arc<dyn OrderedStore>]) -> Result<(), String> {
+        let queue = |partition| Queue::load(shards[self.placement.shard_of(partition) as usize].clone()).unwrap();
+        let [first, second] = [0, 1].map(|partition| read_committed(&queue(partition), partition));
+        let offset = shards.iter().find_map(|rows| committed_offset(&**rows));
+        if offset.as_ref() != first.last() {
+            return Err(format!("Kafka transactions: the offset is {offset:?} after {first:?}"));
+        }
         let is_unknown =
             |number: &i64| self.unknown.contains(number) || (self.step, self.number) == (Step::End(true), *number);
         if first == second && first.iter().filter(|number| !is_unknown(number)).eq(&self.committed) {
@@ -102,6 +146,37 @@ impl TransactionalClient {
         }
         Err(format!("Kafka transactions: {:?} were committed, but {first:?} and {second:?} are read", self.committed))
     }
+}
+
+/// Whether no message is on its way and no transaction holds back a last stable offset.
+pub fn have_ended(shards: &[Arc<dyn OrderedStore>]) -> bool {
+    shards.iter().all(|rows| {
+        let mut is_open = false;
+        scan(&**rows, tables::OPEN_TRANSACTIONS, |_, _| is_open = true);
+        !is_open && !Queue::load(rows.clone()).unwrap().has_messages()
+    })
+}
+
+fn scan(rows: &dyn OrderedStore, table: triune_storage::Table, mut visit: impl FnMut(&[u8], &[u8])) {
+    let visit = &mut |key: &[u8], row: &[u8]| {
+        visit(key, row);
+        true
+    };
+    rows.view().unwrap().scan(table, (Unbounded, Unbounded), false, visit).unwrap();
+}
+
+fn offset_commit(committed_offset: i64) -> wire::OffsetCommitRequest {
+    let mut topic = wire::OffsetCommitRequestTopic { name: NAME.into(), ..Default::default() };
+    topic.partitions.push(wire::OffsetCommitRequestPartition { committed_offset, ..Default::default() });
+    wire::OffsetCommitRequest { group_id: GROUP.into(), topics: vec![topic], ..Default::default() }
+}
+
+fn committed_offset(rows: &dyn OrderedStore) -> Option<i64> {
+    let mut groups = group::Coordinator::default();
+    scan(rows, tables::GROUPS, |key, row| groups.load_row(key, row).unwrap());
+    let request = wire::OffsetFetchRequest { group_id: GROUP.into(), topics: None, ..Default::default() };
+    let group::Answer::Offsets(topics) = groups.read(group::Query::Offsets(request)) else { return None };
+    Some(topics.first()?.partitions[0].committed_offset)
 }
 
 fn read_committed(queue: &Queue, partition: i32) -> Vec<i64> {

@@ -192,7 +192,7 @@ pub fn run(seed: u64, steps_max: u64) -> Result<SeedRun, String> {
         clients: Clients::new(&rng),
         cache: CacheClients::new(&rng, groups),
         queue: QueueClients::new(&rng),
-        cleanup: CleanupClients::new(&rng),
+        cleanup: CleanupClients::new(&rng, GroupId(groups - 1)),
         orders: vec![Vec::new(); ids.len()],
         formed,
         rng,
@@ -1345,18 +1345,25 @@ impl World {
         self.next_request += 1;
         let id = RequestId(self.next_request);
         let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
-        let next = if self.rng.coin() { self.queue.call(id, &alive) } else { self.cleanup.call(id, &alive) };
+        let next = if self.rng.coin() || !self.queue.is_ready() {
+            self.queue.call(id, &alive)
+        } else {
+            self.cleanup.call(id, &alive)
+        };
         let Some((n, call)) = next else { return Ok(()) };
         self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
     }
 
     fn judge_queue(&mut self) -> Result<(), String> {
-        self.expect("every member flushes", Nanos::from_secs(20), |w| {
-            let newest = w.newest().map(Member::position);
-            Ok(w.nodes.iter().all(|node| node.gone || node.flushed() == newest))
+        self.expect("all transactions end, and every member flushes", Nanos::from_secs(20), |w| {
+            let (Some(newest), mut nodes) = (w.newest(), w.nodes.iter().filter(|node| !node.gone)) else {
+                return Ok(false);
+            };
+            Ok(nodes.clone().all(|node| node.flushed() == Some(newest.position()) && node.has_flushed_others(newest))
+                && nodes.all(|node| crate::transactions::have_ended(&node.stores())))
         })?;
-        let stores = self.nodes.iter().filter(|node| !node.gone).map(|node| node.files.first.clone());
-        self.cleanup.judge(stores.clone())?;
+        let stores = self.nodes.iter().filter(|node| !node.gone).map(Node::stores);
+        self.cleanup.judge(stores.clone().filter_map(|mut all| all.pop()))?;
         self.queue.judge(stores)
     }
 

@@ -1,12 +1,14 @@
 //! Presents the members as brokers and chooses the one that clients should use. Serves FindCoordinator.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::timeout;
 use triune_mq::wire::{
     ErrorCode, FindCoordinatorRequest, FindCoordinatorResponse, FoundCoordinator, MetadataResponseBroker,
 };
-use triune_transport::NodeId;
+use triune_transport::{GroupId, NodeId};
 
 use super::errors::Rejection;
 use super::frames::Closed;
@@ -24,9 +26,17 @@ pub(super) struct Brokers {
     pub(super) all: Vec<MetadataResponseBroker>,
     /// The other members with a Kafka port.
     pub(super) dead: Vec<MetadataResponseBroker>,
-    /// Named as controller, as coordinator and as leader of every partition.
+    /// Named as controller.
     pub(super) preferred: MetadataResponseBroker,
+    /// The broker to name for each group.
+    leaders: Vec<MetadataResponseBroker>,
     own_id: i32,
+}
+
+impl Brokers {
+    pub(super) fn leader_of(&self, group: GroupId) -> &MetadataResponseBroker {
+        self.leaders.get(group.0 as usize).unwrap_or(&self.preferred)
+    }
 }
 
 impl KafkaDoor {
@@ -34,6 +44,7 @@ impl KafkaDoor {
     pub(super) async fn wait_for_cluster(&self) -> Result<(), Closed> {
         let has_joined = |topology: &Topology| topology.members.iter().any(|member| member.node() == topology.node);
         timeout(HOLD_MAX, self.bridge.logins().ready()).await.or(Err(Closed::NoCluster))?;
+        timeout(HOLD_MAX, self.learn_shards()).await.or(Err(Closed::NoCluster))?;
         match timeout(HOLD_MAX, self.bridge.topology().wait_for(has_joined)).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(Closed::NoCluster),
@@ -42,10 +53,7 @@ impl KafkaDoor {
 
     /// Returns `None` if this member was removed from the cluster.
     pub(super) async fn brokers(&self) -> Option<Brokers> {
-        // A dead leader is only replaced after an election timeout. A read shows sooner whether it still answers.
-        let probe = Call::read(Query::Topics(Some(Vec::new())), true);
-        let leader_answers = self.knows_leader() && self.call(probe, LEADER_ANSWERS_WITHIN).await.is_ok();
-
+        let answering = self.answering_leaders().await;
         let topology = self.bridge.topology();
         let topology = topology.borrow();
         let mut all: Vec<_> = topology.members.iter().filter_map(|member| self.broker(&topology, member)).collect();
@@ -57,14 +65,14 @@ impl KafkaDoor {
             .collect();
         let find = |wanted| all.iter().find(|(node, _)| *node == wanted);
         let own = find(topology.node)?;
-        let (_, preferred) = if self.is_cut_off() {
-            all.get(self.opened.elapsed().as_secs() as usize % all.len())?
-        } else {
-            topology.leader.filter(|_| leader_answers).and_then(find).unwrap_or(own)
-        };
+        let substitute =
+            if self.is_cut_off() { all.get(self.opened.elapsed().as_secs() as usize % all.len())? } else { own };
+        let leaders = self.groups().map(|group| topology.leader_of(group).filter(|node| answering.contains(node)));
+        let leaders: Vec<_> = leaders.map(|leader| leader.and_then(find).unwrap_or(substitute).1.clone()).collect();
         Some(Brokers {
             cluster_id: format!("{:016x}", topology.cluster_id),
-            preferred: preferred.clone(),
+            preferred: leaders.first()?.clone(),
+            leaders,
             dead,
             own_id: own.1.node_id,
             all: all.into_iter().map(|(_, broker)| broker).collect(),
@@ -76,11 +84,11 @@ impl KafkaDoor {
         self.brokers().await.is_none_or(|brokers| brokers.preferred.node_id == brokers.own_id)
     }
 
-    /// Whether a leader is known and connected.
-    pub(super) fn knows_leader(&self) -> bool {
+    /// Returns the group's leader, if it is known and connected.
+    pub(super) fn known_leader(&self, group: GroupId) -> Option<NodeId> {
         let topology = self.bridge.topology();
         let topology = topology.borrow();
-        topology.leader.is_some_and(|leader| self.reaches(&topology, leader))
+        topology.leader_of(group).filter(|leader| self.reaches(&topology, *leader))
     }
 
     pub(super) fn is_any_member_down(&self) -> bool {
@@ -94,14 +102,14 @@ impl KafkaDoor {
         rights: &Rights,
         request: FindCoordinatorRequest,
     ) -> FindCoordinatorResponse {
-        let preferred = self.brokers().await.map(|brokers| brokers.preferred);
+        let brokers = self.brokers().await;
         let broker = |key: &str| {
             match request.key_type {
                 GROUP => rights.group(Need::Describe, key)?,
                 TRANSACTION => rights.transactional_id(Need::Describe, key)?,
                 _ => return Err(ErrorCode::INVALID_REQUEST.into()),
             }
-            preferred.clone().ok_or_else(|| ErrorCode::COORDINATOR_NOT_AVAILABLE.into())
+            Ok(brokers.as_ref().ok_or(ErrorCode::COORDINATOR_NOT_AVAILABLE)?.leader_of(self.group_of_name(key)).clone())
         };
         let find = |key: String| match broker(&key) {
             Ok(MetadataResponseBroker { node_id, host, port, .. }) => {
@@ -121,6 +129,20 @@ impl KafkaDoor {
         let single = coordinators.first().cloned().unwrap_or_else(|| find(request.key));
         let FoundCoordinator { node_id, host, port, error_code, error_message, .. } = single;
         FindCoordinatorResponse { throttle_time_ms: 0, error_code, error_message, node_id, host, port, coordinators }
+    }
+
+    /// A dead leader is only replaced after an election timeout. A read shows sooner whether it still answers. Each
+    /// leader is asked in its first group only, so that the others stay asleep.
+    async fn answering_leaders(&self) -> Vec<NodeId> {
+        let mut first_groups = BTreeMap::new();
+        for group in self.groups() {
+            first_groups.entry(self.known_leader(group)).or_insert(group);
+        }
+        let probes = first_groups.into_iter().map(|(leader, group)| async move {
+            let (leader, probe) = (leader?, Call::read(Query::Shard, true));
+            self.call_in(group, probe, LEADER_ANSWERS_WITHIN).await.is_ok().then_some(leader)
+        });
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
     fn reaches(&self, topology: &Topology, node: NodeId) -> bool {

@@ -184,6 +184,7 @@ const fn broker_name_and_type(setting: Setting) -> (&'static str, Type) {
         Setting::RetentionBytes => ("log.retention.bytes", Type::Long),
         Setting::RetentionMs => ("log.retention.ms", Type::Long),
         Setting::SegmentBytes => ("log.segment.bytes", Type::Int),
+        Setting::Group => ("triune.group", Type::Int),
         Setting::SegmentMs => ("log.roll.ms", Type::Long),
     }
 }

@@ -77,6 +77,9 @@ impl From<QueueError> for Rejection {
     fn from(error: QueueError) -> Self {
         let code = match error {
             QueueError::UnknownTopicOrPartition => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
+            QueueError::OtherShard => ErrorCode::NOT_LEADER_OR_FOLLOWER,
+            QueueError::NoSuchShard | QueueError::PlacementFixed => ErrorCode::INVALID_CONFIG,
+            QueueError::OutsideFirstShard | QueueError::TooManyTopics => ErrorCode::POLICY_VIOLATION,
             QueueError::OffsetOutOfRange => ErrorCode::OFFSET_OUT_OF_RANGE,
             QueueError::InvalidTopic => ErrorCode::INVALID_TOPIC_EXCEPTION,
             QueueError::TopicExists => ErrorCode::TOPIC_ALREADY_EXISTS,

@@ -10,19 +10,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use triune_mq::wire::{
     AbortedTransaction, ErrorCode, FetchPartitionResponse, FetchRequest, FetchResponse, FetchableTopicResponse,
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse, Records,
 };
-use triune_mq::{Aborted, Fetch, FetchPartition, Fetched, FoundOffset, OffsetQuery, OffsetTarget};
-use triune_transport::Nanos;
+use triune_mq::{Aborted, FETCH_BYTES_MAX, Fetch, FetchPartition, Fetched, FoundOffset, OffsetQuery, OffsetTarget};
+use triune_transport::{GroupId, Nanos};
 
 use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
 use super::rights::{Need, Rights};
+use super::routing::{Part, in_request_order};
 use super::{HOLD_MAX, KafkaDoor, unexpected};
 use crate::doors::segments::finish;
-use crate::member::api::{Call, Refusal};
+use crate::member::api::{Call, FIRST_GROUP, Refusal};
 use crate::member::stores::mq::{Answer, Query};
 
 /// The memory that the large fetches of all connections share. A permit is a byte.
@@ -104,7 +106,8 @@ impl KafkaDoor {
                 checks.push(target(wanted.timestamp).map(|target| queries.push(query(target))));
             }
         }
-        let mut results = merge(checks, self.find_offsets(queries, request.isolation_level == READ_COMMITTED).await);
+        let find = |group, queries| self.find_offsets(group, queries, request.isolation_level == READ_COMMITTED);
+        let mut results = merge(checks, self.scatter(queries, |it| (&it.topic, it.partition), find).await);
         let topics = request.topics.into_iter().map(|topic| {
             let partitions = topic.partitions.iter().zip(&mut results).map(|(wanted, result)| {
                 let mut response =
@@ -123,13 +126,18 @@ impl KafkaDoor {
     }
 
     /// With `read_committed`, a partition ends at its last stable offset.
-    async fn find_offsets(&self, mut queries: Vec<OffsetQuery>, read_committed: bool) -> Results<FoundOffset> {
+    async fn find_offsets(
+        &self,
+        group: GroupId,
+        mut queries: Vec<OffsetQuery>,
+        read_committed: bool,
+    ) -> Results<FoundOffset> {
         let count = queries.len();
         if read_committed {
             queries.extend_from_within(..);
             queries.iter_mut().skip(count).for_each(|query| query.target = OffsetTarget::LastStable);
         }
-        let mut found = match self.read(Query::Offsets(queries)).await {
+        let mut found = match self.call_in(group, Call::read(Query::Offsets(queries), true), HOLD_MAX).await {
             Ok(Answer::Offsets(plan)) => each(finish(plan).await),
             Ok(other) => unexpected(&other),
             Err(refusal) => all_refused(count, &refusal, Kind::Read),
@@ -151,19 +159,11 @@ impl KafkaDoor {
     ) -> Results<Fetched> {
         let fetch = to_fetch(request);
         let count = fetch.partitions.len();
-        let mut answer = self.read_local(Query::Fetch(fetch)).await;
-        if let Ok(Answer::Fetch(plan)) = &answer
-            && plan.bytes_max() > SMALL_BYTES_MAX
-        {
-            *room = self.fetch_budget.responses.try_acquire_many(plan.bytes_max() as u32).ok();
-            if room.is_none() {
-                drop(answer);
-                self.metrics.shortened_fetches.inc();
-                let small = Fetch { bytes_max: SMALL_BYTES_MAX, wait: Nanos::ZERO, ..to_fetch(request) };
-                answer = self.read_local(Query::Fetch(small)).await;
-            }
-        }
-        let mut results = finished(count, answer).await;
+        let mut results = if self.is_spread() {
+            Box::pin(self.fetch_from_groups(fetch, room)).await
+        } else {
+            self.fetch_in(FIRST_GROUP, fetch, || to_fetch(request), room).await
+        };
         if results.iter().any(may_be_lag) {
             self.confirm_errors(request, &mut results).await;
         }
@@ -178,17 +178,100 @@ impl KafkaDoor {
         results
     }
 
+    /// Adds to `room` what the records need. If there is none left, reads a smaller copy of the fetch, made by `again`.
+    async fn fetch_in<'a>(
+        &'a self,
+        group: GroupId,
+        fetch: Fetch,
+        again: impl FnOnce() -> Fetch,
+        room: &mut Option<SemaphorePermit<'a>>,
+    ) -> Results<Fetched> {
+        let count = fetch.partitions.len();
+        let mut answer = self.plan(group, fetch).await;
+        if let Ok(Answer::Fetch(plan)) = &answer
+            && !self.reserve(plan.bytes_max(), room)
+        {
+            drop(answer);
+            answer = self.plan(group, Fetch { bytes_max: SMALL_BYTES_MAX, wait: Nanos::ZERO, ..again() }).await;
+        }
+        finished(count, answer).await
+    }
+
+    /// Waits until any group has its share of the records, then lets the groups use up the request's limit in turn.
+    async fn fetch_from_groups<'a>(
+        &'a self,
+        mut fetch: Fetch,
+        room: &mut Option<SemaphorePermit<'a>>,
+    ) -> Results<Fetched> {
+        let parts = self.split(std::mem::take(&mut fetch.partitions), |it| (&it.topic, it.partition)).await;
+        fetch.bytes_min = fetch.bytes_min.div_ceil(parts.len().max(1));
+        let of = |part: &Part<FetchPartition>| Fetch { partitions: part.items.clone(), ..fetch.clone() };
+        match parts.as_slice() {
+            [] => return Vec::new(),
+            [only] => return self.fetch_in(only.group, of(only), || of(only), room).await,
+            _ => drop(select_all(parts.iter().map(|part| Box::pin(self.plan(part.group, of(part))))).await),
+        }
+        let (mut bytes_max, mut used, mut all) = (fetch.bytes_max.min(FETCH_BYTES_MAX), 0, Vec::new());
+        for part in &parts {
+            let rest =
+                |bytes_max: usize| Fetch { bytes_max: bytes_max.saturating_sub(used), wait: Nanos::ZERO, ..of(part) };
+            let mut answer = self.plan(part.group, rest(bytes_max)).await;
+            if let Ok(Answer::Fetch(plan)) = &answer
+                && !self.reserve(used + plan.bytes_max(), room)
+            {
+                bytes_max = bytes_max.min(SMALL_BYTES_MAX);
+                answer = self.plan(part.group, rest(bytes_max)).await;
+            }
+            let mut results = finished(part.items.len(), answer).await;
+            for (wanted, result) in part.items.iter().zip(&mut results) {
+                let Ok(fetched) = result else { continue };
+                let bytes: usize = fetched.records.iter().map(|records| records.len()).sum();
+                // Each group lets its first batch exceed the limits, but a response may have only one such batch.
+                if used > 0 && (used + bytes > bytes_max || bytes > wanted.bytes_max) {
+                    (fetched.records, fetched.aborted) = Default::default();
+                } else {
+                    used += bytes;
+                }
+            }
+            all.push(results);
+        }
+        in_request_order(parts.into_iter().flat_map(|part| part.places).collect(), all)
+    }
+
+    async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<Answer, Refusal> {
+        self.call_in(group, Call::read(Query::Fetch(fetch), false), HOLD_MAX).await
+    }
+
+    /// Grows `room` for a response of this size. Returns false if the budget is used up.
+    fn reserve<'a>(&'a self, bytes: usize, room: &mut Option<SemaphorePermit<'a>>) -> bool {
+        if bytes <= SMALL_BYTES_MAX {
+            return true;
+        }
+        let missing = bytes.saturating_sub(room.as_ref().map_or(0, SemaphorePermit::num_permits));
+        let Ok(mut more) = self.fetch_budget.responses.try_acquire_many(missing as u32) else {
+            self.metrics.shortened_fetches.inc();
+            return false;
+        };
+        room.take().into_iter().for_each(|held| more.merge(held));
+        *room = Some(more);
+        true
+    }
+
     /// This replica may lag behind the one that the client used before. A wrong OFFSET_OUT_OF_RANGE would make the client
     /// reset its position, and skip or repeat records.
     async fn confirm_errors(&self, request: &FetchRequest, results: &mut Results<Fetched>) {
         let mut fetch = Fetch { bytes_max: 0, wait: Nanos::ZERO, ..to_fetch(request) };
         let mut doubts = results.iter().map(may_be_lag);
         fetch.partitions.retain(|_| doubts.next() == Some(true));
-        let count = fetch.partitions.len();
+        let partitions = std::mem::take(&mut fetch.partitions);
         let hold = if results.iter().any(Result::is_ok) { CONFIRM_WAIT_MAX } else { HOLD_MAX };
-        let mut confirmed = finished(count, self.call(Call::read(Query::Fetch(fetch), true), hold).await).await;
-        if has_records(results) {
-            // The other partitions may have used up the request's limit.
+        let confirm = |group, partitions: Vec<_>| {
+            let (count, query) = (partitions.len(), Query::Fetch(Fetch { partitions, ..fetch.clone() }));
+            async move { finished(count, self.call_in(group, Call::read(query, true), hold).await).await }
+        };
+        let mut confirmed = self.scatter(partitions, |it| (&it.topic, it.partition), confirm).await;
+        if has_records(results) || self.is_spread() {
+            // The other partitions or groups may have used up the request's limit.
             confirmed.iter_mut().flatten().for_each(|fetched| fetched.records.clear());
         }
         results.iter_mut().filter(|result| may_be_lag(result)).zip(confirmed).for_each(|(slot, new)| *slot = new);

@@ -56,15 +56,15 @@ impl KafkaDoor {
     pub(super) async fn heartbeat(self: &Arc<Self>, rights: &Rights, request: HeartbeatRequest) -> HeartbeatResponse {
         let error_code = if let Err(code) = rights.group(Need::Read, &request.group_id) {
             self.metrics.count(code)
-        } else if self.is_cut_off() {
-            self.metrics.count(UNAVAILABLE)
-        } else if self.knows_leader() {
+        } else if self.known_leader(self.group_of_name(&request.group_id)).is_some() {
             // A task of its own, so that a slow leader still gets the heartbeat after the client has its response.
             let (door, call) = (Arc::clone(self), Call::ask(LeaderRequest::Mq(request.into())));
             match timeout(HEARTBEAT_WAIT_MAX, tokio::spawn(async move { door.call(call, HOLD_MAX).await })).await {
                 Ok(Ok(answer)) => self.code(&group_answer(answer)),
                 _ => ErrorCode::NONE,
             }
+        } else if self.is_cut_off() {
+            self.metrics.count(UNAVAILABLE)
         } else {
             ErrorCode::NONE
         };
@@ -198,7 +198,7 @@ impl KafkaDoor {
     }
 
     pub(super) async fn list_groups(&self, rights: &Rights, request: ListGroupsRequest) -> ListGroupsResponse {
-        let mut groups = match self.read_group(Query::List).await {
+        let mut groups = match group_answer(self.read_all(|_| mq::Query::Group(Query::List.into())).await) {
             Answer::Listed(groups) => groups,
             other => return ListGroupsResponse { error_code: self.code(&other), ..Default::default() },
         };
@@ -243,12 +243,13 @@ impl KafkaDoor {
         if let Err(code) = rights.group(Need::Read, op.group_id()) {
             return Answer::Code(code);
         }
+        let group = self.group_of_name(op.group_id());
         let wait = match group_answer(self.write(op.into()).await) {
             Answer::Wait(wait) => mq::Query::Group(Query::Wait(wait).into()),
             answer => return answer,
         };
         let mut outcome = std::pin::pin!(self.read_local(wait));
-        while !self.is_cut_off() {
+        while !self.is_cut_off() || self.known_leader(group).is_some() {
             if let Ok(answer) = timeout(HOLD_MAX, &mut outcome).await {
                 return group_answer(answer);
             }

@@ -12,6 +12,7 @@
 //!
 //! The last column moves clients away from a member that is cut off from the others.
 
+mod branches;
 mod brokers;
 mod configs;
 mod connection;
@@ -23,6 +24,7 @@ mod metrics;
 mod partitions;
 mod produce;
 mod rights;
+mod routing;
 pub mod sasl;
 mod session;
 mod topics;
@@ -30,17 +32,19 @@ mod transactions;
 mod users;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
+use triune_mq::Shard;
+use triune_transport::GroupId;
 use triune_transport::tcp::TcpTransport;
 
 use self::connection::Connection;
 use self::fetch::FetchBudget;
-use super::{Bridge, Client};
+use super::{Bridge, Client, Topology};
 use crate::config::HostPort;
 use crate::member::api::{Call, Refusal, Reply};
 use crate::member::stores::mq::{Answer, Op, Query};
@@ -57,7 +61,8 @@ pub(crate) struct KafkaDoor {
     /// One permit for each byte of the large requests that may be in memory together.
     large_frames: Semaphore,
     fetch_budget: FetchBudget,
-    /// No leader has been known for [`HOLD_MAX`].
+    shard: OnceLock<Shard>,
+    /// Some group has been without a known leader for [`HOLD_MAX`].
     cut_off: AtomicBool,
     opened: Instant,
 }
@@ -77,6 +82,7 @@ impl KafkaDoor {
             metrics,
             large_frames,
             fetch_budget: FetchBudget::default(),
+            shard: OnceLock::new(),
             cut_off: AtomicBool::new(false),
             opened: Instant::now(),
         }
@@ -99,8 +105,10 @@ impl KafkaDoor {
     /// Tracks whether this member is cut off. Run it as long as connections are served.
     pub(crate) async fn watch_leader(&self) {
         let mut topology = self.bridge.topology();
-        while topology.wait_for(|topology| topology.leader.is_none()).await.is_ok() {
-            while timeout(HOLD_MAX, topology.wait_for(|topology| topology.leader.is_some())).await.is_err() {
+        self.learn_shards().await;
+        let is_led = |topology: &Topology| self.groups().all(|group| topology.leader_of(group).is_some());
+        while topology.wait_for(|topology| !is_led(topology)).await.is_ok() {
+            while timeout(HOLD_MAX, topology.wait_for(is_led)).await.is_err() {
                 self.cut_off.store(true, Ordering::Relaxed);
             }
             self.cut_off.store(false, Ordering::Relaxed);
@@ -126,12 +134,12 @@ impl KafkaDoor {
     }
 
     /// Waits up to `hold` for a leader. A busy member is asked again: Kafka slows clients down instead of failing them.
-    async fn call(&self, call: Call, hold: Duration) -> Result<Answer, Refusal> {
+    async fn call_in(&self, group: GroupId, call: Call, hold: Duration) -> Result<Answer, Refusal> {
         let deadline = Instant::now() + hold;
         let is_local = matches!(call, Call::Read { linearizable: false, .. });
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.bridge.call(call.clone(), (!is_local).then(|| left.into()), false).await {
+            match self.bridge.call(call.clone().in_group(group), (!is_local).then(|| left.into()), false).await {
                 Ok((_, Reply::Mq(answer))) => return Ok(answer),
                 Ok((_, other)) => unexpected(&other),
                 Err(error) if error.refusal == Refusal::Busy && left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,

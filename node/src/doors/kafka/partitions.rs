@@ -9,11 +9,13 @@ use triune_mq::wire::{
     OffsetForLeaderEpochResponse, OffsetForLeaderTopicResult,
 };
 use triune_mq::{DeleteRecords, TopicChange, TopicDescription};
+use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
 use super::rights::{Need, Rights};
 use super::topics::topics_of;
-use super::{KafkaDoor, unexpected};
+use super::{HOLD_MAX, KafkaDoor, unexpected};
+use crate::member::api::Call;
 use crate::member::stores::mq::{Answer, Op, Query};
 
 impl KafkaDoor {
@@ -45,7 +47,12 @@ impl KafkaDoor {
                 checks.push(check.map_err(Rejection::from));
             }
         }
-        let results = if allowed.is_empty() { Vec::new() } else { self.log_deletions(allowed).await };
+        let log = |group, deletions| self.log_deletions(group, deletions);
+        let results = if allowed.is_empty() {
+            Vec::new()
+        } else {
+            self.scatter(allowed, |it| (&it.topic, it.partition), log).await
+        };
         let mut results = merge(checks, results);
         let topics = request.topics.into_iter().map(|topic| {
             let partitions =
@@ -116,9 +123,9 @@ impl KafkaDoor {
         result.err().map(|error| (self.metrics.count(error.code), Some(error.message))).unwrap_or_default()
     }
 
-    async fn log_deletions(&self, deletions: Vec<DeleteRecords>) -> Results<i64> {
+    async fn log_deletions(&self, group: GroupId, deletions: Vec<DeleteRecords>) -> Results<i64> {
         let count = deletions.len();
-        match self.write(Op::DeleteRecords(deletions)).await {
+        match self.call_in(group, Call::write(Op::DeleteRecords(deletions)), HOLD_MAX).await {
             Ok(Answer::StartOffsets(offsets)) => each(offsets),
             Ok(other) => unexpected(&other),
             // Clients send this request to the partition's leader, and retry the same errors as for Produce.

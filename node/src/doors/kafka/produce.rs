@@ -1,7 +1,7 @@
 //! Produce and InitProducerId.
 //!
-//! Whatever `acks` says, a request ends when a quorum has synced its batches. Only one entry per connection is in
-//! flight, because two could change places when they are sent again after an election.
+//! Whatever `acks` says, a request ends when a quorum has synced its batches. Only one entry per connection and
+//! group is in flight, because two could change places when they are sent again after an election.
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
@@ -11,13 +11,14 @@ use triune_mq::wire::{
     TopicProduceResponse, Writer,
 };
 use triune_mq::{Append, Appended, Batch, BatchError, QueueError, check_topic_name};
+use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection, Results, all_refused, code_of, merge};
 use super::frames::Closed;
 use super::rights::{Need, Rights};
-use super::{KafkaDoor, unexpected};
+use super::{HOLD_MAX, KafkaDoor, unexpected};
 use crate::doors::segments::blocking;
-use crate::member::api::Refusal;
+use crate::member::api::{Call, Refusal};
 use crate::member::stores::mq::{Answer, Op};
 
 impl KafkaDoor {
@@ -100,11 +101,23 @@ impl KafkaDoor {
                 }
             }
         }
-        merge(checks, self.append(sender, appends).await).collect()
+        let sender = sender.as_ref();
+        let append = |group, appends| async move {
+            match sender.filter(|sender| self.group_of_name(&sender.transactional_id) != group) {
+                Some(sender) => Box::pin(self.append_to_branch(group, sender, appends)).await,
+                None => self.append(group, sender, appends).await,
+            }
+        };
+        merge(checks, self.scatter(appends, |it| (&it.topic, it.partition), append).await).collect()
     }
 
     /// Logs the batches in as few entries as their size allows. After a refusal, later entries are not tried.
-    async fn append(&self, sender: Option<Sender>, mut appends: Vec<Append>) -> Results<Appended> {
+    pub(super) async fn append(
+        &self,
+        group: GroupId,
+        sender: Option<&Sender>,
+        mut appends: Vec<Append>,
+    ) -> Results<Appended> {
         let mut results = Vec::with_capacity(appends.len());
         while !appends.is_empty() {
             let mut bytes = 0;
@@ -115,11 +128,11 @@ impl KafkaDoor {
             let count = fitting.count();
             let rest = appends.split_off(count);
             let entry = std::mem::replace(&mut appends, rest);
-            let op = match sender.clone() {
+            let op = match sender.cloned() {
                 Some(sender) => Op::ProduceAs(sender.into(), entry),
                 None => Op::Produce(entry),
             };
-            match self.write(op).await {
+            match self.call_in(group, Call::write(op), HOLD_MAX).await {
                 Ok(Answer::Produce(appended)) => results.extend(appended.into_iter().map(|result| Ok(result?))),
                 Ok(other) => unexpected(&other),
                 Err(refusal) => {

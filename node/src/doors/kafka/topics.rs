@@ -8,6 +8,7 @@ use triune_mq::wire::{
     MetadataResponseTopic,
 };
 use triune_mq::{NewTopic, TopicDescription, check_topic_name};
+use triune_transport::GroupId;
 
 use super::brokers::Brokers;
 use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
@@ -187,7 +188,7 @@ fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataResponseTopi
     let replicas: Vec<_> = brokers.all.iter().map(|broker| broker.node_id).collect();
     let partitions = (0..topic.partitions).map(|partition_index| MetadataResponsePartition {
         partition_index,
-        leader_id: brokers.preferred.node_id,
+        leader_id: brokers.leader_of(GroupId(topic.placement.shard_of(partition_index))).node_id,
         replica_nodes: replicas.clone(),
         isr_nodes: replicas.clone(),
         ..Default::default()

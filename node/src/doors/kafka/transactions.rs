@@ -11,6 +11,7 @@ use triune_mq::wire::{
     ListTransactionsResponse, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
     PartitionProducers, TopicPartitions, TopicProducers, TxnOffsetCommitRequest, TxnPartitionsResponse,
 };
+use triune_transport::GroupId;
 
 use super::errors::{Kind, code_of};
 use super::rights::{Need, Rights};
@@ -103,7 +104,8 @@ impl KafkaDoor {
         let failed =
             |transactional_id, error_code| DescribedTransaction { transactional_id, error_code, ..Default::default() };
         let ids = distinct(request.transactional_ids);
-        let mut transaction_states = match self.read_transactions(Query::Describe(ids.clone())).await {
+        let ids_in = |group| ids.iter().filter(|id| self.group_of_name(id) == group).cloned().collect();
+        let mut transaction_states = match self.read_transactions(|group| Query::Describe(ids_in(group))).await {
             Answer::Described(states) => states,
             other => ids.into_iter().map(|id| failed(id, self.code_and_producer(&other, true).0)).collect(),
         };
@@ -123,7 +125,7 @@ impl KafkaDoor {
     ) -> ListTransactionsResponse {
         let now_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64);
         let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
-        let mut transaction_states = match self.read_transactions(Query::List(before_ms)).await {
+        let mut transaction_states = match self.read_transactions(|_| Query::List(before_ms)).await {
             Answer::Listed(states) if self.answers_lists().await => states,
             Answer::Listed(_) => Vec::new(),
             other => {
@@ -156,7 +158,7 @@ impl KafkaDoor {
         };
         let (allowed, denied): (Vec<_>, _) =
             request.topics.into_iter().partition(|topic| rights.topic(Need::Read, &topic.name).is_ok());
-        let mut topics = match self.read(mq::Query::Producers(allowed.clone())).await {
+        let mut topics = match self.read_all(|_| mq::Query::Producers(allowed.clone())).await {
             Ok(mq::Answer::Producers(topics)) => topics,
             Ok(other) => unexpected(&other),
             Err(refusal) => allowed.into_iter().map(|topic| failed(topic, code_of(&refusal, Kind::Read))).collect(),
@@ -173,13 +175,13 @@ impl KafkaDoor {
             _ => Ok(()),
         };
         match rights.transactional_id(Need::Write, &op.transactional_id).and(group) {
-            Ok(()) => transaction_answer(self.write(mq::Op::Transaction(op.into())).await),
+            Ok(()) => self.write_transaction(op).await,
             Err(code) => Answer::Failed(code),
         }
     }
 
-    async fn read_transactions(&self, query: Query) -> Answer {
-        transaction_answer(self.read(mq::Query::Transaction(query)).await)
+    async fn read_transactions(&self, query: impl Fn(GroupId) -> Query) -> Answer {
+        transaction_answer(self.read_all(|group| mq::Query::Transaction(query(group))).await)
     }
 
     /// Versions from before KIP-588 do not know PRODUCER_FENCED.
@@ -213,7 +215,7 @@ fn to_commit(request: TxnOffsetCommitRequest) -> OffsetCommitRequest {
     OffsetCommitRequest { group_id, generation_id, member_id, group_instance_id, topics, ..Default::default() }
 }
 
-fn transaction_answer(answer: Result<mq::Answer, Refusal>) -> Answer {
+pub(super) fn transaction_answer(answer: Result<mq::Answer, Refusal>) -> Answer {
     match answer {
         Ok(mq::Answer::Transaction(answer)) => answer,
         Ok(other) => unexpected(&other),

@@ -28,6 +28,7 @@ impl State {
         status.caught_up = status.has_leader && status.applied >= status.commit;
         status.digest = first.digest();
         first.stores.report(&mut status);
+        self.report_other_shards(&mut status);
         turn.reply(id, first.header(), Ok(Reply::Status(status)));
     }
 

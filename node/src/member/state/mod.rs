@@ -9,6 +9,7 @@
 mod flusher;
 mod group;
 mod maintenance;
+mod relay;
 mod roster;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,7 @@ use flusher::Flusher;
 use group::Group;
 pub(super) use group::Local;
 use maintenance::Maintenance;
+use relay::Relay;
 use roster::Roster;
 
 #[derive(Debug)]
@@ -49,6 +51,7 @@ pub(super) struct State {
     /// The log or a store file has found the disk full.
     disk_full: bool,
     roster: Roster,
+    relay: Relay,
     maintenance: Maintenance,
     /// This member's setting, which must match the cluster's.
     protocols: String,
@@ -78,6 +81,7 @@ impl State {
             log_full: false,
             disk_full: false,
             roster: Roster::default(),
+            relay: Relay::new(limits.stores.mq.quota_bytes),
             maintenance: Maintenance::default(),
             protocols,
             fatal: None,
@@ -121,6 +125,9 @@ impl State {
         if self.fatal.is_some() || self.is_mid_entry() {
             return;
         }
+        if self.groups.len() > 1 {
+            self.relay(turn);
+        }
         for id in [FIRST_GROUP].into_iter().chain(std::mem::take(&mut self.touched)) {
             if let Err(fatal) = self.run(turn, id, |group, _| group.end_turn()) {
                 return self.fail(fatal);
@@ -137,8 +144,8 @@ impl State {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        let flushes = [self.first_file.next_deadline(), self.shared_file.next_deadline()];
-        flushes.into_iter().flatten().chain(self.next_group_deadline()).min().filter(|_| !self.awaits_input())
+        let own = [self.relay.next_deadline(), self.first_file.next_deadline(), self.shared_file.next_deadline()];
+        own.into_iter().flatten().chain(self.next_group_deadline()).min().filter(|_| !self.awaits_input())
     }
 
     /// Whether the next turn should follow at once.

@@ -10,7 +10,6 @@ use super::State;
 use crate::member::api::{AlarmKind, Fatal, Output};
 use crate::member::forward::Forward;
 use crate::member::queues::{Progress, ToEdge, ToOrder, ToReplica, Turn};
-use crate::member::stores::mq::MqStore;
 use crate::member::stores::system::MemberRecord;
 use crate::member::stores::system::reconcile::goal_of_groups;
 
@@ -77,13 +76,14 @@ impl State {
         }
     }
 
-    pub(super) fn report_progress(&self, turn: &mut Turn<'_>) {
+    pub(super) fn report_progress(&mut self, turn: &mut Turn<'_>) {
+        let queue_over_quota = self.publish_quota();
         let (first, tables) = (self.first(), &self.system().tables);
         turn.queues.edge.push_back(ToEdge::Progress(Progress {
             header: first.header(),
             index: first.mark.position.index,
             bytes: self.kv().approx_bytes(),
-            queue_over_quota: first.stores.get::<MqStore>().is_some_and(MqStore::is_over_quota),
+            queue_over_quota,
             no_space: tables.is_alarmed(AlarmKind::NoSpace),
             corrupt: tables.is_alarmed(AlarmKind::Corrupt),
             members: Arc::clone(&self.roster.members),

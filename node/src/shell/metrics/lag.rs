@@ -1,8 +1,9 @@
-//! Offsets and consumer lag, under the names of `kafka_exporter`. Only the leader exports them, so that sums over all
-//! members count each series once.
+//! Offsets and consumer lag, under the names of `kafka_exporter`. Only the leader of group 0 exports them, so that
+//! sums over all members count each series once.
 
 use prometheus_client::metrics::gauge::ConstGauge;
 use triune_mq::group::{LagReport, PartitionLag};
+use triune_transport::GroupId;
 
 use super::STATUS_WITHIN;
 use super::page::Page;
@@ -11,9 +12,19 @@ use crate::member::api::{Call, Reply};
 use crate::member::stores::mq::{Answer, Query};
 
 pub(super) async fn read(bridge: &Bridge) -> Option<LagReport> {
-    let call = bridge.call(Call::read(Query::Lag, false), Some(STATUS_WITHIN.into()), false);
+    let Answer::Shard(shard) = ask(bridge, 0, Query::Shard).await? else { return None };
+    let mut reports = Vec::new();
+    for group in 0..shard?.count {
+        let Answer::Lag(report) = ask(bridge, group, Query::Lag).await? else { return None };
+        reports.push(*report);
+    }
+    tokio::task::spawn_blocking(|| LagReport::merge(reports)).await.ok()
+}
+
+async fn ask(bridge: &Bridge, group: u32, query: Query) -> Option<Answer> {
+    let call = bridge.call(Call::read(query, false).in_group(GroupId(group)), Some(STATUS_WITHIN.into()), false);
     match tokio::time::timeout(STATUS_WITHIN, call).await {
-        Ok(Ok((_, Reply::Mq(Answer::Lag(report))))) => Some(*report),
+        Ok(Ok((_, Reply::Mq(answer)))) => Some(answer),
         _ => None,
     }
 }

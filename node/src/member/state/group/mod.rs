@@ -19,9 +19,9 @@ use crate::member::mark::Mark;
 use crate::member::queues::{Read, RoleState, ToGroup, ToLane, Turn};
 use crate::member::rng::mix;
 use crate::member::stored::StoredState;
-use crate::member::stores::engine::{Effect, Notice, Setup};
+use crate::member::stores::engine::{Context, Effect, Notice, Setup};
 use crate::member::stores::kv::KvStore;
-use crate::member::stores::{Limits, Outbox, Stores};
+use crate::member::stores::{Limits, Listed, Outbox, Stores};
 use apply::RunningEntry;
 use leader::Preparation;
 use rows::Rows;
@@ -119,6 +119,10 @@ impl Group {
 
     pub(super) fn end_turn(&mut self) -> Result<(), Fatal> {
         self.stores.turn(&mut self.outbox).map_err(|error| Fatal::of_store(&error, self.id))
+    }
+
+    pub(super) fn with_store<E: Listed>(&mut self, call: impl FnOnce(&mut E, &mut Context<E>)) {
+        self.stores.with(&mut self.outbox, call);
     }
 
     pub(super) fn notice(&mut self, notice: Notice) {

@@ -26,7 +26,7 @@ pub(super) struct ConsumerGroups {
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Request {
     #[prost(string, tag = "1")]
-    group_id: String,
+    pub(crate) group_id: String,
     #[prost(int32, tag = "2")]
     generation_id: i32,
     #[prost(string, tag = "3")]

@@ -4,13 +4,15 @@ use std::convert::Infallible;
 
 use triune_mq::wire::{TopicPartitions, TopicProducers};
 use triune_mq::{
-    Appended, Cleaner, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, QueueError, TopicChange, TopicDescription,
-    group, transaction,
+    Appended, Cleaner, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, QueueError, Shard, TopicChange,
+    TopicDescription, group, transaction,
 };
 
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Query {
+    /// Asks how the queue is spread over the groups.
+    Shard,
     /// Describes the named topics, or all.
     Topics(Option<Vec<String>>),
     /// Checks whether each of these topics could be created.
@@ -41,6 +43,10 @@ pub enum Query {
 /// The result of an operation or a query.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer {
+    /// `None` until this group knows of the others. It never changes afterwards.
+    Shard(Option<Shard>),
+    /// Whether the hold began, or had lasted until it was ended.
+    Held(bool),
     /// Each batch succeeds or fails on its own.
     Produce(Vec<Result<Appended, QueueError>>),
     /// The topics that were described, validated, created, changed or deleted.
@@ -88,6 +94,13 @@ pub struct Limits {
 }
 
 impl Limits {
+    /// Divides the memory. One busy shard keeps enough to fill a flush; the flusher bounds what waits in all of them.
+    pub(super) fn shared_by(mut self, shards: usize) -> Self {
+        self.unwritten_bytes_max /= shards.min(4);
+        self.recent_bytes_max /= shards;
+        self
+    }
+
     /// Replaces Kafka's -1 for "the broker's default".
     pub(super) fn fill_in_partitions(&self, topics: &mut [NewTopic]) {
         for topic in topics.iter_mut().filter(|topic| topic.partitions == -1) {

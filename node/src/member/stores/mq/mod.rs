@@ -9,6 +9,7 @@
 mod groups;
 mod messages;
 mod op;
+mod shards;
 mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,7 @@ use std::sync::Arc;
 
 use triune_mq::group::Coordinator;
 use triune_mq::transaction::{self, Participants};
-use triune_mq::{Polls, Queue, QueueError, TxnError, tables};
+use triune_mq::{Polls, Queue, QueueError, TopicDescription, TxnError, tables};
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::Nanos;
 
@@ -24,6 +25,7 @@ use self::groups::ConsumerGroups;
 pub use self::groups::Request;
 pub use self::messages::{Answer, Event, Input, Limits, Query};
 pub use self::op::Op;
+use self::shards::Shards;
 use self::transactions::Transactions;
 use super::engine::{Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Setup, Step};
 use crate::member::error::{Refusal, StateError};
@@ -36,6 +38,7 @@ pub(crate) struct MqStore {
     queue: Queue,
     groups: ConsumerGroups,
     transactions: Transactions,
+    shards: Shards,
     limits: Limits,
     polls: Polls<Ticket>,
     /// Answers to producers that wait for a flush.
@@ -67,8 +70,8 @@ impl Engine for MqStore {
         tables::TRANSACTIONS,
         tables::OPEN_TRANSACTIONS,
         tables::ABORTED_TRANSACTIONS,
+        tables::OUTBOX,
     ];
-    const IN_EVERY_GROUP: bool = false;
     /// After a timeout, a producer without idempotence stores its records twice. Waiting longer is the lesser harm.
     const WAIT_MAX: Nanos = Nanos::from_secs(8);
 
@@ -80,13 +83,15 @@ impl Engine for MqStore {
         ))
     }
 
-    fn new((queue, coordinator, transactions): Self::Stored, limits: &Limits, _: &Setup) -> Self {
+    fn new((queue, coordinator, transactions): Self::Stored, limits: &Limits, setup: &Setup) -> Self {
+        let shards = Shards::new(setup);
         let groups = ConsumerGroups::new(coordinator);
         Self {
             queue,
             groups,
             transactions: Transactions { coordinator: transactions, timers: None },
-            limits: *limits,
+            limits: limits.shared_by(shards.count as usize),
+            shards,
             polls: Polls::default(),
             throttled: BTreeMap::new(),
             release_at: None,
@@ -116,14 +121,20 @@ impl Engine for MqStore {
         Ok(())
     }
 
-    fn check(&self, _: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
+    fn check(&self, origin: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
+        self.check_shard(origin, op)?;
         let Op::Txn(txn) = op else { return Ok(()) };
         Ok(self.queue.check_txn(txn, held).map_err(refusal)?)
     }
 
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<Answer> {
         let (queue, Origin { stamp_ms, seed, .. }) = (&mut self.queue, *origin);
-        Ok(Step::Done(match op {
+        let awaits_delivery = op.awaits_delivery();
+        let answer = match op {
+            Op::Spread(count) => self.spread(count),
+            Op::Deliver(delivery) => self.deliver(&delivery, stamp_ms),
+            Op::Trim(receipts) => self.trim(&receipts),
+            Op::Hold { id, ms } => Answer::Held(queue.hold(id, ms, stamp_ms)),
             Op::Produce(appends) => {
                 let answer = Answer::Produce(appends.iter().map(|append| queue.append(append, stamp_ms)).collect());
                 return Ok(self.throttle(cx, origin, answer));
@@ -133,7 +144,7 @@ impl Engine for MqStore {
             }
             Op::DeleteTopics(names) => {
                 let deleted: Vec<_> = names.iter().map(|name| queue.delete_topic(name)).collect();
-                deleted.iter().flatten().for_each(|topic| self.groups.coordinator.topic_deleted(&topic.name));
+                deleted.iter().flatten().for_each(|topic| self.topic_deleted(topic));
                 Answer::Topics(deleted)
             }
             Op::Group(op) => self.groups.apply(cx, origin, &op, queue),
@@ -156,12 +167,14 @@ impl Engine for MqStore {
             }
             Op::InitProducer => Answer::Producer(queue.init_producer()),
             Op::Txn(txn) => Answer::Txn(queue.execute_txn(&txn, held, stamp_ms, seed)),
-        }))
+        };
+        Ok(if awaits_delivery { self.after_delivery(origin, answer) } else { Step::Done(answer) })
     }
 
     fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<Answer> {
         let queue = &mut self.queue;
         Ok(Some(match query {
+            Query::Shard => Answer::Shard(self.shard()),
             Query::Topics(None) => Answer::Topics(queue.topics().map(Ok).collect()),
             Query::Topics(Some(names)) => {
                 let found = names.iter().map(|name| queue.topic(name).ok_or(QueueError::UnknownTopicOrPartition));
@@ -184,6 +197,7 @@ impl Engine for MqStore {
 
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.groups.cancel(tickets);
+        self.shards.cancel(tickets);
         for ticket in tickets {
             self.polls.cancel(*ticket);
             self.throttled.remove(ticket);
@@ -238,13 +252,20 @@ impl Engine for MqStore {
     }
 
     fn report(&self, status: &mut Status) {
-        status.queue = self.queue.stats();
+        let (all, own) = (&mut status.queue, self.queue.stats());
+        if self.shards.is_first {
+            (all.topics, all.partitions) = (own.topics, own.partitions);
+        }
+        all.producers += own.producers;
+        all.records_total = all.records_total.wrapping_add(own.records_total);
+        all.stored_bytes += own.stored_bytes;
+        all.unwritten_bytes += own.unwritten_bytes;
     }
 }
 
 impl MqStore {
-    pub(crate) fn is_over_quota(&self) -> bool {
-        self.queue.stats().stored_bytes >= self.limits.quota_bytes
+    fn topic_deleted(&mut self, topic: &TopicDescription) {
+        self.groups.coordinator.topic_deleted(&topic.name);
     }
 
     fn throttle(&mut self, cx: &mut Context<Self>, origin: &Origin, answer: Answer) -> Step<Answer> {
@@ -273,7 +294,11 @@ impl MqStore {
 
 fn refusal(failed: TxnError) -> Refusal {
     let message = failed.to_string().into();
-    if failed.error == QueueError::TooManyPartitions { Refusal::Exhausted(message) } else { Refusal::Invalid(message) }
+    if matches!(failed.error, QueueError::TooManyPartitions | QueueError::TooManyTopics) {
+        Refusal::Exhausted(message)
+    } else {
+        Refusal::Invalid(message)
+    }
 }
 
 #[cfg(test)]

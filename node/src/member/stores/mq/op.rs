@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use prost::Message;
 use triune_mq::transaction::{self, Sender};
-use triune_mq::{Append, Batch, Cleanup, DeleteRecords, NewTopic, TopicChange, Txn, group};
+use triune_mq::{Append, Batch, Cleanup, DeleteRecords, Delivery, NewTopic, Positions, TopicChange, Txn, group};
 
 use crate::member::command::{Body, CommandError, Payload};
 use crate::member::stores::engine::{Operation, Weight};
@@ -17,6 +17,19 @@ use crate::member::stores::engine::{Operation, Weight};
 /// A change to the queue.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
+    /// Makes this many groups the shards of the queue. The leader of group 0 proposes it once.
+    Spread(u32),
+    /// Applies messages from another group.
+    Deliver(Delivery),
+    /// Forgets the messages that other groups have applied.
+    Trim(Positions),
+    /// Pauses everything in this group but appends, so that the views of a backup fit together.
+    Hold {
+        /// A random number that identifies the backup.
+        id: u64,
+        /// The longest pause. 0 ends it.
+        ms: u64,
+    },
     /// Appends batches in this order. A partition may repeat.
     Produce(Vec<Append>),
     /// A topic with -1 partitions gets the default of the member that the client called.
@@ -68,7 +81,18 @@ struct Deletions(#[prost(message, repeated, tag = "1")] Vec<DeleteRecords>);
 #[derive(Message)]
 struct Cleanups(#[prost(message, repeated, tag = "1")] Vec<Cleanup>);
 
+#[derive(Message)]
+struct Hold(#[prost(uint64, tag = "1")] u64, #[prost(uint64, tag = "2")] u64);
+
 impl Op {
+    /// Whether its client expects to find the effect in other groups.
+    pub(super) const fn awaits_delivery(&self) -> bool {
+        match self {
+            Self::Transaction(op) => !matches!(op.action, transaction::Action::CommitOffsets(_)),
+            op => matches!(op, Self::CreateTopics(_) | Self::AlterTopics(_) | Self::DeleteTopics(_)),
+        }
+    }
+
     /// Whether the queue's quota applies to it.
     pub(crate) const fn appends_records(&self) -> bool {
         match self {
@@ -84,6 +108,13 @@ impl Operation for Op {
 
     fn encode(self, body: &mut Body) {
         match self {
+            Self::Spread(count) => body.put_field(SPREAD, &count),
+            Self::Deliver(delivery) => {
+                body.put_field(DELIVER, &());
+                body.sections.push(delivery.to_bytes());
+            }
+            Self::Trim(receipts) => body.put_field(TRIM, &receipts),
+            Self::Hold { id, ms } => body.put_field(HOLD, &Hold(id, ms)),
             Self::Produce(appends) => encode_produce(PRODUCE, &appends, body),
             Self::ProduceAs(sender, appends) => {
                 body.sections.push(sender.encode_to_vec().into());
@@ -112,6 +143,13 @@ impl Operation for Op {
 
     fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError> {
         Ok(match number {
+            SPREAD => Self::Spread(u32::decode(field)?),
+            DELIVER => {
+                let delivery = payload.next().and_then(|bytes| Delivery::from_bytes(bytes).ok());
+                Self::Deliver(delivery.ok_or(CommandError::Malformed)?)
+            }
+            TRIM => Self::Trim(Positions::decode(field)?),
+            HOLD => Hold::decode(field).map(|Hold(id, ms)| Self::Hold { id, ms })?,
             PRODUCE => Self::Produce(decode_produce(field, payload)?),
             PRODUCE_AS => {
                 let sender = Sender::decode(payload.next().ok_or(CommandError::Malformed)?)?;
@@ -137,6 +175,7 @@ impl Operation for Op {
 
     fn weight(&self) -> Weight {
         match self {
+            Self::Spread(_) | Self::Deliver(_) | Self::Trim(_) | Self::Hold { .. } => Weight::Essential,
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
             Self::Transaction(_) if self.appends_records() => Weight::Growing,
             Self::Clean(_) | Self::AlterTopics(_) | Self::DeleteRecords(_) => Weight::Neutral,
@@ -184,6 +223,10 @@ const TXN: u32 = 100;
 const ALTER_TOPICS: u32 = 101;
 const DELETE_RECORDS: u32 = 102;
 const CLEAN: u32 = 103;
+const SPREAD: u32 = 108;
+const DELIVER: u32 = 109;
+const TRIM: u32 = 110;
+const HOLD: u32 = 111;
 const GROUP: u32 = 112;
 const TRANSACTION: u32 = 113;
 const PRODUCE_AS: u32 = 114;

@@ -1,0 +1,134 @@
+//! What shards send each other, and what the receiver does with it.
+
+use bytes::Bytes;
+
+use super::{SHARDS_MAX, Shard};
+use crate::queue::rows;
+use crate::queue::topics::Topic;
+use crate::transaction::{Branch, Coordinator, Participants};
+use crate::wire::{DecodeError, Reader, Wire, Writer, from_stored};
+use crate::{Marker, TOPIC_PARTITIONS_MAX, TopicDescription};
+
+pub(crate) enum Message {
+    /// The first message to every shard. Lower producer ids are taken.
+    Open {
+        shard: Shard,
+        next_producer_id: i64,
+    },
+    PutTopic(Topic),
+    DeleteTopic(String),
+    /// These participants have joined the transaction of this transactional id.
+    Join(String, Branch),
+    /// The transaction of this id is decided.
+    End(String, Marker),
+}
+
+/// Consecutive messages of one stream, to be logged by their receiver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Delivery {
+    pub(super) stream: u32,
+    pub(super) to: u32,
+    /// The position of the first message in its stream.
+    pub(super) first: u64,
+    /// Each is a valid [`Message`].
+    pub(super) messages: Vec<Bytes>,
+}
+
+impl Delivery {
+    /// Applies the messages that are next in their stream. Returns the topics that they deleted.
+    pub fn apply(&self, all: &mut Participants<'_>, transactions: &mut Coordinator) -> Vec<TopicDescription> {
+        let mut deleted = Vec::new();
+        for (position, bytes) in (self.first..u64::MAX).zip(&self.messages) {
+            if !all.queue.outbox.receive(self.stream, position) {
+                continue;
+            }
+            all.queue.chain([position, crc32c::crc32c(bytes).into()]);
+            match from_stored(bytes.clone()).expect("messages are checked when they are read") {
+                Message::Open { shard, next_producer_id } => {
+                    all.queue.totals.shard = Some(Shard { index: self.to, ..shard });
+                    all.queue.totals.next_producer_id = all.queue.totals.next_producer_id.max(next_producer_id);
+                }
+                Message::PutTopic(topic) => all.queue.copy_topic(topic),
+                Message::DeleteTopic(name) => deleted.extend(all.queue.delete_topic(&name)),
+                Message::Join(id, branch) => transactions.branches.join(id, branch),
+                Message::End(id, marker) => transactions.branches.end(all, id, marker),
+            }
+        }
+        deleted
+    }
+
+    /// Encodes it for the log.
+    pub fn to_bytes(&self) -> Bytes {
+        crate::wire::to_stored(self)
+    }
+
+    /// Reverses [`Delivery::to_bytes`].
+    ///
+    /// # Errors
+    /// If the bytes are damaged or were written by a newer version.
+    pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
+        from_stored(bytes)
+    }
+}
+
+impl Wire for Delivery {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (stream, to) = (reader.read::<i32>()?.cast_unsigned(), reader.read::<i32>()?.cast_unsigned());
+        let delivery = Self { stream, to, first: reader.read()?, messages: reader.read()? };
+        delivery.messages.iter().try_for_each(|bytes| from_stored::<Message>(bytes.clone()).map(drop))?;
+        Ok(delivery)
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        self.stream.cast_signed().encode(writer);
+        self.to.cast_signed().encode(writer);
+        self.first.encode(writer);
+        self.messages.encode(writer);
+    }
+}
+
+impl Wire for Message {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match reader.read::<i8>()? {
+            1 => Self::Open {
+                shard: read_row(reader, |shard: &Shard| (2..=SHARDS_MAX).contains(&shard.count))?,
+                next_producer_id: reader.read()?,
+            },
+            2 => Self::PutTopic(read_row(reader, |it: &Topic| (1..=TOPIC_PARTITIONS_MAX).contains(&it.partitions))?),
+            3 => Self::DeleteTopic(reader.read()?),
+            4 => Self::Join(reader.read()?, reader.read()?),
+            5 => Self::End(
+                reader.read()?,
+                Marker { producer_id: reader.read()?, epoch: reader.read()?, commit: reader.read()? },
+            ),
+            _ => return Err(MALFORMED),
+        })
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        match self {
+            Self::Open { shard, next_producer_id } => {
+                writer.variant(1, &rows::encode(shard));
+                next_producer_id.encode(writer);
+            }
+            Self::PutTopic(topic) => writer.variant(2, &rows::encode(topic)),
+            Self::DeleteTopic(name) => writer.variant(3, name),
+            Self::Join(id, branch) => {
+                writer.variant(4, id);
+                branch.encode(writer);
+            }
+            Self::End(id, Marker { producer_id, epoch, commit }) => {
+                writer.variant(5, id);
+                producer_id.encode(writer);
+                epoch.encode(writer);
+                commit.encode(writer);
+            }
+        }
+    }
+}
+
+fn read_row<M: prost::Message + Default>(reader: &mut Reader, is_valid: fn(&M) -> bool) -> Result<M, DecodeError> {
+    M::decode(reader.read::<Bytes>()?).ok().filter(is_valid).ok_or(MALFORMED)
+}
+
+const MALFORMED: DecodeError = DecodeError::Malformed("invalid message between shards");

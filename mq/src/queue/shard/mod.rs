@@ -1,0 +1,144 @@
+//! Several queues that act as one. Each *shard* has its own log, and holds some partitions and some coordinators.
+//!
+//! ```text
+//! shard 0: the topic table ── one stream to all ──▶ every other shard: a copy of the table
+//! any shard: a coordinator ── one stream to each ─▶ the shards of its transaction: joins, then a marker
+//! ```
+//! 1. Only shard 0 changes topics. A partition and a name stay in their shard.
+//! 2. The entry that causes a message also puts it into the outbox, so no crash separates the two.
+//! 3. A shard applies each message of a stream once and in order, however often it is delivered.
+//! 4. A shard gets a message only after all changes of topics that its sender knew.
+//!
+//! The embedder moves the messages. It logs [`Queue::delivery_for`] in the receiver, and later [`Queue::receipts`] in
+//! the sender. Both may be computed from replicas that lag, and may be lost or repeated.
+
+pub(crate) mod message;
+pub(crate) mod outbox;
+#[cfg(test)]
+mod tests;
+
+use self::message::Message;
+use super::Queue;
+use super::topics::{NewTopic, Topic};
+use crate::{QueueError, Setting, partition_for_key};
+
+/// Every shard has a copy of the topic table, so more would cost memory and spread the work no further.
+pub const SHARDS_MAX: u32 = 64;
+
+/// One queue's place among all shards.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Shard {
+    /// Counted from 0.
+    #[prost(uint32, tag = "1")]
+    pub index: u32,
+    /// From 1 to [`SHARDS_MAX`].
+    #[prost(uint32, tag = "2", default = "1")]
+    pub count: u32,
+    /// Shard 0 keeps all names, because it had some before there were other shards.
+    #[prost(bool, tag = "3")]
+    pub keeps_names: bool,
+}
+
+/// The shards of a topic's partitions, including those that are added later. The default is shard 0 for all.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Placement {
+    #[prost(uint32, tag = "1")]
+    first: u32,
+    /// The partitions go round this many shards. With 0, all are in `first`.
+    #[prost(uint32, tag = "2")]
+    cycle: u32,
+}
+
+impl Shard {
+    /// Returns the shard that coordinates a consumer group or a transactional id.
+    pub fn of_name(self, name: &str) -> u32 {
+        if self.keeps_names || self.count <= 1 {
+            return 0;
+        }
+        partition_for_key(name.as_bytes(), self.count.cast_signed()).cast_unsigned()
+    }
+}
+
+impl Placement {
+    /// Names an existing shard even for a partition that does not exist.
+    pub fn shard_of(self, partition: i32) -> u32 {
+        self.first.wrapping_add(partition.cast_unsigned()).checked_rem(self.cycle).unwrap_or(self.first)
+    }
+}
+
+impl Queue {
+    /// A queue is the only shard until [`Queue::spread`], or until its first delivery.
+    pub fn shard(&self) -> Shard {
+        self.totals.shard.unwrap_or_default()
+    }
+
+    /// Makes this queue shard 0 of `count`, unless it is a shard already. Existing topics stay here.
+    pub fn spread(&mut self, count: u32, keeps_names: bool) {
+        if self.totals.shard.is_some() || !(2..=SHARDS_MAX).contains(&count) {
+            return;
+        }
+        let (shard, next_producer_id) = (Shard { index: 0, count, keeps_names }, self.totals.next_producer_id);
+        self.totals.shard = Some(shard);
+        self.broadcast(&Message::Open { shard, next_producer_id });
+        for topic in self.topics.iter().cloned().collect::<Vec<_>>() {
+            self.broadcast(&Message::PutTopic(topic));
+        }
+    }
+
+    /// Starts a hold of `span_ms`, or ends it if that is 0. Returns false if another holds, or this one has run out.
+    ///
+    /// While all shards are held, checkpoints from different moments fit together. See [`Queue::is_held`].
+    pub fn hold(&mut self, id: u64, span_ms: u64, now_ms: u64) -> bool {
+        let is_allowed = if self.is_held(now_ms) { self.totals.hold_id == id } else { span_ms > 0 };
+        if is_allowed {
+            (self.totals.hold_id, self.totals.held_until_ms) = (id, now_ms.saturating_add(span_ms));
+            self.chain([id, span_ms]);
+        }
+        is_allowed
+    }
+
+    /// While this is true, the embedder must refuse all changes except appends.
+    pub const fn is_held(&self, now_ms: u64) -> bool {
+        now_ms < self.totals.held_until_ms
+    }
+
+    /// Returns `None` if the partition does not exist.
+    pub(crate) fn shard_of(&self, topic: &str, partition: i32) -> Option<u32> {
+        let topic = self.topics.get(topic).filter(|topic| (0..topic.partitions).contains(&partition))?;
+        Some(topic.placement.shard_of(partition))
+    }
+
+    /// Each topic continues where the last one ended, so that small topics are spread too.
+    pub(super) fn place(&self, topic: &NewTopic) -> Result<Placement, QueueError> {
+        let count = self.shard().count;
+        match u32::try_from(topic.settings.get(Setting::Group)) {
+            Ok(first) if first < count => Ok(Placement { first, cycle: 0 }),
+            Ok(_) => Err(QueueError::NoSuchShard),
+            Err(_) if count == 1 => Ok(Placement::default()),
+            Err(_) => Ok(Placement { first: self.topics.partitions().cast_unsigned() % count, cycle: count }),
+        }
+    }
+
+    /// Checks that all shards have room for `new` more topics.
+    pub(super) fn check_copies(&self, new: usize) -> Result<(), QueueError> {
+        let copies = (self.topics.iter().len() + new) * self.shard().count as usize;
+        if copies > TOPIC_COPIES_MAX { Err(QueueError::TooManyTopics) } else { Ok(()) }
+    }
+
+    /// Sends a topic's row to the other shards.
+    pub(super) fn announce(&mut self, name: &str) {
+        let message =
+            self.topics.get(name).cloned().map_or_else(|| Message::DeleteTopic(name.into()), Message::PutTopic);
+        self.broadcast(&message);
+    }
+
+    fn copy_topic(&mut self, mut copy: Topic) {
+        let known = self.topics.get(&copy.name).map(|old| old.remembered_from);
+        copy.remembered_from = known.unwrap_or(copy.remembered_from.max(self.totals.undeleted_from));
+        copy.copy_in = self.shard().index;
+        self.topics.put(copy);
+    }
+}
+
+/// The limit on topics times shards.
+pub(crate) const TOPIC_COPIES_MAX: usize = 500_000;

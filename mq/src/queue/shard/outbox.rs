@@ -1,0 +1,224 @@
+//! The messages that a shard has sent and must still keep, and how many it has received.
+//!
+//! A stream has the number of the shard at its other end, or [`TOPICS`]. Its messages have positions from 0 on.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::{Buf, Bytes};
+use triune_storage::{StoreBatch, StoreError, StoreView};
+
+use super::message::{Delivery, Message};
+use crate::queue::rows;
+use crate::wire::{from_stored, to_stored};
+use crate::{NewTopic, Queue, tables};
+
+#[derive(Debug, Default)]
+pub(crate) struct Outbox {
+    streams: BTreeMap<u32, Stream>,
+    /// The cost of all kept messages.
+    bytes: usize,
+    changed_rows: BTreeMap<Bytes, Option<Bytes>>,
+}
+
+#[derive(Debug, Default)]
+struct Stream {
+    /// The position of the oldest kept message.
+    first: u64,
+    kept: VecDeque<Bytes>,
+    received: u64,
+}
+
+/// A row of [`tables::OUTBOX`]: a stream's counters, or one message.
+#[derive(prost::Message)]
+struct Row {
+    #[prost(uint64, tag = "1")]
+    first: u64,
+    #[prost(uint64, tag = "2")]
+    received: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    message: Bytes,
+}
+
+/// A position in each stream of one shard that still keeps messages.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Positions(#[prost(btree_map = "uint32, uint64", tag = "1")] BTreeMap<u32, u64>);
+
+impl Positions {
+    /// Returns whether these [receipts](Queue::receipts) include all that was [sent](Queue::sent) earlier.
+    pub fn cover(&self, sent: &Self) -> bool {
+        sent.0.iter().all(|(stream, end)| self.0.get(stream).is_none_or(|received| received >= end))
+    }
+}
+
+impl Queue {
+    /// Returns whether any message waits for [`Queue::trim`].
+    pub const fn has_messages(&self) -> bool {
+        self.outbox.bytes > 0
+    }
+
+    /// While this is true, the embedder must not change topics or add participants to transactions.
+    pub const fn outbox_is_full(&self) -> bool {
+        self.outbox.bytes > OUTBOX_BYTES_MAX
+    }
+
+    /// Returns whether a shard may still have a deleted topic with one of these names. The embedder must not create
+    /// them yet, or that shard could acknowledge records for the new topic and then delete them with the old one.
+    pub fn is_deleting(&self, topics: &[NewTopic]) -> bool {
+        let Some(stream) = self.outbox.streams.get(&TOPICS) else { return false };
+        let deletions: BTreeSet<_> =
+            topics.iter().map(|new| to_stored(&Message::DeleteTopic(new.name.clone()))).collect();
+        stream.kept.iter().any(|message| deletions.contains(message))
+    }
+
+    /// Returns the ends of the streams.
+    pub fn sent(&self) -> Positions {
+        Positions(self.outbox.active().map(|(number, stream)| (number, stream.end())).collect())
+    }
+
+    /// Counts the messages that came from a shard.
+    pub fn received_from(&self, shard: u32) -> u64 {
+        self.outbox.received(shard) + if shard == 0 { self.outbox.received(TOPICS) } else { 0 }
+    }
+
+    /// Returns the next messages for `target`, which is another shard with the number `to`.
+    pub fn delivery_for(&self, to: u32, target: &Self) -> Option<Delivery> {
+        let lacks_topics = target.outbox.topics_version() < self.outbox.topics_version();
+        let (outgoing, stream) = if lacks_topics { (TOPICS, TOPICS) } else { (to, self.shard().index) };
+        let (source, first) = (self.outbox.streams.get(&outgoing)?, target.outbox.received(stream));
+        let mut bytes = 0;
+        let wanted = source.kept.iter().skip(first.checked_sub(source.first)? as usize).take(DELIVERY_MESSAGES_MAX);
+        let fitting = wanted.take_while(|message| {
+            bytes += message.len();
+            bytes == message.len() || bytes <= DELIVERY_BYTES_MAX
+        });
+        let messages: Vec<_> = fitting.cloned().collect();
+        (!messages.is_empty()).then_some(Delivery { stream, to, first, messages })
+    }
+
+    /// Returns how far the streams have arrived. `shards` holds a replica of every shard, in order.
+    pub fn receipts(&self, shards: &[&Self]) -> Positions {
+        let receipts = self.outbox.active().map(|(number, stream)| {
+            let received = match number {
+                TOPICS => shards.iter().skip(1).map(|other| other.outbox.received(TOPICS)).min(),
+                to => shards.get(to as usize).map(|other| other.outbox.received(self.shard().index)),
+            };
+            (number, received.unwrap_or(0).clamp(stream.first, stream.end()))
+        });
+        Positions(receipts.collect())
+    }
+
+    /// Returns whether [`Queue::trim`] would remove anything.
+    pub fn can_trim(&self, receipts: &Positions) -> bool {
+        self.outbox.active().any(|(number, stream)| receipts.0.get(&number) > Some(&stream.first))
+    }
+
+    /// Removes the messages that have arrived.
+    pub fn trim(&mut self, receipts: &Positions) {
+        for (&number, &received) in &receipts.0 {
+            self.outbox.trim(number, received);
+            self.chain([number.into(), received]);
+        }
+    }
+
+    pub(crate) fn send(&mut self, to: u32, message: &Message) {
+        let message = to_stored(message);
+        self.chain([to.into(), crc32c::crc32c(&message).into()]);
+        let row = rows::encode(&Row { message: message.clone(), ..Row::default() });
+        let position = self.outbox.push(to, message);
+        self.outbox.changed_rows.insert(message_key(to, position), Some(row));
+    }
+
+    /// Does nothing unless this is the first of several shards.
+    pub(super) fn broadcast(&mut self, message: &Message) {
+        if self.totals.shard.is_some_and(|shard| shard.index == 0) {
+            self.send(TOPICS, message);
+        }
+    }
+}
+
+impl Outbox {
+    pub(crate) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
+        let mut outbox = Self::default();
+        rows::load(view, tables::OUTBOX, |mut key, Row { first, received, message }| {
+            let number = key.try_get_u32().ok()?;
+            if key.is_empty() {
+                outbox.streams.insert(number, Stream { first, kept: VecDeque::new(), received });
+                return Some(());
+            }
+            from_stored::<Message>(message.clone()).ok()?;
+            (key == outbox.push(number, message).to_be_bytes()).then_some(())
+        })?;
+        Ok(outbox)
+    }
+
+    pub(crate) fn take_rows(&mut self, batch: &mut StoreBatch) {
+        batch
+            .ops
+            .extend(std::mem::take(&mut self.changed_rows).into_iter().map(|(key, row)| (tables::OUTBOX, key, row)));
+    }
+
+    /// Counts a message and returns true, if it is the next of its stream.
+    pub(super) fn receive(&mut self, number: u32, position: u64) -> bool {
+        if position != self.received(number) {
+            return false;
+        }
+        let stream = self.streams.entry(number).or_default();
+        stream.received += 1;
+        self.changed_rows.extend([stream.row(number)]);
+        true
+    }
+
+    fn push(&mut self, number: u32, message: Bytes) -> u64 {
+        let stream = self.streams.entry(number).or_default();
+        self.bytes += message.len() + MESSAGE_OVERHEAD_BYTES;
+        stream.kept.push_back(message);
+        stream.end() - 1
+    }
+
+    fn trim(&mut self, number: u32, below: u64) {
+        let Some(stream) = self.streams.get_mut(&number) else { return };
+        while stream.first < below
+            && let Some(message) = stream.kept.pop_front()
+        {
+            self.bytes -= message.len() + MESSAGE_OVERHEAD_BYTES;
+            self.changed_rows.insert(message_key(number, stream.first), None);
+            stream.first += 1;
+        }
+        self.changed_rows.extend([stream.row(number)]);
+    }
+
+    fn active(&self) -> impl Iterator<Item = (u32, &Stream)> {
+        self.streams.iter().filter(|(_, stream)| !stream.kept.is_empty()).map(|(number, stream)| (*number, stream))
+    }
+
+    fn received(&self, number: u32) -> u64 {
+        self.streams.get(&number).map_or(0, |stream| stream.received)
+    }
+
+    /// Shard 0 only sends on this stream, and the others only receive.
+    fn topics_version(&self) -> u64 {
+        self.streams.get(&TOPICS).map_or(0, |stream| stream.end().max(stream.received))
+    }
+}
+
+impl Stream {
+    fn end(&self) -> u64 {
+        self.first + self.kept.len() as u64
+    }
+
+    fn row(&self, number: u32) -> (Bytes, Option<Bytes>) {
+        let row = Row { first: self.first, received: self.received, message: Bytes::new() };
+        (Bytes::copy_from_slice(&number.to_be_bytes()), Some(rows::encode(&row)))
+    }
+}
+
+fn message_key(stream: u32, position: u64) -> Bytes {
+    [&stream.to_be_bytes()[..], &position.to_be_bytes()].concat().into()
+}
+
+/// The stream from shard 0 to all others.
+const TOPICS: u32 = u32::MAX;
+const OUTBOX_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 16 << 20 };
+const MESSAGE_OVERHEAD_BYTES: usize = 256;
+const DELIVERY_MESSAGES_MAX: usize = if cfg!(test) { 2 } else { 256 };
+const DELIVERY_BYTES_MAX: usize = 1 << 20;

@@ -1,0 +1,62 @@
+//! The parts of transactions that other shards coordinate.
+//!
+//! A branch exists from the coordinator's first join to its marker, and only then does this shard accept batches and
+//! offsets for it. Both arrive in one ordered stream, so a marker follows everything that was accepted. The
+//! coordinators' limits also bound the branches.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::op::Producer;
+use super::participants::{Participant, Participants};
+use crate::Marker;
+use crate::wire::{DecodeError, ErrorCode, from_stored, messages, to_stored};
+
+messages! {
+    pub(crate) struct Branch {
+        producer: Producer,
+        participants: BTreeSet<Participant>,
+    }
+}
+
+/// The messages that change them enter the queue's digest.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Branches {
+    by_id: BTreeMap<String, Branch>,
+    dirty: BTreeSet<String>,
+}
+
+impl Branches {
+    pub(crate) fn join(&mut self, id: String, new: Branch) {
+        let branch = self.by_id.entry(id.clone()).or_default();
+        branch.producer = new.producer;
+        branch.participants.extend(new.participants);
+        self.dirty.insert(id);
+    }
+
+    pub(crate) fn end(&mut self, all: &mut Participants<'_>, id: String, marker: Marker) {
+        all.write_markers(&id, marker, self.by_id.remove(&id).unwrap_or_default().participants);
+        self.dirty.insert(id);
+    }
+
+    /// Only the coordinator can tell whether a refused producer is fenced: see [`Query::Check`](super::Query::Check).
+    pub(super) fn check(&self, id: &str, sender: Producer, wanted: &[Participant]) -> Result<(), ErrorCode> {
+        let branch = self.by_id.get(id).filter(|branch| branch.producer == sender);
+        let has_all = branch.is_some_and(|branch| wanted.iter().all(|one| branch.participants.contains(one)));
+        if has_all { Ok(()) } else { Err(ErrorCode::INVALID_TXN_STATE) }
+    }
+
+    pub(super) fn take_rows(&mut self) -> impl Iterator<Item = (Bytes, Option<Bytes>)> {
+        let dirty = std::mem::take(&mut self.dirty).into_iter();
+        dirty.map(|id| ([KEY_PREFIX, id.as_bytes()].concat().into(), self.by_id.get(&id).map(to_stored)))
+    }
+
+    pub(super) fn load_row(&mut self, id: &str, value: Bytes) -> Result<(), DecodeError> {
+        self.by_id.insert(id.to_owned(), from_stored(value)?);
+        Ok(())
+    }
+}
+
+/// No transactional id starts with it, because it is not UTF-8.
+pub(super) const KEY_PREFIX: &[u8] = b"\xff";

@@ -7,7 +7,7 @@ use crate::queue::rows;
 use crate::queue::topics::Topic;
 use crate::transaction::{Branch, Coordinator, Participants};
 use crate::wire::{DecodeError, Reader, Wire, Writer, from_stored};
-use crate::{Marker, TOPIC_PARTITIONS_MAX, TopicDescription};
+use crate::{Append, Batch, Marker, TOPIC_PARTITIONS_MAX, TopicDescription};
 
 pub(crate) enum Message {
     /// The first message to every shard. Lower producer ids are taken.
@@ -21,6 +21,8 @@ pub(crate) enum Message {
     Join(String, Branch),
     /// The transaction of this id is decided.
     End(String, Marker),
+    /// For the topic with this number, and not for a later one of the same name.
+    Append(u64, Append),
 }
 
 /// Consecutive messages of one stream, to be logged by their receiver.
@@ -50,6 +52,13 @@ impl Delivery {
                 }
                 Message::PutTopic(topic) => all.queue.copy_topic(topic),
                 Message::DeleteTopic(name) => deleted.extend(all.queue.delete_topic(&name)),
+                Message::Append(number, Append { topic, partition, batch }) => {
+                    if let Ok(id) = all.queue.topics.partition(&topic, partition)
+                        && id.topic == number
+                    {
+                        all.queue.push(id, batch.view());
+                    }
+                }
                 Message::Join(id, branch) => transactions.branches.join(id, branch),
                 Message::End(id, marker) => transactions.branches.end(all, id, marker),
             }
@@ -101,6 +110,13 @@ impl Wire for Message {
                 reader.read()?,
                 Marker { producer_id: reader.read()?, epoch: reader.read()?, commit: reader.read()? },
             ),
+            6 => {
+                let (number, topic, partition) = (reader.read()?, reader.read()?, reader.read()?);
+                Self::Append(
+                    number,
+                    Append { topic, partition, batch: Batch::split(reader.read()?).next().ok_or(MALFORMED)? },
+                )
+            }
             _ => return Err(MALFORMED),
         })
     }
@@ -122,6 +138,12 @@ impl Wire for Message {
                 producer_id.encode(writer);
                 epoch.encode(writer);
                 commit.encode(writer);
+            }
+            Self::Append(number, Append { topic, partition, batch }) => {
+                writer.variant(6, number);
+                topic.encode(writer);
+                partition.encode(writer);
+                batch.bytes().encode(writer);
             }
         }
     }

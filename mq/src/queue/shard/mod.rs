@@ -20,7 +20,7 @@ mod tests;
 use self::message::Message;
 use super::Queue;
 use super::topics::{NewTopic, Topic};
-use crate::{QueueError, Setting, partition_for_key};
+use crate::{Append, Batch, QueueError, Setting, partition_for_key};
 
 /// Every shard has a copy of the topic table, so more would cost memory and spread the work no further.
 pub const SHARDS_MAX: u32 = 64;
@@ -100,6 +100,24 @@ impl Queue {
     /// While this is true, the embedder must refuse all changes except appends.
     pub const fn is_held(&self, now_ms: u64) -> bool {
         now_ms < self.totals.held_until_ms
+    }
+
+    /// Appends a batch without a producer id to a partition of any shard. Another shard stores it once, and soon, unless
+    /// the topic is deleted first. Do not call it while [`Queue::outbox_is_full`].
+    ///
+    /// # Errors
+    /// If the partition does not exist, or the batch is against the topic's settings.
+    pub fn forward(&mut self, topic: &str, partition: i32, batch: Batch) -> Result<(), QueueError> {
+        let found = self.topics.get(topic).ok_or(QueueError::UnknownTopicOrPartition)?;
+        found.check_batch(batch.view())?;
+        match found.partition(partition) {
+            Err(QueueError::OtherShard) => {
+                let message = Message::Append(found.number, Append { topic: topic.into(), partition, batch });
+                self.send(found.placement.shard_of(partition), &message);
+            }
+            id => _ = self.push(id?, batch.view()),
+        }
+        Ok(())
     }
 
     /// Returns `None` if the partition does not exist.

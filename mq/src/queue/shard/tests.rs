@@ -1,1 +1,232 @@
+//! Three shards whose messages move only when a test says so.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_storage::{MemStore, StoreBatch};
+
+use super::*;
+use crate::transaction::{Action, Answer, Coordinator, Op, Participants, Producer, Sender};
+use crate::wire::{ErrorCode, TopicPartitions};
+use crate::{Delivery, Publish, Record, Sequence, Settings, TopicChange, Txn, group};
+
+struct Replica {
+    queue: Queue,
+    transactions: Coordinator,
+    rows: BTreeMap<Bytes, Option<Bytes>>,
+}
+
+impl Replica {
+    fn new() -> Self {
+        let queue = Queue::load(Arc::new(MemStore::new())).unwrap();
+        Self { queue, transactions: Coordinator::default(), rows: BTreeMap::new() }
+    }
+
+    /// Restarts from its rows after each step.
+    fn step<R>(&mut self, step: impl FnOnce(&mut Participants<'_>, &mut Coordinator) -> R) -> R {
+        let all = &mut Participants { queue: &mut self.queue, groups: &mut group::Coordinator::default(), stamp_ms: 1 };
+        let (result, mut batch) = (step(all, &mut self.transactions), StoreBatch::default());
+        self.queue.take_rows(&mut batch);
+        self.queue.store.0.commit(batch).unwrap();
+        self.queue = Queue::load(self.queue.store.0.clone()).unwrap();
+        self.rows.extend(std::mem::take(&mut self.transactions).take_rows());
+        for (key, row) in &self.rows {
+            row.iter().for_each(|row| self.transactions.load_row(key, row).unwrap());
+        }
+        result
+    }
+
+    fn receive(&mut self, delivery: &Delivery) {
+        self.step(|all, transactions| Delivery::from_bytes(delivery.to_bytes()).unwrap().apply(all, transactions));
+    }
+}
+
+struct Cluster {
+    shards: [Replica; 3],
+    delivered: Vec<Delivery>,
+}
+
+impl Cluster {
+    /// Partition n of the topic `t` is in shard n. The topic `old` and two producer ids precede the other shards.
+    fn new() -> Self {
+        let mut cluster = Self { shards: [(); 3].map(|()| Replica::new()), delivered: Vec::new() };
+        let first = cluster.queue(0);
+        first.create_topic(&NewTopic::new("old", 3), 0).unwrap();
+        assert_eq!([first.init_producer(), first.init_producer()], [0, 1]);
+        first.spread(3, true);
+        first.create_topic(&NewTopic::new("t", 3), 0).unwrap();
+        cluster.settle();
+        cluster
+    }
+
+    fn queue(&mut self, shard: usize) -> &mut Queue {
+        &mut self.shards[shard].queue
+    }
+
+    fn deliver(&mut self, from: usize, to: usize) {
+        while let Some(delivery) = self.shards[from].queue.delivery_for(to as u32, &self.shards[to].queue) {
+            self.shards[to].receive(&delivery);
+            self.delivered.push(delivery);
+        }
+        let receipts = self.shards[from].queue.receipts(&self.shards.each_ref().map(|shard| &shard.queue));
+        self.shards[from].step(|all, _| all.queue.trim(&receipts));
+    }
+
+    /// Delivers everything, and then repeats all deliveries that were ever made.
+    fn settle(&mut self) {
+        [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)].into_iter().for_each(|(from, to)| self.deliver(from, to));
+        self.delivered.iter().rev().for_each(|old| self.shards[old.to as usize].receive(old));
+        assert!(self.shards.iter().all(|shard| !shard.queue.has_messages()));
+    }
+
+    fn act(&mut self, producer: Producer, v2: bool, action: Action) -> Producer {
+        let op = Op { transactional_id: "id".into(), producer, v2, action };
+        match self.shards[0].step(|all, transactions| transactions.apply(all, &op)) {
+            Answer::Failed(code) => panic!("{code}"),
+            Answer::Producer(next) => next,
+            _ => producer,
+        }
+    }
+
+    fn send(&mut self, id: &str, Producer { id: producer_id, epoch }: Producer, partition: i32, first: i32) -> bool {
+        let batch = Batch::build_transactional(&[Record::default()], Sequence { producer_id, epoch, first });
+        let (sender, append) =
+            (Sender { transactional_id: id.into(), v2: true }, Append { topic: "t".into(), partition, batch });
+        let result =
+            self.shards[partition as usize].step(|all, transactions| transactions.append(all, &sender, &append));
+        result.map_err(|error| assert_eq!(error, QueueError::Transaction(ErrorCode::INVALID_TXN_STATE))).is_ok()
+    }
+
+    fn stable_offsets(&self) -> Vec<i64> {
+        let queues = (0..).zip(self.shards.iter().map(|shard| &shard.queue));
+        queues.map(|(index, queue)| queue.last_stable_offset(queue.topics.partition("t", index).unwrap())).collect()
+    }
+
+    fn holders(&self, topic: &str) -> Vec<usize> {
+        let holders = |index| (0..3).filter(move |shard| self.shards[*shard].queue.check_held(topic, index).is_ok());
+        (0..10).flat_map(holders).collect()
+    }
+}
+
+fn pinned(name: &str, shard: i64) -> NewTopic {
+    NewTopic { settings: Settings::default().pinned(shard), ..NewTopic::new(name, 2) }
+}
+
+fn plain() -> Batch {
+    Batch::build(&[Record::default()], None)
+}
+
+#[test]
+fn each_partition_has_one_shard_and_stays_there() {
+    let mut c = Cluster::new();
+    let first = c.queue(0);
+    first.create_topic(&pinned("pinned", 2), 0).unwrap();
+    assert_eq!(first.create_topic(&pinned("beyond", 3), 0), Err(QueueError::NoSuchShard));
+    let grow = |name: &str, edit| TopicChange { name: name.into(), partitions: Some(4), edits: vec![edit] };
+    assert_eq!(first.alter_topic(&grow("t", Setting::Group.set("1").unwrap())), Err(QueueError::PlacementFixed));
+    for name in ["old", "t", "pinned"] {
+        first.alter_topic(&grow(name, Setting::Group.reset())).unwrap();
+    }
+    c.settle();
+    assert_eq!(["old", "t", "pinned"].map(|name| c.holders(name)), [[0; 4], [0, 1, 2, 0], [2; 4]]);
+    assert!(c.shards.iter().all(|shard| shard.queue.topics().eq(c.shards[0].queue.topics())));
+    assert_eq!(c.queue(1).topic("pinned").unwrap().settings.get(Setting::Group), 2);
+}
+
+#[test]
+fn a_deleted_name_is_free_when_all_shards_have_dropped_it() {
+    let (mut c, again) = (Cluster::new(), [NewTopic::new("t", 3)]);
+    c.queue(1).forward("t", 2, plain()).unwrap();
+    c.queue(0).delete_topic("t").unwrap();
+    c.deliver(0, 1);
+    assert!(c.queue(0).is_deleting(&again) && !c.queue(0).is_deleting(&[pinned("other", 0)]));
+    c.deliver(0, 2);
+    assert!(!c.queue(0).is_deleting(&again) && c.holders("t").is_empty());
+    c.queue(0).create_topic(&again[0], 0).unwrap();
+    c.settle();
+    assert_eq!(c.stable_offsets(), [0; 3]);
+}
+
+#[test]
+fn a_message_waits_for_its_topic_and_takes_effect_once() {
+    let mut c = Cluster::new();
+    c.queue(0).create_topic(&pinned("new", 2), 0).unwrap();
+    c.deliver(0, 1);
+    let count = (1..1000).find(|_| c.queue(1).forward("new", 0, plain()).is_ok() && c.queue(1).outbox_is_full());
+    c.deliver(1, 2);
+    c.settle();
+    assert_eq!(c.queue(2).offsets("new", 0), Some(0..count.unwrap()));
+}
+
+#[test]
+fn a_shard_accepts_batches_only_between_the_join_and_the_marker() {
+    let init = Action::Init { timeout_ms: 1 };
+    let ends =
+        [Action::End { commit: true }, Action::End { commit: false }, Action::Expire { number: 1 }, init.clone()];
+    for (v2, end) in ends.into_iter().flat_map(|end| [(false, end.clone()), (true, end)]) {
+        let mut c = Cluster::new();
+        let producer = c.act(Producer::default(), v2, init.clone());
+        c.act(
+            producer,
+            v2,
+            Action::AddPartitions(vec![TopicPartitions { name: "t".into(), partitions: vec![0, 1, 2] }]),
+        );
+        assert!(!c.send("id", producer, 1, 0));
+        c.settle();
+        assert!(!c.send("other", producer, 1, 0) && !c.send("id", Producer { epoch: 9, ..producer }, 1, 0));
+        assert!((0..3).all(|partition| c.send("id", producer, partition, 0)));
+        c.act(producer, v2, end.clone());
+        c.deliver(0, 1);
+        assert!(!c.send("id", producer, 1, 1) && c.send("id", producer, 2, 1));
+        assert_eq!(c.stable_offsets(), [2, 2, 0]);
+        c.settle();
+        assert!(!c.send("id", producer, 2, 2));
+        assert_eq!(c.stable_offsets(), [2, 2, 3]);
+        let id = c.queue(2).topics.partition("t", 2).unwrap();
+        assert_eq!(c.queue(2).isolation.aborted(id, &mut (0..3)).is_empty(), end == Action::End { commit: true });
+    }
+}
+
+#[test]
+fn producer_ids_are_unique_and_a_lost_first_batch_is_noticed_in_every_shard() {
+    let (mut c, mut ids) = (Cluster::new(), BTreeSet::from([0, 1]));
+    assert!([1, 2, 0, 2, 1, 0].into_iter().all(|shard| ids.insert(c.queue(shard).init_producer())));
+    for producer_id in ids.into_iter().rev() {
+        let stored = [1, 0].map(|first| {
+            let batch = Batch::build(&[Record::default()], Some(Sequence { producer_id, epoch: 0, first }));
+            c.queue(1).append(&Append { topic: "t".into(), partition: 1, batch }, 0).is_ok()
+        });
+        assert_eq!(stored, [false, true]);
+    }
+}
+
+#[test]
+fn a_transaction_across_stores_stays_in_the_first_shard() {
+    let mut c = Cluster::new();
+    let txn = |topic: &str, partition| Txn {
+        success: vec![Publish { topic: topic.into(), partition, ..Publish::default() }],
+        partitions_default: 2,
+        ..Txn::default()
+    };
+    let errors = [Some(0), Some(1), None].map(|at| c.queue(0).check_txn(&txn("t", at), true).err().map(|it| it.error));
+    assert_eq!(errors, [None, Some(QueueError::OutsideFirstShard), Some(QueueError::OutsideFirstShard)]);
+    c.queue(0).execute_txn(&txn("new", None), true, 0, 0);
+    c.settle();
+    assert_eq!(c.holders("new"), [0, 0]);
+}
+
+#[test]
+fn the_copies_of_the_topic_table_are_bounded() {
+    let mut queue = Replica::new().queue;
+    queue.spread(SHARDS_MAX, false);
+    let error = (0..10_000).find_map(|n| queue.create_topic(&NewTopic::new(&n.to_string(), 1), 0).err());
+    assert_eq!(error, Some(QueueError::TooManyTopics));
+}
+
+#[test]
+fn a_hold_has_one_owner_who_learns_whether_it_lasted() {
+    let mut queue = Replica::new().queue;
+    assert!(queue.hold(1, 10, 0) && queue.is_held(9) && !queue.hold(2, 10, 9) && !queue.hold(1, 0, 10));
+    assert!(queue.hold(2, 10, 10) && !queue.hold(1, 0, 11) && queue.hold(2, 0, 11) && !queue.is_held(11));
+}

@@ -139,7 +139,7 @@ impl CleanupClients {
         if !self.has_topic {
             let texts = [(CleanupPolicy, "compact,delete"), (SegmentBytes, "1"), (DeleteRetentionMs, "5")];
             let settings = Settings::default().with(&texts.map(|(setting, text)| setting.set(text).unwrap()));
-            let settings = settings.with(&[Setting::Group.set(&self.group.0.to_string()).unwrap()]);
+            let settings = settings.with(&[Group.set(&self.group.0.to_string()).unwrap()]);
             return Call::write(Op::CreateTopics(vec![NewTopic { settings, ..NewTopic::new(TOPIC, 1) }]));
         }
         Call::write(match role {

@@ -59,6 +59,7 @@
 #![forbid(unsafe_code)]
 
 pub mod acl;
+mod bindings;
 mod command;
 mod durable;
 mod error;
@@ -76,12 +77,13 @@ mod table;
 pub mod txn;
 mod value;
 
+pub use bindings::Bindings;
 pub use command::{Call, Command, Flags, Outcome};
 pub use durable::{Batch, Budget, Durable, End, Loader, Replies, Run, Stamp, Watch};
 pub use error::{Error, FormatError};
 pub use fill::{Claim, FillToken, Fills};
 pub use glob::glob_match;
-pub use keyspace::{Class, DATABASES, DatabaseStats, Keyspace, Policy, Stats, UnknownPolicy};
+pub use keyspace::{ChangedKeys, Class, DATABASES, DatabaseStats, Keyspace, Policy, Stats, UnknownPolicy};
 pub use number::parse_int;
 pub use resp::{Parser, Protocol, ProtocolError, Request, Writer, encode_request};
 pub use slot::{SLOTS, slot};

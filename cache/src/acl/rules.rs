@@ -60,6 +60,10 @@ impl Rules {
         Err(furthest)
     }
 
+    pub(crate) fn covers_key(&self, key: &[u8]) -> bool {
+        self.selectors().any(|selector| selector.covers_key(key))
+    }
+
     pub(crate) fn allows_everything(&self) -> bool {
         self.selectors().any(Selector::allows_everything)
     }

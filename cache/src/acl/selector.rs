@@ -122,6 +122,10 @@ impl Selector {
         }
     }
 
+    pub(super) fn covers_key(&self, key: &[u8]) -> bool {
+        self.keys.allow(Rights::ANY, |pattern| glob_match(pattern, key))
+    }
+
     pub(super) fn allows_everything(&self) -> bool {
         self.all_commands && self.commands.is_empty() && self.keys.all && self.channels.all
     }

@@ -8,8 +8,8 @@ use crate::families::sets::Operator::{Difference, Intersection, Union};
 use crate::families::streams::{entries, groups, pending, read, xinfo};
 use crate::families::zset_ranges::By::{Lex, Rank, Score};
 use crate::families::{
-    bits, counters, expiry, geo, hashes, hyperloglog, keys, lcs, lists, object, sets, sort, strings, zset_algebra,
-    zset_ranges, zsets,
+    bits, counters, expiry, fills, geo, hashes, hyperloglog, keys, lcs, lists, object, sets, sort, strings,
+    zset_algebra, zset_ranges, zsets,
 };
 use crate::value::Side::{Left, Right};
 
@@ -37,6 +37,9 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "incrby" 3 [WRITE DENYOOM FAST; RW] FIRST => counters::incrby();
         "decrby" 3 [WRITE DENYOOM FAST; RW] FIRST => counters::decrby();
         "incrbyfloat" 3 [WRITE DENYOOM FAST; RW] FIRST => counters::incrbyfloat();
+        "fill.get" 4 [READONLY FAST BLOCKING; RW] FIRST => fills::get();
+        "fill.set" -4 [WRITE DENYOOM] FIRST => fills::set();
+        "fill.cancel" 3 [WRITE FAST] FIRST => fills::cancel();
     },
     commands! { Generic:
         "del" -2 [WRITE] ALL => keys::del();

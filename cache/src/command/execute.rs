@@ -41,6 +41,10 @@ impl Keyspace {
             out.error(format!("ERR '{}' is not a data command", call.command.name));
             return Outcome::Done;
         };
+        if let Err(error) = self.check_bound_keys(&call) {
+            out.error(error);
+            return Outcome::Done;
+        }
         if call.command.flags.contains(Flags::DENYOOM) && !call.in_multi && !self.make_room() {
             out.error(Error::OOM);
             return Outcome::Done;

@@ -66,14 +66,19 @@ const ACL: &[Command] = commands! { Server:
 };
 
 const CLIENT: &[Command] = commands! { Connection:
+    "client|caching" 3 [NOSCRIPT LOADING STALE] NONE;
     "client|getname" 2 [NOSCRIPT LOADING STALE] NONE;
+    "client|getredir" 2 [NOSCRIPT LOADING STALE] NONE;
     "client|help" 2 [LOADING STALE] NONE;
     "client|id" 2 [NOSCRIPT LOADING STALE] NONE;
     "client|info" 2 [NOSCRIPT LOADING STALE] NONE;
     "client|kill" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
     "client|list" -2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "client|resume" -2 [NOSCRIPT LOADING STALE] NONE;
     "client|setinfo" 4 [NOSCRIPT LOADING STALE] NONE;
     "client|setname" 3 [NOSCRIPT LOADING STALE] NONE;
+    "client|tracking" -3 [NOSCRIPT LOADING STALE] NONE;
+    "client|trackinginfo" 2 [NOSCRIPT LOADING STALE] NONE;
 };
 
 const COMMAND: &[Command] = commands! { Server:

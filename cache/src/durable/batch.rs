@@ -26,6 +26,9 @@ pub struct Batch {
     /// The [`REVISION`](Self::REVISION) of the member that made the batch.
     #[prost(uint32, tag = "7")]
     pub revision: u32,
+    /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
+    #[prost(fixed64, optional, tag = "30")]
+    pub tracker: Option<u64>,
 }
 
 /// A key as `WATCH` saw it.

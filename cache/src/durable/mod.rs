@@ -22,7 +22,7 @@ pub use run::Run;
 
 use crate::command::{Command, Flags};
 use crate::error::FormatError;
-use crate::keyspace::{Class, Keyspace, RowLoader};
+use crate::keyspace::{ChangedKeys, Class, Keyspace, RowLoader};
 use crate::resp::Parser;
 use crate::txn::Txn;
 
@@ -113,6 +113,11 @@ impl Durable {
         self.keyspace.take_ready()
     }
 
+    /// Returns the keys that have changed since the last call. `by` is the [`Batch::tracker`] of the entry, if any.
+    pub fn take_changes(&mut self, by: Option<u64>) -> Option<ChangedKeys> {
+        self.keyspace.take_changes(by)
+    }
+
     /// Passes each row that has changed since the last call to `put`. `None` deletes the row.
     pub fn take_rows(&mut self, put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
         if std::mem::take(&mut self.has_new_rows) {
@@ -130,6 +135,7 @@ impl Durable {
         if self.clock_ms.replace(stamp.now_ms).is_none() {
             self.keyspace = Keyspace::with_journal(stamp.seed, 0);
         }
+        self.keyspace.report_changes(true);
         self.has_new_rows = true;
         &mut self.keyspace
     }

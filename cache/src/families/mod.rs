@@ -9,6 +9,7 @@ pub(crate) mod bits;
 mod common;
 pub(crate) mod counters;
 pub(crate) mod expiry;
+pub(crate) mod fills;
 pub(crate) mod geo;
 pub(crate) mod hashes;
 pub(crate) mod hyperloglog;

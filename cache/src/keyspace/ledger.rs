@@ -6,9 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::PerDatabase;
+use super::changes::ChangedKeys;
 use super::entry::Entry;
 use super::eviction::Eviction;
 use super::journal::Journal;
+use super::loading::Loading;
 use crate::table::Item;
 use crate::value::Value;
 
@@ -23,6 +25,9 @@ pub(super) struct Ledger {
     /// For each bucket of keys, the highest version of a removed entry. Empty until the first removal.
     tombstones: Vec<u64>,
     pub(super) eviction: Eviction,
+    /// `None` while nobody needs them.
+    pub(super) changes: Option<ChangedKeys>,
+    pub(super) loading: Loading,
     /// Keys that a blocked client may wait for. `None` while they are not tracked.
     pub(super) ready: Option<Vec<(u8, Bytes)>>,
     /// The same keys, so that each is listed once.
@@ -65,8 +70,12 @@ impl Ledger {
     }
 
     pub(super) fn mark_ready(&mut self, db: u8, entry: &Entry) {
+        self.mark_key_ready(db, entry.name());
+    }
+
+    pub(super) fn mark_key_ready(&mut self, db: u8, key: &[u8]) {
         if let Some(ready) = &mut self.ready {
-            let key = (db, Bytes::copy_from_slice(entry.name()));
+            let key = (db, Bytes::copy_from_slice(key));
             if self.ready_set.insert(key.clone()) {
                 ready.push(key);
             }
@@ -75,6 +84,7 @@ impl Ledger {
 
     pub(super) fn changed(&mut self, db: u8, entry: &mut Entry, before: Footprint) {
         entry.version = self.next_number();
+        self.note_change(db, entry.name());
         self.account(db, entry.hash(), before, Footprint::of(entry));
         self.eviction.update(db, entry, before.bytes);
         if let Some(journal) = &mut self.journal {
@@ -87,6 +97,7 @@ impl Ledger {
         let (before, bucket) = (Footprint::of(entry), bucket(db, entry.hash()));
         self.account(db, entry.hash(), before, Footprint::default());
         self.eviction.forget(entry, before.bytes);
+        self.note_change(db, entry.name());
         self.raise_tombstone(bucket, entry.version);
         self.vacated(db, entry);
         if let Some(journal) = &mut self.journal {

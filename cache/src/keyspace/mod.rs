@@ -5,10 +5,12 @@
 //! 3. A key past its deadline is invisible, whether or not it has been removed yet.
 //! 4. In the durable class a read changes nothing that a later write can observe.
 
+mod changes;
 mod entry;
 mod eviction;
 mod journal;
 mod ledger;
+mod loading;
 mod saved;
 mod view;
 
@@ -16,6 +18,7 @@ use std::cell::Cell;
 use std::ops::{Index, IndexMut};
 
 use bytes::Bytes;
+pub use changes::ChangedKeys;
 pub(crate) use entry::Entry;
 use entry::Key;
 use eviction::Victims;
@@ -129,6 +132,7 @@ impl Keyspace {
             let Some((db, place)) = victim else { return false };
             self.discard(db, place);
             self.counters.evicted += 1;
+            self.ledger.note_no_writer();
         }
         true
     }
@@ -140,6 +144,7 @@ impl Keyspace {
             let Some((db, place)) = due.and_then(|_| self.next_to_expire()) else { break };
             self.discard(db, place);
             self.counters.expired += 1;
+            self.ledger.note_no_writer();
         }
     }
 

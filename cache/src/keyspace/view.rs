@@ -10,7 +10,7 @@ use crate::table::{Place, Table};
 use crate::value::{Edit, Variant};
 
 pub(crate) struct View<'a> {
-    keyspace: &'a mut Keyspace,
+    pub(super) keyspace: &'a mut Keyspace,
     pub(crate) number: u8,
     pub(crate) now_ms: u64,
     access: Access,
@@ -184,6 +184,7 @@ impl View<'_> {
     }
 
     fn drain(&mut self, mut receive: impl FnMut(&mut Ledger, Entry)) {
+        self.keyspace.invalidate_all();
         for mut entry in mem::replace(&mut self.keyspace.databases[self.number], Table::new()).into_items() {
             self.keyspace.ledger.removed(self.number, &mut entry);
             receive(&mut self.keyspace.ledger, entry);
@@ -205,7 +206,11 @@ impl View<'_> {
 
     /// Counts a use of the key, or removes it if it has expired.
     fn search(&mut self, key: Key<'_>) -> std::result::Result<Place, Place> {
-        let place = self.table().search(key.hash, key.name)?;
+        let place = self.table().search(key.hash, key.name).inspect_err(|_| {
+            if self.access == Access::Write {
+                self.keyspace.ledger.written(self.number, key.name);
+            }
+        })?;
         if self.is_visible(&self.table()[place]) {
             self.keyspace.databases[self.number][place].touch();
             return Ok(place);
@@ -216,6 +221,7 @@ impl View<'_> {
         }
         self.keyspace.discard(self.number, place);
         self.keyspace.counters.expired += 1;
+        self.keyspace.ledger.note_no_writer();
         self.table().search(key.hash, key.name)
     }
 }

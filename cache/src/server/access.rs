@@ -52,6 +52,10 @@ impl Login {
         if self.unrestricted { Ok(()) } else { self.user.rules.get().check(command, args) }
     }
 
+    pub(super) fn may_know_key(&self, key: &[u8]) -> bool {
+        self.unrestricted || self.user.rules.get().covers_key(key)
+    }
+
     /// Returns `None` if the login is no longer valid in the new table.
     fn renewed(&self, users: &Users) -> Option<Self> {
         let user = users.by_name.get(&self.user.name)?;

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use super::source::{Load, SourceEvent};
 use crate::acl::{Password, Update, User, Users};
 use crate::partition::GROUPS_MAX;
 use crate::txn::Txn;
-use crate::{Batch, Policy, Replies, Stats};
+use crate::{Batch, Bindings, ChangedKeys, Policy, Replies, Stats};
 
 /// Local settings. They may differ between members.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +24,14 @@ pub struct Settings {
     pub maxmemory: u64,
     /// What the memory class does at the limit.
     pub policy: Policy,
+    /// How long a near copy lives, and so how long a new owner waits. 0 turns them off. Must be equal on all members.
+    pub copy_life: Nanos,
+    /// How far the rate of a member's clock may be off, in parts per million.
+    pub drift_ppm: u32,
+    /// The keys that read through to the source. Must be equal on all members.
+    pub bindings: Bindings,
+    /// How many keys this member remembers for tracking clients. 0 leaves only the limit of 256 MiB.
+    pub tracking_table_max_keys: u64,
     /// Reported as `maxclients`. The embedder enforces it.
     pub connections_max: usize,
     /// Reported by `INFO`.
@@ -127,6 +136,12 @@ pub enum Input {
     Durable(u64, DurableResult),
     /// Blocked commands may continue at these durable keys. `None` means that any key may have changed.
     DurableReady(Option<Vec<(u8, Bytes)>>),
+    /// This member has applied changes of durable keys. They should precede the result of the request that made them.
+    DurableChanges(ChangedKeys),
+    /// Keeps the bound keys up to date.
+    Source(SourceEvent),
+    /// A write to the source waits for an [`Effect::Synced`] of this revision or a later one.
+    Sync(u64),
     /// The user table has changed. It must precede the result of the request that changed it.
     Users(Users),
     /// The result of the [`Effect::User`] with this number.
@@ -150,6 +165,10 @@ pub enum Effect {
     Durable(u64, GroupId, DurableRequest),
     /// Carry out the request and answer with [`Input::User`] under the same number.
     User(u64, UserRequest),
+    /// Read the source and answer with [`SourceEvent::Loaded`].
+    Load(Load),
+    /// No member can return a bound value from before this revision of the source any more.
+    Synced(u64),
     /// Nobody waits for this durable or user request any more.
     Cancel(u64),
     /// The keys are fenced and the transaction carries its evaluation. Propose it.
@@ -243,6 +262,10 @@ pub struct Counters {
     pub commands: u64,
     /// Batches sent to an owner on another member.
     pub forwarded: u64,
+    /// Reads answered from a near copy.
+    pub near_hits: u64,
+    /// Messages for tracking clients.
+    pub invalidations: u64,
     /// Commands refused because no owner served in time.
     pub unavailable: u64,
     /// Connections closed because the outcome of a command was unknown.

@@ -128,6 +128,7 @@ impl Server {
             return accepted(reply);
         }
         self.require_leader(conn)?;
+        self.tracking.begin_call(&batch);
         let waited_ms = conn.progress.started_at.map_or(0, |at| self.time.now.since(at).as_millis());
         let call = self.start_call(conn, Target::Owner, action == Action::Write);
         self.counters.forwarded += u64::from(self.shards[conn.progress.group].owner.is_none());
@@ -142,6 +143,9 @@ impl Server {
             return accepted(reply);
         }
         self.require_leader(conn)?;
+        if let DurableRequest::Read(batch) | DurableRequest::Write(batch) = &request {
+            self.tracking.begin_call(batch);
+        }
         let call = self.start_call(conn, Target::Log, matches!(request, DurableRequest::Write(_)));
         self.effects.push(Effect::Durable(call, conn.progress.group, request));
         Err(Stop::Wait)
@@ -238,6 +242,9 @@ impl Server {
 
     /// Forgets the progress of a command that has its reply.
     pub(super) fn finish_command(&mut self, conn: &mut Connection) {
+        if conn.tracker.is_some() {
+            self.tracking.end_command(conn);
+        }
         if mem::take(&mut conn.progress).blocking {
             self.remove_durable_waiter(conn.id);
         }

@@ -8,6 +8,7 @@ use triune_transport::Nanos;
 use super::access::Login;
 use super::calls::{Progress, Target};
 use super::interests::Kind;
+use super::tracking::TrackerId;
 use super::{ANONYMOUS_BYTES_MAX, Client, ConnectionId, Flow};
 use crate::acl::DEFAULT_USER;
 use crate::{Batch, Command, Parser, Protocol, Watch, Writer};
@@ -39,6 +40,7 @@ pub(super) struct Connection {
     pub(super) last_command: &'static str,
     /// Set by `READONLY`: the cluster port forwards reads instead of redirecting them.
     pub(super) readonly: bool,
+    pub(super) tracker: Option<TrackerId>,
 
     pub(super) multi: Option<Multi>,
     pub(super) watches: Vec<Watch>,
@@ -89,6 +91,7 @@ impl Connection {
             library_version: String::new(),
             last_command: "NULL",
             readonly: false,
+            tracker: None,
             multi: None,
             watches: Vec::new(),
             watch_epoch: None,
@@ -128,7 +131,14 @@ impl Connection {
 
     pub(super) fn batch(&self, commands: Vec<u8>) -> Batch {
         let resp3 = self.protocol == Protocol::Resp3;
-        Batch { db: self.db.into(), resp3, commands: commands.into(), revision: Batch::REVISION, ..Batch::default() }
+        Batch {
+            db: self.db.into(),
+            resp3,
+            commands: commands.into(),
+            revision: Batch::REVISION,
+            tracker: self.tracker,
+            ..Batch::default()
+        }
     }
 
     pub(super) fn unwatch(&mut self) {

@@ -92,7 +92,11 @@ impl Server {
         if self.shards.owners().next().is_none() || self.users.is_outdated {
             return 0;
         }
-        if Class::of(conn.db) != Class::Memory || conn.multi.is_some() || conn.is_resp2_subscriber() {
+        if Class::of(conn.db) != Class::Memory
+            || conn.multi.is_some()
+            || conn.tracker.is_some()
+            || conn.is_resp2_subscriber()
+        {
             return 0;
         }
         let (mut consumed, mut writes, output_start) = (0, false, conn.output.len());
@@ -173,6 +177,9 @@ impl Server {
         };
         let group = locate(&self.map, command, args)?;
         conn.progress.group = group;
+        if class == Class::Memory && self.read_near(conn, command, args) {
+            return Ok(());
+        }
         let mut pipeline = Pipeline::default();
         pipeline.push(command, args, input.0.len());
         conn.progress.blocking = command.may_block(args);

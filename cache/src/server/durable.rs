@@ -9,6 +9,7 @@ use std::mem;
 use super::calls::{Stop, Target};
 use super::connection::Connection;
 use super::message::{Action, Reply, Status};
+use super::tracking::Changes;
 use super::waiters::{Key, Line};
 use super::{ConnectionId, DurableRequest, DurableResult, Server};
 use crate::{Batch, Class, End, Error, Protocol, Replies};
@@ -57,7 +58,10 @@ impl Server {
     }
 
     pub(super) fn on_durable_ready(&mut self, keys: Option<Vec<Key>>) {
-        let Some(keys) = keys else { return self.signal(self.durable_waiters.all()) };
+        let Some(keys) = keys else {
+            self.tracking.on_changes(Changes { all: true, ..Changes::default() });
+            return self.signal(self.durable_waiters.all());
+        };
         self.signal_first(keys.iter().flat_map(|key| self.durable_waiters.lines(key)).collect());
     }
 

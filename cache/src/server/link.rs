@@ -76,7 +76,7 @@ impl Link {
 
     pub(super) fn send(&mut self, envelope: &Envelope) {
         envelope.encode_length_delimited(&mut self.outgoing).expect("the buffer grows");
-        if let Some(ToDoor::Publication(_)) = envelope.to_door {
+        if envelope.to_door.as_ref().is_some_and(ToDoor::can_pile_up) {
             let size = envelope.encoded_len();
             self.publications.push_back((self.acknowledged + self.outgoing.len() as u64, size));
             self.publication_bytes += size;

@@ -6,13 +6,15 @@ use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
 use super::interests::Kind;
+use super::near::{Loan, Recall};
+use super::tracking::Changes;
 use crate::{Batch, Stats};
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Envelope {
-    #[prost(oneof = "ToOwner", tags = "1, 2, 3")]
+    #[prost(oneof = "ToOwner", tags = "1, 2, 3, 30, 31, 32, 33")]
     pub(super) to_owner: Option<ToOwner>,
-    #[prost(oneof = "ToDoor", tags = "8, 9")]
+    #[prost(oneof = "ToDoor", tags = "8, 9, 35, 36, 37, 38")]
     pub(super) to_door: Option<ToDoor>,
 }
 
@@ -26,6 +28,16 @@ pub(super) enum ToOwner {
     Cancel(u64),
     #[prost(message, tag = "3")]
     Interest(Interest),
+    #[prost(message, tag = "30")]
+    Borrow(Loan),
+    #[prost(message, tag = "31")]
+    Returned(Recall),
+    /// Starts or stops [`ToDoor::Changes`].
+    #[prost(bool, tag = "32")]
+    Follow(bool),
+    /// Asks for [`ToDoor::Synced`] of this revision of the source.
+    #[prost(uint64, tag = "33")]
+    Sync(u64),
 }
 
 #[derive(Clone, PartialEq, Oneof)]
@@ -34,6 +46,14 @@ pub(super) enum ToDoor {
     Reply(Reply),
     #[prost(message, tag = "9")]
     Publication(Publication),
+    #[prost(message, tag = "35")]
+    Loan(Loan),
+    #[prost(message, tag = "36")]
+    Recall(Recall),
+    #[prost(message, tag = "37")]
+    Changes(Changes),
+    #[prost(uint64, tag = "38")]
+    Synced(u64),
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -129,6 +149,13 @@ pub(super) struct Usage {
     pub(super) keys: Vec<u64>,
     #[prost(uint64, repeated, tag = "7")]
     pub(super) expires: Vec<u64>,
+}
+
+impl ToDoor {
+    /// Replies are bounded by one call for each connection. These messages are not.
+    pub(super) fn can_pile_up(&self) -> bool {
+        matches!(self, Self::Publication(_) | Self::Changes(_) | Self::Loan(_))
+    }
 }
 
 impl Reply {

@@ -21,9 +21,12 @@ mod fences;
 mod interests;
 mod link;
 mod message;
+mod near;
 mod owner;
 mod routing;
 mod shard;
+mod source;
+mod tracking;
 mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -40,8 +43,11 @@ use self::commands::acl_log;
 use self::connection::Connection;
 use self::interests::Topic;
 use self::message::Usage;
+use self::near::Copies;
 use self::owner::Owner;
 use self::shard::{FIRST, Shards};
+pub use self::source::{Load, SourceEvent, SourceValue};
+use self::tracking::Tracking;
 use self::waiters::Waiters;
 use crate::Stats;
 use crate::acl::Users;
@@ -75,6 +81,10 @@ pub struct Server {
     /// The last tick at which no subscriber could miss a message.
     contact_at: Nanos,
     durable_waiters: Waiters<ConnectionId>,
+    copies: Copies,
+    tracking: Tracking,
+    /// The last revision of the source that a writer at this member has waited for.
+    sync_revision: u64,
     /// The last known figures, for `INFO`.
     memory_usage: Usage,
     durable_usage: Usage,
@@ -113,6 +123,9 @@ impl Server {
             subscribers: BTreeMap::new(),
             contact_at: time.now,
             durable_waiters: Waiters::default(),
+            copies: Copies::default(),
+            tracking: Tracking::default(),
+            sync_revision: 0,
             memory_usage: Usage::default(),
             durable_usage: Usage::default(),
             users: Users::default().with_default(),
@@ -176,6 +189,9 @@ impl Server {
             Input::Conclude(id, held) => self.with_owner(FIRST, |owner, time| owner.conclude(time, id, held)),
             Input::Durable(call, result) => self.on_durable_result(call, result),
             Input::DurableReady(keys) => self.on_durable_ready(keys),
+            Input::DurableChanges(keys) => self.tracking.on_durable_changes(keys),
+            Input::Source(event) => self.for_each_owner(|owner, time| owner.on_source(time, &event)),
+            Input::Sync(revision) => self.sync(revision),
             Input::Users(users) => self.set_users(users),
             Input::User(call, result) => self.on_user_result(call, result),
             Input::EndOfInput(id) => self.with_connection(id, Self::on_end_of_input),
@@ -223,6 +239,8 @@ impl Server {
             self.next_tick = self.time.now.after(TICK);
             self.check_contact();
             self.groups().for_each(|group| self.tick_links(group));
+            self.copies.tick(self.time.now);
+            self.tick_trackers();
             self.announce_master();
             self.for_each_call(Self::check_deadline);
         }
@@ -241,6 +259,9 @@ impl Server {
                     self.send_to_door(group, node, message);
                 }
             }
+            if self.has_trackers() {
+                self.deliver_invalidations();
+            }
             if self.runnable.is_empty() {
                 return;
             }
@@ -256,6 +277,9 @@ impl Server {
         self.abandon_call(conn);
         self.finish_command(conn);
         self.unsubscribe_all(conn);
+        if let Some(tracker) = conn.tracker.take() {
+            self.tracking.park(tracker, self.time.now);
+        }
         conn.flow = flow;
         self.effects.push(Effect::Wake(conn.id));
     }

@@ -12,6 +12,9 @@
 //! 3. No command reads or writes a fenced key.
 //! 4. Transactions are fenced in order of arrival, all keys at once, so they cannot deadlock.
 
+mod coherence;
+mod read_through;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 use std::ops::{ControlFlow, RangeBounds};
@@ -19,6 +22,8 @@ use std::ops::{ControlFlow, RangeBounds};
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use self::coherence::Coherence;
+use self::read_through::ReadThrough;
 use super::commands::cluster::keys_in_slot;
 use super::fences::Fences;
 use super::interests::Interests;
@@ -46,6 +51,8 @@ pub(super) struct Owner {
     /// One of the held tasks must not be overtaken by a transaction.
     txns_wait: bool,
     fences: Fences,
+    coherence: Coherence,
+    read_through: ReadThrough,
     blocked: BTreeMap<Caller, (Nanos, Job)>,
     waiters: Waiters<Caller>,
 
@@ -79,6 +86,7 @@ impl Owner {
     pub(super) fn new(settings: &Settings, group: GroupId, epoch: u64, now: Nanos, others: BTreeSet<NodeId>) -> Self {
         let mut keyspace = Keyspace::new(settings.seed ^ epoch);
         keyspace.set_limit(settings.maxmemory, settings.policy);
+        keyspace.start_loading(settings.bindings.clone(), [group.0.into(), epoch].map(u64::to_le_bytes).as_flattened());
         Self {
             group,
             epoch,
@@ -90,6 +98,8 @@ impl Owner {
             held: VecDeque::new(),
             txns_wait: false,
             fences: Fences::default(),
+            coherence: Coherence::new(settings, now),
+            read_through: ReadThrough::default(),
             blocked: BTreeMap::new(),
             waiters: Waiters::default(),
             interests: Interests::default(),
@@ -113,7 +123,12 @@ impl Owner {
         self.outbox
     }
 
+    /// A near copy that may be stale stops the owner like a missing lease.
     pub(super) fn serves(&self, time: &Reading) -> bool {
+        self.has_lease(time) && self.coherence.directory.is_coherent()
+    }
+
+    pub(super) fn has_lease(&self, time: &Reading) -> bool {
         self.begun && time.lease(self.group).is_some_and(|lease| lease.epoch == self.epoch && time.now < lease.until)
     }
 
@@ -133,11 +148,15 @@ impl Owner {
 
     /// Runs a data command that cannot block, unless it has to be held. The caller is responsible for invariant 2.
     pub(super) fn run_in_place(&mut self, time: &Reading, call: Call<'_>, out: &mut Writer<'_>) -> bool {
-        if !self.serves(time) || self.fences.blocks_command(call.command, call.args) {
+        if !self.serves(time)
+            || self.fences.blocks_command(call.command, call.args)
+            || self.awaits_keys(time, call.db, call.command, call.args)
+        {
             return false;
         }
         let outcome = self.keyspace.execute(call, out);
         debug_assert!(matches!(outcome, Outcome::Done));
+        self.drain_changes(None);
         self.serve_waiters(time);
         true
     }
@@ -161,6 +180,10 @@ impl Owner {
             },
             ToOwner::Cancel(call) => self.cancel((from, call)..=(from, call)),
             ToOwner::Interest(interest) => self.interests.set(from, &interest),
+            ToOwner::Borrow(loan) => self.coherence.borrows.push((from, loan)),
+            ToOwner::Returned(recall) => self.on_returned(from, recall),
+            ToOwner::Follow(follows) => self.set_follower(from, follows),
+            ToOwner::Sync(revision) => self.read_through.on_sync(from, revision),
         }
     }
 
@@ -194,6 +217,7 @@ impl Owner {
     pub(super) fn forget(&mut self, node: NodeId) {
         self.cancel_member(node);
         self.interests.remove_member(node);
+        self.set_follower(node, false);
         self.unconfirmed.retain(|(to, _)| *to != node);
         self.outbox.retain(|(to, _)| *to != node);
     }
@@ -208,7 +232,10 @@ impl Owner {
     pub(super) fn conclude(&mut self, time: &Reading, id: TxnId, held: Option<bool>) {
         self.retry_held();
         match (self.fences.remove(id), held) {
-            (Some(txn), Some(held)) => self.keyspace.commit(&txn, held, time.unix_ms),
+            (Some(txn), Some(held)) => {
+                self.keyspace.commit(&txn, held, time.unix_ms);
+                self.serve_fill_waiters(time);
+            }
             (Some(_), None) => {}
             (None, _) => self.queue.retain(|(_, task)| !matches!(task, Task::Prepare(queued, _) if *queued == id)),
         }
@@ -227,16 +254,22 @@ impl Owner {
             }
         }
         self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
+        self.expire_copies_and_fills(time);
         self.expiry_due = self.keyspace.next_expiry().is_some_and(|at| at <= time.unix_ms);
         self.retry_held();
     }
 
     pub(super) fn next_deadline(&self) -> Nanos {
-        if self.expiry_due { Nanos::ZERO } else { self.waiters.next_deadline() }
+        if self.expiry_due {
+            Nanos::ZERO
+        } else {
+            self.waiters.next_deadline().min(self.coherence.directory.next_deadline())
+        }
     }
 
     /// Runs what can run, and returns the messages that may leave.
     pub(super) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToDoor)> {
+        self.drain_changes(None);
         if !self.queue.is_empty() {
             let time = clock.read();
             while let Some((arrived, task)) = self.queue.pop_front() {
@@ -255,7 +288,15 @@ impl Owner {
                 effects.push(Effect::Resign(self.group));
             }
         }
-        if !self.unconfirmed.is_empty() && self.serves(&clock.read()) {
+        if !self.coherence.borrows.is_empty() {
+            self.serve_borrows(&clock.read());
+        }
+        if self.read_through.has_work() {
+            self.run_read_through(effects);
+        }
+        self.outbox.append(&mut self.coherence.directory.outbox);
+        if (!self.unconfirmed.is_empty() || self.coherence.has_changes()) && self.serves(&clock.read()) {
+            self.coherence.send_changes(&mut self.outbox);
             self.outbox.append(&mut self.unconfirmed);
         }
         mem::take(&mut self.outbox)
@@ -267,6 +308,9 @@ impl Owner {
             // This needs no lease: if the entry commits, it precedes everything that a later owner does.
             Task::Prepare(id, mut txn) if !self.txns_wait && !self.fences.blocks_txn(&txn) => {
                 self.keyspace.make_room();
+                if self.txn_awaits_recall(time, &txn) {
+                    return Some(Task::Prepare(id, txn));
+                }
                 txn.memory = Some(self.keyspace.evaluate(&txn, time.unix_ms));
                 self.fences.insert(id, txn.clone());
                 effects.push(Effect::Prepared(id, txn));
@@ -283,6 +327,7 @@ impl Owner {
                     }
                     Attempt::Held => return Some(Task::Job(node, job)),
                 }
+                self.drain_changes(None);
                 self.serve_waiters(time);
             }
             task => return Some(task),
@@ -292,7 +337,11 @@ impl Owner {
 
     fn attempt(&mut self, time: &Reading, job: &Job) -> Attempt {
         let batch = &job.batch;
-        if batch.watches.iter().any(|watch| self.fences.blocks_key(&watch.key)) {
+        if batch
+            .watches
+            .iter()
+            .any(|watch| self.fences.blocks_key(&watch.key) || self.awaits_load(database(watch.db.into()), &watch.key))
+        {
             return Attempt::Held;
         }
         if job.action() == Action::Versions {
@@ -305,7 +354,7 @@ impl Owner {
                 grows |= command.flags.contains(Flags::DENYOOM);
                 if self.must_hold(command, args) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
-            if held.is_some() {
+            if held.is_some() || self.batch_awaits_keys(time, batch) {
                 return Attempt::Held;
             }
             if grows && !self.keyspace.make_room() {
@@ -329,7 +378,10 @@ impl Owner {
                 if !ends.is_empty() {
                     self.serve_waiters(time);
                 }
-                if bytes.len() >= OUTPUT_PAUSE_BYTES || self.must_hold(command, args) {
+                if bytes.len() >= OUTPUT_PAUSE_BYTES
+                    || self.must_hold(command, args)
+                    || self.awaits_keys(time, db, command, args)
+                {
                     return ControlFlow::Break(Attempt::Held);
                 }
             }
@@ -341,6 +393,7 @@ impl Owner {
             } else if let Outcome::Blocked { timeout_ms } = self.execute(call, &mut out) {
                 return ControlFlow::Break(Attempt::Blocked { lines: lines_of(db, command, args), timeout_ms });
             }
+            self.drain_changes(batch.tracker);
             ends.push(bytes.len() as u64);
             ControlFlow::Continue(())
         });
@@ -435,7 +488,7 @@ impl Owner {
 }
 
 /// Visits the commands until `visit` breaks or one is not understood.
-fn for_each_command<B>(
+pub(super) fn for_each_command<B>(
     batch: &Batch,
     mut visit: impl FnMut(&'static Command, &[&[u8]]) -> ControlFlow<B>,
 ) -> Option<B> {

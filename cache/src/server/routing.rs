@@ -35,6 +35,15 @@ impl Server {
         self.shards[group].uplink.as_ref().map_or(Nanos::ZERO, |uplink| self.time.now.since(uplink.link.heard_at))
     }
 
+    /// Whether this member would have heard of the group's recent changes.
+    pub(super) fn has_contact(&self, group: GroupId) -> bool {
+        match &self.shards[group] {
+            Shard { owner: Some(owner), .. } => owner.has_lease(&self.time),
+            Shard { uplink: Some(Uplink { connected: true, .. }), .. } => self.owner_silence(group) < SUSPECT_AFTER,
+            _ => false,
+        }
+    }
+
     pub(super) fn set_leader(&mut self, group: GroupId, leader: Option<NodeId>, epoch: u64) {
         let me = self.settings.node;
         let followed = self.shards[group]
@@ -55,7 +64,7 @@ impl Server {
                     let others = self.members.iter().map(|member| member.node).filter(|node| *node != me);
                     self.shards[group].owner =
                         Some(Owner::new(&self.settings, group, epoch, self.time.now, others.collect()));
-                    self.register_subscriptions(group);
+                    self.register_with_owner(group);
                 } else {
                     self.open_uplink(group, node);
                 }
@@ -79,8 +88,7 @@ impl Server {
             return self.on_message(group, message);
         }
         let Some(link) = self.shards[group].downlinks.get_mut(&node) else { return };
-        // Replies are bounded by one call for each connection. Publications are not.
-        if matches!(message, ToDoor::Publication(_)) && link.publication_bytes > BACKLOG_BYTES_MAX {
+        if message.can_pile_up() && link.publication_bytes > BACKLOG_BYTES_MAX {
             self.close_downlink(group, node);
         } else {
             link.send(&Envelope { to_owner: None, to_door: Some(message) });
@@ -114,7 +122,7 @@ impl Server {
         self.needs_flush = true;
         if let Some(Uplink { link, connected, .. }) = &mut self.shards[group].uplink {
             link.tick();
-            if !*connected || !self.calls.is_empty() || !self.subscribers.is_empty() {
+            if !*connected || !self.calls.is_empty() || !self.subscribers.is_empty() || !self.tracking.is_empty() {
                 link.probe();
             }
         }
@@ -182,12 +190,18 @@ impl Server {
         self.retry_jobs(group);
     }
 
+    fn register_with_owner(&mut self, group: GroupId) {
+        self.register_subscriptions(group);
+        self.register_trackers(group);
+        self.request_sync(group);
+    }
+
     fn open_uplink(&mut self, group: GroupId, node: NodeId) {
         self.sequence += 1;
         let link =
             Link::new(group, self.shards[group].epoch, self.settings.seed.wrapping_add(self.sequence), self.time.now);
         self.shards[group].uplink = Some(Uplink { node, link, connected: false });
-        self.register_subscriptions(group);
+        self.register_with_owner(group);
         self.send_to_owner(group, ToOwner::Job(Job { action: Action::Barrier.into(), ..Job::default() }));
     }
 
@@ -252,6 +266,13 @@ impl Server {
                 }
             }),
             ToDoor::Publication(publication) => self.deliver(&publication),
+            ToDoor::Loan(loan) => self.copies.insert(loan, self.settings.drift_ppm),
+            ToDoor::Recall(recall) => {
+                self.copies.remove(&recall.key);
+                self.send_to_owner(group, ToOwner::Returned(recall));
+            }
+            ToDoor::Changes(changes) => self.tracking.on_changes(changes),
+            ToDoor::Synced(revision) => self.on_synced(group, revision),
         }
     }
 }

@@ -28,6 +28,8 @@ pub(super) struct Shard {
     pub(super) uplink: Option<Uplink>,
     pub(super) owner: Option<Owner>,
     pub(super) downlinks: BTreeMap<NodeId, Link>,
+    /// The last revision of the source that an owner has confirmed.
+    pub(super) synced_revision: u64,
     /// Links that the owner closed in this term. Reopening one would run its jobs twice.
     pub(super) closed_links: BTreeSet<(NodeId, u64)>,
 }

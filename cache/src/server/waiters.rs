@@ -16,6 +16,7 @@ pub(super) type Line = (Key, Rivals);
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rivals {
     Pops,
+    Fills,
     Group(Bytes),
     /// `XREAD` takes nothing away, so each has its own line. The number is that of its arrival.
     None(u64),
@@ -107,6 +108,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
 /// The lines in which a blocking command waits. The destination of a move has none.
 pub(super) fn lines_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<Line> {
     let rivals = match command.stream_read(args).map(|read| read.group) {
+        None if command.name == "fill.get" => Rivals::Fills,
         None => Rivals::Pops,
         Some(Some(group)) => Rivals::Group(Bytes::copy_from_slice(group)),
         Some(None) => Rivals::None(0),

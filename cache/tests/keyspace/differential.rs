@@ -25,7 +25,11 @@ fn random_commands_get_the_replies_of_redis() {
     for command in
         Command::rows().filter(|row| row.is_data() && !row.name.starts_with("object") && !row.name.ends_with("help"))
     {
-        assert!(pair.succeeded.contains(command.name), "{} never succeeded", command.name);
+        assert!(
+            pair.succeeded.contains(command.name) || command.name.starts_with("fill."),
+            "{} never succeeded",
+            command.name
+        );
     }
 }
 
@@ -34,7 +38,11 @@ fn random_commands_get_the_replies_of_redis() {
 fn the_command_table_equals_that_of_redis() {
     let mut redis = Redis::start("table");
     let list = |names: Vec<&str>| names.iter().fold(format!("*{}", names.len()), |list, name| list + " +" + name);
-    let differs = |name: &str| matches!(name, "client|setinfo" | "role") || name.starts_with("sentinel");
+    let differs = |name: &str| {
+        matches!(name, "client|setinfo" | "client|resume" | "role")
+            || name.starts_with("fill.")
+            || name.starts_with("sentinel")
+    };
     for command in Command::rows().filter(|command| !differs(command.name)) {
         let ((first, last, step), flags) = (command.key_range(), list(command.flags.names().collect()));
         let ours = format!(":{} {flags} :{first} :{last} :{step} {}", command.arity, list(command.categories()));

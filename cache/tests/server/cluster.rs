@@ -50,8 +50,12 @@ impl Clock for TestClock {
 
 impl Node {
     pub(crate) fn start(index: usize, now: Nanos) -> Self {
+        Self::start_with(index, now, Settings::default())
+    }
+
+    pub(crate) fn start_with(index: usize, now: Nanos, settings: Settings) -> Self {
         let clock = TestClock { now, ..TestClock::default() };
-        let mut server = Server::new(Settings { node: id(index), seed: now.0, ..Settings::default() }, &clock);
+        let mut server = Server::new(Settings { node: id(index), seed: now.0 + index as u64, ..settings }, &clock);
         let member = |index| Member {
             node: id(index),
             cluster_addr: Some(("host".into(), 7000 + index as u16)),

@@ -50,6 +50,7 @@ impl Key {
             "initial_cluster" => "NAME=HOST:PORT,...",
             "join" => "HOST:PORT,...",
             "port_offset" => "K",
+            "bind" => "CACHE=KEY,...",
             "maxmemory" => "SIZE|PERCENT",
             "maxmemory_policy" => "POLICY",
             "addr" | "advertise" | "cluster_addr" | "cluster_advertise" => "HOST:PORT",
@@ -146,6 +147,7 @@ pub const SHARED: &[&str] = &[
     "etcd.auto_compaction_retention",
     "cache.maxmemory",
     "cache.maxmemory_policy",
+    "cache.bind",
     "mq.partitions_default",
     "mq.quota_bytes",
     "tls.cert",
@@ -265,6 +267,13 @@ pub const KEYS: &[Key] = &[
         "noeviction",
         "What happens at --maxmemory: noeviction rejects writes; allkeys-lru and Redis's other policies evict keys \
          from databases 0 to 7",
+    ),
+    both(
+        "cache.bind",
+        "cache-bind",
+        "",
+        "Read-through: with user:=/users/, the key user:7 in database 0 shows the key /users/7 of the key-value store; \
+         must be equal on all members",
     ),
     start("kafka.addr", "kafka-addr", Some("127.0.0.1:9092"), "Address to listen on for Kafka clients"),
     start("kafka.advertise", "kafka-advertise", None, "Address that Kafka clients connect to [default: --kafka-addr]"),

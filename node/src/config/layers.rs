@@ -114,8 +114,11 @@ impl Layers {
             for (name, value) in body {
                 let written = format!("{section}.{name}");
                 let key = keys::find(&written).ok_or_else(|| unknown(&written, origin.clone()))?;
-                let text =
-                    flatten(value).ok_or_else(|| ConfigError::BadForm { key: written, origin: origin.clone() })?;
+                let text = match value {
+                    toml::Value::Table(pairs) if key.path == "cache.bind" => flatten_pairs(&pairs),
+                    value => flatten(value),
+                };
+                let text = text.ok_or_else(|| ConfigError::BadForm { key: written, origin: origin.clone() })?;
                 self.insert(key, text, origin.clone());
             }
         }
@@ -143,6 +146,11 @@ fn flatten(value: toml::Value) -> Option<String> {
         }
         toml::Value::Float(_) | toml::Value::Datetime(_) | toml::Value::Table(_) => None,
     }
+}
+
+fn flatten_pairs(pairs: &toml::Table) -> Option<String> {
+    let texts: Option<Vec<_>> = pairs.iter().map(|(name, value)| Some(format!("{name}={}", value.as_str()?))).collect();
+    Some(texts?.join(","))
 }
 
 #[cfg(test)]
@@ -194,6 +202,13 @@ mod tests {
         assert_eq!(text("etcd.txn_ops_max"), Some(("7", &Origin::File(file.0.clone()))));
         assert_eq!(text("node.doors"), Some(("etcd,admin", &Origin::File(file.0.clone()))));
         assert_eq!(text("peer.addr"), None);
+    }
+
+    #[test]
+    fn bindings_are_a_table() {
+        let file = Temporary::new("bind", "[cache.bind]\n'a:' = '/a/'\n'b:' = '/b/'\n");
+        let layers = Layers::read(Some(file.0.clone()), environment(&[]), []).expect("read");
+        assert_eq!(layers.find("cache.bind").expect("set").text, "a:=/a/,b:=/b/");
     }
 
     #[test]

@@ -214,6 +214,7 @@ impl<'a> Reader<'a> {
         Ok(Cache {
             maxmemory: self.value("cache.maxmemory", "", |text| parse_memory(text, machine.memory_bytes))?,
             maxmemory_policy: self.value("cache.maxmemory_policy", "", |text| text.parse().or(Err(POLICIES)))?,
+            bind: self.parsed("cache.bind")?,
         })
     }
 

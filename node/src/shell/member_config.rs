@@ -48,6 +48,11 @@ pub(super) fn cache_settings(config: &Resolved, identity: &Identity, seed: u64) 
         groups: 1,
         maxmemory: config.cache.maxmemory,
         policy: config.cache.maxmemory_policy,
+        // Part of the protocol between members: a new owner waits this long for the copies of the last one.
+        copy_life: Nanos::from_millis(50),
+        drift_ppm: config.consensus.drift_ppm,
+        bindings: config.cache.bind.clone(),
+        tracking_table_max_keys: 1_000_000,
         connections_max: config.redis.connections_max,
         process_id: std::process::id(),
     }
@@ -131,6 +136,7 @@ pub(super) fn member_config(
 fn store_limits(config: &Resolved) -> Limits {
     let mut limits = Limits::default();
     limits.kv.txn_ops_max = config.etcd.txn_ops_max;
+    limits.kv.bindings = config.cache.bind.clone();
     limits.kv.progress_every = Nanos::from_secs(config.etcd.watch_progress_s.into());
     limits.kv.lease_ttl_s_min = config.etcd.lease_ttl_s_min.into();
     limits.cache.bytes_max = config.cache.maxmemory;

@@ -363,9 +363,13 @@ impl Store {
         self.revision = write.current();
     }
 
-    /// The events of the write that has just ended.
+    /// Iterates over the events of the write that has just advanced the revision. Call it before the next write or flush.
+    pub fn last_changes(&self) -> impl ExactSizeIterator<Item = super::Event> {
+        self.tail.newest(self.last_changes).map(Change::event)
+    }
+
     pub(super) fn last_events(&self) -> Events {
-        self.tail.newest(self.last_changes).map(Change::event).collect()
+        self.last_changes().collect()
     }
 
     /// Adds a rejection to the digest, because all members must reject the same entries.

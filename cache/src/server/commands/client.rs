@@ -38,6 +38,14 @@ impl Server {
                 *field = client_name(&printable(attribute), value)?;
                 conn.reply().ok();
             }
+            ("tracking", [switch, options @ ..]) => self.set_tracking(conn, switch, options)?,
+            ("caching", [answer]) => self.set_caching(conn, answer)?,
+            ("trackinginfo", _) => self.describe_tracking(conn),
+            ("resume", _) => self.resume_tracking(conn, operands)?,
+            ("getredir", _) => {
+                let id = self.redirection(conn);
+                conn.reply().int(id);
+            }
             ("info", _) => self.list(conn, &[Filter::Ids(vec![id])]),
             ("list", []) => self.list(conn, &[]),
             ("list", [option, name]) if keyword(option) == "type" => self.list(conn, &[Filter::of_type(name)?]),
@@ -86,10 +94,11 @@ impl Server {
         let seconds_since = |time| self.time.now.since(time).as_millis() / 1000;
         let flags = [!subscriptions.is_empty(), conn.multi.is_some(), conn.progress.blocking, conn.readonly];
         let flags: String = "Pxbr".chars().zip(flags).filter_map(|(flag, set)| set.then_some(flag)).collect();
+        let flags = flags + self.tracking_flags(conn);
         format!(
             "id={id} addr={remote} laddr={local} name={name} age={age} idle={idle} flags={flags} db={db} sub={sub} \
-             psub={psub} ssub={ssub} multi={multi} qbuf={qbuf} omem={omem} cmd={last_command} user={user} resp={resp} \
-             lib-name={library} lib-ver={library_version}\n",
+             psub={psub} ssub={ssub} multi={multi} qbuf={qbuf} omem={omem} cmd={last_command} user={user} \
+             redir={redir} resp={resp} lib-name={library} lib-ver={library_version}\n",
             id = conn.id.0,
             remote = client.remote,
             local = client.local,
@@ -103,6 +112,7 @@ impl Server {
             qbuf = conn.input.len(),
             omem = conn.output.len(),
             user = conn.user(),
+            redir = self.redirection(conn),
             resp = if conn.protocol == Protocol::Resp3 { 3 } else { 2 },
         )
     }

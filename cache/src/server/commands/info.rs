@@ -65,6 +65,7 @@ impl Server {
     fn section(&self, conn: &Connection, name: &str) -> String {
         let cluster = conn.client.mode == Mode::Cluster;
         let uptime_s = self.time.now.since(self.started).as_millis() / 1000;
+        let [trackers, tracked_keys, tracked_items, prefixes] = self.tracking.counts();
         match name {
             "Server" => lines(&[
                 ("redis_version", &REDIS_VERSION),
@@ -79,6 +80,7 @@ impl Server {
             ]),
             "Clients" => lines(&[
                 ("connected_clients", &self.connections.len()),
+                ("tracking_clients", &trackers),
                 ("maxclients", &self.settings.connections_max),
                 ("blocked_clients", &self.other_connections().filter(|conn| conn.progress.blocking).count()),
             ]),
@@ -98,6 +100,9 @@ impl Server {
                 ("evicted_keys", &self.total(|usage| usage.evicted)),
                 ("keyspace_hits", &self.total(|usage| usage.hits)),
                 ("keyspace_misses", &self.total(|usage| usage.misses)),
+                ("tracking_total_keys", &tracked_keys),
+                ("tracking_total_items", &tracked_items),
+                ("tracking_total_prefixes", &prefixes),
             ]),
             "Replication" => lines(&[
                 ("role", if self.is_replica(conn.client.mode) { &"slave" } else { &"master" }),

@@ -7,7 +7,7 @@ pub(super) mod cluster;
 mod info;
 mod introspection;
 mod multi;
-mod pubsub;
+pub(super) mod pubsub;
 mod sentinel;
 mod session;
 

@@ -127,4 +127,4 @@ fn write_message(conn: &mut Connection, (kind, name): &Topic, Publication { chan
 }
 
 /// A subscriber with more unsent output is disconnected. This is Redis' default hard limit.
-const SUBSCRIBER_BYTES_MAX: usize = 32 << 20;
+pub(in crate::server) const SUBSCRIBER_BYTES_MAX: usize = 32 << 20;

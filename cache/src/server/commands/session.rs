@@ -30,6 +30,7 @@ impl Server {
             }
             ("reset", _) => {
                 self.unsubscribe_all(conn);
+                self.stop_tracking(conn);
                 conn.unwatch();
                 conn.name.clear();
                 conn.login = Login::initial(&self.users, &conn.client);

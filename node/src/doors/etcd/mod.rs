@@ -31,6 +31,7 @@ use tonic::Request;
 use triune_transport::Nanos;
 
 use crate::doors::Bridge;
+use crate::doors::redis::BoundKeys;
 use crate::member::api::{Call, Header, Refusal, Reply};
 use crate::member::stores::auth::Principal;
 use crate::pb::etcdserverpb as pb;
@@ -77,6 +78,7 @@ pub struct EtcdDoor {
     backups: Arc<Semaphore>,
     buffers: buffers::Buffers,
     encoder: Arc<large::Encoder>,
+    bound_keys: Option<Arc<BoundKeys>>,
 }
 
 impl EtcdDoor {
@@ -84,7 +86,19 @@ impl EtcdDoor {
     pub fn new(bridge: Arc<Bridge>, config: EtcdConfig) -> Self {
         let renewals_ahead = Arc::new(Semaphore::new(lease::READ_AHEAD_MAX));
         let backups = Arc::new(Semaphore::new(backup::BACKUPS_MAX));
-        Self { bridge, config, renewals_ahead, backups, buffers: buffers::Buffers::default(), encoder: Arc::default() }
+        Self {
+            bridge,
+            config,
+            renewals_ahead,
+            backups,
+            buffers: buffers::Buffers::default(),
+            encoder: Arc::default(),
+            bound_keys: None,
+        }
+    }
+
+    pub(crate) fn with_bound_keys(self, keys: BoundKeys) -> Self {
+        Self { bound_keys: (!keys.bindings.is_empty()).then(|| Arc::new(keys)), ..self }
     }
 
     /// All its services.
@@ -97,15 +111,30 @@ impl EtcdDoor {
     /// A timeout with an unknown outcome is `UNAVAILABLE`, unless the client's own deadline has passed.
     async fn ask(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), tonic::Status> {
         let limit = options.within.map(|within| (Instant::now(), within));
-        let refusal =
-            match self.bridge.call(call.by(options.principal.clone()), options.within, options.needs_leader).await {
-                Ok(answer) => return Ok(answer),
-                Err(error) => error.refusal,
-            };
+        let refusal = match self.call_member(options, call).await {
+            Ok(answer) => return Ok(answer),
+            Err(refusal) => refusal,
+        };
         if refusal == Refusal::TimedOut && limit.is_some_and(|(start, within)| Nanos::from(start.elapsed()) >= within) {
             return Err(tonic::Status::deadline_exceeded("context deadline exceeded"));
         }
         Err(status_of(&refusal))
+    }
+
+    /// A write to a key that the cache shows returns when the cache has dropped the old value.
+    async fn call_member(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), Refusal> {
+        let written = match &self.bound_keys {
+            Some(keys) => keys.are_written_by(&call)?.then_some(keys),
+            None => None,
+        };
+        let call = call.by(options.principal.clone());
+        let (header, reply) =
+            self.bridge.call(call, options.within, options.needs_leader).await.map_err(|error| error.refusal)?;
+        if let Some(keys) = written {
+            // Boxed, so that the future of every other call stays small.
+            Box::pin(keys.sync(header.revision)).await?;
+        }
+        Ok((header, reply))
     }
 
     /// Makes a cheap call that the member answers locally, after it has taken all earlier requests from its inbox.

@@ -5,6 +5,7 @@ use std::io;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::net::TcpListener;
@@ -14,9 +15,9 @@ use triune_cache::server::{Effect, Input, Settings};
 use triune_transport::{Channel, Nanos, Transport};
 
 use super::connection::{self, Door};
-use super::durable;
 use super::handle::{Figures, Inbox, Message, Port, with_header};
 use super::users::{self, UserFeed};
+use super::{durable, source};
 use crate::doors::{Acceptor, Bridge};
 use crate::member::api::{FIRST_GROUP, Request};
 use crate::member::stores::{self, cache};
@@ -47,7 +48,11 @@ impl EventLoop {
                 }
                 Some(ended) = self.tasks.join_next() => match ended {
                     Err(error) if error.is_cancelled() => {}
-                    ended => messages.extend(ended??.map(Message::Input)),
+                    ended => {
+                        // A result must not overtake the changes that the member reported before it.
+                        messages.extend(std::iter::from_fn(|| self.inbox.messages.try_recv().ok()));
+                        messages.extend(ended??.map(Message::Input));
+                    }
                 },
                 () = self.door.has_effects.notified() => {}
                 () = &mut timer => {
@@ -64,6 +69,7 @@ impl EventLoop {
                 }
             }
             self.door.server.borrow_mut().take_effects(&mut effects);
+            self.inbox.shared.has_trackers.store(self.door.server.borrow().has_trackers(), Ordering::SeqCst);
             effects.drain(..).for_each(|effect| self.execute(effect));
             let deadline = self.door.server.borrow().next_deadline();
             if deadline < armed_for {
@@ -96,6 +102,11 @@ impl EventLoop {
                 let task = self.tasks.spawn_local(async move { Ok(Some(Input::User(call, result.await))) });
                 self.calls.insert(call, task);
             }
+            Effect::Load(load) => {
+                let result = source::load(Arc::clone(&self.bridge), load);
+                self.tasks.spawn_local(async move { Ok(Some(result.await)) });
+            }
+            Effect::Synced(revision) => self.inbox.shared.synced_revision.send_modify(|synced| *synced = revision),
             Effect::Cancel(call) => self.calls.remove(&call).iter().for_each(AbortHandle::abort),
             Effect::Prepared(id, txn) => self.tell_member(move || Request::Store {
                 group: FIRST_GROUP,

@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf as _, Bytes};
 use parking_lot::Mutex;
@@ -14,7 +15,7 @@ use triune_transport::{Channel, Event, Lane, Nanos, NodeId};
 use crate::doors::ConnectionLimit;
 use crate::member::api::{FIRST_GROUP, Output};
 use crate::member::stores::system::MemberRecord;
-use crate::member::stores::{self, cache};
+use crate::member::stores::{self, cache, kv};
 use crate::tls::PortTls;
 
 #[derive(Clone, Debug)]
@@ -35,6 +36,9 @@ pub(super) struct Shared {
     /// Not a message, because a revocation must take effect before the member tells a successor to campaign.
     lease: Mutex<Option<Lease>>,
     pub(super) figures: Mutex<Figures>,
+    /// Without tracking clients, a durable write does not wake the door's thread.
+    pub(super) has_trackers: AtomicBool,
+    pub(super) synced_revision: watch::Sender<u64>,
     pub(super) now: fn() -> Nanos,
     pub(super) unix_ms: fn() -> u64,
 }
@@ -67,7 +71,14 @@ pub(crate) struct Figures {
 impl Handle {
     /// `now` must be the clock that drives the member, because the lease is measured by it.
     pub(crate) fn new(now: fn() -> Nanos, unix_ms: fn() -> u64) -> (Self, Inbox) {
-        let shared = Arc::new(Shared { lease: Mutex::default(), figures: Mutex::default(), now, unix_ms });
+        let shared = Arc::new(Shared {
+            lease: Mutex::default(),
+            figures: Mutex::default(),
+            has_trackers: AtomicBool::new(false),
+            synced_revision: watch::Sender::new(0),
+            now,
+            unix_ms,
+        });
         let (sender, messages) = mpsc::unbounded_channel();
         (Self { messages: sender, shared: Arc::clone(&shared) }, Inbox { messages, shared })
     }
@@ -78,6 +89,10 @@ impl Handle {
 
     pub(crate) fn figures(&self) -> Figures {
         self.shared.figures.lock().clone()
+    }
+
+    pub(super) fn synced_revision(&self) -> watch::Receiver<u64> {
+        self.shared.synced_revision.subscribe()
     }
 
     pub(crate) fn stop(&self) {
@@ -98,9 +113,13 @@ impl Handle {
         match output {
             Output::Lease { epoch, until } => self.set_lease(until.map(|until| Lease { epoch, until })),
             Output::Store { event: stores::Event::Cache(cache::Event::Job(_)), .. } => return Some(output),
+            Output::Store { event: stores::Event::Cache(cache::Event::Changed(_)), .. }
+                if !self.shared.has_trackers.load(Ordering::SeqCst) => {}
+            Output::Store { event: stores::Event::Kv(kv::Event::Bound(event)), .. } => self.input(Input::Source(event)),
             Output::Store { group: FIRST_GROUP, event: stores::Event::Cache(event), .. } => self.input(match event {
                 cache::Event::Ready(keys) => Input::DurableReady(Some(keys)),
                 cache::Event::Job(_) => unreachable!("the shell runs jobs"),
+                cache::Event::Changed(keys) => Input::DurableChanges(keys),
                 cache::Event::Installed => Input::DurableReady(None),
                 cache::Event::Begin(epoch) => Input::Begin(FIRST_GROUP, epoch),
                 cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),
@@ -158,7 +177,7 @@ impl Handle {
         }
     }
 
-    fn input(&self, input: Input) {
+    pub(super) fn input(&self, input: Input) {
         self.send(Message::Input(input));
     }
 

@@ -12,6 +12,7 @@ mod connection;
 mod durable;
 mod event_loop;
 mod handle;
+mod source;
 mod users;
 
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use triune_transport::Transport;
 
 use self::event_loop::EventLoop;
 pub(crate) use self::handle::{Figures, Handle, Inbox, Port};
+pub(crate) use self::source::BoundKeys;
 use super::Bridge;
 
 /// The door's thread. It runs until [`Handle::stop`].

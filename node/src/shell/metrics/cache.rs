@@ -10,6 +10,8 @@ pub(super) fn export(page: &mut Page, Figures { counters, clients, memory }: &Fi
     page.counter("triune_redis_connections", "Redis connections accepted", counters.connections);
     page.counter("triune_redis_commands", "Redis commands answered", counters.commands);
     page.counter("triune_redis_forwarded", "Batches of commands forwarded to the owner", counters.forwarded);
+    page.counter("triune_redis_near_hits", "Reads answered from a near copy", counters.near_hits);
+    page.counter("triune_redis_invalidations", "Messages for tracking clients", counters.invalidations);
     page.counter("triune_redis_unavailable", "Commands refused because no owner served in time", counters.unavailable);
     page.counter("triune_redis_denied", "Failed logins and commands that their user may not run", counters.denied);
     let closed = [

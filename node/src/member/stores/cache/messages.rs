@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use triune_cache::server::TxnId;
 use triune_cache::txn::{StepResult, Txn};
-use triune_cache::{Batch, Budget, Replies, Stats};
+use triune_cache::{Batch, Budget, ChangedKeys, Replies, Stats};
 
 use super::{Finished, Job};
 
@@ -50,6 +50,8 @@ pub enum Input {
 pub enum Event {
     /// Blocked commands may continue at these durable keys, each with its database.
     Ready(Vec<(u8, Bytes)>),
+    /// Tracking clients must drop these durable keys.
+    Changed(ChangedKeys),
     /// A snapshot has replaced the state, so any key may be ready.
     Installed,
     /// This member leads this term and has applied all entries of earlier terms.

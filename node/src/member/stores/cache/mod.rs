@@ -42,6 +42,8 @@ pub(crate) struct Cache {
     /// The answer that a job has brought back.
     answer: Option<Answer>,
     has_job: bool,
+    /// The `Batch::tracker` of the running operation.
+    tracker: Option<u64>,
     /// Rows that a job has encoded for the next flush.
     rows: StoreBatch,
     /// Reads that arrived after the turn's budget was used up, each with its caller's clock.
@@ -79,6 +81,7 @@ impl Engine for Cache {
             work: None,
             answer: None,
             has_job: false,
+            tracker: None,
             rows: StoreBatch::default(),
             reads: VecDeque::new(),
         }
@@ -117,6 +120,7 @@ impl Engine for Cache {
         self.preparations.executed(origin.command, held);
         self.sweeper.applied(cx.now, &op);
         let stamp = Stamp { now_ms: origin.stamp_ms, seed: origin.seed };
+        self.tracker = if let Op::Batch(batch) = &op { batch.tracker } else { None };
         self.work = Some(match op {
             Op::Batch(batch) => Work::Batch(Run::new(batch, stamp, origin.ticket.is_some())),
             Op::Txn(txn) => Work::Txn(txn, held, stamp),
@@ -202,6 +206,9 @@ impl Cache {
     fn advance(&mut self, cx: &mut Context<Self>) -> Step<Answer> {
         let answer = self.answer.take().or_else(|| job::advance(&mut self.work, &mut self.durable, &mut self.budget));
         let Some(answer) = answer else { return Step::Paused };
+        if let Some(keys) = self.durable.take_changes(self.tracker) {
+            cx.emit(Event::Changed(keys));
+        }
         let ready = self.durable.take_ready();
         if !ready.is_empty() {
             cx.emit(Event::Ready(ready));

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::Message;
+use triune_cache::Bindings;
 use triune_transport::Nanos;
 use triune_txn::mvcc;
 
@@ -120,6 +121,8 @@ pub struct Limits {
     pub slice_work: usize,
     /// A range with more bytes is answered in chunks. Default 256 KiB.
     pub chunk_bytes: usize,
+    /// The keys that the cache shows. Default: none.
+    pub bindings: Bindings,
 }
 
 impl Default for Limits {
@@ -132,6 +135,7 @@ impl Default for Limits {
             progress_every: Nanos::from_secs(600),
             slice_work: 8_192,
             chunk_bytes: 256 << 10,
+            bindings: Bindings::default(),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Connects the key-value store, [`triune_txn::mvcc`], to the member. It exists only in group 0.
 
+mod bound;
 mod lease;
 mod messages;
 mod reads;
@@ -9,6 +10,7 @@ mod writes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use triune_cache::Bindings;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::Nanos;
 use triune_txn::mvcc::{self, Budget};
@@ -45,6 +47,8 @@ pub(crate) struct KvStore {
     flush_in_flight: Option<mvcc::FlushMark>,
     slice_work: usize,
     election_min: Nanos,
+    bindings: Bindings,
+    reported_revision: mvcc::Revision,
 }
 
 impl Engine for KvStore {
@@ -71,6 +75,8 @@ impl Engine for KvStore {
     fn new(store: mvcc::Store, limits: &Limits, setup: &Setup) -> Self {
         Self {
             watches: Watches::new(&store, limits, setup),
+            bindings: limits.bindings.clone(),
+            reported_revision: store.revision(),
             store,
             reads: Reads::new(limits.clone()),
             lease_clock: mvcc::LeaseClock::new(),
@@ -83,11 +89,12 @@ impl Engine for KvStore {
         }
     }
 
-    fn install(&mut self, _: &mut Context<Self>, store: mvcc::Store) {
+    fn install(&mut self, cx: &mut Context<Self>, store: mvcc::Store) {
         self.store = store;
         self.flush_in_flight = None;
         self.watches.hub.resync(&self.store);
         self.reads.on_installed();
+        self.report_installed(cx);
     }
 
     fn admit(op: &mut Op, limits: &Limits, rng: &mut Rng) -> Result<(), Refusal> {
@@ -112,6 +119,7 @@ impl Engine for KvStore {
             Op::Put(op) => {
                 let mvcc::Applied { result, events } = store.apply_put(index, &op)?;
                 self.watches.hub.notify(store, &events)?;
+                self.report_bound_changes(cx);
                 return Ok(Step::Done(Answer::Put(result)));
             }
             Op::LeaseGrant(op) => {
@@ -125,7 +133,7 @@ impl Engine for KvStore {
             }
             Op::Compact(op) => return self.compact(origin, op),
         };
-        self.write_slice(sliced)
+        self.write_slice(cx, sliced)
     }
 
     fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
@@ -140,14 +148,14 @@ impl Engine for KvStore {
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<Answer> {
         let Op::Txn(txn) = op else { unreachable!("`check` accepts only transactions") };
         self.watches.on_write(cx.now);
-        self.write_slice(SlicedWrite::Txn(mvcc::TxnWrite::decided(&self.store, origin.index, txn, held)))
+        self.write_slice(cx, SlicedWrite::Txn(mvcc::TxnWrite::decided(&self.store, origin.index, txn, held)))
     }
 
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<Answer> {
         self.write_budget = write_budget(self.slice_work);
         self.watches.on_write(cx.now);
         let write = self.paused.take().expect("only a paused write is resumed");
-        self.write_slice(write)
+        self.write_slice(cx, write)
     }
 
     fn read(&mut self, _: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<Answer> {
@@ -216,9 +224,12 @@ impl Engine for KvStore {
 }
 
 impl KvStore {
-    fn write_slice(&mut self, write: SlicedWrite) -> Outcome<Answer> {
+    fn write_slice(&mut self, cx: &mut Context<Self>, write: SlicedWrite) -> Outcome<Answer> {
         match write.step(&mut self.store, &mut self.watches.hub, &mut self.lease_clock, &mut self.write_budget)? {
-            Sliced::Done(result) => Ok(Step::Done(result?)),
+            Sliced::Done(result) => {
+                self.report_bound_changes(cx);
+                Ok(Step::Done(result?))
+            }
             Sliced::Paused(write) => {
                 self.paused = Some(write);
                 Ok(Step::Paused)

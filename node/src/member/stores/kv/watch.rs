@@ -44,7 +44,7 @@ pub enum WatchRequest {
     Close,
 }
 
-/// A message to the door of a watch stream.
+/// A message to a door.
 #[derive(Debug)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Event {
@@ -52,6 +52,8 @@ pub enum Event {
     Responses { stream: StreamId, responses: Vec<mvcc::WatchResponse>, bytes: usize },
     /// The stream has ended with this error.
     End { stream: StreamId, refusal: Refusal },
+    /// For the Redis door: keys that the cache shows have changed.
+    Bound(triune_cache::server::SourceEvent),
 }
 
 #[derive(Debug)]

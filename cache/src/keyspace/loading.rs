@@ -1,0 +1,157 @@
+//! Values that come from elsewhere: fill tokens, and bound keys that read through to a source.
+//!
+//! 1. Every write to a key passes [`Ledger::written`], even one that finds the key missing and changes nothing.
+//! 2. A bound key is *loaded* from the time that it gets the source's value, or the source's "missing", until it changes
+//!    here or there. Commands read only loaded keys, so a value that came by `SWAPDB` or with a slot is never shown.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::ledger::Ledger;
+use super::{Access, Keyspace, View};
+use crate::fill::{Claim, FillToken, Fills};
+use crate::{Bindings, Call, Command, Error};
+
+#[derive(Debug, Default)]
+pub(super) struct Loading {
+    /// Each key starts with its database number.
+    fills: Fills,
+    bindings: Bindings,
+    loaded: BTreeSet<Bytes>,
+    loaded_bytes: usize,
+}
+
+impl Loading {
+    fn unload(&mut self, key: &[u8]) {
+        if self.loaded.remove(key) {
+            self.loaded_bytes -= key.len() + ENTRY_BYTES;
+        }
+    }
+}
+
+impl Ledger {
+    #[inline]
+    pub(super) fn written(&mut self, db: u8, key: &[u8]) {
+        if !(self.loading.fills.is_empty() & self.loading.loaded.is_empty()) {
+            self.end_loading(db, key);
+        }
+    }
+
+    #[cold]
+    fn end_loading(&mut self, db: u8, key: &[u8]) {
+        if db == 0 {
+            self.loading.unload(key);
+        }
+        if !self.loading.fills.is_empty() && self.loading.fills.revoke(&fill_key(db, key)) {
+            self.mark_key_ready(db, key);
+        }
+    }
+}
+
+impl View<'_> {
+    pub(crate) fn claim_fill(&mut self, key: &[u8], lease_ms: u64) -> Claim {
+        self.keyspace.ledger.loading.fills.claim(&fill_key(self.number, key), self.now_ms, lease_ms)
+    }
+
+    pub(crate) fn redeem_fill(&mut self, key: &[u8], token: FillToken) -> bool {
+        let ledger = &mut self.keyspace.ledger;
+        let was_live = ledger.loading.fills.redeem(&fill_key(self.number, key), token, self.now_ms);
+        if was_live {
+            ledger.mark_key_ready(self.number, key);
+        }
+        was_live
+    }
+}
+
+impl Keyspace {
+    /// Prepares a new keyspace for an owner. Its fill tokens differ from those of every other owner.
+    pub(crate) fn start_loading(&mut self, bindings: Bindings, owner_id: &[u8]) {
+        self.ledger.loading = Loading { fills: Fills::new(self.hasher.long(owner_id)), bindings, ..Loading::default() };
+    }
+
+    /// Ends the fill tokens that have expired by `now_ms`, and makes their keys ready.
+    pub(crate) fn expire_fills(&mut self, now_ms: u64) {
+        while let Some([db, key @ ..]) = self.ledger.loading.fills.pop_expired(now_ms).as_deref() {
+            self.ledger.mark_key_ready(*db, key);
+        }
+    }
+
+    pub(crate) fn bindings(&self) -> &Bindings {
+        &self.ledger.loading.bindings
+    }
+
+    pub(crate) fn needs_load(&self, db: u8, key: &[u8]) -> bool {
+        self.bindings().binds(db, key) && !self.ledger.loading.loaded.contains(key)
+    }
+
+    /// Gives a bound key the source's value.
+    pub(crate) fn load(&mut self, key: Bytes, value: Option<&[u8]>, now_ms: u64) {
+        while let Loading { loaded, loaded_bytes: LOADED_BYTES_MAX.., .. } = &self.ledger.loading
+            && let Some(victim) = loaded.range(key.clone()..).chain(loaded).next().cloned()
+        {
+            self.unload(&victim, now_ms);
+        }
+        self.unload(&key, now_ms);
+        if let Some(value) = value {
+            self.view(0, now_ms, Access::Write).set(&key, value, None);
+        }
+        self.ledger.loading.loaded_bytes += key.len() + ENTRY_BYTES;
+        self.ledger.loading.loaded.insert(key);
+    }
+
+    pub(crate) fn unload(&mut self, key: &[u8], now_ms: u64) {
+        self.view(0, now_ms, Access::Write).delete(key);
+        self.ledger.loading.unload(key);
+    }
+
+    /// O(loaded keys).
+    pub(crate) fn unload_all(&mut self, now_ms: u64) {
+        while let Some(key) = self.ledger.loading.loaded.first().cloned() {
+            self.unload(&key, now_ms);
+        }
+    }
+
+    /// Refuses a command that would write a bound key, or read one that is not loaded.
+    #[inline]
+    pub(crate) fn check_bound_keys(&self, call: &Call<'_>) -> Result<(), Error> {
+        if self.bindings().is_empty() { Ok(()) } else { self.check_each_bound_key(call.db, call.command, call.args) }
+    }
+
+    #[cold]
+    fn check_each_bound_key(&self, db: u8, command: &Command, args: &[&[u8]]) -> Result<(), Error> {
+        let mut keys = command.keys(args).filter(|key| self.bindings().binds(db, key));
+        match command.name {
+            "del" | "unlink" => Ok(()),
+            _ if command.is_write() => keys.next().map_or(Ok(()), |_| Err(READ_ONLY)),
+            _ if !keys.any(|key| self.needs_load(db, key)) => Ok(()),
+            _ => Err(if self.is_full() { Error::OOM } else { NOT_LOADED }),
+        }
+    }
+}
+
+fn fill_key(db: u8, key: &[u8]) -> Vec<u8> {
+    [&[db], key].concat()
+}
+
+const READ_ONLY: Error = Error::new("ERR this key is bound to the key-value store by cache.bind; write it there");
+const NOT_LOADED: Error = Error::new(
+    "ERR this bound key is not loaded; declare it as a key of the script, and do not delete it before reading it",
+);
+/// Bounds the names of loaded keys. Keys that the source does not have take no other memory.
+const LOADED_BYTES_MAX: usize = 64 << 20;
+const ENTRY_BYTES: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_of_missing_bound_keys_take_bounded_memory() {
+        let mut keyspace = Keyspace::new(0);
+        keyspace.load("old".into(), None, 0);
+        keyspace.ledger.loading.loaded_bytes = LOADED_BYTES_MAX;
+        keyspace.load("new".into(), None, 0);
+        assert_eq!(keyspace.ledger.loading.loaded, ["new".into()].into());
+    }
+}

@@ -1,0 +1,145 @@
+//! The payloads of `DUMP` and `FUNCTION DUMP`, in Redis' RDB format.
+//!
+//! A payload is a body, two bytes of version, and the CRC64 of both. Anybody can compute the checksum, so the decoder
+//! trusts nothing. The encoder never compresses.
+
+use std::borrow::Cow;
+
+/// Builds a payload.
+#[derive(Debug, Default)]
+pub(crate) struct Encoder(Vec<u8>);
+
+/// Reads the body of a payload. A method returns `None` if the bytes are malformed.
+#[derive(Debug)]
+pub(crate) struct Decoder<'a> {
+    rest: &'a [u8],
+    /// How many more bytes decompression may produce.
+    room: usize,
+}
+
+impl Encoder {
+    pub(crate) fn byte(&mut self, byte: u8) {
+        self.0.push(byte);
+    }
+
+    pub(crate) fn length(&mut self, length: u64) {
+        match length {
+            ..0x40 => self.byte(length as u8),
+            0x40..0x4000 => self.0.extend((0x4000 | length as u16).to_be_bytes()),
+            0x4000..=0xffff_ffff => self.0.extend([0x80].into_iter().chain((length as u32).to_be_bytes())),
+            _ => self.0.extend([0x81].into_iter().chain(length.to_be_bytes())),
+        }
+    }
+
+    pub(crate) fn string(&mut self, string: &[u8]) {
+        self.length(string.len() as u64);
+        self.0.extend_from_slice(string);
+    }
+
+    pub(crate) fn finish(mut self) -> Vec<u8> {
+        self.0.extend(VERSION.to_le_bytes());
+        self.0.extend(crc64(&self.0).to_le_bytes());
+        self.0
+    }
+}
+
+impl<'a> Decoder<'a> {
+    /// Returns `None` if the checksum is wrong or the version is later than that of Redis 7.0.
+    pub(crate) fn open(payload: &'a [u8]) -> Option<Self> {
+        let (checked, checksum) = payload.split_last_chunk()?;
+        let (body, version) = checked.split_last_chunk()?;
+        (u16::from_le_bytes(*version) <= VERSION && u64::from_le_bytes(*checksum) == crc64(checked))
+            .then_some(Self { rest: body, room: INFLATED_BYTES_MAX })
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rest.is_empty()
+    }
+
+    pub(crate) fn byte(&mut self) -> Option<u8> {
+        self.rest.split_off_first().copied()
+    }
+
+    pub(crate) fn length(&mut self) -> Option<u64> {
+        match self.byte()? {
+            first @ ..0x40 => Some(first.into()),
+            first @ 0x40..0x80 => Some(u16::from_be_bytes([first & 0x3f, self.byte()?]).into()),
+            0x80 => Some(u32::from_be_bytes(self.array()?).into()),
+            0x81 => Some(u64::from_be_bytes(self.array()?)),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn string(&mut self) -> Option<Cow<'a, [u8]>> {
+        if *self.rest.first()? < 0xc0 {
+            return self.length().and_then(|length| self.bytes(length)).map(Cow::Borrowed);
+        }
+        match self.byte()? & 0x3f {
+            width @ 0..=2 => self.integer(1 << width),
+            3 => {
+                let (compressed, length) = (self.length()?, self.length()?.try_into().ok()?);
+                self.room = self.room.checked_sub(length)?;
+                inflate(self.bytes(compressed)?, length).map(Cow::Owned)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the digits of a signed little-endian integer of 1 to 8 bytes.
+    fn integer(&mut self, width: u64) -> Option<Cow<'a, [u8]>> {
+        let (high, low) = self.bytes(width)?.split_last()?;
+        Some(digits(low.iter().rfold(high.cast_signed().into(), |value, byte| value << 8 | i64::from(*byte))))
+    }
+
+    fn bytes(&mut self, count: u64) -> Option<&'a [u8]> {
+        self.rest.split_off(..count.try_into().ok()?)
+    }
+
+    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        self.bytes(N as u64)?.try_into().ok()
+    }
+}
+
+fn digits(value: i64) -> Cow<'static, [u8]> {
+    Cow::Owned(value.to_string().into_bytes())
+}
+
+/// Decompresses LZF, which is a sequence of literal runs and of references to earlier output.
+fn inflate(mut input: &[u8], length: usize) -> Option<Vec<u8>> {
+    let next = |input: &mut &[u8]| input.split_off_first().copied().map(usize::from);
+    let mut output = Vec::new();
+    while let Some(control) = next(&mut input).filter(|_| output.len() <= length) {
+        if control < 32 {
+            output.extend_from_slice(input.split_off(..=control)?);
+            continue;
+        }
+        let count = 2 + (control >> 5) + if control >> 5 == 7 { next(&mut input)? } else { 0 };
+        let start = output.len().checked_sub(((control & 0x1f) << 8) + next(&mut input)? + 1)?;
+        // The source may overlap the bytes that are being added.
+        for at in start..start + count {
+            output.push(*output.get(at)?);
+        }
+    }
+    (output.len() == length).then_some(output)
+}
+
+/// The reflected CRC with Jones' polynomial.
+#[expect(clippy::indexing_slicing, reason = "a byte indexes 256 entries")]
+fn crc64(bytes: &[u8]) -> u64 {
+    static TABLE: std::sync::LazyLock<[u64; 256]> = std::sync::LazyLock::new(|| {
+        std::array::from_fn(|byte| (0..8).fold(byte as u64, |crc, _| (crc >> 1) ^ ((crc & 1) * 0x95ac_9329_ac4b_c9b5)))
+    });
+    let table = &*TABLE;
+    bytes.iter().fold(0, |crc, byte| table[usize::from(crc as u8 ^ byte)] ^ (crc >> 8))
+}
+
+const VERSION: u16 = 10;
+const INFLATED_BYTES_MAX: usize = 512 << 20;
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_checksum_has_the_published_check_value() {
+        assert_eq!(super::crc64(b"123456789"), 0xe9c6_d914_c4b8_d9ca);
+    }
+}

@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use super::assignor::Topic;
 use super::consumer::Consumer;
+use super::coordinator::Entry;
 use super::offsets::Offsets;
 use super::op::{Answer, Expire, Join, Phase, Wait};
 use super::rows::{Budget, Key, Rows};
@@ -35,6 +36,8 @@ pub(super) struct Group {
     pub(super) consumers: BTreeMap<String, Consumer>,
     /// The existing topics that they subscribe to. `None` in a classic group.
     pub(super) topics: Option<BTreeMap<String, Topic>>,
+    /// Set while the first rebalance waits for more members. An [`Expire`] ends the wait.
+    pub(super) delay_ms: Option<i32>,
 }
 
 messages! {
@@ -69,7 +72,7 @@ impl Member {
         self.protocols.is_empty()
     }
 
-    fn metadata(&self, protocol: &str) -> Option<&Bytes> {
+    pub(super) fn metadata(&self, protocol: &str) -> Option<&Bytes> {
         self.protocols.iter().find(|offered| offered.name == protocol).map(|offered| &offered.metadata)
     }
 }
@@ -96,15 +99,19 @@ impl Group {
         }
     }
 
-    /// A request without a member id gets one made from `unique`.
-    pub(super) fn join(&mut self, rows: &mut Rows, join: &Join, unique: u128) -> Result<Answer, ErrorCode> {
+    pub(super) fn join(&mut self, rows: &mut Rows, join: &Join, entry: Entry<'_>) -> Result<Answer, ErrorCode> {
         let request = &join.request;
+        if !SESSION_TIMEOUT_MS.contains(&request.session_timeout_ms) {
+            return Err(ErrorCode::INVALID_SESSION_TIMEOUT);
+        } else if !self.consumers.is_empty() && join.initial_delay_ms.0.is_some() {
+            return self.join_consumers(rows, join, entry);
+        }
         let previous_id = self.admit(rows, request)?;
         if self.topics.take().is_some() {
             rows.delete(&self.id, Key::Topics);
         }
         let is_new = request.member_id.is_empty();
-        let id = if is_new { member_id(&join.client_id, unique) } else { request.member_id.clone() };
+        let id = if is_new { member_id(&join.client_id, entry.unique) } else { request.member_id.clone() };
         let mut member = previous_id.as_ref().and_then(|id| self.remove(rows, id)).unwrap_or_default();
         member.session_timeout_ms = request.session_timeout_ms;
         if is_new && join.two_steps && request.group_instance_id.is_none() {
@@ -127,6 +134,10 @@ impl Group {
             };
         update(&mut member, join);
         member.joined = if keeps_generation { self.header.generation } else { self.next_generation() };
+        let delay_ms = join.initial_delay_ms.0.unwrap_or(0).min(member.rebalance_timeout_ms);
+        if self.header.phase == Phase::Empty && delay_ms > 0 {
+            rows.put(&self.id, Key::Delay, self.delay_ms.insert(delay_ms));
+        }
         self.insert(rows, &id, member);
         if keeps_generation {
             // The response names the old id as leader, so that a restarted leader does not compute an assignment.
@@ -143,6 +154,9 @@ impl Group {
     }
 
     pub(super) fn sync(&mut self, rows: &mut Rows, request: &SyncGroupRequest) -> Result<Answer, ErrorCode> {
+        if !self.consumers.is_empty() {
+            return self.sync_with_consumers(request);
+        }
         self.check_member(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
         if request.protocol_type.as_ref().is_some_and(|kind| *kind != self.header.protocol_type)
             || request.protocol_name.as_ref().is_some_and(|name| *name != self.header.protocol)
@@ -188,6 +202,7 @@ impl Group {
             let silent = |id: &&String| self.members.get(*id).is_none_or(|member| !self.is_waiting(member));
             let ids: Vec<_> = expire.member_ids.iter().filter(silent).cloned().collect();
             self.evict(rows, &ids);
+            self.end_delay(rows);
         }
     }
 
@@ -261,11 +276,13 @@ impl Group {
             member_metadata: if_stable(member.metadata(&self.header.protocol)),
             member_assignment: if_stable(Some(&member.assignment)),
         });
+        let names = self.topic_names();
         let consumers = self.consumers.iter().map(|(id, consumer)| DescribedGroupMember {
             member_id: id.clone(),
             group_instance_id: consumer.instance_id.clone(),
             client_id: consumer.client_id.clone(),
             client_host: consumer.client_host.clone(),
+            member_assignment: consumer.classic_assignment(&names),
             ..Default::default()
         });
         DescribedGroup {
@@ -280,9 +297,6 @@ impl Group {
 
     /// Validates a join. Returns the id under which the group already knows the sender.
     fn admit(&self, rows: &Rows, request: &JoinGroupRequest) -> Result<Option<String>, ErrorCode> {
-        if !SESSION_TIMEOUT_MS.contains(&request.session_timeout_ms) {
-            return Err(ErrorCode::INVALID_SESSION_TIMEOUT);
-        }
         let instance_id = request.group_instance_id.as_deref();
         let previous_id = match request.member_id.as_str() {
             "" => self.holder_of(instance_id),
@@ -290,13 +304,9 @@ impl Group {
         };
         let others = || self.active().filter(|(id, _)| Some(*id) != previous_id);
         let is_common = |name| others().all(|(_, other)| other.metadata(name).is_some());
-        let mut names =
-            request.protocols.iter().map(|offer| &*offer.name).chain([&*request.protocol_type]).chain(instance_id);
-        if request.protocol_type.is_empty()
+        if !is_well_formed(request)
             || !self.consumers.is_empty()
             || (others().next().is_some() && request.protocol_type != self.header.protocol_type)
-            || names.any(|name| name.len() > NAME_BYTES_MAX)
-            || request.protocols.len() > PROTOCOLS_MAX
             || !request.protocols.iter().any(|offer| is_common(&offer.name))
         {
             return Err(ErrorCode::INCONSISTENT_GROUP_PROTOCOL);
@@ -316,7 +326,7 @@ impl Group {
     fn rebalance(&mut self) {
         self.header.phase = Phase::PreparingRebalance;
         // Kafka also waits for pending members. Then one lost response stalls the group for a session timeout.
-        if !self.active().all(|(_, member)| self.is_waiting(member)) {
+        if self.delay_ms.is_some() || !self.active().all(|(_, member)| self.is_waiting(member)) {
             return;
         }
         let leader = self.members.get_key_value(&self.header.leader).or_else(|| self.active().next());
@@ -363,6 +373,16 @@ impl Group {
         if shrunk {
             self.rebalance();
         }
+        if self.active().next().is_none() {
+            self.end_delay(rows);
+        }
+    }
+
+    fn end_delay(&mut self, rows: &mut Rows) {
+        if self.delay_ms.take().is_some() {
+            rows.delete(&self.id, Key::Delay);
+            self.rebalance();
+        }
     }
 
     fn joined(&self, id: &str) -> Answer {
@@ -401,7 +421,7 @@ impl Group {
         self.members.iter().find(|(_, member)| member.instance_id.as_deref() == Some(wanted)).map(|(id, _)| id)
     }
 
-    fn active(&self) -> impl Iterator<Item = (&String, &Member)> {
+    pub(super) fn active(&self) -> impl Iterator<Item = (&String, &Member)> {
         self.members.iter().filter(|(_, member)| !member.is_pending())
     }
 
@@ -409,7 +429,7 @@ impl Group {
         self.header.generation % i32::MAX + 1
     }
 
-    fn insert(&mut self, rows: &mut Rows, id: &str, member: Member) {
+    pub(super) fn insert(&mut self, rows: &mut Rows, id: &str, member: Member) {
         rows.put(&self.id, Key::Member(id), &member);
         self.members.insert(id.to_owned(), member);
     }
@@ -420,7 +440,19 @@ impl Group {
     }
 }
 
-fn update(member: &mut Member, join: &Join) {
+pub(super) fn is_well_formed(request: &JoinGroupRequest) -> bool {
+    let mut names = request
+        .protocols
+        .iter()
+        .map(|offer| &offer.name)
+        .chain([&request.protocol_type])
+        .chain(&request.group_instance_id);
+    !request.protocol_type.is_empty()
+        && request.protocols.len() <= PROTOCOLS_MAX
+        && names.all(|name| name.len() <= NAME_BYTES_MAX)
+}
+
+pub(super) fn update(member: &mut Member, join: &Join) {
     let request = &join.request;
     member.instance_id.clone_from(&request.group_instance_id);
     member.client_id = shortened(&join.client_id).to_owned();

@@ -8,18 +8,19 @@
 //! ```
 //! 1. At most one consumer has a partition assigned or is revoking it.
 //! 2. A consumer enters the group's epoch only when it has nothing left to revoke.
-//! 3. A group has members of only one protocol. The header's generation is the group epoch.
+//! 3. The header's generation is the group epoch. Classic members are consumers too; see `migration.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::assignor::{self, Partition, Partitions, RANGE, Subscription, UNIFORM};
 use super::classic::{Group, MEMBERS_MAX, NAME_BYTES_MAX, member_id, shortened};
 use super::coordinator::Entry;
-use super::op::{Answer, Heartbeat, Phase};
+use super::op::{Answer, Heartbeat, Matches, Phase};
 use super::rows::{Budget, Key, Rows};
 use crate::wire::{
-    AssignedTopic, Assignment, ConsumerGroupHeartbeatRequest as Request, ConsumerGroupHeartbeatResponse as Response,
-    DescribedAssignedTopic, DescribedAssignment, DescribedConsumer, DescribedConsumerGroup, ErrorCode, messages,
+    Added, AssignedTopic, Assignment, ConsumerGroupHeartbeatRequest as Request,
+    ConsumerGroupHeartbeatResponse as Response, DescribedAssignedTopic, DescribedAssignment, DescribedConsumer,
+    DescribedConsumerGroup, ErrorCode, JoinGroupRequestProtocol, messages,
 };
 
 messages! {
@@ -29,6 +30,7 @@ messages! {
         client_id: String,
         client_host: String,
         rebalance_timeout_ms: i32,
+        /// By name or by pattern.
         topics: BTreeSet<String>,
         assignor: Option<String>,
         epoch: i32,
@@ -39,6 +41,17 @@ messages! {
         target: Partitions,
         assigned: Partitions,
         revoking: Partitions,
+        extras: Added<Extras>,
+    }
+
+    /// For a consumer with a pattern, or one that speaks the classic protocol.
+    pub(super) struct Extras {
+        /// The topics that it names beside its pattern.
+        named: BTreeSet<String>,
+        matches: Matches,
+        /// Empty unless it speaks the classic protocol.
+        protocols: Vec<JoinGroupRequestProtocol>,
+        session_timeout_ms: i32,
     }
 }
 
@@ -49,11 +62,24 @@ impl Group {
         entry: Entry<'_>,
         heartbeat: &Heartbeat,
     ) -> Result<Answer, ErrorCode> {
-        let request = &heartbeat.request;
-        validate(request)?;
-        if !self.members.is_empty() {
-            return Err(ErrorCode::GROUP_ID_NOT_FOUND);
+        validate(heartbeat)?;
+        if self.members.is_empty() {
+            return self.serve_consumer(rows, entry, heartbeat);
         }
+        self.upgrade(rows, entry, heartbeat)?;
+        // The group has changed, so the caller must store its header even if the consumer is refused.
+        let answer = self.serve_consumer(rows, entry, heartbeat).unwrap_or_else(Answer::Code);
+        self.downgrade(rows);
+        Ok(answer)
+    }
+
+    fn serve_consumer(
+        &mut self,
+        rows: &mut Rows,
+        entry: Entry<'_>,
+        heartbeat: &Heartbeat,
+    ) -> Result<Answer, ErrorCode> {
+        let request = &heartbeat.request;
         let known_id = self.identify(request)?;
         let id =
             if request.member_id.is_empty() { member_id("consumer", entry.unique) } else { request.member_id.clone() };
@@ -61,13 +87,15 @@ impl Group {
             self.depart(rows, &id, request.member_epoch);
             (request.member_epoch, None)
         } else {
-            let resubscribed = self.update_consumer(rows, known_id.as_deref(), &id, heartbeat)?;
-            // New partitions enlarge the stored assignments, so they wait until there is room.
-            let has_room = resubscribed || !rows.are_full(&self.id, Budget::Members);
-            if (has_room && self.refresh_topics(entry, &id)) || resubscribed {
-                self.retarget(rows);
-            }
-            self.reconcile(rows, &id, request)?
+            let old = known_id.as_ref().and_then(|id| self.consumers.get(id));
+            let new = old.cloned().unwrap_or_default().updated(heartbeat, self.header.generation);
+            let resubscribed = self.update_consumer(rows, known_id.as_deref(), &id, new)?;
+            self.update_target(rows, entry, &id, resubscribed);
+            // A client sends all fields when it joins, and after it has missed a response.
+            let is_full = has_subscription(request) && request.topic_partitions.is_some();
+            let (consumer, has_changed) = self.reconcile(rows, &id, owned(request).as_ref())?;
+            let assignment = || Assignment { topic_partitions: by_topic(&consumer.assigned).collect() };
+            (consumer.epoch, (is_full || has_changed).then(assignment))
         };
         let is_settled = self.consumers.get(&id).is_none_or(|consumer| consumer.is_at(self.header.generation));
         let heartbeat_interval_ms = if is_settled { INTERVAL_MS } else { RECONCILING_INTERVAL_MS };
@@ -83,7 +111,7 @@ impl Group {
     pub(super) fn remove_consumers(&mut self, rows: &mut Rows, ids: &[String]) {
         let count = self.consumers.len();
         ids.iter().for_each(|id| self.drop_consumer(rows, id));
-        if self.consumers.len() < count {
+        if self.consumers.len() < count && !self.downgrade(rows) {
             self.retarget(rows);
         }
     }
@@ -93,7 +121,7 @@ impl Group {
         if epoch == consumer.epoch || (consumer.revoked_epoch < epoch && epoch < consumer.epoch) {
             Ok(())
         } else {
-            Err(stale)
+            Err(if consumer.classic().is_some() { ErrorCode::ILLEGAL_GENERATION } else { stale })
         }
     }
 
@@ -110,9 +138,13 @@ impl Group {
         if is_settled { format!("{:?}", self.header.phase) } else { "Reconciling".into() }
     }
 
+    pub(super) fn topic_names(&self) -> BTreeMap<u128, &String> {
+        self.topics.iter().flatten().map(|(name, topic)| (topic.id, name)).collect()
+    }
+
     /// Returns `None` for a classic group.
     pub(super) fn describe_consumers(&self) -> Option<DescribedConsumerGroup> {
-        let names: BTreeMap<_, _> = self.topics.as_ref()?.iter().map(|(name, topic)| (topic.id, name)).collect();
+        let names = self.topics.is_some().then(|| self.topic_names())?;
         let describe = |partitions| {
             let named = by_topic(partitions).filter_map(|AssignedTopic { topic_id, partitions }| {
                 Some(DescribedAssignedTopic { topic_id, topic_name: names.get(&topic_id)?.to_string(), partitions })
@@ -126,10 +158,11 @@ impl Group {
             member_epoch: consumer.epoch,
             client_id: consumer.client_id.clone(),
             client_host: consumer.client_host.clone(),
-            subscribed_topic_names: consumer.topics.iter().cloned().collect(),
+            subscribed_topic_names: consumer.named().iter().cloned().collect(),
+            subscribed_topic_regex: consumer.with_pattern().map(|extras| extras.matches.pattern.clone()),
             assignment: describe(&consumer.assigned),
             target_assignment: describe(&consumer.target),
-            ..Default::default()
+            member_type: consumer.classic().is_none().into(),
         });
         Some(DescribedConsumerGroup {
             group_id: self.id.clone(),
@@ -150,11 +183,12 @@ impl Group {
         };
         let is_other = *id != request.member_id;
         match request.member_epoch {
-            JOIN if is_other && (consumer.epoch != RESTART || self.consumers.contains_key(&request.member_id)) => {
+            JOIN if is_other && (!consumer.is_replaceable() || self.consumers.contains_key(&request.member_id)) => {
                 return Err(ErrorCode::UNRELEASED_INSTANCE_ID);
             }
             JOIN => {}
             _ if is_other => return Err(ErrorCode::FENCED_INSTANCE_ID),
+            _ if consumer.classic().is_some() => return Err(ErrorCode::UNKNOWN_MEMBER_ID),
             epoch if epoch < JOIN || epoch == consumer.epoch => {}
             epoch
                 if epoch == consumer.known_epoch
@@ -175,20 +209,19 @@ impl Group {
         }
     }
 
-    /// Stores the fields that the request sets. Returns whether they affect the assignment.
-    fn update_consumer(
+    /// Stores a consumer in place of `known_id`. Returns whether that affects the assignment.
+    pub(super) fn update_consumer(
         &mut self,
         rows: &mut Rows,
         known_id: Option<&str>,
         id: &str,
-        heartbeat: &Heartbeat,
+        new: Consumer,
     ) -> Result<bool, ErrorCode> {
         let old = known_id.and_then(|id| self.consumers.get(id));
-        let new = old.cloned().unwrap_or_default().updated(heartbeat, self.header.generation);
-        if old == Some(&new) {
+        if old == Some(&new) && known_id == Some(id) {
             return Ok(false);
         }
-        if old.is_none_or(|old| !new.topics.is_subset(&old.topics)) {
+        if old.is_none_or(|old| !new.topics.is_subset(&old.topics) || new.extra_bytes() > old.extra_bytes()) {
             let others = || self.consumers.iter().filter(|(id, _)| Some(id.as_str()) != known_id);
             let subscriptions = new.topics.len() + others().map(|(_, other)| other.topics.len()).sum::<usize>();
             if others().count() >= MEMBERS_MAX
@@ -205,10 +238,22 @@ impl Group {
         Ok(resubscribed)
     }
 
+    pub(super) fn update_target(&mut self, rows: &mut Rows, entry: Entry<'_>, id: &str, resubscribed: bool) {
+        // New partitions enlarge the stored assignments, so they wait until there is room.
+        let has_room = resubscribed || !rows.are_full(&self.id, Budget::Members);
+        if (has_room && self.refresh_topics(entry, id)) || resubscribed {
+            self.retarget(rows);
+        }
+    }
+
     /// Returns whether one of the consumer's topics was created, deleted or enlarged.
     fn refresh_topics(&mut self, entry: Entry<'_>, id: &str) -> bool {
         let (topics, mut changed) = (self.topics.get_or_insert_default(), false);
-        for name in self.consumers.get(id).into_iter().flat_map(|consumer| &consumer.topics) {
+        // Classic heartbeats are not logged, so the first of the other consumers looks after their topics.
+        let is_first =
+            self.consumers.iter().find(|(_, it)| it.classic().is_none()).is_some_and(|(first, _)| first == id);
+        let classic = self.consumers.values().take_while(|_| is_first).filter(|it| it.classic().is_some());
+        for name in self.consumers.get(id).into_iter().chain(classic).flat_map(|consumer| &consumer.topics) {
             let current = (entry.topic)(name);
             changed |= current
                 != match current {
@@ -252,34 +297,37 @@ impl Group {
         }
     }
 
-    /// Moves a consumer towards its target. Returns its epoch, and its assignment unless it knows that.
-    fn reconcile(
+    /// Moves a consumer towards its target. Returns it, and whether its assignment has changed.
+    pub(super) fn reconcile(
         &mut self,
         rows: &mut Rows,
         id: &str,
-        request: &Request,
-    ) -> Result<(i32, Option<Assignment>), ErrorCode> {
+        owned: Option<&Partitions>,
+    ) -> Result<(&Consumer, bool), ErrorCode> {
         let (id, mut consumer) = self.consumers.remove_entry(id).ok_or(ErrorCode::UNKNOWN_MEMBER_ID)?;
-        // A client sends all fields when it joins, and after it has missed a response.
-        let mut is_news = request.subscribed_topic_names.is_some() && request.topic_partitions.is_some();
+        let mut has_changed = false;
         if !consumer.is_at(self.header.generation) {
             let before = consumer.clone();
-            if consumer.revoke(owned(request).as_ref()) {
-                let mut free = &consumer.target - &consumer.assigned;
-                if !free.is_empty() {
-                    let held = self.consumers.values().flat_map(|other| other.assigned.iter().chain(&other.revoking));
-                    held.for_each(|partition| _ = free.remove(partition));
-                }
-                consumer.assigned.extend(free);
+            if consumer.revoke(owned) {
+                consumer.assigned.extend(self.free_for(&consumer));
                 consumer.epoch = self.header.generation;
             }
-            is_news |= consumer.assigned != before.assigned;
+            has_changed = consumer.assigned != before.assigned;
             if consumer != before {
                 rows.put(&self.id, Key::Consumer(&id), &consumer);
             }
         }
-        let assignment = is_news.then(|| Assignment { topic_partitions: by_topic(&consumer.assigned).collect() });
-        Ok((self.consumers.entry(id).or_insert(consumer).epoch, assignment))
+        Ok((self.consumers.entry(id).or_insert(consumer), has_changed))
+    }
+
+    /// The partitions of a consumer's target that nobody holds.
+    pub(super) fn free_for(&self, consumer: &Consumer) -> Partitions {
+        let mut free = &consumer.target - &consumer.assigned;
+        if !free.is_empty() {
+            let held = self.consumers.values().flat_map(|other| other.assigned.iter().chain(&other.revoking));
+            held.for_each(|partition| _ = free.remove(partition));
+        }
+        free
     }
 
     fn drop_consumer(&mut self, rows: &mut Rows, id: &str) {
@@ -290,6 +338,33 @@ impl Group {
 }
 
 impl Consumer {
+    pub(super) const fn extras(&self) -> Option<&Extras> {
+        self.extras.0.as_ref()
+    }
+
+    pub(super) fn classic(&self) -> Option<&Extras> {
+        self.extras().filter(|extras| !extras.protocols.is_empty())
+    }
+
+    /// Whether another member may take its instance id. A classic member does not announce its restart.
+    pub(super) fn is_replaceable(&self) -> bool {
+        self.epoch == RESTART || self.classic().is_some()
+    }
+
+    fn with_pattern(&self) -> Option<&Extras> {
+        self.extras().filter(|extras| !extras.matches.pattern.is_empty())
+    }
+
+    fn named(&self) -> &BTreeSet<String> {
+        self.with_pattern().map_or(&self.topics, |extras| &extras.named)
+    }
+
+    fn extra_bytes(&self) -> usize {
+        self.extras().map_or(0, |it| {
+            it.matches.pattern.len() + it.protocols.iter().map(|offer| offer.metadata.len()).sum::<usize>()
+        })
+    }
+
     fn is_at(&self, group_epoch: i32) -> bool {
         self.epoch == group_epoch && self.assigned.len() == self.target.len()
     }
@@ -298,21 +373,38 @@ impl Consumer {
         self.assigned.contains(partition) || self.revoking.contains(partition)
     }
 
-    fn updated(mut self, Heartbeat { request, client_id, client_host }: &Heartbeat, group_epoch: i32) -> Self {
+    fn updated(mut self, Heartbeat { request, client_id, client_host, matches }: &Heartbeat, group_epoch: i32) -> Self {
         if request.member_epoch == JOIN {
             (self.epoch, self.revoked_epoch, self.assignor) = (JOIN, group_epoch, None);
             (self.client_id, self.client_host) = (shortened(client_id).into(), client_host.clone());
             self.instance_id.clone_from(&request.instance_id);
+            (self.topics, self.extras) = Default::default();
         }
         if request.rebalance_timeout_ms >= 0 {
             self.rebalance_timeout_ms = request.rebalance_timeout_ms;
         }
-        if let Some(names) = &request.subscribed_topic_names {
-            self.topics = names.iter().cloned().collect();
+        if has_subscription(request) || self.with_pattern().is_some() {
+            self.subscribe(request, matches.0.as_ref());
         }
         let (rack_id, assignor) =
             (request.rack_id.clone().or(self.rack_id), request.server_assignor.clone().or(self.assignor));
         Self { rack_id, assignor, known_epoch: request.member_epoch, ..self }
+    }
+
+    fn subscribe(&mut self, request: &Request, found: Option<&Matches>) {
+        let named = request
+            .subscribed_topic_names
+            .as_ref()
+            .map_or_else(|| self.named().clone(), |names| names.iter().cloned().collect());
+        let mut matches = self.extras.0.take().unwrap_or_default().matches;
+        if let Some(pattern) = &request.subscribed_topic_regex {
+            matches = Matches { pattern: pattern.clone(), topics: Vec::new() };
+        }
+        if let Some(found) = found.filter(|found| found.pattern == matches.pattern) {
+            matches.clone_from(found);
+        }
+        self.topics = named.iter().chain(&matches.topics).cloned().collect();
+        self.extras.0 = (!matches.pattern.is_empty()).then(|| Extras { named, matches, ..Extras::default() });
     }
 
     /// Takes away what is not in the target. Returns whether the client has released all of that.
@@ -334,8 +426,16 @@ impl Consumer {
     }
 }
 
-fn validate(request: &Request) -> Result<(), ErrorCode> {
-    if request.subscribed_topic_regex.as_ref().is_some_and(|pattern| !pattern.is_empty()) {
+fn has_pattern(request: &Request) -> bool {
+    request.subscribed_topic_regex.as_ref().is_some_and(|pattern| !pattern.is_empty())
+}
+
+const fn has_subscription(request: &Request) -> bool {
+    request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some()
+}
+
+fn validate(Heartbeat { request, matches, .. }: &Heartbeat) -> Result<(), ErrorCode> {
+    if has_pattern(request) && matches.0.is_none() {
         return Err(ErrorCode::INVALID_REGULAR_EXPRESSION);
     } else if request.server_assignor.as_deref().is_some_and(|name| ![UNIFORM, RANGE].contains(&name)) {
         return Err(ErrorCode::UNSUPPORTED_ASSIGNOR);
@@ -343,7 +443,7 @@ fn validate(request: &Request) -> Result<(), ErrorCode> {
     let is_complete = match request.member_epoch {
         JOIN => {
             request.rebalance_timeout_ms >= 0
-                && request.subscribed_topic_names.is_some()
+                && (request.subscribed_topic_names.is_some() || has_pattern(request))
                 && request.topic_partitions.as_ref().is_some_and(Vec::is_empty)
         }
         RESTART => request.instance_id.is_some(),
@@ -358,14 +458,14 @@ fn owned(request: &Request) -> Option<Partitions> {
     Some(topics.flat_map(|it| it.partitions.iter().map(|&index| Partition { topic_id: it.topic_id, index })).collect())
 }
 
-fn by_topic(partitions: &Partitions) -> impl Iterator<Item = AssignedTopic> {
+pub(super) fn by_topic(partitions: &Partitions) -> impl Iterator<Item = AssignedTopic> {
     let mut topics = BTreeMap::<_, Vec<_>>::new();
     partitions.iter().for_each(|partition| topics.entry(partition.topic_id).or_default().push(partition.index));
     topics.into_iter().map(|(topic_id, partitions)| AssignedTopic { topic_id, partitions })
 }
 
 // Epochs with a special meaning in a request.
-const JOIN: i32 = 0;
+pub(super) const JOIN: i32 = 0;
 const LEAVE: i32 = -1;
 const RESTART: i32 = -2;
 
@@ -376,4 +476,4 @@ const INTERVAL_MS: i32 = 5_000;
 /// Nobody reads a released partition until its next owner asks.
 const RECONCILING_INTERVAL_MS: i32 = 1_000;
 /// Pairs of a consumer and a topic in one group. Each new target costs time in proportion to them.
-const SUBSCRIPTIONS_MAX: usize = 100_000;
+pub(super) const SUBSCRIPTIONS_MAX: usize = 100_000;

@@ -41,7 +41,7 @@ impl Coordinator {
         let answer = match op {
             Op::Delete(id) => self.delete(id).map(|()| DONE),
 
-            Op::Join(join) => self.change(id, stamp_ms, |group, rows| group.join(rows, join, entry.unique)),
+            Op::Join(join) => self.change(id, stamp_ms, |group, rows| group.join(rows, join, entry)),
             Op::Heartbeat(request) => self.change(id, stamp_ms, |group, rows| group.heartbeat(rows, entry, request)),
             Op::Sync(request) => self.change(id, stamp_ms, |group, rows| group.sync(rows, request)),
             Op::Leave(request) => self.change(id, stamp_ms, |group, rows| group.leave(rows, &request.members)),
@@ -51,6 +51,10 @@ impl Coordinator {
                     |name: &str, index| (entry.topic)(name).is_some_and(|it| (0..it.partitions).contains(&index));
                 Ok(Answer::Committed(group.offsets.commit(rows, request, None, &exists)))
             }),
+            Op::DeleteOffsets(_) if !self.groups.contains_key(id) => Err(ErrorCode::GROUP_ID_NOT_FOUND),
+            Op::DeleteOffsets(request) => {
+                self.change(id, stamp_ms, |group, rows| group.delete_offsets(rows, entry, &request.topics))
+            }
             Op::Expire(expire) => self.change(id, stamp_ms, |group, rows| {
                 group.expire(rows, expire);
                 Ok(DONE)
@@ -92,6 +96,10 @@ impl Coordinator {
                 let described = self.groups.get(&id).and_then(Group::describe_consumers);
                 described.map_or(Answer::Code(ErrorCode::GROUP_ID_NOT_FOUND), Answer::Consumers)
             }
+            Query::Matches(group_id, id) => {
+                let consumer = self.groups.get(&group_id).and_then(|group| group.consumers.get(&id));
+                Answer::Matches(consumer.and_then(|it| Some(it.extras()?.matches.clone())).unwrap_or_default())
+            }
             Query::Wait(wait) => self.outcome(&wait).unwrap_or(Answer::Wait(wait)),
         }
     }
@@ -116,6 +124,7 @@ impl Coordinator {
                     self.unused.insert((group.header.expires_ms, id.to_owned()));
                 }
             }
+            Key::Delay => group.delay_ms = Some(from_stored(value)?),
             Key::Topics => group.topics = Some(from_stored(value)?),
             Key::Consumer(id) => drop(group.consumers.insert(id.to_owned(), from_stored(value)?)),
             Key::Member(id) => drop(group.members.insert(id.to_owned(), from_stored(value)?)),

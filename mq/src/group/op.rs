@@ -3,10 +3,10 @@
 use bytes::Bytes;
 
 use crate::wire::{
-    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, DecodeError, DescribedConsumerGroup, DescribedGroup,
-    ErrorCode, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListedGroup, MemberResponse,
-    OffsetCommitRequest, OffsetCommitResponseTopic, OffsetFetchRequest, OffsetFetchResponseTopic, Reader,
-    SyncGroupRequest, SyncGroupResponse, Wire, Writer, from_stored, messages, to_stored,
+    Added, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, DecodeError, DescribedConsumerGroup,
+    DescribedGroup, ErrorCode, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListedGroup, MemberResponse,
+    OffsetCommitRequest, OffsetCommitResponseTopic, OffsetDeleteRequest, OffsetFetchRequest, OffsetFetchResponseTopic,
+    Reader, SyncGroupRequest, SyncGroupResponse, Wire, Writer, from_stored, messages, to_stored,
 };
 
 /// A change of one group. It goes through the log.
@@ -26,6 +26,8 @@ pub enum Op {
     Expire(Expire),
     /// Joins, leaves or continues under the protocol of KIP-848.
     Heartbeat(Heartbeat),
+    /// Removes offsets of topics that no member subscribes to. Answered with [`Answer::Committed`].
+    DeleteOffsets(OffsetDeleteRequest),
 }
 
 messages! {
@@ -36,6 +38,9 @@ messages! {
         client_host: String,
         /// From version 4 on, a new member first gets an id and then joins with it (KIP-394).
         two_steps: bool,
+        /// How long a group without members waits for more of them (KIP-134). An entry without it is from an earlier
+        /// release, and cannot join the consumers of KIP-848.
+        initial_delay_ms: Added<i32>,
     }
 
     /// A ConsumerGroupHeartbeat request and what the broker knows about its sender.
@@ -43,6 +48,15 @@ messages! {
         request: ConsumerGroupHeartbeatRequest,
         client_id: String,
         client_host: String,
+        /// An entry without it is from an earlier release. It can neither use a pattern nor join classic members.
+        matches: Added<Matches>,
+    }
+
+    /// The topics that a pattern selects. The broker finds them, because that is slow and depends on the user's rights.
+    pub struct Matches {
+        /// The topics are ignored unless this is the consumer's pattern.
+        pattern: String,
+        topics: Vec<String>,
     }
 
     /// Removes members that have timed out, unless the group has since moved to another generation or phase.
@@ -65,6 +79,8 @@ pub enum Query {
     Describe(String),
     /// The members of one group that uses KIP-848.
     DescribeConsumers(String),
+    /// The pattern of a consumer, given its group id and its member id.
+    Matches(String, String),
     /// The outcome of a join or sync.
     Wait(Wait),
 }
@@ -102,6 +118,8 @@ pub enum Answer {
     Described(DescribedGroup),
     /// For [`Query::DescribeConsumers`].
     Consumers(DescribedConsumerGroup),
+    /// The pattern is empty if the consumer has none.
+    Matches(Matches),
     /// The consumer's epoch and assignment.
     Heartbeat(ConsumerGroupHeartbeatResponse),
 }
@@ -125,7 +143,7 @@ impl Query {
     pub fn group_id(&self) -> Option<&str> {
         match self {
             Self::Offsets(OffsetFetchRequest { group_id, .. }) | Self::Wait(Wait { group_id, .. }) => Some(group_id),
-            Self::Describe(id) | Self::DescribeConsumers(id) => Some(id),
+            Self::Describe(id) | Self::DescribeConsumers(id) | Self::Matches(id, _) => Some(id),
             Self::List => None,
         }
     }
@@ -140,6 +158,7 @@ impl Op {
             | Self::Leave(LeaveGroupRequest { group_id, .. })
             | Self::Commit(OffsetCommitRequest { group_id, .. })
             | Self::Heartbeat(Heartbeat { request: ConsumerGroupHeartbeatRequest { group_id, .. }, .. })
+            | Self::DeleteOffsets(OffsetDeleteRequest { group_id, .. })
             | Self::Delete(group_id)
             | Self::Expire(Expire { group_id, .. }) => group_id,
         }
@@ -169,6 +188,7 @@ impl Wire for Op {
             5 => Self::Delete(reader.read()?),
             6 => Self::Expire(reader.read()?),
             7 => Self::Heartbeat(reader.read()?),
+            8 => Self::DeleteOffsets(reader.read()?),
             _ => return Err(DecodeError::Malformed("unknown group operation")),
         })
     }
@@ -182,6 +202,7 @@ impl Wire for Op {
             Self::Delete(body) => writer.variant(5, body),
             Self::Expire(body) => writer.variant(6, body),
             Self::Heartbeat(body) => writer.variant(7, body),
+            Self::DeleteOffsets(body) => writer.variant(8, body),
         }
     }
 }

@@ -12,6 +12,7 @@ pub(super) enum Key<'a> {
     Header,
     Member(&'a str),
     Topics,
+    Delay,
     Consumer(&'a str),
     Offset(&'a str, i32),
     Pending(&'a str, i32),
@@ -22,6 +23,7 @@ impl<'a> Key<'a> {
         let rest: [&[u8]; 3] = match self {
             Self::Header => [b"h", b"", b""],
             Self::Member(id) => [b"m", id.as_bytes(), b""],
+            Self::Delay => [b"d", b"", b""],
             Self::Topics => [b"t", b"", b""],
             Self::Consumer(id) => [b"c", id.as_bytes(), b""],
             Self::Offset(topic, partition) => [b"o", topic.as_bytes(), &partition.to_be_bytes()],
@@ -38,6 +40,7 @@ impl<'a> Key<'a> {
             let key = match rest {
                 b"h" => Self::Header,
                 b"t" => Self::Topics,
+                b"d" => Self::Delay,
                 [b'c', id @ ..] => Self::Consumer(str::from_utf8(id).ok()?),
                 [b'm', id @ ..] => Self::Member(str::from_utf8(id).ok()?),
                 [kind @ (b'o' | b'p'), rest @ ..] => {
@@ -136,7 +139,7 @@ impl Rows {
         let group = self.by_group.entry(group_id.to_owned()).or_default();
         for usage in [&mut *group, &mut self.total] {
             let bytes = match key {
-                Key::Header | Key::Member(_) | Key::Topics | Key::Consumer(_) => &mut usage.members,
+                Key::Header | Key::Delay | Key::Member(_) | Key::Topics | Key::Consumer(_) => &mut usage.members,
                 Key::Offset(..) | Key::Pending(..) => &mut usage.offsets,
             };
             *bytes = *bytes + new.1 - old.1;

@@ -26,6 +26,8 @@ struct Clock {
     heard: BTreeMap<String, Nanos>,
     /// What each consumer is revoking, and since when (KIP-848).
     revoking: BTreeMap<String, (Partitions, Nanos)>,
+    /// Since when each classic member of a consumer group has been asked to join.
+    asked: BTreeMap<String, Nanos>,
     check_at: Nanos,
 }
 
@@ -41,6 +43,9 @@ impl Timers {
     pub fn heartbeat(&mut self, now: Nanos, coordinator: &Coordinator, request: &HeartbeatRequest) -> ErrorCode {
         let HeartbeatRequest { group_id, generation_id, member_id, group_instance_id } = request;
         let Some(group) = coordinator.groups.get(group_id) else { return ErrorCode::UNKNOWN_MEMBER_ID };
+        if !group.consumers.is_empty() {
+            return self.mixed_heartbeat(now, group, request).into();
+        }
         if let Err(code) = group.check_member(member_id, group_instance_id.as_deref(), *generation_id) {
             return code;
         }
@@ -52,7 +57,12 @@ impl Timers {
     pub fn applied(&mut self, now: Nanos, coordinator: &Coordinator, op: &Op) {
         match op {
             Op::Commit(request) => return self.hear(now, op.group_id(), &request.member_id),
-            Op::Join(join) => self.hear(now, op.group_id(), &join.request.member_id),
+            Op::Join(join) => {
+                self.hear(now, op.group_id(), &join.request.member_id);
+                if let Some(clock) = self.clocks.get_mut(op.group_id()) {
+                    clock.asked.remove(&join.request.member_id);
+                }
+            }
             Op::Sync(request) => self.hear(now, op.group_id(), &request.member_id),
             Op::Heartbeat(heartbeat) => {
                 let (group_id, id) = (op.group_id(), &heartbeat.request.member_id);
@@ -66,7 +76,7 @@ impl Timers {
                     return;
                 }
             }
-            Op::Leave(_) | Op::Delete(_) | Op::Expire(_) => {}
+            Op::Leave(_) | Op::Delete(_) | Op::DeleteOffsets(_) | Op::Expire(_) => {}
         }
         if let Some(group) = coordinator.groups.get(op.group_id()) {
             self.follow(now, group);
@@ -97,7 +107,7 @@ impl Timers {
             let (Some(group), Some(clock)) = (coordinator.groups.get(&id), self.clocks.get_mut(&id)) else { continue };
             let late = clock.deadlines(group).filter(|(deadline, _)| *deadline <= now);
             let member_ids: Vec<_> = late.map(|(_, id)| id.clone()).collect();
-            if member_ids.is_empty() {
+            if clock.first_deadline(group) > now {
                 clock.check_at = clock.first_deadline(group);
             } else {
                 let (generation, phase) = group.stage();
@@ -106,6 +116,19 @@ impl Timers {
             }
             self.checks.insert((clock.check_at, id));
         }
+    }
+
+    /// A classic member that ignores the request to join for a whole rebalance timeout lets its session run out.
+    fn mixed_heartbeat(&mut self, now: Nanos, group: &Group, request: &HeartbeatRequest) -> Result<(), ErrorCode> {
+        let id = &request.member_id;
+        let consumer = group.classic_consumer(id, request.group_instance_id.as_deref(), request.generation_id)?;
+        let must_join = group.must_join(consumer);
+        let clock = self.clocks.get_mut(&group.id).filter(|_| must_join);
+        let asked = clock.map_or(now, |clock| *clock.asked.entry(id.clone()).or_insert(now));
+        if now <= asked.after(span(consumer.rebalance_timeout_ms)) {
+            self.hear(now, &group.id, id);
+        }
+        if must_join { Err(ErrorCode::REBALANCE_IN_PROGRESS) } else { Ok(()) }
     }
 
     fn hear(&mut self, now: Nanos, group_id: &str, member_id: &str) {
@@ -136,6 +159,7 @@ impl Timers {
         clock
             .revoking
             .retain(|id, (partitions, _)| group.consumers.get(id).is_some_and(|it| it.revoking == *partitions));
+        clock.asked.retain(|id, _| group.consumers.contains_key(id));
         for (id, consumer) in &group.consumers {
             clock.heard.entry(id.clone()).or_insert(now);
             clock.revoking.entry(id.clone()).or_insert_with(|| (consumer.revoking.clone(), now));
@@ -157,14 +181,14 @@ impl Clock {
 
     /// When each member times out: at the end of its session, or when a rebalance stops waiting for it.
     fn deadlines<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = (Nanos, &'a String)> {
-        let span = |ms: i32| Nanos::from_millis(ms.unsigned_abs().into());
         let longest_ms = group.members.values().map(|member| member.rebalance_timeout_ms).max().unwrap_or(0);
         let stage_ends = match group.header.phase {
             Phase::PreparingRebalance | Phase::CompletingRebalance => self.stage_began.after(span(longest_ms)),
             Phase::Empty | Phase::Stable => Nanos::MAX,
         };
         let consumers = group.consumers.iter().filter_map(move |(id, consumer)| {
-            let session_ends = self.heard.get(id)?.after(span(SESSION_TIMEOUT_MS));
+            let session_ms = consumer.classic().map_or(SESSION_TIMEOUT_MS, |extras| extras.session_timeout_ms);
+            let session_ends = self.heard.get(id)?.after(span(session_ms));
             let revocation_ends = self.revoking.get(id)?.1.after(span(consumer.rebalance_timeout_ms));
             Some((if consumer.revoking.is_empty() { session_ends } else { session_ends.min(revocation_ends) }, id))
         });
@@ -175,8 +199,13 @@ impl Clock {
     }
 
     fn first_deadline(&self, group: &Group) -> Nanos {
-        self.deadlines(group).map(|(deadline, _)| deadline).min().unwrap_or(Nanos::MAX)
+        let delay_ends = group.delay_ms.map(|ms| self.stage_began.after(span(ms)));
+        self.deadlines(group).map(|(deadline, _)| deadline).chain(delay_ends).min().unwrap_or(Nanos::MAX)
     }
+}
+
+fn span(ms: i32) -> Nanos {
+    Nanos::from_millis(ms.unsigned_abs().into())
 }
 
 const PROPOSE_AGAIN_AFTER: Nanos = Nanos::from_secs(1);

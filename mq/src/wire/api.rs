@@ -109,6 +109,7 @@ apis! {
     37 CreatePartitions 0..=3,  2, CreatePartitionsRequest => CreatePartitionsResponse;
     42 DeleteGroups    0..=2,   2, DeleteGroupsRequest => DeleteGroupsResponse;
     44 IncrementalAlterConfigs 0..=1, 1, IncrementalAlterConfigsRequest => AlterConfigsResponse;
+    47 OffsetDelete    0..=0,  99, OffsetDeleteRequest => OffsetDeleteResponse;
     48 DescribeClientQuotas 0..=0,   1, DescribeClientQuotasRequest => DescribeClientQuotasResponse;
     50 DescribeUserScramCredentials 0..=0,   0, DescribeUserScramCredentialsRequest => DescribeUserScramCredentialsResponse;
     51 AlterUserScramCredentials 0..=0,   0, AlterUserScramCredentialsRequest => AlterUserScramCredentialsResponse;

@@ -233,6 +233,20 @@ impl Writer {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Records(pub Vec<Bytes>);
 
+/// The last field of a stored value, which earlier releases did not write. `None` takes no bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Added<T>(pub Option<T>);
+
+impl<T: Wire> Wire for Added<T> {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        (!reader.input.is_empty()).then(|| reader.read()).transpose().map(Self)
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        self.0.iter().for_each(|value| value.encode(writer));
+    }
+}
+
 /// The size of a length in classic versions: 16 bits for strings, 32 for the rest.
 #[derive(Clone, Copy)]
 enum Width {
@@ -288,10 +302,22 @@ pub(crate) use messages;
 ///
 /// No type takes more than 12 times its classic encoding in memory, so the allocation limit never rejects the result.
 pub(crate) fn to_stored(value: &impl Wire) -> Bytes {
-    let mut writer = Writer { version: STORED_VERSION, ..Writer::default() };
-    STORED_VERSION.encode(&mut writer);
+    to_versioned(STORED_VERSION, value)
+}
+
+/// Writes the version, then the classic encoding in that version.
+pub(crate) fn to_versioned(version: i16, value: &impl Wire) -> Bytes {
+    let mut writer = Writer { version, ..Writer::default() };
+    version.encode(&mut writer);
     value.encode(&mut writer);
     writer.to_bytes()
+}
+
+/// Reverses [`to_versioned`]. The fields that a later version appends are ignored.
+pub(crate) fn from_versioned<T: Wire>(bytes: &Bytes) -> Option<T> {
+    let mut reader = Reader::new(bytes.clone());
+    reader.version = reader.read().ok()?;
+    reader.read().ok()
 }
 
 pub(crate) fn from_stored<T: Wire>(bytes: Bytes) -> Result<T, DecodeError> {

@@ -76,6 +76,7 @@ codes! {
     79 MEMBER_ID_REQUIRED "join again with the member id in this response";
     81 GROUP_MAX_SIZE_REACHED "there is no room for the member";
     82 FENCED_INSTANCE_ID "another member has joined with this instance id";
+    86 GROUP_SUBSCRIBED_TO_TOPIC "a member of the group subscribes to the topic";
     87 INVALID_RECORD "the record batch is not valid";
     88 UNSTABLE_OFFSET_COMMIT "an open transaction may change this offset; retry";
     90 PRODUCER_FENCED "a newer producer has this transactional id, or the transaction has timed out";
@@ -88,7 +89,7 @@ codes! {
     111 UNRELEASED_INSTANCE_ID "a running member has this instance id";
     112 UNSUPPORTED_ASSIGNOR "the assignor must be uniform or range";
     113 STALE_MEMBER_EPOCH "the member has a newer epoch; retry after the next heartbeat";
-    128 INVALID_REGULAR_EXPRESSION "the broker does not match patterns; name the topics or use group.protocol=classic";
+    128 INVALID_REGULAR_EXPRESSION "the pattern is not valid or is too large";
 }
 
 impl ErrorCode {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::codec::messages;
 use super::error_code::ErrorCode;
+use super::transactions::TopicPartitions;
 
 messages! {
     pub struct JoinGroupRequest {
@@ -225,5 +226,18 @@ messages! {
     pub struct DeletableGroupResult {
         group_id: String,
         error_code: ErrorCode,
+    }
+}
+
+messages! {
+    pub struct OffsetDeleteRequest {
+        group_id: String,
+        topics: Vec<TopicPartitions>,
+    }
+
+    pub struct OffsetDeleteResponse {
+        error_code: ErrorCode,
+        throttle_time_ms: i32,
+        topics: Vec<OffsetCommitResponseTopic>,
     }
 }

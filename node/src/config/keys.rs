@@ -284,6 +284,18 @@ pub const KEYS: &[Key] = &[
         "1",
         "Number of partitions of an automatically created topic",
     ),
+    both(
+        "mq.auto_create_topics",
+        "mq-auto-create-topics",
+        "true",
+        "Create a topic when a Kafka client first asks for it",
+    ),
+    both(
+        "mq.initial_rebalance_delay_ms",
+        "mq-initial-rebalance-delay-ms",
+        "0",
+        "Time that a new classic consumer group waits for more members",
+    ),
     both("mq.quota_bytes", "mq-quota-bytes", "0", "Size of all topics at which records are rejected; 0 for no limit"),
     both(
         "mq.cleanup_interval_ms",

@@ -229,7 +229,16 @@ impl<'a> Reader<'a> {
             _ => Err("an integer from 1 to 10000"),
         })?;
         let quota_bytes = Some(self.value("mq.quota_bytes", "", parse_bytes)?).filter(|bytes| *bytes > 0);
-        Ok(Mq { partitions_default, quota_bytes, cleanup_interval_ms: self.number("mq.cleanup_interval_ms", 1)? })
+        Ok(Mq {
+            auto_create_topics: self
+                .value("mq.auto_create_topics", "", |text| text.parse().map_err(|_| "true or false"))?,
+            initial_rebalance_delay_ms: self.value("mq.initial_rebalance_delay_ms", "", |text| {
+                text.parse().map_err(|_| "an integer from 0 to 65535")
+            })?,
+            partitions_default,
+            quota_bytes,
+            cleanup_interval_ms: self.number("mq.cleanup_interval_ms", 1)?,
+        })
     }
 
     fn tls(&mut self) -> Result<Tls, ConfigError> {

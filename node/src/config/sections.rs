@@ -71,7 +71,10 @@ pub struct Kafka {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(test, derive(Default))]
 pub struct Mq {
+    pub auto_create_topics: bool,
+    pub initial_rebalance_delay_ms: u16,
     pub partitions_default: u32,
     pub quota_bytes: Option<u64>,
     pub cleanup_interval_ms: u32,

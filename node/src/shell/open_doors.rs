@@ -55,7 +55,13 @@ impl Doors<'_> {
         let Some(listener) = self.bind(Listener::Kafka).await? else { return Ok(()) };
         let (settings, closing) = (&self.config.kafka, self.closing.clone());
         let (peers, metrics) = (self.exporter.transport.clone(), Arc::clone(&self.exporter.metrics.kafka));
-        let door = Arc::new(KafkaDoor::new(Arc::clone(self.bridge), peers, settings.advertise.clone(), metrics));
+        let door = Arc::new(KafkaDoor::new(
+            Arc::clone(self.bridge),
+            peers,
+            settings.advertise.clone(),
+            self.config.mq.clone(),
+            metrics,
+        ));
         let acceptor = self.acceptor(listener, Listener::Kafka, settings.connections_max);
         self.tasks.spawn(async move {
             let (server, stop) = (Arc::clone(&door), closing.clone());

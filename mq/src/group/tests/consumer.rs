@@ -8,18 +8,18 @@ use super::*;
 
 /// Like the stock clients, it sends only what has changed, and everything after a failure.
 #[derive(Clone, Debug, Default)]
-struct Client {
+pub(super) struct Client {
     id: String,
     instance_id: Option<String>,
-    epoch: i32,
+    pub(super) epoch: i32,
     assigned: BTreeSet<i32>,
     /// What the application is reading.
-    owned: BTreeSet<i32>,
+    pub(super) owned: BTreeSet<i32>,
     reported: Option<BTreeSet<i32>>,
 }
 
 impl Client {
-    fn new(id: &str) -> Self {
+    pub(super) fn new(id: &str) -> Self {
         Self { id: id.into(), ..Self::default() }
     }
 
@@ -38,7 +38,7 @@ impl Client {
     }
 
     /// Returns the number of assigned partitions.
-    fn beat(&mut self, broker: &mut Broker) -> Result<usize, ErrorCode> {
+    pub(super) fn beat(&mut self, broker: &mut Broker) -> Result<usize, ErrorCode> {
         let response = send(broker, self.request())?;
         (self.epoch, self.reported) = (response.member_epoch, Some(self.owned.clone()));
         if let Some(assignment) = response.assignment {
@@ -48,7 +48,7 @@ impl Client {
         Ok(self.assigned.len())
     }
 
-    fn release(&mut self) {
+    pub(super) fn release(&mut self) {
         self.owned.clone_from(&self.assigned);
     }
 }
@@ -57,7 +57,11 @@ fn send(
     broker: &mut Broker,
     request: ConsumerGroupHeartbeatRequest,
 ) -> Result<ConsumerGroupHeartbeatResponse, ErrorCode> {
-    match broker.apply(Op::Heartbeat(Heartbeat { request, ..Heartbeat::default() })) {
+    match broker.apply(Op::Heartbeat(Heartbeat {
+        request,
+        matches: Added(Some(Matches::default())),
+        ..Heartbeat::default()
+    })) {
         Answer::Heartbeat(response) => Ok(response),
         Answer::Code(code) => Err(code),
         other => panic!("{other:?}"),
@@ -120,12 +124,11 @@ fn an_empty_group_changes_its_protocol_and_keeps_its_offsets() {
 #[test]
 fn a_refused_heartbeat_leaves_nothing_behind() {
     type Change = fn(&mut ConsumerGroupHeartbeatRequest);
-    let cases: [(Change, _); 5] = [
+    let cases: [(Change, _); 4] = [
         (|request| request.member_epoch = 1, ErrorCode::UNKNOWN_MEMBER_ID),
         (|request| request.member_id = "n".repeat(250), ErrorCode::INVALID_REQUEST),
         (|request| request.topic_partitions = None, ErrorCode::INVALID_REQUEST),
         (|request| request.server_assignor = Some("other".into()), ErrorCode::UNSUPPORTED_ASSIGNOR),
-        (|request| request.subscribed_topic_regex = Some("t.*".into()), ErrorCode::INVALID_REGULAR_EXPRESSION),
     ];
     for (change, code) in cases {
         let (mut broker, mut request) = (Broker::new(), Client::new("a").request());
@@ -174,4 +177,24 @@ fn no_partition_has_two_readers_and_no_running_consumer_is_fenced_under_faults()
         assert_eq!((loads.iter().sum(), broker.stage()), (total, stage));
         assert!(loads.iter().all(|load| load - total / 4 <= 1));
     }
+}
+
+#[test]
+fn a_subscription_follows_the_matches_of_the_current_pattern() {
+    let (broker, mut client) = (&mut Broker::new(), Client::new("a"));
+    let mut beat = |subscribed: Option<&str>, pattern: &str, topic: &str| {
+        let subscribed_topic_regex = subscribed.map(String::from);
+        let request =
+            ConsumerGroupHeartbeatRequest { subscribed_topic_names: None, subscribed_topic_regex, ..client.request() };
+        let matches = Added(Some(Matches { pattern: pattern.into(), topics: vec![topic.into()] }));
+        broker.apply(Op::Heartbeat(Heartbeat { request, matches, ..Heartbeat::default() }));
+        broker.fail_over(0);
+        let consumer = &broker.coordinator.groups["g"].consumers["a"];
+        client.epoch = consumer.epoch;
+        consumer.assigned.len()
+    };
+    assert_eq!(
+        [beat(Some("."), ".", "u"), beat(None, ".", "t"), beat(None, "old", "u"), beat(Some(""), ".", "t")],
+        [0, 8, 8, 0]
+    );
 }

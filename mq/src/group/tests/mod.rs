@@ -1,6 +1,7 @@
 //! The rules of the classic protocol, one per test. `seeded.rs` combines them under faults.
 
 mod consumer;
+mod migration;
 mod seeded;
 
 use std::collections::BTreeMap;
@@ -128,7 +129,7 @@ fn offering(id: &str, protocols: &[&str]) -> Join {
         protocols: protocols.iter().map(offer).collect(),
         ..Default::default()
     };
-    Join { request, ..Default::default() }
+    Join { request, initial_delay_ms: Added(Some(0)), ..Default::default() }
 }
 
 fn join(id: &str) -> Join {
@@ -302,4 +303,16 @@ fn names_have_a_length_limit() {
         });
         assert_eq!((joined(longest).generation_id, too_long), (1, Answer::Code(code)));
     }
+}
+
+#[test]
+fn the_first_rebalance_waits_for_more_members() {
+    let (mut broker, delayed) = (Broker::new(), Join { initial_delay_ms: Added(Some(3_000)), ..join("") });
+    let [first, _] = [(); 2].map(|()| broker.apply(Op::Join(delayed.clone())));
+    broker.fail_over(0);
+    assert_eq!(broker.proposals_after(2_999), []);
+    broker.pass(1);
+    let response = joined(broker.resume(first));
+    assert_eq!((response.generation_id, response.members.len()), (1, 2));
+    broker.fail_over(0);
 }

@@ -3,16 +3,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_mq::group::{Coordinator, Entry, Heartbeat, Join, Op, Topic};
+use triune_mq::group::{Coordinator, Entry, Heartbeat, Join, Matches, Op, Topic};
 use triune_mq::transaction::{self, Action, Participants, Producer};
 use triune_mq::wire::{
-    ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, Request, TopicPartitions, Writer,
+    Added, ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, Request,
+    SyncGroupRequest, TopicPartitions, Writer,
 };
-use triune_mq::{NewTopic, Queue};
+use triune_mq::{NewTopic, Pattern, Queue};
 use triune_storage::MemStore;
 
 use super::cap::Cap;
-use super::{PAYLOAD, join, split};
+use super::{join, split};
 
 /// The input is a list of frames.
 pub(super) fn requests(input: &[u8]) -> bool {
@@ -24,10 +25,21 @@ pub(super) fn requests(input: &[u8]) -> bool {
             assert_eq!(again, request);
         }
         let op = match request {
-            Request::JoinGroup(request) => {
-                Op::Join(Join { request, two_steps: header.version >= 4, ..Join::default() })
+            Request::JoinGroup(request) => Op::Join(Join {
+                request,
+                two_steps: header.version >= 4,
+                initial_delay_ms: Added(Some(header.correlation_id)),
+                ..Join::default()
+            }),
+            Request::ConsumerGroupHeartbeat(request) => {
+                let pattern = request.subscribed_topic_regex.clone().unwrap_or_default();
+                let is_match =
+                    Cap::INFLATED.check(pattern.len(), || Pattern::new(&pattern).is_ok_and(|it| it.matches("t")));
+                let matches =
+                    Added(Some(Matches { pattern, topics: is_match.then(|| "t".into()).into_iter().collect() }));
+                Op::Heartbeat(Heartbeat { request, matches, ..Heartbeat::default() })
             }
-            Request::ConsumerGroupHeartbeat(request) => Op::Heartbeat(Heartbeat { request, ..Heartbeat::default() }),
+            Request::OffsetDelete(request) => Op::DeleteOffsets(request),
             Request::SyncGroup(request) => Op::Sync(request),
             Request::LeaveGroup(request) => Op::Leave(request),
             Request::OffsetCommit(request) => Op::Commit(request),
@@ -60,7 +72,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             session_timeout_ms: 10_000,
             member_id,
             protocol_type: "consumer".into(),
-            protocols: vec![JoinGroupRequestProtocol { name: "range".into(), metadata: PAYLOAD.into() }],
+            protocols: vec![JoinGroupRequestProtocol { name: "range".into(), metadata: SUBSCRIPTION.into() }],
             ..Default::default()
         };
         encode(&Request::JoinGroup(request), 3)
@@ -74,11 +86,20 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             rebalance_timeout_ms: 1,
             subscribed_topic_names: Some(vec!["t".into()]),
             topic_partitions: Some(vec![]),
+            subscribed_topic_regex: Some("(t|u).*".into()),
             ..Default::default()
         };
         encode(&Request::ConsumerGroupHeartbeat(request), 1)
     };
     seeds.push(join(&[("a", 0), ("b", 0), ("a", 1), ("b", -1)].map(heartbeat)));
+    let sync = SyncGroupRequest {
+        group_id: "g".into(),
+        generation_id: 1,
+        member_id: format!("-{:032x}", 0),
+        ..Default::default()
+    };
+    let (classic, sync) = (join_as(String::new()), encode(&Request::SyncGroup(sync), 3));
+    seeds.push(join(&[classic.clone(), sync, heartbeat(("a", 0)), classic, heartbeat(("a", -1))]));
     seeds
 }
 
@@ -119,3 +140,6 @@ fn encode(request: &Request, version: i16) -> Bytes {
     request.encode(version, 0, "", &mut writer);
     writer.to_bytes().slice(4..)
 }
+
+/// A classic consumer of the topic `t`.
+const SUBSCRIPTION: &str = "\0\x01\0\0\0\x01\0\x01t\0\0\0\0\0\0\0\0";

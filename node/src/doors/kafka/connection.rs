@@ -265,6 +265,7 @@ async fn dispatch<'a>(
         Request::LeaveGroup(request) => out.response(header, &door.leave_group(rights, request, version).await),
         Request::OffsetCommit(request) => out.response(header, &door.offset_commit(rights, request).await),
         Request::OffsetFetch(request) => out.response(header, &door.offset_fetch(rights, request).await),
+        Request::OffsetDelete(request) => out.response(header, &door.offset_delete(rights, request).await),
         Request::ListGroups(request) => out.response(header, &door.list_groups(rights, request).await),
         Request::DescribeGroups(request) => out.response(header, &door.describe_groups(rights, request).await),
         // There are no quotas. Kafka's tool asks for them before it describes users.
@@ -307,8 +308,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_client_that_does_not_log_in_is_disconnected() {
         let bridge = Bridge::with_auth(AuthSettings { root_password: Some(Default::default()), ..Default::default() });
-        let door =
-            Arc::new(KafkaDoor::new(bridge.into(), Default::default(), "host:1".parse().unwrap(), Arc::default()));
+        let door = Arc::new(KafkaDoor::new(
+            bridge.into(),
+            Default::default(),
+            "host:1".parse().unwrap(),
+            Default::default(),
+            Arc::default(),
+        ));
         let address = ([127, 0, 0, 1], 1).into();
         let client = Client { user: User::Anonymous, remote: address, local: address };
         let ((_client, stream), (_running, stop)) = (tokio::io::duplex(64), watch::channel(false));

@@ -8,13 +8,13 @@ use std::time::Duration;
 use tokio::time::timeout;
 use triune_mq::group::{Answer, Heartbeat, Join, Op, Query};
 use triune_mq::wire::{
-    ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
+    Added, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse, DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse,
     DescribeGroupsRequest, DescribeGroupsResponse, DescribedConsumerGroup, DescribedGroup, ErrorCode, HeartbeatRequest,
     HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse, ListGroupsRequest,
     ListGroupsResponse, MemberIdentity, OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponseTopic,
-    OffsetFetchRequest, OffsetFetchResponse, OffsetFetchResponsePartition, OffsetFetchResponseTopic, RequestHeader,
-    SyncGroupRequest, SyncGroupResponse,
+    OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchResponse, OffsetFetchResponsePartition,
+    OffsetFetchResponseTopic, RequestHeader, SyncGroupRequest, SyncGroupResponse, TopicPartitions,
 };
 
 use super::errors::{Kind, code_of};
@@ -38,6 +38,7 @@ impl KafkaDoor {
             client_id: String::from_utf8_lossy(&header.client_id).into(),
             client_host: format!("/{address}"),
             two_steps: header.version >= 4,
+            initial_delay_ms: Added(Some(self.settings.initial_rebalance_delay_ms.into())),
         };
         match self.change_group(rights, Op::Join(join)).await {
             Answer::Joined(response) => response,
@@ -78,12 +79,11 @@ impl KafkaDoor {
         header: &RequestHeader,
         address: IpAddr,
     ) -> ConsumerGroupHeartbeatResponse {
-        let allowed =
-            request.subscribed_topic_names.iter().flatten().try_for_each(|name| rights.topic(Need::Describe, name));
         let (client_id, client_host) = (String::from_utf8_lossy(&header.client_id).into(), format!("/{address}"));
-        let error_code = match allowed {
-            Ok(()) => {
-                match self.change_group(rights, Op::Heartbeat(Heartbeat { request, client_id, client_host })).await {
+        let error_code = match self.subscription(rights, &request).await {
+            Ok(matches) => {
+                let heartbeat = Heartbeat { request, client_id, client_host, matches: Added(Some(matches)) };
+                match self.change_group(rights, Op::Heartbeat(heartbeat)).await {
                     Answer::Heartbeat(response) => return response,
                     other => self.code(&other),
                 }
@@ -92,7 +92,7 @@ impl KafkaDoor {
         };
         let message = match error_code {
             ErrorCode::GROUP_ID_NOT_FOUND => {
-                "the group has members with group.protocol=classic; stop them first".into()
+                "the group has members that cannot be mixed with group.protocol=consumer; stop them first".into()
             }
             code => code.to_string(),
         };
@@ -111,9 +111,11 @@ impl KafkaDoor {
         let groups = answers.await.into_iter().map(|(group_id, answer)| {
             let error_code = match answer {
                 Answer::Consumers(group) => {
-                    // The assignments name only topics that some member subscribes to.
-                    let mut topics = group.members.iter().flat_map(|member| &member.subscribed_topic_names);
-                    let Err(code) = topics.try_for_each(|name| rights.topic(Need::Describe, name)) else {
+                    let assignments = group.members.iter().flat_map(|it| [&it.assignment, &it.target_assignment]);
+                    let assigned = assignments.flat_map(|it| &it.topic_partitions).map(|topic| &topic.topic_name);
+                    let named = group.members.iter().flat_map(|it| &it.subscribed_topic_names);
+                    let allowed = named.chain(assigned).try_for_each(|name| rights.topic(Need::Describe, name));
+                    let Err(code) = allowed else {
                         return group;
                     };
                     self.metrics.count(code)
@@ -195,6 +197,26 @@ impl KafkaDoor {
             topics.push(OffsetFetchResponseTopic { name: topic.name, partitions });
         }
         OffsetFetchResponse { throttle_time_ms: 0, topics, error_code }
+    }
+
+    pub(super) async fn offset_delete(
+        &self,
+        rights: &Rights,
+        mut request: OffsetDeleteRequest,
+    ) -> OffsetDeleteResponse {
+        let denied: Vec<_> =
+            request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
+        let answer = match rights.group(Need::Write, &request.group_id) {
+            Ok(()) => group_answer(self.write(Op::DeleteOffsets(request).into()).await),
+            Err(code) => Answer::Code(code),
+        };
+        let Answer::Committed(mut topics) = answer else {
+            return OffsetDeleteResponse { error_code: self.code(&answer), ..Default::default() };
+        };
+        topics.extend(TopicPartitions::results(&denied, |_, _| {
+            self.metrics.count(ErrorCode::TOPIC_AUTHORIZATION_FAILED)
+        }));
+        OffsetDeleteResponse { topics, ..Default::default() }
     }
 
     pub(super) async fn list_groups(&self, rights: &Rights, request: ListGroupsRequest) -> ListGroupsResponse {
@@ -289,7 +311,7 @@ impl KafkaDoor {
     }
 }
 
-fn group_answer(answer: Result<mq::Answer, Refusal>) -> Answer {
+pub(super) fn group_answer(answer: Result<mq::Answer, Refusal>) -> Answer {
     match answer {
         Ok(mq::Answer::Group(answer)) => *answer,
         Ok(other) => unexpected(&other),

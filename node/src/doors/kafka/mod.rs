@@ -22,6 +22,7 @@ mod frames;
 mod groups;
 mod metrics;
 mod partitions;
+mod patterns;
 mod produce;
 mod rights;
 mod routing;
@@ -45,7 +46,7 @@ use triune_transport::tcp::TcpTransport;
 use self::connection::Connection;
 use self::fetch::FetchBudget;
 use super::{Bridge, Client, Topology};
-use crate::config::HostPort;
+use crate::config::{HostPort, Mq};
 use crate::member::api::{Call, Refusal, Reply};
 use crate::member::stores::mq::{Answer, Op, Query};
 
@@ -57,6 +58,7 @@ pub(crate) struct KafkaDoor {
     bridge: Arc<Bridge>,
     peers: Weak<TcpTransport>,
     advertised: HostPort,
+    settings: Mq,
     metrics: Arc<KafkaMetrics>,
     /// One permit for each byte of the large requests that may be in memory together.
     large_frames: Semaphore,
@@ -72,6 +74,7 @@ impl KafkaDoor {
         bridge: Arc<Bridge>,
         peers: Weak<TcpTransport>,
         advertised: HostPort,
+        settings: Mq,
         metrics: Arc<KafkaMetrics>,
     ) -> Self {
         let large_frames = Semaphore::new(frames::LARGE_FRAMES_BYTES_MAX);
@@ -79,6 +82,7 @@ impl KafkaDoor {
             bridge,
             peers,
             advertised,
+            settings,
             metrics,
             large_frames,
             fetch_budget: FetchBudget::default(),

@@ -35,7 +35,7 @@ impl Rights {
             || matches!(api, Metadata | FindCoordinator | CreateTopics | DeleteTopics | DescribeConfigs)
             || matches!(api, AlterConfigs | IncrementalAlterConfigs)
             || matches!(api, CreatePartitions | DeleteRecords | OffsetForLeaderEpoch)
-            || matches!(api, JoinGroup | SyncGroup | Heartbeat | LeaveGroup | OffsetCommit | OffsetFetch)
+            || matches!(api, JoinGroup | SyncGroup | Heartbeat | LeaveGroup | OffsetCommit | OffsetFetch | OffsetDelete)
             || matches!(api, AddPartitionsToTxn | AddOffsetsToTxn | TxnOffsetCommit | EndTxn)
             || matches!(api, DescribeTransactions | ListTransactions | DescribeProducers)
             || matches!(

@@ -136,7 +136,7 @@ impl KafkaDoor {
         if missing.is_empty() {
             return results;
         }
-        let found = if create {
+        let found = if create && self.settings.auto_create_topics {
             let mut new = Vec::new();
             let checks = missing.iter().map(|name| {
                 rights.topic(Need::Write, name)?;
@@ -157,7 +157,7 @@ impl KafkaDoor {
     }
 
     /// The response has no place for an error here, and an empty list would tell clients that their topics are gone.
-    async fn all_topics(&self, rights: &Rights) -> Result<Vec<TopicDescription>, Closed> {
+    pub(super) async fn all_topics(&self, rights: &Rights) -> Result<Vec<TopicDescription>, Closed> {
         match self.read_local(Query::Topics(None)).await.map_err(Closed::Refused)? {
             Answer::Topics(topics) => Ok(topics
                 .into_iter()

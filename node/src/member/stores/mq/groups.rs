@@ -145,7 +145,9 @@ impl LeaderState for MqStore {
         self.transactions.tick(cx);
         let Some(timers) = &mut self.groups.timers else { return };
         timers.tick(cx.now, &self.groups.coordinator, |op| {
-            tracing::info!(group = op.group_id(), "removing consumers that have timed out");
+            if matches!(&op, group::Op::Expire(expire) if !expire.member_ids.is_empty()) {
+                tracing::info!(group = op.group_id(), "removing consumers that have timed out");
+            }
             cx.propose(op.into());
         });
     }

@@ -29,6 +29,7 @@
 //! | `value/`, `table.rs` | the collections, and the hash table under them |
 //! | `durable/` | [`Durable`]: a keyspace that is driven by a log |
 //! | `txn.rs` | the cache's part of a transaction over several stores |
+//! | `script/` | Lua with its sandbox and libraries (feature `lua`) |
 //! | `acl/` | [`acl::Rules`]: what a user may do |
 //! | `server/` | [`server::Server`]: connections, the owner and its lease, forwarding, publish and subscribe |
 //!
@@ -70,7 +71,10 @@ mod hash;
 mod keyspace;
 mod number;
 pub mod partition;
+mod rdb;
 mod resp;
+#[cfg_attr(not(feature = "lua"), allow(dead_code, reason = "only the interpreter calls much of it"))]
+mod script;
 pub mod server;
 mod slot;
 mod table;
@@ -79,7 +83,7 @@ mod value;
 
 pub use bindings::Bindings;
 pub use command::{Call, Command, Flags, Outcome};
-pub use durable::{Batch, Budget, Durable, End, Loader, Replies, Run, Stamp, Watch};
+pub use durable::{Batch, Budget, Durable, End, Findings, Found, Loader, Replies, Run, Speculation, Stamp, Watch};
 pub use error::{Error, FormatError};
 pub use fill::{Claim, FillToken, Fills};
 pub use glob::glob_match;

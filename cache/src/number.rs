@@ -87,13 +87,21 @@ pub(crate) fn with_float_text(value: f64, use_text: impl FnOnce(&[u8])) {
     if value.abs() < 1e17 && (value as i64 as f64).to_bits() == value.to_bits() {
         return use_text(&Digits::new(value as i64));
     }
-    let scientific = format!("{value:.16e}");
-    let text = match scientific.split_once('e').map(|(mantissa, exponent)| (mantissa, exponent.parse::<i32>())) {
-        Some((_, Ok(exponent @ -4..=15))) => trim_fraction(&format!("{value:.*}", (16 - exponent) as usize)).to_owned(),
+    use_text(float_text(value, 17).as_bytes());
+}
+
+/// What C's `%g` prints with this many significant digits.
+pub(crate) fn float_text(value: f64, digits: usize) -> String {
+    let last = digits as i32 - 1;
+    let scientific = format!("{value:.*e}", digits - 1);
+    match scientific.split_once('e').map(|(mantissa, exponent)| (mantissa, exponent.parse::<i32>())) {
+        Some((_, Ok(exponent))) if exponent == last => format!("{value:.0}"),
+        Some((_, Ok(exponent @ -4..))) if exponent < last => {
+            trim_fraction(&format!("{value:.*}", (last - exponent) as usize)).to_owned()
+        }
         Some((mantissa, Ok(exponent))) => format!("{}e{exponent:+03}", trim_fraction(mantissa)),
-        _ => scientific,
-    };
-    use_text(text.as_bytes());
+        _ => scientific.to_lowercase(),
+    }
 }
 
 pub(crate) fn trim_fraction(text: &str) -> &str {

@@ -19,6 +19,7 @@ mod update;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub(crate) use self::rules::PackedRules;
 pub use self::rules::{Grant, RuleSource, Rules};
 pub(crate) use self::selector::{Denial, Selector};
 pub use self::update::{Password, PasswordChange, Secret, Update};

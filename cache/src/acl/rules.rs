@@ -37,6 +37,26 @@ pub struct Grant<'a> {
     pub write: bool,
 }
 
+/// [`Rules`] with their grants, on the way to the member that runs a script. The default allows nothing.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct PackedRules {
+    #[prost(string, tag = "1")]
+    text: String,
+    /// Each has one byte for each of the flags of a [`Grant`], then the pattern.
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    grants: Vec<Vec<u8>>,
+}
+
+impl PackedRules {
+    pub(crate) fn unpack(&self) -> Rules {
+        let mut rules: Rules = self.text.parse().unwrap_or_default();
+        for (&[channels, read, write], pattern) in self.grants.iter().filter_map(|grant| grant.split_first_chunk()) {
+            rules.grant(Grant { pattern, channels: channels != 0, read: read != 0, write: write != 0 });
+        }
+        rules
+    }
+}
+
 impl Rules {
     /// Adds a pattern on which all commands are allowed, except those for operators and those that reach beyond the
     /// keys or channels they name.
@@ -62,6 +82,19 @@ impl Rules {
 
     pub(crate) fn covers_key(&self, key: &[u8]) -> bool {
         self.selectors().any(|selector| selector.covers_key(key))
+    }
+
+    pub(crate) fn pack(&self) -> PackedRules {
+        let mut grants = Vec::new();
+        for (channels, patterns) in self.granted.iter().flat_map(|granted| [(0, &granted.keys), (1, &granted.channels)])
+        {
+            grants.extend(
+                patterns.iter().map(|(pattern, Rights { read, write })| {
+                    [&[channels, read.into(), write.into()], pattern].concat()
+                }),
+            );
+        }
+        PackedRules { text: self.to_string(), grants }
     }
 
     pub(crate) fn allows_everything(&self) -> bool {

@@ -224,6 +224,13 @@ impl Patterns {
         }
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], Rights)> {
+        self.list
+            .iter()
+            .map(|(pattern, rights)| (&**pattern, *rights))
+            .chain(self.all.then_some((&b"*"[..], Rights::RW)))
+    }
+
     /// As in Redis, one pattern must give all the rights that are needed.
     fn allow(&self, needed: Rights, matches: impl Fn(&[u8]) -> bool) -> bool {
         let mut sufficient = self.list.iter().filter(|(_, rights)| rights.union(needed) == *rights);
@@ -247,6 +254,10 @@ impl Patterns {
 fn is_confined(command: &Command) -> bool {
     if command.is_data() {
         return command.has_keys();
+    }
+    // Each command of a script is checked. A changed function would run with the rights of its callers.
+    if command.is_scripting() {
+        return command.has_keys() || matches!(command.name, "script|load" | "script|exists");
     }
     !command.flags.contains(Flags::ADMIN)
         && !command.name.starts_with("pubsub|")

@@ -11,7 +11,7 @@ impl Category {
     /// In Redis' order.
     pub(crate) const ALL: [Self; 21] = [
         Self("@keyspace", |row| row.has(Flags::KEYSPACE) || (row.is_in(Group::Generic) && !row.sorts())),
-        Self("@read", |row| row.has(Flags::READONLY)),
+        Self("@read", |row| row.has(Flags::READONLY) && !row.is_in(Group::Scripting)),
         Self("@write", |row| row.has(Flags::WRITE)),
         Self("@set", |row| row.is_in(Group::Set) || row.sorts()),
         Self("@sortedset", |row| row.is_in(Group::SortedSet) || row.sorts()),
@@ -30,7 +30,7 @@ impl Category {
         Self("@dangerous", |row| row.has(Flags::DANGEROUS) || row.has(Flags::ADMIN)),
         Self("@connection", |row| row.has(Flags::CONNECTION) || row.is_in(Group::Connection)),
         Self("@transaction", |row| row.is_in(Group::Transactions)),
-        Self("@scripting", |_| false),
+        Self("@scripting", |row| row.is_in(Group::Scripting)),
     ];
 
     /// Takes the name without `@`, in any case.

@@ -52,6 +52,7 @@ enum Group {
     Stream,
     PubSub,
     Transactions,
+    Scripting,
     Connection,
     Server,
     Cluster,
@@ -148,6 +149,7 @@ impl Command {
             Group::Stream => "stream",
             Group::PubSub => "pubsub",
             Group::Transactions => "transactions",
+            Group::Scripting => "scripting",
             Group::Connection => "connection",
             Group::Server => "server",
             Group::Cluster => "cluster",
@@ -177,6 +179,15 @@ impl Command {
     /// Returns the arguments if this is a valid `XREAD` or `XREADGROUP`.
     pub(crate) fn stream_read<'a, 'b>(&self, args: &'b [&'a [u8]]) -> Option<Read<'a, 'b>> {
         self.keys.stream_read(args)
+    }
+
+    /// Whether it runs or manages scripts or functions.
+    pub(crate) fn is_scripting(&self) -> bool {
+        self.group == Group::Scripting && !self.name.ends_with("help")
+    }
+
+    pub(crate) fn changes_functions(&self) -> bool {
+        self.group == Group::Scripting && self.is_write()
     }
 
     pub(crate) fn has_keys(&self) -> bool {

@@ -1,6 +1,6 @@
 //! The commands that concern a connection or the server: name, arity, flags and keys.
 
-use super::keys::{ALL, FIRST, NONE};
+use super::keys::{ALL, FIRST, Keys, NONE};
 use super::{Command, Flags, Group, commands};
 
 pub(super) static COMMANDS: &[&[Command]] = &[
@@ -27,6 +27,16 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "discard" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
         "watch" -2 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY; ANY] ALL;
         "unwatch" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
+    },
+    commands! { Scripting:
+        "eval" -3 [NOSCRIPT STALE SKIP_MONITOR; RW] Keys::Counted(2);
+        "eval_ro" -3 [READONLY NOSCRIPT STALE SKIP_MONITOR] Keys::Counted(2);
+        "evalsha" -3 [NOSCRIPT STALE SKIP_MONITOR; RW] Keys::Counted(2);
+        "evalsha_ro" -3 [READONLY NOSCRIPT STALE SKIP_MONITOR] Keys::Counted(2);
+        "fcall" -3 [NOSCRIPT STALE SKIP_MONITOR; RW] Keys::Counted(2);
+        "fcall_ro" -3 [READONLY NOSCRIPT STALE SKIP_MONITOR] Keys::Counted(2);
+        "function" -2 [] NONE, FUNCTION;
+        "script" -2 [] NONE, SCRIPT;
     },
     commands! { PubSub:
         "psubscribe" -2 [PUBSUB NOSCRIPT LOADING STALE] NONE;
@@ -92,6 +102,27 @@ const COMMAND: &[Command] = commands! { Server:
 const CONFIG: &[Command] = commands! { Server:
     "config|get" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
     "config|help" 2 [LOADING STALE] NONE;
+};
+
+const FUNCTION: &[Command] = commands! { Scripting:
+    "function|delete" 3 [WRITE NOSCRIPT] NONE;
+    "function|dump" 2 [NOSCRIPT] NONE;
+    "function|flush" -2 [WRITE NOSCRIPT] NONE;
+    "function|help" 2 [LOADING STALE] NONE;
+    "function|kill" 2 [NOSCRIPT ALLOW_BUSY] NONE;
+    "function|list" -2 [NOSCRIPT] NONE;
+    "function|load" -3 [WRITE DENYOOM NOSCRIPT] NONE;
+    "function|restore" -3 [WRITE DENYOOM NOSCRIPT] NONE;
+    "function|stats" 2 [NOSCRIPT ALLOW_BUSY] NONE;
+};
+
+const SCRIPT: &[Command] = commands! { Scripting:
+    "script|debug" 3 [NOSCRIPT] NONE;
+    "script|exists" -3 [NOSCRIPT] NONE;
+    "script|flush" -2 [NOSCRIPT] NONE;
+    "script|help" 2 [LOADING STALE] NONE;
+    "script|kill" 2 [NOSCRIPT ALLOW_BUSY] NONE;
+    "script|load" 3 [NOSCRIPT STALE] NONE;
 };
 
 const PUBSUB: &[Command] = commands! { PubSub:

@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 
+use super::Speculation;
+
 /// Commands of one connection that run without anything in between: a pipeline or a transaction.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Batch {
@@ -29,6 +31,9 @@ pub struct Batch {
     /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
     #[prost(fixed64, optional, tag = "30")]
     pub tracker: Option<u64>,
+    /// Set if scripts have made the batch.
+    #[prost(message, optional, boxed, tag = "40")]
+    pub speculation: Option<Box<Speculation>>,
 }
 
 /// A key as `WATCH` saw it.

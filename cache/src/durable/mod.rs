@@ -9,16 +9,21 @@
 //! 3. Only the log expires keys. A read that would be the first to see a key as expired goes through the log. Otherwise
 //!    a member with a slower clock could show the key again.
 //! 4. What a write command does is part of the log format. A change needs a new [`Batch::REVISION`].
+//!
+//! Scripts cannot keep these rules, so only the commands that they call are logged: see `speculation.rs`.
 
 mod batch;
 mod cost;
 mod run;
+mod speculation;
 
 pub use batch::{Batch, End, Replies, Watch};
 use bytes::Bytes;
 pub use cost::Budget;
 use cost::{copy_cost, whole_cost};
 pub use run::Run;
+pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow, command_seeds};
+pub use speculation::{Findings, Found, Speculation};
 
 use crate::command::{Command, Flags};
 use crate::error::FormatError;
@@ -61,11 +66,14 @@ impl Durable {
     pub fn resume(&mut self, run: &mut Run, budget: &mut Budget) -> bool {
         if !run.has_begun {
             let now_ms = run.stamp.now_ms;
-            if !budget.spend(|| self.expiry_cost(now_ms, EXPIRED_PER_BATCH) + run.batch.cost()) {
+            if !budget.spend(|| self.expiry_cost(now_ms, EXPIRED_PER_BATCH) + run.batch.cost(&self.keyspace)) {
                 return false;
             }
-            self.advance(run.stamp).expire(now_ms, EXPIRED_PER_BATCH);
-            run.begin(&mut self.keyspace);
+            let before_ms = self.clock_ms();
+            // Scripts run a little before the entry's time, and may need a key that has expired since.
+            let keys_max = if run.batch.speculation.is_some() { 0 } else { EXPIRED_PER_BATCH };
+            self.advance(run.stamp).expire(now_ms, keys_max);
+            run.begin(&mut self.keyspace, before_ms);
         }
         run.proceed(&mut self.keyspace, budget)
     }
@@ -73,8 +81,11 @@ impl Durable {
     /// Runs a batch without the log. Returns `None` if it must be logged: it writes, it exceeds the budget, or it
     /// depends on a key that has expired by the local clock `now_ms` but not yet by the log's.
     pub fn read(&mut self, batch: &Batch, now_ms: u64, budget: &mut Budget) -> Option<Replies> {
-        if !budget.spend(|| batch.cost()) || batch.has(Flags::WRITE) || !batch.watches.is_empty() {
+        if !budget.spend(|| batch.cost(&self.keyspace)) || batch.has(Flags::WRITE) || !batch.watches.is_empty() {
             return None;
+        }
+        if let Some(speculation) = &batch.speculation {
+            return speculation.read(&self.keyspace, self.clock_ms());
         }
         let stamp = Stamp { now_ms: now_ms.max(self.clock_ms()), seed: self.keyspace.rng.next() };
         self.keyspace.hidden_deadline.set(None);
@@ -168,7 +179,7 @@ impl Loader {
 
 impl Batch {
     /// The version of what commands do. A member must not apply a batch of a later revision.
-    pub const REVISION: u32 = 1;
+    pub const REVISION: u32 = 2;
 
     /// Whether one of the commands has these flags. O(commands).
     pub fn has(&self, flags: Flags) -> bool {
@@ -183,8 +194,9 @@ impl Batch {
     }
 
     /// The cost of parsing it and of checking its watches.
-    fn cost(&self) -> u64 {
-        4 * copy_cost(self.commands.len()) + 16 * self.watches.len() as u64
+    fn cost(&self, keyspace: &Keyspace) -> u64 {
+        let scripts = self.speculation.as_ref().map_or(0, |speculation| speculation.cost(keyspace));
+        scripts + 4 * copy_cost(self.commands.len()) + 16 * self.watches.len() as u64
     }
 }
 

@@ -31,7 +31,8 @@ pub struct Run {
 impl Run {
     /// Without `replies_wanted`, reads are skipped and the replies are empty.
     pub fn new(batch: Batch, stamp: Stamp, replies_wanted: bool) -> Self {
-        let (selected, seeds) = (durable_db(batch.db.into()), Rng(Hasher(stamp.seed).long(b"commands")));
+        let seed = batch.speculation.as_ref().map_or(stamp.seed, |speculation| speculation.seed);
+        let (selected, seeds) = (durable_db(batch.db.into()), command_seeds(seed));
         let replies = Replies::default();
         Self { batch, stamp, has_begun: false, replies_wanted, replies, write_reply_bytes: 0, selected, seeds }
     }
@@ -41,13 +42,16 @@ impl Run {
         self.replies
     }
 
-    pub(super) fn begin(&mut self, keyspace: &mut Keyspace) {
-        let (batch, now_ms) = (&self.batch, self.stamp.now_ms);
+    /// `before_ms` is the time of the previous entry.
+    pub(super) fn begin(&mut self, keyspace: &mut Keyspace, before_ms: u64) {
+        let (batch, now_ms) = (&self.batch, self.now_ms());
         keyspace.set_limit(batch.bytes_max, Policy::default());
         let version = |db: u32, key| Some(keyspace.version(durable_db(db.into())?, key, now_ms));
         if batch.multi && keyspace.is_full() && batch.has(Flags::DENYOOM) {
             self.replies.end = End::OutOfMemory;
-        } else if batch.watches.iter().any(|watch| version(watch.db, &watch.key) != Some(watch.version)) {
+        } else if batch.watches.iter().any(|watch| version(watch.db, &watch.key) != Some(watch.version))
+            || batch.speculation.as_ref().is_some_and(|basis| !basis.holds(keyspace, before_ms, self.stamp.now_ms))
+        {
             self.replies.end = End::WatchFailed;
         }
         self.has_begun = true;
@@ -76,6 +80,11 @@ impl Run {
             self.end_reply(start, call.is_some_and(|call| self.runs_everywhere(call.command)));
             self.batch.commands.advance(args.consumed);
         }
+        if let (Some(speculation), true, End::Complete) =
+            (&self.batch.speculation, self.replies_wanted, self.replies.end)
+        {
+            self.replies = Replies { bytes: speculation.findings(keyspace, self.stamp.now_ms), ..Replies::default() };
+        }
         true
     }
 
@@ -90,7 +99,7 @@ impl Run {
         keyspace.rng = Rng(self.seeds.next());
         match (command, call) {
             (Err(error), _) => out.error(error),
-            (Ok(command), _) if command.name == "select" => select(args, &mut self.selected, &mut out),
+            (Ok(command), _) if command.name == "select" => select(args, &self.batch, &mut self.selected, &mut out),
             (Ok(_), None) => out.error(Error::NO_SUCH_DB),
             _ if may_skip && !self.replies_wanted => {}
             _ if may_skip && is_full => out.error("ERR the replies exceed 512 MiB"),
@@ -112,7 +121,7 @@ impl Run {
         if ran_everywhere {
             self.write_reply_bytes += self.replies.bytes.len() - start;
         }
-        if !self.replies_wanted {
+        if !self.replies_wanted || self.batch.speculation.is_some() {
             self.replies.bytes.clear();
         } else if ran_everywhere && start > BULK_BYTES_MAX && !self.may_end_early() {
             // The command had to run, because the other replicas skip reads and have shorter replies.
@@ -125,7 +134,11 @@ impl Run {
     }
 
     fn call<'a>(&self, command: &'static Command, args: &'a [&'a [u8]]) -> Option<Call<'a>> {
-        Some(Call { command, args, db: self.selected?, now_ms: self.stamp.now_ms, in_multi: self.batch.multi })
+        Some(Call { command, args, db: self.selected?, now_ms: self.now_ms(), in_multi: self.batch.multi })
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.batch.speculation.as_ref().map_or(self.stamp.now_ms, |speculation| speculation.now_ms)
     }
 
     pub(super) fn may_end_early(&self) -> bool {
@@ -133,13 +146,22 @@ impl Run {
     }
 }
 
+/// Yields one seed for each command of a batch, including `SELECT`.
+pub(crate) fn command_seeds(seed: u64) -> Rng {
+    Rng(Hasher(seed).long(b"commands"))
+}
+
 /// Redis lets consumers of a stream work when memory is full, although their pending entries take more.
-fn can_grow(command: &Command) -> bool {
+pub(crate) fn can_grow(command: &Command) -> bool {
     command.flags.contains(Flags::DENYOOM) || matches!(command.name, "xreadgroup" | "xclaim" | "xautoclaim")
 }
 
-fn select(args: &[&[u8]], selected: &mut Option<u8>, out: &mut Writer<'_>) {
-    let Some(db) = args.last().and_then(|arg| durable_db(parse_int(arg)?)) else { return out.error(Error::NO_SUCH_DB) };
+/// Functions and receipts are in databases that only a commit of scripts can select.
+fn select(args: &[&[u8]], batch: &Batch, selected: &mut Option<u8>, out: &mut Writer<'_>) {
+    let is_allowed = |db: &u8| *db < DATABASES && (Class::of(*db) == Class::Durable || batch.speculation.is_some());
+    let Some(db) = args.last().and_then(|arg| parse_int(arg)?.try_into().ok()).filter(is_allowed) else {
+        return out.error(Error::NO_SUCH_DB);
+    };
     *selected = Some(db);
     out.ok();
 }
@@ -152,4 +174,4 @@ fn durable_db(number: i64) -> Option<u8> {
 const PIPELINE_REPLY_BYTES: usize = 1 << 20;
 /// How far a transaction may exceed the memory limit. Without a bound, a short entry could exhaust the memory of every
 /// member, and again at each restart.
-const OVERSHOOT_BYTES_MAX: u64 = 128 << 20;
+pub(crate) const OVERSHOOT_BYTES_MAX: u64 = 128 << 20;

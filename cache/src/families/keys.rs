@@ -104,7 +104,9 @@ pub(crate) fn flushdb(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn flushall(cx: &mut Context, args: Args) -> Result {
     check_flush_mode(args)?;
-    (0..DATABASES).for_each(|db| cx.db.other(db).clear());
+    // A durable keyspace keeps functions and receipts under the numbers of the memory class.
+    let first = if Class::of(cx.db.number) == Class::Durable { DATABASES / 2 } else { 0 };
+    (first..DATABASES).for_each(|db| cx.db.other(db).clear());
     cx.reply(Writer::ok)
 }
 

@@ -6,6 +6,7 @@
 //! 4. In the durable class a read changes nothing that a later write can observe.
 
 mod changes;
+mod copies;
 mod entry;
 mod eviction;
 mod journal;
@@ -19,6 +20,7 @@ use std::ops::{Index, IndexMut};
 
 use bytes::Bytes;
 pub use changes::ChangedKeys;
+pub(crate) use copies::KeyCopy;
 pub(crate) use entry::Entry;
 use entry::Key;
 use eviction::Victims;
@@ -58,6 +60,8 @@ pub struct Keyspace {
     ledger: Ledger,
     hasher: Hasher,
     pub(crate) rng: Rng,
+    /// A script has called the running command.
+    pub(crate) in_script: bool,
     bytes_max: u64,
     /// Only the event counters are kept here. `stats` adds the rest.
     counters: Stats,
@@ -104,6 +108,7 @@ impl Keyspace {
             ledger: Ledger::default(),
             hasher: Hasher(seed),
             rng: Rng(Hasher(seed).long(b"random")),
+            in_script: false,
             bytes_max: 0,
             counters: Stats::default(),
             hidden_deadline: Cell::new(None),
@@ -185,6 +190,9 @@ impl Keyspace {
     /// Returns current sizes, and event counts since the last reset.
     pub fn stats(&self) -> Stats {
         let of = |db| DatabaseStats { keys: self.databases[db].len() as u64, expires: self.ledger.volatile[db] };
+        // Functions and receipts are not keys of any client.
+        let is_hidden = |db| self.ledger.journal.is_some() && Class::of(db) == Class::Memory;
+        let of = |db| if is_hidden(db) { DatabaseStats::default() } else { of(db) };
         Stats { used_bytes: self.ledger.bytes, databases: std::array::from_fn(|db| of(db as u8)), ..self.counters }
     }
 

@@ -26,15 +26,15 @@ struct Header {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Record {
+pub(super) struct Record {
     #[prost(string, tag = "1")]
-    type_name: String,
+    pub(super) type_name: String,
     #[prost(uint64, tag = "2")]
     version: u64,
     #[prost(uint64, optional, tag = "3")]
     deadline: Option<u64>,
     #[prost(bytes = "vec", tag = "4")]
-    string: Vec<u8>,
+    pub(super) string: Vec<u8>,
     #[prost(uint64, tag = "5")]
     id: u64,
     #[prost(uint64, tag = "6")]
@@ -134,7 +134,7 @@ impl RowLoader {
 }
 
 impl Record {
-    fn of(entry: &Entry) -> Self {
+    pub(super) fn of(entry: &Entry) -> Self {
         Self {
             type_name: entry.type_name().to_owned(),
             version: entry.version,
@@ -145,7 +145,7 @@ impl Record {
         }
     }
 
-    fn to_entry(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Entry, FormatError> {
+    pub(super) fn to_entry(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Entry, FormatError> {
         let mut entry = match Value::empty_collection(&self.type_name, keyspace.hasher) {
             Some(value) => Entry::with_value(keyspace.key(key), value, self.id, self.deadline),
             None if self.type_name == "string" => Entry::with_string(keyspace.key(key), &self.string, self.deadline),
@@ -159,7 +159,7 @@ impl Record {
     }
 }
 
-fn load_element(entry: &mut Entry, name: &[u8], value: &[u8]) -> Result<(), FormatError> {
+pub(super) fn load_element(entry: &mut Entry, name: &[u8], value: &[u8]) -> Result<(), FormatError> {
     entry.value_mut().and_then(|target| target.collection_mut()?.load(name, value)).ok_or(FormatError("element"))
 }
 

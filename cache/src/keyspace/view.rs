@@ -33,6 +33,10 @@ impl View<'_> {
         self.keyspace.view(db, self.now_ms, self.access)
     }
 
+    pub(crate) fn in_script(&self) -> bool {
+        self.keyspace.in_script
+    }
+
     /// Includes expired entries: see [`Self::is_visible`].
     pub(crate) fn table(&self) -> &Table<Entry> {
         &self.keyspace.databases[self.number]

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 /// Appends the unquoted words to `text` and their positions to `words`. Returns `None` for unbalanced quotes.
-pub(super) fn split(mut line: &[u8], text: &mut Vec<u8>, words: &mut Vec<Range<u32>>) -> Option<()> {
+pub(crate) fn split(mut line: &[u8], text: &mut Vec<u8>, words: &mut Vec<Range<u32>>) -> Option<()> {
     while let [first, rest @ ..] = line {
         if is_space(first) {
             line = rest;

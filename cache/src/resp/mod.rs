@@ -1,6 +1,6 @@
 //! The Redis serialization protocol, versions 2 and 3, as a server needs it: requests in, replies out.
 
-mod inline;
+pub(crate) mod inline;
 mod parser;
 mod writer;
 

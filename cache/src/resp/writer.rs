@@ -162,7 +162,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn line(&mut self, kind: u8, text: &[u8]) {
+    pub(crate) fn line(&mut self, kind: u8, text: &[u8]) {
         self.buffer.push(kind);
         self.raw(text);
         self.raw(b"\r\n");

@@ -13,7 +13,7 @@ use super::calls::{Stop, Target};
 use super::connection::Connection;
 use super::message::ToOwner;
 use super::{Client, Effect, Flow, Server, UserRequest, UserResult};
-use crate::acl::{DEFAULT_USER, Denial, Password, User, Users};
+use crate::acl::{DEFAULT_USER, Denial, PackedRules, Password, User, Users};
 use crate::{Command, Flags, Parser};
 
 /// A user as one connection has it.
@@ -54,6 +54,11 @@ impl Login {
 
     pub(super) fn may_know_key(&self, key: &[u8]) -> bool {
         self.unrestricted || self.user.rules.get().covers_key(key)
+    }
+
+    /// `None` if no command of a script needs a check.
+    pub(super) fn packed_rules(&self) -> Option<PackedRules> {
+        (!self.unrestricted).then(|| self.user.rules.get().pack())
     }
 
     /// Returns `None` if the login is no longer valid in the new table.

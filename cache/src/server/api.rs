@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use super::Round;
 use super::source::{Load, SourceEvent};
 use crate::acl::{Password, Update, User, Users};
 use crate::partition::GROUPS_MAX;
@@ -32,6 +33,8 @@ pub struct Settings {
     pub bindings: Bindings,
     /// How many keys this member remembers for tracking clients. 0 leaves only the limit of 256 MiB.
     pub tracking_table_max_keys: u64,
+    /// After a script has run this long, other commands get `BUSY`. 0 means never.
+    pub busy_reply_threshold_ms: u64,
     /// Reported as `maxclients`. The embedder enforces it.
     pub connections_max: usize,
     /// Reported by `INFO`.
@@ -142,6 +145,8 @@ pub enum Input {
     Source(SourceEvent),
     /// A write to the source waits for an [`Effect::Synced`] of this revision or a later one.
     Sync(u64),
+    /// The result of [`Round::run`].
+    Scripts(Box<Round>),
     /// The user table has changed. It must precede the result of the request that changed it.
     Users(Users),
     /// The result of the [`Effect::User`] with this number.
@@ -169,6 +174,8 @@ pub enum Effect {
     Load(Load),
     /// No member can return a bound value from before this revision of the source any more.
     Synced(u64),
+    /// Call [`Round::run`] on another thread.
+    Scripts(Box<Round>),
     /// Nobody waits for this durable or user request any more.
     Cancel(u64),
     /// The keys are fenced and the transaction carries its evaluation. Propose it.
@@ -184,6 +191,8 @@ pub enum DurableRequest {
     Write(Batch),
     /// Run the batch as a linearizable read.
     Read(Batch),
+    /// Run the batch as a read of this member's replica, which may be behind.
+    Peek(Batch),
     /// Read the versions of these keys of one database, linearizably.
     Versions(u8, Vec<Bytes>),
     /// Read this member's figures.
@@ -193,7 +202,7 @@ pub enum DurableRequest {
 /// The outcome of a [`DurableRequest`].
 #[derive(Debug)]
 pub enum DurableResult {
-    /// Answers `Write` and `Read`.
+    /// Answers `Write`, `Read` and `Peek`.
     Replies(Replies),
     /// One for each key, in order.
     Versions(Vec<u64>),

@@ -15,6 +15,7 @@ use triune_transport::{GroupId, Nanos};
 use super::connection::Connection;
 use super::message::{Action, Job, Reply, Status, ToOwner};
 use super::routing::SUSPECT_AFTER;
+use super::scripts::Attempts;
 use super::{DurableRequest, Effect, Flow, Mode, Server, TICK, UserResult};
 use crate::{Batch, Class};
 
@@ -62,6 +63,7 @@ pub(super) struct Progress {
     /// The command must not share a batch with the following ones.
     pub(super) travels_alone: bool,
     pub(super) withholds_output: bool,
+    pub(super) script: Option<Box<Attempts>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -103,7 +105,7 @@ impl Progress {
         self.one_of_several.filter(|(of, _)| *of == class).map(|(_, group)| group)
     }
 
-    fn reply(&self, class: Class) -> Option<&Reply> {
+    pub(super) fn reply(&self, class: Class) -> Option<&Reply> {
         self.replies
             .iter()
             .find(|(of, group, _)| (*of, *group) == (class, self.selected(class)))
@@ -132,7 +134,8 @@ impl Server {
         let waited_ms = conn.progress.started_at.map_or(0, |at| self.time.now.since(at).as_millis());
         let call = self.start_call(conn, Target::Owner, action == Action::Write);
         self.counters.forwarded += u64::from(self.shards[conn.progress.group].owner.is_none());
-        let job = Job { call, action: action.into(), batch, watch_epoch: conn.watch_epoch, waited_ms };
+        let job =
+            Job { call, action: action.into(), batch, watch_epoch: conn.watch_epoch, waited_ms, ..Job::default() };
         self.send_to_owner(conn.progress.group, ToOwner::Job(job));
         Err(Stop::Wait)
     }
@@ -180,6 +183,9 @@ impl Server {
             conn.progress.rewrite(&reply.bytes);
             return self.retry_call(conn);
         }
+        if self.intercept_script_reply(conn, &reply) {
+            return;
+        }
         let Some(call) = self.end_call(conn) else { return };
         self.runnable.push_back(conn.id);
         conn.progress.overdue = false;
@@ -187,6 +193,7 @@ impl Server {
             self.answer_pipeline(conn, &reply);
         } else {
             let class = if call.target == Target::Owner { Class::Memory } else { Class::Durable };
+            let class = conn.progress.script.take().map_or(class, |script| script.class);
             conn.progress.replies.push((class, conn.progress.selected(class), reply));
         }
     }
@@ -335,7 +342,7 @@ impl Server {
     }
 }
 
-fn accepted(reply: &Reply) -> Result<Reply, Stop> {
+pub(super) fn accepted(reply: &Reply) -> Result<Reply, Stop> {
     if reply.status() == Status::Refused { Err(Stop::from(&reply.bytes)) } else { Ok(reply.clone()) }
 }
 

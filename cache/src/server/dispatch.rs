@@ -34,6 +34,8 @@ impl Route {
             // The cluster port shows only database 0, so it must not delete durable keys.
             "flushall" if mode == Mode::Standalone => Self::Both,
             _ if command.is_data() => Self::To(Class::of(db)),
+            _ if command.changes_functions() => Self::To(Class::Durable),
+            _ if command.is_scripting() => Self::To(Class::of(db)),
             "publish" | "spublish" => Self::To(Class::Memory),
             "cluster|countkeysinslot" | "cluster|getkeysinslot" if mode == Mode::Cluster => Self::To(Class::Memory),
             name if name.starts_with("pubsub|") && name != "pubsub|help" => Self::To(Class::Memory),
@@ -44,7 +46,7 @@ impl Route {
 
 /// Whether running the command twice differs from running it once.
 pub(super) fn has_effect(command: &Command) -> bool {
-    command.is_write() || matches!(command.name, "publish" | "spublish")
+    command.is_write() || matches!(command.name, "publish" | "spublish" | "eval" | "evalsha" | "fcall")
 }
 
 impl Server {
@@ -153,6 +155,10 @@ impl Server {
         match self.run_command(conn, &request, input.split_at(request.consumed)) {
             Ok(()) => {}
             Err(Stop::Wait) => return 0,
+            Err(Stop::Error(_)) if conn.has_script_in_doubt() => {
+                self.close_in_doubt(conn);
+                return 0;
+            }
             Err(Stop::Error(text)) => conn.reply().error(text),
         }
         self.counters.commands += 1;
@@ -175,7 +181,7 @@ impl Server {
             Route::Both => return self.flush_all(conn, args),
             Route::To(class) => class,
         };
-        let group = locate(&self.map, command, args)?;
+        let group = self.scripting_group(command).unwrap_or(locate(&self.map, command, args)?);
         conn.progress.group = group;
         if class == Class::Memory && self.read_near(conn, command, args) {
             return Ok(());
@@ -197,6 +203,9 @@ impl Server {
             pipeline.extend(&self.map, conn, class, input.1);
         }
         conn.progress.pipeline = pipeline.sizes;
+        if pipeline.has_scripts {
+            return self.ask_scripts(conn, class, conn.batch(pipeline.commands)).map(drop);
+        }
         self.ask(conn, class, conn.batch(pipeline.commands), pipeline.writes).map(drop)
     }
 
@@ -211,7 +220,7 @@ impl Server {
         if self.users.is_outdated && needs_current_users(conn, command, args) {
             self.require_leader(conn)?;
         }
-        if let Err(error) = self.authorize(conn, command, args) {
+        if let Some(error) = self.authorize(conn, command, args).err().or_else(|| self.busy_error(conn, command)) {
             return Err(if name == "exec" { conn.abort_multi(&error) } else { error.into() });
         }
         if conn.multi.is_some() && asks_users(command, args) {
@@ -250,6 +259,8 @@ struct Pipeline {
     /// Each command's size in the connection's input.
     sizes: Vec<usize>,
     writes: bool,
+    /// Then it has nothing else.
+    has_scripts: bool,
 }
 
 impl Pipeline {
@@ -257,6 +268,7 @@ impl Pipeline {
         encode_request(args, &mut self.commands);
         self.sizes.push(size);
         self.writes |= has_effect(command);
+        self.has_scripts = command.is_scripting();
     }
 
     fn extend(&mut self, map: &SlotMap, conn: &Connection, class: Class, input: &[u8]) {
@@ -266,6 +278,8 @@ impl Pipeline {
             && let Ok(Some(request)) = parser.parse(rest)
             && let Some(command) = batchable(conn, class, &request)
             && locate(map, command, &request) == Ok(conn.progress.group)
+            && command.is_scripting() == self.has_scripts
+            && (conn.progress.group == FIRST || !command.changes_functions())
         {
             self.push(command, &request, request.consumed);
             rest = rest.get(request.consumed..).unwrap_or_default();

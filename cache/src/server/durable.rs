@@ -34,6 +34,12 @@ impl Server {
     }
 
     pub(super) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
+        if let Some(group) = self
+            .groups()
+            .find(|group| self.shards[*group].owner.as_ref().is_some_and(|owner| owner.commits_under(call)))
+        {
+            return self.with_owner(group, |owner, time| owner.end_commit(time, result));
+        }
         self.with_caller(call, |server, conn| {
             let reply = match result {
                 DurableResult::Replies(Replies { bytes, ends, end }) => match end {

@@ -33,6 +33,10 @@ impl Fences {
         Some(txn)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
     pub(super) fn blocks_key(&self, key: &[u8]) -> bool {
         self.keys.contains(key)
     }

@@ -7,6 +7,7 @@ use prost::{Enumeration, Message, Oneof};
 
 use super::interests::Kind;
 use super::near::{Loan, Recall};
+use super::scripts::{Context, Denied, Notice};
 use super::tracking::Changes;
 use crate::{Batch, Stats};
 
@@ -14,7 +15,7 @@ use crate::{Batch, Stats};
 pub(super) struct Envelope {
     #[prost(oneof = "ToOwner", tags = "1, 2, 3, 30, 31, 32, 33")]
     pub(super) to_owner: Option<ToOwner>,
-    #[prost(oneof = "ToDoor", tags = "8, 9, 35, 36, 37, 38")]
+    #[prost(oneof = "ToDoor", tags = "8, 9, 35, 36, 37, 38, 40")]
     pub(super) to_door: Option<ToDoor>,
 }
 
@@ -54,6 +55,8 @@ pub(super) enum ToDoor {
     Changes(Changes),
     #[prost(uint64, tag = "38")]
     Synced(u64),
+    #[prost(message, tag = "40")]
+    Scripts(Notice),
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -69,6 +72,9 @@ pub(super) struct Job {
     /// Time already spent at earlier owners. It counts against the timeout of a blocking command.
     #[prost(uint64, tag = "5")]
     pub(super) waited_ms: u64,
+    /// Set if the batch has scripts. It may then belong to the durable class.
+    #[prost(message, optional, boxed, tag = "40")]
+    pub(super) context: Option<Box<Context>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
@@ -98,6 +104,8 @@ pub(super) struct Reply {
     pub(super) versions: Vec<u64>,
     #[prost(message, optional, boxed, tag = "6")]
     pub(super) usage: Option<Box<Usage>>,
+    #[prost(message, repeated, tag = "40")]
+    pub(super) denied: Vec<Denied>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
@@ -108,6 +116,12 @@ pub(super) enum Status {
     WatchFailed = 2,
     /// Nothing ran, and `bytes` holds the text of an error.
     Refused = 3,
+    /// Nothing ran. The door must send the job again, with the sources of its scripts.
+    NeedsSources = 40,
+    /// The durable scripts may have committed. The door can find out by sending the job again.
+    InDoubt = 41,
+    /// The durable scripts may have committed, and there is no reply.
+    Unknown = 42,
 }
 
 /// The number of a door's connections that subscribe to a channel or a pattern.

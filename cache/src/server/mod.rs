@@ -24,6 +24,7 @@ mod message;
 mod near;
 mod owner;
 mod routing;
+mod scripts;
 mod shard;
 mod source;
 mod tracking;
@@ -45,6 +46,7 @@ use self::interests::Topic;
 use self::message::Usage;
 use self::near::Copies;
 use self::owner::Owner;
+pub use self::scripts::{Question, Round, ScriptHost};
 use self::shard::{FIRST, Shards};
 pub use self::source::{Load, SourceEvent, SourceValue};
 use self::tracking::Tracking;
@@ -88,6 +90,7 @@ pub struct Server {
     /// The last known figures, for `INFO`.
     memory_usage: Usage,
     durable_usage: Usage,
+    scripts: scripts::Door,
 
     users: Users,
     /// For `ACL LOG`, newest first.
@@ -128,6 +131,7 @@ impl Server {
             sync_revision: 0,
             memory_usage: Usage::default(),
             durable_usage: Usage::default(),
+            scripts: scripts::Door::default(),
             users: Users::default().with_default(),
             refusals: VecDeque::new(),
             members: Vec::new(),
@@ -192,6 +196,7 @@ impl Server {
             Input::DurableChanges(keys) => self.tracking.on_durable_changes(keys),
             Input::Source(event) => self.for_each_owner(|owner, time| owner.on_source(time, &event)),
             Input::Sync(revision) => self.sync(revision),
+            Input::Scripts(round) => self.on_round(*round),
             Input::Users(users) => self.set_users(users),
             Input::User(call, result) => self.on_user_result(call, result),
             Input::EndOfInput(id) => self.with_connection(id, Self::on_end_of_input),
@@ -235,6 +240,7 @@ impl Server {
     fn on_wake(&mut self) {
         self.for_each_owner(Owner::wake);
         self.expire_durable_waiters();
+        self.watch_scripts();
         if self.time.now >= self.next_tick {
             self.next_tick = self.time.now.after(TICK);
             self.check_contact();

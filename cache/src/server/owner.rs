@@ -14,6 +14,7 @@
 
 mod coherence;
 mod read_through;
+mod scripts;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -24,6 +25,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::coherence::Coherence;
 use self::read_through::ReadThrough;
+use self::scripts::Scripts;
 use super::commands::cluster::keys_in_slot;
 use super::fences::Fences;
 use super::interests::Interests;
@@ -55,6 +57,7 @@ pub(super) struct Owner {
     read_through: ReadThrough,
     blocked: BTreeMap<Caller, (Nanos, Job)>,
     waiters: Waiters<Caller>,
+    scripts: Scripts,
 
     interests: Interests,
     /// Members that have not registered their subscriptions in this term. `PUBLISH` waits briefly for them.
@@ -102,6 +105,7 @@ impl Owner {
             read_through: ReadThrough::default(),
             blocked: BTreeMap::new(),
             waiters: Waiters::default(),
+            scripts: Scripts::new(settings, group, epoch),
             interests: Interests::default(),
             absent: others,
             elected_at: now,
@@ -133,7 +137,7 @@ impl Owner {
     }
 
     pub(super) fn stats(&self) -> Stats {
-        self.keyspace.stats()
+        self.scripts.lent.as_ref().map_or_else(|| self.keyspace.stats(), |lent| lent.stats)
     }
 
     pub(super) fn has_subscribers_at(&self, node: NodeId) -> bool {
@@ -149,6 +153,7 @@ impl Owner {
     /// Runs a data command that cannot block, unless it has to be held. The caller is responsible for invariant 2.
     pub(super) fn run_in_place(&mut self, time: &Reading, call: Call<'_>, out: &mut Writer<'_>) -> bool {
         if !self.serves(time)
+            || self.scripts.lent.is_some()
             || self.fences.blocks_command(call.command, call.args)
             || self.awaits_keys(time, call.db, call.command, call.args)
         {
@@ -218,6 +223,7 @@ impl Owner {
         self.cancel_member(node);
         self.interests.remove_member(node);
         self.set_follower(node, false);
+        self.forget_scripts(node);
         self.unconfirmed.retain(|(to, _)| *to != node);
         self.outbox.retain(|(to, _)| *to != node);
     }
@@ -263,7 +269,7 @@ impl Owner {
         if self.expiry_due {
             Nanos::ZERO
         } else {
-            self.waiters.next_deadline().min(self.coherence.directory.next_deadline())
+            self.waiters.next_deadline().min(self.scripts.next_deadline()).min(self.coherence.directory.next_deadline())
         }
     }
 
@@ -274,11 +280,13 @@ impl Owner {
             let time = clock.read();
             while let Some((arrived, task)) = self.queue.pop_front() {
                 if let Some(task) = self.start(&time, arrived, task, effects) {
+                    let waits_for_round = matches!(&task, Task::Job(_, job) if self.scripts.delays(job));
                     self.txns_wait |= matches!(task, Task::Prepare(..))
-                        || self.serves(&time) && time.now.since(arrived) >= STARVATION_WAIT;
+                        || !waits_for_round && self.serves(&time) && time.now.since(arrived) >= STARVATION_WAIT;
                     self.held.push_back((arrived, task));
                 }
             }
+            self.begin_round(&time, effects);
             if self.begun
                 && !self.held.is_empty()
                 && time.lease(self.group).is_none()
@@ -305,6 +313,11 @@ impl Owner {
     /// Returns the task if it has to be held.
     fn start(&mut self, time: &Reading, arrived: Nanos, task: Task, effects: &mut Vec<Effect>) -> Option<Task> {
         match task {
+            Task::Job(node, job) if job.context.is_some() => {
+                return self.gather(time, arrived, node, job).map(|job| Task::Job(node, job));
+            }
+            Task::Prepare(..) if self.scripts.claims_keyspace() => return Some(task),
+            _ if self.scripts.lent.is_some() => return Some(task),
             // This needs no lease: if the entry commits, it precedes everything that a later owner does.
             Task::Prepare(id, mut txn) if !self.txns_wait && !self.fences.blocks_txn(&txn) => {
                 self.keyspace.make_room();

@@ -265,6 +265,7 @@ impl Server {
                     server.complete_call(conn, reply);
                 }
             }),
+            ToDoor::Scripts(notice) => self.on_script_notice(group, notice),
             ToDoor::Publication(publication) => self.deliver(&publication),
             ToDoor::Loan(loan) => self.copies.insert(loan, self.settings.drift_ppm),
             ToDoor::Recall(recall) => {

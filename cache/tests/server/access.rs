@@ -13,13 +13,13 @@ const NO_KEY: &str = "-NOPERM this user has no permissions to access one of the 
 const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabled.";
 const EVERYTHING: &str = "~* &* +@all";
 
-fn user(name: &str, rules: &str) -> User {
+pub(crate) fn user(name: &str, rules: &str) -> User {
     let (is_root, rules) = (name == "root", Arc::new(rules.parse::<Rules>().unwrap()));
     User { name: name.into(), generation: 1, revision: 1, enabled: true, is_root, passwords: 1, rules }
 }
 
 impl Cluster {
-    fn set_users(&mut self, login_required: bool, users: &[User]) {
+    pub(crate) fn set_users(&mut self, login_required: bool, users: &[User]) {
         let by_name = users.iter().map(|user| (user.name.clone(), Arc::new(user.clone()))).collect();
         let users = Users { login_required, by_name, is_outdated: false };
         (0..3).for_each(|member| self.step(member, Input::Users(users.clone())));
@@ -43,7 +43,7 @@ impl Cluster {
         self.output(conn)
     }
 
-    fn log_in(&mut self, member: usize, name: &str) -> Conn {
+    pub(crate) fn log_in(&mut self, member: usize, name: &str) -> Conn {
         let conn = self.connect(member);
         assert_eq!(self.call(conn, &format!("AUTH {name} pw")), "+OK");
         conn

@@ -123,7 +123,10 @@ fn the_cluster_port_redirects_and_refuses_several_slots() {
 
 #[test]
 fn no_sequence_of_server_commands_leaves_a_connection_waiting() {
-    let mut names: Vec<_> = Command::rows().filter(|command| !command.is_data()).map(|command| command.name).collect();
+    let mut names: Vec<_> = Command::rows()
+        .filter(|command| !command.is_data() && command.group() != "scripting")
+        .map(|command| command.name)
+        .collect();
     names.extend(["multi", "exec", "incr"].repeat(8));
     let words = ["0", "3", "-1", "a", "*", "id", "type", "auth", "get", "99999999999999999999", "''"];
     let (mut cluster, mut rng) = (Cluster::new(), Rng::new(1));

@@ -9,6 +9,8 @@ mod failover;
 mod fills;
 mod near;
 mod read_through;
+#[cfg(feature = "lua")]
+mod scripts;
 mod seeds;
 mod streams;
 mod tracking;

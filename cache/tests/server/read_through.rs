@@ -29,7 +29,7 @@ pub(crate) fn put(cluster: &mut Cluster, revision: u64, value: &'static str) {
     cluster.step(0, Input::Source(SourceEvent::Changed(revision, vec![("/users/1".into(), Some(value.into()))])));
 }
 
-fn is_synced(cluster: &mut Cluster, revision: u64) -> bool {
+pub(crate) fn is_synced(cluster: &mut Cluster, revision: u64) -> bool {
     cluster.deliver();
     cluster.effects.iter().any(|(_, effect)| matches!(effect, Effect::Synced(synced) if *synced >= revision))
 }

@@ -54,6 +54,7 @@ pub(super) fn cache_settings(config: &Resolved, identity: &Identity, seed: u64) 
         bindings: config.cache.bind.clone(),
         tracking_table_max_keys: 1_000_000,
         connections_max: config.redis.connections_max,
+        busy_reply_threshold_ms: 5000,
         process_id: std::process::id(),
     }
 }

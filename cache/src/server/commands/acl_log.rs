@@ -7,6 +7,7 @@ use crate::acl::Denial;
 use crate::server::Server;
 use crate::server::calls::Stop;
 use crate::server::connection::Connection;
+use crate::server::scripts::Denied;
 use crate::{Command, Writer};
 
 /// Equal refusals that follow each other closely share one entry.
@@ -20,25 +21,40 @@ pub(in crate::server) struct Entry {
 
 #[derive(Debug, PartialEq)]
 struct Refusal {
-    reason: &'static str,
-    in_multi: bool,
+    reason: String,
+    context: &'static str,
     object: String,
     user: String,
 }
 
-impl Server {
-    pub(in crate::server) fn log_denial(&mut self, conn: &Connection, command: &Command, denial: Denial<'_>) {
+impl Denied {
+    pub(in crate::server) fn new(command: &Command, denial: Denial<'_>) -> Self {
         let (reason, object) = match denial {
             Denial::Command | Denial::SortOption(_) => ("command", command.name.to_owned()),
             Denial::Key(_, key) => ("key", printable(key)),
             Denial::Channel(_, channel) => ("channel", printable(channel)),
         };
-        self.log(conn, Refusal { reason, in_multi: conn.multi.is_some(), object, user: conn.user().to_owned() });
+        Self { reason: reason.into(), object }
+    }
+}
+
+impl Server {
+    pub(in crate::server) fn log_denial(&mut self, conn: &Connection, command: &Command, denial: Denial<'_>) {
+        self.log_denied(conn, Denied::new(command, denial), if conn.multi.is_some() { "multi" } else { "toplevel" });
+    }
+
+    pub(in crate::server) fn log_denied(
+        &mut self,
+        conn: &Connection,
+        Denied { reason, object }: Denied,
+        context: &'static str,
+    ) {
+        self.log(conn, Refusal { reason, context, object, user: conn.user().to_owned() });
     }
 
     pub(in crate::server) fn log_failed_login(&mut self, conn: &Connection, name: &[u8]) {
         let object = conn.last_command.to_uppercase();
-        self.log(conn, Refusal { reason: "auth", in_multi: false, object, user: printable(name) });
+        self.log(conn, Refusal { reason: "auth".into(), context: "toplevel", object, user: printable(name) });
     }
 
     pub(super) fn acl_log(&mut self, operand: Option<&[u8]>, out: &mut Writer<'_>) -> Result<(), Stop> {
@@ -52,8 +68,8 @@ impl Server {
         for Entry { refusal, count, last_at, client } in entries {
             out.map(7);
             integer_field(out, "count", *count);
-            text_field(out, "reason", refusal.reason);
-            text_field(out, "context", if refusal.in_multi { "multi" } else { "toplevel" });
+            text_field(out, "reason", &refusal.reason);
+            text_field(out, "context", refusal.context);
             text_field(out, "object", &refusal.object);
             text_field(out, "username", &refusal.user);
             out.bulk(b"age-seconds");

@@ -88,6 +88,7 @@ impl Server {
                 ("used_memory", &self.total(|usage| usage.used_bytes)),
                 ("used_memory_human", &megabytes(self.total(|usage| usage.used_bytes))),
                 ("triune_used_memory_durable", &self.durable_usage.used_bytes),
+                ("number_of_cached_scripts", &self.scripts.sources.count()),
                 ("maxmemory", &self.settings.maxmemory),
                 ("maxmemory_human", &megabytes(self.settings.maxmemory)),
                 ("maxmemory_policy", &self.settings.policy),

@@ -9,7 +9,7 @@ mod introspection;
 mod multi;
 pub(super) mod pubsub;
 mod sentinel;
-mod session;
+pub(super) mod session;
 
 use super::calls::Stop;
 use super::connection::Connection;

@@ -37,6 +37,7 @@ struct Part {
     watches: Vec<Watch>,
     has_keys: bool,
     writes: bool,
+    has_scripts: bool,
     reply: Reply,
 }
 
@@ -179,7 +180,11 @@ impl Server {
         if part.count > 0 || part.has_keys {
             let (db, watches) = (any_database(class).into(), mem::take(&mut part.watches));
             let batch = Batch { db, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
-            part.reply = self.ask(conn, class, batch, part.writes)?;
+            part.reply = if part.has_scripts {
+                self.ask_scripts(conn, class, batch)?
+            } else {
+                self.ask(conn, class, batch, part.writes)?
+            };
         }
         Ok(())
     }
@@ -211,7 +216,7 @@ impl Plan {
             let source = match Route::of(command, db, mode) {
                 Route::Here => None,
                 Route::To(class) => {
-                    if command.is_data() {
+                    if command.is_data() || command.is_scripting() && !command.changes_functions() {
                         plan.part(class).select(db);
                     }
                     Some((class, plan.part(class).push(command, &args)))
@@ -247,6 +252,7 @@ impl Part {
     fn push(&mut self, command: &Command, args: &[&[u8]]) -> usize {
         encode_request(args, &mut self.commands);
         self.writes |= has_effect(command);
+        self.has_scripts |= command.is_scripting();
         self.count += 1;
         self.count - 1
     }

@@ -113,7 +113,7 @@ impl Server {
 }
 
 /// Validates the argument of `SELECT`.
-pub(super) fn database(mode: Mode, index: &[u8]) -> Result<u8, &'static str> {
+pub(in crate::server) fn database(mode: Mode, index: &[u8]) -> Result<u8, &'static str> {
     let index = i32::try_from(integer(index)?)
         .or(Err("ERR value is out of range, value must between -2147483648 and 2147483647"))?;
     if mode == Mode::Cluster && index != 0 {

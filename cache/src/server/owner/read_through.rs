@@ -72,6 +72,7 @@ impl Owner {
             }
             SourceEvent::Reset => {
                 self.keyspace.unload_all(time.unix_ms);
+                self.scripts.note_bound_key(None);
                 self.read_through.loads.values_mut().for_each(|race| *race = Race::Reset);
                 self.coherence.on_change(None, None);
             }
@@ -106,6 +107,7 @@ impl Owner {
     fn on_source_change(&mut self, time: &Reading, source_key: &[u8], value: &SourceValue) {
         for key in self.keyspace.bindings().cache_keys(source_key) {
             self.keyspace.unload(&key, time.unix_ms);
+            self.scripts.note_bound_key(Some(&key));
             if let Some(race) = self.read_through.loads.get_mut(&Some(key.clone())) {
                 *race = Race::Changed(value.clone());
             }
@@ -123,6 +125,7 @@ impl Owner {
             _ => result,
         };
         if let Some(key) = load.key.clone() {
+            self.scripts.note_bound_key(Some(&key));
             self.keyspace.load(key, newest.value.as_deref(), time.unix_ms);
         }
     }

@@ -17,6 +17,7 @@ pub(super) async fn call(bridge: Arc<Bridge>, group: GroupId, request: DurableRe
     let mut call = match request {
         DurableRequest::Write(batch) => write(Op::Batch(batch)),
         DurableRequest::Read(batch) => read(Query::Batch { batch, now_ms }, true),
+        DurableRequest::Peek(batch) => read(Query::Batch { batch, now_ms }, false),
         DurableRequest::Versions(db, keys) => read(Query::Versions { db, keys }, true),
         DurableRequest::Stats => read(Query::Stats, false),
     };

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::net::TcpListener;
+use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use triune_cache::server::{Effect, Input, Settings};
@@ -16,6 +17,7 @@ use triune_transport::{Channel, Nanos, Transport};
 
 use super::connection::{self, Door};
 use super::handle::{Figures, Inbox, Message, Port, with_header};
+use super::scripts::{Asked, Host};
 use super::users::{self, UserFeed};
 use super::{durable, source};
 use crate::doors::{Acceptor, Bridge};
@@ -30,12 +32,21 @@ pub(super) struct EventLoop {
     /// A task that fails or panics ends the door, and with it the member.
     tasks: JoinSet<io::Result<Option<Input>>>,
     calls: HashMap<u64, AbortHandle>,
+    questions: (mpsc::UnboundedSender<Asked>, mpsc::UnboundedReceiver<Asked>),
 }
 
 impl EventLoop {
     pub(super) fn new(settings: Settings, inbox: Inbox, bridge: Arc<Bridge>, transport: Arc<dyn Transport>) -> Self {
         let door = Rc::new(Door::new(settings, Arc::clone(&inbox.shared), UserFeed::new(Arc::clone(&bridge))));
-        Self { door, inbox, bridge, transport, tasks: JoinSet::new(), calls: HashMap::new() }
+        Self {
+            door,
+            inbox,
+            bridge,
+            transport,
+            tasks: JoinSet::new(),
+            calls: HashMap::new(),
+            questions: mpsc::unbounded_channel(),
+        }
     }
 
     pub(super) async fn run(mut self) -> io::Result<()> {
@@ -54,6 +65,9 @@ impl EventLoop {
                         messages.extend(ended??.map(Message::Input));
                     }
                 },
+                Some((question, answer)) = self.questions.1.recv() => {
+                    drop(answer.send(self.door.current_server().answer(question)));
+                }
                 () = self.door.has_effects.notified() => {}
                 () = &mut timer => {
                     armed_for = Nanos::MAX;
@@ -107,6 +121,11 @@ impl EventLoop {
                 self.tasks.spawn_local(async move { Ok(Some(result.await)) });
             }
             Effect::Synced(revision) => self.inbox.shared.synced_revision.send_modify(|synced| *synced = revision),
+            Effect::Scripts(round) => {
+                let (clock, bridge) = (Arc::clone(&self.inbox.shared), Arc::clone(&self.bridge));
+                let mut host = Host { clock, bridge, questions: self.questions.0.clone() };
+                self.tasks.spawn_blocking(move || Ok(Some(round.run(&mut host))));
+            }
             Effect::Cancel(call) => self.calls.remove(&call).iter().for_each(AbortHandle::abort),
             Effect::Prepared(id, txn) => self.tell_member(move || Request::Store {
                 group: FIRST_GROUP,

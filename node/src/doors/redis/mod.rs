@@ -12,6 +12,7 @@ mod connection;
 mod durable;
 mod event_loop;
 mod handle;
+mod scripts;
 mod source;
 mod users;
 
@@ -20,7 +21,7 @@ use std::{io, thread};
 
 use anyhow::Context as _;
 use tokio::runtime::{Builder, LocalOptions};
-use triune_cache::server::Settings;
+use triune_cache::server::{Round, Settings};
 use triune_transport::Transport;
 
 use self::event_loop::EventLoop;
@@ -39,7 +40,11 @@ impl Thread {
         transport: Arc<dyn Transport>,
     ) -> anyhow::Result<Self> {
         let run = move || {
-            let runtime = Builder::new_current_thread().enable_all().build_local(LocalOptions::default())?;
+            let runtime = Builder::new_current_thread()
+                .enable_all()
+                .thread_name("scripts")
+                .thread_stack_size(Round::STACK_BYTES)
+                .build_local(LocalOptions::default())?;
             // Waking a task is cheaper than waking the future of `block_on`.
             runtime.block_on(runtime.spawn_local(EventLoop::new(settings, inbox, bridge, transport).run()))?
         };

@@ -45,15 +45,24 @@ impl LeaderState for Cache {
 
     fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {
         self.sweeper = Sweeper::default();
+        self.gate.opens_at = None;
         cx.emit(Event::Begin(epoch.0));
     }
 
     fn end(&mut self, _: &mut Context<Self>) {
+        self.gate.held.clear();
         self.preparations.open.clear();
         self.preparations.evaluating.clear();
     }
 
     fn prepare(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
+        if self.gate.opens_at.is_some() && op.can_disturb_scripts() {
+            self.gate.held.push((command, op));
+            return None;
+        }
+        if !op.needs_fences() {
+            return Some(op);
+        }
         let Op::Txn(txn) = op else { return Some(op) };
         self.preparations.last_id += 1;
         let id = TxnId(self.preparations.last_id);
@@ -64,6 +73,7 @@ impl LeaderState for Cache {
     }
 
     fn conclude(&mut self, cx: &mut Context<Self>, command: CommandId, _executed: bool) {
+        self.gate.held.retain(|(held, _)| *held != command);
         if let Some((id, held)) = self.preparations.open.remove(&command) {
             self.preparations.evaluating.remove(&id);
             cx.emit(Event::Conclude(id, held));
@@ -71,10 +81,19 @@ impl LeaderState for Cache {
     }
 
     fn next_tick(&self) -> Option<Nanos> {
-        self.sweeper.next_tick(&self.durable)
+        self.gate.opens_at.or_else(|| self.sweeper.next_tick(&self.durable))
     }
 
     fn tick(&mut self, cx: &mut Context<Self>) {
+        if self.gate.opens_at.is_some_and(|at| cx.now < at) {
+            return;
+        }
+        self.gate.opens_at = None;
+        for (command, op) in std::mem::take(&mut self.gate.held) {
+            if let Some(op) = self.prepare(cx, command, op) {
+                cx.prepared(command, op);
+            }
+        }
         if let Some(op) = self.sweeper.tick(cx.now, &self.durable) {
             cx.propose(op);
         }

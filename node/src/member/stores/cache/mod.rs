@@ -2,6 +2,7 @@
 //!
 //! The rules are in [`triune_cache::Durable`]. Values of the memory class are in neither rows nor digests.
 
+mod gate;
 mod job;
 mod leader;
 mod messages;
@@ -13,6 +14,7 @@ use std::mem;
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
+use gate::Gate;
 use job::Work;
 pub use job::{Finished, Job};
 use leader::Preparations;
@@ -33,6 +35,7 @@ use crate::member::rng::Rng;
 pub(crate) struct Cache {
     durable: Durable,
     sweeper: Sweeper,
+    gate: Gate,
     preparations: Preparations,
     turn_budget: Budget,
     /// What is left of it in this turn.
@@ -75,6 +78,7 @@ impl Engine for Cache {
         Self {
             durable: *stored,
             sweeper: Sweeper::default(),
+            gate: Gate::default(),
             preparations: Preparations::default(),
             turn_budget: limits.turn_budget,
             budget: limits.turn_budget,
@@ -119,6 +123,7 @@ impl Engine for Cache {
         }
         self.preparations.executed(origin.command, held);
         self.sweeper.applied(cx.now, &op);
+        self.gate.applying(&op);
         let stamp = Stamp { now_ms: origin.stamp_ms, seed: origin.seed };
         self.tracker = if let Op::Batch(batch) = &op { batch.tracker } else { None };
         self.work = Some(match op {
@@ -209,6 +214,7 @@ impl Cache {
         if let Some(keys) = self.durable.take_changes(self.tracker) {
             cx.emit(Event::Changed(keys));
         }
+        self.gate.applied(cx.now, &answer);
         let ready = self.durable.take_ready();
         if !ready.is_empty() {
             cx.emit(Event::Ready(ready));

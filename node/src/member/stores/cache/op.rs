@@ -60,6 +60,21 @@ impl Operation for Op {
     }
 
     fn needs_prepare(&self) -> bool {
+        self.can_disturb_scripts() || self.needs_fences()
+    }
+}
+
+impl Op {
+    /// Even a logged read can make a commit of scripts fail, because it expires keys.
+    pub(super) fn can_disturb_scripts(&self) -> bool {
+        match self {
+            Self::Batch(batch) => batch.speculation.is_none(),
+            Self::Txn(txn) => txn.keys(Class::Durable).next().is_some(),
+            _ => false,
+        }
+    }
+
+    pub(super) fn needs_fences(&self) -> bool {
         matches!(self, Self::Txn(txn) if txn.keys(Class::Memory).next().is_some())
     }
 }

@@ -1,0 +1,70 @@
+//! Lets the owner watch and stop a script that runs on another thread.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::Error;
+
+#[derive(Debug, Default)]
+pub(crate) struct Control {
+    /// Whether the running script has a reason to stop. The interpreter reads it often.
+    stopped: AtomicBool,
+    abandoned: AtomicBool,
+    running: Mutex<Option<Running>>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Running {
+    /// The position of its job in the round.
+    pub(crate) job: usize,
+    /// For a function, the reply to `FUNCTION STATS` in parts: its name, its command, and the size of the catalog.
+    pub(crate) function: Option<(String, Vec<u8>, (usize, usize))>,
+    /// It has made a change that cannot be undone.
+    pub(crate) has_written: bool,
+    pub(crate) stop: Option<Error>,
+}
+
+impl Control {
+    pub(crate) fn begin(&self, running: Running) {
+        *self.running() = Some(running);
+    }
+
+    /// Returns false if the script was stopped first.
+    pub(crate) fn begin_writing(&self) -> bool {
+        self.running().as_mut().filter(|script| script.stop.is_none()).map(|script| script.has_written = true).is_some()
+    }
+
+    /// Returns why the script was stopped, if it was.
+    pub(crate) fn end(&self) -> Option<Error> {
+        let mut running = self.running();
+        self.stopped.store(false, Relaxed);
+        running.take()?.stop
+    }
+
+    /// Returns false if it is too late.
+    pub(crate) fn stop(&self, reason: Error) -> bool {
+        let mut running = self.running();
+        let Some(script) = running.as_mut().filter(|script| !script.has_written) else { return false };
+        script.stop.get_or_insert(reason);
+        self.stopped.store(true, Relaxed);
+        true
+    }
+
+    /// Stops this script and all later ones. Nobody will look at their keys again.
+    pub(crate) fn abandon(&self) {
+        self.abandoned.store(true, Relaxed);
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.stopped.load(Relaxed) || self.abandoned.load(Relaxed)
+    }
+
+    pub(crate) fn current(&self) -> Option<Running> {
+        self.running().clone()
+    }
+
+    fn running(&self) -> MutexGuard<'_, Option<Running>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

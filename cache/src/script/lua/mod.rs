@@ -1,0 +1,327 @@
+//! Lua 5.1 with the libraries that Redis gives to scripts.
+//!
+//! Redis patches its copy of Lua. This is the stock one, so the guards are here and in `sandbox.lua`:
+//!
+//! 1. Only source text is compiled, of limited size and with the collector stopped.
+//! 2. A script cannot change what another one sees: all shared tables are read-only, and `getfenv` and `setfenv` do not
+//!    exist. Neither does `newproxy`, so no script has a finalizer that could run during another.
+//! 3. A script can always be stopped. It cannot catch that error, and patterns are matched by `pattern.rs`.
+//! 4. The heap, the depth of every recursion and the size of every buffer are limited.
+//! 5. An interpreter is not used again after the hook has stopped a script, or one has run out of memory.
+
+mod args;
+mod bit;
+mod cjson;
+mod cmsgpack;
+mod pattern;
+mod redis;
+mod register;
+mod reply;
+mod structs;
+
+use std::sync::Arc;
+
+use mlua::chunk::ChunkMode;
+use mlua::{
+    AppDataRefMut, Function, HookTriggers, Lua, LuaOptions, MultiValue, RegistryKey, Result, StdLib, Table, Value,
+    VmState,
+};
+
+use self::args::{Args, Native, one};
+use super::{Control, Host, Invocation, SOURCE_BYTES_MAX, Signature};
+use crate::{Error, Protocol, Writer};
+
+#[derive(Debug)]
+pub(super) struct Interpreter {
+    lua: Lua,
+    environment: Table,
+    run: Function,
+    /// What the environment shows to a script, and to a library while it loads.
+    globals: Table,
+    library_globals: Table,
+}
+
+/// A compiled script or a function. It is valid only in the interpreter that made it.
+#[derive(Debug)]
+pub(super) struct Compiled(RegistryKey);
+
+/// What the functions that are written in Rust share. It starts afresh for each script.
+#[derive(Default)]
+struct State {
+    control: Arc<Control>,
+    /// Why the script must stop.
+    stop: Option<&'static str>,
+    /// An error was raised where it can leave the script's variables with foreign values.
+    is_damaged: bool,
+    /// Passes `request` to the [`Host`], which a function that outlives the script cannot borrow.
+    host: Option<Function>,
+    request: Option<(redis::Request, MultiValue)>,
+    protocol: Protocol,
+    random: u64,
+    json: cjson::Settings,
+    loading: Option<register::Loading>,
+}
+
+/// An error reply on its way through Lua. Scripts see it as a table with the field `err`.
+fn raise(text: impl AsRef<[u8]>) -> mlua::Error {
+    mlua::Error::external(Error::join(&[text.as_ref()]))
+}
+
+impl Interpreter {
+    pub(super) fn new() -> Self {
+        Self::build().expect("the sandbox is valid Lua")
+    }
+
+    pub(super) fn compile(&self, source: &[u8]) -> std::result::Result<Compiled, Error> {
+        compile(&self.lua, source, "@user_script", &self.environment)
+            .and_then(|function| self.lua.create_registry_value(function).map(Compiled))
+            .map_err(|error| Error::join(&[b"ERR Error compiling script (new function): ", &message(&error)]))
+    }
+
+    /// Runs a library's code and returns the functions that it has registered.
+    pub(super) fn load(
+        &self,
+        source: &[u8],
+        host: &mut dyn Host,
+    ) -> std::result::Result<Vec<(Signature, Compiled)>, Error> {
+        let body = compile(&self.lua, source, "@user_function", &self.environment)
+            .map_err(|error| Error::join(&[b"ERR Error compiling function: ", &message(&error)]))?;
+        let show = |globals| self.environment.metatable().expect("it is a proxy").raw_set("__index", globals);
+        let outcome = self.with_host(host, &mut || {
+            state(&self.lua).loading = Some(register::Loading::default());
+            show(&self.library_globals)?;
+            let outcome = self.run.call((&body, Value::Nil, Value::Nil, true));
+            show(&self.globals).and(outcome)
+        });
+        let functions = state(&self.lua).loading.take().unwrap_or_default().functions;
+        match outcome {
+            Ok(_) => Ok(functions.into_values().collect()),
+            Err(failure) => Err(Error::join(&[b"ERR Error registering functions: ", &failure.text])),
+        }
+    }
+
+    /// Writes exactly one reply.
+    pub(super) fn call(&self, code: &Compiled, call: &Invocation<'_>, host: &mut dyn Host, out: &mut Writer<'_>) {
+        let (lua, start) = (&self.lua, out.buffer.len());
+        let outcome = self.with_host(host, &mut || {
+            state(lua).random = call.seed;
+            let (ok, value) =
+                self.run.call((&code.0, strings(lua, call.keys)?, strings(lua, call.args)?, call.library.is_some()))?;
+            if ok {
+                reply::write(lua, &value, out, 0)?;
+            }
+            Ok((ok, value))
+        });
+        if let Err(Failure { mut text, place }) = outcome {
+            if let Some(place) = place {
+                text.extend(format!(" script: {}, on @{place}.", call.name).bytes());
+            }
+            out.buffer.truncate(start);
+            out.error(text);
+        }
+    }
+
+    /// Frees garbage if there is much. Returns false if the interpreter must be replaced.
+    pub(super) fn tidy(&self) -> bool {
+        let is_damaged = state(&self.lua).is_damaged;
+        self.lua.expire_registry_values();
+        !is_damaged
+            && (self.lua.used_memory() < HEAP_BYTES_MAX / 2
+                || self.lua.gc_collect().is_ok() && self.lua.used_memory() < HEAP_BYTES_MAX / 4)
+    }
+
+    fn build() -> Result<Self> {
+        let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
+        lua.set_app_data(State::default());
+        let native = args::library(&lua, FOR_SANDBOX)?;
+        native.raw_set("null", Value::NULL)?;
+        for (name, functions) in LIBRARIES {
+            native.raw_set(name, args::library(&lua, functions)?)?;
+        }
+        let sandbox = lua.load(include_str!("sandbox.lua")).set_name("=sandbox");
+        let (environment, run, globals, library_globals) = sandbox.call(native)?;
+        lua.set_memory_limit(HEAP_BYTES_MAX)?;
+        lua.set_global_hook(HookTriggers::new().every_nth_instruction(STEPS_PER_CHECK), |lua, _| {
+            check_stop(lua).map(|()| VmState::Continue).inspect_err(|_| state(lua).is_damaged = true)
+        })?;
+        Ok(Self { lua, environment, run, globals, library_globals })
+    }
+
+    /// `work` returns what the sandbox's `run` does.
+    fn with_host(
+        &self,
+        host: &mut dyn Host,
+        work: &mut dyn FnMut() -> Result<(bool, Value)>,
+    ) -> std::result::Result<(), Failure> {
+        let (lua, control) = (&self.lua, host.control());
+        let outcome = lua.scope(|scope| {
+            let host = scope.create_function_mut(|lua, ()| redis::serve(lua, host))?;
+            *state(lua) = State { control, host: Some(host), ..State::default() };
+            match work()? {
+                (true, _) => Ok(None),
+                (false, Value::Table(parts)) => {
+                    Ok(Some(Failure { text: parts.raw_get::<mlua::BString>(1)?.into(), place: parts.raw_get(2)? }))
+                }
+                // Lua calls no handler when memory is exhausted.
+                (false, _) => Err(mlua::Error::MemoryError(String::new())),
+            }
+        });
+        let failure = outcome.unwrap_or_else(|error| {
+            state(lua).is_damaged = true;
+            let stop = state(lua).stop.unwrap_or(OUT_OF_MEMORY);
+            Some(Failure {
+                text: error.downcast_ref::<Error>().map_or(stop.as_bytes(), Error::as_ref).into(),
+                place: None,
+            })
+        });
+        failure.map_or(Ok(()), Err)
+    }
+}
+
+struct Failure {
+    text: Vec<u8>,
+    /// Such as `user_script:3`.
+    place: Option<String>,
+}
+
+pub(crate) fn sha1(bytes: &[u8]) -> String {
+    sha1_smol::Sha1::from(bytes).digest().to_string()
+}
+
+/// No Lua code may run while it is borrowed.
+fn state(lua: &Lua) -> AppDataRefMut<'_, State> {
+    lua.app_data_mut().expect("every interpreter has a state")
+}
+
+fn check_stop(lua: &Lua) -> Result<()> {
+    let mut state = state(lua);
+    if state.control.is_stopped() {
+        state.stop = Some(super::KILLED);
+    } else if state.loading.as_mut().is_some_and(register::Loading::is_overdue) {
+        state.stop = Some("ERR FUNCTION LOAD timeout");
+    }
+    state.stop.map_or(Ok(()), |reason| Err(raise(reason)))
+}
+
+/// For each step of a loop or recursion that fills a buffer outside the heap.
+fn check_buffer(lua: &Lua, len: usize) -> Result<()> {
+    if len > HEAP_BYTES_MAX { Err(raise(OUT_OF_MEMORY)) } else { check_stop(lua) }
+}
+
+fn compile(lua: &Lua, source: &[u8], name: &str, environment: &Table) -> Result<Function> {
+    if source.len() > SOURCE_BYTES_MAX {
+        return Err(mlua::Error::runtime("the source is larger than 4 MiB"));
+    }
+    if source.starts_with(b"\x1b") {
+        return Err(mlua::Error::runtime("binary chunks cannot be loaded"));
+    }
+    // The parser does not protect the chunk's name from the collector.
+    lua.gc_stop();
+    let chunk = lua.load(source).set_name(name).set_mode(ChunkMode::Text).set_environment(environment.clone());
+    let function = chunk.into_function();
+    lua.gc_restart();
+    function
+}
+
+fn load_string(args: Args<'_>) -> Result<MultiValue> {
+    let (source, name) = (args.bytes(0)?, args.bytes(1)?);
+    let name = String::from_utf8_lossy(name.get(..128).unwrap_or(&name)).replace('\0', " ");
+    let environment = args.get(2).as_table().expect("the sandbox passes it");
+    match compile(args.lua, &source, &name, environment) {
+        Ok(function) => one(Value::Function(function)),
+        Err(error) => Ok([Value::Nil, string(args.lua, &message(&error))?].into_iter().collect()),
+    }
+}
+
+/// Turns an error into the value that a script would catch in Redis.
+fn visible(lua: &Lua, problem: &Value) -> Result<Value> {
+    match problem {
+        Value::Error(error) => match cause(error).downcast_ref::<Error>() {
+            Some(reply) => reply::tagged(lua, "err", string(lua, reply.as_ref())?),
+            None => string(lua, &message(error)),
+        },
+        Value::String(text) => match text.as_bytes().splitn(3, |byte| *byte == b':').collect::<Vec<_>>()[..] {
+            [b"sandbox", _, rest] => {
+                string(lua, &[place(lua).as_deref().unwrap_or("user_script").as_bytes(), b":", rest].concat())
+            }
+            _ => Ok(problem.clone()),
+        },
+        _ => Ok(problem.clone()),
+    }
+}
+
+/// The handler for errors that the script does not catch. Returns the parts of a [`Failure`].
+fn describe(args: Args<'_>) -> Result<MultiValue> {
+    let lua = args.lua;
+    let text = match visible(lua, args.get(0))? {
+        Value::Table(table) => lua.coerce_string(table.raw_get("err")?)?.map(|text| text.as_bytes().to_vec()),
+        Value::String(text) => Some([b"ERR ", &*text.as_bytes()].concat()),
+        other => Some(format!("ERR {}", other.to_string()?).into()),
+    };
+    let parts = strings(lua, &[text.as_deref().unwrap_or(b"ERR unknown error")])?;
+    parts.raw_set(2, place(lua))?;
+    one(Value::Table(parts))
+}
+
+/// The innermost line of the user's code on the stack.
+fn place(lua: &Lua) -> Option<String> {
+    (1..8).find_map(|level| {
+        lua.inspect_stack(level, |frame| {
+            let name = frame.source().short_src.filter(|name| name != "sandbox")?;
+            Some(format!("{name}:{}", frame.current_line()?))
+        })?
+    })
+}
+
+fn cause(mut error: &mlua::Error) -> &mlua::Error {
+    while let mlua::Error::CallbackError { cause, .. } = error {
+        error = cause;
+    }
+    error
+}
+
+fn message(error: &mlua::Error) -> Vec<u8> {
+    use mlua::Error::{MemoryError, RuntimeError, SyntaxError};
+    match cause(error) {
+        RuntimeError(text) | MemoryError(text) | SyntaxError { message: text, .. } => {
+            text.split("\nstack traceback:").next().unwrap_or(text).into()
+        }
+        other => other.to_string().into(),
+    }
+}
+
+fn string(lua: &Lua, bytes: &[u8]) -> Result<Value> {
+    lua.create_string(bytes).map(Value::String)
+}
+
+fn strings(lua: &Lua, items: &[&[u8]]) -> Result<Table> {
+    let table = lua.create_table_with_capacity(items.len(), 0)?;
+    items.iter().try_for_each(|item| table.raw_push(string(lua, item)?))?;
+    Ok(table)
+}
+
+const FOR_SANDBOX: &[Native] = &[
+    ("check_stop", |args| check_stop(args.lua).map(|()| MultiValue::new())),
+    ("caught", |args| check_stop(args.lua).and_then(|()| one(visible(args.lua, args.get(0))?))),
+    ("compile", load_string),
+    ("describe", describe),
+    ("next_match", pattern::next_match),
+    ("register_function", register::register_function),
+];
+const LIBRARIES: [(&str, &[Native]); 7] = [
+    ("bit", bit::FUNCTIONS),
+    ("cjson", cjson::FUNCTIONS),
+    ("cmsgpack", cmsgpack::FUNCTIONS),
+    ("math", redis::MATH),
+    ("redis", redis::FUNCTIONS),
+    ("string", pattern::FUNCTIONS),
+    ("struct", structs::FUNCTIONS),
+];
+
+/// Garbage counts too, so a script can rely on about half of it.
+const HEAP_BYTES_MAX: usize = 256 << 20;
+const OUT_OF_MEMORY: &str = "ERR not enough memory: a script may use 256 MiB";
+const NESTING_MAX: usize = 1000;
+/// Lua's limit for the results of a function.
+const RESULTS_MAX: usize = 8000;
+const STEPS_PER_CHECK: u32 = 1000;

@@ -1,0 +1,269 @@
+//! Runs the jobs of a round one after the other, away from the server's thread.
+
+use std::mem;
+use std::ops::ControlFlow::{Break, Continue};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::functions::KnownCatalog;
+use super::session::{Session, Store};
+use super::workspace::{Failure, Workspace};
+use super::{Context, Notice, RECEIPTS_DB, ScriptHost, named_scripts};
+use crate::error::Result;
+use crate::families::args::keyword;
+use crate::hash::Rng;
+use crate::script::header::ScriptFlags;
+use crate::script::{Control, Invocation, NO_FUNCTION, Running, Runtime, Sources};
+use crate::server::message::{Job, Publication, Reply, Status};
+use crate::server::owner::for_each_command;
+use crate::server::{Input, OUTPUT_PAUSE_BYTES};
+use crate::{Batch, Command, Error, Flags, Protocol, Speculation, Writer, parse_int};
+
+/// Batches with scripts, together with the keys and the interpreter that they need.
+#[derive(Debug)]
+pub struct Round {
+    pub(in crate::server) group: GroupId,
+    pub(in crate::server) control: Arc<Control>,
+    pub(in crate::server) engine: Engine,
+    pub(in crate::server) store: Store,
+    pub(in crate::server) tasks: Vec<Task>,
+}
+
+/// What an owner keeps from one round to the next.
+#[derive(Debug)]
+pub(in crate::server) struct Engine {
+    pub(in crate::server) runtime: Runtime,
+    pub(super) catalog: KnownCatalog,
+    pub(super) rng: Rng,
+
+    pub(in crate::server) notice: Notice,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::server) struct Task {
+    pub(in crate::server) arrived: Nanos,
+    pub(in crate::server) node: NodeId,
+    pub(in crate::server) job: Job,
+    /// `None` if the round has ended before this task.
+    pub(in crate::server) reply: Option<Reply>,
+    pub(in crate::server) publications: Vec<Publication>,
+}
+
+impl Round {
+    /// The stack that [`Self::run`] may need.
+    pub const STACK_BYTES: usize = 32 << 20;
+
+    /// Runs the scripts, which may take any time. They stop when the server is dropped. Pass the result to the server.
+    pub fn run(mut self: Box<Self>, host: &mut dyn ScriptHost) -> Input {
+        while !self.attempt(host) {
+            self.store = self.engine.workspace(self.group, Some(self.store), host.read().unix_ms);
+            self.tasks.iter_mut().for_each(Task::reset);
+        }
+        Input::Scripts(self)
+    }
+
+    /// Returns false if a durable command must be undone, which means starting again without it.
+    fn attempt(&mut self, host: &mut dyn ScriptHost) -> bool {
+        let Self { group, control, engine, store, tasks } = self;
+        let ends_at = host.read().now.after(ROUND_TIME);
+        engine.catalog.is_current = false;
+        for (index, task) in tasks.iter_mut().enumerate() {
+            let context = task.job.context.as_deref_mut().expect("only such jobs join a round");
+            let mut session = Session::new(&mut *host, store, control, &task.job.batch, context);
+            (session.group, session.job, session.ends_at) = (*group, index, ends_at);
+            // `WATCH` compares the replica's versions, which know nothing of this round's writes.
+            if index > 0 && (session.should_yield() || !task.job.batch.watches.is_empty()) {
+                break;
+            }
+            let reply = engine.run_job(&mut session, context);
+            let Session { publications, position, .. } = session;
+            (task.reply, task.publications) = (Some(reply), publications);
+            if let Some(Failure::Rejected(error)) = store.failure() {
+                context.rejection = error.as_ref().to_vec();
+                // If the job fails even without that command, trying again would never end.
+                if context.rejected.replace(position as u64).is_some_and(|before| before <= position as u64) {
+                    store.fail(Failure::Unavailable(error.clone()));
+                    break;
+                }
+                return false;
+            }
+        }
+        true
+    }
+}
+
+impl Task {
+    pub(in crate::server) fn reset(&mut self) {
+        (self.reply, self.publications) = (None, Vec::new());
+    }
+}
+
+impl Engine {
+    pub(in crate::server) fn new(seed: u64) -> Self {
+        let (runtime, catalog, notice) = Default::default();
+        Self { runtime, catalog, rng: Rng(seed), notice }
+    }
+
+    pub(in crate::server) fn workspace(&mut self, group: GroupId, previous: Option<Store>, now_ms: u64) -> Store {
+        let shelf = if let Some(Store::Durable(previous)) = previous { previous.shelf } else { Default::default() };
+        Store::Durable(Box::new(Workspace::new(group, shelf, now_ms, self.rng.next())))
+    }
+
+    fn run_job(&mut self, session: &mut Session<'_>, context: &Context) -> Reply {
+        if !self.has_sources(session.batch, context) {
+            return Reply::with_status(Status::NeedsSources);
+        }
+        let Store::Durable(workspace) = session.store else { return self.run_batch(session, context) };
+        let watched = session.batch.watches.iter().map(|watch| (watch.db as u8, watch.key.clone()));
+        workspace.fetch(session.host, watched.chain([(RECEIPTS_DB, context.receipt_key.clone())]).collect());
+        let (now_ms, written_bytes) = (workspace.now_ms(), workspace.written_bytes());
+        let receipt = workspace.string(session.host, RECEIPTS_DB, &context.receipt_key);
+        if let Some(reply) =
+            receipt.and_then(|bytes| Reply::decode(bytes).ok()).filter(|reply| reply.call >= context.serial)
+        {
+            return reply;
+        }
+        if context.in_doubt_since_ms.is_some_and(|since_ms| now_ms > since_ms + Speculation::AGE_MS_MAX) {
+            return Reply::with_status(Status::Unknown);
+        }
+        let reply = self.run_batch(session, context);
+        // Even if this attempt has not written, an earlier one must not commit after it.
+        if let Store::Durable(workspace) = session.store
+            && (workspace.written_bytes() > written_bytes || context.in_doubt_since_ms.is_some())
+        {
+            let kept = if reply.encoded_len() > RECEIPT_BYTES_MAX {
+                Reply::with_status(Status::Unknown)
+            } else {
+                reply.clone()
+            };
+            let (receipt, lifetime) = (Reply { call: context.serial, ..kept }.encode_to_vec(), RECEIPT_MS.to_string());
+            workspace.write(
+                session.host,
+                RECEIPTS_DB,
+                &[b"set", &context.receipt_key, &receipt, b"px", lifetime.as_bytes()],
+            );
+        }
+        reply
+    }
+
+    /// Returns false if the door should be asked for scripts that an earlier owner knew.
+    fn has_sources(&mut self, batch: &Batch, context: &Context) -> bool {
+        for source in &context.sources {
+            let _answered_as_unknown = self.runtime.add_script(source);
+        }
+        let unknown = for_each_command(batch, |command, args| {
+            let is_known = |sha: &&[u8]| self.runtime.sources.get(&Sources::name(sha)).is_some();
+            if named_scripts(command.name, args).iter().all(is_known) { Continue(()) } else { Break(()) }
+        });
+        unknown.is_none() || context.has_sources
+    }
+
+    fn run_batch(&mut self, session: &mut Session<'_>, context: &Context) -> Reply {
+        let batch = session.batch;
+        match context.rejected {
+            _ if !batch.multi => {}
+            Some(_) => return Reply::refused(&context.rejection),
+            None if batch.has(Flags::DENYOOM) && !session.make_room() => return Reply::refused(Error::OOM),
+            None if !session.watches_hold() => return Reply::with_status(Status::WatchFailed),
+            None => {}
+        }
+        let (mut bytes, mut ends) = (Vec::new(), Vec::new());
+        for_each_command(batch, |command, args| {
+            let out = &mut Writer::new(&mut bytes, if batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
+            session.position = ends.len();
+            let rejection = context.rejected.filter(|position| *position == ends.len() as u64);
+            match rejection {
+                Some(_) => out.error(&context.rejection),
+                None if command.is_scripting() => self.run_stoppable(session, command, args, out),
+                None => session.execute(command, args, out),
+            }
+            ends.push(bytes.len() as u64);
+            let has_enough = rejection.is_some() || bytes.len() >= OUTPUT_PAUSE_BYTES || session.should_yield();
+            if has_enough && !batch.multi || session.store.failure().is_some() { Break(()) } else { Continue(()) }
+        });
+        Reply { bytes: bytes.into(), ends, denied: mem::take(&mut session.denied), ..Reply::default() }
+    }
+
+    fn run_stoppable(&mut self, session: &mut Session<'_>, command: &Command, args: &[&[u8]], out: &mut Writer<'_>) {
+        let result = match (command.name.split_once('|'), args) {
+            (Some((_, "kill")), _) => Err(Error::new("NOTBUSY No scripts in execution right now.")),
+            (Some(("script", name)), [_, _, operands @ ..]) => self.manage_scripts(name, operands, out),
+            (Some((_, name)), [_, _, operands @ ..]) => {
+                session.control.begin(self.running_function(session, command.name, args));
+                self.manage_functions(session, name, operands, out)
+            }
+            _ => self.invoke(session, command, args, out),
+        };
+        result.unwrap_or_else(|error| out.error(error));
+        if let Some(reason) = session.control.end().filter(|_| session.store.failure().is_none()) {
+            session.store.fail(Failure::Rejected(reason));
+        }
+        self.runtime.tidy();
+    }
+
+    /// `EVAL script`, `EVALSHA sha1` or `FCALL function`, then `numkeys [key ...] [arg ...]`
+    fn invoke(&mut self, session: &mut Session<'_>, command: &Command, args: &[&[u8]], out: &mut Writer<'_>) -> Result {
+        let [_, subject, count, operands @ ..] = args else { return Err(Error::arity(command.name)) };
+        let catalog = command.name.starts_with("fcall").then(|| self.current_catalog(session)).transpose()?;
+        let function = catalog.as_ref().map(|catalog| catalog.find(subject).ok_or(NO_FUNCTION)).transpose()?;
+        let not_a_number = function.map_or(Error::NOT_INTEGER, |_| Error::new("ERR Bad number of keys provided"));
+        let (keys, rest) = split_keys(parse_int(count).ok_or(not_a_number)?, operands)?;
+        let name = match function {
+            Some((_, signature)) => signature.name.clone(),
+            None if command.name.starts_with("evalsha") => Sources::name(subject),
+            None => self.runtime.add_script(subject)?,
+        };
+        let (flags, running) = match function {
+            Some((_, signature)) => (Some(ScriptFlags(signature.flags)), self.running_function(session, &name, args)),
+            None => (self.runtime.find_script(&name)?, Running { job: session.job, ..Running::default() }),
+        };
+        session.begin_script(flags, command.flags.contains(Flags::READONLY), keys)?;
+        session.control.begin(running);
+        let (library, db) = (function.map(|(library, _)| library), session.db);
+        let call = Invocation { name: &name, library, keys, args: rest, seed: self.rng.next() };
+        let result = self.runtime.call(&call, session, out);
+        session.db = db;
+        result
+    }
+
+    fn manage_scripts(&mut self, subcommand: &str, operands: &[&[u8]], out: &mut Writer<'_>) -> Result {
+        match (subcommand, operands) {
+            ("load", [source]) => {
+                out.bulk(self.runtime.add_script(source)?.as_bytes());
+                self.notice.loaded.push(Bytes::copy_from_slice(source));
+            }
+            ("exists", shas) => {
+                out.array(shas.len());
+                shas.iter().for_each(|sha| out.int(self.runtime.sources.get(&Sources::name(sha)).is_some().into()));
+            }
+            ("flush", _) if is_flush_mode(operands) => {
+                self.runtime.flush_scripts();
+                self.notice = Notice { flushed: true, ..Notice::default() };
+                out.ok();
+            }
+            ("flush", _) => return Err(Error::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option")),
+            (_, [mode]) if mode.eq_ignore_ascii_case(b"no") => out.ok(),
+            _ => return Err(Error::new("ERR the Lua debugger is not supported")),
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn is_flush_mode(operands: &[&[u8]]) -> bool {
+    operands.len() <= 1 && operands.iter().all(|mode| matches!(&*keyword(mode), b"sync" | b"async"))
+}
+
+fn split_keys<T>(count: i64, operands: &[T]) -> Result<(&[T], &[T])> {
+    let count = count.try_into().map_err(|_| Error::new("ERR Number of keys can't be negative"))?;
+    operands.split_at_checked(count).ok_or(Error::new("ERR Number of keys can't be greater than number of args"))
+}
+
+/// After this time a round starts no further command, so that others get their turn.
+const ROUND_TIME: Nanos = Nanos::from_millis(10);
+/// Of a larger reply the receipt says only that the job has run.
+const RECEIPT_BYTES_MAX: usize = 64 << 10;
+/// A receipt outlasts every attempt at its job, even if the members' clocks differ by a minute.
+const RECEIPT_MS: u64 = 2 * Speculation::AGE_MS_MAX;

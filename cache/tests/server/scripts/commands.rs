@@ -1,0 +1,210 @@
+//! Scripts beside other commands, other users, and changes of owner.
+
+use std::sync::Arc;
+
+use triune_cache::acl::{Grant, Rules, User};
+use triune_cache::server::{Effect, Input, Mode, TxnId};
+use triune_transport::Nanos;
+
+use super::{World, assert_has};
+use crate::access::user;
+use crate::failover::set_txn;
+use crate::read_through::{is_synced, load, put};
+
+const INCR: &str = "EVAL \"return redis.call('incr', 'k')\" 0";
+const LIBRARY: &str =
+    "#!lua name=lib\nredis.register_function('f', function(keys) return redis.call('incr', keys[1]) end)";
+const WRITES_AND_LOOPS: &str = "redis.call('set', 'k', 'partial') redis.log(0, '') while true do end";
+/// Each member with a database: both classes, at the owner and through another member.
+const PLACES: [(usize, u8); 4] = [(0, 0), (1, 0), (0, 9), (1, 9)];
+
+#[test]
+fn a_script_in_a_transaction_runs_in_order_and_obeys_watch() {
+    for (member, db) in PLACES {
+        let mut world = World::new();
+        let conn = world.connect(member, db);
+        world.check(
+            conn,
+            &format!("WATCH k;MULTI;INCR k;{INCR};GET k;EXEC"),
+            "+OK +OK +QUEUED +QUEUED +QUEUED *3 :1 :2 $1 2",
+        );
+        world.check(conn, &format!("WATCH k;{INCR};MULTI;{INCR};EXEC;GET k"), "+OK :3 +OK +QUEUED *-1 $1 3");
+    }
+}
+
+#[test]
+fn a_script_that_loses_against_another_write_publishes_and_writes_once() {
+    let mut world = World::new();
+    let (conn, subscriber) = (world.connect(1, 9), world.connect(2, 0));
+    world.check(subscriber, "SUBSCRIBE c", "*3 $9 subscribe $1 c :1");
+    world.check(conn, "SET k 1", "+OK");
+    world.send(conn, &["EVAL", "return redis.call('publish', 'c', redis.call('incr', 'k'))", "0"]);
+    world.carry_out(0, &mut |_| ());
+    world.log.write("SET k 5", world.cluster.now);
+    world.check(conn, "GET k", ":1 $1 6");
+    assert_eq!(world.output(subscriber), "*3 $7 message $1 c $1 6");
+}
+
+#[test]
+fn a_script_does_not_revive_a_key_that_another_client_has_seen_expire() {
+    let mut world = World::new();
+    let conn = world.connect(0, 9);
+    world.eval(conn, "for i = 1, 100 do redis.call('set', i, 'x', 'px', 5) end redis.call('set', 'lock', 1, 'px', 10)");
+    world.send(conn, &["EVAL", "return redis.call('pexpire', 'lock', 1000)", "0"]);
+    world.carry_out(0, &mut |_| ());
+    // The entry removes only the keys that expired first, so the lock keeps its version.
+    world.log.write("GET lock", world.cluster.now.after(Nanos::from_millis(20)));
+    assert_eq!(world.output(conn), ":0");
+}
+
+#[test]
+fn a_script_that_always_loses_ends_with_an_error_and_no_effect() {
+    let mut world = World::new();
+    let (conn, now) = (world.connect(0, 9), world.cluster.now);
+    world.send(conn, &["EVAL", "redis.call('mset', 'k', 0, 'other', 0) redis.log(0, '')", "0"]);
+    (0..20).for_each(|_| world.carry_out(0, &mut |log| log.write("INCR k", now)));
+    assert_has(world.output(conn), "-TRYAGAIN");
+    world.check(conn, "EXISTS other", ":0");
+}
+
+#[test]
+fn a_durable_script_runs_once_whether_the_old_owner_commits_early_or_late() {
+    for is_late in [false, true] {
+        let mut world = World::new();
+        let conn = world.connect(2, 9);
+        world.check(conn, INCR, ":1");
+        world.cluster.check(conn, INCR, "");
+        world.carry_out(0, &mut |_| ());
+        world.cluster.elect(1);
+        let late = is_late.then(|| world.cluster.effects.remove(0));
+        assert_eq!(world.output(conn), ":2");
+        world.cluster.effects.extend(late);
+        world.check(conn, "GET k", "$1 2");
+    }
+}
+
+#[test]
+fn scripts_and_functions_outlast_their_owner_and_flushall() {
+    let mut world = World::new();
+    let (conn, other) = (world.connect(2, 0), world.connect(1, 9));
+    let (one, two) = ("e0e1f9fabfc9d4800c877a703b823ac0578ff8db", "7f923f79fe76194c868d7e1d0820de36700eb649");
+    assert_eq!(world.call(conn, &["FUNCTION", "LOAD", LIBRARY]), "$3 lib");
+    world.check(conn, "EVAL 'return 1' 0;SCRIPT LOAD 'return 2';FLUSHALL", &format!(":1 $40 {two} +OK"));
+    world.cluster.elect(1);
+    world.check(conn, &format!("MULTI;EVALSHA {one} 0;FCALL f 1 k;EXEC"), "+OK +QUEUED +QUEUED *2 :1 :1");
+    world.check(other, &format!("EVALSHA {two} 0;FCALL f 1 k;SCRIPT FLUSH;FUNCTION DELETE lib"), ":2 :1 +OK +OK");
+    world.check(conn, &format!("SCRIPT EXISTS {one} {two};FCALL f 0"), "*2 :0 :0 -ERR Function not found");
+}
+
+#[test]
+fn a_busy_durable_script_is_killed_from_any_member_and_leaves_no_trace() {
+    let mut world = World::new();
+    let (conn, other) = (world.connect(1, 9), world.connect(2, 9));
+    world.cluster.check(conn, &format!("{INCR};EVAL \"{WRITES_AND_LOOPS}\" 0;{INCR}"), "");
+    world.while_running(|cluster| {
+        cluster.check(other, "PING", "+PONG");
+        cluster.advance(5100);
+        cluster.send(other, "PING");
+        assert_has(cluster.output(other), "-BUSY Redis is busy running a script");
+        cluster.check(other, "SCRIPT KILL", "+OK");
+    });
+    assert_eq!(world.output(conn), ":1 -ERR Script killed by user with SCRIPT KILL... :2");
+    world.send(conn, &["EVAL", WRITES_AND_LOOPS, "0"]);
+    world.while_running(|cluster| cluster.advance(31_000));
+    assert_has(world.output(conn), "may run for 30 s");
+    world.check(other, "GET k", "$1 2");
+}
+
+#[test]
+fn an_unkillable_script_ends_with_its_owner_and_does_not_start_again() {
+    let mut world = World::new();
+    let (conn, other) = (world.connect(1, 0), world.connect(2, 0));
+    world.send(conn, &["EVAL", WRITES_AND_LOOPS, "0"]);
+    world.while_running(|cluster| {
+        cluster.advance(5100);
+        cluster.send(other, "SCRIPT KILL");
+        cluster.deliver();
+        assert_has(cluster.output(other), "-UNKILLABLE");
+        cluster.elect(1);
+    });
+    assert_eq!(world.output(conn), "CLOSED");
+    world.cluster.advance(1100);
+    world.check(other, "GET k", "$-1");
+}
+
+#[test]
+fn a_script_and_a_transaction_across_stores_wait_for_each_other() {
+    let mut world = World::new();
+    let (conn, reader) = (world.connect(1, 0), world.connect(0, 0));
+    world.cluster.step(0, Input::Prepare(TxnId(1), set_txn("k", "5")));
+    world.check(conn, INCR, "");
+    world.cluster.step(0, Input::Conclude(TxnId(1), Some(true)));
+    world.cluster.check(reader, "GET k", "");
+    world.cluster.step(0, Input::Prepare(TxnId(2), set_txn("k", "9")));
+    assert!(matches!(world.cluster.effects[..], [(0, Effect::Scripts(_))]));
+    assert_eq!([conn, reader].map(|conn| world.output(conn)), [":6", "$1 6"]);
+}
+
+#[test]
+fn a_script_has_the_rights_of_its_caller() {
+    let mut granted = Rules::default();
+    granted.grant(Grant { pattern: b"own:*", channels: false, read: true, write: true });
+    let users = [
+        user("root", ""),
+        user("rules", "~own:* +@all -keys -function"),
+        User { rules: Arc::new(granted), ..user("role", "") },
+    ];
+    for ((member, db), name) in PLACES.into_iter().zip(["rules", "role", "role", "rules"]) {
+        let mut world = World::new();
+        world.cluster.set_users(true, &users);
+        let (conn, root) = (world.cluster.log_in(member, name), world.cluster.log_in(member, "root"));
+        world.check(conn, &format!("SELECT {db}"), "+OK");
+        assert_eq!(world.eval(conn, "return redis.call('incr', 'own:1')"), ":1");
+        assert_has(world.eval(conn, "redis.call('keys', '*')"), "can't run this command");
+        assert_has(world.eval(conn, "redis.call('publish', 'c', 'x')"), "can't publish to the channel");
+        assert_has(world.eval(conn, "redis.call('get', 'secret')"), "can't access at least one of the keys");
+        assert_has(world.call(root, &["ACL", "LOG", "1"]), "context $3 lua $6 object $6 secret");
+        assert_has(world.call(conn, &["FUNCTION", "LOAD", LIBRARY]), "-NOPERM");
+        assert_has(world.eval(conn, &format!("redis.call('select', {})", 9 - db)), "cannot use both");
+    }
+}
+
+#[test]
+fn the_flags_for_clusters_apply_on_the_cluster_port() {
+    let mut world = World::new();
+    let conn = world.cluster.connect_as(0, Mode::Cluster);
+    let mut with =
+        |flags| world.eval(conn, &format!("#!lua flags={flags}\nredis.call('get', 'a') return redis.call('get', 'b')"));
+    assert_has(with(""), "do not hash to the same slot");
+    assert_has(with("no-cluster"), "'no-cluster' flag is set");
+    assert_eq!(with("allow-cross-slot-keys"), "$-1");
+}
+
+#[test]
+fn what_a_script_writes_publishes_and_registers_is_bounded() {
+    let mut world = World::new();
+    let conn = world.connect(0, 9);
+    let repeat = |command| {
+        format!("local s = 'x' for _ = 1, 20 do s = s .. s end for i = 1, 40 do redis.call('{command}', i, s) end")
+    };
+    assert_has(world.eval(conn, &repeat("set")), "may write 16 MiB");
+    assert_has(world.eval(conn, &repeat("publish")), "may publish 32 MiB");
+    let many = "#!lua name=many\nfor i = 0, 4096 do redis.register_function('f' .. i, function() end) end";
+    assert_has(world.call(conn, &["FUNCTION", "LOAD", many]), "4096 functions");
+    world.check(conn, "DBSIZE;FUNCTION LIST", ":0 *0");
+}
+
+#[test]
+fn a_put_to_a_bound_key_does_not_wait_for_a_script_and_is_not_missed() {
+    let mut world = World::new();
+    let conn = world.connect(1, 0);
+    world.send(conn, &["EVAL", "return redis.call('get', KEYS[1])", "1", "u:1"]);
+    load(&mut world.cluster, 1, Some("old"));
+    put(&mut world.cluster, 2, "new");
+    world.cluster.step(2, Input::Sync(2));
+    assert!(is_synced(&mut world.cluster, 2));
+    assert_eq!(world.output(conn), "$3 old");
+    world.cluster.check(conn, "GET u:1", "");
+    load(&mut world.cluster, 2, Some("new"));
+    world.cluster.expect(conn, "$3 new");
+}

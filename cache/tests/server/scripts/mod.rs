@@ -1,0 +1,181 @@
+//! Scripts and functions. The test runs the rounds, and plays the log with one replica that all members share.
+
+mod commands;
+mod sandbox;
+mod seeds;
+
+use std::thread;
+
+use triune_cache::server::{
+    Clock, DurableRequest, DurableResult, Effect, Input, Question, Reading, Round, ScriptHost, Server, Settings,
+};
+use triune_cache::{Batch, Budget, Durable, Stamp, encode_request};
+use triune_transport::{GroupId, Nanos};
+
+use crate::cluster::{Cluster, Conn};
+
+struct World {
+    cluster: Cluster,
+    log: Log,
+}
+
+#[derive(Default)]
+struct Log {
+    replica: Durable,
+    entries: Vec<(Batch, Stamp)>,
+}
+
+struct Host<'a> {
+    /// `None` while the test uses it.
+    server: Option<&'a mut Server>,
+    log: &'a mut Log,
+    now: Nanos,
+    /// Is called for each line of `redis.log`.
+    on_log: &'a mut (dyn FnMut(&mut Log) + Send),
+}
+
+impl World {
+    fn new() -> Self {
+        Self {
+            cluster: crate::near::start(&Settings {
+                busy_reply_threshold_ms: 5000,
+                copy_life: Nanos::ZERO,
+                ..crate::near::settings()
+            })
+            .0,
+            log: Log::default(),
+        }
+    }
+
+    fn connect(&mut self, member: usize, db: u8) -> Conn {
+        let conn = self.cluster.connect(member);
+        self.cluster.check(conn, &format!("SELECT {db}"), "+OK");
+        conn
+    }
+
+    fn send(&mut self, conn: Conn, args: &[&str]) {
+        let mut bytes = Vec::new();
+        encode_request(&args.iter().map(|arg| arg.as_bytes()).collect::<Vec<_>>(), &mut bytes);
+        self.cluster.send_bytes(conn, &bytes);
+        self.cluster.deliver();
+    }
+
+    fn call(&mut self, conn: Conn, args: &[&str]) -> String {
+        self.send(conn, args);
+        self.output(conn)
+    }
+
+    fn eval(&mut self, conn: Conn, script: &str) -> String {
+        self.call(conn, &["EVAL", script, "0"])
+    }
+
+    #[track_caller]
+    fn check(&mut self, conn: Conn, commands: &str, output: &str) {
+        self.cluster.send(conn, commands);
+        assert_eq!(self.output(conn), output);
+    }
+
+    fn output(&mut self, conn: Conn) -> String {
+        self.cluster.deliver();
+        while !self.cluster.effects.is_empty() {
+            self.carry_out(0, &mut |_| ());
+            self.cluster.deliver();
+        }
+        self.cluster.output(conn)
+    }
+
+    fn carry_out(&mut self, index: usize, on_log: &mut (dyn FnMut(&mut Log) + Send)) {
+        let ((member, effect), now) = (self.cluster.effects.remove(index), self.cluster.now);
+        let input = match effect {
+            Effect::Scripts(round) => {
+                let server = Some(&mut self.cluster.nodes[member].server);
+                Host { server, log: &mut self.log, now, on_log }.run(round, || ())
+            }
+            Effect::Durable(call, _, request) => Input::Durable(call, self.log.serve(request, now)),
+            _ => return,
+        };
+        self.cluster.step(member, input);
+    }
+
+    /// Starts the waiting round, and calls `meanwhile` once its script has called `redis.log`. That must stop it.
+    fn while_running(&mut self, meanwhile: impl FnOnce(&mut Cluster)) {
+        let Some((member, Effect::Scripts(round))) = self.cluster.effects.pop() else { panic!("no round is waiting") };
+        let (sender, has_logged) = std::sync::mpsc::channel();
+        let on_log = &mut |_: &mut Log| sender.send(()).unwrap();
+        // If an assertion fails, the cluster is dropped, which stops the script.
+        let mut cluster = std::mem::replace(&mut self.cluster, Cluster::new());
+        let input = Host { server: None, log: &mut self.log, now: cluster.now, on_log }.run(round, || {
+            has_logged.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
+            meanwhile(&mut cluster);
+            self.cluster = cluster;
+        });
+        self.cluster.step(member, input);
+    }
+}
+
+impl Log {
+    fn serve(&mut self, request: DurableRequest, now: Nanos) -> DurableResult {
+        let now_ms = now.as_millis().max(self.replica.clock_ms());
+        let (replies, batch) = match request {
+            DurableRequest::Write(batch) => (None, batch),
+            DurableRequest::Read(batch) | DurableRequest::Peek(batch) => {
+                (self.replica.read(&batch, now_ms, &mut { Budget::UNLIMITED }), batch)
+            }
+            DurableRequest::Versions(db, keys) => {
+                return DurableResult::Versions(
+                    keys.iter().map(|key| self.replica.keyspace().version(db, key, now_ms)).collect(),
+                );
+            }
+            _ => return DurableResult::Stats(Box::new(self.replica.keyspace().stats())),
+        };
+        DurableResult::Replies(replies.unwrap_or_else(|| {
+            let stamp = Stamp { now_ms, seed: self.entries.len() as u64 + 1 };
+            self.entries.push((batch.clone(), stamp));
+            self.replica.apply(&batch, stamp, true)
+        }))
+    }
+
+    /// Another client's write to database 9.
+    fn write(&mut self, command: &str, now: Nanos) {
+        self.serve(
+            DurableRequest::Write(Batch { db: 9, commands: format!("{command}\n").into(), ..Batch::default() }),
+            now,
+        );
+    }
+}
+
+impl Host<'_> {
+    fn run(mut self, round: Box<Round>, meanwhile: impl FnOnce()) -> Input {
+        thread::scope(|scope| {
+            let thread =
+                thread::Builder::new().stack_size(Round::STACK_BYTES).spawn_scoped(scope, || round.run(&mut self));
+            meanwhile();
+            thread.unwrap().join().unwrap()
+        })
+    }
+}
+
+impl Clock for Host<'_> {
+    fn read(&self) -> Reading {
+        Reading { now: self.now, unix_ms: self.now.as_millis(), ..Reading::default() }
+    }
+}
+
+impl ScriptHost for Host<'_> {
+    fn durable(&mut self, _: GroupId, request: DurableRequest) -> DurableResult {
+        self.log.serve(request, self.now)
+    }
+
+    fn ask(&mut self, question: Question) -> Vec<u8> {
+        self.server.as_mut().unwrap().answer(question)
+    }
+
+    fn log(&mut self, _: u8, _: &str) {
+        (self.on_log)(self.log);
+    }
+}
+
+#[track_caller]
+fn assert_has(reply: String, part: &str) {
+    assert!(reply.contains(part), "{part:?} is not in {:?}", reply.get(..500).unwrap_or(&reply));
+}

@@ -1,0 +1,83 @@
+//! The libraries and the guards of the interpreter. Each input for a guard is harmless without the guard.
+
+use super::{World, assert_has};
+
+#[test]
+fn the_libraries_give_the_replies_of_redis() {
+    let mut world = World::new();
+    let conn = world.connect(0, 0);
+    let lines: Vec<_> = include_str!("libraries.txt").lines().skip(1).collect();
+    let mut differences = Vec::new();
+    for [script, expected] in lines.as_chunks().0 {
+        let reply = world.eval(conn, script);
+        if reply != expected.trim_start() {
+            differences.push(format!("{script}\n{expected}\n    {reply}"));
+        }
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+#[test]
+fn a_script_cannot_reach_what_is_unsafe_or_change_what_others_see() {
+    let mut world = World::new();
+    let conn = world.connect(0, 0);
+    for name in ["getfenv", "setfenv", "newproxy", "debug", "os", "io", "require", "dofile", "loadfile", "print"] {
+        assert_has(world.eval(conn, &format!("return loadstring('return {name}')()")), "nonexistent global variable");
+    }
+    for table in [
+        "_G",
+        "redis",
+        "string",
+        "getmetatable('')",
+        "getmetatable('').__index",
+        "getmetatable(_G).__index",
+        "select(2, pairs(math))",
+    ] {
+        for change in ["t.x = 1", "rawset(t, 'x', 1)", "table.insert(t, 1)", "setmetatable(t, nil)"] {
+            assert_has(world.eval(conn, &format!("local t = {table} {change}")), "Attempt to modify a readonly table");
+        }
+    }
+    world.eval(conn, "cjson.encode_number_precision(1) redis.setresp(3)");
+    assert_eq!(world.eval(conn, "return {cjson.encode(123), false}"), "*2 $3 123 $-1");
+}
+
+#[test]
+fn sizes_and_depths_are_limited() {
+    let mut world = World::new();
+    let conn = world.connect(0, 0);
+    for (script, error) in [
+        ("assert(loadstring(string.dump(function() end)))", "binary chunks cannot be loaded"),
+        ("assert(loadstring((' '):rep(1024):rep(4097)))", "larger than 4 MiB"),
+        // The parser would stop at the first piece.
+        ("local n = 0 load(function() n = n + 1 return n < 9 and ') ' or nil end) error('read ' .. n)", "read 9"),
+        ("unpack({}, 2^24, 2^24)", "too many results to unpack"),
+        ("table.insert({}, 2^24, 1)", "position out of bounds"),
+        ("string.find(('a'):rep(201), ('a?'):rep(201))", "pattern too complex"),
+        ("cjson.decode_max_depth(2000) cjson.decode(('['):rep(1001) .. (']'):rep(1001))", "too many nested"),
+        ("cmsgpack.unpack(('\\145'):rep(1001) .. '\\0')", "Too many nested"),
+        ("local t = {} for _ = 1, 1001 do t = {t} end return t", "reached lua stack limit"),
+        ("local function f(n) return n > 0 and ('a'):gsub('a', function() f(n - 1) end) end f(250)", "stack overflow"),
+        ("local s = 'x' for _ = 1, 28 do s = s .. s end", "not enough memory"),
+    ] {
+        assert_has(world.eval(conn, script), error);
+        assert_eq!(world.eval(conn, "return 1"), ":1");
+    }
+}
+
+#[test]
+fn a_script_cannot_catch_its_kill() {
+    for catch in
+        ["pcall(f)", "xpcall(f, tostring)", "coroutine.resume(coroutine.create(f))", "pcall(string.gsub, 'a', 'a', f)"]
+    {
+        let mut world = World::new();
+        let (conn, other) = (world.connect(0, 0), world.connect(1, 0));
+        let script = format!("local function f() redis.log(0, '') while true do end end {catch} error('caught')");
+        world.send(conn, &["EVAL", &script, "0"]);
+        world.while_running(|cluster| {
+            cluster.advance(1000);
+            cluster.check(other, "SCRIPT KILL", "+OK");
+        });
+        assert_has(world.output(conn), "-ERR Script killed by user");
+        assert_eq!(world.eval(conn, "return 1"), ":1");
+    }
+}

@@ -1,0 +1,50 @@
+//! Connects a round of scripts, which has a thread of its own, to the door and the member.
+
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use triune_cache::server::{Clock, DurableRequest, DurableResult, Question, Reading, ScriptHost};
+use triune_transport::GroupId;
+
+use super::durable;
+use super::handle::Shared;
+use crate::doors::Bridge;
+
+/// A question with the place for its answer. A round has at most one.
+pub(super) type Asked = (Question, oneshot::Sender<Vec<u8>>);
+
+pub(super) struct Host {
+    pub(super) clock: Arc<Shared>,
+    pub(super) bridge: Arc<Bridge>,
+    pub(super) questions: mpsc::UnboundedSender<Asked>,
+}
+
+impl Clock for Host {
+    fn read(&self) -> Reading {
+        self.clock.read()
+    }
+}
+
+impl ScriptHost for Host {
+    fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult {
+        // As a task of the door, the call ends when the door does.
+        let (door, bridge) = (Handle::current(), Arc::clone(&self.bridge));
+        let task = door.spawn(durable::call(bridge, group, request, (self.clock.unix_ms)()));
+        door.block_on(task).unwrap_or(DurableResult::Unknown)
+    }
+
+    fn ask(&mut self, question: Question) -> Vec<u8> {
+        let (sender, answer) = oneshot::channel();
+        drop(self.questions.send((question, sender)));
+        answer.blocking_recv().unwrap_or_default()
+    }
+
+    fn log(&mut self, level: u8, line: &str) {
+        match level {
+            0 | 1 => tracing::debug!(?line, "a script logs"),
+            2 => tracing::info!(?line, "a script logs"),
+            _ => tracing::warn!(?line, "a script logs"),
+        }
+    }
+}

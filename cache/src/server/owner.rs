@@ -367,11 +367,14 @@ impl Owner {
                 grows |= command.flags.contains(Flags::DENYOOM);
                 if self.must_hold(command, args) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
-            if held.is_some() || self.batch_awaits_keys(time, batch) {
+            if held.is_some() {
                 return Attempt::Held;
             }
             if grows && !self.keyspace.make_room() {
                 return Attempt::Done(Reply::refused(Error::OOM));
+            }
+            if self.batch_awaits_keys(time, batch) {
+                return Attempt::Held;
             }
             if job.watch_epoch.is_some_and(|epoch| epoch != self.epoch)
                 || batch.watches.iter().any(|watch| self.version(time, watch) != watch.version)

@@ -46,6 +46,13 @@ fn an_invalidation_never_overtakes_the_reply_that_it_concerns() {
 }
 
 #[test]
+fn a_read_that_could_not_be_tracked_is_invalidated_at_once() {
+    let (mut cluster, _) = start(&settings());
+    let reader = tracker(&mut cluster, 1, "OPTIN");
+    cluster.check(reader, "MULTI;CLIENT CACHING YES;GET k;EXEC", &format!("+OK +QUEUED +QUEUED *2 +OK _ {ALL}"));
+}
+
+#[test]
 fn a_blocked_read_does_not_hold_back_invalidations() {
     let (mut cluster, [writer, ..]) = start(&settings());
     let reader = tracker(&mut cluster, 1, "");

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::Tracker;
+use super::{Invalidation, Tracker};
 use crate::families::args::keyword;
 use crate::hash::Hasher;
 use crate::server::calls::Stop;
@@ -73,6 +73,9 @@ impl Server {
             );
         }
         tracker.caching = true;
+        if tracker.options.opt_in {
+            self.invalidate_multi(conn);
+        }
         conn.reply().ok();
         Ok(())
     }
@@ -118,6 +121,11 @@ impl Server {
         out.bulks(&options.prefixes);
     }
 
+    /// Inside `MULTI`, connection commands run after the reads, too late to track them.
+    fn invalidate_multi(&mut self, conn: &Connection) {
+        self.tracking.outbox.extend(conn.tracker.filter(|_| conn.multi.is_some()).map(|id| (id, Invalidation::All)));
+    }
+
     fn tracker(&self, conn: &Connection) -> Option<&Tracker> {
         self.tracking.trackers.get(&conn.tracker?)
     }
@@ -157,6 +165,7 @@ impl Server {
         let tracker = self.tracking.trackers.entry(id).or_default();
         (tracker.conn, tracker.options, tracker.is_redirect_broken) = (Some(conn.id), options, false);
         self.follow_changes();
+        self.invalidate_multi(conn);
         Ok(())
     }
 }

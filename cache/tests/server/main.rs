@@ -4,6 +4,7 @@
 
 mod access;
 mod cluster;
+mod coherence_seeds;
 mod commands;
 mod failover;
 mod fills;

@@ -93,6 +93,7 @@ def start_client(processes, name, home, offset):
         "redis-py": [sys.executable, "-u", PROGRAMS / "redis_py.py"],
         "ioredis": ["node", PROGRAMS / "io_redis.js"],
         "go-redis": [f"{home}/client"],
+        "rueidis": [f"{home}/client"],
         "jedis": ["java", "-cp", f"{home}:{home}/*", "JedisClient"],
     }[name]
     ports = [STANDALONE + offset, CLUSTER + offset]

@@ -323,7 +323,7 @@ impl Order {
         if !state.leads_in(std::mem::replace(&mut slot.role, state).epoch) {
             self.reject_batch(group);
         }
-        if group != FIRST_GROUP {
+        if self.slots.len() > 1 {
             self.placement.review_soon(turn.now);
         }
         turn.push_group(group, ToGroup::Role(state));

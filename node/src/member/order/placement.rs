@@ -4,7 +4,8 @@
 //!
 //! - **Configuration.** A group's leader moves it, one step at a time, to what the member table requires. Learners are
 //!   added after group 0 has them. Voters change before they change in group 0.
-//! - **Spread.** A member that leads two more groups than another hands some over. At shutdown it hands over all.
+//! - **Spread.** A member that leads two more groups than another hands some over. Group 0 counts, but is not moved.
+//!   At shutdown it hands over all.
 //! - **Fence.** Before group 0 removes a disk, its leader writes its applied index into every other group's log. A
 //!   leader that has applied less of group 0 does not change the configuration, so an outdated member table cannot make
 //!   that disk a voter again.
@@ -140,13 +141,13 @@ impl Order {
     /// Returns the groups to hand over now, each with its new leader.
     fn handovers(&self, led: &[GroupId]) -> Vec<(GroupId, NodeId)> {
         let Placement { target, in_flight, draining, .. } = &self.placement;
-        let load = |node| self.other_slots().filter(|(_, slot)| slot.role.leader == Some(node)).count();
+        let load = |node| self.slots.values().filter(|slot| slot.role.leader == Some(node)).count();
         let peers = target.voters.iter().copied().filter(|node| *node != self.node && self.links.contains_key(node));
         let mut loads: Vec<_> = peers.map(|node| (load(node), node)).collect();
         let mut moves = Vec::new();
         for group in led.iter().rev().filter(|group| !in_flight.contains_key(group)).take(MOVES_MAX) {
             let Some((least, node)) = loads.iter_mut().min() else { break };
-            if !draining && led.len() - moves.len() < *least + 2 {
+            if !draining && load(self.node) < *least + moves.len() + 2 {
                 break;
             }
             moves.push((*group, *node));

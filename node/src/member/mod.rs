@@ -394,7 +394,7 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
 
 fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
     match request {
-        Request::Call { id, within, needs_leader, call } => match state.first().stores.authorize_for_others(call) {
+        Request::Call { id, within, needs_leader, call } => match state.authorize_for_others(call) {
             Ok(call) => turn.queues.edge.push_back(ToEdge::Call { id, within, needs_leader, call }),
             Err(refusal) => turn.reply(id, state.first().header(), Err(refusal)),
         },

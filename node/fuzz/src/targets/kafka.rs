@@ -9,7 +9,7 @@ use triune_mq::wire::{
     Added, ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, Request,
     SyncGroupRequest, TopicPartitions, Writer,
 };
-use triune_mq::{NewTopic, Pattern, Queue};
+use triune_mq::{Batch, Delivery, NewTopic, Pattern, Queue, Record};
 use triune_storage::MemStore;
 
 use super::cap::Cap;
@@ -133,6 +133,34 @@ pub(super) fn transaction_seeds() -> Vec<Vec<u8>> {
         action,
     };
     vec![join(&actions.map(|action| op(action).to_bytes()))]
+}
+
+/// The input is a logged delivery from another group.
+pub(super) fn delivery(input: &[u8]) -> bool {
+    let bytes = Bytes::copy_from_slice(input);
+    let Ok(delivery) = Cap::BINARY.check(input.len(), || Delivery::from_bytes(bytes)) else { return false };
+    assert_eq!(Delivery::from_bytes(delivery.to_bytes()), Ok(delivery));
+    true
+}
+
+pub(super) fn delivery_seeds() -> Vec<Vec<u8>> {
+    let [mut sender, mut target] = [(); 2].map(|()| Queue::load(Arc::new(MemStore::new())).unwrap());
+    let (groups, transactions) = (&mut Coordinator::default(), &mut transaction::Coordinator::default());
+    sender.spread(2, true);
+    for name in ["first", "t"] {
+        sender.create_topic(&NewTopic::new(name, 1), 0).unwrap();
+    }
+    sender.delete_topic("first").unwrap();
+    sender.forward("t", 0, Batch::build(&[Record::default()], None)).unwrap();
+    for op in split(&transaction_seeds().concat()).into_iter().flat_map(transaction::Op::from_bytes) {
+        transactions.apply(&mut Participants { queue: &mut sender, groups, stamp_ms: 1 }, &op);
+    }
+    let next = || {
+        let delivery = sender.delivery_for(1, &target)?;
+        delivery.apply(&mut Participants { queue: &mut target, groups, stamp_ms: 1 }, transactions);
+        Some(delivery.to_bytes().into())
+    };
+    std::iter::from_fn(next).collect()
 }
 
 fn encode(request: &Request, version: i16) -> Bytes {

@@ -42,6 +42,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "batch", run: batch::produce, seeds: batch::seeds },
     Target { name: "kafka", run: kafka::requests, seeds: kafka::seeds },
     Target { name: "kafka-txn", run: kafka::transactions, seeds: kafka::transaction_seeds },
+    Target { name: "kafka-shard", run: kafka::delivery, seeds: kafka::delivery_seeds },
     Target { name: "sasl", run: sasl::tokens, seeds: sasl::seeds },
     Target { name: "resp", run: resp::stream, seeds: resp::stream_seeds },
     Target { name: "acl", run: resp::rules, seeds: resp::rules_seeds },

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use triune_transport::{GroupId, Nanos};
 use triune_txn::mvcc;
 
-use super::api::{FIRST_GROUP, Fatal, Flush, Output, Refusal, StoreFile};
+use super::api::{Call, FIRST_GROUP, Fatal, Flush, Output, Refusal, StoreFile};
 use super::config::MemberLimits;
 use super::queues::{ToEdge, ToGroup, ToReplica, ToState, Turn};
 use super::stored::StoredState;
@@ -179,6 +179,18 @@ impl State {
             }
             _ => {}
         }
+    }
+
+    /// The other groups have no users. Their calls are checked when they arrive, and continue without a principal.
+    pub(super) fn authorize_for_others(&self, call: Call) -> Result<Call, Refusal> {
+        let Call::By { principal, call } = call else { return Ok(call) };
+        let stores = &self.first().stores;
+        match &*call {
+            Call::Write { group, ops } if *group != FIRST_GROUP => stores.authorize_ops(&principal, ops.as_slice())?,
+            Call::Read { group, query, .. } if *group != FIRST_GROUP => stores.authorize_query(&principal, query)?,
+            _ => return Ok(Call::By { principal, call }),
+        }
+        Ok(*call)
     }
 
     pub(super) fn first(&self) -> &Group {

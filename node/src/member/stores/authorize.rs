@@ -9,7 +9,6 @@ use super::auth::Access::{self, Read, Write};
 use super::auth::{self, Account, AuthStore, Principal, Resource};
 use super::kv::KvStore;
 use super::{Op, Query, Stores, cache, kv, mq, system};
-use crate::member::api::{Call, FIRST_GROUP};
 use crate::member::error::{AuthError, Refusal};
 
 impl Stores {
@@ -20,17 +19,6 @@ impl Stores {
     pub(crate) fn authorize_query(&self, principal: &Principal, query: &Query) -> Result<(), Refusal> {
         // Only an authorized query yields a continuation.
         if query.is_continuation() { Ok(()) } else { self.authorize(principal, |user| user.may_read(query)) }
-    }
-
-    /// The other groups have no users. Their calls are checked when they arrive, and continue without a principal.
-    pub(crate) fn authorize_for_others(&self, call: Call) -> Result<Call, Refusal> {
-        let Call::By { principal, call } = call else { return Ok(call) };
-        match &*call {
-            Call::Write { group, ops } if *group != FIRST_GROUP => self.authorize_ops(&principal, ops.as_slice())?,
-            Call::Read { group, query, .. } if *group != FIRST_GROUP => self.authorize_query(&principal, query)?,
-            _ => return Ok(Call::By { principal, call }),
-        }
-        Ok(*call)
     }
 
     fn authorize(&self, principal: &Principal, allowed: impl FnOnce(Checker<'_>) -> bool) -> Result<(), Refusal> {

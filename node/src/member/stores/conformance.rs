@@ -84,7 +84,7 @@ struct Replica<E: Engine> {
 impl<E: Engine<Query: Clone, Limits: Default>> Replica<E> {
     fn open(rows: Arc<dyn OrderedStore>, now: Nanos) -> Self {
         let setup = Setup {
-            group: crate::member::api::FIRST_GROUP,
+            group: crate::member::ids::FIRST_GROUP,
             groups: 1,
             now,
             election_min: Nanos::from_secs(1),

@@ -49,7 +49,7 @@ fn probe(c: &mut Cluster, n: usize, group: u32) -> u64 {
 }
 
 /// Writes more to group 0 than all groups together keep for followers.
-fn age_logs(c: &mut Cluster, n: usize) {
+pub(super) fn age_logs(c: &mut Cluster, n: usize) {
     c.run_for(secs(1));
     for _ in 0..10 {
         c.call(n, put("filler", &"x".repeat(1 << 10))).unwrap();

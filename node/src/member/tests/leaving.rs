@@ -86,6 +86,8 @@ fn a_leader_with_an_outdated_member_table_does_not_change_its_group() {
         let (from, frame) = (c.nodes[(leader + 1) % 3].id, buf.freeze());
         c.step(leader, MachineInput::Frame { from, session: LinkSession(1), channel: Channel::Forward, frame });
         if restarts {
+            c.run_for(Nanos::from_secs(5));
+            super::groups::age_logs(&mut c, 0);
             c.run_until(|c| c.nodes.iter().all(|node| node.disk.other_entries() == 0));
             (0..3).for_each(|n| c.stop(n));
             (0..3).for_each(|n| c.start(n));

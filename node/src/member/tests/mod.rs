@@ -10,6 +10,7 @@ mod membership;
 mod restored;
 mod rights;
 mod serving;
+mod shards;
 mod slices;
 mod stores;
 mod table;

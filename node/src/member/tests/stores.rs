@@ -71,9 +71,10 @@ fn the_stores_of_any_group_survive_snapshots_and_restarts() {
         c.call(0, Call::Write { group: GroupId(group), ops: Ops::One(add(5).into()) }).unwrap();
     }
     c.run_for(Nanos::from_secs(30));
+    super::groups::age_logs(&mut c, 0);
     c.start(2);
     assert_eq!([1, 2].map(|group| counter(&mut c, 2, group)), [5, 10]);
-    assert_eq!(c.nodes[2].installs, 2);
+    assert!(c.nodes[2].installs >= 2);
     (0..3).for_each(|n| c.stop(n));
     (0..3).for_each(|n| c.start(n));
     assert_eq!([1, 2].map(|group| counter(&mut c, 2, group)), [5, 10]);

@@ -89,6 +89,7 @@ class Cluster:
         for n, member in enumerate(self.addresses):
             flags = [f"--name=m{n}", f"--data-dir={WORK}/m{n}", f"--initial-cluster={peers}", "--doors=kafka,admin"]
             flags += [f"--{port}-addr={address}" for port, address in member.items()] + ["--mq-cleanup-interval-ms=200"]
+            flags += [f"--groups={os.environ.get('CLUSTER_GROUPS', 1)}"]
             self.running[n] = spawn(f"m{n}", [TRIUNE, "start", *flags], env={})
         until("all members serve", lambda: len(self.reporting("triune_caught_up 1")) == 3)
         until("all brokers are listed", lambda: len(json.loads(self.kcat("-LJ"))["brokers"]) == 3)

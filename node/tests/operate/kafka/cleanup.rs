@@ -15,10 +15,15 @@ fn topics_are_trimmed_compacted_and_monitored() {
     let flags = ["--mq-cleanup-interval-ms", "50", "--mq-quota-bytes", "1MiB"];
     let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
     connect(&cluster, 0).create("t");
-    retention_frees_the_quota_and_the_disk(&cluster);
-    settings_change_as_a_whole_or_not_at_all(&cluster);
-    compaction_removes_old_values_and_tombstones(&cluster);
-    a_groups_lag_is_shown_and_reset(&cluster);
+    trim_compact_and_monitor(&cluster);
+}
+
+/// Needs an empty topic `t`.
+pub(super) fn trim_compact_and_monitor(cluster: &Cluster) {
+    retention_frees_the_quota_and_the_disk(cluster);
+    settings_change_as_a_whole_or_not_at_all(cluster);
+    compaction_removes_old_values_and_tombstones(cluster);
+    a_groups_lag_is_shown_and_reset(cluster);
 }
 
 fn delete_records(client: &mut Client, offset: i64) -> (ErrorCode, i64) {

@@ -5,6 +5,7 @@ pub mod client;
 mod limits;
 mod protocol;
 mod security;
+mod spread;
 mod storage;
 mod transactions;
 

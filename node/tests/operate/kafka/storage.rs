@@ -12,7 +12,11 @@ use super::connect;
 use crate::cluster::{Cluster, Server};
 
 fn segments(cluster: &Cluster, member: usize) -> Vec<PathBuf> {
-    fs::read_dir(cluster.data(member).join("mq")).unwrap().map(|entry| entry.unwrap().path()).collect()
+    let list = |dir: PathBuf| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
+    list(cluster.data(member).join("mq"))
+        .into_iter()
+        .flat_map(|path| if path.is_dir() { list(path) } else { vec![path] })
+        .collect()
 }
 
 pub(super) fn segment_bytes(cluster: &Cluster, member: usize) -> usize {

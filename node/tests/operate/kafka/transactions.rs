@@ -7,6 +7,7 @@ use triune_mq::wire::*;
 use triune_mq::{Batch, Sequence};
 
 use super::client::{Client, eventually, fetch, produce, record};
+use crate::cluster::Cluster;
 
 struct Producer {
     client: Client,
@@ -47,6 +48,11 @@ impl Producer {
 #[test]
 fn transactions_commit_abort_fence_and_time_out_through_an_election() {
     let (mut cluster, leader) = super::start();
+    commit_abort_fence_and_time_out(&mut cluster, leader);
+}
+
+/// Kills the member `leader` on the way.
+pub(super) fn commit_abort_fence_and_time_out(cluster: &mut Cluster, leader: usize) {
     let addr = &std::env::var("KAFKA_REFERENCE").unwrap_or_else(|_| cluster.kafka_addrs().remove((leader + 1) % 3));
     let client = &mut Client::connect(addr);
     client.create("t");
@@ -99,7 +105,9 @@ fn an_open_transaction_is_described_but_not_read(client: &mut Client) {
     }
     let topics = wait_for_state(client, "p", "Ongoing").topics;
     let producers = client.call(&DescribeProducersRequest { topics }).topics.remove(0).partitions.remove(0);
-    assert!(producers.active_producers.iter().map(|state| state.current_txn_start_offset).eq([0, -1]));
+    let mut starts: Vec<_> = producers.active_producers.iter().map(|state| state.current_txn_start_offset).collect();
+    starts.sort_unstable();
+    assert_eq!(starts, [-1, 0]);
     let ongoing = ListTransactionsRequest { state_filters: vec!["Ongoing".into()], ..Default::default() };
     eventually("one broker lists it", || {
         let brokers = client.metadata("t", false).brokers.into_iter().map(|at| format!("{}:{}", at.host, at.port));

@@ -143,7 +143,7 @@ fn blank_rows() -> <MqStore as Engine>::Stored {
 
 fn store_with_topic() -> (MqStore, Context<MqStore>) {
     let setup = Setup {
-        group: crate::member::api::FIRST_GROUP,
+        group: crate::member::ids::FIRST_GROUP,
         groups: 1,
         now: Nanos::ZERO,
         election_min: Nanos(1),

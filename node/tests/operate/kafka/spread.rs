@@ -1,0 +1,73 @@
+//! The queue over three groups. It also repeats the scenarios of `cleanup.rs` and `transactions.rs` outside group 0.
+
+use std::collections::BTreeSet;
+
+use triune_mq::partition_for_key;
+use triune_mq::wire::*;
+
+use super::client::{Client, batch, eventually, fetch, produce};
+use super::storage::segment_bytes;
+use super::{cleanup, command, connect, transactions};
+use crate::cluster::{Cluster, Server};
+
+#[test]
+fn the_queue_works_over_three_groups() {
+    let flags =
+        ["--groups=3", "--mq-cleanup-interval-ms=50", "--mq-quota-bytes=1MiB", "--consensus-snapshot-entries=100"];
+    let cluster = &mut Cluster::start_with(Server::Triune { disk: "real" }, &flags);
+    connect(cluster, 0).create("wide");
+    command(cluster, "topic alter wide --partitions 4", "").unwrap();
+    connect(cluster, 0).create("t");
+    cleanup::trim_compact_and_monitor(cluster);
+    one_fetch_waits_for_all_groups_and_keeps_its_limit(cluster);
+
+    let coordinator = partition_for_key(b"p", 3) as usize;
+    let other = if coordinator == 1 { 2 } else { 1 };
+    command(cluster, "topic delete t", "").unwrap();
+    assert!(command(cluster, "topic create t --set triune.group=3", "").unwrap_err().contains("number of groups"));
+    command(cluster, &format!("topic create t --set triune.group={other}"), "").unwrap();
+    let victim = eventually("each member leads one group", || coordinating_member(cluster, coordinator));
+    transactions::commit_abort_fence_and_time_out(cluster, victim);
+
+    // The member that was killed needs a snapshot of the topic's group.
+    let mut client = connect(cluster, (victim + 1) % 3);
+    (6..206).for_each(|offset| assert_eq!(client.produce(&produce("t", batch(vec![7; 1000]))), Ok(offset)));
+    cluster.launch(victim);
+    eventually("all have the records in files", || (0..3).all(|at| segment_bytes(cluster, at) > 200_000).then_some(()));
+    cluster.kill_all();
+    (0..3).for_each(|member| cluster.launch(member));
+    eventually("it serves them", || connect(cluster, victim).fetch("t", 6, 0).ok().filter(|all| all.len() > 150));
+}
+
+/// Returns the coordinator of the id `p`, if it leads the partition of its group and no other group's.
+fn coordinating_member(cluster: &Cluster, group: usize) -> Option<usize> {
+    let mut client = connect(cluster, 0);
+    let leaders: Vec<_> = client.metadata("wide", false).topics[0].partitions.iter().map(|it| it.leader_id).collect();
+    let request = FindCoordinatorRequest { key_type: 1, coordinator_keys: vec!["p".into()], ..Default::default() };
+    let found = client.call(&request).coordinators.remove(0);
+    let member = cluster.kafka_addrs().iter().position(|addr| *addr == format!("{}:{}", found.host, found.port));
+    member.filter(|_| found.node_id == leaders[group] && BTreeSet::from_iter(&leaders).len() == 3)
+}
+
+fn one_fetch_waits_for_all_groups_and_keeps_its_limit(cluster: &Cluster) {
+    let (mut client, mut request) = (connect(cluster, 0), fetch("wide", 0, 300_000));
+    let wanted = request.topics[0].partitions[0].clone();
+    request.topics[0].partitions = [3, 1, 2, 0].map(|partition| FetchPartition { partition, ..wanted.clone() }).into();
+    let with_records = |client: &mut Client| {
+        let partitions = client.receive::<FetchRequest>().1.responses.remove(0).partitions.into_iter();
+        partitions.filter(|it| !it.records.0.is_empty()).map(|it| it.partition_index).collect::<Vec<_>>()
+    };
+    client.metadata("wide", false);
+    client.send(&request);
+    command(cluster, "produce wide --partition 2", "x").unwrap();
+    assert_eq!(with_records(&mut client), [2]);
+
+    let mut both = produce("wide", batch("y"));
+    both.topic_data[0].partition_data =
+        [2, 9, 1].map(|index| PartitionProduceData { index, records: batch("y") }).into();
+    assert!(client.call(&both).responses[0].partition_responses.iter().map(|it| it.base_offset).eq([1, -1, 0]));
+    for (max_bytes, expected) in [(1, vec![1]), (1000, vec![1, 2])] {
+        client.send(&FetchRequest { max_bytes, ..request.clone() });
+        assert_eq!(with_records(&mut client), expected);
+    }
+}

@@ -40,6 +40,13 @@ impl Branches {
         self.dirty.insert(id);
     }
 
+    pub(crate) fn abort_all(&mut self, all: &mut Participants<'_>, coordinator: u32) {
+        let selected = self.by_id.iter().filter(|(id, _)| all.queue.shard().of_name(id) == coordinator);
+        for (id, producer) in selected.map(|(id, branch)| (id.clone(), branch.producer)).collect::<Vec<_>>() {
+            self.end(all, id, Marker { producer_id: producer.id, epoch: producer.epoch, commit: false });
+        }
+    }
+
     /// Only the coordinator can tell whether a refused producer is fenced: see [`Query::Check`](super::Query::Check).
     pub(super) fn check(&self, id: &str, sender: Producer, wanted: &[Participant]) -> Result<(), ErrorCode> {
         let branch = self.by_id.get(id).filter(|branch| branch.producer == sender);

@@ -122,6 +122,13 @@ impl Coordinator {
         self.digest
     }
 
+    pub(crate) fn abort_all(&mut self, all: &mut Participants<'_>) {
+        let ongoing = self.by_id.iter().filter(|(_, transaction)| transaction.is_ongoing());
+        for (transactional_id, number) in ongoing.map(|(id, it)| (id.clone(), it.number)).collect::<Vec<_>>() {
+            self.apply(all, &Op { transactional_id, action: Action::Expire { number }, ..Op::default() });
+        }
+    }
+
     fn try_apply(&mut self, all: &mut Participants<'_>, op: &Op) -> Result<Answer, ErrorCode> {
         let (id, sender, stamp_ms) = (&op.transactional_id, op.producer, all.stamp_ms);
         if !all.coordinates(op.routing_name()) {

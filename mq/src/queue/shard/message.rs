@@ -1,5 +1,7 @@
 //! What shards send each other, and what the receiver does with it.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::{SHARDS_MAX, Shard};
@@ -17,6 +19,10 @@ pub(crate) enum Message {
     },
     PutTopic(Topic),
     DeleteTopic(String),
+    /// Deletes the topics with other numbers.
+    KeepTopics(BTreeSet<u64>),
+    /// Aborts all transactions that the sender coordinates.
+    AbortAll,
     /// These participants have joined the transaction of this transactional id.
     Join(String, Branch),
     /// The transaction of this id is decided.
@@ -37,7 +43,7 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// Applies the messages that are next in their stream. Returns the topics that they deleted.
+    /// Applies the messages that are new. Returns the topics that they deleted.
     pub fn apply(&self, all: &mut Participants<'_>, transactions: &mut Coordinator) -> Vec<TopicDescription> {
         let mut deleted = Vec::new();
         for (position, bytes) in (self.first..u64::MAX).zip(&self.messages) {
@@ -59,6 +65,12 @@ impl Delivery {
                         all.queue.push(id, batch.view());
                     }
                 }
+                Message::KeepTopics(numbers) => {
+                    let others = all.queue.topics.iter().filter(|topic| !numbers.contains(&topic.number));
+                    let names: Vec<_> = others.map(|topic| topic.name.clone()).collect();
+                    deleted.extend(names.iter().flat_map(|name| all.queue.delete_topic(name)));
+                }
+                Message::AbortAll => transactions.branches.abort_all(all, self.stream),
                 Message::Join(id, branch) => transactions.branches.join(id, branch),
                 Message::End(id, marker) => transactions.branches.end(all, id, marker),
             }
@@ -117,6 +129,8 @@ impl Wire for Message {
                     Append { topic, partition, batch: Batch::split(reader.read()?).next().ok_or(MALFORMED)? },
                 )
             }
+            7 => Self::KeepTopics(reader.read()?),
+            8 => Self::AbortAll,
             _ => return Err(MALFORMED),
         })
     }
@@ -129,6 +143,8 @@ impl Wire for Message {
             }
             Self::PutTopic(topic) => writer.variant(2, &rows::encode(topic)),
             Self::DeleteTopic(name) => writer.variant(3, name),
+            Self::KeepTopics(numbers) => writer.variant(7, numbers),
+            Self::AbortAll => 8_i8.encode(writer),
             Self::Join(id, branch) => {
                 writer.variant(4, id);
                 branch.encode(writer);

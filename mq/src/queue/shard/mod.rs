@@ -14,8 +14,11 @@
 
 pub(crate) mod message;
 pub(crate) mod outbox;
+mod recovery;
 #[cfg(test)]
 mod tests;
+
+use std::collections::BTreeMap;
 
 use self::message::Message;
 use super::Queue;
@@ -77,12 +80,8 @@ impl Queue {
         if self.totals.shard.is_some() || !(2..=SHARDS_MAX).contains(&count) {
             return;
         }
-        let (shard, next_producer_id) = (Shard { index: 0, count, keeps_names }, self.totals.next_producer_id);
-        self.totals.shard = Some(shard);
-        self.broadcast(&Message::Open { shard, next_producer_id });
-        for topic in self.topics.iter().cloned().collect::<Vec<_>>() {
-            self.broadcast(&Message::PutTopic(topic));
-        }
+        self.totals.shard = Some(Shard { index: 0, count, keeps_names });
+        self.announce_all();
     }
 
     /// Starts a hold of `span_ms`, or ends it if that is 0. Returns false if another holds, or this one has run out.
@@ -150,8 +149,20 @@ impl Queue {
         self.broadcast(&message);
     }
 
+    fn announce_all(&mut self) {
+        let topics: BTreeMap<_, _> = self.topics.iter().map(|topic| (topic.number, topic.clone())).collect();
+        self.broadcast(&Message::Open { shard: self.shard(), next_producer_id: self.totals.next_producer_id });
+        self.broadcast(&Message::KeepTopics(topics.keys().copied().collect()));
+        topics.into_values().for_each(|topic| self.broadcast(&Message::PutTopic(topic)));
+    }
+
     fn copy_topic(&mut self, mut copy: Topic) {
         let known = self.topics.get(&copy.name).map(|old| old.remembered_from);
+        // Shard 0 has lost the topic's deletion in a forced recovery. The sweep relies on numbers never returning.
+        if known.is_none() && copy.number < self.totals.next_topic {
+            return;
+        }
+        self.totals.next_topic = self.totals.next_topic.max(copy.number.saturating_add(1));
         copy.remembered_from = known.unwrap_or(copy.remembered_from.max(self.totals.undeleted_from));
         copy.copy_in = self.shard().index;
         self.topics.put(copy);

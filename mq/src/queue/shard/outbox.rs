@@ -1,8 +1,9 @@
 //! The messages that a shard has sent and must still keep, and how many it has received.
 //!
-//! A stream has the number of the shard at its other end, or [`TOPICS`]. Its messages have positions from 0 on.
+//! A stream has the number of the shard at its other end, or [`TOPICS`]. Its messages have rising positions,
+//! with gaps only after a forced recovery.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, Bytes};
 use triune_storage::{StoreBatch, StoreError, StoreView};
@@ -22,9 +23,10 @@ pub(crate) struct Outbox {
 
 #[derive(Debug, Default)]
 struct Stream {
-    /// The position of the oldest kept message.
-    first: u64,
-    kept: VecDeque<Bytes>,
+    /// The position of the next message.
+    end: u64,
+    kept: BTreeMap<u64, Bytes>,
+    /// The position after the last message that came from the other end.
     received: u64,
 }
 
@@ -32,7 +34,7 @@ struct Stream {
 #[derive(prost::Message)]
 struct Row {
     #[prost(uint64, tag = "1")]
-    first: u64,
+    end: u64,
     #[prost(uint64, tag = "2")]
     received: u64,
     #[prost(bytes = "bytes", tag = "3")]
@@ -67,15 +69,15 @@ impl Queue {
         let Some(stream) = self.outbox.streams.get(&TOPICS) else { return false };
         let deletions: BTreeSet<_> =
             topics.iter().map(|new| to_stored(&Message::DeleteTopic(new.name.clone()))).collect();
-        stream.kept.iter().any(|message| deletions.contains(message))
+        stream.kept.values().any(|message| deletions.contains(message))
     }
 
     /// Returns the ends of the streams.
     pub fn sent(&self) -> Positions {
-        Positions(self.outbox.active().map(|(number, stream)| (number, stream.end())).collect())
+        Positions(self.outbox.active().map(|(number, stream)| (number, stream.end)).collect())
     }
 
-    /// Counts the messages that came from a shard.
+    /// Returns a number that grows with each message from a shard.
     pub fn received_from(&self, shard: u32) -> u64 {
         self.outbox.received(shard) + if shard == 0 { self.outbox.received(TOPICS) } else { 0 }
     }
@@ -84,15 +86,16 @@ impl Queue {
     pub fn delivery_for(&self, to: u32, target: &Self) -> Option<Delivery> {
         let lacks_topics = target.outbox.topics_version() < self.outbox.topics_version();
         let (outgoing, stream) = if lacks_topics { (TOPICS, TOPICS) } else { (to, self.shard().index) };
-        let (source, first) = (self.outbox.streams.get(&outgoing)?, target.outbox.received(stream));
+        let (source, received) = (self.outbox.streams.get(&outgoing)?, target.outbox.received(stream));
         let mut bytes = 0;
-        let wanted = source.kept.iter().skip(first.checked_sub(source.first)? as usize).take(DELIVERY_MESSAGES_MAX);
+        // If this replica of the target is behind the kept messages, its log has the trimmed ones.
+        let first = *source.kept.range(received..).next()?.0;
+        let wanted = (first..).map_while(|position| source.kept.get(&position)).take(DELIVERY_MESSAGES_MAX);
         let fitting = wanted.take_while(|message| {
             bytes += message.len();
             bytes == message.len() || bytes <= DELIVERY_BYTES_MAX
         });
-        let messages: Vec<_> = fitting.cloned().collect();
-        (!messages.is_empty()).then_some(Delivery { stream, to, first, messages })
+        Some(Delivery { stream, to, first, messages: fitting.cloned().collect() })
     }
 
     /// Returns how far the streams have arrived. `shards` holds a replica of every shard, in order.
@@ -102,14 +105,14 @@ impl Queue {
                 TOPICS => shards.iter().skip(1).map(|other| other.outbox.received(TOPICS)).min(),
                 to => shards.get(to as usize).map(|other| other.outbox.received(self.shard().index)),
             };
-            (number, received.unwrap_or(0).clamp(stream.first, stream.end()))
+            (number, received.unwrap_or(0).clamp(stream.first(), stream.end))
         });
         Positions(receipts.collect())
     }
 
     /// Returns whether [`Queue::trim`] would remove anything.
     pub fn can_trim(&self, receipts: &Positions) -> bool {
-        self.outbox.active().any(|(number, stream)| receipts.0.get(&number) > Some(&stream.first))
+        self.outbox.active().any(|(number, stream)| receipts.0.get(&number) > Some(&stream.first()))
     }
 
     /// Removes the messages that have arrived.
@@ -124,8 +127,11 @@ impl Queue {
         let message = to_stored(message);
         self.chain([to.into(), crc32c::crc32c(&message).into()]);
         let row = rows::encode(&Row { message: message.clone(), ..Row::default() });
-        let position = self.outbox.push(to, message);
-        self.outbox.changed_rows.insert(message_key(to, position), Some(row));
+        let stream = self.outbox.streams.entry(to).or_default();
+        let position = stream.end;
+        stream.end += 1;
+        self.outbox.changed_rows.extend([stream.row(to), (message_key(to, position), Some(row))]);
+        self.outbox.keep(to, position, message);
     }
 
     /// Does nothing unless this is the first of several shards.
@@ -139,14 +145,15 @@ impl Queue {
 impl Outbox {
     pub(crate) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut outbox = Self::default();
-        rows::load(view, tables::OUTBOX, |mut key, Row { first, received, message }| {
+        rows::load(view, tables::OUTBOX, |mut key, Row { end, received, message }| {
             let number = key.try_get_u32().ok()?;
             if key.is_empty() {
-                outbox.streams.insert(number, Stream { first, kept: VecDeque::new(), received });
+                outbox.streams.insert(number, Stream { end, kept: BTreeMap::new(), received });
                 return Some(());
             }
             from_stored::<Message>(message.clone()).ok()?;
-            (key == outbox.push(number, message).to_be_bytes()).then_some(())
+            let position = key.try_get_u64().ok()?;
+            (position < outbox.streams.get(&number)?.end).then(|| outbox.keep(number, position, message))
         })?;
         Ok(outbox)
     }
@@ -157,34 +164,33 @@ impl Outbox {
             .extend(std::mem::take(&mut self.changed_rows).into_iter().map(|(key, row)| (tables::OUTBOX, key, row)));
     }
 
-    /// Counts a message and returns true, if it is the next of its stream.
+    /// Counts a message and returns true, unless it was received before.
     pub(super) fn receive(&mut self, number: u32, position: u64) -> bool {
-        if position != self.received(number) {
+        if position < self.received(number) {
             return false;
         }
         let stream = self.streams.entry(number).or_default();
-        stream.received += 1;
+        stream.received = position + 1;
         self.changed_rows.extend([stream.row(number)]);
         true
     }
 
-    fn push(&mut self, number: u32, message: Bytes) -> u64 {
-        let stream = self.streams.entry(number).or_default();
-        self.bytes += message.len() + MESSAGE_OVERHEAD_BYTES;
-        stream.kept.push_back(message);
-        stream.end() - 1
+    /// Continues beyond any position that the stream can have reached in entries that are lost.
+    pub(super) fn skip_ahead(&mut self, number: u32) {
+        self.streams.entry(number).or_default().end += super::recovery::SKIP;
     }
 
-    fn trim(&mut self, number: u32, below: u64) {
+    pub(super) fn trim(&mut self, number: u32, below: u64) {
         let Some(stream) = self.streams.get_mut(&number) else { return };
-        while stream.first < below
-            && let Some(message) = stream.kept.pop_front()
-        {
+        for (position, message) in stream.kept.extract_if(..below, |_, _| true) {
             self.bytes -= message.len() + MESSAGE_OVERHEAD_BYTES;
-            self.changed_rows.insert(message_key(number, stream.first), None);
-            stream.first += 1;
+            self.changed_rows.insert(message_key(number, position), None);
         }
-        self.changed_rows.extend([stream.row(number)]);
+    }
+
+    fn keep(&mut self, number: u32, position: u64, message: Bytes) {
+        self.bytes += message.len() + MESSAGE_OVERHEAD_BYTES;
+        self.streams.entry(number).or_default().kept.insert(position, message);
     }
 
     fn active(&self) -> impl Iterator<Item = (u32, &Stream)> {
@@ -197,17 +203,17 @@ impl Outbox {
 
     /// Shard 0 only sends on this stream, and the others only receive.
     fn topics_version(&self) -> u64 {
-        self.streams.get(&TOPICS).map_or(0, |stream| stream.end().max(stream.received))
+        self.streams.get(&TOPICS).map_or(0, |stream| stream.end.max(stream.received))
     }
 }
 
 impl Stream {
-    fn end(&self) -> u64 {
-        self.first + self.kept.len() as u64
+    fn first(&self) -> u64 {
+        self.kept.keys().next().copied().unwrap_or(self.end)
     }
 
     fn row(&self, number: u32) -> (Bytes, Option<Bytes>) {
-        let row = Row { first: self.first, received: self.received, message: Bytes::new() };
+        let row = Row { end: self.end, received: self.received, message: Bytes::new() };
         (Bytes::copy_from_slice(&number.to_be_bytes()), Some(rows::encode(&row)))
     }
 }
@@ -217,7 +223,7 @@ fn message_key(stream: u32, position: u64) -> Bytes {
 }
 
 /// The stream from shard 0 to all others.
-const TOPICS: u32 = u32::MAX;
+pub(super) const TOPICS: u32 = u32::MAX;
 const OUTBOX_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 16 << 20 };
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 const DELIVERY_MESSAGES_MAX: usize = if cfg!(test) { 2 } else { 256 };

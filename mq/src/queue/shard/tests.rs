@@ -230,3 +230,35 @@ fn a_hold_has_one_owner_who_learns_whether_it_lasted() {
     assert!(queue.hold(1, 10, 0) && queue.is_held(9) && !queue.hold(2, 10, 9) && !queue.hold(1, 0, 10));
     assert!(queue.hold(2, 10, 10) && !queue.hold(1, 0, 11) && queue.hold(2, 0, 11) && !queue.is_held(11));
 }
+
+#[test]
+fn shards_that_have_lost_different_entries_agree_again() {
+    for (loser, commits) in [(0, false), (0, true), (1, false), (1, true)] {
+        let [mut c, mut earlier] = [(); 2].map(|()| Cluster::new());
+        let begin = |c: &mut Cluster| {
+            let producer = c.act(Producer::default(), true, Action::Init { timeout_ms: 1 });
+            c.act(
+                producer,
+                true,
+                Action::AddPartitions(vec![TopicPartitions { name: "t".into(), partitions: vec![1] }]),
+            );
+            c.settle();
+            assert!(c.send("id", producer, 1, 0));
+            producer
+        };
+        let producer = begin(&mut c);
+        if commits {
+            begin(&mut earlier);
+            c.act(producer, true, Action::End { commit: true });
+        }
+        c.queue(0).create_topic(&pinned("lost", 1), 0).unwrap();
+        c.settle();
+        std::mem::swap(&mut c.shards[loser], &mut earlier.shards[loser]);
+        c.delivered.clear();
+        c.shards.iter_mut().for_each(|shard| shard.step(|all, transactions| all.resynchronize(transactions)));
+        c.queue(0).create_topic(&pinned("later", 1), 0).unwrap();
+        c.settle();
+        assert!(c.shards.iter().all(|shard| shard.queue.topics().eq(c.shards[0].queue.topics())));
+        assert_eq!(c.stable_offsets()[1], c.queue(1).offsets("t", 1).unwrap().end);
+    }
+}

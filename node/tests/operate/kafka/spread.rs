@@ -8,7 +8,7 @@ use triune_mq::wire::*;
 use super::client::{Client, batch, eventually, fetch, produce};
 use super::storage::segment_bytes;
 use super::{cleanup, command, connect, transactions};
-use crate::cluster::{Cluster, Server};
+use crate::cluster::{Cluster, Server, triune};
 
 #[test]
 fn the_queue_works_over_three_groups() {
@@ -34,9 +34,19 @@ fn the_queue_works_over_three_groups() {
     (6..206).for_each(|offset| assert_eq!(client.produce(&produce("t", batch(vec![7; 1000]))), Ok(offset)));
     cluster.launch(victim);
     eventually("all have the records in files", || (0..3).all(|at| segment_bytes(cluster, at) > 200_000).then_some(()));
+    assert_eq!(transactions::Producer::new(&cluster.kafka_addrs()[victim], "p", 600_000).send("open"), Ok(206));
     cluster.kill_all();
-    (0..3).for_each(|member| cluster.launch(member));
-    eventually("it serves them", || connect(cluster, victim).fetch("t", 6, 0).ok().filter(|all| all.len() > 150));
+    triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &cluster.data(victim)]).unwrap();
+    cluster.start_by(victim, &[]);
+    cluster.launch(victim);
+    let mut client = connect(cluster, victim);
+    client.create("later");
+    eventually("the open transaction is aborted", || {
+        let fetched = client.call(&fetch("t", 206, 0)).responses[0].partitions.remove(0);
+        // The survivor may have applied the record before it reached its own disk.
+        (fetched.last_stable_offset >= fetched.high_watermark.max(206)).then_some(())
+    });
+    assert!(client.fetch("t", 6, 0).unwrap().len() > 150);
 }
 
 /// Returns the coordinator of the id `p`, if it leads the partition of its group and no other group's.

@@ -9,14 +9,14 @@ use triune_mq::{Batch, Sequence};
 use super::client::{Client, eventually, fetch, produce, record};
 use crate::cluster::Cluster;
 
-struct Producer {
+pub(super) struct Producer {
     client: Client,
     id: String,
     sequence: Sequence,
 }
 
 impl Producer {
-    fn new(addr: &str, id: &str, transaction_timeout_ms: i32) -> Self {
+    pub(super) fn new(addr: &str, id: &str, transaction_timeout_ms: i32) -> Self {
         let mut client = Client::connect(addr);
         client.call(&FindCoordinatorRequest { key_type: 1, coordinator_keys: vec![id.into()], ..Default::default() });
         let request =
@@ -27,7 +27,7 @@ impl Producer {
     }
 
     /// Sends the first record of a transaction.
-    fn send(&mut self, value: &'static str) -> Result<i64, ErrorCode> {
+    pub(super) fn send(&mut self, value: &'static str) -> Result<i64, ErrorCode> {
         let batch = Batch::build_transactional(&[record(value)], self.sequence).bytes().clone();
         self.client.produce(&ProduceRequest { transactional_id: Some(self.id.clone()), ..produce("t", batch) })
     }

@@ -26,6 +26,7 @@ use crate::member::ids::Ticket;
 use crate::member::queues::{ToGroup, ToLane, ToReplica, ToState, Turn};
 use crate::member::stores::auth::Principal;
 use crate::member::stores::engine::{Failure, Origin, Outcome, Step, Weight};
+use crate::member::stores::mq::MqStore;
 use crate::member::stores::system::SystemStore;
 use crate::member::stores::system::op::ConfigContext;
 use crate::member::stores::{Op, Ops};
@@ -103,8 +104,11 @@ impl Group {
         let ConfigEntry { config, context } = ConfigEntry::decode(head).map_err(|_| CommandError::Malformed)?;
         let index = self.mark.position.index.next();
         (self.mark.config, self.mark.config_index) = (Arc::new(config.clone()), index);
+        let about = ConfigContext::decode(context)?;
+        if about.forced_from != 0 {
+            self.stores.with(&mut self.outbox, |queue, _| MqStore::on_forced_recovery(queue, self.mark.stamp_ms));
+        }
         if self.id == FIRST_GROUP {
-            let about = ConfigContext::decode(context)?;
             self.stores.with(&mut self.outbox, |system, cx| SystemStore::configure(system, cx, config, &about, index));
         }
         self.chain(CHAIN_CONFIG);

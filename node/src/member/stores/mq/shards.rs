@@ -49,6 +49,12 @@ impl MqStore {
         }
     }
 
+    /// This member was made a cluster of its own, so its groups may lack different entries.
+    pub(crate) fn on_forced_recovery(&mut self, stamp_ms: u64) {
+        let mut all = Participants { queue: &mut self.queue, groups: &mut self.groups.coordinator, stamp_ms };
+        all.resynchronize(&mut self.transactions.coordinator);
+    }
+
     /// The Kafka door repeats an operation that is refused as `Busy`.
     pub(super) fn check_shard(&self, origin: &Origin, op: &Op) -> Result<(), Refusal> {
         let (queue, is_first) = (&self.queue, self.shards.is_first);

@@ -53,9 +53,10 @@
 //! - `MOVE`, `COPY` and `SWAPDB` do not cross from one [`Class`] to the other.
 //! - `PFCOUNT` never caches its result in the value. `BITFIELD` saturates -2⁶³ to the minimum, not to the maximum.
 //! - An unsorted geo search has another order, and `STOREDIST` may differ in the last digits.
-//! - Trimming a stream with `~` removes a multiple of 100 entries, or all. The names of groups and consumers have at most
+//! - Trimming a stream with `~` treats each `stream-node-max-entries` added entries as a node, whatever their size.
+//! - The names of groups and consumers have at most
 //!   1,024 bytes. A change of a group also fails a `WATCH` on its stream.
-//! - A blocked read of a stream that is deleted or replaced gets the error that a new read would get.
+//! - `DUMP` does not compress, so its payloads differ from Redis', although each accepts the other's.
 
 #![forbid(unsafe_code)]
 
@@ -87,7 +88,9 @@ pub use durable::{Batch, Budget, Durable, End, Findings, Found, Loader, Replies,
 pub use error::{Error, FormatError};
 pub use fill::{Claim, FillToken, Fills};
 pub use glob::glob_match;
-pub use keyspace::{ChangedKeys, Class, DATABASES, DatabaseStats, Keyspace, Policy, Stats, UnknownPolicy};
+pub use keyspace::{
+    ChangedKeys, Class, DATABASES, DatabaseStats, EventClasses, Keyspace, Policy, Stats, UnknownPolicy,
+};
 pub use number::parse_int;
 pub use resp::{Parser, Protocol, ProtocolError, Request, Writer, encode_request};
 pub use slot::{SLOTS, slot};

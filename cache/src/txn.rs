@@ -326,6 +326,7 @@ impl Part<'_> {
             let mut db = keyspace.view(db, self.now_ms, Access::Write);
             if let Some(value) = &step.value {
                 let deadline = step.ttl_ms.map(|ttl_ms| self.now_ms.saturating_add(ttl_ms).min(i64::MAX as u64));
+                db.report_as(('$', "set"));
                 db.set(&step.key, value, deadline);
             } else {
                 db.delete(&step.key);

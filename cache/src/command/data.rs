@@ -8,7 +8,7 @@ use crate::families::sets::Operator::{Difference, Intersection, Union};
 use crate::families::streams::{entries, groups, pending, read, xinfo};
 use crate::families::zset_ranges::By::{Lex, Rank, Score};
 use crate::families::{
-    bits, counters, expiry, fills, geo, hashes, hyperloglog, keys, lcs, lists, object, sets, sort, strings,
+    bits, counters, dump, expiry, fills, geo, hashes, hyperloglog, keys, lcs, lists, object, sets, sort, strings,
     zset_algebra, zset_ranges, zsets,
 };
 use crate::value::Side::{Left, Right};
@@ -65,6 +65,8 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "persist" 2 [WRITE FAST] FIRST => expiry::persist();
         "sort" -2 [WRITE DENYOOM DANGEROUS; R W] Keys::Sort => sort::sort();
         "sort_ro" -2 [READONLY DANGEROUS] Keys::Sort => sort::sort();
+        "dump" 2 [READONLY] FIRST => dump::dump();
+        "restore" -4 [WRITE DENYOOM DANGEROUS] FIRST => dump::restore();
         "object" -2 [] NONE, OBJECT;
     },
     commands! { Server:
@@ -242,6 +244,10 @@ const OBJECT: &[Command] = commands! { Generic:
 };
 
 const MEMORY: &[Command] = commands! { Server:
+    "memory|doctor" 2 [] NONE;
     "memory|help" 2 [LOADING STALE] NONE => object::memory_help();
+    "memory|malloc-stats" 2 [] NONE;
+    "memory|purge" 2 [] NONE;
+    "memory|stats" 2 [] NONE;
     "memory|usage" -3 [READONLY; ANY] SECOND => object::memory_usage();
 };

@@ -49,6 +49,7 @@ impl Keyspace {
             out.error(Error::OOM);
             return Outcome::Done;
         }
+        self.begin_notices(call.command);
         let (start, protocol) = (out.buffer.len(), out.protocol());
         let mut cx = Context {
             rng: self.rng,

@@ -190,6 +190,12 @@ impl Command {
         self.group == Group::Scripting && self.is_write()
     }
 
+    /// Whether reading a clock would add much to its time, if the request and the reply are short.
+    #[inline]
+    pub(crate) fn is_quick(&self) -> bool {
+        self.group == Group::String && self.name != "lcs"
+    }
+
     pub(crate) fn has_keys(&self) -> bool {
         !matches!(self.keys, Keys::Range(0, ..))
     }

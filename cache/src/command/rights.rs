@@ -34,6 +34,23 @@ impl Command {
         self.keys(args).zip(rights.iter().chain(rights.last().into_iter().cycle()).copied())
     }
 
+    /// What `COMMAND GETKEYSANDFLAGS` says about key number `index`, which needs `rights`.
+    pub(crate) fn key_flags(&self, index: usize, rights: Rights) -> Vec<&'static str> {
+        let has = |parts: &str| parts.split(' ').any(|part| self.name.contains(part));
+        let (mode, change) = match (self.name, index) {
+            _ if !rights.write => ("RO", None),
+            ("del" | "unlink", _) => ("RM", Some("delete")),
+            ("setnx" | "msetnx", _) | ("renamenx", 1) => ("OW", Some("insert")),
+            ("set" | "mset" | "copy" | "rename" | "sort" | "bitop", _) if !rights.read => ("OW", Some("update")),
+            _ if has("store setex georadius") => ("OW", Some("update")),
+            (_, 1) if has("move push") => ("RW", Some("insert")),
+            _ if has("pop del rem trim rename lmove smove destroy autoclaim") => ("RW", Some("delete")),
+            _ if has("push append insert create sadd hsetnx pfadd pfmerge") => ("RW", Some("insert")),
+            _ => ("RW", Some("update")),
+        };
+        [mode].into_iter().chain(rights.read.then_some("access")).chain(change).collect()
+    }
+
     /// The first option through which `SORT` reads keys that it does not name.
     pub(crate) fn option_with_key_pattern(&self, args: &[&[u8]]) -> Option<&'static str> {
         let Keys::Sort = self.keys else { return None };

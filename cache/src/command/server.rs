@@ -13,12 +13,17 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "quit" -1 [NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY] NONE;
         "reset" 1 [NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY] NONE;
         "select" 2 [LOADING STALE FAST] NONE;
+        "wait" 3 [NOSCRIPT] NONE;
     },
     commands! { Server:
         "acl" -2 [] NONE, ACL;
         "command" -1 [LOADING STALE CONNECTION] NONE, COMMAND;
         "config" -2 [] NONE, CONFIG;
         "info" -1 [LOADING STALE DANGEROUS] NONE;
+        "latency" -2 [] NONE, LATENCY;
+        "lolwut" -1 [READONLY FAST] NONE;
+        "monitor" 1 [ADMIN NOSCRIPT LOADING STALE] NONE;
+        "slowlog" -2 [] NONE, SLOWLOG;
         "time" 1 [LOADING STALE FAST] NONE;
     },
     commands! { Transactions:
@@ -85,6 +90,10 @@ const CLIENT: &[Command] = commands! { Connection:
     "client|kill" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
     "client|list" -2 [ADMIN NOSCRIPT LOADING STALE] NONE;
     "client|resume" -2 [NOSCRIPT LOADING STALE] NONE;
+    "client|pause" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "client|reply" 3 [NOSCRIPT LOADING STALE] NONE;
+    "client|unblock" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "client|unpause" 2 [ADMIN NOSCRIPT LOADING STALE] NONE;
     "client|setinfo" 4 [NOSCRIPT LOADING STALE] NONE;
     "client|setname" 3 [NOSCRIPT LOADING STALE] NONE;
     "client|tracking" -3 [NOSCRIPT LOADING STALE] NONE;
@@ -93,7 +102,9 @@ const CLIENT: &[Command] = commands! { Connection:
 
 const COMMAND: &[Command] = commands! { Server:
     "command|count" 2 [LOADING STALE CONNECTION] NONE;
+    "command|docs" -2 [LOADING STALE CONNECTION] NONE;
     "command|getkeys" -4 [LOADING STALE CONNECTION] NONE;
+    "command|getkeysandflags" -4 [LOADING STALE CONNECTION] NONE;
     "command|help" 2 [LOADING STALE CONNECTION] NONE;
     "command|info" -2 [LOADING STALE CONNECTION] NONE;
     "command|list" -2 [LOADING STALE CONNECTION] NONE;
@@ -102,6 +113,9 @@ const COMMAND: &[Command] = commands! { Server:
 const CONFIG: &[Command] = commands! { Server:
     "config|get" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
     "config|help" 2 [LOADING STALE] NONE;
+    "config|resetstat" 2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "config|rewrite" 2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "config|set" -4 [ADMIN NOSCRIPT LOADING STALE] NONE;
 };
 
 const FUNCTION: &[Command] = commands! { Scripting:
@@ -123,6 +137,23 @@ const SCRIPT: &[Command] = commands! { Scripting:
     "script|help" 2 [LOADING STALE] NONE;
     "script|kill" 2 [NOSCRIPT ALLOW_BUSY] NONE;
     "script|load" 3 [NOSCRIPT STALE] NONE;
+};
+
+const LATENCY: &[Command] = commands! { Server:
+    "latency|doctor" 2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "latency|graph" 3 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "latency|help" 2 [LOADING STALE] NONE;
+    "latency|histogram" -2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "latency|history" 3 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "latency|latest" 2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "latency|reset" -2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+};
+
+const SLOWLOG: &[Command] = commands! { Server:
+    "slowlog|get" -2 [ADMIN LOADING STALE] NONE;
+    "slowlog|help" 2 [LOADING STALE] NONE;
+    "slowlog|len" 2 [ADMIN LOADING STALE] NONE;
+    "slowlog|reset" 2 [ADMIN LOADING STALE] NONE;
 };
 
 const PUBSUB: &[Command] = commands! { PubSub:

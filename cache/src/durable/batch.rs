@@ -28,6 +28,12 @@ pub struct Batch {
     /// The [`REVISION`](Self::REVISION) of the member that made the batch.
     #[prost(uint32, tag = "7")]
     pub revision: u32,
+    /// The unit in which `~` trims a stream. 0 is the rule of revision 1: a multiple of 100 entries.
+    #[prost(uint32, tag = "20")]
+    pub stream_node_entries: u32,
+    /// The command has waited before. A value of another type at its key is then no error.
+    #[prost(bool, tag = "21")]
+    pub has_blocked: bool,
     /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
     #[prost(fixed64, optional, tag = "30")]
     pub tracker: Option<u64>,

@@ -50,6 +50,9 @@ impl Keyspace {
                 values().saturating_mul(args.len() as u64).saturating_add(all() / 16)
             }
             "sdiff" | "sdiffstore" | "zdiff" | "zdiffstore" => values().saturating_mul(args.len() as u64 / 4 + 1),
+            // The payload may be compressed.
+            "restore" => values().saturating_add(args.get(3).map_or(0, |payload| 256 * payload.len() as u64)),
+            "dump" => entries().map(Entry::bytes).sum(),
             "setrange" => values().saturating_add(copy_cost(magnitude(args.get(2)))),
             "append" | "strlen" | "getbit" | "bitfield_ro" | "setbit" | "bitfield" => {
                 entries().filter(|entry| entry.is_expired(call.now_ms)).map(whole_cost).sum()

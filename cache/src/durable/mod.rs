@@ -126,7 +126,11 @@ impl Durable {
 
     /// Returns the keys that have changed since the last call. `by` is the [`Batch::tracker`] of the entry, if any.
     pub fn take_changes(&mut self, by: Option<u64>) -> Option<ChangedKeys> {
-        self.keyspace.take_changes(by)
+        let mut changes = self.keyspace.take_changes(by);
+        if self.keyspace.has_notices() {
+            changes.get_or_insert_default().notices = self.keyspace.take_notices();
+        }
+        changes
     }
 
     /// Passes each row that has changed since the last call to `put`. `None` deletes the row.

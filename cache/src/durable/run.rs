@@ -97,6 +97,7 @@ impl Run {
         let mut out = Writer::new(&mut self.replies.bytes, if resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
         // Each command has its own seed, so a skipped read does not shift the choices of a later write.
         keyspace.rng = Rng(self.seeds.next());
+        (keyspace.stream_node_entries, keyspace.has_blocked) = (self.batch.stream_node_entries, self.batch.has_blocked);
         match (command, call) {
             (Err(error), _) => out.error(error),
             (Ok(command), _) if command.name == "select" => select(args, &self.batch, &mut self.selected, &mut out),

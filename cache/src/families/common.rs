@@ -184,7 +184,7 @@ impl<'a> MultiPop<'a> {
     /// Calls `pop` with the first key that exists, or blocks.
     pub(super) fn run<T: Variant>(&self, cx: &mut Context, pop: impl FnOnce(&mut Context, &[u8]) -> Result) -> Result {
         for key in self.keys {
-            if cx.db.get::<T>(key)?.is_some() {
+            if cx.db.awaited::<T>(key)?.is_some() {
                 return pop(cx, key);
             }
         }

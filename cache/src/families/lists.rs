@@ -100,6 +100,10 @@ pub(crate) fn lrange(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn ltrim(cx: &mut Context, args: Args) -> Result {
     let [key, first, last] = exactly(args)?;
     let (first, last) = (int(first)?, int(last)?);
+    // Redis reports it even if nothing is removed.
+    if cx.db.get::<List>(key)?.is_some_and(|list| index_range(first, last, list.len()).len() == list.len()) {
+        cx.db.notify(('l', "ltrim"), key);
+    }
     cx.db.edit::<List, _>(key, |list| {
         let kept = index_range(first, last, list.len());
         list.remove_range(kept.end..list.len());
@@ -153,6 +157,7 @@ fn pop_with_key(cx: &mut Context, key: &[u8], side: Side, count: Option<usize>) 
 
 /// With a count, the reply is an array.
 fn pop_elements(cx: &mut Context, key: &[u8], side: Side, count: Option<usize>) -> Result {
+    cx.db.report_as(('l', if side == Side::Left { "lpop" } else { "rpop" }));
     cx.db.edit::<List, _>(key, |list| {
         let range = side.outermost(count.unwrap_or(1), list.len());
         match (list.len(), count) {
@@ -173,8 +178,9 @@ fn transfer(
     timeout: Args,
 ) -> Result {
     let timeout_ms = timeout.first().copied().map(timeout_ms).transpose()?;
-    let element = cx.db.get::<List>(source)?.and_then(|list| list.range(from.outermost(1, list.len())).next());
+    let element = cx.db.awaited::<List>(source)?.and_then(|list| list.range(from.outermost(1, list.len())).next());
     let Some(element) = element.map(<[u8]>::to_vec) else { return cx.block_or(timeout_ms, Writer::null) };
+    cx.db.report_as(('l', if to == Side::Left { "lpush" } else { "rpush" }));
     // Pushing first checks the destination's type, and keeps the expiry when a list of one element is rotated.
     cx.db.edit::<List, _>(destination, |list| list.push(to, &element))?;
     pop_elements(cx, source, from, None)

@@ -8,6 +8,7 @@ pub(crate) mod args;
 pub(crate) mod bits;
 mod common;
 pub(crate) mod counters;
+pub(crate) mod dump;
 pub(crate) mod expiry;
 pub(crate) mod fills;
 pub(crate) mod geo;

@@ -76,5 +76,9 @@ REFCOUNT <key>
 
 const MEMORY_HELP: &str = "\
 MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+DOCTOR
+    Say how close each class is to maxmemory.
+STATS
+    Return the memory of keys and of connections.
 USAGE <key> [SAMPLES <count>]
     Return the bytes that the key and its value count towards maxmemory.";

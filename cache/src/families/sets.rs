@@ -32,7 +32,9 @@ pub(crate) fn smove(cx: &mut Context, args: Args) -> Result {
     let [source, destination, name] = exactly(args)?;
     let Some(set) = cx.db.get::<Set>(source)? else { return cx.reply(|out| out.int(0)) };
     let found = set.contains(name);
+    cx.db.report_as(('s', "sadd"));
     cx.db.edit::<Set, _>(destination, |set| found && set.insert(name))?;
+    cx.db.report_as(('s', "srem"));
     cx.db.edit::<Set, _>(source, |set| source != destination && set.remove(name))?;
     cx.out.int(found.into());
     Ok(())

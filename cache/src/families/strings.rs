@@ -36,6 +36,9 @@ pub(crate) fn set(cx: &mut Context, args: Args) -> Result {
     }
     if allowed {
         cx.db.set(key, value, deadline);
+        if let Expiry::Time(..) = expiry {
+            cx.db.notify(('g', "expire"), key);
+        }
     }
     Ok(())
 }
@@ -43,6 +46,7 @@ pub(crate) fn set(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn setex(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
     let [key, time, value] = exactly(args)?;
     cx.db.set(key, value, Expiry::Time(unit, time).deadline(cx, key)?);
+    cx.db.notify(('g', "expire"), key);
     cx.reply(Writer::ok)
 }
 
@@ -178,4 +182,4 @@ impl<'a> Expiry<'a> {
 }
 
 /// A durable string is one row, and a row must fit into a frame of a snapshot.
-const DURABLE_BYTES_MAX: usize = 32 << 20;
+pub(super) const DURABLE_BYTES_MAX: usize = 32 << 20;

@@ -126,6 +126,7 @@ pub(crate) fn zscan(cx: &mut Context, args: Args) -> Result {
 fn add(cx: &mut Context, args: Args, mut options: Add) -> Result {
     let ([key], rest) = leading(args)?;
     let members = options.parse(rest.0)?;
+    cx.db.report_as(('z', if options.incr { "zincr" } else { "zadd" }));
     cx.db.edit::<SortedSet, _>(key, |set| {
         let (mut counted, mut last) = (0, None);
         for (score, name) in members {
@@ -187,6 +188,7 @@ impl Add {
 }
 
 fn pop_members(cx: &mut Context, key: &[u8], side: Side, count: usize, layout: Layout) -> Result {
+    cx.db.report_as(('z', if side == Side::Left { "zpopmin" } else { "zpopmax" }));
     cx.db.edit::<SortedSet, _>(key, |set| {
         let ranks = side.outermost(count, set.len());
         match layout {

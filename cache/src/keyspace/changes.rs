@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::ledger::Ledger;
-use super::{Class, Keyspace};
+use super::{Class, Keyspace, Notice};
 
 /// The keys that have changed since the last report.
 #[derive(Debug, Default)]
@@ -14,6 +14,8 @@ pub struct ChangedKeys {
     pub(crate) all: bool,
     /// The writer's [`Batch::tracker`](crate::Batch::tracker).
     pub(crate) by: Option<u64>,
+    /// The keyspace notifications of the durable class.
+    pub(crate) notices: Vec<Notice>,
     bytes: usize,
 }
 

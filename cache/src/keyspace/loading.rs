@@ -94,6 +94,7 @@ impl Keyspace {
         }
         self.unload(&key, now_ms);
         if let Some(value) = value {
+            self.notices.current = None;
             self.view(0, now_ms, Access::Write).set(&key, value, None);
         }
         self.ledger.loading.loaded_bytes += key.len() + ENTRY_BYTES;

@@ -12,6 +12,7 @@ mod eviction;
 mod journal;
 mod ledger;
 mod loading;
+mod notices;
 mod saved;
 mod view;
 
@@ -26,6 +27,9 @@ use entry::Key;
 use eviction::Victims;
 pub use eviction::{Policy, UnknownPolicy};
 use ledger::Ledger;
+pub use notices::EventClasses;
+use notices::Notices;
+pub(crate) use notices::{Event, Notice};
 pub(crate) use saved::RowLoader;
 pub(crate) use view::{Access, View};
 
@@ -34,6 +38,8 @@ use crate::table::{Item, Place, Table};
 
 /// Databases are numbered from 0 to 15.
 pub const DATABASES: u8 = 16;
+/// Redis' default `stream-node-max-entries`.
+pub(crate) const STREAM_NODE_ENTRIES: u32 = 100;
 
 /// How a database keeps its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +65,11 @@ pub struct Keyspace {
     databases: Databases,
     ledger: Ledger,
     hasher: Hasher,
+    notices: Notices,
+    /// See [`Batch::stream_node_entries`](crate::Batch::stream_node_entries).
+    pub(crate) stream_node_entries: u32,
+    /// See [`Batch::has_blocked`](crate::Batch::has_blocked).
+    pub(crate) has_blocked: bool,
     pub(crate) rng: Rng,
     /// A script has called the running command.
     pub(crate) in_script: bool,
@@ -107,6 +118,9 @@ impl Keyspace {
             databases: PerDatabase(std::array::from_fn(|_| Table::new())),
             ledger: Ledger::default(),
             hasher: Hasher(seed),
+            notices: Notices::default(),
+            stream_node_entries: STREAM_NODE_ENTRIES,
+            has_blocked: false,
             rng: Rng(Hasher(seed).long(b"random")),
             in_script: false,
             bytes_max: 0,
@@ -135,7 +149,7 @@ impl Keyspace {
                 _ => self.ledger.eviction.victim(&mut self.databases),
             };
             let Some((db, place)) = victim else { return false };
-            self.discard(db, place);
+            self.discard_as(('e', "evicted"), db, place);
             self.counters.evicted += 1;
             self.ledger.note_no_writer();
         }
@@ -147,7 +161,7 @@ impl Keyspace {
         for _ in 0..keys_max {
             let due = self.next_expiry().filter(|&due_ms| due_ms <= now_ms);
             let Some((db, place)) = due.and_then(|_| self.next_to_expire()) else { break };
-            self.discard(db, place);
+            self.discard_as(('x', "expired"), db, place);
             self.counters.expired += 1;
             self.ledger.note_no_writer();
         }
@@ -269,6 +283,12 @@ impl Keyspace {
         let mut entry = self.databases[db].remove(place);
         self.ledger.removed(db, &mut entry);
         entry
+    }
+
+    fn discard_as(&mut self, event: Event, db: u8, place: Place) {
+        let entry = self.take(db, place);
+        self.ledger.discarded(&entry);
+        self.notify(event, db, entry.name());
     }
 
     fn discard(&mut self, db: u8, place: Place) {

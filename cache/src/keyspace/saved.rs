@@ -55,6 +55,7 @@ impl Keyspace {
         let mut keyspace = Self::new(seed);
         keyspace.ledger.journal = Some(Journal { digest, ..Journal::default() });
         keyspace.track_ready(true);
+        keyspace.report_events(super::EventClasses::DURABLE);
         keyspace
     }
 

@@ -2,12 +2,13 @@
 
 use std::mem;
 
-use super::Keyspace;
 use super::entry::{Entry, Key};
 use super::ledger::{Footprint, Ledger};
+use super::{Event, Keyspace};
 use crate::error::{Error, Result};
+use crate::hash::Hasher;
 use crate::table::{Place, Table};
-use crate::value::{Edit, Variant};
+use crate::value::{Edit, Value, Variant};
 
 pub(crate) struct View<'a> {
     pub(super) keyspace: &'a mut Keyspace,
@@ -37,6 +38,28 @@ impl View<'_> {
         self.keyspace.in_script
     }
 
+    pub(crate) fn hasher(&self) -> Hasher {
+        self.keyspace.hasher
+    }
+
+    pub(crate) fn stream_node_entries(&self) -> usize {
+        self.keyspace.stream_node_entries as usize
+    }
+
+    pub(crate) fn has_blocked(&self) -> bool {
+        self.keyspace.has_blocked
+    }
+
+    /// Names the event that the following changes are reported as.
+    pub(crate) fn report_as(&mut self, event: Event) {
+        self.keyspace.notices.current = Some(event);
+    }
+
+    #[inline]
+    pub(crate) fn notify(&mut self, event: Event, key: &[u8]) {
+        self.keyspace.notify(event, self.number, key);
+    }
+
     /// Includes expired entries: see [`Self::is_visible`].
     pub(crate) fn table(&self) -> &Table<Entry> {
         &self.keyspace.databases[self.number]
@@ -56,6 +79,9 @@ impl View<'_> {
         if self.access == Access::Read {
             self.keyspace.counters.hits += u64::from(place.is_some());
             self.keyspace.counters.misses += u64::from(place.is_none());
+            if place.is_none() {
+                self.notify(('m', "keymiss"), key);
+            }
         }
         Some(&self.table()[place?])
     }
@@ -75,10 +101,17 @@ impl View<'_> {
         self.entry(key).map(Entry::downcast).transpose()
     }
 
+    /// Like [`Self::get`], but a command that has blocked goes on waiting if the value has another type.
+    pub(crate) fn awaited<T: Variant>(&mut self, key: &[u8]) -> Result<Option<&T>> {
+        if self.has_blocked() { Ok(self.get(key).unwrap_or(None)) } else { self.get(key) }
+    }
+
     /// Stores a string in place of any value.
     pub(crate) fn set(&mut self, key: &[u8], string: &[u8], deadline: Option<u64>) {
         let key = self.keyspace.key(key);
-        match self.search(key) {
+        let found = self.search(key);
+        self.notify_change(key.name, found.is_err());
+        match found {
             Ok(place) => {
                 let old = &self.keyspace.databases[self.number][place];
                 self.keyspace.ledger.vacated(self.number, old);
@@ -92,7 +125,9 @@ impl View<'_> {
     /// Overwrites part of a string or of a missing key.
     pub(crate) fn write_at(&mut self, key: &[u8], offset: usize, bytes: &[u8]) {
         let key = self.keyspace.key(key);
-        match self.search(key) {
+        let found = self.search(key);
+        self.notify_change(key.name, found.is_err());
+        match found {
             Ok(place) => self.modify(place, |entry| entry.write_at(offset, bytes)),
             Err(place) => {
                 let mut entry = Entry::with_string(key, b"", None);
@@ -106,9 +141,12 @@ impl View<'_> {
     pub(crate) fn set_deadline(&mut self, key: &[u8], deadline: Option<u64>) {
         let Some(place) = self.find(key) else { return };
         match deadline {
-            Some(deadline) if deadline <= self.now_ms => self.keyspace.discard(self.number, place),
+            Some(deadline) if deadline <= self.now_ms => self.keyspace.discard_as(DELETED, self.number, place),
             None if self.table()[place].deadline().is_none() => {}
-            _ => self.modify(place, |entry| entry.set_deadline(deadline)),
+            _ => {
+                self.modify(place, |entry| entry.set_deadline(deadline));
+                self.notify(('g', if deadline.is_some() { "expire" } else { "persist" }), key);
+            }
         }
     }
 
@@ -136,8 +174,11 @@ impl View<'_> {
         if changes.wakes_readers {
             ledger.mark_ready(db, entry);
         }
+        if changes.any {
+            self.notify_change(key.name, found.is_err());
+        }
         match (found, created) {
-            (Ok(place), _) if is_empty => self.keyspace.discard(db, place),
+            (Ok(place), _) if is_empty => self.keyspace.discard_as(DELETED, db, place),
             (Err(place), Some(entry)) if !is_empty => self.keyspace.insert(db, place, entry),
             _ => {}
         }
@@ -146,16 +187,38 @@ impl View<'_> {
 
     /// Stores a new collection in place of any value and returns its length.
     pub(crate) fn store<T: Variant>(&mut self, key: &[u8], fill: impl FnOnce(&mut Edit<'_, T>)) -> Result<usize> {
-        self.delete(key);
-        self.edit(key, |collection| {
+        let existed = self.find(key).inspect(|&place| self.keyspace.discard(self.number, place)).is_some();
+        let wanted = mem::take(&mut self.keyspace.notices.wanted);
+        let len = self.edit(key, |collection| {
             fill(collection);
             collection.len()
-        })
+        });
+        self.keyspace.notices.wanted = wanted;
+        match len {
+            Ok(1..) => self.notify_change(key, !existed),
+            _ if existed => self.notify(DELETED, key),
+            _ => {}
+        }
+        len
+    }
+
+    /// Stores a complete value in place of any other.
+    pub(crate) fn restore(&mut self, key: &[u8], value: Value, deadline: Option<u64>) {
+        let key = self.keyspace.key(key);
+        let entry = match value {
+            Value::String(string) => Entry::with_string(key, &string, deadline),
+            value => Entry::with_value(key, value, self.keyspace.ledger.next_number(), deadline),
+        };
+        if let Some(journal) = &mut self.keyspace.ledger.journal {
+            journal.all_elements_changed(&entry, true);
+        }
+        self.keyspace.replace(self.number, entry);
+        self.notify_change(key.name, true);
     }
 
     /// Returns whether the key existed.
     pub(crate) fn delete(&mut self, key: &[u8]) -> bool {
-        self.find(key).inspect(|&place| self.keyspace.discard(self.number, place)).is_some()
+        self.find(key).inspect(|&place| self.keyspace.discard_as(DELETED, self.number, place)).is_some()
     }
 
     pub(crate) fn rename(&mut self, key: &[u8], to_db: u8, to_key: &[u8]) {
@@ -163,6 +226,10 @@ impl View<'_> {
         let entry = self.keyspace.take(self.number, place);
         let id = entry.id();
         self.keyspace.replace(to_db, entry.renamed(self.keyspace.key(to_key), id));
+        let (from, to) = if to_db == self.number { ("rename_from", "rename_to") } else { ("move_from", "move_to") };
+        self.keyspace.notify(CREATED, to_db, to_key);
+        self.notify(('g', from), key);
+        self.keyspace.notify(('g', to), to_db, to_key);
     }
 
     pub(crate) fn copy(&mut self, key: &[u8], to_db: u8, to_key: &[u8]) {
@@ -172,6 +239,8 @@ impl View<'_> {
             journal.all_elements_changed(&entry, true);
         }
         self.keyspace.replace(to_db, entry);
+        self.keyspace.notify(CREATED, to_db, to_key);
+        self.keyspace.notify(('g', "copy_to"), to_db, to_key);
     }
 
     /// O(keys).
@@ -192,6 +261,14 @@ impl View<'_> {
         for mut entry in mem::replace(&mut self.keyspace.databases[self.number], Table::new()).into_items() {
             self.keyspace.ledger.removed(self.number, &mut entry);
             receive(&mut self.keyspace.ledger, entry);
+        }
+    }
+
+    #[inline]
+    fn notify_change(&mut self, key: &[u8], is_new: bool) {
+        if self.keyspace.wants_notices() {
+            let events = [is_new.then_some(CREATED), self.keyspace.notices.current];
+            events.into_iter().flatten().for_each(|event| self.notify(event, key));
         }
     }
 
@@ -223,9 +300,12 @@ impl View<'_> {
         if self.access == Access::Read && self.keyspace.ledger.journal.is_some() {
             return Err(place);
         }
-        self.keyspace.discard(self.number, place);
+        self.keyspace.discard_as(('x', "expired"), self.number, place);
         self.keyspace.counters.expired += 1;
         self.keyspace.ledger.note_no_writer();
         self.table().search(key.hash, key.name)
     }
 }
+
+const CREATED: Event = ('n', "new");
+const DELETED: Event = ('g', "del");

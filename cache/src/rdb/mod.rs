@@ -3,14 +3,20 @@
 //! A payload is a body, two bytes of version, and the CRC64 of both. Anybody can compute the checksum, so the decoder
 //! trusts nothing. The encoder never compresses.
 
+mod packed;
+mod streams;
+mod values;
+
 use std::borrow::Cow;
+
+pub(crate) use values::Limits;
 
 /// Builds a payload.
 #[derive(Debug, Default)]
 pub(crate) struct Encoder(Vec<u8>);
 
 /// Reads the body of a payload. A method returns `None` if the bytes are malformed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Decoder<'a> {
     rest: &'a [u8],
     /// How many more bytes decompression may produce.

@@ -206,7 +206,7 @@ impl Server {
             _ if conn.may_run_first_command() => {}
             Target::Owner => self.send_to_owner(conn.progress.group, ToOwner::Cancel(call.id)),
             Target::Element => self.retry_call(conn),
-            Target::Log | Target::Leader | Target::Users => conn.progress.signalled = true,
+            Target::Log | Target::Leader | Target::Users | Target::Pause => conn.progress.signalled = true,
         }
     }
 }

@@ -25,6 +25,12 @@ pub struct Settings {
     pub maxmemory: u64,
     /// What the memory class does at the limit.
     pub policy: Policy,
+    /// The keyspace notifications to publish.
+    pub keyspace_events: crate::EventClasses,
+    /// Starts with its default.
+    pub tuning: super::Tuning,
+    /// Measures the process for `INFO`.
+    pub process_usage: Option<fn() -> ProcessUsage>,
     /// How long a near copy lives, and so how long a new owner waits. 0 turns them off. Must be equal on all members.
     pub copy_life: Nanos,
     /// How far the rate of a member's clock may be off, in parts per million.
@@ -39,6 +45,17 @@ pub struct Settings {
     pub connections_max: usize,
     /// Reported by `INFO`.
     pub process_id: u32,
+}
+
+/// What the whole process has taken from the operating system.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ProcessUsage {
+    /// CPU time outside the kernel.
+    pub user: Nanos,
+    /// CPU time in the kernel.
+    pub system: Nanos,
+    /// Physical memory.
+    pub resident_bytes: u64,
 }
 
 /// The source of time and of the lease.

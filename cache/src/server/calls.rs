@@ -9,9 +9,10 @@
 
 use std::mem;
 
-use bytes::Buf as _;
+use bytes::{Buf as _, Bytes};
 use triune_transport::{GroupId, Nanos};
 
+use super::activity::Stage;
 use super::connection::Connection;
 use super::message::{Action, Job, Reply, Status, ToOwner};
 use super::routing::SUSPECT_AFTER;
@@ -54,6 +55,15 @@ pub(super) struct Progress {
     /// This write, or a part of it, may have run.
     pub(super) in_doubt: bool,
     pub(super) blocking: bool,
+    /// An attempt has found nothing.
+    pub(super) has_blocked: bool,
+    /// The reply that `CLIENT UNBLOCK` has chosen.
+    pub(super) unblocked: Option<Bytes>,
+    pub(super) stage: Stage,
+    /// For `CLIENT LIST`: a connection does not hold its input while it runs a command.
+    pub(super) input_bytes: usize,
+    /// The commands in `pipeline` that can take long.
+    pub(super) slow_commands: usize,
     /// The request that a blocked command has chosen for its later attempts, or empty.
     pub(super) rewritten: Vec<u8>,
     /// A durable key that the command waits for has become ready.
@@ -84,6 +94,8 @@ pub(super) enum Target {
     Element,
     /// The user table, or the check of a password.
     Users,
+    /// The end of `CLIENT PAUSE`.
+    Pause,
 }
 
 impl Progress {
@@ -112,9 +124,15 @@ impl Progress {
             .map(|(.., reply)| reply)
     }
 
+    /// A pause counts against no time limit.
+    pub(super) fn forget_wait(&mut self) {
+        (self.started_at, self.held_since) = (self.started_at.filter(|_| self.blocking), None);
+    }
+
     pub(super) fn rewrite(&mut self, request: &[u8]) {
         if !request.is_empty() {
             self.rewritten = request.to_vec();
+            self.has_blocked = true;
         }
     }
 
@@ -296,7 +314,7 @@ impl Server {
                 !call.writes && silence >= SUSPECT_AFTER
             }
             // The log has a time limit of its own.
-            Target::Owner | Target::Log | Target::Element | Target::Users => false,
+            Target::Owner | Target::Log | Target::Element | Target::Users | Target::Pause => false,
         };
         if refuse {
             conn.progress.overdue = true;
@@ -327,6 +345,7 @@ impl Server {
         }
         // While the server does not read, the client's silence is no sign of impatience.
         conn.active_at = self.time.now;
+        let start = conn.output.len();
         if reply.status() == Status::Refused {
             sizes.iter().for_each(|_| conn.reply().error(&reply.bytes));
         } else if reply.ends.is_empty() {
@@ -336,6 +355,8 @@ impl Server {
             sizes.truncate(reply.ends.len());
             conn.output.extend_from_slice(&reply.bytes);
         }
+        self.record_pipeline(conn, sizes.len(), reply);
+        conn.obey_reply_mode(start);
         conn.input.advance(sizes.iter().sum());
         self.counters.commands += sizes.len() as u64;
         self.finish_command(conn);

@@ -7,6 +7,7 @@ use triune_transport::Nanos;
 
 use super::access::Login;
 use super::calls::{Progress, Target};
+use super::commands::control::ReplyMode;
 use super::interests::Kind;
 use super::tracking::TrackerId;
 use super::{ANONYMOUS_BYTES_MAX, Client, ConnectionId, Flow};
@@ -33,6 +34,7 @@ pub(super) struct Connection {
     pub(super) flow: Flow,
 
     pub(super) protocol: Protocol,
+    pub(super) reply_mode: ReplyMode,
     pub(super) db: u8,
     pub(super) name: String,
     pub(super) library: String,
@@ -85,6 +87,7 @@ impl Connection {
             output: Vec::new(),
             flow: Flow::Open,
             protocol: Protocol::Resp2,
+            reply_mode: ReplyMode::On,
             db: 0,
             name: String::new(),
             library: String::new(),
@@ -114,6 +117,17 @@ impl Connection {
         input.len() > READ_AHEAD_BYTES + progress.pipeline.iter().sum::<usize>()
             && !progress.blocking
             && (progress.waits_for(Target::Owner) || progress.waits_for(Target::Log))
+    }
+
+    /// Whether it waits for another client or for the end of a pause.
+    pub(super) fn is_blocked(&self) -> bool {
+        let progress = &self.progress;
+        progress.waits_for(Target::Pause)
+            || progress.blocking && (progress.has_blocked || !progress.waits_for(Target::Log))
+    }
+
+    pub(super) fn port(&self) -> &str {
+        self.client.local.rsplit_once(':').map_or("0", |(_, port)| port)
     }
 
     pub(super) fn user(&self) -> &str {

@@ -5,15 +5,18 @@
 use std::mem;
 
 use bytes::{Buf as _, BytesMut};
+use triune_transport::Nanos;
 
 use super::access::{asks_users, needs_current_users};
+use super::activity::{Answered, Stage, error_at};
 use super::calls::{Stop, Target};
 use super::commands::cluster::slot_of;
+use super::commands::control::ReplyMode;
 use super::connection::Connection;
 use super::message::Reply;
 use super::shard::{FIRST, locate};
 use super::waiters::lines_of;
-use super::{Clock, Flow, Mode, OUTPUT_PAUSE_BYTES, Server};
+use super::{Clock, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Server};
 use crate::partition::SlotMap;
 use crate::{Call, Class, Command, Parser, encode_request};
 
@@ -69,7 +72,7 @@ impl Server {
             parser.before_login = conn.login.is_none() && !conn.progress.has_run();
             let mut consumed = self.run_in_place(clock, conn, &mut parser, &input);
             if consumed == 0 && conn.progress.call.is_none() {
-                consumed = self.run_next(conn, &mut parser, &input);
+                consumed = self.run_next(clock, conn, &mut parser, &input);
             }
             if consumed == 0 {
                 conn.progress.overdue = false;
@@ -96,6 +99,8 @@ impl Server {
         }
         if Class::of(conn.db) != Class::Memory
             || conn.multi.is_some()
+            || self.pause.is_some()
+            || conn.reply_mode != ReplyMode::On
             || conn.tracker.is_some()
             || conn.is_resp2_subscriber()
         {
@@ -103,6 +108,7 @@ impl Server {
         }
         let (mut consumed, mut writes, output_start) = (0, false, conn.output.len());
         let mut chosen = None;
+        let quick_bytes_max = if self.records_each_command() { 0 } else { QUICK_BYTES_MAX };
         while let Some(rest @ [_, ..]) = input.get(consumed..)
             && conn.output.len() < OUTPUT_PAUSE_BYTES
             && let Ok(Some(request)) = parser.parse(rest)
@@ -111,9 +117,20 @@ impl Server {
             && *chosen.get_or_insert(group) == group
             && let Some(owner) = &mut self.shards[group].owner
         {
+            let (is_quick, start) = (command.is_quick() && request.consumed <= quick_bytes_max, conn.output.len());
+            if !is_quick && self.activity.statistics.has_tallies() {
+                self.activity.statistics.share_time(lap(&mut self.time, clock));
+            }
             let call = Call { command, args: &request, db: conn.db, now_ms: self.time.unix_ms, in_multi: false };
             if !owner.run_in_place(&self.time, call, &mut conn.reply()) {
                 break;
+            }
+            let error = error_at(&conn.output, start);
+            if is_quick && error.is_none() && conn.output.len() - start <= QUICK_BYTES_MAX {
+                self.activity.statistics.tally(command);
+            } else {
+                let duration = lap(&mut self.time, clock);
+                self.record(conn, Answered { command, args: &request, error, duration });
             }
             consumed += request.consumed;
             writes |= command.is_write();
@@ -121,12 +138,13 @@ impl Server {
             self.counters.commands += 1;
         }
         let Some(group) = chosen.filter(|_| consumed > 0) else { return 0 };
-        self.time = clock.read();
+        self.activity.statistics.share_time(lap(&mut self.time, clock));
         if self.shards[group].owner.as_ref().is_some_and(|owner| owner.serves(&self.time)) {
             return consumed;
         }
         // The lease ended meanwhile. Treat the commands like a job whose reply is not confirmed yet.
         *parser = Parser::default();
+        conn.progress.stage = Stage::Recorded;
         (conn.progress.pipeline, conn.progress.group) = (vec![consumed], group);
         let caller = (self.settings.node, self.start_call(conn, Target::Owner, writes));
         self.with_owner(group, |owner, _| owner.reply(caller, Reply::single(conn.output.split_off(output_start))));
@@ -134,7 +152,7 @@ impl Server {
     }
 
     /// Handles the first command of `input`. Returns its size, or 0 if it is incomplete or waits.
-    fn run_next(&mut self, conn: &mut Connection, parser: &mut Parser, input: &[u8]) -> usize {
+    fn run_next(&mut self, clock: &dyn Clock, conn: &mut Connection, parser: &mut Parser, input: &[u8]) -> usize {
         let request = match parser.parse(input) {
             Ok(Some(request)) => request,
             Ok(None) => return 0,
@@ -152,6 +170,8 @@ impl Server {
             self.close(conn, Flow::Abort);
             return 0;
         }
+        let start = conn.output.len();
+        conn.progress.input_bytes = input.len();
         match self.run_command(conn, &request, input.split_at(request.consumed)) {
             Ok(()) => {}
             Err(Stop::Wait) => return 0,
@@ -161,6 +181,13 @@ impl Server {
             }
             Err(Stop::Error(text)) => conn.reply().error(text),
         }
+        let began = conn.progress.started_at.filter(|_| !conn.progress.blocking).unwrap_or(self.time.now);
+        // Only a read of a near copy is quick and ends here.
+        if matches!(conn.progress.stage, Stage::Admitted(command) if !command.is_quick()) {
+            self.time = clock.read();
+        }
+        self.record_reply(conn, &request, start, self.time.now.since(began));
+        conn.obey_reply_mode(start);
         self.counters.commands += 1;
         request.consumed
     }
@@ -174,8 +201,15 @@ impl Server {
             }
         })?;
         if conn.queue_in_multi(command, args) {
+            conn.progress.stage = Stage::Recorded;
             return Ok(());
         }
+        conn.progress.stage = Stage::Admitted(command);
+        if let Some(reply) = conn.progress.unblocked.take() {
+            conn.output.extend_from_slice(&reply);
+            return Ok(());
+        }
+        self.obey_pause(conn, command)?;
         let class = match Route::of(command, conn.db, conn.client.mode) {
             Route::Here => return self.run_here(conn, command, args),
             Route::Both => return self.flush_all(conn, args),
@@ -198,11 +232,12 @@ impl Server {
                 self.durable_waiters.insert(conn.id, lines_of(conn.db, command, args));
             }
         } else if !conn.progress.travels_alone
+            && conn.reply_mode == ReplyMode::On
             && (conn.client.mode == Mode::Standalone || self.shards[group].owner.is_some())
         {
             pipeline.extend(&self.map, conn, class, input.1);
         }
-        conn.progress.pipeline = pipeline.sizes;
+        (conn.progress.pipeline, conn.progress.slow_commands) = (pipeline.sizes, pipeline.slow_commands);
         if pipeline.has_scripts {
             return self.ask_scripts(conn, class, conn.batch(pipeline.commands)).map(drop);
         }
@@ -225,6 +260,9 @@ impl Server {
         }
         if conn.multi.is_some() && asks_users(command, args) {
             return Err("ERR Command not allowed inside a transaction".into());
+        }
+        if command.is_data() && self.activity.monitors.contains(&conn.id) {
+            return Err("ERR Replica can't interact with the keyspace".into());
         }
         if conn.is_resp2_subscriber() && !name.ends_with("subscribe") && !matches!(name, "ping" | "quit" | "reset") {
             let allowed = "(P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET";
@@ -258,6 +296,7 @@ struct Pipeline {
     commands: Vec<u8>,
     /// Each command's size in the connection's input.
     sizes: Vec<usize>,
+    slow_commands: usize,
     writes: bool,
     /// Then it has nothing else.
     has_scripts: bool,
@@ -267,6 +306,7 @@ impl Pipeline {
     fn push(&mut self, command: &Command, args: &[&[u8]], size: usize) {
         encode_request(args, &mut self.commands);
         self.sizes.push(size);
+        self.slow_commands += usize::from(!command.is_quick());
         self.writes |= has_effect(command);
         self.has_scripts = command.is_scripting();
     }
@@ -298,10 +338,19 @@ fn batchable(conn: &Connection, class: Class, args: &[&[u8]]) -> Option<&'static
     })
 }
 
+/// Reads the clock, and returns the time since the previous reading.
+fn lap(time: &mut Reading, clock: &dyn Clock) -> Nanos {
+    let before = time.now;
+    *time = clock.read();
+    time.now.since(before)
+}
+
 pub(super) fn any_database(class: Class) -> u8 {
     (0..crate::DATABASES).find(|db| Class::of(*db) == class).expect("each class has a database")
 }
 
+/// A string command with a longer request or reply is timed by itself.
+const QUICK_BYTES_MAX: usize = 16 << 10;
 const BATCH_COMMANDS_MAX: usize = 128;
 /// A larger command travels alone.
 const BATCH_BYTES_MAX: usize = 64 << 10;

@@ -23,6 +23,8 @@ impl Server {
         batch: Batch,
         writes: bool,
     ) -> Result<Reply, Stop> {
+        let (stream_node_entries, has_blocked) = (self.settings.tuning.stream_node_entries, conn.progress.has_blocked);
+        let batch = Batch { stream_node_entries, has_blocked, ..batch };
         match (class, writes) {
             (Class::Memory, false) => self.ask_owner(conn, Action::Read, batch),
             (Class::Memory, true) => self.ask_owner(conn, Action::Write, batch),
@@ -106,6 +108,7 @@ impl Server {
     }
 
     fn await_element(&mut self, conn: &mut Connection, timeout_ms: u64) {
+        conn.progress.has_blocked = true;
         if mem::take(&mut conn.progress.signalled) {
             return self.retry_call(conn);
         }

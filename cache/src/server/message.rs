@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
+use super::config::Assignment;
 use super::interests::Kind;
 use super::near::{Loan, Recall};
 use super::scripts::{Context, Denied, Notice};
@@ -13,9 +14,9 @@ use crate::{Batch, Stats};
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Envelope {
-    #[prost(oneof = "ToOwner", tags = "1, 2, 3, 30, 31, 32, 33")]
+    #[prost(oneof = "ToOwner", tags = "1, 2, 3, 20, 30, 31, 32, 33")]
     pub(super) to_owner: Option<ToOwner>,
-    #[prost(oneof = "ToDoor", tags = "8, 9, 35, 36, 37, 38, 40")]
+    #[prost(oneof = "ToDoor", tags = "8, 9, 21, 35, 36, 37, 38, 40")]
     pub(super) to_door: Option<ToDoor>,
 }
 
@@ -29,6 +30,8 @@ pub(super) enum ToOwner {
     Cancel(u64),
     #[prost(message, tag = "3")]
     Interest(Interest),
+    #[prost(message, tag = "20")]
+    Assignment(Assignment),
     #[prost(message, tag = "30")]
     Borrow(Loan),
     #[prost(message, tag = "31")]
@@ -47,6 +50,8 @@ pub(super) enum ToDoor {
     Reply(Reply),
     #[prost(message, tag = "9")]
     Publication(Publication),
+    #[prost(message, tag = "21")]
+    Assignment(Assignment),
     #[prost(message, tag = "35")]
     Loan(Loan),
     #[prost(message, tag = "36")]

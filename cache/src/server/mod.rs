@@ -11,9 +11,11 @@
 //! owner loses nothing but the values. Read `dispatch`, `calls` and `owner` first.
 
 mod access;
+mod activity;
 mod api;
 mod calls;
 mod commands;
+mod config;
 mod connection;
 mod dispatch;
 mod durable;
@@ -22,6 +24,7 @@ mod interests;
 mod link;
 mod message;
 mod near;
+mod notifications;
 mod owner;
 mod routing;
 mod scripts;
@@ -36,11 +39,15 @@ use std::mem;
 use triune_transport::Nanos;
 
 use self::access::Login;
+use self::activity::Activity;
 pub use self::api::{
     Client, Clock, ConnectionId, Counters, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Member, Mode,
-    Reading, Settings, TxnId, UserRequest, UserResult,
+    ProcessUsage, Reading, Settings, TxnId, UserRequest, UserResult,
 };
 use self::commands::acl_log;
+use self::commands::control::Pause;
+use self::config::Assignments;
+pub use self::config::Tuning;
 use self::connection::Connection;
 use self::interests::Topic;
 use self::message::Usage;
@@ -69,6 +76,11 @@ pub struct Server {
     /// When to look for connections without a login.
     next_sweep: Nanos,
     counters: Counters,
+    /// The totals at the last `CONFIG RESETSTAT`. Metrics are never reset.
+    reset_totals: [u64; 6],
+    activity: Activity,
+    assignments: Assignments,
+    pause: Option<Pause>,
     effects: Vec<Effect>,
     /// A link has something to send, or a deadline has moved.
     needs_flush: bool,
@@ -117,6 +129,10 @@ impl Server {
             next_tick: time.now,
             next_sweep: time.now,
             counters: Counters::default(),
+            reset_totals: [0; 6],
+            activity: Activity::default(),
+            assignments: Assignments::new(),
+            pause: None,
             effects: Vec::new(),
             needs_flush: false,
             connections: BTreeMap::new(),
@@ -193,7 +209,10 @@ impl Server {
             Input::Conclude(id, held) => self.with_owner(FIRST, |owner, time| owner.conclude(time, id, held)),
             Input::Durable(call, result) => self.on_durable_result(call, result),
             Input::DurableReady(keys) => self.on_durable_ready(keys),
-            Input::DurableChanges(keys) => self.tracking.on_durable_changes(keys),
+            Input::DurableChanges(mut keys) => {
+                self.on_durable_notices(mem::take(&mut keys.notices));
+                self.tracking.on_durable_changes(keys);
+            }
             Input::Source(event) => self.for_each_owner(|owner, time| owner.on_source(time, &event)),
             Input::Sync(revision) => self.sync(revision),
             Input::Scripts(round) => self.on_round(*round),
@@ -240,6 +259,9 @@ impl Server {
     fn on_wake(&mut self) {
         self.for_each_owner(Owner::wake);
         self.expire_durable_waiters();
+        if self.pause.is_some_and(|pause| pause.until <= self.time.now) {
+            self.end_pause();
+        }
         self.watch_scripts();
         if self.time.now >= self.next_tick {
             self.next_tick = self.time.now.after(TICK);
@@ -283,6 +305,7 @@ impl Server {
         self.abandon_call(conn);
         self.finish_command(conn);
         self.unsubscribe_all(conn);
+        self.activity.monitors.remove(&conn.id);
         if let Some(tracker) = conn.tracker.take() {
             self.tracking.park(tracker, self.time.now);
         }

@@ -30,6 +30,7 @@ use super::commands::cluster::keys_in_slot;
 use super::fences::Fences;
 use super::interests::Interests;
 use super::message::{Action, Job, Publication, Reply, Status, ToDoor, ToOwner};
+use super::notifications::publications;
 use super::waiters::{Line, Waiters, lines_of};
 use super::{Clock, Effect, OUTPUT_PAUSE_BYTES, Reading, Settings, TxnId};
 use crate::txn::Txn;
@@ -115,6 +116,13 @@ impl Owner {
         }
     }
 
+    pub(super) fn configure(&mut self, settings: &Settings) {
+        self.keyspace.set_limit(settings.maxmemory, settings.policy);
+        self.keyspace.report_events(settings.keyspace_events);
+        self.keyspace.stream_node_entries = settings.tuning.stream_node_entries;
+        self.scripts.busy_after_ms = settings.busy_reply_threshold_ms;
+    }
+
     pub(super) fn begin(&mut self, time: &Reading) {
         self.begun = true;
         self.had_lease_at = time.now;
@@ -185,6 +193,7 @@ impl Owner {
             },
             ToOwner::Cancel(call) => self.cancel((from, call)..=(from, call)),
             ToOwner::Interest(interest) => self.interests.set(from, &interest),
+            ToOwner::Assignment(_) => unreachable!("the server handles it"),
             ToOwner::Borrow(loan) => self.coherence.borrows.push((from, loan)),
             ToOwner::Returned(recall) => self.on_returned(from, recall),
             ToOwner::Follow(follows) => self.set_follower(from, follows),
@@ -302,6 +311,9 @@ impl Owner {
         if self.read_through.has_work() {
             self.run_read_through(effects);
         }
+        if self.keyspace.has_notices() {
+            self.publish_notices();
+        }
         self.outbox.append(&mut self.coherence.directory.outbox);
         if (!self.unconfirmed.is_empty() || self.coherence.has_changes()) && self.serves(&clock.read()) {
             self.coherence.send_changes(&mut self.outbox);
@@ -328,13 +340,14 @@ impl Owner {
                 self.fences.insert(id, txn.clone());
                 effects.push(Effect::Prepared(id, txn));
             }
-            Task::Job(node, job) if self.serves(time) => {
+            Task::Job(node, mut job) if self.serves(time) => {
                 let caller = (node, job.call);
                 match self.attempt(time, &job) {
                     Attempt::Done(reply) => self.reply(caller, reply),
                     Attempt::Blocked { lines, timeout_ms } => {
                         self.waiters.insert(caller, lines);
                         self.waiters.set_timeout(caller, arrived.since(Nanos::from_millis(job.waited_ms)), timeout_ms);
+                        job.batch.has_blocked = true;
                         self.blocked.insert(caller, (arrived, job));
                         self.keyspace.track_ready(true);
                     }
@@ -388,6 +401,7 @@ impl Owner {
     fn run_batch(&mut self, time: &Reading, batch: &Batch) -> Attempt {
         let protocol = if batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
         let (mut db, mut bytes, mut ends) = (database(batch.db.into()), Vec::new(), Vec::new());
+        self.keyspace.has_blocked = batch.has_blocked;
         let stopped = for_each_command(batch, |command, args| {
             if !batch.multi {
                 // As in Redis, blocked clients are served between the commands of a pipeline.
@@ -413,6 +427,7 @@ impl Owner {
             ends.push(bytes.len() as u64);
             ControlFlow::Continue(())
         });
+        self.keyspace.has_blocked = false;
         match stopped {
             Some(Attempt::Blocked { .. }) if ends.is_empty() && !bytes.is_empty() => {
                 Attempt::Done(Reply { bytes: bytes.into(), ..Reply::with_status(Status::NotRun) })
@@ -426,6 +441,7 @@ impl Owner {
         match (call.command.name, call.args) {
             _ if call.command.is_data() => return self.keyspace.execute(call, out),
             (name @ ("publish" | "spublish"), [_, channel, payload]) => {
+                self.publish_notices();
                 let (channel, payload) = (Bytes::copy_from_slice(channel), Bytes::copy_from_slice(payload));
                 let publication = Publication { sharded: name == "spublish", channel, payload };
                 let (nodes, count) = self.interests.audience(&publication);
@@ -441,6 +457,13 @@ impl Owner {
             _ => out.error("ERR the owner of the cache does not support this command"),
         }
         Outcome::Done
+    }
+
+    fn publish_notices(&mut self) {
+        for publication in publications(self.keyspace.take_notices(), self.keyspace.reported_events()) {
+            let nodes = self.interests.audience(&publication).0.into_iter();
+            self.unconfirmed.extend(nodes.map(|node| (node, ToDoor::Publication(publication.clone()))));
+        }
     }
 
     fn must_hold(&self, command: &Command, args: &[&[u8]]) -> bool {

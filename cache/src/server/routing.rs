@@ -64,6 +64,7 @@ impl Server {
                     let others = self.members.iter().map(|member| member.node).filter(|node| *node != me);
                     self.shards[group].owner =
                         Some(Owner::new(&self.settings, group, epoch, self.time.now, others.collect()));
+                    self.configure_owners();
                     self.register_with_owner(group);
                 } else {
                     self.open_uplink(group, node);
@@ -201,6 +202,7 @@ impl Server {
         let link =
             Link::new(group, self.shards[group].epoch, self.settings.seed.wrapping_add(self.sequence), self.time.now);
         self.shards[group].uplink = Some(Uplink { node, link, connected: false });
+        self.spread_assignments();
         self.register_with_owner(group);
         self.send_to_owner(group, ToOwner::Job(Job { action: Action::Barrier.into(), ..Job::default() }));
     }
@@ -219,12 +221,19 @@ impl Server {
         if self.shards[group].downlinks.get(&from).is_some_and(|link| link.id != frame.link) {
             self.close_downlink(group, from);
         }
+        let is_new = !self.shards[group].downlinks.contains_key(&from);
         let link = self.shards[group]
             .downlinks
             .entry(from)
             .or_insert_with(|| Link::new(group, frame.epoch, frame.link, self.time.now));
         for message in link.receive(self.time.now, frame).into_iter().filter_map(|envelope| envelope.to_owner) {
-            self.with_owner(group, |owner, time| owner.receive(time, from, message));
+            match message {
+                ToOwner::Assignment(assignment) => self.on_assignment(assignment),
+                message => self.with_owner(group, |owner, time| owner.receive(time, from, message)),
+            }
+        }
+        if is_new {
+            self.spread_assignments();
         }
         self.pace_publishers(group);
     }
@@ -267,6 +276,7 @@ impl Server {
             }),
             ToDoor::Scripts(notice) => self.on_script_notice(group, notice),
             ToDoor::Publication(publication) => self.deliver(&publication),
+            ToDoor::Assignment(assignment) => self.on_assignment(assignment),
             ToDoor::Loan(loan) => self.copies.insert(loan, self.settings.drift_ppm),
             ToDoor::Recall(recall) => {
                 self.copies.remove(&recall.key);

@@ -15,7 +15,8 @@ pub(super) type Line = (Key, Rivals);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rivals {
-    Pops,
+    /// With the family of the command, because a pop from a list finds nothing in a sorted set.
+    Pops(&'static str),
     Fills,
     Group(Bytes),
     /// `XREAD` takes nothing away, so each has its own line. The number is that of its arrival.
@@ -84,7 +85,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
     pub(super) fn lines(&self, key: &Key) -> Vec<Line> {
         let next = |after: (Line, u64)| self.queues.range(after..).next().map(|((line, _), _)| line);
         let lines =
-            std::iter::successors(next(((key.clone(), Rivals::Pops), 0)), |&line| next((line.clone(), u64::MAX)));
+            std::iter::successors(next(((key.clone(), Rivals::Pops("")), 0)), |&line| next((line.clone(), u64::MAX)));
         lines.take_while(|line| line.0 == *key).cloned().collect()
     }
 
@@ -109,7 +110,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
 pub(super) fn lines_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<Line> {
     let rivals = match command.stream_read(args).map(|read| read.group) {
         None if command.name == "fill.get" => Rivals::Fills,
-        None => Rivals::Pops,
+        None => Rivals::Pops(command.group()),
         Some(Some(group)) => Rivals::Group(Bytes::copy_from_slice(group)),
         Some(None) => Rivals::None(0),
     };

@@ -53,6 +53,7 @@ impl Key {
             "bind" => "CACHE=KEY,...",
             "maxmemory" => "SIZE|PERCENT",
             "maxmemory_policy" => "POLICY",
+            "notify_keyspace_events" => "CLASSES",
             "addr" | "advertise" | "cluster_addr" | "cluster_advertise" => "HOST:PORT",
             "log" => "FORMAT",
             "log_level" => "LEVEL",
@@ -147,6 +148,7 @@ pub const SHARED: &[&str] = &[
     "etcd.auto_compaction_retention",
     "cache.maxmemory",
     "cache.maxmemory_policy",
+    "cache.notify_keyspace_events",
     "cache.bind",
     "mq.partitions_default",
     "mq.quota_bytes",
@@ -267,6 +269,12 @@ pub const KEYS: &[Key] = &[
         "noeviction",
         "What happens at --maxmemory: noeviction rejects writes; allkeys-lru and Redis's other policies evict keys \
          from databases 0 to 7",
+    ),
+    both(
+        "cache.notify_keyspace_events",
+        "notify-keyspace-events",
+        "",
+        "Keyspace notifications to publish, in Redis's letters, such as Ex or KEA; equal on all members",
     ),
     both(
         "cache.bind",

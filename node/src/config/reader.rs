@@ -214,6 +214,9 @@ impl<'a> Reader<'a> {
         Ok(Cache {
             maxmemory: self.value("cache.maxmemory", "", |text| parse_memory(text, machine.memory_bytes))?,
             maxmemory_policy: self.value("cache.maxmemory_policy", "", |text| text.parse().or(Err(POLICIES)))?,
+            notify_keyspace_events: self.value("cache.notify_keyspace_events", "", |text| {
+                text.parse().or(Err("letters from Ag$lshzxeKEtmdn"))
+            })?,
             bind: self.parsed("cache.bind")?,
         })
     }

@@ -55,6 +55,9 @@ pub(super) fn cache_settings(config: &Resolved, identity: &Identity, seed: u64) 
         tracking_table_max_keys: 1_000_000,
         connections_max: config.redis.connections_max,
         busy_reply_threshold_ms: 5000,
+        keyspace_events: config.cache.notify_keyspace_events,
+        tuning: Default::default(),
+        process_usage: Some(super::metrics::process::usage),
         process_id: std::process::id(),
     }
 }

@@ -60,15 +60,21 @@ pub(crate) fn xadd(cx: &mut Context, args: Args) -> Result {
     let (id, mut fields) = (change.id.after(last_id.unwrap_or_default(), cx.db.now_ms)?, Vec::new());
     encode_request(change.fields, &mut fields);
     write_id(&mut cx.out, &id);
-    cx.db.edit::<Stream, _>(change.key, |stream| {
+    let node_entries = cx.db.stream_node_entries();
+    let trimmed = cx.db.edit::<Stream, _>(change.key, |stream| {
         stream.append(id, fields);
-        change.trim(stream);
-    })
+        change.trim(stream, node_entries)
+    })?;
+    if trimmed > 0 {
+        cx.db.notify(('t', "xtrim"), change.key);
+    }
+    Ok(())
 }
 
 pub(crate) fn xtrim(cx: &mut Context, args: Args) -> Result {
     let change = Change::parse(cx.command, args)?;
-    cx.db.edit(change.key, |stream| cx.out.count(change.trim(stream)))
+    let node_entries = cx.db.stream_node_entries();
+    cx.db.edit(change.key, |stream| cx.out.count(change.trim(stream, node_entries)))
 }
 
 pub(crate) fn xdel(cx: &mut Context, args: Args) -> Result {
@@ -182,11 +188,14 @@ impl<'a> Change<'a> {
     }
 
     /// Returns the number of entries removed.
-    fn trim(&self, stream: &mut Edit<'_, Stream>) -> usize {
-        let limit = Some(self.limit.unwrap_or(100 * NODE_ENTRIES)).filter(|limit| self.approximate && *limit > 0);
+    fn trim(&self, stream: &mut Edit<'_, Stream>, node_entries: usize) -> usize {
+        // Entries that are gone have left the first node incomplete.
+        let gone = (stream.header().added as usize).saturating_sub(stream.entries().len());
+        let (node_entries, gone) = if node_entries == 0 { (NODE_ENTRIES, 0) } else { (node_entries, gone) };
+        let limit = Some(self.limit.unwrap_or(100 * node_entries)).filter(|limit| self.approximate && *limit > 0);
         let mut count = self.excess(stream, limit.unwrap_or(usize::MAX));
         if self.approximate && count < stream.entries().len() {
-            count -= count % NODE_ENTRIES;
+            count = count.saturating_sub((gone + count) % node_entries);
         }
         for _ in 0..count {
             stream.remove(stream.first_id());

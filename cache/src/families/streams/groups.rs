@@ -1,6 +1,6 @@
 //! `XGROUP`. The first argument is the subcommand.
 
-use super::{bound, group_of, id, short_name, subcommand_syntax};
+use super::{bound, edit_group, group_of, id, short_name, subcommand_syntax};
 use crate::error::{Error, Result};
 use crate::families::args::{Options, exactly, int, leading};
 use crate::families::object::lines;
@@ -47,7 +47,7 @@ pub(crate) fn createconsumer(cx: &mut Context, args: Args) -> Result {
     let ([_, key, group, name], now_ms) = (exactly(args)?, cx.db.now_ms);
     let is_new = !group_of(cx.db.get(key)?.ok_or(NO_KEY)?, key, group)?.consumers.contains_key(short_name(name)?);
     if is_new {
-        cx.db.edit::<Stream, _>(key, |stream| stream.touch_consumer(group, name, now_ms))?;
+        edit_group(&mut cx.db, key, group, |stream| stream.touch_consumer(group, name, now_ms))?;
     }
     cx.reply(|out| out.int(is_new.into()))
 }

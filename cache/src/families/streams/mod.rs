@@ -9,8 +9,9 @@ pub(crate) mod xinfo;
 use super::Args;
 use crate::command::Command;
 use crate::error::{Error, Result};
+use crate::keyspace::View;
 use crate::resp::Writer;
-use crate::value::{Group, Id, Stream};
+use crate::value::{Edit, Group, Id, Stream};
 
 /// An upper bound for the rows that a request reads or changes, if one is cheap to find.
 pub(crate) fn touched(command: &Command, request: Args, stream: &Stream) -> Option<usize> {
@@ -69,12 +70,26 @@ fn range_end(arg: &[u8]) -> Result<Id> {
 }
 
 /// The names of a group and a consumer are repeated in the row of every pending entry.
-fn short_name(name: &[u8]) -> Result<&[u8]> {
+pub(crate) fn short_name(name: &[u8]) -> Result<&[u8]> {
     if name.len() <= 1024 {
         Ok(name)
     } else {
         Err(Error::new("ERR the name of a group or consumer exceeds 1024 bytes"))
     }
+}
+
+/// Changes a stream, and reports it if that adds a consumer to the group.
+fn edit_group<R>(db: &mut View, key: &[u8], group: &[u8], change: impl FnOnce(&mut Edit<'_, Stream>) -> R) -> Result {
+    let consumers = |stream: &Stream| stream.groups().get(group).map(|group| group.consumers.len());
+    let has_grown = db.edit::<Stream, _>(key, |stream| {
+        let before = consumers(stream);
+        change(stream);
+        consumers(stream) > before
+    })?;
+    if has_grown {
+        db.notify(('t', "xgroup-createconsumer"), key);
+    }
+    Ok(())
 }
 
 fn find_group<'s>(stream: Option<&'s Stream>, key: &[u8], name: &[u8]) -> Result<&'s Group> {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{find_group, id, ids, range_end, range_start, short_name, write_entries, write_id};
+use super::{edit_group, find_group, id, ids, range_end, range_start, short_name, write_entries, write_id};
 use crate::error::{Error, Result};
 use crate::families::args::{Options, int, keyword, leading};
 use crate::families::common::limit_repeats;
@@ -88,7 +88,7 @@ pub(crate) fn xclaim(cx: &mut Context, args: Args) -> Result {
             _ => return Err(Error::join(&[b"ERR Unrecognized XCLAIM option '", option, b"'"])),
         }
     }
-    cx.db.edit::<Stream, _>(key, |stream| {
+    edit_group(&mut cx.db, key, group, |stream| {
         if last_id > cursor.last_id {
             stream.set_cursor(group, Cursor { last_id, ..cursor });
         }
@@ -113,7 +113,7 @@ pub(crate) fn xautoclaim(cx: &mut Context, args: Args) -> Result {
     }
     let (pending, attempts) = (&find_group(cx.db.get(key)?, key, group)?.pending, count * ATTEMPTS_PER_ENTRY);
     let mut ids = pending.range(first..).take(attempts + 1).map(|(id, _)| *id).collect::<Vec<_>>().into_iter();
-    cx.db.edit::<Stream, _>(key, |stream| {
+    edit_group(&mut cx.db, key, group, |stream| {
         for id in ids.by_ref().take(attempts) {
             claim.attempt(stream, id);
             if claim.claimed.len() + claim.dropped.len() == count {

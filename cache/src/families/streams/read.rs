@@ -6,7 +6,7 @@
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use super::{COUNTED_MAX, find_group, id, short_name, write_entries, write_id};
+use super::{COUNTED_MAX, edit_group, find_group, id, short_name, write_entries, write_id};
 use crate::command::Command;
 use crate::error::{Error, Result};
 use crate::families::args::{int, keyword};
@@ -39,7 +39,13 @@ enum Start {
 
 pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
     let read = Read::parse(args, cx.command.is_write())?;
-    let starts = limit_repeats(read.keys)?.iter().zip(read.ids).map(|(key, id)| read.start(cx.db.get(key)?, key, id));
+    if let Some(group) = read.group.filter(|_| cx.db.has_blocked()) {
+        for key in read.keys {
+            cx.db.awaited::<Stream>(key)?.ok_or(KEY_GONE)?.groups().get(group).ok_or(GROUP_GONE)?;
+        }
+    }
+    let starts =
+        limit_repeats(read.keys)?.iter().zip(read.ids).map(|(key, id)| read.start(cx.db.awaited(key)?, key, id));
     let starts = starts.collect::<Result<Vec<_>>>()?;
     let (mut body, mut served) = (Vec::new(), 0);
     let (out, now_ms) = (&mut Writer::new(&mut body, cx.out.protocol()), cx.db.now_ms);
@@ -48,8 +54,8 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
         if out.buffer.len() > BULK_BYTES_MAX {
             break;
         }
-        let Some(entry) = cx.db.peek(key) else { continue };
-        let ids = read.select(entry.downcast()?, start, usize::MAX).unwrap_or_default();
+        let Some(stream) = cx.db.peek(key).and_then(|entry| entry.downcast().ok()) else { continue };
+        let ids = read.select(stream, start, usize::MAX).unwrap_or_default();
         if ids.is_empty() && !matches!(start, Start::Pending(_)) {
             continue;
         }
@@ -58,9 +64,9 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
             out.array(2);
         }
         out.bulk(key);
-        write_entries(out, entry.downcast()?, &ids);
-        if read.group.is_some() {
-            cx.db.edit(key, |stream| read.record(stream, start, &ids, now_ms))?;
+        write_entries(out, stream, &ids);
+        if let Some(group) = read.group {
+            edit_group(&mut cx.db, key, group, |stream| read.record(stream, start, &ids, now_ms))?;
         }
     }
     match (served, cx.out.protocol()) {
@@ -178,6 +184,8 @@ fn timeout_ms(arg: &[u8]) -> Result<u64> {
     ms.try_into().or(Err(Error::new("ERR timeout is negative")))
 }
 
+const KEY_GONE: Error = Error::new("UNBLOCKED the stream key no longer exists");
+const GROUP_GONE: Error = Error::new("NOGROUP the consumer group this client was blocked on no longer exists");
 const UNBALANCED: Error =
     Error::new("ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.");
 const UNDELIVERED_WITHOUT_GROUP: Error =

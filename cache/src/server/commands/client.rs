@@ -1,6 +1,7 @@
 //! `CLIENT`. It sees the connections of this member only.
 
 use super::{SYNTAX, keyword, printable};
+use crate::acl::Users;
 use crate::server::calls::Stop;
 use crate::server::connection::Connection;
 use crate::server::{Flow, Server};
@@ -46,6 +47,15 @@ impl Server {
                 let id = self.redirection(conn);
                 conn.reply().int(id);
             }
+            ("reply", [mode]) => conn.set_reply_mode(mode)?,
+            ("pause", [ms]) => self.pause_clients(conn, ms, b"all")?,
+            ("pause", [ms, mode]) => self.pause_clients(conn, ms, mode)?,
+            ("unpause", _) => {
+                self.end_pause();
+                conn.reply().ok();
+            }
+            ("unblock", [id]) => self.unblock_client(conn, id, b"timeout")?,
+            ("unblock", [id, reason]) => self.unblock_client(conn, id, reason)?,
             ("info", _) => self.list(conn, &[Filter::Ids(vec![id])]),
             ("list", []) => self.list(conn, &[]),
             ("list", [option, name]) if keyword(option) == "type" => self.list(conn, &[Filter::of_type(name)?]),
@@ -57,7 +67,7 @@ impl Server {
                 _ => conn.reply().ok(),
             },
             ("kill", _) => {
-                let count = self.kill(conn, &kill_filters(id, operands)?);
+                let count = self.kill(conn, &kill_filters(&self.users, id, operands)?);
                 conn.reply().count(count);
             }
             _ => return Err(SYNTAX.into()),
@@ -92,12 +102,21 @@ impl Server {
     pub(super) fn describe(&self, conn: &Connection) -> String {
         let Connection { client, name, db, subscriptions, last_command, library, library_version, .. } = conn;
         let seconds_since = |time| self.time.now.since(time).as_millis() / 1000;
-        let flags = [!subscriptions.is_empty(), conn.multi.is_some(), conn.progress.blocking, conn.readonly];
-        let flags: String = "Pxbr".chars().zip(flags).filter_map(|(flag, set)| set.then_some(flag)).collect();
+        let flags = [
+            self.activity.monitors.contains(&conn.id),
+            !subscriptions.is_empty(),
+            conn.multi.is_some(),
+            conn.is_blocked(),
+            conn.readonly,
+        ];
+        let flags: String = "OPxbr".chars().zip(flags).filter_map(|(flag, set)| set.then_some(flag)).collect();
         let flags = flags + self.tracking_flags(conn);
+        let (qbuf, free) = (conn.input.len().max(conn.progress.input_bytes), conn.input.capacity() - conn.input.len());
+        let (queued, rbs) = (conn.multi.as_ref().map_or(0, |multi| multi.bytes), conn.output.capacity());
         format!(
-            "id={id} addr={remote} laddr={local} name={name} age={age} idle={idle} flags={flags} db={db} sub={sub} \
-             psub={psub} ssub={ssub} multi={multi} qbuf={qbuf} omem={omem} cmd={last_command} user={user} \
+            "id={id} addr={remote} laddr={local} fd=-1 name={name} age={age} idle={idle} flags={flags} db={db} \
+             sub={sub} psub={psub} ssub={ssub} multi={multi} qbuf={qbuf} qbuf-free={free} argv-mem=0 multi-mem={queued} \
+             rbs={rbs} rbp={rbs} obl=0 oll=0 omem={omem} tot-mem={total} events=r cmd={last_command} user={user} \
              redir={redir} resp={resp} lib-name={library} lib-ver={library_version}\n",
             id = conn.id.0,
             remote = client.remote,
@@ -109,7 +128,7 @@ impl Server {
             psub = subscriptions.patterns.len(),
             ssub = subscriptions.shards.len(),
             multi = conn.multi.as_ref().map_or(-1, |multi| multi.commands.len().cast_signed()),
-            qbuf = conn.input.len(),
+            total = size_of::<Connection>() + qbuf + free + queued + rbs,
             omem = conn.output.len(),
             user = conn.user(),
             redir = self.redirection(conn),
@@ -143,7 +162,7 @@ impl Filter<'_> {
     }
 }
 
-fn kill_filters<'a>(own_id: u64, operands: &[&'a [u8]]) -> Result<Vec<Filter<'a>>, Stop> {
+fn kill_filters<'a>(users: &Users, own_id: u64, operands: &[&'a [u8]]) -> Result<Vec<Filter<'a>>, Stop> {
     let (pairs, []) = operands.as_chunks() else { return Err(SYNTAX.into()) };
     let (mut filters, mut skip_me) = (Vec::new(), true);
     for [option, value] in pairs {
@@ -152,6 +171,9 @@ fn kill_filters<'a>(own_id: u64, operands: &[&'a [u8]]) -> Result<Vec<Filter<'a>
             ("type", _) => filters.push(Filter::of_type(value)?),
             ("addr", _) => filters.push(Filter::Remote(value)),
             ("laddr", _) => filters.push(Filter::Local(value)),
+            ("user", _) if !users.by_name.contains_key(&*String::from_utf8_lossy(value)) => {
+                return Err(format!("ERR No such user '{}'", printable(value)).into());
+            }
             ("user", _) => filters.push(Filter::User(value)),
             ("skipme", answer @ ("yes" | "no")) => skip_me = answer == "yes",
             _ => return Err(SYNTAX.into()),

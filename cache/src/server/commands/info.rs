@@ -1,52 +1,92 @@
-//! `INFO` and `CONFIG GET`. Figures about keys cover the cluster, and figures about clients cover this member.
+//! `INFO` and `MEMORY`. Figures about keys cover the cluster, and figures about clients cover this member.
 
 use std::fmt::Display;
 
-use super::{REDIS_VERSION, keyword, text_field};
+use super::{REDIS_VERSION, integer_field};
 use crate::server::calls::Stop;
 use crate::server::connection::Connection;
 use crate::server::message::{Action, Reply, Usage};
 use crate::server::shard::FIRST;
-use crate::server::{DurableRequest, INPUT_BYTES_MAX, Mode, Server};
-use crate::{Batch, DATABASES, glob_match};
+use crate::server::{DurableRequest, Mode, Server};
+use crate::{Batch, DATABASES};
 
 impl Server {
     pub(super) fn info(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
         let asks_for = |name: &str| operands.iter().any(|operand| operand.eq_ignore_ascii_case(name.as_bytes()));
         let all = operands.is_empty() || ["default", "all", "everything"].into_iter().any(asks_for);
-        if conn.multi.is_none() && (all || ["memory", "stats", "keyspace"].into_iter().any(asks_for)) {
+        if all || ["memory", "stats", "keyspace"].into_iter().any(asks_for) {
             self.refresh_usage(conn)?;
         }
-        let names = SECTIONS.into_iter().filter(|name| all || asks_for(name));
+        let long = LONG_SECTIONS.into_iter().filter(|name| [name, "all", "everything"].into_iter().any(asks_for));
+        let names = SECTIONS.into_iter().filter(|name| all || asks_for(name)).chain(long);
         let sections: Vec<_> = names.map(|name| format!("# {name}\r\n{}", self.section(conn, name))).collect();
         conn.reply().verbatim(sections.join("\r\n").as_bytes());
         Ok(())
     }
 
-    pub(super) fn config_get(&self, conn: &mut Connection, patterns: &[&[u8]]) -> Result<(), Stop> {
-        let mut parameters = vec![
-            ("appendonly", "no".to_owned()),
-            ("client-query-buffer-limit", INPUT_BYTES_MAX.to_string()),
-            ("cluster-enabled", if conn.client.mode == Mode::Cluster { "yes" } else { "no" }.to_owned()),
-            ("databases", DATABASES.to_string()),
-            ("maxclients", self.settings.connections_max.to_string()),
-            ("maxmemory", self.settings.maxmemory.to_string()),
-            ("maxmemory-policy", self.settings.policy.to_string()),
-            ("notify-keyspace-events", String::new()),
-            ("port", port(conn).to_owned()),
-            ("save", String::new()),
-            ("timeout", "0".to_owned()),
-        ];
-        parameters
-            .retain(|(name, _)| patterns.iter().any(|glob| glob_match(keyword(glob).as_bytes(), name.as_bytes())));
+    pub(super) fn describe_memory(&mut self, conn: &mut Connection, subcommand: &str) -> Result<(), Stop> {
+        self.refresh_usage(conn)?;
+        let (memory, durable) = (self.memory_usage.used_bytes, self.durable_usage.used_bytes);
+        let (keys, total) = (self.total(|usage| usage.keys.iter().sum()), self.used_memory());
         let out = &mut conn.reply();
-        out.map(parameters.len());
-        parameters.iter().for_each(|(name, value)| text_field(out, name, value));
+        match subcommand {
+            "stats" => {
+                let fields = [
+                    ("total.allocated", total),
+                    ("clients.normal", total - memory - durable),
+                    ("keys.count", keys),
+                    ("keys.bytes-per-key", (memory + durable) / keys.max(1)),
+                    ("dataset.bytes", memory + durable),
+                ];
+                out.map(fields.len());
+                fields.into_iter().for_each(|(name, value)| integer_field(out, name, value.cast_signed()));
+            }
+            "doctor" => {
+                let [memory, durable, limit] = [memory, durable, self.settings.maxmemory].map(megabytes);
+                let text = format!("Databases 0 to 7 use {memory}, and 8 to 15 use {durable}. maxmemory is {limit}.\n");
+                out.verbatim(text.as_bytes());
+            }
+            // Redis gives these two replies with any allocator but jemalloc.
+            "malloc-stats" => out.bulk(b"Stats not supported for the current allocator"),
+            _ => out.ok(),
+        }
         Ok(())
+    }
+
+    pub(in crate::server) fn reset_statistics(&mut self, conn: &mut Connection) -> Result<(), Stop> {
+        self.refresh_usage(conn)?;
+        self.reset_totals = self.totals().map(|(_, total)| total);
+        self.activity.statistics = Default::default();
+        conn.reply().ok();
+        Ok(())
+    }
+
+    fn totals(&self) -> [(&'static str, u64); 6] {
+        [
+            ("total_connections_received", self.counters.connections),
+            ("total_commands_processed", self.counters.commands),
+            ("expired_keys", self.total(|usage| usage.expired)),
+            ("evicted_keys", self.total(|usage| usage.evicted)),
+            ("keyspace_hits", self.total(|usage| usage.hits)),
+            ("keyspace_misses", self.total(|usage| usage.misses)),
+        ]
+    }
+
+    fn totals_since_reset(&self) -> String {
+        let totals = self.totals().into_iter().zip(self.reset_totals);
+        totals.map(|((name, total), before)| lines(&[(name, &total.saturating_sub(before))])).collect()
+    }
+
+    fn used_memory(&self) -> u64 {
+        let buffers: usize = self.other_connections().map(|conn| conn.input.capacity() + conn.output.capacity()).sum();
+        self.total(|usage| usage.used_bytes) + (buffers + self.connections.len() * size_of::<Connection>()) as u64
     }
 
     /// Clients need `INFO` to connect, so it uses the last known figures if there is no owner.
     fn refresh_usage(&mut self, conn: &mut Connection) -> Result<(), Stop> {
+        if conn.multi.is_some() {
+            return Ok(());
+        }
         let keep = |usage: &mut Usage, result| {
             match result {
                 Err(Stop::Wait) => return Err(Stop::Wait),
@@ -66,6 +106,7 @@ impl Server {
         let cluster = conn.client.mode == Mode::Cluster;
         let uptime_s = self.time.now.since(self.started).as_millis() / 1000;
         let [trackers, tracked_keys, tracked_items, prefixes] = self.tracking.counts();
+        let process = || self.settings.process_usage.map(|read| read()).unwrap_or_default();
         match name {
             "Server" => lines(&[
                 ("redis_version", &REDIS_VERSION),
@@ -74,7 +115,7 @@ impl Server {
                 ("arch_bits", &usize::BITS),
                 ("process_id", &self.settings.process_id),
                 ("run_id", &format!("{:016x}{:024x}", self.settings.node.0, self.started.0)),
-                ("tcp_port", &port(conn)),
+                ("tcp_port", &conn.port()),
                 ("uptime_in_seconds", &uptime_s),
                 ("uptime_in_days", &(uptime_s / 86_400)),
             ]),
@@ -82,11 +123,14 @@ impl Server {
                 ("connected_clients", &self.connections.len()),
                 ("tracking_clients", &trackers),
                 ("maxclients", &self.settings.connections_max),
-                ("blocked_clients", &self.other_connections().filter(|conn| conn.progress.blocking).count()),
+                ("blocked_clients", &self.other_connections().filter(|conn| conn.is_blocked()).count()),
             ]),
             "Memory" => lines(&[
-                ("used_memory", &self.total(|usage| usage.used_bytes)),
-                ("used_memory_human", &megabytes(self.total(|usage| usage.used_bytes))),
+                ("used_memory", &self.used_memory()),
+                ("used_memory_human", &megabytes(self.used_memory())),
+                ("used_memory_dataset", &self.total(|usage| usage.used_bytes)),
+                ("used_memory_rss", &process().resident_bytes),
+                ("lazyfree_pending_objects", &0),
                 ("triune_used_memory_durable", &self.durable_usage.used_bytes),
                 ("number_of_cached_scripts", &self.scripts.sources.count()),
                 ("maxmemory", &self.settings.maxmemory),
@@ -94,17 +138,23 @@ impl Server {
                 ("maxmemory_policy", &self.settings.policy),
             ]),
             "Persistence" => lines(&[("loading", &0), ("aof_enabled", &0)]),
-            "Stats" => lines(&[
-                ("total_connections_received", &self.counters.connections),
-                ("total_commands_processed", &self.counters.commands),
-                ("expired_keys", &self.total(|usage| usage.expired)),
-                ("evicted_keys", &self.total(|usage| usage.evicted)),
-                ("keyspace_hits", &self.total(|usage| usage.hits)),
-                ("keyspace_misses", &self.total(|usage| usage.misses)),
-                ("tracking_total_keys", &tracked_keys),
-                ("tracking_total_items", &tracked_items),
-                ("tracking_total_prefixes", &prefixes),
-            ]),
+            "CPU" => {
+                let usage = process();
+                let [system, user] = [usage.system, usage.user].map(|time| format!("{:.6}", time.0 as f64 / 1e9));
+                lines(&[("used_cpu_sys", &system), ("used_cpu_user", &user)])
+            }
+            "Errorstats" => self.activity.statistics.error_lines(),
+            "Commandstats" => self.activity.statistics.command_lines(),
+            "Latencystats" => self.activity.statistics.percentile_lines(),
+            "Stats" => {
+                self.totals_since_reset()
+                    + &lines(&[
+                        ("total_error_replies", &self.activity.statistics.error_replies),
+                        ("tracking_total_keys", &tracked_keys),
+                        ("tracking_total_items", &tracked_items),
+                        ("tracking_total_prefixes", &prefixes),
+                    ])
+            }
             "Replication" => lines(&[
                 ("role", if self.is_replica(conn.client.mode) { &"slave" } else { &"master" }),
                 ("connected_slaves", &0),
@@ -136,9 +186,7 @@ fn megabytes(bytes: u64) -> String {
     format!("{:.2}M", bytes as f64 / f64::from(1 << 20))
 }
 
-fn port(conn: &Connection) -> &str {
-    conn.client.local.rsplit_once(':').map_or("0", |(_, port)| port)
-}
-
-const SECTIONS: [&str; 8] =
-    ["Server", "Clients", "Memory", "Persistence", "Stats", "Replication", "Cluster", "Keyspace"];
+const SECTIONS: [&str; 10] =
+    ["Server", "Clients", "Memory", "Persistence", "Stats", "Replication", "CPU", "Errorstats", "Cluster", "Keyspace"];
+/// `INFO` leaves these out by default.
+const LONG_SECTIONS: [&str; 2] = ["Commandstats", "Latencystats"];

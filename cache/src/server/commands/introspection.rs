@@ -1,8 +1,6 @@
 //! `COMMAND` and the `HELP` subcommands, answered from the command table.
-//!
-//! `COMMAND DOCS` is absent on purpose: without it, `redis-cli` falls back to its own help texts.
 
-use super::{SYNTAX, keyword};
+use super::{SYNTAX, keyword, text_field};
 use crate::server::calls::Stop;
 use crate::{Command, Writer, glob_match};
 
@@ -29,14 +27,10 @@ pub(super) fn command(subcommand: &str, operands: &[&[u8]], out: &mut Writer<'_>
             "module" => out.array(0),
             _ => return Err(SYNTAX.into()),
         },
-        ("getkeys", [name, ..]) => {
-            Command::find(name).ok_or("ERR Invalid command specified")?;
-            let command =
-                Command::resolve(operands).or(Err("ERR Invalid number of arguments specified for command"))?;
-            command.keys(operands).next().ok_or("ERR The command has no key arguments")?;
-            out.array(command.keys(operands).count());
-            command.keys(operands).for_each(|key| out.bulk(key));
-        }
+        ("getkeys" | "getkeysandflags", _) => keys(operands, subcommand != "getkeys", out)?,
+        // The table has no help texts. After an error, `redis-cli` uses its own.
+        ("docs", []) => return Err("ERR COMMAND DOCS needs the names of commands".into()),
+        ("docs", names) => document(&names.iter().filter_map(|name| Command::find_row(name)).collect::<Vec<_>>(), out),
         _ => return Err(SYNTAX.into()),
     }
     Ok(())
@@ -50,6 +44,43 @@ pub(super) fn help(name: &str, out: &mut Writer<'_>) -> Result<(), Stop> {
         out.simple(&command.name.rsplit('|').next().unwrap_or_default().to_uppercase());
     }
     Ok(())
+}
+
+fn keys(args: &[&[u8]], with_flags: bool, out: &mut Writer<'_>) -> Result<(), Stop> {
+    let command = Command::lookup(args).or(Err("ERR Invalid command specified"))?;
+    if !command.has_keys() || command.group() == "pubsub" {
+        return Err("ERR The command has no key arguments".into());
+    }
+    Command::resolve(args).or(Err("ERR Invalid number of arguments specified for command"))?;
+    match command.keys(args).count() {
+        0 if command.group() != "scripting" => return Err("ERR Invalid arguments specified for command".into()),
+        count => out.array(count),
+    }
+    for (index, (key, rights)) in command.keys_with_rights(args).enumerate() {
+        if !with_flags {
+            out.bulk(key);
+            continue;
+        }
+        let flags = command.key_flags(index, rights);
+        out.array(2);
+        out.bulk(key);
+        out.set(flags.len());
+        flags.into_iter().for_each(|flag| out.simple(flag));
+    }
+    Ok(())
+}
+
+fn document(commands: &[&Command], out: &mut Writer<'_>) {
+    out.map(commands.len());
+    for command in commands {
+        out.bulk(command.name.as_bytes());
+        out.map(if command.subcommands.is_empty() { 1 } else { 2 });
+        text_field(out, "group", command.group());
+        if !command.subcommands.is_empty() {
+            out.bulk(b"subcommands");
+            document(&command.subcommands.iter().collect::<Vec<_>>(), out);
+        }
+    }
 }
 
 fn list(out: &mut Writer<'_>, wanted: impl Fn(&&Command) -> bool) {

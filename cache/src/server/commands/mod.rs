@@ -4,6 +4,7 @@ mod acl;
 pub(super) mod acl_log;
 mod client;
 pub(super) mod cluster;
+pub(super) mod control;
 mod info;
 mod introspection;
 mod multi;
@@ -30,7 +31,11 @@ impl Server {
             "client" => self.client(conn, subcommand, operands),
             "cluster" => self.cluster(conn, subcommand, operands),
             "command" => introspection::command(subcommand, operands, &mut conn.reply()),
-            "config" => self.config_get(conn, operands),
+            "config" => self.config(conn, subcommand, operands),
+            "latency" => self.latency(subcommand, operands, &mut conn.reply()),
+            "memory" => self.describe_memory(conn, subcommand),
+            "monitor" => self.monitor(conn),
+            "slowlog" => self.slowlog(subcommand, operands, &mut conn.reply()),
             "info" => self.info(conn, operands),
             "role" => self.role(conn.client.mode, &mut conn.reply()),
             "sentinel" => self.sentinel(subcommand, operands, &mut conn.reply()),
@@ -47,7 +52,7 @@ impl Server {
 }
 
 /// Writes one entry of a map whose value is text.
-fn text_field(out: &mut Writer<'_>, name: &str, value: &str) {
+pub(super) fn text_field(out: &mut Writer<'_>, name: &str, value: &str) {
     out.bulk(name.as_bytes());
     out.bulk(value.as_bytes());
 }
@@ -62,15 +67,15 @@ fn integer(text: &[u8]) -> Result<i64, &'static str> {
 }
 
 /// Makes a client's argument fit for an error message.
-fn printable(arg: &[u8]) -> String {
+pub(super) fn printable(arg: &[u8]) -> String {
     String::from_utf8_lossy(arg.get(..128).unwrap_or(arg)).replace(['\r', '\n'], " ")
 }
 
 /// Normalizes an option for matching.
-fn keyword(arg: &[u8]) -> String {
+pub(super) fn keyword(arg: &[u8]) -> String {
     printable(arg).to_ascii_lowercase()
 }
 
 /// Clients choose their code paths by this number.
 const REDIS_VERSION: &str = "7.0.15";
-const SYNTAX: &str = "ERR syntax error";
+pub(super) const SYNTAX: &str = "ERR syntax error";

@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 use std::mem;
 
 use bytes::Bytes;
+use triune_transport::Nanos;
 
 use super::session::database;
 use crate::acl::Denial;
+use crate::server::activity::{Answered, error_at};
 use crate::server::calls::Stop;
 use crate::server::connection::{Connection, Multi};
 use crate::server::dispatch::{Route, any_database, has_effect};
@@ -159,15 +161,17 @@ impl Server {
                 conn.reply().error(format!("{RULES_CHANGED}: no permission to {action}"));
                 continue;
             }
+            let (start, args) = (conn.output.len(), &slices(args));
             match source.map(|(class, index)| plan.part(class).reply.part(index)) {
                 Some(Some(reply)) => conn.reply().raw(reply),
                 Some(None) => conn.reply().error(&late_error),
                 None => {
-                    if let Err(Stop::Error(text)) = self.run_here(conn, command, &slices(args)) {
+                    if let Err(Stop::Error(text)) = self.run_here(conn, command, args) {
                         conn.reply().error(text);
                     }
                 }
             }
+            self.record(conn, Answered { command, args, error: error_at(&conn.output, start), duration: Nanos::ZERO });
         }
         // A `SUBSCRIBE` may have lost its right while the batch was in flight.
         if !conn.may_keep_subscriptions() {

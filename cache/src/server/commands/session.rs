@@ -1,6 +1,7 @@
 //! `HELLO`, `AUTH`, `SELECT`, `PING` and the other commands that concern only the connection.
 
 use super::client::client_name;
+use super::control::ReplyMode;
 use super::{REDIS_VERSION, SYNTAX, integer, integer_field, keyword, printable, text_field};
 use crate::acl::DEFAULT_USER;
 use crate::server::access::Login;
@@ -28,11 +29,19 @@ impl Server {
                 out.bulk((self.time.unix_ms / 1000).to_string().as_bytes());
                 out.bulk((self.time.unix_ms % 1000 * 1000).to_string().as_bytes());
             }
+            ("lolwut", _) => conn.reply().verbatim(format!("Redis ver. {REDIS_VERSION}\n").as_bytes()),
+            // There are no replicas in Redis' sense. A durable write has reached a quorum before its reply.
+            ("wait", [replicas, timeout_ms]) => {
+                integer(replicas).and(integer(timeout_ms))?;
+                conn.reply().int(0);
+            }
             ("reset", _) => {
                 self.unsubscribe_all(conn);
                 self.stop_tracking(conn);
                 conn.unwatch();
                 conn.name.clear();
+                conn.reply_mode = ReplyMode::On;
+                self.activity.monitors.remove(&conn.id);
                 conn.login = Login::initial(&self.users, &conn.client);
                 (conn.multi, conn.protocol, conn.db, conn.readonly) = (None, Protocol::Resp2, 0, false);
                 conn.reply().simple("RESET");

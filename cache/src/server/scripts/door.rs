@@ -145,6 +145,8 @@ impl Server {
         let (group, call) = (round.group, self.sequence);
         let Some(owner) = self.shards[group].owner.as_mut().filter(|owner| owner.awaits(&round)) else { return };
         let (notice, commit) = owner.end_round(&self.time, round, call);
+        // The keyspace may have missed a `CONFIG SET`.
+        self.configure_owners();
         self.effects.extend(commit.map(|request| Effect::Durable(call, group, request)));
         self.announce_scripts(group, notice);
     }

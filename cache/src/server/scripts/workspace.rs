@@ -258,7 +258,16 @@ impl Shelf {
 /// The memory limit was checked on the copies. A replica that checked it again could refuse half of a script.
 pub(super) fn request(template: Batch, speculation: Speculation) -> Batch {
     let speculation = Some(Box::new(speculation));
-    Batch { db: FIRST_DB.into(), multi: true, bytes_max: 0, revision: Batch::REVISION, speculation, ..template }
+    Batch {
+        db: FIRST_DB.into(),
+        multi: true,
+        bytes_max: 0,
+        revision: Batch::REVISION,
+        speculation,
+        // The copies use the default.
+        stream_node_entries: crate::keyspace::STREAM_NODE_ENTRIES,
+        ..template
+    }
 }
 
 pub(super) fn read_findings(result: DurableResult) -> Result<Findings, Failure> {

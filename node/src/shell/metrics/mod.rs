@@ -10,7 +10,7 @@ mod kafka;
 mod lag;
 mod page;
 mod peers;
-mod process;
+pub(super) mod process;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};

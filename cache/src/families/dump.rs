@@ -1,0 +1,52 @@
+//! `DUMP` and `RESTORE`.
+
+use super::args::{exactly, int, leading};
+use super::strings::DURABLE_BYTES_MAX;
+use super::{Args, Context};
+use crate::error::{Error, Result};
+use crate::keyspace::Class;
+use crate::rdb::{Decoder, Encoder, Limits};
+use crate::resp::{BULK_BYTES_MAX, Writer};
+
+pub(crate) fn dump(cx: &mut Context, args: Args) -> Result {
+    let [key] = exactly(args)?;
+    cx.out.or_null(cx.db.entry(key), |out, entry| {
+        let mut payload = Encoder::default();
+        payload.value(entry);
+        out.bulk(&payload.finish());
+    });
+    Ok(())
+}
+
+/// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds | FREQ count]`. Eviction treats the key as new.
+pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
+    let ([key, ttl, payload], mut options) = leading(args)?;
+    let (mut replace, mut origin_ms, mut idle_s, mut frequency) = (false, cx.db.now_ms, None, None);
+    while let Some(option) = options.keyword() {
+        match &*option {
+            b"replace" => replace = true,
+            b"absttl" => origin_ms = 0,
+            b"idletime" if frequency.is_none() => {
+                idle_s = Some(u64::try_from(int(options.value()?)?).or(Err(BAD_IDLE))?)
+            }
+            b"freq" if idle_s.is_none() => frequency = Some(u8::try_from(int(options.value()?)?).or(Err(BAD_FREQ))?),
+            _ => return Err(Error::SYNTAX),
+        }
+    }
+    if !replace && cx.db.entry(key).is_some() {
+        return Err(Error::new("BUSYKEY Target key name already exists."));
+    }
+    let ttl_ms = u64::try_from(int(ttl)?).or(Err(Error::new("ERR Invalid TTL value, must be >= 0")))?;
+    let payload = Decoder::open(payload).ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
+    let string_bytes = if Class::of(cx.db.number) == Class::Durable { DURABLE_BYTES_MAX } else { BULK_BYTES_MAX };
+    let value = payload.value(cx.db.hasher(), Limits { string_bytes, value_bytes: 4 * string_bytes });
+    let value = value.ok_or(Error::new("ERR Bad data format"))?;
+    match (ttl_ms > 0).then(|| ttl_ms.saturating_add(origin_ms).min(i64::MAX as u64)) {
+        Some(deadline) if deadline <= cx.db.now_ms => _ = cx.db.delete(key),
+        deadline => cx.db.restore(key, value, deadline),
+    }
+    cx.reply(Writer::ok)
+}
+
+const BAD_IDLE: Error = Error::new("ERR Invalid IDLETIME value, must be >= 0");
+const BAD_FREQ: Error = Error::new("ERR Invalid FREQ value, must be >= 0 and <= 255");

@@ -1,0 +1,150 @@
+//! Collects Redis' keyspace notifications. They never influence what a command does.
+//!
+//! A [`View`](super::View) reports each change of a value as the running command's event. A command with several
+//! events names them itself.
+
+use std::fmt;
+use std::str::FromStr;
+
+use bytes::Bytes;
+
+use super::{Class, Keyspace};
+use crate::command::Command;
+
+/// The value of `notify-keyspace-events`. It parses from and prints as Redis' letters. The default is none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EventClasses(u16);
+
+/// Something has happened to a key.
+#[derive(Debug)]
+pub(crate) struct Notice {
+    pub(crate) event: Event,
+    pub(crate) db: u8,
+    pub(crate) key: Bytes,
+}
+
+/// The letter of its class, and its name.
+pub(crate) type Event = (char, &'static str);
+
+#[derive(Debug, Default)]
+pub(super) struct Notices {
+    pub(super) wanted: EventClasses,
+    list: Vec<Notice>,
+    bytes: usize,
+    /// What a change of a value is reported as.
+    pub(super) current: Option<Event>,
+}
+
+impl EventClasses {
+    /// A replica cannot know what will be wanted. Misses are left out, because only one replica runs a read.
+    pub(super) const DURABLE: Self = Self((1 << (LETTERS.len() - 1)) - 1);
+
+    pub(crate) fn has(self, letter: char) -> bool {
+        LETTERS.find(letter).is_some_and(|bit| self.0 >> bit & 1 == 1)
+    }
+}
+
+impl Keyspace {
+    pub(crate) fn report_events(&mut self, wanted: EventClasses) {
+        self.notices.wanted = if wanted.has('K') || wanted.has('E') { wanted } else { EventClasses(0) };
+    }
+
+    pub(crate) fn reported_events(&self) -> EventClasses {
+        self.notices.wanted
+    }
+
+    #[inline]
+    pub(crate) fn has_notices(&self) -> bool {
+        !self.notices.list.is_empty()
+    }
+
+    pub(crate) fn take_notices(&mut self) -> Vec<Notice> {
+        self.notices.bytes = 0;
+        std::mem::take(&mut self.notices.list)
+    }
+
+    #[inline]
+    pub(crate) fn begin_notices(&mut self, command: &Command) {
+        if self.wants_notices() && command.is_write() {
+            self.notices.current = event_of(command);
+        }
+    }
+
+    #[inline]
+    pub(super) fn wants_notices(&self) -> bool {
+        self.notices.wanted.0 != 0
+    }
+
+    #[inline]
+    pub(super) fn notify(&mut self, event: Event, db: u8, key: &[u8]) {
+        if self.wants_notices() {
+            self.add_notice(event, db, key);
+        }
+    }
+
+    #[inline(never)]
+    fn add_notice(&mut self, event: Event, db: u8, key: &[u8]) {
+        // A durable keyspace uses the other class's databases for itself.
+        let is_visible = self.ledger.journal.is_none() || Class::of(db) == Class::Durable;
+        let Notices { wanted, list, bytes, current } = &mut self.notices;
+        if is_visible && wanted.has(event.0) && *bytes < BYTES_MAX {
+            *bytes += key.len() + size_of::<Notice>();
+            list.push(Notice { event, db, key: Bytes::copy_from_slice(key) });
+        }
+        // `BITFIELD` writes several times, but has one event.
+        current.take_if(|_| event.1 == "setbit");
+    }
+}
+
+impl FromStr for EventClasses {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let bits = text.replace('A', ALL).chars().try_fold(0, |bits, letter| Some(bits | 1 << LETTERS.find(letter)?));
+        bits.map(Self).ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
+    }
+}
+
+impl fmt::Display for EventClasses {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&LETTERS.chars().filter(|letter| self.has(*letter)).collect::<String>().replace(ALL, "A"))
+    }
+}
+
+fn event_of(command: &Command) -> Option<Event> {
+    let class = match command.group() {
+        "string" | "bitmap" | "hyperloglog" => '$',
+        "list" => 'l',
+        "set" => 's',
+        "hash" => 'h',
+        "sorted-set" | "geo" => 'z',
+        "stream" => 't',
+        _ => 'g',
+    };
+    let name = match command.name {
+        "sort" => return Some(('l', "sortstore")),
+        "fill.set" => return Some(('$', "set")),
+        "xack" | "xclaim" | "xautoclaim" | "xreadgroup" | "xgroup|createconsumer" => return None,
+        "setnx" | "setex" | "psetex" | "getset" | "mset" | "msetnx" | "bitop" => "set",
+        "incr" | "decr" | "decrby" => "incrby",
+        "bitfield" => "setbit",
+        "pfmerge" => "pfadd",
+        "lpushx" => "lpush",
+        "rpushx" => "rpush",
+        "hmset" | "hsetnx" => "hset",
+        "georadius" | "georadiusbymember" => "georadiusstore",
+        "xgroup|create" => "xgroup-create",
+        "xgroup|setid" => "xgroup-setid",
+        "xgroup|destroy" => "xgroup-destroy",
+        "xgroup|delconsumer" => "xgroup-delconsumer",
+        name => name,
+    };
+    Some((class, name))
+}
+
+/// By bit number.
+const LETTERS: &str = "g$lshzxetdnKEm";
+/// What `A` stands for.
+const ALL: &str = "g$lshzxetd";
+/// Further events of the same command, script or log entry are dropped.
+const BYTES_MAX: usize = 8 << 20;

@@ -1,0 +1,131 @@
+//! Redis' compact arrays: listpacks, the ziplists of Redis 6 and earlier, and sets of integers.
+
+use std::borrow::Cow;
+
+use super::{Decoder, digits};
+
+/// Where the elements of a collection come from.
+#[derive(Clone, Copy)]
+pub(super) enum Packing {
+    Listpack,
+    Ziplist,
+    Integers,
+}
+
+/// Reads the elements of one array in order.
+#[derive(Clone)]
+pub(super) struct Packed<'a> {
+    input: Decoder<'a>,
+    packing: Packing,
+    /// The size of an element in a set of integers.
+    width: u64,
+}
+
+#[derive(Default)]
+pub(super) struct ListpackWriter {
+    body: Vec<u8>,
+    count: u16,
+}
+
+impl<'a> Packed<'a> {
+    pub(super) fn open(bytes: &'a [u8], packing: Packing) -> Option<Self> {
+        let first = u64::from(u32::from_le_bytes(*bytes.first_chunk()?));
+        let framed = |header: usize| bytes.get(header..)?.strip_suffix(&[END]).filter(|_| first == bytes.len() as u64);
+        let rest = match packing {
+            Packing::Listpack => framed(6)?,
+            Packing::Ziplist => framed(10)?,
+            Packing::Integers => bytes.get(8..).filter(|_| matches!(first, 2 | 4 | 8))?,
+        };
+        Some(Self { input: Decoder { rest, room: 0 }, packing, width: first })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.input.is_empty()
+    }
+
+    pub(super) fn string(&mut self) -> Option<Cow<'a, [u8]>> {
+        match self.packing {
+            Packing::Listpack => self.input.listpack_element(),
+            Packing::Ziplist => self.input.ziplist_element(),
+            Packing::Integers => self.input.integer(self.width),
+        }
+    }
+
+    pub(super) fn int(&mut self) -> Option<i64> {
+        crate::parse_int(&self.string()?)
+    }
+}
+
+impl<'a> Decoder<'a> {
+    fn listpack_element(&mut self) -> Option<Cow<'a, [u8]>> {
+        let before = self.rest.len();
+        let element = match self.byte()? {
+            tag @ ..0x80 => digits(tag.into()),
+            tag @ 0x80..0xc0 => self.bytes((tag & 0x3f).into())?.into(),
+            tag @ 0xc0..0xe0 => digits((i16::from_be_bytes([tag, self.byte()?]) << 3 >> 3).into()),
+            tag @ 0xe0..0xf0 => {
+                self.byte().and_then(|low| self.bytes(u16::from_be_bytes([tag & 0xf, low]).into()))?.into()
+            }
+            0xf0 => self.array().and_then(|length| self.bytes(u32::from_le_bytes(length).into()))?.into(),
+            tag @ 0xf1..=0xf3 => self.integer((tag - 0xef).into())?,
+            0xf4 => self.integer(8)?,
+            _ => return None,
+        };
+        self.bytes(trailer_bytes(before - self.rest.len()) as u64)?;
+        Some(element)
+    }
+
+    fn ziplist_element(&mut self) -> Option<Cow<'a, [u8]>> {
+        // The size of the previous element.
+        if self.byte()? == 0xfe {
+            self.bytes(4)?;
+        }
+        if *self.rest.first()? <= 0x80 {
+            return self.string();
+        }
+        match self.byte()? {
+            0xfe => self.integer(1),
+            0xc0 => self.integer(2),
+            0xf0 => self.integer(3),
+            0xd0 => self.integer(4),
+            0xe0 => self.integer(8),
+            tag @ 0xf1..=0xfd => Some(digits((tag - 0xf1).into())),
+            _ => None,
+        }
+    }
+}
+
+impl ListpackWriter {
+    pub(super) fn int(&mut self, value: u64) {
+        if value < 0x80 { self.push(&[value as u8], &[]) } else { self.push(&[0xf4], &value.to_le_bytes()) }
+    }
+
+    pub(super) fn string(&mut self, string: &[u8]) {
+        match (string.len() as u32).to_le_bytes() {
+            [length @ ..0x40, 0, 0, 0] => self.push(&[0x80 | length], string),
+            [a, b, c, d] => self.push(&[0xf0, a, b, c, d], string),
+        }
+    }
+
+    pub(super) fn finish(self) -> Vec<u8> {
+        let size = (self.body.len() as u32 + 7).to_le_bytes();
+        [size.as_slice(), &self.count.to_le_bytes(), &self.body, &[END]].concat()
+    }
+
+    fn push(&mut self, head: &[u8], tail: &[u8]) {
+        self.body.extend_from_slice(head);
+        self.body.extend_from_slice(tail);
+        let size = head.len() + tail.len();
+        let last = trailer_bytes(size) - 1;
+        self.body.extend((0..=last).map(|at| (size >> (7 * (last - at))) as u8 & 0x7f | u8::from(at > 0) << 7));
+        // The highest count means "unknown".
+        self.count = self.count.saturating_add(1);
+    }
+}
+
+/// A listpack element ends with its own size, in groups of seven bits. The uneven limits are Redis'.
+fn trailer_bytes(size: usize) -> usize {
+    1 + [128, 16_383, 2_097_151, 268_435_455].into_iter().filter(|limit| size >= *limit).count()
+}
+
+const END: u8 = 0xff;

@@ -84,7 +84,7 @@ mod value;
 
 pub use bindings::Bindings;
 pub use command::{Call, Command, Flags, Outcome};
-pub use durable::{Batch, Budget, Durable, End, Findings, Found, Loader, Replies, Run, Speculation, Stamp, Watch};
+pub use durable::{Batch, Budget, Durable, End, Loader, Replies, Run, Speculation, Stamp, Watch};
 pub use error::{Error, FormatError};
 pub use fill::{Claim, FillToken, Fills};
 pub use glob::glob_match;

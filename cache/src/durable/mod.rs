@@ -23,7 +23,8 @@ pub use cost::Budget;
 use cost::{copy_cost, whole_cost};
 pub use run::Run;
 pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow, command_seeds};
-pub use speculation::{Findings, Found, Speculation};
+pub(crate) use speculation::Findings;
+pub use speculation::Speculation;
 
 use crate::command::{Command, Flags};
 use crate::error::FormatError;

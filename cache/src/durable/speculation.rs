@@ -13,7 +13,7 @@ use super::cost::whole_cost;
 use super::{End, Replies, Watch};
 use crate::keyspace::{DATABASES, Entry, KeyCopy, Keyspace};
 
-/// Makes a [`Batch`](super::Batch) a request of the member that runs scripts. Its reply is an encoded [`Findings`].
+/// Makes a [`Batch`](super::Batch) a request of the member that runs scripts.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Speculation {
     /// The time at which the scripts see the keys.
@@ -22,13 +22,13 @@ pub struct Speculation {
     /// Takes the place of the entry's seed.
     #[prost(fixed64, tag = "2")]
     pub seed: u64,
-    /// The keys that must be unchanged, with their [`Found::version`].
+    /// The keys that must be unchanged, each with its [version](Keyspace::version), or 0 if it was missing.
     #[prost(message, repeated, tag = "3")]
     pub reads: Vec<Watch>,
-    /// If set, no key at all may have changed since [`Findings::digest`] had this value.
+    /// If set, no key at all may have changed since the replica's digest had this value.
     #[prost(fixed64, optional, tag = "4")]
     pub digest: Option<u64>,
-    /// If set, [`Findings::hash_seed`] must still have this value. It changes with a replica's first entry.
+    /// If set, the replica's hash seed must still have this value. It changes with the first entry.
     #[prost(fixed64, optional, tag = "5")]
     pub hash_seed: Option<u64>,
     /// Set in the request that commits. If that fails, the leader should hold other writes back for this long.
@@ -42,18 +42,18 @@ pub struct Speculation {
     pub list: Option<u32>,
 }
 
-/// The state of a replica after a [`Speculation`].
+/// The reply to a [`Speculation`]: the state of the replica afterwards.
 #[derive(Clone, PartialEq, Message)]
-pub struct Findings {
+pub(crate) struct Findings {
     /// One for each wanted key. Empty if the copies would be too large.
     #[prost(message, repeated, tag = "1")]
-    pub keys: Vec<Found>,
+    pub(crate) keys: Vec<Found>,
     /// See [`Durable::digest`](super::Durable::digest).
     #[prost(fixed64, tag = "2")]
-    pub digest: u64,
+    pub(crate) digest: u64,
     /// It decides the order of the elements in a collection.
     #[prost(fixed64, tag = "3")]
-    pub hash_seed: u64,
+    pub(crate) hash_seed: u64,
     #[prost(uint64, tag = "4")]
     pub(crate) clock_ms: u64,
     #[prost(uint64, tag = "5")]
@@ -64,10 +64,10 @@ pub struct Findings {
 
 /// One key in [`Findings`].
 #[derive(Clone, PartialEq, Message)]
-pub struct Found {
+pub(crate) struct Found {
     /// 0 if the key is missing.
     #[prost(uint64, tag = "1")]
-    pub version: u64,
+    pub(crate) version: u64,
     #[prost(uint64, tag = "2")]
     pub(crate) watch_version: u64,
     #[prost(message, optional, tag = "3")]

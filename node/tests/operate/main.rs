@@ -26,6 +26,7 @@ mod member_add;
 mod monitoring;
 mod ranges;
 mod redis;
+mod redis_scripts;
 mod redis_users;
 mod requests;
 mod tls;

@@ -28,7 +28,7 @@ impl Redis {
         self.call("DBSIZE").starts_with(':')
     }
 
-    fn send(&mut self, bytes: impl AsRef<[u8]>) {
+    pub fn send(&mut self, bytes: impl AsRef<[u8]>) {
         let _seen_by_the_next_read = self.0.get_mut().write_all(bytes.as_ref());
     }
 
@@ -39,7 +39,7 @@ impl Redis {
     }
 
     /// Returns one reply with spaces for line ends, or `CLOSED`.
-    fn reply(&mut self) -> String {
+    pub fn reply(&mut self) -> String {
         let mut line = String::new();
         match self.0.read_line(&mut line) {
             Ok(1..) => {}
@@ -87,7 +87,7 @@ pub fn one_member(flags: &[&'static str]) -> (Cluster, String) {
     (cluster, addr)
 }
 
-fn owner(cluster: &Cluster) -> usize {
+pub fn owner(cluster: &Cluster) -> usize {
     let is_owner = |addr: &String| Redis::connect(addr).call("INFO replication").contains("triune_owner:1");
     retry("there is an owner", || cluster.redis_addrs().iter().position(is_owner))
 }

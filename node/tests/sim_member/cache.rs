@@ -6,13 +6,14 @@
 //! 2. A token has one position, so no command runs twice. A refused command does not run.
 //! 3. Every call sees what any call had seen before it began, so nothing acknowledged is lost.
 //! 4. A write guarded by `WATCH` directly follows what its client read, although each step may use another member.
+//!    So does the commit of a script, although its failure makes the leader hold other writes back.
 //! 5. A key that was seen as expired does not return, whatever the members' clocks say.
 //!
 //! Writes also pop random members of a set. The world compares the digests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_cache::{Batch, End, Replies, Watch};
+use triune_cache::{Batch, End, Replies, Speculation, Watch};
 use triune_node::member::api::{Call, Refusal, Reply, RequestId};
 use triune_node::member::stores::Ops;
 use triune_node::member::stores::cache::{Answer, Op, Query};
@@ -20,12 +21,14 @@ use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 7] = [
+pub const SOMETIMES: [&str; 9] = [
     "cache job",
     "cache write in group 0",
     "cache write in another group",
     "cache watch held",
     "cache watch failed",
+    "cache script committed",
+    "cache script lost",
     "cache read needs the log",
     "cache key expired",
 ];
@@ -58,6 +61,10 @@ enum Step {
         logged: bool,
     },
     GuardedWrite {
+        version: u64,
+        len: u64,
+    },
+    Commit {
         version: u64,
         len: u64,
     },
@@ -148,6 +155,11 @@ impl Client {
             Step::GuardedWrite { version, .. } => {
                 log(Batch { watches: vec![Watch { db: DB.into(), key: "list".into(), version }], ..write })
             }
+            Step::Commit { version, .. } => {
+                let reads = vec![Watch { db: DB.into(), key: "list".into(), version }];
+                let basis = Speculation { now_ms, seed: token, reads, hold_ms: Some(20), ..Speculation::default() };
+                log(Batch { speculation: Some(Box::new(basis)), revision: Batch::REVISION, ..write })
+            }
             Step::Write => log(write),
         }
     }
@@ -163,7 +175,13 @@ impl History {
                 Ok(Step::Read { version, logged: true })
             }
             (Step::Read { version, .. }, Answer::Replies(replies)) => {
-                Ok(Step::GuardedWrite { version, len: self.check_read(client, replies, counters)? })
+                let len = self.check_read(client, replies, counters)?;
+                Ok(if len % 3 == 1 { Step::Commit { version, len } } else { Step::GuardedWrite { version, len } })
+            }
+            (Step::Commit { len, .. }, Answer::Replies(Replies { end, .. })) => {
+                let position = (*end == End::Complete).then_some(len + 1);
+                counters.hit(if position.is_some() { "cache script committed" } else { "cache script lost" });
+                self.place(client.token, position).map(|()| Step::Write)
             }
             (Step::GuardedWrite { .. }, Answer::Replies(Replies { end: End::WatchFailed, .. })) => {
                 counters.hit("cache watch failed");

@@ -149,6 +149,10 @@ impl<'a> Session<'a> {
         } else if declares_writes && is_read_only {
             Err(Error::new("ERR Can not execute a script with write flag using *_ro command."))
         } else {
+            // One request for all of them is much faster than one for each.
+            if let Store::Durable(workspace) = self.store {
+                workspace.fetch(self.host, keys.iter().map(|key| (self.db, Bytes::copy_from_slice(key))).collect());
+            }
             Ok(())
         }
     }

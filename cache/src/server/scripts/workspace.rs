@@ -11,14 +11,14 @@ use prost::Message as _;
 use triune_transport::GroupId;
 
 use super::ScriptHost;
-use crate::durable::command_seeds;
+use crate::durable::{Findings, command_seeds};
 use crate::hash::Rng;
 use crate::keyspace::Entry;
 use crate::server::waiters::Key;
 use crate::server::{DurableRequest, DurableResult};
 use crate::{
-    Batch, Call, Class, Command, DATABASES, End, Error, Findings, Keyspace, Protocol, Speculation, Watch, Writer,
-    encode_request, parse_int,
+    Batch, Call, Class, Command, DATABASES, End, Error, Keyspace, Protocol, Speculation, Watch, Writer, encode_request,
+    parse_int,
 };
 
 #[derive(Debug)]

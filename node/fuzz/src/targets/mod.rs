@@ -15,6 +15,7 @@ mod kafka;
 mod member;
 mod resp;
 mod sasl;
+mod scripts;
 mod transport;
 
 use bytes::Bytes;
@@ -45,6 +46,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "kafka-shard", run: kafka::delivery, seeds: kafka::delivery_seeds },
     Target { name: "sasl", run: sasl::tokens, seeds: sasl::seeds },
     Target { name: "resp", run: resp::stream, seeds: resp::stream_seeds },
+    Target { name: "scripts", run: scripts::decoders, seeds: scripts::decoders_seeds },
     Target { name: "acl", run: resp::rules, seeds: resp::rules_seeds },
     Target { name: "cache-rows", run: resp::rows, seeds: resp::rows_seeds },
     Target { name: "etcd", run: etcd::request, seeds: etcd::request_seeds },

@@ -28,10 +28,13 @@ impl Clock for Host {
 
 impl ScriptHost for Host {
     fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult {
-        // As a task of the door, the call ends when the door does.
-        let (door, bridge) = (Handle::current(), Arc::clone(&self.bridge));
-        let task = door.spawn(durable::call(bridge, group, request, (self.clock.unix_ms)()));
-        door.block_on(task).unwrap_or(DurableResult::Unknown)
+        let call = durable::call(Arc::clone(&self.bridge), group, request, (self.clock.unix_ms)());
+        Handle::current().block_on(async {
+            tokio::select! {
+                result = call => result,
+                () = self.questions.closed() => DurableResult::Unknown,
+            }
+        })
     }
 
     fn ask(&mut self, question: Question) -> Vec<u8> {

@@ -1,0 +1,65 @@
+//! Scripts and functions on real processes: contention, endless scripts, failover and restart.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use triune_node::pb::etcdserverpb::PutRequest;
+use triune_node::pb::etcdserverpb::kv_client::KvClient;
+
+use crate::cluster::{Cluster, Server};
+use crate::redis::{Redis, one_member, owner, retry};
+use crate::{channel, runtime};
+
+#[test]
+fn a_slow_script_commits_although_other_clients_keep_writing_its_key() {
+    let (_cluster, addr) = one_member(&[]);
+    let script = "local n = redis.call('get', 'k') for _ = 1, 1e6 do end return redis.call('set', 'k', n + 1000000)";
+    let (mut redis, is_done) = (Redis::connect(&addr), AtomicBool::new(false));
+    redis.call("SELECT 9;SET k 0");
+    let increments: usize = thread::scope(|scope| {
+        let write = || {
+            let mut redis = Redis::connect(&addr);
+            (0..100_000)
+                .take_while(|_| !is_done.load(Ordering::Relaxed))
+                .filter(|_| redis.call("SELECT 9;INCR k").contains(':'))
+                .count()
+        };
+        let writers = [scope.spawn(write), scope.spawn(write)];
+        retry("the writers have begun", || (redis.call("GET k") != "$1 0").then_some(()));
+        let replies = [(); 3].map(|()| redis.call(&format!("EVAL \"{script}\" 0")));
+        is_done.store(true, Ordering::Relaxed);
+        assert_eq!(replies, ["+OK"; 3]);
+        writers.map(|writer| writer.join().unwrap()).iter().sum()
+    });
+    assert_eq!(redis.call("GET k"), format!("$7 {}", 3_000_000 + increments));
+}
+
+#[test]
+#[ignore = "a busy machine can cause an election; the gate runs it"]
+fn an_endless_script_stalls_no_other_store_and_functions_survive_failover_and_restart() {
+    let mut cluster = Cluster::start(Server::Triune { disk: "real" });
+    let (leader, addrs) = (owner(&cluster), cluster.redis_addrs());
+    let (mut looping, mut other) = (Redis::connect(&addrs[leader]), Redis::connect(&addrs[(leader + 1) % 3]));
+    let library = "#!lua name=lib\\nredis.register_function('f', function() return redis.call('incr', 'k') end)";
+    assert_eq!(other.call(&format!("FUNCTION LOAD \"{library}\";FCALL f 0;SELECT 9")), "$3 lib :1 +OK");
+
+    looping.call("SELECT 9");
+    looping.send("EVAL \"redis.call('incr', 'k') while true do end\" 0\r\n");
+    retry("the script is busy", || other.call("PING").starts_with("-BUSY").then_some(()));
+    runtime().block_on(async {
+        let put = PutRequest { key: "row".into(), ..PutRequest::default() };
+        KvClient::new(channel(&cluster.endpoints()[leader])).put(put).await.unwrap();
+    });
+    assert_eq!(other.call("SCRIPT KILL"), "+OK");
+    assert!(looping.reply().contains("killed by user"));
+    assert_eq!(looping.call("FCALL f 0;SELECT 0;FCALL f 0"), ":1 +OK :2", "an election empties database 0");
+
+    cluster.kill(leader);
+    assert_eq!(
+        retry("a new owner serves", || Some(other.call("FCALL f 0")).filter(|reply| !reply.starts_with('-'))),
+        ":2"
+    );
+    cluster.kill_all();
+    (0..3).for_each(|member| cluster.launch(member));
+    assert_eq!(Redis::connect(&addrs[leader]).call("FCALL f 0;SELECT 9;FCALL f 0"), ":1 +OK :3");
+}

@@ -104,10 +104,16 @@ impl TransactionalClient {
             (Step::AddPartitions, Answer::Transaction(Partitions(_))) => Step::Send(0),
             (Step::AddGroup, Answer::Transaction(Producer(_))) => Step::SendOffset,
             (Step::SendOffset, Answer::Transaction(Partitions(_))) => Step::End(rng.below(3) > 0),
-            (Step::AddPartitions | Step::AddGroup | Step::SendOffset, Answer::Transaction(Failed(_))) => Step::Init,
+            (Step::AddPartitions | Step::AddGroup | Step::SendOffset, Answer::Transaction(Failed(_))) => {
+                counters.hit(SOMETIMES[2]);
+                Step::Init
+            }
             (Step::Send(0), Answer::Produce(results)) if results[0].is_ok() => Step::Send(1),
             (Step::Send(_), Answer::Produce(results)) if results[0].is_ok() => Step::AddGroup,
-            (Step::Send(_), Answer::Produce(results)) if is_spread && results[0] == Err(NOT_JOINED) => Step::Init,
+            (Step::Send(_), Answer::Produce(results)) if is_spread && results[0] == Err(NOT_JOINED) => {
+                counters.hit(SOMETIMES[2]);
+                Step::Init
+            }
             (Step::Send(_), Answer::Produce(results)) if results[0] == Err(QueueError::StaleProducerEpoch) => {
                 Step::Init
             }

@@ -28,6 +28,7 @@
 //! | `keyspace/` | [`Keyspace`]: entries, expiry, eviction, versions |
 //! | `value/`, `table.rs` | the collections, and the hash table under them |
 //! | `durable/` | [`Durable`]: a keyspace that is driven by a log |
+//! | `partition/` | which group holds which slots, and the steps of a move |
 //! | `txn.rs` | the cache's part of a transaction over several stores |
 //! | `script/` | Lua with its sandbox and libraries (feature `lua`) |
 //! | `acl/` | [`acl::Rules`]: what a user may do |

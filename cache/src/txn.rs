@@ -134,6 +134,9 @@ pub enum TxnError {
     /// Retry.
     #[error("the leader could not evaluate the keys in cache databases 0 to 7; try again")]
     NotEvaluated = 4,
+    /// Move the key's slot to group 0, then retry.
+    #[error("a transaction can only use cache keys whose slots are in group 0; move the slot with `triune slots move`")]
+    OtherGroup = 8,
 }
 
 impl Txn {
@@ -260,6 +263,9 @@ impl Durable {
     pub fn check(&self, txn: &Txn, held: bool, now_ms: u64) -> Result<Vec<StepResult>, TxnError> {
         if txn.all_keys().any(|(db, _)| db >= DATABASES.into()) {
             return Err(TxnError::NoSuchDatabase);
+        }
+        if !txn.all_keys().all(|(_, key)| self.keyspace().holds_key(key)) {
+            return Err(TxnError::OtherGroup);
         }
         let (keyspace, part) = (self.keyspace(), Part { txn, class: Class::Durable, now_ms });
         let mut durable = part.preview(keyspace, held, keyspace.exceeds(txn.bytes_max))?.into_iter();

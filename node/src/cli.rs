@@ -10,6 +10,7 @@ mod queue;
 mod settings;
 #[cfg(feature = "sim")]
 mod sim;
+mod slots;
 mod start_command;
 
 use std::{path::PathBuf, process::ExitCode};
@@ -34,6 +35,7 @@ pub fn run() -> ExitCode {
         Action::Recover(options) => shell::recover::run(&options.resolve()),
         Action::Status(options) => client::run(client::status(options)),
         Action::Member(action) => client::run(member::run(action)),
+        Action::Slots(action) => client::run(slots::run(action)),
         Action::Topic(options) => queue::finish(queue::topic::run(options)),
         Action::Produce(options) => queue::finish(queue::produce::run(options)),
         Action::Consume(options) => queue::finish(queue::consume::run(options)),
@@ -59,8 +61,7 @@ fn usage_error(error: ConfigError) -> ExitCode {
 fn print_group_limit(config: &Resolved) {
     if config.node.groups > 1 {
         eprintln!(
-            "triune: groups = {}: all keys, topics and cache slots live in group 0, because a transaction cannot span \
-             groups yet. More groups add no capacity; groups = 1 is recommended",
+            "triune: groups = {}: a transaction across stores can only use the partitions and cache slots of group 0",
             config.node.groups
         );
     }
@@ -93,6 +94,9 @@ enum Action {
     /// List, add, remove or change the members of a cluster
     #[command(subcommand)]
     Member(member::MemberAction),
+    /// List the cache's slots, or move them between groups
+    #[command(subcommand)]
+    Slots(slots::Action),
     /// Create, list, describe, change or delete topics
     Topic(queue::topic::Options),
     /// Append each line of standard input to a topic

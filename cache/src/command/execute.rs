@@ -38,11 +38,19 @@ impl Keyspace {
     /// Runs a command for which [`Command::is_data`] is true. Any other gets an error reply.
     pub fn execute(&mut self, call: Call<'_>, out: &mut Writer<'_>) -> Outcome {
         let (Some(handler), [_, args @ ..]) = (call.command.handler, call.args) else {
-            out.error(format!("ERR '{}' is not a data command", call.command.name));
+            if call.command.name.ends_with("keysinslot") {
+                self.keys_in_slot(call, out);
+            } else {
+                out.error(format!("ERR '{}' is not a data command", call.command.name));
+            }
             return Outcome::Done;
         };
         if let Err(error) = self.check_bound_keys(&call) {
             out.error(error);
+            return Outcome::Done;
+        }
+        if !self.has_all_slots() && self.reaches_other_group(call) {
+            out.error("CROSSSLOT The command can reach keys in the slots of another group");
             return Outcome::Done;
         }
         if call.command.flags.contains(Flags::DENYOOM) && !call.in_multi && !self.make_room() {

@@ -40,6 +40,9 @@ pub struct Batch {
     /// Set if scripts have made the batch.
     #[prost(message, optional, boxed, tag = "40")]
     pub speculation: Option<Box<Speculation>>,
+    /// For commands on all keys: the [digest](crate::partition::SlotSet::digest) of the slots that they must cover.
+    #[prost(fixed64, tag = "15")]
+    pub slots_digest: u64,
 }
 
 /// A key as `WATCH` saw it.
@@ -83,4 +86,6 @@ pub enum End {
     WatchFailed,
     /// The transaction adds data and the keyspace is above its limit. Nothing ran.
     OutOfMemory,
+    /// The group does not have the slots. Nothing ran.
+    Moved,
 }

@@ -40,6 +40,8 @@ impl Keyspace {
         let all = || self.used_bytes();
         request.saturating_add(match command.name {
             "flushdb" | "flushall" | "swapdb" => all(),
+            "cluster|countkeysinslot" | "cluster|getkeysinslot" => all(),
+            "dbsize" | "randomkey" if self.share.strays_from.is_some() => all(),
             "keys" => all().saturating_mul(pattern()),
             "scan" => (page(args, 10) as u64).saturating_mul(ELEMENT).min(all()).saturating_mul(pattern()),
             "hscan" | "sscan" | "zscan" => values().saturating_mul(pattern()),

@@ -16,6 +16,7 @@ mod batch;
 mod cost;
 mod run;
 mod speculation;
+mod steps;
 
 pub use batch::{Batch, End, Replies, Watch};
 use bytes::Bytes;
@@ -25,10 +26,12 @@ pub use run::Run;
 pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow, command_seeds};
 pub(crate) use speculation::Findings;
 pub use speculation::Speculation;
+use steps::SlotRows;
 
 use crate::command::{Command, Flags};
 use crate::error::FormatError;
 use crate::keyspace::{ChangedKeys, Class, Keyspace, RowLoader};
+use crate::partition::Ownership;
 use crate::resp::Parser;
 use crate::txn::Txn;
 
@@ -39,6 +42,8 @@ pub struct Durable {
     /// The time of the last applied entry, or `None` before the first.
     clock_ms: Option<u64>,
     has_new_rows: bool,
+    ownership: Ownership,
+    slot_rows: SlotRows,
 }
 
 /// What the leader adds to a log entry.
@@ -52,7 +57,7 @@ pub struct Stamp {
 
 /// Rebuilds a [`Durable`] from its rows.
 #[derive(Debug, Default)]
-pub struct Loader(RowLoader);
+pub struct Loader(RowLoader, SlotRows);
 
 impl Durable {
     /// Applies a logged batch. Without `replies_wanted`, reads are skipped and the replies are empty.
@@ -85,6 +90,9 @@ impl Durable {
         if !budget.spend(|| batch.cost(&self.keyspace)) || batch.has(Flags::WRITE) || !batch.watches.is_empty() {
             return None;
         }
+        if !self.keyspace.holds_batch(batch) {
+            return Some(Replies { end: End::Moved, ..Replies::default() });
+        }
         if let Some(speculation) = &batch.speculation {
             return speculation.read(&self.keyspace, self.clock_ms());
         }
@@ -115,6 +123,13 @@ impl Durable {
         &self.keyspace
     }
 
+    /// Returns the versions for `WATCH`, or `None` if a key is in another group.
+    pub fn versions(&self, db: u8, keys: &[Bytes]) -> Option<Vec<u64>> {
+        keys.iter()
+            .map(|key| self.keyspace.holds_key(key).then(|| self.keyspace.version(db, key, self.clock_ms())))
+            .collect()
+    }
+
     /// The time of the last applied entry.
     pub fn clock_ms(&self) -> u64 {
         self.clock_ms.unwrap_or(0)
@@ -135,15 +150,16 @@ impl Durable {
     }
 
     /// Passes each row that has changed since the last call to `put`. `None` deletes the row.
-    pub fn take_rows(&mut self, put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
+    pub fn take_rows(&mut self, mut put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
         if std::mem::take(&mut self.has_new_rows) {
-            self.keyspace.take_rows(self.clock_ms(), put);
+            self.keyspace.take_rows(self.clock_ms(), &mut put);
+            self.take_slot_rows(put);
         }
     }
 
     /// Equal on replicas that have applied the same entries, and 0 before the first change.
     pub fn digest(&self) -> u64 {
-        self.keyspace.digest()
+        self.keyspace.digest() ^ self.ownership.layout.version.rotate_left(32) ^ self.ownership.tenure
     }
 
     /// Begins to apply an entry.
@@ -159,7 +175,13 @@ impl Durable {
 
 impl Default for Durable {
     fn default() -> Self {
-        Self { keyspace: Keyspace::with_journal(0, 0), clock_ms: None, has_new_rows: false }
+        Self {
+            keyspace: Keyspace::with_journal(0, 0),
+            clock_ms: None,
+            has_new_rows: false,
+            ownership: Ownership::default(),
+            slot_rows: SlotRows::default(),
+        }
     }
 }
 
@@ -169,7 +191,7 @@ impl Loader {
     /// # Errors
     /// If the row is malformed or out of place.
     pub fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), FormatError> {
-        self.0.add(key, value)
+        if self.1.add(key, value)? { Ok(()) } else { self.0.add(key, value) }
     }
 
     /// Returns the replica, which is empty if there were no rows.
@@ -178,7 +200,7 @@ impl Loader {
     /// If a collection has no elements.
     pub fn finish(self) -> Result<Durable, FormatError> {
         let Some((keyspace, clock_ms)) = self.0.finish()? else { return Ok(Durable::default()) };
-        Ok(Durable { keyspace, clock_ms: Some(clock_ms), has_new_rows: false })
+        Ok(Durable { keyspace, clock_ms: Some(clock_ms), ..Durable::default() }.with_slot_rows(self.1))
     }
 }
 

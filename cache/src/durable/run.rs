@@ -47,7 +47,9 @@ impl Run {
         let (batch, now_ms) = (&self.batch, self.now_ms());
         keyspace.set_limit(batch.bytes_max, Policy::default());
         let version = |db: u32, key| Some(keyspace.version(durable_db(db.into())?, key, now_ms));
-        if batch.multi && keyspace.is_full() && batch.has(Flags::DENYOOM) {
+        if !keyspace.holds_batch(batch) {
+            self.replies.end = End::Moved;
+        } else if batch.multi && keyspace.is_full() && batch.has(Flags::DENYOOM) {
             self.replies.end = End::OutOfMemory;
         } else if batch.watches.iter().any(|watch| version(watch.db, &watch.key) != Some(watch.version))
             || batch.speculation.as_ref().is_some_and(|basis| !basis.holds(keyspace, before_ms, self.stamp.now_ms))

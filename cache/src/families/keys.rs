@@ -70,13 +70,13 @@ pub(crate) fn copy(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn keys(cx: &mut Context, args: Args) -> Result {
     let [pattern] = exactly(args)?;
-    let entries = cx.db.table().iter().filter(|entry| glob_match(pattern, entry.name()) && cx.db.is_visible(entry));
+    let entries = cx.db.table().iter().filter(|entry| glob_match(pattern, entry.name()) && cx.db.is_listed(entry));
     cx.out.bulks(entries.map(Item::name).collect::<Vec<_>>());
     Ok(())
 }
 
 pub(crate) fn randomkey(cx: &mut Context, _: Args) -> Result {
-    cx.out.optional(cx.db.table().iter_random(&mut cx.rng).find(|entry| cx.db.is_visible(entry)).map(Item::name));
+    cx.out.optional(cx.db.table().iter_random(&mut cx.rng).find(|entry| cx.db.is_listed(entry)).map(Item::name));
     Ok(())
 }
 
@@ -86,13 +86,13 @@ pub(crate) fn scan(cx: &mut Context, args: Args) -> Result {
     let scan = Scan::at(cursor)?.with(options, true)?;
     let has_type = |entry: &Entry| scan.type_name.is_none_or(|name| *keyword(name) == *entry.type_name().as_bytes());
     let mut entries = scan.page(&mut cx.out, cx.db.table(), None);
-    entries.retain(|entry| has_type(entry) && cx.db.is_visible(entry));
+    entries.retain(|entry| has_type(entry) && cx.db.is_listed(entry));
     cx.out.bulks(entries.into_iter().map(Item::name));
     Ok(())
 }
 
 pub(crate) fn dbsize(cx: &mut Context, _: Args) -> Result {
-    cx.out.count(cx.db.table().len());
+    cx.out.count(cx.db.count());
     Ok(())
 }
 

@@ -11,6 +11,7 @@ use super::entry::Entry;
 use super::eviction::Eviction;
 use super::journal::Journal;
 use super::loading::Loading;
+use super::transfer::Outflow;
 use crate::table::Item;
 use crate::value::Value;
 
@@ -34,6 +35,8 @@ pub(super) struct Ledger {
     pub(super) ready_set: BTreeSet<(u8, Bytes)>,
     /// `None` in the memory class.
     pub(super) journal: Option<Journal>,
+    /// Set while keys are copied to another keyspace.
+    pub(super) outflow: Option<Box<Outflow>>,
 }
 
 /// What the ledger has recorded about an entry. The default stands for a missing entry.
@@ -87,6 +90,9 @@ impl Ledger {
         self.note_change(db, entry.name());
         self.account(db, entry.hash(), before, Footprint::of(entry));
         self.eviction.update(db, entry, before.bytes);
+        if let Some(outflow) = &mut self.outflow {
+            outflow.key_changed(db, entry);
+        }
         if let Some(journal) = &mut self.journal {
             journal.key_changed(db, entry);
         }
@@ -100,6 +106,9 @@ impl Ledger {
         self.note_change(db, entry.name());
         self.raise_tombstone(bucket, entry.version);
         self.vacated(db, entry);
+        if let Some(outflow) = &mut self.outflow {
+            outflow.key_changed(db, entry);
+        }
         if let Some(journal) = &mut self.journal {
             journal.key_changed(db, entry);
             journal.buckets.insert(bucket);
@@ -149,4 +158,4 @@ pub(super) fn bucket(db: u8, hash: u32) -> u16 {
     (hash as u16 ^ u16::from(db)) % BUCKETS
 }
 
-const BUCKETS: u16 = 4096;
+pub(super) const BUCKETS: u16 = 4096;

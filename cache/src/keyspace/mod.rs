@@ -14,6 +14,8 @@ mod ledger;
 mod loading;
 mod notices;
 mod saved;
+mod share;
+mod transfer;
 mod view;
 
 use std::cell::Cell;
@@ -31,6 +33,8 @@ pub use notices::EventClasses;
 use notices::Notices;
 pub(crate) use notices::{Event, Notice};
 pub(crate) use saved::RowLoader;
+use share::Share;
+pub(crate) use transfer::Intake;
 pub(crate) use view::{Access, View};
 
 use crate::hash::{Hasher, Rng};
@@ -64,6 +68,7 @@ impl Class {
 pub struct Keyspace {
     databases: Databases,
     ledger: Ledger,
+    pub(crate) share: Share,
     hasher: Hasher,
     notices: Notices,
     /// See [`Batch::stream_node_entries`](crate::Batch::stream_node_entries).
@@ -117,6 +122,7 @@ impl Keyspace {
         Self {
             databases: PerDatabase(std::array::from_fn(|_| Table::new())),
             ledger: Ledger::default(),
+            share: Share::default(),
             hasher: Hasher(seed),
             notices: Notices::default(),
             stream_node_entries: STREAM_NODE_ENTRIES,
@@ -198,7 +204,10 @@ impl Keyspace {
 
     /// Iterates over the keys of a database in the order of `SCAN`.
     pub fn keys(&self, db: u8, now_ms: u64) -> impl Iterator<Item = &[u8]> {
-        self.databases[db].iter().filter(move |entry| self.is_visible(entry, now_ms)).map(Item::name)
+        self.databases[db]
+            .iter()
+            .filter(move |entry| !self.is_stray(db, entry) && self.is_visible(entry, now_ms))
+            .map(Item::name)
     }
 
     /// Returns current sizes, and event counts since the last reset.
@@ -288,7 +297,9 @@ impl Keyspace {
     fn discard_as(&mut self, event: Event, db: u8, place: Place) {
         let entry = self.take(db, place);
         self.ledger.discarded(&entry);
-        self.notify(event, db, entry.name());
+        if !self.is_stray(db, &entry) {
+            self.notify(event, db, entry.name());
+        }
     }
 
     fn discard(&mut self, db: u8, place: Place) {

@@ -36,7 +36,7 @@ pub(super) struct Record {
     #[prost(bytes = "vec", tag = "4")]
     pub(super) string: Vec<u8>,
     #[prost(uint64, tag = "5")]
-    id: u64,
+    pub(super) id: u64,
     #[prost(uint64, tag = "6")]
     sequence: u64,
 }
@@ -164,7 +164,7 @@ pub(super) fn load_element(entry: &mut Entry, name: &[u8], value: &[u8]) -> Resu
     entry.value_mut().and_then(|target| target.collection_mut()?.load(name, value)).ok_or(FormatError("element"))
 }
 
-fn validate(db: u8, entry: &Entry) -> Result<u8, FormatError> {
+pub(super) fn validate(db: u8, entry: &Entry) -> Result<u8, FormatError> {
     if entry.collection().is_some_and(|collection| collection.len() == 0) {
         return Err(FormatError("empty collection"));
     }

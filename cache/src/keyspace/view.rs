@@ -7,7 +7,7 @@ use super::ledger::{Footprint, Ledger};
 use super::{Event, Keyspace};
 use crate::error::{Error, Result};
 use crate::hash::Hasher;
-use crate::table::{Place, Table};
+use crate::table::{Item, Place, Table};
 use crate::value::{Edit, Value, Variant};
 
 pub(crate) struct View<'a> {
@@ -67,6 +67,19 @@ impl View<'_> {
 
     pub(crate) fn is_visible(&self, entry: &Entry) -> bool {
         self.keyspace.is_visible(entry, self.now_ms)
+    }
+
+    /// For commands that list keys. While slots move, the table also holds keys of other groups.
+    pub(crate) fn is_listed(&self, entry: &Entry) -> bool {
+        !self.keyspace.is_stray(self.number, entry) && self.is_visible(entry)
+    }
+
+    /// O(keys) while slots move.
+    pub(crate) fn count(&self) -> usize {
+        match self.keyspace.share.strays_from {
+            None => self.table().len(),
+            Some(_) => self.table().iter().filter(|entry| !self.keyspace.is_stray(self.number, entry)).count(),
+        }
     }
 
     /// Looks a key up without counting a use.
@@ -259,6 +272,12 @@ impl View<'_> {
     fn drain(&mut self, mut receive: impl FnMut(&mut Ledger, Entry)) {
         self.keyspace.invalidate_all();
         for mut entry in mem::replace(&mut self.keyspace.databases[self.number], Table::new()).into_items() {
+            if self.keyspace.is_stray(self.number, &entry) {
+                let table = &mut self.keyspace.databases[self.number];
+                let (Ok(place) | Err(place)) = table.search(entry.hash(), entry.name());
+                table.insert(place, entry);
+                continue;
+            }
             self.keyspace.ledger.removed(self.number, &mut entry);
             receive(&mut self.keyspace.ledger, entry);
         }

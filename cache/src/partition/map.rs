@@ -1,4 +1,4 @@
-//! Maps and sets of slots. Both are sorted lists of ranges, and each value has one representation.
+//! Maps and sets of slots. Both are sorted lists of ranges.
 
 use std::ops::RangeInclusive;
 
@@ -36,8 +36,7 @@ pub struct SlotSet(Vec<RangeInclusive<u16>>);
 impl SlotMap {
     /// O(log spans).
     pub fn group_of(&self, slot: u16) -> GroupId {
-        let at = self.spans.partition_point(|span| span.last < slot.into());
-        self.spans.get(at).unwrap_or(&EVERYTHING).group()
+        self.span_of(slot.into()).unwrap_or(&EVERYTHING).group()
     }
 
     /// Returns the group that has all slots, if there is one.
@@ -62,12 +61,80 @@ impl SlotMap {
     pub fn slots_of(&self, group: GroupId) -> SlotSet {
         SlotSet(self.spans().iter().filter(|span| span.group() == group).map(Span::slots).collect())
     }
+
+    /// Whether no slot was ever assigned.
+    #[inline]
+    pub(crate) fn is_initial(&self) -> bool {
+        self.spans.is_empty()
+    }
+
+    pub(crate) fn is_valid(&self) -> bool {
+        let follow = |next, span: &Span| (span.is_valid() && span.first == next).then(|| span.last + 1);
+        self.spans().iter().try_fold(0, follow) == Some(SLOTS.into())
+    }
+
+    pub(crate) fn with(&self, new: Span) -> Self {
+        let before = self.spans().iter().filter(|old| old.first < new.first);
+        let after = self.spans().iter().filter(|old| old.last > new.last);
+        let before = before.map(|old| Span { last: old.last.min(new.first - 1), ..*old });
+        let after = after.map(|old| Span { first: old.first.max(new.last + 1), ..*old });
+        Self::joined(before.chain([new]).chain(after).collect())
+    }
+
+    /// Gives each of the first `groups` groups an equal share, and moves as few slots as possible.
+    pub(crate) fn balanced(&self, groups: u32) -> Self {
+        let groups = groups.clamp(1, GROUPS_MAX as u32);
+        let mut room: Vec<_> = (0..groups).map(|group| (u32::from(SLOTS) + group) / groups).collect();
+        let (mut spans, mut rest) = (Vec::new(), self.spans().to_vec());
+        let mut give = |from: &mut Span, group: u32| {
+            let Some(room) = room.get_mut(group as usize) else { return };
+            let count = (from.last + 1 - from.first).min(*room);
+            if count > 0 {
+                spans.push(Span { first: from.first, last: from.first + count - 1, group });
+                from.first += count;
+                *room -= count;
+            }
+        };
+        rest.iter_mut().for_each(|span| give(span, span.group));
+        rest.iter_mut().for_each(|span| (0..groups).for_each(|group| give(span, group)));
+        spans.sort_by_key(|span| span.first);
+        Self::joined(spans)
+    }
+
+    /// Returns the slots that `goal` gives to another group. Each span has one group here too.
+    pub fn moves_to<'a>(&'a self, goal: &'a Self) -> impl Iterator<Item = Span> + 'a {
+        let common = move |first: u32| {
+            let (now, wanted) = (self.span_of(first)?, goal.span_of(first)?);
+            Some(Span { first, last: now.last.min(wanted.last), group: wanted.group })
+        };
+        let spans = std::iter::successors(common(0), move |span| common(span.last + 1));
+        spans.filter(|span| span.group() != self.group_of(span.first as u16))
+    }
+
+    fn span_of(&self, slot: u32) -> Option<&Span> {
+        self.spans().get(self.spans().partition_point(|span| span.last < slot))
+    }
+
+    fn joined(mut spans: Vec<Span>) -> Self {
+        spans.dedup_by(|next, kept| {
+            if next.group == kept.group {
+                kept.last = next.last;
+            }
+            next.group == kept.group
+        });
+        Self { spans }
+    }
 }
 
 impl Span {
-    /// The range may be invalid.
+    /// Does not check its arguments: see [`Self::is_valid`].
     pub fn new(slots: RangeInclusive<u16>, group: GroupId) -> Self {
         Self { first: (*slots.start()).into(), last: (*slots.end()).into(), group: group.0 }
+    }
+
+    /// Whether it has slots, and they and the group can exist.
+    pub fn is_valid(&self) -> bool {
+        self.first <= self.last && self.last < SLOTS.into() && (self.group as usize) < GROUPS_MAX
     }
 
     /// From the first slot to the last.
@@ -81,10 +148,28 @@ impl Span {
     }
 }
 
+impl From<Span> for SlotSet {
+    fn from(span: Span) -> Self {
+        Self(vec![span.slots()])
+    }
+}
+
 impl SlotSet {
+    pub(crate) fn all() -> Self {
+        EVERYTHING.into()
+    }
+
+    pub(crate) fn includes(&self, other: &Self) -> bool {
+        other.0.iter().all(|part| self.range_of(*part.start()).is_some_and(|range| range.contains(part.end())))
+    }
+
+    fn range_of(&self, slot: u16) -> Option<&RangeInclusive<u16>> {
+        self.0.get(self.0.partition_point(|range| *range.end() < slot)).filter(|range| range.contains(&slot))
+    }
+
     /// O(log ranges).
     pub fn contains(&self, slot: u16) -> bool {
-        self.0.get(self.0.partition_point(|range| *range.end() < slot)).is_some_and(|range| range.contains(&slot))
+        self.range_of(slot).is_some()
     }
 
     /// Whether the key's slot is in the set.
@@ -106,3 +191,24 @@ impl SlotSet {
 }
 
 const EVERYTHING: Span = Span { first: 0, last: SLOTS as u32 - 1, group: 0 };
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_further_group_gets_its_share_and_no_other_slot_moves() {
+        let mut map = SlotMap::default();
+        for groups in 2..=GROUPS_MAX as u32 {
+            let goal = map.balanced(groups);
+            for span in map.clone().moves_to(&goal) {
+                assert_eq!(span.group, groups - 1);
+                map = map.with(span);
+                assert!(map.is_valid());
+            }
+            assert_eq!(map, goal);
+            let share = usize::from(SLOTS) / groups as usize;
+            assert!((0..groups).all(|group| map.slots_of(GroupId(group)).count() - share <= 1));
+        }
+    }
+}

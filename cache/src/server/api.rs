@@ -8,7 +8,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::Round;
 use super::source::{Load, SourceEvent};
 use crate::acl::{Password, Update, User, Users};
-use crate::partition::GROUPS_MAX;
+use crate::partition::{GROUPS_MAX, Ownership, Step, StepResult};
 use crate::txn::Txn;
 use crate::{Batch, Bindings, ChangedKeys, Policy, Replies, Stats};
 
@@ -21,6 +21,11 @@ pub struct Settings {
     pub seed: u64,
     /// The number of consensus groups. It is the same on all members.
     pub groups: u32,
+    /// Whether the memory class can outlive a term. Each owner then logs a [`Step::Claim`] before it serves. It must be
+    /// the same on all members.
+    pub keeps_values: bool,
+    /// The database that [`Mode::Cluster`] serves.
+    pub cluster_database: u8,
     /// The memory limit of each class in bytes, or 0 for no limit.
     pub maxmemory: u64,
     /// What the memory class does at the limit.
@@ -107,7 +112,7 @@ pub enum Mode {
     /// A single Redis server: 16 databases and no redirects.
     #[default]
     Standalone,
-    /// Redis Cluster: database 0, `MOVED` and `CROSSSLOT`.
+    /// Redis Cluster: one database, `MOVED` and `CROSSSLOT`.
     Cluster,
 }
 
@@ -142,6 +147,13 @@ pub enum Input {
     Leader(GroupId, Option<NodeId>, u64),
     /// This member, named by an earlier `Leader` for this term, has applied all entries of earlier terms.
     Begin(GroupId, u64),
+    /// This member's replica of the group has changed or was loaded. It must keep its order with `Begin` and `Conclude`.
+    Ownership(GroupId, Box<Ownership>),
+    /// The leadership of this term is about to be transferred. Copy the values to one of these members, preferably the
+    /// first, and answer with [`Effect::HandedOver`] unless the term ends.
+    HandOver(GroupId, u64, Vec<NodeId>),
+    /// This member shuts down, so it accepts no further handover.
+    Stopping,
     /// The complete member list has changed.
     Members(Vec<Member>),
     /// Another member's [`Effect::Send`] has arrived.
@@ -199,6 +211,22 @@ pub enum Effect {
     Prepared(TxnId, Txn),
     /// This member leads but has given up its lease, as after a failed leadership transfer. Start a new term.
     Resign(GroupId),
+    /// The group is in use and needs its lease. Wake it, or postpone its sleep.
+    KeepAwake(GroupId),
+    /// Transfer the leadership of this term to this member. `None` if no candidate has taken the values.
+    HandedOver(GroupId, u64, Option<NodeId>),
+}
+
+/// The state of the handovers of a member that is stopping.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Departure {
+    /// None is in progress.
+    #[default]
+    Idle,
+    /// Stopping now could lose values.
+    Busy,
+    /// No member takes the remaining values. Keep the leaderships, stop, and [save](super::Server::save) them.
+    Stranded,
 }
 
 /// A request to the replicated state of the durable class.
@@ -214,17 +242,23 @@ pub enum DurableRequest {
     Versions(u8, Vec<Bytes>),
     /// Read this member's figures.
     Stats,
+    /// Run the step through the log.
+    Step(Step),
+    /// Wait until this member has applied all that is committed, then answer with [`StepResult::Done`].
+    CatchUp,
 }
 
 /// The outcome of a [`DurableRequest`].
 #[derive(Debug)]
 pub enum DurableResult {
-    /// Answers `Write`, `Read` and `Peek`.
+    /// Answers `Write`, `Read` and `Peek`. With [`End::Moved`](crate::End::Moved) it also answers `Versions`.
     Replies(Replies),
     /// One for each key, in order.
     Versions(Vec<u64>),
     /// Answers `Stats`.
     Stats(Box<Stats>),
+    /// Answers `Step` and `CatchUp`.
+    Step(StepResult),
     /// The request had no effect. The client gets this error, given without the leading `-`.
     Refused(String),
     /// The request may have taken effect. An error would be a lie, so the connection is closed.

@@ -40,6 +40,11 @@ pub(super) struct Progress {
     pub(super) call: Option<PendingCall>,
     /// Where the call goes.
     pub(super) group: GroupId,
+    /// The server's count of slot updates when the last call began, and when one began that went to the wrong group.
+    routed_at: u64,
+    misrouted_at: Option<u64>,
+    /// The generation of the map for which `replies` were gathered, if they depend on it.
+    pub(super) generation: Option<u64>,
     /// The input sizes of the commands in the call, if their replies go straight to the client.
     pub(super) pipeline: Vec<usize>,
     /// The results of earlier calls. The group is set if the command asks several.
@@ -76,6 +81,14 @@ pub(super) struct Progress {
     pub(super) script: Option<Box<Attempts>>,
 }
 
+/// Writes whose owner's term ended before they were answered. They run again unless their effects have survived.
+#[derive(Debug, Default)]
+pub(super) struct Doubts {
+    pub(super) calls: Vec<u64>,
+    /// At most this many of the next commands were in those calls.
+    commands: usize,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingCall {
     pub(super) id: u64,
@@ -86,7 +99,7 @@ pub(super) struct PendingCall {
 /// What a call waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
-    /// A reachable leader. Nothing has been sent.
+    /// A reachable leader, or news about slots. Nothing has been sent.
     Leader,
     Owner,
     Log,
@@ -111,6 +124,13 @@ impl Progress {
     /// Makes the next request of this class use the reply of this group only.
     pub(super) fn select_reply(&mut self, class: Class, group: GroupId) {
         self.one_of_several = Some((class, group));
+    }
+
+    /// Drops the replies of several groups if slots have moved between them.
+    pub(super) fn check_generation(&mut self, current: u64) {
+        if self.generation.take_if(|generation| *generation != current).is_some() {
+            (self.replies, self.one_of_several) = (Vec::new(), None);
+        }
     }
 
     fn selected(&self, class: Class) -> Option<GroupId> {
@@ -152,8 +172,16 @@ impl Server {
         let waited_ms = conn.progress.started_at.map_or(0, |at| self.time.now.since(at).as_millis());
         let call = self.start_call(conn, Target::Owner, action == Action::Write);
         self.counters.forwarded += u64::from(self.shards[conn.progress.group].owner.is_none());
-        let job =
-            Job { call, action: action.into(), batch, watch_epoch: conn.watch_epoch, waited_ms, ..Job::default() };
+        let job = Job {
+            call,
+            action: action.into(),
+            batch,
+            watch_epoch: conn.watch_epoch,
+            waited_ms,
+            earlier_calls: conn.doubts.calls.clone(),
+            layout_version: self.transfers.layout.version,
+            ..Job::default()
+        };
         self.send_to_owner(conn.progress.group, ToOwner::Job(job));
         Err(Stop::Wait)
     }
@@ -174,7 +202,9 @@ impl Server {
 
     /// Holds the command until a leader is reachable, and refuses it once it is overdue.
     pub(super) fn require_leader(&mut self, conn: &mut Connection) -> Result<(), Stop> {
-        let reachable = self.reachable_leader(conn.progress.group).is_some();
+        let reachable = self.reachable_leader(conn.progress.group).is_some()
+            && conn.progress.misrouted_at != Some(self.transfers.updates)
+            && !self.awaits_first_owner();
         if conn.progress.overdue || conn.progress.optional && !reachable {
             self.counters.unavailable += u64::from(!conn.progress.optional);
             return Err(if conn.client.mode == Mode::Cluster { CLUSTER_DOWN } else { LOADING }.into());
@@ -191,13 +221,19 @@ impl Server {
         self.sequence += 1;
         self.calls.insert(self.sequence, conn.id);
         conn.progress.call = Some(PendingCall { id: self.sequence, target, writes });
+        conn.progress.routed_at = self.transfers.updates;
         conn.progress.started_at.get_or_insert(self.time.now);
         conn.progress.held_since.get_or_insert(self.time.now);
         self.sequence
     }
 
     pub(super) fn complete_call(&mut self, conn: &mut Connection, reply: Reply) {
-        if reply.status() == Status::NotRun {
+        match reply.status() {
+            Status::ReplyLost => return self.close_in_doubt(conn),
+            Status::Moved => conn.progress.misrouted_at = Some(conn.progress.routed_at),
+            _ => {}
+        }
+        if matches!(reply.status(), Status::NotRun | Status::Moved) {
             conn.progress.rewrite(&reply.bytes);
             return self.retry_call(conn);
         }
@@ -243,6 +279,9 @@ impl Server {
             if conn.progress.waits_for(Target::Owner) && conn.progress.group == group {
                 if conn.progress.has_write_at_owner() {
                     (conn.progress.in_doubt, conn.progress.overdue) = (true, false);
+                    conn.doubts.calls.extend(conn.progress.call.map(|call| call.id));
+                    conn.doubts.calls.drain(..conn.doubts.calls.len().saturating_sub(DOUBTS_MAX));
+                    conn.doubts.commands = conn.doubts.commands.max(conn.progress.pipeline.len());
                 }
                 server.retry_call(conn);
             }
@@ -269,6 +308,10 @@ impl Server {
     pub(super) fn finish_command(&mut self, conn: &mut Connection) {
         if conn.tracker.is_some() {
             self.tracking.end_command(conn);
+        }
+        conn.doubts.commands = conn.doubts.commands.saturating_sub(1);
+        if conn.doubts.commands == 0 {
+            conn.doubts.calls.clear();
         }
         if mem::take(&mut conn.progress).blocking {
             self.remove_durable_waiter(conn.id);
@@ -378,6 +421,8 @@ fn hold_limit(conn: &Connection) -> Nanos {
     }
 }
 
+/// A blocked command can outlive any number of owners.
+const DOUBTS_MAX: usize = 16;
 const IMPATIENT_HOLD: Nanos = Nanos::from_millis(200);
 const OPTIONAL_HOLD: Nanos = Nanos::from_secs(1);
 /// How long a write that may have run waits for a new owner before its connection is closed.

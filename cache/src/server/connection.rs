@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
 
 use super::access::Login;
-use super::calls::{Progress, Target};
+use super::calls::{Doubts, Progress, Target};
 use super::commands::control::ReplyMode;
 use super::interests::Kind;
 use super::tracking::TrackerId;
@@ -30,12 +30,15 @@ pub(super) struct Connection {
     pub(super) input_ended: bool,
     pub(super) parser: Parser,
     pub(super) progress: Progress,
+    pub(super) doubts: Doubts,
     pub(super) output: Vec<u8>,
     pub(super) flow: Flow,
 
     pub(super) protocol: Protocol,
     pub(super) reply_mode: ReplyMode,
     pub(super) db: u8,
+    /// On the cluster port, clients know it as database 0.
+    pub(super) initial_db: u8,
     pub(super) name: String,
     pub(super) library: String,
     pub(super) library_version: String,
@@ -48,6 +51,8 @@ pub(super) struct Connection {
     pub(super) watches: Vec<Watch>,
     /// The term of the first memory-class watch. Versions of different terms are not comparable.
     pub(super) watch_epoch: Option<u64>,
+    /// The groups that gave the versions.
+    pub(super) watch_groups: BTreeSet<GroupId>,
     pub(super) subscriptions: Subscriptions,
 }
 
@@ -72,7 +77,7 @@ pub(super) struct Subscriptions {
 }
 
 impl Connection {
-    pub(super) fn new(id: ConnectionId, client: Client, login: Option<Login>, now: Nanos) -> Self {
+    pub(super) fn new(id: ConnectionId, client: Client, login: Option<Login>, db: u8, now: Nanos) -> Self {
         Self {
             id,
             client,
@@ -84,11 +89,13 @@ impl Connection {
             input_ended: false,
             parser: Parser::default(),
             progress: Progress::default(),
+            doubts: Doubts::default(),
             output: Vec::new(),
             flow: Flow::Open,
             protocol: Protocol::Resp2,
             reply_mode: ReplyMode::On,
-            db: 0,
+            db,
+            initial_db: db,
             name: String::new(),
             library: String::new(),
             library_version: String::new(),
@@ -98,6 +105,7 @@ impl Connection {
             multi: None,
             watches: Vec::new(),
             watch_epoch: None,
+            watch_groups: BTreeSet::new(),
             subscriptions: Subscriptions::default(),
         }
     }
@@ -158,6 +166,7 @@ impl Connection {
     pub(super) fn unwatch(&mut self) {
         self.watches = Vec::new();
         self.watch_epoch = None;
+        self.watch_groups.clear();
     }
 }
 

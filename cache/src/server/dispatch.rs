@@ -34,13 +34,13 @@ pub(super) enum Route {
 impl Route {
     pub(super) fn of(command: &Command, db: u8, mode: Mode) -> Self {
         match command.name {
-            // The cluster port shows only database 0, so it must not delete durable keys.
+            // The cluster port shows only one database, so it must not delete keys of the other class.
             "flushall" if mode == Mode::Standalone => Self::Both,
             _ if command.is_data() => Self::To(Class::of(db)),
             _ if command.changes_functions() => Self::To(Class::Durable),
             _ if command.is_scripting() => Self::To(Class::of(db)),
             "publish" | "spublish" => Self::To(Class::Memory),
-            "cluster|countkeysinslot" | "cluster|getkeysinslot" if mode == Mode::Cluster => Self::To(Class::Memory),
+            "cluster|countkeysinslot" | "cluster|getkeysinslot" if mode == Mode::Cluster => Self::To(Class::of(db)),
             name if name.starts_with("pubsub|") && name != "pubsub|help" => Self::To(Class::Memory),
             _ => Self::Here,
         }
@@ -94,7 +94,7 @@ impl Server {
 
     /// The hot path: runs memory-class commands straight from the input into the output. Returns the bytes consumed.
     fn run_in_place(&mut self, clock: &dyn Clock, conn: &mut Connection, parser: &mut Parser, input: &[u8]) -> usize {
-        if self.shards.owners().next().is_none() || self.users.is_outdated {
+        if self.shards.owners().next().is_none() || self.users.is_outdated || !conn.doubts.calls.is_empty() {
             return 0;
         }
         if Class::of(conn.db) != Class::Memory
@@ -195,6 +195,7 @@ impl Server {
     /// `input` holds the command's own bytes and the bytes after it.
     fn run_command(&mut self, conn: &mut Connection, args: &[&[u8]], input: (&[u8], &[u8])) -> Result<(), Stop> {
         conn.progress.group = FIRST;
+        conn.progress.check_generation(self.transfers.layout.generation());
         let command = self.admit(conn, args).inspect_err(|stop| {
             if let (Stop::Error(_), Some(multi)) = (stop, &mut conn.multi) {
                 multi.failed = true;
@@ -215,7 +216,10 @@ impl Server {
             Route::Both => return self.flush_all(conn, args),
             Route::To(class) => class,
         };
-        let group = self.scripting_group(command).unwrap_or(locate(&self.map, command, args)?);
+        let group = match locate(&self.map, command, args) {
+            Err(_) if command.spans_slots() => return self.run_spanning(conn, command, args),
+            result => self.scripting_group(command).unwrap_or(result?),
+        };
         conn.progress.group = group;
         if class == Class::Memory && self.read_near(conn, command, args) {
             return Ok(());
@@ -273,20 +277,6 @@ impl Server {
             self.redirect(conn, slot, command.is_write())?;
         }
         Ok(command)
-    }
-
-    /// The durable class goes first, because only it can refuse.
-    fn flush_all(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
-        let mut commands = Vec::new();
-        encode_request(args, &mut commands);
-        let mut batch = conn.batch(commands);
-        batch.db = any_database(Class::Durable).into();
-        self.ask(conn, Class::Durable, batch.clone(), true)?;
-        conn.progress.in_doubt = true;
-        batch.db = any_database(Class::Memory).into();
-        let reply = self.ask(conn, Class::Memory, batch, true)?;
-        conn.output.extend_from_slice(&reply.bytes);
-        Ok(())
     }
 }
 

@@ -29,9 +29,10 @@ impl Server {
             (Class::Memory, false) => self.ask_owner(conn, Action::Read, batch),
             (Class::Memory, true) => self.ask_owner(conn, Action::Write, batch),
             (Class::Durable, false) => self.ask_log(conn, DurableRequest::Read(batch)),
-            (Class::Durable, true) => {
-                self.ask_log(conn, DurableRequest::Write(Batch { bytes_max: self.settings.maxmemory, ..batch }))
-            }
+            (Class::Durable, true) => self.ask_log(
+                conn,
+                DurableRequest::Write(Batch { bytes_max: self.memory_share(conn.progress.group, |_| true), ..batch }),
+            ),
         }
     }
 
@@ -41,6 +42,9 @@ impl Server {
             .find(|group| self.shards[*group].owner.as_ref().is_some_and(|owner| owner.commits_under(call)))
         {
             return self.with_owner(group, |owner, time| owner.end_commit(time, result));
+        }
+        if !self.calls.contains_key(&call) {
+            return self.on_own_result(call, result);
         }
         self.with_caller(call, |server, conn| {
             let reply = match result {
@@ -53,12 +57,14 @@ impl Server {
                         conn.progress.rewrite(&bytes);
                         return server.await_element(conn, timeout_ms);
                     }
+                    End::Moved => Reply::with_status(Status::Moved),
                     End::WatchFailed => Reply::with_status(Status::WatchFailed),
                     End::OutOfMemory => Reply::refused(Error::OOM),
                 },
                 DurableResult::Versions(versions) => Reply { versions, ..Reply::default() },
                 DurableResult::Stats(stats) => Reply::with_usage(&stats),
                 DurableResult::Refused(error) => Reply::refused(error),
+                DurableResult::Step(_) => unreachable!("connections take no steps"),
                 DurableResult::Unknown => return server.close_in_doubt(conn),
             };
             server.complete_call(conn, reply);

@@ -37,6 +37,10 @@ impl Fences {
         self.keys.is_empty()
     }
 
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.keys.iter()
+    }
+
     pub(super) fn blocks_key(&self, key: &[u8]) -> bool {
         self.keys.contains(key)
     }

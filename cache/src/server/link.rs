@@ -12,7 +12,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use prost::Message;
 use triune_transport::{GroupId, Nanos};
 
-use super::message::{Envelope, ToDoor};
+use super::message::{Envelope, Status, ToDoor};
+use super::transfer::{Parcel, Receipt};
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Frame {
@@ -36,9 +37,22 @@ pub(super) struct Frame {
     pub(super) closed: bool,
     #[prost(uint32, tag = "13")]
     pub(super) group: u32,
+    /// A frame with a parcel or a receipt belongs to no link.
+    #[prost(message, optional, boxed, tag = "14")]
+    pub(super) parcel: Option<Box<Parcel>>,
+    #[prost(message, optional, tag = "15")]
+    pub(super) receipt: Option<Receipt>,
 }
 
 impl Frame {
+    pub(super) fn with_parcel(group: GroupId, epoch: u64, parcel: Parcel) -> Bytes {
+        Self { group: group.0, epoch, parcel: Some(Box::new(parcel)), ..Self::default() }.encode_to_vec().into()
+    }
+
+    pub(super) fn with_receipt(receipt: Receipt) -> Bytes {
+        Self { receipt: Some(receipt), ..Self::default() }.encode_to_vec().into()
+    }
+
     pub(super) fn refusal(&self) -> Self {
         Self { group: self.group, epoch: self.epoch, link: self.link, closed: true, ..Self::default() }
     }
@@ -60,6 +74,8 @@ pub(super) struct Link {
     /// The end position and the size of each publication in `outgoing`, and the sum of the sizes.
     publications: VecDeque<(u64, usize)>,
     pub(super) publication_bytes: usize,
+    /// The end position and the call of each reply in `outgoing` whose commands have run.
+    replies: VecDeque<(u64, u64)>,
 
     incoming: BytesMut,
     received: u64,
@@ -80,7 +96,15 @@ impl Link {
             let size = envelope.encoded_len();
             self.publications.push_back((self.acknowledged + self.outgoing.len() as u64, size));
             self.publication_bytes += size;
+        } else if let Some(ToDoor::Reply(reply)) = &envelope.to_door
+            && reply.status() == Status::Done
+        {
+            self.replies.push_back((self.acknowledged + self.outgoing.len() as u64, reply.call));
         }
+    }
+
+    pub(super) fn unconfirmed_calls(&self) -> impl Iterator<Item = u64> {
+        self.replies.iter().map(|(_, call)| *call)
     }
 
     pub(super) fn probe(&mut self) {
@@ -106,8 +130,8 @@ impl Link {
             received: self.received,
             bytes: Bytes::copy_from_slice(bytes),
             probe: self.probe,
-            closed: false,
             group: self.group.0,
+            ..Frame::default()
         };
         self.in_flight += bytes.len();
         (self.reported, self.owes_frame, self.probe) = (self.received, false, false);
@@ -153,6 +177,7 @@ impl Link {
         while let Some((_, size)) = self.publications.pop_front_if(|(end, _)| *end <= self.acknowledged) {
             self.publication_bytes -= size;
         }
+        while self.replies.pop_front_if(|(end, _)| *end <= self.acknowledged).is_some() {}
     }
 
     fn next_message(&mut self) -> Option<Envelope> {

@@ -80,6 +80,12 @@ pub(super) struct Job {
     /// Set if the batch has scripts. It may then belong to the durable class.
     #[prost(message, optional, boxed, tag = "40")]
     pub(super) context: Option<Box<Context>>,
+    /// Earlier attempts at these commands that got no reply.
+    #[prost(uint64, repeated, tag = "14")]
+    pub(super) earlier_calls: Vec<u64>,
+    /// The layout by which the door chose the group.
+    #[prost(uint64, tag = "15")]
+    pub(super) layout_version: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
@@ -127,6 +133,10 @@ pub(super) enum Status {
     InDoubt = 41,
     /// The durable scripts may have committed, and there is no reply.
     Unknown = 42,
+    /// Nothing ran, because the group does not have the slots.
+    Moved = 8,
+    /// An earlier attempt has run, and its reply is lost.
+    ReplyLost = 9,
 }
 
 /// The number of a door's connections that subscribe to a channel or a pattern.
@@ -174,6 +184,20 @@ impl ToDoor {
     /// Replies are bounded by one call for each connection. These messages are not.
     pub(super) fn can_pile_up(&self) -> bool {
         matches!(self, Self::Publication(_) | Self::Changes(_) | Self::Loan(_))
+    }
+}
+
+impl Usage {
+    /// Adds the figures of another group.
+    pub(super) fn plus(mut self, other: Self) -> Self {
+        self.used_bytes += other.used_bytes;
+        self.hits += other.hits;
+        self.misses += other.misses;
+        self.expired += other.expired;
+        self.evicted += other.evicted;
+        let counts = self.keys.iter_mut().zip(other.keys).chain(self.expires.iter_mut().zip(other.expires));
+        counts.for_each(|(sum, count)| *sum += count);
+        self
     }
 }
 

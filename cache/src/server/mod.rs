@@ -8,7 +8,8 @@
 //! ```
 //!
 //! A connection's state stays at the member that accepted it. The owner sees only self-contained jobs, so a change of
-//! owner loses nothing but the values. Read `dispatch`, `calls` and `owner` first.
+//! owner loses nothing but the values. Each group that holds slots has its own owner.
+//! Read `dispatch`, `calls` and `owner` first.
 
 mod access;
 mod activity;
@@ -31,6 +32,7 @@ mod scripts;
 mod shard;
 mod source;
 mod tracking;
+mod transfer;
 mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -41,8 +43,8 @@ use triune_transport::Nanos;
 use self::access::Login;
 use self::activity::Activity;
 pub use self::api::{
-    Client, Clock, ConnectionId, Counters, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Member, Mode,
-    ProcessUsage, Reading, Settings, TxnId, UserRequest, UserResult,
+    Client, Clock, ConnectionId, Counters, Departure, DurableRequest, DurableResult, Effect, Flow, Input, Lease,
+    Member, Mode, ProcessUsage, Reading, Settings, TxnId, UserRequest, UserResult,
 };
 use self::commands::acl_log;
 use self::commands::control::Pause;
@@ -57,6 +59,7 @@ pub use self::scripts::{Question, Round, ScriptHost};
 use self::shard::{FIRST, Shards};
 pub use self::source::{Load, SourceEvent, SourceValue};
 use self::tracking::Tracking;
+use self::transfer::Transfers;
 use self::waiters::Waiters;
 use crate::Stats;
 use crate::acl::Users;
@@ -114,6 +117,7 @@ pub struct Server {
     shards: Shards,
     /// The newest that this member knows. A group refuses keys that it does not hold.
     map: SlotMap,
+    transfers: Transfers,
 }
 
 impl Server {
@@ -123,6 +127,7 @@ impl Server {
         Self {
             shards: Shards::new(settings.groups),
             map: SlotMap::default(),
+            transfers: Transfers::default(),
             settings,
             time,
             started: time.now,
@@ -160,7 +165,8 @@ impl Server {
         self.counters.connections += 1;
         let id = ConnectionId(self.counters.connections);
         let login = Login::initial(&self.users, &client);
-        self.connections.insert(id, Some(Box::new(Connection::new(id, client, login, self.time.now))));
+        let db = if client.mode == Mode::Cluster { self.settings.cluster_database } else { 0 };
+        self.connections.insert(id, Some(Box::new(Connection::new(id, client, login, db, self.time.now))));
         id
     }
 
@@ -198,10 +204,14 @@ impl Server {
     pub fn step(&mut self, clock: &dyn Clock, input: Input) {
         self.time = clock.read();
         match input {
-            Input::Leader(group, ..) | Input::Begin(group, _) if !self.shards.has(group) => {}
+            Input::Leader(group, ..) | Input::Begin(group, _) | Input::Ownership(group, _)
+                if !self.shards.has(group) => {}
             Input::Leader(group, leader, epoch) => self.set_leader(group, leader, epoch),
             Input::Begin(group, epoch) if epoch == self.shards[group].epoch => self.with_owner(group, Owner::begin),
             Input::Begin(..) => {}
+            Input::Ownership(group, ownership) => self.set_ownership(group, *ownership),
+            Input::HandOver(group, epoch, candidates) => self.begin_handover(group, epoch, candidates),
+            Input::Stopping => self.begin_stop(),
             Input::Members(members) => self.members = members,
             Input::Frame(from, frame) => self.on_frame(from, frame),
             Input::PeerDown(node) => self.groups().for_each(|group| self.on_peer_down(group, node)),
@@ -225,6 +235,7 @@ impl Server {
             }
             Input::Wake => self.on_wake(),
         }
+        self.advance_transfers();
         self.settle(clock);
     }
 
@@ -243,7 +254,7 @@ impl Server {
     /// Returns when to step with [`Input::Wake`].
     pub fn next_deadline(&self) -> Nanos {
         let owner = self.shards.owners().map(Owner::next_deadline).min().unwrap_or(Nanos::MAX);
-        self.next_tick.min(owner).min(self.durable_waiters.next_deadline())
+        self.next_tick.min(owner).min(self.transfers.next_deadline()).min(self.durable_waiters.next_deadline())
     }
 
     /// Returns the totals since the start.
@@ -258,6 +269,7 @@ impl Server {
 
     fn on_wake(&mut self) {
         self.for_each_owner(Owner::wake);
+        self.wake_transfers();
         self.expire_durable_waiters();
         if self.pause.is_some_and(|pause| pause.until <= self.time.now) {
             self.end_pause();
@@ -266,6 +278,7 @@ impl Server {
         if self.time.now >= self.next_tick {
             self.next_tick = self.time.now.after(TICK);
             self.check_contact();
+            self.for_each_owner(|owner, _| owner.allow_keep_awake());
             self.groups().for_each(|group| self.tick_links(group));
             self.copies.tick(self.time.now);
             self.tick_trackers();

@@ -1,4 +1,4 @@
-//! The owner of one group's part of the memory class. It exists on the leader for one term and starts empty.
+//! The owner of one group's part of the memory class. It exists on the leader for one term.
 //!
 //! ```text
 //! job ─▶ queue ── lease, no fence ──▶ run ─▶ unconfirmed ── lease ──▶ outbox
@@ -13,6 +13,7 @@
 //! 4. Transactions are fenced in order of arrival, all keys at once, so they cannot deadlock.
 
 mod coherence;
+mod custody;
 mod read_through;
 mod scripts;
 
@@ -24,17 +25,22 @@ use bytes::Bytes;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::coherence::Coherence;
+use self::custody::{Custody, set_up};
+pub(super) use self::custody::{Stage, Unanswered};
 use self::read_through::ReadThrough;
 use self::scripts::Scripts;
-use super::commands::cluster::keys_in_slot;
 use super::fences::Fences;
 use super::interests::Interests;
 use super::message::{Action, Job, Publication, Reply, Status, ToDoor, ToOwner};
 use super::notifications::publications;
+use super::shard::FIRST;
 use super::waiters::{Line, Waiters, lines_of};
 use super::{Clock, Effect, OUTPUT_PAUSE_BYTES, Reading, Settings, TxnId};
+use crate::partition::SlotMap;
 use crate::txn::Txn;
-use crate::{Batch, Call, Command, DATABASES, Error, Flags, Keyspace, Outcome, Parser, Protocol, Stats, Watch, Writer};
+use crate::{
+    Batch, Call, Class, Command, DATABASES, Error, Flags, Keyspace, Outcome, Parser, Protocol, Stats, Watch, Writer,
+};
 
 #[derive(Debug)]
 pub(super) struct Owner {
@@ -42,9 +48,13 @@ pub(super) struct Owner {
     epoch: u64,
     keyspace: Keyspace,
     begun: bool,
+    pub(super) custody: Custody,
+    /// Something has needed the lease since the last [`Effect::KeepAwake`], which is sent at most once a tick.
+    pub(super) is_used: bool,
+    may_keep_awake: bool,
     /// The last time that there was a lease, even an expired one.
     had_lease_at: Nanos,
-    /// Expired keys are left over from the last slice.
+    /// Expired keys or strays are left over from the last slice.
     expiry_due: bool,
 
     /// With the time of arrival.
@@ -89,13 +99,16 @@ enum Attempt {
 impl Owner {
     pub(super) fn new(settings: &Settings, group: GroupId, epoch: u64, now: Nanos, others: BTreeSet<NodeId>) -> Self {
         let mut keyspace = Keyspace::new(settings.seed ^ epoch);
-        keyspace.set_limit(settings.maxmemory, settings.policy);
-        keyspace.start_loading(settings.bindings.clone(), [group.0.into(), epoch].map(u64::to_le_bytes).as_flattened());
+        keyspace.set_slots(SlotMap::default().slots_of(group));
+        set_up(&mut keyspace, settings, group, epoch);
         Self {
             group,
             epoch,
             keyspace,
             begun: false,
+            custody: Custody::default(),
+            is_used: false,
+            may_keep_awake: false,
             had_lease_at: now,
             expiry_due: false,
             queue: VecDeque::new(),
@@ -116,8 +129,8 @@ impl Owner {
         }
     }
 
-    pub(super) fn configure(&mut self, settings: &Settings) {
-        self.keyspace.set_limit(settings.maxmemory, settings.policy);
+    pub(super) fn configure(&mut self, settings: &Settings, bytes_max: u64) {
+        self.keyspace.set_limit(bytes_max, settings.policy);
         self.keyspace.report_events(settings.keyspace_events);
         self.keyspace.stream_node_entries = settings.tuning.stream_node_entries;
         self.scripts.busy_after_ms = settings.busy_reply_threshold_ms;
@@ -141,7 +154,15 @@ impl Owner {
     }
 
     pub(super) fn has_lease(&self, time: &Reading) -> bool {
-        self.begun && time.lease(self.group).is_some_and(|lease| lease.epoch == self.epoch && time.now < lease.until)
+        self.begun
+            && self.custody.stage == Stage::Serving
+            && time.lease(self.group).is_some_and(|lease| lease.epoch == self.epoch && time.now < lease.until)
+    }
+
+    /// Group 0 never sleeps.
+    pub(super) fn allow_keep_awake(&mut self) {
+        self.may_keep_awake = self.group != FIRST;
+        self.is_used |= !self.coherence.followers.is_empty();
     }
 
     pub(super) fn stats(&self) -> Stats {
@@ -164,9 +185,11 @@ impl Owner {
             || self.scripts.lent.is_some()
             || self.fences.blocks_command(call.command, call.args)
             || self.awaits_keys(time, call.db, call.command, call.args)
+            || !self.keyspace.holds_command(call.command, call.args, 0)
         {
             return false;
         }
+        self.is_used = true;
         let outcome = self.keyspace.execute(call, out);
         debug_assert!(matches!(outcome, Outcome::Done));
         self.drain_changes(None);
@@ -257,7 +280,8 @@ impl Owner {
     }
 
     pub(super) fn wake(&mut self, time: &Reading) {
-        if time.lease(self.group).is_some() {
+        let may_be_asleep = self.group != FIRST && self.held.is_empty();
+        if self.keeps_lease(time) || may_be_asleep {
             self.had_lease_at = time.now;
         }
         if time.now.since(self.elected_at) >= REGISTRATION_WAIT {
@@ -270,7 +294,10 @@ impl Owner {
         }
         self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
         self.expire_copies_and_fills(time);
-        self.expiry_due = self.keyspace.next_expiry().is_some_and(|at| at <= time.unix_ms);
+        if self.needs_sweep() {
+            self.keyspace.sweep();
+        }
+        self.expiry_due = self.needs_sweep() || self.keyspace.next_expiry().is_some_and(|at| at <= time.unix_ms);
         self.retry_held();
     }
 
@@ -285,6 +312,11 @@ impl Owner {
     /// Runs what can run, and returns the messages that may leave.
     pub(super) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToDoor)> {
         self.drain_changes(None);
+        self.is_used |= !self.queue.is_empty() || !self.unconfirmed.is_empty();
+        if self.may_keep_awake && mem::take(&mut self.is_used) {
+            self.may_keep_awake = false;
+            effects.push(Effect::KeepAwake(self.group));
+        }
         if !self.queue.is_empty() {
             let time = clock.read();
             while let Some((arrived, task)) = self.queue.pop_front() {
@@ -298,7 +330,7 @@ impl Owner {
             self.begin_round(&time, effects);
             if self.begun
                 && !self.held.is_empty()
-                && time.lease(self.group).is_none()
+                && !self.keeps_lease(&time)
                 && time.now.since(self.had_lease_at) >= RESIGN_WAIT
             {
                 self.had_lease_at = time.now;
@@ -330,6 +362,11 @@ impl Owner {
             }
             Task::Prepare(..) if self.scripts.claims_keyspace() => return Some(task),
             _ if self.scripts.lent.is_some() => return Some(task),
+            task if self.custody.stage != Stage::Serving => return Some(task),
+            // Without an evaluation the log refuses it, even if the slot arrives meanwhile.
+            Task::Prepare(id, txn) if !txn.keys(Class::Memory).all(|(_, key)| self.keyspace.holds_key(key)) => {
+                effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }))
+            }
             // This needs no lease: if the entry commits, it precedes everything that a later owner does.
             Task::Prepare(id, mut txn) if !self.txns_wait && !self.fences.blocks_txn(&txn) => {
                 self.keyspace.make_room();
@@ -342,7 +379,7 @@ impl Owner {
             }
             Task::Job(node, mut job) if self.serves(time) => {
                 let caller = (node, job.call);
-                match self.attempt(time, &job) {
+                match self.divert(node, &job).unwrap_or_else(|| self.attempt(time, &job)) {
                     Attempt::Done(reply) => self.reply(caller, reply),
                     Attempt::Blocked { lines, timeout_ms } => {
                         self.waiters.insert(caller, lines);
@@ -451,9 +488,7 @@ impl Owner {
             (name, [_, _, operands @ ..]) if name.starts_with("pubsub|") => {
                 self.interests.describe(name, operands, out)
             }
-            (name, [_, _, operands @ ..]) if name.ends_with("keysinslot") => {
-                keys_in_slot(self.keyspace.keys(call.db, call.now_ms), operands, out);
-            }
+            (name, _) if name.ends_with("keysinslot") => self.keyspace.keys_in_slot(call, out),
             _ => out.error("ERR the owner of the cache does not support this command"),
         }
         Outcome::Done
@@ -510,6 +545,11 @@ impl Owner {
 
     fn version(&mut self, time: &Reading, watch: &Watch) -> u64 {
         self.keyspace.version(database(watch.db.into()), &watch.key, time.unix_ms)
+    }
+
+    /// Even an expired one counts. A frozen owner has given its lease up.
+    fn keeps_lease(&self, time: &Reading) -> bool {
+        time.lease(self.group).is_some() && self.custody.stage != Stage::Frozen
     }
 
     fn retry_held(&mut self) {

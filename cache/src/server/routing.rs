@@ -58,6 +58,9 @@ impl Server {
             None => self.end_term(group),
             Some(_) if (leader, epoch) == (followed, self.shards[group].epoch) => {}
             Some(node) => {
+                let lost =
+                    self.shards[group].uplink.as_ref().filter(|uplink| !uplink.connected).map(|uplink| uplink.node);
+                let is_cold = self.shards[group].epoch == 0;
                 self.end_term(group);
                 self.shards[group].epoch = epoch;
                 if node == me {
@@ -65,6 +68,7 @@ impl Server {
                     self.shards[group].owner =
                         Some(Owner::new(&self.settings, group, epoch, self.time.now, others.collect()));
                     self.configure_owners();
+                    self.begin_succession(group, lost, is_cold);
                     self.register_with_owner(group);
                 } else {
                     self.open_uplink(group, node);
@@ -99,12 +103,17 @@ impl Server {
 
     pub(super) fn on_frame(&mut self, from: NodeId, frame: Bytes) {
         let Ok(frame) = Frame::decode(frame) else { return };
+        if let Some(receipt) = &frame.receipt {
+            return self.on_receipt(receipt);
+        }
         let group = GroupId(frame.group);
         if !self.shards.has(group) || frame.epoch != self.shards[group].epoch {
             return;
         }
         self.needs_flush = true;
-        if self.shards[group].owner.is_some() {
+        if let Some(parcel) = &frame.parcel {
+            self.on_parcel(group, from, parcel)
+        } else if self.shards[group].owner.is_some() {
             self.on_frame_from_door(group, from, &frame)
         } else {
             self.on_frame_from_owner(group, from, &frame)
@@ -115,6 +124,7 @@ impl Server {
         if let Some(uplink) = self.shards[group].uplink.as_mut().filter(|uplink| uplink.node == node) {
             uplink.connected = false;
         }
+        self.on_successor_down(group, node);
         // An element popped for a dead member would be lost. A living member sends its jobs again.
         self.with_owner(group, |owner, _| owner.cancel_member(node));
     }
@@ -181,6 +191,7 @@ impl Server {
     }
 
     fn end_term(&mut self, group: GroupId) {
+        self.end_succession(group);
         for (node, message) in self.shards[group].owner.take().map(Owner::end).unwrap_or_default() {
             self.send_to_door(group, node, message);
         }
@@ -188,6 +199,7 @@ impl Server {
         self.flush_links(group);
         self.shards[group].downlinks.clear();
         self.shards[group].closed_links.clear();
+        self.share_memory();
         self.retry_jobs(group);
     }
 
@@ -208,6 +220,7 @@ impl Server {
     }
 
     fn close_downlink(&mut self, group: GroupId, node: NodeId) {
+        self.note_unanswered(group);
         if let Some(link) = self.shards[group].downlinks.remove(&node) {
             self.shards[group].closed_links.insert((node, link.id));
             self.with_owner(group, |owner, _| owner.forget(node));

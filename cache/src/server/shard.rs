@@ -12,6 +12,7 @@ use super::link::Link;
 use super::message::Reply;
 use super::owner::Owner;
 use super::routing::Uplink;
+use super::transfer::Succession;
 use super::{Reading, Server};
 use crate::partition::{GROUPS_MAX, SlotMap};
 use crate::{Class, Command, parse_int, slot};
@@ -32,6 +33,7 @@ pub(super) struct Shard {
     pub(super) synced_revision: u64,
     /// Links that the owner closed in this term. Reopening one would run its jobs twice.
     pub(super) closed_links: BTreeSet<(NodeId, u64)>,
+    pub(super) succession: Succession,
 }
 
 #[derive(Debug)]
@@ -106,20 +108,19 @@ impl Server {
 /// The group in which a command runs. Fails if it needs several.
 #[inline]
 pub(super) fn locate(map: &SlotMap, command: &Command, args: &[&[u8]]) -> Result<GroupId, &'static str> {
-    match map.sole_group() {
-        Some(group) => Ok(group),
-        None => Ok(group_of_keys(map, command, args)?.unwrap_or(FIRST)),
-    }
+    if map.is_initial() { Ok(FIRST) } else { Ok(group_of_keys(map, command, args)?.unwrap_or(FIRST)) }
 }
 
 /// Returns `None` for a command that can run in any group.
 pub(super) fn group_of_keys(map: &SlotMap, command: &Command, args: &[&[u8]]) -> Result<Option<GroupId>, &'static str> {
     match args {
+        // Its cursor must show whether slots have moved.
+        _ if command.name == "scan" && !map.is_initial() => Err(CROSS_SLOT),
         _ if command.spans_slots() => map.sole_group().map(Some).ok_or(CROSS_SLOT),
         [_, _, slot, ..] if command.name.ends_with("keysinslot") => {
             Ok(parse_int(slot).map(|slot| map.group_of(slot as u16)))
         }
-        _ => common(command.keys(args).map(|key| map.group_of(slot(key)))),
+        _ => common(command.keys(args).map(|key| map.sole_group().unwrap_or_else(|| map.group_of(slot(key))))),
     }
 }
 

@@ -13,5 +13,6 @@ mod read_through;
 #[cfg(feature = "lua")]
 mod scripts;
 mod seeds;
+mod slots;
 mod streams;
 mod tracking;

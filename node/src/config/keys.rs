@@ -146,6 +146,7 @@ pub const SHARED: &[&str] = &[
     "etcd.watch_progress_s",
     "etcd.auto_compaction_mode",
     "etcd.auto_compaction_retention",
+    "redis.cluster_database",
     "cache.maxmemory",
     "cache.maxmemory_policy",
     "cache.notify_keyspace_events",
@@ -254,6 +255,12 @@ pub const KEYS: &[Key] = &[
         "redis-cluster-advertise",
         None,
         "Address that Redis Cluster clients are redirected to [default: --redis-cluster-addr]",
+    ),
+    both(
+        "redis.cluster_database",
+        "redis-cluster-database",
+        "0",
+        "The database that Redis Cluster clients use; 8 to 15 are durable",
     ),
     both("redis.connections_max", "redis-connections-max", "10000", "Maximum number of connections on both ports"),
     both(

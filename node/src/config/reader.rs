@@ -205,7 +205,10 @@ impl<'a> Reader<'a> {
         let (addr, advertise) = self.addresses(Listener::Redis, "redis.advertise")?;
         let (cluster_addr, cluster_advertise) = self.addresses(Listener::RedisCluster, "redis.cluster_advertise")?;
         let connections_max = self.number("redis.connections_max", 1)?;
-        Ok(Redis { addr, advertise, cluster_addr, cluster_advertise, connections_max })
+        let cluster_database = self.value("redis.cluster_database", "", |text| {
+            text.parse().ok().filter(|db| *db < triune_cache::DATABASES).ok_or("a database from 0 to 15")
+        })?;
+        Ok(Redis { addr, advertise, cluster_addr, cluster_advertise, cluster_database, connections_max })
     }
 
     fn cache(&mut self, machine: &Machine) -> Result<Cache, ConfigError> {

@@ -51,6 +51,7 @@ pub struct Redis {
     pub advertise: HostPort,
     pub cluster_addr: SocketAddr,
     pub cluster_advertise: HostPort,
+    pub cluster_database: u8,
     /// Covers both ports together.
     pub connections_max: usize,
 }

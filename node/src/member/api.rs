@@ -40,8 +40,10 @@ pub enum Request {
     Snapshot { group: GroupId, event: SnapshotEvent, state: Option<Box<StoredState>> },
     /// The time in ms since 1970. Send it about once a second. Safety never depends on it.
     WallClock(u64),
-    /// Transfers the leadership of group 0 to any other voter, if this member has it.
-    Resign,
+    /// Transfers the leadership of the group to any other voter, if this member has it.
+    Resign(GroupId),
+    /// Answers [`Output::HandOver`]. Without a member to go `to`, the transfer fails.
+    HandedOver { group: GroupId, epoch: u64, to: Option<NodeId> },
     /// Begins a shutdown: the member transfers its leaderships and refuses new calls.
     Drain,
 }
@@ -176,9 +178,11 @@ pub enum Output {
     Fatal(Fatal),
     /// The rows of compacted revisions are removed. Defragment the file, then answer this [`Call::Defragment`].
     Defragment { id: RequestId, header: Header },
-    /// This member's lease on group 0 in term `epoch` lasts `until` this time, or has ended. An early end must take
+    /// This member's lease on the group in term `epoch` lasts `until` this time, or has ended. An early end must take
     /// effect before any later frame is sent, because that frame may start an election.
-    Lease { epoch: u64, until: Option<Nanos> },
+    Lease { group: GroupId, epoch: u64, until: Option<Nanos> },
+    /// A transfer of the leadership waits until the cache has copied its values to one of the `candidates`.
+    HandOver { group: GroupId, epoch: u64, candidates: Vec<NodeId> },
     /// Follows [`Request::Drain`] when this member no longer leads any group.
     Drained,
 }

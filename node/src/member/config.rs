@@ -79,6 +79,8 @@ pub struct MemberLimits {
     pub flush_bytes: usize,
     /// Adding or removing a member needs a quorum that has been connected for this long. Default 0: no check.
     pub member_stable_for: Nanos,
+    /// Whether a transfer of the leadership begins with `Output::HandOver`. Set it if a cache door runs. Default false.
+    pub hands_over: bool,
     /// Each store's own limits.
     pub stores: Limits,
 }
@@ -93,6 +95,7 @@ impl Default for MemberLimits {
             flush_every: Nanos::from_millis(100),
             flush_bytes: 16 << 20,
             member_stable_for: Nanos::ZERO,
+            hands_over: false,
             stores: Limits::default(),
         }
     }

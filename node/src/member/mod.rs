@@ -133,12 +133,13 @@ impl Member {
         let members = first_records(cluster, &formed);
         let form = FormCluster { members, groups, protocols: protocols.to_string() };
         let announce = MemberUpdate { disk: node.0, version, peer_addr, client_urls, addrs: Some(Box::new(addrs)) };
+        let hands_over = limits.hands_over;
         let edge = Edge::new(EdgeConfig { node, boot, form, announce, limits, election_min, election_max });
 
         let formed = first.recovered.formed.clone();
         let replica = protocols.of(FIRST_GROUP).recover(first.replica.clone(), now, first.recovered);
         let replica = replica.map_err(|source| MemberError::Replica { group: FIRST_GROUP, source })?;
-        let factory = Factory { groups, protocols, config: first.replica, streams: others.streams, formed };
+        let factory = Factory { hands_over, groups, protocols, config: first.replica, streams: others.streams, formed };
         let order = Order::new(node, boot, replica, factory, LeaderClock::new(now, wall_ms));
         Ok(Self { order, state, edge, queues, fatal: None })
     }
@@ -420,7 +421,9 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
             turn.push_replica(group, ToReplica::Snapshot(event));
         }
         Request::WallClock(ms) => turn.queues.order.push_back(ToOrder::WallClock(ms)),
-        Request::Resign => turn.queues.edge.push_back(ToEdge::Resign),
+        Request::HandedOver { group, epoch, to } => turn.push_replica(group, ToReplica::HandedOver { epoch, to }),
+        Request::Resign(group) if group != FIRST_GROUP => turn.push_replica(group, ToReplica::Resign),
+        Request::Resign(_) => turn.queues.edge.push_back(ToEdge::Resign),
         Request::Drain => turn.queues.edge.push_back(ToEdge::Drain),
     }
 }

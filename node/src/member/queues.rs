@@ -142,6 +142,12 @@ pub(super) enum ToReplica {
     Snapshot(SnapshotEvent),
     /// See `Probe::table_index_min`.
     TableIndexMin(Index),
+    /// For groups other than 0.
+    Resign,
+    HandedOver {
+        epoch: u64,
+        to: Option<NodeId>,
+    },
 }
 
 #[derive(Debug)]

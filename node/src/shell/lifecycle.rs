@@ -16,7 +16,8 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{interval, timeout};
+use tokio::time::{Instant, interval, sleep, timeout};
+use triune_cache::server::Departure;
 use triune_consensus::driver::{Driver, DriverConfig, DriverExit, DriverHandle};
 use triune_storage::{Disk, Identity};
 use triune_transport::tcp::TcpTransport;
@@ -44,6 +45,9 @@ use super::store_thread::{StoreThread, Stores};
 
 /// How long a shutdown waits for leadership transfers and running requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same while the cache is being copied to another member.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(300);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long doors may take to close after that.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a removed member keeps answering clients with an error.
@@ -180,6 +184,7 @@ impl Lifecycle {
         } else {
             formed
         };
+        self.cache.load(Arc::clone(&self.disk)).await;
         self.serve(config, driver, &responder, formed, stored)
     }
 
@@ -307,17 +312,23 @@ impl Lifecycle {
         tracing::info!("shutting down: transferring leadership and finishing requests");
         self.open.store(false, Ordering::Release);
         self.closing.send_replace(true);
-        let mut drained = self.signals.drained.subscribe();
-        if driver.request_wait(Request::Drain).await.is_ok() {
-            let all = async {
-                tokio::select! {
-                    _ = drained.wait_for(|drained| *drained) => {}
-                    _ = driver.exited() => {}
-                }
+        self.cache.begin_stop();
+        if driver.request_wait(Request::Drain).await.is_err() {
+            return;
+        }
+        let began = Instant::now();
+        while driver.exit().is_none() {
+            let is_drained = *self.signals.drained.borrow();
+            let limit = match self.cache.departure().await {
+                Departure::Stranded => return tracing::info!("no other member takes over; keeping the leadership"),
+                Departure::Idle if is_drained => return,
+                Departure::Idle => DRAIN_TIMEOUT,
+                Departure::Busy => HANDOVER_TIMEOUT,
             };
-            if timeout(DRAIN_TIMEOUT, all).await.is_err() {
-                tracing::warn!("timed out transferring leadership; shutting down anyway");
+            if began.elapsed() > limit {
+                return tracing::warn!("timed out transferring leadership; shutting down anyway");
             }
+            sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
@@ -339,7 +350,11 @@ impl Lifecycle {
             let closed = async { while self.doors.join_next().await.is_some() {} };
             let _late = timeout(CLOSE_TIMEOUT, closed).await;
         }
-        self.cache.stop();
+        if graceful {
+            self.cache.save(Arc::clone(&self.disk))
+        } else {
+            self.cache.stop()
+        }
         if let Some(thread) = self.cache_thread.take() {
             thread.join().await;
         }

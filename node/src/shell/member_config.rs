@@ -45,7 +45,9 @@ pub(super) fn cache_settings(config: &Resolved, identity: &Identity, seed: u64) 
     triune_cache::server::Settings {
         node: NodeId(identity.disk),
         seed,
-        groups: 1,
+        groups: config.node.groups,
+        keeps_values: true,
+        cluster_database: config.redis.cluster_database,
         maxmemory: config.cache.maxmemory,
         policy: config.cache.maxmemory_policy,
         // Part of the protocol between members: a new owner waits this long for the copies of the last one.
@@ -107,6 +109,7 @@ pub(super) fn member_config(
         request_bytes_max: config.etcd.request_bytes_max,
         waiting_bytes_max: backlog_bytes_max(MemberLimits::default().waiting_bytes_max, config.etcd.request_bytes_max),
         quota_bytes: config.etcd.quota_bytes,
+        hands_over: true,
         member_stable_for: Nanos::from_secs(consensus.member_stable_s.into()),
         stores: store_limits(config),
         ..MemberLimits::default()

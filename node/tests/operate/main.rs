@@ -29,6 +29,7 @@ mod redis;
 mod redis_scripts;
 mod redis_users;
 mod requests;
+mod slots;
 mod tls;
 mod users;
 

@@ -263,8 +263,7 @@ fn the_cache_serves_again_after_a_failed_leadership_transfer() {
     let mut cluster = Cluster::start(Server::Triune { disk: "real" });
     let (endpoints, leader) = (cluster.endpoints(), owner(&cluster));
     let target = (leader + 1) % 3;
-    // The leader gives up its lease only for a target that has the whole log.
-    cluster.redis_addrs().iter().for_each(|addr| drop(Redis::connect(addr).call("SELECT 8;INCR a")));
+    set(&cluster.redis_addrs()[leader], "kept");
     runtime().block_on(async {
         let client = |member: usize| MaintenanceClient::new(channel(&endpoints[member]));
         let status = client(target).status(StatusRequest::default()).await.unwrap().into_inner();
@@ -274,7 +273,7 @@ fn the_cache_serves_again_after_a_failed_leadership_transfer() {
             .await
             .unwrap_err();
     });
-    set(&cluster.redis_addrs()[leader], "served");
+    assert_eq!(Redis::connect(&cluster.redis_addrs()[leader]).call("GET k"), "$4 kept");
 }
 
 #[test]

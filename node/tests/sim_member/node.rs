@@ -3,7 +3,7 @@
 //! What survives a crash: the disk's durable image, and every batch whose commit ended; the batch in progress survives
 //! or not, whole.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use triune_consensus::{Config, Configuration, MachineInput, Position, ReadMode, Recovered, SnapshotOp};
@@ -49,7 +49,7 @@ pub struct Node {
     pub addr: String,
     pub drained: bool,
     /// The term and the end of the lease under which its cache would serve.
-    pub lease: Option<(u64, Nanos)>,
+    pub leases: BTreeMap<GroupId, Option<(u64, Nanos)>>,
     /// Voters the table named when it was looked at last, and whether it named any.
     pub voting: usize,
     pub voting_known: bool,
@@ -98,7 +98,7 @@ impl Node {
             gone: false,
             addr: format!("{name}:2380"),
             drained: false,
-            lease: None,
+            leases: BTreeMap::new(),
             voting: 0,
             voting_known: false,
             name,
@@ -187,7 +187,7 @@ impl Node {
         };
         let member = Member::recover(config, self.clock.now_at(now));
         self.drained = false;
-        self.lease = None;
+        self.leases.clear();
         self.member = Some(member.unwrap_or_else(|error| panic!("{}: {error}", self.name)));
         self.wal = Some(wal);
         self.stream = StreamId(boot);

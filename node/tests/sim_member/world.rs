@@ -1142,9 +1142,14 @@ impl World {
                 self.trace.event(self.now, self.nodes[n].id, "role", &(group, role, epoch));
                 let leased = |node: &Node| {
                     node.member.is_some()
-                        && node.lease.is_some_and(|(old, until)| old < epoch && node.local(self.now) < until)
+                        && node
+                            .leases
+                            .get(&group)
+                            .copied()
+                            .flatten()
+                            .is_some_and(|(old, until)| old < epoch && node.local(self.now) < until)
                 };
-                if role == Role::Leader && group.0 == 0 && self.nodes.iter().any(leased) {
+                if role == Role::Leader && self.nodes.iter().any(leased) {
                     return Err(format!("term {epoch} has a leader while an earlier lease lasts"));
                 }
                 if role == Role::Leader {
@@ -1155,7 +1160,9 @@ impl World {
                 self.counters.hit("removed member ended");
                 self.retire(n);
             }
-            Output::Lease { epoch, until } => self.nodes[n].lease = until.map(|until| (epoch, until)),
+            Output::Lease { group, epoch, until } => {
+                _ = self.nodes[n].leases.insert(group, until.map(|until| (epoch, until)))
+            }
             Output::Drained => self.nodes[n].drained = true,
             Output::Fatal(fatal) => return Err(format!("{} ends: {fatal}", self.nodes[n].name)),
             Output::Members(_) | Output::Farewell { .. } | Output::Store { event: Event::Cache(_), .. } => {}

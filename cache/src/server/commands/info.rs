@@ -8,7 +8,7 @@ use crate::server::connection::Connection;
 use crate::server::message::{Action, Reply, Usage};
 use crate::server::shard::FIRST;
 use crate::server::{DurableRequest, Mode, Server};
-use crate::{Batch, DATABASES};
+use crate::{Batch, Class, DATABASES};
 
 impl Server {
     pub(super) fn info(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
@@ -87,18 +87,29 @@ impl Server {
         if conn.multi.is_some() {
             return Ok(());
         }
-        let keep = |usage: &mut Usage, result| {
+
+        let keep = |usage: &mut Usage, result: Result<Vec<Reply>, Stop>| {
             match result {
                 Err(Stop::Wait) => return Err(Stop::Wait),
-                Ok(Reply { usage: Some(fresh), .. }) => *usage = *fresh,
+                Ok(replies) => {
+                    *usage = replies
+                        .into_iter()
+                        .filter_map(|reply| Some(*reply.usage?))
+                        .reduce(Usage::plus)
+                        .unwrap_or_default()
+                }
                 _ => {}
             }
             Ok(())
         };
         conn.progress.optional = true;
-        let durable = self.ask_log(conn, DurableRequest::Stats);
+        let groups = self.groups_shown(conn.client.mode);
+        let durable = self
+            .ask_each(conn, Class::Durable, groups.clone(), |server, conn| server.ask_log(conn, DurableRequest::Stats));
         keep(&mut self.durable_usage, durable)?;
-        let memory = self.ask_owner(conn, Action::Usage, Batch::default());
+        let memory = self.ask_each(conn, Class::Memory, groups, |server, conn| {
+            server.ask_owner(conn, Action::Usage, Batch::default())
+        });
         keep(&mut self.memory_usage, memory)
     }
 

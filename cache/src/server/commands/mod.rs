@@ -11,6 +11,7 @@ mod multi;
 pub(super) mod pubsub;
 mod sentinel;
 pub(super) mod session;
+mod spanning;
 
 use super::calls::Stop;
 use super::connection::Connection;

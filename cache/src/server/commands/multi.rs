@@ -1,6 +1,6 @@
 //! `MULTI`, `EXEC` and `WATCH`.
 //!
-//! The keys of a transaction belong to one class, and its data commands run there as one atomic batch. What concerns
+//! The keys of a transaction belong to one class and group, and its data commands run there as one batch. What concerns
 //! the other class (`PUBLISH` beside durable keys, the other half of `FLUSHALL`) follows once that batch has succeeded.
 //! Connection commands run last, while the replies are put in order.
 
@@ -8,16 +8,17 @@ use std::collections::BTreeMap;
 use std::mem;
 
 use bytes::Bytes;
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
 
 use super::session::database;
 use crate::acl::Denial;
+use crate::partition::SlotMap;
 use crate::server::activity::{Answered, error_at};
 use crate::server::calls::Stop;
 use crate::server::connection::{Connection, Multi};
 use crate::server::dispatch::{Route, any_database, has_effect};
 use crate::server::message::{Action, Reply, Status};
-use crate::server::shard::{FIRST, common};
+use crate::server::shard::{FIRST, common, group_of_keys};
 use crate::server::{DurableRequest, Flow, Mode, Server};
 use crate::{Batch, Class, Command, Watch, encode_request, slot};
 
@@ -29,6 +30,8 @@ struct Plan {
     sources: Vec<Option<(Class, usize)>>,
     /// On the cluster port, the slots of all keys.
     slots: Vec<u16>,
+    /// The groups of all keys.
+    groups: Vec<Result<GroupId, &'static str>>,
 }
 
 #[derive(Default)]
@@ -97,6 +100,7 @@ impl Server {
             conn.watch_epoch.get_or_insert(self.shards[conn.progress.group].epoch);
             reply
         };
+        conn.watch_groups.insert(conn.progress.group);
         conn.watches.extend(keys.zip(reply.versions).map(|(key, version)| watch(key, version)));
         conn.reply().ok();
         Ok(())
@@ -108,7 +112,7 @@ impl Server {
         let result = if multi.failed {
             Err("EXECABORT Transaction discarded because of previous errors.".into())
         } else {
-            let plan = Plan::new(conn, multi);
+            let plan = Plan::new(&self.map, conn, multi);
             self.run_plan(conn, plan)
         };
         if !matches!(result, Err(Stop::Wait)) {
@@ -137,7 +141,22 @@ impl Server {
     }
 
     fn run_plan(&mut self, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
-        self.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes)?;
+        self.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes || plan.durable.writes)?;
+        match plan.group() {
+            // The slots may have moved since the first part ran.
+            group if conn.progress.has_run() => conn.progress.group = group.unwrap_or(FIRST),
+            Err(error) => return Err(error.into()),
+            // Versions of different groups are not comparable.
+            Ok(group) if conn.watch_groups.iter().any(|watched| *watched != group) => {
+                if conn.doubts.calls.is_empty() {
+                    conn.reply().null_array()
+                } else {
+                    self.close_in_doubt(conn)
+                }
+                return Ok(());
+            }
+            Ok(group) => conn.progress.group = group,
+        }
         let (first, second) = match (plan.memory.has_keys, plan.durable.has_keys) {
             (true, true) => return Err(discarded(BOTH_CLASSES.into())),
             (false, true) => (Class::Durable, Class::Memory),
@@ -195,14 +214,15 @@ impl Server {
 }
 
 impl Plan {
-    fn new(conn: &Connection, multi: &Multi) -> Self {
+    fn new(map: &SlotMap, conn: &Connection, multi: &Multi) -> Self {
         let [memory, durable] =
             [Class::Memory, Class::Durable].map(|class| Part { db: any_database(class), ..Part::default() });
-        let mut plan = Self { memory, durable, sources: Vec::new(), slots: Vec::new() };
+        let mut plan = Self { memory, durable, sources: Vec::new(), slots: Vec::new(), groups: Vec::new() };
         for watch in &conn.watches {
             let part = plan.part(Class::of(watch.db as u8));
             part.watches.push(watch.clone());
             part.has_keys = true;
+            plan.groups.push(Ok(map.group_of(slot(&watch.key))));
         }
         let (mut db, mode) = (conn.db, conn.client.mode);
         for (index, (command, args)) in multi.commands.iter().enumerate() {
@@ -212,11 +232,12 @@ impl Plan {
             }
             let args = slices(args);
             if let ("select", [_, index]) = (command.name, &*args) {
-                db = database(mode, index).unwrap_or(db);
+                db = database(mode, index).map_or(db, |index| conn.initial_db + index);
             }
             if mode == Mode::Cluster {
                 plan.slots.extend(command.keys(&args).map(slot));
             }
+            plan.groups.extend(group_of_keys(map, command, &args).transpose());
             let source = match Route::of(command, db, mode) {
                 Route::Here => None,
                 Route::To(class) => {
@@ -236,6 +257,10 @@ impl Plan {
             plan.sources.push(source);
         }
         plan
+    }
+
+    fn group(&self) -> Result<GroupId, &'static str> {
+        common(self.groups.iter().copied())?.unwrap_or(Ok(FIRST))
     }
 
     fn part(&mut self, class: Class) -> &mut Part {

@@ -43,7 +43,7 @@ impl Server {
                 conn.reply_mode = ReplyMode::On;
                 self.activity.monitors.remove(&conn.id);
                 conn.login = Login::initial(&self.users, &conn.client);
-                (conn.multi, conn.protocol, conn.db, conn.readonly) = (None, Protocol::Resp2, 0, false);
+                (conn.multi, conn.protocol, conn.db, conn.readonly) = (None, Protocol::Resp2, conn.initial_db, false);
                 conn.reply().simple("RESET");
             }
             _ => {
@@ -56,7 +56,7 @@ impl Server {
 
     fn change_state(&mut self, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
         match (name, operands) {
-            ("select", [index]) => conn.db = database(conn.client.mode, index)?,
+            ("select", [index]) => conn.db = conn.initial_db + database(conn.client.mode, index)?,
             ("auth", [password]) => {
                 if self.users.by_name.get(DEFAULT_USER).is_some_and(|user| !self.users.needs_password(user)) {
                     return Err(NO_PASSWORD.into());

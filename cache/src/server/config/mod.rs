@@ -72,8 +72,9 @@ impl Server {
 
     pub(super) fn configure_owners(&mut self) {
         for group in self.groups() {
+            let bytes_max = self.memory_share(group, |shard| shard.owner.is_some());
             if let Some(owner) = &mut self.shards[group].owner {
-                owner.configure(&self.settings);
+                owner.configure(&self.settings, bytes_max);
             }
         }
     }

@@ -124,7 +124,8 @@ impl Owner {
             Race::Changed(change) if change.revision > result.revision => change,
             _ => result,
         };
-        if let Some(key) = load.key.clone() {
+
+        if let Some(key) = load.key.clone().filter(|key| self.keyspace.holds_key(key)) {
             self.scripts.note_bound_key(Some(&key));
             self.keyspace.load(key, newest.value.as_deref(), time.unix_ms);
         }

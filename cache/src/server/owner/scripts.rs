@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Caller, Owner, database, for_each_command};
+use super::{Attempt, Caller, Owner, database, for_each_command};
 use crate::hash::Hasher;
 use crate::script::{Control, KILLED};
 use crate::server::message::{Job, Publication, Reply, Status, ToDoor};
@@ -126,6 +126,16 @@ impl Owner {
         {
             return Some(job);
         }
+        match self.divert(node, &job) {
+            Some(Attempt::Done(reply)) => {
+                self.reply((node, job.call), reply);
+                return None;
+            }
+            Some(_) => return Some(job),
+            // The durable keys of incoming slots arrive after the others.
+            None if class == Class::Durable && self.custody.has_received => return Some(job),
+            None => {}
+        }
         if class == Class::Memory && job.batch.multi && job.watch_epoch.is_some_and(|epoch| epoch != self.epoch) {
             self.reply((node, job.call), Reply::with_status(Status::WatchFailed));
         } else {
@@ -160,6 +170,10 @@ impl Owner {
             is_busy: false,
         });
         effects.push(Effect::Scripts(Box::new(Round { group: self.group, control, engine, store, tasks })));
+    }
+
+    pub(in crate::server) fn has_busy_script(&self) -> bool {
+        self.scripts.running.as_ref().is_some_and(|round| round.is_busy)
     }
 
     /// False for the round of an earlier owner.

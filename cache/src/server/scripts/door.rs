@@ -51,7 +51,7 @@ impl Server {
     pub fn answer(&mut self, Question { group, mode, protocol, args }: Question) -> Vec<u8> {
         let args: Vec<_> = args.iter().map(Vec::as_slice).collect();
         let command = Command::resolve(&args).expect("the round has resolved it");
-        let mut conn = Connection::new(ConnectionId(0), Client { mode, ..Client::default() }, None, self.time.now);
+        let mut conn = Connection::new(ConnectionId(0), Client { mode, ..Client::default() }, None, 0, self.time.now);
         // Inside a transaction no handler waits.
         (conn.protocol, conn.multi) = (protocol, Some(Multi::default()));
         if Route::of(command, 0, mode) != Route::Here {
@@ -97,9 +97,20 @@ impl Server {
         };
         // `FUNCTION LOAD` is durable in any database.
         let db = if Class::of(batch.db as u8) == class { batch.db } else { any_database(class).into() };
-        let (batch, context) = (Batch { db, bytes_max: self.settings.maxmemory, ..batch }, Some(Box::new(context)));
-        let job =
-            Job { call, action: Action::Write.into(), batch, watch_epoch: conn.watch_epoch, context, ..Job::default() };
+        let bytes_max = self.memory_share(group, |_| true);
+        // Durable scripts have receipts instead.
+        let earlier_calls = if class == Class::Memory { conn.doubts.calls.clone() } else { Vec::new() };
+        let (batch, context) = (Batch { db, bytes_max, ..batch }, Some(Box::new(context)));
+        let job = Job {
+            call,
+            action: Action::Write.into(),
+            batch,
+            watch_epoch: conn.watch_epoch,
+            context,
+            earlier_calls,
+            layout_version: self.transfers.layout.version,
+            ..Job::default()
+        };
         self.counters.forwarded += u64::from(self.shards[group].owner.is_none());
         self.send_to_owner(group, ToOwner::Job(job));
         Err(Stop::Wait)

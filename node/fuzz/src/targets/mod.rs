@@ -16,6 +16,7 @@ mod member;
 mod resp;
 mod sasl;
 mod scripts;
+mod slots;
 mod transport;
 
 use bytes::Bytes;
@@ -49,6 +50,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "scripts", run: scripts::decoders, seeds: scripts::decoders_seeds },
     Target { name: "acl", run: resp::rules, seeds: resp::rules_seeds },
     Target { name: "cache-rows", run: resp::rows, seeds: resp::rows_seeds },
+    Target { name: "cache-slots", run: slots::records, seeds: slots::seeds },
     Target { name: "etcd", run: etcd::request, seeds: etcd::request_seeds },
     Target { name: "gateway", run: etcd::json, seeds: etcd::json_seeds },
     Target { name: "authority", run: etcd::authority, seeds: etcd::authority_seeds },

@@ -83,5 +83,5 @@ pub(super) fn rows_seeds() -> Vec<Vec<u8>> {
     vec![super::join(&parts)]
 }
 
-const FILL: &str = "SET s \"\\x31\" EX 9\nHSET h f 1.5\nRPUSH l 1 2\nSADD t 1 a\nZADD z 1 a inf b\nPFADD p a\n\
+pub(super) const FILL: &str = "SET s \"\\x31\" EX 9\nHSET h f 1.5\nRPUSH l 1 2\nSADD t 1 a\nZADD z 1 a inf b\nPFADD p a\n\
     GEOADD g 1 2 a\nXADD x 1 f v\nXGROUP CREATE x g 0\nXREADGROUP GROUP g c STREAMS x >\n";

@@ -19,6 +19,7 @@ mod large;
 mod lease;
 mod maintenance;
 mod router;
+pub(crate) mod slots;
 mod streams;
 mod watch;
 mod watched;

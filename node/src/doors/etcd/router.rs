@@ -118,6 +118,7 @@ async fn dispatch(door: &EtcdDoor, path: &str, mut incoming: Incoming) -> Result
         "/etcdserverpb.Maintenance/Snapshot" => door.snapshot(decode(request)?).await.map(streaming),
         "/etcdserverpb.Maintenance/MoveLeader" => door.move_leader(decode(request)?).await.and_then(unary),
         "/etcdserverpb.Maintenance/Downgrade" => door.downgrade(decode(request)?).await.and_then(unary),
+        super::slots::PATH => Box::pin(door.slots(decode(request)?)).await.and_then(unary),
         "/v3lockpb.Lock/Lock" => door.lock(decode(request)?).await.and_then(unary),
         "/v3lockpb.Lock/Unlock" => door.unlock(decode(request)?).await.and_then(unary),
         "/v3electionpb.Election/Campaign" => door.campaign(decode(request)?).await.and_then(unary),

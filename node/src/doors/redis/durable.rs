@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use triune_cache::partition::StepResult;
 use triune_cache::server::{DurableRequest, DurableResult};
 use triune_transport::GroupId;
 
@@ -11,7 +12,7 @@ use crate::member::stores::Ops;
 use crate::member::stores::cache::{Answer, Op, Query};
 
 pub(super) async fn call(bridge: Arc<Bridge>, group: GroupId, request: DurableRequest, now_ms: u64) -> DurableResult {
-    let writes = matches!(request, DurableRequest::Write(_));
+    let writes = matches!(request, DurableRequest::Write(_) | DurableRequest::Step(_));
     let write = |op: Op| Call::Write { group, ops: Ops::One(op.into()) };
     let read = |query: Query, linearizable| Call::Read { group, query: query.into(), linearizable };
     let mut call = match request {
@@ -19,6 +20,8 @@ pub(super) async fn call(bridge: Arc<Bridge>, group: GroupId, request: DurableRe
         DurableRequest::Read(batch) => read(Query::Batch { batch, now_ms }, true),
         DurableRequest::Peek(batch) => read(Query::Batch { batch, now_ms }, false),
         DurableRequest::Versions(db, keys) => read(Query::Versions { db, keys }, true),
+        DurableRequest::Step(step) => write(Op::Step(step)),
+        DurableRequest::CatchUp => read(Query::Ownership, true),
         DurableRequest::Stats => read(Query::Stats, false),
     };
     loop {
@@ -27,6 +30,8 @@ pub(super) async fn call(bridge: Arc<Bridge>, group: GroupId, request: DurableRe
             Ok(Reply::Cache(Answer::Replies(replies))) => return DurableResult::Replies(replies),
             Ok(Reply::Cache(Answer::Versions(versions))) => return DurableResult::Versions(versions),
             Ok(Reply::Cache(Answer::Stats(stats))) => return DurableResult::Stats(stats),
+            Ok(Reply::Cache(Answer::Step(result))) => return DurableResult::Step(result),
+            Ok(Reply::Cache(Answer::Ownership(_))) => return DurableResult::Step(StepResult::Done),
             Ok(other) => unreachable!("the cache answered {other:?}"),
             Err(error) => {
                 return error_text(&error.refusal, writes).map_or(DurableResult::Unknown, DurableResult::Refused);

@@ -12,14 +12,14 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
-use triune_cache::server::{Effect, Input, Settings};
+use triune_cache::server::{DurableRequest, Effect, Input, Settings};
 use triune_transport::{Channel, Nanos, Transport};
 
 use super::connection::{self, Door};
 use super::handle::{Figures, Inbox, Message, Port, with_header};
 use super::scripts::{Asked, Host};
 use super::users::{self, UserFeed};
-use super::{durable, source};
+use super::{durable, saved, source};
 use crate::doors::{Acceptor, Bridge};
 use crate::member::api::{FIRST_GROUP, Request};
 use crate::member::stores::{self, cache};
@@ -79,6 +79,15 @@ impl EventLoop {
                 match message {
                     Message::Input(input) => self.step(input),
                     Message::Listen(port) => drop(self.tasks.spawn_local(accept(Rc::clone(&self.door), port))),
+                    Message::Departure(sender) => _ = sender.send(self.door.server.borrow().departure()),
+                    Message::Load(disk, done) => {
+                        saved::load(&*disk, &mut self.door.server.borrow_mut());
+                        let _gone = done.send(());
+                    }
+                    Message::Save(disk) => {
+                        saved::save(&*disk, &mut self.door.server.borrow_mut());
+                        return Ok(());
+                    }
                     Message::Stop => return Ok(()),
                 }
             }
@@ -131,9 +140,17 @@ impl EventLoop {
                 group: FIRST_GROUP,
                 input: stores::Input::Cache(cache::Input::Prepared(id, txn.clone())),
             }),
-            Effect::Resign(_) => {
-                tracing::warn!("the cache has no lease after a failed leadership transfer; starting another transfer");
-                self.tell_member(|| Request::Resign);
+            Effect::KeepAwake(group) => {
+                let read = durable::call(Arc::clone(&self.bridge), group, DurableRequest::CatchUp, 0);
+                self.tasks.spawn_local(async move {
+                    read.await;
+                    Ok(None)
+                });
+            }
+            Effect::HandedOver(group, epoch, to) => self.tell_member(move || Request::HandedOver { group, epoch, to }),
+            Effect::Resign(group) => {
+                tracing::warn!(%group, "the cache has no lease after a failed leadership transfer; starting another transfer");
+                self.tell_member(move || Request::Resign(group));
             }
         }
     }

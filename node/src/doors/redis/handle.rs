@@ -1,4 +1,4 @@
-//! How other threads reach the Redis door. Nothing here blocks or waits for the door's thread to take a message.
+//! How other threads reach the Redis door. Only the asynchronous methods wait for the door's thread.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -6,14 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf as _, Bytes};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use triune_cache::Stats;
-use triune_cache::server::{Clock, Counters, Input, Lease, Member, Mode, Reading};
+use triune_cache::partition::GROUPS_MAX;
+use triune_cache::server::{Clock, Counters, Departure, Input, Lease, Member, Mode, Reading};
 use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION};
-use triune_transport::{Channel, Event, Lane, Nanos, NodeId};
+use triune_storage::Disk;
+use triune_transport::{Channel, Event, GroupId, Lane, Nanos, NodeId};
 
 use crate::doors::ConnectionLimit;
-use crate::member::api::{FIRST_GROUP, Output};
+use crate::member::api::Output;
 use crate::member::stores::system::MemberRecord;
 use crate::member::stores::{self, cache, kv};
 use crate::tls::PortTls;
@@ -34,7 +36,7 @@ pub(crate) struct Inbox {
 #[derive(Debug)]
 pub(super) struct Shared {
     /// Not a message, because a revocation must take effect before the member tells a successor to campaign.
-    lease: Mutex<Option<Lease>>,
+    leases: Mutex<[Option<Lease>; GROUPS_MAX]>,
     pub(super) figures: Mutex<Figures>,
     /// Without tracking clients, a durable write does not wake the door's thread.
     pub(super) has_trackers: AtomicBool,
@@ -46,6 +48,9 @@ pub(super) struct Shared {
 pub(super) enum Message {
     Input(Input),
     Listen(Port),
+    Departure(oneshot::Sender<Departure>),
+    Load(Arc<dyn Disk>, oneshot::Sender<()>),
+    Save(Arc<dyn Disk>),
     Stop,
 }
 
@@ -64,7 +69,7 @@ pub(crate) struct Port {
 pub(crate) struct Figures {
     pub(crate) counters: Counters,
     pub(crate) clients: usize,
-    /// `None` unless this member is the owner.
+    /// `None` unless this member is an owner.
     pub(crate) memory: Option<Stats>,
 }
 
@@ -72,7 +77,7 @@ impl Handle {
     /// `now` must be the clock that drives the member, because the lease is measured by it.
     pub(crate) fn new(now: fn() -> Nanos, unix_ms: fn() -> u64) -> (Self, Inbox) {
         let shared = Arc::new(Shared {
-            lease: Mutex::default(),
+            leases: Mutex::default(),
             figures: Mutex::default(),
             has_trackers: AtomicBool::new(false),
             synced_revision: watch::Sender::new(0),
@@ -95,6 +100,28 @@ impl Handle {
         self.shared.synced_revision.subscribe()
     }
 
+    /// Reads the values that [`Self::save`] wrote. It must finish before the member starts.
+    pub(crate) async fn load(&self, disk: Arc<dyn Disk>) {
+        let (done, loaded) = oneshot::channel();
+        self.send(Message::Load(disk, done));
+        let _stopped = loaded.await;
+    }
+
+    /// Writes the memory class to a file and stops the door.
+    pub(crate) fn save(&self, disk: Arc<dyn Disk>) {
+        self.send(Message::Save(disk));
+    }
+
+    pub(crate) fn begin_stop(&self) {
+        self.input(Input::Stopping);
+    }
+
+    pub(crate) async fn departure(&self) -> Departure {
+        let (sender, departure) = oneshot::channel();
+        self.send(Message::Departure(sender));
+        departure.await.unwrap_or_default()
+    }
+
     pub(crate) fn stop(&self) {
         self.send(Message::Stop);
     }
@@ -111,24 +138,24 @@ impl Handle {
     /// Passes on what concerns the cache, and returns the output unless it is for the cache alone.
     pub(crate) fn deliver(&self, output: Output) -> Option<Output> {
         match output {
-            Output::Lease { epoch, until } => self.set_lease(until.map(|until| Lease { epoch, until })),
+            Output::HandOver { group, epoch, candidates } => self.input(Input::HandOver(group, epoch, candidates)),
+            Output::Lease { group, epoch, until } => self.set_lease(group, until.map(|until| Lease { epoch, until })),
             Output::Store { event: stores::Event::Cache(cache::Event::Job(_)), .. } => return Some(output),
             Output::Store { event: stores::Event::Cache(cache::Event::Changed(_)), .. }
                 if !self.shared.has_trackers.load(Ordering::SeqCst) => {}
             Output::Store { event: stores::Event::Kv(kv::Event::Bound(event)), .. } => self.input(Input::Source(event)),
-            Output::Store { group: FIRST_GROUP, event: stores::Event::Cache(event), .. } => self.input(match event {
+            Output::Store { group, event: stores::Event::Cache(event), .. } => self.input(match event {
                 cache::Event::Ready(keys) => Input::DurableReady(Some(keys)),
                 cache::Event::Job(_) => unreachable!("the shell runs jobs"),
                 cache::Event::Changed(keys) => Input::DurableChanges(keys),
                 cache::Event::Installed => Input::DurableReady(None),
-                cache::Event::Begin(epoch) => Input::Begin(FIRST_GROUP, epoch),
+                cache::Event::Ownership(ownership) => Input::Ownership(group, ownership),
+                cache::Event::Begin(epoch) => Input::Begin(group, epoch),
                 cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),
                 cache::Event::Conclude(id, held) => Input::Conclude(id, held),
             }),
-            // Other groups own no slots.
-            Output::Store { event: stores::Event::Cache(_), .. } => {}
-            Output::Role { group: FIRST_GROUP, leader, epoch, .. } => {
-                self.input(Input::Leader(FIRST_GROUP, leader, epoch));
+            Output::Role { group, leader, epoch, .. } => {
+                self.input(Input::Leader(group, leader, epoch));
                 return Some(output);
             }
             Output::Members(ref members) => {
@@ -169,8 +196,9 @@ impl Handle {
         });
     }
 
-    fn set_lease(&self, lease: Option<Lease>) {
-        let before = std::mem::replace(&mut *self.shared.lease.lock(), lease);
+    fn set_lease(&self, group: GroupId, lease: Option<Lease>) {
+        let before =
+            self.shared.leases.lock().get_mut(group.0 as usize).and_then(|known| std::mem::replace(known, lease));
         // Commands can only be waiting if there was a gap.
         if before.is_none_or(|before| before.until <= (self.shared.now)()) {
             self.input(Input::Wake);
@@ -188,12 +216,8 @@ impl Handle {
 
 impl Clock for Shared {
     fn read(&self) -> Reading {
-        let lease = *self.lease.lock();
-        Reading {
-            leases: std::array::from_fn(|group| lease.filter(|_| group == 0)),
-            now: (self.now)(),
-            unix_ms: (self.unix_ms)(),
-        }
+        let leases = *self.leases.lock();
+        Reading { leases, now: (self.now)(), unix_ms: (self.unix_ms)() }
     }
 }
 

@@ -12,6 +12,7 @@ mod connection;
 mod durable;
 mod event_loop;
 mod handle;
+mod saved;
 mod scripts;
 mod source;
 mod users;

@@ -4,6 +4,7 @@
 //! leaders and voters. A replica costs time only when it has an input or reaches its deadline.
 
 mod clock;
+mod handover;
 mod placement;
 mod propose;
 mod retention;
@@ -12,14 +13,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
 use bytes::{Bytes, BytesMut};
+use triune_cache::partition::GROUPS_MAX;
 use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored, heartbeat_frame, is_heartbeat};
-use triune_consensus::{Effect, Index, Input, MachineEffect, RoleChange, SnapshotOp, View};
+use triune_consensus::{AdminId, AdminOp, Effect, Index, Input, MachineEffect, RoleChange, SnapshotOp, View};
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
 use super::api::{FIRST_GROUP, Fatal, GroupStatus, Output, Status};
 use super::forward::Rejection;
 use super::ids::CommandId;
-use super::queues::{RoleState, ToEdge, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
+use super::queues::{RoleState, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
 use super::replica::Replica;
 use super::rng::{Rng, mix};
 pub(super) use clock::LeaderClock;
@@ -45,8 +47,6 @@ pub(super) struct Order {
     placement: Placement,
     retention: Retention,
     clock: LeaderClock,
-    /// The end of the lease on group 0, as last published.
-    lease: Option<Nanos>,
     rng: Rng,
     arena: BytesMut,
     effects: Vec<Effect<Bytes>>,
@@ -61,6 +61,10 @@ struct Slot {
     replica: Box<dyn Replica>,
     role: RoleState,
     proposals: Proposals,
+    /// The end of the lease, as last published.
+    lease: Option<Nanos>,
+    /// The request that waits for the cache's handover.
+    handover: Option<(AdminId, AdminOp)>,
     /// See `Probe::table_index_min`.
     table_index_min: Index,
     /// As recorded in `Order::deadlines`.
@@ -85,7 +89,6 @@ impl Order {
             factory,
             placement: Placement::default(),
             clock,
-            lease: None,
             rng: Rng::new(mix(boot)),
             arena: BytesMut::new(),
             effects: Vec::new(),
@@ -150,6 +153,8 @@ impl Order {
             role: RoleState { role: view.role, leader: view.leader, epoch: view.epoch, last: view.last.index },
             replica,
             proposals: Proposals::default(),
+            lease: None,
+            handover: None,
             table_index_min: Index::ZERO,
             deadline: None,
             asleep: false,
@@ -180,7 +185,9 @@ impl Order {
             ToReplica::TableIndexMin(index) => slot.table_index_min = slot.table_index_min.max(index),
             ToReplica::Persisted(seq) => self.input(turn, group, Input::Persisted(seq)),
             ToReplica::Fetched { req, entries } => self.input(turn, group, Input::Entries { req, entries }),
-            ToReplica::Admin { id, op } => self.input(turn, group, Input::Admin { id, op }),
+            ToReplica::Admin { id, op } => self.admin(turn, group, id, op),
+            ToReplica::Resign => self.request(turn, group, AdminOp::Transfer { to: None }),
+            ToReplica::HandedOver { epoch, to } => self.on_handed_over(turn, group, epoch, to),
             ToReplica::Compact { upto, disk_full: false } => {
                 self.retention.on_durable(group, upto);
                 self.input(turn, group, Input::Compact { upto });
@@ -259,8 +266,8 @@ impl Order {
     /// The replica releases an effect only when the writes that it depends on are durable, so each can run now.
     fn execute_effects(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         self.update_deadline(group);
-        if group == FIRST_GROUP {
-            self.publish_lease(turn);
+        if (group.0 as usize) < GROUPS_MAX {
+            self.publish_lease(turn, group);
         }
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
@@ -279,8 +286,7 @@ impl Order {
                 }
                 Effect::Reply { id, outcome, after: _ } => self.on_resolved(turn, group, id, &outcome),
                 Effect::Read { id, outcome } => turn.push_lane(group, ToLane::ReadReady { id, outcome }),
-                Effect::Admin { id, .. } if group != FIRST_GROUP => self.placement.on_done(turn.now, group, id),
-                Effect::Admin { id, outcome } => turn.queues.edge.push_back(ToEdge::AdminDone { id, outcome }),
+                Effect::Admin { id, outcome } => self.on_admin_done(turn, group, id, outcome),
                 Effect::Fetch { req, first, last, bytes_max } => {
                     turn.out.push(MachineEffect::Fetch { group, req, first, last, bytes_max });
                 }
@@ -304,16 +310,16 @@ impl Order {
 
     /// Runs before the step's frames are sent: a leadership transfer ends the lease at once. Small extensions are
     /// left out, because every round of reads causes one.
-    fn publish_lease(&mut self, turn: &mut Turn<'_>) {
-        let Some(Slot { replica, .. }) = self.slots.get(&FIRST_GROUP) else { return };
+    fn publish_lease(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+        let Some(Slot { replica, lease, .. }) = self.slots.get_mut(&group) else { return };
         let until = replica.lease();
-        let is_news = match (self.lease, until) {
+        let is_news = match (*lease, until) {
             (Some(old), Some(new)) => new < old || new.since(old).0 >= self.factory.config.heartbeat.0 / 2,
             (old, new) => old != new,
         };
         if is_news {
-            self.lease = until;
-            turn.output(Output::Lease { epoch: replica.view().epoch.0, until });
+            *lease = until;
+            turn.output(Output::Lease { group, epoch: replica.view().epoch.0, until });
         }
     }
 
@@ -322,6 +328,7 @@ impl Order {
         let state = RoleState { role, leader, epoch, last: slot.replica.view().last.index };
         if !state.leads_in(std::mem::replace(&mut slot.role, state).epoch) {
             self.reject_batch(group);
+            self.abandon_handover(turn, group);
         }
         if self.slots.len() > 1 {
             self.placement.review_soon(turn.now);

@@ -31,6 +31,8 @@ pub(crate) struct Factory {
     /// Including group 0.
     pub(crate) groups: u32,
     pub(crate) protocols: Protocols,
+    /// See `MemberLimits::hands_over`.
+    pub(crate) hands_over: bool,
     /// The settings of group 0's replica.
     pub(crate) config: Config,
     pub(crate) streams: BTreeMap<GroupId, Recovered>,
@@ -42,12 +44,12 @@ pub(crate) struct Factory {
 pub(super) struct Placement {
     pub(super) review_at: Option<Nanos>,
     /// The configuration that the groups should have, according to group 0 at `table_index`.
-    target: Arc<Configuration>,
+    pub(super) target: Arc<Configuration>,
     pub(super) table_index: Index,
     /// Each group has at most one request in flight.
     in_flight: BTreeMap<GroupId, AdminId>,
     last_admin: u64,
-    draining: bool,
+    pub(super) draining: bool,
 }
 
 impl Placement {
@@ -78,7 +80,7 @@ impl Placement {
 
 impl Order {
     pub(super) fn open_group(&mut self, turn: &mut Turn<'_>, group: GroupId, applied: Option<SnapshotMark>) {
-        let Factory { groups, protocols, config, streams, formed } = &mut self.factory;
+        let Factory { groups, protocols, config, streams, formed, .. } = &mut self.factory;
         let recovered = Recovered { applied, formed: formed.clone(), ..streams.remove(&group).unwrap_or_default() };
         let cache_bytes_max = (config.cache_bytes_max / *groups as usize).max(CACHE_BYTES_MIN);
         let config = Config { group, cache_bytes_max, sleep_after: SLEEP_AFTER, ..config.clone() };
@@ -122,14 +124,14 @@ impl Order {
         self.slots.iter().skip(1)
     }
 
-    fn request(&mut self, turn: &mut Turn<'_>, group: GroupId, op: AdminOp) {
+    pub(super) fn request(&mut self, turn: &mut Turn<'_>, group: GroupId, op: AdminOp) {
         if self.placement.in_flight.contains_key(&group) {
             return;
         }
         self.placement.last_admin += 1;
         let id = AdminId(self.placement.last_admin);
         self.placement.in_flight.insert(group, id);
-        self.input(turn, group, Input::Admin { id, op });
+        self.admin(turn, group, id, op);
     }
 
     /// Whether this member has passed the group's fence. Entries of earlier leaders can raise the fence, so they must be

@@ -336,6 +336,7 @@ impl Cluster {
             }
             Output::Store { .. }
             | Output::Lease { .. }
+            | Output::HandOver { .. }
             | Output::Role { .. }
             | Output::Members(_)
             | Output::Farewell { .. }

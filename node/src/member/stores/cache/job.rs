@@ -7,6 +7,7 @@
 //! paused meanwhile: no store is read or changed, but heartbeats and votes go on.
 
 use bytes::Bytes;
+use triune_cache::partition::Step;
 use triune_cache::txn::Txn;
 use triune_cache::{Budget, Durable, Run, Stamp};
 use triune_storage::StoreBatch;
@@ -19,6 +20,8 @@ pub(super) enum Work {
     Batch(Run),
     Txn(Txn, bool, Stamp),
     Expire(usize, Stamp),
+    /// The flag says whether this member waits for the result.
+    Step(Step, Stamp, bool),
 }
 
 /// Long work, together with the keyspace.
@@ -55,11 +58,13 @@ impl Job {
 pub(super) fn advance(work: &mut Option<Work>, durable: &mut Durable, budget: &mut Budget) -> Option<Answer> {
     let affordable = work.take_if(|work| match work {
         Work::Batch(run) => durable.resume(run, budget),
+        Work::Step(step, stamp, _) => budget.spend(|| durable.step_cost(step, *stamp)),
         Work::Txn(txn, ..) => budget.spend(|| durable.commit_cost(txn)),
         Work::Expire(keys_max, stamp) => budget.spend(|| durable.expiry_cost(stamp.now_ms, *keys_max)),
     });
     Some(match affordable? {
         Work::Batch(run) => Answer::Replies(run.into_replies()),
+        Work::Step(step, stamp, is_own) => Answer::Step(durable.step(step, stamp, is_own)),
         Work::Txn(txn, held, stamp) => Answer::Txn(durable.commit(&txn, held, stamp).expect("the branch was checked")),
         Work::Expire(keys_max, stamp) => {
             durable.expire(stamp, keys_max);

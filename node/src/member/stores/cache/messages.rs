@@ -1,8 +1,9 @@
 //! What the cache's store is asked, and what it answers.
 
 use bytes::Bytes;
+use triune_cache::partition::{Ownership, StepResult};
 use triune_cache::server::TxnId;
-use triune_cache::txn::{StepResult, Txn};
+use triune_cache::txn::{self, Txn};
 use triune_cache::{Batch, Budget, ChangedKeys, Replies, Stats};
 
 use super::{Finished, Job};
@@ -17,6 +18,8 @@ pub enum Query {
     Versions { db: u8, keys: Vec<Bytes> },
     /// Returns this replica's figures.
     Stats,
+    /// Returns what the group's log says about slots.
+    Ownership,
 }
 
 /// The result of an operation or a query.
@@ -31,7 +34,11 @@ pub enum Answer {
     /// Hits and misses count this member's reads only.
     Stats(Box<Stats>),
     /// One result for each step of the branch that was taken.
-    Txn(Vec<StepResult>),
+    Txn(Vec<txn::StepResult>),
+    /// Answers the operation of the same name.
+    Step(StepResult),
+    /// Answers the query of the same name.
+    Ownership(Box<Ownership>),
     /// The operation has no result.
     Done,
 }
@@ -54,6 +61,8 @@ pub enum Event {
     Changed(ChangedKeys),
     /// A snapshot has replaced the state, so any key may be ready.
     Installed,
+    /// It has changed, or the door may not know it yet.
+    Ownership(Box<Ownership>),
     /// This member leads this term and has applied all entries of earlier terms.
     Begin(u64),
     /// Fence and evaluate the transaction's memory-class keys.

@@ -21,12 +21,13 @@ use leader::Preparations;
 pub use messages::{Answer, Event, Input, Limits, Query, Request};
 pub use op::Op;
 use sweeper::Sweeper;
+use triune_cache::partition::Ownership;
 use triune_cache::txn::TxnError;
-use triune_cache::{Batch, Budget, DATABASES, Durable, Loader, Run, Stamp};
+use triune_cache::{Batch, Budget, DATABASES, Durable, End, Loader, Replies, Run, Stamp};
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::Nanos;
 
-use super::engine::{Context, Deferrable, Engine, Failure, Origin, Outcome, Setup, Step};
+use super::engine::{Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Setup, Step};
 use crate::member::error::{Refusal, StateError};
 use crate::member::ids::Ticket;
 use crate::member::rng::Rng;
@@ -34,6 +35,8 @@ use crate::member::rng::Rng;
 #[derive(Debug)]
 pub(crate) struct Cache {
     durable: Durable,
+    /// As the door knows it.
+    announced: Ownership,
     sweeper: Sweeper,
     gate: Gate,
     preparations: Preparations,
@@ -77,6 +80,7 @@ impl Engine for Cache {
     fn new(stored: Self::Stored, limits: &Limits, _: &Setup) -> Self {
         Self {
             durable: *stored,
+            announced: Ownership::default(),
             sweeper: Sweeper::default(),
             gate: Gate::default(),
             preparations: Preparations::default(),
@@ -95,6 +99,7 @@ impl Engine for Cache {
         self.durable = *stored;
         self.rows = StoreBatch::default();
         cx.emit(Event::Installed);
+        self.announce(cx);
     }
 
     fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
@@ -102,6 +107,11 @@ impl Engine for Cache {
             txn.bytes_max = limits.bytes_max;
         }
         Ok(())
+    }
+
+    fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), Refusal> {
+        // The memory class needs this query, and does not depend on the damaged data.
+        if corrupt && *query != Query::Ownership { Err(Refusal::Corrupt) } else { Ok(()) }
     }
 
     fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure> {
@@ -129,6 +139,7 @@ impl Engine for Cache {
         self.work = Some(match op {
             Op::Batch(batch) => Work::Batch(Run::new(batch, stamp, origin.ticket.is_some())),
             Op::Txn(txn) => Work::Txn(txn, held, stamp),
+            Op::Step(step) => Work::Step(step, stamp, origin.ticket.is_some()),
             Op::Expire(keys_max) => Work::Expire(keys_max as usize, stamp),
         });
         Ok(self.advance(cx))
@@ -158,9 +169,11 @@ impl Engine for Cache {
             }
             Query::Batch { batch, now_ms } => self.read_batch(batch, now_ms),
             Query::Versions { db: DATABASES.., .. } => return Err(refusal(TxnError::NoSuchDatabase).into()),
-            Query::Versions { db, keys } => Answer::Versions(
-                keys.iter().map(|key| durable.keyspace().version(db, key, durable.clock_ms())).collect(),
-            ),
+            Query::Versions { db, keys } => match durable.versions(db, &keys) {
+                Some(versions) => Answer::Versions(versions),
+                None => Answer::Replies(Replies { end: End::Moved, ..Replies::default() }),
+            },
+            Query::Ownership => Answer::Ownership(Box::new(durable.ownership().clone())),
             Query::Stats => Answer::Stats(Box::new(durable.keyspace().stats())),
         }))
     }
@@ -180,6 +193,12 @@ impl Engine for Cache {
                 let Finished { durable, answer, rows } = *finished;
                 (self.durable, self.answer, self.rows, self.has_job) = (durable, Some(answer), rows, false);
             }
+        }
+    }
+
+    fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {
+        if let Notice::Leader(_) = notice {
+            self.announce(cx);
         }
     }
 
@@ -215,11 +234,21 @@ impl Cache {
             cx.emit(Event::Changed(keys));
         }
         self.gate.applied(cx.now, &answer);
+        if let Answer::Step(_) = answer {
+            self.announce(cx);
+        }
         let ready = self.durable.take_ready();
         if !ready.is_empty() {
             cx.emit(Event::Ready(ready));
         }
         Step::Done(answer)
+    }
+
+    fn announce(&mut self, cx: &mut Context<Self>) {
+        if self.announced != *self.durable.ownership() {
+            self.announced.clone_from(self.durable.ownership());
+            cx.emit(Event::Ownership(Box::new(self.announced.clone())));
+        }
     }
 
     /// A read may use a whole budget. A longer one goes through the log, where it can become a job.

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::Message;
+use triune_cache::partition::Step;
 use triune_cache::txn::Txn;
 use triune_cache::{Batch, Class, Flags};
 
@@ -19,6 +20,8 @@ pub enum Op {
     Txn(Txn),
     /// Removes up to this many expired keys. The leader proposes it.
     Expire(u32),
+    /// Changes slots or owners.
+    Step(Step),
 }
 
 impl Operation for Op {
@@ -29,6 +32,10 @@ impl Operation for Op {
             Self::Batch(mut batch) => {
                 body.sections.push(std::mem::take(&mut batch.commands));
                 body.put_field(if batch.revision == 0 { BATCH } else { REVISED_BATCH }, &batch);
+            }
+            Self::Step(step) => {
+                body.sections.push(step.into_bytes());
+                body.put_field(STEP, &());
             }
             Self::Txn(txn) => body.put_field(TXN, &txn),
             Self::Expire(keys_max) => body.put_field(EXPIRE, &keys_max),
@@ -45,6 +52,7 @@ impl Operation for Op {
                 }
                 Self::Batch(batch)
             }
+            STEP => Self::Step(payload.next().and_then(Step::from_bytes).ok_or(CommandError::Malformed)?),
             TXN => Self::Txn(Message::decode(field)?),
             EXPIRE => Self::Expire(Message::decode(field)?),
             op => return Err(CommandError::Unknown { op }),
@@ -55,6 +63,9 @@ impl Operation for Op {
         match self {
             Self::Batch(batch) if batch.has(Flags::DENYOOM) => Weight::Growing,
             Self::Txn(txn) if txn.adds_data() => Weight::Growing,
+            Self::Step(Step::Import(import)) if !import.is_urgent => Weight::Growing,
+            // Alarms do not affect the memory class.
+            Self::Step(Step::Claim(_)) => Weight::Essential,
             _ => Weight::Neutral,
         }
     }
@@ -84,3 +95,4 @@ const TXN: u32 = 65;
 const EXPIRE: u32 = 66;
 /// Members from before `Batch::revision` would ignore that field.
 const REVISED_BATCH: u32 = 67;
+const STEP: u32 = 72;

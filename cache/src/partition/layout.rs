@@ -1,0 +1,122 @@
+//! The slot map together with the move in progress.
+
+use triune_transport::GroupId;
+
+use super::{GROUPS_MAX, SlotMap, Span};
+
+/// One state of the whole cluster's slots.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Layout {
+    /// Rises by one with each [`Phase`].
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// It changes at [`Phase::Released`].
+    #[prost(message, required, tag = "2")]
+    pub map: SlotMap,
+    /// The moving slots with their target. `None` exactly in [`Phase::Settled`].
+    #[prost(message, optional, tag = "3")]
+    pub moving: Option<Span>,
+    #[prost(uint32, tag = "4")]
+    source: u32,
+}
+
+/// How far a move has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// No slot is moving.
+    Settled,
+    /// Group 0 has chosen the next move.
+    Planned,
+    /// The target accepts keys, and the source still serves them.
+    Importing,
+    /// The source has stopped serving the slots.
+    Released,
+    /// The target has all keys and serves them.
+    Acquired,
+}
+
+/// What one group's log says about slots and owners.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Ownership {
+    /// The last one that concerned this group.
+    #[prost(message, required, tag = "1")]
+    pub layout: Layout,
+    /// In group 0, the map that the moves lead to.
+    #[prost(message, required, tag = "2")]
+    pub goal: SlotMap,
+    /// Counts the owners of the memory class. Unlike terms, it has no gaps.
+    #[prost(uint64, tag = "3")]
+    pub(crate) tenure: u64,
+    /// The term of the last of them.
+    #[prost(uint64, tag = "4")]
+    pub(crate) epoch: u64,
+}
+
+impl Layout {
+    /// Follows from the version.
+    pub fn phase(&self) -> Phase {
+        match self.version % PHASES {
+            0 => Phase::Settled,
+            1 => Phase::Planned,
+            2 => Phase::Importing,
+            3 => Phase::Released,
+            _ => Phase::Acquired,
+        }
+    }
+
+    /// The group that gives up the moving slots.
+    pub fn source(&self) -> GroupId {
+        GroupId(self.source)
+    }
+
+    /// The group in whose log this layout belongs.
+    pub(crate) fn home(&self) -> GroupId {
+        match (self.phase(), self.moving) {
+            (Phase::Importing | Phase::Acquired, Some(span)) => span.group(),
+            (Phase::Released, _) => self.source(),
+            _ => GroupId(0),
+        }
+    }
+
+    /// The number of moves that have ended. It identifies the one in progress.
+    pub(crate) fn move_number(&self) -> u64 {
+        self.version / PHASES
+    }
+
+    /// How often the map has changed.
+    pub(crate) fn generation(&self) -> u64 {
+        self.move_number() + u64::from(matches!(self.phase(), Phase::Released | Phase::Acquired))
+    }
+
+    pub(crate) fn is_at(&self, move_number: u64, phase: Phase) -> bool {
+        (self.move_number(), self.phase()) == (move_number, phase)
+    }
+
+    pub(crate) fn is_moving(&self, slot: u16) -> bool {
+        self.moving.is_some_and(|span| span.slots().contains(&slot))
+    }
+
+    pub(crate) fn is_valid(&self) -> bool {
+        self.map.is_valid()
+            && self.version < u64::MAX - PHASES
+            && (self.source as usize) < GROUPS_MAX
+            && self.moving.is_none() == (self.phase() == Phase::Settled)
+            && self.moving.is_none_or(|span| span.is_valid())
+    }
+
+    /// Begins the next move towards `goal`, if one is needed and none is in progress.
+    pub(crate) fn plan(&self, goal: &SlotMap) -> Option<Self> {
+        let span = self.map.moves_to(goal).next().filter(|_| self.moving.is_none())?;
+        let source = self.map.group_of(*span.slots().start()).0;
+        Some(Self { version: self.version + 1, map: self.map.clone(), moving: Some(span), source })
+    }
+
+    pub(crate) fn next(&self) -> Self {
+        let span = self.moving.expect("only a move has a next phase");
+        let map = if self.phase() == Phase::Importing { self.map.with(span) } else { self.map.clone() };
+        let moving = self.moving.filter(|_| self.phase() != Phase::Acquired);
+        Self { version: self.version + 1, map, moving, source: self.source }
+    }
+}
+
+const PHASES: u64 = 5;

@@ -1,0 +1,120 @@
+//! The log entries that concern slots and owners.
+
+use bytes::Bytes;
+use prost::{Message, Oneof};
+
+use super::{Layout, Span};
+
+/// See [`Durable::step`](crate::Durable::step).
+#[derive(Clone, PartialEq, Eq, Oneof)]
+pub enum Step {
+    /// In group 0: makes it the goal that these slots belong to this group.
+    #[prost(message, tag = "1")]
+    Assign(Span),
+    /// In group 0: makes it the goal that this many groups have equal shares.
+    #[prost(uint32, tag = "2")]
+    Rebalance(u32),
+    /// Adopts the layout, unless the group has a later one.
+    #[prost(message, tag = "3")]
+    Advance(Layout),
+    /// Reads the next chunk at the member that asks. It is logged because only a logged operation may take long.
+    #[prost(message, tag = "4")]
+    Export(Export),
+    /// Stores a chunk. With the last one, the group acquires the slots.
+    #[prost(message, tag = "5")]
+    Import(Import),
+    /// Deletes some keys of slots that the group has released in the move with this number.
+    #[prost(uint64, tag = "6")]
+    Sweep(u64),
+    /// Announces an owner of the memory class, before it serves.
+    #[prost(message, tag = "7")]
+    Claim(Claim),
+}
+
+/// The argument of [`Step::Export`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Export {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) stream: u64,
+    /// Set to begin the stream.
+    #[prost(message, optional, tag = "2")]
+    pub(crate) slots: Option<Span>,
+    #[prost(uint64, tag = "3")]
+    pub(crate) move_number: u64,
+}
+
+/// The argument of [`Step::Import`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Import {
+    #[prost(uint64, tag = "1")]
+    pub(crate) move_number: u64,
+    #[prost(message, required, tag = "2")]
+    pub(crate) chunk: Chunk,
+    /// Clients wait for the move to end, so a quota must not stop it.
+    #[prost(bool, tag = "3")]
+    pub is_urgent: bool,
+}
+
+/// The argument of [`Step::Claim`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Claim {
+    #[prost(uint64, tag = "1")]
+    pub(crate) epoch: u64,
+    /// In group 0: a cache that was never used is spread over this many groups.
+    #[prost(uint32, tag = "2")]
+    pub(crate) groups: u32,
+}
+
+/// A piece of a stream of keys.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Chunk {
+    /// A random number for each attempt.
+    #[prost(fixed64, tag = "1")]
+    pub(crate) stream: u64,
+    /// Chunk 0 is empty and opens the stream.
+    #[prost(uint64, tag = "2")]
+    pub(crate) number: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(crate) bytes: Bytes,
+    /// The bytes continue in the next chunk.
+    #[prost(bool, tag = "4")]
+    pub(crate) is_partial: bool,
+    /// Copying more would not shorten the pause at the end.
+    #[prost(bool, tag = "5")]
+    pub(crate) has_caught_up: bool,
+    #[prost(bool, tag = "6")]
+    pub(crate) is_last: bool,
+}
+
+/// The result of a [`Step`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StepResult {
+    /// The step has taken effect, now or earlier.
+    Done,
+    /// A part of the work is done. Repeat the step.
+    Again,
+    /// The step is invalid, or its stream has ended.
+    Refused,
+    /// Answers [`Step::Export`].
+    Chunk(Chunk),
+    /// Answers [`Step::Claim`] with the number of this owner.
+    Tenure(u64),
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Encoded {
+    #[prost(oneof = "Step", tags = "1, 2, 3, 4, 5, 6, 7")]
+    step: Option<Step>,
+}
+
+impl Step {
+    /// Encodes the step for the log.
+    pub fn into_bytes(self) -> Bytes {
+        Encoded { step: Some(self) }.encode_to_vec().into()
+    }
+
+    /// Returns `None` if the step is malformed or of an unknown kind.
+    pub fn from_bytes(bytes: Bytes) -> Option<Self> {
+        Encoded::decode(bytes).ok()?.step
+    }
+}

@@ -1,0 +1,199 @@
+//! How values reach an owner and leave it. `transfer/` decides when.
+
+use std::collections::BTreeMap;
+
+use triune_transport::{GroupId, NodeId};
+
+use super::{Attempt, Caller, Owner, Task};
+use crate::Keyspace;
+use crate::partition::{Chunk, Layout, Phase, SlotSet, StepResult};
+use crate::server::message::{Job, Reply, Status, ToDoor};
+use crate::server::transfer::Legacy;
+use crate::server::{Reading, Settings};
+
+#[derive(Debug, Default)]
+pub(in crate::server) struct Custody {
+    pub(in crate::server) stage: Stage,
+    /// This owner's number in its group, once the log has assigned it.
+    pub(in crate::server) tenure: Option<u64>,
+    /// The last one in this group's log.
+    pub(in crate::server) layout: Layout,
+    /// This owner has the newest values of the released slots, and has not given them away.
+    pub(in crate::server) owes_values: bool,
+    /// The values of the incoming slots are complete and in use, although the log does not say so yet.
+    pub(in crate::server) has_received: bool,
+    pub(in crate::server) unanswered: Unanswered,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::server) enum Stage {
+    /// The values of the previous owner may still arrive.
+    Starting,
+    #[default]
+    Serving,
+    /// A successor may have the values, so they must not change again.
+    Frozen,
+}
+
+/// Calls whose effects are among the values, but whose replies may be lost. Running one again would repeat its effect.
+/// Each has the time until which it is remembered, in ms since 1970.
+#[derive(Clone, Debug, Default)]
+pub(in crate::server) struct Unanswered(BTreeMap<Caller, u64>);
+
+impl Unanswered {
+    pub(in crate::server) fn add(&mut self, time: &Reading, callers: impl Iterator<Item = Caller>) {
+        self.0.retain(|_, until_ms| time.unix_ms < *until_ms);
+        self.0.extend(callers.map(|caller| (caller, time.unix_ms + UNANSWERED_KEPT_MS)));
+    }
+
+    pub(in crate::server) fn encode(&self) -> Vec<u64> {
+        self.0.iter().flat_map(|((node, call), until_ms)| [node.0, *call, *until_ms]).collect()
+    }
+
+    pub(in crate::server) fn merge(&mut self, encoded: &[u64]) {
+        self.0.extend(encoded.as_chunks().0.iter().map(|&[node, call, until_ms]| ((NodeId(node), call), until_ms)));
+    }
+}
+
+impl Owner {
+    /// Returns `None` before the term has begun, and while scripts have the values.
+    pub(in crate::server) fn values(&mut self) -> Option<&mut Keyspace> {
+        (self.begun && self.scripts.lent.is_none()).then_some(&mut self.keyspace)
+    }
+
+    pub(in crate::server) fn has_fences(&self) -> bool {
+        !self.fences.is_empty()
+    }
+
+    /// Adopts a new layout from this group's log.
+    pub(in crate::server) fn follow(&mut self, layout: &Layout) {
+        let (before, slots) = (self.keyspace.slots(), layout.map.slots_of(self.group));
+        let has_lost = !slots.includes(&before);
+        self.custody.owes_values =
+            has_lost && layout.phase() == Phase::Released && self.custody.stage == Stage::Serving;
+        (self.custody.layout, self.custody.has_received) = (layout.clone(), false);
+        self.keyspace.share.intake = None;
+        if before.includes(&slots) {
+            self.keyspace.set_slots(slots);
+        } else {
+            // The slots come without their values, so whatever is here may be outdated.
+            while self.keyspace.needs_sweep() {
+                self.keyspace.sweep();
+            }
+            self.keyspace.acquire(slots);
+        }
+        if has_lost {
+            // The last parcel waits until the near copies are back.
+            self.keyspace.invalidate_all();
+            self.drain_changes(None);
+            self.release_waiters();
+        }
+        self.retry_held();
+    }
+
+    /// Ends [`Stage::Starting`].
+    pub(in crate::server) fn inherit(&mut self, settings: &Settings, legacy: Option<Legacy>) {
+        if let Some(Legacy { keyspace, unanswered, .. }) = legacy {
+            (self.keyspace, self.custody.unanswered) = (keyspace, unanswered);
+            self.keyspace.end_export();
+            self.keyspace.reset_stats();
+            set_up(&mut self.keyspace, settings, self.group, self.epoch);
+            self.update_reporting();
+            self.follow(&self.custody.layout.clone());
+        }
+        self.custody.stage = Stage::Serving;
+        self.retry_held();
+    }
+
+    pub(in crate::server) fn freeze(&mut self, time: &Reading) {
+        if self.values().is_some() {
+            (self.custody.stage, self.had_lease_at) = (Stage::Frozen, time.now);
+        }
+    }
+
+    /// Takes the values at the end of the term.
+    pub(in crate::server) fn bequeath(&mut self) -> Option<Legacy> {
+        let tenure = self.custody.tenure.filter(|_| self.custody.stage != Stage::Starting)?;
+        let mut keyspace = std::mem::replace(self.values()?, Keyspace::new(0));
+        // Their transactions may still commit.
+        self.fences.keys().for_each(|key| keyspace.remove_everywhere(key));
+        keyspace.track_ready(false);
+        Some(Legacy { keyspace, unanswered: self.custody.unanswered.clone(), tenure, epoch: self.epoch })
+    }
+
+    /// Stores a chunk of the incoming slots. Returns `None` if it must come again later.
+    pub(in crate::server) fn import(&mut self, move_number: u64, chunk: &Chunk) -> Option<StepResult> {
+        self.values()?;
+        let Custody { layout, has_received, stage, .. } = &mut self.custody;
+        // Such a transaction was evaluated before its slot left. It must fail before the slot returns.
+        let has_old_fence = self.fences.keys().any(|key| !self.keyspace.holds_key(key));
+        if !layout.is_at(move_number, Phase::Importing) || *stage != Stage::Serving || has_old_fence {
+            return None;
+        }
+        if *has_received {
+            return Some(StepResult::Done);
+        }
+        self.is_used = true;
+        self.keyspace.make_room();
+        let result = self.keyspace.import(chunk);
+        if result == StepResult::Done && chunk.is_last {
+            *has_received = true;
+            self.keyspace.acquire(layout.next().map.slots_of(self.group));
+            self.retry_held();
+        }
+        self.drain_changes(None);
+        Some(result)
+    }
+
+    /// The slots to export in a move: none, if this owner does not have their newest values.
+    pub(in crate::server) fn exportable(&self, slots: SlotSet) -> SlotSet {
+        if self.custody.owes_values || self.keyspace.slots().includes(&slots) { slots } else { SlotSet::default() }
+    }
+
+    /// Notes the replies that wait here, and those in `sent`, as possibly lost.
+    pub(in crate::server) fn note_unanswered(&mut self, time: &Reading, sent: impl Iterator<Item = Caller>) {
+        let waiting = self.unconfirmed.iter().filter_map(|(node, message)| match message {
+            ToDoor::Reply(reply) => Some((*node, reply.call)),
+            _ => None,
+        });
+        self.custody.unanswered.add(time, waiting.chain(sent));
+    }
+
+    /// Returns what becomes of a job that must not run here now.
+    pub(super) fn divert(&self, node: NodeId, job: &Job) -> Option<Attempt> {
+        let Custody { layout, has_received, unanswered, .. } = &self.custody;
+        let status = if job.earlier_calls.iter().any(|call| unanswered.0.contains_key(&(node, *call))) {
+            Status::ReplyLost
+        } else if self.keyspace.holds_batch(&job.batch) {
+            return None;
+        } else if layout.phase() == Phase::Importing && !has_received && job.layout_version > layout.version {
+            return Some(Attempt::Held);
+        } else {
+            Status::Moved
+        };
+        Some(Attempt::Done(Reply::with_status(status)))
+    }
+
+    pub(super) fn needs_sweep(&self) -> bool {
+        self.keyspace.needs_sweep() && !self.custody.owes_values
+    }
+
+    /// Sends blocked commands after their slots.
+    fn release_waiters(&mut self) {
+        let moved = self.blocked.iter().filter(|(_, (_, job))| !self.keyspace.holds_batch(&job.batch));
+        for caller in moved.map(|(caller, _)| *caller).collect::<Vec<_>>() {
+            if let Some((arrived, job)) = self.unblock(caller) {
+                self.queue.push_back((arrived, Task::Job(caller.0, job)));
+            }
+        }
+    }
+}
+
+/// Prepares a new or an inherited keyspace.
+pub(super) fn set_up(keyspace: &mut Keyspace, settings: &Settings, group: GroupId, epoch: u64) {
+    keyspace.set_limit(settings.maxmemory, settings.policy);
+    keyspace.start_loading(settings.bindings.clone(), [group.0.into(), epoch].map(u64::to_le_bytes).as_flattened());
+}
+
+/// Far longer than a door holds a write whose outcome it does not know.
+const UNANSWERED_KEPT_MS: u64 = 120_000;

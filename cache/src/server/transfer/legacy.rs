@@ -1,0 +1,226 @@
+//! The values of an owner whose term has ended or is about to, and how the next owner inherits them.
+//!
+//! ```text
+//! end of a term ─┐            ┌─ this member is the next owner: it inherits
+//! handover ──────┼─▶ legacy ──┼─ another member is: the legacy is offered to it
+//! file ──────────┘            └─ this member stops: file
+//! ```
+//! 1. Every owner logs a claim before it serves, and the log numbers the claims.
+//! 2. Owner *n* + 1 inherits only from owner *n*. Nobody has served in between, so the values are the newest.
+
+use bytes::Bytes;
+use prost::Message as _;
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::parcel::{Address, Parcel, Sender, State};
+use super::{STALL_TIMEOUT, Succession};
+use crate::Keyspace;
+use crate::partition::{Claim, Step, StepResult};
+use crate::server::link::Frame;
+use crate::server::owner::{Owner, Stage, Unanswered};
+use crate::server::shard::{FIRST, Shard};
+use crate::server::{DurableRequest, Effect, Server, TICK};
+
+#[derive(Debug)]
+pub(in crate::server) struct Legacy {
+    pub(in crate::server) keyspace: Keyspace,
+    pub(in crate::server) unanswered: Unanswered,
+    pub(in crate::server) tenure: u64,
+    /// The term in which this member got it. It is offered to the leaders of later terms.
+    pub(in crate::server) epoch: u64,
+}
+
+/// A legacy on its way to this member.
+#[derive(Debug)]
+pub(super) struct Arrival {
+    from: NodeId,
+    stream: u64,
+    /// `None` once it is complete.
+    legacy: Option<Legacy>,
+    heard_at: Nanos,
+    /// The read that shows that this member is up to date, and so can take the leadership without delay.
+    check: Option<u64>,
+}
+
+/// An owner in [`Stage::Starting`].
+#[derive(Debug)]
+pub(super) struct Start {
+    claim: Option<u64>,
+    /// Set if the claim has failed.
+    pub(super) retry_at: Option<Nanos>,
+    /// The members that may have a legacy. Each offers it before it opens its link.
+    awaited: Vec<NodeId>,
+    offer_by: Nanos,
+    complete_by: Nanos,
+}
+
+impl Server {
+    /// Ends all terms and passes the values to `write`, as records for [`Self::load`]. O(keys).
+    ///
+    /// # Errors
+    /// The first error of `write`.
+    pub fn save<E>(&mut self, mut write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+        for group in self.groups() {
+            self.set_leader(group, None, 0);
+            let Some(mut legacy) = self.shards[group].succession.legacy.take() else { continue };
+            let mut parcel = Parcel::of_all(0, &mut legacy.keyspace, legacy.tenure);
+            let mut next =
+                Some(parcel.chunk.clone()).filter(|_| legacy.keyspace.stats().databases.iter().any(|db| db.keys > 0));
+            while let Some(chunk) = next {
+                parcel.unanswered = if chunk.is_last { legacy.unanswered.encode() } else { Vec::new() };
+                parcel.chunk = chunk;
+                write(&Frame::with_parcel(group, 0, parcel.clone()))?;
+                next = legacy.keyspace.export(0, self.time.unix_ms, true);
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the next record of [`Self::save`], before any other input. Returns false if it is invalid. A group's values
+    /// are used only if all its records arrive.
+    pub fn load(&mut self, record: Bytes) -> bool {
+        let Ok(Frame { group, parcel: Some(parcel), .. }) = Frame::decode(record) else { return false };
+        self.shards.has(GroupId(group))
+            && self.store_parcel(GroupId(group), self.settings.node, &parcel) == StepResult::Done
+    }
+
+    /// `lost` is the previous leader if its connection broke. `is_cold` is true in the first term since the start.
+    pub(in crate::server) fn begin_succession(&mut self, group: GroupId, lost: Option<NodeId>, is_cold: bool) {
+        let Shard { owner: Some(owner), succession, .. } = &mut self.shards[group] else { return };
+        if self.settings.keeps_values {
+            let others = self.members.iter().map(|member| member.node).filter(|node| *node != self.settings.node);
+            let awaited = others.filter(|node| Some(*node) != lost).collect();
+            let [offer_by, complete_by] =
+                if is_cold { COLD_WAITS } else { WARM_WAITS }.map(|wait| self.time.now.after(wait));
+            succession.start = Some(Start { claim: None, retry_at: None, awaited, offer_by, complete_by });
+            owner.custody.stage = Stage::Starting;
+        }
+        succession.handed_over = None;
+    }
+
+    pub(in crate::server) fn end_succession(&mut self, group: GroupId) {
+        self.note_unanswered(group);
+        let Shard { owner, succession, .. } = &mut self.shards[group];
+        if let Some(legacy) = owner.as_mut().and_then(Owner::bequeath) {
+            succession.legacy = Some(legacy);
+        }
+        self.effects.extend(succession.start.take().and_then(|start| start.claim).map(Effect::Cancel));
+        (succession.handover, succession.offer, succession.arrival, succession.imported_at) = (None, None, None, None);
+    }
+
+    pub(super) fn advance_start(&mut self, group: GroupId) -> Option<()> {
+        let Shard { owner, succession, downlinks, epoch, .. } = &mut self.shards[group];
+        let (start, owner, now) = (succession.start.as_ref()?, owner.as_mut()?, self.time.now);
+        owner.values()?;
+        let Some(tenure) = owner.custody.tenure else {
+            if start.claim.is_none() && start.retry_at.is_none_or(|at| at <= now) {
+                let claim = Claim { epoch: *epoch, groups: if group == FIRST { self.settings.groups } else { 0 } };
+                let call = self.request(group, DurableRequest::Step(Step::Claim(claim)));
+                self.shards[group].succession.start.as_mut()?.claim = Some(call);
+            }
+            return None;
+        };
+        let is_newest = |legacy: &Legacy| legacy.tenure.checked_add(1) == Some(tenure);
+        let is_arriving = succession.arrival.iter().flat_map(|arrival| &arrival.legacy).any(is_newest);
+        let may_be_offered = tenure > 1 && start.awaited.iter().any(|node| !downlinks.contains_key(node));
+        let legacy = succession.legacy.take().filter(is_newest);
+        if legacy.is_some() || !(is_arriving && now < start.complete_by || may_be_offered && now < start.offer_by) {
+            owner.inherit(&self.settings, legacy);
+            (succession.start, succession.arrival) = (None, None);
+            self.share_memory();
+        }
+        Some(())
+    }
+
+    /// Offers the legacy to a later leader, and drops it once that one has it or has begun without it.
+    pub(super) fn advance_legacy(&mut self, group: GroupId) -> Option<()> {
+        let (now, succession) = (self.time.now, &mut self.shards[group].succession);
+        succession.arrival.take_if(|arrival| now.since(arrival.heard_at) >= STALL_TIMEOUT);
+        let epoch = succession.legacy.as_ref()?.epoch;
+        let is_heir = |to: &Address| to.epoch > epoch && to.node != self.settings.node;
+        let (to, stream) = (self.leader_address(group).filter(is_heir)?, self.new_stream());
+        let succession = &mut self.shards[group].succession;
+        let Legacy { keyspace, unanswered, tenure, .. } = succession.legacy.as_mut()?;
+        let mut offer =
+            succession.offer.take().unwrap_or_else(|| Sender::new(now, to, Parcel::of_all(stream, keyspace, *tenure)));
+        offer.fill(&self.time, keyspace, Some(unanswered));
+        if matches!(offer.state, State::Complete | State::Failed) {
+            succession.legacy = None;
+        } else {
+            self.transmit(&mut offer);
+            self.shards[group].succession.offer = Some(offer);
+        }
+        Some(())
+    }
+
+    /// Takes a parcel of a handover at a follower, or of an offer at the leader.
+    pub(super) fn import_legacy(&mut self, group: GroupId, from: NodeId, parcel: &Parcel) -> Option<StepResult> {
+        let Shard { owner, succession: Succession { start, arrival, legacy, .. }, leader, .. } = &self.shards[group];
+        let (is_offer, is_new) =
+            (owner.is_some(), arrival.as_ref().is_none_or(|arrival| arrival.stream != parcel.chunk.stream));
+        if !is_offer && *leader != Some(from) {
+            return None;
+        }
+        if if is_offer { start.is_none() } else { self.transfers.is_stopping } {
+            return Some(StepResult::Refused);
+        }
+        let mut known = arrival.iter().flat_map(|arrival| &arrival.legacy).chain(legacy);
+        if is_offer && is_new && known.any(|known| known.tenure >= parcel.tenure) {
+            return None;
+        }
+        let result = self.store_parcel(group, from, parcel);
+        if result != StepResult::Done {
+            return Some(result);
+        }
+        if is_new && !is_offer {
+            let call = self.request(group, DurableRequest::CatchUp);
+            self.shards[group].succession.arrival.as_mut()?.check = Some(call);
+        }
+        self.shards[group].succession.arrival.as_ref()?.check.is_none().then_some(result)
+    }
+
+    pub(super) fn on_succession_result(&mut self, group: GroupId, call: u64, result: &StepResult) {
+        let Shard { owner, succession, .. } = &mut self.shards[group];
+        if let (Some(start), Some(owner)) = (&mut succession.start, owner)
+            && start.claim.take_if(|claim| *claim == call).is_some()
+        {
+            owner.custody.tenure = if let StepResult::Tenure(tenure) = result { Some(*tenure) } else { None };
+            start.retry_at = owner.custody.tenure.is_none().then(|| self.time.now.after(TICK));
+        }
+        if let Some(&mut Arrival { from, stream, ref mut check, .. }) = succession.arrival.as_mut()
+            && check.take_if(|check| *check == call).is_some()
+        {
+            self.send_receipt(from, stream, (*result == StepResult::Done).then_some(1));
+        }
+    }
+
+    fn store_parcel(&mut self, group: GroupId, from: NodeId, parcel: &Parcel) -> StepResult {
+        let (Shard { succession, epoch, .. }, stream) = (&mut self.shards[group], parcel.chunk.stream);
+        let arrival = match &mut succession.arrival {
+            Some(arrival) if arrival.stream == stream => arrival,
+            arrival if parcel.chunk.number == 0 => {
+                let mut keyspace = Keyspace::new(parcel.seed);
+                keyspace.set_limit(self.settings.maxmemory, self.settings.policy);
+                let legacy =
+                    Legacy { keyspace, unanswered: Unanswered::default(), tenure: parcel.tenure, epoch: *epoch };
+                arrival.insert(Arrival { from, stream, legacy: Some(legacy), heard_at: self.time.now, check: None })
+            }
+            _ => return StepResult::Refused,
+        };
+        arrival.heard_at = self.time.now;
+        let Some(legacy) = &mut arrival.legacy else { return StepResult::Done };
+        legacy.keyspace.make_room();
+        legacy.unanswered.merge(&parcel.unanswered);
+        let result = legacy.keyspace.import(&parcel.chunk);
+        if result == StepResult::Done && parcel.chunk.is_last {
+            legacy.keyspace.acquire(legacy.keyspace.slots());
+            (succession.legacy, succession.offer) = (arrival.legacy.take(), None);
+        }
+        result
+    }
+}
+
+/// How long a new owner waits for an offer, and for its end. Clients are held meanwhile.
+const WARM_WAITS: [Nanos; 2] = [Nanos::from_millis(100), Nanos::from_secs(1)];
+/// The same after a start of the cluster, when clients expect `LOADING`.
+const COLD_WAITS: [Nanos; 2] = [Nanos::from_secs(1), Nanos::from_secs(300)];

@@ -1,0 +1,190 @@
+//! Takes values from one owner to another: with their slots (`mover`), or with the leadership (`handover`, `legacy`).
+//!
+//! All work is derived from the current state after each event, so a lost message or a crash needs no path of its own.
+
+mod handover;
+mod legacy;
+mod mover;
+mod parcel;
+
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use self::handover::Handover;
+pub(super) use self::legacy::Legacy;
+use self::legacy::{Arrival, Start};
+use self::mover::Mover;
+use self::parcel::{Address, Sender};
+pub(super) use self::parcel::{Parcel, Receipt};
+use super::calls::Target;
+use super::shard::{FIRST, Shard};
+use super::{DurableRequest, DurableResult, Effect, Server};
+use crate::partition::{Layout, Ownership, StepResult};
+
+/// The part that concerns all groups.
+#[derive(Debug, Default)]
+pub(super) struct Transfers {
+    /// The newest in any group's log on this member.
+    pub(super) layout: Layout,
+    /// Rises whenever this member learns something about slots.
+    pub(super) updates: u64,
+    pub(super) is_stopping: bool,
+    /// The first layout of the next move.
+    plan: Option<Layout>,
+    mover: Option<Mover>,
+    /// The answer to a parcel for this member itself. It waits for the next wake-up, so that clients get their turn.
+    local_receipt: Option<Receipt>,
+    /// A parcel of moving slots that the owner could not take yet, with its sender.
+    postponed: Option<(Address, Parcel)>,
+}
+
+/// The part that concerns one group.
+#[derive(Debug, Default)]
+pub(super) struct Succession {
+    ownership: Ownership,
+    start: Option<Start>,
+    handover: Option<Handover>,
+    /// When the last handover ended, and whether it found a successor.
+    handed_over: Option<(Nanos, bool)>,
+    legacy: Option<Legacy>,
+    /// Sends `legacy` to the leader.
+    offer: Option<Sender>,
+    arrival: Option<Arrival>,
+    /// When the owner last took a chunk of moving slots.
+    imported_at: Option<Nanos>,
+    /// This group's weight when memory is divided.
+    weight: u64,
+}
+
+impl Transfers {
+    pub(super) fn next_deadline(&self) -> Nanos {
+        if self.local_receipt.is_some() { Nanos::ZERO } else { Nanos::MAX }
+    }
+}
+
+impl Server {
+    pub(super) fn set_ownership(&mut self, group: GroupId, ownership: Ownership) {
+        let known = &mut self.shards[group].succession.ownership;
+        let has_new_layout = known.layout.version != ownership.layout.version;
+        if ownership.layout.version > self.transfers.layout.version {
+            self.map.clone_from(&ownership.layout.map);
+            self.transfers.layout.clone_from(&ownership.layout);
+        }
+        *known = ownership;
+        let Ownership { layout, goal, .. } = &self.shards[FIRST].succession.ownership;
+        self.transfers.plan = layout.plan(goal);
+        self.transfers.updates += 1;
+        self.retry_calls(Target::Leader);
+        if has_new_layout {
+            self.share_memory();
+            self.on_durable_ready(None);
+        }
+    }
+
+    /// Only a cache that was never used is spread by itself, so no command may precede the first owner in the log.
+    pub(super) fn awaits_first_owner(&self) -> bool {
+        self.settings.groups > 1 && self.settings.keeps_values && self.shards[FIRST].succession.ownership.tenure == 0
+    }
+
+    pub(super) fn advance_transfers(&mut self) {
+        for group in self.groups() {
+            let Shard { owner, succession, .. } = &mut self.shards[group];
+            if let Some(owner) = owner
+                && owner.custody.layout.version < succession.ownership.layout.version
+                && owner.values().is_some()
+            {
+                owner.follow(&succession.ownership.layout);
+                succession.handover.iter_mut().for_each(Handover::restart);
+            }
+            self.advance_start(group);
+            self.advance_handover(group);
+            self.advance_legacy(group);
+        }
+        if let Some((from, parcel)) = self.transfers.postponed.take()
+            && from.epoch == self.shards[from.group].epoch
+        {
+            self.on_parcel(from.group, from.node, &parcel);
+        }
+        self.advance_move();
+    }
+
+    pub(super) fn wake_transfers(&mut self) {
+        if let Some(receipt) = self.transfers.local_receipt.take() {
+            self.on_receipt(&receipt);
+        }
+    }
+
+    /// Takes the result of a request that no connection has made.
+    pub(super) fn on_own_result(&mut self, call: u64, result: DurableResult) {
+        let result = if let DurableResult::Step(result) = result { result } else { StepResult::Refused };
+        self.groups().for_each(|group| self.on_succession_result(group, call, &result));
+        if let Some(mover) = &mut self.transfers.mover {
+            mover.on_result(self.time.now, call, result);
+        }
+    }
+
+    pub(super) fn on_receipt(&mut self, receipt: &Receipt) {
+        let now = self.time.now;
+        self.for_each_sender(|sender| sender.on_receipt(now, receipt));
+    }
+
+    /// A member that is stopping must not wait for a successor that has stopped too.
+    pub(super) fn on_successor_down(&mut self, group: GroupId, node: NodeId) {
+        let sender = self.shards[group].succession.handover.as_mut().and_then(|handover| handover.sender.as_mut());
+        sender.into_iter().filter(|sender| sender.to.node == node).for_each(Sender::fail);
+    }
+
+    /// Divides `maxmemory` among the owners on this member.
+    pub(super) fn share_memory(&mut self) {
+        for group in self.groups() {
+            let incoming = self.transfers.layout.moving.filter(|span| span.group() == group);
+            let slots = incoming
+                .map_or_else(|| self.map.slots_of(group), |span| self.map.with(span).slots_of(group))
+                .count() as u64;
+            self.shards[group].succession.weight = if slots == 0 { 0 } else { slots + BASE_WEIGHT };
+        }
+        self.configure_owners();
+    }
+
+    /// The group's part of `maxmemory`, if it is divided among the groups that `shares`.
+    pub(super) fn memory_share(&self, group: GroupId, shares: fn(&Shard) -> bool) -> u64 {
+        let weight = self.shards[group].succession.weight;
+        let others = self.groups().filter(|other| *other != group).map(|other| &self.shards[other]);
+        let others: u64 = others.filter(|shard| shares(shard)).map(|shard| shard.succession.weight).sum();
+        if weight == 0 || others == 0 {
+            self.settings.maxmemory
+        } else {
+            self.settings.maxmemory.div_ceil(weight + others) * weight
+        }
+    }
+
+    /// Records the replies that the doors have not confirmed. Call it before values leave the owner.
+    pub(super) fn note_unanswered(&mut self, group: GroupId) {
+        let Shard { owner: Some(owner), downlinks, .. } = &mut self.shards[group] else { return };
+        let sent = downlinks.iter().flat_map(|(node, link)| link.unconfirmed_calls().map(|call| (*node, call)));
+        owner.note_unanswered(&self.time, sent);
+    }
+
+    fn request(&mut self, group: GroupId, request: DurableRequest) -> u64 {
+        self.sequence += 1;
+        self.effects.push(Effect::Durable(self.sequence, group, request));
+        self.sequence
+    }
+
+    fn new_stream(&mut self) -> u64 {
+        self.sequence += 1;
+        self.settings.seed.wrapping_add(self.sequence) ^ self.settings.node.0.rotate_left(32)
+    }
+
+    fn for_each_sender(&mut self, mut work: impl FnMut(&mut Sender)) {
+        self.transfers.mover.iter_mut().flat_map(|mover| &mut mover.sender).for_each(&mut work);
+        for group in self.groups() {
+            let Succession { handover, offer, .. } = &mut self.shards[group].succession;
+            handover.iter_mut().flat_map(|handover| &mut handover.sender).chain(offer).for_each(&mut work);
+        }
+    }
+}
+
+/// Added to a group's number of slots, so that a group with a single busy slot has room for it.
+const BASE_WEIGHT: u64 = 1024;
+/// The silence after which the other end of a stream is presumed gone.
+const STALL_TIMEOUT: Nanos = Nanos::from_secs(3);

@@ -1,0 +1,183 @@
+//! Takes the steps of a move. The owner of group 0 plans it, and the owner of the source does the rest.
+//!
+//! ```text
+//! durable class   copy ───────────────┬─ Released ─┬─ the rest ──────────┬─ last chunk: Acquired ─ sweep ─ Settled
+//! memory class          └─ copy ──────┘            └─ the rest ─ receipt ┘
+//! ```
+//! 1. The source's owner serves the memory class until it applies `Released`, and the target's owner from the last
+//!    parcel on. The pause is one message, with no write to a log.
+//! 2. The last parcel leaves under the source's lease, and `Acquired` follows its receipt. So no owner of the source
+//!    still serves the slots when any owner of the target begins to.
+//! 3. The values are given away once. The target may have changed them and crashed, so a further stream is empty.
+
+use triune_transport::{GroupId, Nanos};
+
+use super::parcel::{Parcel, Sender, State};
+use crate::partition::{Chunk, Export, Import, Layout, Phase, Span, Step, StepResult};
+use crate::server::owner::Stage;
+use crate::server::shard::{FIRST, Shard};
+use crate::server::{DurableRequest, Effect, Server, TICK};
+
+/// What one owner knows about its attempt at one move.
+#[derive(Debug, Default)]
+pub(super) struct Mover {
+    /// The move's number, and the owner's group and term.
+    id: (u64, GroupId, u64),
+    call: Option<(u64, Pending)>,
+    resume_at: Nanos,
+    /// The newest layout that this mover has written. The server may not have heard of it yet.
+    written_version: u64,
+    is_swept: bool,
+
+    /// The stream of the durable class, and its chunk between export and import.
+    stream: Option<u64>,
+    chunk: Option<Chunk>,
+    has_caught_up: bool,
+    copied_at: Nanos,
+    /// The stream of the memory class.
+    pub(super) sender: Option<Sender>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Pending {
+    Layout(u64),
+    Copy,
+    Sweep,
+}
+
+impl Mover {
+    /// Whether a change of the group's leader now could lose memory-class values.
+    pub(super) fn is_releasing(&self, group: GroupId, layout: &Layout) -> bool {
+        let is_writing = matches!(self.call, Some((_, Pending::Layout(_)))) || self.written_version > layout.version;
+        let is_ending = |sender: &Sender| sender.parcel.chunk.is_last && sender.state == State::InFlight;
+        self.id.1 == group && (is_writing || self.sender.as_ref().is_some_and(is_ending))
+    }
+
+    pub(super) fn on_result(&mut self, now: Nanos, call: u64, result: StepResult) {
+        let Some((_, pending)) = self.call.take_if(|(id, _)| *id == call) else { return };
+        match (pending, result) {
+            (_, StepResult::Again) => {}
+            (Pending::Layout(version), StepResult::Done) => self.written_version = version,
+            (Pending::Sweep, StepResult::Done) => self.is_swept = true,
+            (Pending::Copy, StepResult::Chunk(chunk)) => self.chunk = Some(chunk),
+            (Pending::Copy, StepResult::Done) => {
+                self.has_caught_up = self.chunk.take().is_some_and(|chunk| chunk.has_caught_up);
+                self.copied_at = now;
+            }
+            _ => (self.stream, self.chunk, self.has_caught_up, self.resume_at) = (None, None, false, now.after(TICK)),
+        }
+    }
+}
+
+impl Server {
+    pub(super) fn advance_move(&mut self) {
+        let layout = &self.transfers.layout;
+        let (moving, group) = (layout.moving, if layout.moving.is_some() { layout.source() } else { FIRST });
+        let id = (layout.move_number(), group, self.shards[group].epoch);
+        let is_serving = self.shards[group].owner.as_ref().is_some_and(|owner| owner.custody.stage == Stage::Serving);
+        let is_needed = is_serving && (moving.is_some() || self.transfers.plan.is_some());
+        if let Some(old) = self.transfers.mover.take_if(|mover| mover.id != id || !is_needed) {
+            self.effects.extend(old.call.map(|(call, _)| Effect::Cancel(call)));
+        }
+        if !is_needed {
+            return;
+        }
+        let mut mover = self.transfers.mover.take().unwrap_or_else(|| Mover { id, ..Mover::default() });
+        if let (Some(span), Phase::Importing | Phase::Released) = (moving, layout.phase()) {
+            self.copy_memory(&mut mover, span);
+        }
+        if mover.call.is_none()
+            && mover.resume_at <= self.time.now
+            && mover.written_version <= self.transfers.layout.version
+            && let Some((group, step, pending)) = self.next_step(&mut mover)
+        {
+            mover.call = Some((self.request(group, DurableRequest::Step(step)), pending));
+        }
+        self.transfers.mover = Some(mover);
+    }
+
+    pub(super) fn import_slots(&mut self, group: GroupId, move_number: u64, parcel: &Parcel) -> Option<StepResult> {
+        let Shard { owner: Some(owner), succession, .. } = &mut self.shards[group] else { return None };
+        if owner.custody.layout.move_number() > move_number || owner.custody.layout.is_at(move_number, Phase::Acquired)
+        {
+            return Some(StepResult::Refused);
+        }
+        // A handover lets an open stream finish. A new one must go to the successor.
+        let is_leaving =
+            succession.handover.as_ref().is_some_and(|handover| parcel.chunk.number == 0 || handover.sender.is_some());
+        if is_leaving && !owner.custody.has_received {
+            return None;
+        }
+        let result = owner.import(move_number, &parcel.chunk)?;
+        owner.custody.unanswered.merge(&parcel.unanswered);
+        succession.imported_at = Some(self.time.now);
+        Some(result)
+    }
+
+    fn next_step(&mut self, mover: &mut Mover) -> Option<(GroupId, Step, Pending)> {
+        let advance = |next: Layout| (next.home(), Step::Advance(next.clone()), Pending::Layout(next.version));
+        let (layout, (move_number, source, _)) = (&self.transfers.layout, mover.id);
+        let is_leaving = self.shards[source].succession.handover.is_some();
+        let is_copied = |sender: &Sender| sender.parcel.chunk.has_caught_up && !sender.has_stalled(self.time.now);
+        match layout.phase() {
+            _ if is_leaving && layout.phase() != Phase::Released => None,
+            Phase::Settled => self.transfers.plan.clone().map(advance),
+            Phase::Acquired if !mover.is_swept => Some((source, Step::Sweep(move_number), Pending::Sweep)),
+            Phase::Planned | Phase::Acquired => Some(advance(layout.next())),
+            Phase::Importing if mover.has_caught_up && mover.sender.as_ref().is_some_and(is_copied) => {
+                Some(advance(layout.next()))
+            }
+            Phase::Importing if mover.has_caught_up && self.time.now.since(mover.copied_at) < CATCH_UP_PAUSE => None,
+            Phase::Importing | Phase::Released => self.copy_durable(mover),
+        }
+    }
+
+    fn copy_durable(&mut self, mover: &mut Mover) -> Option<(GroupId, Step, Pending)> {
+        let (layout, (move_number, source, _)) = (&self.transfers.layout, mover.id);
+        let (span, is_urgent, version) = (layout.moving?, layout.phase() == Phase::Released, layout.version);
+        let Some(chunk) = mover.chunk.clone() else {
+            let slots = mover.stream.is_none().then_some(span);
+            let stream = *mover.stream.get_or_insert_with(|| self.new_stream());
+            return Some((source, Step::Export(Export { stream, slots, move_number }), Pending::Copy));
+        };
+        if chunk.is_last && mover.sender.as_ref()?.state != State::Complete {
+            return None;
+        }
+        let pending = if chunk.is_last { Pending::Layout(version + 1) } else { Pending::Copy };
+        Some((span.group(), Step::Import(Import { move_number, chunk, is_urgent }), pending))
+    }
+
+    fn copy_memory(&mut self, mover: &mut Mover, span: Span) -> Option<()> {
+        let (move_number, source, _) = mover.id;
+        let (to, stream) = (self.leader_address(span.group())?, self.new_stream());
+        let is_released = self.shards[source].owner.as_ref()?.custody.layout.is_at(move_number, Phase::Released);
+        if is_released && mover.sender.as_ref().is_some_and(|sender| sender.state == State::Confirmed) {
+            self.note_unanswered(source);
+        }
+        let Shard { owner: Some(owner), succession, .. } = &mut self.shards[source] else { return None };
+        // A keyspace has one outgoing stream.
+        if succession.handover.as_ref().is_some_and(|handover| handover.sender.is_some()) {
+            mover.sender = None;
+            return None;
+        }
+        owner.is_used = true;
+        mover
+            .sender
+            .take_if(|sender| sender.state == State::Failed || sender.state != State::Complete && sender.to != to);
+        let slots = owner.exportable(span.into());
+        if mover.sender.is_none() && (is_released || mover.has_caught_up && slots.count() > 0) {
+            let chunk = owner.values()?.begin_export(stream, slots);
+            let parcel = Parcel { chunk, move_number: Some(move_number), ..Parcel::default() };
+            mover.sender = Some(Sender::new(self.time.now, to, parcel));
+        }
+        let sender = mover.sender.as_mut()?;
+        let ending = (is_released && owner.serves(&self.time)).then(|| owner.custody.unanswered.clone());
+        sender.fill(&self.time, owner.values()?, ending.as_ref());
+        owner.custody.owes_values &= !sender.parcel.chunk.is_last;
+        self.transmit(sender);
+        Some(())
+    }
+}
+
+/// The interval at which the durable class is kept up to date while the memory class is copied.
+const CATCH_UP_PAUSE: Nanos = Nanos::from_millis(20);

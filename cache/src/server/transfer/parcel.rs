@@ -1,0 +1,176 @@
+//! Carries a stream of memory-class keys to another member, one chunk at a time.
+//!
+//! Parcels bypass the links, so that commands do not queue behind them. A stream is addressed to one term of one group.
+
+use prost::Message;
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::STALL_TIMEOUT;
+use crate::Keyspace;
+use crate::partition::{Chunk, StepResult};
+use crate::server::link::Frame;
+use crate::server::owner::Unanswered;
+use crate::server::{Effect, Reading, Server, TICK};
+
+#[derive(Clone, PartialEq, Message)]
+pub(in crate::server) struct Parcel {
+    #[prost(message, required, tag = "1")]
+    pub(super) chunk: Chunk,
+    /// Set for moving slots. Otherwise these are all values of the owner with this `tenure`.
+    #[prost(uint64, optional, tag = "2")]
+    pub(super) move_number: Option<u64>,
+    #[prost(uint64, tag = "3")]
+    pub(super) tenure: u64,
+    /// With the same hash function, `SCAN` cursors stay valid.
+    #[prost(fixed64, tag = "4")]
+    pub(super) seed: u64,
+    /// Comes with the last chunk.
+    #[prost(uint64, repeated, tag = "5")]
+    pub(super) unanswered: Vec<u64>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(in crate::server) struct Receipt {
+    #[prost(fixed64, tag = "1")]
+    stream: u64,
+    /// The number of the chunk to send now. `None` refuses the stream.
+    #[prost(uint64, optional, tag = "2")]
+    next: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Address {
+    pub(super) node: NodeId,
+    pub(super) group: GroupId,
+    pub(super) epoch: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Sender {
+    pub(super) to: Address,
+    /// The newest one.
+    pub(super) parcel: Parcel,
+    pub(super) state: State,
+    /// `None` if the parcel is due at once.
+    sent_at: Option<Nanos>,
+    heard_at: Nanos,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    InFlight,
+    /// The next parcel may follow.
+    Confirmed,
+    Complete,
+    Failed,
+}
+
+impl Parcel {
+    /// Begins a stream with all values of an owner.
+    pub(super) fn of_all(stream: u64, keyspace: &mut Keyspace, tenure: u64) -> Self {
+        Self {
+            chunk: keyspace.begin_export(stream, keyspace.slots()),
+            tenure,
+            seed: keyspace.hash_seed(),
+            ..Self::default()
+        }
+    }
+}
+
+impl Sender {
+    pub(super) fn new(now: Nanos, to: Address, parcel: Parcel) -> Self {
+        Self { to, parcel, state: State::InFlight, sent_at: None, heard_at: now }
+    }
+
+    pub(super) fn has_stalled(&self, now: Nanos) -> bool {
+        now.since(self.heard_at) >= STALL_TIMEOUT
+    }
+
+    pub(super) fn fail(&mut self) {
+        self.state = State::Failed;
+    }
+
+    pub(super) fn on_receipt(&mut self, now: Nanos, receipt: &Receipt) {
+        let chunk = &self.parcel.chunk;
+        if receipt.stream != chunk.stream || self.state != State::InFlight {
+            return;
+        }
+        self.heard_at = now;
+        match receipt.next {
+            None => self.fail(),
+            Some(0) if chunk.number == 0 => self.sent_at = None,
+            Some(next) if next > chunk.number => {
+                self.state = if chunk.is_last { State::Complete } else { State::Confirmed }
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Fills the next parcel, if it is due. `ending` is set once no command uses the keys any more.
+    pub(super) fn fill(&mut self, time: &Reading, keyspace: &mut Keyspace, ending: Option<&Unanswered>) {
+        let is_idle = ending.is_none() && keyspace.is_exported() && !self.is_due(time.now);
+        if self.state != State::Confirmed || is_idle {
+            return;
+        }
+        let Some(chunk) = keyspace.export(self.parcel.chunk.stream, time.unix_ms, ending.is_some()) else {
+            return self.fail();
+        };
+        self.parcel.unanswered = ending.filter(|_| chunk.is_last).map(Unanswered::encode).unwrap_or_default();
+        (self.parcel.chunk, self.state, self.sent_at, self.heard_at) = (chunk, State::InFlight, None, time.now);
+    }
+
+    fn is_due(&self, now: Nanos) -> bool {
+        self.sent_at.is_none_or(|at| now.since(at) >= TICK)
+    }
+}
+
+impl Server {
+    /// Sends the parcel if it is new or seems lost.
+    pub(super) fn transmit(&mut self, sender: &mut Sender) {
+        if sender.state != State::InFlight || !sender.is_due(self.time.now) {
+            return;
+        }
+        sender.sent_at = Some(self.time.now);
+        let Address { node, group, epoch } = sender.to;
+        if node == self.settings.node {
+            return self.on_parcel(group, node, &sender.parcel);
+        }
+        self.effects.push(Effect::Send(node, Frame::with_parcel(group, epoch, sender.parcel.clone())));
+    }
+
+    /// Without a receipt, the parcel comes again.
+    pub(in crate::server) fn on_parcel(&mut self, group: GroupId, from: NodeId, parcel: &Parcel) {
+        let result = match parcel.move_number {
+            Some(move_number) => {
+                self.transfers.postponed = None;
+                self.import_slots(group, move_number, parcel)
+            }
+            None => self.import_legacy(group, from, parcel),
+        };
+        let next = match result {
+            None if parcel.move_number.is_some() => {
+                self.transfers.postponed =
+                    Some((Address { node: from, group, epoch: self.shards[group].epoch }, parcel.clone()));
+                return;
+            }
+            None => return,
+            Some(StepResult::Done) => parcel.chunk.number.checked_add(1),
+            Some(StepResult::Again) => Some(parcel.chunk.number),
+            Some(_) => None,
+        };
+        self.send_receipt(from, parcel.chunk.stream, next);
+    }
+
+    pub(super) fn send_receipt(&mut self, to: NodeId, stream: u64, next: Option<u64>) {
+        if to == self.settings.node {
+            (self.transfers.local_receipt, self.needs_flush) = (Some(Receipt { stream, next }), true);
+        } else {
+            self.effects.push(Effect::Send(to, Frame::with_receipt(Receipt { stream, next })));
+        }
+    }
+
+    /// The group's leader in its current term.
+    pub(super) fn leader_address(&self, group: GroupId) -> Option<Address> {
+        Some(Address { node: self.shards[group].leader?, group, epoch: self.shards[group].epoch })
+    }
+}

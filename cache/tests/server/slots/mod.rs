@@ -1,0 +1,205 @@
+//! Slots in several groups. At the start, the keys `b`, `c` and `a` are in the groups 0, 1 and 2.
+
+mod seeds;
+mod world;
+
+use std::collections::BTreeSet;
+
+use triune_cache::partition::Phase;
+use triune_cache::server::{Mode, Settings};
+use triune_transport::Nanos;
+
+use self::world::World;
+use crate::cluster::Conn;
+
+fn start(db: u8) -> (World, Conn) {
+    let mut world = World::new(1, Settings { cluster_database: db, ..Settings::default() });
+    let conn = world.connect(0, Mode::Standalone);
+    assert_eq!(world.call(conn, &format!("SELECT {db};SET a 1;SET b 2;SET c 3")), "+OK");
+    (world, conn)
+}
+
+fn move_all(world: &mut World, group: u32) {
+    world.assign(0..=16383, group);
+    world.until(|world| world.is_settled());
+}
+
+#[test]
+fn the_standalone_port_covers_all_groups_and_refuses_to_mix_them() {
+    for db in [0, 8] {
+        let (mut world, conn) = start(db);
+        for commands in [
+            "MSET a 0 b 0",
+            "MULTI;DEL a;DEL b;EXEC",
+            "WATCH a;MULTI;DEL b;EXEC",
+            "MULTI;FLUSHDB;EXEC",
+            "SWAPDB 0 1",
+            "SORT l BY *",
+        ] {
+            assert!(world.call(conn, commands).starts_with("-CROSSSLOT"), "{commands}");
+        }
+        assert_eq!(world.call(conn, "WATCH a;MULTI;INCR a;PUBLISH x y;EXEC"), "*2 :2 :0");
+        assert_eq!(world.call(conn, "KEYS *"), "*3 $1 b $1 c $1 a");
+        assert!(world.call(conn, "INFO keyspace").contains("keys=3"));
+        assert_eq!((0..20).map(|_| world.call(conn, "RANDOMKEY")).collect::<BTreeSet<_>>().len(), 3);
+        assert_eq!(world.call(conn, "FLUSHALL x"), "-ERR syntax error");
+        assert_eq!(world.call(conn, "FLUSHALL;RANDOMKEY"), "$-1");
+    }
+}
+
+#[test]
+fn the_cluster_port_shows_each_owner_as_a_master() {
+    for db in [0, 8] {
+        let (mut world, _) = start(db);
+        let conn = world.connect(1, Mode::Cluster);
+        assert_eq!(world.call(conn, "GET a"), "-MOVED 15495 host:7002");
+        assert_eq!(world.call(conn, "RESET;SELECT 0;KEYS *"), "*1 $1 c");
+        assert_eq!(world.call(conn, "CLUSTER GETKEYSINSLOT 7365 9"), "*1 $1 c");
+        assert!(world.call(conn, "CLUSTER SLOTS").contains("*3 :5461 :10921 *4 $4 host :7001"));
+        world.assign(5461..=10921, 2);
+        world.until(|world| world.is_settled());
+        assert_eq!(world.call(conn, "GET c"), "-MOVED 7365 host:7002");
+        let nodes = world.call(conn, "CLUSTER NODES");
+        assert!(nodes.contains("myself,slave") && nodes.contains("connected 5461-16383"), "{nodes}");
+    }
+}
+
+#[test]
+fn values_of_every_type_and_size_move_unchanged() {
+    for db in [0, 8] {
+        let (mut world, conn) = start(db);
+        world.call(conn, "HSET h z 1 a 2;RPUSH l 1 2;LPUSH l 0;SADD s 1 2;ZADD z 2 a 1 b;SETRANGE big 700000 end");
+        world.call(conn, "XADD x 1 f v;XGROUP CREATE x g 0;XREADGROUP GROUP g c STREAMS x >");
+        let reads = [
+            "HGETALL h",
+            "LRANGE l 0 -1",
+            "SMEMBERS s",
+            "ZRANGE z 0 -1 WITHSCORES",
+            "GETRANGE big -3 -1",
+            "XINFO STREAM x FULL",
+        ];
+        let before = reads.map(|read| world.call(conn, read));
+        move_all(&mut world, 1);
+        world.assign(0..=16383, 0);
+        // This member reloads the target's rows after every step, also between the chunks of the large value.
+        world.until(|world| {
+            if world.groups.iter().all(|group| group.leader != Some(2)) {
+                world.restart(2, &[])
+            } else {
+                world.hand_over(2)
+            }
+            world.is_settled()
+        });
+        assert_eq!(reads.map(|read| world.call(conn, read)), before);
+        world.compare_replicas();
+    }
+}
+
+#[test]
+fn a_scan_misses_no_key_that_moves_behind_its_cursor() {
+    let (mut world, conn) = start(0);
+    let page = world.call(conn, "SCAN 0");
+    assert!(page.ends_with("*1 $1 b"));
+    let next = format!("SCAN {}", page.split(' ').nth(2).unwrap());
+    assert!(world.call(conn, &next).ends_with("*1 $1 c"));
+    move_all(&mut world, 0);
+    assert!(world.call(conn, &next).starts_with("*2 $1 0 *3"));
+}
+
+#[test]
+fn a_flush_at_any_moment_of_a_move_deletes_old_keys_and_no_new_ones() {
+    for (db, delay) in [0, 8].into_iter().flat_map(|db| (0..30).step_by(3).map(move |delay| (db, delay))) {
+        let (mut world, conn) = start(db);
+        world.assign(10922..=16383, 0);
+        world.until(|world| world.layout().phase() == Phase::Importing);
+        (0..delay).for_each(|_| world.step());
+        world.call(conn, "FLUSHDB;SET {a}new 1");
+        world.until(|world| world.is_settled());
+        assert_eq!(world.call(conn, "KEYS *"), "*1 $6 {a}new");
+    }
+}
+
+#[test]
+fn blocked_commands_and_subscriptions_follow_their_slots() {
+    for db in [0, 8] {
+        let (mut world, conn) = start(db);
+        let [popper, subscriber] = [1, 2].map(|member| world.connect(member, Mode::Standalone));
+        world.call(subscriber, "SSUBSCRIBE a");
+        world.call(popper, &format!("SELECT {db}"));
+        world.send(popper, "BLPOP {a}list 0");
+        move_all(&mut world, 1);
+        assert_eq!(world.call(conn, "RPUSH {a}list x;SPUBLISH a y"), ":1");
+        assert_eq!(world.reply(popper), "*2 $7 {a}list $1 x");
+        assert_eq!(world.reply(subscriber), "*3 $8 smessage $1 a $1 y");
+    }
+}
+
+#[test]
+fn watch_notices_a_key_that_came_and_went_while_its_slot_was_away() {
+    for db in [0, 8] {
+        let (mut world, conn) = start(db);
+        world.call(conn, "WATCH {b}x");
+        move_all(&mut world, 1);
+        world.call(conn, "SET {b}x 1;DEL {b}x");
+        move_all(&mut world, 0);
+        assert_eq!(world.call(conn, "MULTI;EXEC"), "*-1");
+    }
+}
+
+#[test]
+fn a_write_whose_reply_is_lost_in_a_handover_does_not_run_again() {
+    let (mut world, conn) = start(0);
+    world.send(conn, "INCR c");
+    world.step();
+    world.hand_over(1);
+    world.until(|world| {
+        world.frames.retain(|(from, to, _)| (*from, *to) != (1, 0));
+        world.groups[1].leader == Some(2)
+    });
+    assert_eq!(world.reply(conn), "CLOSED");
+    let conn = world.connect(0, Mode::Standalone);
+    assert_eq!(world.call(conn, "GET c"), "$1 4");
+}
+
+#[test]
+fn a_near_copy_ends_before_its_key_is_written_in_another_group() {
+    let mut world = World::new(1, Settings { copy_life: Nanos::from_secs(2), ..Settings::default() });
+    let [reader, writer] = [1, 0].map(|member| world.connect(member, Mode::Standalone));
+    world.call(writer, "SET b old");
+    world.until(|world| {
+        (0..20).for_each(|_| {
+            let conn = world.connect(1, Mode::Standalone);
+            world.send(conn, "GET b");
+        });
+        world.send(reader, "GET b");
+        !world.output(reader).is_empty() || world.reply(reader).is_empty()
+    });
+    world.isolated = Some(1);
+    world.assign(0..=5460, 2);
+    world.until(|world| world.layout().phase() == Phase::Released);
+    assert_eq!(world.call(writer, "SET b new"), "+OK");
+    world.send(reader, "GET b");
+    assert_eq!(world.output(reader), "");
+}
+
+#[test]
+fn saved_values_are_used_only_if_nobody_has_served_since() {
+    let (mut world, _) = start(0);
+    let files = [0, 1, 2].map(|member| world.save(member));
+    for expected in [":3", ":0"] {
+        (0..3).for_each(|member| world.restart(member, &files[member]));
+        let conn = world.connect(0, Mode::Standalone);
+        assert_eq!(world.call(conn, "DBSIZE"), expected);
+    }
+}
+
+#[test]
+fn the_groups_on_a_member_share_its_memory() {
+    let mut world = World::new(1, Settings { maxmemory: 3 << 20, ..Settings::default() });
+    let conn = world.connect(0, Mode::Standalone);
+    assert_eq!(world.call(conn, "SETRANGE c 1700000 x;SET {c}1 x"), "+OK");
+    world.hand_over(0);
+    world.until(|world| world.groups[0].leader == Some(1));
+    assert!(world.call(conn, "GET b;SET {c}2 x").starts_with("-OOM"));
+    assert!(world.call(conn, "SELECT 8;SETRANGE c 1700000 x;SET {c}1 x").starts_with("-OOM"));
+}

@@ -1,0 +1,231 @@
+//! Seeded runs in which slots move all the time. Each party crashes, is cut off or hands over in each phase of a move.
+//!
+//! 1. At no moment do two members serve a slot.
+//! 2. A key's version never repeats: `WATCH` notices a write, wherever the key has been since.
+//! 3. A read returns the newest acknowledged value. It may miss only in the memory class, after a failure.
+//! 4. The same holds for a transaction from the moment that any member has applied it.
+//! 5. A key keeps its deadline. Once it was seen as expired it does not return, although clocks differ.
+//! 6. No command takes effect twice, and `DBSIZE` counts each key once.
+//! 7. Every move ends, and the replicas are equal.
+//!
+//! `CACHE_SEEDS=N` runs the first N seeds.
+
+use std::collections::VecDeque;
+
+use triune_cache::partition::Phase;
+use triune_cache::server::{Input, Mode, Settings, TxnId};
+use triune_transport::Nanos;
+
+use super::world::World;
+use crate::cluster::Conn;
+use crate::failover::set_txn;
+
+#[test]
+fn moves_and_planned_transfers_cause_no_miss() {
+    seeds().for_each(|seed| Run::new(seed).run(false));
+}
+
+#[test]
+fn a_move_survives_a_crash_of_any_party_in_any_phase() {
+    seeds().for_each(|seed| Run::new(seed).run(true));
+}
+
+fn seeds() -> impl Iterator<Item = u64> {
+    (0..std::env::var("CACHE_SEEDS").map_or(2, |count| count.parse().unwrap())).inspect(|seed| eprintln!("seed {seed}"))
+}
+
+struct Run {
+    world: World,
+    clients: Vec<Client>,
+    /// By key: the newest acknowledged value, and when it was sent.
+    floors: Vec<Option<(u64, Nanos)>>,
+    last_value: u64,
+}
+
+struct Client {
+    conn: Conn,
+    db: u8,
+    key: usize,
+    script: VecDeque<(String, Expect)>,
+    sent_at: Option<Nanos>,
+    has_seen_expiry: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Expect {
+    Anything,
+    Exactly(&'static str),
+    /// The same, unless the memory class was lost after this time.
+    Kept(&'static str, Nanos),
+    Written(u64),
+    AtLeast(Option<(u64, Nanos)>),
+    Expiring,
+    Txn {
+        value: u64,
+        epoch: u64,
+    },
+}
+
+impl Run {
+    fn new(seed: u64) -> Self {
+        let mut world = World::new(seed, Settings::default());
+        let conn = world.connect(0, Mode::Standalone);
+        for db in [1, 9] {
+            world.call(conn, &format!("SELECT {db}"));
+            (0..12).for_each(|key| assert_eq!(world.call(conn, &format!("SET {key} x PXAT 99999999")), "+OK"));
+        }
+        world.is_lossy = true;
+        let mut run = Self { world, clients: Vec::new(), floors: Vec::new(), last_value: 0 };
+        run.clients = (0..9).map(|index| run.connect(index % 3, if index < 6 { 0 } else { 8 })).collect();
+        run
+    }
+
+    fn run(mut self, with_failures: bool) {
+        for phase in [Phase::Planned, Phase::Importing, Phase::Released, Phase::Acquired] {
+            for party in 0..3 {
+                let first = self.world.rng.below(8000) as u16;
+                let target = (self.world.layout().map.group_of(first).0 + 1 + self.world.rng.below(2) as u32) % 3;
+                self.world.assign(first..=first + 8383, target);
+                self.until(|run| run.world.layout().phase() == phase || run.world.is_settled());
+                let group = [0, self.world.layout().source().0, target][party] as usize;
+                (0..self.world.rng.below(if phase == Phase::Importing { 25 } else { 5 })).for_each(|_| self.step());
+                self.disturb(group, with_failures);
+                self.until(|run| run.world.is_settled());
+            }
+        }
+        for index in 0..self.clients.len() {
+            self.until(|run| run.clients[index].script.is_empty());
+        }
+        self.world.compare_replicas();
+    }
+
+    fn disturb(&mut self, group: usize, with_failures: bool) {
+        let Some(mut member) = self.world.groups[group].leader.filter(|_| with_failures) else {
+            return self.world.hand_over(group);
+        };
+        if self.world.rng.below(3) == 0 {
+            self.world.hand_over(group);
+            (0..self.world.rng.below(20)).for_each(|_| self.step());
+            member = (member + self.world.rng.index(2).unwrap()) % 3;
+        }
+        self.world.failed_over_at = self.world.now;
+        let file = match self.world.rng.below(4) {
+            0 => {
+                self.world.isolated = Some(member);
+                (0..self.world.rng.below(100)).for_each(|_| self.step());
+                self.world.isolated = None;
+                return;
+            }
+            1 => self.world.save(member),
+            _ => Vec::new(),
+        };
+        self.world.restart(member, &file);
+        for index in (member..self.clients.len()).step_by(3) {
+            self.clients[index] = self.connect(member, self.clients[index].db);
+        }
+    }
+
+    fn until(&mut self, is_done: impl Fn(&Self) -> bool) {
+        let deadline = self.world.now.after(Nanos::from_secs(60));
+        while !is_done(self) {
+            assert!(self.world.now < deadline, "stuck at {:?}", self.world.layout());
+            self.step();
+        }
+    }
+
+    /// A write without a reply may still take effect, so each connection has a key of its own.
+    fn connect(&mut self, member: usize, db: u8) -> Client {
+        self.floors.push(None);
+        let (conn, script) =
+            (self.world.connect(member, Mode::Standalone), [(format!("SELECT {db}"), Expect::Anything)].into());
+        Client { conn, db, key: self.floors.len() - 1, script, sent_at: None, has_seen_expiry: false }
+    }
+
+    fn step(&mut self) {
+        self.world.step();
+        (0..self.clients.len()).for_each(|index| self.step_client(index));
+        // Only an owner answers without a message.
+        let command = format!("TYPE {}", self.world.rng.below(100));
+        let serves = |member: &usize| {
+            let conn = self.world.connect(*member, Mode::Standalone);
+            self.world.send(conn, &command);
+            let reply = self.world.output(conn);
+            self.world.input(*member, Input::Closed(conn.1));
+            !reply.is_empty()
+        };
+        assert!((0..3).filter(serves).count() <= 1, "a slot has two owners");
+    }
+
+    fn step_client(&mut self, index: usize) {
+        let Client { conn, db, key, sent_at, .. } = self.clients[index];
+        let Some((command, expect)) = self.clients[index].script.front().cloned() else {
+            (self.clients[index].script, self.clients[index].has_seen_expiry) =
+                (self.draw_script(db, key).into(), false);
+            return;
+        };
+        let Some(sent_at) = sent_at else {
+            self.clients[index].sent_at = Some(self.world.now);
+            return self.world.send(conn, &command);
+        };
+        let reply = self.world.output(conn);
+        let may_miss = |since| db == 0 && since <= self.world.failed_over_at;
+        match (expect, &*reply) {
+            (Expect::Txn { value, epoch }, _) => match self.world.txns.get(&TxnId(value)) {
+                Some(true) => self.floors[key] = Some((value, sent_at.since(Nanos::from_millis(10)))),
+                None if epoch == self.world.groups[0].epoch && self.world.now.since(sent_at).as_millis() < 1000 => {
+                    return;
+                }
+                None => return self.clients[index] = self.connect(conn.0, db),
+                Some(false) => {}
+            },
+            (_, "") => return,
+            _ if reply == "CLOSED" || reply.contains("LOADING") => {
+                return self.clients[index] = self.connect(conn.0, db);
+            }
+            (Expect::Anything, _) if !reply.starts_with('-') => {}
+            (Expect::Exactly(wanted) | Expect::Kept(wanted, _), _) if reply == wanted => {}
+            (Expect::Kept(_, since), _) | (Expect::AtLeast(Some((_, since))), "$-1") if may_miss(since) => {}
+            (Expect::Written(value), "+OK") => self.floors[key] = Some((value, sent_at)),
+            (Expect::AtLeast(floor), _)
+                if reply.split_once(' ').map(|(_, value)| value.parse().unwrap()) >= floor.map(|(value, _)| value) => {}
+            (Expect::Expiring, ":0") => self.clients[index].has_seen_expiry = true,
+            (Expect::Expiring, ":1") if !self.clients[index].has_seen_expiry => {}
+            _ => panic!("{command} in database {db} got {reply}, expected {expect:?}, at {:?}", self.world.layout()),
+        }
+        self.clients[index].script.pop_front();
+        self.clients[index].sent_at = None;
+    }
+
+    fn draw_script(&mut self, db: u8, key: usize) -> Vec<(String, Expect)> {
+        self.last_value += 1;
+        let (value, any) = (self.last_value, |command: String| (command, Expect::Anything));
+        let peers: Vec<_> = self.clients.iter().filter(|client| client.db == db).map(|client| client.key).collect();
+        let other = *self.world.rng.pick(&peers).unwrap();
+        match (self.world.rng.below(20), self.world.groups[0].leader) {
+            (0, _) => vec![
+                any(format!("WATCH w{key}")),
+                any(format!("SET w{key} x")),
+                any(format!("DEL w{key}")),
+                any("MULTI".into()),
+                ("EXEC".into(), Expect::Exactly("*-1")),
+            ],
+            (1, _) => {
+                [vec![any(format!("SET e{value} x PX 60"))], vec![(format!("EXISTS e{value}"), Expect::Expiring); 6]]
+                    .concat()
+            }
+            (2, _) => vec![
+                any(format!("SELECT {}", db + 1)),
+                ("DBSIZE".into(), Expect::Kept(":12", Nanos(1))),
+                (format!("PEXPIRETIME {}", value % 12), Expect::Kept(":99999999", Nanos(1))),
+                any(format!("SELECT {db}")),
+            ],
+            (3..=5, Some(leader)) if db == 0 => {
+                self.world.input(leader, Input::Prepare(TxnId(value), set_txn(&key.to_string(), &value.to_string())));
+                vec![(String::new(), Expect::Txn { value, epoch: self.world.groups[0].epoch })]
+            }
+            (6..=8, _) => vec![(format!("SADD s{key} {value}"), Expect::Exactly(":1"))],
+            (9..=12, _) => vec![(format!("SET {key} {value}"), Expect::Written(value))],
+            _ => vec![(format!("GET {other}"), Expect::AtLeast(self.floors[other]))],
+        }
+    }
+}

@@ -1,0 +1,397 @@
+//! Three members with three groups. The servers and the replicas are real; logs, elections and leases are a model.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use bytes::Bytes;
+use triune_cache::partition::{Layout, Span, Step, StepResult};
+use triune_cache::server::{
+    self, Client, Clock, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Mode, Reading, Server, Settings,
+    TxnId,
+};
+use triune_cache::txn::Txn;
+use triune_cache::{Durable, End, Loader, Replies, Stamp};
+use triune_sim::Rng;
+use triune_transport::{GroupId, Nanos};
+
+use crate::cluster::{Conn, id};
+
+pub(super) struct World {
+    pub(super) rng: Rng,
+    pub(super) now: Nanos,
+    pub(super) members: Vec<Member>,
+    pub(super) groups: [Group; 3],
+    pub(super) isolated: Option<usize>,
+    pub(super) is_lossy: bool,
+    /// The last election that was not a planned transfer.
+    pub(super) failed_over_at: Nanos,
+    /// Whether each applied transaction was executed.
+    pub(super) txns: BTreeMap<TxnId, bool>,
+    pub(super) frames: Vec<(usize, usize, Bytes)>,
+    settings: Settings,
+}
+
+pub(super) struct Member {
+    server: Server,
+    clock: FixedClock,
+    boot: u64,
+    replicas: [Replica; 3],
+}
+
+struct FixedClock(Reading);
+
+#[derive(Default)]
+struct Replica {
+    durable: Durable,
+    rows: BTreeMap<Vec<u8>, Vec<u8>>,
+    applied: usize,
+    epoch: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Group {
+    pub(super) leader: Option<usize>,
+    pub(super) epoch: u64,
+    heartbeat_at: Nanos,
+    is_handing_over: bool,
+    successor: Option<usize>,
+    /// They commit in any order, even after their member has crashed.
+    proposals: Vec<Entry>,
+    log: Vec<(Entry, Stamp)>,
+}
+
+enum Entry {
+    Begin(u64),
+    Request { boot: u64, call: u64, request: DurableRequest },
+    Txn { boot: u64, id: TxnId, txn: Txn },
+}
+
+impl Clock for FixedClock {
+    fn read(&self) -> Reading {
+        self.0
+    }
+}
+
+impl World {
+    /// Returns when the slots have spread. Member *n* leads group *n*.
+    pub(super) fn new(seed: u64, settings: Settings) -> Self {
+        let mut world = Self {
+            rng: Rng::new(seed),
+            now: Nanos::from_secs(1000),
+            members: Vec::new(),
+            groups: Default::default(),
+            isolated: None,
+            is_lossy: false,
+            failed_over_at: Nanos::ZERO,
+            txns: BTreeMap::new(),
+            frames: Vec::new(),
+            settings: Settings { groups: 3, keeps_values: true, ..settings },
+        };
+        for index in 0..3 {
+            let member = world.boot(index, Default::default());
+            world.members.push(member);
+            world.elect(index, index);
+        }
+        world.until(|world| world.layout().version > 0 && world.is_settled());
+        world
+    }
+
+    #[track_caller]
+    pub(super) fn until(&mut self, mut is_done: impl FnMut(&mut Self) -> bool) {
+        for _ in 0..5000 {
+            if is_done(self) {
+                return;
+            }
+            self.step();
+        }
+        panic!("stuck at {:?}", self.layout());
+    }
+
+    /// The newest on any replica.
+    pub(super) fn layout(&self) -> &Layout {
+        let replicas = self.members.iter().flat_map(|member| &member.replicas);
+        replicas.map(|replica| &replica.durable.ownership().layout).max_by_key(|layout| layout.version).unwrap()
+    }
+
+    pub(super) fn is_settled(&self) -> bool {
+        let is_assign =
+            |entry: &Entry| matches!(entry, Entry::Request { request: DurableRequest::Step(Step::Assign(_)), .. });
+        let (first, mut replicas) = (&self.groups[0], self.members.iter().map(|member| &member.replicas[0]));
+        replicas.all(|Replica { durable, applied, .. }| {
+            let mut unapplied = first.log[*applied..].iter().map(|(entry, _)| entry).chain(&first.proposals);
+            let ownership = durable.ownership();
+            ownership.layout.moving.is_none() && ownership.layout.map == ownership.goal && !unapplied.any(is_assign)
+        })
+    }
+
+    pub(super) fn assign(&mut self, slots: std::ops::RangeInclusive<u16>, group: u32) {
+        let request = DurableRequest::Step(Step::Assign(Span::new(slots, GroupId(group))));
+        self.groups[0].proposals.push(Entry::Request { boot: 0, call: 0, request });
+    }
+
+    pub(super) fn hand_over(&mut self, group: usize) {
+        let Group { leader: Some(leader), epoch, is_handing_over: false, .. } = self.groups[group] else { return };
+        self.groups[group].is_handing_over = true;
+        self.input(
+            leader,
+            Input::HandOver(GroupId(group as u32), epoch, vec![id((leader + 1) % 3), id((leader + 2) % 3)]),
+        );
+    }
+
+    pub(super) fn save(&mut self, index: usize) -> Vec<Bytes> {
+        let mut file = Vec::new();
+        let write = |record: &[u8]| {
+            file.push(Bytes::copy_from_slice(record));
+            Ok::<(), ()>(())
+        };
+        self.members[index].server.save(write).unwrap();
+        file
+    }
+
+    /// The member loses all but its rows and `file`.
+    pub(super) fn restart(&mut self, index: usize, file: &[Bytes]) {
+        let replicas = mem::take(&mut self.members[index].replicas).map(|mut replica| {
+            let mut loader = Loader::default();
+            replica.flush();
+            replica.rows.iter().for_each(|(key, value)| loader.add(key, value).unwrap());
+            Replica { durable: loader.finish().unwrap(), epoch: 0, ..replica }
+        });
+        self.members[index] = self.boot(index, replicas);
+        file.iter().for_each(|record| assert!(self.members[index].server.load(record.clone())));
+        self.frames.retain(|(from, ..)| *from != index);
+        for group in &mut self.groups {
+            group.leader.take_if(|leader| *leader == index);
+            group.successor.take_if(|successor| *successor == index);
+        }
+    }
+
+    /// Requires equal rows on all replicas.
+    pub(super) fn compare_replicas(&mut self) {
+        self.until(|world| {
+            world
+                .members
+                .iter()
+                .all(|member| (0..3).all(|group| member.replicas[group].applied == world.groups[group].log.len()))
+        });
+        self.members.iter_mut().flat_map(|member| &mut member.replicas).for_each(Replica::flush);
+        for member in &self.members {
+            assert!((0..3).all(|group| member.replicas[group].rows == self.members[0].replicas[group].rows));
+        }
+    }
+
+    pub(super) fn connect(&mut self, index: usize, mode: Mode) -> Conn {
+        (index, self.members[index].server.connect(Client { mode, ..Client::default() }))
+    }
+
+    pub(super) fn send(&mut self, conn: Conn, command: &str) {
+        self.drive(conn.0, |server, clock| server.receive(clock, conn.1, format!("{command}\r\n").as_bytes()));
+    }
+
+    /// Returns the output with spaces for line ends, or `CLOSED`.
+    pub(super) fn output(&mut self, conn: Conn) -> String {
+        let mut bytes = Vec::new();
+        match self.members[conn.0].server.take_output(conn.1, &mut bytes) {
+            Flow::Finish | Flow::Abort => "CLOSED".into(),
+            _ => String::from_utf8_lossy(&bytes).replace("\r\n", " ").trim_end().into(),
+        }
+    }
+
+    #[track_caller]
+    pub(super) fn reply(&mut self, conn: Conn) -> String {
+        let mut reply = String::new();
+        self.until(|world| {
+            reply = world.output(conn);
+            !reply.is_empty()
+        });
+        reply
+    }
+
+    /// Sends commands, separated by `;`, one at a time. Returns the last reply.
+    pub(super) fn call(&mut self, conn: Conn, commands: &str) -> String {
+        commands.split(';').fold(String::new(), |_, command| {
+            self.send(conn, command);
+            self.reply(conn)
+        })
+    }
+
+    pub(super) fn input(&mut self, index: usize, input: Input) {
+        self.drive(index, |server, clock| server.step(clock, input));
+    }
+
+    pub(super) fn step(&mut self) {
+        self.now = self.now.after(Nanos::from_millis(10));
+        for group in 0..3 {
+            self.step_group(group);
+            (0..3).for_each(|index| self.step_replica(index, group));
+        }
+        for (from, to, frame) in mem::take(&mut self.frames) {
+            // 0 loses the frame, 1 delays it and 2 repeats it.
+            let fate = if self.is_lossy { self.rng.below(60) } else { 3 };
+            if matches!(fate, 1 | 2) {
+                self.frames.push((from, to, frame.clone()));
+            }
+            if fate >= 2 && self.is_reachable(from) && self.is_reachable(to) {
+                self.input(to, Input::Frame(id(from), frame));
+            }
+        }
+        for index in 0..3 {
+            if self.members[index].server.next_deadline() <= self.now {
+                self.input(index, Input::Wake);
+            }
+        }
+    }
+
+    fn is_reachable(&self, index: usize) -> bool {
+        self.isolated != Some(index)
+    }
+
+    /// The members' clocks differ by up to 400 ms.
+    fn unix_ms(&self, index: usize) -> u64 {
+        self.now.as_millis() + 200 * index as u64
+    }
+
+    fn boot(&mut self, index: usize, replicas: [Replica; 3]) -> Member {
+        let (clock, boot) = (FixedClock(Reading { now: self.now, ..Reading::default() }), self.rng.below(u64::MAX));
+        let mut server = Server::new(Settings { node: id(index), seed: boot, ..self.settings.clone() }, &clock);
+        let member = |index| server::Member {
+            node: id(index),
+            cluster_addr: Some(("host".into(), 7000 + index as u16)),
+            standalone_addr: None,
+        };
+        server.step(&clock, Input::Members((0..3).map(member).collect()));
+        for (group, replica) in (0..).zip(&replicas) {
+            server.step(&clock, Input::Ownership(GroupId(group), Box::new(replica.durable.ownership().clone())));
+        }
+        Member { server, clock, boot, replicas }
+    }
+
+    fn elect(&mut self, group: usize, leader: usize) {
+        let state = &mut self.groups[group];
+        (state.leader, state.epoch, state.heartbeat_at, state.is_handing_over) =
+            (Some(leader), state.epoch + 2, self.now, false);
+        state.proposals.retain(|entry| !matches!(entry, Entry::Txn { .. }));
+        self.commit(group, Entry::Begin(self.groups[group].epoch));
+        self.announce(leader, group);
+    }
+
+    fn commit(&mut self, group: usize, entry: Entry) {
+        let Group { log, leader, .. } = &self.groups[group];
+        let now_ms = log.last().map_or(0, |(_, stamp)| stamp.now_ms).max(self.unix_ms(leader.unwrap()));
+        self.groups[group].log.push((entry, Stamp { now_ms, seed: self.rng.below(u64::MAX) }));
+    }
+
+    fn announce(&mut self, index: usize, group: usize) {
+        let Group { leader, epoch, .. } = self.groups[group];
+        if mem::replace(&mut self.members[index].replicas[group].epoch, epoch) != epoch {
+            self.input(index, Input::Leader(GroupId(group as u32), leader.map(id), epoch));
+        }
+    }
+
+    fn step_group(&mut self, group: usize) {
+        let (Group { leader, epoch, heartbeat_at, .. }, candidate) = (&self.groups[group], self.rng.index(3).unwrap());
+        if let Some(leader) = leader.filter(|leader| self.is_reachable(*leader)) {
+            self.members[leader].clock.0.leases[group] = Some(Lease { epoch: *epoch, until: self.now.after(LEASE) });
+            self.groups[group].heartbeat_at = self.now;
+            for entry in mem::take(&mut self.groups[group].proposals) {
+                if self.rng.coin() { self.commit(group, entry) } else { self.groups[group].proposals.push(entry) }
+            }
+        } else if self.now.since(*heartbeat_at) >= LEASE && self.is_reachable(candidate) {
+            self.failed_over_at = self.now;
+            self.elect(group, candidate);
+        } else if let Some(successor) = self.groups[group].successor.take().filter(|index| self.is_reachable(*index)) {
+            self.elect(group, successor);
+        }
+    }
+
+    fn step_replica(&mut self, index: usize, group: usize) {
+        if !self.is_reachable(index) || self.rng.below(3) == 0 {
+            return;
+        }
+        self.announce(index, group);
+        while self.members[index].replicas[group].applied < self.groups[group].log.len() {
+            self.apply(index, group).into_iter().for_each(|input| self.input(index, input));
+        }
+        if self.rng.below(20) == 0 {
+            self.members[index].replicas[group].flush();
+        }
+    }
+
+    fn apply(&mut self, index: usize, group: usize) -> Vec<Input> {
+        let Member { boot: own, replicas, .. } = &mut self.members[index];
+        let (Replica { durable, applied, .. }, id) = (&mut replicas[group], GroupId(group as u32));
+        let ((entry, stamp), before) = (&self.groups[group].log[*applied], durable.ownership().clone());
+        *applied += 1;
+        let result = match entry {
+            Entry::Begin(epoch) => Some(Input::Begin(id, *epoch)),
+            Entry::Request { boot, call, request } => {
+                Some(Input::Durable(*call, execute(durable, request, *stamp, boot == own))).filter(|_| boot == own)
+            }
+            Entry::Txn { boot, id, txn } => {
+                let is_executed = durable.commit(txn, true, *stamp).is_ok();
+                self.txns.insert(*id, is_executed);
+                (boot == own).then_some(Input::Conclude(*id, is_executed.then_some(true)))
+            }
+        };
+        let ownership =
+            (*durable.ownership() != before).then(|| Input::Ownership(id, Box::new(durable.ownership().clone())));
+        let ready =
+            Some(durable.take_ready()).filter(|keys| !keys.is_empty()).map(|keys| Input::DurableReady(Some(keys)));
+        [ownership, ready, result].into_iter().flatten().collect()
+    }
+
+    fn drive(&mut self, index: usize, work: impl FnOnce(&mut Server, &FixedClock)) {
+        let (unix_ms, boot, mut effects) = (self.unix_ms(index), self.members[index].boot, Vec::new());
+        let Member { server, clock, .. } = &mut self.members[index];
+        (clock.0.now, clock.0.unix_ms) = (self.now, unix_ms);
+        work(server, clock);
+        if server.has_effects() {
+            server.take_effects(&mut effects);
+        }
+        for effect in effects {
+            match effect {
+                Effect::Send(to, frame) => self.frames.push((index, to.0 as usize - 1, frame)),
+                Effect::Durable(call, group, request) => {
+                    self.groups[group.0 as usize].proposals.push(Entry::Request { boot, call, request })
+                }
+                Effect::Prepared(id, txn) if self.groups[0].leader == Some(index) => {
+                    self.groups[0].proposals.push(Entry::Txn { boot, id, txn })
+                }
+                Effect::Resign(group) => self.hand_over(group.0 as usize),
+                Effect::HandedOver(GroupId(group), epoch, to) if epoch == self.groups[group as usize].epoch => {
+                    let state = &mut self.groups[group as usize];
+                    state.is_handing_over = false;
+                    if let Some(to) = to {
+                        self.members[index].clock.0.leases[group as usize] = None;
+                        (state.leader, state.successor) = (None, Some(to.0 as usize - 1));
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+impl Replica {
+    fn flush(&mut self) {
+        self.durable.take_rows(|key, value| match value {
+            Some(value) => _ = self.rows.insert(key, value),
+            None => _ = self.rows.remove(&key),
+        });
+    }
+}
+
+fn execute(durable: &mut Durable, request: &DurableRequest, stamp: Stamp, is_own: bool) -> DurableResult {
+    let moved = DurableResult::Replies(Replies { end: End::Moved, ..Replies::default() });
+    match request {
+        DurableRequest::Write(batch) | DurableRequest::Read(batch) => {
+            DurableResult::Replies(durable.apply(batch, stamp, is_own))
+        }
+        DurableRequest::Versions(db, keys) => durable.versions(*db, keys).map_or(moved, DurableResult::Versions),
+        DurableRequest::Stats => DurableResult::Stats(Box::new(durable.keyspace().stats())),
+        DurableRequest::Step(step) => DurableResult::Step(durable.step(step.clone(), stamp, is_own)),
+        DurableRequest::Peek(_) => unreachable!("no script runs here"),
+        DurableRequest::CatchUp => DurableResult::Step(StepResult::Done),
+    }
+}
+
+const LEASE: Nanos = Nanos::from_millis(300);

@@ -1,0 +1,75 @@
+//! The logged steps of a slot move, and the records of the saved memory class.
+
+use bytes::Bytes;
+use triune_cache::partition::{GROUPS_MAX, Step};
+use triune_cache::server::{
+    Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, Server, Settings,
+};
+use triune_cache::{Batch, Durable, Loader, Stamp};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::cap::Cap;
+use super::resp::FILL;
+
+/// Whatever steps a replica applies, its rows must load again.
+pub(super) fn records(input: &[u8]) -> bool {
+    let (selector, input) = super::select(input);
+    let (mut parts, mut server, mut replica) = (super::split(&input).into_iter(), server(), Durable::default());
+    let apply = |part| Step::from_bytes(part).map(|step| replica.step(step, STAMP, true)).is_some();
+    // Each group's keyspace has tables of a fixed size.
+    let is_valid = Cap::BUFFERED.check(4 * input.len() + (16 << 10), || {
+        if selector == 0 { parts.all(|part| server.load(part)) } else { parts.all(apply) }
+    });
+    let mut loader = Loader::default();
+    replica.take_rows(|key, value| value.into_iter().for_each(|value| loader.add(&key, &value).unwrap()));
+    assert_eq!(loader.finish().unwrap().ownership(), replica.ownership());
+    is_valid
+}
+
+/// Lets a member move half of its slots to a second group. Returns its file and both logs.
+pub(super) fn seeds() -> Vec<Vec<u8>> {
+    let (mut server, mut replicas, mut records) = (server(), <[Durable; 2]>::default(), <[Vec<Bytes>; 3]>::default());
+    for group in [0, 1].map(GroupId) {
+        server.step(&Leader, Input::Leader(group, Some(NodeId::default()), 1));
+        server.step(&Leader, Input::Begin(group, 1));
+    }
+    let conn = server.connect(Client::default());
+    server.receive(&Leader, conn, FILL.as_bytes());
+    for _ in 0..40 {
+        let mut effects = Vec::new();
+        server.step(&Leader, Input::Wake);
+        server.take_effects(&mut effects);
+        for effect in effects {
+            let Effect::Durable(call, group, DurableRequest::Step(step)) = effect else { continue };
+            let replica = &mut replicas[group.0 as usize];
+            records[1 + group.0 as usize].push(step.clone().into_bytes());
+            let result = replica.step(step.clone(), STAMP, true);
+            if let (GroupId(0), Step::Claim(_)) = (group, step) {
+                replica.apply(&Batch { db: 8, commands: FILL.into(), ..Batch::default() }, STAMP, false);
+            }
+            server.step(&Leader, Input::Ownership(group, Box::new(replica.ownership().clone())));
+            server.step(&Leader, Input::Durable(call, DurableResult::Step(result)));
+        }
+    }
+    let write = |record: &[u8]| {
+        records[0].push(Bytes::copy_from_slice(record));
+        Ok::<(), ()>(())
+    };
+    server.save(write).unwrap();
+    assert!(records.iter().all(|parts| parts.len() > 3));
+    (0..).zip(records).map(|(selector, parts)| super::with_selector(selector, super::join(&parts))).collect()
+}
+
+fn server() -> Server {
+    Server::new(Settings { groups: 2, keeps_values: true, ..Settings::default() }, &Leader)
+}
+
+struct Leader;
+
+impl Clock for Leader {
+    fn read(&self) -> Reading {
+        Reading { leases: [Some(Lease { epoch: 1, until: Nanos::MAX }); GROUPS_MAX], ..Reading::default() }
+    }
+}
+
+const STAMP: Stamp = Stamp { now_ms: 1, seed: 1 };

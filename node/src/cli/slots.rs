@@ -1,0 +1,110 @@
+//! `triune slots`: shows and changes the slot map. The cluster moves the keys, so the command may be interrupted.
+
+use std::ops::RangeInclusive;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use clap::{Args, Subcommand};
+use tonic::Request;
+use tonic::client::Grpc;
+use tonic_prost::ProstCodec;
+use triune_cache::partition::Span;
+use triune_cache::{SLOTS, slot};
+use triune_transport::GroupId;
+
+use super::client::{Channel, Table, Target, print_line, refused};
+use crate::doors::etcd::slots::{PATH, SlotsRequest, SlotsResponse};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Action {
+    /// Show each range of slots with its group and owner, and the moves that remain
+    List(Target),
+    /// Move slots to a group while they stay in use
+    Move {
+        /// A slot (866), a range (0-4095), or the slot of a hash tag or key in braces ({orders})
+        #[arg(value_parser = parse_slots)]
+        slots: RangeInclusive<u16>,
+        /// The group that gets the slots
+        #[arg(long, value_name = "GROUP")]
+        to: u32,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// Give all groups the same number of slots. This may undo earlier moves
+    Rebalance(Options),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    /// Return at once instead of waiting until the keys have moved
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
+    let (assign, rebalance, Options { no_wait, target }) = match action {
+        Action::List(target) => (None, false, Options { no_wait: true, target }),
+        Action::Move { slots, to, options } => (Some(Span::new(slots, GroupId(to))), false, options),
+        Action::Rebalance(options) => (None, true, options),
+    };
+    let (endpoint, mut client) = connect(&target).await?;
+    let mut response = call(endpoint, &mut client, SlotsRequest { assign, rebalance }).await?;
+    while !no_wait && !remaining(&response).is_empty() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let polled = call(endpoint, &mut client, SlotsRequest::default()).await;
+        response = polled.context("the move continues; follow it with `triune slots list`")?;
+    }
+    let mut table = Table::new(&["SLOTS", "COUNT", "GROUP", "OWNER"]);
+    for span in response.ownership.layout.map.spans() {
+        let owner = response.owners.get(span.group().0 as usize).filter(|name| !name.is_empty());
+        let owner = owner.map_or("no leader", String::as_str).to_owned();
+        table.push(vec![range(span), span.slots().len().to_string(), span.group().0.to_string(), owner]);
+    }
+    [table.to_string()].into_iter().chain(remaining(&response)).for_each(|line| print_line(&line));
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn connect(target: &Target) -> anyhow::Result<(&str, Grpc<Channel>)> {
+    let mut failure = anyhow!("--endpoints is empty");
+    for endpoint in target.endpoints() {
+        match target.connect(endpoint).await {
+            Ok(channel) => return Ok((endpoint, Grpc::new(channel))),
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
+}
+
+async fn call(endpoint: &str, client: &mut Grpc<Channel>, request: SlotsRequest) -> anyhow::Result<SlotsResponse> {
+    client.ready().await?;
+    let response = client.unary(Request::new(request), PATH.parse()?, ProstCodec::default()).await;
+    Ok(response.map_err(|status| refused(endpoint, &status))?.into_inner())
+}
+
+/// Describes the move in progress and those after it.
+fn remaining(SlotsResponse { ownership, .. }: &SlotsResponse) -> Vec<String> {
+    let moving = ownership.layout.moving;
+    let waiting = ownership.layout.map.moves_to(&ownership.goal).filter(|span| Some(*span) != moving);
+    let line = |state, span: Span| format!("{state}: {} to group {}", range(&span), span.group().0);
+    moving.map(|span| line("moving", span)).into_iter().chain(waiting.map(|span| line("waiting", span))).collect()
+}
+
+fn range(span: &Span) -> String {
+    format!("{}-{}", span.slots().start(), span.slots().end())
+}
+
+fn parse_slots(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
+    if text.contains('{') {
+        return Ok(slot(text.as_bytes())..=slot(text.as_bytes()));
+    }
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    match (first.parse(), last.parse()) {
+        (Ok(first), Ok(last)) if first <= last && last < SLOTS => Ok(first..=last),
+        _ => Err("expected a slot from 0 to 16383, a range such as 0-4095, or a {tag}"),
+    }
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);

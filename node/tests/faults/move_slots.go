@@ -1,0 +1,133 @@
+// Writes at a fixed rate through a cluster client with default settings while `triune slots` moves a third of the slots
+// from group to group. Each write returns the key's previous value, so it also checks for a miss.
+//
+// A pause is the time from sending a pipeline to its last reply, including redirects.
+package main
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"log"
+	"os/exec"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+)
+
+const writers, pipelineLength = 8, 10
+
+var (
+	rate   = flag.Int("rate", 30000, "writes per second")
+	keys   = flag.Int("keys", 300000, "keys, each with 64 bytes")
+	moves  = flag.Int("moves", 12, "number of moves")
+	limits = flag.Bool("limits", true, "fail if the rate is not reached or the pauses are too long")
+
+	errors, misses, wrongValues atomic.Int64
+)
+
+// A writer visits its own keys in turn.
+type writer struct {
+	client      *redis.ClusterClient
+	id, written int
+}
+
+func (w *writer) write(count int) {
+	ctx, own := context.Background(), *keys/writers
+	value := func(number int) string { return fmt.Sprintf("%064d", number) }
+	pipeline := w.client.Pipeline()
+	var replies []*redis.StatusCmd
+	for number := w.written; number < w.written+count; number++ {
+		key := fmt.Sprintf("key:%d:%d", w.id, number%own)
+		replies = append(replies, pipeline.SetArgs(ctx, key, value(number), redis.SetArgs{Get: true}))
+	}
+	pipeline.Exec(ctx)
+	for _, reply := range replies {
+		switch previous, err := reply.Result(); {
+		case err != nil && err != redis.Nil:
+			if errors.Add(1) <= 5 {
+				log.Print(err)
+			}
+		case w.written < own:
+		case err == redis.Nil:
+			misses.Add(1)
+		case previous != value(w.written-own):
+			wrongValues.Add(1)
+		}
+		w.written++
+	}
+}
+
+// Writes each key once.
+func (w *writer) writeAll() {
+	for end := w.written + *keys/writers; w.written < end; {
+		w.write(min(500, end-w.written))
+	}
+}
+
+// Writes while `during` runs. Returns whether the rate and the pauses are within the limits.
+func measure(name string, all []*writer, during func()) bool {
+	var done atomic.Bool
+	results, began := make(chan []time.Duration), time.Now()
+	interval := time.Second * writers * pipelineLength / time.Duration(*rate)
+	for _, w := range all {
+		go func() {
+			var pauses []time.Duration
+			for due := began.Add(interval / writers * time.Duration(w.id)); !done.Load(); due = due.Add(interval) {
+				time.Sleep(time.Until(due))
+				sent := time.Now()
+				w.write(pipelineLength)
+				pauses = append(pauses, time.Since(sent).Round(10*time.Microsecond))
+			}
+			results <- pauses
+		}()
+	}
+	during()
+	done.Store(true)
+	var pauses []time.Duration
+	for range all {
+		pauses = append(pauses, <-results...)
+	}
+	slices.Sort(pauses)
+	count, seconds := len(pauses), time.Since(began).Seconds()
+	reached, p99, longest := float64(count*pipelineLength)/seconds, pauses[count*99/100], pauses[count-1]
+	fmt.Printf("%s: %.1f s, %.0f writes/s, pauses p50 %v, p99 %v, max %v\n", name, seconds, reached, pauses[count/2], p99, longest)
+	return reached >= 0.98*float64(*rate) && p99 <= 10*time.Millisecond && longest <= 50*time.Millisecond
+}
+
+func main() {
+	flag.Parse()
+	client := redis.NewClusterClient(&redis.ClusterOptions{Addrs: flag.Args()[2:]})
+	var all []*writer
+	for id := range writers {
+		all = append(all, &writer{client: client, id: id})
+	}
+	writeAll := func() {
+		var group sync.WaitGroup
+		for _, w := range all {
+			group.Go(w.writeAll)
+		}
+		group.Wait()
+	}
+	writeAll()
+	measure("at rest", all, func() { time.Sleep(3 * time.Second) })
+	isFast := measure(fmt.Sprintf("%d moves", *moves), all, func() {
+		for move := range *moves {
+			command := exec.Command(flag.Arg(0), "slots", "move", "0-5460", "--to", fmt.Sprint((move+1)%3), "--endpoints", flag.Arg(1))
+			if output, err := command.CombinedOutput(); err != nil {
+				log.Fatalf("%v: %s", err, output)
+			}
+		}
+	})
+	writeAll()
+	fmt.Printf("errors %d, misses %d, wrong values %d\n", errors.Load(), misses.Load(), wrongValues.Load())
+	if errors.Load()+misses.Load()+wrongValues.Load() > 0 {
+		log.Fatal("the client noticed the moves")
+	}
+	if *limits && !isFast {
+		log.Fatal("expected the full rate, and pauses of at most 10 ms at p99 and 50 ms at most")
+	}
+}

@@ -1,0 +1,87 @@
+//! Slots and the memory class on real processes: `triune slots`, SIGTERM, and changes of membership.
+
+use std::process::Command;
+
+use crate::cluster::{Cluster, Server, output, triune};
+use crate::redis::{Redis, one_member, retry};
+
+fn run(cluster: &Cluster, member: usize, line: &str) -> Result<String, String> {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_triune"));
+    output(command.args(line.split(' ')).args(["--timeout", "30", "--endpoints", &cluster.endpoints()[member]]))
+}
+
+fn call(cluster: &Cluster, member: usize, commands: &str) -> String {
+    Redis::connect(&cluster.redis_addrs()[member]).call(commands)
+}
+
+fn stop(cluster: &mut Cluster, member: usize) {
+    cluster.terminate(member);
+    assert!(retry("the member exits", || cluster.exited(member)).success());
+}
+
+fn owner(cluster: &Cluster) -> usize {
+    retry("there is an owner", || {
+        (0..3).find(|member| call(cluster, *member, "INFO replication").contains("triune_owner:1"))
+    })
+}
+
+#[test]
+fn both_classes_move_between_groups_and_survive_sigterm() {
+    let (mut cluster, _) = one_member(&["--groups", "3", "--redis-cluster-database", "8"]);
+    assert_eq!(call(&cluster, 0, "SET a 1;SET b 2;SELECT 8;SET a 3"), "+OK +OK +OK +OK");
+    retry("the slots have spread", || {
+        run(&cluster, 0, "slots list").ok().filter(|list| list.contains("10922-16383  5462   2"))
+    });
+    assert!(call(&cluster, 0, "MGET a b").starts_with("-CROSSSLOT"));
+    assert!(run(&cluster, 0, "slots move 7 --to 3").unwrap_err().contains("groups from 0 to 2"));
+    assert!(triune(&[&"slots", &"move", &"9-8", &"--to", &"0"]).unwrap_err().contains("a range such as"));
+    assert!(run(&cluster, 0, "slots move {a} --to 0").unwrap().contains("15495-15495  1      0      m0"));
+    assert_eq!(call(&cluster, 0, "MGET a b"), "*2 $1 1 $1 2");
+    run(&cluster, 0, "slots rebalance").unwrap();
+    let script = "EVAL \"return redis.call('incr', KEYS[1])\" 1 {c}n";
+    for (group, replies) in [(2, ":1 +OK :1"), (1, ":2 +OK :2")] {
+        run(&cluster, 0, &format!("slots move {{c}} --to {group}")).unwrap();
+        assert_eq!(call(&cluster, 0, &format!("{script};SELECT 8;{script}")), replies);
+    }
+
+    stop(&mut cluster, 0);
+    cluster.launch(0);
+    assert_eq!(call(&cluster, 0, "GET a;GET b"), "$1 1 $1 2");
+    cluster.kill(0);
+    cluster.launch(0);
+    assert_eq!(call(&cluster, 0, "DBSIZE"), ":0");
+    assert_eq!(Redis::connect(&cluster.redis_cluster_addrs()[0]).call("GET a"), "$1 3");
+}
+
+#[test]
+#[ignore = "a busy machine can cause an election; the gate runs it"]
+fn the_memory_class_survives_restarts_and_the_removal_of_its_owner() {
+    std::thread::scope(|scope| {
+        for protocol in ["raft", "paxos", "zab"] {
+            scope.spawn(move || restart_and_remove(protocol));
+        }
+    });
+}
+
+fn restart_and_remove(protocol: &'static str) {
+    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--protocol", protocol]);
+    let first = owner(&cluster);
+    let (second, third) = ((first + 1) % 3, (first + 2) % 3);
+    let mut sentinel = Redis::connect(&cluster.redis_addrs()[second]);
+    sentinel.call("SET k kept;BLPOP none 0.2;SUBSCRIBE +switch-master");
+    stop(&mut cluster, first);
+    assert!(sentinel.reply().contains(&format!("triune {}", cluster.redis_addrs()[first].replace(':', " "))));
+    assert_eq!(call(&cluster, third, "GET k"), "$4 kept");
+
+    stop(&mut cluster, second);
+    stop(&mut cluster, third);
+    assert!(cluster.data(third).join("cache/memory").exists());
+    // Without the member that has the file, the other two could elect an owner that starts empty.
+    [third, first].into_iter().for_each(|member| cluster.launch(member));
+    assert_eq!(call(&cluster, first, "GET k"), "$4 kept");
+    cluster.launch(second);
+
+    let leaving = owner(&cluster);
+    retry("the owner is removed", || run(&cluster, leaving, &format!("member remove m{leaving}")).ok());
+    assert_eq!(call(&cluster, (leaving + 1) % 3, "GET k"), "$4 kept");
+}

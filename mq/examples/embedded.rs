@@ -97,7 +97,7 @@ impl Folder {
 
     fn commit_offset(&mut self, committed_offset: i64, now_ms: u64) -> Result<()> {
         let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
-        let topics = vec![OffsetCommitRequestTopic { name: TOPIC.into(), partitions }];
+        let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: TOPIC.into(), partitions }];
         let op = Op::Commit(OffsetCommitRequest { group_id: GROUP.into(), topics, ..Default::default() });
         let topic = &|name: &str| {
             self.queue.topic(name).map(|it| Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })

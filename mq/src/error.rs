@@ -80,6 +80,9 @@ pub enum QueueError {
     /// Give every record a key.
     #[error("a compacted topic accepts only records with a key")]
     KeyRequired,
+    /// Correct the producer's clock.
+    #[error("the timestamp of a record is further ahead than the topic's message.timestamp.after.max.ms")]
+    TimestampTooNew,
     /// Add `delete` to the topic's policy first.
     #[error("records cannot be deleted from a topic with cleanup.policy=compact")]
     OnlyCompacted,

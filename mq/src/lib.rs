@@ -69,6 +69,7 @@ pub use queue::isolation::Aborted;
 pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
 pub use queue::plan::Plan;
 pub use queue::polls::Polls;
+pub use queue::quotas::{Entity, QUOTAS_MAX, QuotaChange, QuotaKey, Quotas};
 pub use queue::shard::message::Delivery;
 pub use queue::shard::outbox::Positions;
 pub use queue::shard::{Placement, SHARDS_MAX, Shard};

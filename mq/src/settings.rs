@@ -27,6 +27,21 @@ pub enum Setting {
     SegmentBytes = 8,
     /// The time between two compactions of a partition that stays below [`Setting::SegmentBytes`].
     SegmentMs = 9,
+    /// New records are compacted after this time, however few they are.
+    MaxCompactionLagMs = 10,
+    /// `CreateTime` keeps the producer's timestamps. `LogAppendTime` replaces them.
+    TimestampType = 11,
+    /// A batch with a timestamp further ahead is rejected.
+    TimestampAfterMaxMs = 12,
+    /// The fewest copies of an acknowledged record. The embedder must accept only what it guarantees.
+    MinInsyncReplicas = 13,
+    /// The most acknowledged records that are not synced. There are none, so every value holds.
+    FlushMessages = 14,
+    /// Like [`Setting::FlushMessages`], as a time.
+    FlushMs = 15,
+    /// The time that a running read gets before its file is removed. A read fails with a retriable error or continues in
+    /// the new file, so the value is only stored.
+    FileDeleteDelayMs = 16,
     /// The [`Shard`](crate::Shard) of all partitions. -1 spreads them. It is fixed when the topic is created.
     Group = 40,
 }
@@ -53,12 +68,19 @@ pub struct SettingEdit {
 
 impl Setting {
     /// Ordered by name.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 17] = [
         Self::CleanupPolicy,
         Self::DeleteRetentionMs,
+        Self::FileDeleteDelayMs,
+        Self::FlushMessages,
+        Self::FlushMs,
+        Self::MaxCompactionLagMs,
         Self::MaxMessageBytes,
+        Self::TimestampAfterMaxMs,
+        Self::TimestampType,
         Self::MinCleanableDirtyRatio,
         Self::MinCompactionLagMs,
+        Self::MinInsyncReplicas,
         Self::RetentionBytes,
         Self::RetentionMs,
         Self::SegmentBytes,
@@ -78,6 +100,13 @@ impl Setting {
             Self::RetentionMs => "retention.ms",
             Self::SegmentBytes => "segment.bytes",
             Self::SegmentMs => "segment.ms",
+            Self::MaxCompactionLagMs => "max.compaction.lag.ms",
+            Self::TimestampType => "message.timestamp.type",
+            Self::TimestampAfterMaxMs => "message.timestamp.after.max.ms",
+            Self::MinInsyncReplicas => "min.insync.replicas",
+            Self::FlushMessages => "flush.messages",
+            Self::FlushMs => "flush.ms",
+            Self::FileDeleteDelayMs => "file.delete.delay.ms",
             Self::Group => "triune.group",
         }
     }
@@ -111,14 +140,16 @@ impl Setting {
         Ok(SettingEdit { value: Some(0), kept: !self.parse_list(text)?, ..self.reset() })
     }
 
-    /// Kafka's, except that records do not expire. Replicas must agree on these, so they never change.
+    /// Mostly Kafka's, but records do not expire. Replicas must agree on these, so they never change.
     const fn default_value(self) -> i64 {
         match self {
             Self::CleanupPolicy => DELETE,
             Self::DeleteRetentionMs => DAY_MS,
             Self::MaxMessageBytes => BATCH_BYTES_MAX as i64,
             Self::MinCleanableDirtyRatio => RATIO_ONE / 2,
-            Self::MinCompactionLagMs => 0,
+            Self::MinCompactionLagMs | Self::TimestampType | Self::FlushMs | Self::FileDeleteDelayMs => 0,
+            Self::MinInsyncReplicas | Self::FlushMessages => 1,
+            Self::MaxCompactionLagMs | Self::TimestampAfterMaxMs => i64::MAX,
             Self::RetentionBytes | Self::RetentionMs | Self::Group => -1,
             Self::SegmentBytes => 1 << 30,
             Self::SegmentMs => 7 * DAY_MS,
@@ -132,12 +163,20 @@ impl Setting {
                 let ratio = text.parse::<f64>().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
                 return Ok((ratio.ok_or(self.expects("a number from 0 to 1"))? * RATIO_ONE as f64).round() as i64);
             }
+            Self::TimestampType => {
+                let known = TIMESTAMP_TYPES.iter().position(|name| *name == text);
+                return Ok(known.ok_or(self.expects("CreateTime or LogAppendTime"))? as i64);
+            }
             Self::MaxMessageBytes => (0..=self.default_value(), "an integer from 0 to 1048588"),
             Self::RetentionBytes | Self::RetentionMs => (-1..=i64::MAX, "an integer of at least -1"),
-            Self::DeleteRetentionMs | Self::MinCompactionLagMs => (0..=i64::MAX, "an integer of at least 0"),
-            Self::SegmentBytes => (1..=i32::MAX.into(), "an integer from 1 to 2147483647"),
+            Self::DeleteRetentionMs
+            | Self::TimestampAfterMaxMs
+            | Self::FlushMs
+            | Self::FileDeleteDelayMs
+            | Self::MinCompactionLagMs => (0..=i64::MAX, "an integer of at least 0"),
+            Self::MinInsyncReplicas | Self::SegmentBytes => (1..=i32::MAX.into(), "an integer from 1 to 2147483647"),
             Self::Group => (-1..=i64::from(crate::SHARDS_MAX) - 1, "an integer from -1 to 63"),
-            Self::SegmentMs => (1..=i64::MAX, "a positive integer"),
+            Self::MaxCompactionLagMs | Self::FlushMessages | Self::SegmentMs => (1..=i64::MAX, "a positive integer"),
         };
         text.parse().ok().filter(|value| range.contains(value)).ok_or(self.expects(expected))
     }
@@ -167,6 +206,7 @@ impl Settings {
                 names.collect::<Vec<_>>().join(",")
             }
             Setting::MinCleanableDirtyRatio => format!("{:?}", value as f64 / RATIO_ONE as f64),
+            Setting::TimestampType => TIMESTAMP_TYPES.get(value as usize).copied().unwrap_or_default().into(),
             _ => value.to_string(),
         }
     }
@@ -199,6 +239,16 @@ impl Settings {
         self.overrides.get(&(setting as u32)).copied().unwrap_or(setting.default_value())
     }
 
+    /// The timestamp that replaces those of the producer, if any.
+    pub(crate) fn append_time(&self, now_ms: u64) -> Option<i64> {
+        (self.get(Setting::TimestampType) != 0).then_some(now_ms.cast_signed())
+    }
+
+    pub(crate) fn is_too_new(&self, timestamp_ms: i64, now_ms: u64) -> bool {
+        timestamp_ms.saturating_sub_unsigned(now_ms) > self.get(Setting::TimestampAfterMaxMs)
+            && self.append_time(now_ms).is_none()
+    }
+
     pub(crate) fn compacts(&self) -> bool {
         self.get(Setting::CleanupPolicy) & COMPACT != 0
     }
@@ -221,6 +271,7 @@ impl Settings {
 const DELETE: i64 = 1;
 const COMPACT: i64 = 2;
 const POLICIES: [(&str, i64); 2] = [("compact", COMPACT), ("delete", DELETE)];
+const TIMESTAMP_TYPES: [&str; 2] = ["CreateTime", "LogAppendTime"];
 const RATIO_ONE: i64 = 1_000_000_000;
 const DAY_MS: i64 = 24 * 3_600_000;
 

@@ -36,3 +36,5 @@ pub const OPEN_TRANSACTIONS: Table = Table(26);
 pub const ABORTED_TRANSACTIONS: Table = Table(27);
 /// Stream (4 bytes) → its counters, and stream and position (8 bytes) → a message to another [`Shard`](crate::Shard).
 pub const OUTBOX: Table = Table(28);
+/// [`QuotaKey`](crate::QuotaKey) → bytes per second.
+pub const QUOTAS: Table = Table(31);

@@ -144,6 +144,13 @@ impl Batch {
         self.view().records_in(&bytes).map(|record| Ok(record?.to_record(&bytes))).collect()
     }
 
+    /// Returns the positions of the first records that have no key. It may decompress them.
+    pub fn keyless(&self, count_max: usize) -> Vec<i32> {
+        let Ok(inflated) = self.view().inflate() else { return Vec::new() };
+        let keyless = (0..).zip(inflated.records().flatten()).filter(|(_, record)| record.key.is_none());
+        keyless.map(|(position, _)| position).take(count_max).collect()
+    }
+
     pub(crate) fn view(&self) -> BatchView<'_> {
         BatchView(&self.0)
     }
@@ -253,9 +260,11 @@ impl<'a> BatchView<'a> {
 
     fn records_in(self, mut rest: &'a [u8]) -> impl Iterator<Item = Result<RecordView<'a>, BatchError>> {
         let (base_offset, base_ms) = (self.base_offset(), self.base_timestamp_ms());
+        let append_time_ms = (self.attributes() & LOG_APPEND_TIME != 0).then(|| self.max_timestamp_ms());
         std::iter::from_fn(move || {
             (!rest.is_empty()).then(|| {
-                RecordView::take(&mut rest, base_offset, base_ms).ok_or_else(|| {
+                let record = RecordView::take(&mut rest, base_offset, base_ms);
+                record.map(|record| record.with_time(append_time_ms)).ok_or_else(|| {
                     rest = &[];
                     BatchError::Invalid("malformed record")
                 })
@@ -271,6 +280,14 @@ impl<'a> BatchView<'a> {
         out.extend_from_slice(self.0);
         overwrite(out, start, base_offset.to_be_bytes());
         overwrite(out, start + LEADER_EPOCH, [0; 4]);
+    }
+
+    /// Gives all records one timestamp, which consumers take from the header.
+    pub(crate) fn with_append_time(self, time_ms: i64) -> Batch {
+        let mut bytes = self.0.to_vec();
+        overwrite(&mut bytes, ATTRIBUTES, (self.attributes() | LOG_APPEND_TIME).to_be_bytes());
+        overwrite(&mut bytes, MAX_TIMESTAMP, time_ms.to_be_bytes());
+        Batch::seal(bytes)
     }
 
     /// The header keeps its offsets and timestamps.

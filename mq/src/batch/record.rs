@@ -79,6 +79,10 @@ impl<'a> RecordView<'a> {
         body.is_empty().then_some(Self { offset, timestamp_ms, key, value, headers, encoded })
     }
 
+    pub(super) fn with_time(self, timestamp_ms: Option<i64>) -> Self {
+        Self { timestamp_ms: timestamp_ms.unwrap_or(self.timestamp_ms), ..self }
+    }
+
     pub(super) fn to_record(&self, batch: &Bytes) -> Record {
         let share = |part| batch.slice_ref(part);
         let mut rest = self.headers;

@@ -49,7 +49,7 @@ impl OffsetCommitRequest {
                 partition_index: partition.partition_index,
                 error_code: outcome(&topic.name, partition),
             });
-            OffsetCommitResponseTopic { name: topic.name.clone(), partitions: partitions.collect() }
+            OffsetCommitResponseTopic { topic_id: 0, name: topic.name.clone(), partitions: partitions.collect() }
         });
         topics.collect()
     }
@@ -164,7 +164,7 @@ impl Offsets {
                     error_code: if is_stable { ErrorCode::NONE } else { ErrorCode::UNSTABLE_OFFSET_COMMIT },
                 }
             });
-            OffsetFetchResponseTopic { name: name.clone(), partitions: partitions.collect() }
+            OffsetFetchResponseTopic { topic_id: 0, name: name.clone(), partitions: partitions.collect() }
         });
         topics.collect()
     }

@@ -18,12 +18,14 @@ mod partitions;
 pub(crate) mod plan;
 pub(crate) mod polls;
 mod producers;
+pub(crate) mod quotas;
 mod rows;
 pub(crate) mod shard;
 mod sweep;
 pub(crate) mod topics;
 pub(crate) mod txn;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -34,6 +36,7 @@ use self::isolation::Isolation;
 use self::partitions::Partitions;
 use self::plan::Store;
 use self::producers::Producers;
+use self::quotas::{QuotaKey, Quotas};
 use self::rows::PartitionId;
 use self::shard::Shard;
 use self::shard::outbox::Outbox;
@@ -53,6 +56,8 @@ pub struct Queue {
     partitions: Partitions,
     producers: Producers,
     isolation: Isolation,
+    quotas: Quotas,
+    changed_quotas: BTreeSet<QuotaKey>,
     outbox: Outbox,
 }
 
@@ -76,6 +81,8 @@ pub struct Appended {
     pub base_offset: i64,
     /// The partition's lowest offset.
     pub log_start_offset: i64,
+    /// The timestamp that the records got, if the topic uses `LogAppendTime` and the batch is not a repetition.
+    pub append_time_ms: Option<i64>,
 }
 
 /// Figures for monitoring.
@@ -135,6 +142,8 @@ impl Queue {
             totals_taken: totals,
             topics: Topics::load(&*view)?,
             partitions: Partitions::load(&*view)?,
+            quotas: Quotas::load(&*view)?,
+            changed_quotas: BTreeSet::new(),
             producers: Producers::load(&*view)?,
             isolation: Isolation::load(&*view)?,
             outbox: Outbox::load(&*view)?,
@@ -144,6 +153,11 @@ impl Queue {
     /// Looks up one topic.
     pub fn topic(&self, name: &str) -> Option<TopicDescription> {
         self.topics.get(name).map(topics::Topic::describe)
+    }
+
+    /// Looks up the topic with this [`TopicDescription::id`].
+    pub fn topic_by_id(&self, id: u128) -> Option<TopicDescription> {
+        self.topics.by_id(id)
     }
 
     /// Lists all topics by name.
@@ -256,7 +270,7 @@ impl Queue {
         let id = topic.partition(append.partition)?;
         let batch = append.batch.view();
         let end_offset = self.partitions.get(id).end_offset();
-        let allowed = topic.check_batch(batch);
+        let (allowed, append_time_ms) = (topic.check_batch(batch, now_ms), topic.settings.append_time(now_ms));
         // A batch from `Batch::split` can claim 2^31 records, so an overflow is within reach.
         if end_offset > i64::MAX / 2 {
             return Err(QueueError::OffsetOutOfRange);
@@ -289,7 +303,7 @@ impl Queue {
             self.totals.remembered_from = self.totals.remembered_from.max(self.id_above(dropped));
         }
         allowed?;
-        Ok(self.push(id, batch))
+        Ok(self.push_at(id, batch, append_time_ms))
     }
 
     /// Begins a checkpoint: appends the rows that changed since the last call.
@@ -302,6 +316,7 @@ impl Queue {
         }
         self.topics.take_rows(batch);
         self.partitions.take_rows(batch);
+        self.take_quota_rows(batch);
         self.producers.take_rows(batch);
         self.isolation.take_rows(batch);
         self.outbox.take_rows(batch);
@@ -335,6 +350,13 @@ impl Queue {
         }
     }
 
+    fn push_at(&mut self, id: PartitionId, batch: BatchView<'_>, append_time_ms: Option<i64>) -> Appended {
+        match append_time_ms {
+            Some(time_ms) => Appended { append_time_ms, ..self.push(id, batch.with_append_time(time_ms).view()) },
+            None => self.push(id, batch),
+        }
+    }
+
     fn push(&mut self, id: PartitionId, batch: BatchView<'_>) -> Appended {
         let offsets = self.partitions.append(id, batch);
         self.totals.records = self.totals.records.wrapping_add(offsets.end.abs_diff(offsets.start));
@@ -343,7 +365,12 @@ impl Queue {
     }
 
     fn appended(&self, id: PartitionId, base_offset: i64) -> Appended {
-        Appended { partition: id.index, base_offset, log_start_offset: self.partitions.get(id).start_offset() }
+        Appended {
+            partition: id.index,
+            base_offset,
+            log_start_offset: self.partitions.get(id).start_offset(),
+            append_time_ms: None,
+        }
     }
 
     fn id_above(&self, producer_id: Option<i64>) -> i64 {

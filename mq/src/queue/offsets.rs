@@ -90,6 +90,14 @@ impl Queue {
         Some(partition.start_offset()..partition.end_offset())
     }
 
+    /// Returns the size in bytes of each partition of a topic. Those of other shards are empty.
+    pub fn sizes(&self, topic: &str) -> Vec<u64> {
+        let Some(topic) = self.topics.get(topic) else { return Vec::new() };
+        (0..topic.partitions)
+            .map(|index| topic.partition(index).map_or(0, |id| self.partitions.get(id).bytes()))
+            .collect()
+    }
+
     fn search(&mut self, query: &OffsetQuery) -> Result<Search, QueueError> {
         let id = self.topics.partition(&query.topic, query.partition)?;
         let partition = self.partitions.get(id);
@@ -165,7 +173,6 @@ impl TimeSearch {
     }
 
     fn visit_batch(&mut self, batch: BatchView<'_>) {
-        // Only if the record with the highest timestamp is gone can a search for it end at a lower one.
         let may_match = self.wants_highest || batch.max_timestamp_ms() >= self.timestamp_ms;
         let Some(inflated) = may_match.then(|| batch.inflate().ok()).flatten() else {
             let first =

@@ -111,11 +111,13 @@ pub(crate) struct Topic {
 }
 
 impl Topic {
-    pub(super) fn check_batch(&self, batch: BatchView<'_>) -> Result<(), QueueError> {
+    pub(super) fn check_batch(&self, batch: BatchView<'_>, now_ms: u64) -> Result<(), QueueError> {
         if batch.len() as i64 > self.settings.get(Setting::MaxMessageBytes) {
             Err(QueueError::RecordTooLarge)
         } else if self.settings.compacts() && !batch.has_keys() {
             Err(QueueError::KeyRequired)
+        } else if self.settings.is_too_new(batch.max_timestamp_ms(), now_ms) {
+            Err(QueueError::TimestampTooNew)
         } else {
             Ok(())
         }
@@ -148,6 +150,7 @@ impl Topic {
 #[derive(Debug, Default)]
 pub(super) struct Topics {
     by_name: BTreeMap<String, Topic>,
+    names_by_number: BTreeMap<u64, String>,
     partitions: i32,
     /// Deleted topics whose records may still be in the store.
     deleted: BTreeSet<u64>,
@@ -171,6 +174,11 @@ impl Topics {
 
     pub(super) fn get(&self, name: &str) -> Option<&Topic> {
         self.by_name.get(name)
+    }
+
+    pub(super) fn by_id(&self, id: u128) -> Option<TopicDescription> {
+        let topic = self.get(self.names_by_number.get(&(id as u64 & !(1 << 63)))?)?.describe();
+        (topic.id == id.to_be_bytes()).then_some(topic)
     }
 
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &Topic> {
@@ -248,6 +256,7 @@ impl Topics {
     pub(super) fn delete(&mut self, name: &str) -> Result<Topic, QueueError> {
         let topic = self.by_name.remove(name).ok_or(QueueError::UnknownTopicOrPartition)?;
         self.partitions -= topic.partitions;
+        self.names_by_number.remove(&topic.number);
         self.deleted.insert(topic.number);
         self.changed_rows.insert(topic.number, Bytes::new());
         Ok(topic)
@@ -281,6 +290,7 @@ impl Topics {
     }
 
     fn insert(&mut self, topic: Topic) {
+        self.names_by_number.insert(topic.number, topic.name.clone());
         self.partitions += topic.partitions;
         self.partitions -= self.by_name.insert(topic.name.clone(), topic).map_or(0, |old| old.partitions);
     }

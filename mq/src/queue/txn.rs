@@ -111,7 +111,8 @@ impl Queue {
             None => self.topics.choose_partition(&step.topic, step.key.as_deref())?,
         };
         let id = self.topics.partition(&step.topic, index)?;
-        Ok(self.push(id, Batch::build(&[step.record(now_ms.cast_signed())], None).view()))
+        let append_time_ms = self.topics.get(&step.topic).and_then(|topic| topic.settings.append_time(now_ms));
+        Ok(self.push_at(id, Batch::build(&[step.record(now_ms.cast_signed())], None).view(), append_time_ms))
     }
 }
 

@@ -8,7 +8,9 @@ use super::admin::*;
 use super::cluster::*;
 use super::codec::{DecodeError, Reader, Wire, Writer};
 use super::consumers::*;
+use super::describe::*;
 use super::groups::*;
+use super::quotas::*;
 use super::records::*;
 use super::sasl::*;
 use super::transactions::*;
@@ -79,45 +81,66 @@ macro_rules! apis {
 
 // Key, name, versions, first flexible version (99 if none), messages.
 apis! {
-     0 Produce         3..=12,  9, ProduceRequest => ProduceResponse;
-     1 Fetch           4..=12, 12, FetchRequest => FetchResponse;
-     2 ListOffsets     1..=7,   6, ListOffsetsRequest => ListOffsetsResponse;
+     0 Produce         3..=13,  9, ProduceRequest => ProduceResponse;
+     1 Fetch           4..=18, 12, FetchRequest => FetchResponse;
+     2 ListOffsets     1..=11,   6, ListOffsetsRequest => ListOffsetsResponse;
      3 Metadata        0..=13,  9, MetadataRequest => MetadataResponse;
-     8 OffsetCommit    2..=9,   8, OffsetCommitRequest => OffsetCommitResponse;
-     9 OffsetFetch     1..=7,   6, OffsetFetchRequest => OffsetFetchResponse;
-    10 FindCoordinator 0..=4,   3, FindCoordinatorRequest => FindCoordinatorResponse;
+     8 OffsetCommit    2..=10,   8, OffsetCommitRequest => OffsetCommitResponse;
+     9 OffsetFetch     1..=10,   6, OffsetFetchRequest => OffsetFetchResponse;
+    10 FindCoordinator 0..=6,   3, FindCoordinatorRequest => FindCoordinatorResponse;
     11 JoinGroup       0..=9,   6, JoinGroupRequest => JoinGroupResponse;
     12 Heartbeat       0..=4,   4, HeartbeatRequest => HeartbeatResponse;
     13 LeaveGroup      0..=5,   4, LeaveGroupRequest => LeaveGroupResponse;
     14 SyncGroup       0..=5,   4, SyncGroupRequest => SyncGroupResponse;
-    15 DescribeGroups  0..=5,   5, DescribeGroupsRequest => DescribeGroupsResponse;
+    15 DescribeGroups  0..=6,   5, DescribeGroupsRequest => DescribeGroupsResponse;
     16 ListGroups      0..=5,   3, ListGroupsRequest => ListGroupsResponse;
     17 SaslHandshake   0..=1,  99, SaslHandshakeRequest => SaslHandshakeResponse;
-    18 ApiVersions     0..=4,   3, ApiVersionsRequest => ApiVersionsResponse;
+    18 ApiVersions     0..=5,   3, ApiVersionsRequest => ApiVersionsResponse;
     19 CreateTopics    2..=7,   5, CreateTopicsRequest => CreateTopicsResponse;
-    20 DeleteTopics    1..=5,   4, DeleteTopicsRequest => DeleteTopicsResponse;
+    20 DeleteTopics    1..=6,   4, DeleteTopicsRequest => DeleteTopicsResponse;
     21 DeleteRecords   0..=2,   2, DeleteRecordsRequest => DeleteRecordsResponse;
     22 InitProducerId  0..=5,   2, InitProducerIdRequest => InitProducerIdResponse;
     23 OffsetForLeaderEpoch 2..=4, 4, OffsetForLeaderEpochRequest => OffsetForLeaderEpochResponse;
     24 AddPartitionsToTxn 0..=3,   3, AddPartitionsToTxnRequest => TxnPartitionsResponse;
     25 AddOffsetsToTxn 0..=4,   3, AddOffsetsToTxnRequest => AddOffsetsToTxnResponse;
     26 EndTxn          0..=5,   3, EndTxnRequest => EndTxnResponse;
-    28 TxnOffsetCommit 0..=5,   3, TxnOffsetCommitRequest => TxnPartitionsResponse;
+    28 TxnOffsetCommit 0..=6,   3, TxnOffsetCommitRequest => TxnOffsetCommitResponse;
+    29 DescribeAcls 1..=3,   2, DescribeAclsRequest => DescribeAclsResponse;
     32 DescribeConfigs 1..=4,   4, DescribeConfigsRequest => DescribeConfigsResponse;
     33 AlterConfigs    0..=2,   2, AlterConfigsRequest => AlterConfigsResponse;
+    35 DescribeLogDirs 1..=3,   2, DescribeLogDirsRequest => DescribeLogDirsResponse;
     36 SaslAuthenticate 0..=2,   2, SaslAuthenticateRequest => SaslAuthenticateResponse;
     37 CreatePartitions 0..=3,  2, CreatePartitionsRequest => CreatePartitionsResponse;
     42 DeleteGroups    0..=2,   2, DeleteGroupsRequest => DeleteGroupsResponse;
+    43 ElectLeaders 0..=2,   2, ElectLeadersRequest => ElectLeadersResponse;
     44 IncrementalAlterConfigs 0..=1, 1, IncrementalAlterConfigsRequest => AlterConfigsResponse;
+    46 ListPartitionReassignments 0..=0,   0, ListPartitionReassignmentsRequest => ListPartitionReassignmentsResponse;
     47 OffsetDelete    0..=0,  99, OffsetDeleteRequest => OffsetDeleteResponse;
-    48 DescribeClientQuotas 0..=0,   1, DescribeClientQuotasRequest => DescribeClientQuotasResponse;
+    48 DescribeClientQuotas 0..=1,   1, DescribeClientQuotasRequest => DescribeClientQuotasResponse;
+    49 AlterClientQuotas 0..=1,   1, AlterClientQuotasRequest => AlterClientQuotasResponse;
     50 DescribeUserScramCredentials 0..=0,   0, DescribeUserScramCredentialsRequest => DescribeUserScramCredentialsResponse;
     51 AlterUserScramCredentials 0..=0,   0, AlterUserScramCredentialsRequest => AlterUserScramCredentialsResponse;
+    60 DescribeCluster 0..=2,   0, DescribeClusterRequest => DescribeClusterResponse;
     61 DescribeProducers 0..=0,   0, DescribeProducersRequest => DescribeProducersResponse;
     65 DescribeTransactions 0..=0,   0, DescribeTransactionsRequest => DescribeTransactionsResponse;
-    66 ListTransactions 0..=1,   0, ListTransactionsRequest => ListTransactionsResponse;
+    66 ListTransactions 0..=2,   0, ListTransactionsRequest => ListTransactionsResponse;
     68 ConsumerGroupHeartbeat 0..=1,   0, ConsumerGroupHeartbeatRequest => ConsumerGroupHeartbeatResponse;
     69 ConsumerGroupDescribe 0..=1,   0, ConsumerGroupDescribeRequest => ConsumerGroupDescribeResponse;
+    74 ListConfigResources 0..=1,   0, ListConfigResourcesRequest => ListConfigResourcesResponse;
+    75 DescribeTopicPartitions 0..=0,   0, DescribeTopicPartitionsRequest => DescribeTopicPartitionsResponse;
+}
+
+impl ApiKey {
+    /// Returns the newest version in which a client names its topics, and asks for the offsets of one group.
+    pub const fn version_by_name(self) -> i16 {
+        match self {
+            Self::Produce | Self::Fetch => 12,
+            Self::OffsetCommit => 9,
+            Self::OffsetFetch => 7,
+            Self::TxnOffsetCommit | Self::DeleteTopics => 5,
+            _ => *self.versions().end(),
+        }
+    }
 }
 
 /// What precedes the body of a request.

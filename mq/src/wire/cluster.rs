@@ -7,6 +7,8 @@ messages! {
     pub struct ApiVersionsRequest {
         client_software_name [3..]: String,
         client_software_version [3..]: String,
+        cluster_id [5..]: Option<String>,
+        node_id [5..]: i32 = -1,
     }
 
     pub struct ApiVersion {
@@ -172,8 +174,13 @@ messages! {
 
 messages! {
     pub struct DeleteTopicsRequest {
-        topic_names: Vec<String>,
+        topics [6..]: Vec<DeleteTopicState>,
+        topic_names [0..=5]: Vec<String>,
         timeout_ms: i32,
+    }
+    pub struct DeleteTopicState {
+        name: Option<String>,
+        topic_id: u128,
     }
 
     pub struct DeleteTopicsResponse {
@@ -181,7 +188,8 @@ messages! {
         responses: Vec<DeletableTopicResult>,
     }
     pub struct DeletableTopicResult {
-        name: String,
+        name: Option<String>,
+        topic_id [6..]: u128,
         error_code: ErrorCode,
         error_message [5..]: Option<String>,
     }
@@ -224,25 +232,5 @@ messages! {
         name: String,
         value: Option<String>,
         source: i8,
-    }
-}
-
-messages! {
-    pub struct DescribeClientQuotasRequest {
-        components: Vec<QuotaFilter>,
-        strict: bool,
-    }
-    pub struct QuotaFilter {
-        entity_type: String,
-        match_type: i8,
-        name: Option<String>,
-    }
-
-    pub struct DescribeClientQuotasResponse {
-        throttle_time_ms: i32,
-        error_code: ErrorCode,
-        error_message: Option<String>,
-        /// The length of a list that is always empty.
-        entry_count: i32,
     }
 }

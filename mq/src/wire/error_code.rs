@@ -49,6 +49,7 @@ codes! {
     29 TOPIC_AUTHORIZATION_FAILED "the user lacks the right to this topic";
     30 GROUP_AUTHORIZATION_FAILED "the user lacks the right to this group";
     31 CLUSTER_AUTHORIZATION_FAILED "the user lacks the right to this operation";
+    32 INVALID_TIMESTAMP "the timestamp of a record is too far in the future";
     33 UNSUPPORTED_SASL_MECHANISM "the broker does not support this SASL mechanism";
     34 ILLEGAL_SASL_STATE "the request is not the next step of the login";
     35 UNSUPPORTED_VERSION "the broker does not support this version or feature";
@@ -66,6 +67,7 @@ codes! {
     49 INVALID_PRODUCER_ID_MAPPING "the producer id does not belong to this transactional id";
     50 INVALID_TRANSACTION_TIMEOUT "the transaction timeout must be between 1 ms and 15 minutes";
     53 TRANSACTIONAL_ID_AUTHORIZATION_FAILED "the user lacks the right to this transactional id";
+    54 SECURITY_DISABLED "there are no Kafka ACLs; rights come from roles";
     55 OPERATION_NOT_ATTEMPTED "another part of the request has failed";
     56 KAFKA_STORAGE_ERROR "the broker's disk is full or damaged";
     58 SASL_AUTHENTICATION_FAILED "the user name or password is wrong";
@@ -76,6 +78,7 @@ codes! {
     79 MEMBER_ID_REQUIRED "join again with the member id in this response";
     81 GROUP_MAX_SIZE_REACHED "there is no room for the member";
     82 FENCED_INSTANCE_ID "another member has joined with this instance id";
+    84 ELECTION_NOT_NEEDED "the cluster chooses the leaders itself";
     86 GROUP_SUBSCRIBED_TO_TOPIC "a member of the group subscribes to the topic";
     87 INVALID_RECORD "the record batch is not valid";
     88 UNSTABLE_OFFSET_COMMIT "an open transaction may change this offset; retry";
@@ -89,7 +92,9 @@ codes! {
     111 UNRELEASED_INSTANCE_ID "a running member has this instance id";
     112 UNSUPPORTED_ASSIGNOR "the assignor must be uniform or range";
     113 STALE_MEMBER_EPOCH "the member has a newer epoch; retry after the next heartbeat";
+    114 MISMATCHED_ENDPOINT_TYPE "this is a broker, not a controller";
     128 INVALID_REGULAR_EXPRESSION "the pattern is not valid or is too large";
+    129 REBOOTSTRAP_REQUIRED "this is another broker or cluster than the client expects";
 }
 
 impl ErrorCode {

@@ -113,7 +113,8 @@ messages! {
         topics: Vec<OffsetCommitRequestTopic>,
     }
     pub struct OffsetCommitRequestTopic {
-        name: String,
+        name [0..=9]: String,
+        topic_id [10..]: u128,
         partitions: Vec<OffsetCommitRequestPartition>,
     }
     pub struct OffsetCommitRequestPartition {
@@ -128,7 +129,8 @@ messages! {
         topics: Vec<OffsetCommitResponseTopic>,
     }
     pub struct OffsetCommitResponseTopic {
-        name: String,
+        name [0..=9]: String,
+        topic_id [10..]: u128,
         partitions: Vec<OffsetCommitResponsePartition>,
     }
     pub struct OffsetCommitResponsePartition {
@@ -139,22 +141,37 @@ messages! {
 
 messages! {
     pub struct OffsetFetchRequest {
-        group_id: String,
-        topics: Option<Vec<OffsetFetchRequestTopic>>,
+        group_id [0..=7]: String,
+        topics [0..=7]: Option<Vec<OffsetFetchRequestTopic>>,
+        groups [8..]: Vec<OffsetFetchRequestGroup>,
         require_stable [7..]: bool,
     }
+    pub struct OffsetFetchRequestGroup {
+        group_id: String,
+        member_id [9..]: Option<String>,
+        member_epoch [9..]: i32 = -1,
+        topics: Option<Vec<OffsetFetchRequestTopic>>,
+    }
     pub struct OffsetFetchRequestTopic {
-        name: String,
+        name [0..=9]: String,
+        topic_id [10..]: u128,
         partition_indexes: Vec<i32>,
     }
 
     pub struct OffsetFetchResponse {
         throttle_time_ms [3..]: i32,
+        topics [0..=7]: Vec<OffsetFetchResponseTopic>,
+        error_code [2..=7]: ErrorCode,
+        groups [8..]: Vec<OffsetFetchResponseGroup>,
+    }
+    pub struct OffsetFetchResponseGroup {
+        group_id: String,
         topics: Vec<OffsetFetchResponseTopic>,
-        error_code [2..]: ErrorCode,
+        error_code: ErrorCode,
     }
     pub struct OffsetFetchResponseTopic {
-        name: String,
+        name [0..=9]: String,
+        topic_id [10..]: u128,
         partitions: Vec<OffsetFetchResponsePartition>,
     }
     pub struct OffsetFetchResponsePartition {
@@ -197,6 +214,7 @@ messages! {
     }
     pub struct DescribedGroup {
         error_code: ErrorCode,
+        error_message [6..]: Option<String>,
         group_id: String,
         group_state: String,
         protocol_type: String,

@@ -29,7 +29,8 @@ messages! {
         topic_data: Vec<TopicProduceData>,
     }
     pub struct TopicProduceData {
-        name: String,
+        name [0..=12]: String,
+        topic_id [13..]: u128,
         partition_data: Vec<PartitionProduceData>,
     }
     pub struct PartitionProduceData {
@@ -42,7 +43,8 @@ messages! {
         throttle_time_ms: i32,
     }
     pub struct TopicProduceResponse {
-        name: String,
+        name [0..=12]: String,
+        topic_id [13..]: u128,
         partition_responses: Vec<PartitionProduceResponse>,
     }
     pub struct PartitionProduceResponse {
@@ -62,7 +64,7 @@ messages! {
 
 messages! {
     pub struct FetchRequest {
-        replica_id: i32 = -1,
+        replica_id [0..=14]: i32 = -1,
         max_wait_ms: i32,
         min_bytes: i32,
         max_bytes: i32 = i32::MAX,
@@ -74,7 +76,8 @@ messages! {
         rack_id [11..]: String,
     }
     pub struct FetchTopic {
-        topic: String,
+        topic [0..=12]: String,
+        topic_id [13..]: u128,
         partitions: Vec<FetchPartition>,
     }
     pub struct FetchPartition {
@@ -86,7 +89,8 @@ messages! {
         partition_max_bytes: i32,
     }
     pub struct ForgottenTopic {
-        topic: String,
+        topic [0..=12]: String,
+        topic_id [13..]: u128,
         partitions: Vec<i32>,
     }
 
@@ -97,7 +101,8 @@ messages! {
         responses: Vec<FetchableTopicResponse>,
     }
     pub struct FetchableTopicResponse {
-        topic: String,
+        topic [0..=12]: String,
+        topic_id [13..]: u128,
         partitions: Vec<FetchPartitionResponse>,
     }
     pub struct FetchPartitionResponse {
@@ -121,6 +126,7 @@ messages! {
         replica_id: i32,
         isolation_level [2..]: i8,
         topics: Vec<ListOffsetsTopic>,
+        timeout_ms [10..]: i32,
     }
     pub struct ListOffsetsTopic {
         name: String,

@@ -16,7 +16,10 @@ fn decode(parts: &[&[u8]]) -> Result<Request, DecodeError> {
 
 fn produce(records: Bytes) -> ProduceRequest {
     let partition_data = vec![PartitionProduceData { index: 2, records }];
-    ProduceRequest { topic_data: vec![TopicProduceData { name: "t".into(), partition_data }], ..Default::default() }
+    ProduceRequest {
+        topic_data: vec![TopicProduceData { topic_id: 0, name: "t".into(), partition_data }],
+        ..Default::default()
+    }
 }
 
 const METADATA_V1: &[u8] = b"\0\x03\0\x01\0\0\0\x07\0\x01c";
@@ -44,7 +47,7 @@ fn only_the_api_versions_response_has_no_tags_in_its_header() {
 #[test]
 fn every_truncation_of_a_request_is_rejected() {
     let request = produce(vec![1; 200].into());
-    for version in ApiKey::Produce.versions() {
+    for version in 3..=ApiKey::Produce.version_by_name() {
         let frame = frame(version, &request);
         assert_eq!(decode(&[&frame]), Ok(Request::Produce(request.clone())));
         (0..frame.len()).for_each(|len| assert_eq!(decode(&[&frame[..len]]), Err(DecodeError::Truncated)));

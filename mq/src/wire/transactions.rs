@@ -16,7 +16,7 @@ messages! {
         partitions: Vec<i32>,
     }
 
-    /// The response to AddPartitionsToTxn and to TxnOffsetCommit.
+    /// The response to AddPartitionsToTxn.
     pub struct TxnPartitionsResponse {
         throttle_time_ms: i32,
         topics: Vec<OffsetCommitResponseTopic>,
@@ -31,7 +31,11 @@ impl TopicPartitions {
                 partition_index,
                 error_code: outcome(name, partition_index),
             };
-            OffsetCommitResponseTopic { name: name.clone(), partitions: partitions.iter().map(result).collect() }
+            OffsetCommitResponseTopic {
+                topic_id: 0,
+                name: name.clone(),
+                partitions: partitions.iter().map(result).collect(),
+            }
         });
         results.collect()
     }
@@ -63,7 +67,8 @@ messages! {
         topics: Vec<TxnOffsetCommitRequestTopic>,
     }
     pub struct TxnOffsetCommitRequestTopic {
-        name: String,
+        name [0..=5]: String,
+        topic_id [6..]: u128,
         partitions: Vec<TxnOffsetCommitRequestPartition>,
     }
     pub struct TxnOffsetCommitRequestPartition {
@@ -71,6 +76,16 @@ messages! {
         committed_offset: i64,
         committed_leader_epoch [2..]: i32 = -1,
         committed_metadata: Option<String>,
+    }
+
+    pub struct TxnOffsetCommitResponse {
+        throttle_time_ms: i32,
+        topics: Vec<TxnOffsetCommitResponseTopic>,
+    }
+    pub struct TxnOffsetCommitResponseTopic {
+        name [0..=5]: String,
+        topic_id [6..]: u128,
+        partitions: Vec<OffsetCommitResponsePartition>,
     }
 }
 
@@ -116,6 +131,7 @@ messages! {
         state_filters: Vec<String>,
         producer_id_filters: Vec<i64>,
         duration_filter [1..]: i64 = -1,
+        transactional_id_pattern [2..]: Option<String>,
     }
 
     pub struct ListTransactionsResponse {

@@ -311,6 +311,12 @@ pub const KEYS: &[Key] = &[
         "0",
         "Time that a new classic consumer group waits for more members",
     ),
+    start(
+        "mq.rack",
+        "mq-rack",
+        None,
+        "Rack or zone of this member; Kafka consumers with this client.rack read from it",
+    ),
     both("mq.quota_bytes", "mq-quota-bytes", "0", "Size of all topics at which records are rejected; 0 for no limit"),
     both(
         "mq.cleanup_interval_ms",

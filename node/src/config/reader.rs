@@ -235,7 +235,14 @@ impl<'a> Reader<'a> {
             _ => Err("an integer from 1 to 10000"),
         })?;
         let quota_bytes = Some(self.value("mq.quota_bytes", "", parse_bytes)?).filter(|bytes| *bytes > 0);
+        let rack =
+            self.value(
+                "mq.rack",
+                "",
+                |text| if text.len() <= 255 { Ok(text.to_owned()) } else { Err("at most 255 bytes") },
+            )?;
         Ok(Mq {
+            rack: Some(rack).filter(|rack| !rack.is_empty()),
             auto_create_topics: self
                 .value("mq.auto_create_topics", "", |text| text.parse().map_err(|_| "true or false"))?,
             initial_rebalance_delay_ms: self.value("mq.initial_rebalance_delay_ms", "", |text| {

@@ -75,6 +75,7 @@ pub struct Kafka {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(test, derive(Default))]
 pub struct Mq {
+    pub rack: Option<String>,
     pub auto_create_topics: bool,
     pub initial_rebalance_delay_ms: u16,
     pub partitions_default: u32,

@@ -128,6 +128,7 @@ pub(super) fn member_config(
             .collect(),
         addrs: system::ClientAddrs {
             kafka: advertised(Listener::Kafka),
+            kafka_rack: config.mq.rack.clone(),
             redis: advertised(Listener::Redis),
             redis_cluster: advertised(Listener::RedisCluster),
         },

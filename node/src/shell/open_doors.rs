@@ -68,7 +68,7 @@ impl Doors<'_> {
             let serve = move |stream, client| server.serve(stream, client, stop);
             tokio::select! {
                 () = acceptor.serve(closing, serve) => {}
-                () = door.watch_leader() => {}
+                () = door.watch() => {}
             }
         });
         Ok(())

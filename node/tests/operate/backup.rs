@@ -32,7 +32,7 @@ fn a_backup_has_offsets_producers_and_the_durable_cache_and_bad_restores_are_rej
     };
     kafka.produce(&numbered(0)).unwrap();
     let partitions = vec![OffsetCommitRequestPartition { committed_offset: 1, ..Default::default() }];
-    let topics = vec![OffsetCommitRequestTopic { name: "t".into(), partitions }];
+    let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "t".into(), partitions }];
     kafka.call(&OffsetCommitRequest { group_id: "g".into(), topics, ..Default::default() });
     let file = old.dir().join("backup");
     let report = save(&old, &file).unwrap();

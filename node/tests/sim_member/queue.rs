@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_mq::{
-    Append, Appended, Batch, Fetch, FetchPartition, Fetched, NewTopic, Placement, Plan, Publish, Queue, QueueError,
-    Record, Sequence, Shard, Txn,
+    Append, Appended, Batch, Compression, Entity, Fetch, FetchPartition, Fetched, NewTopic, Placement, Plan, Publish,
+    Queue, QueueError, QuotaChange, QuotaKey, Record, Sequence, Shard, Txn,
 };
 use triune_node::member::api::{Call, Refusal, Reply, RequestId};
 use triune_node::member::stores::mq::{Answer, Op, Query};
@@ -101,6 +101,7 @@ impl QueueClients {
             None if !self.has_topic => Call::write(Op::CreateTopics(vec![NewTopic::new(TOPIC, PARTITIONS)])),
             None => Call::read(Query::Topics(Some(vec![TOPIC.into()])), true),
             Some(_) if matches!(client.role, Role::Idempotent(None)) => Call::write(Op::InitProducer),
+            Some(_) if self.rng.below(50) == 0 => self.change_quota(),
             Some(group) => self.next_call(&mut client, group).in_group(group),
         };
         self.open.insert(id, (member, client));
@@ -149,6 +150,10 @@ impl QueueClients {
     pub fn judge(&self, stores: impl Iterator<Item = Vec<Arc<dyn OrderedStore>>>) -> Result<(), String> {
         let stores: Vec<_> = stores.collect();
         stores.iter().try_for_each(|shards| self.transactional.judge(shards))?;
+        let quotas: Vec<_> = stores.iter().map(|shards| Queue::load(shards[0].clone()).unwrap().quotas()).collect();
+        if quotas.iter().any(|own| *own != quotas[0]) {
+            return Err("queue: the members' quotas differ".into());
+        }
         let all: BTreeSet<Records> =
             stores.into_iter().map(|shards| shards.into_iter().flat_map(read_all).collect()).collect();
         let (1, Some(stored)) = (all.len(), all.first()) else { return Err("queue: the members differ".into()) };
@@ -158,6 +163,11 @@ impl QueueClients {
         let mut values = BTreeSet::new();
         let twice = stored.values().find(|value| !values.insert(*value));
         twice.map_or(Ok(()), |value| Err(format!("queue: {value:?} is stored twice")))
+    }
+
+    fn change_quota(&mut self) -> Call {
+        let key = QuotaKey { entity: Entity { user: Some("u".into()), client_id: None }, consumes: self.rng.coin() };
+        Call::write(Op::AlterQuotas(vec![QuotaChange { key, bytes_per_second: self.rng.below(3) }]))
     }
 
     fn next_call(&mut self, client: &mut Client, group: GroupId) -> Call {
@@ -189,12 +199,15 @@ impl QueueClients {
         Call::write(Op::Produce(vec![Append {
             topic: TOPIC.into(),
             partition,
-            batch: Batch::build(&records, sequence),
+            batch: Batch::build(&records, sequence)
+                .compress([Compression::None, Compression::Snappy][partition as usize % 2])
+                .unwrap(),
         }]))
     }
 
     fn check_answer(&mut self, client: &mut Client, answer: Answer, counters: &mut Counters) -> Result<(), String> {
         match answer {
+            Answer::Quotas(_) => {}
             Answer::Shard(shard) => self.shard = self.shard.or(shard),
             Answer::Topics(topics) => {
                 self.has_topic = true;

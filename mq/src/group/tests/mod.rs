@@ -93,7 +93,7 @@ impl Broker {
 
     fn commit(&mut self, id: &str, generation_id: i32, partition_index: i32, committed_offset: i64) -> ErrorCode {
         let partitions = vec![OffsetCommitRequestPartition { partition_index, committed_offset, ..Default::default() }];
-        let topics = vec![OffsetCommitRequestTopic { name: "t".into(), partitions }];
+        let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "t".into(), partitions }];
         let (group_id, member_id) = ("g".into(), id.into());
         let request = OffsetCommitRequest { group_id, generation_id, member_id, topics, ..Default::default() };
         match self.apply(Op::Commit(request)) {
@@ -104,8 +104,14 @@ impl Broker {
     }
 
     fn offset(&self, partition: i32) -> i64 {
-        let topics = Some(vec![OffsetFetchRequestTopic { name: "t".into(), partition_indexes: vec![partition] }]);
-        let query = Query::Offsets(OffsetFetchRequest { group_id: "g".into(), topics, require_stable: false });
+        let topics =
+            Some(vec![OffsetFetchRequestTopic { topic_id: 0, name: "t".into(), partition_indexes: vec![partition] }]);
+        let query = Query::Offsets(OffsetFetchRequest {
+            groups: Vec::new(),
+            group_id: "g".into(),
+            topics,
+            require_stable: false,
+        });
         let Answer::Offsets(topics) = self.coordinator.read(query) else { panic!("no offsets") };
         topics[0].partitions[0].committed_offset
     }
@@ -273,7 +279,7 @@ fn large_groups_leave_room_for_the_members_and_offsets_of_others() {
         let blank = OffsetCommitRequestPartition { committed_metadata, ..Default::default() };
         let partitions =
             (0..9_000).map(|partition_index| OffsetCommitRequestPartition { partition_index, ..blank.clone() });
-        let topics = vec![OffsetCommitRequestTopic { name: "t".into(), partitions: partitions.collect() }];
+        let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "t".into(), partitions: partitions.collect() }];
         let op = Op::Commit(OffsetCommitRequest { group_id: group_id.into(), topics, ..Default::default() });
         broker
             .coordinator

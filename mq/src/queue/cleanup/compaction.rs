@@ -62,10 +62,18 @@ impl Job {
     pub(super) fn needs_compaction(&self) -> bool {
         let (progress, settings) = (&self.progress, self.settings());
         let dirty_bytes = self.total_bytes().saturating_sub(progress.removed_bytes + progress.compacted_bytes);
-        let has_waited = dirty_bytes.cast_signed() >= settings.get(Setting::SegmentBytes)
-            || progress.compacted_ms.or(progress.oldest_ms).is_some_and(|ms| self.has_elapsed(Setting::SegmentMs, ms));
+        let has_waited =
+            dirty_bytes.cast_signed() >= settings.get(Setting::SegmentBytes) || self.has_waited(Setting::SegmentMs);
         let is_dirty = has_waited && settings.is_dirty_enough(dirty_bytes, progress.compacted_bytes);
-        settings.compacts() && (is_dirty || self.are_tombstones_due())
+        settings.compacts() && (is_dirty || self.is_overdue(dirty_bytes) || self.are_tombstones_due())
+    }
+
+    fn is_overdue(&self, dirty_bytes: u64) -> bool {
+        dirty_bytes > 0 && self.has_waited(Setting::MaxCompactionLagMs)
+    }
+
+    fn has_waited(&self, setting: Setting) -> bool {
+        self.progress.compacted_ms.or(self.progress.oldest_ms).is_some_and(|ms| self.has_elapsed(setting, ms))
     }
 
     fn are_tombstones_due(&self) -> bool {
@@ -118,6 +126,7 @@ impl Pass {
         })?;
         if ended || read_bytes < STEP_READ_BYTES {
             let is_worthwhile = self.is_map_full()
+                || self.job.is_overdue(self.mapped_bytes)
                 || self.job.settings().is_dirty_enough(self.mapped_bytes, self.job.progress.compacted_bytes)
                 || self.job.are_tombstones_due();
             self.phase = if is_worthwhile { Phase::Rewriting } else { Phase::Done };

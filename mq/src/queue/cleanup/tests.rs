@@ -200,6 +200,27 @@ fn a_compacted_topic_rejects_what_it_cannot_compact() {
     );
 }
 
+#[test]
+fn the_longest_lag_overrides_the_other_reasons_to_wait() {
+    let (mut queue, _) =
+        setup_with(&[(CleanupPolicy, "compact"), (MaxCompactionLagMs, "100"), (MinCleanableDirtyRatio, "1")]);
+    let remaining = [109, 110, 209, 210].map(|now_ms| {
+        append(&mut queue, 0, &[keyed("a", Some("1"))]);
+        clean(&mut queue, now_ms)
+    });
+    assert_eq!(remaining, [vec![0], vec![1], vec![1, 2], vec![3]]);
+}
+
+#[test]
+fn a_timestamp_in_the_future_is_rejected_or_replaced() {
+    let (mut queue, _) = setup_with(&[(TimestampAfterMaxMs, "4"), (RetentionMs, "1")]);
+    let early = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[keyed("a", None)], None) };
+    assert_eq!(queue.append(&early, 5), Err(QueueError::TimestampTooNew));
+    set(&mut queue, &[(TimestampType, "LogAppendTime")]);
+    assert_eq!(queue.append(&early, 5).unwrap().append_time_ms, Some(5));
+    assert_eq!((search(&mut queue, 0, OffsetTarget::Time(0)), clean(&mut queue, 7)), (Ok((0, 5)), vec![]));
+}
+
 fn append_compressed(queue: &mut Queue, records: &[Record], codec: Compression) {
     let batch = Batch::build(records, None).compress(codec).unwrap();
     queue.append(&Append { topic: "t".into(), partition: 0, batch }, 0).unwrap();

@@ -103,9 +103,14 @@ impl Broker {
     }
 
     fn offset(&self, group_id: &str, require_stable: bool) -> Result<i64, ErrorCode> {
-        let topics = Some(vec![wire::OffsetFetchRequestTopic { name: "t".into(), partition_indexes: vec![0] }]);
-        let query =
-            group::Query::Offsets(wire::OffsetFetchRequest { group_id: group_id.into(), topics, require_stable });
+        let topics =
+            Some(vec![wire::OffsetFetchRequestTopic { topic_id: 0, name: "t".into(), partition_indexes: vec![0] }]);
+        let query = group::Query::Offsets(wire::OffsetFetchRequest {
+            groups: Vec::new(),
+            group_id: group_id.into(),
+            topics,
+            require_stable,
+        });
         let group::Answer::Offsets(topics) = self.groups.read(query) else { panic!("no offsets") };
         topics[0].partitions[0].error_code.into_result().map(|()| topics[0].partitions[0].committed_offset)
     }
@@ -163,7 +168,7 @@ fn add(topic: &str, partitions: impl IntoIterator<Item = i32>) -> Action {
 
 fn offsets(group_id: &str, committed_offset: i64) -> wire::OffsetCommitRequest {
     let partitions = vec![wire::OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
-    let topics = vec![wire::OffsetCommitRequestTopic { name: "t".into(), partitions }];
+    let topics = vec![wire::OffsetCommitRequestTopic { topic_id: 0, name: "t".into(), partitions }];
     wire::OffsetCommitRequest { group_id: group_id.into(), topics, ..Default::default() }
 }
 

@@ -96,7 +96,8 @@ impl Client {
     ) -> anyhow::Result<Vec<i64>> {
         let wanted = |partition_index| ListOffsetsPartition { partition_index, timestamp, ..Default::default() };
         let topics = vec![ListOffsetsTopic { name: topic.into(), partitions: partitions.map(wanted).collect() }];
-        let response = self.call(&ListOffsetsRequest { replica_id: -1, isolation_level: READ_COMMITTED, topics })?;
+        let response =
+            self.call(&ListOffsetsRequest { timeout_ms: 0, replica_id: -1, isolation_level: READ_COMMITTED, topics })?;
         let found = response.topics.iter().flat_map(|topic| &topic.partitions);
         found.map(|found| Ok(found.error_code.into_result().map(|()| found.offset)?)).collect()
     }
@@ -172,12 +173,12 @@ fn call_once<A: Api>(stream: &mut dyn Stream, request: &A) -> io::Result<A::Resp
 
 fn encode<A: Api>(request: &A) -> Bytes {
     let mut writer = Writer::default();
-    writer.request(*A::KEY.versions().end(), 0, "triune", request);
+    writer.request(A::KEY.version_by_name(), 0, "triune", request);
     writer.to_bytes()
 }
 
 fn decode<A: Api>(frame: Vec<u8>) -> anyhow::Result<A::Response> {
-    let version = *A::KEY.versions().end();
+    let version = A::KEY.version_by_name();
     Ok(decode_response::<A>(frame.into(), version).context("the response is not in the Kafka protocol")?.1)
 }
 

@@ -81,7 +81,7 @@ fn fetch(
         partition_max_bytes: 1 << 20,
         ..Default::default()
     });
-    let topics = vec![FetchTopic { topic: topic.into(), partitions: partitions.collect() }];
+    let topics = vec![FetchTopic { topic_id: 0, topic: topic.into(), partitions: partitions.collect() }];
     let response = client.call(&FetchRequest {
         max_wait_ms: 2_000,
         min_bytes: 1,

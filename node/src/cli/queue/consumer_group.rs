@@ -117,7 +117,7 @@ fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run }: Re
         partitions.push(OffsetCommitRequestPartition { partition_index, committed_offset, ..Default::default() });
     }
     if !dry_run {
-        let topics = vec![OffsetCommitRequestTopic { name: topic, partitions }];
+        let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: topic, partitions }];
         let response = client.call(&OffsetCommitRequest { group_id: group, topics, ..Default::default() })?;
         for result in response.topics.iter().flat_map(|topic| &topic.partitions) {
             result
@@ -132,7 +132,9 @@ fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run }: Re
 fn find(client: &mut Client, id: &str) -> anyhow::Result<DescribedGroup> {
     let mut response = client.call(&DescribeGroupsRequest { groups: vec![id.into()], ..Default::default() })?;
     let group = response.groups.pop().context("the response lists no group")?;
-    group.error_code.into_result().with_context(|| format!("group {id}"))?;
+    if group.group_state != "Dead" {
+        group.error_code.into_result().with_context(|| format!("group {id}"))?;
+    }
     Ok(group)
 }
 

@@ -106,7 +106,8 @@ impl Producer {
             *next = next.wrapping_add(records.len() as i32) & i32::MAX;
             PartitionProduceData { index, records: batch.bytes().clone() }
         });
-        let topic_data = vec![TopicProduceData { name: self.topic.clone(), partition_data: batches.collect() }];
+        let topic_data =
+            vec![TopicProduceData { topic_id: 0, name: self.topic.clone(), partition_data: batches.collect() }];
         let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 10_000, topic_data };
         for result in self.client.call(&request)?.responses.iter().flat_map(|topic| &topic.partition_responses) {
             result.error_code.into_result().with_context(|| format!("partition {}", result.index))?;

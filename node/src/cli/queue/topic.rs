@@ -122,7 +122,10 @@ fn settings(client: &mut Client, name: &str) -> anyhow::Result<String> {
 }
 
 fn delete(client: &mut Client, name: &str) -> anyhow::Result<String> {
-    for result in client.call(&DeleteTopicsRequest { topic_names: vec![name.into()], timeout_ms: 10_000 })?.responses {
+    for result in client
+        .call(&DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![name.into()], timeout_ms: 10_000 })?
+        .responses
+    {
         if result.error_code != ErrorCode::NONE {
             bail!("cannot delete topic {name}: {}", result.error_code);
         }

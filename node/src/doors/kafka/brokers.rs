@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use triune_mq::wire::{
-    ErrorCode, FindCoordinatorRequest, FindCoordinatorResponse, FoundCoordinator, MetadataResponseBroker,
+    ApiVersionsRequest, ErrorCode, FindCoordinatorRequest, FindCoordinatorResponse, FoundCoordinator,
+    MetadataResponseBroker,
 };
 use triune_transport::{GroupId, NodeId};
 
@@ -70,7 +71,7 @@ impl KafkaDoor {
         let leaders = self.groups().map(|group| topology.leader_of(group).filter(|node| answering.contains(node)));
         let leaders: Vec<_> = leaders.map(|leader| leader.and_then(find).unwrap_or(substitute).1.clone()).collect();
         Some(Brokers {
-            cluster_id: format!("{:016x}", topology.cluster_id),
+            cluster_id: cluster_id(&topology),
             preferred: leaders.first()?.clone(),
             leaders,
             dead,
@@ -89,6 +90,37 @@ impl KafkaDoor {
         let topology = self.bridge.topology();
         let topology = topology.borrow();
         topology.leader_of(group).filter(|leader| self.reaches(&topology, *leader))
+    }
+
+    /// Returns a living voter in the consumer's rack, unless this member is in it (KIP-392).
+    pub(super) fn broker_in_rack(&self, rack: &str) -> Option<i32> {
+        if rack.is_empty() || self.settings.rack.as_deref() == Some(rack) {
+            return None;
+        }
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        let living = topology.members.iter().filter(|member| !member.learner && self.reaches(&topology, member.node()));
+        let mut brokers = living.filter_map(|member| self.broker(&topology, member));
+        brokers.find(|(_, broker)| broker.rack.as_deref() == Some(rack)).map(|(_, broker)| broker.node_id)
+    }
+
+    /// The number of members that have synced each acknowledged record.
+    pub(super) fn majority(&self) -> usize {
+        self.bridge.topology().borrow().members.iter().filter(|member| !member.learner).count() / 2 + 1
+    }
+
+    /// Tells a client whether its address still leads to the broker that it expects.
+    pub(super) fn check_identity(&self, request: &ApiVersionsRequest) -> ErrorCode {
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        let is_own =
+            |id| topology.members.iter().any(|member| member.node() == topology.node && member.ordinal as i32 == id);
+        match (&request.cluster_id, request.node_id) {
+            (None, -1) => ErrorCode::NONE,
+            (None, _) | (_, -1) => ErrorCode::INVALID_REQUEST,
+            (Some(cluster), id) if *cluster == cluster_id(&topology) && is_own(id) => ErrorCode::NONE,
+            _ => ErrorCode::REBOOTSTRAP_REQUIRED,
+        }
     }
 
     pub(super) fn is_any_member_down(&self) -> bool {
@@ -155,8 +187,13 @@ impl KafkaDoor {
         let addr: HostPort =
             if is_own { self.advertised.clone() } else { member.addrs.as_ref()?.kafka.parse().ok()? };
         let (host, port) = (addr.host().trim_matches(['[', ']']).into(), addr.port().into());
-        Some((member.node(), MetadataResponseBroker { node_id: member.ordinal as i32, host, port, rack: None }))
+        let rack = if is_own { self.settings.rack.clone() } else { member.addrs.as_ref()?.kafka_rack.clone() };
+        Some((member.node(), MetadataResponseBroker { node_id: member.ordinal as i32, host, port, rack }))
     }
+}
+
+fn cluster_id(topology: &Topology) -> String {
+    format!("{:016x}", topology.cluster_id)
 }
 
 /// After this time, a member names itself instead of the leader. A mistake only costs the client a hop.

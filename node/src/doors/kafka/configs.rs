@@ -20,6 +20,7 @@ use crate::member::stores::mq::Query;
 /// The numbers are the protocol's.
 #[derive(Clone, Copy)]
 enum Type {
+    Boolean = 1,
     String = 2,
     Int = 3,
     Long = 5,
@@ -43,12 +44,40 @@ impl KafkaDoor {
                 RESOURCE_BROKER => rights.cluster().map(|()| Settings::default()).map_err(Rejection::from),
                 _ => Err(Rejection::new(ErrorCode::INVALID_REQUEST, "only topics and brokers have settings")),
             };
-            let configs = settings.iter().flat_map(|all| describe(&resource, all, request.include_synonyms)).collect();
+            let mut configs: Vec<_> =
+                settings.iter().flat_map(|all| describe(&resource, all, request.include_synonyms)).collect();
+            if resource.resource_type == RESOURCE_BROKER && settings.is_ok() {
+                configs.extend(self.member_configs(&resource));
+                // The empty name asks for what was changed for all brokers while they run.
+                configs.retain(|_| !resource.resource_name.is_empty());
+            }
             let (error_code, error_message) = self.outcome(settings);
             let DescribeConfigsResource { resource_type, resource_name, .. } = resource;
             DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs }
         });
         DescribeConfigsResponse { throttle_time_ms: 0, results: results.collect() }
+    }
+
+    fn member_configs(&self, resource: &DescribeConfigsResource) -> Vec<DescribeConfigsResourceResult> {
+        let (own, members) = (&self.settings, self.bridge.topology().borrow().members.len());
+        let all = [
+            ("auto.create.topics.enable", Type::Boolean, Some(own.auto_create_topics.to_string())),
+            ("broker.rack", Type::String, own.rack.clone()),
+            ("default.replication.factor", Type::Int, Some(members.to_string())),
+            ("delete.topic.enable", Type::Boolean, Some(true.to_string())),
+            ("group.initial.rebalance.delay.ms", Type::Int, Some(own.initial_rebalance_delay_ms.to_string())),
+            ("log.retention.check.interval.ms", Type::Long, Some(own.cleanup_interval_ms.to_string())),
+            ("num.partitions", Type::Int, Some(own.partitions_default.to_string())),
+        ];
+        let configs = all.into_iter().map(|(name, kind, value)| DescribeConfigsResourceResult {
+            name: name.into(),
+            value,
+            read_only: true,
+            config_source: SOURCE_STATIC,
+            config_type: kind as i8,
+            ..Default::default()
+        });
+        configs.filter(|config| is_wanted(resource, &config.name)).collect()
     }
 
     /// The settings that the request leaves out return to their defaults.
@@ -75,7 +104,7 @@ impl KafkaDoor {
                 return Err(Rejection::new(ErrorCode::INVALID_REQUEST, "only the settings of topics can be changed"));
             }
             check_topic(rights, Need::Manage, &resource.resource_name)?;
-            let edits = [first, &edits(&resource.configs)?].concat();
+            let edits = [first, &edits(&resource.configs, self.majority())?].concat();
             Ok(TopicChange { name: resource.resource_name.clone(), partitions: None, edits })
         });
         let results = self.alter_topics(changes.collect(), request.validate_only).await;
@@ -88,8 +117,8 @@ impl KafkaDoor {
     }
 }
 
-pub(super) fn parse(configs: &[CreatableTopicConfig]) -> Result<Settings, Rejection> {
-    Ok(Settings::default().with(&edits(&configs.iter().cloned().map(Into::into).collect::<Vec<_>>())?))
+pub(super) fn parse(configs: &[CreatableTopicConfig], majority: usize) -> Result<Settings, Rejection> {
+    Ok(Settings::default().with(&edits(&configs.iter().cloned().map(Into::into).collect::<Vec<_>>(), majority)?))
 }
 
 pub(super) fn of_new_topic(settings: &Settings) -> Vec<CreatableTopicConfigs> {
@@ -107,9 +136,16 @@ fn check_topic(rights: &Rights, need: Need, name: &str) -> Result<(), Rejection>
     Ok(check_topic_name(name)?)
 }
 
-fn edits(configs: &[AlterableConfig]) -> Result<Vec<SettingEdit>, Rejection> {
+fn edits(configs: &[AlterableConfig], majority: usize) -> Result<Vec<SettingEdit>, Rejection> {
     if configs.iter().map(|config| &config.name).collect::<BTreeSet<_>>().len() < configs.len() {
         return Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names a setting twice"));
+    }
+    let copies = configs.iter().find(|config| config.name == Setting::MinInsyncReplicas.name());
+    if copies.and_then(|config| config.value.as_ref()?.trim().parse().ok()) > Some(majority) {
+        let message = format!(
+            "min.insync.replicas must be at most {majority}, because a majority of the members acknowledges each record"
+        );
+        return Err(Rejection::new(ErrorCode::INVALID_CONFIG, message));
     }
     configs.iter().filter_map(|config| edit(config).transpose()).collect()
 }
@@ -169,9 +205,12 @@ fn describe(
         config
     });
     let fixed =
-        FIXED.into_iter().map(|(name, broker_name, value)| default(name, broker_name, value.into(), Type::String));
-    let wanted = resource.configuration_keys.as_deref().unwrap_or_default();
-    variable.chain(fixed).filter(|config| wanted.is_empty() || wanted.contains(&config.name)).collect()
+        FIXED.into_iter().map(|(name, broker_name, kind, value)| default(name, broker_name, value.into(), kind));
+    variable.chain(fixed).filter(|config| is_wanted(resource, &config.name)).collect()
+}
+
+fn is_wanted(resource: &DescribeConfigsResource, name: &String) -> bool {
+    resource.configuration_keys.as_ref().is_none_or(|wanted| wanted.is_empty() || wanted.contains(name))
 }
 
 const fn broker_name_and_type(setting: Setting) -> (&'static str, Type) {
@@ -186,15 +225,29 @@ const fn broker_name_and_type(setting: Setting) -> (&'static str, Type) {
         Setting::SegmentBytes => ("log.segment.bytes", Type::Int),
         Setting::Group => ("triune.group", Type::Int),
         Setting::SegmentMs => ("log.roll.ms", Type::Long),
+        Setting::MaxCompactionLagMs => ("log.cleaner.max.compaction.lag.ms", Type::Long),
+        Setting::TimestampType => ("log.message.timestamp.type", Type::String),
+        Setting::TimestampAfterMaxMs => ("log.message.timestamp.after.max.ms", Type::Long),
+        Setting::MinInsyncReplicas => ("min.insync.replicas", Type::Int),
+        Setting::FlushMessages => ("log.flush.interval.messages", Type::Long),
+        Setting::FlushMs => ("log.flush.interval.ms", Type::Long),
+        Setting::FileDeleteDelayMs => ("log.segment.delete.delay.ms", Type::Long),
     }
 }
 
-/// The settings with one possible value: the name for a topic, the name for a broker, and that value.
-const FIXED: [(&str, &str, &str); 2] = [
-    ("compression.type", "compression.type", "producer"),
-    ("message.timestamp.type", "log.message.timestamp.type", "CreateTime"),
+/// The settings with one possible value: the name for a topic, the name for a broker, the type and that value.
+const FIXED: [(&str, &str, Type, &str); 8] = [
+    ("compression.type", "compression.type", Type::String, "producer"),
+    ("local.retention.bytes", "log.local.retention.bytes", Type::Long, "-2"),
+    ("local.retention.ms", "log.local.retention.ms", Type::Long, "-2"),
+    ("message.timestamp.before.max.ms", "log.message.timestamp.before.max.ms", Type::Long, "9223372036854775807"),
+    ("preallocate", "log.preallocate", Type::Boolean, "false"),
+    ("remote.storage.enable", "remote.log.storage.system.enable", Type::Boolean, "false"),
+    ("segment.jitter.ms", "log.roll.jitter.ms", Type::Long, "0"),
+    ("unclean.leader.election.enable", "unclean.leader.election.enable", Type::Boolean, "false"),
 ];
 
-const RESOURCE_BROKER: i8 = 4;
+pub(super) const RESOURCE_BROKER: i8 = 4;
 const SOURCE_TOPIC: i8 = 1;
+const SOURCE_STATIC: i8 = 4;
 const SOURCE_DEFAULT: i8 = 5;

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{SemaphorePermit, watch};
 use tokio::time::{Instant, timeout};
 use triune_mq::wire::{
-    ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, DescribeClientQuotasResponse, ErrorCode, Feature,
+    ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, Feature, FetchRequest, FetchResponse,
     ProduceRequest, Request, RequestHeader, SaslAuthenticateResponse, Writer,
 };
 
@@ -20,6 +20,8 @@ use super::KafkaDoor;
 use super::frames::{Closed, FRAME_BYTES_MAX, Frames};
 use super::rights::Rights;
 use super::session::Session;
+use super::throttle::Bucket;
+use super::topic_ids::unnamed;
 use crate::doors::Client;
 
 pub(super) struct Connection<'a, S> {
@@ -55,6 +57,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     async fn serve(&mut self) -> Result<Infallible, Closed> {
         self.door.wait_for_cluster().await?;
+        self.door.refresh_quotas().await;
         loop {
             if self.session.rights().is_none() {
                 self.log_in().await?;
@@ -112,11 +115,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         let (began, out) = (Instant::now(), &mut self.output.writer);
         let code = match request {
             Request::ApiVersions(request) => {
+                let code = self.door.metrics.count(self.door.check_identity(&request));
                 let software = [request.client_software_name, request.client_software_version];
                 self.session.is_librdkafka =
                     software.iter().any(|text| text.contains("rdkafka") || text.starts_with("confluent-kafka"));
                 self.is_new = false;
-                out.response(&header, &api_versions(ErrorCode::NONE));
+                out.response(&header, &api_versions(code));
                 ErrorCode::NONE
             }
             Request::SaslHandshake(request) => {
@@ -147,8 +151,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     async fn handle_protected(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
         let is_first = std::mem::take(&mut self.is_new);
+        let bucket = self.door.throttle.bucket(&self.session.principal.name, &header);
+        if let Some(bucket) = &bucket {
+            self.wait_for_quota(bucket, &header, &request).await?;
+        }
         match request {
-            Request::Produce(request) => self.produce(header, request).await,
+            Request::Produce(request) => self.produce(header, request, bucket).await,
             // After a broker's death, kafkajs fetches from another one but keeps calling the dead coordinator, until its
             // consumer crashes about 40 s later. One failed Fetch makes it look for the coordinator. Other clients open
             // each connection with ApiVersions.
@@ -169,21 +177,53 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         }
     }
 
-    async fn produce(&mut self, header: RequestHeader, request: ProduceRequest) -> Result<(), Closed> {
+    async fn wait_for_quota(
+        &mut self,
+        bucket: &Bucket,
+        header: &RequestHeader,
+        request: &Request,
+    ) -> Result<(), Closed> {
+        let (throttle, user) = (&self.door.throttle, &self.session.principal.name);
+        // With acks=0, a producer may close its connection as soon as it has sent its records.
+        let awaits_response = !matches!(request, Request::Produce(ProduceRequest { acks: 0, .. }));
+        tokio::select! {
+            biased;
+            () = throttle.wait(bucket, || throttle.bucket(user, header).as_ref() == Some(bucket)) => Ok(()),
+            closed = self.frames.disconnected(), if awaits_response => Err(closed),
+            _ = self.stop.wait_for(|stop| *stop) => Err(Closed::Stopping),
+        }
+    }
+
+    async fn produce(
+        &mut self,
+        header: RequestHeader,
+        request: ProduceRequest,
+        bucket: Option<Bucket>,
+    ) -> Result<(), Closed> {
         let (began, rights) = (Instant::now(), authorize(&mut self.session, header.key)?);
         let is_produce = |frame: &[u8]| frame.starts_with(&(ApiKey::Produce as i16).to_be_bytes());
+        let charge = |request: &ProduceRequest| {
+            let bytes =
+                || request.topic_data.iter().flat_map(|topic| &topic.partition_data).map(|it| it.records.len()).sum();
+            bucket.clone().map_or(0, |bucket| self.door.charge(bucket, bytes()))
+        };
+        let mut throttle_time_ms = charge(&request);
         let (mut run, mut decoded) = (vec![(header, request)], Ok(()));
         while decoded.is_ok()
+            && throttle_time_ms == 0
             && run.len() < RUN_REQUESTS_MAX
             && let Some(frame) = self.frames.next_buffered(is_produce)
         {
             decoded = self.decode(frame).map(|next| match next {
-                (header, Request::Produce(request)) => run.push((header, request)),
+                (header, Request::Produce(request)) => {
+                    throttle_time_ms = charge(&request);
+                    run.push((header, request));
+                }
                 _ => unreachable!("the frame starts with the key of Produce"),
             });
         }
         let count = run.len();
-        let outcome = self.door.produce(&rights, run, &mut self.output.writer).await;
+        let outcome = self.door.produce(&rights, run, throttle_time_ms, &mut self.output.writer).await;
         self.door.metrics.served(ApiKey::Produce, count, began);
         outcome.and(decoded.map_err(Closed::from))
     }
@@ -246,10 +286,7 @@ async fn dispatch<'a>(
             out.response(header, &door.init_transactions(rights, request, version).await)
         }
         Request::InitProducerId(_) => out.response(header, &door.init_producer_id(rights).await),
-        Request::Fetch(request) => {
-            let response = door.fetch(rights, request, room).await;
-            out.response(header, &door.without_revoked(&authorize(session, header.key)?, response));
-        }
+        Request::Fetch(request) => out.response(header, &fetch(door, session, header, request, room).await?),
         Request::ListOffsets(request) => out.response(header, &door.list_offsets(rights, request).await),
         Request::JoinGroup(request) => {
             out.response(header, &door.join_group(rights, request, header, session.address).await)
@@ -264,16 +301,50 @@ async fn dispatch<'a>(
         Request::Heartbeat(request) => out.response(header, &door.heartbeat(rights, request).await),
         Request::LeaveGroup(request) => out.response(header, &door.leave_group(rights, request, version).await),
         Request::OffsetCommit(request) => out.response(header, &door.offset_commit(rights, request).await),
-        Request::OffsetFetch(request) => out.response(header, &door.offset_fetch(rights, request).await),
+        Request::OffsetFetch(request) => out.response(header, &door.offset_fetch(rights, request, version).await),
         Request::OffsetDelete(request) => out.response(header, &door.offset_delete(rights, request).await),
         Request::ListGroups(request) => out.response(header, &door.list_groups(rights, request).await),
-        Request::DescribeGroups(request) => out.response(header, &door.describe_groups(rights, request).await),
-        // There are no quotas. Kafka's tool asks for them before it describes users.
-        Request::DescribeClientQuotas(_) => out.response(header, &DescribeClientQuotasResponse::default()),
+        Request::DescribeGroups(request) => out.response(header, &door.describe_groups(rights, request, version).await),
+        Request::DescribeClientQuotas(request) => out.response(header, &door.describe_quotas(rights, request).await),
+        Request::AlterClientQuotas(request) => out.response(header, &door.alter_quotas(rights, request).await),
+        Request::DescribeCluster(request) => out.response(header, &door.describe_cluster(rights, request).await?),
+        Request::DescribeTopicPartitions(request) => {
+            out.response(header, &door.describe_partitions(rights, request).await?)
+        }
+        Request::DescribeLogDirs(request) => out.response(header, &door.describe_log_dirs(rights, request).await?),
+        Request::ElectLeaders(request) => out.response(header, &door.elect_leaders(rights, request).await),
+        Request::ListConfigResources(request) => {
+            out.response(header, &door.list_config_resources(rights, request, version).await?)
+        }
+        Request::ListPartitionReassignments(_) => out.response(header, &door.list_reassignments(rights)),
+        Request::DescribeAcls(_) => out.response(header, &door.describe_acls()),
         Request::DeleteGroups(request) => out.response(header, &door.delete_groups(rights, request).await),
     }
     door.metrics.served(header.key, 1, began);
     Ok(())
+}
+
+async fn fetch<'a>(
+    door: &'a KafkaDoor,
+    session: &mut Session<'_>,
+    header: &RequestHeader,
+    mut request: FetchRequest,
+    room: &mut Option<SemaphorePermit<'a>>,
+) -> Result<FetchResponse, Closed> {
+    let bucket = door.throttle.bucket(&session.principal.name, header);
+    if let Some(bucket) = &bucket {
+        // A larger response would be followed by a long pause.
+        request.max_bytes = request.max_bytes.min(bucket.bytes_per_second.try_into().unwrap_or(i32::MAX));
+    }
+    let ids = door.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.topic)))).await;
+    let response = door.fetch(&authorize(session, header.key)?, request, room).await;
+    let mut response = door.without_revoked(&authorize(session, header.key)?, response);
+    ids.restore_fetched(&mut response);
+    if let Some(bucket) = bucket {
+        let records = response.responses.iter().flat_map(|topic| &topic.partitions).flat_map(|it| &it.records.0);
+        response.throttle_time_ms = door.charge(bucket, records.map(Bytes::len).sum());
+    }
+    Ok(response)
 }
 
 fn authorize(session: &mut Session<'_>, api: ApiKey) -> Result<Rights, Closed> {

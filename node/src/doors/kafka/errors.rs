@@ -6,7 +6,7 @@ use triune_mq::{BatchError, QueueError};
 use crate::member::api::Refusal;
 
 /// An error for one topic or partition. Newer versions of some responses carry the message.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(super) struct Rejection {
     pub(super) code: ErrorCode,
     pub(super) message: String,
@@ -86,6 +86,7 @@ impl From<QueueError> for Rejection {
             QueueError::InvalidPartitions | QueueError::PartitionsNotIncreased => ErrorCode::INVALID_PARTITIONS,
             QueueError::KeyRequired => ErrorCode::INVALID_RECORD,
             QueueError::TooManyPartitions | QueueError::OnlyCompacted => ErrorCode::POLICY_VIOLATION,
+            QueueError::TimestampTooNew => ErrorCode::INVALID_TIMESTAMP,
             QueueError::RecordTooLarge => ErrorCode::MESSAGE_TOO_LARGE,
             QueueError::OutOfOrderSequence => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
             QueueError::StaleProducerEpoch => ErrorCode::INVALID_PRODUCER_EPOCH,

@@ -53,6 +53,11 @@ impl KafkaDoor {
             return FetchResponse { error_code, ..Default::default() };
         }
         drop_repeats(&mut request);
+        // A consumer that belongs elsewhere gets only the offsets.
+        let nearer = self.broker_in_rack(&request.rack_id);
+        if nearer.is_some() {
+            (request.max_wait_ms, request.max_bytes) = (0, 0);
+        }
         let denied: Vec<_> =
             request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.topic).is_err()).collect();
         if request.topics.is_empty() && !denied.is_empty() {
@@ -68,7 +73,14 @@ impl KafkaDoor {
         let results = self.fetch_partitions(&request, room).await;
         request.topics.extend(denied);
         let denials = std::iter::repeat_with(|| Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED.into()));
-        self.fetch_response(request, results.into_iter().chain(denials))
+        let mut response = self.fetch_response(request, results.into_iter().chain(denials));
+        if let Some(broker) = nearer {
+            let partitions = response.responses.iter_mut().flat_map(|topic| &mut topic.partitions);
+            for partition in partitions.filter(|partition| partition.error_code == ErrorCode::NONE) {
+                (partition.preferred_read_replica, partition.records) = (broker, Records::default());
+            }
+        }
+        response
     }
 
     /// A long poll must not deliver records that were written after its user lost the right to them.
@@ -285,7 +297,7 @@ impl KafkaDoor {
         let topics = request.topics.into_iter().map(|topic| {
             let partitions = topic.partitions.iter().zip(&mut results);
             let partitions = partitions.map(|(wanted, result)| self.fetched(wanted.partition, result)).collect();
-            FetchableTopicResponse { topic: topic.topic, partitions }
+            FetchableTopicResponse { topic: topic.topic, topic_id: topic.topic_id, partitions }
         });
         FetchResponse { responses: topics.collect(), ..Default::default() }
     }
@@ -372,8 +384,10 @@ fn target(timestamp: i64) -> Result<OffsetTarget, Rejection> {
     match timestamp {
         0.. => Ok(OffsetTarget::Time(timestamp)),
         -1 => Ok(OffsetTarget::Latest),
-        -2 => Ok(OffsetTarget::Earliest),
+        -2 | -4 => Ok(OffsetTarget::Earliest),
         -3 => Ok(OffsetTarget::MaxTimestamp),
+        // There is no tiered storage, so these two find nothing.
+        -5 | -6 => Ok(OffsetTarget::Time(i64::MAX)),
         _ => Err(ErrorCode::UNSUPPORTED_VERSION.into()),
     }
 }

@@ -13,12 +13,14 @@ use triune_mq::wire::{
     DescribeGroupsRequest, DescribeGroupsResponse, DescribedConsumerGroup, DescribedGroup, ErrorCode, HeartbeatRequest,
     HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse, ListGroupsRequest,
     ListGroupsResponse, MemberIdentity, OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponseTopic,
-    OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchResponse, OffsetFetchResponsePartition,
-    OffsetFetchResponseTopic, RequestHeader, SyncGroupRequest, SyncGroupResponse, TopicPartitions,
+    OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchResponse,
+    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponseTopic, RequestHeader, SyncGroupRequest,
+    SyncGroupResponse, TopicPartitions,
 };
 
 use super::errors::{Kind, code_of};
 use super::rights::{Need, Rights};
+use super::topic_ids::unnamed;
 use super::topics::distinct;
 use super::{HOLD_MAX, KafkaDoor, unexpected};
 use crate::member::api::{Call, Refusal};
@@ -110,7 +112,10 @@ impl KafkaDoor {
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| {
             let error_code = match answer {
-                Answer::Consumers(group) => {
+                Answer::Consumers(mut group) => {
+                    if request.include_authorized_operations {
+                        group.authorized_operations = rights.group_operations(&group_id);
+                    }
                     let assignments = group.members.iter().flat_map(|it| [&it.assignment, &it.target_assignment]);
                     let assigned = assignments.flat_map(|it| &it.topic_partitions).map(|topic| &topic.topic_name);
                     let named = group.members.iter().flat_map(|it| &it.subscribed_topic_names);
@@ -151,12 +156,14 @@ impl KafkaDoor {
         rights: &Rights,
         mut request: OffsetCommitRequest,
     ) -> OffsetCommitResponse {
+        let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
         let denied = self.take_denied(rights, &mut request);
         let mut topics = match self.change_group(rights, Op::Commit(request.clone())).await {
             Answer::Committed(topics) => topics,
             other => request.results(|_, _| self.code(&other)),
         };
         topics.extend(denied);
+        ids.restore_committed(&mut topics);
         OffsetCommitResponse { throttle_time_ms: 0, topics }
     }
 
@@ -172,7 +179,57 @@ impl KafkaDoor {
         OffsetCommitRequest { topics, ..Default::default() }.results(|_, _| self.metrics.count(code))
     }
 
-    pub(super) async fn offset_fetch(&self, rights: &Rights, request: OffsetFetchRequest) -> OffsetFetchResponse {
+    /// From version 8 on, a request covers several groups. Each is answered once.
+    pub(super) async fn offset_fetch(
+        &self,
+        rights: &Rights,
+        request: OffsetFetchRequest,
+        version: i16,
+    ) -> OffsetFetchResponse {
+        if version < 8 {
+            return self.offsets_of(rights, request).await;
+        }
+        let (mut groups, mut seen) = (Vec::<OffsetFetchResponseGroup>::new(), BTreeSet::new());
+        for OffsetFetchRequestGroup { group_id, topics, .. } in request.groups {
+            if !seen.insert(group_id.clone()) {
+                continue;
+            }
+            let one = OffsetFetchRequest {
+                group_id: group_id.clone(),
+                topics,
+                groups: Vec::new(),
+                require_stable: request.require_stable,
+            };
+            let OffsetFetchResponse { topics, error_code, .. } = match groups.last() {
+                Some(last) if last.error_code == UNAVAILABLE => {
+                    OffsetFetchResponse { error_code: UNAVAILABLE, ..Default::default() }
+                }
+                _ if version >= 10 => self.offsets_by_id(rights, one).await,
+                _ => self.offsets_of(rights, one).await,
+            };
+            groups.push(OffsetFetchResponseGroup { group_id, topics, error_code });
+        }
+        OffsetFetchResponse { groups, ..Default::default() }
+    }
+
+    async fn offsets_by_id(&self, rights: &Rights, mut request: OffsetFetchRequest) -> OffsetFetchResponse {
+        let wanted = unnamed(request.topics.iter_mut().flatten().map(|it| (it.topic_id, &mut it.name)));
+        let (ids, wants_all) = (self.name_topics(wanted).await, request.topics.is_none());
+        let mut response = self.offsets_of(rights, request).await;
+        for topic in &mut response.topics {
+            topic.topic_id = ids.restore(&topic.name, topic.partitions.iter_mut().map(|it| &mut it.error_code));
+        }
+        if wants_all {
+            let names: Vec<_> = response.topics.iter().map(|topic| topic.name.clone()).collect();
+            for (found, topic) in self.find_topics(rights, &names, false).await.into_iter().zip(&mut response.topics) {
+                topic.topic_id = found.map_or(0, |found| u128::from_be_bytes(found.id));
+            }
+            response.topics.retain(|topic| topic.topic_id != 0);
+        }
+        response
+    }
+
+    async fn offsets_of(&self, rights: &Rights, request: OffsetFetchRequest) -> OffsetFetchResponse {
         let answer = match rights.group(Need::Describe, &request.group_id) {
             Ok(()) => self.read_group(Query::Offsets(request.clone())).await,
             Err(code) => Answer::Code(code),
@@ -194,9 +251,9 @@ impl KafkaDoor {
                 ..Default::default()
             };
             let partitions = topic.partition_indexes.into_iter().map(failed).collect();
-            topics.push(OffsetFetchResponseTopic { name: topic.name, partitions });
+            topics.push(OffsetFetchResponseTopic { topic_id: 0, name: topic.name, partitions });
         }
-        OffsetFetchResponse { throttle_time_ms: 0, topics, error_code }
+        OffsetFetchResponse { topics, error_code, ..Default::default() }
     }
 
     pub(super) async fn offset_delete(
@@ -239,12 +296,20 @@ impl KafkaDoor {
         &self,
         rights: &Rights,
         request: DescribeGroupsRequest,
+        version: i16,
     ) -> DescribeGroupsResponse {
         let answers = self.for_each_group(request.groups, |id| {
             rights.group(Need::Describe, &id)?;
             Ok(Call::read(mq::Query::Group(Query::Describe(id).into()), true))
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| match answer {
+            Answer::Described(group) if version >= 6 && group.group_state == "Dead" => {
+                let error_message = Some(format!("Group {group_id} not found."));
+                DescribedGroup { error_code: ErrorCode::GROUP_ID_NOT_FOUND, error_message, ..group }
+            }
+            Answer::Described(group) if request.include_authorized_operations => {
+                DescribedGroup { authorized_operations: rights.group_operations(&group_id), ..group }
+            }
             Answer::Described(group) => group,
             other => DescribedGroup { group_id, error_code: self.code(&other), ..Default::default() },
         });

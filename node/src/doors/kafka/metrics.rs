@@ -15,6 +15,7 @@ pub(crate) struct KafkaMetrics {
     pub(crate) bad_requests: Counter,
     pub(crate) received_bytes: Counter,
     pub(crate) sent_bytes: Counter,
+    pub(crate) throttled_requests: Counter,
     pub(crate) shortened_fetches: Counter,
     pub(crate) seconds: Mutex<BTreeMap<ApiKey, Histogram>>,
     pub(crate) errors: Mutex<BTreeMap<ErrorCode, Counter>>,

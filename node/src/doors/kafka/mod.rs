@@ -16,6 +16,7 @@ mod branches;
 mod brokers;
 mod configs;
 mod connection;
+mod describe;
 mod errors;
 mod fetch;
 mod frames;
@@ -24,10 +25,13 @@ mod metrics;
 mod partitions;
 mod patterns;
 mod produce;
+mod quotas;
 mod rights;
 mod routing;
 pub mod sasl;
 mod session;
+mod throttle;
+mod topic_ids;
 mod topics;
 mod transactions;
 mod users;
@@ -45,6 +49,7 @@ use triune_transport::tcp::TcpTransport;
 
 use self::connection::Connection;
 use self::fetch::FetchBudget;
+use self::throttle::Throttle;
 use super::{Bridge, Client, Topology};
 use crate::config::{HostPort, Mq};
 use crate::member::api::{Call, Refusal, Reply};
@@ -63,6 +68,7 @@ pub(crate) struct KafkaDoor {
     /// One permit for each byte of the large requests that may be in memory together.
     large_frames: Semaphore,
     fetch_budget: FetchBudget,
+    throttle: Throttle,
     shard: OnceLock<Shard>,
     /// Some group has been without a known leader for [`HOLD_MAX`].
     cut_off: AtomicBool,
@@ -86,6 +92,7 @@ impl KafkaDoor {
             metrics,
             large_frames,
             fetch_budget: FetchBudget::default(),
+            throttle: Throttle::default(),
             shard: OnceLock::new(),
             cut_off: AtomicBool::new(false),
             opened: Instant::now(),
@@ -106,8 +113,16 @@ impl KafkaDoor {
         tracing::debug!(%reason, "Kafka connection closed");
     }
 
-    /// Tracks whether this member is cut off. Run it as long as connections are served.
-    pub(crate) async fn watch_leader(&self) {
+    /// Follows the leaders and the quotas. Run it as long as connections are served.
+    pub(crate) async fn watch(&self) {
+        tokio::select! {
+            () = self.watch_leader() => {}
+            () = self.watch_quotas() => {}
+        }
+    }
+
+    /// Tracks whether this member is cut off.
+    async fn watch_leader(&self) {
         let mut topology = self.bridge.topology();
         self.learn_shards().await;
         let is_led = |topology: &Topology| self.groups().all(|group| topology.leader_of(group).is_some());

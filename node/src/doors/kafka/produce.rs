@@ -7,8 +7,8 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use triune_mq::transaction::Sender;
 use triune_mq::wire::{
-    ErrorCode, InitProducerIdResponse, PartitionProduceResponse, ProduceRequest, ProduceResponse, RequestHeader,
-    TopicProduceResponse, Writer,
+    BatchIndexAndErrorMessage, ErrorCode, InitProducerIdResponse, PartitionProduceResponse, ProduceRequest,
+    ProduceResponse, RequestHeader, TopicProduceResponse, Writer,
 };
 use triune_mq::{Append, Appended, Batch, BatchError, QueueError, check_topic_name};
 use triune_transport::GroupId;
@@ -16,6 +16,7 @@ use triune_transport::GroupId;
 use super::errors::{Kind, Rejection, Results, all_refused, code_of, merge};
 use super::frames::Closed;
 use super::rights::{Need, Rights};
+use super::topic_ids::unnamed;
 use super::{HOLD_MAX, KafkaDoor, unexpected};
 use crate::doors::segments::blocking;
 use crate::member::api::{Call, Refusal};
@@ -26,9 +27,14 @@ impl KafkaDoor {
     pub(super) async fn produce(
         &self,
         rights: &Rights,
-        run: Vec<(RequestHeader, ProduceRequest)>,
+        mut run: Vec<(RequestHeader, ProduceRequest)>,
+        throttle_time_ms: i32,
         out: &mut Writer,
     ) -> Result<(), Closed> {
+        let by_id = unnamed(
+            run.iter_mut().flat_map(|(_, request)| &mut request.topic_data).map(|it| (it.topic_id, &mut it.name)),
+        );
+        let ids = self.name_topics(by_id).await;
         let mut results = Vec::with_capacity(run.len());
         for requests in
             run.chunk_by(|a, b| (a.0.version, &a.1.transactional_id) == (b.0.version, &b.1.transactional_id))
@@ -36,17 +42,25 @@ impl KafkaDoor {
             results.extend(self.produce_as_one_sender(rights, requests).await);
         }
         let mut results = results.into_iter();
-        let mut outcome = Ok(());
+        let (mut outcome, mut errors_left) = (Ok(()), RECORD_ERRORS_MAX);
         for (header, request) in run {
-            let mut failed = false;
-            let topics = request.topic_data.into_iter().map(|topic| {
-                let partitions = topic.partition_data.iter().zip(&mut results).map(|(partition, result)| {
+            let (mut failed, mut responses) = (false, Vec::with_capacity(request.topic_data.len()));
+            for topic in request.topic_data {
+                let mut partition_responses = Vec::with_capacity(topic.partition_data.len());
+                for (partition, result) in topic.partition_data.into_iter().zip(&mut results) {
                     failed |= result.is_err();
-                    self.partition_response(partition.index, result)
-                });
-                TopicProduceResponse { partition_responses: partitions.collect(), name: topic.name }
-            });
-            let response = ProduceResponse { responses: topics.collect(), throttle_time_ms: 0 };
+                    let lacks_keys = result.as_ref().is_err_and(|error| *error == QueueError::KeyRequired.into());
+                    let mut response = self.partition_response(partition.index, result);
+                    if lacks_keys && errors_left > 0 {
+                        response.record_errors = keyless(partition.records, errors_left).await;
+                        errors_left -= response.record_errors.len();
+                    }
+                    partition_responses.push(response);
+                }
+                let topic_id = ids.restore(&topic.name, partition_responses.iter_mut().map(|it| &mut it.error_code));
+                responses.push(TopicProduceResponse { name: topic.name, topic_id, partition_responses });
+            }
+            let response = ProduceResponse { responses, throttle_time_ms };
             if request.acks != 0 {
                 out.response(&header, &response);
             } else if failed {
@@ -147,8 +161,15 @@ impl KafkaDoor {
 
     fn partition_response(&self, index: i32, result: Result<Appended, Rejection>) -> PartitionProduceResponse {
         match result {
-            Ok(Appended { base_offset, log_start_offset, .. }) => {
-                PartitionProduceResponse { index, base_offset, log_start_offset, ..Default::default() }
+            Ok(Appended { base_offset, log_start_offset, append_time_ms, .. }) => {
+                let log_append_time_ms = append_time_ms.unwrap_or(-1);
+                PartitionProduceResponse {
+                    index,
+                    base_offset,
+                    log_append_time_ms,
+                    log_start_offset,
+                    ..Default::default()
+                }
             }
             Err(Rejection { code, message }) => PartitionProduceResponse {
                 index,
@@ -170,8 +191,6 @@ fn validate(request: &ProduceRequest, topic: &str) -> Result<(), Rejection> {
 }
 
 async fn parse(records: &Bytes) -> Result<Batch, BatchError> {
-    /// Bounds the threads and the memory that decompression takes.
-    static DECODERS: Semaphore = Semaphore::const_new(4);
     let records = records.clone();
     if Batch::is_slow_to_parse(&records) {
         blocking(&DECODERS, || Batch::parse(records)).await
@@ -180,6 +199,24 @@ async fn parse(records: &Bytes) -> Result<Batch, BatchError> {
     }
 }
 
+/// Tells the producer which records have caused their batch to be rejected (KIP-467).
+async fn keyless(records: Bytes, count_max: usize) -> Vec<BatchIndexAndErrorMessage> {
+    let find = move || {
+        let positions = Batch::split(records).flat_map(|batch| batch.keyless(count_max));
+        positions
+            .map(|batch_index| BatchIndexAndErrorMessage {
+                batch_index,
+                batch_index_error_message: Some(QueueError::KeyRequired.to_string()),
+            })
+            .collect()
+    };
+    blocking(&DECODERS, find).await
+}
+
+/// Bounds the threads and the memory that decompression takes.
+static DECODERS: Semaphore = Semaphore::const_new(4);
+/// For all responses of one run of requests.
+const RECORD_ERRORS_MAX: usize = 10_000;
 /// Larger entries would delay the other clients of the log.
 const ENTRY_BYTES_MAX: usize = 2 * triune_mq::BATCH_BYTES_MAX;
 const ENTRY_BATCHES_MAX: usize = 4096;

@@ -33,6 +33,9 @@ impl Rights {
         matches!(self, Self::All)
             || matches!(api, Produce | InitProducerId | Fetch | ListOffsets)
             || matches!(api, Metadata | FindCoordinator | CreateTopics | DeleteTopics | DescribeConfigs)
+            || matches!(api, DescribeCluster | DescribeTopicPartitions | DescribeLogDirs | ListConfigResources)
+            || matches!(api, ElectLeaders | ListPartitionReassignments | DescribeAcls)
+            || matches!(api, DescribeClientQuotas | AlterClientQuotas)
             || matches!(api, AlterConfigs | IncrementalAlterConfigs)
             || matches!(api, CreatePartitions | DeleteRecords | OffsetForLeaderEpoch)
             || matches!(api, JoinGroup | SyncGroup | Heartbeat | LeaveGroup | OffsetCommit | OffsetFetch | OffsetDelete)
@@ -69,6 +72,27 @@ impl Rights {
         }
     }
 
+    /// Returns a bit for each of Kafka's operations that is allowed (KIP-430).
+    pub(super) fn topic_operations(&self, name: &str) -> i32 {
+        let all = [
+            (Need::Describe, DESCRIBE | DESCRIBE_CONFIGS),
+            (Need::Read, READ),
+            (Need::Write, WRITE | CREATE),
+            (Need::Manage, DELETE | ALTER | ALTER_CONFIGS),
+        ];
+        all.into_iter().filter(|(need, _)| self.topic(*need, name).is_ok()).map(|(_, bits)| bits).sum()
+    }
+
+    pub(super) fn group_operations(&self, id: &str) -> i32 {
+        let all = [(Need::Describe, DESCRIBE), (Need::Read, READ), (Need::Write, DELETE)];
+        all.into_iter().filter(|(need, _)| self.group(*need, id).is_ok()).map(|(_, bits)| bits).sum()
+    }
+
+    pub(super) fn cluster_operations(&self) -> i32 {
+        self.cluster().map_or(0, |()| CREATE | ALTER | DESCRIBE | DESCRIBE_CONFIGS | ALTER_CONFIGS)
+            | self.producer_id().map_or(0, |()| IDEMPOTENT_WRITE)
+    }
+
     fn check(&self, need: Need, resource: Resource<'_>, otherwise: ErrorCode) -> Result<(), ErrorCode> {
         let Self::Of(account) = self else { return Ok(()) };
         let has = |access| account.allows(access, resource);
@@ -81,3 +105,13 @@ impl Rights {
         if allowed { Ok(()) } else { Err(otherwise) }
     }
 }
+
+const READ: i32 = 1 << 3;
+const WRITE: i32 = 1 << 4;
+const CREATE: i32 = 1 << 5;
+const DELETE: i32 = 1 << 6;
+const ALTER: i32 = 1 << 7;
+const DESCRIBE: i32 = 1 << 8;
+const DESCRIBE_CONFIGS: i32 = 1 << 10;
+const ALTER_CONFIGS: i32 = 1 << 11;
+const IDEMPOTENT_WRITE: i32 = 1 << 12;

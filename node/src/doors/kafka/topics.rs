@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_mq::wire::{
-    CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult,
-    DeleteTopicsRequest, DeleteTopicsResponse, ErrorCode, MetadataRequest, MetadataResponse, MetadataResponsePartition,
-    MetadataResponseTopic,
+    CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, ErrorCode,
+    MetadataRequest, MetadataResponse, MetadataResponsePartition, MetadataResponseTopic,
 };
 use triune_mq::{NewTopic, TopicDescription, check_topic_name};
 use triune_transport::GroupId;
@@ -31,7 +30,14 @@ impl KafkaDoor {
         // librdkafka looks for a new coordinator for a transaction's offsets only while it still knows the old one.
         // Requests without topics get only the living brokers, because administrative clients go on to ask each of them.
         let keeps_dead = is_librdkafka && request.topics.as_ref().is_some_and(|topics| !topics.is_empty());
-        let describe = |topic: &TopicDescription| describe(topic, &brokers);
+        let describe = |topic: &TopicDescription| MetadataResponseTopic {
+            topic_authorized_operations: if request.include_topic_authorized_operations {
+                rights.topic_operations(&topic.name)
+            } else {
+                i32::MIN
+            },
+            ..describe(topic, &brokers)
+        };
         let failed = |name, topic_id, code| MetadataResponseTopic {
             error_code: self.metrics.count(code),
             name,
@@ -71,7 +77,10 @@ impl KafkaDoor {
         let mut by_name = BTreeMap::new();
         for topic in &request.topics {
             let twice = || Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names this topic twice"));
-            by_name.entry(&topic.name).and_modify(|found| *found = twice()).or_insert_with(|| validate(rights, topic));
+            by_name
+                .entry(&topic.name)
+                .and_modify(|found| *found = twice())
+                .or_insert_with(|| validate(rights, topic, self.majority()));
         }
         let mut valid = Vec::new();
         let (names, checks): (Vec<_>, Vec<_>) =
@@ -100,17 +109,17 @@ impl KafkaDoor {
         CreateTopicsResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
-    pub(super) async fn delete_topics(&self, rights: &Rights, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
-        let names = distinct(request.topic_names);
+    pub(super) async fn delete_named(&self, rights: &Rights, names: Vec<String>) -> Vec<DeletableTopicResult> {
+        let names = distinct(names);
         let mut allowed = Vec::new();
         let mut check = |name| rights.topic(Need::Manage, name).map(|()| allowed.push(lookup_name(name).into()));
         let checks = names.iter().map(|name| Ok(check(name)?)).collect();
         let results = merge(checks, topics_of(self.write(Op::DeleteTopics(allowed)).await, names.len(), Kind::Admin));
         let responses = names.into_iter().zip(results).map(|(name, result)| {
             let (error_code, error_message) = self.outcome(result);
-            DeletableTopicResult { name, error_code, error_message }
+            DeletableTopicResult { name: Some(name), topic_id: 0, error_code, error_message }
         });
-        DeleteTopicsResponse { throttle_time_ms: 0, responses: responses.collect() }
+        responses.collect()
     }
 
     /// Looks topics up locally. It takes a quorum to say that one does not exist, because this replica may lag.
@@ -184,14 +193,19 @@ pub(super) fn topics_of(answer: Result<Answer, Refusal>, count: usize, kind: Kin
 }
 
 /// The leader epoch stays -1. Clients use it to detect truncation, and records that were served are never truncated.
-fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataResponseTopic {
-    let replicas: Vec<_> = brokers.all.iter().map(|broker| broker.node_id).collect();
-    let partitions = (0..topic.partitions).map(|partition_index| MetadataResponsePartition {
-        partition_index,
-        leader_id: brokers.leader_of(GroupId(topic.placement.shard_of(partition_index))).node_id,
-        replica_nodes: replicas.clone(),
-        isr_nodes: replicas.clone(),
-        ..Default::default()
+pub(super) fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataResponseTopic {
+    let partitions = (0..topic.partitions).map(|partition_index| {
+        let leader_id = brokers.leader_of(GroupId(topic.placement.shard_of(partition_index))).node_id;
+        let mut replica_nodes: Vec<_> = brokers.all.iter().map(|broker| broker.node_id).collect();
+        // Tools take the first replica for the preferred leader.
+        replica_nodes.sort_by_key(|id| *id != leader_id);
+        MetadataResponsePartition {
+            partition_index,
+            leader_id,
+            isr_nodes: replica_nodes.clone(),
+            replica_nodes,
+            ..Default::default()
+        }
     });
     MetadataResponseTopic {
         name: Some(topic.name.clone()),
@@ -202,10 +216,10 @@ fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataResponseTopi
 }
 
 /// Every member holds every partition, so any replication factor and any choice of brokers is accepted.
-fn validate(rights: &Rights, topic: &CreatableTopic) -> Result<NewTopic, Rejection> {
+fn validate(rights: &Rights, topic: &CreatableTopic, majority: usize) -> Result<NewTopic, Rejection> {
     rights.topic(Need::Write, &topic.name)?;
     check_topic_name(&topic.name)?;
-    let settings = configs::parse(&topic.configs)?;
+    let settings = configs::parse(&topic.configs, majority)?;
     let replicas = i32::from(topic.replication_factor);
     if replicas < 1 && replicas != DEFAULT {
         return Err(ErrorCode::INVALID_REPLICATION_FACTOR.into());

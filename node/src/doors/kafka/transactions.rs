@@ -9,12 +9,15 @@ use triune_mq::wire::{
     DescribeProducersResponse, DescribeTransactionsRequest, DescribeTransactionsResponse, DescribedTransaction,
     EndTxnRequest, EndTxnResponse, ErrorCode, InitProducerIdRequest, InitProducerIdResponse, ListTransactionsRequest,
     ListTransactionsResponse, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
-    PartitionProducers, TopicPartitions, TopicProducers, TxnOffsetCommitRequest, TxnPartitionsResponse,
+    PartitionProducers, TopicPartitions, TopicProducers, TxnOffsetCommitRequest, TxnOffsetCommitResponse,
+    TxnOffsetCommitResponseTopic, TxnPartitionsResponse,
 };
 use triune_transport::GroupId;
 
 use super::errors::{Kind, code_of};
+use super::patterns::select;
 use super::rights::{Need, Rights};
+use super::topic_ids::unnamed;
 use super::topics::distinct;
 use super::{KafkaDoor, unexpected};
 use crate::member::api::Refusal;
@@ -74,9 +77,10 @@ impl KafkaDoor {
     pub(super) async fn txn_offset_commit(
         &self,
         rights: &Rights,
-        request: TxnOffsetCommitRequest,
+        mut request: TxnOffsetCommitRequest,
         version: i16,
-    ) -> TxnPartitionsResponse {
+    ) -> TxnOffsetCommitResponse {
+        let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
         let mut commit = to_commit(request.clone());
         let denied = self.take_denied(rights, &mut commit);
         let action = Action::CommitOffsets(commit.clone());
@@ -86,7 +90,13 @@ impl KafkaDoor {
             other => commit.results(|_, _| self.code_and_producer(&other, false).0),
         };
         topics.extend(denied);
-        TxnPartitionsResponse { throttle_time_ms: 0, topics }
+        ids.restore_committed(&mut topics);
+        let topics = topics.into_iter().map(|it| TxnOffsetCommitResponseTopic {
+            name: it.name,
+            topic_id: it.topic_id,
+            partitions: it.partitions,
+        });
+        TxnOffsetCommitResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
     pub(super) async fn end_txn(&self, rights: &Rights, request: EndTxnRequest, version: i16) -> EndTxnResponse {
@@ -142,6 +152,12 @@ impl KafkaDoor {
                 && (producers.is_empty() || producers.contains(&found.producer_id))
                 && rights.transactional_id(Need::Describe, &found.transactional_id).is_ok()
         });
+        if let Some(pattern) = request.transactional_id_pattern.filter(|pattern| !pattern.is_empty()) {
+            transaction_states = match select(pattern, transaction_states, |found| &found.transactional_id).await {
+                Ok(selected) => selected,
+                Err(error_code) => return ListTransactionsResponse { error_code, ..Default::default() },
+            };
+        }
         let unknown_state_filters = states.into_iter().filter(|state| !STATES.contains(&state.as_str())).collect();
         ListTransactionsResponse { unknown_state_filters, transaction_states, ..Default::default() }
     }
@@ -209,7 +225,7 @@ fn to_commit(request: TxnOffsetCommitRequest) -> OffsetCommitRequest {
             committed_leader_epoch: sent.committed_leader_epoch,
             committed_metadata: sent.committed_metadata,
         });
-        OffsetCommitRequestTopic { name: topic.name, partitions: partitions.collect() }
+        OffsetCommitRequestTopic { topic_id: 0, name: topic.name, partitions: partitions.collect() }
     });
     let topics = topics.collect();
     OffsetCommitRequest { group_id, generation_id, member_id, group_instance_id, topics, ..Default::default() }

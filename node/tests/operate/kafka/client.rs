@@ -32,12 +32,20 @@ impl Client {
     }
 
     pub fn receive<A: Api>(&mut self) -> (i32, A::Response) {
-        decode_response::<A>(self.receive_frame(), *A::KEY.versions().end()).unwrap()
+        decode_response::<A>(self.receive_frame(), A::KEY.version_by_name()).unwrap()
     }
 
     pub fn call<A: Api>(&mut self, request: &A) -> A::Response {
         self.send(request);
         self.receive::<A>().1
+    }
+
+    /// Uses the newest version, in which topics may have ids.
+    pub fn call_newest<A: Api>(&mut self, request: &A) -> A::Response {
+        let (mut writer, version) = (Writer::default(), *ApiKey::versions(A::KEY).end());
+        writer.request(version, 0, "test", request);
+        self.0.write_all(&writer.to_bytes()).unwrap();
+        decode_response::<A>(self.receive_frame(), version).unwrap().1
     }
 
     pub fn is_closed(&mut self) -> bool {
@@ -97,7 +105,7 @@ pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
 
 pub fn frame<A: Api>(correlation_id: i32, request: &A) -> Bytes {
     let mut writer = Writer::default();
-    writer.request(*A::KEY.versions().end(), correlation_id, "test", request);
+    writer.request(A::KEY.version_by_name(), correlation_id, "test", request);
     writer.to_bytes()
 }
 
@@ -111,13 +119,13 @@ pub fn batch(value: impl Into<Bytes>) -> Bytes {
 
 pub fn produce(topic: &str, records: Bytes) -> ProduceRequest {
     let partition_data = vec![PartitionProduceData { index: 0, records }];
-    let topic_data = vec![TopicProduceData { name: topic.into(), partition_data }];
+    let topic_data = vec![TopicProduceData { topic_id: 0, name: topic.into(), partition_data }];
     ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 30_000, topic_data }
 }
 
 pub fn fetch(topic: &str, fetch_offset: i64, max_wait_ms: i32) -> FetchRequest {
     let partitions = vec![FetchPartition { fetch_offset, partition_max_bytes: 1 << 20, ..Default::default() }];
-    let topics = vec![FetchTopic { topic: topic.into(), partitions }];
+    let topics = vec![FetchTopic { topic_id: 0, topic: topic.into(), partitions }];
     FetchRequest { max_wait_ms, min_bytes: 1, topics, ..Default::default() }
 }
 

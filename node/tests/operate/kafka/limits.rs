@@ -73,7 +73,11 @@ fn a_large_fetch_does_not_stay_in_memory(client: &mut Client) {
 fn one_request_deletes_at_most_1000_topics(client: &mut Client) {
     for (count, code) in [(1_001, ErrorCode::INVALID_REQUEST), (1_000, ErrorCode::NONE)] {
         let topic_names = ["wide".into()].into_iter().chain((1..count).map(|n| format!("t{n}"))).collect();
-        assert_eq!(client.call(&DeleteTopicsRequest { topic_names, timeout_ms: 0 }).responses[0].error_code, code);
+        assert_eq!(
+            client.call(&DeleteTopicsRequest { topics: Vec::new(), topic_names, timeout_ms: 0 }).responses[0]
+                .error_code,
+            code
+        );
     }
 }
 

@@ -1,5 +1,6 @@
 //! The Kafka port of three processes: elections, a lagging member, a full disk, and the command line.
 
+mod admin;
 mod cleanup;
 pub mod client;
 mod limits;
@@ -120,10 +121,10 @@ fn the_nospace_alarm_stops_producers_but_not_consumers() {
     });
     assert_eq!(client.produce(&produce("t", batch("refused"))), Err(ErrorCode::KAFKA_STORAGE_ERROR));
     assert_eq!(client.fetch("t", 0, 0).unwrap(), ["kept"]);
-    let topics = vec![OffsetCommitRequestTopic { name: "t".into(), partitions: vec![Default::default()] }];
+    let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "t".into(), partitions: vec![Default::default()] }];
     let committed = client.call(&OffsetCommitRequest { group_id: "g".into(), topics, ..Default::default() });
     assert_eq!(committed.topics[0].partitions[0].error_code, ErrorCode::NONE);
-    client.call(&DeleteTopicsRequest { topic_names: vec!["t".into()], timeout_ms: 0 });
+    client.call(&DeleteTopicsRequest { topics: Vec::new(), topic_names: vec!["t".into()], timeout_ms: 0 });
     assert_eq!(client.call(&OffsetFetchRequest { group_id: "g".into(), ..Default::default() }).topics, []);
 
     let (mut http, mut page) = (Client::connect(endpoint).0, String::new());

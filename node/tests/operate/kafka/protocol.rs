@@ -52,7 +52,11 @@ fn a_newer_client_learns_the_versions(client: &mut Client) {
     client.0.write_all(b"\0\0\0\x0b\0\x12\0\x63\0\0\0\x07\0\0\0").unwrap();
     let (id, response) = decode_response::<ApiVersionsRequest>(client.receive_frame(), 0).unwrap();
     assert_eq!((id, response.error_code), (7, ErrorCode::UNSUPPORTED_VERSION));
-    let request = ApiVersionsRequest { client_software_name: "test".into(), client_software_version: "1".into() };
+    let request = ApiVersionsRequest {
+        client_software_name: "test".into(),
+        client_software_version: "1".into(),
+        ..Default::default()
+    };
     let lowest: Vec<_> = client.call(&request).api_keys.iter().map(|api| (api.api_key, api.min_version)).collect();
     assert_eq!(lowest[..4], [(0, 0), (1, 4), (2, 1), (3, 0)]);
 }
@@ -76,12 +80,12 @@ fn reads_at_and_beyond_the_end(client: &mut Client, addr: &str) {
     for (timestamp, expected) in [(1000, (0, 1000)), (1001, (-1, -1)), (-1, (1, -1)), (-2, (0, -1)), (-3, (0, 1000))] {
         let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
         let topics = vec![ListOffsetsTopic { name: "log".into(), partitions }];
-        let response = client.call(&ListOffsetsRequest { replica_id: -1, isolation_level: 0, topics });
+        let response = client.call(&ListOffsetsRequest { timeout_ms: 0, replica_id: -1, isolation_level: 0, topics });
         let found = &response.topics[0].partitions[0];
         assert_eq!((found.error_code, (found.offset, found.timestamp)), (ErrorCode::NONE, expected), "{timestamp}");
     }
     let topics = vec![ListOffsetsTopic { name: "log".into(), partitions: vec![Default::default(); 2] }];
-    let repeated = client.call(&ListOffsetsRequest { replica_id: -1, isolation_level: 0, topics });
+    let repeated = client.call(&ListOffsetsRequest { timeout_ms: 0, replica_id: -1, isolation_level: 0, topics });
     assert_eq!(repeated.topics[0].partitions[1].error_code, ErrorCode::INVALID_REQUEST);
 
     let mut polling = Client::connect(addr);

@@ -9,6 +9,7 @@ use triune_mq::wire::*;
 use triune_node::doors::auth::Mechanism;
 use triune_node::pb::etcdserverpb::{self as pb, auth_client::AuthClient};
 
+use super::admin::{set_quota, subscribe, use_by_id};
 use super::client::{Client, batch, eventually, fetch, frame, produce, values};
 
 const DENIED: ErrorCode = ErrorCode::TOPIC_AUTHORIZATION_FAILED;
@@ -82,6 +83,7 @@ fn logins_and_rights_are_enforced() {
     a_version_0_handshake_is_followed_by_raw_tokens(addr);
     let (root, alice) = (&mut log_in(addr, "root", "secret"), &mut log_in(addr, "alice", "secret"));
     topics_need_rights(alice, root);
+    ids_patterns_and_tools_need_rights(alice, root);
     groups_need_rights(alice, root);
     transactions_need_rights(alice, root);
     only_root_manages_credentials(alice, root, addr);
@@ -157,7 +159,7 @@ fn topics_need_rights(alice: &mut Client, root: &mut Client) {
         let offsets = alice.call(&ListOffsetsRequest { topics, ..Default::default() });
         expect(read || write, "ListOffsets", offsets.topics[0].partitions[0].error_code);
         expect(read || write, "DescribeConfigs", describe_configs(alice, 2, name));
-        let topics = Some(vec![OffsetFetchRequestTopic { name: name.into(), partition_indexes: vec![0] }]);
+        let topics = Some(vec![OffsetFetchRequestTopic { topic_id: 0, name: name.into(), partition_indexes: vec![0] }]);
         let offsets = alice.call(&OffsetFetchRequest { group_id: "mine".into(), topics, ..Default::default() });
         expect(read || write, "OffsetFetch", offsets.topics[0].partitions[0].error_code);
         expect(read, "Fetch", alice.fetch(name, 0, 0).map(drop).into());
@@ -173,7 +175,8 @@ fn topics_need_rights(alice: &mut Client, root: &mut Client) {
         let ends = alice.call(&OffsetForLeaderEpochRequest { replica_id: -1, topics });
         expect(read || write, "OffsetForLeaderEpoch", ends.topics[0].partitions[0].error_code);
         change_topic(alice, name).into_iter().for_each(|code| expect(read && write, "a change", code));
-        let deleted = alice.call(&DeleteTopicsRequest { topic_names: vec![name.into()], timeout_ms: 0 });
+        let deleted =
+            alice.call(&DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![name.into()], timeout_ms: 0 });
         expect(read && write, "DeleteTopics", deleted.responses[0].error_code);
     }
     assert!(
@@ -195,6 +198,24 @@ fn change_topic(client: &mut Client, name: &str) -> [ErrorCode; 4] {
     let topics = vec![DeleteRecordsTopic { name: name.into(), partitions: vec![Default::default()] }];
     let trimmed = client.call(&DeleteRecordsRequest { topics, timeout_ms: 0 }).topics[0].partitions[0].error_code;
     [replaced, altered, grown, trimmed]
+}
+
+fn ids_patterns_and_tools_need_rights(alice: &mut Client, root: &mut Client) {
+    assert_eq!(use_by_id(alice, root.metadata("t", false).topics[0].topic_id), [DENIED; 5]);
+    assert_eq!(alice.call(&subscribe("in|t")).assignment.unwrap().topic_partitions.len(), 1);
+    alice.call(&ConsumerGroupHeartbeatRequest { member_epoch: -1, ..subscribe("") });
+    let described = alice.call(&DescribeTopicPartitionsRequest::default()).topics;
+    assert!(described.iter().map(|topic| topic.topic_authorized_operations).eq([0x508, 0x530]));
+    assert_eq!(alice.call(&OffsetDeleteRequest { group_id: "mine".into(), topics: vec![] }).error_code, GROUP_DENIED);
+    let codes = [
+        set_quota(alice, "producer_byte_rate", 1.0),
+        alice.call(&DescribeClientQuotasRequest::default()).error_code,
+        alice.call(&DescribeLogDirsRequest::default()).error_code,
+        alice.call(&ElectLeadersRequest::default()).error_code,
+        alice.call(&ListConfigResourcesRequest::default()).error_code,
+        alice.call(&ListPartitionReassignmentsRequest::default()).error_code,
+    ];
+    assert_eq!(codes, [CLUSTER_DENIED; 6]);
 }
 
 fn groups_need_rights(alice: &mut Client, root: &mut Client) {
@@ -241,7 +262,8 @@ fn transactions_need_rights(alice: &mut Client, root: &mut Client) {
             .error_code
     };
     let send_offset = |client: &mut Client, id: &str, group: &str, topic: &str| {
-        let topics = vec![TxnOffsetCommitRequestTopic { name: topic.into(), partitions: vec![Default::default()] }];
+        let topics =
+            vec![TxnOffsetCommitRequestTopic { topic_id: 0, name: topic.into(), partitions: vec![Default::default()] }];
         let request = TxnOffsetCommitRequest {
             transactional_id: id.into(),
             group_id: group.into(),
@@ -287,9 +309,6 @@ fn only_root_manages_credentials(alice: &mut Client, root: &mut Client, addr: &s
     assert_eq!(begin(addr, "PLAIN", "\0bob\0old").1.error_code, ErrorCode::SASL_AUTHENTICATION_FAILED);
     assert_eq!(root.call(&all).results[1].credential_infos, [CredentialInfo { mechanism: 2, iterations: 5000 }]);
     let mut bob = log_in(addr, "bob", "new");
-    let (mut unlisted, quotas) = (log_in(addr, "bob", "new"), DescribeClientQuotasRequest::default());
-    unlisted.send(&quotas);
-    assert!(unlisted.is_closed() && root.call(&quotas).entry_count == 0, "an API without a rule is only for root");
     let deletions = vec![ScramCredentialDeletion { name: "bob".into(), mechanism: 2 }];
     let delete = AlterUserScramCredentialsRequest { deletions, upsertions: vec![] };
     assert_eq!(
@@ -338,7 +357,8 @@ fn set_password(client: &mut Client, name: &str, password: &str, iterations: i32
 }
 
 fn commit(client: &mut Client, group: &str, topic: &str) -> ErrorCode {
-    let topics = vec![OffsetCommitRequestTopic { name: topic.into(), partitions: vec![Default::default()] }];
+    let topics =
+        vec![OffsetCommitRequestTopic { topic_id: 0, name: topic.into(), partitions: vec![Default::default()] }];
     client.call(&OffsetCommitRequest { group_id: group.into(), topics, ..Default::default() }).topics[0].partitions[0]
         .error_code
 }

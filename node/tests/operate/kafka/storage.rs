@@ -33,7 +33,7 @@ fn read(client: &mut Client, topic: &str, count: usize) -> Vec<Bytes> {
 }
 
 fn delete(client: &mut Client, topic: &str) {
-    client.call(&DeleteTopicsRequest { topic_names: vec![topic.into()], timeout_ms: 0 });
+    client.call(&DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![topic.into()], timeout_ms: 0 });
 }
 
 #[test]

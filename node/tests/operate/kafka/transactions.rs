@@ -100,7 +100,7 @@ fn an_open_transaction_is_described_but_not_read(client: &mut Client) {
     for (isolation_level, timestamp, offset) in [(0, -1, 3), (1, -1, 0), (0, 1000, 0), (1, 1000, -1)] {
         let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
         let topics = vec![ListOffsetsTopic { name: "t".into(), partitions }];
-        let found = client.call(&ListOffsetsRequest { replica_id: -1, isolation_level, topics });
+        let found = client.call(&ListOffsetsRequest { timeout_ms: 0, replica_id: -1, isolation_level, topics });
         assert_eq!(found.topics[0].partitions[0].offset, offset);
     }
     let topics = wait_for_state(client, "p", "Ongoing").topics;

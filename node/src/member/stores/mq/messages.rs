@@ -4,7 +4,7 @@ use std::convert::Infallible;
 
 use triune_mq::wire::{TopicPartitions, TopicProducers};
 use triune_mq::{
-    Appended, Cleaner, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, QueueError, Shard, TopicChange,
+    Appended, Cleaner, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, QueueError, Quotas, Shard, TopicChange,
     TopicDescription, group, transaction,
 };
 
@@ -15,6 +15,12 @@ pub enum Query {
     Shard,
     /// Describes the named topics, or all.
     Topics(Option<Vec<String>>),
+    /// Describes the topics with these ids.
+    TopicsById(Vec<u128>),
+    /// Measures the partitions of these topics.
+    Sizes(Vec<String>),
+    /// Reads the client quotas.
+    Quotas,
     /// Checks whether each of these topics could be created.
     ValidateTopics(Vec<NewTopic>),
     /// Checks whether each of these changes could be made.
@@ -59,6 +65,10 @@ pub enum Answer {
     Cleaned(bool),
     /// As this member sees it.
     Lag(Box<group::LagReport>),
+    /// For each topic, the bytes of each partition.
+    Sizes(Vec<Vec<u64>>),
+    /// Also the answer to a change, which gets `None` if there would be too many.
+    Quotas(Option<Quotas>),
     /// A new producer id.
     Producer(i64),
     /// One result for each step of the branch that ran.

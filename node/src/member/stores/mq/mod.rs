@@ -71,6 +71,7 @@ impl Engine for MqStore {
         tables::OPEN_TRANSACTIONS,
         tables::ABORTED_TRANSACTIONS,
         tables::OUTBOX,
+        tables::QUOTAS,
     ];
     /// After a timeout, a producer without idempotence stores its records twice. Waiting longer is the lesser harm.
     const WAIT_MAX: Nanos = Nanos::from_secs(8);
@@ -165,6 +166,7 @@ impl Engine for MqStore {
                 let all = Participants { queue, groups: &mut self.groups.coordinator, stamp_ms };
                 self.transactions.apply(cx.now, all, &op)
             }
+            Op::AlterQuotas(changes) => Answer::Quotas(queue.alter_quotas(changes).then(|| queue.quotas())),
             Op::InitProducer => Answer::Producer(queue.init_producer()),
             Op::Txn(txn) => Answer::Txn(queue.execute_txn(&txn, held, stamp_ms, seed)),
         };
@@ -180,6 +182,12 @@ impl Engine for MqStore {
                 let found = names.iter().map(|name| queue.topic(name).ok_or(QueueError::UnknownTopicOrPartition));
                 Answer::Topics(found.collect())
             }
+            Query::TopicsById(ids) => {
+                let found = ids.iter().map(|id| queue.topic_by_id(*id).ok_or(QueueError::UnknownTopicOrPartition));
+                Answer::Topics(found.collect())
+            }
+            Query::Sizes(names) => Answer::Sizes(names.iter().map(|name| queue.sizes(name)).collect()),
+            Query::Quotas => Answer::Quotas(Some(queue.quotas())),
             Query::ValidateTopics(mut topics) => {
                 self.limits.fill_in_partitions(&mut topics);
                 Answer::Topics(topics.iter().map(|new| queue.validate_topic(new)).collect())

@@ -9,7 +9,9 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use prost::Message;
 use triune_mq::transaction::{self, Sender};
-use triune_mq::{Append, Batch, Cleanup, DeleteRecords, Delivery, NewTopic, Positions, TopicChange, Txn, group};
+use triune_mq::{
+    Append, Batch, Cleanup, DeleteRecords, Delivery, NewTopic, Positions, QuotaChange, TopicChange, Txn, group,
+};
 
 use crate::member::command::{Body, CommandError, Payload};
 use crate::member::stores::engine::{Operation, Weight};
@@ -40,6 +42,8 @@ pub enum Op {
     AlterTopics(Vec<TopicChange>),
     /// Raises start offsets. It is accepted on a full disk.
     DeleteRecords(Vec<DeleteRecords>),
+    /// Sets or removes client quotas.
+    AlterQuotas(Vec<QuotaChange>),
     /// One step of a cleaner.
     Clean(Vec<Cleanup>),
     /// Issues an id for an idempotent producer.
@@ -77,6 +81,9 @@ struct Changes(#[prost(message, repeated, tag = "1")] Vec<TopicChange>);
 
 #[derive(Message)]
 struct Deletions(#[prost(message, repeated, tag = "1")] Vec<DeleteRecords>);
+
+#[derive(Message)]
+struct QuotaChanges(#[prost(message, repeated, tag = "1")] Vec<QuotaChange>);
 
 #[derive(Message)]
 struct Cleanups(#[prost(message, repeated, tag = "1")] Vec<Cleanup>);
@@ -132,6 +139,7 @@ impl Operation for Op {
                 body.put_field(CLEAN, &());
                 body.sections.push(Cleanups(cleanups).encode_to_vec().into());
             }
+            Self::AlterQuotas(changes) => body.put_field(ALTER_QUOTAS, &QuotaChanges(changes)),
             Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
             Self::Txn(txn) => body.put_field(TXN, &txn),
             Self::Group(op) => {
@@ -164,6 +172,7 @@ impl Operation for Op {
             ALTER_TOPICS => Self::AlterTopics(Changes::decode(field)?.0),
             DELETE_RECORDS => Self::DeleteRecords(Deletions::decode(field)?.0),
             CLEAN => Self::Clean(Cleanups::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
+            ALTER_QUOTAS => Self::AlterQuotas(QuotaChanges::decode(field)?.0),
             INIT_PRODUCER => Self::InitProducer,
             TXN => Self::Txn(Txn::decode(field)?),
             GROUP => {
@@ -178,7 +187,7 @@ impl Operation for Op {
             Self::Spread(_) | Self::Deliver(_) | Self::Trim(_) | Self::Hold { .. } => Weight::Essential,
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
             Self::Transaction(_) if self.appends_records() => Weight::Growing,
-            Self::Clean(_) | Self::AlterTopics(_) | Self::DeleteRecords(_) => Weight::Neutral,
+            Self::Clean(_) | Self::AlterTopics(_) | Self::DeleteRecords(_) | Self::AlterQuotas(_) => Weight::Neutral,
             Self::Produce(_) | Self::ProduceAs(..) | Self::CreateTopics(_) | Self::Txn(_) => Weight::Growing,
             Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) | Self::Transaction(_) => Weight::Neutral,
         }
@@ -223,6 +232,7 @@ const TXN: u32 = 100;
 const ALTER_TOPICS: u32 = 101;
 const DELETE_RECORDS: u32 = 102;
 const CLEAN: u32 = 103;
+const ALTER_QUOTAS: u32 = 104;
 const SPREAD: u32 = 108;
 const DELIVER: u32 = 109;
 const TRIM: u32 = 110;

@@ -65,7 +65,8 @@ fn draw_group_op(rng: &mut Rng) -> group::Op {
     }
     let (partition_index, committed_offset) = (below(rng, 3), below(rng, 99).into());
     let partition = wire::OffsetCommitRequestPartition { partition_index, committed_offset, ..Default::default() };
-    let topics = vec![wire::OffsetCommitRequestTopic { name: draw_topic(rng), partitions: vec![partition] }];
+    let topics =
+        vec![wire::OffsetCommitRequestTopic { topic_id: 0, name: draw_topic(rng), partitions: vec![partition] }];
     group::Op::Commit(wire::OffsetCommitRequest { group_id: "offsets".into(), topics, ..Default::default() })
 }
 

@@ -69,6 +69,9 @@ pub struct ClientAddrs {
     /// Appears in MOVED and in the CLUSTER commands.
     #[prost(string, tag = "3")]
     pub redis_cluster: String,
+    /// Kafka consumers in this rack read from the member.
+    #[prost(string, optional, tag = "8")]
+    pub kafka_rack: Option<String>,
 }
 
 impl MemberRecord {

@@ -1,0 +1,151 @@
+//! Client quotas: the rates that users and client ids may produce and consume (KIP-13, KIP-55).
+//!
+//! The queue only stores them. Each broker measures and delays its own clients.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use prost::Message;
+use triune_storage::{StoreBatch, StoreError, StoreView};
+
+use super::{Queue, rows};
+use crate::tables;
+
+/// Whom a quota applies to. An empty name is the default, which applies to each name separately.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct Entity {
+    /// With `None`, all users share the quota.
+    #[prost(string, optional, tag = "1")]
+    pub user: Option<String>,
+    /// With `None`, all client ids share the quota.
+    #[prost(string, optional, tag = "2")]
+    pub client_id: Option<String>,
+}
+
+/// An entity and a direction of its traffic.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct QuotaKey {
+    /// It has at least one of its two parts.
+    #[prost(message, required, tag = "1")]
+    pub entity: Entity,
+    /// False for produced records.
+    #[prost(bool, tag = "2")]
+    pub consumes: bool,
+}
+
+/// Sets or removes one quota.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct QuotaChange {
+    /// The caller limits the length of its names.
+    #[prost(message, required, tag = "1")]
+    pub key: QuotaKey,
+    /// 0 removes the quota.
+    #[prost(uint64, tag = "2")]
+    pub bytes_per_second: u64,
+}
+
+/// All quotas, in bytes per second. Cloning does not copy them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Quotas(Arc<BTreeMap<QuotaKey, u64>>);
+
+/// The most quotas that a queue stores.
+pub const QUOTAS_MAX: usize = 10_000;
+
+impl Quotas {
+    /// Lists them by entity.
+    pub fn iter(&self) -> impl Iterator<Item = (&QuotaKey, &u64)> {
+        self.0.iter()
+    }
+
+    /// Returns the most specific quota for a client. As in Kafka, the user counts before the client id.
+    pub fn find(&self, user: &str, client_id: &str, consumes: bool) -> Option<(&QuotaKey, &u64)> {
+        let candidates = |name| [Some(name), Some(""), None].into_iter().map(|name| name.map(String::from));
+        let mut entities = candidates(user)
+            .flat_map(|user| candidates(client_id).map(move |client_id| Entity { user: user.clone(), client_id }));
+        entities.find_map(|entity| self.0.get_key_value(&QuotaKey { entity, consumes }))
+    }
+
+    pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
+        let mut all = BTreeMap::new();
+        rows::load(view, tables::QUOTAS, |key, rate: u64| {
+            all.insert(QuotaKey::decode(key).ok()?, rate);
+            (rate > 0).then_some(())
+        })?;
+        Ok(Self(all.into()))
+    }
+}
+
+impl Queue {
+    /// Returns a copy that later changes do not affect.
+    pub fn quotas(&self) -> Quotas {
+        self.quotas.clone()
+    }
+
+    /// Makes all changes, or returns false and makes none if they could exceed [`QUOTAS_MAX`].
+    pub fn alter_quotas(&mut self, changes: Vec<QuotaChange>) -> bool {
+        let added =
+            changes.iter().filter(|change| change.bytes_per_second > 0 && !self.quotas.0.contains_key(&change.key));
+        if self.quotas.0.len() + added.count() > QUOTAS_MAX {
+            return false;
+        }
+        for QuotaChange { key, bytes_per_second } in changes {
+            self.chain([crc32c::crc32c(&rows::encode(&key)).into(), bytes_per_second]);
+            let all = Arc::make_mut(&mut self.quotas.0);
+            match bytes_per_second {
+                0 => all.remove(&key),
+                rate => all.insert(key.clone(), rate),
+            };
+            self.changed_quotas.insert(key);
+        }
+        true
+    }
+
+    pub(super) fn take_quota_rows(&mut self, batch: &mut StoreBatch) {
+        let changed = std::mem::take(&mut self.changed_quotas).into_iter();
+        batch
+            .ops
+            .extend(changed.map(|key| (tables::QUOTAS, rows::encode(&key), self.quotas.0.get(&key).map(rows::encode))));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::queue::tests::{restart, setup};
+
+    fn change((user, client_id): (Option<&str>, Option<&str>), bytes_per_second: u64) -> QuotaChange {
+        let entity = Entity { user: user.map(String::from), client_id: client_id.map(String::from) };
+        QuotaChange { key: QuotaKey { entity, consumes: false }, bytes_per_second }
+    }
+
+    #[test]
+    fn the_most_specific_quota_applies_after_a_restart() {
+        let ((mut queue, _), [user, id, default]) = (setup(), ["ann", "app", ""].map(Some));
+        let order = [
+            (user, id),
+            (user, default),
+            (user, None),
+            (default, id),
+            (default, default),
+            (default, None),
+            (None, id),
+            (None, default),
+        ];
+        queue.alter_quotas(order.into_iter().zip(1..).map(|(entity, rate)| change(entity, rate)).collect());
+        assert_eq!(queue.quotas().find("ann", "app", true), None);
+        for (entity, rate) in order.into_iter().zip(1..) {
+            restart(&mut queue);
+            assert_eq!(queue.quotas().find("ann", "app", false).unwrap().1, &rate);
+            queue.alter_quotas(vec![change(entity, 0)]);
+        }
+    }
+
+    #[test]
+    fn the_number_of_quotas_is_bounded() {
+        let (mut queue, _) = setup();
+        let mut set = |users: std::ops::Range<usize>| {
+            queue.alter_quotas(users.map(|n| change((Some(&n.to_string()), None), 1)).collect())
+        };
+        assert_eq!([set(1..QUOTAS_MAX + 1), set(0..2), set(1..2)], [true, false, true]);
+    }
+}

@@ -1,0 +1,185 @@
+//! Messages with which administrative tools look at a cluster.
+
+use super::codec::{DecodeError, Reader, Wire, Writer, messages};
+use super::error_code::ErrorCode;
+use super::transactions::TopicPartitions;
+
+messages! {
+    pub struct DescribeClusterRequest {
+        include_cluster_authorized_operations: bool,
+        endpoint_type [1..]: i8 = 1,
+        include_fenced_brokers [2..]: bool,
+    }
+
+    pub struct DescribeClusterResponse {
+        throttle_time_ms: i32,
+        error_code: ErrorCode,
+        error_message: Option<String>,
+        endpoint_type [1..]: i8 = 1,
+        cluster_id: String,
+        controller_id: i32 = -1,
+        brokers: Vec<DescribeClusterBroker>,
+        cluster_authorized_operations: i32 = i32::MIN,
+    }
+    pub struct DescribeClusterBroker {
+        broker_id: i32,
+        host: String,
+        port: i32,
+        rack: Option<String>,
+        is_fenced [2..]: bool,
+    }
+}
+
+messages! {
+    pub struct DescribeTopicPartitionsRequest {
+        topics: Vec<TopicName>,
+        response_partition_limit: i32 = 2_000,
+        cursor: Option<PartitionCursor>,
+    }
+    pub struct TopicName {
+        name: String,
+    }
+    pub struct PartitionCursor {
+        topic_name: String,
+        partition_index: i32,
+    }
+
+    pub struct DescribeTopicPartitionsResponse {
+        throttle_time_ms: i32,
+        topics: Vec<DescribedTopic>,
+        next_cursor: Option<PartitionCursor>,
+    }
+    pub struct DescribedTopic {
+        error_code: ErrorCode,
+        name: Option<String>,
+        topic_id: u128,
+        is_internal: bool,
+        partitions: Vec<DescribedPartition>,
+        topic_authorized_operations: i32 = i32::MIN,
+    }
+    pub struct DescribedPartition {
+        error_code: ErrorCode,
+        partition_index: i32,
+        leader_id: i32,
+        leader_epoch: i32 = -1,
+        replica_nodes: Vec<i32>,
+        isr_nodes: Vec<i32>,
+        eligible_leader_replicas: Vec<i32>,
+        last_known_elr: Vec<i32>,
+        offline_replicas: Vec<i32>,
+    }
+}
+
+impl Wire for Option<PartitionCursor> {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        (reader.read::<i8>()? >= 0).then(|| reader.read()).transpose()
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        match self {
+            Some(cursor) => writer.variant(1, cursor),
+            None => (-1_i8).encode(writer),
+        }
+    }
+}
+
+messages! {
+    pub struct DescribeLogDirsRequest {
+        topics: Option<Vec<TopicPartitions>>,
+    }
+
+    pub struct DescribeLogDirsResponse {
+        throttle_time_ms: i32,
+        error_code [3..]: ErrorCode,
+        results: Vec<LogDir>,
+    }
+    pub struct LogDir {
+        error_code: ErrorCode,
+        log_dir: String,
+        topics: Vec<LogDirTopic>,
+    }
+    pub struct LogDirTopic {
+        name: String,
+        partitions: Vec<LogDirPartition>,
+    }
+    pub struct LogDirPartition {
+        partition_index: i32,
+        partition_size: u64,
+        offset_lag: i64,
+        is_future_key: bool,
+    }
+}
+
+messages! {
+    pub struct ElectLeadersRequest {
+        election_type [1..]: i8,
+        topic_partitions: Option<Vec<TopicPartitions>>,
+        timeout_ms: i32,
+    }
+
+    pub struct ElectLeadersResponse {
+        throttle_time_ms: i32,
+        error_code [1..]: ErrorCode,
+        replica_election_results: Vec<TopicElection>,
+    }
+    pub struct TopicElection {
+        topic: String,
+        partition_result: Vec<PartitionElection>,
+    }
+    pub struct PartitionElection {
+        partition_id: i32,
+        error_code: ErrorCode,
+        error_message: Option<String>,
+    }
+}
+
+messages! {
+    pub struct ListConfigResourcesRequest {
+        resource_types [1..]: Vec<i8>,
+    }
+
+    pub struct ListConfigResourcesResponse {
+        throttle_time_ms: i32,
+        error_code: ErrorCode,
+        config_resources: Vec<ConfigResource>,
+    }
+    pub struct ConfigResource {
+        resource_name: String,
+        resource_type [1..]: i8,
+    }
+}
+
+messages! {
+    pub struct ListPartitionReassignmentsRequest {
+        timeout_ms: i32,
+        topics: Option<Vec<TopicPartitions>>,
+    }
+
+    pub struct ListPartitionReassignmentsResponse {
+        throttle_time_ms: i32,
+        error_code: ErrorCode,
+        error_message: Option<String>,
+        /// Always empty, so the type of its elements is left out.
+        topics: Vec<i8>,
+    }
+}
+
+messages! {
+    pub struct DescribeAclsRequest {
+        resource_type_filter: i8,
+        resource_name_filter: Option<String>,
+        pattern_type_filter: i8,
+        principal_filter: Option<String>,
+        host_filter: Option<String>,
+        operation: i8,
+        permission_type: i8,
+    }
+
+    pub struct DescribeAclsResponse {
+        throttle_time_ms: i32,
+        error_code: ErrorCode,
+        error_message: Option<String>,
+        /// Always empty, so the type of its elements is left out.
+        resources: Vec<i8>,
+    }
+}

@@ -25,6 +25,7 @@ mod locks;
 mod member_add;
 mod monitoring;
 mod ranges;
+mod read_through;
 mod redis;
 mod redis_scripts;
 mod redis_users;

@@ -34,7 +34,7 @@ pub(crate) struct Runtime {
 
 /// What a running script can reach.
 pub(crate) trait Host {
-    /// Writes exactly one reply.
+    /// Writes exactly one reply into an empty buffer.
     fn call(&mut self, args: &[&[u8]], out: &mut Writer<'_>);
     fn allows(&self, command: &Command, args: &[&[u8]]) -> bool;
     fn log(&mut self, level: u8, line: String);

@@ -16,7 +16,7 @@ use super::activity::Stage;
 use super::connection::Connection;
 use super::message::{Action, Job, Reply, Status, ToOwner};
 use super::routing::SUSPECT_AFTER;
-use super::scripts::Attempts;
+use super::scripts::{Attempts, Report};
 use super::{DurableRequest, Effect, Flow, Mode, Server, TICK, UserResult};
 use crate::{Batch, Class};
 
@@ -79,6 +79,7 @@ pub(super) struct Progress {
     pub(super) travels_alone: bool,
     pub(super) withholds_output: bool,
     pub(super) script: Option<Box<Attempts>>,
+    pub(super) reports: Vec<Report>,
 }
 
 /// Writes whose owner's term ended before they were answered. They run again unless their effects have survived.
@@ -312,6 +313,10 @@ impl Server {
         conn.doubts.commands = conn.doubts.commands.saturating_sub(1);
         if conn.doubts.commands == 0 {
             conn.doubts.calls.clear();
+        }
+
+        while let Some(report) = conn.progress.reports.pop() {
+            self.record_scripts(conn, report);
         }
         if mem::take(&mut conn.progress).blocking {
             self.remove_durable_waiter(conn.id);

@@ -8,7 +8,7 @@ use prost::{Enumeration, Message, Oneof};
 use super::config::Assignment;
 use super::interests::Kind;
 use super::near::{Loan, Recall};
-use super::scripts::{Context, Denied, Notice};
+use super::scripts::{Context, Notice, Report};
 use super::tracking::Changes;
 use crate::{Batch, Stats};
 
@@ -115,8 +115,8 @@ pub(super) struct Reply {
     pub(super) versions: Vec<u64>,
     #[prost(message, optional, boxed, tag = "6")]
     pub(super) usage: Option<Box<Usage>>,
-    #[prost(message, repeated, tag = "40")]
-    pub(super) denied: Vec<Denied>,
+    #[prost(message, optional, boxed, tag = "40")]
+    pub(super) report: Option<Box<Report>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
@@ -137,6 +137,8 @@ pub(super) enum Status {
     Moved = 8,
     /// An earlier attempt has run, and its reply is lost.
     ReplyLost = 9,
+    /// Nothing ran, because writes are paused and a script may write.
+    Paused = 43,
 }
 
 /// The number of a door's connections that subscribe to a channel or a pattern.

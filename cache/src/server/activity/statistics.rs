@@ -6,6 +6,7 @@ use std::ptr;
 use triune_transport::Nanos;
 
 use crate::Command;
+use crate::server::scripts::Tally;
 
 #[derive(Debug, Default)]
 pub(in crate::server) struct Statistics {
@@ -52,13 +53,13 @@ impl Statistics {
     /// Returns false if the error means that the command did not run.
     pub(in crate::server) fn count(&mut self, command: &'static Command, error: Option<&[u8]>, time: Nanos) -> bool {
         if let Some(error) = error {
-            // A script passes on the errors of its commands, and adds its name.
-            let is_from_script = error.array_windows().take(1024).any(|word| word == b" script: ");
+            // A script passes on the errors of its commands.
+            let is_from_script = command.is_scripting() && code(error) == "OOM";
             if REFUSALS.contains(&code(error)) && !is_from_script {
                 self.reject(Some(command), error);
                 return false;
             }
-            self.count_error(error);
+            self.count_error(error, 1);
             self.row(command).failed += 1;
         }
         self.row(command).add(1, time);
@@ -66,9 +67,25 @@ impl Statistics {
     }
 
     pub(in crate::server) fn reject(&mut self, command: Option<&'static Command>, error: &[u8]) {
-        self.count_error(error);
+        self.count_error(error, 1);
         if let Some(command) = command {
             self.row(command).rejected += 1;
+        }
+    }
+
+    /// Adds commands that scripts have called.
+    pub(in crate::server) fn add_calls(&mut self, command: Option<&'static Command>, tally: &Tally) {
+        let errors = if tally.code.is_empty() { 0 } else { tally.calls };
+        if errors > tally.returned {
+            self.count_error(&tally.code, errors - tally.returned);
+        }
+        match command.map(|command| self.row(command)) {
+            Some(row) if tally.has_run => {
+                row.failed += errors;
+                row.add(tally.calls, Nanos(tally.nanos / tally.calls.max(1)));
+            }
+            Some(row) => row.rejected += errors,
+            None => {}
         }
     }
 
@@ -100,10 +117,10 @@ impl Statistics {
         self.rows.iter().map(|(command, row)| (command.name, &**row)).collect()
     }
 
-    fn count_error(&mut self, error: &[u8]) {
-        self.error_replies += 1;
+    fn count_error(&mut self, error: &[u8], times: u64) {
+        self.error_replies += times;
         if self.errors.len() < ERROR_CODES_MAX || self.errors.contains_key(code(error)) {
-            *self.errors.entry(code(error).to_owned()).or_default() += 1;
+            *self.errors.entry(code(error).to_owned()).or_default() += times;
         }
     }
 

@@ -5,7 +5,6 @@ use triune_transport::Nanos;
 use super::{SYNTAX, integer, keyword};
 use crate::server::calls::{Stop, Target};
 use crate::server::connection::Connection;
-use crate::server::dispatch::has_effect;
 use crate::server::message::{Reply, ToOwner};
 use crate::server::{ConnectionId, Server};
 use crate::{Command, Protocol, parse_int};
@@ -56,7 +55,7 @@ impl Server {
             Some(multi) if command.name == "exec" => multi.commands.iter().any(|(queued, _)| may_replicate(queued)),
             _ => may_replicate(command),
         };
-        if writes || pause.includes_reads {
+        if writes || pause.includes_reads || conn.progress.script.as_ref().is_some_and(|script| script.may_write) {
             self.start_call(conn, Target::Pause, false);
             return Err(Stop::Wait);
         }
@@ -118,9 +117,9 @@ impl Connection {
     }
 }
 
-/// What `CLIENT PAUSE WRITE` holds in Redis.
+/// For a script, its owner decides.
 fn may_replicate(command: &Command) -> bool {
-    has_effect(command) || matches!(command.name, "pfcount" | "eval" | "evalsha" | "fcall")
+    command.is_write() || matches!(command.name, "publish" | "spublish" | "pfcount")
 }
 
 const UNBLOCKED: &str = "-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";

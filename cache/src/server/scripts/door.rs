@@ -37,6 +37,8 @@ pub(in crate::server) struct Attempts {
     began_ms: u64,
     sends_sources: bool,
     was_busy: bool,
+    /// The owner has said so during a pause.
+    pub(in crate::server) may_write: bool,
 }
 
 impl Connection {
@@ -80,9 +82,17 @@ impl Server {
         }
         self.require_leader(conn)?;
         self.tracking.begin_call(&batch);
+        let is_paused = self.pause.is_some() && !conn.progress.has_run();
         let call = self.start_call(conn, Target::Owner, true);
-        let first =
-            Attempts { class, group, serial: call, began_ms: self.time.unix_ms, sends_sources: false, was_busy: false };
+        let first = Attempts {
+            class,
+            group,
+            serial: call,
+            began_ms: self.time.unix_ms,
+            sends_sources: false,
+            was_busy: false,
+            may_write: false,
+        };
         let attempts = conn.progress.script.get_or_insert(Box::new(first));
         attempts.group = group;
         let context = Context {
@@ -93,6 +103,8 @@ impl Server {
             receipt_key: [self.settings.node.0, self.settings.seed, conn.id.0].map(u64::to_be_bytes).concat().into(),
             serial: attempts.serial,
             in_doubt_since_ms: is_in_doubt.then_some(attempts.began_ms),
+            is_monitored: !self.activity.monitors.is_empty(),
+            is_paused,
             ..Context::default()
         };
         // `FUNCTION LOAD` is durable in any database.
@@ -124,13 +136,14 @@ impl Server {
         let is_too_long = (1..reply.ends.len()).contains(&conn.progress.pipeline.len());
         match reply.status() {
             Status::NeedsSources => attempts.sends_sources = true,
+            Status::Paused => attempts.may_write = true,
             Status::InDoubt => (conn.progress.in_doubt, conn.progress.overdue) = (true, false),
             status if status == Status::Unknown || is_too_long || is_in_doubt && status == Status::Refused => {
                 self.close_in_doubt(conn);
                 return true;
             }
             _ => {
-                reply.denied.iter().for_each(|denied| self.log_denied(conn, denied.clone(), "lua"));
+                conn.progress.reports.extend(reply.report.as_deref().cloned());
                 return false;
             }
         }

@@ -19,6 +19,7 @@
 
 mod door;
 mod functions;
+mod report;
 mod round;
 mod session;
 mod workspace;
@@ -29,6 +30,7 @@ use triune_transport::GroupId;
 
 pub(super) use self::door::{Attempts, Door};
 pub(super) use self::functions::write_stats;
+pub(super) use self::report::{Denied, Report, Tally};
 pub use self::round::Round;
 pub(super) use self::round::{Engine, Task};
 pub(super) use self::session::Store;
@@ -84,15 +86,11 @@ pub(super) struct Context {
     rejected: Option<u64>,
     #[prost(bytes = "vec", tag = "9")]
     rejection: Vec<u8>,
-}
-
-/// A command of a script that its user may not run, for `ACL LOG`.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Denied {
-    #[prost(string, tag = "1")]
-    pub(super) reason: String,
-    #[prost(string, tag = "2")]
-    pub(super) object: String,
+    #[prost(bool, tag = "10")]
+    is_monitored: bool,
+    /// `CLIENT PAUSE WRITE` is active. Only the owner knows the flags of all scripts and functions.
+    #[prost(bool, tag = "11")]
+    is_paused: bool,
 }
 
 /// What an owner tells all doors. The default means that no script is busy.

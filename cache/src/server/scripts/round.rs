@@ -1,6 +1,5 @@
 //! Runs the jobs of a round one after the other, away from the server's thread.
 
-use std::mem;
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
@@ -15,7 +14,7 @@ use super::{Context, Notice, RECEIPTS_DB, ScriptHost, named_scripts};
 use crate::error::Result;
 use crate::families::args::keyword;
 use crate::hash::Rng;
-use crate::script::header::ScriptFlags;
+use crate::script::header::{self, ScriptFlags};
 use crate::script::{Control, Invocation, NO_FUNCTION, Running, Runtime, Sources};
 use crate::server::message::{Job, Publication, Reply, Status};
 use crate::server::owner::for_each_command;
@@ -79,7 +78,8 @@ impl Round {
                 break;
             }
             let reply = engine.run_job(&mut session, context);
-            let Session { publications, position, .. } = session;
+            let Session { publications, position, reporter, .. } = session;
+            let reply = Reply { report: Some(Box::new(reporter.report)), ..reply };
             (task.reply, task.publications) = (Some(reply), publications);
             if let Some(Failure::Rejected(error)) = store.failure() {
                 context.rejection = error.as_ref().to_vec();
@@ -115,6 +115,9 @@ impl Engine {
     fn run_job(&mut self, session: &mut Session<'_>, context: &Context) -> Reply {
         if !self.has_sources(session.batch, context) {
             return Reply::with_status(Status::NeedsSources);
+        }
+        if context.is_paused && self.may_write(session) {
+            return Reply::with_status(Status::Paused);
         }
         let Store::Durable(workspace) = session.store else { return self.run_batch(session, context) };
         let watched = session.batch.watches.iter().map(|watch| (watch.db as u8, watch.key.clone()));
@@ -161,6 +164,26 @@ impl Engine {
         unknown.is_none() || context.has_sources
     }
 
+    /// Whether the batch runs a script without the flag `no-writes`.
+    fn may_write(&mut self, session: &mut Session<'_>) -> bool {
+        let writer = for_each_command(session.batch, |command, args| {
+            let flags = match (command.name, args) {
+                ("eval", [_, source, ..]) => header::of_script(source).map(|(flags, _)| flags),
+                ("evalsha", [_, sha, ..]) => self.runtime.find_script(&Sources::name(sha)),
+                ("fcall", [_, name, ..]) => {
+                    self.current_catalog(session).map(|all| Some(ScriptFlags(all.find(name)?.1.flags)))
+                }
+                _ => return Continue(()),
+            };
+            if matches!(flags, Ok(Some(flags)) if flags.contains(ScriptFlags::NO_WRITES)) {
+                Continue(())
+            } else {
+                Break(())
+            }
+        });
+        writer.is_some()
+    }
+
     fn run_batch(&mut self, session: &mut Session<'_>, context: &Context) -> Reply {
         let batch = session.batch;
         match context.rejected {
@@ -184,7 +207,7 @@ impl Engine {
             let has_enough = rejection.is_some() || bytes.len() >= OUTPUT_PAUSE_BYTES || session.should_yield();
             if has_enough && !batch.multi || session.store.failure().is_some() { Break(()) } else { Continue(()) }
         });
-        Reply { bytes: bytes.into(), ends, denied: mem::take(&mut session.denied), ..Reply::default() }
+        Reply { bytes: bytes.into(), ends, ..Reply::default() }
     }
 
     fn run_stoppable(&mut self, session: &mut Session<'_>, command: &Command, args: &[&[u8]], out: &mut Writer<'_>) {
@@ -224,7 +247,9 @@ impl Engine {
         session.control.begin(running);
         let (library, db) = (function.map(|(library, _)| library), session.db);
         let call = Invocation { name: &name, library, keys, args: rest, seed: self.rng.next() };
+        let start = out.buffer.len();
         let result = self.runtime.call(&call, session, out);
+        session.reporter.end_script(out.buffer.split_at(start).1);
         session.db = db;
         result
     }

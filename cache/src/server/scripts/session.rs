@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
+use super::report::Reporter;
 use super::workspace::{Failure, Workspace};
 use super::{Context, Denied, Question, ScriptHost};
 use crate::acl::{Denial, PackedRules, Rules};
@@ -44,7 +45,8 @@ pub(super) struct Session<'a> {
     /// They are delivered together with the reply.
     pub(super) publications: Vec<Publication>,
     published_bytes: usize,
-    pub(super) denied: Vec<Denied>,
+    pub(super) reporter: Reporter,
+    is_monitored: bool,
     logged_lines: usize,
 }
 
@@ -102,7 +104,8 @@ impl<'a> Session<'a> {
             script: Script::default(),
             publications: Vec::new(),
             published_bytes: 0,
-            denied: Vec::new(),
+            reporter: Reporter::default(),
+            is_monitored: context.is_monitored,
             logged_lines: 0,
         }
     }
@@ -244,9 +247,7 @@ impl<'a> Session<'a> {
 
     fn authorize(&mut self, command: &Command, args: &[&[u8]]) -> Result {
         let Some(Err(denial)) = self.rules.as_ref().map(|rules| rules.check(command, args)) else { return Ok(()) };
-        if self.denied.len() < DENIED_MAX {
-            self.denied.push(Denied::new(command, denial));
-        }
+        self.reporter.deny(Denied::new(command, denial));
         let action = match denial {
             Denial::Command => "run this command or subcommand",
             Denial::Key(..) | Denial::SortOption(_) => {
@@ -261,14 +262,21 @@ impl<'a> Session<'a> {
 impl Host for Session<'_> {
     fn call(&mut self, args: &[&[u8]], out: &mut Writer<'_>) {
         let Ok(command) = Command::lookup(args) else {
-            return out.error("ERR Unknown Redis command called from script");
+            out.error("ERR Unknown Redis command called from script");
+            return self.reporter.count("", out.buffer, None);
         };
-        self.store.keyspace().in_script = true;
-        match self.admit(command, args) {
-            Ok(()) => self.execute(command, args, out),
-            Err(error) => out.error(error),
+        if let Err(error) = self.admit(command, args) {
+            out.error(error);
+            return self.reporter.count(command.name, out.buffer, None);
         }
+        if self.is_monitored {
+            self.reporter.monitor(self.db, args);
+        }
+        let began = self.host.read().now;
+        self.store.keyspace().in_script = true;
+        self.execute(command, args, out);
         self.store.keyspace().in_script = false;
+        self.reporter.count(command.name, out.buffer, Some(self.host.read().now.since(began)));
         if self.store.failure().is_some() {
             self.control.stop(Error::new(KILLED));
         }
@@ -292,5 +300,4 @@ impl Host for Session<'_> {
 
 const ROUND_BYTES: usize = 1 << 20;
 const PUBLISHED_BYTES_MAX: usize = 32 << 20;
-const DENIED_MAX: usize = 16;
 const LOGGED_LINES_MAX: usize = 1000;

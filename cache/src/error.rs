@@ -19,6 +19,8 @@ impl Error {
     pub(crate) const OVERFLOW: Self = Self::new("ERR increment or decrement would overflow");
     pub(crate) const OUT_OF_RANGE: Self = Self::new("ERR value is out of range");
     pub(crate) const NO_SUCH_KEY: Self = Self::new("ERR no such key");
+    pub(crate) const OTHER_GROUP: Self =
+        Self::new("CROSSSLOT The command can reach keys in the slots of another group");
     pub(crate) const NO_SUCH_DB: Self = Self::new("ERR DB index is out of range");
 
     pub(crate) const fn new(text: &'static str) -> Self {

@@ -50,7 +50,7 @@ impl Keyspace {
             return Outcome::Done;
         }
         if !self.has_all_slots() && self.reaches_other_group(call) {
-            out.error("CROSSSLOT The command can reach keys in the slots of another group");
+            out.error(Error::OTHER_GROUP);
             return Outcome::Done;
         }
         if call.command.flags.contains(Flags::DENYOOM) && !call.in_multi && !self.make_room() {

@@ -40,6 +40,9 @@ pub struct Speculation {
     /// The database whose keys are to be listed.
     #[prost(uint32, optional, tag = "8")]
     pub list: Option<u32>,
+    /// If set, the digest of the slots that the group must have. A list of keys is complete only for those.
+    #[prost(fixed64, optional, tag = "9")]
+    pub slots_digest: Option<u64>,
 }
 
 /// The reply to a [`Speculation`]: the state of the replica afterwards.

@@ -70,6 +70,14 @@ impl Keyspace {
     }
 
     pub(crate) fn holds_batch(&self, batch: &Batch) -> bool {
+        if batch
+            .speculation
+            .as_ref()
+            .and_then(|basis| basis.slots_digest)
+            .is_some_and(|digest| digest != self.slots().digest())
+        {
+            return false;
+        }
         if self.has_all_slots() {
             return batch.slots_digest == 0;
         }

@@ -8,6 +8,7 @@ use triune_node::pb::etcdserverpb::kv_client::KvClient;
 
 use crate::cluster::{Cluster, Server};
 use crate::redis::{Redis, one_member, owner, retry};
+use crate::slots::run;
 use crate::{channel, runtime};
 
 #[test]
@@ -40,8 +41,7 @@ fn an_endless_script_stalls_no_other_store_and_functions_survive_failover_and_re
     let mut cluster = Cluster::start(Server::Triune { disk: "real" });
     let (leader, addrs) = (owner(&cluster), cluster.redis_addrs());
     let (mut looping, mut other) = (Redis::connect(&addrs[leader]), Redis::connect(&addrs[(leader + 1) % 3]));
-    let library = "#!lua name=lib\\nredis.register_function('f', function() return redis.call('incr', 'k') end)";
-    assert_eq!(other.call(&format!("FUNCTION LOAD \"{library}\";FCALL f 0;SELECT 9")), "$3 lib :1 +OK");
+    assert_eq!(other.call(&format!("FUNCTION LOAD \"{LIBRARY}\";FCALL f 0;SELECT 9")), "$3 lib :1 +OK");
 
     looping.call("SELECT 9");
     looping.send("EVAL \"redis.call('incr', 'k') while true do end\" 0\r\n");
@@ -63,3 +63,38 @@ fn an_endless_script_stalls_no_other_store_and_functions_survive_failover_and_re
     (0..3).for_each(|member| cluster.launch(member));
     assert_eq!(Redis::connect(&addrs[leader]).call("FCALL f 0;SELECT 9;FCALL f 0"), ":1 +OK :3");
 }
+
+#[test]
+fn functions_stay_in_their_group_and_lose_nothing_while_their_slot_moves() {
+    let (cluster, addr) = one_member(&["--groups", "3"]);
+    let mut redis = Redis::connect(&addr);
+    run(&cluster, 0, "slots rebalance").unwrap();
+    redis.call(&format!("FUNCTION LOAD \"{LIBRARY}\""));
+    for db in [0, 9] {
+        for command in ["'get', 'b'", "'sort', 'k', 'by', '*', 'store', 'k'"] {
+            let reply = redis.call(&format!("SELECT {db};EVAL \"redis.call('dbsize') redis.call({command})\" 1 k"));
+            assert!(reply.starts_with("+OK -CROSSSLOT"), "{reply}");
+        }
+    }
+    let is_done = AtomicBool::new(false);
+    let count = |db| {
+        let (mut redis, call) = (Redis::connect(&addr), format!("SELECT {db};FCALL f 1 k"));
+        let replies = (0..100_000).take_while(|_| !is_done.load(Ordering::Relaxed)).map(|_| redis.call(&call));
+        replies
+            .filter(|reply| !reply.contains("-LOADING"))
+            .inspect(|reply| assert!(reply.contains(" :"), "{reply}"))
+            .count()
+    };
+    let [a, b, c, d] = thread::scope(|scope| {
+        let counters = [0, 0, 9, 9].map(|db| scope.spawn(move || count(db)));
+        let moved = [2, 0, 1]
+            .iter()
+            .try_for_each(|group| run(&cluster, 0, &format!("slots move {{k}} --to {group}")).map(drop));
+        is_done.store(true, Ordering::Relaxed);
+        moved.unwrap();
+        counters.map(|counter| counter.join().unwrap())
+    });
+    assert_eq!(redis.call("SELECT 0;INCRBY k 0;SELECT 9;INCRBY k 0"), format!("+OK :{} +OK :{}", a + b, c + d));
+}
+
+const LIBRARY: &str = "#!lua name=lib\\nredis.register_function('f', function() return redis.call('incr', 'k') end)";

@@ -5,7 +5,7 @@ use std::process::Command;
 use crate::cluster::{Cluster, Server, output, triune};
 use crate::redis::{Redis, one_member, retry};
 
-fn run(cluster: &Cluster, member: usize, line: &str) -> Result<String, String> {
+pub fn run(cluster: &Cluster, member: usize, line: &str) -> Result<String, String> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_triune"));
     output(command.args(line.split(' ')).args(["--timeout", "30", "--endpoints", &cluster.endpoints()[member]]))
 }

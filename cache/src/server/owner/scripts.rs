@@ -156,7 +156,12 @@ impl Owner {
             substitute.start_loading(self.keyspace.bindings().clone(), &[]);
             Store::Memory(Box::new(mem::replace(&mut self.keyspace, substitute)))
         } else {
-            engine.workspace(self.group, scripts.committed.take().map(|(_, store)| store), time.unix_ms)
+            engine.workspace(
+                self.group,
+                self.keyspace.slots(),
+                scripts.committed.take().map(|(_, store)| store),
+                time.unix_ms,
+            )
         };
         let (tasks, control) = (mem::take(&mut scripts.gathered), Arc::<Control>::default());
         scripts.running = Some(Watched {
@@ -202,6 +207,7 @@ impl Owner {
                 self.finish_tasks(tasks);
             }
             Store::Durable(mut workspace) => match &workspace.failure {
+                Some(Failure::Moved) => self.hold_tasks(tasks),
                 Some(Failure::Unavailable(error)) => self.fail_tasks(tasks, &Reply::refused(error)),
                 _ => {
                     let hold_ms =
@@ -234,6 +240,7 @@ impl Owner {
                 workspace.shelve(&replies.bytes);
                 self.finish_tasks(tasks);
             }
+            DurableResult::Replies(replies) if replies.end == End::Moved => self.hold_tasks(tasks),
             DurableResult::Replies(_) if conflicts == CONFLICTS_MAX => {
                 self.fail_tasks(tasks, &Reply::refused(CONTENDED))
             }
@@ -365,6 +372,12 @@ impl Owner {
         // Older commands that the round has held up go first.
         self.queue.extend(unfinished);
         self.queue.make_contiguous().sort_by_key(|(arrived, _)| *arrived);
+    }
+
+    /// They are tried again at the next tick at the latest.
+    fn hold_tasks(&mut self, tasks: Vec<Task>) {
+        let wanted = tasks.into_iter().filter(|task| task.job.call != 0);
+        self.held.extend(wanted.map(|task| (task.arrived, super::Task::Job(task.node, task.job))));
     }
 
     fn fail_tasks(&mut self, tasks: Vec<Task>, reply: &Reply) {

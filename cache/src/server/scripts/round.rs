@@ -14,6 +14,7 @@ use super::{Context, Notice, RECEIPTS_DB, ScriptHost, named_scripts};
 use crate::error::Result;
 use crate::families::args::keyword;
 use crate::hash::Rng;
+use crate::partition::SlotSet;
 use crate::script::header::{self, ScriptFlags};
 use crate::script::{Control, Invocation, NO_FUNCTION, Running, Runtime, Sources};
 use crate::server::message::{Job, Publication, Reply, Status};
@@ -57,8 +58,10 @@ impl Round {
 
     /// Runs the scripts, which may take any time. They stop when the server is dropped. Pass the result to the server.
     pub fn run(mut self: Box<Self>, host: &mut dyn ScriptHost) -> Input {
-        while !self.attempt(host) {
-            self.store = self.engine.workspace(self.group, Some(self.store), host.read().unix_ms);
+        while !self.attempt(host)
+            && let Store::Durable(failed) = &self.store
+        {
+            self.store = self.engine.workspace(self.group, failed.slots.clone(), Some(self.store), host.read().unix_ms);
             self.tasks.iter_mut().for_each(Task::reset);
         }
         Input::Scripts(self)
@@ -107,9 +110,15 @@ impl Engine {
         Self { runtime, catalog, rng: Rng(seed), notice }
     }
 
-    pub(in crate::server) fn workspace(&mut self, group: GroupId, previous: Option<Store>, now_ms: u64) -> Store {
+    pub(in crate::server) fn workspace(
+        &mut self,
+        group: GroupId,
+        slots: SlotSet,
+        previous: Option<Store>,
+        now_ms: u64,
+    ) -> Store {
         let shelf = if let Some(Store::Durable(previous)) = previous { previous.shelf } else { Default::default() };
-        Store::Durable(Box::new(Workspace::new(group, shelf, now_ms, self.rng.next())))
+        Store::Durable(Box::new(Workspace::new(group, slots, shelf, now_ms, self.rng.next())))
     }
 
     fn run_job(&mut self, session: &mut Session<'_>, context: &Context) -> Reply {

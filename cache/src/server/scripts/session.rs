@@ -117,8 +117,11 @@ impl<'a> Session<'a> {
             || self.host.read().now >= self.ends_at
     }
 
-    /// See [`Keyspace::make_room`].
+    /// See [`Keyspace::make_room`]. As in Redis, there is never room if the request alone exceeds the limit.
     pub(super) fn make_room(&mut self) -> bool {
+        if (1..self.batch.commands.len() as u64).contains(&self.batch.bytes_max) {
+            return false;
+        }
         if let Store::Memory(keyspace) = self.store { keyspace.make_room() } else { !self.exceeds_limit_by(0) }
     }
 

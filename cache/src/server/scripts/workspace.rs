@@ -14,16 +14,18 @@ use super::ScriptHost;
 use crate::durable::{Findings, command_seeds};
 use crate::hash::Rng;
 use crate::keyspace::Entry;
+use crate::partition::SlotSet;
 use crate::server::waiters::Key;
 use crate::server::{DurableRequest, DurableResult};
 use crate::{
-    Batch, Call, Class, Command, DATABASES, End, Error, Keyspace, Protocol, Speculation, Watch, Writer, encode_request,
-    parse_int,
+    Batch, Call, Class, Command, DATABASES, End, Error, Keyspace, Protocol, SLOTS, Speculation, Watch, Writer,
+    encode_request, parse_int,
 };
 
 #[derive(Debug)]
 pub(in crate::server) struct Workspace {
     group: GroupId,
+    pub(super) slots: SlotSet,
     pub(super) keyspace: Keyspace,
     /// Holds the time, the seeds and all that was read.
     basis: Speculation,
@@ -58,6 +60,8 @@ pub(super) struct Shelf {
 pub(in crate::server) enum Failure {
     /// A key has changed since it was fetched.
     Conflict,
+    /// Slots are moving, and the replica has others than the owner.
+    Moved,
     /// The running command must get this error and leave no trace.
     Rejected(Error),
     /// The replica cannot be read. All jobs get this error.
@@ -65,9 +69,10 @@ pub(in crate::server) enum Failure {
 }
 
 impl Workspace {
-    pub(super) fn new(group: GroupId, shelf: Shelf, now_ms: u64, seed: u64) -> Self {
+    pub(super) fn new(group: GroupId, slots: SlotSet, shelf: Shelf, now_ms: u64, seed: u64) -> Self {
         Self {
             group,
+            slots,
             keyspace: Keyspace::new(0),
             basis: Speculation { now_ms: now_ms.max(shelf.clock_ms), seed, ..Speculation::default() },
             fetched: BTreeMap::new(),
@@ -115,6 +120,9 @@ impl Workspace {
     }
 
     pub(super) fn execute(&mut self, host: &mut dyn ScriptHost, call: Call<'_>, out: &mut Writer<'_>) {
+        if self.reaches_other_group(call) {
+            return out.error(Error::OTHER_GROUP);
+        }
         self.provide(host, call);
         if self.failure.is_some() {
             return out.error(TOO_LARGE);
@@ -192,6 +200,14 @@ impl Workspace {
         }
     }
 
+    /// The replica would refuse such a command.
+    fn reaches_other_group(&self, Call { command, args, db, .. }: Call<'_>) -> bool {
+        db >= FIRST_DB
+            && self.slots.count() < SLOTS.into()
+            && (command.option_with_key_pattern(args).is_some()
+                || !command.keys(args).all(|key| self.slots.contains_key(key)))
+    }
+
     /// Fetches everything that the command can touch.
     fn provide(&mut self, host: &mut dyn ScriptHost, Call { command, args, db, .. }: Call<'_>) {
         let mut databases = vec![db];
@@ -216,6 +232,7 @@ impl Workspace {
     }
 
     fn list(&mut self, host: &mut dyn ScriptHost, db: u8) {
+        self.basis.slots_digest = Some(self.slots.digest());
         if self.listed.insert(db)
             && let Some(findings) = self.ask(host, Vec::new(), Some(db.into()))
         {
@@ -275,6 +292,7 @@ pub(super) fn read_findings(result: DurableResult) -> Result<Findings, Failure> 
         DurableResult::Replies(replies) if replies.end == End::Complete => {
             Ok(Findings::decode(&*replies.bytes).expect("this process has encoded it"))
         }
+        DurableResult::Replies(replies) if replies.end == End::Moved => Err(Failure::Moved),
         DurableResult::Refused(error) => Err(Failure::Unavailable(error.into())),
         _ => Err(Failure::Conflict),
     }

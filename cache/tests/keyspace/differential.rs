@@ -1,6 +1,6 @@
 //! Sends the same random commands to a keyspace and to `redis-server` 7.0, and compares the replies byte for byte.
 //!
-//! [`Pair::leeway`] lists the exceptions, where Redis' own reply depends on its hash seed, on chance or on its clock.
+//! [`Leeway::of`] lists the exceptions, where Redis' own reply depends on its hash seed, on chance or on its clock.
 //! `TRIUNE_CACHE_SEEDS` sets the length of the run.
 
 use std::collections::BTreeSet;
@@ -26,7 +26,9 @@ fn random_commands_get_the_replies_of_redis() {
         Command::rows().filter(|row| row.is_data() && !row.name.starts_with("object") && !row.name.ends_with("help"))
     {
         assert!(
-            pair.succeeded.contains(command.name) || command.name.starts_with("fill."),
+            pair.succeeded.contains(command.name)
+                || matches!(command.name, "dump" | "restore")
+                || command.name.starts_with("fill."),
             "{} never succeeded",
             command.name
         );
@@ -71,6 +73,26 @@ fn a_hyperloglog_moves_to_redis_and_back_as_a_string() {
     }
 }
 
+#[test]
+#[ignore = "needs redis-server 7.0"]
+fn values_move_to_redis_and_back_through_dump_and_restore() {
+    let (mut ours, mut redis, mut grammar) = (Client::new(1), Redis::start("dump"), Grammar::new(1));
+    let restore = |reply: Vec<String>| {
+        let payload = reply[0].chars().skip(1).map(|byte| byte as u8).collect::<Vec<_>>();
+        ["RESTORE".into(), "copy".into(), "0".into(), payload, "REPLACE".into()]
+    };
+    redis.call(&["CONFIG", "SET", "sanitize-dump-payload", "yes"]);
+    for _ in seeds(40) {
+        (0..300).for_each(|_| drop(ours.call(&grammar.command())));
+        for key in strings(&read_reply(&mut &*ours.call(&["KEYS", "*"]))) {
+            let payload = ours.call(&["DUMP", key]);
+            assert_eq!(redis.call(&restore(read_reply(&mut &*payload))), ["+OK"], "{key}");
+            assert_eq!(ours.call(&restore(redis.call(&["DUMP", "copy"]))), b"+OK\r\n", "{key}");
+            assert!(ours.call(&["DUMP", "copy"]) == payload, "{key} has changed");
+        }
+    }
+}
+
 struct Pair {
     ours: Client,
     /// Takes the place of the plain keyspace for half of the seeds.
@@ -79,7 +101,7 @@ struct Pair {
     succeeded: BTreeSet<&'static str>,
 }
 
-enum Leeway {
+pub(crate) enum Leeway {
     None,
     Order,
     /// Only types and counts must be equal.
@@ -107,7 +129,11 @@ impl Pair {
 
     fn compare(&mut self, words: &[String]) -> Result<(), String> {
         let command = Command::resolve(&slices(words)).ok();
-        let Some(leeway) = self.leeway(command.map_or("", |command| command.name), words) else { return Ok(()) };
+        let is_hashed =
+            || matches!(strings(&self.redis.call(&["OBJECT", "ENCODING", &words[1]]))[..], ["hashtable" | "skiplist"]);
+        let Some(leeway) = Leeway::of(command.map_or("", |command| command.name), words, is_hashed) else {
+            return Ok(());
+        };
         self.ours.now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
         let reply = self.call_ours(words);
         let mut unread = reply.as_slice();
@@ -141,15 +167,15 @@ impl Pair {
         let batch = Batch { db: 8, resp3, multi: true, commands: request(words).into(), ..Batch::default() };
         replica.state.apply(&batch, stamp, true).bytes
     }
+}
 
+impl Leeway {
     /// Returns `None` for a command whose reply cannot be compared at all.
-    fn leeway(&mut self, name: &str, words: &[String]) -> Option<Leeway> {
+    pub(crate) fn of(name: &str, words: &[String], mut is_hashed: impl FnMut() -> bool) -> Option<Self> {
         let has = |word: &str| words.iter().any(|other| other == word);
         // Geohashes and counters must stay in their own keys.
         let args = slices(words);
         let has_stray_key = Command::resolve(&args).is_ok_and(|command| command.keys(&args).any(|key| key == b"junk"));
-        let mut is_hashed =
-            || matches!(strings(&self.redis.call(&["OBJECT", "ENCODING", &words[1]]))[..], ["hashtable" | "skiplist"]);
         Some(match name {
             "scan" | "hscan" | "sscan" | "zscan" if !has("COUNT") => return None,
             "sort" if (has("nosort") || has("junk")) && is_hashed() => return None,
@@ -157,28 +183,26 @@ impl Pair {
             _ if has("junk") && (name.ends_with("float") || name.contains("lex") || has("BYLEX")) => return None,
             // Redis saturates this value to the maximum.
             "bitfield" if has("SAT") && has("-9223372036854775808") => return None,
-            "keys" | "scan" | "sunion" | "sinter" | "sdiff" => Leeway::Order,
-            "hgetall" | "hkeys" | "hvals" | "hscan" | "smembers" | "sscan" | "zscan" if is_hashed() => Leeway::Order,
-            "randomkey" | "spop" | "srandmember" | "hrandfield" | "zrandmember" => Leeway::Choice,
+            "keys" | "scan" | "sunion" | "sinter" | "sdiff" => Self::Order,
+            "hgetall" | "hkeys" | "hvals" | "hscan" | "smembers" | "sscan" | "zscan" if is_hashed() => Self::Order,
+            "randomkey" | "spop" | "srandmember" | "hrandfield" | "zrandmember" => Self::Choice,
             _ if (name.starts_with("geo") || name.starts_with("pf")) && has_stray_key => return None,
-            _ if name.starts_with("geo") && has("ANY") => Leeway::Choice,
+            _ if name.starts_with("geo") && has("ANY") => Self::Choice,
             _ if name.starts_with("geor") || name == "geosearch" => {
                 if has("ASC") || has("DESC") || has("COUNT") {
-                    Leeway::None
+                    Self::None
                 } else {
-                    Leeway::Order
+                    Self::Order
                 }
             }
-            "xpending" | "xinfo|consumers" | "xinfo|stream" => Leeway::Times,
-            "ttl" | "expiretime" => Leeway::Clock(60),
-            "pttl" | "pexpiretime" => Leeway::Clock(60_000),
-            _ => Leeway::None,
+            "xpending" | "xinfo|consumers" | "xinfo|stream" => Self::Times,
+            "ttl" | "expiretime" => Self::Clock(60),
+            "pttl" | "pexpiretime" => Self::Clock(60_000),
+            _ => Self::None,
         })
     }
-}
 
-impl Leeway {
-    fn allows(&self, ours: &[String], theirs: &[String]) -> bool {
+    pub(crate) fn allows(&self, ours: &[String], theirs: &[String]) -> bool {
         if ours == theirs {
             return true;
         }
@@ -220,6 +244,7 @@ impl Leeway {
 
 pub(crate) struct Redis {
     server: Child,
+    path: std::path::PathBuf,
     socket: BufReader<UnixStream>,
 }
 
@@ -232,8 +257,11 @@ impl Redis {
         let mut log = BufReader::new(server.stdout.take().unwrap()).lines();
         assert!(log.any(|line| line.unwrap().contains("to accept connections")), "redis-server did not start");
         let socket = BufReader::new(UnixStream::connect(&path).unwrap());
-        std::fs::remove_file(path).unwrap();
-        Self { server, socket }
+        Self { server, socket, path }
+    }
+
+    pub(crate) fn connect(&self) -> UnixStream {
+        UnixStream::connect(&self.path).unwrap()
     }
 
     pub(crate) fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Vec<String> {
@@ -252,6 +280,7 @@ impl Drop for Redis {
     fn drop(&mut self) {
         self.server.kill().unwrap();
         self.server.wait().unwrap();
+        std::fs::remove_file(&self.path).unwrap();
     }
 }
 
@@ -279,6 +308,6 @@ pub(crate) fn read_reply(input: &mut impl BufRead) -> Vec<String> {
     items
 }
 
-fn strings(reply: &[String]) -> Vec<&str> {
+pub(crate) fn strings(reply: &[String]) -> Vec<&str> {
     reply.iter().filter_map(|item| item.strip_prefix('"')).collect()
 }

@@ -20,6 +20,10 @@ impl Grammar {
         Self { rules, rng: Rng::new(seed), draws: 0 }
     }
 
+    pub(crate) fn define(&mut self, rule: &str, choices: &str) {
+        self.rules.insert(rule.to_owned(), choices.split(" | ").map(str::to_owned).collect());
+    }
+
     /// One command in ten is damaged.
     pub(crate) fn command(&mut self) -> Vec<String> {
         let mut words = self.draw("command");

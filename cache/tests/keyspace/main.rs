@@ -9,6 +9,7 @@ mod durable;
 mod grammar;
 mod limits;
 mod memory;
+mod sockets;
 mod txn;
 
 use triune_cache::{Call, Command, Keyspace, Outcome, Protocol, Writer, encode_request};

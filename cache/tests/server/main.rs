@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
 mod access;
+mod administration;
 mod cluster;
 mod coherence_seeds;
 mod commands;

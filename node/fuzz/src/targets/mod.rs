@@ -13,6 +13,7 @@ mod etcd;
 mod files;
 mod kafka;
 mod member;
+mod rdb;
 mod resp;
 mod sasl;
 mod scripts;
@@ -49,6 +50,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "resp", run: resp::stream, seeds: resp::stream_seeds },
     Target { name: "scripts", run: scripts::decoders, seeds: scripts::decoders_seeds },
     Target { name: "acl", run: resp::rules, seeds: resp::rules_seeds },
+    Target { name: "rdb", run: rdb::value, seeds: rdb::seeds },
     Target { name: "cache-rows", run: resp::rows, seeds: resp::rows_seeds },
     Target { name: "cache-slots", run: slots::records, seeds: slots::seeds },
     Target { name: "etcd", run: etcd::request, seeds: etcd::request_seeds },

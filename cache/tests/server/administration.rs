@@ -1,0 +1,144 @@
+//! `CONFIG`, keyspace notifications, statistics, and the commands that control other clients.
+
+use triune_cache::server::Input;
+use triune_cache::{Batch, Durable, Stamp};
+
+use crate::cluster::{Cluster, Conn, Node};
+
+fn call(cluster: &mut Cluster, conn: Conn, commands: &str) -> String {
+    cluster.send(conn, commands);
+    cluster.deliver();
+    cluster.output(conn)
+}
+
+#[test]
+fn config_set_reaches_every_member_and_outlives_the_owner() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(1);
+    cluster.check(conn, "CONFIG SET slowlog-max-len 7 stream-node-max-entries 1", "+OK");
+    assert!(call(&mut cluster, conn, "CONFIG SET slowlog-max-len 8 databases 1").contains("immutable"));
+    cluster.nodes[0] = Node::start(0, cluster.now);
+    cluster.elect(0);
+    for member in 0..3 {
+        let conn = cluster.connect(member);
+        cluster.check(conn, "CONFIG GET slowlog-max-*", "*2 $15 slowlog-max-len $1 7");
+    }
+    cluster.check(conn, "XADD s 1 f v;XADD s 2 f v;XTRIM s MAXLEN ~ 1", "$3 1-0 $3 2-0 :1");
+}
+
+#[test]
+fn concurrent_assignments_end_with_one_value() {
+    let mut cluster = Cluster::new();
+    let conns = [0, 1, 2].map(|member| cluster.connect(member));
+    conns.iter().for_each(|conn| cluster.send(*conn, &format!("CONFIG SET slowlog-max-len {}", conn.0)));
+    cluster.deliver();
+    conns.iter().for_each(|conn| cluster.check(*conn, "CONFIG GET slowlog-max-*", "+OK *2 $15 slowlog-max-len $1 2"));
+}
+
+#[test]
+fn key_events_of_both_classes_reach_a_subscriber_on_another_member() {
+    let mut cluster = Cluster::new();
+    let (writer, subscriber) = (cluster.connect(0), cluster.connect(2));
+    call(&mut cluster, subscriber, "CONFIG SET notify-keyspace-events Klx;SUBSCRIBE __keyspace@0__:k __keyspace@8__:k");
+    let messages =
+        |db| ["$5 rpush", "$7 expired"].map(|event| format!("*3 $7 message $16 __keyspace@{db}__:k {event}")).join(" ");
+    cluster.check(writer, "RPUSH k a;PEXPIRE k 50", ":1 :1");
+    cluster.advance(300);
+    cluster.expect(subscriber, &messages(0));
+
+    let (mut replica, commands) = (Durable::default(), "RPUSH k a\nPEXPIRE k 50\n".into());
+    replica.apply(&Batch { db: 8, commands, ..Batch::default() }, Stamp { now_ms: 1, seed: 1 }, false);
+    replica.expire(Stamp { now_ms: 99, seed: 2 }, 10);
+    cluster.step(2, Input::DurableChanges(replica.take_changes(None).unwrap()));
+    cluster.expect(subscriber, &messages(8));
+}
+
+#[test]
+fn each_command_is_counted_once_wherever_it_runs() {
+    for member in [0, 1] {
+        let mut cluster = Cluster::new();
+        let conn = cluster.connect(member);
+        call(&mut cluster, conn, "SET k v;INCR n;INCR k;INCR;MULTI;INCR n;EXEC");
+        let info = call(&mut cluster, conn, "INFO commandstats errorstats");
+        assert!(
+            info.contains("cmdstat_incr:calls=3,usec=0,usec_per_call=0.00,rejected_calls=1,failed_calls=1"),
+            "{info}"
+        );
+        assert!(info.contains("errorstat_ERR:count=2"), "{info}");
+    }
+}
+
+#[test]
+fn the_slow_log_and_the_latency_history_keep_only_the_newest() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(1);
+    cluster.check(conn, "CONFIG SET latency-monitor-threshold 10", "+OK");
+    for _ in 0..170 {
+        cluster.send(conn, "SET k v;KEYS none");
+        cluster.advance(1000);
+        cluster.expect(conn, "+OK *0");
+    }
+    assert!(call(&mut cluster, conn, "SLOWLOG GET 1").contains(":10000 *2 $4 KEYS $4 none"));
+    assert!(call(&mut cluster, conn, "SLOWLOG LEN;LATENCY HISTORY command").starts_with(":128 *160 "));
+}
+
+#[test]
+fn a_monitor_sees_no_password_and_is_closed_if_it_does_not_read() {
+    let mut cluster = Cluster::new();
+    let (conn, monitor) = (cluster.connect(0), cluster.connect(0));
+    cluster.check(monitor, "MONITOR", "+OK");
+    call(&mut cluster, conn, "GET \"\\n\";AUTH secret");
+    cluster.expect(monitor, r#"+1000.000000 [0 ] "GET" "\n" +1000.000000 [0 ] "AUTH" "(redacted)""#);
+    let mut request = Vec::new();
+    triune_cache::encode_request(&[b"SET", b"k", &vec![0; 1 << 20]], &mut request);
+    (0..8).for_each(|_| cluster.send_bytes(conn, &request));
+    cluster.expect(monitor, "CLOSED");
+}
+
+#[test]
+fn a_paused_write_waits_beyond_the_hold_limit_and_then_runs() {
+    for member in [0, 1] {
+        let mut cluster = Cluster::new();
+        let conn = cluster.connect(member);
+        cluster.check(conn, "CLIENT PAUSE 9000 WRITE;GET k;INCR k", "+OK $-1");
+        cluster.advance(8900);
+        cluster.expect(conn, "");
+        cluster.advance(300);
+        cluster.expect(conn, ":1");
+    }
+}
+
+#[test]
+fn unblocking_a_client_loses_no_element() {
+    let mut cluster = Cluster::new();
+    let (blocked, admin, writer) = (cluster.connect(1), cluster.connect(1), cluster.connect(0));
+    cluster.check(blocked, "BLPOP q 0;BLPOP q 0", "");
+    cluster.check(admin, "CLIENT UNBLOCK 1", ":1");
+    cluster.send(admin, "CLIENT UNBLOCK 1");
+    cluster.check(writer, "RPUSH q a", ":1");
+    cluster.expect(blocked, "*-1 *2 $1 q $1 a");
+}
+
+#[test]
+fn a_blocked_pop_ignores_a_value_of_another_type() {
+    let mut cluster = Cluster::new();
+    let [list, zset, writer] = [1, 2, 0].map(|member| cluster.connect(member));
+    cluster.check(list, "BLPOP k 0", "");
+    cluster.check(zset, "BZPOPMIN k 0", "");
+    cluster.check(writer, "ZADD k 1 a;RPUSH k b", ":1 :1");
+    cluster.expect(zset, "*3 $1 k $1 a $1 1");
+    cluster.expect(list, "*2 $1 k $1 b");
+}
+
+#[test]
+fn commands_without_a_reply_still_run() {
+    for member in [0, 1] {
+        let mut cluster = Cluster::new();
+        let conn = cluster.connect(member);
+        cluster.check(
+            conn,
+            "CLIENT REPLY SKIP;INCR n;INCR n;CLIENT REPLY OFF;INCR n;CLIENT REPLY ON;INCR n",
+            ":2 +OK :4",
+        );
+    }
+}

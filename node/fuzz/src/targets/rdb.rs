@@ -1,0 +1,62 @@
+//! The payload of `RESTORE`. The target adds the version and the checksum.
+
+use triune_cache::{Batch, Durable, Loader, Stamp, encode_request};
+
+use super::cap::Cap;
+use super::resp::FILL;
+
+/// A value that is accepted must survive a restart, and its own payload must give the same value.
+pub(super) fn value(input: &[u8]) -> bool {
+    let (mut replica, mut loader) = (Durable::default(), Loader::default());
+    // Compression makes one byte into 44 elements. Beyond that, the decoder's own limit applies.
+    if !Cap::BUFFERED.check(4096 * (input.len() + 16), || restore(&mut replica, b"a", input)) {
+        return false;
+    }
+    let body = dump(&mut replica, b"a");
+    replica.take_rows(|key, value| value.into_iter().for_each(|value| loader.add(&key, &value).unwrap()));
+    replica = loader.finish().unwrap();
+    assert!(restore(&mut replica, b"b", &body));
+    assert!(dump(&mut replica, b"a") == body && dump(&mut replica, b"b") == body);
+    run(
+        &mut replica,
+        "XINFO STREAM a FULL\nXREADGROUP GROUP g c STREAMS a >\nXAUTOCLAIM a g d 0 0\nXADD a * f v\n".into(),
+    );
+    true
+}
+
+pub(super) fn seeds() -> Vec<Vec<u8>> {
+    let mut replica = Durable::default();
+    run(&mut replica, FILL.into());
+    let listpack = b"\x0d\x0d\0\0\0\x02\0\x81a\x02\xdf\xff\x02\xff";
+    let ziplist = b"\x10\x10\0\0\0\x0d\0\0\0\x02\0\0\x01a\x03\xf2\xff";
+    let compact: [[&[u8]; 2]; 8] = [
+        [&[0], b"\xc3\x05\x14\0a\xe0\x0a\0"],
+        [&[11], b"\x0a\x02\0\0\0\x01\0\0\0\x07\0"],
+        [&[12], ziplist],
+        [&[13], ziplist],
+        [&[14, 1], ziplist],
+        [&[16], listpack],
+        [&[17], listpack],
+        [&[18, 1, 2], listpack],
+    ];
+    b"shltzx".iter().map(|key| dump(&mut replica, &[*key])).chain(compact.map(|parts| parts.concat())).collect()
+}
+
+fn restore(replica: &mut Durable, key: &[u8], body: &[u8]) -> bool {
+    let (mut payload, mut request) = ([body, &[10, 0]].concat(), Vec::new());
+    let shift = |crc: u64, _| (crc >> 1) ^ ((crc & 1) * 0x95ac_9329_ac4b_c9b5);
+    payload.extend(payload.iter().fold(0, |crc, byte| (0..8).fold(crc ^ u64::from(*byte), shift)).to_le_bytes());
+    encode_request(&[b"RESTORE", key, b"0", &payload], &mut request);
+    run(replica, request) == b"+OK\r\n"
+}
+
+fn dump(replica: &mut Durable, key: &[u8]) -> Vec<u8> {
+    let reply = run(replica, [b"DUMP ", key, b"\n"].concat());
+    reply[reply.iter().position(|byte| *byte == b'\n').unwrap() + 1..reply.len() - 12].to_vec()
+}
+
+fn run(replica: &mut Durable, commands: Vec<u8>) -> Vec<u8> {
+    replica
+        .apply(&Batch { db: 8, commands: commands.into(), ..Batch::default() }, Stamp { now_ms: 1, seed: 1 }, true)
+        .bytes
+}

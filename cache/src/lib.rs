@@ -27,6 +27,7 @@
 //! | `families/` | the data commands, one file per family |
 //! | `keyspace/` | [`Keyspace`]: entries, expiry, eviction, versions |
 //! | `value/`, `table.rs` | the collections, and the hash table under them |
+//! | `rdb/` | the payloads of `DUMP` and `RESTORE` |
 //! | `durable/` | [`Durable`]: a keyspace that is driven by a log |
 //! | `partition/` | which group holds which slots, and the steps of a move |
 //! | `txn.rs` | the cache's part of a transaction over several stores |

@@ -31,20 +31,22 @@ impl Flags {
     pub const FAST: Self = Self(1 << 11);
     /// It is allowed before `AUTH`.
     pub const NO_AUTH: Self = Self(1 << 12);
+    /// It takes keys, but also runs without any.
+    pub const NO_MANDATORY_KEYS: Self = Self(1 << 13);
     /// It is refused while a replica loads in the background.
-    pub const NO_ASYNC_LOADING: Self = Self(1 << 13);
+    pub const NO_ASYNC_LOADING: Self = Self(1 << 14);
     /// It is refused inside `MULTI`.
-    pub const NO_MULTI: Self = Self(1 << 14);
+    pub const NO_MULTI: Self = Self(1 << 15);
     /// The positions of its keys depend on its arguments.
-    pub const MOVABLEKEYS: Self = Self(1 << 15);
+    pub const MOVABLEKEYS: Self = Self(1 << 16);
     /// It is allowed while a script runs too long.
-    pub const ALLOW_BUSY: Self = Self(1 << 16);
+    pub const ALLOW_BUSY: Self = Self(1 << 17);
     /// It is in the ACL category `@keyspace`, although its group and other flags do not imply that.
-    pub const KEYSPACE: Self = Self(1 << 17);
+    pub const KEYSPACE: Self = Self(1 << 18);
     /// It is in the ACL category `@connection`, although its group and other flags do not imply that.
-    pub const CONNECTION: Self = Self(1 << 18);
+    pub const CONNECTION: Self = Self(1 << 19);
     /// It is in the ACL category `@dangerous`, although its group and other flags do not imply that.
-    pub const DANGEROUS: Self = Self(1 << 19);
+    pub const DANGEROUS: Self = Self(1 << 20);
 
     /// Whether all of `other` is set.
     pub const fn contains(self, other: Self) -> bool {
@@ -58,7 +60,7 @@ impl Flags {
 }
 
 /// By bit number.
-const NAMES: [&str; 17] = [
+const NAMES: [&str; 18] = [
     "write",
     "readonly",
     "denyoom",
@@ -72,6 +74,7 @@ const NAMES: [&str; 17] = [
     "skip_slowlog",
     "fast",
     "no_auth",
+    "no_mandatory_keys",
     "no_async_loading",
     "no_multi",
     "movablekeys",

@@ -34,12 +34,12 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "unwatch" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
     },
     commands! { Scripting:
-        "eval" -3 [NOSCRIPT STALE SKIP_MONITOR; RW] Keys::Counted(2);
-        "eval_ro" -3 [READONLY NOSCRIPT STALE SKIP_MONITOR] Keys::Counted(2);
-        "evalsha" -3 [NOSCRIPT STALE SKIP_MONITOR; RW] Keys::Counted(2);
-        "evalsha_ro" -3 [READONLY NOSCRIPT STALE SKIP_MONITOR] Keys::Counted(2);
-        "fcall" -3 [NOSCRIPT STALE SKIP_MONITOR; RW] Keys::Counted(2);
-        "fcall_ro" -3 [READONLY NOSCRIPT STALE SKIP_MONITOR] Keys::Counted(2);
+        "eval" -3 [NOSCRIPT STALE SKIP_MONITOR NO_MANDATORY_KEYS; RW] Keys::Counted(2);
+        "eval_ro" -3 [READONLY NOSCRIPT STALE SKIP_MONITOR NO_MANDATORY_KEYS] Keys::Counted(2);
+        "evalsha" -3 [NOSCRIPT STALE SKIP_MONITOR NO_MANDATORY_KEYS; RW] Keys::Counted(2);
+        "evalsha_ro" -3 [READONLY NOSCRIPT STALE SKIP_MONITOR NO_MANDATORY_KEYS] Keys::Counted(2);
+        "fcall" -3 [NOSCRIPT STALE SKIP_MONITOR NO_MANDATORY_KEYS; RW] Keys::Counted(2);
+        "fcall_ro" -3 [READONLY NOSCRIPT STALE SKIP_MONITOR NO_MANDATORY_KEYS] Keys::Counted(2);
         "function" -2 [] NONE, FUNCTION;
         "script" -2 [] NONE, SCRIPT;
     },

@@ -95,7 +95,7 @@ impl Decoder<'_> {
 
     fn group(&mut self, stream: &mut Edit<'_, Stream>, has_counters: bool, limits: Limits) -> Option<()> {
         let (group, last_id) = (self.name()?, self.id()?);
-        let read = if has_counters { self.length()?.try_into().ok() } else { None };
+        let read = if has_counters { self.length()?.try_into().ok() } else { stream.added_until(last_id) };
         require(!stream.groups().contains_key(&group) && stream.bytes() <= limits.value_bytes)?;
         stream.set_cursor(&group, Cursor { last_id, read });
         let mut pending = BTreeMap::new();

@@ -157,6 +157,10 @@ impl Progress {
         }
     }
 
+    pub(super) fn has_write_in_log(&self) -> bool {
+        self.call.is_some_and(|call| call.target == Target::Log && call.writes)
+    }
+
     pub(super) fn has_write_at_owner(&self) -> bool {
         self.call.is_some_and(|call| call.target == Target::Owner && call.writes)
     }

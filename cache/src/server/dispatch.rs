@@ -245,7 +245,8 @@ impl Server {
         if pipeline.has_scripts {
             return self.ask_scripts(conn, class, conn.batch(pipeline.commands)).map(drop);
         }
-        self.ask(conn, class, conn.batch(pipeline.commands), pipeline.writes).map(drop)
+        let writes = pipeline.writes || class == Class::Durable && self.would_overtake_waiter(conn.db, command, args);
+        self.ask(conn, class, conn.batch(pipeline.commands), writes).map(drop)
     }
 
     /// Makes the checks whose failure also fails an open `MULTI`.

@@ -6,13 +6,15 @@
 
 use std::mem;
 
+use bytes::Bytes;
+
 use super::calls::{Stop, Target};
 use super::connection::Connection;
 use super::message::{Action, Reply, Status};
 use super::tracking::Changes;
 use super::waiters::{Key, Line};
 use super::{ConnectionId, DurableRequest, DurableResult, Server};
-use crate::{Batch, Class, End, Error, Protocol, Replies};
+use crate::{Batch, Class, Command, End, Error, Protocol, Replies};
 
 impl Server {
     /// Runs a batch at the owner or through the log.
@@ -77,6 +79,15 @@ impl Server {
             return self.signal(self.durable_waiters.all());
         };
         self.signal_first(keys.iter().flat_map(|key| self.durable_waiters.lines(key)).collect());
+    }
+
+    /// In Redis, a blocked pop is served before the next command. A read must go through the log to stay behind it.
+    pub(super) fn would_overtake_waiter(&self, db: u8, command: &Command, args: &[&[u8]]) -> bool {
+        let waiters = &self.durable_waiters;
+        let keys = command.keys(args).take_while(|_| !waiters.is_empty());
+        keys.flat_map(|key| waiters.lines(&(db, Bytes::copy_from_slice(key))))
+            .filter_map(|line| self.connections.get(&waiters.first(&line)?)?.as_ref())
+            .any(|first| first.progress.has_blocked && first.progress.has_write_in_log())
     }
 
     fn signal_first(&mut self, lines: Vec<Line>) {

@@ -11,6 +11,11 @@ use crate::EventClasses;
 use crate::keyspace::Notice;
 
 impl Server {
+    /// While this is false, the embedder may drop [`Input::DurableChanges`](super::Input::DurableChanges).
+    pub fn wants_durable_changes(&self) -> bool {
+        self.has_trackers() || self.settings.keyspace_events != EventClasses::default()
+    }
+
     pub(super) fn on_durable_notices(&mut self, notices: Vec<Notice>) {
         if !self.subscribers.is_empty() {
             publications(notices, self.settings.keyspace_events).for_each(|publication| self.deliver(&publication));

@@ -89,6 +89,10 @@ impl<Id: Copy + Ord> Waiters<Id> {
         lines.take_while(|line| line.0 == *key).cloned().collect()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     pub(super) fn all(&self) -> Vec<Id> {
         self.entries.keys().copied().collect()
     }

@@ -45,12 +45,16 @@ fn the_command_table_equals_that_of_redis() {
             || name.starts_with("fill.")
             || name.starts_with("sentinel")
     };
+    let mut failures = String::new();
     for command in Command::rows().filter(|command| !differs(command.name)) {
         let ((first, last, step), flags) = (command.key_range(), list(command.flags.names().collect()));
         let ours = format!(":{} {flags} :{first} :{last} :{step} {}", command.arity, list(command.categories()));
         let theirs = redis.call(&["COMMAND", "INFO", command.name])[3..].join(" ");
-        assert!(theirs.starts_with(&ours), "{}:\n{ours}\n{theirs}", command.name);
+        if !theirs.starts_with(&ours) {
+            failures += &format!("{}:\n{ours}\n{theirs:.200}\n", command.name);
+        }
     }
+    assert!(failures.is_empty(), "{failures}");
 }
 
 #[test]
@@ -81,7 +85,8 @@ fn values_move_to_redis_and_back_through_dump_and_restore() {
         let payload = reply[0].chars().skip(1).map(|byte| byte as u8).collect::<Vec<_>>();
         ["RESTORE".into(), "copy".into(), "0".into(), payload, "REPLACE".into()]
     };
-    redis.call(&["CONFIG", "SET", "sanitize-dump-payload", "yes"]);
+    // Only a listpack keeps the order of a hash.
+    redis.call(&["CONFIG", "SET", "sanitize-dump-payload", "yes", "hash-max-listpack-value", "10000"]);
     for _ in seeds(40) {
         (0..300).for_each(|_| drop(ours.call(&grammar.command())));
         for key in strings(&read_reply(&mut &*ours.call(&["KEYS", "*"]))) {

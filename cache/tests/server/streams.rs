@@ -56,7 +56,7 @@ fn an_entry_reaches_every_reader_and_one_consumer_of_each_group() {
         assert!(rest.into_iter().all(|conn| cluster.output(conn).starts_with("-NOGROUP")));
         cluster.expect(last, "");
         log.call(&mut cluster, writer, "DEL s");
-        assert!(cluster.output(last).starts_with("-NOGROUP"));
+        assert!(cluster.output(last).starts_with("-UNBLOCKED"));
         cluster.advance(50);
         cluster.expect(ahead, "*-1");
     }

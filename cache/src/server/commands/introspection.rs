@@ -2,7 +2,7 @@
 
 use super::{SYNTAX, keyword, text_field};
 use crate::server::calls::Stop;
-use crate::{Command, Writer, glob_match};
+use crate::{Command, Flags, Writer, glob_match};
 
 pub(super) fn command(subcommand: &str, operands: &[&[u8]], out: &mut Writer<'_>) -> Result<(), Stop> {
     match (subcommand, operands) {
@@ -53,7 +53,9 @@ fn keys(args: &[&[u8]], with_flags: bool, out: &mut Writer<'_>) -> Result<(), St
     }
     Command::resolve(args).or(Err("ERR Invalid number of arguments specified for command"))?;
     match command.keys(args).count() {
-        0 if command.group() != "scripting" => return Err("ERR Invalid arguments specified for command".into()),
+        0 if !command.flags.contains(Flags::NO_MANDATORY_KEYS) => {
+            return Err("ERR Invalid arguments specified for command".into());
+        }
         count => out.array(count),
     }
     for (index, (key, rights)) in command.keys_with_rights(args).enumerate() {

@@ -233,7 +233,7 @@ impl Tracking {
 
 impl Server {
     /// Whether a client needs the changes of durable keys. It is true before that client's first read is requested.
-    pub fn has_trackers(&self) -> bool {
+    pub(super) fn has_trackers(&self) -> bool {
         !self.tracking.is_empty()
     }
 

@@ -83,7 +83,7 @@ impl Stream {
     }
 
     /// The number of entries ever added up to `id`. It is known only at the ends of the stream.
-    fn added_until(&self, id: Id) -> Option<i64> {
+    pub(crate) fn added_until(&self, id: Id) -> Option<i64> {
         let Header { last_id, added, .. } = self.header();
         if added == 0 || id == last_id || id < last_id && self.entries.is_empty() {
             return Some(added);

@@ -92,7 +92,10 @@ impl EventLoop {
                 }
             }
             self.door.server.borrow_mut().take_effects(&mut effects);
-            self.inbox.shared.has_trackers.store(self.door.server.borrow().has_trackers(), Ordering::SeqCst);
+            self.inbox
+                .shared
+                .wants_durable_changes
+                .store(self.door.server.borrow().wants_durable_changes(), Ordering::SeqCst);
             effects.drain(..).for_each(|effect| self.execute(effect));
             let deadline = self.door.server.borrow().next_deadline();
             if deadline < armed_for {

@@ -38,8 +38,8 @@ pub(super) struct Shared {
     /// Not a message, because a revocation must take effect before the member tells a successor to campaign.
     leases: Mutex<[Option<Lease>; GROUPS_MAX]>,
     pub(super) figures: Mutex<Figures>,
-    /// Without tracking clients, a durable write does not wake the door's thread.
-    pub(super) has_trackers: AtomicBool,
+    /// Without tracking clients and notifications, a durable write does not wake the door's thread.
+    pub(super) wants_durable_changes: AtomicBool,
     pub(super) synced_revision: watch::Sender<u64>,
     pub(super) now: fn() -> Nanos,
     pub(super) unix_ms: fn() -> u64,
@@ -79,7 +79,7 @@ impl Handle {
         let shared = Arc::new(Shared {
             leases: Mutex::default(),
             figures: Mutex::default(),
-            has_trackers: AtomicBool::new(false),
+            wants_durable_changes: AtomicBool::new(false),
             synced_revision: watch::Sender::new(0),
             now,
             unix_ms,
@@ -142,7 +142,7 @@ impl Handle {
             Output::Lease { group, epoch, until } => self.set_lease(group, until.map(|until| Lease { epoch, until })),
             Output::Store { event: stores::Event::Cache(cache::Event::Job(_)), .. } => return Some(output),
             Output::Store { event: stores::Event::Cache(cache::Event::Changed(_)), .. }
-                if !self.shared.has_trackers.load(Ordering::SeqCst) => {}
+                if !self.shared.wants_durable_changes.load(Ordering::SeqCst) => {}
             Output::Store { event: stores::Event::Kv(kv::Event::Bound(event)), .. } => self.input(Input::Source(event)),
             Output::Store { group, event: stores::Event::Cache(event), .. } => self.input(match event {
                 cache::Event::Ready(keys) => Input::DurableReady(Some(keys)),

@@ -39,8 +39,7 @@ pub enum Setting {
     FlushMessages = 14,
     /// Like [`Setting::FlushMessages`], as a time.
     FlushMs = 15,
-    /// The time that a running read gets before its file is removed. A read fails with a retriable error or continues in
-    /// the new file, so the value is only stored.
+    /// Only stored, because tools set it. It tunes how Kafka removes files, which clients cannot see.
     FileDeleteDelayMs = 16,
     /// The [`Shard`](crate::Shard) of all partitions. -1 spreads them. It is fixed when the topic is created.
     Group = 40,

@@ -32,8 +32,11 @@ impl KafkaDoor {
     pub(super) async fn describe_configs(
         &self,
         rights: &Rights,
-        request: DescribeConfigsRequest,
+        mut request: DescribeConfigsRequest,
     ) -> DescribeConfigsResponse {
+        // A repeated resource would let a small request cause a huge response.
+        let mut seen = BTreeSet::new();
+        request.resources.retain(|resource| seen.insert((resource.resource_type, resource.resource_name.clone())));
         let names = request.resources.iter().map(|resource| lookup_name(&resource.resource_name).into()).collect();
         let topics = topics_of(self.read(Query::Topics(Some(names))).await, request.resources.len(), Kind::Metadata);
         let results = request.resources.into_iter().zip(topics).map(|(resource, topic)| {

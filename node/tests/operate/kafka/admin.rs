@@ -21,6 +21,15 @@ fn current_clients_and_tools_are_served() {
 
     let refused = command(&cluster, "topic alter t --set min.insync.replicas=3", "").unwrap_err();
     assert!(refused.contains("at most 2"), "{refused}");
+    let resources = vec![
+        DescribeConfigsResource {
+            resource_type: RESOURCE_TOPIC,
+            resource_name: "t".into(),
+            configuration_keys: None
+        };
+        9
+    ];
+    assert_eq!(client.call(&DescribeConfigsRequest { resources, ..Default::default() }).results.len(), 1);
     let stranger = ApiVersionsRequest { cluster_id: Some("other".into()), node_id: 1, ..Default::default() };
     assert_eq!(client.call(&stranger).error_code, ErrorCode::REBOOTSTRAP_REQUIRED);
 }

@@ -1,0 +1,206 @@
+"""Apache Kafka's own programs against a running cluster. `suites.py` calls these checks."""
+
+import json
+import os
+import re
+import subprocess
+
+# The classes behind kafka-topics.sh and the other scripts.
+CLASSES = {
+    "ConsoleConsumer": "org.apache.kafka.tools.consumer.ConsoleConsumer",
+    "ConsumerGroupCommand": "org.apache.kafka.tools.consumer.group.ConsumerGroupCommand",
+    "ReassignPartitionsCommand": "org.apache.kafka.tools.reassign.ReassignPartitionsCommand",
+}
+
+
+def command(cluster, line):
+    """`line` names a class and its arguments. An @ stands for the brokers; without one, they come first."""
+    name, _, arguments = line.partition(" ")
+    arguments = arguments if "@" in arguments else f"--bootstrap-server @ {arguments}"
+    launcher = f"{os.environ['KAFKA_PATH']}/bin/kafka-run-class.sh"
+    return [launcher, CLASSES.get(name, f"org.apache.kafka.tools.{name}"), *arguments.replace("@", cluster.brokers).split()]
+
+
+def output_of(arguments, expected=(), stdin=""):
+    """Some tools exit with 0 after an error, so the output must also match each pattern in `expected`."""
+    done = subprocess.run(arguments, input=stdin, capture_output=True, text=True, timeout=300)
+    matches = all(re.search(pattern, done.stdout) for pattern in expected)
+    assert done.returncode == 0 and matches, f"{arguments} {expected}:\n{done.stdout[-3000:]}{done.stderr[-3000:]}"
+    return done.stdout
+
+
+def tool(cluster, line, *expected, stdin=""):
+    return output_of(command(cluster, line), expected, stdin)
+
+
+def triune(cluster, line, *expected, stdin=""):
+    return output_of([cluster.binary, *line.split(), f"--brokers={cluster.brokers}"], expected, stdin)
+
+
+def fill(cluster, topic, count, partitions=1):
+    lines = "".join(f"{number}\n" for number in range(count))
+    triune(cluster, f"topic create {topic} --partitions {partitions}")
+    triune(cluster, f"produce {topic}", stdin=lines)
+    return lines
+
+
+def events(output, *names):
+    """The JSON lines of a verifiable client. The last line may be incomplete."""
+    return [event for event in map(json.loads, output.split("\n")[:-1]) if event["name"] in names]
+
+
+def producer_and_consumer(cluster):
+    def records(output, name):
+        return sorted((event["partition"], event["offset"], event["value"]) for event in events(output, name))
+
+    output = tool(cluster, "VerifiableProducer --topic verified --max-messages 2000 --repeating-keys 50", '"acked":2000')
+    for protocol in "classic", "consumer":
+        options = f"--group-id {protocol} --group-protocol {protocol} --max-messages 2000 --verbose"
+        read = tool(cluster, f"VerifiableConsumer --topic verified {options}")
+        assert records(read, "record_data") == records(output, "producer_send_success")
+        assert {event["success"] for event in events(read, "offsets_committed")} == {True}
+
+
+def rolling_migration(cluster):
+    def start(name, protocol, assignor="RangeAssignor"):
+        options = f"--group-protocol {protocol} --assignment-strategy org.apache.kafka.clients.consumer.{assignor}"
+        cluster.spawn(name, command(cluster, f"VerifiableConsumer --topic rolling --group-id rolling {options}"))
+
+    def stop(name):
+        cluster.processes[name].terminate()
+        cluster.processes.pop(name).wait(60)
+
+    def owned(name):
+        partitions, output = set(), (cluster.directory / f"{name}.out").read_text()
+        for event in events(output, "partitions_assigned", "partitions_revoked"):
+            named = {partition["partition"] for partition in event["partitions"]}
+            partitions = partitions | named if event["name"] == "partitions_assigned" else partitions - named
+        return partitions
+
+    def await_shares(*names):
+        def is_shared():
+            shares = [owned(name) for name in names]
+            return all(shares) and sorted(index for share in shares for index in share) == [0, 1, 2, 3]
+
+        cluster.until(f"{names} share the partitions", is_shared)
+
+    fill(cluster, "rolling", 10, partitions=4)
+    start("old", "classic", "CooperativeStickyAssignor")
+    await_shares("old")
+    start("new", "consumer")
+    await_shares("old", "new")
+    stop("old")
+    start("eager", "classic")
+    await_shares("new", "eager")
+    stop("new")
+    await_shares("eager")
+    stop("eager")
+
+
+def transactional_copier(cluster):
+    lines = fill(cluster, "input", 2000)
+    for name, mode in ("assigned", ""), ("grouped", "--group-mode --use-group-metadata"):
+        triune(cluster, f"topic create {name} --partitions 1")
+        options = f"--input-topic input --input-partition 0 --output-topic {name} {mode}"
+        options += f" --consumer-group {name} --transactional-id {name} --transaction-size 100 --enable-random-aborts"
+        tool(cluster, f"TransactionalMessageCopier --broker-list @ {options}")
+        assert triune(cluster, f"consume {name}") == lines
+    assert "assigned" not in tool(cluster, "TransactionsCommand list --transactional-id-pattern gr.*", "grouped")
+    tool(cluster, "TransactionsCommand describe --transactional-id grouped", "CompleteCommit")
+    tool(cluster, "TransactionsCommand describe-producers --topic grouped --partition 0", r"\n\d+")
+
+
+def end_to_end_latency(cluster):
+    tool(cluster, "EndToEndLatency --topic latency --num-records 500 --producer-acks all --record-size 100", "Percentiles")
+
+
+def topics(cluster):
+    tool(cluster, "TopicCommand --create --topic a --partitions 2 --replication-factor 3 --config min.insync.replicas=2")
+    tool(cluster, "TopicCommand --alter --topic a --partitions 3")
+    tool(cluster, "TopicCommand --describe", "PartitionCount: 3", "min.insync.replicas=2", r"Isr: \d,\d,\d")
+    tool(cluster, "LeaderElectionCommand --election-type preferred --topic a --partition 0", "already elected")
+    tool(cluster, "TopicCommand --delete --topic a")
+    assert "a" not in tool(cluster, "TopicCommand --list").split()
+
+
+def configs(cluster):
+    fill(cluster, "configured", 1)
+    tool(cluster, "ConfigCommand --alter --topic configured --add-config retention.ms=5000000,flush.messages=1")
+    tool(cluster, "ConfigCommand --describe --topic configured", "retention.ms=5000000", "flush.messages=1")
+    tool(cluster, "ConfigCommand --describe --broker 1 --all", "num.partitions=4")
+
+
+def quotas(cluster):
+    tool(cluster, "ConfigCommand --alter --client slow --add-config producer_byte_rate=100000")
+    tool(cluster, "ConfigCommand --describe --entity-type clients", "'slow' are producer_byte_rate=100000")
+    fill(cluster, "limited", 1)
+    options = "--num-records 800 --record-size 1000 --throughput -1 --command-property client.id=slow --print-metrics"
+    output = tool(cluster, f"ProducerPerformance --topic limited {options}", r"produce-throttle-time-max.*: [1-9]")
+    assert float(re.search(r"800 records sent, ([\d.]+)", output)[1]) < 125, output
+
+
+def codecs(cluster):
+    """The Java client writes each codec, and reads what compaction has made of it."""
+    triune(cluster, "topic create table --partitions 1 --set cleanup.policy=compact --set max.compaction.lag.ms=1")
+    names = ["gzip", "snappy", "lz4", "zstd"]
+    for codec in names:
+        options = f"--compression-codec {codec} --reader-property parse.key=true"
+        tool(cluster, f"ConsoleProducer --topic table {options}", stdin=f"{codec}\told\n" * 500 + f"{codec}\t{codec}\n")
+    cluster.until("the topic is compacted", lambda: triune(cluster, "consume table").split() == names)
+    assert tool(cluster, "ConsoleConsumer --topic table --from-beginning --max-messages 4").split()[-4:] == names
+
+
+def offsets(cluster):
+    fill(cluster, "log", 10)
+    tool(cluster, "ConsumerPerformance --topic log --group readers --num-records 10 --timeout 60000", ", 10, ")
+    tool(cluster, "GroupsCommand --list", r"readers\s+Classic")
+    group = "ConsumerGroupCommand --group readers"
+    tool(cluster, f"{group} --reset-offsets --topic log --to-offset 4 --execute")
+    tool(cluster, f"{group} --describe", r"log\s+0\s+4\s+10\s+6")
+    tool(cluster, f"{group} --delete-offsets --topic log", "Successful")
+    tool(cluster, f"{group} --delete", "was successful")
+    request = cluster.directory / "delete.json"
+    request.write_text(json.dumps({"version": 1, "partitions": [{"topic": "log", "partition": 0, "offset": 3}]}))
+    tool(cluster, f"DeleteRecordsCommand --offset-json-file {request}", "low_watermark: 3")
+    tool(cluster, "GetOffsetShell --topic log --time earliest-local", "log:0:3")
+    tool(cluster, "LogDirsCommand --describe --topic-list log", '"size":[1-9]')
+
+
+def brokers(cluster):
+    tool(cluster, "ClusterTool list-endpoints --bootstrap-server @", "RACK3")
+    tool(cluster, "BrokerApiVersionsCommand", r"Fetch\(1\): 4 to 18")
+    tool(cluster, "FeatureCommand describe", "transaction.version")
+    tool(cluster, "ReassignPartitionsCommand --list", "No partition reassignments")
+
+
+def mirror(source, target):
+    """MirrorMaker 2 copies records exactly once, and also a topic's settings and a group's offsets."""
+    lines = fill(source, "orders", 1000)
+    triune(source, "topic alter orders --set retention.ms=5000000")
+    triune(source, "consumer-group reset billing orders --to latest")
+    settings = source.directory / "mirror.properties"
+    settings.write_text(f"""
+        clusters = a, b
+        a.bootstrap.servers = {source.brokers}
+        b.bootstrap.servers = {target.brokers}
+        a->b.enabled = true
+        b.exactly.once.source.support = enabled
+        dedicated.mode.enable.internal.rest = true
+        listeners = http://127.0.0.1:0
+        sync.group.offsets.enabled = true
+        sync.group.offsets.interval.seconds = 1
+        emit.checkpoints.interval.seconds = 1
+        offset.lag.max = 0
+        offset.flush.interval.ms = 1000
+    """)
+    java = ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{os.environ['MIRROR_PATH']}/libs/*"]
+    target.spawn("mirror", [*java, "org.apache.kafka.connect.mirror.MirrorMaker", settings, "--clusters", "b"])
+    target.until("the topic exists", lambda: "a.orders" in triune(target, "topic list"))
+    target.until("the records arrive", lambda: triune(target, "consume a.orders") == lines)
+    triune(target, "topic settings a.orders", r"retention.ms\s+5000000")
+    target.until("the group arrives", lambda: "billing" in triune(target, "consumer-group list"))
+    triune(target, "consumer-group describe billing", r"a.orders\s+0\s+[1-9]")
+
+
+VERIFIABLE = [producer_and_consumer, rolling_migration, transactional_copier, end_to_end_latency]
+COMMANDS = [topics, configs, quotas, codecs, offsets, brokers]

@@ -28,7 +28,6 @@ KNOWN_FAILURES = {
     "0092": "it skips itself, because Kafka 4 has no old record formats",
     "0109": "it creates a Kafka ACL that denies access",
 }
-WITHOUT_AUTO_CREATION = {"0107", "0111"}
 CONSUMER_PROTOCOL_ONLY = {"0153"}
 # They measure latency, so nothing runs beside them.
 ALONE = {"0055"}
@@ -64,14 +63,27 @@ def run(cluster, name, command, environment, directory=None):
     return process.wait() == 0, re.sub(r"\x1b\[\d+m", "", cluster.log(name))
 
 
-def librdkafka_test(cluster, number):
-    home, began = Path(os.environ["LIBRDKAFKA_PATH"]), time.monotonic()
+def librdkafka_test(clusters, number):
+    """A number can have several tests, in different scenarios. All that use a broker must run and pass."""
+    home, began, scenarios = Path(os.environ["LIBRDKAFKA_PATH"]), time.monotonic(), {}
+    for name, options in re.findall(rf"(?s)_TEST\(({number}_\w+),(.*?)(?=_TEST\()", (home / "tests/test.c").read_text()):
+        if "TEST_F_LOCAL" not in options:
+            scenarios[name] = "noautocreate" if "noautocreate" in options else "default"
+    runs = [librdkafka_run(home, clusters[scenario], scenario, number) for scenario in set(scenarios.values())]
+    passed = set.union(*runs) == scenarios.keys()
+    verdict = "passed" if passed else f"FAILED: {KNOWN_FAILURES.get(number, 'UNEXPECTED')}"
+    print(f"librdkafka {number} ({time.monotonic() - began:.0f} s) {verdict}", flush=True)
+    return passed
+
+
+def librdkafka_run(home, cluster, scenario, number):
+    """Returns the names of the tests that passed."""
     settings = cluster.directory / f"{number}.conf"
     settings.write_text(f"bootstrap.servers={cluster.brokers}\n")
     environment = {
         "TESTS": number,
         "TEST_KAFKA_VERSION": "4.0.0",
-        "TEST_SCENARIO": "noautocreate" if number in WITHOUT_AUTO_CREATION else "default",
+        "TEST_SCENARIO": scenario,
         "RDKAFKA_TEST_CONF": settings,
         "KAFKA_PATH": os.environ["OLD_KAFKA_PATH"],
         "BROKERS": cluster.brokers,
@@ -80,13 +92,7 @@ def librdkafka_test(cluster, number):
     if number in CONSUMER_PROTOCOL_ONLY:
         environment["TEST_CONSUMER_GROUP_PROTOCOL"] = "consumer"
     succeeded, output = run(cluster, number, ["./test-runner", "-L"], environment, home / "tests")
-    # A number can have several tests. -L leaves out those without a broker. Any other skip is a failure.
-    states = dict(re.findall(rf"\| ({number}_\w+) +\| +(\w+) \|", output))
-    local = re.findall(r"_TEST\((\w+),\s*TEST_F_LOCAL", (home / "tests/test.c").read_text())
-    passed = succeeded and {state for name, state in states.items() if name not in local} == {"PASSED"}
-    verdict = "passed" if passed else f"FAILED: {KNOWN_FAILURES.get(number, 'UNEXPECTED')}"
-    print(f"librdkafka {number} ({time.monotonic() - began:.0f} s) {verdict}", flush=True)
-    return passed
+    return set(re.findall(rf"\| ({number}_\w+) +\| +PASSED \|", output)) if succeeded else set()
 
 
 def librdkafka(selected):
@@ -94,7 +100,7 @@ def librdkafka(selected):
     with started() as usual, started("--mq-auto-create-topics=false") as strict, ThreadPoolExecutor(PARALLEL) as pool:
 
         def test(number):
-            return number, librdkafka_test(strict if number in WITHOUT_AUTO_CREATION else usual, number)
+            return number, librdkafka_test({"default": usual, "noautocreate": strict}, number)
 
         results = list(pool.map(test, (number for number in numbers if number not in ALONE)))
         results += [test(number) for number in numbers if number in ALONE]

@@ -115,6 +115,9 @@ pub(super) struct Reply {
     pub(super) versions: Vec<u64>,
     #[prost(message, optional, boxed, tag = "6")]
     pub(super) usage: Option<Box<Usage>>,
+    /// With [`Status::Moved`], the last layout in the group's log.
+    #[prost(uint64, tag = "15")]
+    pub(super) layout_version: u64,
     #[prost(message, optional, boxed, tag = "40")]
     pub(super) report: Option<Box<Report>>,
 }

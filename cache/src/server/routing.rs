@@ -281,6 +281,9 @@ impl Server {
     }
 
     fn on_message(&mut self, group: GroupId, message: ToDoor) {
+        if let ToDoor::Reply(reply) = &message {
+            self.infer_release(reply.layout_version);
+        }
         match message {
             ToDoor::Reply(reply) => self.with_caller(reply.call, |server, conn| {
                 if conn.progress.group == group {

@@ -171,7 +171,7 @@ impl Owner {
         } else {
             Status::Moved
         };
-        Some(Attempt::Done(Reply::with_status(status)))
+        Some(Attempt::Done(Reply { layout_version: layout.version, ..Reply::with_status(status) }))
     }
 
     pub(super) fn needs_sweep(&self) -> bool {

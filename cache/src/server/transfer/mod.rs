@@ -18,7 +18,7 @@ pub(super) use self::parcel::{Parcel, Receipt};
 use super::calls::Target;
 use super::shard::{FIRST, Shard};
 use super::{DurableRequest, DurableResult, Effect, Server};
-use crate::partition::{Layout, Ownership, StepResult};
+use crate::partition::{Layout, Ownership, Phase, StepResult};
 
 /// The part that concerns all groups.
 #[derive(Debug, Default)]
@@ -77,6 +77,16 @@ impl Server {
         if has_new_layout {
             self.share_memory();
             self.on_durable_ready(None);
+        }
+    }
+
+    /// The source has applied this layout. If it is `Released`, commands need not wait until this member has it on disk.
+    pub(super) fn infer_release(&mut self, version: u64) {
+        let Transfers { layout, updates, .. } = &mut self.transfers;
+        if version == layout.version + 1 && layout.phase() == Phase::Importing {
+            *layout = layout.next();
+            *updates += 1;
+            self.map.clone_from(&layout.map);
         }
     }
 

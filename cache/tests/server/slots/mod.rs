@@ -183,6 +183,22 @@ fn a_near_copy_ends_before_its_key_is_written_in_another_group() {
 }
 
 #[test]
+fn values_that_the_target_has_changed_are_not_sent_again_after_its_crash() {
+    let (mut world, _) = start(0);
+    let conn = world.connect(1, Mode::Standalone);
+    world.assign(0..=5460, 1);
+    world.until(|world| world.layout().phase() == Phase::Importing);
+    // The source never gets the receipt for the last parcel.
+    world.until(|world| world.serves(1, "b"));
+    world.send(conn, "SET b new");
+    assert_eq!(world.output(conn), "+OK");
+    world.restart(1, &[]);
+    world.until(|world| world.is_settled());
+    let conn = world.connect(0, Mode::Standalone);
+    assert_eq!(world.call(conn, "GET b"), "$-1");
+}
+
+#[test]
 fn saved_values_are_used_only_if_nobody_has_served_since() {
     let (mut world, _) = start(0);
     let files = [0, 1, 2].map(|member| world.save(member));

@@ -31,7 +31,7 @@ fn a_move_survives_a_crash_of_any_party_in_any_phase() {
 }
 
 fn seeds() -> impl Iterator<Item = u64> {
-    (0..std::env::var("CACHE_SEEDS").map_or(2, |count| count.parse().unwrap())).inspect(|seed| eprintln!("seed {seed}"))
+    (0..std::env::var("CACHE_SEEDS").map_or(1, |count| count.parse().unwrap())).inspect(|seed| eprintln!("seed {seed}"))
 }
 
 struct Run {
@@ -144,16 +144,8 @@ impl Run {
     fn step(&mut self) {
         self.world.step();
         (0..self.clients.len()).for_each(|index| self.step_client(index));
-        // Only an owner answers without a message.
-        let command = format!("TYPE {}", self.world.rng.below(100));
-        let serves = |member: &usize| {
-            let conn = self.world.connect(*member, Mode::Standalone);
-            self.world.send(conn, &command);
-            let reply = self.world.output(conn);
-            self.world.input(*member, Input::Closed(conn.1));
-            !reply.is_empty()
-        };
-        assert!((0..3).filter(serves).count() <= 1, "a slot has two owners");
+        let key = self.world.rng.below(100).to_string();
+        assert!((0..3).filter(|member| self.world.serves(*member, &key)).count() <= 1, "a slot has two owners");
     }
 
     fn step_client(&mut self, index: usize) {

@@ -214,6 +214,15 @@ impl World {
         })
     }
 
+    /// Only an owner answers without a message.
+    pub(super) fn serves(&mut self, index: usize, key: &str) -> bool {
+        let conn = self.connect(index, Mode::Standalone);
+        self.send(conn, &format!("TYPE {key}"));
+        let reply = self.output(conn);
+        self.input(index, Input::Closed(conn.1));
+        !reply.is_empty()
+    }
+
     pub(super) fn input(&mut self, index: usize, input: Input) {
         self.drive(index, |server, clock| server.step(clock, input));
     }

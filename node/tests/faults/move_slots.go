@@ -1,7 +1,8 @@
 // Writes at a fixed rate through a cluster client with default settings while `triune slots` moves a third of the slots
 // from group to group. Each write returns the key's previous value, so it also checks for a miss.
 //
-// A pause is the time from sending a pipeline to its last reply, including redirects.
+// A pause is the time from sending a command to its reply, including redirects. Commands are measured one by one, because
+// go-redis sleeps before it repeats a redirected pipeline.
 package main
 
 import (
@@ -18,7 +19,7 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-const writers, pipelineLength = 8, 10
+const writers, burstLength = 16, 4
 
 var (
 	rate   = flag.Int("rate", 30000, "writes per second")
@@ -39,10 +40,14 @@ func (w *writer) write(count int) {
 	ctx, own := context.Background(), *keys/writers
 	value := func(number int) string { return fmt.Sprintf("%064d", number) }
 	pipeline := w.client.Pipeline()
+	var sender redis.Cmdable = pipeline
+	if count == 1 {
+		sender = w.client
+	}
 	var replies []*redis.StatusCmd
 	for number := w.written; number < w.written+count; number++ {
 		key := fmt.Sprintf("key:%d:%d", w.id, number%own)
-		replies = append(replies, pipeline.SetArgs(ctx, key, value(number), redis.SetArgs{Get: true}))
+		replies = append(replies, sender.SetArgs(ctx, key, value(number), redis.SetArgs{Get: true}))
 	}
 	pipeline.Exec(ctx)
 	for _, reply := range replies {
@@ -72,15 +77,17 @@ func (w *writer) writeAll() {
 func measure(name string, all []*writer, during func()) bool {
 	var done atomic.Bool
 	results, began := make(chan []time.Duration), time.Now()
-	interval := time.Second * writers * pipelineLength / time.Duration(*rate)
+	interval := time.Second * writers * burstLength / time.Duration(*rate)
 	for _, w := range all {
 		go func() {
 			var pauses []time.Duration
 			for due := began.Add(interval / writers * time.Duration(w.id)); !done.Load(); due = due.Add(interval) {
 				time.Sleep(time.Until(due))
-				sent := time.Now()
-				w.write(pipelineLength)
-				pauses = append(pauses, time.Since(sent).Round(10*time.Microsecond))
+				for range burstLength {
+					sent := time.Now()
+					w.write(1)
+					pauses = append(pauses, time.Since(sent).Round(10*time.Microsecond))
+				}
 			}
 			results <- pauses
 		}()
@@ -93,7 +100,7 @@ func measure(name string, all []*writer, during func()) bool {
 	}
 	slices.Sort(pauses)
 	count, seconds := len(pauses), time.Since(began).Seconds()
-	reached, p99, longest := float64(count*pipelineLength)/seconds, pauses[count*99/100], pauses[count-1]
+	reached, p99, longest := float64(count)/seconds, pauses[count*99/100], pauses[count-1]
 	fmt.Printf("%s: %.1f s, %.0f writes/s, pauses p50 %v, p99 %v, max %v\n", name, seconds, reached, pauses[count/2], p99, longest)
 	return reached >= 0.98*float64(*rate) && p99 <= 10*time.Millisecond && longest <= 50*time.Millisecond
 }

@@ -39,7 +39,7 @@ enum Commands {
     WithArgument(&'static str, String),
     /// See [`is_confined`].
     Confined,
-    /// A stored rule from a later version. It matches nothing.
+    /// A stored rule from a later version, or one for a command that only Redis has. It matches nothing.
     Unknown(String),
 }
 
@@ -94,7 +94,9 @@ impl Selector {
                 self.keys.add(pattern.as_bytes(), parse_rights(letters)?);
             }
             (_, (sign @ ("+" | "-"), name)) => {
-                let commands = Commands::parse(name, sign == "+")?;
+                let is_absent = ONLY_IN_REDIS.split(' ').any(|absent| name.eq_ignore_ascii_case(absent));
+                let commands =
+                    if is_absent { Commands::Unknown(lowercase.clone()) } else { Commands::parse(name, sign == "+")? };
                 self.commands.retain(|(_, earlier)| *earlier != commands);
                 self.commands.push((sign == "+", commands));
             }
@@ -274,3 +276,7 @@ fn parse_rights(letters: &str) -> Result<Rights, RuleError> {
 pub(super) fn has_separator(text: &str) -> bool {
     text.bytes().any(|byte| matches!(byte, 0 | b' ' | b'\t'..=b'\r'))
 }
+
+/// Rules that were written for Redis often name these, as in `+@all -debug -shutdown`.
+const ONLY_IN_REDIS: &str = "bgrewriteaof bgsave debug failover lastsave migrate module pfdebug pfselftest psync replconf \
+    replicaof restore-asking save shutdown slaveof sync";

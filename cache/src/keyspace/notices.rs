@@ -148,3 +148,18 @@ const LETTERS: &str = "g$lshzxetdnKEm";
 const ALL: &str = "g$lshzxetd";
 /// Further events of the same command, script or log entry are dropped.
 const BYTES_MAX: usize = 8 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notices_that_nobody_takes_do_not_pile_up() {
+        let mut keyspace = Keyspace::new(1);
+        keyspace.report_events("EA".parse().unwrap());
+        for _ in 0..2 {
+            (0..20).for_each(|_| keyspace.notify(('g', "del"), 0, &vec![0; 1 << 20]));
+            assert_eq!(keyspace.take_notices().len(), 8);
+        }
+    }
+}

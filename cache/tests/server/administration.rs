@@ -1,6 +1,6 @@
 //! `CONFIG`, keyspace notifications, statistics, and the commands that control other clients.
 
-use triune_cache::server::Input;
+use triune_cache::server::{Effect, Input};
 use triune_cache::{Batch, Durable, Stamp};
 
 use crate::cluster::{Cluster, Conn, Node};
@@ -142,4 +142,13 @@ fn commands_without_a_reply_still_run() {
             ":2 +OK :4",
         );
     }
+}
+
+#[test]
+fn rules_may_name_commands_that_only_redis_has() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(0);
+    assert!(call(&mut cluster, conn, "ACL SETUSER app +@all -debgu").contains("Unknown command"));
+    cluster.check(conn, "ACL SETUSER app +@all -debug -SHUTDOWN", "");
+    assert!(matches!(cluster.effects.pop(), Some((_, Effect::User(..)))));
 }

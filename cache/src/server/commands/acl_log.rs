@@ -86,10 +86,8 @@ impl Server {
         let earlier = recent.position(|entry| entry.refusal == refusal).and_then(|at| self.refusals.remove(at));
         let count = earlier.map_or(0, |entry| entry.count) + 1;
         self.refusals.push_front(Entry { refusal, count, last_at: now, client: self.describe(conn) });
-        self.refusals.truncate(ENTRIES_MAX);
+        self.refusals.truncate(self.settings.tuning.acl_log_entries_max);
     }
 }
 
 const GROUP_WITHIN: Nanos = Nanos::from_secs(60);
-/// Redis' default `acllog-max-len`.
-const ENTRIES_MAX: usize = 128;

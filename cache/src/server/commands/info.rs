@@ -121,6 +121,7 @@ impl Server {
         match name {
             "Server" => lines(&[
                 ("redis_version", &REDIS_VERSION),
+                ("redis_git_sha1", &"00000000"),
                 ("triune_version", &env!("CARGO_PKG_VERSION")),
                 ("redis_mode", if cluster { &"cluster" } else { &"standalone" }),
                 ("arch_bits", &usize::BITS),

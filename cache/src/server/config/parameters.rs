@@ -15,6 +15,7 @@ pub struct Tuning {
     /// Negative: no command is logged.
     pub(in crate::server) slowlog_threshold_us: i64,
     pub(in crate::server) slowlog_entries_max: usize,
+    pub(in crate::server) acl_log_entries_max: usize,
     /// 0: nothing is sampled.
     pub(in crate::server) latency_threshold_ms: u64,
     pub(in crate::server) stream_node_entries: u32,
@@ -70,6 +71,7 @@ impl Default for Tuning {
         Self {
             slowlog_threshold_us: 10_000,
             slowlog_entries_max: 128,
+            acl_log_entries_max: 128,
             latency_threshold_ms: 0,
             stream_node_entries: STREAM_NODE_ENTRIES,
             encodings: BTreeMap::new(),
@@ -95,6 +97,7 @@ pub(super) static PARAMETERS: &[Parameter] = &[
     Parameter("busy-reply-threshold lua-time-limit", field!(busy_reply_threshold_ms, number, 0..=i64::MAX)),
     Parameter("slowlog-log-slower-than", field!(tuning.slowlog_threshold_us, number, -1..=i64::MAX)),
     Parameter("slowlog-max-len", field!(tuning.slowlog_entries_max, number, 0..=16_384)),
+    Parameter("acllog-max-len", field!(tuning.acl_log_entries_max, number, 0..=16_384)),
     Parameter("latency-monitor-threshold", field!(tuning.latency_threshold_ms, number, 0..=i64::MAX)),
     Parameter("stream-node-max-entries", field!(tuning.stream_node_entries, number, 1..=10_000)),
     Parameter("appendonly", Access::Fixed(|_, _| "no".into())),

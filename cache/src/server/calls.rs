@@ -40,6 +40,8 @@ pub(super) struct Progress {
     pub(super) call: Option<PendingCall>,
     /// Where the call goes.
     pub(super) group: GroupId,
+    /// The group that gave the last reply, and its term.
+    pub(super) answered_by: (GroupId, u64),
     /// The server's count of slot updates when the last call began, and when one began that went to the wrong group.
     routed_at: u64,
     misrouted_at: Option<u64>,
@@ -248,6 +250,7 @@ impl Server {
         let Some(call) = self.end_call(conn) else { return };
         self.runnable.push_back(conn.id);
         conn.progress.overdue = false;
+        conn.progress.answered_by = (conn.progress.group, self.shards[conn.progress.group].epoch);
         if !conn.progress.pipeline.is_empty() {
             self.answer_pipeline(conn, &reply);
         } else {

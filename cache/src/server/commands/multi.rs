@@ -97,10 +97,11 @@ impl Server {
         } else {
             let watches = keys.clone().map(|key| watch(key, 0)).collect();
             let reply = self.ask_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })?;
-            conn.watch_epoch.get_or_insert(self.shards[conn.progress.group].epoch);
+            conn.watch_epoch.get_or_insert(conn.progress.answered_by.1);
             reply
         };
-        conn.watch_groups.insert(conn.progress.group);
+        // The slots may have left that group while its reply was on the way.
+        conn.watch_groups.insert(conn.progress.answered_by.0);
         conn.watches.extend(keys.zip(reply.versions).map(|(key, version)| watch(key, version)));
         conn.reply().ok();
         Ok(())

@@ -30,6 +30,12 @@ fn a_move_survives_a_crash_of_any_party_in_any_phase() {
     seeds().for_each(|seed| Run::new(seed).run(true));
 }
 
+/// A slot moves while the reply to `WATCH` is on its way, and both groups have the same version for the key.
+#[test]
+fn watch_does_not_compare_the_versions_of_two_groups() {
+    Run::new(15).run(false);
+}
+
 fn seeds() -> impl Iterator<Item = u64> {
     (0..std::env::var("CACHE_SEEDS").map_or(1, |count| count.parse().unwrap())).inspect(|seed| eprintln!("seed {seed}"))
 }

@@ -4,7 +4,7 @@
 
 use crate::queue::shard::TOPIC_COPIES_MAX;
 use crate::wire::ErrorCode;
-use crate::{BATCH_BYTES_MAX, INFLATED_BYTES_MAX, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX};
+use crate::{BATCH_BYTES_MAX, DELAY_PARTITIONS_MAX, INFLATED_BYTES_MAX, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX};
 
 /// Why bytes are not an acceptable record batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -86,6 +86,18 @@ pub enum QueueError {
     /// Add `delete` to the topic's policy first.
     #[error("records cannot be deleted from a topic with cleanup.policy=compact")]
     OnlyCompacted,
+    /// Create the target first.
+    #[error("triune.delay.target must name an existing topic that is not a delay topic itself")]
+    NoDelayTarget,
+    /// Create another topic.
+    #[error("triune.delay.target cannot be changed after the topic is created")]
+    DelayTargetFixed,
+    /// Leave these settings out.
+    #[error("a delay topic keeps each record until it is due, so it cannot have retention limits or compaction")]
+    DelayWithCleanup,
+    /// Use fewer partitions.
+    #[error("all delay topics together have at most {DELAY_PARTITIONS_MAX} partitions")]
+    TooManyDelayPartitions,
     /// Retry, if possible at another replica. The cause is logged.
     #[error("the records cannot be read from disk")]
     Storage,

@@ -14,6 +14,7 @@
 //! 3. Slow producers down while [`Queue::unwritten_bytes`] is high.
 //! 4. Finish a [`Plan`] that [is slow](Plan::is_slow) on a thread that may block.
 //! 5. For retention and compaction, run a [`Cleaner`] now and then, and call [`SegmentStore::reclaim`] after commits.
+//! 6. For delayed messages, run a [`Scheduler`] several times a second.
 //!
 //! `examples/embedded.rs` keeps records and a consumer's offset in a folder. This example stays in memory:
 //!
@@ -58,15 +59,17 @@ pub mod wire;
 pub use batch::compression::{Compression, INFLATED_BYTES_MAX};
 pub use batch::marker::CommittedFilter;
 pub(crate) use batch::marker::Marker;
-pub use batch::record::Record;
+pub use batch::record::{DELIVER_AT_HEADER, Record};
 pub use batch::{BATCH_BYTES_MAX, Batch, Sequence};
 pub use error::{BatchError, QueueError, SettingError, TxnError};
 pub use partitioner::partition_for_key;
 pub use pattern::Pattern;
 pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
+pub use queue::delay::{DELAY_PARTITIONS_MAX, Due, Release, Scheduler};
 pub use queue::fetch::{FETCH_BYTES_MAX, Fetch, FetchPartition, FetchPlan, Fetched};
 pub use queue::isolation::Aborted;
 pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
+pub use queue::order::{OrderPlan, OrderQuery, Run};
 pub use queue::plan::Plan;
 pub use queue::polls::Polls;
 pub use queue::quotas::{Entity, QUOTAS_MAX, QuotaChange, QuotaKey, Quotas};

@@ -1,10 +1,10 @@
-//! The settings of a topic, with Kafka's names and notation. Every value is stored as an integer.
+//! The settings of a topic, with Kafka's names and notation. Every value but a topic's name is stored as an integer.
 
 use std::collections::BTreeMap;
 
 use prost::Message;
 
-use crate::{BATCH_BYTES_MAX, SettingError};
+use crate::{BATCH_BYTES_MAX, SettingError, check_topic_name};
 
 /// A setting that a topic can override. The discriminants are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,6 +43,9 @@ pub enum Setting {
     FileDeleteDelayMs = 16,
     /// The [`Shard`](crate::Shard) of all partitions. -1 spreads them. It is fixed when the topic is created.
     Group = 40,
+    /// The topic to which a [`Scheduler`](crate::Scheduler) moves each record when it is due, or empty. It is fixed when
+    /// the topic is created.
+    DelayTarget = 41,
 }
 
 /// What a topic overrides.
@@ -50,10 +53,12 @@ pub enum Setting {
 pub struct Settings {
     #[prost(btree_map = "uint32, sint64", tag = "1")]
     overrides: BTreeMap<u32, i64>,
+    #[prost(string, tag = "2")]
+    delay_target: String,
 }
 
 /// A valid change to one [`Setting`].
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct SettingEdit {
     #[prost(uint32, tag = "1")]
     setting: u32,
@@ -63,11 +68,14 @@ pub struct SettingEdit {
     /// The bits of the old value that remain. A list has one bit for each element.
     #[prost(sint64, tag = "3")]
     kept: i64,
+    /// Takes the place of `value` for [`Setting::DelayTarget`].
+    #[prost(string, tag = "4")]
+    topic: String,
 }
 
 impl Setting {
     /// Ordered by name.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::CleanupPolicy,
         Self::DeleteRetentionMs,
         Self::FileDeleteDelayMs,
@@ -84,6 +92,7 @@ impl Setting {
         Self::RetentionMs,
         Self::SegmentBytes,
         Self::SegmentMs,
+        Self::DelayTarget,
         Self::Group,
     ];
 
@@ -107,6 +116,7 @@ impl Setting {
             Self::FlushMs => "flush.ms",
             Self::FileDeleteDelayMs => "file.delete.delay.ms",
             Self::Group => "triune.group",
+            Self::DelayTarget => "triune.delay.target",
         }
     }
 
@@ -115,12 +125,13 @@ impl Setting {
     /// # Errors
     /// If `text` is not a valid value.
     pub fn set(self, text: &str) -> Result<SettingEdit, SettingError> {
-        Ok(SettingEdit { value: Some(self.parse(text.trim())?), ..self.reset() })
+        let (value, topic) = (Some(self.parse(text.trim())?), if self == Self::DelayTarget { text.trim() } else { "" });
+        Ok(SettingEdit { value, topic: topic.into(), ..self.reset() })
     }
 
     /// Restores the default.
     pub const fn reset(self) -> SettingEdit {
-        SettingEdit { setting: self as u32, value: None, kept: 0 }
+        SettingEdit { setting: self as u32, value: None, kept: 0, topic: String::new() }
     }
 
     /// Adds elements to a list.
@@ -147,6 +158,7 @@ impl Setting {
             Self::MaxMessageBytes => BATCH_BYTES_MAX as i64,
             Self::MinCleanableDirtyRatio => RATIO_ONE / 2,
             Self::MinCompactionLagMs | Self::TimestampType | Self::FlushMs | Self::FileDeleteDelayMs => 0,
+            Self::DelayTarget => 0,
             Self::MinInsyncReplicas | Self::FlushMessages => 1,
             Self::MaxCompactionLagMs | Self::TimestampAfterMaxMs => i64::MAX,
             Self::RetentionBytes | Self::RetentionMs | Self::Group => -1,
@@ -165,6 +177,10 @@ impl Setting {
             Self::TimestampType => {
                 let known = TIMESTAMP_TYPES.iter().position(|name| *name == text);
                 return Ok(known.ok_or(self.expects("CreateTime or LogAppendTime"))? as i64);
+            }
+            Self::DelayTarget if text.is_empty() => return Ok(0),
+            Self::DelayTarget => {
+                return check_topic_name(text).map(|()| 0).or(Err(self.expects("the name of a topic")));
             }
             Self::MaxMessageBytes => (0..=self.default_value(), "an integer from 0 to 1048588"),
             Self::RetentionBytes | Self::RetentionMs => (-1..=i64::MAX, "an integer of at least -1"),
@@ -206,6 +222,7 @@ impl Settings {
             }
             Setting::MinCleanableDirtyRatio => format!("{:?}", value as f64 / RATIO_ONE as f64),
             Setting::TimestampType => TIMESTAMP_TYPES.get(value as usize).copied().unwrap_or_default().into(),
+            Setting::DelayTarget => self.delay_target.clone(),
             _ => value.to_string(),
         }
     }
@@ -221,12 +238,25 @@ impl Settings {
         for edit in edits {
             let known = Setting::ALL.into_iter().find(|setting| *setting as u32 == edit.setting);
             let kept = known.map_or(0, |setting| self.get(setting)) & edit.kept;
+            if known == Some(Setting::DelayTarget) {
+                self.delay_target.clone_from(&edit.topic);
+            }
             match edit.value {
                 Some(value) => self.overrides.insert(edit.setting, kept | value),
                 None => self.overrides.remove(&edit.setting),
             };
         }
         self
+    }
+
+    /// Returns `None` unless these are the settings of a delay topic.
+    pub fn delay_target(&self) -> Option<&str> {
+        Some(self.delay_target.as_str()).filter(|target| !target.is_empty())
+    }
+
+    pub(crate) fn delayed_to(mut self, target: &str) -> Self {
+        self.overrides.insert(Setting::DelayTarget as u32, 0);
+        Self { delay_target: target.into(), ..self }
     }
 
     pub(crate) fn pinned(mut self, shard: i64) -> Self {
@@ -284,7 +314,9 @@ mod tests {
             let settings = Settings::default().with(&[setting.set(&Settings::default().text(setting)).unwrap()]);
             assert!(settings.overrides(setting) && settings.get(setting) == setting.default_value());
             assert_eq!(settings.with(&[setting.reset()]), Settings::default());
-            assert!(["-2", "NaN", "1.5", "9223372036854775808"].iter().all(|text| setting.set(text).is_err()));
+            let mut numbers = ["-2", "NaN", "1.5", "9223372036854775808"].into_iter();
+            assert!(setting.set("a/b").is_err());
+            assert!(setting == Setting::DelayTarget || numbers.all(|text| setting.set(text).is_err()));
         }
     }
 

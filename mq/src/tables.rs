@@ -9,7 +9,8 @@ use triune_storage::Table;
 pub const TOTALS: Table = Table(16);
 /// Topic → name, partitions and settings. The value is empty while a deleted topic still has records.
 pub const TOPICS: Table = Table(17);
-/// Partition → end offset, size and highest timestamp. An empty partition has no row.
+/// Partition → end offset, size, highest timestamp, the newest marks of the total order, and the progress of delayed
+/// messages. An empty partition has no row.
 pub const PARTITIONS: Table = Table(18);
 /// Partition and producer id → epoch and last batches.
 pub const PRODUCERS: Table = Table(19);
@@ -36,5 +37,7 @@ pub const OPEN_TRANSACTIONS: Table = Table(26);
 pub const ABORTED_TRANSACTIONS: Table = Table(27);
 /// Stream (4 bytes) → its counters, and stream and position (8 bytes) → a message to another [`Shard`](crate::Shard).
 pub const OUTBOX: Table = Table(28);
+/// Partition and end offset → older marks of the [total order](crate::Queue::total_order).
+pub const ORDER: Table = Table(30);
 /// [`QuotaKey`](crate::QuotaKey) → bytes per second.
 pub const QUOTAS: Table = Table(31);

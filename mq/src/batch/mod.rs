@@ -103,6 +103,22 @@ impl Batch {
         Self::seal(out)
     }
 
+    /// Builds a batch from the [contents](RecordView::content) of at least one record.
+    pub(crate) fn of_contents<'a>(
+        contents: impl Iterator<Item = &'a [u8]>,
+        timestamp_ms: i64,
+        codec: Compression,
+    ) -> Self {
+        let (mut records, mut count) = (Vec::new(), 0);
+        for content in contents {
+            record::put_content(content, count.into(), &mut records);
+            count += 1;
+        }
+        let mut header = Vec::from(Self::build(&[Record { timestamp_ms, ..Record::default() }], None).0);
+        overwrite(&mut header, LAST_OFFSET_DELTA, i32::to_be_bytes(count - 1));
+        BatchView(&header).with_records(&records, count, codec)
+    }
+
     /// Splits batches that were validated earlier. It checks only their lengths and stops at a truncated batch.
     pub fn split(mut bytes: Bytes) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || {
@@ -370,6 +386,7 @@ impl Inflated<'_> {
         for record in self.records() {
             let record = record?;
             require(record.offset == base_offset.wrapping_add(count), "the offsets are not consecutive")?;
+            require(record.deliver_at_ms().is_some(), "triune-deliver-at must be ms since 1970, as decimal digits")?;
             max_timestamp_ms = max_timestamp_ms.max(record.timestamp_ms);
             has_keys &= record.key.is_some();
             count += 1;

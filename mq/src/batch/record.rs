@@ -8,6 +8,9 @@
 use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
+/// The header that holds the time at which a record leaves a delay topic: ms since 1970, as decimal digits.
+pub const DELIVER_AT_HEADER: &str = "triune-deliver-at";
+
 /// One message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
@@ -59,6 +62,8 @@ pub(crate) struct RecordView<'a> {
     pub(crate) key: Option<&'a [u8]>,
     pub(crate) value: Option<&'a [u8]>,
     headers: &'a [u8],
+    /// The encoded key, value and headers.
+    pub(crate) content: &'a [u8],
     pub(super) encoded: &'a [u8],
 }
 
@@ -70,13 +75,20 @@ impl<'a> RecordView<'a> {
         let encoded = start.get(..start.len() - input.len())?;
         let timestamp_ms = base_ms.wrapping_add(take_i64(&mut body)?);
         let offset = base_offset.wrapping_add(take_i32(&mut body)?.into());
+        let content = body;
         let (key, value) = (take_string(&mut body)?, take_string(&mut body)?);
         let count = u32::try_from(take_i32(&mut body)?).ok()?;
         let headers = body;
         for _ in 0..count {
             take_header(&mut body)?;
         }
-        body.is_empty().then_some(Self { offset, timestamp_ms, key, value, headers, encoded })
+        body.is_empty().then_some(Self { offset, timestamp_ms, key, value, headers, content, encoded })
+    }
+
+    /// Reads the last [`DELIVER_AT_HEADER`]. Returns 0 if there is none, and `None` if it is malformed.
+    pub(crate) fn deliver_at_ms(&self) -> Option<i64> {
+        let found = self.headers().filter(|(name, _)| *name == DELIVER_AT_HEADER.as_bytes()).last();
+        found.map_or(Some(0), |(_, value)| str::from_utf8(value?).ok()?.parse().ok().filter(|time_ms| *time_ms >= 0))
     }
 
     pub(super) fn with_time(self, timestamp_ms: Option<i64>) -> Self {
@@ -85,16 +97,27 @@ impl<'a> RecordView<'a> {
 
     pub(super) fn to_record(&self, batch: &Bytes) -> Record {
         let share = |part| batch.slice_ref(part);
-        let mut rest = self.headers;
-        let headers = std::iter::from_fn(|| if rest.is_empty() { None } else { take_header(&mut rest) });
         Record {
             offset: self.offset,
             timestamp_ms: self.timestamp_ms,
             key: self.key.map(share),
             value: self.value.map(share),
-            headers: headers.map(|(name, value)| (share(name), value.map(share))).collect(),
+            headers: self.headers().map(|(name, value)| (share(name), value.map(share))).collect(),
         }
     }
+
+    fn headers(&self) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> {
+        let mut rest = self.headers;
+        std::iter::from_fn(move || if rest.is_empty() { None } else { take_header(&mut rest) })
+    }
+}
+
+/// Appends a record that has its batch's base timestamp and this [`RecordView::content`].
+pub(super) fn put_content(content: &[u8], offset_delta: i64, out: &mut Vec<u8>) {
+    put_number((2 + number_len(offset_delta) + content.len()) as i64, out);
+    out.extend([0, 0]);
+    put_number(offset_delta, out);
+    out.extend_from_slice(content);
 }
 
 fn take_header<'a>(input: &mut &'a [u8]) -> Option<(&'a [u8], Option<&'a [u8]>)> {

@@ -10,9 +10,11 @@
 //! 4. A change that fails has no effect.
 
 pub(crate) mod cleanup;
+pub(crate) mod delay;
 pub(crate) mod fetch;
 pub(crate) mod isolation;
 pub(crate) mod offsets;
+pub(crate) mod order;
 mod partition;
 mod partitions;
 pub(crate) mod plan;
@@ -171,6 +173,7 @@ impl Queue {
     /// As [`Queue::create_topic`].
     pub fn validate_topic(&self, topic: &NewTopic) -> Result<TopicDescription, QueueError> {
         self.topics.check_new(&topic.name, topic.partitions, 0)?;
+        self.topics.check_new_delay_topic(&topic.settings, topic.partitions)?;
         self.check_copies(1)?;
         let NewTopic { name, partitions, settings } = topic.clone();
         Ok(TopicDescription { name, id: [0; 16], partitions, settings, placement: self.place(topic)? })
@@ -270,7 +273,10 @@ impl Queue {
         let id = topic.partition(append.partition)?;
         let batch = append.batch.view();
         let end_offset = self.partitions.get(id).end_offset();
-        let (allowed, append_time_ms) = (topic.check_batch(batch, now_ms), topic.settings.append_time(now_ms));
+        // The target of a delay topic cannot reject a record later, when there is no producer to tell.
+        let target_allows = self.topics.target_of(topic).map_or(Ok(()), |target| target.check_content(batch));
+        let allowed = topic.check_batch(batch, now_ms).and(target_allows);
+        let append_time_ms = topic.settings.append_time(now_ms);
         // A batch from `Batch::split` can claim 2^31 records, so an overflow is within reach.
         if end_offset > i64::MAX / 2 {
             return Err(QueueError::OffsetOutOfRange);
@@ -358,7 +364,7 @@ impl Queue {
     }
 
     fn push(&mut self, id: PartitionId, batch: BatchView<'_>) -> Appended {
-        let offsets = self.partitions.append(id, batch);
+        let offsets = self.partitions.append(id, batch, self.totals.records);
         self.totals.records = self.totals.records.wrapping_add(offsets.end.abs_diff(offsets.start));
         self.chain([id.topic, id.index as u64, offsets.start.cast_unsigned(), batch.crc().into()]);
         self.appended(id, offsets.start)

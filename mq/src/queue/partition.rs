@@ -15,6 +15,8 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::cleanup::Progress;
+use super::delay::Schedule;
+use super::order::Marks;
 use crate::batch::BatchView;
 
 #[derive(Debug)]
@@ -25,33 +27,59 @@ pub(super) struct Partition {
     open: Vec<u8>,
     end: Prefix,
     progress: Option<Box<Progress>>,
+    pub(super) marks: Marks,
+    /// Only in a delay topic.
+    pub(super) schedule: Option<Box<Schedule>>,
     /// Below this offset the store has compacted chunks, so those in memory are outdated.
     pub(super) committed_compacted_end: i64,
     /// The end offset when they were written. The store is read up to here, so that a read ends with a record.
     pub(super) end_at_compaction: i64,
 }
 
-/// Describes all records below an offset. Also the row of [`crate::tables::PARTITIONS`].
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+/// Describes all records below an offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Prefix {
-    #[prost(int64, tag = "1")]
     pub(super) end_offset: i64,
-    #[prost(uint64, tag = "2")]
     pub(super) bytes: u64,
-    #[prost(int64, optional, tag = "3")]
     pub(super) max_timestamp_ms: Option<i64>,
 }
 
-impl Partition {
-    pub(super) const EMPTY: Self = Self::stored(Prefix { end_offset: 0, bytes: 0, max_timestamp_ms: None });
+/// A row of [`crate::tables::PARTITIONS`]. The first fields are the [`Prefix`] of the whole partition.
+#[derive(Message)]
+pub(super) struct Row {
+    #[prost(int64, tag = "1")]
+    end_offset: i64,
+    #[prost(uint64, tag = "2")]
+    pub(super) bytes: u64,
+    #[prost(int64, optional, tag = "3")]
+    max_timestamp_ms: Option<i64>,
+    #[prost(message, required, tag = "4")]
+    marks: Marks,
+    #[prost(message, optional, boxed, tag = "5")]
+    schedule: Option<Box<Schedule>>,
+}
 
-    pub(super) const fn stored(end: Prefix) -> Self {
+impl Partition {
+    pub(super) const EMPTY: Self = Self::ending_at(Prefix { end_offset: 0, bytes: 0, max_timestamp_ms: None });
+
+    pub(super) fn stored(Row { end_offset, bytes, max_timestamp_ms, marks, schedule }: Row) -> Self {
+        Self { marks, schedule, ..Self::ending_at(Prefix { end_offset, bytes, max_timestamp_ms }) }
+    }
+
+    pub(super) fn row(&self) -> Row {
+        let Prefix { end_offset, bytes, max_timestamp_ms } = self.end;
+        Row { end_offset, bytes, max_timestamp_ms, marks: self.marks.clone(), schedule: self.schedule.clone() }
+    }
+
+    const fn ending_at(end: Prefix) -> Self {
         Self {
             evicted: end,
             sealed: VecDeque::new(),
             open: Vec::new(),
             end,
             progress: None,
+            marks: Marks::NONE,
+            schedule: None,
             committed_compacted_end: 0,
             end_at_compaction: 0,
         }
@@ -77,6 +105,10 @@ impl Partition {
 
     pub(super) fn progress(&self) -> Progress {
         self.progress.as_deref().copied().unwrap_or_default()
+    }
+
+    pub(super) fn schedule(&self) -> Schedule {
+        self.schedule.as_deref().copied().unwrap_or_default()
     }
 
     /// A client may have deleted more while a cleaner worked, so the start offset only rises.
@@ -135,6 +167,13 @@ impl Partition {
         }
         records.extend(cursor.take(&self.open).map(Bytes::copy_from_slice));
         records
+    }
+
+    /// The chunks in memory that end above `offset`, each with its end. The open one is copied.
+    pub(super) fn chunks_from_offset(&self, offset: i64) -> Vec<(i64, Bytes)> {
+        let first = self.sealed.partition_point(|(prefix, _)| prefix.end_offset <= offset);
+        let sealed = self.sealed.range(first..).map(|(prefix, chunk)| (prefix.end_offset, chunk.clone()));
+        sealed.chain([(self.end_offset(), Bytes::copy_from_slice(&self.open))]).collect()
     }
 
     /// The sealed chunks, from the first by whose end the partition has reached this time.

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 
 use super::cleanup::{Cleanup, Progress};
-use super::partition::{Partition, Prefix};
+use super::delay::Schedule;
+use super::partition::{Partition, Row};
 use super::rows::{self, PartitionId};
 use crate::batch::BatchView;
 use crate::tables;
@@ -25,6 +26,8 @@ pub(super) struct Partitions {
     /// Appended to since the last `take_changes`.
     grown: BTreeSet<PartitionId>,
     cleaned: Cleaned,
+    /// The rows of `ORDER` that are not committed yet, by partition and end offset.
+    unstored_marks: BTreeMap<(PartitionId, i64), Bytes>,
     /// The store may hold chunks that these no longer need.
     pub(super) unswept: BTreeSet<PartitionId>,
     topic_deleted: bool,
@@ -41,7 +44,7 @@ struct Chunks {
     /// Each chunk's partition and cost in bytes, oldest first.
     order: VecDeque<(PartitionId, usize)>,
     bytes: usize,
-    /// By topic, the changes to `RECORDS` and `TIMES` that are not yet taken.
+    /// By topic, the changes to `RECORDS`, `TIMES` and `ORDER` that are not yet taken.
     rows: BTreeMap<u64, StoreBatch>,
 }
 
@@ -51,7 +54,7 @@ struct Taken {
     bytes: usize,
     /// How many chunks at the front of the order are taken or committed.
     chunks: usize,
-    /// By topic, the keys in `RECORDS` and `TIMES`.
+    /// By topic, the keys in `RECORDS`, `TIMES` and `ORDER`.
     keys: BTreeMap<u64, Vec<(Table, Bytes)>>,
     cleaned: Cleaned,
 }
@@ -59,9 +62,9 @@ struct Taken {
 impl Partitions {
     pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut all = Self::default();
-        rows::load(view, tables::PARTITIONS, |key, end: Prefix| {
-            all.stored_bytes = all.stored_bytes.checked_add(end.bytes)?;
-            all.by_id.insert(PartitionId::from_key(key)?, Partition::stored(end));
+        rows::load(view, tables::PARTITIONS, |key, row: Row| {
+            all.stored_bytes = all.stored_bytes.checked_add(row.bytes)?;
+            all.by_id.insert(PartitionId::from_key(key)?, Partition::stored(row));
             Some(())
         })?;
         rows::load(view, tables::CLEANUPS, |key, progress: Progress| {
@@ -86,13 +89,22 @@ impl Partitions {
         self.unwritten_bytes
     }
 
-    /// Returns the offsets of the batch's records.
-    pub(super) fn append(&mut self, id: PartitionId, batch: BatchView<'_>) -> Range<i64> {
+    /// Lists the uncommitted rows of marks that end above `offset`, each with its end.
+    pub(super) fn unstored_marks(&self, id: PartitionId, offset: i64) -> impl Iterator<Item = (i64, Bytes)> {
+        self.unstored_marks.range((id, offset + 1)..=(id, i64::MAX)).map(|((_, end), row)| (*end, row.clone()))
+    }
+
+    /// Returns the offsets of the batch's records. `position` is the place of the first in the total order.
+    pub(super) fn append(&mut self, id: PartitionId, batch: BatchView<'_>, position: u64) -> Range<i64> {
         let partition = self.by_id.entry(id).or_insert(Partition::EMPTY);
         if !partition.has_room_for(batch) {
             self.chunks.seal(id, partition);
         }
         let before = partition.end();
+        if let Some(row) = partition.marks.note(before.end_offset, position) {
+            self.unstored_marks.insert((id, before.end_offset), row.clone());
+            self.chunks.put(tables::ORDER, id, before.end_offset, Some(row));
+        }
         partition.append(batch);
         let after = partition.end();
         if before.bytes / TIME_INDEX_BYTES < after.bytes / TIME_INDEX_BYTES
@@ -127,6 +139,13 @@ impl Partitions {
         self.unswept.insert(id);
     }
 
+    pub(super) fn set_schedule(&mut self, id: PartitionId, schedule: Schedule) {
+        if let Some(partition) = self.by_id.get_mut(&id) {
+            partition.schedule = Some(schedule.into());
+            self.dirty.insert(id);
+        }
+    }
+
     pub(super) fn clean(&mut self, id: PartitionId, cleanup: &Cleanup) {
         self.set_progress(id, cleanup.progress);
         let Some(last) = BatchView::all(&cleanup.chunk).last() else { return };
@@ -148,6 +167,7 @@ impl Partitions {
             self.grown.remove(&id);
         }
         self.topic_deleted = true;
+        self.unstored_marks.retain(|(id, _), _| id.topic != topic);
         // A sweep finds only committed rows. Rows that a full disk rejects come back later, so cancel them here.
         let keys = self.taken.keys.remove(&topic).unwrap_or_default();
         let ops = keys.into_iter().map(|(table, key)| (table, key, None)).collect();
@@ -162,7 +182,7 @@ impl Partitions {
     pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
         for id in take(&mut self.dirty) {
             self.seal(id);
-            let row = self.by_id.get(&id).map(|partition| rows::encode(&partition.end()));
+            let row = self.by_id.get(&id).map(|partition| rows::encode(&partition.row()));
             batch.ops.push((tables::PARTITIONS, id.key(), row));
         }
         for (id, uncompacted) in take(&mut self.cleaned) {
@@ -183,6 +203,9 @@ impl Partitions {
     pub(super) fn rows_done(&mut self, recent_bytes_max: usize) {
         let taken = take(&mut self.taken);
         self.unwritten_bytes -= taken.bytes;
+        for (_, key) in taken.keys.values().flatten().filter(|(table, _)| *table == tables::ORDER) {
+            PartitionId::from_key_with(key).and_then(|key| self.unstored_marks.remove(&key));
+        }
         for (id, uncompacted) in taken.cleaned {
             let Some(partition) = self.by_id.get_mut(&id) else { continue };
             if let Some(Range { start, end }) = uncompacted {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 use triune_storage::{DiskError, OrderedStore, StoreError};
 
 use super::partition::Prefix;
@@ -65,6 +65,23 @@ impl Store {
             })
         });
         scanned.map_err(|error| failed(id, &error))
+    }
+
+    /// Returns the first rows of marks that end above `offset`, each with its end.
+    pub(super) fn read_marks(
+        &self,
+        id: PartitionId,
+        offset: i64,
+        count: usize,
+    ) -> Result<Vec<(i64, Bytes)>, QueueError> {
+        let (from, below, mut found) = (id.key_with(offset + 1), id.key_with(i64::MAX), Vec::new());
+        let scanned = self.0.view().and_then(|view| {
+            view.scan(tables::ORDER, rows::between(&from, &below), false, &mut |key, row| {
+                found.extend(PartitionId::from_key_with(key).map(|(_, end)| (end, Bytes::copy_from_slice(row))));
+                found.len() < count
+            })
+        });
+        scanned.map(|()| found).map_err(|error| failed(id, &error))
     }
 
     /// Returns an offset below which all records are older than `timestamp_ms`.

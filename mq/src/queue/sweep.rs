@@ -6,7 +6,7 @@ use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 use super::Queue;
 use super::partition::Partition;
 use super::rows::{self, PartitionId};
-use crate::tables::{RECORDS, TIMES};
+use crate::tables::{ORDER, RECORDS, TIMES};
 
 struct Sweep<'a> {
     view: Box<dyn StoreView>,
@@ -49,14 +49,18 @@ impl Queue {
 impl Sweep<'_> {
     fn topic(&mut self, topic: u64) -> Result<bool, StoreError> {
         let (from, below) = (topic.to_be_bytes(), (topic + 1).to_be_bytes());
-        Ok(self.range(RECORDS, &from, &below)? && self.range(TIMES, &from, &below)?)
+        Ok(self.range(RECORDS, &from, &below)?
+            && self.range(TIMES, &from, &below)?
+            && self.range(ORDER, &from, &below)?)
     }
 
     fn partition(&mut self, id: PartitionId, partition: &Partition) -> Result<bool, StoreError> {
         let trimmed_end = partition.progress().trimmed_end;
         // A full disk may commit these removals alone, so the compacted chunks must be in the store already.
-        for (id, end) in [(id, trimmed_end.max(partition.committed_compacted_end)), (id.compacted(), trimmed_end)] {
-            if !self.range(RECORDS, &id.key(), &id.key_with(end + 1))? {
+        let original_end = trimmed_end.max(partition.committed_compacted_end);
+        let ends = [(RECORDS, id, original_end), (RECORDS, id.compacted(), trimmed_end), (ORDER, id, original_end)];
+        for (table, id, end) in ends {
+            if !self.range(table, &id.key(), &id.key_with(end + 1))? {
                 return Ok(false);
             }
         }

@@ -112,12 +112,20 @@ pub(crate) struct Topic {
 
 impl Topic {
     pub(super) fn check_batch(&self, batch: BatchView<'_>, now_ms: u64) -> Result<(), QueueError> {
+        self.check_content(batch)?;
+        if self.settings.is_too_new(batch.max_timestamp_ms(), now_ms) {
+            Err(QueueError::TimestampTooNew)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Like `check_batch`, whatever the timestamps are.
+    pub(super) fn check_content(&self, batch: BatchView<'_>) -> Result<(), QueueError> {
         if batch.len() as i64 > self.settings.get(Setting::MaxMessageBytes) {
             Err(QueueError::RecordTooLarge)
         } else if self.settings.compacts() && !batch.has_keys() {
             Err(QueueError::KeyRequired)
-        } else if self.settings.is_too_new(batch.max_timestamp_ms(), now_ms) {
-            Err(QueueError::TimestampTooNew)
         } else {
             Ok(())
         }
@@ -151,6 +159,7 @@ impl Topic {
 pub(super) struct Topics {
     by_name: BTreeMap<String, Topic>,
     names_by_number: BTreeMap<u64, String>,
+    delay_names: BTreeSet<String>,
     partitions: i32,
     /// Deleted topics whose records may still be in the store.
     deleted: BTreeSet<u64>,
@@ -187,6 +196,10 @@ impl Topics {
 
     pub(super) fn iter_from(&self, name: &str) -> impl Iterator<Item = &Topic> {
         self.by_name.range::<str, _>((Bound::Included(name), Bound::Unbounded)).map(|(_, topic)| topic)
+    }
+
+    pub(super) fn delay_topics(&self) -> impl Iterator<Item = &Topic> {
+        self.delay_names.iter().filter_map(|name| self.get(name))
     }
 
     pub(super) const fn partitions(&self) -> i32 {
@@ -237,12 +250,18 @@ impl Topics {
         let partitions = change.partitions.unwrap_or(old.partitions);
         self.check_partitions(partitions, -old.partitions)?;
         let pin = old.settings.get(Setting::Group);
-        let settings = match old.settings.with(&change.edits) {
+        let settings = match old.settings.clone().with(&change.edits) {
             new if new.get(Setting::Group) == pin => new,
             new if new.overrides(Setting::Group) => return Err(QueueError::PlacementFixed),
             // AlterConfigs resets every setting that it does not name.
             new => new.pinned(pin),
         };
+        let settings = match (old.settings.delay_target(), settings.delay_target()) {
+            (before, after) if before == after => settings,
+            (Some(target), None) => settings.delayed_to(target),
+            _ => return Err(QueueError::DelayTargetFixed),
+        };
+        self.check_delay_topic(&settings, partitions - old.partitions)?;
         Ok(Topic { partitions, settings, version: old.version + 1, ..old })
     }
 
@@ -257,6 +276,7 @@ impl Topics {
         let topic = self.by_name.remove(name).ok_or(QueueError::UnknownTopicOrPartition)?;
         self.partitions -= topic.partitions;
         self.names_by_number.remove(&topic.number);
+        self.delay_names.remove(name);
         self.deleted.insert(topic.number);
         self.changed_rows.insert(topic.number, Bytes::new());
         Ok(topic)
@@ -291,6 +311,7 @@ impl Topics {
 
     fn insert(&mut self, topic: Topic) {
         self.names_by_number.insert(topic.number, topic.name.clone());
+        self.delay_names.extend(topic.settings.delay_target().map(|_| topic.name.clone()));
         self.partitions += topic.partitions;
         self.partitions -= self.by_name.insert(topic.name.clone(), topic).map_or(0, |old| old.partitions);
     }

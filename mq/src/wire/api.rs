@@ -10,6 +10,7 @@ use super::codec::{DecodeError, Reader, Wire, Writer};
 use super::consumers::*;
 use super::describe::*;
 use super::groups::*;
+use super::order::*;
 use super::quotas::*;
 use super::records::*;
 use super::sasl::*;
@@ -128,6 +129,9 @@ apis! {
     69 ConsumerGroupDescribe 0..=1,   0, ConsumerGroupDescribeRequest => ConsumerGroupDescribeResponse;
     74 ListConfigResources 0..=1,   0, ListConfigResourcesRequest => ListConfigResourcesResponse;
     75 DescribeTopicPartitions 0..=0,   0, DescribeTopicPartitionsRequest => DescribeTopicPartitionsResponse;
+
+    // Triune's own.
+    20000 FetchOrder 0..=0,  99, FetchOrderRequest => FetchOrderResponse;
 }
 
 impl ApiKey {

@@ -168,7 +168,8 @@ fn corrupt() -> StateError {
 
 pub(crate) const MARK_KEY: &[u8] = b"mark";
 /// 2 added removed and unstarted members. 3 added sessions and stores in every group. 4 added users.
-const FORMAT: u32 = 4;
+/// 5 spread the queue and the cache over the groups.
+const FORMAT: u32 = 5;
 
 #[cfg(test)]
 mod tests {

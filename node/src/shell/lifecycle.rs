@@ -40,8 +40,8 @@ use super::open_doors::Doors;
 use super::outputs::{Outputs, Signals};
 use super::peers::{PeerSink, Peers, bind_peers};
 use super::port::MemberPort;
-use super::queue_cleaner;
 use super::store_thread::{StoreThread, Stores};
+use super::{queue_cleaner, queue_scheduler};
 
 /// How long a shutdown waits for leadership transfers and running requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -264,6 +264,7 @@ impl Lifecycle {
         self.tasks.spawn(async move { bridge.logins().run().await });
         let cleanup_interval = Duration::from_millis(config.mq.cleanup_interval_ms.into());
         self.tasks.spawn(queue_cleaner::run(Arc::clone(&self.bridge), cleanup_interval));
+        self.tasks.spawn(queue_scheduler::run(Arc::clone(&self.bridge)));
         self.tasks.spawn(auto_compaction::run(Arc::clone(&self.bridge), config.etcd.auto_compaction, boot_time));
         Ok(())
     }

@@ -39,6 +39,7 @@ mod pages;
 mod peers;
 mod port;
 mod queue_cleaner;
+mod queue_scheduler;
 pub mod recover;
 pub(crate) mod restore;
 mod snapshot_sender;

@@ -112,6 +112,12 @@ pub(super) struct Progress {
     pub(super) grown_bytes: u64,
 }
 
+impl Progress {
+    pub(super) const fn with_start(self, start_offset: i64) -> Self {
+        Self { start_offset, ..self }
+    }
+}
+
 /// Works out the cleanups of some topics. It does not borrow the queue, and belongs on a thread that may block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cleaner {
@@ -151,7 +157,7 @@ impl Queue {
         } else if !(0..=partition.end_offset()).contains(&below) {
             return Err(QueueError::OffsetOutOfRange);
         }
-        self.partitions.set_progress(id, Progress { start_offset: below, ..partition.progress() });
+        self.partitions.set_progress(id, partition.progress().with_start(below));
         self.chain([id.topic, id.index as u64, below.cast_unsigned()]);
         Ok(self.partitions.get(id).start_offset())
     }

@@ -108,8 +108,13 @@ impl Queue {
     /// If the partition does not exist, or the batch is against the topic's settings.
     pub fn forward(&mut self, topic: &str, partition: i32, batch: Batch) -> Result<(), QueueError> {
         let found = self.topics.get(topic).ok_or(QueueError::UnknownTopicOrPartition)?;
-        // The batch keeps its timestamps, and none of them counts as too new.
-        found.check_batch(batch.view(), u64::MAX)?;
+        found.check_content(batch.view())?;
+        self.forward_unchecked(topic, partition, batch)
+    }
+
+    /// Like [`Queue::forward`], whatever the topic's settings are.
+    pub(super) fn forward_unchecked(&mut self, topic: &str, partition: i32, batch: Batch) -> Result<(), QueueError> {
+        let found = self.topics.get(topic).ok_or(QueueError::UnknownTopicOrPartition)?;
         match found.partition(partition) {
             Err(QueueError::OtherShard) => {
                 let message = Message::Append(found.number, Append { topic: topic.into(), partition, batch });

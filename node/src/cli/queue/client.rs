@@ -12,7 +12,7 @@ use bytes::Bytes;
 use clap::Args;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use triune_mq::wire::{
-    Api, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic, MetadataRequest, MetadataRequestTopic,
+    Api, ErrorCode, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic, MetadataRequest, MetadataRequestTopic,
     MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest, Writer, decode_response,
 };
 use triune_transport::tcp::server_name;
@@ -137,6 +137,11 @@ pub(super) fn select_partitions(topic: &MetadataResponseTopic, chosen: Option<u1
     let first = chosen.map_or(0, i32::from);
     ensure!(first < count, "there is no partition {first}; the topic has partitions 0 to {}", count - 1);
     Ok(first..chosen.map_or(count, |_| first + 1))
+}
+
+/// Prefers the member's message to the code's.
+pub(super) fn check(code: ErrorCode, message: Option<String>) -> anyhow::Result<()> {
+    code.into_result().map_err(|code| message.map_or_else(|| code.into(), anyhow::Error::msg))
 }
 
 fn connect(addr: &str, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Stream>> {

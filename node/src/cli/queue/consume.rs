@@ -1,22 +1,23 @@
-//! `triune consume`: prints the records of a topic. It joins no group and commits nothing.
+//! `triune consume`: prints the records of topics. It joins no group and commits nothing.
 //!
 //! It reads with `read_committed`, so it skips aborted transactions and stops at the oldest open one.
 
-use std::collections::BTreeMap;
-use std::io::{self, BufWriter, IsTerminal as _, Write};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
 use std::ops::Range;
 
 use anyhow::Context as _;
 use clap::Args;
-use triune_mq::wire::{FetchPartition, FetchRequest, FetchTopic};
+use triune_mq::wire::{FetchOrderPartition, FetchOrderRequest, FetchPartition, FetchRequest, FetchTopic};
 use triune_mq::{Batch, CommittedFilter, Record};
 
-use super::client::{Brokers, Client, READ_COMMITTED, select_partitions};
+use super::client::{Brokers, Client, READ_COMMITTED, check, select_partitions};
 use super::progress::Progress;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    topic: String,
+    #[arg(required = true, value_name = "TOPIC")]
+    topics: Vec<String>,
     /// Read only this partition
     #[arg(long, value_name = "NUMBER")]
     partition: Option<u16>,
@@ -26,6 +27,9 @@ pub(crate) struct Options {
     /// Wait for new records instead of stopping at the end
     #[arg(short, long)]
     follow: bool,
+    /// Print the records of all partitions in the order in which they were appended. The partitions must be in one group
+    #[arg(long)]
+    total_order: bool,
     /// Stop after this many records
     #[arg(long)]
     count: Option<u64>,
@@ -36,82 +40,173 @@ pub(crate) struct Options {
     brokers: Brokers,
 }
 
+struct Consumer {
+    client: Client,
+    /// By topic and partition. A partition is removed when all its records are printed.
+    cursors: BTreeMap<(String, i32), Cursor>,
+    printer: Printer,
+}
+
+struct Cursor {
+    /// The offsets to print.
+    wanted: Range<i64>,
+    fetched_end: i64,
+    /// Fetched, but not printed yet.
+    batches: VecDeque<Batch>,
+}
+
+struct Printer {
+    output: BufWriter<StdoutLock<'static>>,
+    key_separator: Option<String>,
+    progress: Progress,
+    records_max: u64,
+}
+
 pub(crate) fn run(options: Options) -> anyhow::Result<()> {
-    let Options { topic, partition, offset, follow, count, key_separator, brokers } = options;
-    let mut client = Client::new(brokers);
-    let partitions = select_partitions(&client.topic(&topic, false)?, partition)?;
-    let ranges = client.offsets(&topic, partitions.clone())?.into_iter().map(|stored| {
-        let start = if offset < 0 { stored.end + offset } else { offset };
-        start.max(stored.start).min(stored.end)..if follow { i64::MAX } else { stored.end }
-    });
-    let mut unread: BTreeMap<_, _> = partitions.zip(ranges).collect();
-    let available = unread.values().map(|range| range.end.abs_diff(range.start)).fold(0, u64::saturating_add);
-    let wanted = count.map_or(available, |count| count.min(available));
-    let mut progress = Progress::new(!follow && !io::stdout().is_terminal(), Some(wanted));
-    let mut output = BufWriter::new(io::stdout().lock());
-    while progress.records < wanted {
-        unread.retain(|_, range| !range.is_empty());
-        // In a compacted topic, some offsets have no record.
-        if unread.is_empty() {
-            break;
+    let Options { topics, partition, offset, follow, total_order, count, key_separator, brokers } = options;
+    let (mut client, mut cursors) = (Client::new(brokers), BTreeMap::new());
+    for topic in BTreeSet::from_iter(topics) {
+        let partitions = select_partitions(&client.topic(&topic, false)?, partition)?;
+        for (index, stored) in partitions.clone().zip(client.offsets(&topic, partitions)?) {
+            let start = if offset < 0 { stored.end + offset } else { offset }.max(stored.start).min(stored.end);
+            let wanted = start..if follow { i64::MAX } else { stored.end };
+            cursors.insert((topic.clone(), index), Cursor { wanted, fetched_end: start, batches: VecDeque::new() });
         }
-        for (partition, batch, is_visible) in fetch(&mut client, &topic, &unread)? {
-            let range = unread.get_mut(&partition).context("the response has an unexpected partition")?;
-            let hint = || format!("cannot print offset {} of partition {partition}", range.start);
-            for record in if is_visible { batch.records().with_context(hint)? } else { Vec::new() } {
-                if range.contains(&record.offset) && progress.records < wanted {
-                    progress.add(1, print(&mut output, record, key_separator.as_deref())?);
+    }
+    let available = cursors.values().map(|it| it.wanted.end.abs_diff(it.wanted.start)).fold(0, u64::saturating_add);
+    let records_max = count.map_or(available, |count| count.min(available));
+    let progress = Progress::new(!follow && !io::stdout().is_terminal(), Some(records_max));
+    let printer = Printer { output: BufWriter::new(io::stdout().lock()), key_separator, progress, records_max };
+    Consumer { client, cursors, printer }.run(total_order)
+}
+
+impl Consumer {
+    fn run(mut self, total_order: bool) -> anyhow::Result<()> {
+        loop {
+            self.cursors.retain(|_, cursor| cursor.next_offset() < cursor.wanted.end);
+            // In a compacted topic, some offsets have no record.
+            if self.cursors.is_empty() || self.printer.is_done() {
+                return Ok(());
+            }
+            if total_order {
+                self.print_in_total_order()?;
+            } else {
+                self.fetch()?;
+                self.cursors
+                    .iter_mut()
+                    .try_for_each(|(name, cursor)| cursor.print(name, i64::MAX, &mut self.printer))?;
+            }
+            self.printer.output.flush()?;
+        }
+    }
+
+    fn print_in_total_order(&mut self) -> anyhow::Result<()> {
+        let names: Vec<_> = self.cursors.keys().cloned().collect();
+        let partitions = self.cursors.iter().map(|((topic, partition), cursor)| FetchOrderPartition {
+            topic: topic.clone(),
+            partition: *partition,
+            offset: cursor.next_offset(),
+        });
+        let response = self.client.call(&FetchOrderRequest { partitions: partitions.collect() })?;
+        check(response.error_code, response.error_message).context("cannot read in total order")?;
+        if response.runs.is_empty() {
+            // This waits for new records.
+            return self.fetch();
+        }
+        for run in response.runs {
+            let name = names.get(run.index as usize).context(UNEXPECTED_PARTITION)?;
+            while let Some(cursor) = self.cursors.get_mut(name).filter(|_| !self.printer.is_done()) {
+                cursor.print(name, run.end_offset, &mut self.printer)?;
+                if cursor.fetched_end >= run.end_offset.min(cursor.wanted.end) {
+                    break;
+                }
+                self.fetch()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks for more of each partition whose batches are all printed.
+    fn fetch(&mut self) -> anyhow::Result<()> {
+        let partition_max_bytes = (BUFFERED_BYTES_MAX / self.cursors.len()).min(1 << 20) as i32;
+        let mut topics = Vec::<FetchTopic>::new();
+        for ((topic, partition), cursor) in self.cursors.iter().filter(|(_, cursor)| cursor.needs_fetch()) {
+            let (partition, fetch_offset) = (*partition, cursor.fetched_end);
+            let wanted = FetchPartition { partition, fetch_offset, partition_max_bytes, ..Default::default() };
+            match topics.last_mut().filter(|last| last.topic == *topic) {
+                Some(last) => last.partitions.push(wanted),
+                None => topics.push(FetchTopic { topic_id: 0, topic: topic.clone(), partitions: vec![wanted] }),
+            }
+        }
+        let response = self.client.call(&FetchRequest {
+            max_wait_ms: 2_000,
+            min_bytes: 1,
+            isolation_level: READ_COMMITTED,
+            topics,
+            ..Default::default()
+        })?;
+        response.error_code.into_result()?;
+        for response in response.responses {
+            for fetched in response.partitions {
+                let name = (response.topic.clone(), fetched.partition_index);
+                fetched
+                    .error_code
+                    .into_result()
+                    .with_context(|| format!("partition {} of topic {}", name.1, name.0))?;
+                let cursor = self.cursors.get_mut(&name).context(UNEXPECTED_PARTITION)?;
+                let aborted = fetched.aborted_transactions.into_iter().flatten();
+                let mut filter = CommittedFilter::new(aborted.map(|it| (it.producer_id, it.first_offset)));
+                for batch in fetched.records.0.into_iter().flat_map(Batch::split) {
+                    cursor.fetched_end = batch.end_offset();
+                    cursor.batches.extend(filter.accepts(&batch).then_some(batch));
                 }
             }
-            range.start = batch.end_offset();
         }
-        output.flush()?;
+        Ok(())
     }
-    Ok(())
 }
 
-fn fetch(
-    client: &mut Client,
-    topic: &str,
-    unread: &BTreeMap<i32, Range<i64>>,
-) -> anyhow::Result<Vec<(i32, Batch, bool)>> {
-    let partitions = unread.iter().map(|(&partition, range)| FetchPartition {
-        partition,
-        fetch_offset: range.start,
-        partition_max_bytes: 1 << 20,
-        ..Default::default()
-    });
-    let topics = vec![FetchTopic { topic_id: 0, topic: topic.into(), partitions: partitions.collect() }];
-    let response = client.call(&FetchRequest {
-        max_wait_ms: 2_000,
-        min_bytes: 1,
-        isolation_level: READ_COMMITTED,
-        topics,
-        ..Default::default()
-    })?;
-    response.error_code.into_result()?;
-    let mut batches = Vec::new();
-    for fetched in response.responses.into_iter().flat_map(|topic| topic.partitions) {
-        let partition = fetched.partition_index;
-        fetched.error_code.into_result().with_context(|| format!("partition {partition} of topic {topic}"))?;
-        let aborted = fetched.aborted_transactions.into_iter().flatten();
-        let mut filter = CommittedFilter::new(aborted.map(|aborted| (aborted.producer_id, aborted.first_offset)));
-        for batch in fetched.records.0.into_iter().flat_map(Batch::split) {
-            let is_visible = filter.accepts(&batch);
-            batches.push((partition, batch, is_visible));
-        }
+impl Cursor {
+    fn next_offset(&self) -> i64 {
+        self.batches.front().map_or(self.fetched_end, Batch::base_offset).max(self.wanted.start)
     }
-    Ok(batches)
+
+    fn needs_fetch(&self) -> bool {
+        self.batches.is_empty() && self.fetched_end < self.wanted.end
+    }
+
+    /// Prints the batches that begin below `end_offset`.
+    fn print(&mut self, name: &(String, i32), end_offset: i64, printer: &mut Printer) -> anyhow::Result<()> {
+        while let Some(batch) = self.batches.pop_front_if(|batch| batch.base_offset() < end_offset) {
+            let hint = || format!("cannot print offset {} of partition {} of {}", batch.base_offset(), name.1, name.0);
+            let mut records = batch.records().with_context(hint)?;
+            records.retain(|record| self.wanted.contains(&record.offset));
+            records.into_iter().try_for_each(|record| printer.print(record))?;
+        }
+        Ok(())
+    }
 }
 
-/// Returns the size of the value.
-fn print(output: &mut impl Write, record: Record, separator: Option<&str>) -> io::Result<usize> {
-    if let (Some(key), Some(separator)) = (record.key, separator) {
-        output.write_all(&key)?;
-        output.write_all(separator.as_bytes())?;
+impl Printer {
+    const fn is_done(&self) -> bool {
+        self.progress.records >= self.records_max
     }
-    let value = record.value.unwrap_or_default();
-    output.write_all(&value)?;
-    output.write_all(b"\n")?;
-    Ok(value.len())
+
+    fn print(&mut self, record: Record) -> io::Result<()> {
+        if self.is_done() {
+            return Ok(());
+        }
+        if let (Some(key), Some(separator)) = (record.key, &self.key_separator) {
+            self.output.write_all(&key)?;
+            self.output.write_all(separator.as_bytes())?;
+        }
+        let value = record.value.unwrap_or_default();
+        self.output.write_all(&value)?;
+        self.progress.add(1, value.len());
+        self.output.write_all(b"\n")
+    }
 }
+
+/// For all partitions together. Each may exceed its part by one batch.
+const BUFFERED_BYTES_MAX: usize = 256 << 20;
+const UNEXPECTED_PARTITION: &str = "the response has an unexpected partition";

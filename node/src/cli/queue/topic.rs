@@ -10,7 +10,7 @@ use triune_mq::wire::{
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, MetadataRequest, RESOURCE_TOPIC,
 };
 
-use super::client::{Brokers, Client, select_partitions};
+use super::client::{Brokers, Client, check, select_partitions};
 use crate::cli::client::Table;
 
 #[derive(Debug, Args)]
@@ -149,10 +149,6 @@ fn describe(client: &mut Client, name: &str) -> anyhow::Result<String> {
         table.push(cells.iter().map(i64::to_string).collect());
     }
     Ok(table.to_string())
-}
-
-fn check(code: ErrorCode, message: Option<String>) -> anyhow::Result<()> {
-    code.into_result().map_err(|code| message.map_or_else(|| code.into(), anyhow::Error::msg))
 }
 
 fn parse_setting(text: &str) -> Result<CreatableTopicConfig, &'static str> {

@@ -227,6 +227,7 @@ const fn broker_name_and_type(setting: Setting) -> (&'static str, Type) {
         Setting::RetentionMs => ("log.retention.ms", Type::Long),
         Setting::SegmentBytes => ("log.segment.bytes", Type::Int),
         Setting::Group => ("triune.group", Type::Int),
+        Setting::DelayTarget => ("triune.delay.target", Type::String),
         Setting::SegmentMs => ("log.roll.ms", Type::Long),
         Setting::MaxCompactionLagMs => ("log.cleaner.max.compaction.lag.ms", Type::Long),
         Setting::TimestampType => ("log.message.timestamp.type", Type::String),

@@ -287,6 +287,7 @@ async fn dispatch<'a>(
         }
         Request::InitProducerId(_) => out.response(header, &door.init_producer_id(rights).await),
         Request::Fetch(request) => out.response(header, &fetch(door, session, header, request, room).await?),
+        Request::FetchOrder(request) => out.response(header, &door.fetch_order(rights, request).await),
         Request::ListOffsets(request) => out.response(header, &door.list_offsets(rights, request).await),
         Request::JoinGroup(request) => {
             out.response(header, &door.join_group(rights, request, header, session.address).await)
@@ -352,7 +353,8 @@ fn authorize(session: &mut Session<'_>, api: ApiKey) -> Result<Rights, Closed> {
 }
 
 fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
-    let api_keys = ApiKey::ALL.iter().map(|&key| ApiVersion {
+    // No stock client knows FetchOrder, so listing it could only confuse one.
+    let api_keys = ApiKey::ALL.iter().filter(|key| **key != ApiKey::FetchOrder).map(|&key| ApiVersion {
         api_key: key as i16,
         // Unless version 0 is listed, librdkafka before 2.11.1 does not compress. Kafka lists it too (KAFKA-18659).
         min_version: if key == ApiKey::Produce { 0 } else { *key.versions().start() },

@@ -79,6 +79,10 @@ impl From<QueueError> for Rejection {
             QueueError::UnknownTopicOrPartition => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
             QueueError::OtherShard => ErrorCode::NOT_LEADER_OR_FOLLOWER,
             QueueError::NoSuchShard | QueueError::PlacementFixed => ErrorCode::INVALID_CONFIG,
+            QueueError::NoDelayTarget | QueueError::DelayTargetFixed | QueueError::DelayWithCleanup => {
+                ErrorCode::INVALID_CONFIG
+            }
+            QueueError::TooManyDelayPartitions => ErrorCode::POLICY_VIOLATION,
             QueueError::OutsideFirstShard | QueueError::TooManyTopics => ErrorCode::POLICY_VIOLATION,
             QueueError::OffsetOutOfRange => ErrorCode::OFFSET_OUT_OF_RANGE,
             QueueError::InvalidTopic => ErrorCode::INVALID_TOPIC_EXCEPTION,

@@ -22,6 +22,7 @@ mod fetch;
 mod frames;
 mod groups;
 mod metrics;
+mod order;
 mod partitions;
 mod patterns;
 mod produce;

@@ -220,6 +220,7 @@ fn validate(rights: &Rights, topic: &CreatableTopic, majority: usize) -> Result<
     rights.topic(Need::Write, &topic.name)?;
     check_topic_name(&topic.name)?;
     let settings = configs::parse(&topic.configs, majority)?;
+    settings.delay_target().into_iter().try_for_each(|target| rights.topic(Need::Write, target))?;
     let replicas = i32::from(topic.replication_factor);
     if replicas < 1 && replicas != DEFAULT {
         return Err(ErrorCode::INVALID_REPLICATION_FACTOR.into());

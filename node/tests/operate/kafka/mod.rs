@@ -3,6 +3,7 @@
 mod admin;
 mod cleanup;
 pub mod client;
+mod extensions;
 mod limits;
 mod protocol;
 mod security;

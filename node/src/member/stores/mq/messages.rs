@@ -4,8 +4,8 @@ use std::convert::Infallible;
 
 use triune_mq::wire::{TopicPartitions, TopicProducers};
 use triune_mq::{
-    Appended, Cleaner, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, QueueError, Quotas, Shard, TopicChange,
-    TopicDescription, group, transaction,
+    Appended, Cleaner, Due, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, OrderPlan, OrderQuery, QueueError,
+    Quotas, Shard, TopicChange, TopicDescription, group, transaction,
 };
 
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
@@ -32,6 +32,13 @@ pub enum Query {
         /// The wall clock, which is compared with the records' timestamps.
         now_ms: u64,
     },
+    /// Finds the delayed records that are new or due.
+    Due {
+        /// The wall clock.
+        now_ms: u64,
+    },
+    /// Finds the order in which the next records of these partitions were appended.
+    Order(Vec<OrderQuery>),
     /// Reports offsets for monitoring.
     Lag,
     /// Reads records, and waits for them as long as it asks.
@@ -63,6 +70,12 @@ pub enum Answer {
     Cleaner(Box<Cleaner>),
     /// Whether the cleaner may continue.
     Cleaned(bool),
+    /// The caller passes it to a scheduler and logs the releases.
+    Due(Box<Due>),
+    /// Each release was applied, or skipped as outdated.
+    Released,
+    /// The door finishes the plan.
+    Order(Result<OrderPlan, QueueError>),
     /// As this member sees it.
     Lag(Box<group::LagReport>),
     /// For each topic, the bytes of each partition.

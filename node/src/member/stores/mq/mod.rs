@@ -71,6 +71,7 @@ impl Engine for MqStore {
         tables::OPEN_TRANSACTIONS,
         tables::ABORTED_TRANSACTIONS,
         tables::OUTBOX,
+        tables::ORDER,
         tables::QUOTAS,
     ];
     /// After a timeout, a producer without idempotence stores its records twice. Waiting longer is the lesser harm.
@@ -157,6 +158,10 @@ impl Engine for MqStore {
                 let answer = Answer::Cleaned(queue.clean(&cleanups));
                 return Ok(self.throttle(cx, origin, answer));
             }
+            Op::Release(releases) => {
+                queue.release(&releases);
+                return Ok(self.throttle(cx, origin, Answer::Released));
+            }
             Op::ProduceAs(sender, appends) => {
                 let all = Participants { queue, groups: &mut self.groups.coordinator, stamp_ms };
                 let answer = self.transactions.produce(cx.now, all, &sender, &appends);
@@ -194,6 +199,8 @@ impl Engine for MqStore {
             }
             Query::ValidateChanges(all) => Answer::Topics(all.iter().map(|one| queue.validate_change(one)).collect()),
             Query::Cleaner { first_topic, now_ms } => Answer::Cleaner(queue.cleaner(&first_topic, now_ms).into()),
+            Query::Due { now_ms } => Answer::Due(queue.due(now_ms).into()),
+            Query::Order(queries) => Answer::Order(queue.total_order(&queries)),
             Query::Lag => Answer::Lag(self.groups.coordinator.lag(queue, LAG_ROWS_MAX).into()),
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(Answer::Fetch)),
             Query::Group(query) => return Ok(self.groups.read(ticket, *query)),

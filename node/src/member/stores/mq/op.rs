@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message;
 use triune_mq::transaction::{self, Sender};
 use triune_mq::{
-    Append, Batch, Cleanup, DeleteRecords, Delivery, NewTopic, Positions, QuotaChange, TopicChange, Txn, group,
+    Append, Batch, Cleanup, DeleteRecords, Delivery, NewTopic, Positions, QuotaChange, Release, TopicChange, Txn, group,
 };
 
 use crate::member::command::{Body, CommandError, Payload};
@@ -46,6 +46,8 @@ pub enum Op {
     AlterQuotas(Vec<QuotaChange>),
     /// One step of a cleaner.
     Clean(Vec<Cleanup>),
+    /// Moves due records out of delay topics.
+    Release(Vec<Release>),
     /// Issues an id for an idempotent producer.
     InitProducer,
     /// The only operation that may share an entry with other stores. The member fills in `partitions_default`.
@@ -87,6 +89,9 @@ struct QuotaChanges(#[prost(message, repeated, tag = "1")] Vec<QuotaChange>);
 
 #[derive(Message)]
 struct Cleanups(#[prost(message, repeated, tag = "1")] Vec<Cleanup>);
+
+#[derive(Message)]
+struct Releases(#[prost(message, repeated, tag = "1")] Vec<Release>);
 
 #[derive(Message)]
 struct Hold(#[prost(uint64, tag = "1")] u64, #[prost(uint64, tag = "2")] u64);
@@ -139,6 +144,10 @@ impl Operation for Op {
                 body.put_field(CLEAN, &());
                 body.sections.push(Cleanups(cleanups).encode_to_vec().into());
             }
+            Self::Release(releases) => {
+                body.put_field(RELEASE, &());
+                body.sections.push(Releases(releases).encode_to_vec().into());
+            }
             Self::AlterQuotas(changes) => body.put_field(ALTER_QUOTAS, &QuotaChanges(changes)),
             Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
             Self::Txn(txn) => body.put_field(TXN, &txn),
@@ -172,6 +181,7 @@ impl Operation for Op {
             ALTER_TOPICS => Self::AlterTopics(Changes::decode(field)?.0),
             DELETE_RECORDS => Self::DeleteRecords(Deletions::decode(field)?.0),
             CLEAN => Self::Clean(Cleanups::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
+            RELEASE => Self::Release(Releases::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
             ALTER_QUOTAS => Self::AlterQuotas(QuotaChanges::decode(field)?.0),
             INIT_PRODUCER => Self::InitProducer,
             TXN => Self::Txn(Txn::decode(field)?),
@@ -186,6 +196,7 @@ impl Operation for Op {
         match self {
             Self::Spread(_) | Self::Deliver(_) | Self::Trim(_) | Self::Hold { .. } => Weight::Essential,
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
+            Self::Release(_) => Weight::Growing,
             Self::Transaction(_) if self.appends_records() => Weight::Growing,
             Self::Clean(_) | Self::AlterTopics(_) | Self::DeleteRecords(_) | Self::AlterQuotas(_) => Weight::Neutral,
             Self::Produce(_) | Self::ProduceAs(..) | Self::CreateTopics(_) | Self::Txn(_) => Weight::Growing,
@@ -233,6 +244,7 @@ const ALTER_TOPICS: u32 = 101;
 const DELETE_RECORDS: u32 = 102;
 const CLEAN: u32 = 103;
 const ALTER_QUOTAS: u32 = 104;
+const RELEASE: u32 = 105;
 const SPREAD: u32 = 108;
 const DELIVER: u32 = 109;
 const TRIM: u32 = 110;

@@ -69,7 +69,7 @@ impl MqStore {
             Op::Deliver(_) => false,
             _ if !is_first && queue.shard().count == 1 => true,
             Op::CreateTopics(topics) => queue.outbox_is_full() || queue.is_deleting(topics),
-            Op::AlterTopics(_) | Op::DeleteTopics(_) => queue.outbox_is_full(),
+            Op::AlterTopics(_) | Op::DeleteTopics(_) | Op::Release(_) => queue.outbox_is_full(),
             Op::Transaction(op) => {
                 queue.outbox_is_full() && matches!(op.action, Action::AddPartitions(_) | Action::AddGroup(_))
             }

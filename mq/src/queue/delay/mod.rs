@@ -1,0 +1,219 @@
+//! Delayed messages. A *delay topic* keeps each record until it is due, and then moves it to its target topic.
+//!
+//! ```text
+//! Queue::due ─▶ Scheduler::step, reads the store ─▶ Release ─▶ the log ─▶ Queue::release, on every replica
+//! ```
+//! A record's *slot* is its due time and its offset. Records leave in the order of their slots, so two bounds describe
+//! a partition, however many records wait in it:
+//!
+//! 1. A record has been moved if, and only if, its offset is below `scanned_end` and its slot is at most `released`.
+//! 2. A [`Release`] raises these bounds and appends the records that this moves, in one change. It takes effect only if
+//!    the bounds are still those it was made from. So any replica may run a scheduler, however far it lags.
+//! 3. A scheduler does not pass the last stable offset, and skips aborted records.
+//! 4. The start offset follows the first record that still waits. The cleaner frees what lies below it.
+
+mod index;
+mod scheduler;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use prost::Message;
+
+pub use self::scheduler::Scheduler;
+use super::Queue;
+use super::isolation::AbortedRanges;
+use super::plan::Store;
+use super::rows::PartitionId;
+use super::topics::{Topic, Topics};
+use crate::{Batch, QueueError, Setting, Settings};
+
+/// The most partitions that all delay topics together can have. Each is checked many times a second.
+pub const DELAY_PARTITIONS_MAX: i32 = 1_000;
+
+/// The partitions that have new or due records. It does not borrow the queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Due {
+    now_ms: i64,
+    /// All partitions of delay topics in this shard.
+    partitions: BTreeSet<PartitionId>,
+    jobs: Vec<Job>,
+}
+
+/// One step of a [`Scheduler`] in one partition.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Release {
+    #[prost(string, tag = "1")]
+    topic: String,
+    #[prost(uint64, tag = "2")]
+    topic_number: u64,
+    #[prost(int32, tag = "3")]
+    partition: i32,
+    #[prost(uint64, tag = "4")]
+    target_number: u64,
+    #[prost(message, required, tag = "5")]
+    before: Schedule,
+    #[prost(message, required, tag = "6")]
+    after: Schedule,
+    /// A client that has deleted records meanwhile expects that they are not delivered.
+    #[prost(int64, tag = "7")]
+    start_before: i64,
+    #[prost(int64, tag = "8")]
+    start_after: i64,
+    #[prost(message, repeated, tag = "9")]
+    batches: Vec<TargetBatch>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+struct TargetBatch {
+    #[prost(int32, tag = "1")]
+    partition: i32,
+    #[prost(bytes = "bytes", tag = "2")]
+    batch: Bytes,
+}
+
+/// Which records of a partition have been moved. It is part of the partition's row.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(super) struct Schedule {
+    #[prost(int64, tag = "1")]
+    scanned_end: i64,
+    #[prost(message, optional, tag = "2")]
+    released: Option<Slot>,
+    /// The earliest time among the scanned records that wait. Until then, a new leader need not read them.
+    #[prost(int64, optional, tag = "3")]
+    next_due_ms: Option<i64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+struct Slot {
+    #[prost(int64, tag = "1")]
+    due_ms: i64,
+    #[prost(int64, tag = "2")]
+    offset: i64,
+}
+
+/// A partition as the scheduler sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Job {
+    store: Store,
+    topic: String,
+    id: PartitionId,
+    target: Topic,
+    schedule: Schedule,
+    start_offset: i64,
+    stable_end: i64,
+    aborted: AbortedRanges,
+    evicted_end: i64,
+    /// The chunks from `evicted_end` on, each with its end offset.
+    in_memory: Vec<(i64, Bytes)>,
+}
+
+impl Due {
+    /// Returns whether this shard holds any partition of a delay topic.
+    pub fn has_delay_topics(&self) -> bool {
+        !self.partitions.is_empty()
+    }
+
+    /// Returns whether [`Scheduler::step`] would read records.
+    pub const fn has_work(&self) -> bool {
+        !self.jobs.is_empty()
+    }
+}
+
+impl Queue {
+    /// Finds the work for a [`Scheduler`]. The records of a topic whose target is missing wait.
+    pub fn due(&self, now_ms: u64) -> Due {
+        let mut due = Due { now_ms: now_ms.cast_signed(), partitions: BTreeSet::new(), jobs: Vec::new() };
+        for topic in self.topics.delay_topics() {
+            for id in (0..topic.partitions).filter_map(|index| topic.partition(index).ok()) {
+                due.partitions.insert(id);
+                due.jobs.extend(self.delay_job(topic, id, due.now_ms));
+            }
+        }
+        due
+    }
+
+    /// Applies the result of a [`Scheduler::step`], and skips the parts that are outdated.
+    ///
+    /// Do not call it while [`Queue::outbox_is_full`].
+    pub fn release(&mut self, releases: &[Release]) {
+        releases.iter().for_each(|release| _ = self.release_partition(release));
+    }
+
+    fn release_partition(&mut self, release: &Release) -> Option<()> {
+        let topic = self.topics.get(&release.topic)?;
+        let (id, target) = (topic.partition(release.partition).ok()?, self.topics.target_of(topic)?);
+        let partition = self.partitions.get(id);
+        let current = (id.topic, target.number, partition.schedule(), partition.start_offset());
+        if current != (release.topic_number, release.target_number, release.before, release.start_before) {
+            return None;
+        }
+        let (target, progress) = (target.name.clone(), partition.progress());
+        for TargetBatch { partition, batch } in &release.batches {
+            // A scheduler names only existing partitions, and a topic never loses any.
+            Batch::split(batch.clone()).for_each(|batch| _ = self.forward_unchecked(&target, *partition, batch));
+        }
+        self.partitions.set_schedule(id, release.after);
+        if release.start_after > release.start_before {
+            self.partitions.set_progress(id, progress.with_start(release.start_after));
+        }
+        let released = release.after.released.map_or(-1, |slot| slot.offset);
+        self.chain([id.topic, id.index as u64, release.after.scanned_end.cast_unsigned(), released.cast_unsigned()]);
+        Some(())
+    }
+
+    fn delay_job(&self, topic: &Topic, id: PartitionId, now_ms: i64) -> Option<Job> {
+        let (partition, stable_end) = (self.partitions.get(id), self.last_stable_offset(id));
+        let (schedule, start_offset) = (partition.schedule(), partition.start_offset());
+        let has_work = schedule.scanned_end < stable_end || schedule.next_due_ms.is_some_and(|due_ms| due_ms <= now_ms);
+        let target = self.topics.target_of(topic).filter(|_| has_work)?;
+        Some(Job {
+            store: self.store.clone(),
+            topic: topic.name.clone(),
+            id,
+            target: target.clone(),
+            schedule,
+            start_offset,
+            stable_end,
+            aborted: self.isolation.aborted_from(id, start_offset),
+            evicted_end: partition.evicted().end_offset,
+            in_memory: partition.chunks_from_offset(start_offset),
+        })
+    }
+}
+
+impl Topics {
+    /// A delay topic is never a target, so no record travels in a circle.
+    pub(super) fn target_of(&self, topic: &Topic) -> Option<&Topic> {
+        self.usable_target(topic.settings.delay_target()?)
+    }
+
+    pub(super) fn check_new_delay_topic(&self, settings: &Settings, partitions: i32) -> Result<(), QueueError> {
+        if settings.delay_target().is_some_and(|target| self.usable_target(target).is_none()) {
+            return Err(QueueError::NoDelayTarget);
+        }
+        self.check_delay_topic(settings, partitions)
+    }
+
+    /// Accepts any topic that is not a delay topic.
+    pub(super) fn check_delay_topic(&self, settings: &Settings, added_partitions: i32) -> Result<(), QueueError> {
+        let has_retention = [Setting::RetentionMs, Setting::RetentionBytes].map(|limit| settings.retention(limit));
+        if settings.delay_target().is_none() {
+            Ok(())
+        } else if settings.compacts() || has_retention != [None; 2] {
+            Err(QueueError::DelayWithCleanup)
+        } else if self.delay_topics().map(|topic| topic.partitions).sum::<i32>() + added_partitions
+            > DELAY_PARTITIONS_MAX
+        {
+            Err(QueueError::TooManyDelayPartitions)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn usable_target(&self, name: &str) -> Option<&Topic> {
+        self.get(name).filter(|target| target.settings.delay_target().is_none())
+    }
+}

@@ -1,0 +1,253 @@
+//! Reads delay topics and decides which records move next.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::index::Index;
+use super::{Due, Job, Release, Schedule, Slot, TargetBatch};
+use crate::batch::BatchView;
+use crate::batch::record::RecordView;
+use crate::queue::rows::PartitionId;
+use crate::{Batch, Compression, QueueError, partition_for_key};
+
+/// Works out the [`Release`]s of one shard. It belongs on a thread that may block.
+///
+/// It remembers up to a million waiting records, in about 50 MB. With more, it reads their partitions repeatedly.
+#[derive(Debug, Default)]
+pub struct Scheduler {
+    partitions: BTreeMap<PartitionId, Waiting>,
+    /// The next step begins after this partition, so that a busy one does not starve the others.
+    last_served: Option<PartitionId>,
+    is_behind: bool,
+}
+
+/// What the scheduler knows about one partition.
+#[derive(Debug, Default)]
+struct Waiting {
+    /// The state that `index` describes. It is ahead of the queue until the last release is applied.
+    schedule: Schedule,
+    index: Index,
+    /// Below `schedule.scanned_end` while the index is being rebuilt.
+    indexed_end: i64,
+    retry_at_ms: i64,
+}
+
+/// The state of one [`Scheduler::step`].
+struct Step {
+    now_ms: i64,
+    index_len_max: usize,
+    read_bytes: usize,
+    moved_bytes: usize,
+    /// A limit has left work for the next step.
+    is_behind: bool,
+}
+
+/// A record on its way to the target.
+struct Moved {
+    partition: i32,
+    codec: Compression,
+    content: Vec<u8>,
+}
+
+impl Scheduler {
+    /// Reads a bounded amount, and returns releases for [`Queue::release`](crate::Queue::release), possibly none.
+    ///
+    /// If they are not applied before the next [`Queue::due`](crate::Queue::due), their partitions are read again. A
+    /// partition that cannot be read is logged, and skipped for a second.
+    pub fn step(&mut self, Due { now_ms, partitions, mut jobs }: Due) -> Vec<Release> {
+        self.partitions.retain(|id, _| partitions.contains(id));
+        let index_len_max = INDEXED_MAX.div_ceil(partitions.len().max(1));
+        let mut step = Step { now_ms, index_len_max, read_bytes: 0, moved_bytes: 0, is_behind: false };
+        jobs.sort_by_key(|job| (Some(job.id) <= self.last_served, job.id));
+        let mut releases = Vec::new();
+        for job in jobs {
+            if step.is_full() {
+                break;
+            }
+            self.last_served = Some(job.id);
+            let waiting = self.partitions.entry(job.id).or_default();
+            match waiting.advance(&job, &mut step) {
+                Ok(release) => releases.extend(release),
+                Err(_) => *waiting = Waiting { retry_at_ms: now_ms.saturating_add(RETRY_MS), ..Waiting::default() },
+            }
+        }
+        self.is_behind = step.is_behind;
+        releases
+    }
+
+    /// Returns whether the last step has left work, so that the next one should follow without a pause.
+    pub const fn is_behind(&self) -> bool {
+        self.is_behind
+    }
+}
+
+impl Waiting {
+    fn advance(&mut self, job: &Job, step: &mut Step) -> Result<Option<Release>, QueueError> {
+        if step.now_ms < self.retry_at_ms {
+            return Ok(None);
+        }
+        if self.schedule != job.schedule || self.index.is_exhausted() {
+            *self = Self { schedule: job.schedule, ..Self::default() };
+        }
+        let mut moved = Vec::new();
+        self.scan(job, step, &mut moved)?;
+        if self.indexed_end < self.schedule.scanned_end {
+            return Ok(None);
+        }
+        self.take_due(job, step, &mut moved)?;
+        self.schedule.scanned_end = self.indexed_end;
+        self.schedule.next_due_ms = self.index.next_due_ms();
+        Ok((self.schedule != job.schedule).then(|| Release {
+            topic: job.topic.clone(),
+            topic_number: job.id.topic,
+            partition: job.id.index,
+            target_number: job.target.number,
+            before: job.schedule,
+            after: self.schedule,
+            start_before: job.start_offset,
+            start_after: self.index.lowest_offset().unwrap_or(self.indexed_end),
+            batches: into_batches(moved, step.now_ms),
+        }))
+    }
+
+    /// Indexes the records that wait. A new record whose slot has already passed moves at once.
+    fn scan(&mut self, job: &Job, step: &mut Step, moved: &mut Vec<Moved>) -> Result<(), QueueError> {
+        let Schedule { scanned_end, released, .. } = self.schedule;
+        self.indexed_end = self.indexed_end.max(job.start_offset);
+        while self.indexed_end < job.stable_end && !step.is_full() {
+            let mut stopped_at = None;
+            let (end, read_bytes) = job.visit_chunk(self.indexed_end..job.stable_end, &mut |codec, record| {
+                let slot = Slot { due_ms: record.deliver_at_ms().unwrap_or(0), offset: record.offset };
+                if Some(slot) > released {
+                    self.index.insert(slot, record.content.len(), step.index_len_max);
+                } else if slot.offset >= scanned_end {
+                    // A slot that has passed can lie in the future, if an earlier leader's clock was ahead.
+                    if slot.due_ms > step.now_ms || step.is_full() {
+                        stopped_at = Some(slot.offset);
+                        return false;
+                    }
+                    step.moved_bytes += record.content.len() + RECORD_OVERHEAD_BYTES;
+                    moved.push(job.route(codec, record));
+                }
+                true
+            })?;
+            step.read_bytes += read_bytes;
+            self.indexed_end = stopped_at.unwrap_or(end);
+            if stopped_at.is_some() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Has limits of its own, so that a flood of new records does not hold up the due ones.
+    fn take_due(&mut self, job: &Job, step: &mut Step, moved: &mut Vec<Moved>) -> Result<(), QueueError> {
+        let (mut slots, mut bytes) = (Vec::new(), 0);
+        while bytes < MOVED_BYTES_MAX
+            && slots.len() < TAKEN_MAX
+            && let Some((slot, size)) = self.index.pop_due(step.now_ms)
+        {
+            self.schedule.released = Some(slot);
+            slots.push(slot.offset);
+            bytes += size + RECORD_OVERHEAD_BYTES;
+        }
+        step.moved_bytes += bytes;
+        step.is_behind |= self.index.next_due_ms().is_some_and(|due_ms| due_ms <= step.now_ms);
+
+        let (wanted, mut found) = (BTreeSet::from_iter(slots.iter().copied()), BTreeMap::new());
+        let (mut next, end) = (job.start_offset, wanted.last().map_or(0, |last| last + 1));
+        while let Some(&first) = wanted.range(next..).next() {
+            let (chunk_end, read_bytes) = job.visit_chunk(first..end, &mut |codec, record| {
+                if wanted.contains(&record.offset) {
+                    found.insert(record.offset, job.route(codec, record));
+                }
+                true
+            })?;
+            step.read_bytes += read_bytes;
+            next = chunk_end;
+        }
+        moved.extend(slots.iter().filter_map(|offset| found.remove(offset)));
+        Ok(())
+    }
+}
+
+impl Step {
+    const fn is_full(&mut self) -> bool {
+        let is_full = self.read_bytes >= READ_BYTES_MAX || self.moved_bytes >= MOVED_BYTES_MAX;
+        self.is_behind |= is_full;
+        is_full
+    }
+}
+
+impl Job {
+    /// Visits committed records of `offsets` until `visit` returns false, or about one chunk is read. Returns the offset
+    /// that it has reached, and the uncompressed size.
+    fn visit_chunk(
+        &self,
+        offsets: Range<i64>,
+        visit: &mut dyn FnMut(Compression, &RecordView<'_>) -> bool,
+    ) -> Result<(i64, usize), QueueError> {
+        let (chunk, mut end, mut read_bytes) = (self.chunk_at(offsets.start)?, offsets.start, 0);
+        for batch in BatchView::all(&chunk).filter(|batch| batch.end_offset() > offsets.start) {
+            if end >= offsets.end || read_bytes >= READ_BYTES_MAX {
+                break;
+            }
+            end = batch.end_offset().min(offsets.end);
+            if batch.is_marker() || self.aborted.contain(batch) {
+                read_bytes += batch.len();
+                continue;
+            }
+            // Earlier releases stored compressed batches unchecked, but they had no delay topics.
+            let inflated = batch.inflate().or(Err(QueueError::Storage))?;
+            read_bytes += inflated.len();
+            let mut records = inflated.records().flatten().filter(|record| offsets.contains(&record.offset));
+            if !records.all(|record| visit(batch.compression(), &record)) {
+                break;
+            }
+        }
+        if end > offsets.start { Ok((end, read_bytes)) } else { Err(QueueError::Storage) }
+    }
+
+    fn chunk_at(&self, offset: i64) -> Result<Bytes, QueueError> {
+        if offset >= self.evicted_end {
+            let at = self.in_memory.partition_point(|(end, _)| *end <= offset);
+            return self.in_memory.get(at).map(|(_, chunk)| chunk.clone()).ok_or(QueueError::Storage);
+        }
+        let mut found = Bytes::new();
+        self.store.read_until(self.id, offset, |chunk| {
+            found = Bytes::copy_from_slice(chunk);
+            true
+        })?;
+        Ok(found)
+    }
+
+    fn route(&self, codec: Compression, record: &RecordView<'_>) -> Moved {
+        let count = self.target.partitions;
+        let partition = record.key.map_or(self.id.index % count, |key| partition_for_key(key, count));
+        Moved { partition, codec, content: record.content.to_vec() }
+    }
+}
+
+/// The records get the time of the move. With their old one, the target's retention could remove them at once.
+fn into_batches(mut moved: Vec<Moved>, now_ms: i64) -> Vec<TargetBatch> {
+    moved.sort_by_key(|record| record.partition);
+    let batches = moved.chunk_by(|a, b| (a.partition, a.codec) == (b.partition, b.codec)).filter_map(|run| {
+        let Moved { partition, codec, .. } = *run.first()?;
+        let batch = Batch::of_contents(run.iter().map(|record| &*record.content), now_ms, codec);
+        Some(TargetBatch { partition, batch: batch.bytes().clone() })
+    });
+    batches.collect()
+}
+
+/// For all partitions together.
+const INDEXED_MAX: usize = if cfg!(test) { 16 } else { 1_000_000 };
+const READ_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 32 << 20 };
+/// A step moves at most about three times as much, so that it fits into one log entry.
+const MOVED_BYTES_MAX: usize = if cfg!(test) { 400 } else { 512 << 10 };
+/// Each due record may lie in another chunk.
+const TAKEN_MAX: usize = 2048;
+/// Covers a batch header, because each record may go to another partition.
+const RECORD_OVERHEAD_BYTES: usize = 80;
+const RETRY_MS: i64 = 1_000;

@@ -17,6 +17,7 @@ use std::io::{self, Read, Seek};
 
 use bytes::Bytes;
 use triune_storage::{OrderedStore, StoreBatch, StoreError, Table};
+use triune_transport::GroupId;
 
 use crate::member::{StateError, snapshot};
 pub use checksum::{Checksum, ChecksumWriter, TRAILER_BYTES, Verifier};
@@ -84,12 +85,20 @@ impl Verified {
         Ok(Self { header, checksum: verifier.finish()? })
     }
 
-    /// Writes the file's rows to an empty store. [`crate::member::restore`] has the next steps.
+    /// Returns how many groups the file holds.
+    pub fn groups(&self) -> u32 {
+        self.header.map_or(1, |header| header.groups)
+    }
+
+    /// Writes the rows of one of these groups to an empty store. [`crate::member::restore`] has the next steps.
     ///
     /// # Errors
     /// If the contents are malformed or the store fails. Discard the store then.
-    pub fn import(&self, file: &mut dyn Source, store: &dyn OrderedStore) -> Result<(), Error> {
-        if self.header.is_some() { native::import(file, store) } else { etcd::import(file, store) }
+    pub fn import(&self, file: &mut dyn Source, group: GroupId, store: &dyn OrderedStore) -> Result<(), Error> {
+        match &self.header {
+            Some(header) => native::import(header, file, group, store),
+            None => etcd::import(file, store),
+        }
     }
 }
 

@@ -30,7 +30,7 @@ fn files() -> [Vec<u8>; 2] {
     let view = &*store.pinned_view().unwrap();
     let mut files = [Vec::new(), Vec::new()];
     let [mut ours, mut theirs] = files.each_mut().map(|file| ChecksumWriter::new(file));
-    native::write(&native::Header::of(view, ClusterId(9)).unwrap(), view, &mut ours).unwrap();
+    native::write(&native::Header::of(&[view], ClusterId(9)).unwrap(), [view as _], &mut ours).unwrap();
     etcd::write(etcd::measure(view, bbolt::PAGE_BYTES_MIN).unwrap(), view, &mut theirs).unwrap();
     ours.finish().and(theirs.finish()).unwrap();
     files
@@ -54,7 +54,7 @@ fn a_file_with_any_byte_changed_missing_or_added_is_rejected() {
 fn an_unfinished_compaction_is_kept_and_a_disabled_user_does_not_reach_etcd() {
     for (file, users) in files().into_iter().zip([2, 1]) {
         let (file, store) = (&mut Cursor::new(file), MemStore::new());
-        Verified::check(file).unwrap().import(file, &store).unwrap();
+        Verified::check(file).unwrap().import(file, GroupId(0), &store).unwrap();
         let view = &*store.view().unwrap();
         let (mark, accounts) = (kv_mark(view).unwrap(), Accounts::read(view).unwrap());
         assert_eq!((mark.revision, mark.compacted, mark.swept), (7, 4, -1));

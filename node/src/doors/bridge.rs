@@ -164,11 +164,11 @@ impl Bridge {
         let _ = self.views.set(source);
     }
 
-    /// Asks for the flushed rows of group 0. The channel closes if the member is not running.
-    pub(super) fn view(&self) -> oneshot::Receiver<Result<View, StoreError>> {
+    /// Asks for the flushed rows of the first groups. The channel closes if the member is not running.
+    pub(super) fn view(&self, groups: usize) -> oneshot::Receiver<Result<View, StoreError>> {
         let (sender, receiver) = oneshot::channel();
         if let Some(source) = self.views.get() {
-            source(sender);
+            source(groups, sender);
         }
         receiver
     }

@@ -20,20 +20,14 @@ use super::error::StateError;
 use super::mark::{MARK_KEY, MARK_TABLE, Mark, SESSION_TABLE};
 use super::stores::kv;
 
-/// Removes the old cluster's members, alarms, sessions and configuration.
+/// Removes the old cluster's members, alarms, sessions and configuration from group 0.
 ///
 /// A `revision_bump` above 0 is added to the key-value store's revision, and compacts all history.
 ///
 /// # Errors
 /// If the store fails or a mark is invalid.
 pub fn detach(store: &dyn OrderedStore, revision_bump: i64) -> Result<(), StateError> {
-    let (view, mut batch) = (store.view()?, StoreBatch::default());
-    for table in [MARK_TABLE, SESSION_TABLE] {
-        view.scan_keys(table, (Unbounded, Unbounded), &mut |key| {
-            batch.ops.push((table, Bytes::copy_from_slice(key), None));
-            true
-        })?;
-    }
+    let view = store.view()?;
     let mut kv = kv_mark(&*view)?;
     if kv.applied == 0 {
         return Err(missing_mark());
@@ -42,12 +36,16 @@ pub fn detach(store: &dyn OrderedStore, revision_bump: i64) -> Result<(), StateE
         kv.revision = kv.revision.saturating_add(revision_bump);
         kv.compacted = kv.revision;
     }
-    triune_mq::Queue::skip_producer_ids(&*view, &mut batch)?;
-    // The stores rely on time never going back.
-    let stamp_ms = Mark::read(&*view)?.map_or(0, |old| old.stamp_ms);
-    let mark = Mark { position: Position::new(0, kv.applied), stamp_ms, ..Mark::default() };
-    batch.ops.extend([mark.row(), kv.row(kv::TABLES)]);
+    let mut batch = detaching_rows(&*view, kv.applied)?;
+    batch.ops.push(kv.row(kv::TABLES));
     Ok(store.commit(batch)?)
+}
+
+/// Like [`detach`], for any other group.
+pub(crate) fn detach_other(store: &dyn OrderedStore) -> Result<(), StateError> {
+    let view = store.view()?;
+    let index = Mark::read(&*view)?.ok_or_else(missing_mark)?.position.index;
+    Ok(store.commit(detaching_rows(&*view, index.0)?)?)
 }
 
 /// Records the founding voters in detached rows. It can be repeated until the member first runs.
@@ -59,6 +57,21 @@ pub(crate) fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<
 /// Returns the log index, revision and compaction of the rows.
 pub(crate) fn kv_mark(view: &dyn StoreView) -> Result<MarkRow, StateError> {
     Ok(MarkRow::read(view, kv::TABLES)?)
+}
+
+fn detaching_rows(view: &dyn StoreView, index: u64) -> Result<StoreBatch, StateError> {
+    let mut batch = StoreBatch::default();
+    for table in [MARK_TABLE, SESSION_TABLE] {
+        view.scan_keys(table, (Unbounded, Unbounded), &mut |key| {
+            batch.ops.push((table, Bytes::copy_from_slice(key), None));
+            true
+        })?;
+    }
+    triune_mq::Queue::skip_producer_ids(view, &mut batch)?;
+    // The stores rely on time never going back.
+    let stamp_ms = Mark::read(view)?.map_or(0, |old| old.stamp_ms);
+    batch.ops.push(Mark { position: Position::new(0, index), stamp_ms, ..Mark::default() }.row());
+    Ok(batch)
 }
 
 fn missing_mark() -> StateError {

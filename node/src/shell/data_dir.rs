@@ -93,6 +93,7 @@ fn lock_failed(dir: &Path, error: LockError) -> anyhow::Error {
 pub(super) fn identity(disk: &dyn Disk, config: &Resolved) -> Result<Identity, End> {
     // Members with different hashes do not form a cluster. No member has an empty name.
     let backup = restore::pending(disk)?.map(|backup| (String::new(), backup));
+    backup.iter().try_for_each(|(_, backup)| restore::check_groups(backup, config.node.groups))?;
     let initial_cluster = list_hash(&[&initial_list(config), backup.as_slice()].concat());
     let mut identity = match Identity::load(disk) {
         Ok(Some(identity)) => identity,
@@ -267,15 +268,15 @@ pub(super) fn open(disk: &Arc<dyn Disk>, identity: &Identity, config: &Resolved)
     tracing::info!(clean = found.clean, boot = found.boot, last = ?stream.last, torn = verdicts.batches_torn, "log opened");
     disk.create_dir_all(&layout::group_dir(GROUP.0)).map_err(|error| End::Poisoned(error.to_string()))?;
     let store = open_main_store(disk).map_err(store_failed)?;
-    if is_restored {
-        restore::finish(&**disk, &*store, identity).map_err(state_failed)?;
-    }
-    let (mark, members) = read_state(&*store)?;
     // A cluster of one group has no such file.
     let count = config.node.groups;
     let open_groups = || GroupStores::open(disk, open_shared(disk)?, count).map_err(store_failed);
     let shared = (count > 1).then(open_groups).transpose()?;
-    let stores = shared.iter().flat_map(GroupStores::iter).map(|store| Arc::clone(store) as _).collect();
+    let stores: Vec<_> = shared.iter().flat_map(GroupStores::iter).map(|store| Arc::clone(store) as _).collect();
+    if is_restored {
+        restore::finish(&**disk, &[&stores[..], &[store.clone() as _]].concat(), identity).map_err(state_failed)?;
+    }
+    let (mark, members) = read_state(&*store)?;
     let others = OtherGroups { streams, stores };
     let recovered = Recovered { applied: mark, ..Recovered::from_log(stream) };
     Ok(Stored { wal, recovered, store, shared, others, members })

@@ -15,12 +15,15 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use triune_consensus::Configuration;
+use triune_mq::SHARDS_MAX;
 use triune_storage::{Disk, DiskError, FileDisk, Identity, OpenMode, OrderedStore, StoreError, layout};
-use triune_transport::NodeId;
+use triune_transport::{GroupId, NodeId};
 
 use super::data_dir::{self, GROUP};
 use super::end::End;
+use super::group_stores::GroupStores;
 use crate::backup::{Source, Verified};
+use crate::member::mark::applied_mark;
 use crate::member::{StateError, StoredState, restore};
 
 /// One run of `triune restore`.
@@ -53,14 +56,28 @@ impl Restore<'_> {
         disk.sync_dir("")?;
         disk.create_dir_all(&layout::group_dir(GROUP.0))?;
         let store = data_dir::open_main_store(disk)?;
-        self.backup.import(self.file, &*store)?;
+        self.backup.import(self.file, GROUP, &*store)?;
         restore::detach(&*store, self.revision_bump)?;
         let revision = restore::kv_mark(&*store.view()?)?.revision;
         StoredState::read(GROUP, store).context("the backup's rows cannot be loaded")?;
+        let groups = self.backup.groups();
+        if groups > 1 {
+            self.fill_others(&GroupStores::open(disk, data_dir::open_store(disk, layout::SHARED_STATE)?, groups)?)?;
+        }
         [layout::GROUPS, ""].into_iter().try_for_each(|dir| disk.sync_dir(dir))?;
-        marker.write_at(0, format!("sha256 {} revision {revision}\n", self.backup.checksum).as_bytes())?;
+        let text = format!("sha256 {} revision {revision}{GROUPS_LABEL}{groups}\n", self.backup.checksum);
+        marker.write_at(0, text.as_bytes())?;
         marker.sync()?;
         Ok(revision)
+    }
+
+    fn fill_others(&mut self, stores: &GroupStores) -> anyhow::Result<()> {
+        for (group, store) in (1..).map(GroupId).zip(stores.iter()) {
+            self.backup.import(self.file, group, &**store)?;
+            restore::detach_other(&**store)?;
+            StoredState::read(group, store.clone()).context("the backup's rows cannot be loaded")?;
+        }
+        Ok(())
     }
 }
 
@@ -74,6 +91,16 @@ pub(super) fn pending(disk: &dyn Disk) -> Result<Option<String>, End> {
     }
 }
 
+/// Partitions never move, so a backup of several groups needs as many again. `backup` is the result of [`pending`].
+pub(super) fn check_groups(backup: &str, configured: u32) -> Result<(), End> {
+    match backup.rsplit_once(GROUPS_LABEL).and_then(|(_, groups)| groups.trim().parse::<u32>().ok()) {
+        Some(groups @ 2..) if groups != configured.min(SHARDS_MAX) => Err(End::refused(format!(
+            "this data directory was restored from a backup with {groups} groups; start it with --groups {groups}"
+        ))),
+        _ => Ok(()),
+    }
+}
+
 /// Call this before asking an existing cluster for a place.
 pub(super) fn forbid_joining(disk: &dyn Disk) -> Result<(), End> {
     let message = "this data directory was restored from a backup, so it can only form a new cluster. Stop the old \
@@ -82,9 +109,15 @@ pub(super) fn forbid_joining(disk: &dyn Disk) -> Result<(), End> {
 }
 
 /// Makes the restored rows the state of the cluster that has just formed.
-pub(super) fn finish(disk: &dyn Disk, store: &dyn OrderedStore, identity: &Identity) -> Result<(), StateError> {
+pub(super) fn finish(disk: &dyn Disk, stores: &[Arc<dyn OrderedStore>], identity: &Identity) -> Result<(), StateError> {
     assert!(!identity.listed.is_empty(), "a restored directory never joins");
-    restore::attach(store, Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk))))?;
+    let voters = Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk)));
+    for store in stores {
+        // The groups that the backup does not have begin empty.
+        if applied_mark(&*store.view()?)?.is_some() {
+            restore::attach(&**store, voters.clone())?;
+        }
+    }
     disk.remove(MARKER).and_then(|()| disk.sync_dir("")).map_err(StoreError::from)?;
     tracing::info!("starting a new cluster from a restored backup");
     Ok(())
@@ -106,3 +139,4 @@ fn remove_rows(disk: &dyn Disk) -> Result<(), DiskError> {
 }
 
 const MARKER: &str = "restored";
+const GROUPS_LABEL: &str = " groups ";

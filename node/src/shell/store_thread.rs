@@ -121,8 +121,8 @@ pub(super) enum Job {
     },
     /// Defragment the store of group 0.
     Defragment(Caller),
-    /// Hand out the rows of group 0 for a backup.
-    View(ViewSender),
+    /// Hand out the rows of this many groups for a backup.
+    View(usize, ViewSender),
 }
 
 /// The thread, and the way to it.
@@ -188,7 +188,7 @@ impl StoreThread {
             sender: sender.clone(),
             snapshots: BTreeMap::new(),
             defragmenter: Defragmenter::default(),
-            flush_error: None,
+            flush_errors: [None, None],
             metrics,
             port: Arc::clone(&port),
             abandon: Arc::clone(&abandon),
@@ -212,9 +212,9 @@ impl StoreThread {
     /// Unlike [`Jobs`], the result does not keep the thread running.
     pub(super) fn views(&self) -> ViewSource {
         let jobs = self.jobs.as_ref().map(Arc::downgrade).unwrap_or_default();
-        Box::new(move |sender| {
+        Box::new(move |groups, sender| {
             if let Some(jobs) = jobs.upgrade() {
-                jobs.push(Job::View(sender));
+                jobs.push(Job::View(groups, sender));
             }
         })
     }
@@ -250,8 +250,9 @@ struct Worker {
     sender: Sender<(GroupId, snapshot_sender::Job)>,
     snapshots: BTreeMap<GroupId, Snapshots>,
     defragmenter: Defragmenter,
-    /// Why the last flush of group 0 failed. It may have removed records, so the rows alone are not a consistent state.
-    flush_error: Option<StoreError>,
+    /// For each [`StoreFile`], why its last flush failed. That may have removed records, so the rows alone are not a
+    /// consistent state.
+    flush_errors: [Option<StoreError>; 2],
     metrics: Arc<Metrics>,
     port: Arc<dyn Port>,
     abandon: Arc<AtomicBool>,
@@ -299,10 +300,11 @@ impl Worker {
                 Err(error) => failed(flush.batches.first().map_or(GROUP, |(group, _)| *group), &error),
             }),
             Job::Snapshot { group, op } => self.snapshot(group, op),
-            Job::View(sender) => {
-                let rows = self.flush_error.clone().map_or_else(|| self.stores.main.pinned_view(), Err);
-                let _cancelled =
-                    sender.send(rows.map(|rows| views::View { rows, disk: Arc::clone(&self.stores.disk) }));
+            Job::View(count, sender) => {
+                let views = || (0..count as u32).map(|group| self.stores.view(GroupId(group))).collect();
+                let groups = self.flush_errors.iter().take(count).flatten().next().cloned().map_or_else(views, Err);
+                let disk = Arc::clone(&self.stores.disk);
+                let _cancelled = sender.send(groups.map(|groups| views::View { groups, disk }));
                 None
             }
             Job::Defragment(caller) => {
@@ -313,7 +315,8 @@ impl Worker {
     }
 
     fn commit(&mut self, flush: &Flush) -> Result<(), StoreError> {
-        let began = Instant::now();
+        let (began, [first, shared]) = (Instant::now(), &mut self.flush_errors);
+        let last_error = if flush.file == StoreFile::First { first } else { shared };
         let result = match self.stores.commit(flush) {
             // A refused flush raises the alarm for the whole cluster, so the copy gives up its space first.
             Err(StoreError::Disk(DiskError::NoSpace { .. })) if self.defragmenter.is_running() => {
@@ -321,12 +324,10 @@ impl Worker {
                 self.stores.commit(flush)
             }
             // The failure has ended all views, which frees the pages and files that a backup or a snapshot kept.
-            Err(StoreError::Disk(DiskError::NoSpace { .. })) if self.flush_error.is_none() => self.stores.commit(flush),
+            Err(StoreError::Disk(DiskError::NoSpace { .. })) if last_error.is_none() => self.stores.commit(flush),
             result => result,
         };
-        if flush.file == StoreFile::First {
-            self.flush_error = result.clone().err();
-        }
+        *last_error = result.clone().err();
         result?;
         self.metrics.store_commit.observe(began.elapsed().as_secs_f64());
         Ok(())

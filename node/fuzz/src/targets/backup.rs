@@ -19,7 +19,7 @@ pub(super) fn file(input: &[u8]) -> bool {
     let mut file = Cursor::new(with_checksums(input.to_vec()));
     let restore = || -> Result<StoredState, Error> {
         let store = Arc::new(MemStore::new());
-        Verified::check(&mut file)?.import(&mut file, &*store)?;
+        Verified::check(&mut file)?.import(&mut file, GroupId(0), &*store)?;
         restore::detach(&*store, 0)?;
         Ok(StoredState::read(GroupId(0), store)?)
     };
@@ -56,9 +56,10 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     store.commit(rows).unwrap();
     restore::detach(&*store, 0).unwrap();
 
-    let (view, mut seeds) = (&*store.view().unwrap(), vec![Vec::new(); 2]);
-    let header = native::Header { file_bytes: 0, cluster: ClusterId(1), index: 1, revision: 6 };
-    native::write(&header, view, &mut seeds[0]).unwrap();
-    etcd::write(etcd::measure(view, bbolt::PAGE_BYTES_MIN).unwrap(), view, &mut seeds[1]).unwrap();
+    let (view, mut seeds) = (&*store.view().unwrap(), vec![Vec::new(); 3]);
+    let header = native::Header { file_bytes: 0, cluster: ClusterId(1), index: 1, revision: 6, groups: 1 };
+    native::write(&header, [view], &mut seeds[0]).unwrap();
+    native::write(&native::Header { groups: 2, ..header }, [view; 2], &mut seeds[1]).unwrap();
+    etcd::write(etcd::measure(view, bbolt::PAGE_BYTES_MIN).unwrap(), view, &mut seeds[2]).unwrap();
     seeds
 }

@@ -3,7 +3,8 @@
 //! ```text
 //! linearizable read ─ wait for the flush of that index ─ view ─► encoding thread ─► this task ─► client
 //! ```
-//! 1. A backup writes nothing on the member, and neither the member nor its store thread ever waits for one.
+//! 1. A backup makes no copy on the member, and neither the member nor its store thread ever waits for one. With several
+//!    groups, `backup_views` pauses some of the queue's calls until it has the views.
 //! 2. The store cannot reuse space while the view exists. So the backup ends if its client stops reading, or if half of
 //!    the disk's free space is gone.
 
@@ -19,12 +20,12 @@ use triune_mq::PinnedView;
 use triune_storage::Disk;
 use triune_transport::{ClusterId, Nanos};
 
+use super::backup_views;
 use super::streams::{self, Responder, Responses};
 use super::{CallOptions, EtcdDoor, mismatch, status_of};
 use crate::backup::{self, ChecksumWriter, TRAILER_BYTES, etcd, native};
 use crate::doors::views::View;
 use crate::member::api::{AlarmKind, Call, Refusal, Reply};
-use crate::member::restore::kv_mark;
 use crate::member::stores::auth::Principal;
 use crate::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
@@ -70,8 +71,7 @@ impl Backup {
     async fn run(&self, responder: &Responder<SnapshotResponse>) -> Result<(), Status> {
         let permit = Arc::clone(&self.door.backups).try_acquire_owned().map_err(|_| status_of(&Refusal::Busy))?;
         let (cluster, index) = self.catch_up().await?;
-        let view = timeout(FLUSH_TIMEOUT, self.view_from(index)).await;
-        let View { rows, disk } = view.map_err(|_| status_of(&Refusal::TimedOut))??;
+        let View { groups, disk } = self.view_from(index).await?;
         // The request may have been admitted before this member had the user table.
         self.check_rights()?;
         let (format, began, (sender, chunks)) = (self.format, Instant::now(), mpsc::channel(2));
@@ -79,7 +79,8 @@ impl Backup {
         // The thread ends at its next chunk after `chunks` is dropped.
         let encoding = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            encode(format, &rows, cluster, sender).inspect_err(|error| tracing::info!(%error, "backup stopped"))
+            encode(format, &groups.iter().map(|rows| &**rows).collect::<Vec<_>>(), cluster, sender)
+                .inspect_err(|error| tracing::info!(%error, "backup stopped"))
         });
         tokio::select! {
             result = forward(chunks, responder) => result?,
@@ -110,15 +111,21 @@ impl Backup {
         }
     }
 
-    /// Waits until the regular flushes have reached `index`.
+    /// Returns the groups that the format needs. Group 0 has reached `index`.
     async fn view_from(&self, index: u64) -> Result<View, Status> {
-        loop {
-            let view = self.door.bridge.view().await.map_err(|_| status_of(&Refusal::Stopped))?.map_err(failed)?;
-            if kv_mark(&*view.rows).map_err(failed)?.applied >= index {
-                return Ok(view);
+        let bridge = &self.door.bridge;
+        match (self.format, backup_views::applied_indexes(bridge).await?.len()) {
+            (Format::Etcd, _) | (Format::Triune, 1) => {
+                let view = timeout(FLUSH_TIMEOUT, backup_views::flushed(bridge, &[index])).await;
+                view.map_err(|_| status_of(&Refusal::TimedOut))?
             }
-            drop(view);
-            sleep(POLL_INTERVAL).await;
+            _ if self.allow_stale => Err(failed("with several groups, a backup needs a quorum; see `triune recover`")),
+            (Format::Triune, count) => {
+                // A user without the right to a backup must not pause the queue.
+                self.check_rights()?;
+                let view = timeout(FLUSH_TIMEOUT, backup_views::consistent(bridge, count as u32)).await;
+                view.map_err(|_| failed("cache slots keep moving, or the disk is too slow; try again later"))?
+            }
         }
     }
 
@@ -155,7 +162,7 @@ async fn forward(
 /// Sends the file and returns its length.
 fn encode(
     format: Format,
-    rows: &PinnedView,
+    groups: &[&PinnedView],
     cluster: ClusterId,
     sender: mpsc::Sender<SnapshotResponse>,
 ) -> Result<u64, backup::Error> {
@@ -168,12 +175,15 @@ fn encode(
     };
     match format {
         Format::Etcd => {
+            let rows = *groups.first().expect("every view has group 0");
             let meta = etcd::measure(rows, etcd::PAGE_BYTES)?;
             send(meta.file_bytes(), &|out| etcd::write(meta, rows, out))
         }
         Format::Triune => {
-            let header = native::Header::of(rows, cluster)?;
-            send(header.file_bytes - TRAILER_BYTES as u64, &|out| native::write(&header, rows, out))
+            let header = native::Header::of(groups, cluster)?;
+            send(header.file_bytes - TRAILER_BYTES as u64, &|out| {
+                native::write(&header, groups.iter().map(|rows| *rows as _), out)
+            })
         }
     }
 }
@@ -199,7 +209,7 @@ impl Write for Chunks {
     }
 }
 
-fn failed(reason: impl std::fmt::Display) -> Status {
+pub(super) fn failed(reason: impl std::fmt::Display) -> Status {
     Status::failed_precondition(format!("etcdserver: cannot back up this member: {reason}"))
 }
 
@@ -209,7 +219,7 @@ const QUORUM_TIMEOUT: Nanos = Nanos::from_secs(3);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Half the time between two flushes.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 mod tests {

@@ -3,6 +3,7 @@
 mod access;
 mod auth;
 mod backup;
+mod backup_views;
 mod buffers;
 mod cluster;
 mod commit;

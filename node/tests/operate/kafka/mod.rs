@@ -36,7 +36,7 @@ fn connect(cluster: &Cluster, member: usize) -> Client {
 }
 
 /// Runs `triune`, and returns the words of its output or of its error.
-fn command(cluster: &Cluster, arguments: &str, input: &str) -> Result<String, String> {
+pub fn command(cluster: &Cluster, arguments: &str, input: &str) -> Result<String, String> {
     let brokers = format!("--brokers=127.0.0.1:1,{}", cluster.kafka_addrs()[0]);
     let mut command = Command::new(env!("CARGO_BIN_EXE_triune"));
     command.args(arguments.split(' ')).arg(&brokers);

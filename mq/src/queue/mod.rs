@@ -129,6 +129,14 @@ struct Totals {
     held_until_ms: u64,
 }
 
+impl Totals {
+    /// Passes all ids that a lost part of the log can have issued. Their producers' state may be lost too.
+    const fn skip_producer_ids(&mut self) {
+        self.next_producer_id = self.next_producer_id.saturating_add(1 << 32);
+        self.remembered_from = self.next_producer_id;
+    }
+}
+
 impl Queue {
     /// Reads the last checkpoint, except for the records. An empty store gives an empty queue.
     ///
@@ -237,8 +245,7 @@ impl Queue {
     pub fn skip_producer_ids(view: &dyn triune_storage::StoreView, batch: &mut StoreBatch) -> Result<(), StoreError> {
         let totals = Totals::decode(view.get(tables::TOTALS, &[])?.unwrap_or_default());
         let mut totals = totals.map_err(|_| rows::corrupt(tables::TOTALS))?;
-        totals.next_producer_id = totals.next_producer_id.saturating_add(1 << 32);
-        totals.remembered_from = totals.next_producer_id;
+        totals.skip_producer_ids();
         totals.held_until_ms = 0;
         batch.ops.push((tables::TOTALS, Bytes::new(), Some(rows::encode(&totals))));
         Ok(())
@@ -299,7 +306,10 @@ impl Queue {
             }
             self.producers.record(id, sequence, span, now_ms);
             // An id from another cluster must never be issued here: its new owner's batches would pass for duplicates.
-            if (self.totals.next_producer_id..i64::MAX / 2).contains(&sequence.producer_id) {
+            // Shards avoid such ids by their random start, so they follow only the nearby ids of the other shards.
+            let reach = if self.totals.shard.is_some() { shard::PRODUCER_IDS_APART_MAX } else { i64::MAX };
+            let next = self.totals.next_producer_id;
+            if (next..next.saturating_add(reach).min(i64::MAX / 2)).contains(&sequence.producer_id) {
                 self.totals.next_producer_id = sequence.producer_id + 1;
                 if sequence.producer_id >= issued_below {
                     self.totals.remembered_from = self.totals.next_producer_id;

@@ -129,6 +129,19 @@ impl Coordinator {
         }
     }
 
+    /// Other shards may have batches of epochs that this one has lost. Issuing such an epoch again would make new
+    /// batches pass for duplicates. No transaction may be ongoing.
+    pub(crate) fn replace_producers(&mut self, all: &mut Participants<'_>) {
+        for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
+            let producer = Producer { id: all.queue.init_producer(), epoch: 0 };
+            let replace = |transaction: &mut Transaction| {
+                transaction.producer = producer;
+                Ok(())
+            };
+            self.change(&id, all.stamp_ms, replace).expect("the id exists");
+        }
+    }
+
     fn try_apply(&mut self, all: &mut Participants<'_>, op: &Op) -> Result<Answer, ErrorCode> {
         let (id, sender, stamp_ms) = (&op.transactional_id, op.producer, all.stamp_ms);
         if !all.coordinates(op.routing_name()) {

@@ -76,11 +76,17 @@ impl Queue {
     }
 
     /// Makes this queue shard 0 of `count`, unless it is a shard already. Existing topics stay here.
-    pub fn spread(&mut self, count: u32, keeps_names: bool) {
+    ///
+    /// The random `seed` selects where producer ids continue. The shard that issues an id does not see the batches of
+    /// the others, so it could not avoid an id that a producer has brought from another cluster.
+    pub fn spread(&mut self, count: u32, keeps_names: bool, seed: u64) {
         if self.totals.shard.is_some() || !(2..=SHARDS_MAX).contains(&count) {
             return;
         }
         self.totals.shard = Some(Shard { index: 0, count, keeps_names });
+        // Far above the ids of a queue that counts from 0, and exact in a client's floating-point numbers.
+        let first_id = (1 << 40) + (seed >> 12).cast_signed();
+        self.totals.next_producer_id = self.totals.next_producer_id.max(first_id);
         self.announce_all();
     }
 
@@ -175,5 +181,7 @@ impl Queue {
     }
 }
 
+/// The counters of one queue's shards are closer than this.
+pub(super) const PRODUCER_IDS_APART_MAX: i64 = 1 << 36;
 /// The limit on topics times shards.
 pub(crate) const TOPIC_COPIES_MAX: usize = 500_000;

@@ -9,8 +9,9 @@ use crate::transaction::{Coordinator, Participants};
 
 impl Participants<'_> {
     /// Call it in every shard, at the first entry after the loss. Open transactions are aborted, because they may lack
-    /// records. Shard 0's topic table replaces the copies. A queue without other shards does not change.
+    /// records. Shard 0's topic table replaces the copies. A queue without other shards only skips producer ids.
     pub fn resynchronize(&mut self, transactions: &mut Coordinator) {
+        self.queue.totals.skip_producer_ids();
         let Some(shard) = self.queue.totals.shard else { return };
         if shard.index == 0 {
             self.queue.totals.next_topic += SKIP;
@@ -23,6 +24,7 @@ impl Participants<'_> {
             self.queue.send(other, &Message::AbortAll);
         }
         transactions.abort_all(self);
+        transactions.replace_producers(self);
     }
 }
 

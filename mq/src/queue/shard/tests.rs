@@ -54,7 +54,7 @@ impl Cluster {
         let first = cluster.queue(0);
         first.create_topic(&NewTopic::new("old", 3), 0).unwrap();
         assert_eq!([first.init_producer(), first.init_producer()], [0, 1]);
-        first.spread(3, true);
+        first.spread(3, true, 0);
         first.create_topic(&NewTopic::new("t", 3), 0).unwrap();
         cluster.settle();
         cluster
@@ -96,6 +96,20 @@ impl Cluster {
         let result =
             self.shards[partition as usize].step(|all, transactions| transactions.append(all, &sender, &append));
         result.map_err(|error| assert_eq!(error, QueueError::Transaction(ErrorCode::INVALID_TXN_STATE))).is_ok()
+    }
+
+    /// Returns the offset of a producer's first batch.
+    fn send_first(&mut self, producer_id: i64, partition: i32) -> i64 {
+        let batch = Batch::build(&[Record::default()], Some(Sequence { producer_id, epoch: 0, first: 0 }));
+        self.queue(partition as usize).append(&Append { topic: "t".into(), partition, batch }, 0).unwrap().base_offset
+    }
+
+    /// Shard 0 returns to the state of `earlier`, in a forced recovery.
+    fn recover_with(&mut self, mut earlier: Self) {
+        std::mem::swap(&mut self.shards[0], &mut earlier.shards[0]);
+        self.delivered.clear();
+        self.shards.iter_mut().for_each(|shard| shard.step(|all, transactions| all.resynchronize(transactions)));
+        self.settle();
     }
 
     fn stable_offsets(&self) -> Vec<i64> {
@@ -219,7 +233,7 @@ fn a_transaction_across_stores_stays_in_the_first_shard() {
 #[test]
 fn the_copies_of_the_topic_table_are_bounded() {
     let mut queue = Replica::new().queue;
-    queue.spread(SHARDS_MAX, false);
+    queue.spread(SHARDS_MAX, false, 0);
     let error = (0..10_000).find_map(|n| queue.create_topic(&NewTopic::new(&n.to_string(), 1), 0).err());
     assert_eq!(error, Some(QueueError::TooManyTopics));
 }
@@ -260,5 +274,50 @@ fn shards_that_have_lost_different_entries_agree_again() {
         c.settle();
         assert!(c.shards.iter().all(|shard| shard.queue.topics().eq(c.shards[0].queue.topics())));
         assert_eq!(c.stable_offsets()[1], c.queue(1).offsets("t", 1).unwrap().end);
+    }
+}
+
+#[test]
+fn a_lost_producer_id_is_not_issued_again() {
+    let mut c = Cluster::new();
+    let lost = c.queue(0).init_producer();
+    c.send_first(lost, 1);
+    c.recover_with(Cluster::new());
+    let new = c.queue(0).init_producer();
+    assert_eq!(c.send_first(new, 1), 1);
+
+    let mut alone = Replica::new();
+    alone.step(|all, transactions| all.resynchronize(transactions));
+    assert_ne!(alone.queue.init_producer(), Replica::new().queue.init_producer());
+}
+
+#[test]
+fn a_lost_epoch_is_not_issued_again() {
+    let init = |c: &mut Cluster| c.act(Producer::default(), true, Action::Init { timeout_ms: 1 });
+    let commit_one = |c: &mut Cluster| {
+        let producer = init(c);
+        c.act(producer, true, Action::AddPartitions(vec![TopicPartitions { name: "t".into(), partitions: vec![1] }]));
+        c.settle();
+        assert!(c.send("id", producer, 1, 0));
+        c.act(producer, false, Action::End { commit: true });
+        c.settle();
+    };
+    let [mut c, mut earlier] = [(); 2].map(|()| Cluster::new());
+    assert_eq!(init(&mut c), init(&mut earlier));
+    commit_one(&mut c);
+    c.recover_with(earlier);
+    commit_one(&mut c);
+    assert_eq!(c.stable_offsets()[1], 4, "two records and two markers");
+}
+
+#[test]
+fn a_producer_id_of_another_cluster_is_not_issued() {
+    let mut other = Replica::new().queue;
+    other.spread(3, false, u64::MAX);
+    for first in [2, other.init_producer()] {
+        let (mut c, foreign) = (Cluster::new(), first..first + 6);
+        c.send_first(first, 1);
+        (first + 1..foreign.end).for_each(|id| _ = c.send_first(id, 2));
+        assert!((0..3).all(|shard| !foreign.contains(&c.queue(shard).init_producer())));
     }
 }

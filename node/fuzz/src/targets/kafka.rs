@@ -146,7 +146,7 @@ pub(super) fn delivery(input: &[u8]) -> bool {
 pub(super) fn delivery_seeds() -> Vec<Vec<u8>> {
     let [mut sender, mut target] = [(); 2].map(|()| Queue::load(Arc::new(MemStore::new())).unwrap());
     let (groups, transactions) = (&mut Coordinator::default(), &mut transaction::Coordinator::default());
-    sender.spread(2, true);
+    sender.spread(2, true, 0);
     for name in ["first", "t"] {
         sender.create_topic(&NewTopic::new(name, 1), 0).unwrap();
     }

@@ -133,7 +133,7 @@ impl Engine for MqStore {
         let (queue, Origin { stamp_ms, seed, .. }) = (&mut self.queue, *origin);
         let awaits_delivery = op.awaits_delivery();
         let answer = match op {
-            Op::Spread(count) => self.spread(count),
+            Op::Spread(count) => self.spread(count, seed),
             Op::Deliver(delivery) => self.deliver(&delivery, stamp_ms),
             Op::Trim(receipts) => self.trim(&receipts),
             Op::Hold { id, ms } => Answer::Held(queue.hold(id, ms, stamp_ms)),

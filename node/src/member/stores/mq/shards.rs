@@ -86,9 +86,9 @@ impl MqStore {
         Step::Deferred
     }
 
-    pub(super) fn spread(&mut self, count: u32) -> Answer {
+    pub(super) fn spread(&mut self, count: u32, seed: u64) -> Answer {
         let has_names = self.groups.coordinator.digest() != 0 || self.transactions.coordinator.digest() != 0;
-        self.queue.spread(count, has_names);
+        self.queue.spread(count, has_names, seed);
         Answer::Shard(self.shard())
     }
 

@@ -29,7 +29,7 @@ impl Compression {
             Self::None => read_all(&mut input, &mut out)?,
             Self::Gzip => read_all(&mut flate2::bufread::GzDecoder::new(&mut input), &mut out)?,
             Self::Snappy => read_snappy(&mut input, &mut out)?,
-            Self::Lz4 => read_all(&mut lz4_flex::frame::FrameDecoder::new(&mut input), &mut out)?,
+            Self::Lz4 => read_lz4(&mut input, &mut out)?,
             Self::Zstd => read_zstd(&mut input, &mut out)?,
         }
         // Consumers disagree on what follows the first frame, so nothing may.
@@ -90,18 +90,50 @@ fn read_snappy_block(block: &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> 
     snap::raw::Decoder::new().decompress(block, out.split_at_mut(start).1).map(drop).or(Err(UNDECODABLE))
 }
 
+/// The decoder also accepts the legacy format, and a frame that ends after any block. Consumers do not.
+fn read_lz4(input: &mut &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> {
+    if !after_lz4_frame(input).is_some_and(<[u8]>::is_empty) {
+        return Err(UNDECODABLE);
+    }
+    read_all(&mut lz4_flex::frame::FrameDecoder::new(input), out)
+}
+
+/// Follows the lengths of a standard frame's blocks to its end mark.
+fn after_lz4_frame(input: &[u8]) -> Option<&[u8]> {
+    let (flags, rest) = input.strip_prefix(LZ4_MAGIC)?.split_first()?;
+    let optional = |flag: u8, len: usize| if flags & flag == 0 { 0 } else { len };
+    let (content_size, block_checksum, content_checksum) = (optional(0x08, 8), optional(0x10, 4), optional(0x04, 4));
+    let mut rest = rest.get(2 + content_size..)?;
+    loop {
+        let (len, block) = rest.split_first_chunk()?;
+        match u32::from_le_bytes(*len) {
+            0 => return block.get(content_checksum..),
+            // The highest bit marks an uncompressed block.
+            len => rest = block.get((len & (u32::MAX >> 1)) as usize + block_checksum..)?,
+        }
+    }
+}
+
 /// A streaming decoder would fill the frame's window, up to 128 MiB, before it returns a byte.
 fn read_zstd(input: &mut &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> {
-    let mut decoder = FrameDecoder::new();
+    let (mut decoder, descriptor) = (FrameDecoder::new(), *input.get(4).ok_or(UNDECODABLE)?);
     decoder.init(&mut *input).or(Err(UNDECODABLE))?;
     decoder.decode_blocks(input, BlockDecodingStrategy::UptoBytes(INFLATED_BYTES_MAX + 1)).or(Err(UNDECODABLE))?;
     if !decoder.is_finished() {
         return Err(BatchError::InflatesTooFar);
     }
     *out = decoder.collect().unwrap_or_default();
-    Ok(())
+    // The decoder leaves these checks to its caller, and a consumer cannot get past a batch that fails one.
+    let is_valid = descriptor & ZSTD_RESERVED == 0
+        && (descriptor & ZSTD_HAS_CONTENT_SIZE == 0 || decoder.content_size() == out.len() as u64)
+        && decoder.get_checksum_from_data().is_none_or(|sum| Some(sum) == decoder.get_calculated_checksum());
+    if is_valid { Ok(()) } else { Err(UNDECODABLE) }
 }
 
+const LZ4_MAGIC: &[u8] = b"\x04\x22\x4d\x18";
+/// Bits of the frame header's descriptor (RFC 8878, section 3.1.1.1.1).
+const ZSTD_HAS_CONTENT_SIZE: u8 = 0xe0;
+const ZSTD_RESERVED: u8 = 0x08;
 const SNAPPY_JAVA_MAGIC: &[u8] = b"\x82SNAPPY\0";
 const UNDECODABLE: BatchError = BatchError::Invalid("the records cannot be decompressed");
 const IN_MEMORY: &str = "compressing less than 2 GiB into memory cannot fail";
@@ -144,5 +176,34 @@ mod tests {
         for (codec, bytes) in samples(129).into_iter().chain([(Compression::Zstd, zstd_runs(200))]) {
             assert_eq!(codec.decode(&bytes).err(), Some(BatchError::InflatesTooFar), "{codec:?}");
         }
+    }
+
+    #[test]
+    fn a_zstd_frame_must_match_its_size_and_checksum() {
+        let decode = |header: &[u8], checksum: &[u8]| {
+            Compression::Zstd.decode(&[b"\x28\xb5\x2f\xfd", header, b"\x19\0\0abc", checksum].concat())
+        };
+        // The low half of the XXH64 of "abc".
+        assert_eq!(decode(b"\x24\x03", &0xad77_0999_u32.to_le_bytes()).unwrap(), b"abc");
+        assert_eq!(decode(b"\x24\x03", &[0; 4]), Err(UNDECODABLE));
+        for header in [&b"\x20\x04"[..], b"\x80\0\0\0\0\0", b"\x28\x03"] {
+            assert_eq!(decode(header, b""), Err(UNDECODABLE), "{header:?}");
+        }
+    }
+
+    #[test]
+    fn an_lz4_frame_needs_the_standard_magic_number_and_an_end_mark() {
+        for options in 0..8 {
+            let frame = lz4_flex::frame::FrameInfo::new()
+                .content_size((options & 1 != 0).then_some(3))
+                .block_checksums(options & 2 != 0)
+                .content_checksum(options & 4 != 0);
+            let mut encoder = lz4_flex::frame::FrameEncoder::with_frame_info(frame, Vec::new());
+            encoder.write_all(b"abc").unwrap();
+            let bytes = encoder.finish().unwrap();
+            assert_eq!(Compression::Lz4.decode(&bytes).unwrap(), b"abc");
+            (0..bytes.len()).for_each(|len| assert_eq!(Compression::Lz4.decode(&bytes[..len]), Err(UNDECODABLE)));
+        }
+        assert_eq!(Compression::Lz4.decode(b"\x02\x21\x4c\x18\x04\0\0\0\x30abc"), Err(UNDECODABLE));
     }
 }

@@ -24,6 +24,9 @@ pub enum BatchError {
     /// Split it.
     #[error("the records of the batch exceed {INFLATED_BYTES_MAX} bytes when decompressed")]
     InflatesTooFar,
+    /// Send it in another request.
+    #[error("the batches of the request are too large when decompressed; send fewer in one request")]
+    RequestInflatesTooFar,
 }
 
 /// Why an operation on one topic or partition failed. It changed nothing.

@@ -47,6 +47,14 @@ impl Batch {
     /// # Errors
     /// Unless `bytes` is exactly one batch that a producer may send.
     pub fn parse(bytes: Bytes) -> Result<Self, BatchError> {
+        Self::parse_within(bytes, &mut { usize::MAX })
+    }
+
+    /// Like [`Batch::parse`], and subtracts the decompressed size from a budget that several batches share.
+    ///
+    /// # Errors
+    /// As [`Batch::parse`], or if the batch is compressed and the budget is 0.
+    pub fn parse_within(bytes: Bytes, budget_bytes: &mut usize) -> Result<Self, BatchError> {
         if bytes.is_empty() || bytes.get(MAGIC).is_some_and(|magic| *magic < 2) {
             return Err(BatchError::Invalid("expected one batch of format version 2"));
         }
@@ -55,7 +63,7 @@ impl Batch {
             return Err(BatchError::Invalid("expected exactly one batch per partition"));
         }
         view.check_header()?;
-        let (max_timestamp_ms, has_keys) = view.inflate()?.check_records()?;
+        let (max_timestamp_ms, has_keys) = view.inflate_within(budget_bytes)?.check_records()?;
         if view.compression() == Compression::None && max_timestamp_ms == view.max_timestamp_ms() {
             return Ok(Self(bytes));
         }
@@ -266,6 +274,19 @@ impl<'a> BatchView<'a> {
         Ok(Inflated { batch: self, bytes })
     }
 
+    fn inflate_within(self, budget_bytes: &mut usize) -> Result<Inflated<'a>, BatchError> {
+        if self.compression() == Compression::None {
+            return self.inflate();
+        } else if *budget_bytes == 0 {
+            return Err(BatchError::RequestInflatesTooFar);
+        }
+        let inflated = self.inflate();
+        // A decoder may fail at the very end of its work.
+        let cost = inflated.as_ref().map_or(compression::INFLATED_BYTES_MAX, |inflated| inflated.bytes.len());
+        *budget_bytes = budget_bytes.saturating_sub(cost);
+        inflated
+    }
+
     /// Whether every record has a key. It is valid for a batch that is not stored yet.
     pub(crate) fn has_keys(self) -> bool {
         match self.compression() {
@@ -448,6 +469,18 @@ mod tests {
         let mut bytes = sample().0.to_vec();
         overwrite(&mut bytes, at, field);
         Batch::parse(Batch::seal(bytes).0)
+    }
+
+    #[test]
+    fn decompression_stops_when_the_shared_budget_is_used_up() {
+        let (plain, compressed) = (sample().0, sample().compress(Compression::Gzip).unwrap().0);
+        let mut budget = 2 * (plain.len() - HEADER_BYTES);
+        let batches = [&plain, &compressed, &compressed, &compressed, &plain];
+        let errors = batches.map(|bytes| Batch::parse_within(bytes.clone(), &mut budget).err());
+        assert_eq!(errors, [None, None, None, Some(BatchError::RequestInflatesTooFar), None]);
+
+        let (cut, mut budget) = (Batch::seal(compressed[..compressed.len() - 1].to_vec()), 1000);
+        assert!(Batch::parse_within(cut.0, &mut budget).is_err() && budget == 0);
     }
 
     #[test]

@@ -66,7 +66,9 @@ impl From<BatchError> for Rejection {
     fn from(error: BatchError) -> Self {
         let code = match error {
             BatchError::Corrupt => ErrorCode::CORRUPT_MESSAGE,
-            BatchError::TooLarge { .. } | BatchError::InflatesTooFar => ErrorCode::MESSAGE_TOO_LARGE,
+            BatchError::TooLarge { .. } | BatchError::InflatesTooFar | BatchError::RequestInflatesTooFar => {
+                ErrorCode::MESSAGE_TOO_LARGE
+            }
             BatchError::Invalid(_) => ErrorCode::INVALID_RECORD,
         };
         Self::new(code, error)

@@ -100,11 +100,12 @@ impl KafkaDoor {
             sender.iter().try_for_each(|sender| rights.transactional_id(Need::Write, &sender.transactional_id));
         let (mut appends, mut checks) = (Vec::with_capacity(run.len()), Vec::with_capacity(run.len()));
         for (_, request) in run {
+            let mut budget_bytes = REQUEST_INFLATED_BYTES_MAX;
             for topic in &request.topic_data {
                 let allowed = may_send.and(rights.topic(Need::Write, &topic.name));
                 for partition in &topic.partition_data {
                     let batch = match allowed.map_err(Rejection::from).and_then(|()| validate(request, &topic.name)) {
-                        Ok(()) => parse(&partition.records).await.map_err(Rejection::from),
+                        Ok(()) => parse(&partition.records, &mut budget_bytes).await.map_err(Rejection::from),
                         Err(rejection) => Err(rejection),
                     };
                     let append = |batch| Append { topic: topic.name.clone(), partition: partition.index, batch };
@@ -190,10 +191,12 @@ fn validate(request: &ProduceRequest, topic: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-async fn parse(records: &Bytes) -> Result<Batch, BatchError> {
-    let records = records.clone();
+async fn parse(records: &Bytes, budget_bytes: &mut usize) -> Result<Batch, BatchError> {
+    let (records, mut left) = (records.clone(), *budget_bytes);
     if Batch::is_slow_to_parse(&records) {
-        blocking(&DECODERS, || Batch::parse(records)).await
+        let batch;
+        (batch, *budget_bytes) = blocking(&DECODERS, move || (Batch::parse_within(records, &mut left), left)).await;
+        batch
     } else {
         Batch::parse(records)
     }
@@ -215,6 +218,8 @@ async fn keyless(records: Bytes, count_max: usize) -> Vec<BatchIndexAndErrorMess
 
 /// Bounds the threads and the memory that decompression takes.
 static DECODERS: Semaphore = Semaphore::const_new(4);
+/// Bounds the decoders' work for one request. Most clients limit a request to 1 MiB before decompression.
+const REQUEST_INFLATED_BYTES_MAX: usize = 512 << 20;
 /// For all responses of one run of requests.
 const RECORD_ERRORS_MAX: usize = 10_000;
 /// Larger entries would delay the other clients of the log.

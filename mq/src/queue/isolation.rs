@@ -75,7 +75,12 @@ impl Queue {
         let describe = |topic: &str, partition_index| {
             let blank = PartitionProducers { partition_index, ..Default::default() };
             let Ok(id) = self.topics.partition(topic, partition_index) else {
-                return PartitionProducers { error_code: ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, ..blank };
+                let error_code = if self.has_partition(topic, partition_index) {
+                    ErrorCode::NOT_LEADER_OR_FOLLOWER
+                } else {
+                    ErrorCode::UNKNOWN_TOPIC_OR_PARTITION
+                };
+                return PartitionProducers { error_code, ..blank };
             };
             let states = self.producers.describe(id).map(|state| ProducerState {
                 current_txn_start_offset: self.isolation.first_offset(id, state.producer_id).unwrap_or(-1),

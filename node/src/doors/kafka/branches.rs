@@ -3,15 +3,18 @@
 //! That group accepts them only after they have joined the transaction. Older clients ask the coordinator for that
 //! themselves. In version 2 of the protocol (KIP-890) the door does it, as a Kafka broker does.
 
+use std::collections::BTreeSet;
+
 use triune_mq::transaction::{Action, Answer, Op, Producer, Query, Sender};
-use triune_mq::wire::{ErrorCode, TopicPartitions};
+use triune_mq::wire::ErrorCode;
 use triune_mq::{Append, Appended};
 use triune_transport::GroupId;
 
-use super::errors::Results;
+use super::errors::{Kind, Results, all_refused, merge};
+use super::routing::by_topic;
 use super::transactions::transaction_answer;
 use super::{HOLD_MAX, KafkaDoor};
-use crate::member::api::Call;
+use crate::member::api::{Call, Refusal};
 use crate::member::stores::mq;
 
 impl KafkaDoor {
@@ -24,14 +27,30 @@ impl KafkaDoor {
         let Some(producer) = appends.iter().find_map(|append| Producer::of(&append.batch)) else {
             return self.append(group, None, appends).await;
         };
-        let topics = appends.chunk_by(|a, b| a.topic == b.topic).filter_map(|run| {
-            let partitions = run.iter().map(|append| append.partition).collect();
-            Some(TopicPartitions { name: run.first()?.topic.clone(), partitions })
-        });
-        let action = Action::AddPartitions(topics.collect());
+        let action = Action::AddPartitions(by_topic(&appends, |it| (&it.topic, it.partition)));
         let join = Op { transactional_id: sender.transactional_id.clone(), producer, v2: sender.v2, action };
-        if let Err(code) = self.join(group, &join).await {
-            return vec![Err(for_produce(code).into()); appends.len()];
+        let topics = match self.join(group, &join).await {
+            Err(refusal @ (Refusal::NoSpace | Refusal::Corrupt)) => {
+                return all_refused(appends.len(), &refusal, Kind::Produce);
+            }
+            answer => match transaction_answer(answer) {
+                Answer::Failed(code) => return vec![Err(for_produce(code).into()); appends.len()],
+                Answer::Partitions(topics) => topics,
+                _ => Vec::new(),
+            },
+        };
+        let unknown: BTreeSet<_> = topics
+            .iter()
+            .flat_map(|topic| topic.partitions.iter().map(move |one| (topic.name.as_str(), one)))
+            .filter(|(_, one)| one.error_code == UNKNOWN)
+            .map(|(name, one)| (name, one.partition_index))
+            .collect();
+        // The coordinator adds all partitions or none, so the known ones join again.
+        if !unknown.is_empty() {
+            let is_known = |append: &Append| !unknown.contains(&(append.topic.as_str(), append.partition));
+            let checks = appends.iter().map(|it| if is_known(it) { Ok(()) } else { Err(UNKNOWN.into()) }).collect();
+            let known = appends.into_iter().filter(is_known).collect();
+            return merge(checks, Box::pin(self.append_to_branch(group, sender, known)).await).collect();
         }
         let mut results = self.append(group, Some(sender), appends).await;
         let refused = results.iter_mut().filter_map(|result| result.as_mut().err());
@@ -50,7 +69,7 @@ impl KafkaDoor {
         }
         let (transactional_id, action) = (op.transactional_id.clone(), Action::AddGroup(op.routing_name().into()));
         let join = Op { transactional_id, action, ..op };
-        if let Err(code) = self.join(group, &join).await {
+        if let Answer::Failed(code) = transaction_answer(self.join(group, &join).await) {
             return Answer::Failed(code);
         }
         match self.log(op).await {
@@ -60,21 +79,12 @@ impl KafkaDoor {
     }
 
     /// The local replica may lag. It then causes a needless join, or skips one for a transaction that has ended.
-    async fn join(&self, group: GroupId, op: &Op) -> Result<(), ErrorCode> {
-        if !op.v2 {
-            return Ok(());
+    async fn join(&self, group: GroupId, op: &Op) -> Result<mq::Answer, Refusal> {
+        let joined = || Call::read(mq::Query::Transaction(Query::Joined(op.clone().into())), false);
+        if !op.v2 || matches!(transaction_answer(self.call_in(group, joined(), HOLD_MAX).await), Answer::Producer(_)) {
+            return Ok(mq::Answer::Transaction(Answer::Producer(op.producer)));
         }
-        let joined = Call::read(mq::Query::Transaction(Query::Joined(op.clone().into())), false);
-        if let Answer::Producer(_) = transaction_answer(self.call_in(group, joined, HOLD_MAX).await) {
-            return Ok(());
-        }
-        match self.log(op.clone()).await {
-            Answer::Failed(code) => Err(code),
-            Answer::Partitions(topics) => {
-                topics.iter().flat_map(|topic| &topic.partitions).try_for_each(|one| one.error_code.into_result())
-            }
-            _ => Ok(()),
-        }
+        self.write(mq::Op::Transaction(op.clone().into())).await
     }
 
     /// Asks the coordinator whether the producer is fenced, or has only failed to join.
@@ -92,11 +102,10 @@ impl KafkaDoor {
 const fn for_produce(code: ErrorCode) -> ErrorCode {
     match code {
         ErrorCode::PRODUCER_FENCED => ErrorCode::INVALID_PRODUCER_EPOCH,
-        ErrorCode::NOT_COORDINATOR | ErrorCode::OPERATION_NOT_ATTEMPTED | ErrorCode::UNKNOWN_TOPIC_OR_PARTITION => {
-            ErrorCode::NOT_LEADER_OR_FOLLOWER
-        }
+        ErrorCode::NOT_COORDINATOR => ErrorCode::NOT_LEADER_OR_FOLLOWER,
         code => code,
     }
 }
 
+const UNKNOWN: ErrorCode = ErrorCode::UNKNOWN_TOPIC_OR_PARTITION;
 const NOT_JOINED: ErrorCode = ErrorCode::INVALID_TXN_STATE;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
+use triune_mq::wire::TopicPartitions;
 use triune_mq::{Shard, group, transaction};
 use triune_transport::GroupId;
 
@@ -123,6 +124,15 @@ pub(super) fn in_request_order<R>(places: Vec<usize>, results: Vec<Vec<R>>) -> V
     slots.into_iter().map(|slot| slot.expect("the store answers every item")).collect()
 }
 
+/// Names each topic once for a run of its partitions.
+pub(super) fn by_topic<T>(items: &[T], partition_of: PartitionOf<T>) -> Vec<TopicPartitions> {
+    let topics = items.chunk_by(|a, b| partition_of(a).0 == partition_of(b).0).filter_map(|run| {
+        let partitions = run.iter().map(|item| partition_of(item).1).collect();
+        Some(TopicPartitions { name: partition_of(run.first()?).0.into(), partitions })
+    });
+    topics.collect()
+}
+
 fn name_of(call: &Call) -> Option<&str> {
     match call {
         Call::Write { ops: Ops::One(stores::Op::Mq(op)), .. } => match op {
@@ -145,12 +155,6 @@ fn combine(mut all: Answer, next: Answer) -> Answer {
     match (&mut all, next) {
         (Answer::Transaction(Listed(all)), Answer::Transaction(Listed(next))) => all.extend(next),
         (Answer::Transaction(Described(all)), Answer::Transaction(Described(next))) => all.extend(next),
-        // Every group lists all partitions, with an error for those that it does not hold.
-        (Answer::Producers(all), Answer::Producers(next)) => {
-            let known = all.iter_mut().flat_map(|topic| &mut topic.partitions);
-            let pairs = known.zip(next.into_iter().flat_map(|topic| topic.partitions));
-            pairs.filter(|(_, new)| new.error_code.into_result().is_ok()).for_each(|(old, new)| *old = new);
-        }
         (Answer::Group(all), Answer::Group(next)) => match (&mut **all, *next) {
             (group::Answer::Listed(all), group::Answer::Listed(next)) => all.extend(next),
             other => unexpected(&other),

@@ -1,8 +1,9 @@
 //! The requests of transactional producers, and those that describe them. The rules are in [`triune_mq::transaction`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::UNIX_EPOCH;
 
+use triune_mq::check_topic_name;
 use triune_mq::transaction::{Action, Answer, Op, Producer, Query};
 use triune_mq::wire::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, DescribeProducersRequest,
@@ -14,13 +15,14 @@ use triune_mq::wire::{
 };
 use triune_transport::GroupId;
 
-use super::errors::{Kind, code_of};
+use super::errors::{Kind, Results, all_refused, code_of};
 use super::patterns::select;
 use super::rights::{Need, Rights};
+use super::routing::by_topic;
 use super::topic_ids::unnamed;
 use super::topics::distinct;
-use super::{KafkaDoor, unexpected};
-use crate::member::api::Refusal;
+use super::{HOLD_MAX, KafkaDoor, unexpected};
+use crate::member::api::{Call, Refusal};
 use crate::member::stores::mq;
 
 impl KafkaDoor {
@@ -167,20 +169,40 @@ impl KafkaDoor {
         rights: &Rights,
         request: DescribeProducersRequest,
     ) -> DescribeProducersResponse {
-        let failed = |TopicPartitions { name, partitions }, code| {
-            let error_code = self.metrics.count(code);
-            let failed = |partition_index| PartitionProducers { partition_index, error_code, ..Default::default() };
-            TopicProducers { name, partitions: partitions.into_iter().map(failed).collect() }
+        let failed = |partition_index, code| PartitionProducers {
+            partition_index,
+            error_code: self.metrics.count(code),
+            ..Default::default()
         };
-        let (allowed, denied): (Vec<_>, _) =
-            request.topics.into_iter().partition(|topic| rights.topic(Need::Read, &topic.name).is_ok());
-        let mut topics = match self.read_all(|_| mq::Query::Producers(allowed.clone())).await {
-            Ok(mq::Answer::Producers(topics)) => topics,
-            Ok(other) => unexpected(&other),
-            Err(refusal) => allowed.into_iter().map(|topic| failed(topic, code_of(&refusal, Kind::Read))).collect(),
-        };
-        topics.extend(denied.into_iter().map(|topic| failed(topic, ErrorCode::TOPIC_AUTHORIZATION_FAILED)));
+        let (mut wanted, mut topics) = (BTreeMap::<_, BTreeSet<_>>::new(), Vec::new());
+        for TopicPartitions { name, partitions } in request.topics {
+            let is_valid = check_topic_name(&name).or(Err(ErrorCode::INVALID_TOPIC_EXCEPTION));
+            if let Err(code) = is_valid.and_then(|()| rights.topic(Need::Read, &name)) {
+                let partitions = partitions.into_iter().map(|index| failed(index, code)).collect();
+                topics.push(TopicProducers { name, partitions });
+            } else {
+                wanted.entry(name).or_default().extend(partitions);
+            }
+        }
+        let items = wanted.iter().flat_map(|(name, indexes)| indexes.iter().map(move |index| (name.clone(), *index)));
+        let read = |group, items| self.read_producers(group, items);
+        let mut results = self.scatter(items.collect(), |it| (&it.0, it.1), read).await.into_iter();
+        for (name, indexes) in wanted {
+            let found = indexes.into_iter().zip(&mut results);
+            let partitions = found.map(|(index, result)| result.unwrap_or_else(|error| failed(index, error.code)));
+            topics.push(TopicProducers { name, partitions: partitions.collect() });
+        }
         DescribeProducersResponse { throttle_time_ms: 0, topics }
+    }
+
+    /// The partitions must be distinct.
+    async fn read_producers(&self, group: GroupId, partitions: Vec<(String, i32)>) -> Results<PartitionProducers> {
+        let query = mq::Query::Producers(by_topic(&partitions, |it| (&it.0, it.1)));
+        match self.call_in(group, Call::read(query, true), HOLD_MAX).await {
+            Ok(mq::Answer::Producers(topics)) => topics.into_iter().flat_map(|it| it.partitions).map(Ok).collect(),
+            Ok(other) => unexpected(&other),
+            Err(refusal) => all_refused(partitions.len(), &refusal, Kind::Read),
+        }
     }
 
     async fn change_transaction(&self, rights: &Rights, op: Op) -> Answer {

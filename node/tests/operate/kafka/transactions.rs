@@ -4,10 +4,10 @@
 use std::process::Command;
 
 use triune_mq::wire::*;
-use triune_mq::{Batch, Sequence};
+use triune_mq::{Batch, Sequence, partition_for_key};
 
-use super::client::{Client, eventually, fetch, produce, record};
-use crate::cluster::Cluster;
+use super::client::{Client, batch, eventually, fetch, produce, record};
+use crate::cluster::{Cluster, Server};
 
 pub(super) struct Producer {
     client: Client,
@@ -49,6 +49,33 @@ impl Producer {
 fn transactions_commit_abort_fence_and_time_out_through_an_election() {
     let (mut cluster, leader) = super::start();
     commit_abort_fence_and_time_out(&mut cluster, leader);
+}
+
+#[test]
+fn a_branch_reports_each_partitions_own_error() {
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=3", "--mq-quota-bytes=1MiB"]);
+    let (addr, other) = (&cluster.kafka_addrs()[0], if partition_for_key(b"p", 3) == 1 { 2 } else { 1 });
+    let client = &mut Client::connect(addr);
+    client.create("filler");
+    super::command(&cluster, &format!("topic create t --set triune.group={other}"), "").unwrap();
+    let producer = Producer::new(addr, "p", 600_000);
+    let records = Batch::build_transactional(&[record("x")], producer.sequence).bytes().clone();
+    let mut request = ProduceRequest { transactional_id: Some("p".into()), ..produce("t", records.clone()) };
+    request.topic_data[0].partition_data.insert(0, PartitionProduceData { index: 9, records });
+    let codes: Vec<_> = client.call(&request).responses[0].partition_responses.iter().map(|it| it.error_code).collect();
+    assert_eq!(codes, [ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, ErrorCode::NONE]);
+
+    let topics = ["no/name", "t", "t"].map(|name| TopicPartitions { name: name.into(), partitions: vec![0, 9] });
+    let described = client.call(&DescribeProducersRequest { topics: topics.into() }).topics;
+    let found = described.iter().flat_map(|it| &it.partitions).map(|it| (it.error_code, it.active_producers.len()));
+    let (invalid, unknown) = ((ErrorCode::INVALID_TOPIC_EXCEPTION, 0), (ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, 0));
+    assert_eq!(found.collect::<Vec<_>>(), [invalid, invalid, (ErrorCode::NONE, 1), unknown]);
+
+    let (mut next, filler) = (Producer::new(addr, "p", 600_000), produce("filler", batch(vec![0; 300_000])));
+    eventually("the quota is reached", || {
+        (client.produce(&filler) == Err(ErrorCode::KAFKA_STORAGE_ERROR)).then_some(())
+    });
+    assert_eq!(next.send("refused"), Err(ErrorCode::KAFKA_STORAGE_ERROR));
 }
 
 /// Kills the member `leader` on the way.

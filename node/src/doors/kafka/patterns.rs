@@ -5,6 +5,7 @@
 use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 use triune_mq::Pattern;
 use triune_mq::group::{Answer, Matches, Query};
 use triune_mq::wire::{ConsumerGroupHeartbeatRequest, ErrorCode};
@@ -31,7 +32,7 @@ impl KafkaDoor {
         let Answer::Matches(known) = group_answer(self.read_local(mq::Query::Group(query.into())).await) else {
             return Err(ErrorCode::NOT_COORDINATOR);
         };
-        Ok(self.match_topics(rights, &known.pattern).await.ok().filter(|found| *found != known).unwrap_or_default())
+        Ok(if_changed(&known, self.match_topics(rights, &known.pattern)).await)
     }
 
     async fn match_topics(&self, rights: &Rights, pattern: &str) -> Result<Matches, ErrorCode> {
@@ -50,7 +51,6 @@ pub(super) async fn select<T: Send + 'static>(
     mut items: Vec<T>,
     name: fn(&T) -> &str,
 ) -> Result<Vec<T>, ErrorCode> {
-    static MATCHERS: Semaphore = Semaphore::const_new(2);
     let work = move || {
         let (pattern, began) = (Pattern::new(&pattern)?, Instant::now());
         let has_time = || began.elapsed() < MATCH_TIME_MAX;
@@ -60,4 +60,31 @@ pub(super) async fn select<T: Send + 'static>(
     blocking(&MATCHERS, work).await
 }
 
+/// The limit includes the wait for a thread, so that the patterns of other clients cannot make a session expire.
+async fn if_changed(known: &Matches, matching: impl Future<Output = Result<Matches, ErrorCode>>) -> Matches {
+    match timeout(MATCH_TIME_MAX, matching).await {
+        Ok(Ok(found)) if found != *known => found,
+        _ => Matches::default(),
+    }
+}
+
+static MATCHERS: Semaphore = Semaphore::const_new(2);
 const MATCH_TIME_MAX: Duration = Duration::from_secs(2);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_heartbeat_keeps_its_topics_while_all_matchers_are_busy() {
+        let _busy = MATCHERS.acquire_many(2).await;
+        let matching = async {
+            let topics = select("t".into(), vec!["t".to_owned()], String::as_str).await?;
+            Ok(Matches { pattern: "t".into(), topics })
+        };
+        assert_eq!(
+            timeout(2 * MATCH_TIME_MAX, if_changed(&Matches::default(), matching)).await,
+            Ok(Matches::default())
+        );
+    }
+}

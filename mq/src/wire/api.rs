@@ -160,6 +160,22 @@ pub struct RequestHeader {
     pub client_id: Bytes,
 }
 
+impl RequestHeader {
+    /// Reads it from the start of a frame without its size. Returns `None` if [`Request::decode`] would fail there.
+    pub fn peek(start: &[u8]) -> Option<Self> {
+        const BYTES_MAX: usize = 10 + i16::MAX as usize;
+        Self::read(&mut Reader::new(Bytes::copy_from_slice(start.get(..BYTES_MAX).unwrap_or(start)))).ok()
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (key, version, correlation_id) = (reader.read()?, reader.read()?, reader.read()?);
+        let supported = ApiKey::ALL.iter().find(|api| **api as i16 == key && api.versions().contains(&version));
+        let key = *supported.ok_or(DecodeError::Unsupported { key, version, correlation_id })?;
+        // The client id has a classic length in flexible versions too.
+        Ok(Self { key, version, correlation_id, client_id: reader.raw_string()?.unwrap_or_default() })
+    }
+}
+
 impl Request {
     /// The most array elements in one request. It bounds the work and the response that a request can cause.
     pub const ELEMENTS_MAX: usize = 100_000;
@@ -171,14 +187,10 @@ impl Request {
     pub fn decode(frame: Bytes) -> Result<(RequestHeader, Self), DecodeError> {
         let mut reader = Reader::new(frame);
         reader.elements_left = Self::ELEMENTS_MAX;
-        let (key, version, correlation_id) = (reader.read()?, reader.read()?, reader.read()?);
-        let supported = ApiKey::ALL.iter().find(|api| **api as i16 == key && api.versions().contains(&version));
-        let key = *supported.ok_or(DecodeError::Unsupported { key, version, correlation_id })?;
-        // The client id has a classic length in flexible versions too.
-        let client_id = reader.raw_string()?.unwrap_or_default();
-        (reader.version, reader.flexible) = (version, key.is_flexible(version));
+        let header = RequestHeader::read(&mut reader)?;
+        (reader.version, reader.flexible) = (header.version, header.key.is_flexible(header.version));
         reader.skip_tags()?;
-        Ok((RequestHeader { key, version, correlation_id, client_id }, Self::decode_body(key, &mut reader)?))
+        Self::decode_body(header.key, &mut reader).map(|request| (header, request))
     }
 }
 

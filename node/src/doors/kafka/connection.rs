@@ -20,7 +20,7 @@ use super::KafkaDoor;
 use super::frames::{Closed, FRAME_BYTES_MAX, Frames};
 use super::rights::Rights;
 use super::session::Session;
-use super::throttle::Bucket;
+use super::throttle::{Bucket, Turn, WAIT_MAX};
 use super::topic_ids::unnamed;
 use crate::doors::Client;
 
@@ -31,6 +31,8 @@ pub(super) struct Connection<'a, S> {
     output: Output<'a>,
     /// No request has been handled yet.
     is_new: bool,
+    /// The current request is large, so it has waited for its quota before it was read.
+    turn: Option<Turn>,
     stop: watch::Receiver<bool>,
 }
 
@@ -46,7 +48,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     pub(super) fn new(door: &'a Arc<KafkaDoor>, stream: S, client: &Client, stop: watch::Receiver<bool>) -> Self {
         let frames = Frames::new(stream, &door.large_frames);
         let session = Session::new(&door.bridge, client);
-        Self { door, session, frames, output: Output::default(), is_new: true, stop }
+        Self { door, session, frames, output: Output::default(), is_new: true, turn: None, stop }
     }
 
     pub(super) async fn run(mut self) -> Closed {
@@ -77,13 +79,21 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     }
 
     async fn serve_next(&mut self, bytes_max: usize) -> Result<(), Closed> {
+        let next = async {
+            // A request that waits for its quota must not hold memory that other clients need.
+            if let Some(header) = self.frames.peek_large(bytes_max).await?.and_then(RequestHeader::peek) {
+                self.turn = Some(wait_for_turn(self.door, &self.session.principal.name, &header).await?);
+            }
+            self.frames.next(bytes_max).await
+        };
         let frame = tokio::select! {
             biased;
             _ = self.stop.wait_for(|stop| *stop) => return Err(Closed::Stopping),
-            frame = self.frames.next(bytes_max) => frame?,
+            frame = next => frame?,
         };
         // Requests that precede a bad one are still answered.
         let outcome = self.handle(frame).await;
+        self.turn = None;
         let sent = self.frames.write(&self.output.writer, self.output.room.take()).await?;
         self.door.metrics.sent_bytes.inc_by(sent as u64);
         self.output.writer.clear();
@@ -152,9 +162,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     async fn handle_protected(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
         let is_first = std::mem::take(&mut self.is_new);
         let bucket = self.door.throttle.bucket(&self.session.principal.name, &header);
-        if let Some(bucket) = &bucket {
-            self.wait_for_quota(bucket, &header, &request).await?;
+        if bucket.is_some() && self.turn.is_none() {
+            self.turn = Some(self.wait_for_quota(&header, &request).await?);
         }
+        // A Fetch is charged at its end, and its long poll must not hold up the others.
+        self.turn.take_if(|_| header.key != ApiKey::Produce);
         match request {
             Request::Produce(request) => self.produce(header, request, bucket).await,
             // After a broker's death, kafkajs fetches from another one but keeps calling the dead coordinator, until its
@@ -177,18 +189,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         }
     }
 
-    async fn wait_for_quota(
-        &mut self,
-        bucket: &Bucket,
-        header: &RequestHeader,
-        request: &Request,
-    ) -> Result<(), Closed> {
-        let (throttle, user) = (&self.door.throttle, &self.session.principal.name);
+    async fn wait_for_quota(&mut self, header: &RequestHeader, request: &Request) -> Result<Turn, Closed> {
         // With acks=0, a producer may close its connection as soon as it has sent its records.
         let awaits_response = !matches!(request, Request::Produce(ProduceRequest { acks: 0, .. }));
         tokio::select! {
             biased;
-            () = throttle.wait(bucket, || throttle.bucket(user, header).as_ref() == Some(bucket)) => Ok(()),
+            turn = wait_for_turn(self.door, &self.session.principal.name, header) => turn,
             closed = self.frames.disconnected(), if awaits_response => Err(closed),
             _ = self.stop.wait_for(|stop| *stop) => Err(Closed::Stopping),
         }
@@ -222,6 +228,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 _ => unreachable!("the frame starts with the key of Produce"),
             });
         }
+        self.turn = None;
         let count = run.len();
         let outcome = self.door.produce(&rights, run, throttle_time_ms, &mut self.output.writer).await;
         self.door.metrics.served(ApiKey::Produce, count, began);
@@ -232,6 +239,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         self.door.metrics.received_bytes.inc_by(frame.len() as u64);
         Request::decode(frame)
     }
+}
+
+async fn wait_for_turn(door: &KafkaDoor, user: &[u8], header: &RequestHeader) -> Result<Turn, Closed> {
+    let Some(bucket) = door.throttle.bucket(user, header) else { return Ok(Turn::default()) };
+    let applies = || door.throttle.bucket(user, header).as_ref() == Some(&bucket);
+    timeout(WAIT_MAX, door.throttle.wait(&bucket, applies)).await.or(Err(Closed::OverQuota))
 }
 
 async fn dispatch<'a>(
@@ -374,13 +387,17 @@ const LOGIN_FRAME_BYTES_MAX: usize = 16 << 10;
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncWriteExt as _;
+    use triune_mq::wire::{PartitionProduceData, TopicProduceData};
+
     use super::*;
     use crate::doors::auth::AuthSettings;
+    use crate::doors::kafka::frames::LARGE_FRAMES_BYTES_MAX;
+    use crate::doors::kafka::throttle::tests::limited;
     use crate::doors::{Bridge, User};
 
-    #[tokio::test(start_paused = true)]
-    async fn a_client_that_does_not_log_in_is_disconnected() {
-        let bridge = Bridge::with_auth(AuthSettings { root_password: Some(Default::default()), ..Default::default() });
+    fn door_and_client(auth: AuthSettings) -> (Arc<KafkaDoor>, Client) {
+        let bridge = Bridge::with_auth(auth);
         let door = Arc::new(KafkaDoor::new(
             bridge.into(),
             Default::default(),
@@ -389,7 +406,29 @@ mod tests {
             Arc::default(),
         ));
         let address = ([127, 0, 0, 1], 1).into();
-        let client = Client { user: User::Anonymous, remote: address, local: address };
+        (door, Client { user: User::Anonymous, remote: address, local: address })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_request_waits_for_its_quota_without_shared_memory() {
+        let ((door, client), mut writer) = (door_and_client(AuthSettings::default()), Writer::default());
+        door.throttle.charge(limited(&door.throttle, 0), 1_000_000);
+        let partition_data = vec![PartitionProduceData { index: 0, records: vec![0; 6 << 20].into() }];
+        let topic_data = vec![TopicProduceData { partition_data, ..Default::default() }];
+        writer.request(9, 0, "0", &ProduceRequest { topic_data, ..Default::default() });
+        let ((mut sender, stream), (_running, stop)) = (tokio::io::duplex(64 << 10), watch::channel(false));
+        tokio::spawn(async move { sender.write_all(&writer.to_bytes()).await.map(|()| sender) });
+        let mut connection = Connection::new(&door, stream, &client, stop);
+        let mut serving = std::pin::pin!(connection.serve_next(FRAME_BYTES_MAX));
+        let early = timeout(WAIT_MAX / 2, &mut serving).await;
+        assert!(early.is_err() && door.large_frames.available_permits() == LARGE_FRAMES_BYTES_MAX);
+        assert!(matches!(serving.await, Err(Closed::OverQuota)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_does_not_log_in_is_disconnected() {
+        let (door, client) =
+            door_and_client(AuthSettings { root_password: Some(Default::default()), ..Default::default() });
         let ((_client, stream), (_running, stop)) = (tokio::io::duplex(64), watch::channel(false));
         let outcome = timeout(2 * LOGIN_TIME_MAX, Connection::new(&door, stream, &client, stop).log_in()).await;
         assert!(matches!(outcome, Ok(Err(Closed::TimedOut(_)))));

@@ -33,6 +33,8 @@ pub(super) enum Closed {
     Unauthorized(ApiKey),
     #[error("the login failed: {0}")]
     LoginFailed(ErrorCode),
+    #[error("a request has waited too long for the client's quota")]
+    OverQuota,
     #[error("the client was silent for too long")]
     TimedOut(#[from] Elapsed),
     #[error("a request announces {0} bytes; the limit is {1}")]
@@ -65,6 +67,16 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
 
     /// Waits for the next frame and returns it without its size.
     pub(super) async fn next(&mut self, bytes_max: usize) -> Result<Bytes, Closed> {
+        if self.peek_large(bytes_max).await?.is_some() {
+            let size = self.announced().unwrap_or(0);
+            self.reserved = self.budget.acquire_many(size as u32).await.ok();
+            timeout(STALL_MAX, self.fill(SIZE_BYTES + size)).await??;
+        }
+        Ok(self.next_buffered(|_| true).expect("the whole frame has arrived"))
+    }
+
+    /// Reads as much of the next frame as needs no room in the budget. Returns that part unless it is all.
+    pub(super) async fn peek_large(&mut self, bytes_max: usize) -> Result<Option<&[u8]>, Closed> {
         if self.reserved.take().is_some() {
             // Frees the allocation of the previous, large frame.
             self.buffer = BytesMut::from(self.buffer.as_ref());
@@ -73,16 +85,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
             let size = self.announced().unwrap_or(0);
             if size > bytes_max {
                 return Err(Closed::Oversized(size, bytes_max));
+            } else if self.buffer.len() >= SIZE_BYTES + size {
+                return Ok(None);
+            } else if self.buffer.len() >= READ_AHEAD_BYTES {
+                return Ok(self.buffer.get(SIZE_BYTES..));
             }
-            if let Some(frame) = self.next_buffered(|_| true) {
-                return Ok(frame);
-            }
-            if self.buffer.len() < READ_AHEAD_BYTES {
-                timeout(if self.buffer.is_empty() { IDLE_MAX } else { STALL_MAX }, self.read()).await??;
-            } else {
-                self.reserved = self.budget.acquire_many(size as u32).await.ok();
-                timeout(STALL_MAX, self.fill(SIZE_BYTES + size)).await??;
-            }
+            timeout(if self.buffer.is_empty() { IDLE_MAX } else { STALL_MAX }, self.read()).await??;
         }
     }
 

@@ -228,6 +228,10 @@ impl Keyspace {
         self.ledger.bytes
     }
 
+    pub(crate) fn bytes_max(&self) -> u64 {
+        self.bytes_max
+    }
+
     pub(crate) fn exceeds(&self, bytes_max: u64) -> bool {
         bytes_max != 0 && self.ledger.bytes > bytes_max
     }

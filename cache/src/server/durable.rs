@@ -33,7 +33,7 @@ impl Server {
             (Class::Durable, false) => self.ask_log(conn, DurableRequest::Read(batch)),
             (Class::Durable, true) => self.ask_log(
                 conn,
-                DurableRequest::Write(Batch { bytes_max: self.memory_share(conn.progress.group, |_| true), ..batch }),
+                DurableRequest::Write(Batch { bytes_max: self.durable_bytes_max(conn.progress.group), ..batch }),
             ),
         }
     }

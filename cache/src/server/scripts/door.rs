@@ -109,7 +109,7 @@ impl Server {
         };
         // `FUNCTION LOAD` is durable in any database.
         let db = if Class::of(batch.db as u8) == class { batch.db } else { any_database(class).into() };
-        let bytes_max = self.memory_share(group, |_| true);
+        let bytes_max = if class == Class::Durable { self.durable_bytes_max(group) } else { 0 };
         // Durable scripts have receipts instead.
         let earlier_calls = if class == Class::Memory { conn.doubts.calls.clone() } else { Vec::new() };
         let (batch, context) = (Batch { db, bytes_max, ..batch }, Some(Box::new(context)));

@@ -119,7 +119,7 @@ impl<'a> Session<'a> {
 
     /// See [`Keyspace::make_room`]. As in Redis, there is never room if the request alone exceeds the limit.
     pub(super) fn make_room(&mut self) -> bool {
-        if (1..self.batch.commands.len() as u64).contains(&self.batch.bytes_max) {
+        if (1..self.batch.commands.len() as u64).contains(&self.bytes_max()) {
             return false;
         }
         if let Store::Memory(keyspace) = self.store { keyspace.make_room() } else { !self.exceeds_limit_by(0) }
@@ -214,7 +214,12 @@ impl<'a> Session<'a> {
             Store::Memory(keyspace) => keyspace.used_bytes(),
             Store::Durable(workspace) => workspace.used_bytes,
         };
-        self.batch.bytes_max != 0 && used_bytes > self.batch.bytes_max.saturating_add(margin)
+        self.bytes_max() != 0 && used_bytes > self.bytes_max().saturating_add(margin)
+    }
+
+    /// The limit of the memory class depends on the other groups that its owner leads, which a door does not know.
+    fn bytes_max(&self) -> u64 {
+        if let Store::Memory(keyspace) = &self.store { keyspace.bytes_max() } else { self.batch.bytes_max }
     }
 
     /// Makes Redis' checks for a command that a script calls, in Redis' order.

@@ -155,6 +155,14 @@ impl Server {
         self.configure_owners();
     }
 
+    /// Returns the group's part of `maxmemory` in the durable class, or 0 for no limit.
+    ///
+    /// # Panics
+    /// If the group cannot hold slots.
+    pub fn durable_bytes_max(&self, group: GroupId) -> u64 {
+        self.memory_share(group, |_| true)
+    }
+
     /// The group's part of `maxmemory`, if it is divided among the groups that `shares`.
     pub(super) fn memory_share(&self, group: GroupId, shares: fn(&Shard) -> bool) -> u64 {
         let weight = self.shards[group].succession.weight;

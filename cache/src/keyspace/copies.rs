@@ -38,6 +38,11 @@ impl Keyspace {
         self.hasher.0
     }
 
+    /// Rises by at least one for each key that is written.
+    pub(crate) fn change_count(&self) -> u64 {
+        self.ledger.counter
+    }
+
     /// Differs after every command that has changed something.
     pub(crate) fn change_mark(&self) -> (u64, u64) {
         (self.ledger.counter, self.ledger.bytes)

@@ -292,17 +292,14 @@ impl Owner {
                 self.reply(caller, Reply::timed_out(job.batch.resp3));
             }
         }
-        self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
-        self.expire_copies_and_fills(time);
-        if self.needs_sweep() {
-            self.keyspace.sweep();
-        }
-        self.expiry_due = self.needs_sweep() || self.keyspace.next_expiry().is_some_and(|at| at <= time.unix_ms);
+        self.remove_outdated(time);
+        self.expire_copies(time);
+        self.serve_fill_waiters(time);
         self.retry_held();
     }
 
     pub(super) fn next_deadline(&self) -> Nanos {
-        if self.expiry_due {
+        if self.expiry_due && self.scripts.lent.is_none() {
             Nanos::ZERO
         } else {
             self.waiters.next_deadline().min(self.scripts.next_deadline()).min(self.coherence.directory.next_deadline())
@@ -592,4 +589,3 @@ const REGISTRATION_WAIT: Nanos = Nanos::from_millis(250);
 const STARVATION_WAIT: Nanos = Nanos::from_millis(10);
 /// A leadership transfer that has not ended the term by then has probably failed.
 const RESIGN_WAIT: Nanos = Nanos::from_millis(2500);
-const EXPIRY_SLICE_KEYS: usize = 2000;

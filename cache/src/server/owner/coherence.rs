@@ -64,11 +64,9 @@ impl Owner {
         }
     }
 
-    pub(super) fn expire_copies_and_fills(&mut self, time: &Reading) {
+    pub(super) fn expire_copies(&mut self, time: &Reading) {
         self.coherence.directory.expire(time.now);
         self.update_reporting();
-        self.keyspace.expire_fills(time.unix_ms);
-        self.serve_fill_waiters(time);
     }
 
     /// A fill token can end without a command. If the owner does not serve now, the next tick tries again.

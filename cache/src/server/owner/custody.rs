@@ -174,7 +174,17 @@ impl Owner {
         Some(Attempt::Done(Reply { layout_version: layout.version, ..Reply::with_status(status) }))
     }
 
-    pub(super) fn needs_sweep(&self) -> bool {
+    /// Does one slice of the work on expired keys, expired fill tokens and strays.
+    pub(super) fn remove_outdated(&mut self, time: &Reading) {
+        self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
+        self.keyspace.expire_fills(time.unix_ms);
+        if self.needs_sweep() {
+            self.keyspace.sweep();
+        }
+        self.expiry_due = self.needs_sweep() || self.keyspace.next_expiry().is_some_and(|at| at <= time.unix_ms);
+    }
+
+    fn needs_sweep(&self) -> bool {
         self.keyspace.needs_sweep() && !self.custody.owes_values
     }
 
@@ -197,3 +207,4 @@ pub(super) fn set_up(keyspace: &mut Keyspace, settings: &Settings, group: GroupI
 
 /// Far longer than a door holds a write whose outcome it does not know.
 const UNANSWERED_KEPT_MS: u64 = 120_000;
+const EXPIRY_SLICE_KEYS: usize = 2000;

@@ -352,6 +352,9 @@ impl Owner {
         }
         self.update_reporting();
         self.keyspace.track_ready(!self.blocked.is_empty());
+        // The next round may take the keyspace in this step, so under steady load no wake-up ever finds it here.
+        self.remove_outdated(time);
+        self.drain_changes(None);
         self.serve_waiters(time);
     }
 

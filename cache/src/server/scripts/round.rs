@@ -58,11 +58,16 @@ impl Round {
 
     /// Runs the scripts, which may take any time. They stop when the server is dropped. Pass the result to the server.
     pub fn run(mut self: Box<Self>, host: &mut dyn ScriptHost) -> Input {
+        let changes_before = self.store.keyspace().change_count();
         while !self.attempt(host)
             && let Store::Durable(failed) = &self.store
         {
             self.store = self.engine.workspace(self.group, failed.slots.clone(), Some(self.store), host.read().unix_ms);
             self.tasks.iter_mut().for_each(Task::reset);
+        }
+        // A round can create more keys than the owner's slice of expiry removes. This keeps pace, off the server's thread.
+        if let Store::Memory(keyspace) = &mut self.store {
+            keyspace.expire(host.read().unix_ms, (keyspace.change_count() - changes_before) as usize);
         }
         Input::Scripts(self)
     }

@@ -72,7 +72,7 @@ impl Store {
         }
     }
 
-    fn keyspace(&mut self) -> &mut Keyspace {
+    pub(super) fn keyspace(&mut self) -> &mut Keyspace {
         match self {
             Self::Memory(keyspace) => keyspace,
             Self::Durable(workspace) => &mut workspace.keyspace,

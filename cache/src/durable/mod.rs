@@ -136,7 +136,7 @@ impl Durable {
     }
 
     /// See [`Keyspace::take_ready`]. Call it after every [`Self::apply`].
-    pub fn take_ready(&mut self) -> Vec<(u8, Bytes)> {
+    pub fn take_ready(&mut self) -> Option<Vec<(u8, Bytes)>> {
         self.keyspace.take_ready()
     }
 

@@ -1,9 +1,7 @@
 //! Everything that must follow a change to an entry: bytes, deadlines, versions, eviction queues and rows.
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as MapEntry;
-use std::collections::{BTreeMap, BTreeSet};
-
-use bytes::Bytes;
 
 use super::PerDatabase;
 use super::changes::ChangedKeys;
@@ -11,6 +9,7 @@ use super::entry::Entry;
 use super::eviction::Eviction;
 use super::journal::Journal;
 use super::loading::Loading;
+use super::ready::ReadyKeys;
 use super::transfer::Outflow;
 use crate::table::Item;
 use crate::value::Value;
@@ -30,9 +29,7 @@ pub(super) struct Ledger {
     pub(super) changes: Option<ChangedKeys>,
     pub(super) loading: Loading,
     /// Keys that a blocked client may wait for. `None` while they are not tracked.
-    pub(super) ready: Option<Vec<(u8, Bytes)>>,
-    /// The same keys, so that each is listed once.
-    pub(super) ready_set: BTreeSet<(u8, Bytes)>,
+    pub(super) ready: Option<ReadyKeys>,
     /// `None` in the memory class.
     pub(super) journal: Option<Journal>,
     /// Set while keys are copied to another keyspace.
@@ -78,10 +75,7 @@ impl Ledger {
 
     pub(super) fn mark_key_ready(&mut self, db: u8, key: &[u8]) {
         if let Some(ready) = &mut self.ready {
-            let key = (db, Bytes::copy_from_slice(key));
-            if self.ready_set.insert(key.clone()) {
-                ready.push(key);
-            }
+            ready.add(db, key);
         }
     }
 

@@ -13,6 +13,7 @@ mod journal;
 mod ledger;
 mod loading;
 mod notices;
+mod ready;
 mod saved;
 mod share;
 mod transfer;
@@ -21,7 +22,6 @@ mod view;
 use std::cell::Cell;
 use std::ops::{Index, IndexMut};
 
-use bytes::Bytes;
 pub use changes::ChangedKeys;
 pub(crate) use copies::KeyCopy;
 pub(crate) use entry::Entry;
@@ -188,18 +188,6 @@ impl Keyspace {
             Some(entry) => tombstone.max(entry.version) << 1,
             None => tombstone << 1,
         }
-    }
-
-    /// Starts or stops collecting keys for [`Self::take_ready`].
-    pub fn track_ready(&mut self, on: bool) {
-        let ready = self.take_ready();
-        self.ledger.ready = on.then_some(ready);
-    }
-
-    /// Returns the keys at which a blocked command may continue: new lists and sorted sets, and changed streams.
-    pub fn take_ready(&mut self) -> Vec<(u8, Bytes)> {
-        self.ledger.ready_set.clear();
-        self.ledger.ready.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Iterates over the keys of a database in the order of `SCAN`.

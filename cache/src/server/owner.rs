@@ -509,11 +509,12 @@ impl Owner {
     /// Gives new elements to blocked commands, oldest first. A `BLMOVE` can make further keys ready.
     fn serve_waiters(&mut self, time: &Reading) {
         while !self.blocked.is_empty() {
-            let ready = self.keyspace.take_ready();
-            if ready.is_empty() {
-                return;
-            }
-            for line in ready.iter().flat_map(|key| self.waiters.lines(key)).collect::<Vec<_>>() {
+            let lines = match self.keyspace.take_ready() {
+                Some(keys) if keys.is_empty() => return,
+                Some(keys) => keys.iter().flat_map(|key| self.waiters.lines(key)).collect(),
+                None => self.waiters.all_lines(),
+            };
+            for line in lines {
                 while self.serve_first_waiter(time, &line).is_some() {}
             }
         }

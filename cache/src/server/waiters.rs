@@ -89,6 +89,12 @@ impl<Id: Copy + Ord> Waiters<Id> {
         lines.take_while(|line| line.0 == *key).cloned().collect()
     }
 
+    pub(super) fn all_lines(&self) -> Vec<Line> {
+        let mut lines: Vec<_> = self.queues.keys().map(|(line, _)| line.clone()).collect();
+        lines.dedup();
+        lines
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

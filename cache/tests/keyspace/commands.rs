@@ -76,8 +76,18 @@ fn a_blocked_command_is_told_when_its_key_appears() {
     client.keyspace.track_ready(true);
     assert_eq!(client.run("BLPOP a b 0.25; BZPOPMIN z 0"), "+blocked 250 +blocked 0");
     client.run("SET other 1; LPOP a; RENAME source b; ZADD z 1 m");
-    assert_eq!(client.keyspace.take_ready(), [(0, "b".into()), (0, "z".into())]);
+    assert_eq!(client.keyspace.take_ready().unwrap(), [(0, "b".into()), (0, "z".into())]);
     assert_eq!(client.run("BLPOP a b 0.25"), "*2 $1 b $3 job");
+}
+
+#[test]
+fn the_list_of_ready_keys_is_bounded() {
+    let (mut client, name) = (Client::new(1), "x".repeat(50_000));
+    client.keyspace.track_ready(true);
+    (0..30).for_each(|index| drop(client.run(&format!("RPUSH {name}{index} x; DEL {name}{index}"))));
+    assert!(client.keyspace.take_ready().is_none());
+    client.run("RPUSH a x");
+    assert_eq!(client.keyspace.take_ready().unwrap(), [(0, "a".into())]);
 }
 
 #[test]

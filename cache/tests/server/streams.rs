@@ -20,7 +20,7 @@ impl Log {
             self.requests += 1;
             let (replies, ready) =
                 (self.state.apply(&batch, Stamp { now_ms: 1, seed: 1 }, true), self.state.take_ready());
-            (0..3).for_each(|member| cluster.step(member, Input::DurableReady(Some(ready.clone()))));
+            (0..3).for_each(|member| cluster.step(member, Input::DurableReady(ready.clone())));
             cluster.step(member, Input::Durable(call, DurableResult::Replies(replies)));
         }
         cluster.deliver();

@@ -1,16 +1,16 @@
 //! Three members with three groups. The servers and the replicas are real; logs, elections and leases are a model.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use bytes::Bytes;
 use triune_cache::partition::{Layout, Span, Step, StepResult};
 use triune_cache::server::{
-    self, Client, Clock, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Mode, Reading, Server, Settings,
-    TxnId,
+    self, Client, Clock, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Mode, Question, Reading, Round,
+    ScriptHost, Server, Settings, TxnId,
 };
 use triune_cache::txn::Txn;
-use triune_cache::{Durable, End, Loader, Replies, Stamp};
+use triune_cache::{Budget, Durable, End, Loader, Replies, Stamp};
 use triune_sim::Rng;
 use triune_transport::{GroupId, Nanos};
 
@@ -36,6 +36,8 @@ pub(super) struct Member {
     clock: FixedClock,
     boot: u64,
     replicas: [Replica; 3],
+    /// They run in the next step.
+    rounds: VecDeque<Box<Round>>,
 }
 
 struct FixedClock(Reading);
@@ -70,6 +72,26 @@ impl Clock for FixedClock {
     fn read(&self) -> Reading {
         self.0
     }
+}
+
+impl Clock for Member {
+    fn read(&self) -> Reading {
+        self.clock.0
+    }
+}
+
+impl ScriptHost for Member {
+    fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult {
+        let DurableRequest::Peek(batch) = request else { unreachable!("no function runs here") };
+        let replica = &mut self.replicas[group.0 as usize].durable;
+        DurableResult::Replies(replica.read(&batch, self.clock.0.unix_ms, &mut { Budget::UNLIMITED }).unwrap())
+    }
+
+    fn ask(&mut self, question: Question) -> Vec<u8> {
+        self.server.answer(question)
+    }
+
+    fn log(&mut self, _: u8, _: &str) {}
 }
 
 impl World {
@@ -244,6 +266,10 @@ impl World {
             }
         }
         for index in 0..3 {
+            if let Some(round) = self.members[index].rounds.pop_front() {
+                let input = round.run(&mut self.members[index]);
+                self.input(index, input);
+            }
             if self.members[index].server.next_deadline() <= self.now {
                 self.input(index, Input::Wake);
             }
@@ -271,7 +297,7 @@ impl World {
         for (group, replica) in (0..).zip(&replicas) {
             server.step(&clock, Input::Ownership(GroupId(group), Box::new(replica.durable.ownership().clone())));
         }
-        Member { server, clock, boot, replicas }
+        Member { server, clock, boot, replicas, rounds: VecDeque::new() }
     }
 
     fn elect(&mut self, group: usize, leader: usize) {
@@ -343,8 +369,7 @@ impl World {
         };
         let ownership =
             (*durable.ownership() != before).then(|| Input::Ownership(id, Box::new(durable.ownership().clone())));
-        let ready =
-            Some(durable.take_ready()).filter(|keys| !keys.is_empty()).map(|keys| Input::DurableReady(Some(keys)));
+        let ready = Some(durable.take_ready()).filter(|keys| *keys != Some(Vec::new())).map(Input::DurableReady);
         [ownership, ready, result].into_iter().flatten().collect()
     }
 
@@ -365,6 +390,7 @@ impl World {
                 Effect::Prepared(id, txn) if self.groups[0].leader == Some(index) => {
                     self.groups[0].proposals.push(Entry::Txn { boot, id, txn })
                 }
+                Effect::Scripts(round) => self.members[index].rounds.push_back(round),
                 Effect::Resign(group) => self.hand_over(group.0 as usize),
                 Effect::HandedOver(GroupId(group), epoch, to) if epoch == self.groups[group as usize].epoch => {
                     let state = &mut self.groups[group as usize];
@@ -398,7 +424,7 @@ fn execute(durable: &mut Durable, request: &DurableRequest, stamp: Stamp, is_own
         DurableRequest::Versions(db, keys) => durable.versions(*db, keys).map_or(moved, DurableResult::Versions),
         DurableRequest::Stats => DurableResult::Stats(Box::new(durable.keyspace().stats())),
         DurableRequest::Step(step) => DurableResult::Step(durable.step(step.clone(), stamp, is_own)),
-        DurableRequest::Peek(_) => unreachable!("no script runs here"),
+        DurableRequest::Peek(_) => unreachable!("only a round peeks"),
         DurableRequest::CatchUp => DurableResult::Step(StepResult::Done),
     }
 }

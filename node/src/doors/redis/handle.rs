@@ -145,7 +145,7 @@ impl Handle {
                 if !self.shared.wants_durable_changes.load(Ordering::SeqCst) => {}
             Output::Store { event: stores::Event::Kv(kv::Event::Bound(event)), .. } => self.input(Input::Source(event)),
             Output::Store { group, event: stores::Event::Cache(event), .. } => self.input(match event {
-                cache::Event::Ready(keys) => Input::DurableReady(Some(keys)),
+                cache::Event::Ready(keys) => Input::DurableReady(keys),
                 cache::Event::Job(_) => unreachable!("the shell runs jobs"),
                 cache::Event::Changed(keys) => Input::DurableChanges(keys),
                 cache::Event::Installed => Input::DurableReady(None),

@@ -55,8 +55,8 @@ pub enum Input {
 /// A message to this member's Redis door.
 #[derive(Debug)]
 pub enum Event {
-    /// Blocked commands may continue at these durable keys, each with its database.
-    Ready(Vec<(u8, Bytes)>),
+    /// Blocked commands may continue at these durable keys, each with its database. `None` stands for all keys.
+    Ready(Option<Vec<(u8, Bytes)>>),
     /// Tracking clients must drop these durable keys.
     Changed(ChangedKeys),
     /// A snapshot has replaced the state, so any key may be ready.

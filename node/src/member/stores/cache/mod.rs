@@ -238,7 +238,7 @@ impl Cache {
             self.announce(cx);
         }
         let ready = self.durable.take_ready();
-        if !ready.is_empty() {
+        if ready.as_ref().is_none_or(|keys| !keys.is_empty()) {
             cx.emit(Event::Ready(ready));
         }
         Step::Done(answer)

@@ -54,6 +54,18 @@ fn both_classes_move_between_groups_and_survive_sigterm() {
 }
 
 #[test]
+fn the_memory_class_survives_sigterm_during_a_script() {
+    let (mut cluster, addr) = one_member(&[]);
+    let (mut looping, mut other) = (Redis::connect(&addr), Redis::connect(&addr));
+    assert_eq!(other.call("SET k kept;CONFIG SET busy-reply-threshold 10"), "+OK +OK");
+    looping.send("EVAL \"while true do end\" 0\r\n");
+    retry("the script is busy", || other.call("PING").starts_with("-BUSY").then_some(()));
+    stop(&mut cluster, 0);
+    cluster.launch(0);
+    assert_eq!(call(&cluster, 0, "GET k"), "$4 kept");
+}
+
+#[test]
 #[ignore = "a busy machine can cause an election; the gate runs it"]
 fn the_memory_class_survives_restarts_and_the_removal_of_its_owner() {
     std::thread::scope(|scope| {

@@ -38,6 +38,8 @@ pub(super) struct Scripts {
     /// The durable rounds that have failed in a row.
     conflicts: u32,
     must_flush: bool,
+    /// The values are about to be saved, so no round may begin.
+    has_ended: bool,
 }
 
 /// What the owner keeps while a round has the keyspace.
@@ -55,6 +57,12 @@ struct Watched {
     began: Nanos,
     next_notice: Nanos,
     is_busy: bool,
+}
+
+impl Watched {
+    fn is_killable(&self, time: &Reading) -> bool {
+        self.is_busy || time.now.since(self.began) >= KILLABLE_AFTER
+    }
 }
 
 impl Drop for Watched {
@@ -77,6 +85,7 @@ impl Scripts {
             committed: None,
             conflicts: 0,
             must_flush: false,
+            has_ended: false,
         }
     }
 
@@ -122,6 +131,7 @@ impl Owner {
         let fits = gathered.len() < ROUND_JOBS_MAX && gathered.first().is_none_or(is_alike);
         let may_publish = !self.congested && self.absent.is_empty();
         if !(running.is_none() && is_free && fits && may_publish && self.serves(time))
+            || self.scripts.has_ended
             || class == Class::Memory && self.batch_awaits_keys(time, &job.batch)
         {
             return Some(job);
@@ -175,6 +185,17 @@ impl Owner {
             is_busy: false,
         });
         effects.push(Effect::Scripts(Box::new(Round { group: self.group, control, engine, store, tasks })));
+    }
+
+    pub(in crate::server) fn end_scripts(&mut self, time: &Reading) {
+        self.scripts.has_ended = true;
+        if let Some(round) = self.scripts.running.as_ref().filter(|round| round.is_killable(time)) {
+            round.control.stop(Error::new(KILLED));
+        }
+    }
+
+    pub(in crate::server) fn has_lent_values(&self) -> bool {
+        self.scripts.lent.is_some()
     }
 
     pub(in crate::server) fn has_busy_script(&self) -> bool {
@@ -308,11 +329,7 @@ impl Owner {
 
     /// Answers `SCRIPT KILL`, `FUNCTION KILL` and `FUNCTION STATS` if they should not wait for the running script.
     fn interrupt(&self, time: &Reading, job: &Job) -> Option<Reply> {
-        let round = self
-            .scripts
-            .running
-            .as_ref()
-            .filter(|round| round.is_busy || time.now.since(round.began) >= KILLABLE_AFTER)?;
+        let round = self.scripts.running.as_ref().filter(|round| round.is_killable(time))?;
         let command = for_each_command(&job.batch, |command, _| Break(command))?;
         let script =
             round.control.current().filter(|_| command.flags.contains(Flags::ALLOW_BUSY) && !job.batch.multi)?;

@@ -55,7 +55,16 @@ pub(super) struct Start {
 }
 
 impl Server {
+    /// Starts no further scripts, and kills those that are slow and have not written. Returns whether
+    /// [`Self::save`] would find all values. If not, go on with the events and call it again.
+    pub fn prepare_save(&mut self) -> bool {
+        self.for_each_owner(Owner::end_scripts);
+        !self.shards.owners().any(Owner::has_lent_values)
+    }
+
     /// Ends all terms and passes the values to `write`, as records for [`Self::load`]. O(keys).
+    ///
+    /// The values that a script is using are left out: see [`Self::prepare_save`].
     ///
     /// # Errors
     /// The first error of `write`.

@@ -52,6 +52,7 @@ impl EventLoop {
     pub(super) async fn run(mut self) -> io::Result<()> {
         let (mut timer, mut armed_for) = (pin!(sleep(Duration::ZERO)), Nanos::ZERO);
         let (mut messages, mut effects) = (Vec::new(), Vec::new());
+        let mut saving = None;
         loop {
             tokio::select! {
                 count = self.inbox.messages.recv_many(&mut messages, MESSAGES_PER_TURN) => {
@@ -84,12 +85,14 @@ impl EventLoop {
                         saved::load(&*disk, &mut self.door.server.borrow_mut());
                         let _gone = done.send(());
                     }
-                    Message::Save(disk) => {
-                        saved::save(&*disk, &mut self.door.server.borrow_mut());
-                        return Ok(());
-                    }
+                    Message::Save(disk) => saving = Some((disk, Instant::now())),
                     Message::Stop => return Ok(()),
                 }
+            }
+            if let Some((disk, since)) = &saving
+                && saved::try_save(&**disk, &mut self.door.server.borrow_mut(), since.elapsed())
+            {
+                return Ok(());
             }
             self.door.server.borrow_mut().take_effects(&mut effects);
             self.inbox

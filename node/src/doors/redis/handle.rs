@@ -107,7 +107,7 @@ impl Handle {
         let _stopped = loaded.await;
     }
 
-    /// Writes the memory class to a file and stops the door.
+    /// Writes the memory class to a file and stops the door. It waits a few seconds for a running script.
     pub(crate) fn save(&self, disk: Arc<dyn Disk>) {
         self.send(Message::Save(disk));
     }

@@ -3,11 +3,22 @@
 //! Each record follows its length and its CRC-32C. The server ignores an incomplete group and outdated values, so a
 //! failure here only empties the cache.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, ensure};
 use triune_cache::server::Server;
 use triune_storage::{Disk, DiskError, DiskFile, OpenMode, layout};
 
-pub(super) fn save(disk: &dyn Disk, server: &mut Server) {
+/// Returns false if it is worth waiting longer for a script that has the values.
+pub(super) fn try_save(disk: &dyn Disk, server: &mut Server, waited: Duration) -> bool {
+    if !server.prepare_save() {
+        if waited < SCRIPT_WAIT_MAX {
+            return false;
+        }
+        tracing::warn!(
+            "a script that has written is still running; its group's keys in cache databases 0 to 7 are lost"
+        );
+    }
     match write(disk, server) {
         Ok(0) => {}
         Ok(bytes) => tracing::info!(bytes, file = path(), "saved cache databases 0 to 7"),
@@ -16,6 +27,7 @@ pub(super) fn save(disk: &dyn Disk, server: &mut Server) {
             let _absent = disk.remove(&path());
         }
     }
+    true
 }
 
 /// Deletes the file afterwards.
@@ -79,3 +91,4 @@ fn path() -> String {
 }
 
 const HEADER_BYTES: u64 = 8;
+const SCRIPT_WAIT_MAX: Duration = Duration::from_secs(5);

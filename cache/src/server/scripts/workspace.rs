@@ -168,6 +168,9 @@ impl Workspace {
             }
             if self.basis.digest.is_none() {
                 self.basis.reads.push(watch(&key, found.version));
+            }
+            // A digest replaces the list of reads, but the name stays in `fetched`. No copy accounts for a missing key.
+            if self.basis.digest.is_none() || found.version == 0 {
                 self.read_bytes += key.1.len() + 16;
             }
             self.fetched.insert(key, found.watch_version);

@@ -100,9 +100,11 @@ impl Keyspace {
         read.chain(&batch.watches).all(|watch| !self.is_foreign(watch.db as u8, &watch.key))
     }
 
-    /// Finds what routing cannot see: the undeclared keys of a script and the patterns of `SORT`.
+    /// Finds what routing cannot see: the undeclared keys and the `SWAPDB` of a script, and the patterns of `SORT`.
     pub(crate) fn reaches_other_group(&self, Call { command, args, db, .. }: Call<'_>) -> bool {
-        command.keys(args).any(|key| self.is_foreign(db, key)) || command.option_with_key_pattern(args).is_some()
+        command.keys(args).any(|key| self.is_foreign(db, key))
+            || command.option_with_key_pattern(args).is_some()
+            || self.in_script && command.name == "swapdb"
     }
 
     pub(crate) fn is_stray(&self, db: u8, entry: &Entry) -> bool {

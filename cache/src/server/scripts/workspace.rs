@@ -203,12 +203,11 @@ impl Workspace {
         }
     }
 
-    /// The replica would refuse such a command.
+    /// The copies do not know the slots, so [`Keyspace::execute`] cannot tell.
     fn reaches_other_group(&self, Call { command, args, db, .. }: Call<'_>) -> bool {
         db >= FIRST_DB
             && self.slots.count() < SLOTS.into()
-            && (command.option_with_key_pattern(args).is_some()
-                || !command.keys(args).all(|key| self.slots.contains_key(key)))
+            && (reads_any_value(command, args) || !command.keys(args).all(|key| self.slots.contains_key(key)))
     }
 
     /// Fetches everything that the command can touch.
@@ -220,7 +219,7 @@ impl Workspace {
             "move" | "copy" | "swapdb" => databases.extend((FIRST_DB..DATABASES).filter(is_named)),
             _ => {}
         }
-        let reads_any_value = command.name == "swapdb" || command.option_with_key_pattern(args).is_some();
+        let reads_any_value = reads_any_value(command, args);
         let mut keys = Vec::new();
         for db in databases {
             if reads_any_value || command.spans_slots() {
@@ -299,6 +298,10 @@ pub(super) fn read_findings(result: DurableResult) -> Result<Findings, Failure> 
         DurableResult::Refused(error) => Err(Failure::Unavailable(error.into())),
         _ => Err(Failure::Conflict),
     }
+}
+
+fn reads_any_value(command: &Command, args: &[&[u8]]) -> bool {
+    command.name == "swapdb" || command.option_with_key_pattern(args).is_some()
 }
 
 fn watch((db, key): &Key, version: u64) -> Watch {

@@ -125,7 +125,7 @@ fn lookup<'d>(db: &'d View, pattern: &[u8], element: &'d [u8]) -> Option<&'d [u8
         return Some(element);
     }
     let (prefix, rest) = split_once(pattern, b"*")?;
-    let entry = |suffix| db.peek(&[prefix, element, suffix].concat());
+    let entry = |suffix| db.peek_undeclared(&[prefix, element, suffix].concat());
     match split_once(rest, b"->") {
         Some((suffix, field @ [_, ..])) => entry(suffix)?.downcast::<Hash>().ok()?.get(field),
         _ => entry(rest)?.string().ok(),

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::ledger::Ledger;
-use super::{Access, Keyspace, View};
+use super::{Access, Entry, Keyspace, View};
 use crate::fill::{Claim, FillToken, Fills};
 use crate::{Bindings, Call, Command, Error};
 
@@ -50,6 +50,11 @@ impl Ledger {
 }
 
 impl View<'_> {
+    /// Like [`Self::peek`], for a key that the command has not declared. A bound key is missing unless it is loaded.
+    pub(crate) fn peek_undeclared(&self, key: &[u8]) -> Option<&Entry> {
+        self.peek(key).filter(|_| !self.keyspace.needs_load(self.number, key))
+    }
+
     pub(crate) fn claim_fill(&mut self, key: &[u8], lease_ms: u64) -> Claim {
         self.keyspace.ledger.loading.fills.claim(&fill_key(self.number, key), self.now_ms, lease_ms)
     }

@@ -99,3 +99,13 @@ fn loads_are_bounded_in_number_and_by_maxmemory() {
     assert_eq!(cluster.effects.iter().filter(|(_, effect)| matches!(effect, Effect::Load(_))).count(), 64);
     cluster.check(other, "SETRANGE k 3000 x;GET u:x", ":3001 -OOM command not allowed when used memory > 'maxmemory'.");
 }
+
+#[test]
+fn the_patterns_of_sort_show_only_bound_keys_that_are_loaded() {
+    let (mut cluster, [conn, ..]) = start(&settings());
+    cluster.check(conn, "SELECT 1;SET u:1 x;MOVE u:1 0;SELECT 0;RPUSH ids 1", "+OK +OK :1 +OK :1");
+    cluster.check(conn, "SORT ids BY u:* GET u:*", "*1 $-1");
+    cluster.send(conn, "GET u:1;SORT ids GET u:*");
+    load(&mut cluster, 1, Some("a"));
+    cluster.expect(conn, "$1 a *1 $1 a");
+}

@@ -24,8 +24,8 @@ pub use cost::Budget;
 use cost::{copy_cost, whole_cost};
 pub use run::Run;
 pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow, command_seeds};
-pub(crate) use speculation::Findings;
 pub use speculation::Speculation;
+pub(crate) use speculation::{Findings, RECEIPTS_DB};
 use steps::SlotRows;
 
 use crate::command::{Command, Flags};

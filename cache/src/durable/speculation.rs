@@ -63,6 +63,9 @@ pub(crate) struct Findings {
     pub(crate) used_bytes: u64,
     #[prost(message, repeated, tag = "6")]
     pub(crate) outlines: Vec<KeyCopy>,
+    /// The part of `used_bytes` that is in [`RECEIPTS_DB`].
+    #[prost(uint64, tag = "7")]
+    pub(crate) receipt_bytes: u64,
 }
 
 /// One key in [`Findings`].
@@ -120,6 +123,7 @@ impl Speculation {
             hash_seed: keyspace.hash_seed(),
             clock_ms,
             used_bytes: keyspace.used_bytes(),
+            receipt_bytes: keyspace.database_bytes(RECEIPTS_DB),
             outlines: self.list.map(|db| keyspace.outlines(database(db), self.now_ms)).unwrap_or_default(),
         };
         findings.encode_to_vec()
@@ -152,3 +156,6 @@ impl Speculation {
 fn database(number: u32) -> u8 {
     number as u8 % DATABASES
 }
+
+/// Holds the outcome of each connection's last script. Clients cannot select it: its number belongs to the memory class.
+pub(crate) const RECEIPTS_DB: u8 = 1;

@@ -17,6 +17,7 @@ use crate::value::Value;
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pub(super) bytes: u64,
+    pub(super) database_bytes: PerDatabase<u64>,
     /// Counts changes. It supplies versions and collection ids.
     pub(super) counter: u64,
     /// The number of keys for each deadline, database and hash.
@@ -129,6 +130,7 @@ impl Ledger {
 
     pub(super) fn account(&mut self, db: u8, hash: u32, before: Footprint, after: Footprint) {
         self.bytes = self.bytes - before.bytes + after.bytes;
+        self.database_bytes[db] = self.database_bytes[db] - before.bytes + after.bytes;
         if before.deadline == after.deadline {
             return;
         }

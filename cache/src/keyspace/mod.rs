@@ -216,6 +216,10 @@ impl Keyspace {
         self.ledger.bytes
     }
 
+    pub(crate) fn database_bytes(&self, db: u8) -> u64 {
+        self.ledger.database_bytes[db]
+    }
+
     pub(crate) fn bytes_max(&self) -> u64 {
         self.bytes_max
     }

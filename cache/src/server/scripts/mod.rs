@@ -19,6 +19,7 @@
 
 mod door;
 mod functions;
+mod receipts;
 mod report;
 mod round;
 mod session;
@@ -124,4 +125,3 @@ fn named_scripts<'a, 'b>(name: &str, args: &'b [&'a [u8]]) -> &'b [&'a [u8]] {
 // Clients cannot select the first databases of a durable keyspace, because those numbers belong to the memory class.
 const CATALOG_DB: u8 = 0;
 const CATALOG_KEY: &[u8] = b"functions";
-const RECEIPTS_DB: u8 = 1;

@@ -10,7 +10,8 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::functions::KnownCatalog;
 use super::session::{Session, Store};
 use super::workspace::{Failure, Workspace};
-use super::{Context, Notice, RECEIPTS_DB, ScriptHost, named_scripts};
+use super::{Context, Notice, ScriptHost, named_scripts};
+use crate::durable::RECEIPTS_DB;
 use crate::error::Result;
 use crate::families::args::keyword;
 use crate::hash::Rng;
@@ -137,7 +138,9 @@ impl Engine {
         let watched = session.batch.watches.iter().map(|watch| (watch.db as u8, watch.key.clone()));
         workspace.fetch(session.host, watched.chain([(RECEIPTS_DB, context.receipt_key.clone())]).collect());
         let (now_ms, written_bytes) = (workspace.now_ms(), workspace.written_bytes());
+        let has_room = workspace.has_room_for_receipt(session.batch.bytes_max);
         let receipt = workspace.string(session.host, RECEIPTS_DB, &context.receipt_key);
+        session.may_write = has_room || receipt.is_some();
         if let Some(reply) =
             receipt.and_then(|bytes| Reply::decode(bytes).ok()).filter(|reply| reply.call >= context.serial)
         {
@@ -151,17 +154,7 @@ impl Engine {
         if let Store::Durable(workspace) = session.store
             && (workspace.written_bytes() > written_bytes || context.in_doubt_since_ms.is_some())
         {
-            let kept = if reply.encoded_len() > RECEIPT_BYTES_MAX {
-                Reply::with_status(Status::Unknown)
-            } else {
-                reply.clone()
-            };
-            let (receipt, lifetime) = (Reply { call: context.serial, ..kept }.encode_to_vec(), RECEIPT_MS.to_string());
-            workspace.write(
-                session.host,
-                RECEIPTS_DB,
-                &[b"set", &context.receipt_key, &receipt, b"px", lifetime.as_bytes()],
-            );
+            workspace.store_receipt(session.host, context, &reply, session.batch.bytes_max);
         }
         reply
     }
@@ -302,7 +295,3 @@ fn split_keys<T>(count: i64, operands: &[T]) -> Result<(&[T], &[T])> {
 
 /// After this time a round starts no further command, so that others get their turn.
 const ROUND_TIME: Nanos = Nanos::from_millis(10);
-/// Of a larger reply the receipt says only that the job has run.
-const RECEIPT_BYTES_MAX: usize = 64 << 10;
-/// A receipt outlasts every attempt at its job, even if the members' clocks differ by a minute.
-const RECEIPT_MS: u64 = 2 * Speculation::AGE_MS_MAX;

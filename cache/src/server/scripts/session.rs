@@ -36,6 +36,8 @@ pub(super) struct Session<'a> {
     pub(super) job: usize,
     pub(super) position: usize,
     pub(super) db: u8,
+    /// False if there is no room for the job's receipt.
+    pub(super) may_write: bool,
     mode: Mode,
     rules: Option<Rules>,
     /// No key expires during a job.
@@ -99,6 +101,7 @@ impl<'a> Session<'a> {
             job: 0,
             position: 0,
             db: batch.db as u8 % DATABASES,
+            may_write: true,
             mode: if context.is_cluster { Mode::Cluster } else { Mode::Standalone },
             rules: context.rules.as_ref().map(PackedRules::unpack),
             script: Script::default(),
@@ -168,6 +171,7 @@ impl<'a> Session<'a> {
         let call = Call { command, args, db: self.db, now_ms: self.now_ms, in_multi: true };
         match (command.name, args) {
             _ if can_grow(command) && self.exceeds_limit_by(OVERSHOOT_BYTES_MAX) => out.error(Error::OOM),
+            _ if command.is_write() && !self.may_write => out.error(Error::OOM),
             _ if command.is_data() => match self.store {
                 Store::Memory(keyspace) => _ = keyspace.execute(call, out),
                 Store::Durable(workspace) => workspace.execute(self.host, call, out),

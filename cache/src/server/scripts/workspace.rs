@@ -11,7 +11,7 @@ use prost::Message as _;
 use triune_transport::GroupId;
 
 use super::ScriptHost;
-use crate::durable::{Findings, command_seeds};
+use crate::durable::{Findings, RECEIPTS_DB, command_seeds};
 use crate::hash::Rng;
 use crate::keyspace::Entry;
 use crate::partition::SlotSet;
@@ -43,6 +43,8 @@ pub(in crate::server) struct Workspace {
     read_bytes: usize,
     /// The size that the replica will have after `commands`.
     pub(super) used_bytes: u64,
+    /// The part of it that receipts take.
+    pub(super) receipt_bytes: u64,
     /// Once it is set, no command runs.
     pub(in crate::server) failure: Option<Failure>,
 }
@@ -85,6 +87,7 @@ impl Workspace {
             seeds: command_seeds(seed),
             read_bytes: 0,
             used_bytes: 0,
+            receipt_bytes: 0,
             failure: None,
         }
     }
@@ -141,7 +144,11 @@ impl Workspace {
             }
             encode_request(call.args, &mut self.commands);
             self.seeds = seeds;
-            self.used_bytes = (self.used_bytes + self.keyspace.used_bytes()).saturating_sub(used_bytes);
+            let grown = |total: u64| (total + self.keyspace.used_bytes()).saturating_sub(used_bytes);
+            self.used_bytes = grown(self.used_bytes);
+            if call.db == RECEIPTS_DB {
+                self.receipt_bytes = grown(self.receipt_bytes);
+            }
         }
         if self.entry_bytes() > ENTRY_BYTES_MAX || self.keyspace.used_bytes() > Speculation::COPIED_BYTES_MAX {
             self.failure = Some(Failure::Rejected(TOO_LARGE));
@@ -261,6 +268,7 @@ impl Workspace {
         let findings = findings.map_err(|failure| self.failure = Some(failure)).ok()?;
         if self.basis.hash_seed.replace(findings.hash_seed).is_none() {
             (self.keyspace, self.used_bytes) = (Keyspace::new(findings.hash_seed), findings.used_bytes);
+            self.receipt_bytes = findings.receipt_bytes;
             self.keyspace.rng = Rng(self.basis.seed);
         }
         self.shelf.clock_ms = findings.clock_ms;

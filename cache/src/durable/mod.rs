@@ -31,6 +31,7 @@ use steps::SlotRows;
 use crate::command::{Command, Flags};
 use crate::error::FormatError;
 use crate::keyspace::{ChangedKeys, Class, Keyspace, RowLoader};
+use crate::number::parse_int;
 use crate::partition::Ownership;
 use crate::resp::Parser;
 use crate::txn::Txn;
@@ -206,13 +207,28 @@ impl Loader {
 
 impl Batch {
     /// The version of what commands do. A member must not apply a batch of a later revision.
-    pub const REVISION: u32 = 2;
+    pub const REVISION: u32 = 3;
 
     /// Whether one of the commands has these flags. O(commands).
     pub fn has(&self, flags: Flags) -> bool {
+        self.any(|command, _| command.flags.contains(flags))
+    }
+
+    /// Whether a full disk is a reason to refuse it. The receipts of scripts are bounded and do not count. O(commands).
+    pub fn adds_data(&self) -> bool {
+        let (exempts_receipts, mut is_receipt) = (self.speculation.is_some() && self.revision >= 3, false);
+        self.any(|command, args| {
+            if let ("select", [_, db]) = (command.name, args) {
+                is_receipt = exempts_receipts && parse_int(db) == Some(RECEIPTS_DB.into());
+            }
+            command.flags.contains(Flags::DENYOOM) && !is_receipt
+        })
+    }
+
+    fn any(&self, mut test: impl FnMut(&Command, &[&[u8]]) -> bool) -> bool {
         let (mut parser, mut rest) = (Parser::default(), &*self.commands);
         while let Ok(Some(request)) = parser.parse(rest) {
-            if Command::resolve(&request).is_ok_and(|command| command.flags.contains(flags)) {
+            if Command::resolve(&request).is_ok_and(|command| test(command, &request)) {
                 return true;
             }
             rest = rest.split_at(request.consumed).1;

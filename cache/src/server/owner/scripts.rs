@@ -128,7 +128,8 @@ impl Owner {
         };
         // The changes of a round are reported under one tracker.
         let is_alike = |task: &Task| class_of(&task.job) == class && task.job.batch.tracker == job.batch.tracker;
-        let fits = gathered.len() < ROUND_JOBS_MAX && gathered.first().is_none_or(is_alike);
+        let may_join = |first: &Task| is_alike(first) && !runs_alone(&first.job) && !runs_alone(&job);
+        let fits = gathered.len() < ROUND_JOBS_MAX && gathered.first().is_none_or(may_join);
         let may_publish = !self.congested && self.absent.is_empty();
         if !(running.is_none() && is_free && fits && may_publish && self.serves(time))
             || self.scripts.has_ended
@@ -270,6 +271,14 @@ impl Owner {
                 tasks.iter_mut().for_each(Task::reset);
                 self.finish_tasks(tasks);
             }
+            // A full disk must not stop the jobs that only read or delete.
+            DurableResult::Refused(error) if error.starts_with("MISCONF") && tasks.len() > 1 => {
+                for task in &mut tasks {
+                    task.reset();
+                    task.job.context.iter_mut().for_each(|context| context.runs_alone = true);
+                }
+                self.finish_tasks(tasks);
+            }
             DurableResult::Refused(error) => self.fail_tasks(tasks, &Reply::refused(error)),
             _ => self.fail_tasks(tasks, &Reply::with_status(Status::InDoubt)),
         }
@@ -407,6 +416,10 @@ impl Owner {
 
 fn class_of(job: &Job) -> Class {
     Class::of(database(job.batch.db.into()))
+}
+
+fn runs_alone(job: &Job) -> bool {
+    job.context.as_ref().is_some_and(|context| context.runs_alone)
 }
 
 fn busy_error(is_function: bool) -> String {

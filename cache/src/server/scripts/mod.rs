@@ -92,6 +92,9 @@ pub(super) struct Context {
     /// `CLIENT PAUSE WRITE` is active. Only the owner knows the flags of all scripts and functions.
     #[prost(bool, tag = "11")]
     is_paused: bool,
+    /// Set by the owner: the log has refused the job's round, perhaps because of another job.
+    #[prost(bool, tag = "12")]
+    pub(super) runs_alone: bool,
 }
 
 /// What an owner tells all doors. The default means that no script is busy.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use triune_cache::partition::Step;
 use triune_cache::txn::Txn;
-use triune_cache::{Batch, Class, Flags};
+use triune_cache::{Batch, Class};
 
 use crate::member::command::{Body, CommandError, Payload};
 use crate::member::stores::engine::{Operation, Weight};
@@ -61,7 +61,7 @@ impl Operation for Op {
 
     fn weight(&self) -> Weight {
         match self {
-            Self::Batch(batch) if batch.has(Flags::DENYOOM) => Weight::Growing,
+            Self::Batch(batch) if batch.adds_data() => Weight::Growing,
             Self::Txn(txn) if txn.adds_data() => Weight::Growing,
             Self::Step(Step::Import(import)) if !import.is_urgent => Weight::Growing,
             // Alarms do not affect the memory class.

@@ -23,6 +23,10 @@ impl Args<'_> {
     }
 
     pub(super) fn number(&self, at: usize) -> Result<f64> {
+        // A string takes time to parse, and a call can have thousands.
+        if self.get(at).is_string() {
+            super::check_stop(self.lua)?;
+        }
         self.lua.coerce_number(self.get(at).clone())?.ok_or_else(|| self.mistyped(at, "number"))
     }
 

@@ -5,7 +5,8 @@
 //! 1. Only source text is compiled, of limited size and with the collector stopped.
 //! 2. A script cannot change what another one sees: all shared tables are read-only, and `getfenv` and `setfenv` do not
 //!    exist. Neither does `newproxy`, so no script has a finalizer that could run during another.
-//! 3. A script can always be stopped. It cannot catch that error, and patterns are matched by `pattern.rs`.
+//! 3. A script can always be stopped. It cannot catch that error, and patterns are matched by `pattern.rs`. A call
+//!    that neither checks for a stop nor runs Lua code takes time in proportion to the heap at most.
 //! 4. The heap, the depth of every recursion and the size of every buffer are limited.
 //! 5. An interpreter is not used again after the hook has stopped a script, or one has run out of memory.
 

@@ -88,6 +88,55 @@ function globals.unpack(t, first, last)
   return unpack(t, first, last)
 end
 
+-- The hook counts only the instructions of Lua code, so C code must call some in each step of a long loop.
+
+local foreach, foreachi, sort = table.foreach, table.foreachi, table.sort
+
+local function through_lua(callback)
+  if type(callback) ~= "function" then return callback end
+  return function(a, b) return (callback(a, b)) end
+end
+
+local function is_less(a, b) return a < b end
+
+function table.foreach(t, visit) return foreach(t, through_lua(visit)) end
+
+function table.foreachi(t, visit) return foreachi(t, through_lua(visit)) end
+
+function table.sort(t, order) return sort(t, order == nil and is_less or through_lua(order)) end
+
+-- These functions may parse each argument as a number, and thousands of arguments can be the same long string.
+
+local char, format, max, min = string.char, string.format, math.max, math.min
+
+local function check_arguments(...)
+  local values, bytes = { ... }, 0
+  for i = 1, select("#", ...) do
+    if type(values[i]) == "string" then bytes = bytes + #values[i] end
+  end
+  if bytes > 2^28 then error("the arguments exceed 256 MiB") end
+end
+
+function string.char(...)
+  if select("#", ...) > 8 then check_arguments(...) end
+  return char(...)
+end
+
+function string.format(...)
+  if select("#", ...) > 8 then check_arguments(...) end
+  return format(...)
+end
+
+function math.max(...)
+  if select("#", ...) > 8 then check_arguments(...) end
+  return max(...)
+end
+
+function math.min(...)
+  if select("#", ...) > 8 then check_arguments(...) end
+  return min(...)
+end
+
 -- The collector's settings would outlast the script.
 function globals.collectgarbage(option)
   if option == nil or option == "collect" or option == "count" or option == "step" then

@@ -147,7 +147,6 @@ fn store_limits(config: &Resolved) -> Limits {
     limits.kv.bindings = config.cache.bind.clone();
     limits.kv.progress_every = Nanos::from_secs(config.etcd.watch_progress_s.into());
     limits.kv.lease_ttl_s_min = config.etcd.lease_ttl_s_min.into();
-    limits.cache.bytes_max = config.cache.maxmemory;
     limits.mq.quota_bytes = config.mq.quota_bytes.unwrap_or(u64::MAX);
     limits.cache.turn_budget = triune_cache::Budget(2 << 20);
     limits.mq.partitions_default = config.mq.partitions_default.cast_signed();

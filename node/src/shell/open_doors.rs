@@ -43,8 +43,8 @@ impl Doors<'_> {
             shared_settings: self.config.shared_settings().into(),
             peer_scheme: self.config.scheme(Listener::Peer),
         };
-        let bound = redis::BoundKeys { bindings: self.config.cache.bind.clone(), cache: self.exporter.cache.clone() };
-        let routes = EtcdDoor::new(Arc::clone(self.bridge), door).with_bound_keys(bound).routes();
+        let (cache, bindings) = (self.exporter.cache.clone(), self.config.cache.bind.clone());
+        let routes = EtcdDoor::new(Arc::clone(self.bridge), door).with_cache(cache, bindings).routes();
         let routes = Measured::new(pages::beside(routes, &self.exporter), Arc::clone(&self.exporter.metrics));
         let acceptor = self.acceptor(listener, Listener::Etcd, self.config.etcd.connections_max);
         self.tasks.spawn(listen::serve_grpc(acceptor, routes, self.closing.clone()));

@@ -2,8 +2,12 @@
 
 use std::process::Command;
 
+use triune_node::pb::etcdserverpb::PutRequest;
+use triune_node::pb::etcdserverpb::kv_client::KvClient;
+
 use crate::cluster::{Cluster, Server, output, triune};
 use crate::redis::{Redis, one_member, retry};
+use crate::{channel, runtime};
 
 pub fn run(cluster: &Cluster, member: usize, line: &str) -> Result<String, String> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_triune"));
@@ -51,6 +55,19 @@ fn both_classes_move_between_groups_and_survive_sigterm() {
     cluster.launch(0);
     assert_eq!(call(&cluster, 0, "DBSIZE"), ":0");
     assert_eq!(Redis::connect(&cluster.redis_cluster_addrs()[0]).call("GET a"), "$1 3");
+}
+
+#[test]
+fn a_transaction_across_stores_has_the_current_memory_limit_of_group_0() {
+    let (cluster, _) = one_member(&["--groups", "3", "--maxmemory", "3000000"]);
+    assert_eq!(call(&cluster, 0, "SELECT 8;SETRANGE b 2000000 x"), "+OK :2000001");
+    let put = || {
+        let put = PutRequest { key: ".triune/cache/8/{b}1".into(), ..PutRequest::default() };
+        runtime().block_on(async { KvClient::new(channel(&cluster.endpoints()[0])).put(put).await })
+    };
+    assert!(retry("the slots have spread", || put().err()).message().contains("OOM"));
+    assert_eq!(call(&cluster, 0, "CONFIG SET maxmemory 9000000"), "+OK");
+    retry("the new limit applies", || put().ok());
 }
 
 #[test]

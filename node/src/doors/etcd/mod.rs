@@ -30,10 +30,11 @@ use std::time::Instant;
 
 use tokio::sync::Semaphore;
 use tonic::Request;
+use triune_cache::Bindings;
 use triune_transport::Nanos;
 
 use crate::doors::Bridge;
-use crate::doors::redis::BoundKeys;
+use crate::doors::redis::{self, BoundKeys};
 use crate::member::api::{Call, Header, Refusal, Reply};
 use crate::member::stores::auth::Principal;
 use crate::pb::etcdserverpb as pb;
@@ -80,6 +81,7 @@ pub struct EtcdDoor {
     backups: Arc<Semaphore>,
     buffers: buffers::Buffers,
     encoder: Arc<large::Encoder>,
+    cache: Option<redis::Handle>,
     bound_keys: Option<Arc<BoundKeys>>,
 }
 
@@ -95,12 +97,15 @@ impl EtcdDoor {
             backups,
             buffers: buffers::Buffers::default(),
             encoder: Arc::default(),
+            cache: None,
             bound_keys: None,
         }
     }
 
-    pub(crate) fn with_bound_keys(self, keys: BoundKeys) -> Self {
-        Self { bound_keys: (!keys.bindings.is_empty()).then(|| Arc::new(keys)), ..self }
+    /// Without it, transactions have no memory limit and no key is bound.
+    pub(crate) fn with_cache(self, cache: redis::Handle, bindings: Bindings) -> Self {
+        let bound_keys = (!bindings.is_empty()).then(|| Arc::new(BoundKeys { bindings, cache: cache.clone() }));
+        Self { cache: Some(cache), bound_keys, ..self }
     }
 
     /// All its services.

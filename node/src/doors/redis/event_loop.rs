@@ -99,6 +99,8 @@ impl EventLoop {
                 .shared
                 .wants_durable_changes
                 .store(self.door.server.borrow().wants_durable_changes(), Ordering::SeqCst);
+            let txn_bytes_max = self.door.server.borrow().durable_bytes_max(FIRST_GROUP);
+            self.inbox.shared.txn_bytes_max.store(txn_bytes_max, Ordering::Relaxed);
             effects.drain(..).for_each(|effect| self.execute(effect));
             let deadline = self.door.server.borrow().next_deadline();
             if deadline < armed_for {

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::{Buf as _, Bytes};
 use parking_lot::Mutex;
@@ -40,6 +40,7 @@ pub(super) struct Shared {
     pub(super) figures: Mutex<Figures>,
     /// Without tracking clients and notifications, a durable write does not wake the door's thread.
     pub(super) wants_durable_changes: AtomicBool,
+    pub(super) txn_bytes_max: AtomicU64,
     pub(super) synced_revision: watch::Sender<u64>,
     pub(super) now: fn() -> Nanos,
     pub(super) unix_ms: fn() -> u64,
@@ -80,6 +81,7 @@ impl Handle {
             leases: Mutex::default(),
             figures: Mutex::default(),
             wants_durable_changes: AtomicBool::new(false),
+            txn_bytes_max: AtomicU64::new(0),
             synced_revision: watch::Sender::new(0),
             now,
             unix_ms,
@@ -94,6 +96,11 @@ impl Handle {
 
     pub(crate) fn figures(&self) -> Figures {
         self.shared.figures.lock().clone()
+    }
+
+    /// The limit for transactions across stores: group 0's current part of `maxmemory` in the durable class, or 0.
+    pub(crate) fn txn_bytes_max(&self) -> u64 {
+        self.shared.txn_bytes_max.load(Ordering::Relaxed)
     }
 
     pub(super) fn synced_revision(&self) -> watch::Receiver<u64> {

@@ -41,7 +41,12 @@ impl EtcdDoor {
             return Err(status_of(&KvError::TooManyOps { max }.into()));
         }
         let ttls = self.granted_ttls(options, &txn).await?;
-        let (ops, layout) = split(txn, &ttls).map_err(|refusal| status_of(&refusal))?;
+        let (mut ops, layout) = split(txn, &ttls).map_err(|refusal| status_of(&refusal))?;
+        for op in &mut ops {
+            if let (Op::Cache(cache::Op::Txn(txn)), Some(cache)) = (op, &self.cache) {
+                txn.bytes_max = cache.txn_bytes_max();
+            }
+        }
         match self.ask(options, Call::commit(ops)).await? {
             (header, Reply::Commit { replies, .. }) => Ok((header, layout.merge(replies).ok_or_else(mismatch)?)),
             _ => Err(mismatch()),

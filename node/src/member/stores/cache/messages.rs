@@ -76,15 +76,13 @@ pub enum Event {
 /// This member's settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// `maxmemory` for transactions that this member proposes, or 0. A batch brings its own limit.
-    pub bytes_max: u64,
     /// The work of one turn. An operation above it becomes an [`Event::Job`]. By default there is no limit.
     pub turn_budget: Budget,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { bytes_max: 0, turn_budget: Budget::UNLIMITED }
+        Self { turn_budget: Budget::UNLIMITED }
     }
 }
 

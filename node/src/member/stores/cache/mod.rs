@@ -30,7 +30,6 @@ use triune_transport::Nanos;
 use super::engine::{Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Setup, Step};
 use crate::member::error::{Refusal, StateError};
 use crate::member::ids::Ticket;
-use crate::member::rng::Rng;
 
 #[derive(Debug)]
 pub(crate) struct Cache {
@@ -100,13 +99,6 @@ impl Engine for Cache {
         self.rows = StoreBatch::default();
         cx.emit(Event::Installed);
         self.announce(cx);
-    }
-
-    fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
-        if let Op::Txn(txn) = op {
-            txn.bytes_max = limits.bytes_max;
-        }
-        Ok(())
     }
 
     fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), Refusal> {

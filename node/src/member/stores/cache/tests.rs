@@ -4,6 +4,7 @@ use bytes::Bytes;
 use triune_cache::txn::{self, Compare, Test, Txn};
 
 use super::*;
+use crate::member::rng::Rng;
 use crate::member::stores::conformance;
 
 fn batch(commands: String) -> Batch {

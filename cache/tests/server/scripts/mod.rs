@@ -1,6 +1,7 @@
 //! Scripts and functions. The test runs the rounds, and plays the log with one replica that all members share.
 
 mod commands;
+mod limits;
 mod sandbox;
 mod seeds;
 
@@ -36,15 +37,12 @@ struct Host<'a> {
 
 impl World {
     fn new() -> Self {
-        Self {
-            cluster: crate::near::start(&Settings {
-                busy_reply_threshold_ms: 5000,
-                copy_life: Nanos::ZERO,
-                ..crate::near::settings()
-            })
-            .0,
-            log: Log::default(),
-        }
+        Self::with(crate::near::settings())
+    }
+
+    fn with(settings: Settings) -> Self {
+        let settings = Settings { busy_reply_threshold_ms: 5000, copy_life: Nanos::ZERO, ..settings };
+        Self { cluster: crate::near::start(&settings).0, log: Log::default() }
     }
 
     fn connect(&mut self, member: usize, db: u8) -> Conn {
@@ -97,17 +95,22 @@ impl World {
         self.cluster.step(member, input);
     }
 
-    /// Starts the waiting round, and calls `meanwhile` once its script has called `redis.log`. That must stop it.
+    /// Starts the waiting round, and calls `meanwhile` while its script is in `redis.log`. The script must end then.
     fn while_running(&mut self, meanwhile: impl FnOnce(&mut Cluster)) {
         let Some((member, Effect::Scripts(round))) = self.cluster.effects.pop() else { panic!("no round is waiting") };
         let (sender, has_logged) = std::sync::mpsc::channel();
-        let on_log = &mut |_: &mut Log| sender.send(()).unwrap();
+        let (pause, has_ended) = std::sync::mpsc::channel::<()>();
+        let on_log = &mut move |_: &mut Log| {
+            sender.send(()).unwrap();
+            has_ended.recv().unwrap_err();
+        };
         // If an assertion fails, the cluster is dropped, which stops the script.
         let mut cluster = std::mem::replace(&mut self.cluster, Cluster::new());
         let input = Host { server: None, log: &mut self.log, now: cluster.now, on_log }.run(round, || {
             has_logged.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
             meanwhile(&mut cluster);
             self.cluster = cluster;
+            drop(pause);
         });
         self.cluster.step(member, input);
     }

@@ -52,6 +52,8 @@ fn sizes_and_depths_are_limited() {
         ("local n = 0 load(function() n = n + 1 return n < 9 and ') ' or nil end) error('read ' .. n)", "read 9"),
         ("unpack({}, 2^24, 2^24)", "too many results to unpack"),
         ("table.insert({}, 2^24, 1)", "position out of bounds"),
+        ("local s, t = ('x'):rep(1e5), {} for i = 1, 3000 do t[i] = s end math.max(unpack(t))", "exceed 256 MiB"),
+        ("local s, t = ('x'):rep(1e5), {} for i = 1, 3000 do t[i] = s end s.format('', unpack(t))", "exceed 256 MiB"),
         ("string.find(('a'):rep(201), ('a?'):rep(201))", "pattern too complex"),
         ("cjson.decode_max_depth(2000) cjson.decode(('['):rep(1001) .. (']'):rep(1001))", "too many nested"),
         ("cmsgpack.unpack(('\\145'):rep(1001) .. '\\0')", "Too many nested"),
@@ -79,5 +81,26 @@ fn a_script_cannot_catch_its_kill() {
         });
         assert_has(world.output(conn), "-ERR Script killed by user");
         assert_eq!(world.eval(conn, "return 1"), ":1");
+    }
+}
+
+#[test]
+fn a_kill_interrupts_the_loops_of_the_libraries() {
+    for call in [
+        "table.sort(t)",
+        "table.sort(t, getmetatable)",
+        "table.foreach(t, getmetatable)",
+        "table.foreachi(t, getmetatable)",
+        "bit.bor('1', '2')",
+    ] {
+        let mut world = World::new();
+        let (conn, other) = (world.connect(0, 0), world.connect(1, 0));
+        let script = format!("local t = {{}} for i = 1, 2000 do t[i] = i end redis.log(0, '') {call} error('ended')");
+        world.send(conn, &["EVAL", &script, "0"]);
+        world.while_running(|cluster| {
+            cluster.advance(1000);
+            cluster.check(other, "SCRIPT KILL", "+OK");
+        });
+        assert_has(format!("{call}: {}", world.output(conn)), "-ERR Script killed by user");
     }
 }

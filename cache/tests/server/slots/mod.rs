@@ -219,3 +219,44 @@ fn the_groups_on_a_member_share_its_memory() {
     assert!(world.call(conn, "GET b;SET {c}2 x").starts_with("-OOM"));
     assert!(world.call(conn, "SELECT 8;SETRANGE c 1700000 x;SET {c}1 x").starts_with("-OOM"));
 }
+
+#[test]
+#[cfg(feature = "lua")]
+fn a_script_has_the_memory_limit_of_its_class() {
+    let mut world = World::new(1, Settings { maxmemory: 210 << 20, ..Settings::default() });
+    let conn = world.connect(0, Mode::Standalone);
+    let set = "EVAL \"return redis.call('set', KEYS[1], 1)\" 1 {a}1";
+    assert_eq!(world.call(conn, &format!("SETRANGE a {} x;{set}", 205 << 20)), "+OK");
+    assert!(world.call(conn, &format!("CONFIG SET maxmemory 3mb;{set}")).starts_with("-OOM"));
+    assert!(world.call(conn, &format!("SELECT 8;SETRANGE a 1700000 x;{set}")).starts_with("-OOM"));
+}
+
+#[test]
+#[cfg(feature = "lua")]
+fn a_script_swaps_databases_only_if_its_group_has_all_slots() {
+    for db in [0, 8] {
+        let (mut world, conn) = start(db);
+        let swap = format!("EVAL \"return redis.call('swapdb', {db}, {})\" 1 b", db + 1);
+        assert!(world.call(conn, &swap).starts_with("-CROSSSLOT"));
+        assert_eq!(world.call(conn, "DBSIZE"), ":3");
+        move_all(&mut world, 0);
+        assert_eq!(world.call(conn, &format!("{swap};DBSIZE")), ":0");
+    }
+}
+
+#[test]
+#[cfg(feature = "lua")]
+fn a_member_that_is_about_to_save_ends_its_round_and_starts_no_other() {
+    let (mut world, _) = start(0);
+    for _ in 0..2 {
+        let conn = world.connect(0, Mode::Standalone);
+        world.send(conn, "EVAL \"return redis.call('incr', KEYS[1])\" 1 b");
+    }
+    assert!(!world.prepare_save(0));
+    world.step();
+    assert!(world.prepare_save(0));
+    let files = [0, 1, 2].map(|member| world.save(member));
+    (0..3).for_each(|member| world.restart(member, &files[member]));
+    let conn = world.connect(0, Mode::Standalone);
+    assert_eq!(world.call(conn, "GET b"), "$1 3");
+}

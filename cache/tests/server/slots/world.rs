@@ -160,6 +160,10 @@ impl World {
         );
     }
 
+    pub(super) fn prepare_save(&mut self, index: usize) -> bool {
+        self.members[index].server.prepare_save()
+    }
+
     pub(super) fn save(&mut self, index: usize) -> Vec<Bytes> {
         let mut file = Vec::new();
         let write = |record: &[u8]| {

@@ -1,0 +1,146 @@
+//! Scripts when memory or the disk is full, and under steady load.
+
+use triune_cache::server::{DurableRequest, DurableResult, Effect, Input, Settings};
+use triune_cache::{Batch, Speculation};
+
+use super::{World, assert_has};
+
+/// Writes without adding data, and returns as many bytes as its argument says.
+const POP: &str = "redis.call('lpop', 'list') return ('x'):rep(ARGV[1])";
+const TOKEN: &str = "*2 $-1 $16 ";
+
+#[test]
+fn keys_expire_as_fast_as_an_unbroken_series_of_rounds_creates_them() {
+    let mut world = World::with(Settings { maxmemory: 1 << 20, ..Settings::default() });
+    let conns = [0, 0].map(|member| world.connect(member, 0));
+    // More keys than one slice of expiry removes.
+    let script = "for i = 1, 4000 do redis.call('set', ARGV[1] .. i, '', 'px', 1) end return 1";
+    world.send(conns[0], &["EVAL", script, "0", "first"]);
+    for round in 0..8 {
+        world.send(conns[1 - round % 2], &["EVAL", script, "0", &format!("{round}:")]);
+        world.end_round_after(10);
+        assert_eq!(world.cluster.output(conns[round % 2]), ":1", "round {round}");
+    }
+}
+
+#[test]
+fn a_fill_token_expires_during_an_unbroken_series_of_rounds() {
+    let mut world = World::new();
+    let [filler, waiter, first, second] = [0; 4].map(|member| world.connect(member, 0));
+    assert_has(world.call(filler, &["FILL.GET", "k", "50", "5000"]), TOKEN);
+    world.check(waiter, "FILL.GET k 50 5000", "");
+    [first, second].into_iter().for_each(|conn| world.send(conn, &["EVAL", "return 1", "0"]));
+    world.end_round_after(100);
+    assert_has(world.cluster.output(waiter), TOKEN);
+}
+
+#[test]
+fn replies_in_receipts_leave_the_memory_to_the_keys() {
+    let mut world = World::with_list(1 << 20);
+    (0..30).for_each(|_| assert_has(world.pop_on_new_connection(60_000), "$60000"));
+    assert!(world.durable_bytes() < 100_000);
+    let conn = world.connect(0, 9);
+    world.check(conn, "SET k 1", "+OK");
+}
+
+#[test]
+fn above_maxmemory_a_script_deletes_once_and_its_receipt_is_small() {
+    let mut world = World::with_list(1 << 20);
+    let conn = world.connect(2, 9);
+    world.check(conn, "SETRANGE large 1100000 x", ":1100001");
+    let before = world.durable_bytes();
+    world.send(conn, &["EVAL", POP, "0", "10000"]);
+    world.carry_out(0, &mut |_| ());
+    world.cluster.elect(1);
+    assert_eq!(world.output(conn), "CLOSED");
+    assert!(world.durable_bytes() < before + 300);
+    let conn = world.connect(2, 9);
+    world.check(conn, "LLEN list", ":39");
+}
+
+#[test]
+fn above_maxmemory_the_number_of_receipts_is_limited() {
+    let mut world = World::with_list(1 << 20);
+    let known = world.connect(0, 9);
+    assert_eq!(world.call(known, &["EVAL", POP, "0", "1"]), "$1 x");
+    // This stands for the receipts of many connections.
+    let speculation = Some(Box::new(Speculation::default()));
+    let commands = "SELECT 1\nSETRANGE others 18000000 x\n".into();
+    let others = Batch { db: 8, commands, speculation, ..Batch::default() };
+    world.log.serve(DurableRequest::Write(others), world.cluster.now);
+    assert_has(world.pop_on_new_connection(1), "-OOM");
+    assert_eq!(world.call(known, &["EVAL", POP, "0", "1"]), "$1 x");
+    let reader = world.connect(0, 9);
+    assert_eq!(world.eval(reader, "return redis.call('llen', 'list')"), ":38");
+}
+
+#[test]
+fn the_names_of_missing_keys_are_limited_after_another_database_was_listed() {
+    let mut world = World::new();
+    let conn = world.connect(0, 9);
+    let script = "redis.call('dbsize') redis.call('select', 10)
+        local name = ('x'):rep(1024):rep(1024) for i = 1, 20 do redis.call('get', name .. i) end";
+    assert_has(world.eval(conn, script), "16 MiB");
+}
+
+#[test]
+fn blocked_clients_are_served_after_a_script_has_made_too_many_keys_ready_to_list() {
+    let mut world = World::new();
+    let [conn, early, late, unserved] = [0; 4].map(|member| world.connect(member, 0));
+    for (conn, key) in [(early, "early"), (late, "late"), (unserved, "other")] {
+        world.check(conn, &format!("BLPOP {key} 0"), "");
+    }
+    let script = "redis.call('rpush', 'early', 1) local name = ('x'):rep(1024):rep(100)
+        for i = 1, 20 do redis.call('rpush', name .. i, 1) redis.call('del', name .. i) end
+        return redis.call('rpush', 'late', 2)";
+    assert_eq!(world.eval(conn, script), ":1");
+    assert_eq!([early, late, unserved].map(|conn| world.output(conn)), ["*2 $5 early $1 1", "*2 $4 late $1 2", ""]);
+}
+
+#[test]
+fn a_full_disk_stops_only_the_scripts_that_add_data() {
+    let mut world = World::with_list(0);
+    let calls = ["'ping'", "'llen', 'list'", "'set', 'k', 1", "'lpop', 'list'"];
+    let conns = calls.map(|_| world.connect(0, 9));
+    // The first has a round of its own, and the others share the next.
+    for (conn, call) in conns.into_iter().zip(calls) {
+        world.send(conn, &["EVAL", &format!("return redis.call({call})"), "0"]);
+    }
+    while let Some((member, effect)) = world.cluster.effects.first() {
+        match effect {
+            Effect::Durable(call, _, DurableRequest::Write(batch)) if batch.adds_data() => {
+                let (member, refusal) = (*member, Input::Durable(*call, DurableResult::Refused("MISCONF".into())));
+                world.cluster.effects.remove(0);
+                world.cluster.step(member, refusal);
+            }
+            _ => world.carry_out(0, &mut |_| ()),
+        }
+    }
+    assert_eq!(conns.map(|conn| world.output(conn)), ["+PONG", ":40", "-MISCONF", "$1 x"]);
+}
+
+impl World {
+    /// Database 9 has a list of 40 elements.
+    fn with_list(maxmemory: u64) -> Self {
+        let mut world = Self::with(Settings { maxmemory, ..Settings::default() });
+        world.log.write(&format!("RPUSH list{}", " x".repeat(40)), world.cluster.now);
+        world
+    }
+
+    fn pop_on_new_connection(&mut self, reply_bytes: usize) -> String {
+        let conn = self.connect(0, 9);
+        self.call(conn, &["EVAL", POP, "0", &reply_bytes.to_string()])
+    }
+
+    fn durable_bytes(&self) -> u64 {
+        self.log.replica.keyspace().stats().used_bytes
+    }
+
+    /// The next round must be waiting, and so gets the keyspace in the same step.
+    fn end_round_after(&mut self, ms: u64) {
+        self.cluster.advance(ms);
+        self.carry_out(0, &mut |_| ());
+        assert!(matches!(self.cluster.effects[..], [(0, Effect::Scripts(_))]));
+        assert!(self.cluster.nodes[0].server.next_deadline() > self.cluster.now, "the timer would spin");
+    }
+}

@@ -77,7 +77,8 @@ impl Statistics {
     pub(in crate::server) fn add_calls(&mut self, command: Option<&'static Command>, tally: &Tally) {
         let errors = if tally.code.is_empty() { 0 } else { tally.calls };
         if errors > tally.returned {
-            self.count_error(&tally.code, errors - tally.returned);
+            // A code counts as one only if a space follows it.
+            self.count_error(&[&*tally.code, b" "].concat(), errors - tally.returned);
         }
         match command.map(|command| self.row(command)) {
             Some(row) if tally.has_run => {

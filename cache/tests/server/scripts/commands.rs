@@ -170,6 +170,14 @@ fn a_script_has_the_rights_of_its_caller() {
 }
 
 #[test]
+fn an_error_that_a_script_catches_is_counted_under_its_code() {
+    let mut world = World::new();
+    let conn = world.connect(0, 0);
+    world.eval(conn, "redis.call('set', 'k', 1) redis.pcall('lpop', 'k')");
+    assert_has(world.call(conn, &["INFO", "errorstats"]), "errorstat_WRONGTYPE:count=1");
+}
+
+#[test]
 fn the_flags_for_clusters_apply_on_the_cluster_port() {
     let mut world = World::new();
     let conn = world.cluster.connect_as(0, Mode::Cluster);

@@ -1,5 +1,5 @@
 //! The bug museum: each known bug is found by the seeded world within its budget of seeds, and the seed that finds it
-//! holds without the bug. `docs/known-bugs.md` is what this test prints; `TRIUNE_MUSEUM_WRITE=1` updates it.
+//! holds without the bug. This test prints the first part of `docs/known-bugs.md`; `TRIUNE_MUSEUM_WRITE=1` updates it.
 //! `TRIUNE_MUTANT` names one bug, `TRIUNE_MUTANT_SEEDS` another budget.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 #![cfg(all(feature = "mutants", feature = "world"))]
@@ -69,7 +69,7 @@ const WORDS: &str = "\
 
 Each of these was met in a real system, in a published protocol, or here. Each can be switched on in a build with the
 feature `mutants`, in every replica of a seeded world, and is found there: `consensus/tests/mutants.rs` fails when one
-survives its budget of seeds, or when the seed that finds it also fails without it. This page is made from the same table
+survives its budget of seeds, or when the seed that finds it also fails without it. The first table is made from their list
 (`consensus/src/mutants.rs`).
 
 One seed with a bug, told step by step:
@@ -91,11 +91,12 @@ fn page() -> String {
 #[test]
 fn the_page_of_the_book_lists_every_known_bug() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/known-bugs.md");
+    let written = std::fs::read_to_string(path).unwrap();
+    let (generated, by_hand) = written.split_at(written.find("\n## ").unwrap_or(written.len()));
     if std::env::var_os("TRIUNE_MUSEUM_WRITE").is_some() {
-        std::fs::write(path, page()).unwrap();
+        return std::fs::write(path, page() + by_hand).unwrap();
     }
-    let written = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(written == page(), "docs/known-bugs.md is old: run this test with TRIUNE_MUSEUM_WRITE=1");
+    assert!(generated == page(), "docs/known-bugs.md is old: run this test with TRIUNE_MUSEUM_WRITE=1");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The rules of transactions, one per test. `seeded.rs` combines them under faults.
 
+mod known_bugs;
 mod seeded;
 
 use std::collections::BTreeMap;

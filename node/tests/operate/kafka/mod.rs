@@ -4,6 +4,7 @@ mod admin;
 mod cleanup;
 pub mod client;
 mod extensions;
+mod known_bugs;
 mod limits;
 mod protocol;
 mod security;
@@ -22,7 +23,11 @@ use crate::cluster::{Cluster, Server};
 
 /// Returns a cluster with the topic `t`, and its leader.
 fn start() -> (Cluster, usize) {
-    let cluster = Cluster::start(Server::Triune { disk: "real" });
+    start_with(Server::Triune { disk: "real" }, &[])
+}
+
+fn start_with(server: Server, flags: &[&'static str]) -> (Cluster, usize) {
+    let cluster = Cluster::start_with(server, flags);
     let leader = eventually("all members name one leader", || {
         let named = [0, 1, 2].map(|member| named_leader(&cluster, member));
         (named == [named[0]; 3]).then_some(named[0])

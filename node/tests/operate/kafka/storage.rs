@@ -11,7 +11,7 @@ use super::client::{Client, batch, eventually, produce};
 use super::connect;
 use crate::cluster::{Cluster, Server};
 
-fn segments(cluster: &Cluster, member: usize) -> Vec<PathBuf> {
+pub(super) fn segments(cluster: &Cluster, member: usize) -> Vec<PathBuf> {
     let list = |dir: PathBuf| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
     list(cluster.data(member).join("mq"))
         .into_iter()
@@ -23,7 +23,7 @@ pub(super) fn segment_bytes(cluster: &Cluster, member: usize) -> usize {
     segments(cluster, member).iter().flat_map(fs::metadata).map(|file| file.len() as usize).sum()
 }
 
-fn read(client: &mut Client, topic: &str, count: usize) -> Vec<Bytes> {
+pub(super) fn read(client: &mut Client, topic: &str, count: usize) -> Vec<Bytes> {
     let mut values = Vec::new();
     eventually("all records are read", || {
         values.extend(client.fetch(topic, values.len() as i64, 100).ok()?);
@@ -32,7 +32,7 @@ fn read(client: &mut Client, topic: &str, count: usize) -> Vec<Bytes> {
     values
 }
 
-fn delete(client: &mut Client, topic: &str) {
+pub(super) fn delete(client: &mut Client, topic: &str) {
     client.call(&DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![topic.into()], timeout_ms: 0 });
 }
 

@@ -10,7 +10,7 @@ use super::client::{Client, batch, eventually, fetch, produce, record};
 use crate::cluster::{Cluster, Server};
 
 pub(super) struct Producer {
-    client: Client,
+    pub(super) client: Client,
     id: String,
     sequence: Sequence,
 }
@@ -32,8 +32,24 @@ impl Producer {
         self.client.produce(&ProduceRequest { transactional_id: Some(self.id.clone()), ..produce("t", batch) })
     }
 
+    /// Adds the offset 1 of the group `g` to the transaction.
+    pub(super) fn commit_offset(&mut self, generation_id: i32, member_id: &str) -> ErrorCode {
+        let partitions = vec![TxnOffsetCommitRequestPartition { committed_offset: 1, ..Default::default() }];
+        let request = TxnOffsetCommitRequest {
+            transactional_id: self.id.clone(),
+            group_id: "g".into(),
+            producer_id: self.sequence.producer_id,
+            producer_epoch: self.sequence.epoch,
+            generation_id,
+            member_id: member_id.into(),
+            group_instance_id: None,
+            topics: vec![TxnOffsetCommitRequestTopic { name: "t".into(), topic_id: 0, partitions }],
+        };
+        self.client.call(&request).topics[0].partitions[0].error_code
+    }
+
     /// Returns the next epoch.
-    fn end(&mut self, committed: bool) -> Result<i16, ErrorCode> {
+    pub(super) fn end(&mut self, committed: bool) -> Result<i16, ErrorCode> {
         let Sequence { producer_id, epoch: producer_epoch, .. } = self.sequence;
         let response = self.client.call(&EndTxnRequest {
             transactional_id: self.id.clone(),
@@ -143,7 +159,7 @@ fn an_open_transaction_is_described_but_not_read(client: &mut Client) {
     });
 }
 
-fn read_committed(client: &mut Client) -> FetchPartitionResponse {
+pub(super) fn read_committed(client: &mut Client) -> FetchPartitionResponse {
     client.call(&FetchRequest { isolation_level: 1, ..fetch("t", 0, 0) }).responses[0].partitions.remove(0)
 }
 

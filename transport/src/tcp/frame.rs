@@ -65,22 +65,25 @@ pub struct FrameDecoder {
     buffer: BytesMut,
     lane: Lane,
     frame_bytes_max: usize,
+    /// The largest frame that has arrived whole.
+    largest_bytes: usize,
 }
 
 impl FrameDecoder {
     /// A decoder for one connection's lane.
     pub fn new(lane: Lane, frame_bytes_max: usize) -> Self {
-        Self { buffer: BytesMut::new(), lane, frame_bytes_max }
+        Self { buffer: BytesMut::new(), lane, frame_bytes_max, largest_bytes: 0 }
     }
 
     /// The buffer to append read bytes to, with room for a good read. Frames taken out earlier share its memory.
     ///
-    /// A frame that is still arriving makes it grow by as much as has arrived, not by what its header claims.
+    /// A frame that is still arriving makes it grow by as much as has arrived, not by what its header claims. Each
+    /// growth copies the frame, so one that is no larger than an earlier frame gets its room at once.
     pub fn space(&mut self) -> &mut BytesMut {
         let missing = self.missing();
         let free = self.buffer.capacity() - self.buffer.len();
         if free < SPACE_BYTES_MIN.min(missing) || (self.buffer.is_empty() && free < SPACE_BYTES_MIN) {
-            let earned = self.buffer.len().max(READ_BYTES);
+            let earned = self.buffer.len().max(self.largest_bytes).max(READ_BYTES);
             self.buffer.reserve(missing.clamp(READ_BYTES, earned));
         }
         &mut self.buffer
@@ -103,6 +106,7 @@ impl FrameDecoder {
         if checksum(&[a, b, c, d, e, f, g, h], &payload) != sum {
             return Err(FrameError::Checksum);
         }
+        self.largest_bytes = self.largest_bytes.max(length);
         Ok(Some((channel, payload)))
     }
 
@@ -176,6 +180,18 @@ mod tests {
         for step in [1, 7, 4096, wire.len()] {
             let got = decode(&wire, step, Lane::Main).unwrap();
             assert!(got.iter().map(|(c, p)| (*c, &p[..])).eq(sent.iter().copied()), "split every {step} bytes");
+        }
+    }
+
+    #[test]
+    fn only_an_earlier_frame_earns_room_for_a_whole_large_one() {
+        let (wire, mut decoder) = (wire(Channel::Log, &vec![7; 1 << 20]), FrameDecoder::new(Lane::Main, 1 << 20));
+        let (start, rest) = wire.split_at(READ_BYTES);
+        for is_earned in [false, true] {
+            decoder.buffer = start.into();
+            assert_eq!(decoder.space().capacity() >= wire.len(), is_earned);
+            decoder.space().extend_from_slice(rest);
+            assert!(decoder.next_frame().unwrap().is_some());
         }
     }
 

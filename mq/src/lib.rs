@@ -2,8 +2,8 @@
 //!
 //! [`Queue`] is a deterministic state machine of topics, partitions and idempotent producers. It holds records as
 //! Kafka's [`Batch`]es, byte for byte, and persists itself as rows of an ordered store. [`SegmentStore`] wraps that
-//! store and moves the records into append-only files. [`group`] coordinates consumer groups and [`transaction`] Kafka
-//! transactions. [`wire`] is the codec of the Kafka protocol.
+//! store and moves the records into append-only files. [`group`] coordinates consumer groups, [`share`] share groups
+//! and [`transaction`] Kafka transactions. [`wire`] is the codec of the Kafka protocol.
 //!
 //! **What it is not.** The crate has no sockets, background threads, clock or replication.
 //!
@@ -52,6 +52,7 @@ mod pattern;
 mod queue;
 mod segments;
 mod settings;
+pub mod share;
 pub mod tables;
 pub mod transaction;
 pub mod wire;

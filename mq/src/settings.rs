@@ -41,6 +41,8 @@ pub enum Setting {
     FlushMs = 15,
     /// Only stored, because tools set it. It tunes how Kafka removes files, which clients cannot see.
     FileDeleteDelayMs = 16,
+    /// Whether share groups may use the topic for dead letters.
+    TakesDeadLetters = 29,
     /// The [`Shard`](crate::Shard) of all partitions. -1 spreads them. It is fixed when the topic is created.
     Group = 40,
     /// The topic to which a [`Scheduler`](crate::Scheduler) moves each record when it is due, or empty. It is fixed when
@@ -75,9 +77,10 @@ pub struct SettingEdit {
 
 impl Setting {
     /// Ordered by name.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::CleanupPolicy,
         Self::DeleteRetentionMs,
+        Self::TakesDeadLetters,
         Self::FileDeleteDelayMs,
         Self::FlushMessages,
         Self::FlushMs,
@@ -101,6 +104,7 @@ impl Setting {
         match self {
             Self::CleanupPolicy => "cleanup.policy",
             Self::DeleteRetentionMs => "delete.retention.ms",
+            Self::TakesDeadLetters => "errors.deadletterqueue.group.enable",
             Self::MaxMessageBytes => "max.message.bytes",
             Self::MinCleanableDirtyRatio => "min.cleanable.dirty.ratio",
             Self::MinCompactionLagMs => "min.compaction.lag.ms",
@@ -155,6 +159,7 @@ impl Setting {
         match self {
             Self::CleanupPolicy => DELETE,
             Self::DeleteRetentionMs => DAY_MS,
+            Self::TakesDeadLetters => 0,
             Self::MaxMessageBytes => BATCH_BYTES_MAX as i64,
             Self::MinCleanableDirtyRatio => RATIO_ONE / 2,
             Self::MinCompactionLagMs | Self::TimestampType | Self::FlushMs | Self::FileDeleteDelayMs => 0,
@@ -173,6 +178,9 @@ impl Setting {
             Self::MinCleanableDirtyRatio => {
                 let ratio = text.parse::<f64>().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
                 return Ok((ratio.ok_or(self.expects("a number from 0 to 1"))? * RATIO_ONE as f64).round() as i64);
+            }
+            Self::TakesDeadLetters => {
+                return text.to_ascii_lowercase().parse::<bool>().map(i64::from).or(Err(self.expects("true or false")));
             }
             Self::TimestampType => {
                 let known = TIMESTAMP_TYPES.iter().position(|name| *name == text);
@@ -221,6 +229,7 @@ impl Settings {
                 names.collect::<Vec<_>>().join(",")
             }
             Setting::MinCleanableDirtyRatio => format!("{:?}", value as f64 / RATIO_ONE as f64),
+            Setting::TakesDeadLetters => (value != 0).to_string(),
             Setting::TimestampType => TIMESTAMP_TYPES.get(value as usize).copied().unwrap_or_default().into(),
             Setting::DelayTarget => self.delay_target.clone(),
             _ => value.to_string(),

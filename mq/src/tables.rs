@@ -37,6 +37,8 @@ pub const OPEN_TRANSACTIONS: Table = Table(26);
 pub const ABORTED_TRANSACTIONS: Table = Table(27);
 /// Stream (4 bytes) → its counters, and stream and position (8 bytes) → a message to another [`Shard`](crate::Shard).
 pub const OUTBOX: Table = Table(28);
+/// The rows of [share groups](crate::share): members, settings, and the progress in each partition.
+pub const SHARES: Table = Table(29);
 /// Partition and end offset → older marks of the [total order](crate::Queue::total_order).
 pub const ORDER: Table = Table(30);
 /// [`QuotaKey`](crate::QuotaKey) → bytes per second.

@@ -124,6 +124,7 @@ impl Coordinator {
                     self.unused.insert((group.header.expires_ms, id.to_owned()));
                 }
             }
+            Key::Settings => return Err(DecodeError::Malformed("a consumer group has no settings")),
             Key::Delay => group.delay_ms = Some(from_stored(value)?),
             Key::Topics => group.topics = Some(from_stored(value)?),
             Key::Consumer(id) => drop(group.consumers.insert(id.to_owned(), from_stored(value)?)),
@@ -134,6 +135,11 @@ impl Coordinator {
             Key::Offset(topic, partition) => group.offsets.insert(topic, partition, from_stored(value)?),
         }
         Ok(())
+    }
+
+    /// Returns whether a consumer group has this id. A share group must not use it then.
+    pub fn has_group(&self, id: &str) -> bool {
+        self.groups.contains_key(id)
     }
 
     /// Returns a checksum of the whole state, which is 0 without groups.

@@ -25,7 +25,7 @@ mod lag;
 mod migration;
 mod offsets;
 mod op;
-mod rows;
+pub(crate) mod rows;
 #[cfg(test)]
 mod tests;
 mod timers;

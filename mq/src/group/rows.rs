@@ -1,4 +1,5 @@
 //! The coordinator's rows: their keys, the changes that are not stored yet, their total size and their digest.
+//! Share groups keep rows of the same form in a table of their own.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +9,13 @@ use crate::wire::{DecodeError, Wire, to_stored};
 
 /// Names a row within a group. Stored as the group id's length (16 bits), the id, a kind, and the fields.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Key<'a> {
+pub(crate) enum Key<'a> {
     Header,
     Member(&'a str),
     Topics,
     Delay,
+    /// Only of a share group.
+    Settings,
     Consumer(&'a str),
     Offset(&'a str, i32),
     Pending(&'a str, i32),
@@ -24,6 +27,7 @@ impl<'a> Key<'a> {
             Self::Header => [b"h", b"", b""],
             Self::Member(id) => [b"m", id.as_bytes(), b""],
             Self::Delay => [b"d", b"", b""],
+            Self::Settings => [b"s", b"", b""],
             Self::Topics => [b"t", b"", b""],
             Self::Consumer(id) => [b"c", id.as_bytes(), b""],
             Self::Offset(topic, partition) => [b"o", topic.as_bytes(), &partition.to_be_bytes()],
@@ -33,7 +37,7 @@ impl<'a> Key<'a> {
         [&(group_id.len() as u16).to_be_bytes(), group_id.as_bytes(), kind, name, number].concat().into()
     }
 
-    pub(super) fn decode(bytes: &'a [u8]) -> Result<(&'a str, Self), DecodeError> {
+    pub(crate) fn decode(bytes: &'a [u8]) -> Result<(&'a str, Self), DecodeError> {
         let parse = || {
             let (len, rest) = bytes.split_first_chunk()?;
             let (group_id, rest) = rest.split_at_checked(u16::from_be_bytes(*len).into())?;
@@ -41,6 +45,7 @@ impl<'a> Key<'a> {
                 b"h" => Self::Header,
                 b"t" => Self::Topics,
                 b"d" => Self::Delay,
+                b"s" => Self::Settings,
                 [b'c', id @ ..] => Self::Consumer(str::from_utf8(id).ok()?),
                 [b'm', id @ ..] => Self::Member(str::from_utf8(id).ok()?),
                 [kind @ (b'o' | b'p'), rest @ ..] => {
@@ -58,7 +63,7 @@ impl<'a> Key<'a> {
 
 /// Rows count against one of two limits, so that stored offsets cannot keep consumers from joining.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Budget {
+pub(crate) enum Budget {
     /// Includes the groups' headers.
     Members,
     Offsets,
@@ -82,23 +87,28 @@ pub(super) struct Usage {
 }
 
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Rows {
+pub(crate) struct Rows {
     /// What each row adds to `digest` and `total`.
     shares: BTreeMap<Bytes, (u64, usize)>,
-    pub(super) changed: BTreeMap<Bytes, Option<Bytes>>,
-    pub(super) digest: u64,
+    pub(crate) changed: BTreeMap<Bytes, Option<Bytes>>,
+    pub(crate) digest: u64,
     pub(super) total: Usage,
     by_group: BTreeMap<String, Usage>,
 }
 
 impl Rows {
-    pub(super) fn put(&mut self, group_id: &str, key: Key<'_>, value: &impl Wire) {
+    pub(crate) fn put(&mut self, group_id: &str, key: Key<'_>, value: &impl Wire) {
+        self.put_reserving(group_id, key, value, 0);
+    }
+
+    /// The row counts as at least `bytes_min`, so that it can grow to that size when the budget is used up.
+    pub(crate) fn put_reserving(&mut self, group_id: &str, key: Key<'_>, value: &impl Wire, bytes_min: usize) {
         let value = to_stored(value);
-        let key = self.count(group_id, key, &value);
+        let key = self.count_as(group_id, key, &value, value.len().max(bytes_min));
         self.changed.insert(key, Some(value));
     }
 
-    pub(super) fn delete(&mut self, group_id: &str, key: Key<'_>) {
+    pub(crate) fn delete(&mut self, group_id: &str, key: Key<'_>) {
         let encoded = key.encode(group_id);
         if let Some(share) = self.shares.remove(&encoded) {
             self.replace(group_id, key, share, (0, 0));
@@ -107,10 +117,14 @@ impl Rows {
     }
 
     /// Includes a row in the digest and the sizes, in place of its previous value. Returns the encoded key.
-    pub(super) fn count(&mut self, group_id: &str, key: Key<'_>, value: &[u8]) -> Bytes {
+    pub(crate) fn count(&mut self, group_id: &str, key: Key<'_>, value: &[u8]) -> Bytes {
+        self.count_as(group_id, key, value, value.len())
+    }
+
+    fn count_as(&mut self, group_id: &str, key: Key<'_>, value: &[u8], bytes: usize) -> Bytes {
         let encoded = key.encode(group_id);
         let hash = crc32c::crc32c_append(crc32c::crc32c(&encoded), value).into();
-        let share = (hash, encoded.len() + value.len() + ROW_OVERHEAD_BYTES);
+        let share = (hash, encoded.len() + bytes + ROW_OVERHEAD_BYTES);
         let previous = self.shares.insert(encoded.clone(), share).unwrap_or_default();
         self.replace(group_id, key, previous, share);
         encoded
@@ -119,7 +133,7 @@ impl Rows {
     /// Whether the group's requests that add data must be refused. One request may overshoot the limit.
     ///
     /// A group gets at most a quarter of a budget, and the last quarter is reserved for small groups.
-    pub(super) fn are_full(&self, group_id: &str, budget: Budget) -> bool {
+    pub(crate) fn are_full(&self, group_id: &str, budget: Budget) -> bool {
         let usage = self.by_group.get(group_id).copied().unwrap_or_default();
         let (own, total) = match budget {
             Budget::Members => (usage.members, self.total.members),
@@ -139,8 +153,8 @@ impl Rows {
         let group = self.by_group.entry(group_id.to_owned()).or_default();
         for usage in [&mut *group, &mut self.total] {
             let bytes = match key {
-                Key::Header | Key::Delay | Key::Member(_) | Key::Topics | Key::Consumer(_) => &mut usage.members,
                 Key::Offset(..) | Key::Pending(..) => &mut usage.offsets,
+                _ => &mut usage.members,
             };
             *bytes = *bytes + new.1 - old.1;
         }

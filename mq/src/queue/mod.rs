@@ -44,6 +44,7 @@ use self::shard::Shard;
 use self::shard::outbox::Outbox;
 use self::topics::{NewTopic, TopicChange, TopicDescription, Topics};
 use crate::batch::BatchView;
+use crate::share::Shares;
 use crate::wire::ErrorCode;
 use crate::{Batch, QueueError, tables};
 
@@ -58,6 +59,7 @@ pub struct Queue {
     partitions: Partitions,
     producers: Producers,
     isolation: Isolation,
+    pub(crate) shares: Shares,
     quotas: Quotas,
     changed_quotas: BTreeSet<QuotaKey>,
     outbox: Outbox,
@@ -152,6 +154,7 @@ impl Queue {
             totals_taken: totals,
             topics: Topics::load(&*view)?,
             partitions: Partitions::load(&*view)?,
+            shares: Shares::load(&*view)?,
             quotas: Quotas::load(&*view)?,
             changed_quotas: BTreeSet::new(),
             producers: Producers::load(&*view)?,
@@ -228,6 +231,7 @@ impl Queue {
         let topic = self.topics.delete(name)?;
         self.partitions.delete_topic(topic.number);
         self.isolation.delete_topic(topic.number);
+        self.shares.delete_topic(name);
         let dropped = self.producers.delete_topic(topic.number);
         // Any producer may have had state in another shard.
         let dropped = if self.totals.shard.is_some() { Some(i64::MAX) } else { dropped };
@@ -332,6 +336,7 @@ impl Queue {
         }
         self.topics.take_rows(batch);
         self.partitions.take_rows(batch);
+        self.shares.take_rows(batch);
         self.take_quota_rows(batch);
         self.producers.take_rows(batch);
         self.isolation.take_rows(batch);
@@ -351,7 +356,7 @@ impl Queue {
 
     /// Returns a hash of all changes so far, or 0 if there were none.
     pub const fn digest(&self) -> u64 {
-        self.totals.digest
+        self.totals.digest.wrapping_add(self.shares.digest())
     }
 
     /// Takes constant time.

@@ -98,6 +98,14 @@ impl Queue {
             .collect()
     }
 
+    /// Returns a partition's last stable offset, and the average size that one offset takes.
+    pub(crate) fn stable_offset_and_record_bytes(&self, topic: &str, index: i32) -> (i64, usize) {
+        let Ok(id) = self.topics.partition(topic, index) else { return (0, 0) };
+        let partition = self.partitions.get(id);
+        let count = partition.end_offset().abs_diff(partition.start_offset());
+        (self.last_stable_offset(id), partition.bytes().div_ceil(count.max(1)) as usize)
+    }
+
     fn search(&mut self, query: &OffsetQuery) -> Result<Search, QueueError> {
         let id = self.topics.partition(&query.topic, query.partition)?;
         let partition = self.partitions.get(id);

@@ -61,6 +61,8 @@ impl From<CreatableTopicConfig> for AlterableConfig {
 
 /// The `resource_type` of a topic's settings.
 pub const RESOURCE_TOPIC: i8 = 2;
+/// The `resource_type` of a group's settings.
+pub const RESOURCE_GROUP: i8 = 32;
 
 messages! {
     pub struct CreatePartitionsRequest {

@@ -14,6 +14,7 @@ use super::order::*;
 use super::quotas::*;
 use super::records::*;
 use super::sasl::*;
+use super::shares::*;
 use super::transactions::*;
 
 /// Ties the body of a request to its API.
@@ -129,6 +130,13 @@ apis! {
     69 ConsumerGroupDescribe 0..=1,   0, ConsumerGroupDescribeRequest => ConsumerGroupDescribeResponse;
     74 ListConfigResources 0..=1,   0, ListConfigResourcesRequest => ListConfigResourcesResponse;
     75 DescribeTopicPartitions 0..=0,   0, DescribeTopicPartitionsRequest => DescribeTopicPartitionsResponse;
+    76 ShareGroupHeartbeat 1..=1,   0, ShareGroupHeartbeatRequest => ConsumerGroupHeartbeatResponse;
+    77 ShareGroupDescribe 1..=1,   0, ShareGroupDescribeRequest => ShareGroupDescribeResponse;
+    78 ShareFetch      1..=2,   0, ShareFetchRequest => ShareFetchResponse;
+    79 ShareAcknowledge 1..=2,   0, ShareAcknowledgeRequest => ShareAcknowledgeResponse;
+    90 DescribeShareGroupOffsets 0..=1,   0, DescribeShareGroupOffsetsRequest => DescribeShareGroupOffsetsResponse;
+    91 AlterShareGroupOffsets 0..=0,   0, AlterShareGroupOffsetsRequest => AlterShareGroupOffsetsResponse;
+    92 DeleteShareGroupOffsets 0..=0,   0, DeleteShareGroupOffsetsRequest => DeleteShareGroupOffsetsResponse;
 
     // Triune's own.
     20000 FetchOrder 0..=0,  99, FetchOrderRequest => FetchOrderResponse;

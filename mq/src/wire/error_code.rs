@@ -93,8 +93,12 @@ codes! {
     112 UNSUPPORTED_ASSIGNOR "the assignor must be uniform or range";
     113 STALE_MEMBER_EPOCH "the member has a newer epoch; retry after the next heartbeat";
     114 MISMATCHED_ENDPOINT_TYPE "this is a broker, not a controller";
+    121 INVALID_RECORD_STATE "the consumer does not hold the lock of a record, or must not renew it";
+    122 SHARE_SESSION_NOT_FOUND "the share session does not exist; open a new one";
+    123 INVALID_SHARE_SESSION_EPOCH "the request is not the next one of its share session; open a new one";
     128 INVALID_REGULAR_EXPRESSION "the pattern is not valid or is too large";
     129 REBOOTSTRAP_REQUIRED "this is another broker or cluster than the client expects";
+    133 SHARE_SESSION_LIMIT_REACHED "there is no room for the share session; retry";
 }
 
 impl ErrorCode {

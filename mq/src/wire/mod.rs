@@ -35,6 +35,7 @@ mod order;
 mod quotas;
 mod records;
 mod sasl;
+mod shares;
 #[cfg(test)]
 mod tests;
 mod transactions;
@@ -52,4 +53,5 @@ pub use order::*;
 pub use quotas::*;
 pub use records::*;
 pub use sasl::*;
+pub use shares::*;
 pub use transactions::*;

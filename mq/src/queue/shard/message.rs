@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::{SHARDS_MAX, Shard};
 use crate::queue::rows;
 use crate::queue::topics::Topic;
+use crate::share::Reset;
 use crate::transaction::{Branch, Coordinator, Participants};
 use crate::wire::{DecodeError, Reader, Wire, Writer, from_stored};
 use crate::{Append, Batch, Marker, TOPIC_PARTITIONS_MAX, TopicDescription};
@@ -29,6 +30,10 @@ pub(crate) enum Message {
     End(String, Marker),
     /// For the topic with this number, and not for a later one of the same name.
     Append(u64, Append),
+    /// The coordinator of a share group has changed its start offsets.
+    ResetShare(Reset),
+    /// The share group with this id is deleted.
+    DeleteShare(String),
 }
 
 /// Consecutive messages of one stream, to be logged by their receiver.
@@ -70,6 +75,8 @@ impl Delivery {
                     let names: Vec<_> = others.map(|topic| topic.name.clone()).collect();
                     deleted.extend(names.iter().flat_map(|name| all.queue.delete_topic(name)));
                 }
+                Message::ResetShare(reset) => all.queue.reset_windows(&reset),
+                Message::DeleteShare(id) => all.queue.shares.forget(&id, |_| true),
                 Message::AbortAll => transactions.branches.abort_all(all, self.stream),
                 Message::Join(id, branch) => transactions.branches.join(id, branch),
                 Message::End(id, marker) => transactions.branches.end(all, id, marker),
@@ -131,6 +138,8 @@ impl Wire for Message {
             }
             7 => Self::KeepTopics(reader.read()?),
             8 => Self::AbortAll,
+            20 => Self::ResetShare(reader.read()?),
+            21 => Self::DeleteShare(reader.read()?),
             _ => return Err(MALFORMED),
         })
     }
@@ -144,6 +153,8 @@ impl Wire for Message {
             Self::PutTopic(topic) => writer.variant(2, &rows::encode(topic)),
             Self::DeleteTopic(name) => writer.variant(3, name),
             Self::KeepTopics(numbers) => writer.variant(7, numbers),
+            Self::ResetShare(reset) => writer.variant(20, reset),
+            Self::DeleteShare(id) => writer.variant(21, id),
             Self::AbortAll => 8_i8.encode(writer),
             Self::Join(id, branch) => {
                 writer.variant(4, id);

@@ -65,7 +65,7 @@ fn list(client: &mut Client) -> anyhow::Result<String> {
     client.move_to_coordinator()?;
     let (response, mut table) = (client.call(&ListGroupsRequest::default())?, Table::new(&["GROUP", "STATE"]));
     response.error_code.into_result()?;
-    for group in response.groups {
+    for group in response.groups.into_iter().filter(|group| group.protocol_type != "share") {
         table.push(vec![group.group_id.escape_debug().to_string(), group.group_state]);
     }
     Ok(table.to_string())

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::stream::{self, StreamExt as _};
 use triune_mq::wire::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, CreatableTopicConfig,
     CreatableTopicConfigs, DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult,
     DescribeConfigsResponse, DescribeConfigsResult, DescribeConfigsSynonym, ErrorCode, IncrementalAlterConfigsRequest,
-    IncrementalAlterConfigsResource, RESOURCE_TOPIC,
+    IncrementalAlterConfigsResource, RESOURCE_GROUP, RESOURCE_TOPIC,
 };
 use triune_mq::{Setting, SettingEdit, Settings, TopicChange, check_topic_name};
 
@@ -19,7 +20,7 @@ use crate::member::stores::mq::Query;
 
 /// The numbers are the protocol's.
 #[derive(Clone, Copy)]
-enum Type {
+pub(super) enum Type {
     Boolean = 1,
     String = 2,
     Int = 3,
@@ -39,13 +40,22 @@ impl KafkaDoor {
         request.resources.retain(|resource| seen.insert((resource.resource_type, resource.resource_name.clone())));
         let names = request.resources.iter().map(|resource| lookup_name(&resource.resource_name).into()).collect();
         let topics = topics_of(self.read(Query::Topics(Some(names))).await, request.resources.len(), Kind::Metadata);
+        let groups = request.resources.iter().filter(|resource| resource.resource_type == RESOURCE_GROUP);
+        let groups = groups.map(|resource| self.describe_group_configs(rights, resource)).collect::<Vec<_>>();
+        let mut groups = stream::iter(groups).buffered(GROUPS_AT_ONCE).collect::<Vec<_>>().await.into_iter();
         let results = request.resources.into_iter().zip(topics).map(|(resource, topic)| {
+            if let Some(found) = (resource.resource_type == RESOURCE_GROUP).then(|| groups.next()).flatten() {
+                let (error_code, error_message) = self.outcome(found.as_ref().map_err(Rejection::clone));
+                let DescribeConfigsResource { resource_type, resource_name, .. } = resource;
+                let configs = found.unwrap_or_default();
+                return DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs };
+            }
             let settings = match resource.resource_type {
                 RESOURCE_TOPIC => {
                     check_topic(rights, Need::Describe, &resource.resource_name).and(topic).map(|topic| topic.settings)
                 }
                 RESOURCE_BROKER => rights.cluster().map(|()| Settings::default()).map_err(Rejection::from),
-                _ => Err(Rejection::new(ErrorCode::INVALID_REQUEST, "only topics and brokers have settings")),
+                _ => Err(Rejection::new(ErrorCode::INVALID_REQUEST, "only topics, groups and brokers have settings")),
             };
             let mut configs: Vec<_> =
                 settings.iter().flat_map(|all| describe(&resource, all, request.include_synonyms)).collect();
@@ -95,7 +105,7 @@ impl KafkaDoor {
         self.alter_configs(rights, request, &Setting::ALL.map(Setting::reset)).await
     }
 
-    /// Each topic gets the `first` edits before its own.
+    /// Each topic gets the `first` edits before its own. If there are any, groups are reset first too.
     pub(super) async fn alter_configs(
         &self,
         rights: &Rights,
@@ -104,13 +114,25 @@ impl KafkaDoor {
     ) -> AlterConfigsResponse {
         let changes = request.resources.iter().map(|resource| {
             if resource.resource_type != RESOURCE_TOPIC {
-                return Err(Rejection::new(ErrorCode::INVALID_REQUEST, "only the settings of topics can be changed"));
+                return Err(Rejection::new(
+                    ErrorCode::INVALID_REQUEST,
+                    "only the settings of topics and groups can be changed",
+                ));
             }
             check_topic(rights, Need::Manage, &resource.resource_name)?;
             let edits = [first, &edits(&resource.configs, self.majority())?].concat();
             Ok(TopicChange { name: resource.resource_name.clone(), partitions: None, edits })
         });
         let results = self.alter_topics(changes.collect(), request.validate_only).await;
+        let mut results: Vec<_> = results.into_iter().map(|result| result.map(drop)).collect();
+        for (resource, result) in request.resources.iter().zip(&mut results) {
+            if resource.resource_type == RESOURCE_GROUP {
+                *result = match Self::check_group_configs(rights, resource, !first.is_empty()) {
+                    Ok(configure) if !request.validate_only => self.configure_group(configure).await,
+                    checked => checked.map(drop),
+                };
+            }
+        }
         let responses = request.resources.into_iter().zip(results).map(|(resource, result)| {
             let (error_code, error_message) = self.outcome(result);
             let IncrementalAlterConfigsResource { resource_type, resource_name, .. } = resource;
@@ -212,7 +234,7 @@ fn describe(
     variable.chain(fixed).filter(|config| is_wanted(resource, &config.name)).collect()
 }
 
-fn is_wanted(resource: &DescribeConfigsResource, name: &String) -> bool {
+pub(super) fn is_wanted(resource: &DescribeConfigsResource, name: &String) -> bool {
     resource.configuration_keys.as_ref().is_none_or(|wanted| wanted.is_empty() || wanted.contains(name))
 }
 
@@ -226,6 +248,7 @@ const fn broker_name_and_type(setting: Setting) -> (&'static str, Type) {
         Setting::RetentionBytes => ("log.retention.bytes", Type::Long),
         Setting::RetentionMs => ("log.retention.ms", Type::Long),
         Setting::SegmentBytes => ("log.segment.bytes", Type::Int),
+        Setting::TakesDeadLetters => ("errors.deadletterqueue.group.enable", Type::Boolean),
         Setting::Group => ("triune.group", Type::Int),
         Setting::DelayTarget => ("triune.delay.target", Type::String),
         Setting::SegmentMs => ("log.roll.ms", Type::Long),
@@ -252,6 +275,8 @@ const FIXED: [(&str, &str, Type, &str); 8] = [
 ];
 
 pub(super) const RESOURCE_BROKER: i8 = 4;
+/// Each group's settings take a linearizable read.
+const GROUPS_AT_ONCE: usize = 64;
 const SOURCE_TOPIC: i8 = 1;
 const SOURCE_STATIC: i8 = 4;
-const SOURCE_DEFAULT: i8 = 5;
+pub(super) const SOURCE_DEFAULT: i8 = 5;

@@ -13,7 +13,7 @@ use tokio::sync::{SemaphorePermit, watch};
 use tokio::time::{Instant, timeout};
 use triune_mq::wire::{
     ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, Feature, FetchRequest, FetchResponse,
-    ProduceRequest, Request, RequestHeader, SaslAuthenticateResponse, Writer,
+    ProduceRequest, Request, RequestHeader, SaslAuthenticateResponse, ShareFetchRequest, ShareFetchResponse, Writer,
 };
 
 use super::KafkaDoor;
@@ -53,6 +53,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     pub(super) async fn run(mut self) -> Closed {
         let Err(reason) = self.serve().await;
+        Box::pin(self.door.close_share_sessions(self.session.connection)).await;
         self.frames.close().await;
         reason
     }
@@ -178,7 +179,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 Ok(())
             }
             request => {
-                let may_wait_long = matches!(header.key, ApiKey::Fetch | ApiKey::JoinGroup | ApiKey::SyncGroup);
+                let may_wait_long =
+                    matches!(header.key, ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup);
                 tokio::select! {
                     biased;
                     outcome = dispatch(self.door, &mut self.session, &header, request, &mut self.output) => outcome,
@@ -333,6 +335,26 @@ async fn dispatch<'a>(
         Request::ListPartitionReassignments(_) => out.response(header, &door.list_reassignments(rights)),
         Request::DescribeAcls(_) => out.response(header, &door.describe_acls()),
         Request::DeleteGroups(request) => out.response(header, &door.delete_groups(rights, request).await),
+        Request::ShareGroupHeartbeat(request) => {
+            out.response(header, &door.share_heartbeat(rights, request, header, session.address).await)
+        }
+        Request::ShareGroupDescribe(request) => out.response(header, &door.describe_shares(rights, request).await),
+        // These two are large, and every connection has room for its largest request.
+        Request::ShareFetch(request) => {
+            out.response(header, &Box::pin(share_fetch(door, session, header, request)).await)
+        }
+        Request::ShareAcknowledge(request) => {
+            out.response(header, &Box::pin(door.share_acknowledge(rights, request)).await)
+        }
+        Request::DescribeShareGroupOffsets(request) => {
+            out.response(header, &door.describe_share_offsets(rights, request).await)
+        }
+        Request::AlterShareGroupOffsets(request) => {
+            out.response(header, &door.alter_share_offsets(rights, request).await)
+        }
+        Request::DeleteShareGroupOffsets(request) => {
+            out.response(header, &door.delete_share_offsets(rights, request).await)
+        }
     }
     door.metrics.served(header.key, 1, began);
     Ok(())
@@ -361,6 +383,20 @@ async fn fetch<'a>(
     Ok(response)
 }
 
+async fn share_fetch(
+    door: &KafkaDoor,
+    session: &mut Session<'_>,
+    header: &RequestHeader,
+    request: ShareFetchRequest,
+) -> ShareFetchResponse {
+    let mut response = door.share_fetch(session, request).await;
+    if let Some(bucket) = door.throttle.bucket(&session.principal.name, header) {
+        let records = response.responses.iter().flat_map(|topic| &topic.partitions).flat_map(|it| &it.records.0);
+        response.throttle_time_ms = door.charge(bucket, records.map(Bytes::len).sum());
+    }
+    response
+}
+
 fn authorize(session: &mut Session<'_>, api: ApiKey) -> Result<Rights, Closed> {
     session.rights().filter(|rights| rights.may_call(api)).cloned().ok_or(Closed::Unauthorized(api))
 }
@@ -373,7 +409,7 @@ fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
         min_version: if key == ApiKey::Produce { 0 } else { *key.versions().start() },
         max_version: *key.versions().end(),
     });
-    let supported_features = [("group.version", 1), ("transaction.version", 2)]
+    let supported_features = [("group.version", 1), ("share.version", 2), ("transaction.version", 2)]
         .map(|(name, max_version)| Feature { name: name.into(), min_version: 0, max_version })
         .into();
     ApiVersionsResponse { error_code, api_keys: api_keys.collect(), supported_features }

@@ -10,7 +10,7 @@ use triune_mq::wire::{
     DescribedPartition, DescribedTopic, ElectLeadersRequest, ElectLeadersResponse, ErrorCode,
     ListConfigResourcesRequest, ListConfigResourcesResponse, ListPartitionReassignmentsResponse, LogDir,
     LogDirPartition, LogDirTopic, MetadataResponseBroker, MetadataResponsePartition, PartitionCursor,
-    PartitionElection, RESOURCE_TOPIC, TopicElection,
+    PartitionElection, RESOURCE_GROUP, RESOURCE_TOPIC, TopicElection,
 };
 
 use super::configs::RESOURCE_BROKER;
@@ -172,9 +172,15 @@ impl KafkaDoor {
                 .iter()
                 .map(|broker| broker.node_id.to_string())
                 .collect();
-            for (resource_type, names) in
-                [(RESOURCE_BROKER, brokers), (RESOURCE_TOPIC, self.topic_names(rights).await?)]
-            {
+            let groups = self.group_config_names().await.unwrap_or_else(|code| {
+                response.error_code = self.metrics.count(code);
+                Vec::new()
+            });
+            for (resource_type, names) in [
+                (RESOURCE_BROKER, brokers),
+                (RESOURCE_TOPIC, self.topic_names(rights).await?),
+                (RESOURCE_GROUP, groups),
+            ] {
                 if request.resource_types.is_empty() || request.resource_types.contains(&resource_type) {
                     response.config_resources.extend(
                         Vec::into_iter(names).map(|resource_name| ConfigResource { resource_name, resource_type }),

@@ -138,7 +138,7 @@ impl KafkaDoor {
     }
 
     /// With `read_committed`, a partition ends at its last stable offset.
-    async fn find_offsets(
+    pub(super) async fn find_offsets(
         &self,
         group: GroupId,
         mut queries: Vec<OffsetQuery>,
@@ -250,7 +250,7 @@ impl KafkaDoor {
         in_request_order(parts.into_iter().flat_map(|part| part.places).collect(), all)
     }
 
-    async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<Answer, Refusal> {
+    pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<Answer, Refusal> {
         self.call_in(group, Call::read(Query::Fetch(fetch), false), HOLD_MAX).await
     }
 

@@ -94,7 +94,7 @@ impl KafkaDoor {
         };
         let message = match error_code {
             ErrorCode::GROUP_ID_NOT_FOUND => {
-                "the group has members that cannot be mixed with group.protocol=consumer; stop them first".into()
+                "the group is a share group, or has members that cannot be mixed with group.protocol=consumer".into()
             }
             code => code.to_string(),
         };
@@ -281,6 +281,10 @@ impl KafkaDoor {
             Answer::Listed(groups) => groups,
             other => return ListGroupsResponse { error_code: self.code(&other), ..Default::default() },
         };
+        match self.list_shares().await {
+            Ok(shares) => groups.extend(shares),
+            Err(code) => return ListGroupsResponse { error_code: self.metrics.count(code), ..Default::default() },
+        }
         if !self.answers_lists().await {
             groups.clear();
         }

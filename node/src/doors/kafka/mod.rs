@@ -31,6 +31,7 @@ mod rights;
 mod routing;
 pub mod sasl;
 mod session;
+mod share;
 mod throttle;
 mod topic_ids;
 mod topics;
@@ -70,6 +71,7 @@ pub(crate) struct KafkaDoor {
     large_frames: Semaphore,
     fetch_budget: FetchBudget,
     throttle: Throttle,
+    share_sessions: share::Sessions,
     shard: OnceLock<Shard>,
     /// Some group has been without a known leader for [`HOLD_MAX`].
     cut_off: AtomicBool,
@@ -94,6 +96,7 @@ impl KafkaDoor {
             large_frames,
             fetch_budget: FetchBudget::default(),
             throttle: Throttle::default(),
+            share_sessions: share::Sessions::default(),
             shard: OnceLock::new(),
             cut_off: AtomicBool::new(false),
             opened: Instant::now(),

@@ -45,6 +45,8 @@ impl Rights {
                 api,
                 ListGroups | DescribeGroups | DeleteGroups | ConsumerGroupHeartbeat | ConsumerGroupDescribe
             )
+            || matches!(api, ShareGroupHeartbeat | ShareGroupDescribe | ShareFetch | ShareAcknowledge)
+            || matches!(api, DescribeShareGroupOffsets | AlterShareGroupOffsets | DeleteShareGroupOffsets)
             || matches!(api, DescribeUserScramCredentials | AlterUserScramCredentials)
     }
 

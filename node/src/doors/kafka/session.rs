@@ -19,12 +19,14 @@ use triune_mq::wire::{ErrorCode, SaslHandshakeResponse};
 use super::errors::Rejection;
 use super::rights::Rights;
 use super::sasl::{self, ClientFirst, Exchange};
+use super::share::ConnectionId;
 use crate::doors::auth::{Logins, Mechanism, random};
 use crate::doors::{Bridge, Client, User};
 use crate::member::stores::auth::{Accounts, Principal};
 
 pub(super) struct Session<'a> {
     pub(super) address: IpAddr,
+    pub(super) connection: ConnectionId,
     pub(super) principal: Principal,
     /// As the client says in ApiVersions.
     pub(super) is_librdkafka: bool,
@@ -55,6 +57,7 @@ impl<'a> Session<'a> {
         accounts.mark_changed();
         Self {
             address,
+            connection: ConnectionId::new(),
             principal,
             is_librdkafka: false,
             logins,

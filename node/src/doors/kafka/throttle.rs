@@ -53,7 +53,9 @@ impl Throttle {
 
     /// Returns `None` if no quota applies to the request.
     pub(super) fn bucket(&self, user: &[u8], header: &RequestHeader) -> Option<Bucket> {
-        if !self.has_quotas.load(Ordering::Relaxed) || !matches!(header.key, ApiKey::Produce | ApiKey::Fetch) {
+        if !self.has_quotas.load(Ordering::Relaxed)
+            || !matches!(header.key, ApiKey::Produce | ApiKey::Fetch | ApiKey::ShareFetch)
+        {
             return None;
         }
         let user = String::from_utf8_lossy(if user.is_empty() { b"ANONYMOUS" } else { user });

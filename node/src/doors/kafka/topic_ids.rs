@@ -5,13 +5,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use triune_mq::TopicDescription;
 use triune_mq::wire::{
     DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, ErrorCode, FetchResponse,
     OffsetCommitResponseTopic,
 };
 
 use super::KafkaDoor;
-use super::errors::{Kind, Rejection};
+use super::errors::{Kind, Rejection, Results};
 use super::rights::{Need, Rights};
 use super::topics::topics_of;
 use crate::member::api::Call;
@@ -50,19 +51,24 @@ impl KafkaDoor {
         if topics.is_empty() {
             return TopicIds::default();
         }
-        let query = || Query::TopicsById(topics.iter().map(|(id, _)| *id).collect());
-        let mut found = topics_of(self.read_local(query()).await, topics.len(), Kind::Read);
-        // This replica may lag. Clients retry after UNKNOWN_TOPIC_ID, so the other topics need not wait for an election.
-        if found.iter().any(Result::is_err)
-            && let Ok(answer) = self.call(Call::read(query(), true), CONFIRM_WAIT_MAX).await
-        {
-            found = topics_of(Ok(answer), topics.len(), Kind::Read);
-        }
+        let found = self.topics_by_id(&topics.iter().map(|(id, _)| *id).collect::<Vec<_>>()).await;
         let named = topics.into_iter().zip(found).map(|((id, name), found)| {
             *name = found.map_or_else(|_| format!("{UNKNOWN}{id:x}"), |topic| topic.name);
             (name.clone(), id)
         });
         TopicIds(named.collect())
+    }
+
+    pub(super) async fn topics_by_id(&self, ids: &[u128]) -> Results<TopicDescription> {
+        let query = || Query::TopicsById(ids.to_vec());
+        let found = topics_of(self.read_local(query()).await, ids.len(), Kind::Read);
+        // This replica may lag. Clients retry after UNKNOWN_TOPIC_ID, so the other topics need not wait for an election.
+        if found.iter().any(Result::is_err)
+            && let Ok(answer) = self.call(Call::read(query(), true), CONFIRM_WAIT_MAX).await
+        {
+            return topics_of(Ok(answer), ids.len(), Kind::Read);
+        }
+        found
     }
 
     /// From version 6 on, DeleteTopics gives a name or an id for each topic.

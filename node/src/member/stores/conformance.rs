@@ -178,4 +178,4 @@ fn round_trip<O: Operation>(op: O) -> O {
 }
 
 const SEEDS: u64 = 10;
-const ENTRIES: u64 = 200;
+pub(super) const ENTRIES: u64 = 200;

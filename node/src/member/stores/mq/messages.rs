@@ -5,8 +5,10 @@ use std::convert::Infallible;
 use triune_mq::wire::{TopicPartitions, TopicProducers};
 use triune_mq::{
     Appended, Cleaner, Due, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, OrderPlan, OrderQuery, QueueError,
-    Quotas, Shard, TopicChange, TopicDescription, group, transaction,
+    Quotas, Shard, TopicChange, TopicDescription, group, share, transaction,
 };
+
+use super::ShareQuery;
 
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
 #[derive(Clone, Debug, PartialEq)]
@@ -47,6 +49,8 @@ pub enum Query {
     Offsets(Vec<OffsetQuery>),
     /// Reads consumer groups or their offsets, or waits for a rebalance.
     Group(Box<group::Query>),
+    /// Reads share groups, or the records for their consumers.
+    Share(Box<ShareQuery>),
     /// Describes or lists Kafka transactions.
     Transaction(transaction::Query),
     /// Lists the producers that these partitions remember.
@@ -92,6 +96,12 @@ pub enum Answer {
     Offsets(OffsetsPlan),
     /// Also the answer to a heartbeat.
     Group(Box<group::Answer>),
+    /// For an operation on a share group, or [`ShareQuery::State`].
+    Share(Box<share::Answer>),
+    /// For [`ShareQuery::Outlook`].
+    Outlook(Box<share::Outlook>),
+    /// For [`ShareQuery::Copies`].
+    Copies(share::CopyPlan),
     /// From the coordinator of Kafka transactions.
     Transaction(transaction::Answer),
     /// For [`Query::Producers`].

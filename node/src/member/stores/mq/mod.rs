@@ -10,6 +10,7 @@ mod groups;
 mod messages;
 mod op;
 mod shards;
+mod shares;
 mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,7 @@ pub use self::groups::Request;
 pub use self::messages::{Answer, Event, Input, Limits, Query};
 pub use self::op::Op;
 use self::shards::Shards;
+pub use self::shares::ShareQuery;
 use self::transactions::Transactions;
 use super::engine::{Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Setup, Step};
 use crate::member::error::{Refusal, StateError};
@@ -71,6 +73,7 @@ impl Engine for MqStore {
         tables::OPEN_TRANSACTIONS,
         tables::ABORTED_TRANSACTIONS,
         tables::OUTBOX,
+        tables::SHARES,
         tables::ORDER,
         tables::QUOTAS,
     ];
@@ -116,6 +119,7 @@ impl Engine for MqStore {
                 return Err(Refusal::Invalid(format!("one request can delete at most {DELETIONS_MAX} topics").into()));
             }
             Op::Group(op) => groups::admit(&op.to_bytes())?,
+            Op::Share(op) => groups::admit(&op.to_bytes())?,
             Op::Transaction(op) => groups::admit(&op.to_bytes())?,
             Op::Txn(txn) => txn.partitions_default = limits.partitions_default,
             _ => {}
@@ -148,6 +152,12 @@ impl Engine for MqStore {
                 let deleted: Vec<_> = names.iter().map(|name| queue.delete_topic(name)).collect();
                 deleted.iter().flatten().for_each(|topic| self.topic_deleted(topic));
                 Answer::Topics(deleted)
+            }
+            Op::Share(op) => return Ok(self.apply_share(origin, &op)),
+            Op::Group(op)
+                if queue.has_share_group(op.group_id()) && !self.groups.coordinator.has_group(op.group_id()) =>
+            {
+                return Ok(self.apply_to_share_group(origin, &op));
             }
             Op::Group(op) => self.groups.apply(cx, origin, &op, queue),
             Op::AlterTopics(changes) => {
@@ -204,6 +214,7 @@ impl Engine for MqStore {
             Query::Lag => Answer::Lag(self.groups.coordinator.lag(queue, LAG_ROWS_MAX).into()),
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(Answer::Fetch)),
             Query::Group(query) => return Ok(self.groups.read(ticket, *query)),
+            Query::Share(query) => query.read(queue),
             Query::Transaction(query) => Answer::Transaction(self.transactions.coordinator.read(query)),
             Query::Producers(topics) => Answer::Producers(queue.describe_producers(topics)),
             Query::Offsets(queries) => Answer::Offsets(queue.list_offsets(&queries)),

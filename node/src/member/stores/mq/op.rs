@@ -10,7 +10,8 @@ use bytes::Bytes;
 use prost::Message;
 use triune_mq::transaction::{self, Sender};
 use triune_mq::{
-    Append, Batch, Cleanup, DeleteRecords, Delivery, NewTopic, Positions, QuotaChange, Release, TopicChange, Txn, group,
+    Append, Batch, Cleanup, DeleteRecords, Delivery, NewTopic, Positions, QuotaChange, Release, TopicChange, Txn,
+    group, share,
 };
 
 use crate::member::command::{Body, CommandError, Payload};
@@ -54,6 +55,8 @@ pub enum Op {
     Txn(Txn),
     /// Changes a consumer group. It is accepted on a full disk, so that consumers continue.
     Group(Box<group::Op>),
+    /// Changes a share group. It is accepted on a full disk, unless it copies records to a dead-letter topic.
+    Share(Box<share::Op>),
     /// Like `Produce`, from a producer with a transactional id.
     ProduceAs(Box<Sender>, Vec<Append>),
     /// Changes a Kafka transaction. It can end on a full disk, because an open transaction holds consumers back.
@@ -106,8 +109,9 @@ impl Op {
     }
 
     /// Whether the queue's quota applies to it.
-    pub(crate) const fn appends_records(&self) -> bool {
+    pub(crate) fn appends_records(&self) -> bool {
         match self {
+            Self::Share(op) => op.has_copies(),
             // Each added partition gets a marker, which cannot be refused later.
             Self::Transaction(op) => matches!(op.action, transaction::Action::AddPartitions(_)),
             op => matches!(op, Self::Produce(_) | Self::ProduceAs(..) | Self::Txn(_)),
@@ -151,6 +155,10 @@ impl Operation for Op {
             Self::AlterQuotas(changes) => body.put_field(ALTER_QUOTAS, &QuotaChanges(changes)),
             Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
             Self::Txn(txn) => body.put_field(TXN, &txn),
+            Self::Share(op) => {
+                body.put_field(SHARE, &());
+                body.sections.push(op.to_bytes());
+            }
             Self::Group(op) => {
                 body.put_field(GROUP, &());
                 body.sections.push(op.to_bytes());
@@ -188,6 +196,9 @@ impl Operation for Op {
             GROUP => {
                 payload.next().and_then(|op| group::Op::from_bytes(op).ok()).ok_or(CommandError::Malformed)?.into()
             }
+            SHARE => {
+                payload.next().and_then(|op| share::Op::from_bytes(op).ok()).ok_or(CommandError::Malformed)?.into()
+            }
             op => return Err(CommandError::Unknown { op }),
         })
     }
@@ -197,7 +208,8 @@ impl Operation for Op {
             Self::Spread(_) | Self::Deliver(_) | Self::Trim(_) | Self::Hold { .. } => Weight::Essential,
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
             Self::Release(_) => Weight::Growing,
-            Self::Transaction(_) if self.appends_records() => Weight::Growing,
+            Self::Transaction(_) | Self::Share(_) if self.appends_records() => Weight::Growing,
+            Self::Share(_) => Weight::Neutral,
             Self::Clean(_) | Self::AlterTopics(_) | Self::DeleteRecords(_) | Self::AlterQuotas(_) => Weight::Neutral,
             Self::Produce(_) | Self::ProduceAs(..) | Self::CreateTopics(_) | Self::Txn(_) => Weight::Growing,
             Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) | Self::Transaction(_) => Weight::Neutral,
@@ -252,3 +264,4 @@ const HOLD: u32 = 111;
 const GROUP: u32 = 112;
 const TRANSACTION: u32 = 113;
 const PRODUCE_AS: u32 = 114;
+const SHARE: u32 = 115;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_mq::transaction::{Action, Participants};
-use triune_mq::{Delivery, Positions, Queue, SHARDS_MAX, Shard};
+use triune_mq::{Delivery, Positions, Queue, SHARDS_MAX, Shard, group};
 
 use super::{Answer, MqStore, Op};
 use crate::member::error::Refusal;
@@ -70,6 +70,10 @@ impl MqStore {
             _ if !is_first && queue.shard().count == 1 => true,
             Op::CreateTopics(topics) => queue.outbox_is_full() || queue.is_deleting(topics),
             Op::AlterTopics(_) | Op::DeleteTopics(_) | Op::Release(_) => queue.outbox_is_full(),
+            Op::Share(op) => queue.outbox_is_full() && op.may_send(),
+            Op::Group(op) => {
+                queue.outbox_is_full() && matches!(&**op, group::Op::Delete(id) if queue.has_share_group(id))
+            }
             Op::Transaction(op) => {
                 queue.outbox_is_full() && matches!(op.action, Action::AddPartitions(_) | Action::AddGroup(_))
             }
@@ -88,7 +92,7 @@ impl MqStore {
 
     pub(super) fn spread(&mut self, count: u32, seed: u64) -> Answer {
         let has_names = self.groups.coordinator.digest() != 0 || self.transactions.coordinator.digest() != 0;
-        self.queue.spread(count, has_names, seed);
+        self.queue.spread(count, has_names || self.queue.has_shares(), seed);
         Answer::Shard(self.shard())
     }
 

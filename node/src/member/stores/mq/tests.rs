@@ -2,9 +2,9 @@
 
 use triune_mq::{
     Append, Batch, DeleteRecords, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, Record,
-    Sequence, Setting, TopicChange, Txn,
+    Sequence, Setting, Settings, TopicChange, Txn,
 };
-use triune_mq::{group, transaction, wire};
+use triune_mq::{group, share, transaction, wire};
 use triune_storage::MemStore;
 
 use super::*;
@@ -85,6 +85,41 @@ fn draw_transaction_op(rng: &mut Rng) -> Op {
     Op::Transaction(transaction::Op { transactional_id, producer, v2: false, action }.into())
 }
 
+/// One member joins a share group, and two take turns with the first records of a partition.
+fn draw_share_op(rng: &mut Rng, topic_id: u128) -> share::Op {
+    let (group_id, partition, first) = ("shared".to_owned(), (topic_id, 0), i64::from(below(rng, 4)));
+    let holder = share::Holder::new(&below(rng, 2).to_string(), 0);
+    let rules = share::Rules { dead_letter_topic: "b".into(), ..share::GroupSettings::default().rules() };
+    match below(rng, 8) {
+        0 => {
+            let request = wire::ShareGroupHeartbeatRequest {
+                group_id,
+                member_id: "m".into(),
+                member_epoch: below(rng, 3) - 1,
+                rack_id: None,
+                subscribed_topic_names: Some(vec![draw_topic(rng)]),
+            };
+            share::Op::Heartbeat(share::Heartbeat { request, ..Default::default() })
+        }
+        1 => share::Op::Start(share::Start { group_id, starts: [(partition, 0)].into() }),
+        2..5 => {
+            let pieces = vec![share::Piece { offsets: first..first + 2, has_records: true }];
+            share::Op::Acquire(share::Acquire {
+                group_id,
+                holder,
+                rules,
+                claims: vec![share::Claim { partition, pieces }],
+            })
+        }
+        kind => {
+            let verdict = [share::Verdict::Accept, share::Verdict::Release, share::Verdict::Reject][kind as usize - 5];
+            let acks = vec![share::Ack { offsets: first..first + 1, verdict }];
+            let settlements = vec![share::Settlement { partition, acks, ..Default::default() }];
+            share::Op::Settle(share::Settle { group_id, holder, rules, ends_session: false, settlements })
+        }
+    }
+}
+
 fn draw(rng: &mut Rng) -> Op {
     if below(rng, 4) == 0 {
         return draw_transaction_op(rng);
@@ -135,6 +170,33 @@ fn the_queue_conforms() {
         Answer::Fetch(plan) => (plan.finish(), vec![], None),
         Answer::Offsets(plan) => (vec![], plan.finish(), None),
         other => (vec![], vec![], Some(other)),
+    });
+}
+
+#[test]
+fn share_groups_conform() {
+    let (mut entries, mut topic_id) = (0, 0);
+    let draw = |rng: &mut Rng| {
+        entries += 1;
+        if entries % conformance::ENTRIES == 1 {
+            let settings = Settings::default().with(&[Setting::TakesDeadLetters.set("true").unwrap()]);
+            let topics = vec![NewTopic::new("a", 1), NewTopic { settings, ..NewTopic::new("b", 1) }];
+            // The next random number is the seed of this entry, which decides the topic's id.
+            topic_id = u128::from_be_bytes(blank_rows().0.create_topic(&topics[0], rng.clone().draw()).unwrap().id);
+            return Op::CreateTopics(topics);
+        }
+        match below(rng, 20) {
+            0 => group::Op::Delete("shared".into()).into(),
+            1..4 => Op::Produce(vec![Append { topic: "a".into(), partition: 0, ..draw_append(rng) }]),
+            _ => draw_share_op(rng, topic_id).into(),
+        }
+    };
+    let state = [share::Query::Offsets("shared".into()), share::Query::Describe("shared".into(), 0)];
+    let mut queries = Vec::from(state.map(|query| Query::Share(ShareQuery::State(query).into())));
+    queries.push(fetch("b", 0, 0, Nanos::ZERO));
+    conformance::run_with::<MqStore, _>(draw, &queries, |answer| match answer {
+        Answer::Fetch(plan) => (plan.finish(), None),
+        other => (vec![], Some(other)),
     });
 }
 

@@ -1,0 +1,173 @@
+//! The members of share groups. Each gets all partitions of its topics, so nobody waits for a rebalance.
+//!
+//! A session ends by log time. After a long outage all members have expired and join again, which costs them nothing.
+
+use std::collections::BTreeSet;
+
+use super::op::{Answer, Heartbeat};
+use super::settings::GroupSetting;
+use super::state::{Group, Shares};
+use crate::group::check_id;
+use crate::group::rows::Key;
+use crate::wire::{
+    AssignedTopic, Assignment, ConsumerGroupHeartbeatResponse, DescribedAssignedTopic, DescribedAssignment,
+    DescribedShareGroup, DescribedShareMember, ErrorCode, ShareGroupHeartbeatRequest, messages, to_stored,
+};
+use crate::{Queue, check_topic_name};
+
+messages! {
+    pub(super) struct Member {
+        /// The group's epoch when the member's assignment last changed.
+        epoch: i32,
+        expires_ms: u64,
+        /// A checksum of the assignment that the member has for its epoch.
+        assigned: i32,
+        topics: BTreeSet<String>,
+        rack_id: Option<String>,
+        client_id: String,
+        client_host: String,
+    }
+}
+
+/// Returns whether a member can have these ids.
+pub fn are_valid_ids(group_id: &str, member_id: &str) -> bool {
+    check_id(group_id).is_ok() && (1..=MEMBER_ID_BYTES_MAX).contains(&member_id.len())
+}
+
+impl Queue {
+    pub(super) fn share_heartbeat(&mut self, heartbeat: &Heartbeat, now_ms: u64) -> Result<Answer, ErrorCode> {
+        let ShareGroupHeartbeatRequest { group_id, member_id, member_epoch, .. } = &heartbeat.request;
+        let mut response = ConsumerGroupHeartbeatResponse { member_id: Some(member_id.clone()), ..Default::default() };
+        if *member_epoch == LEAVE {
+            self.shares.remove_member(group_id, member_id);
+            return Ok(Answer::Heartbeat(ConsumerGroupHeartbeatResponse { member_epoch: LEAVE, ..response }));
+        }
+        let mut member = self.shares.admit(heartbeat)?;
+        let topics = member.topics.iter().filter_map(|name| self.topic(name));
+        let topics: Vec<_> = topics.map(|topic| (u128::from_be_bytes(topic.id), topic.partitions)).collect();
+        let assigned = crc32c::crc32c(&to_stored(&topics)).cast_signed();
+        if *member_epoch == JOIN || assigned != member.assigned {
+            (member.epoch, member.assigned) = (self.shares.next_epoch(group_id), assigned);
+        }
+        // An older epoch also means that a response was lost.
+        if member.epoch != *member_epoch || heartbeat.request.subscribed_topic_names.is_some() {
+            let all = |(topic_id, count)| AssignedTopic { topic_id, partitions: (0..count).collect() };
+            response.assignment = Some(Assignment { topic_partitions: topics.into_iter().map(all).collect() });
+        }
+        let settings = self.shares.settings.get(group_id).cloned().unwrap_or_default();
+        member.expires_ms = now_ms.saturating_add_signed(settings.number(GroupSetting::SessionMs).into());
+        response.heartbeat_interval_ms = settings.number(GroupSetting::HeartbeatMs);
+        response.member_epoch = member.epoch;
+        self.shares.put_member(group_id, member_id, member);
+        Ok(Answer::Heartbeat(response))
+    }
+
+    pub(super) fn describe_share(&self, id: &str, now_ms: u64) -> Option<DescribedShareGroup> {
+        let (group, mut partitions_left) = (self.shares.groups.get(id)?, DESCRIBED_PARTITIONS_MAX);
+        let members = group.members.iter().filter(|(_, member)| member.expires_ms > now_ms).map(|(id, member)| {
+            let topics = member.topics.iter().filter_map(|name| self.topic(name)).map(|topic| {
+                let count = topic.partitions.min(partitions_left);
+                partitions_left -= count;
+                let (topic_id, partitions) = (u128::from_be_bytes(topic.id), (0..count).collect());
+                DescribedAssignedTopic { topic_id, topic_name: topic.name, partitions }
+            });
+            DescribedShareMember {
+                member_id: id.clone(),
+                rack_id: member.rack_id.clone(),
+                member_epoch: member.epoch,
+                client_id: member.client_id.clone(),
+                client_host: member.client_host.clone(),
+                subscribed_topic_names: member.topics.iter().cloned().collect(),
+                assignment: DescribedAssignment { topic_partitions: topics.collect() },
+            }
+        });
+        Some(DescribedShareGroup {
+            group_id: id.into(),
+            group_state: group.state(now_ms).into(),
+            group_epoch: group.epoch,
+            assignment_epoch: group.epoch,
+            assignor_name: "simple".into(),
+            members: members.collect(),
+            ..Default::default()
+        })
+    }
+}
+
+impl Group {
+    pub(super) fn state(&self, now_ms: u64) -> &'static str {
+        if self.members.values().any(|member| member.expires_ms > now_ms) { "Stable" } else { "Empty" }
+    }
+}
+
+impl Shares {
+    pub(super) fn expire_members(&mut self, now_ms: u64) {
+        while let Some((_, group_id, id)) = self.expiries.first().filter(|first| first.0 <= now_ms).cloned() {
+            self.remove_member(&group_id, &id);
+        }
+    }
+
+    /// Returns the member with what the request changes. A member that joins creates its group.
+    fn admit(&mut self, Heartbeat { request, client_id, client_host }: &Heartbeat) -> Result<Member, ErrorCode> {
+        let ShareGroupHeartbeatRequest { group_id, member_id, member_epoch, rack_id, subscribed_topic_names } = request;
+        let (joins, names) = (*member_epoch == JOIN, subscribed_topic_names.as_ref());
+        if *member_epoch < JOIN
+            || !are_valid_ids(group_id, member_id)
+            || (joins && names.is_none_or(Vec::is_empty))
+            || names.is_some_and(|names| names.len() > TOPICS_MAX)
+        {
+            return Err(ErrorCode::INVALID_REQUEST);
+        }
+        let members = self.groups.get(group_id).map(|group| &group.members);
+        let old = members.and_then(|members| members.get(member_id));
+        let mut member = match old {
+            Some(old) if old.epoch < *member_epoch => return Err(ErrorCode::FENCED_MEMBER_EPOCH),
+            Some(old) => old.clone(),
+            None if !joins => return Err(ErrorCode::UNKNOWN_MEMBER_ID),
+            None if members.is_some_and(|all| all.len() >= MEMBERS_MAX) => {
+                return Err(ErrorCode::GROUP_MAX_SIZE_REACHED);
+            }
+            None => Member { client_id: client_id.clone(), client_host: client_host.clone(), ..Member::default() },
+        };
+        if let Some(names) = names {
+            member.topics = names.iter().filter(|name| check_topic_name(name).is_ok()).cloned().collect();
+        }
+        member.rack_id = rack_id.clone().or(member.rack_id);
+        if old != Some(&member) {
+            self.check_room(group_id, ErrorCode::GROUP_MAX_SIZE_REACHED)?;
+        }
+        self.create(group_id).map(|()| member)
+    }
+
+    fn put_member(&mut self, group_id: &str, id: &str, member: Member) {
+        let (group, expires_ms) = (self.groups.entry(group_id.into()).or_default(), member.expires_ms);
+        self.rows.put(group_id, Key::Member(id), &member);
+        if let Some(old) = group.members.insert(id.into(), member) {
+            self.expiries.remove(&(old.expires_ms, group_id.into(), id.into()));
+        }
+        self.expiries.insert((expires_ms, group_id.into(), id.into()));
+    }
+
+    fn remove_member(&mut self, group_id: &str, id: &str) {
+        let Some(member) = self.groups.get_mut(group_id).and_then(|group| group.members.remove(id)) else { return };
+        self.expiries.remove(&(member.expires_ms, group_id.into(), id.into()));
+        self.rows.delete(group_id, Key::Member(id));
+        self.next_epoch(group_id);
+    }
+
+    fn next_epoch(&mut self, group_id: &str) -> i32 {
+        let group = self.groups.entry(group_id.into()).or_default();
+        group.epoch = group.epoch.checked_add(1).unwrap_or(1);
+        self.rows.put(group_id, Key::Header, &group.epoch);
+        group.epoch
+    }
+}
+
+const JOIN: i32 = 0;
+const LEAVE: i32 = -1;
+/// The most that Kafka can be set to.
+pub(super) const MEMBERS_MAX: usize = 1_000;
+const MEMBER_ID_BYTES_MAX: usize = 255;
+/// Each heartbeat looks all of them up.
+const TOPICS_MAX: usize = 1_000;
+/// Every member lists every partition. A description leaves out what exceeds this in all.
+const DESCRIBED_PARTITIONS_MAX: i32 = 1_000_000;

@@ -1,0 +1,327 @@
+//! What share groups are asked and what they answer.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::offer::Copies;
+use super::settings::{GroupSettings, Rules};
+use crate::wire::{
+    AcknowledgementBatch, AcquiredRecords, ConsumerGroupHeartbeatResponse, DecodeError, DescribedShareGroup, ErrorCode,
+    ListedGroup, Reader, ShareGroupHeartbeatRequest, ShareOffsetsTopic, Wire, Writer, from_stored, messages, to_stored,
+};
+
+/// A topic's id and the index of a partition.
+pub type Partition = (u128, i32);
+
+/// A change of one share group. It goes through the log.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Op {
+    /// Joins, leaves or continues. Like the next three, it belongs in the shard of the group's name.
+    Heartbeat(Heartbeat),
+    /// Changes settings. The group need not exist.
+    Configure(Configure),
+    /// Sets or removes start offsets of a group without members, in all shards.
+    Reset(Reset),
+    /// Removes a group without members, and its progress in all shards. Its settings stay.
+    Delete(String),
+    /// Begins to consume partitions. Like the next two, it belongs in the shard of its partitions.
+    Start(Start),
+    /// Locks records for a consumer.
+    Acquire(Acquire),
+    /// Ends or renews locks, and appends dead letters.
+    Settle(Settle),
+}
+
+messages! {
+    /// A ShareGroupHeartbeat request and what the broker knows about its sender.
+    pub struct Heartbeat {
+        request: ShareGroupHeartbeatRequest,
+        client_id: String,
+        client_host: String,
+    }
+
+    /// New values by the names of their settings. `None` restores the default.
+    pub struct Configure {
+        group_id: String,
+        edits: BTreeMap<String, Option<String>>,
+    }
+
+    /// Forgets all locks and delivery counts of the partitions that it names.
+    pub struct Reset {
+        group_id: String,
+        starts: BTreeMap<Partition, i64>,
+        /// The ids of the topics that the group stops tracking.
+        forgotten: Vec<u128>,
+    }
+
+    /// It has no effect on a partition that has a start offset.
+    pub struct Start {
+        group_id: String,
+        /// -1 is the end of the partition.
+        starts: BTreeMap<Partition, i64>,
+    }
+
+    /// Takes the claimed records that are still available.
+    pub struct Acquire {
+        group_id: String,
+        holder: Holder,
+        rules: Rules,
+        claims: Vec<Claim>,
+    }
+    /// Offsets that the proposer has read, in ascending order.
+    pub struct Claim {
+        partition: Partition,
+        pieces: Vec<Piece>,
+    }
+    /// Consecutive offsets of one kind.
+    pub struct Piece {
+        offsets: Range<i64>,
+        /// False for markers, aborted records, and what retention or compaction has removed.
+        has_records: bool,
+    }
+
+    /// The acknowledgements of one consumer.
+    pub struct Settle {
+        group_id: String,
+        holder: Holder,
+        rules: Rules,
+        /// Ends the locks of the holder's session, in the partitions without acknowledgements.
+        ends_session: bool,
+        settlements: Vec<Settlement>,
+    }
+    /// Without acknowledgements, it settles the partition's exhausted records.
+    pub struct Settlement {
+        partition: Partition,
+        /// In ascending order. If the holder lacks one of the locks, none has an effect.
+        acks: Vec<Ack>,
+        copies: Copies,
+    }
+    /// One verdict on consecutive records.
+    pub struct Ack {
+        offsets: Range<i64>,
+        verdict: Verdict,
+    }
+}
+
+/// The owner of a lock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Holder {
+    /// A hash of the member id. The member can acknowledge a record in any of its sessions.
+    pub(super) member: u64,
+    pub(super) session: u64,
+}
+
+/// What a consumer says about a record. The numbers are the protocol's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Verdict {
+    /// It is processed.
+    #[default]
+    Accept = 1,
+    /// It may be delivered again.
+    Release = 2,
+    /// It cannot be processed.
+    Reject = 3,
+    /// The lock starts again.
+    Renew = 4,
+}
+
+/// What an [`Op::Settle`] has left unchanged in a partition, because copies were missing or the entry was full.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Rest {
+    /// The acknowledgements to log again.
+    pub acks: Vec<Ack>,
+    /// The records that wait for their dead letters. If it is empty, the settlement is complete.
+    pub offsets: Vec<Range<i64>>,
+}
+
+/// A question that any replica answers from its own state.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Query {
+    /// The settings of a group.
+    Settings(String),
+    /// The members of a group at this time, in ms since 1970.
+    Describe(String, u64),
+    /// This shard's groups at this time.
+    List(u64),
+    /// The names of this shard's groups that exist or have settings.
+    Names,
+    /// The start offsets and lags of a group in this shard's partitions.
+    Offsets(String),
+}
+
+/// The result of an [`Op`] or a [`Query`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum Answer {
+    /// The whole request failed, or it has no result but this code.
+    Code(ErrorCode),
+    /// The member's epoch and assignment. The message has the same form as for a consumer group.
+    Heartbeat(ConsumerGroupHeartbeatResponse),
+    /// The locked records of each claim.
+    Acquired(Vec<Vec<AcquiredRecords>>),
+    /// One result for each settlement. `INVALID_CONFIG` means that the dead-letter topic has refused a record, which
+    /// keeps its lock. The other acknowledgements have taken effect then.
+    Settled(Vec<Result<Rest, ErrorCode>>),
+    /// With whether the group exists.
+    Settings(GroupSettings, bool),
+    /// For [`Query::Describe`].
+    Described(DescribedShareGroup),
+    /// Sorted by id.
+    Listed(Vec<ListedGroup>),
+    /// Sorted.
+    Names(Vec<String>),
+    /// Sorted by name and index.
+    Offsets(Vec<ShareOffsetsTopic>),
+}
+
+impl Op {
+    /// Returns the group that the operation changes.
+    pub fn group_id(&self) -> &str {
+        match self {
+            Self::Heartbeat(Heartbeat { request: ShareGroupHeartbeatRequest { group_id, .. }, .. })
+            | Self::Configure(Configure { group_id, .. })
+            | Self::Reset(Reset { group_id, .. })
+            | Self::Delete(group_id)
+            | Self::Start(Start { group_id, .. })
+            | Self::Acquire(Acquire { group_id, .. })
+            | Self::Settle(Settle { group_id, .. }) => group_id,
+        }
+    }
+
+    /// Returns whether it can send messages to other shards. Do not apply it while the outbox is full.
+    pub const fn may_send(&self) -> bool {
+        match self {
+            Self::Settle(settle) => !settle.rules.dead_letter_topic.is_empty(),
+            op => matches!(op, Self::Reset(_) | Self::Delete(_)),
+        }
+    }
+
+    /// Returns whether it carries records for a dead-letter topic.
+    pub fn has_copies(&self) -> bool {
+        matches!(self, Self::Settle(settle) if settle.settlements.iter().any(|it| !it.copies.is_empty()))
+    }
+
+    /// Encodes the operation for the log.
+    pub fn to_bytes(&self) -> Bytes {
+        to_stored(self)
+    }
+
+    /// Reverses [`Op::to_bytes`].
+    ///
+    /// # Errors
+    /// If the bytes are damaged or were written by a newer version.
+    pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
+        from_stored(bytes)
+    }
+}
+
+impl Holder {
+    /// `session` is a random number that the member keeps until it loses its connection.
+    pub fn new(member_id: &str, session: u64) -> Self {
+        // FNV-1a. Members of one group can use each other's ids anyway, so a chosen collision gains nothing.
+        let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        Self { member: member_id.bytes().fold(0xcbf2_9ce4_8422_2325, step), session }
+    }
+}
+
+impl Ack {
+    /// Converts the batches of one partition. A gap counts as accepted.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST` if they overlap or descend, or have unknown types or a wrong number of them.
+    pub fn parse(batches: &[AcknowledgementBatch]) -> Result<Vec<Self>, ErrorCode> {
+        let mut acks = Vec::<Self>::new();
+        for AcknowledgementBatch { first_offset, last_offset, acknowledge_types: types } in batches {
+            let (mut first, end) = (*first_offset, last_offset.saturating_add(1));
+            let is_ordered = (acks.last().map_or(0, |last| last.offsets.end)..end).contains(&first);
+            if !is_ordered || (types.len() != 1 && types.len() as i64 != end - first) {
+                return Err(ErrorCode::INVALID_REQUEST);
+            }
+            for run in types.chunk_by(|a, b| a == b) {
+                let verdict = run.first().and_then(|number| Verdict::of(if *number == GAP { 1 } else { *number }));
+                let offsets = first..if types.len() == 1 { end } else { first + run.len() as i64 };
+                first = offsets.end;
+                acks.push(Self { offsets, verdict: verdict.ok_or(ErrorCode::INVALID_REQUEST)? });
+            }
+        }
+        Ok(acks)
+    }
+}
+
+impl Verdict {
+    fn of(number: i8) -> Option<Self> {
+        [Self::Accept, Self::Release, Self::Reject, Self::Renew].into_iter().find(|it| *it as i8 == number)
+    }
+}
+
+impl Wire for Op {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match reader.read::<i8>()? {
+            1 => Self::Heartbeat(reader.read()?),
+            2 => Self::Configure(reader.read()?),
+            3 => Self::Reset(reader.read()?),
+            4 => Self::Delete(reader.read()?),
+            5 => Self::Start(reader.read()?),
+            6 => Self::Acquire(reader.read()?),
+            7 => Self::Settle(reader.read()?),
+            _ => return Err(DecodeError::Malformed("unknown share group operation")),
+        })
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        match self {
+            Self::Heartbeat(body) => writer.variant(1, body),
+            Self::Configure(body) => writer.variant(2, body),
+            Self::Reset(body) => writer.variant(3, body),
+            Self::Delete(body) => writer.variant(4, body),
+            Self::Start(body) => writer.variant(5, body),
+            Self::Acquire(body) => writer.variant(6, body),
+            Self::Settle(body) => writer.variant(7, body),
+        }
+    }
+}
+
+impl Wire for Verdict {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Self::of(reader.read()?).ok_or(DecodeError::Malformed("unknown acknowledgement type"))
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        (*self as i8).encode(writer);
+    }
+}
+
+impl Wire for Holder {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self { member: reader.read()?, session: reader.read()? })
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        (self.member, self.session).encode(writer);
+    }
+}
+
+impl Wire for Range<i64> {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(reader.read()?..reader.read()?)
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        (self.start, self.end).encode(writer);
+    }
+}
+
+impl<A: Wire, B: Wire> Wire for (A, B) {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok((reader.read()?, reader.read()?))
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        self.0.encode(writer);
+        self.1.encode(writer);
+    }
+}
+
+/// The consumer has found no record at the offset.
+const GAP: i8 = 0;

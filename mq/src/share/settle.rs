@@ -1,0 +1,200 @@
+//! Locks records, ends their locks, and moves the failed ones to the dead-letter topic.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::op::{Ack, Acquire, Claim, Rest, Settle, Settlement, Verdict};
+use super::settings::Rules;
+use super::state::Place;
+use super::window::{Span, State, Window};
+use crate::wire::{AcquiredRecords, ErrorCode};
+use crate::{Batch, Compression, Queue, QueueError, Record, Setting};
+
+/// One partition during an [`Op::Settle`](super::Op::Settle).
+struct Turn<'a> {
+    op: &'a Settle,
+    settlement: &'a Settlement,
+    now_ms: u64,
+    place: Place,
+    window: Window,
+    rest: Rest,
+    /// The dead-letter topic has refused a record.
+    is_refused: bool,
+    letters_left: &'a mut usize,
+}
+
+impl Queue {
+    pub(super) fn acquire(&mut self, op: &Acquire, now_ms: u64) -> Vec<Vec<AcquiredRecords>> {
+        op.claims.iter().map(|claim| self.acquire_claim(op, claim, now_ms).unwrap_or_default()).collect()
+    }
+
+    pub(super) fn settle(&mut self, op: &Settle, now_ms: u64) -> Vec<Result<Rest, ErrorCode>> {
+        let mut letters_left = LETTERS_MAX;
+        let results = op.settlements.iter().map(|settlement| {
+            let place = self.place_of(settlement.partition).ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)?;
+            let window = self.shares.window(&op.group_id, &place).ok_or(ErrorCode::INVALID_RECORD_STATE)?.clone();
+            let (rest, letters_left) = (Rest::default(), &mut letters_left);
+            let mut turn = Turn { op, settlement, now_ms, place, window, rest, is_refused: false, letters_left };
+            if settlement.acks.is_empty() {
+                turn.settle_exhausted(self);
+            } else {
+                turn.check_acks()?;
+                settlement.acks.iter().for_each(|ack| turn.acknowledge(self, ack));
+            }
+            self.shares.put_window(&op.group_id, turn.place.name, turn.window);
+            if turn.is_refused { Err(ErrorCode::INVALID_CONFIG) } else { Ok(turn.rest) }
+        });
+        results.collect()
+    }
+
+    /// Returns the number of partitions of the dead-letter topic, if it exists and takes dead letters.
+    pub(super) fn dead_letter_partitions(&self, rules: &Rules) -> Option<i32> {
+        let topic = self.topic(&rules.dead_letter_topic)?;
+        // Compaction would remove letters, and refuse those without a key.
+        (topic.settings.get(Setting::TakesDeadLetters) != 0 && !topic.settings.compacts()).then_some(topic.partitions)
+    }
+
+    fn acquire_claim(&mut self, op: &Acquire, claim: &Claim, now_ms: u64) -> Option<Vec<AcquiredRecords>> {
+        let (place, has_room) = (self.place_of(claim.partition)?, self.shares.has_room(&op.group_id));
+        let (mut window, mut acquired) = (self.shares.window(&op.group_id, &place)?.clone(), Vec::new());
+        let locked_until_ms = now_ms.saturating_add_signed(op.rules.lock_ms.into());
+        for piece in &claim.pieces {
+            // Another consumer may have taken some of the records since the proposer saw them.
+            let spans = window.spans(piece.offsets.start..piece.offsets.end.min(place.offsets.end));
+            let spans: Vec<_> = spans.filter(|(_, span)| span.state(&op.rules, now_ms) == State::Available).collect();
+            for (offsets, span) in spans {
+                let limit = window.limit(&op.rules, has_room);
+                if offsets.start >= limit {
+                    break;
+                }
+                if !piece.has_records {
+                    window.set(offsets, Span::DONE);
+                    continue;
+                }
+                let (first_offset, end, deliveries) = (offsets.start, offsets.end.min(limit), span.deliveries + 1);
+                window.set(first_offset..end, Span { is_done: false, deliveries, holder: op.holder, locked_until_ms });
+                acquired.push(AcquiredRecords { first_offset, last_offset: end - 1, delivery_count: deliveries });
+            }
+        }
+        self.shares.put_window(&op.group_id, place.name, window);
+        Some(acquired)
+    }
+}
+
+impl Turn<'_> {
+    fn check_acks(&self) -> Result<(), ErrorCode> {
+        let Settle { rules, holder, .. } = self.op;
+        let holds = |span: Span| span.state(rules, self.now_ms) == State::Locked && span.holder.member == holder.member;
+        let mut lowest = self.window.start();
+        let is_valid = self.settlement.acks.iter().all(|Ack { offsets, verdict }| {
+            offsets.start >= std::mem::replace(&mut lowest, offsets.end)
+                && !offsets.is_empty()
+                && (rules.renews || *verdict != Verdict::Renew)
+                && self.window.spans(offsets.clone()).all(|(_, span)| holds(span))
+        });
+        if is_valid { Ok(()) } else { Err(ErrorCode::INVALID_RECORD_STATE) }
+    }
+
+    fn acknowledge(&mut self, queue: &mut Queue, ack: &Ack) {
+        let rules = &self.op.rules;
+        for (offsets, span) in self.window.spans(ack.offsets.clone()).collect::<Vec<_>>() {
+            match ack.verdict {
+                Verdict::Accept => self.window.set(offsets, Span::DONE),
+                Verdict::Renew => {
+                    let locked_until_ms = self.now_ms.saturating_add_signed(rules.lock_ms.into());
+                    self.window.set(offsets, Span { locked_until_ms, holder: self.op.holder, ..span });
+                }
+                Verdict::Release if span.deliveries < rules.deliveries_max => self.window.set(offsets, span.released()),
+                verdict => {
+                    let cause = if verdict == Verdict::Reject { REJECTED } else { EXHAUSTED };
+                    let left = self.fail(queue, offsets, span, cause);
+                    self.rest.acks.extend(left.into_iter().map(|offsets| Ack { offsets, verdict }));
+                }
+            }
+        }
+    }
+
+    fn settle_exhausted(&mut self, queue: &mut Queue) {
+        for (offsets, mut span) in self.window.stored().collect::<Vec<_>>() {
+            if self.op.ends_session && span.locked_until_ms != 0 && span.holder == self.op.holder {
+                span = span.released();
+                self.window.set(offsets.clone(), span);
+            }
+            if span.state(&self.op.rules, self.now_ms) == State::Exhausted {
+                self.fail(queue, offsets, span, EXHAUSTED);
+            }
+        }
+    }
+
+    /// Makes records done, each together with its dead letter. Returns the offsets that stay as they are.
+    fn fail(&mut self, queue: &mut Queue, offsets: Range<i64>, span: Span, cause: &'static str) -> Vec<Range<i64>> {
+        let rules = &self.op.rules;
+        if rules.dead_letter_topic.is_empty() {
+            self.window.set(offsets, Span::DONE);
+            return Vec::new();
+        }
+        let Some(partitions) = queue.dead_letter_partitions(rules) else {
+            self.is_refused = true;
+            return vec![offsets];
+        };
+        let mut left = Vec::<Range<i64>>::new();
+        for offset in offsets {
+            let copy = self.settlement.copies.get(&offset);
+            let is_ready = *self.letters_left > 0 && (copy.is_some() || !rules.copies_records);
+            if is_ready {
+                *self.letters_left -= 1;
+                let letter = self.letter(offset, span, cause);
+                if post(queue, &rules.dead_letter_topic, self.place.name.1 % partitions, letter, copy).is_ok() {
+                    self.window.set(offset..offset + 1, Span::DONE);
+                    continue;
+                }
+                self.is_refused = true;
+            } else {
+                extend(&mut self.rest.offsets, offset);
+            }
+            extend(&mut left, offset);
+        }
+        left
+    }
+
+    /// The headers and their texts are Kafka's.
+    fn letter(&self, offset: i64, span: Span, cause: &str) -> Record {
+        let headers = [
+            ("__dlq.errors.topic", self.place.name.0.clone()),
+            ("__dlq.errors.partition", self.place.name.1.to_string()),
+            ("__dlq.errors.offset", offset.to_string()),
+            ("__dlq.errors.group", self.op.group_id.clone()),
+            ("__dlq.errors.delivery.count", span.deliveries.to_string()),
+            ("__dlq.errors.message", cause.to_owned()),
+        ];
+        let headers = headers.into_iter().map(|(name, value)| (name.into(), Some(value.into()))).collect();
+        Record { timestamp_ms: self.now_ms.cast_signed(), headers, ..Record::default() }
+    }
+}
+
+/// Appends a dead letter with the content of `copy`. If that is too large, the headers must do: they name the record.
+fn post(queue: &mut Queue, topic: &str, index: i32, letter: Record, copy: Option<&Bytes>) -> Result<(), QueueError> {
+    let batch = copy.cloned().and_then(|bytes| Batch::split(bytes).next());
+    let original = batch.filter(|it| it.compression() == Compression::None).and_then(|it| it.records().ok()?.pop());
+    if let Some(Record { key, value, mut headers, .. }) = original {
+        headers.extend(letter.headers.iter().cloned());
+        match queue.forward(topic, index, Batch::build(&[Record { key, value, headers, ..letter }], None)) {
+            Err(QueueError::RecordTooLarge) => {}
+            outcome => return outcome,
+        }
+    }
+    queue.forward(topic, index, Batch::build(&[letter], None))
+}
+
+fn extend(ranges: &mut Vec<Range<i64>>, offset: i64) {
+    match ranges.last_mut().filter(|last| last.end == offset) {
+        Some(last) => last.end += 1,
+        None => ranges.push(offset..offset + 1),
+    }
+}
+
+/// Bounds the time that one entry takes, and what it adds to the outbox.
+pub(super) const LETTERS_MAX: usize = if cfg!(test) { 4 } else { 1_000 };
+const REJECTED: &str = "Offset rejected by client.";
+const EXHAUSTED: &str = "Offset delivery count exceeded the threshold.";

@@ -1,0 +1,403 @@
+//! The rules of share groups one by one. `seeded` adds faults.
+
+mod seeded;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use triune_storage::{MemStore, OrderedStore, StoreBatch};
+
+use super::Verdict::*;
+use super::*;
+use crate::transaction::{Coordinator, Participants};
+use crate::wire::{AcknowledgementBatch, ConsumerGroupHeartbeatResponse, ErrorCode, ShareGroupHeartbeatRequest};
+use crate::{
+    Append, Batch, Compression, DeleteRecords, Fetch, FetchPartition, Marker, NewTopic, OffsetTarget, Plan, Queue,
+    Record, Sequence, Setting, Settings, TopicChange, group,
+};
+
+const LOCK_MS: u64 = 30_000;
+
+/// Three shards. Partition n of the topic `t` is in shard n, and the group `g` is in shard 0.
+struct Shards {
+    queues: Vec<Queue>,
+    stores: Vec<Arc<dyn OrderedStore>>,
+    topic_id: u128,
+    rules: Rules,
+    now_ms: u64,
+}
+
+impl Shards {
+    fn new() -> Self {
+        let stores: Vec<Arc<dyn OrderedStore>> = (0..3).map(|_| Arc::new(MemStore::new()) as _).collect();
+        let mut queues: Vec<_> = stores.iter().map(|store| Queue::load(store.clone()).unwrap()).collect();
+        queues[0].spread(3, true, 0);
+        let topic_id = u128::from_be_bytes(queues[0].create_topic(&NewTopic::new("t", 3), 1).unwrap().id);
+        let settings = Settings::default().with(&[Setting::TakesDeadLetters.set("true").unwrap()]);
+        queues[0].create_topic(&NewTopic { settings, ..NewTopic::new("dead", 2) }, 2).unwrap();
+        let rules = GroupSettings::default().rules();
+        let rules = Rules { dead_letter_topic: "dead".into(), copies_records: true, deliveries_max: 2, ..rules };
+        let mut shards = Self { queues, stores, topic_id, rules, now_ms: 1 };
+        shards.deliver_all();
+        let starts = (0..3).map(|index| ((topic_id, index), 0)).collect();
+        assert_eq!(shards.reset(Reset { starts, ..Reset::default() }), ErrorCode::NONE);
+        shards
+    }
+
+    fn apply(&mut self, shard: usize, op: &Op) -> Answer {
+        self.queues[shard].apply_share(&Op::from_bytes(op.to_bytes()).unwrap(), self.now_ms)
+    }
+
+    fn code(&mut self, op: Op) -> ErrorCode {
+        let Answer::Code(code) = self.apply(0, &op) else { panic!("{op:?}") };
+        self.deliver_all();
+        code
+    }
+
+    fn reset(&mut self, reset: Reset) -> ErrorCode {
+        self.code(Op::Reset(Reset { group_id: "g".into(), ..reset }))
+    }
+
+    fn restart(&mut self, shard: usize) {
+        let (queue, mut rows) = (&mut self.queues[shard], StoreBatch::default());
+        queue.take_rows(&mut rows);
+        queue.sweep(&mut rows).unwrap();
+        self.stores[shard].commit(rows).unwrap();
+        let loaded = Queue::load(self.stores[shard].clone()).unwrap();
+        assert_eq!((&loaded.shares, loaded.digest()), (&queue.shares, queue.digest()));
+        *queue = loaded;
+    }
+
+    /// Each delivery arrives twice.
+    fn deliver(&mut self, from: usize, to: usize) {
+        while let Some(delivery) = self.queues[from].delivery_for(to as u32, &self.queues[to]).filter(|_| from != to) {
+            let groups = &mut group::Coordinator::default();
+            let all = &mut Participants { queue: &mut self.queues[to], groups, stamp_ms: self.now_ms };
+            (0..2).for_each(|_| drop(delivery.apply(all, &mut Coordinator::default())));
+        }
+        let receipts = self.queues[from].receipts(&self.queues.iter().collect::<Vec<_>>());
+        self.queues[from].trim(&receipts);
+    }
+
+    fn deliver_all(&mut self) {
+        (0..9).for_each(|pair| self.deliver(pair / 3, pair % 3));
+    }
+
+    fn set(&mut self, topic: &str, settings: &[(Setting, &str)]) {
+        let edits = settings.iter().map(|(setting, text)| setting.set(text).unwrap()).collect();
+        self.queues[0].alter_topic(&TopicChange { name: topic.into(), partitions: None, edits }).unwrap();
+        self.deliver_all();
+    }
+
+    /// The value of each record is its offset.
+    fn records(&self, shard: usize, count: i64) -> Vec<Record> {
+        let end = self.queues[shard].offsets("t", shard as i32).unwrap().end;
+        let record = |offset: i64| {
+            let (text, headers) = (Some(offset.to_string().into()), vec![("own".into(), None)]);
+            Record { offset, timestamp_ms: 1, key: text.clone(), value: text, headers }
+        };
+        (end..end + count).map(record).collect()
+    }
+
+    fn append(&mut self, shard: usize, batch: Batch) {
+        self.queues[shard].append_admitted(&Append { topic: "t".into(), partition: shard as i32, batch }, 1).unwrap();
+    }
+
+    fn produce(&mut self, shard: usize, count: i64) {
+        self.append(shard, Batch::build(&self.records(shard, count), None).compress(Compression::Lz4).unwrap());
+    }
+
+    /// Returns the marker that ends the transaction.
+    fn begin(&mut self, shard: usize, records: &[Record], commit: bool) -> Marker {
+        let producer_id = self.queues[shard].init_producer();
+        self.append(shard, Batch::build_transactional(records, Sequence { producer_id, epoch: 0, first: 0 }));
+        Marker { producer_id, epoch: 0, commit }
+    }
+
+    fn outlook(&self, shard: usize, records_max: usize, whole_batches: bool) -> Outlook {
+        let (group_id, rules, partitions) = ("g".into(), self.rules.clone(), vec![(self.topic_id, shard as i32)]);
+        let poll =
+            Poll { group_id, rules, partitions, records_max, whole_batches, bytes_max: 999, now_ms: self.now_ms };
+        self.queues[shard].share_outlook(&poll)
+    }
+
+    fn offer(&self, shard: usize, records_max: usize, whole_batches: bool) -> Option<Offer> {
+        self.outlook(shard, records_max, whole_batches).plan.finish().pop().map(Result::unwrap)
+    }
+
+    /// Returns offsets with their delivery counts, after checking that the response has their records.
+    fn acquire(&mut self, member: &str, offer: &Offer) -> Vec<(i64, i16)> {
+        let (holder, rules, claims) = (Holder::new(member, 0), self.rules.clone(), vec![offer.claim.clone()]);
+        let op = Op::Acquire(Acquire { group_id: "g".into(), holder, rules, claims });
+        let Answer::Acquired(acquired) = self.apply(offer.claim.partition.1 as usize, &op) else { panic!() };
+        let batches = offer.records(&acquired[0]).into_iter().flat_map(Batch::split);
+        let sent: BTreeMap<_, _> = batches.flat_map(|it| it.records().unwrap()).map(|it| (it.offset, it)).collect();
+        let each = acquired[0].iter().flat_map(|it| (it.first_offset..=it.last_offset).map(|n| (n, it.delivery_count)));
+        each.inspect(|(offset, _)| assert_eq!(sent[offset].value, Some(offset.to_string().into()))).collect()
+    }
+
+    /// Polls partition 0.
+    fn poll(&mut self, member: &str, records_max: usize) -> Vec<(i64, i16)> {
+        self.offer(0, records_max, false).map(|offer| self.acquire(member, &offer)).unwrap_or_default()
+    }
+
+    fn settlement(&self, member: &str, shard: usize, acks: Vec<Ack>, copies: Copies) -> Settle {
+        let settlements = vec![Settlement { partition: (self.topic_id, shard as i32), acks, copies }];
+        let (holder, rules) = (Holder::new(member, 0), self.rules.clone());
+        Settle { group_id: "g".into(), holder, rules, ends_session: false, settlements }
+    }
+
+    fn log(&mut self, settle: Settle) -> Result<Rest, ErrorCode> {
+        let shard = settle.settlements[0].partition.1 as usize;
+        let Answer::Settled(mut results) = self.apply(shard, &Op::Settle(settle)) else { panic!() };
+        results.remove(0)
+    }
+
+    /// Returns the operation that continues `settle`.
+    fn next(&self, settle: &Settle, rest: Rest) -> Settle {
+        let partition = settle.settlements[0].partition;
+        let copies = self.queues[partition.1 as usize].share_copies(partition, &rest.offsets).finish().remove(0);
+        let copies = if self.rules.copies_records { copies.unwrap() } else { Copies::new() };
+        Settle { settlements: vec![Settlement { partition, acks: rest.acks, copies }], ..settle.clone() }
+    }
+
+    fn finish(&mut self, mut settle: Settle) -> Result<(), ErrorCode> {
+        loop {
+            match self.log(settle.clone())? {
+                rest if rest.offsets.is_empty() => return Ok(()),
+                rest => settle = self.next(&settle, rest),
+            }
+        }
+    }
+
+    /// Acknowledges records of partition 0.
+    fn ack(&mut self, member: &str, acks: &[(Range<i64>, Verdict)]) -> Result<(), ErrorCode> {
+        let acks = acks.iter().cloned().map(|(offsets, verdict)| Ack { offsets, verdict }).collect();
+        self.finish(self.settlement(member, 0, acks, Copies::new()))
+    }
+
+    fn letters(&self) -> Vec<Record> {
+        let mut letters = Vec::new();
+        for (partition, queue) in (0..2).zip(&self.queues) {
+            let (mut offset, end) = (0, queue.offsets("dead", partition).unwrap().end);
+            while offset < end {
+                let partitions = vec![FetchPartition { topic: "dead".into(), partition, offset, bytes_max: 1 << 20 }];
+                let fetched = queue.fetch(&Fetch { partitions, bytes_max: 1 << 20, ..Fetch::default() }).finish();
+                letters.extend(fetched[0].as_ref().unwrap().batches().flat_map(|batch| batch.records().unwrap()));
+                offset = letters.last().unwrap().offset + 1;
+            }
+        }
+        letters
+    }
+
+    fn start_and_lag(&self, shard: usize) -> Option<(i64, i64)> {
+        let Answer::Offsets(topics) = self.queues[shard].read_share(&Query::Offsets("g".into())) else { panic!() };
+        topics.first().map(|topic| (topic.partitions[0].start_offset, topic.partitions[0].lag))
+    }
+
+    fn heartbeat(&mut self, member_epoch: i32) -> Result<ConsumerGroupHeartbeatResponse, ErrorCode> {
+        let subscribed_topic_names = (member_epoch == 0).then(|| vec!["t".into(), "later".into()]);
+        let (group_id, member_id) = ("g".into(), "a".into());
+        let request =
+            ShareGroupHeartbeatRequest { group_id, member_id, member_epoch, rack_id: None, subscribed_topic_names };
+        match self.apply(0, &Op::Heartbeat(Heartbeat { request, ..Heartbeat::default() })) {
+            Answer::Heartbeat(response) => Ok(response),
+            Answer::Code(code) => Err(code),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+fn header<'a>(letter: &'a Record, name: &str) -> &'a str {
+    let found = letter.headers.iter().find(|(key, _)| *key == format!("__dlq.errors.{name}"));
+    str::from_utf8(found.unwrap().1.as_ref().unwrap()).unwrap()
+}
+
+fn firsts(offsets: Range<i64>) -> Vec<(i64, i16)> {
+    offsets.map(|offset| (offset, 1)).collect()
+}
+
+#[test]
+fn only_the_holder_of_a_live_lock_acknowledges() {
+    let all = &mut Shards::new();
+    all.produce(0, 5);
+    assert_eq!([all.poll("a", 2), all.poll("b", 2)], [firsts(0..2), firsts(2..4)]);
+    assert_eq!(all.ack("a", &[(0..1, Accept), (2..3, Accept)]), Err(ErrorCode::INVALID_RECORD_STATE));
+    assert_eq!(all.ack("a", &[(0..1, Accept), (1..2, Release)]), Ok(()));
+    assert_eq!(all.ack("a", &[(0..1, Accept)]), Err(ErrorCode::INVALID_RECORD_STATE));
+    all.now_ms += LOCK_MS - 1;
+    assert_eq!(all.ack("b", &[(3..4, Renew)]), Ok(()));
+    all.now_ms += 1;
+    assert_eq!(all.ack("b", &[(2..3, Accept)]), Err(ErrorCode::INVALID_RECORD_STATE));
+    assert_eq!(all.poll("a", 9), [(1, 2), (2, 2), (4, 1)]);
+    all.rules.renews = false;
+    assert_eq!(all.ack("b", &[(3..4, Renew)]), Err(ErrorCode::INVALID_RECORD_STATE));
+    assert_eq!((all.ack("b", &[(3..4, Accept)]), all.start_and_lag(0)), (Ok(()), Some((1, 3))));
+}
+
+#[test]
+fn a_rejection_and_its_dead_letter_are_one_entry() {
+    let all = &mut Shards::new();
+    all.produce(0, 2);
+    all.poll("a", 2);
+    let acks = vec![Ack { offsets: 0..1, verdict: Reject }, Ack { offsets: 1..2, verdict: Accept }];
+    let settle = all.settlement("a", 0, acks, Copies::new());
+    let rest = all.log(settle.clone()).unwrap();
+    assert_eq!((all.start_and_lag(0), all.letters().len()), (Some((0, 1)), 0));
+    let settle = all.next(&settle, rest);
+    assert_eq!([all.log(settle.clone()), all.log(settle)], [Ok(Rest::default()), Err(ErrorCode::INVALID_RECORD_STATE)]);
+    let [letter] = &all.letters()[..] else { panic!() };
+    assert_eq!(
+        (all.start_and_lag(0), &letter.value, &letter.headers[0].0),
+        (Some((2, 0)), &Some("0".into()), &"own".into())
+    );
+    let headers = ["topic", "partition", "offset", "group", "delivery.count", "message"].map(|it| header(letter, it));
+    assert_eq!(headers, ["t", "0", "0", "g", "1", "Offset rejected by client."]);
+}
+
+#[test]
+fn the_last_delivery_is_alone_and_fails_by_release_by_time_or_with_its_session() {
+    let all = &mut Shards::new();
+    (all.rules.deliveries_max, all.rules.copies_records) = (3, false);
+    all.produce(0, 3);
+    for _ in 0..2 {
+        assert_eq!((all.poll("a", 9).len(), all.ack("a", &[(0..3, Release)])), (3, Ok(())));
+    }
+    assert_eq!(["a", "b", "c"].map(|member| all.poll(member, 9)), [[(0, 3)], [(1, 3)], [(2, 3)]]);
+    all.ack("a", &[(0..1, Release)]).unwrap();
+    let closing = Settle { ends_session: true, ..all.settlement("b", 0, Vec::new(), Copies::new()) };
+    all.finish(Settle { holder: Holder::new("c", 1), ..closing.clone() }).unwrap();
+    all.finish(closing).unwrap();
+    assert_eq!((all.letters().len(), all.outlook(0, 1, false).next_expiry_ms), (2, Some(all.now_ms + LOCK_MS)));
+    all.now_ms += LOCK_MS;
+    assert_eq!((all.poll("a", 9), all.outlook(0, 1, false).exhausted.len()), (vec![], 1));
+    all.ack("a", &[]).unwrap();
+    assert!(all.letters().iter().map(|it| (header(it, "delivery.count"), &it.value)).eq([("3", &None); 3]));
+}
+
+#[test]
+fn a_record_waits_while_the_dead_letter_topic_is_unusable() {
+    let all = &mut Shards::new();
+    all.append(0, Batch::build(&[Record { key: Some(vec![0; 500].into()), ..all.records(0, 1).remove(0) }], None));
+    all.set("dead", &[(Setting::TakesDeadLetters, "false")]);
+    for _ in 0..2 {
+        assert_eq!((all.poll("a", 1).len(), all.ack("a", &[(0..1, Reject)])), (1, Err(ErrorCode::INVALID_CONFIG)));
+        all.now_ms += LOCK_MS;
+    }
+    assert_eq!((all.outlook(0, 1, false).exhausted, all.start_and_lag(0)), (vec![], Some((0, 1))));
+    all.set("dead", &[(Setting::TakesDeadLetters, "true"), (Setting::MaxMessageBytes, "400")]);
+    all.ack("a", &[]).unwrap();
+    assert!(all.letters().iter().map(|it| (header(it, "offset"), &it.key)).eq([("0", &None)]));
+}
+
+#[test]
+fn deliveries_stay_within_the_window_and_an_empty_poll_has_nothing_to_log() {
+    let all = &mut Shards::new();
+    all.rules.window_max = 6;
+    let idle = all.outlook(0, 1, true);
+    assert!(idle.plan.partitions().is_empty() && idle.unstarted.is_empty() && idle.idle.len() == 1);
+    (0..2).for_each(|_| all.produce(0, 4));
+    assert_eq!(all.acquire("a", &all.offer(0, 1, true).unwrap()), firsts(0..4));
+    assert_eq!((all.poll("a", 9), all.ack("a", &[(1..6, Accept)])), (firsts(4..6), Ok(())));
+    let full = all.outlook(0, 1, true);
+    assert!(full.plan.partitions().is_empty() && full.idle.is_empty());
+    assert_eq!((all.ack("a", &[(0..1, Accept)]), all.poll("a", 9)), (Ok(()), firsts(6..8)));
+}
+
+#[test]
+fn markers_aborted_records_and_deleted_records_are_skipped() {
+    let all = &mut Shards::new();
+    all.rules.read_committed = true;
+    all.produce(0, 2);
+    let marker = all.begin(0, &all.records(0, 2), false);
+    all.produce(0, 1);
+    all.queues[0].delete_records(&DeleteRecords { topic: "t".into(), partition: 0, below: Some(1) }).unwrap();
+    assert_eq!((all.poll("a", 9), all.poll("a", 9)), (firsts(1..2), vec![]));
+    all.queues[0].write_marker("t", 0, marker, 1);
+    assert_eq!((all.poll("a", 9), all.start_and_lag(0)), (firsts(4..5), Some((1, 2))));
+    all.queues[0].delete_records(&DeleteRecords { topic: "t".into(), partition: 0, below: None }).unwrap();
+    assert_eq!((all.ack("a", &[(1..2, Accept), (4..5, Reject)]), all.letters()[0].value.clone()), (Ok(()), None));
+}
+
+#[test]
+fn members_follow_their_topics_and_expire() {
+    let all = &mut Shards::new();
+    let count = |it: &ConsumerGroupHeartbeatResponse| it.assignment.as_ref().map(|it| it.topic_partitions.len());
+    assert_eq!(all.heartbeat(1), Err(ErrorCode::UNKNOWN_MEMBER_ID));
+    let first = all.heartbeat(0).unwrap();
+    assert_eq!((count(&first), count(&all.heartbeat(first.member_epoch).unwrap())), (Some(1), None));
+    all.queues[0].create_topic(&NewTopic::new("later", 1), 3).unwrap();
+    let [lost, second] = [(); 2].map(|()| all.heartbeat(first.member_epoch).unwrap());
+    assert!(lost == second && count(&second) == Some(2) && second.member_epoch > first.member_epoch);
+    assert_eq!(all.heartbeat(second.member_epoch + 1), Err(ErrorCode::FENCED_MEMBER_EPOCH));
+    all.restart(0);
+    assert_eq!([all.reset(Reset::default()), all.code(Op::Delete("g".into()))], [ErrorCode::NON_EMPTY_GROUP; 2]);
+    all.now_ms += 45_000;
+    assert_eq!(all.heartbeat(second.member_epoch), Err(ErrorCode::UNKNOWN_MEMBER_ID));
+}
+
+#[test]
+fn deleting_offsets_a_group_or_a_topic_leaves_no_rows_in_any_shard() {
+    for way in 0..3 {
+        let all = &mut Shards::new();
+        assert_eq!(all.start_and_lag(2), Some((0, 0)));
+        match way {
+            0 => assert_eq!(all.reset(Reset { forgotten: vec![all.topic_id], ..Reset::default() }), ErrorCode::NONE),
+            1 => assert_eq!(all.code(Op::Delete("g".into())), ErrorCode::NONE),
+            _ => drop(all.queues[0].delete_topic("t")),
+        }
+        all.deliver_all();
+        (0..3).for_each(|shard| all.restart(shard));
+        assert_eq!([0, 1, 2].map(|shard| all.queues[shard].has_shares()), [way != 1, false, false]);
+    }
+}
+
+#[test]
+fn a_group_that_has_used_up_its_memory_continues_and_harms_no_other() {
+    let all = &mut Shards::new();
+    all.produce(0, 3);
+    let settings = Settings::default().with(&[Setting::Group.set("0").unwrap()]);
+    let wide = all.queues[0].create_topic(&NewTopic { settings, ..NewTopic::new("wide", 60) }, 3).unwrap();
+    let (id, batch) = (u128::from_be_bytes(wide.id), Batch::build(&vec![Record::default(); 10_000], None));
+    let start = |group: &str, index| Op::Start(Start { group_id: group.into(), starts: [((id, index), 0)].into() });
+    let codes = (0..60).map(|partition| {
+        all.queues[0].append(&Append { topic: "wide".into(), partition, batch: batch.clone() }, 0).unwrap();
+        let pieces = vec![Piece { offsets: 0..10_000, has_records: true }];
+        let (claims, rules) = (vec![Claim { partition: (id, partition), pieces }], all.rules.clone());
+        let rules = Rules { window_max: 10_000, ..rules };
+        let code = all.code(start("g", partition));
+        all.apply(0, &Op::Acquire(Acquire { group_id: "g".into(), rules, claims, ..Acquire::default() }));
+        code
+    });
+    assert_eq!(codes.collect::<Vec<_>>()[52..54], [ErrorCode::NONE, ErrorCode::POLICY_VIOLATION]);
+    assert_eq!((all.poll("a", 9), all.code(start("other", 0))), (firsts(0..1), ErrorCode::NONE));
+}
+
+#[test]
+fn settings_and_acknowledgements_are_validated() {
+    let reset = |text: &str| {
+        let value = GroupSetting::OffsetReset.parse(text).ok()?;
+        Some(GroupSettings([(GroupSetting::OffsetReset.name().into(), value)].into()).first_record(100_000_000))
+    };
+    assert_eq!(reset("Earliest"), Some(OffsetTarget::Earliest));
+    assert_eq!(reset("by_duration:P1DT1M0.5S"), Some(OffsetTarget::Time(100_000_000 - 86_460_500)));
+    for text in
+        ["none", "by_duration:P", "by_duration:PT", "by_duration:P1H", "by_duration:PT-1S", "by_duration:PT1S1M"]
+    {
+        assert_eq!(reset(text), None, "{text}");
+    }
+    let parse = |batches: &[(i64, i64, &[i8])]| {
+        let batches = batches.iter().map(|&(first_offset, last_offset, types)| AcknowledgementBatch {
+            first_offset,
+            last_offset,
+            acknowledge_types: types.into(),
+        });
+        Ack::parse(&batches.collect::<Vec<_>>()).map(|acks| acks.into_iter().map(|it| (it.offsets, it.verdict)))
+    };
+    assert!(parse(&[(0, 2, &[3, 3, 0]), (5, 9, &[4])]).unwrap().eq([(0..2, Reject), (2..3, Accept), (5..10, Renew)]));
+    for bad in [(3, 2, &[1][..]), (3, 5, &[1, 1]), (3, 3, &[5]), (3, 3, &[]), (1, 3, &[1]), (i64::MIN, i64::MAX, &[1])]
+    {
+        assert!(parse(&[(0, 1, &[1]), bad]).is_err(), "{bad:?}");
+    }
+}

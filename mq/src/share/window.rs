@@ -1,0 +1,154 @@
+//! The progress of one share group in one partition, which Kafka calls a share-partition.
+//!
+//! ```text
+//!          start                                  end           start + window_max
+//! ── done ───┼─ locked ─┬─ done ─┬─ available ─┬─ locked ─┼── never delivered ──┼──▶ offsets
+//! ```
+//! 1. Spans cover the offsets from the start to the end without gaps, and the first one is not done.
+//! 2. A lock that has ended stays in its span. The time decides how the span is read.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use super::op::Holder;
+use super::settings::Rules;
+use crate::wire::{DecodeError, Reader, Wire, Writer};
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Window {
+    start: i64,
+    /// By the offset after the span.
+    spans: BTreeMap<i64, Span>,
+}
+
+/// The state of consecutive records. The default is that of a record that was never delivered.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Span {
+    pub(super) is_done: bool,
+    pub(super) deliveries: i16,
+    pub(super) holder: Holder,
+    /// In log time. It is 0 without a lock.
+    pub(super) locked_until_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum State {
+    Available,
+    Locked,
+    /// The lock of the last delivery has ended.
+    Exhausted,
+    Done,
+}
+
+impl Span {
+    pub(super) const DONE: Self =
+        Self { is_done: true, deliveries: 0, holder: Holder { member: 0, session: 0 }, locked_until_ms: 0 };
+
+    pub(super) const fn state(self, rules: &Rules, now_ms: u64) -> State {
+        if self.is_done {
+            State::Done
+        } else if now_ms < self.locked_until_ms {
+            State::Locked
+        } else if self.deliveries < rules.deliveries_max {
+            State::Available
+        } else {
+            State::Exhausted
+        }
+    }
+
+    pub(super) fn released(self) -> Self {
+        Self { deliveries: self.deliveries, ..Self::default() }
+    }
+}
+
+impl Window {
+    pub(super) fn new(start: i64) -> Self {
+        Self { start: start.clamp(0, OFFSET_MAX), spans: BTreeMap::new() }
+    }
+
+    pub(super) const fn start(&self) -> i64 {
+        self.start
+    }
+
+    pub(super) fn end(&self) -> i64 {
+        self.spans.last_key_value().map_or(self.start, |(end, _)| *end)
+    }
+
+    /// Returns the offset from which nothing is delivered. Without room in memory, the window does not grow.
+    pub(super) fn limit(&self, rules: &Rules, has_room: bool) -> i64 {
+        let limit = self.start + i64::from(rules.window_max);
+        if has_room { limit } else { limit.min(self.end().max(self.start + 1)) }
+    }
+
+    /// Visits the spans within `offsets`, including what lies beyond the end. Offsets below the start are left out.
+    pub(super) fn spans(&self, offsets: Range<i64>) -> impl Iterator<Item = (Range<i64>, Span)> {
+        let mut first = offsets.start.max(self.start);
+        let stored = self.spans.range(first.saturating_add(1)..).map(|(end, span)| (*end, *span));
+        stored.chain([(i64::MAX, Span::default())]).map_while(move |(end, span)| {
+            let clipped = first..end.min(offsets.end);
+            first = end;
+            (!clipped.is_empty()).then_some((clipped, span))
+        })
+    }
+
+    /// Visits the spans from the start to the end.
+    pub(super) fn stored(&self) -> impl Iterator<Item = (Range<i64>, Span)> {
+        self.spans(self.start..self.end())
+    }
+
+    /// `offsets` must come from [`Window::spans`].
+    pub(super) fn set(&mut self, offsets: Range<i64>, span: Span) {
+        if offsets.start > self.start {
+            let before = self.spans.range(offsets.start..).next().map(|(_, span)| *span).unwrap_or_default();
+            self.spans.insert(offsets.start, before);
+        }
+        self.spans.extract_if(offsets.start + 1..=offsets.end, |_, _| true).for_each(drop);
+        self.spans.insert(offsets.end, span);
+        while let Some(first) = self.spans.first_entry().filter(|first| first.get().is_done) {
+            self.start = first.remove_entry().0;
+        }
+    }
+
+    /// Joins equal neighbours.
+    pub(super) fn merge(&mut self) {
+        let pairs = self.spans.iter().zip(self.spans.values().skip(1));
+        let redundant: Vec<_> = pairs.filter(|((_, span), next)| span == next).map(|((end, _), _)| *end).collect();
+        redundant.iter().for_each(|end| _ = self.spans.remove(end));
+    }
+
+    /// Returns the most memory that acknowledgements can make it take, by giving each record a span.
+    pub(super) fn bytes_max(&self) -> usize {
+        let spans = self.stored().map(|(offsets, span)| if span.is_done { 1 } else { offsets.end - offsets.start });
+        (spans.sum::<i64>() as usize).saturating_mul(SPAN_BYTES)
+    }
+}
+
+impl Wire for Window {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let window = Self { start: reader.read()?, spans: reader.read()? };
+        let is_valid = window.start >= 0 && window.spans.keys().all(|end| *end > window.start);
+        let is_valid = is_valid && window.end() < i64::MAX / 4 * 3;
+        if is_valid { Ok(window) } else { Err(DecodeError::Malformed("invalid offsets of a share group")) }
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        self.start.encode(writer);
+        self.spans.encode(writer);
+    }
+}
+
+impl Wire for Span {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let ((is_done, deliveries), (holder, locked_until_ms)) = reader.read()?;
+        Ok(Self { is_done, deliveries, holder, locked_until_ms })
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        ((self.is_done, self.deliveries), (self.holder, self.locked_until_ms)).encode(writer);
+    }
+}
+
+/// No partition accepts records beyond it.
+const OFFSET_MAX: i64 = i64::MAX / 2;
+/// An estimate of one entry in the map.
+const SPAN_BYTES: usize = 64;

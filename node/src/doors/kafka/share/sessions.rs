@@ -1,0 +1,159 @@
+//! Share sessions: the partitions that each consumer fetches from this member.
+//!
+//! 1. A session belongs to the connection that opened it and ends with it. Other connections can use it.
+//! 2. Sessions are local. The locks that they have acquired are replicated, and outlive this member.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use triune_mq::share::{Holder, Partition};
+use triune_mq::wire::ErrorCode;
+
+use crate::doors::auth::random;
+
+#[derive(Debug, Default)]
+pub(in crate::doors::kafka) struct Sessions(Mutex<Table>);
+
+/// Tells the open connections apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::doors::kafka) struct ConnectionId([u8; 16]);
+
+/// A group id and a member id.
+pub(super) type Name = (String, String);
+
+/// What a request needs of its session.
+pub(super) struct Consumer {
+    pub(super) name: Name,
+    pub(super) holder: Holder,
+    /// Each request starts at another one, so that all get their turn.
+    pub(super) partitions: Vec<Partition>,
+    pub(super) peers: Arc<Peers>,
+}
+
+/// What the consumers of one share group have in common at this member.
+#[derive(Debug)]
+pub(super) struct Peers {
+    /// One for each replicated group. Without them, all waiting consumers would read and claim the same new record.
+    pub(super) turns: Vec<tokio::sync::Mutex<()>>,
+    /// An acknowledgement may have made records available.
+    pub(super) settled: Notify,
+}
+
+/// How a request changes its session.
+pub(super) struct Change {
+    pub(super) epoch: i32,
+    pub(super) added: Vec<Partition>,
+    pub(super) forgotten: Vec<Partition>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    by_name: BTreeMap<Name, Session>,
+    by_connection: BTreeSet<(ConnectionId, Name)>,
+    /// The sum of [`Session::size`].
+    size: usize,
+}
+
+#[derive(Debug)]
+struct Session {
+    connection: ConnectionId,
+    holder: Holder,
+    next_epoch: i32,
+    wanted: BTreeSet<Partition>,
+    /// The session may hold locks in these.
+    used: BTreeSet<Partition>,
+    peers: Arc<Peers>,
+}
+
+impl ConnectionId {
+    pub(in crate::doors::kafka) fn new() -> Self {
+        Self(random())
+    }
+}
+
+impl Sessions {
+    /// Starts a session at epoch 0. It inherits the locks of one that it replaces.
+    pub(super) fn open(&self, name: &Name, connection: ConnectionId, groups: usize) -> Result<(), ErrorCode> {
+        let mut table = self.0.lock();
+        let (holder, used) = match table.remove(name) {
+            Some(old) => (old.holder, old.used),
+            None if table.size >= SIZE_MAX => return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED),
+            None => (Holder::new(&name.1, u64::from_le_bytes(random())), BTreeSet::new()),
+        };
+        let other = table.by_name.range((name.0.clone(), String::new())..).next().filter(|(it, _)| it.0 == name.0);
+        let peers = other.map(|(_, session)| Arc::clone(&session.peers)).unwrap_or_else(|| {
+            Arc::new(Peers { turns: (0..groups).map(|_| Default::default()).collect(), settled: Notify::new() })
+        });
+        let session = Session { connection, holder, next_epoch: OPEN, wanted: BTreeSet::new(), used, peers };
+        table.size += session.size();
+        table.by_connection.insert((connection, name.clone()));
+        table.by_name.insert(name.clone(), session);
+        Ok(())
+    }
+
+    /// Accepts the next request of a session. The last one must be followed by [`Sessions::close`].
+    pub(super) fn advance(&self, name: Name, change: Change) -> Result<Consumer, ErrorCode> {
+        let Table { by_name, size, .. } = &mut *self.0.lock();
+        let session = by_name.get_mut(&name).ok_or(ErrorCode::SHARE_SESSION_NOT_FOUND)?;
+        if ![session.next_epoch, CLOSE].contains(&change.epoch) {
+            return Err(ErrorCode::INVALID_SHARE_SESSION_EPOCH);
+        }
+        let added: Vec<_> = change.added.into_iter().filter(|it| !session.wanted.contains(it)).collect();
+        if !added.is_empty() && (*size + added.len() > SIZE_MAX || session.size() + added.len() > SESSION_SIZE_MAX) {
+            return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
+        }
+        *size -= session.size();
+        session.wanted.extend(added);
+        change.forgotten.iter().for_each(|partition| _ = session.wanted.remove(partition));
+        *size += session.size();
+        session.next_epoch = session.next_epoch.checked_add(1).unwrap_or(1);
+        let mut partitions: Vec<_> = session.wanted.iter().copied().collect();
+        partitions.rotate_left(session.next_epoch as usize % session.wanted.len().max(1));
+        Ok(Consumer { name, holder: session.holder, partitions, peers: Arc::clone(&session.peers) })
+    }
+
+    /// Remembers where locks must be released when the session ends. Without room, they are left to time out.
+    pub(super) fn will_lock(&self, name: &Name, partitions: impl Iterator<Item = Partition>) {
+        let Table { by_name, size, .. } = &mut *self.0.lock();
+        let Some(session) = by_name.get_mut(name) else { return };
+        *size -= session.size();
+        session.used.extend(partitions.take(SIZE_MAX.saturating_sub(*size + session.size())));
+        *size += session.size();
+    }
+
+    /// Returns the consumer with the partitions in which it may hold locks.
+    pub(super) fn close(&self, name: Name) -> Option<Consumer> {
+        let Session { holder, used, peers, .. } = self.0.lock().remove(&name)?;
+        Some(Consumer { name, holder, partitions: used.into_iter().collect(), peers })
+    }
+
+    pub(super) fn of_connection(&self, connection: ConnectionId) -> Vec<Name> {
+        let table = self.0.lock();
+        let later = table.by_connection.range((connection, Name::default())..);
+        later.take_while(|(owner, _)| *owner == connection).map(|(_, name)| name.clone()).collect()
+    }
+}
+
+impl Table {
+    fn remove(&mut self, name: &Name) -> Option<Session> {
+        let session = self.by_name.remove(name)?;
+        self.by_connection.remove(&(session.connection, name.clone()));
+        self.size -= session.size();
+        Some(session)
+    }
+}
+
+impl Session {
+    /// Counted in partitions, which take about 50 bytes each.
+    fn size(&self) -> usize {
+        100 + self.wanted.len() + self.used.len()
+    }
+}
+
+pub(super) const OPEN: i32 = 0;
+pub(super) const CLOSE: i32 = -1;
+/// Enough for 10,000 sessions with 50 partitions each.
+const SIZE_MAX: usize = 2_000_000;
+const SESSION_SIZE_MAX: usize = 50_000;

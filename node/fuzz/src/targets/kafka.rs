@@ -43,6 +43,11 @@ pub(super) fn requests(input: &[u8]) -> bool {
             Request::SyncGroup(request) => Op::Sync(request),
             Request::LeaveGroup(request) => Op::Leave(request),
             Request::OffsetCommit(request) => Op::Commit(request),
+            Request::ShareAcknowledge(request) => {
+                let partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
+                partitions.for_each(|it| drop(triune_mq::share::Ack::parse(&it.acknowledgement_batches)));
+                continue;
+            }
             _ => continue,
         };
         let logged = Op::from_bytes(op.to_bytes()).expect("every replica can decode what a door accepts");

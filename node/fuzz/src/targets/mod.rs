@@ -17,6 +17,7 @@ mod rdb;
 mod resp;
 mod sasl;
 mod scripts;
+mod share;
 mod slots;
 mod transport;
 
@@ -45,6 +46,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "batch", run: batch::produce, seeds: batch::seeds },
     Target { name: "kafka", run: kafka::requests, seeds: kafka::seeds },
     Target { name: "kafka-txn", run: kafka::transactions, seeds: kafka::transaction_seeds },
+    Target { name: "kafka-share", run: share::operations, seeds: share::seeds },
     Target { name: "kafka-shard", run: kafka::delivery, seeds: kafka::delivery_seeds },
     Target { name: "sasl", run: sasl::tokens, seeds: sasl::seeds },
     Target { name: "resp", run: resp::stream, seeds: resp::stream_seeds },

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import share
 import tools
 from cluster import MEMBERS, Cluster
 
@@ -111,7 +112,7 @@ def librdkafka(selected):
 
 def franz_go(selected):
     """KGO_TEST_RECORDS shortens the tests."""
-    pattern = "|".join(selected or ["TestGroupETL", "TestTxnEtl"])
+    pattern = "|".join(selected or ["TestGroupETL", "TestTxnEtl", "TestShareGroup"])
     command = [f"{os.environ['FRANZ_GO_PATH']}/kgo.test", "-test.v", f"-test.run={pattern}"]
     with started() as cluster:
         succeeded, output = run(cluster, "franz-go", command, {"KGO_SEEDS": cluster.brokers})
@@ -139,6 +140,7 @@ PARTS = {
     "librdkafka": librdkafka,
     "verifiable": lambda selected: java(tools.VERIFIABLE, selected),
     "tools": lambda selected: java(tools.COMMANDS, selected),
+    "share": lambda selected: java(share.CHECKS, selected),
     "mirror": mirror,
     "franz-go": franz_go,
 }

@@ -8,6 +8,7 @@ mod known_bugs;
 mod limits;
 mod protocol;
 mod security;
+mod share;
 mod spread;
 mod storage;
 mod transactions;

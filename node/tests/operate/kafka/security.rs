@@ -11,6 +11,7 @@ use triune_node::pb::etcdserverpb::{self as pb, auth_client::AuthClient};
 
 use super::admin::{set_quota, subscribe, use_by_id};
 use super::client::{Client, batch, eventually, fetch, frame, produce, values};
+use super::share;
 
 const DENIED: ErrorCode = ErrorCode::TOPIC_AUTHORIZATION_FAILED;
 const GROUP_DENIED: ErrorCode = ErrorCode::GROUP_AUTHORIZATION_FAILED;
@@ -30,9 +31,15 @@ impl Operator {
         let auth = runtime.block_on(async { AuthClient::new(crate::channel(endpoint)) });
         let mut this = Self { runtime, auth, token: None };
         this.call(AuthClient::role_add, pb::AuthNameRequest { name: "app".into() });
-        for (perm_type, key) in
-            [(0, "mq/in"), (0, "mq/absent"), (1, "mq/out"), (2, "mq/own"), (0, "group/mine"), (1, "transaction/mine")]
-        {
+        for (perm_type, key) in [
+            (0, "mq/in"),
+            (0, "mq/absent"),
+            (1, "mq/out"),
+            (2, "mq/own"),
+            (0, "group/mine"),
+            (2, "group/own"),
+            (1, "transaction/mine"),
+        ] {
             let perm = pb::Permission { perm_type, key: format!(".triune/{key}").into(), ..Default::default() };
             this.call(
                 AuthClient::role_grant_permission,
@@ -85,6 +92,7 @@ fn logins_and_rights_are_enforced() {
     topics_need_rights(alice, root);
     ids_patterns_and_tools_need_rights(alice, root);
     groups_need_rights(alice, root);
+    share_groups_need_rights(addr, alice, root);
     transactions_need_rights(alice, root);
     only_root_manages_credentials(alice, root, addr);
     a_revocation_reaches_open_connections(alice, root, operator);
@@ -252,6 +260,31 @@ fn groups_need_rights(alice: &mut Client, root: &mut Client) {
     assert_eq!([alice.call(&join).error_code, root.call(&join).error_code], [DENIED, ErrorCode::NONE]);
     let describe = ConsumerGroupDescribeRequest { group_ids: vec!["mine".into()], ..Default::default() };
     assert_eq!([alice, root].map(|client| client.call(&describe).groups[0].members.len()), [0, 1]);
+}
+
+fn share_groups_need_rights(addr: &str, alice: &mut Client, root: &mut Client) {
+    let (id, named) = (|| "g".to_owned(), || Some("g".to_owned()));
+    let groups = vec![ShareOffsetsOfGroup { group_id: id(), topics: None }];
+    let codes = [
+        alice.call(&ShareGroupHeartbeatRequest { group_id: id(), ..Default::default() }).error_code,
+        alice.call(&ShareGroupDescribeRequest { group_ids: vec![id()], ..Default::default() }).groups[0].error_code,
+        alice.call(&ShareFetchRequest { group_id: named(), member_id: named(), ..Default::default() }).error_code,
+        alice.call(&ShareAcknowledgeRequest { group_id: named(), member_id: named(), ..Default::default() }).error_code,
+        alice.call(&DescribeShareGroupOffsetsRequest { groups }).groups[0].error_code,
+        alice.call(&AlterShareGroupOffsetsRequest { group_id: id(), topics: vec![] }).error_code,
+        alice.call(&DeleteShareGroupOffsetsRequest { group_id: "mine".into(), topics: vec![] }).error_code,
+        share::configure(alice, "mine", "share.auto.offset.reset", "earliest"),
+    ];
+    assert_eq!(codes, [GROUP_DENIED; 8]);
+    let codes = ["in", "out"].map(|topic| share::configure(alice, "own", "errors.deadletterqueue.topic.name", topic));
+    assert_eq!(codes, [DENIED, ErrorCode::NONE]);
+    assert_eq!(alice.call(&share::heartbeat("own", "a", 0, "t")).error_code, DENIED);
+    // A consumer group has this id.
+    assert_eq!(alice.call(&share::heartbeat("mine", "a", 0, "in")).error_code, ErrorCode::GROUP_ID_NOT_FOUND);
+    root.create("out");
+    for (topic, expected) in [("in", Ok(vec![])), ("out", Err(DENIED))] {
+        assert_eq!(share::Consumer::join(log_in(addr, "alice", "secret"), topic, topic).fetch(1, 0), expected);
+    }
 }
 
 fn transactions_need_rights(alice: &mut Client, root: &mut Client) {

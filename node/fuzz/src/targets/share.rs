@@ -1,0 +1,60 @@
+//! Logged operations on share groups. They are applied, and the rows must give the same state.
+
+use std::sync::Arc;
+
+use triune_mq::share::{
+    Ack, Acquire, Claim, Configure, GroupSettings, Heartbeat, Holder, Op, Piece, Reset, Rules, Settle, Settlement,
+    Start, Verdict,
+};
+use triune_mq::wire::ShareGroupHeartbeatRequest;
+use triune_mq::{Append, Batch, NewTopic, Queue, Record, Setting, Settings};
+use triune_storage::{MemStore, OrderedStore as _, StoreBatch};
+
+use super::{join, split};
+
+/// The input is a list of operations.
+pub(super) fn operations(input: &[u8]) -> bool {
+    let (store, mut rows) = (Arc::new(MemStore::new()), StoreBatch::default());
+    let (mut queue, _) = queue(store.clone());
+    for (bytes, now_ms) in split(input).into_iter().zip(1..) {
+        let Ok(op) = Op::from_bytes(bytes) else { return false };
+        queue.apply_share(&op, now_ms);
+    }
+    queue.take_rows(&mut rows);
+    store.commit(rows).unwrap();
+    assert_eq!(Queue::load(store).unwrap().digest(), queue.digest());
+    true
+}
+
+pub(super) fn seeds() -> Vec<Vec<u8>> {
+    let (partition, id) = ((queue(Arc::new(MemStore::new())).1, 0), || "g".to_owned());
+    let rules = Rules { dead_letter_topic: "t".into(), copies_records: true, ..GroupSettings::default().rules() };
+    let (holder, subscribed_topic_names) = (Holder::new("m", 1), Some(vec!["t".into()]));
+    let request =
+        ShareGroupHeartbeatRequest { group_id: id(), member_id: id(), subscribed_topic_names, ..Default::default() };
+    let edits = [("share.auto.offset.reset".into(), Some("by_duration:P1DT2H3.5S".into()))].into();
+    let claims = vec![Claim { partition, pieces: vec![Piece { offsets: 0..5, has_records: true }] }];
+    let acks = vec![Ack { offsets: 1..2, verdict: Verdict::Reject }, Ack { offsets: 3..5, verdict: Verdict::Release }];
+    let copies = [(1, Batch::build(&[Record::default()], None).bytes().clone())].into();
+    let settlements = vec![Settlement { partition, acks, copies }];
+    let ops = [
+        Op::Configure(Configure { group_id: id(), edits }),
+        Op::Start(Start { group_id: id(), starts: [(partition, 0)].into() }),
+        Op::Acquire(Acquire { group_id: id(), holder, rules: rules.clone(), claims }),
+        Op::Settle(Settle { group_id: id(), holder, rules, ends_session: false, settlements }),
+        Op::Reset(Reset { group_id: id(), starts: [(partition, 2)].into(), forgotten: vec![partition.0] }),
+        Op::Delete(id()),
+        Op::Heartbeat(Heartbeat { request, ..Heartbeat::default() }),
+    ];
+    vec![join(&ops.map(|op| op.to_bytes()))]
+}
+
+/// Returns a queue with five records in the topic `t`, and the topic's id.
+fn queue(store: Arc<MemStore>) -> (Queue, u128) {
+    let mut queue = Queue::load(store).unwrap();
+    let settings = Settings::default().with(&[Setting::TakesDeadLetters.set("true").unwrap()]);
+    let topic = queue.create_topic(&NewTopic { settings, ..NewTopic::new("t", 1) }, 0).unwrap();
+    let batch = Batch::build(&vec![Record::default(); 5], None);
+    queue.append(&Append { topic: topic.name, partition: 0, batch }, 0).unwrap();
+    (queue, u128::from_be_bytes(topic.id))
+}

@@ -1,7 +1,8 @@
 //! [`OrderedStore`] on redb, over our [`Disk`]: one redb table per [`Table`], one redb transaction per batch, durable
-//! with two syncs (commit and quick repair), so that reopening after a crash needs no repair.
+//! with two syncs (commit and quick repair), so that reopening after a full disk needs no repair.
 //!
-//! A stored value is `CRC32C(table, key, value) little-endian ‖ value`: a decayed page is reported, never served.
+//! A stored value is `CRC32C(table, key, value) little-endian ‖ value`: a decayed value is reported, never served.
+//! Damage to the tree around the values could hide rows, so opening the store verifies redb's checksum of every page.
 //!
 //! 1. A failed commit poisons the store, unless the disk was full. In that case redb can no longer read, so it is
 //!    reopened in place, as after a crash, and later commits proceed normally.
@@ -50,9 +51,10 @@ pub struct RedbStore {
 
 impl RedbStore {
     /// Opens or creates the store at `path`, in an existing directory. The file name is durable on return.
+    /// It reads every page that is in use.
     ///
     /// # Errors
-    /// [`StoreError::Disk`], or [`StoreError::Engine`] if the file is not a valid store.
+    /// [`StoreError::Disk`], or [`StoreError::Engine`] if the file is damaged or not a store.
     pub fn open(disk: &dyn Disk, path: &str, config: RedbConfig) -> Result<Self, StoreError> {
         let there = match disk.open(path, OpenMode::Read) {
             Ok(_) => true,
@@ -64,12 +66,12 @@ impl RedbStore {
             let making = format!("{path}.making");
             let file = disk.open(&making, OpenMode::Create)?;
             file.set_len(0)?;
-            drop(open_engine(&file, &config)?);
+            drop(open_engine(&file, &config, false)?);
             file.sync()?;
             disk.rename(&making, path)?;
         }
         defrag::remove_copy(disk, path)?;
-        let engine = RwLock::new(Arc::new(Engine::open(disk.open(path, OpenMode::Create)?, config)?));
+        let engine = RwLock::new(Arc::new(Engine::open(disk.open(path, OpenMode::Create)?, config, true)?));
         disk.sync_dir(parent(path))?;
         Ok(Self { engine, path: path.to_owned(), journal: Mutex::new(None), poisoned: AtomicBool::new(false) })
     }
@@ -114,8 +116,8 @@ struct Engine {
 }
 
 impl Engine {
-    fn open(file: Arc<dyn DiskFile>, config: RedbConfig) -> Result<Self, StoreError> {
-        let database = RwLock::new(Some(open_engine(&file, &config)?));
+    fn open(file: Arc<dyn DiskFile>, config: RedbConfig, verifies: bool) -> Result<Self, StoreError> {
+        let database = RwLock::new(Some(open_engine(&file, &config, verifies)?));
         Ok(Self { file, config, database, writer: Mutex::new(()), commits: AtomicU64::new(0) })
     }
 
@@ -127,7 +129,7 @@ impl Engine {
             }
             let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
             if database.is_none() {
-                *database = Some(open_engine(&self.file, &self.config)?);
+                *database = Some(open_engine(&self.file, &self.config, false)?);
             }
         }
     }
@@ -352,9 +354,9 @@ impl StorageBackend for Backend {
     }
 }
 
-fn open_engine(file: &Arc<dyn DiskFile>, config: &RedbConfig) -> Result<Database, StoreError> {
+fn open_engine(file: &Arc<dyn DiskFile>, config: &RedbConfig, verifies: bool) -> Result<Database, StoreError> {
     let mut builder = Database::builder();
-    builder.set_cache_size(config.cache_bytes);
+    builder.set_cache_size(config.cache_bytes).set_check_integrity_on_open(verifies);
     builder.create_with_backend(Backend(Arc::clone(file))).map_err(|e| engine_error(e.into()))
 }
 
@@ -534,9 +536,8 @@ mod tests {
     #[test]
     fn a_decayed_value_is_reported_not_served() {
         let disk = MemDisk::new();
-        let store = open(&disk).unwrap();
+        let store = RedbStore::open(&disk, "state", RedbConfig { cache_bytes: 0 }).unwrap();
         store.commit(StoreBatch { ops: vec![put("key", "precious value")] }).unwrap();
-        drop(store);
         let file = disk.open("state", OpenMode::Read).unwrap();
         let mut bytes = vec![0; file.len().unwrap() as usize];
         file.read_at(0, &mut bytes).unwrap();
@@ -545,7 +546,30 @@ mod tests {
         for at in places {
             assert!(disk.flip("state", at + 2, 4));
         }
-        let store = open(&disk).unwrap();
         assert_eq!(store.get(Table(1), b"key"), Err(StoreError::Corrupt { table: 1 }));
+        assert!(matches!(open(&disk.power_loss(&mut |_| Fate::Kept)), Err(StoreError::Engine(_))));
+    }
+
+    #[test]
+    fn a_flipped_bit_in_a_closed_store_is_reported_or_harmless() {
+        let (disk, rows) = (MemDisk::new(), Vec::from_iter((0..400).map(|n| put(&format!("key {n:03}"), "value"))));
+        open(&disk).unwrap().commit(StoreBatch { ops: rows.clone() }).unwrap();
+        let file = disk.open("state", OpenMode::Read).unwrap();
+        let mut bytes = vec![0; file.len().unwrap() as usize];
+        file.read_at(0, &mut bytes).unwrap();
+        let mut reported = 0;
+        // The start of a page describes its entries, and the checksums of the values do not cover it.
+        for at in (0..bytes.len()).filter(|at| at % 4096 < 12 && bytes[*at] != 0) {
+            let disk = disk.power_loss(&mut |_| Fate::Kept);
+            assert!(disk.flip("state", at, 1));
+            match open(&disk) {
+                Ok(store) => {
+                    assert!(rows.iter().all(|(table, key, value)| store.get(*table, key) == Ok(value.clone())))
+                }
+                Err(StoreError::Engine(_)) => reported += 1,
+                Err(error) => panic!("byte {at}: {error}"),
+            }
+        }
+        assert!(reported > 10);
     }
 }

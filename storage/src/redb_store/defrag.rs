@@ -47,7 +47,7 @@ impl Defragmentation {
         let mut this = Self { store, disk, phase: Phase::Ended, slice_bytes: SLICE_BYTES };
         let file = this.disk.open(&copy_path(&this.store.path), OpenMode::Create)?;
         file.set_len(0)?;
-        let database = open_engine(&this.limited(&file), &RedbConfig { cache_bytes: COPY_CACHE_BYTES })?;
+        let database = open_engine(&this.limited(&file), &RedbConfig { cache_bytes: COPY_CACHE_BYTES }, false)?;
         this.phase = Phase::Copying(Target { file, database, cursor: None });
         Ok(this)
     }
@@ -101,7 +101,7 @@ impl Defragmentation {
         }
         self.limited(&file).allocate(bytes)?;
         file.sync()?;
-        let new = Arc::new(Engine::open(file, old.config.clone())?);
+        let new = Arc::new(Engine::open(file, old.config.clone(), false)?);
         let path = &self.store.path;
         if let Err(error) = self.disk.rename(&copy_path(path), path).and_then(|()| self.disk.sync_dir(parent(path))) {
             // A later commit could go to the file that does not survive a crash.

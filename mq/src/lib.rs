@@ -15,8 +15,10 @@
 //! 4. Finish a [`Plan`] that [is slow](Plan::is_slow) on a thread that may block.
 //! 5. For retention and compaction, run a [`Cleaner`] now and then, and call [`SegmentStore::reclaim`] after commits.
 //! 6. For delayed messages, run a [`Scheduler`] several times a second.
+//! 7. With several replicas, give each a [`Repairer`] and carry its messages.
 //!
-//! `examples/embedded.rs` keeps records and a consumer's offset in a folder. This example stays in memory:
+//!
+//! This example uses the parts directly, and stays in memory:
 //!
 //! ```
 //! use std::sync::Arc;
@@ -83,5 +85,6 @@ pub use queue::topics::{
 pub use queue::txn::{Publish, Txn};
 pub use queue::{Append, Appended, Queue, QueueStats};
 pub use segments::SegmentStore;
+pub use segments::repair::{AnySegmentStore, RepairMessage, RepairStats, Repairer};
 pub use segments::view::PinnedView;
 pub use settings::{Setting, SettingEdit, Settings};

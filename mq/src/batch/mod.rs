@@ -206,6 +206,17 @@ impl<'a> BatchView<'a> {
         bytes.get(..LEADER_EPOCH + length).filter(|batch| batch.len() >= HEADER_BYTES).map(Self)
     }
 
+    /// Finds the header of the stored batch that begins at `base_offset`, without trusting the bytes before it.
+    pub(crate) fn search(bytes: &[u8], base_offset: i64) -> Option<usize> {
+        let base_offset = base_offset.to_be_bytes();
+        bytes.windows(CRC).position(|start| start.starts_with(&base_offset) && start.ends_with(&[0, 0, 0, 0, 2]))
+    }
+
+    /// Whether it matches its checksum, which does not cover its offset.
+    pub(crate) fn is_intact(self) -> bool {
+        self.field(MAGIC) == [2] && self.crc() == self.computed_crc()
+    }
+
     pub(crate) const fn len(self) -> usize {
         self.0.len()
     }
@@ -340,7 +351,7 @@ impl<'a> BatchView<'a> {
         if self.len() > BATCH_BYTES_MAX {
             return Err(BatchError::TooLarge { bytes: self.len() });
         }
-        if self.field(MAGIC) != [2] || self.crc() != self.computed_crc() {
+        if !self.is_intact() {
             return Err(BatchError::Corrupt);
         }
         let (attributes, count) = (self.attributes(), self.count());

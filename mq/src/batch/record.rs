@@ -27,6 +27,11 @@ pub struct Record {
 }
 
 impl Record {
+    /// Makes a record without a key, headers or a timestamp.
+    pub fn new(value: impl Into<Bytes>) -> Self {
+        Self { value: Some(value.into()), ..Self::default() }
+    }
+
     /// Its encoded size as the first record of a batch.
     pub(crate) fn encoded_len(&self) -> usize {
         let body = self.body_len(0, 0);

@@ -1,13 +1,16 @@
 //! The directory of segment files: their names, and reads and writes of chunks.
 
+use std::collections::BTreeSet;
 use std::panic::resume_unwind;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread;
 
 use bytes::{Buf, Bytes};
 use prost::Message;
 use triune_storage::{Disk, DiskError, DiskFile, OpenMode, StoreError};
 
+use super::pins::lock;
+use super::repair::DAMAGED_MAX;
 use crate::tables::RECORDS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,6 +54,10 @@ impl Location {
         Self { segment: id.number, position, len: chunk.len() as u64, crc: crc32c::crc32c(chunk) }
     }
 
+    pub(super) fn matches(self, chunk: &[u8]) -> bool {
+        chunk.len() as u64 == self.len && crc32c::crc32c(chunk) == self.crc
+    }
+
     pub(super) fn from_row(key: &[u8], row: &[u8]) -> Result<(SegmentId, Self), StoreError> {
         let location = Self::decode(row).map_err(|_| CORRUPT)?;
         Ok((SegmentId { topic: topic_of(key), number: location.segment }, location))
@@ -64,12 +71,14 @@ pub(super) type Append<'a> = (SegmentId, u64, &'a [Bytes]);
 pub(super) struct Files {
     disk: Arc<dyn Disk>,
     dir: String,
+    /// The keys of the chunks that have failed a read since the last `take_damaged`.
+    damaged: Mutex<BTreeSet<Bytes>>,
 }
 
 impl Files {
     pub(super) fn open(disk: Arc<dyn Disk>, dir: &str) -> Result<Self, DiskError> {
         disk.create_dir_all(dir)?;
-        Ok(Self { disk, dir: dir.to_owned() })
+        Ok(Self { disk, dir: dir.to_owned(), damaged: Mutex::default() })
     }
 
     pub(super) fn list(&self) -> Result<Vec<SegmentId>, DiskError> {
@@ -143,7 +152,18 @@ impl Files {
         Reader { files: self, open: None, buffer: Vec::new() }
     }
 
-    fn path(&self, id: SegmentId) -> String {
+    pub(super) fn report_damage(&self, key: &[u8]) {
+        let mut damaged = lock(&self.damaged);
+        if damaged.len() < DAMAGED_MAX {
+            damaged.insert(Bytes::copy_from_slice(key));
+        }
+    }
+
+    pub(super) fn take_damaged(&self) -> BTreeSet<Bytes> {
+        std::mem::take(&mut lock(&self.damaged))
+    }
+
+    pub(super) fn path(&self, id: SegmentId) -> String {
         format!("{}/{:06}-{:010}.log", self.dir, id.topic, id.number)
     }
 }
@@ -156,18 +176,29 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    pub(super) fn read(&mut self, id: SegmentId, location: Location) -> Result<&[u8], StoreError> {
-        let Location { position, len, crc, .. } = location;
+    pub(super) fn read(&mut self, key: &[u8], id: SegmentId, location: Location) -> Result<&[u8], StoreError> {
+        let (files, Location { position, len, .. }) = (self.files, location);
+        let (chunk, is_intact) = self.read_unchecked(id, location)?;
+        if !is_intact {
+            tracing::error!(path = files.path(id), position, len, "a segment file fails its checksum");
+            files.report_damage(key);
+            return Err(CORRUPT);
+        }
+        Ok(chunk)
+    }
+
+    /// Returns whatever is at the location, and whether it is the chunk. Fails only if the file cannot be opened.
+    pub(super) fn read_unchecked(&mut self, id: SegmentId, location: Location) -> Result<(&[u8], bool), DiskError> {
         let (_, file) = match self.open.take() {
             Some(open) if open.0 == id => self.open.insert(open),
             _ => self.open.insert((id, self.files.disk.open(&self.files.path(id), OpenMode::Read)?)),
         };
-        self.buffer.resize(len as usize, 0);
-        if file.read_at(position, &mut self.buffer)? < self.buffer.len() || crc32c::crc32c(&self.buffer) != crc {
-            tracing::error!(path = self.files.path(id), position, len, "a segment file fails its checksum");
-            return Err(CORRUPT);
-        }
-        Ok(&self.buffer)
+        self.buffer.resize(location.len as usize, 0);
+        // An unreadable sector is damage like any other.
+        let read = file.read_at(location.position, &mut self.buffer);
+        let read = read.inspect_err(|error| tracing::error!(%error, "cannot read a segment file")).unwrap_or(0);
+        self.buffer.iter_mut().skip(read).for_each(|byte| *byte = 0);
+        Ok((&self.buffer, location.matches(&self.buffer)))
     }
 }
 

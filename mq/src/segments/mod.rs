@@ -12,7 +12,8 @@
 //!
 //! 1. The inner store is the only commit point. Bytes and files that it does not list have no meaning, so a torn write
 //!    is never mistaken for damage.
-//! 2. Committed bytes are never overwritten, and a chunk is returned only if it matches its checksum.
+//! 2. Committed bytes are never overwritten, and a chunk is returned only if it matches its checksum. `repair`
+//!    writes a damaged chunk again, in a new place.
 //! 3. A file is removed with its last chunk. An older view then fails to read that chunk, unless it is pinned.
 //! 4. A commit is atomic, with one exception: on a full disk, removals of chunks are committed first. Otherwise
 //!    deleting records could not make room for the commit that deletes them. A compacted chunk waits for its replacement.
@@ -24,6 +25,7 @@
 mod files;
 mod pins;
 mod reclaim;
+pub(crate) mod repair;
 pub(crate) mod view;
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
@@ -42,8 +44,7 @@ use crate::tables::{RECORDS, SEGMENTS, TOPICS};
 
 /// Wraps an ordered store and keeps the queue's records in files beside it. Other tables pass through.
 #[derive(Debug)]
-pub struct SegmentStore<S> {
-    inner: S,
+pub struct SegmentStore<S: ?Sized> {
     files: Arc<Files>,
     pins: Pins,
     /// The topics that have lost chunks since `reclaim` last looked at them.
@@ -51,6 +52,7 @@ pub struct SegmentStore<S> {
     reclaiming: Mutex<Option<reclaim::Run>>,
     next_segment: AtomicU64,
     poisoned: AtomicBool,
+    inner: S,
 }
 
 /// A row of [`SEGMENTS`].
@@ -153,6 +155,13 @@ impl<S: OrderedStore> SegmentStore<S> {
             poisoned: false.into(),
         })
     }
+}
+
+impl<S: OrderedStore + ?Sized> SegmentStore<S> {
+    /// An ordinary view, which also tells where the chunks are.
+    fn locations(&self) -> Result<PinnedView, StoreError> {
+        Ok(PinnedView { inner: self.inner.view()?, files: Arc::clone(&self.files), _pin: None })
+    }
 
     fn commit_making_room(&self, rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
         let full = match self.commit_atomically(rows.clone(), chunks, deleted) {
@@ -241,9 +250,9 @@ impl<S: OrderedStore> SegmentStore<S> {
     }
 }
 
-impl<S: OrderedStore> OrderedStore for SegmentStore<S> {
+impl<S: OrderedStore + ?Sized> OrderedStore for SegmentStore<S> {
     fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {
-        Ok(Box::new(PinnedView { inner: self.inner.view()?, files: Arc::clone(&self.files), _pin: None }))
+        Ok(Box::new(self.locations()?))
     }
 
     fn commit(&self, mut batch: StoreBatch) -> Result<(), StoreError> {

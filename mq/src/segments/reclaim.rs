@@ -75,7 +75,7 @@ impl<S: OrderedStore> SegmentStore<S> {
             cost += ROW_COST_BYTES;
             result = Location::from_row(key, row).and_then(|(id, location)| {
                 if run.sources.contains(&id) {
-                    let chunk = Bytes::copy_from_slice(reader.read(id, location)?);
+                    let chunk = Bytes::copy_from_slice(reader.read(key, id, location)?);
                     moves.ops.push((RECORDS, Bytes::copy_from_slice(key), Some(chunk)));
                     cost += location.len;
                 }

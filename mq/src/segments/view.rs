@@ -30,8 +30,22 @@ impl PinnedView {
         })
     }
 
+    pub(super) fn locate(&self, key: &[u8]) -> Result<Option<(SegmentId, Location)>, StoreError> {
+        let mut found = None;
+        self.scan_locations((Included(key), Included(key)), false, &mut |_, id, location| {
+            found = Some((id, location));
+            Ok(false)
+        })?;
+        Ok(found)
+    }
+
     /// Skips the rows that a deleted topic has left behind.
-    fn scan_locations(&self, range: KeyRange<'_>, reverse: bool, visit: &mut Visit<'_>) -> Result<(), StoreError> {
+    pub(super) fn scan_locations(
+        &self,
+        range: KeyRange<'_>,
+        reverse: bool,
+        visit: &mut Visit<'_>,
+    ) -> Result<(), StoreError> {
         let (mut more, mut listed) = (Ok(true), None);
         self.inner.scan(RECORDS, range, reverse, &mut |key, row| {
             more = Location::from_row(key, row).and_then(|(id, location)| {
@@ -47,7 +61,7 @@ impl PinnedView {
     }
 }
 
-type Visit<'a> = dyn FnMut(&[u8], SegmentId, Location) -> Result<bool, StoreError> + 'a;
+pub(super) type Visit<'a> = dyn FnMut(&[u8], SegmentId, Location) -> Result<bool, StoreError> + 'a;
 
 impl StoreView for PinnedView {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
@@ -73,7 +87,7 @@ impl StoreView for PinnedView {
             return self.inner.scan(table, range, reverse, visit);
         }
         let mut reader = self.files.reader();
-        self.scan_locations(range, reverse, &mut |key, id, location| Ok(visit(key, reader.read(id, location)?)))
+        self.scan_locations(range, reverse, &mut |key, id, location| Ok(visit(key, reader.read(key, id, location)?)))
     }
 
     fn scan_keys(

@@ -17,16 +17,19 @@ mod compaction;
 mod retention;
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use bytes::Bytes;
 use prost::Message;
+use triune_storage::{StoreError, StoreView};
 
 use self::compaction::Pass;
 use super::Queue;
 use super::isolation::AbortedRanges;
 use super::plan::Store;
-use super::rows::PartitionId;
+use super::rows::{self, PartitionId};
 use super::topics::Topic;
+use crate::tables::CLEANUPS;
 use crate::{QueueError, Setting, Settings};
 
 /// A request to delete the oldest records of a partition.
@@ -288,6 +291,15 @@ impl Job {
             ..Cleanup::default()
         }
     }
+}
+
+/// For the key of an original chunk, returns the offsets from where cleanups have stopped to the chunk's end. Returns
+/// `None` if the partition was never cleaned, and for a compacted chunk.
+pub(crate) fn needed_offsets(view: &dyn StoreView, key: &[u8]) -> Result<Option<Range<i64>>, StoreError> {
+    let Some((id, end_offset)) = PartitionId::from_key_with(key) else { return Ok(None) };
+    let Some(row) = view.get(CLEANUPS, &id.key())? else { return Ok(None) };
+    let progress = Progress::decode(row).map_err(|_| rows::corrupt(CLEANUPS))?;
+    Ok(Some(progress.trimmed_end.max(progress.compacted_end)..end_offset))
 }
 
 const PARTITIONS_PER_CLEANER: i32 = 1_000;

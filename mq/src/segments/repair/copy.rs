@@ -1,0 +1,69 @@
+//! The peer's side of a repair: cuts the requested bytes out of its own chunks.
+
+use std::ops::Bound::Included;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_storage::StoreError;
+
+use super::AnySegmentStore;
+use crate::batch::BatchView;
+
+/// The bytes of a partition that end at a chunk's end offset.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct ChunkCopy {
+    /// Fewer than requested if the sender has removed the older ones.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) bytes: Bytes,
+    /// Whether they come from chunks that match their checksums. A damaged copy may still have the missing bytes.
+    #[prost(bool, tag = "2")]
+    pub(super) is_intact: bool,
+}
+
+/// Returns `None` if this replica has no batch that ends where `key` does.
+pub(super) fn read(store: &AnySegmentStore, key: &[u8], len: u64) -> Result<Option<ChunkCopy>, StoreError> {
+    let Some((partition, end)) = key.split_last_chunk().filter(|(partition, _)| partition.len() == 12) else {
+        return Ok(None);
+    };
+    let end_offset = i64::from_be_bytes(*end) ^ i64::MIN;
+    let (view, mut last_key) = (store.locations()?, None);
+    let highest = [partition, &[0xff; 8]].concat();
+    view.scan_locations((Included(key), Included(&highest)), false, &mut |found, _, _| {
+        last_key = Some(found.to_vec());
+        Ok(false)
+    })?;
+    let Some(last_key) = last_key else { return Ok(None) };
+
+    let (mut reader, mut missing) = (store.files.reader(), len.min(COPY_BYTES_MAX) as usize);
+    let (mut parts, mut is_intact) = (Vec::new(), true);
+    view.scan_locations((Included(partition), Included(&last_key)), true, &mut |found, id, location| {
+        let (chunk, matches) = reader.read_unchecked(id, location)?;
+        if !matches {
+            store.files.report_damage(found);
+            is_intact = false;
+        }
+        let cut = if found > key { position_of(end_offset, chunk, matches) } else { Some(chunk.len()) };
+        let Some(part) = cut.and_then(|cut| chunk.get(cut.saturating_sub(missing)..cut)) else { return Ok(false) };
+        missing -= part.len();
+        parts.push(part.to_vec());
+        Ok(missing > 0)
+    })?;
+    parts.reverse();
+    Ok((!parts.is_empty()).then(|| ChunkCopy { bytes: parts.concat().into(), is_intact }))
+}
+
+/// Finds where the batches below `offset` end.
+fn position_of(offset: i64, chunk: &[u8], is_intact: bool) -> Option<usize> {
+    // One damaged length hides all later batches from a walk.
+    let searched = if is_intact { None } else { BatchView::search(chunk, offset) };
+    searched.or_else(|| {
+        let mut position = 0;
+        BatchView::all(chunk).find_map(|batch| {
+            position += batch.len();
+            (batch.end_offset() == offset).then_some(position)
+        })
+    })
+}
+
+/// No chunk is as large.
+const COPY_BYTES_MAX: u64 = 16 << 20;

@@ -1,0 +1,207 @@
+//! Replaces damaged chunks with bytes from other replicas.
+//!
+//! ```text
+//! a read or the scrub fails ─▶ damaged ─ request to a peer ─▶ its copy ─ rebuild ─▶ an ordinary commit of the chunk
+//!                                 ▲──────── no answer, or no match: the next peer ───────┘
+//! ```
+//! Replicas end their chunks at different offsets, but hold the same bytes for a partition. A request therefore names the
+//! chunk's end offset and its length, and a peer returns that many bytes from below that offset.
+//!
+//! 1. A chunk is written only if it matches the checksum in its row. The one exception is in `rebuild::needed_part`.
+//!    So a peer may lag, lead or be damaged itself, and messages may be lost, repeated or late.
+//! 2. A repair is local. It changes no replicated state, and needs no leader.
+//! 3. Nothing here is durable. After a restart, the scrub finds the damage again.
+//!
+//! Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018), §3.5.
+
+mod copy;
+mod rebuild;
+mod scrub;
+
+use std::collections::{BTreeMap, btree_map};
+
+use bytes::Bytes;
+use prost::Message;
+use triune_storage::{OrderedStore, StoreBatch, StoreError};
+use triune_transport::{Nanos, NodeId};
+
+use self::copy::ChunkCopy;
+use self::scrub::Scrub;
+use super::SegmentStore;
+use super::files::Location;
+use crate::queue::cleanup::needed_offsets;
+use crate::tables::RECORDS;
+
+/// Finds and repairs damage in one replica's segment files, and supplies the other replicas.
+///
+/// Its methods take the stores of all shards, in order. They read files and may commit, so call them between commits.
+#[derive(Debug)]
+pub struct Repairer {
+    scrub: Scrub,
+    /// By shard and key.
+    damaged: BTreeMap<(u32, Bytes), Damage>,
+    stats: RepairStats,
+}
+
+/// A [`SegmentStore`], whatever its inner store.
+pub type AnySegmentStore = SegmentStore<dyn OrderedStore>;
+
+/// Passes between the [`Repairer`]s of two replicas: a request for a chunk, or the answer.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RepairMessage {
+    #[prost(uint32, tag = "1")]
+    shard: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    key: Bytes,
+    #[prost(uint64, tag = "3")]
+    len: u64,
+    /// `None` in a request.
+    #[prost(message, optional, tag = "4")]
+    copy: Option<ChunkCopy>,
+}
+
+/// Figures for monitoring. The counts begin with [`Repairer::new`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RepairStats {
+    /// Chunks that are damaged now.
+    pub damaged: u64,
+    /// Chunks that were found damaged, including those that were repaired or removed since.
+    pub found: u64,
+    /// Chunks that were written again.
+    pub repaired: u64,
+    /// What the scrub has read.
+    pub scrubbed_bytes: u64,
+    /// Completed passes over all chunks.
+    pub scrubs: u64,
+}
+
+#[derive(Debug)]
+struct Damage {
+    attempts: u64,
+    ask_at: Nanos,
+}
+
+impl Repairer {
+    /// The pause between two calls of [`Repairer::tick`].
+    pub const TICK: Nanos = Nanos::from_millis(200);
+
+    /// A scrub starts with the first tick, and then once in each `scrub_interval`. With `None`, only reads find damage.
+    pub fn new(scrub_interval: Option<Nanos>) -> Self {
+        Self { scrub: Scrub::new(scrub_interval), damaged: BTreeMap::new(), stats: RepairStats::default() }
+    }
+
+    /// Scrubs about 1 MiB, and returns the requests to send. `peers` are the replicas that can be reached.
+    pub fn tick(&mut self, now: Nanos, stores: &[&AnySegmentStore], peers: &[NodeId]) -> Vec<(NodeId, RepairMessage)> {
+        self.scrub.step(now, stores, &mut self.stats);
+        for (shard, store) in (0..).zip(stores) {
+            store.files.take_damaged().into_iter().for_each(|key| self.add(now, shard, key));
+        }
+        let mut due: Vec<_> = self.damaged.iter().filter(|(_, damage)| damage.ask_at <= now).collect();
+        // Chunks that no peer has must not hold up the others.
+        due.sort_by_key(|(_, damage)| damage.ask_at);
+        let due: Vec<_> = due.into_iter().take(REQUESTS_MAX).map(|(chunk, _)| chunk.clone()).collect();
+        let (mut requests, mut bytes) = (Vec::new(), 0);
+        for (shard, key) in due {
+            let Some((location, _)) = self.still_damaged(stores, shard, &key) else { continue };
+            let peer = self.damaged.get_mut(&(shard, key.clone())).and_then(|damage| damage.next_peer(now, peers));
+            requests.extend(peer.map(|peer| (peer, RepairMessage { shard, key, len: location.len, copy: None })));
+            bytes += location.len;
+            if bytes >= REQUESTED_BYTES_MAX {
+                break;
+            }
+        }
+        requests
+    }
+
+    /// Handles a peer's message, and returns the answer for that peer.
+    pub fn receive(&mut self, stores: &[&AnySegmentStore], message: RepairMessage) -> Option<RepairMessage> {
+        let (RepairMessage { shard, key, len, .. }, store) = (&message, stores.get(message.shard as usize)?);
+        let Some(copy) = &message.copy else {
+            let copy = copy::read(store, key, *len);
+            let copy = copy.inspect_err(|error| tracing::warn!(%error, "cannot read the records that a peer needs"));
+            return Some(RepairMessage { copy: Some(copy.ok()??), ..message });
+        };
+        let (location, own) = self.still_damaged(stores, *shard, key)?;
+        match replace(store, key, location, &own, copy) {
+            Ok(true) => {
+                tracing::info!(shard, bytes = location.len, "repaired damaged records with another member's copy");
+                self.damaged.remove(&(*shard, key.clone()));
+                self.stats.repaired += 1;
+            }
+            Ok(false) => tracing::debug!(shard, "a peer's copy does not repair the damaged records"),
+            Err(error) => tracing::warn!(shard, %error, "cannot write repaired records; it will be retried"),
+        }
+        None
+    }
+
+    /// Takes constant time.
+    pub fn stats(&self) -> RepairStats {
+        RepairStats { damaged: self.damaged.len() as u64, ..self.stats }
+    }
+
+    fn add(&mut self, now: Nanos, shard: u32, key: Bytes) {
+        if self.damaged.len() < DAMAGED_MAX
+            && let btree_map::Entry::Vacant(entry) = self.damaged.entry((shard, key))
+        {
+            entry.insert(Damage { attempts: 0, ask_at: now });
+        }
+    }
+
+    /// Returns what a known damaged chunk holds now. Forgets one that was removed or replaced.
+    fn still_damaged(&mut self, stores: &[&AnySegmentStore], shard: u32, key: &Bytes) -> Option<(Location, Vec<u8>)> {
+        let (chunk, store) = ((shard, key.clone()), stores.get(shard as usize)?);
+        let damage = self.damaged.get_mut(&chunk)?;
+        let read = read_if_damaged(store, key);
+        let Ok(Some((path, location, bytes))) = read else {
+            self.damaged.remove(&chunk);
+            return None;
+        };
+        if damage.attempts == 0 {
+            tracing::warn!(path, bytes = location.len, "records are damaged; asking the other members for a copy");
+            (damage.attempts, self.stats.found) = (1, self.stats.found + 1);
+        }
+        Some((location, bytes))
+    }
+}
+
+impl Damage {
+    /// Asks the peers in turn, and more slowly with each round.
+    fn next_peer(&mut self, now: Nanos, peers: &[NodeId]) -> Option<NodeId> {
+        let count = peers.len().max(1) as u64;
+        self.attempts += 1;
+        self.ask_at = now.after(Nanos(RETRY.0.saturating_mul(self.attempts / count)).min(RETRY_MAX));
+        peers.get((self.attempts % count) as usize).copied()
+    }
+}
+
+fn read_if_damaged(store: &AnySegmentStore, key: &[u8]) -> Result<Option<(String, Location, Vec<u8>)>, StoreError> {
+    let Some((id, location)) = store.locations()?.locate(key)? else { return Ok(None) };
+    let mut reader = store.files.reader();
+    let (bytes, is_intact) = reader.read_unchecked(id, location)?;
+    Ok((!is_intact).then(|| (store.files.path(id), location, bytes.to_vec())))
+}
+
+/// Returns whether the copy was of use.
+fn replace(
+    store: &AnySegmentStore,
+    key: &Bytes,
+    location: Location,
+    own: &[u8],
+    copy: &ChunkCopy,
+) -> Result<bool, StoreError> {
+    let needed = needed_offsets(&*store.inner.view()?, key)?;
+    let chunk = rebuild::whole(own, &copy.bytes, location).or_else(|| rebuild::needed_part(copy, location, needed?));
+    let Some(chunk) = chunk else { return Ok(false) };
+    store.commit(StoreBatch { ops: vec![(RECORDS, key.clone(), Some(chunk))] }).map(|()| true)
+}
+
+/// Further damage is found again by a later read or scrub.
+pub(super) const DAMAGED_MAX: usize = 1 << 16;
+/// In one tick. Each repair is a commit.
+const REQUESTS_MAX: usize = 16;
+const REQUESTED_BYTES_MAX: u64 = 4 << 20;
+const RETRY: Nanos = Nanos::from_millis(400);
+const RETRY_MAX: Nanos = Nanos::from_secs(5);
+
+#[cfg(test)]
+mod tests;

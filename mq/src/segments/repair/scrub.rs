@@ -1,0 +1,66 @@
+//! The scrub reads every chunk now and then, so that damage is found while the other replicas still have the records.
+
+use std::ops::Bound::{Excluded, Unbounded};
+
+use triune_storage::StoreError;
+use triune_transport::Nanos;
+
+use super::{AnySegmentStore, RepairStats};
+
+#[derive(Debug)]
+pub(super) struct Scrub {
+    interval: Option<Nanos>,
+    next_pass_at: Nanos,
+    /// The shard and the last key that the running pass has read.
+    cursor: Option<(usize, Vec<u8>)>,
+}
+
+impl Scrub {
+    pub(super) const fn new(interval: Option<Nanos>) -> Self {
+        Self { interval, next_pass_at: Nanos::ZERO, cursor: None }
+    }
+
+    /// Reads one slice. Damage is reported like that which any other read finds.
+    pub(super) fn step(&mut self, now: Nanos, stores: &[&AnySegmentStore], stats: &mut RepairStats) {
+        if let Some(interval) = self.interval.filter(|_| self.cursor.is_none() && self.next_pass_at <= now) {
+            (self.next_pass_at, self.cursor) = (now.after(interval), Some((0, Vec::new())));
+        }
+        let Some((mut shard, mut last_key)) = self.cursor.take() else { return };
+        let mut budget = SLICE_BYTES;
+        while let Some(store) = stores.get(shard) {
+            if let Err(error) = read_slice(store, &mut last_key, &mut budget, stats) {
+                tracing::error!(shard, %error, "cannot scrub the queue's index; restart this member to check its files");
+            } else if budget == 0 {
+                self.cursor = Some((shard, last_key));
+                return;
+            }
+            (shard, last_key) = (shard + 1, Vec::new());
+        }
+        stats.scrubs += 1;
+    }
+}
+
+fn read_slice(
+    store: &AnySegmentStore,
+    last_key: &mut Vec<u8>,
+    budget: &mut u64,
+    stats: &mut RepairStats,
+) -> Result<(), StoreError> {
+    let (after, mut reader) = (last_key.clone(), store.files.reader());
+    store.locations()?.scan_locations((Excluded(&after), Unbounded), false, &mut |key, id, location| {
+        match reader.read_unchecked(id, location) {
+            Ok((_, true)) => {}
+            Ok((_, false)) => store.files.report_damage(key),
+            Err(error) => tracing::error!(%error, "cannot open a segment file; restart this member to check its files"),
+        }
+        key.clone_into(last_key);
+        stats.scrubbed_bytes += location.len;
+        *budget = budget.saturating_sub(location.len.max(CHUNK_COST_BYTES_MIN));
+        Ok(*budget > 0)
+    })
+}
+
+/// With five ticks a second, a terabyte takes about two days.
+const SLICE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 1 << 20 };
+/// A disk reads at least this much.
+const CHUNK_COST_BYTES_MIN: u64 = 4 << 10;

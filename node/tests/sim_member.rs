@@ -22,6 +22,8 @@ mod cache;
 mod cleanup;
 #[path = "sim_member/clients.rs"]
 mod clients;
+#[path = "sim_member/damage.rs"]
+mod damage;
 #[path = "sim_member/files.rs"]
 mod files;
 #[path = "sim_member/node.rs"]
@@ -69,6 +71,7 @@ fn any_seed_keeps_every_promise() {
     if seeds >= 40 {
         summary.counters.require(&world::SOMETIMES).unwrap();
         summary.counters.require(&cleanup::SOMETIMES).unwrap();
+        summary.counters.require(&damage::SOMETIMES).unwrap();
         summary.counters.require(&cache::SOMETIMES).unwrap();
         summary.counters.require(&queue::SOMETIMES).unwrap();
         summary.counters.require(&transactions::SOMETIMES).unwrap();

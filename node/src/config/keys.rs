@@ -324,6 +324,12 @@ pub const KEYS: &[Key] = &[
         "30000",
         "Pause between rounds of retention and compaction",
     ),
+    both(
+        "mq.scrub_interval_ms",
+        "mq-scrub-interval-ms",
+        "86400000",
+        "Time between background checks of all stored records for damage; 0 for none",
+    ),
     start("admin.addr", "admin-addr", Some("127.0.0.1:8379"), "Address to listen on for metrics and health checks"),
     both(
         "storage.disk",

@@ -251,6 +251,7 @@ impl<'a> Reader<'a> {
             partitions_default,
             quota_bytes,
             cleanup_interval_ms: self.number("mq.cleanup_interval_ms", 1)?,
+            scrub_interval_ms: self.number("mq.scrub_interval_ms", 0)?,
         })
     }
 

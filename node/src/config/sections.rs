@@ -81,6 +81,7 @@ pub struct Mq {
     pub partitions_default: u32,
     pub quota_bytes: Option<u64>,
     pub cleanup_interval_ms: u32,
+    pub scrub_interval_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -114,18 +114,10 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Reads all rows once, to find the snapshot's length.
+    /// Visits all rows once, to find the snapshot's length. It reads no segment file yet.
     ///
     /// # Errors
     /// When the store fails, or there is no state yet.
-    pub fn new(view: Box<dyn StoreView>) -> Result<Self, WriteError<Infallible>> {
-        Self::with_length(length_of(&*view, state_tables()).map_err(StateError::from)?, view)
-    }
-
-    /// Like [`Stream::new`], but reads no segment file yet.
-    ///
-    /// # Errors
-    /// As [`Stream::new`].
     pub fn pinned(view: Box<PinnedView>) -> Result<Self, WriteError<Infallible>> {
         Self::with_length(length(&view).map_err(StateError::from)?, view)
     }
@@ -388,7 +380,8 @@ mod tests {
     #[test]
     fn a_stream_gives_the_same_bytes_in_any_order() {
         let store = sample(1_000);
-        let ((meta, bytes), mut stream) = (bytes_of(&store), Stream::new(store.view().unwrap()).unwrap());
+        let ((meta, bytes), view) = (bytes_of(&store), store.view().unwrap());
+        let mut stream = Stream::with_length(length_of(&*view, state_tables()).unwrap(), view).unwrap();
         assert_eq!(*stream.meta(), meta);
         for offset in (1..100).map(|n| n * n * 70_001 % bytes.len()).chain([0, bytes.len() - 1]) {
             let read = stream.read(offset as u64, 700).unwrap();

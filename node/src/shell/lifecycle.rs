@@ -40,6 +40,7 @@ use super::open_doors::Doors;
 use super::outputs::{Outputs, Signals};
 use super::peers::{PeerSink, Peers, bind_peers};
 use super::port::MemberPort;
+use super::queue_repair::{QueueRepair, RepairInbox};
 use super::store_thread::{StoreThread, Stores};
 use super::{queue_cleaner, queue_scheduler};
 
@@ -90,6 +91,7 @@ struct Lifecycle {
     signals: Signals,
     driver: Option<DriverHandle<Request>>,
     store: Option<StoreThread>,
+    repair_inbox: RepairInbox,
     /// Held for its lock.
     disk: Arc<dyn Disk>,
 }
@@ -110,7 +112,8 @@ impl Lifecycle {
         let on_sync = Arc::new(move |took: Duration| wal_sync.observe(took.as_secs_f64()));
         let driver = Driver::<Member>::new(DriverConfig { on_sync, ..driver_config(config) });
         let (cache, inbox) = redis::Handle::new(boot_time, wall_ms);
-        let sink = PeerSink { driver: driver.event_sink(), cache: cache.clone() };
+        let repair_inbox = RepairInbox::default();
+        let sink = PeerSink { driver: driver.event_sink(), cache: cache.clone(), repair: repair_inbox.clone() };
         let settings = cache_settings(config, &identity, data_dir::random_id().map_err(End::Refused)?);
         let transport = bind_peers(config, &identity, certificates.for_peers(), sink).await.map_err(End::Refused)?;
         let cache_thread = redis::Thread::spawn(settings, inbox, Arc::clone(&bridge), transport.clone());
@@ -137,6 +140,7 @@ impl Lifecycle {
             signals: Signals { fatal: watch::Sender::new(None), drained: watch::Sender::new(false) },
             driver: None,
             store: None,
+            repair_inbox,
             disk: Arc::clone(&disk),
         };
         match lifecycle.start(config, identity, driver, ready).await {
@@ -236,10 +240,13 @@ impl Lifecycle {
         self.bridge.logins().load(member.accounts());
 
         let stores = Stores { disk: Arc::clone(&self.disk), main: store, shared: stored.shared };
-        let store =
-            StoreThread::spawn(&config.node.name, stores, Arc::new(self.port.clone()), Arc::clone(&self.metrics));
+        let scrub_interval = Some(Duration::from_millis(config.mq.scrub_interval_ms)).filter(|it| !it.is_zero());
+        let repair = QueueRepair::new(Arc::clone(&self.transport), scrub_interval);
+        let port = Arc::new(self.port.clone());
+        let store = StoreThread::spawn(&config.node.name, stores, port, Arc::clone(&self.metrics), repair);
         let store = self.store.insert(store.map_err(End::Refused)?);
         self.bridge.connect_views(store.views());
+        self.repair_inbox.connect(store.weak_jobs());
 
         let outputs = Outputs {
             bridge: Arc::clone(&self.bridge),

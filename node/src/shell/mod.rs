@@ -8,7 +8,7 @@
 //! | `bootstrap`, `peers` | forming or joining a cluster; the addresses of the other members |
 //! | `open_doors`, `listen` | the client ports |
 //! | `port`, `outputs` | requests to the member, and its outputs |
-//! | `store_thread`, `snapshot_sender`, `defrag`, `auto_compaction`, `queue_cleaner` | background work on the store |
+//! | `store_thread`, `snapshot_sender`, `defrag`, `auto_compaction`, `queue_cleaner`, `queue_repair` | background work on the store |
 //! | [`admin`], `pages`, `health`, `metrics` | HTTP pages |
 
 pub mod admin;
@@ -39,6 +39,7 @@ mod pages;
 mod peers;
 mod port;
 mod queue_cleaner;
+mod queue_repair;
 mod queue_scheduler;
 pub mod recover;
 pub(crate) mod restore;

@@ -18,6 +18,7 @@ use crate::member::stores::system::MemberRecord;
 use super::bootstrap::Responder;
 use super::data_dir;
 use super::member_config::formed_members;
+use super::queue_repair::RepairInbox;
 
 pub(super) struct Peers {
     transport: Arc<TcpTransport>,
@@ -96,15 +97,17 @@ impl Peers {
     }
 }
 
-/// Lets the transport's readers push straight into the driver and the Redis door.
+/// Lets the transport's readers push straight into the driver, the Redis door and the store thread.
 pub(super) struct PeerSink {
     pub(super) driver: EventSink,
     pub(super) cache: redis::Handle,
+    pub(super) repair: RepairInbox,
 }
 
 impl triune_transport::tcp::EventSink for PeerSink {
     fn deliver(&self, events: &mut Vec<Event>) -> bool {
         self.cache.divert(events);
+        self.repair.divert(events);
         events.is_empty() || self.driver.push_all(events)
     }
 }

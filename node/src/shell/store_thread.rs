@@ -12,27 +12,31 @@
 //! mq/                            the queue's segment files; `state` lists the valid ones
 //! mq/<id>/                       the same for the other groups
 //! ```
+//! Between jobs it also shrinks, scrubs and repairs the segment files.
+//!
 //! 1. `state` is replaced by rename only, when the new one is complete, checked and synced.
 //! 2. Nothing in `snap/` survives a start: all of it can be made or asked for again.
 //! 3. An install ends a running defragmentation first. Otherwise the copy of the old state could replace the new one.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use triune_consensus::{SnapshotEvent, SnapshotMeta, SnapshotOp};
-use triune_mq::PinnedView;
+use triune_mq::{AnySegmentStore, PinnedView, SHARDS_MAX};
 use triune_storage::{Disk, DiskError, DiskFile, OpenMode, OrderedStore, StoreBatch, StoreError, layout};
-use triune_transport::GroupId;
+use triune_transport::{GroupId, NodeId};
 
 use super::data_dir::{GROUP, MainStore, open_main_store, open_store};
 use super::defrag::{Caller, Defragmenter};
 use super::group_stores::GroupStores;
 use super::metrics::Metrics;
+use super::queue_repair::QueueRepair;
 use super::snapshot_sender::{self, SnapshotSender};
 use crate::doors::Port;
 use crate::doors::views::{self, ViewSender, ViewSource};
@@ -41,6 +45,8 @@ use crate::member::{StoredState, snapshot};
 
 /// Jobs that may wait before snapshot chunks are dropped; a sender's window is far smaller.
 const JOBS_MAX: usize = 4_096;
+/// The same for repair messages. It is lower, so that they cannot displace snapshot chunks.
+const REPAIR_JOBS_MAX: usize = 256;
 /// Rows of a snapshot committed at once while it is installed, in bytes.
 const INSTALL_BATCH_BYTES: usize = 4 << 20;
 /// Bytes of a snapshot read at once while it is installed.
@@ -66,6 +72,12 @@ impl Stores {
 
     fn view(&self, group: GroupId) -> Result<Box<PinnedView>, StoreError> {
         if group == GROUP { self.main.pinned_view() } else { self.shared().get(group).pinned_view() }
+    }
+
+    /// The stores of the groups that can hold records, in order.
+    fn shards(&self) -> Vec<&AnySegmentStore> {
+        let others = self.shared.iter().flat_map(GroupStores::iter).map(|store| &**store as &AnySegmentStore);
+        [&*self.main as &AnySegmentStore].into_iter().chain(others).take(SHARDS_MAX as usize).collect()
     }
 
     /// Takes one step in the first group that has unused space, and returns whether there was one.
@@ -123,6 +135,11 @@ pub(super) enum Job {
     Defragment(Caller),
     /// Hand out the rows of this many groups for a backup.
     View(usize, ViewSender),
+    /// Answer a request for records, or repair some with the answer to one.
+    Repair {
+        peer: NodeId,
+        body: Bytes,
+    },
 }
 
 /// The thread, and the way to it.
@@ -142,13 +159,17 @@ pub(super) struct Jobs {
 }
 
 impl Jobs {
-    /// Queues a job; never waits. When the disk stands still and too many wait, chunks of snapshots are dropped: they
-    /// are asked for again, like a lost message. A flush, an install, a snapshot to take are asked for once at a time
-    /// and never dropped.
+    /// Queues a job; never waits. When the disk stands still and too many wait, chunks of snapshots and repair
+    /// messages are dropped: they are asked for again, like a lost message. A flush, an install, a snapshot to take are
+    /// asked for once at a time and never dropped.
     pub(super) fn push(&self, job: Job) {
         if let Job::Snapshot { group, op: op @ SnapshotOp::Read { .. } } = job {
             let _ended = self.sender.send((group, snapshot_sender::Job::Use(op)));
             return;
+        }
+        let is_repair = matches!(job, Job::Repair { .. });
+        if is_repair && self.waiting.load(Ordering::Relaxed) >= REPAIR_JOBS_MAX {
+            return tracing::debug!("store thread is behind, a repair message is dropped");
         }
         let again = matches!(&job, Job::Snapshot { op: SnapshotOp::Write { .. }, .. });
         if again && self.waiting.load(Ordering::Relaxed) >= JOBS_MAX {
@@ -169,6 +190,7 @@ impl StoreThread {
         stores: Stores,
         port: Arc<dyn Port>,
         metrics: Arc<Metrics>,
+        repair: QueueRepair,
     ) -> anyhow::Result<Self> {
         let Stores { disk, main, .. } = &stores;
         metrics.store_bytes.store(main.inner().bytes()?, Ordering::Relaxed);
@@ -188,6 +210,7 @@ impl StoreThread {
             sender: sender.clone(),
             snapshots: BTreeMap::new(),
             defragmenter: Defragmenter::default(),
+            repair,
             flush_errors: [None, None],
             metrics,
             port: Arc::clone(&port),
@@ -210,8 +233,12 @@ impl StoreThread {
     }
 
     /// Unlike [`Jobs`], the result does not keep the thread running.
+    pub(super) fn weak_jobs(&self) -> Weak<Jobs> {
+        self.jobs.as_ref().map(Arc::downgrade).unwrap_or_default()
+    }
+
     pub(super) fn views(&self) -> ViewSource {
-        let jobs = self.jobs.as_ref().map(Arc::downgrade).unwrap_or_default();
+        let jobs = self.weak_jobs();
         Box::new(move |groups, sender| {
             if let Some(jobs) = jobs.upgrade() {
                 jobs.push(Job::View(groups, sender));
@@ -250,6 +277,7 @@ struct Worker {
     sender: Sender<(GroupId, snapshot_sender::Job)>,
     snapshots: BTreeMap<GroupId, Snapshots>,
     defragmenter: Defragmenter,
+    repair: QueueRepair,
     /// For each [`StoreFile`], why its last flush failed. That may have removed records, so the rows alone are not a
     /// consistent state.
     flush_errors: [Option<StoreError>; 2],
@@ -265,7 +293,7 @@ impl Worker {
         loop {
             // The steps of background work alternate with the jobs.
             let is_busy = reclaiming || self.defragmenter.is_running();
-            let job = if is_busy { jobs.try_recv() } else { jobs.recv().map_err(Into::into) };
+            let job = jobs.recv_timeout(if is_busy { Duration::ZERO } else { self.repair.until_tick() });
             if self.abandon.load(Ordering::Acquire) {
                 return;
             }
@@ -278,8 +306,12 @@ impl Worker {
                         self.answer(answer);
                     }
                 }
-                Err(TryRecvError::Empty) => {}
-                Err(TryRecvError::Disconnected) => return,
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+            if self.repair.until_tick().is_zero() {
+                let stats = self.repair.tick(&self.stores.shards());
+                *self.metrics.repair.lock() = stats;
             }
             // A failed commit also poisons the store, so the next flush stops the member.
             let reclaimed = self.stores.reclaim();
@@ -305,6 +337,10 @@ impl Worker {
                 let groups = self.flush_errors.iter().take(count).flatten().next().cloned().map_or_else(views, Err);
                 let disk = Arc::clone(&self.stores.disk);
                 let _cancelled = sender.send(groups.map(|groups| views::View { groups, disk }));
+                None
+            }
+            Job::Repair { peer, body } => {
+                self.repair.receive(&self.stores.shards(), peer, body);
                 None
             }
             Job::Defragment(caller) => {

@@ -200,7 +200,7 @@ fn unhealthy(reason: &str) -> String {
     format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n")
 }
 
-async fn metric(endpoint: &str, series: &str) -> Option<f64> {
+pub async fn metric(endpoint: &str, series: &str) -> Option<f64> {
     let (code, text) = page(endpoint, "/metrics").await;
     assert_eq!(code, 200, "{text}");
     text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())

@@ -24,7 +24,7 @@ use triune_transport::GroupId;
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 4] = ["partition trimmed", "partition compacted", "cleanup outdated", "records deleted"];
 
-const TOPIC: &str = "table";
+pub const TOPIC: &str = "table";
 const RETENTION_MS_MIN: i64 = 20;
 
 pub struct CleanupClients {

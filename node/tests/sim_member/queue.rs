@@ -25,13 +25,15 @@ use crate::transactions::TransactionalClient;
 pub const SOMETIMES: [&str; 5] =
     ["batch acknowledged", "batch repeated", "fetch from memory", "fetch from the store", "fetch without records"];
 
-const TOPIC: &str = "events";
+pub const TOPIC: &str = "events";
 const PARTITIONS: i32 = 2;
 
 /// Values by partition and offset.
 type Records = BTreeMap<(i32, i64), Bytes>;
 
 pub struct QueueClients {
+    /// Whether a fetch may fail because of a flipped bit.
+    pub expects_damage: bool,
     rng: Rng,
     idle: Vec<Client>,
     /// Each call's member and client.
@@ -73,6 +75,7 @@ impl QueueClients {
         });
         let (rng, idle) = (rng.fork("queue"), clients.collect());
         Self {
+            expects_damage: false,
             rng,
             idle,
             open: BTreeMap::new(),
@@ -225,6 +228,10 @@ impl QueueClients {
                     Err(QueueError::OffsetOutOfRange | QueueError::UnknownTopicOrPartition)
                         if client.end_min.is_none() =>
                     {
+                        return Ok(());
+                    }
+                    Err(QueueError::Storage) if self.expects_damage => {
+                        counters.hit("fetch of damaged records");
                         return Ok(());
                     }
                     result => result.map_err(|error| error.to_string())?,

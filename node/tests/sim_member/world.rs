@@ -29,6 +29,7 @@ use triune_txn::mvcc;
 use crate::cache::CacheClients;
 use crate::cleanup::CleanupClients;
 use crate::clients::{Clients, Histories, Judge, Kind, Open, disarm, event_of};
+use crate::damage::Damage;
 use crate::node::{Job, Node, protocols};
 use crate::operator::{self, AllowedTasks, ClusterView, Operator, RestartStep, Task, TaskResult};
 use crate::queue::QueueClients;
@@ -115,6 +116,7 @@ enum Ev {
     Resume(usize),
     Rejoin(usize),
     Chaos,
+    Damage,
     Wall,
 }
 
@@ -126,6 +128,7 @@ struct World {
     nodes: Vec<Node>,
     formed: Vec<FormedMember>,
     chaos: Chaos,
+    damage: Damage,
     sync_mean: Nanos,
     clients: Clients,
     cache: CacheClients,
@@ -189,6 +192,7 @@ pub fn run(seed: u64, steps_max: u64) -> Result<SeedRun, String> {
         // A sync takes 200 µs, or up to 50 ms where slow disks are on.
         sync_mean: Nanos(200_000 + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50),
         chaos: Chaos::new(swarm, &ids, Nanos::from_secs(2), &rng),
+        damage: Damage::new(&rng, !allowed_tasks.removes),
         clients: Clients::new(&rng),
         cache: CacheClients::new(&rng, groups),
         queue: QueueClients::new(&rng),
@@ -242,11 +246,13 @@ impl World {
         self.events.push(Nanos::ZERO, Ev::CacheClient);
         self.events.push(Nanos::ZERO, Ev::QueueClient);
         self.events.push(Nanos::from_secs(1), Ev::Wall);
+        self.events.push(Nanos::ZERO, Ev::Damage);
         self.plan_chaos();
         while self.steps < steps_max {
             self.turn()?;
         }
         self.liveness()?;
+        self.expect("all damage is repaired", Nanos::from_secs(30), |w| Ok(w.damage.is_repaired()))?;
         self.judge_queue()?;
         self.judge()
     }
@@ -442,6 +448,11 @@ impl World {
                     self.carry_out(fault)?;
                 }
                 self.plan_chaos();
+            }
+            Ev::Damage => {
+                self.damage.step(self.now, &self.nodes, self.quiet, &mut self.counters);
+                self.queue.expects_damage = self.damage.has_begun();
+                self.events.push(self.now.after(Damage::STEP), Ev::Damage);
             }
             Ev::Wall => {
                 for n in 0..self.nodes.len() {

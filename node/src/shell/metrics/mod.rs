@@ -21,12 +21,13 @@ use axum::extract::{FromRef, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use triune_consensus::Role;
 use triune_consensus::driver::DriverStats;
-use triune_mq::QueueStats;
 use triune_mq::group::LagReport;
+use triune_mq::{QueueStats, RepairStats};
 use triune_transport::tcp::TcpTransport;
 
 use self::page::Page;
@@ -49,6 +50,7 @@ pub(super) struct Metrics {
     pub(super) defragmentation: Histogram,
     /// The size of the store's file, kept current by the store thread.
     pub(super) store_bytes: AtomicU64,
+    pub(super) repair: Mutex<RepairStats>,
     pub(super) grpc: grpc::GrpcMetrics,
     pub(super) kafka: Arc<KafkaMetrics>,
     pub(super) peers: peers::PeerMetrics,
@@ -64,6 +66,7 @@ impl Default for Metrics {
             snapshot: histogram(0.01, 17),
             defragmentation: histogram(0.1, 13),
             store_bytes: AtomicU64::new(0),
+            repair: Mutex::default(),
             grpc: grpc::GrpcMetrics::default(),
             kafka: Arc::default(),
             peers: peers::PeerMetrics::default(),
@@ -113,6 +116,7 @@ impl Exporter {
             self.metrics.peers.export(&mut page, &transport);
         }
         export_disk(&mut page, &self.metrics);
+        export_repair(&mut page, *self.metrics.repair.lock());
         self.metrics.grpc.export(&mut page);
         if let Some(report) = lag {
             lag::export(&mut page, report);
@@ -192,6 +196,14 @@ fn export_queue(page: &mut Page, stats: &QueueStats) {
     page.gauge("triune_mq_stored_bytes", "Size of the record batches of all topics", stats.stored_bytes);
     page.gauge("triune_mq_unwritten_bytes", "Record batches not yet in segment files", stats.unwritten_bytes);
     page.counter("triune_mq_records", "Records appended since the cluster was formed", stats.records_total);
+}
+
+fn export_repair(page: &mut Page, stats: RepairStats) {
+    page.gauge("triune_mq_damaged_chunks", "Chunks of records that wait for a repair", stats.damaged);
+    page.counter("triune_mq_chunks_found_damaged", "Chunks of records that failed their checksum", stats.found);
+    page.counter("triune_mq_chunks_repaired", "Chunks of records replaced with another member's copy", stats.repaired);
+    page.counter("triune_mq_scrubbed_bytes", "Bytes of records that the scrub has verified", stats.scrubbed_bytes);
+    page.counter("triune_mq_scrubs", "Completed passes of the scrub over all records", stats.scrubs);
 }
 
 fn export_tls(page: &mut Page, tls: &Certificates) {

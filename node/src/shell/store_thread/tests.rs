@@ -1,6 +1,5 @@
 //! Snapshots between two stores on disks in memory.
 
-use bytes::Bytes;
 use triune_consensus::{FetchId, Index};
 use triune_mq::tables::RECORDS;
 use triune_storage::{MemDisk, Table};

@@ -3,6 +3,7 @@
 mod admin;
 mod cleanup;
 pub mod client;
+mod damage;
 mod extensions;
 mod known_bugs;
 mod limits;

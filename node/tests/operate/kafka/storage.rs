@@ -1,4 +1,4 @@
-//! The queue's segment files in real processes: snapshots, defragmentation, power loss, damage and a full disk.
+//! The queue's segment files in real processes: snapshots, defragmentation, power loss, a lost file and a full disk.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,0 +1,47 @@
+//! A message about damaged records, from another member. It may repair the chunk, but never change what it holds.
+
+use std::sync::Arc;
+
+use prost::Message as _;
+use triune_mq::tables::RECORDS;
+use triune_mq::{Append, Batch, NewTopic, Queue, Record, RepairMessage, Repairer, SegmentStore};
+use triune_storage::{MemDisk, MemStore, OrderedStore as _, StoreBatch};
+use triune_transport::{Nanos, NodeId};
+
+use super::PAYLOAD;
+use super::cap::Cap;
+
+pub(super) fn message(input: &[u8]) -> bool {
+    let Ok(message) = Cap::BINARY.check(input.len(), || RepairMessage::decode(input)) else { return false };
+    let (store, rows, mut repairer, _) = damaged();
+    Cap::BINARY.check(input.len(), || repairer.receive(&[&store], message));
+    for (_, key, chunk) in rows.ops.into_iter().filter(|(table, ..)| *table == RECORDS) {
+        assert!(store.get(RECORDS, &key).ok().is_none_or(|read| read == chunk));
+    }
+    true
+}
+
+pub(super) fn seeds() -> Vec<Vec<u8>> {
+    let ((.., request), (peer, ..)) = (damaged(), store());
+    let answer = Repairer::new(None).receive(&[&peer], request.clone()).unwrap();
+    vec![request.encode_to_vec(), answer.encode_to_vec()]
+}
+
+fn store() -> (SegmentStore<MemStore>, StoreBatch, MemDisk) {
+    let (mut queue, mut rows) = (Queue::load(Arc::new(MemStore::new())).unwrap(), StoreBatch::default());
+    queue.create_topic(&NewTopic::new("t", 1), 0).unwrap();
+    let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[Record::new(PAYLOAD)], None) };
+    (0..2).for_each(|_| _ = queue.append(&append, 0).unwrap());
+    queue.take_rows(&mut rows);
+    let disk = MemDisk::new();
+    let store = SegmentStore::open(MemStore::new(), Arc::new(disk.clone()), "mq").unwrap();
+    store.commit(rows.clone()).unwrap();
+    (store, rows, disk)
+}
+
+fn damaged() -> (SegmentStore<MemStore>, StoreBatch, Repairer, RepairMessage) {
+    let ((store, rows, disk), mut repairer) = (store(), Repairer::new(Some(Nanos::MAX)));
+    assert!(disk.flip("mq/000000-0000000000.log", 30, 1));
+    let (_, request) = repairer.tick(Nanos::ZERO, &[&store], &[NodeId(1)]).remove(0);
+    (store, rows, repairer, request)
+}

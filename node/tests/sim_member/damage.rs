@@ -1,0 +1,149 @@
+//! Flips bits in segment files, and runs each member's repairer over a network that loses, delays and reorders.
+//!
+//! 1. No client gets a wrong record. The clients' own checkers see to that.
+//! 2. When the faults end, every chunk of every member is readable again.
+//!
+//! A flip must leave a copy even if disks are lost. So there is one at a time, in bytes that enough members have.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::Unbounded;
+use std::sync::Arc;
+
+use triune_consensus::Position;
+use triune_mq::tables::{RECORDS, TOPICS};
+use triune_mq::{AnySegmentStore, RepairMessage, Repairer, SegmentStore};
+use triune_node::member::mark::applied_mark;
+use triune_sim::{Counters, Rng};
+use triune_storage::{Disk, Fate, MemDisk, OpenMode, OrderedStore};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use crate::files::Store;
+use crate::node::Node;
+
+/// What many seeds together must have seen.
+pub const SOMETIMES: [&str; 2] = ["bit flipped", "chunk repaired"];
+
+pub struct Damage {
+    rng: Rng,
+    is_enabled: bool,
+    has_begun: bool,
+    planned: Option<Flip>,
+    /// The last flip, until its store is readable or replaced.
+    done: Option<Flip>,
+    /// By node, with the life that it belongs to.
+    repairers: BTreeMap<usize, (u64, Repairer)>,
+    /// Each with its sender and receiver.
+    in_flight: Vec<(NodeId, NodeId, RepairMessage)>,
+}
+
+struct Flip {
+    node: usize,
+    group: GroupId,
+    store: Arc<Store>,
+    disk: MemDisk,
+    path: String,
+    at: usize,
+    /// The byte was written by then.
+    position: Position,
+}
+
+impl Damage {
+    pub const STEP: Nanos = Nanos::from_millis(50);
+
+    /// Seeds that remove members must not enable it: the last member may be the damaged one.
+    pub fn new(rng: &Rng, is_enabled: bool) -> Self {
+        let (rng, repairers) = (rng.fork("damage"), BTreeMap::new());
+        Self { rng, is_enabled, has_begun: false, planned: None, done: None, repairers, in_flight: Vec::new() }
+    }
+
+    pub const fn has_begun(&self) -> bool {
+        self.has_begun
+    }
+
+    pub const fn is_repaired(&self) -> bool {
+        self.done.is_none()
+    }
+
+    pub fn step(&mut self, now: Nanos, nodes: &[Node], is_quiet: bool, counters: &mut Counters) {
+        self.done.take_if(|flip| !flip.is_in_current_store(nodes) || is_readable(flip));
+        if self.is_enabled && !is_quiet && self.done.is_none() {
+            self.planned =
+                self.planned.take().filter(|flip| flip.is_in_current_store(nodes)).or_else(|| self.plan(nodes));
+            self.done = self.planned.take_if(|flip| flip.has_enough_copies(nodes));
+            if self.done.as_ref().is_some_and(|flip| flip.disk.flip(&flip.path, flip.at, 1 << self.rng.below(8))) {
+                counters.hit("bit flipped");
+                self.has_begun = true;
+            }
+        }
+        if self.has_begun {
+            self.repair(now, nodes, counters);
+        }
+    }
+
+    fn plan(&mut self, nodes: &[Node]) -> Option<Flip> {
+        let node = self.rng.index(nodes.len())?;
+        let group = GroupId(self.rng.below(nodes[node].groups.into()) as u32);
+        let (store, disk) = nodes[node].files.store(group);
+        let topic = topic_number(&store, self.rng.pick(&[crate::queue::TOPIC, crate::cleanup::TOPIC])?)?;
+        let name = disk.list("mq").unwrap().into_iter().find(|name| name.starts_with(&format!("{topic:06}-")))?;
+        let path = format!("mq/{name}");
+        let at = self.rng.index(disk.open(&path, OpenMode::Read).unwrap().len().unwrap() as usize)?;
+        Some(Flip { node, group, position: flushed(&store), store, disk, path, at })
+    }
+
+    fn repair(&mut self, now: Nanos, nodes: &[Node], counters: &mut Counters) {
+        self.rng.shuffle(&mut self.in_flight);
+        let mut arriving = self.in_flight.split_off(self.in_flight.len() / 2);
+        arriving.retain(|_| self.rng.below(8) > 0);
+        for (n, node) in nodes.iter().enumerate().filter(|(_, node)| node.member.is_some() && !node.paused) {
+            if self.repairers.get(&n).is_none_or(|(life, _)| *life != node.life) {
+                self.repairers.insert(n, (node.life, Repairer::new(Some(Nanos::from_secs(2)))));
+            }
+            let (_, repairer) = self.repairers.get_mut(&n).unwrap();
+            let stores: Vec<_> = (0..node.groups).map(|group| node.files.store(GroupId(group)).0).collect();
+            let stores: Vec<_> = stores.iter().map(|store| &**store as &AnySegmentStore).collect();
+            let peers: Vec<_> = nodes.iter().filter(|it| !it.gone && it.id != node.id).map(|it| it.id).collect();
+            let (mut sent, before) = (repairer.tick(now, &stores, &peers), repairer.stats().repaired);
+            for (from, _, message) in arriving.extract_if(.., |(_, to, _)| *to == node.id) {
+                sent.extend(repairer.receive(&stores, message).map(|answer| (from, answer)));
+            }
+            (before..repairer.stats().repaired).for_each(|_| counters.hit("chunk repaired"));
+            self.in_flight.extend(sent.into_iter().map(|(to, message)| (node.id, to, message)));
+        }
+    }
+}
+
+impl Flip {
+    fn is_in_current_store(&self, nodes: &[Node]) -> bool {
+        Arc::ptr_eq(&self.store, &nodes[self.node].files.store(self.group).0)
+    }
+
+    fn has_enough_copies(&self, nodes: &[Node]) -> bool {
+        let copies = nodes.iter().filter(|node| flushed(&node.files.store(self.group).0) >= self.position).count();
+        // The damaged one, those of a minority, and one that remains.
+        copies >= 3.max(2 + (nodes.len() - 1) / 2)
+    }
+}
+
+fn flushed(store: &Store) -> Position {
+    applied_mark(&*store.view().unwrap()).unwrap().unwrap_or_default().position
+}
+
+fn topic_number(store: &Store, name: &str) -> Option<u64> {
+    let mut number = None;
+    let mut visit = |key: &[u8], row: &[u8]| {
+        if row.windows(name.len()).any(|part| part == name.as_bytes()) {
+            number = key.try_into().ok().map(u64::from_be_bytes);
+        }
+        true
+    };
+    store.view().unwrap().scan(TOPICS, (Unbounded, Unbounded), false, &mut visit).unwrap();
+    number
+}
+
+/// Reads through a second store, so that the member's own must find the damage without help.
+fn is_readable(flip: &Flip) -> bool {
+    let disk = Arc::new(flip.disk.power_loss(&mut |_| Fate::Kept));
+    let twin = SegmentStore::open(Arc::clone(flip.store.inner()), disk, "mq").unwrap();
+    twin.view().unwrap().scan(RECORDS, (Unbounded, Unbounded), false, &mut |_, _| true).is_ok()
+}

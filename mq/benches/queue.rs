@@ -1,13 +1,14 @@
 //! The queue's work per batch: validation, appends with their checkpoint rows, and fetches from memory and segments.
 //!
-//! The disk is in memory, so the figures are CPU cost. `.ci/bench-kafka` measures a whole cluster.
+//! The disk is in memory, so the figures are CPU cost. Only `folder` uses a real one, in the target directory, and waits
+//! for its syncs. `.ci/bench-kafka` measures a whole cluster.
 #![allow(clippy::unwrap_used, missing_docs, reason = "a bench fails by panicking")]
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use triune_mq::{Append, Batch, Fetch, FetchPartition, NewTopic, Plan, Queue, Record, SegmentStore};
+use triune_mq::{Append, Batch, Fetch, FetchPartition, Folder, NewTopic, Plan, Queue, Record, SegmentStore};
 use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
 
 /// Batches per checkpoint and per fetch.
@@ -54,5 +55,27 @@ fn queue(c: &mut Criterion) {
     }
 }
 
-criterion_group!(benches, queue);
+fn folder(c: &mut Criterion) {
+    let path = format!("{}/folder-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    let mut folder = Folder::open(&path).unwrap();
+    let mut group = c.benchmark_group("folder");
+    group.sample_size(10).warm_up_time(Duration::from_millis(300)).measurement_time(Duration::from_secs(1));
+    for count in [1, 4096] {
+        let (topic, records) = (count.to_string(), vec![Record::new(vec![7; 100]); count]);
+        folder.create_topic(&NewTopic::new(&topic, 1)).unwrap();
+        group.throughput(Throughput::Elements(count as u64));
+        group
+            .bench_function(format!("append/{count}x100B"), |b| b.iter(|| folder.append(&topic, 0, &records).unwrap()));
+    }
+    folder.create_topic(&NewTopic::new("t", 1)).unwrap();
+    folder.append("t", 0, &vec![Record::new(vec![7; 100]); 4096]).unwrap();
+    group.bench_function("read/4096x100B", |b| b.iter(|| folder.read("t", 0, 0).unwrap()));
+    group.throughput(Throughput::Elements(1));
+    let mut offsets = 0..;
+    group.bench_function("commit", |b| b.iter(|| folder.commit("g", "t", 0, offsets.next().unwrap()).unwrap()));
+    drop(folder);
+    std::fs::remove_dir_all(path).unwrap();
+}
+
+criterion_group!(benches, queue, folder);
 criterion_main!(benches);

@@ -17,6 +17,7 @@
 //! 6. For delayed messages, run a [`Scheduler`] several times a second.
 //! 7. With several replicas, give each a [`Repairer`] and carry its messages.
 //!
+//! **Without a cluster,** `Folder` does all but the last. It needs the feature `folder`; see `examples/embedded.rs`.
 //!
 //! This example uses the parts directly, and stays in memory:
 //!
@@ -48,6 +49,8 @@
 
 mod batch;
 mod error;
+#[cfg(feature = "folder")]
+mod folder;
 pub mod group;
 mod partitioner;
 mod pattern;
@@ -65,6 +68,8 @@ pub(crate) use batch::marker::Marker;
 pub use batch::record::{DELIVER_AT_HEADER, Record};
 pub use batch::{BATCH_BYTES_MAX, Batch, Sequence};
 pub use error::{BatchError, QueueError, SettingError, TxnError};
+#[cfg(feature = "folder")]
+pub use folder::{Folder, FolderError};
 pub use partitioner::partition_for_key;
 pub use pattern::Pattern;
 pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};

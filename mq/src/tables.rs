@@ -3,7 +3,28 @@
 //! A *topic* in a key is the topic's number (8 bytes), which is never reused. A *partition* is a topic and an index
 //! (4 bytes).
 
-use triune_storage::Table;
+use std::ops::Bound;
+
+use triune_storage::{OrderedStore, StoreError, Table};
+
+use crate::wire::DecodeError;
+
+/// Reads the rows of the coordinator of groups or of transactions.
+///
+/// # Errors
+/// If the store fails or a row is malformed.
+pub fn load<C: Default>(
+    rows: &dyn OrderedStore,
+    table: Table,
+    load_row: impl Fn(&mut C, &[u8], &[u8]) -> Result<(), DecodeError>,
+) -> Result<C, StoreError> {
+    let (mut coordinator, mut intact) = (C::default(), true);
+    rows.view()?.scan(table, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
+        intact = load_row(&mut coordinator, key, value).is_ok();
+        intact
+    })?;
+    if intact { Ok(coordinator) } else { Err(StoreError::Corrupt { table: table.0 }) }
+}
 
 /// One row with an empty key: counters and the digest.
 pub const TOTALS: Table = Table(16);

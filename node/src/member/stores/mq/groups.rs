@@ -1,12 +1,12 @@
 //! Connects the consumer group coordinator (`triune_mq::group`) to the member.
 
 use std::collections::BTreeSet;
-use std::ops::Bound;
 
 use triune_mq::group::{self, Coordinator, Entry, Timers, Waiters};
-use triune_mq::wire::{DecodeError, ErrorCode, HeartbeatRequest};
+pub(super) use triune_mq::tables::load;
+use triune_mq::wire::{ErrorCode, HeartbeatRequest};
 use triune_mq::{Queue, tables, transaction};
-use triune_storage::{Epoch, OrderedStore, StoreBatch, StoreError, Table};
+use triune_storage::{Epoch, StoreBatch};
 use triune_transport::Nanos;
 
 use super::{Answer, MqStore, Op};
@@ -38,20 +38,6 @@ pub struct Request {
 /// The Kafka error code for a heartbeat.
 #[derive(prost::Message)]
 pub(crate) struct Response(#[prost(int32, tag = "1")] i32);
-
-/// Reads the rows of the coordinator of groups or of transactions.
-pub(super) fn load<C: Default>(
-    rows: &dyn OrderedStore,
-    table: Table,
-    load_row: impl Fn(&mut C, &[u8], &[u8]) -> Result<(), DecodeError>,
-) -> Result<C, StoreError> {
-    let (mut coordinator, mut intact) = (C::default(), true);
-    rows.view()?.scan(table, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
-        intact = load_row(&mut coordinator, key, value).is_ok();
-        intact
-    })?;
-    if intact { Ok(coordinator) } else { Err(StoreError::Corrupt { table: table.0 }) }
-}
 
 pub(super) const fn admit(op: &[u8]) -> Result<(), Refusal> {
     let bytes = op.len();

@@ -1,0 +1,326 @@
+//! The queue in a local folder, without a cluster.
+//!
+//! ```text
+//! <folder>/state        topics, the index of the records, and consumers' offsets
+//! <folder>/segments/    the records
+//! ```
+//! There is no log. Each change is a checkpoint of its own.
+//!
+//! 1. A change that returns `Ok` is durable. After a crash, the one in progress is complete or absent.
+//! 2. If a checkpoint fails, the state in memory is read again from the disk, so reads show nothing that a crash could
+//!    take back.
+//! 3. Chunks are swept only after the rows that release them are committed. A full disk commits removals first, and no
+//!    log could supply those rows afterwards.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use triune_storage::{
+    Disk, DiskError, FileDisk, LockError, OrderedStore, RedbConfig, RedbStore, StoreBatch, StoreError,
+};
+
+use crate::group::{self, Answer, Coordinator, Entry, Op, Query};
+use crate::wire::{
+    ErrorCode, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest,
+    OffsetFetchRequestTopic,
+};
+use crate::{
+    Append, BATCH_BYTES_MAX, Batch, BatchError, Fetch, FetchPartition, NewTopic, Plan, Queue, QueueError, Record,
+    Scheduler, SegmentStore, TopicDescription, tables,
+};
+
+/// A durable queue in a folder, for one process. It needs the feature `folder`.
+///
+/// Every change is synced before it returns, so append many records in one call for throughput. Nothing runs in the
+/// background: call [`Folder::clean`] now and then if a topic has retention or compaction, and
+/// [`Folder::deliver_due`] if one delays its records.
+///
+/// ```
+/// use triune_mq::{Folder, NewTopic, Record};
+///
+/// # let path = std::env::temp_dir().join(format!("triune-mq-doc-{}", std::process::id()));
+/// let mut queue = Folder::open(&path)?;
+/// queue.create_topic(&NewTopic::new("orders", 1))?;
+/// queue.append("orders", 0, &[Record::new("placed"), Record::new("paid")])?;
+/// queue.commit("billing", "orders", 0, 1)?;
+/// drop(queue);
+///
+/// let queue = Folder::open(&path)?;
+/// let unread = queue.read("orders", 0, queue.committed("billing", "orders", 0).unwrap_or(0))?;
+/// assert_eq!(unread[0].value, Some("paid".into()));
+/// # std::fs::remove_dir_all(path)?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug)]
+pub struct Folder {
+    store: Arc<SegmentStore<RedbStore>>,
+    /// `None` after a failure that only opening the folder again can resolve.
+    state: Option<State>,
+    clock: fn() -> u64,
+}
+
+/// Why a call to a [`Folder`] failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum FolderError {
+    /// The request is invalid, or records are damaged. Nothing has changed.
+    #[error(transparent)]
+    Queue(#[from] QueueError),
+    /// The records do not make a valid batch. Nothing has changed.
+    #[error(transparent)]
+    Batch(#[from] BatchError),
+    /// The group's name is empty or too long, or there are too many offsets. Nothing has changed.
+    #[error("cannot commit the offset: {0:?}")]
+    Offset(ErrorCode),
+    /// Another process has the folder open, or it cannot be created.
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    /// After [`DiskError::NoSpace`] the folder remains usable: make room and retry. After any other error the change may
+    /// or may not have been written: drop the folder and open it again.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+#[derive(Debug)]
+struct State {
+    queue: Queue,
+    groups: Coordinator,
+    scheduler: Scheduler,
+}
+
+impl Folder {
+    /// Opens or creates the folder, and locks it until the result is dropped. It reads the index, but no records.
+    ///
+    /// # Errors
+    /// If the folder is locked or cannot be written, its index is damaged, or a segment file is missing.
+    pub fn open(path: impl AsRef<Path>) -> Result<Self, FolderError> {
+        let disk = FileDisk::open(path)?;
+        Self::open_on(Arc::new(disk), || SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64))
+    }
+
+    /// Like [`Folder::open`], with another disk, and a clock in ms since 1970. It serves tests and simulations.
+    ///
+    /// # Errors
+    /// As [`Folder::open`].
+    pub fn open_on(disk: Arc<dyn Disk>, clock: fn() -> u64) -> Result<Self, FolderError> {
+        let rows = RedbStore::open(&*disk, "state", RedbConfig::default())?;
+        let store = Arc::new(SegmentStore::open(rows, disk, "segments")?);
+        Ok(Self { state: Some(State::load(&store)?), store, clock })
+    }
+
+    /// Creates a topic. Returns false, and changes nothing, if one with that name exists.
+    ///
+    /// # Errors
+    /// If the name or the number of partitions is invalid, or the disk fails.
+    pub fn create_topic(&mut self, topic: &NewTopic) -> Result<bool, FolderError> {
+        self.change(|state, now_ms| match state.queue.create_topic(topic, now_ms) {
+            Err(QueueError::TopicExists) => Ok(false),
+            created => Ok(created.map(|_| true)?),
+        })
+    }
+
+    /// Deletes a topic, its files and its consumers' offsets.
+    ///
+    /// On a full disk the files are removed first. If the call then fails or is interrupted, repeat it.
+    ///
+    /// # Errors
+    /// If the topic does not exist, or the disk fails.
+    pub fn delete_topic(&mut self, topic: &str) -> Result<(), FolderError> {
+        self.change(|state, _| {
+            state.queue.delete_topic(topic)?;
+            state.groups.topic_deleted(topic);
+            Ok(())
+        })?;
+        self.sweep()
+    }
+
+    /// Lists the topics by name.
+    pub fn topics(&self) -> impl Iterator<Item = TopicDescription> {
+        self.state.iter().flat_map(|state| state.queue.topics())
+    }
+
+    /// Appends all records or none, and returns their offsets. A timestamp of 0 is replaced with the current time.
+    ///
+    /// # Errors
+    /// If the partition does not exist, there are no records or more than [`BATCH_BYTES_MAX`] of them, the topic's
+    /// settings reject them, or the disk fails.
+    pub fn append(&mut self, topic: &str, partition: i32, records: &[Record]) -> Result<Range<i64>, FolderError> {
+        self.change(|state, now_ms| {
+            let append = Append { topic: topic.into(), partition, batch: batch(records, now_ms)? };
+            let first = state.queue.append(&append, now_ms)?.base_offset;
+            Ok(first..first + records.len() as i64)
+        })
+    }
+
+    /// Returns about 1 MiB of records from `offset` on, or none at the end of the partition.
+    ///
+    /// Continue after the offset of the last one: compaction leaves gaps.
+    ///
+    /// # Errors
+    /// If the partition does not exist, `offset` is outside [`Folder::offsets`], or the records are damaged.
+    pub fn read(&self, topic: &str, partition: i32, mut offset: i64) -> Result<Vec<Record>, FolderError> {
+        let (queue, mut records) = (&self.state()?.queue, Vec::new());
+        loop {
+            let partitions = vec![FetchPartition { topic: topic.into(), partition, offset, bytes_max: READ_BYTES }];
+            let plan = queue.fetch(&Fetch { partitions, bytes_max: READ_BYTES, ..Fetch::default() });
+            let (fetched, from) = (plan.finish().remove(0)?, offset);
+            for batch in fetched.batches() {
+                records.extend(batch.records()?.into_iter().filter(|record| record.offset >= from));
+                offset = batch.end_offset();
+            }
+            // Compaction may have removed the wanted records of these batches.
+            if !records.is_empty() || offset == from {
+                return Ok(records);
+            }
+        }
+    }
+
+    /// Returns the partition's lowest offset and the one that the next record gets.
+    ///
+    /// # Errors
+    /// If the partition does not exist.
+    pub fn offsets(&self, topic: &str, partition: i32) -> Result<Range<i64>, FolderError> {
+        Ok(self.state()?.queue.offsets(topic, partition).ok_or(QueueError::UnknownTopicOrPartition)?)
+    }
+
+    /// Stores the offset of the next record that `group` will read. It is kept until the topic is deleted.
+    ///
+    /// # Errors
+    /// If the partition does not exist, the group's name is invalid, or the disk fails.
+    pub fn commit(&mut self, group: &str, topic: &str, partition: i32, offset: i64) -> Result<(), FolderError> {
+        self.offsets(topic, partition)?;
+        let partition =
+            OffsetCommitRequestPartition { partition_index: partition, committed_offset: offset, ..Default::default() };
+        let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: topic.into(), partitions: vec![partition] }];
+        let op = Op::Commit(OffsetCommitRequest { group_id: group.into(), topics, ..Default::default() });
+        self.change(|State { queue, groups, .. }, _| {
+            let topic = &|name: &str| {
+                queue.topic(name).map(|it| group::Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })
+            };
+            // The coordinator's time stands still, so that offsets do not expire.
+            let code = match groups.apply(Entry { stamp_ms: 0, unique: 0, topic }, &op) {
+                Answer::Committed(mut topics) => topics.remove(0).partitions.remove(0).error_code,
+                Answer::Code(code) => code,
+                other => unreachable!("a commit is not answered with {other:?}"),
+            };
+            code.into_result().map_err(FolderError::Offset)
+        })
+    }
+
+    /// Returns what [`Folder::commit`] stored last. Retention may have removed that record since.
+    pub fn committed(&self, group: &str, topic: &str, partition: i32) -> Option<i64> {
+        let topics = vec![OffsetFetchRequestTopic {
+            name: topic.into(),
+            partition_indexes: vec![partition],
+            ..Default::default()
+        }];
+        let request = OffsetFetchRequest { group_id: group.into(), topics: Some(topics), ..Default::default() };
+        let Answer::Offsets(topics) = self.state.as_ref()?.groups.read(Query::Offsets(request)) else { return None };
+        Some(topics.first()?.partitions.first()?.committed_offset).filter(|offset| *offset >= 0)
+    }
+
+    /// Runs the retention and compaction that the topics' [`Settings`](crate::Settings) make due, and frees the space.
+    ///
+    /// It can take as long as reading the compacted topics twice. Each step is durable, so a crash loses little work.
+    ///
+    /// # Errors
+    /// If the disk fails. A partition with damaged records is logged and skipped.
+    pub fn clean(&mut self) -> Result<(), FolderError> {
+        let mut next_topic = Some(String::new());
+        while let Some(first_topic) = next_topic {
+            let mut cleaner = self.state()?.queue.cleaner(&first_topic, (self.clock)());
+            while let Some(cleanups) = cleaner.step() {
+                let is_current = self.change(|state, _| Ok(state.queue.clean(&cleanups)))?;
+                assert!(is_current, "nothing else changes the queue during a cleanup");
+                self.sweep()?;
+            }
+            next_topic = cleaner.next_topic().map(str::to_owned);
+        }
+        // A crash may have interrupted an earlier sweep.
+        self.sweep()?;
+        while self.store.reclaim()? {}
+        Ok(())
+    }
+
+    /// Moves the records of delay topics whose time has come to their targets, each exactly once.
+    ///
+    /// # Errors
+    /// If the disk fails. A partition with damaged records is logged and skipped.
+    pub fn deliver_due(&mut self) -> Result<(), FolderError> {
+        let step = |State { queue, scheduler, .. }: &mut State, now_ms| {
+            queue.release(&scheduler.step(queue.due(now_ms)));
+            Ok(scheduler.is_behind())
+        };
+        while self.change(step)? {}
+        Ok(())
+    }
+
+    fn state(&self) -> Result<&State, StoreError> {
+        self.state.as_ref().ok_or(StoreError::Poisoned)
+    }
+
+    /// `change` must have no effect if it fails.
+    fn change<T>(&mut self, change: impl FnOnce(&mut State, u64) -> Result<T, FolderError>) -> Result<T, FolderError> {
+        let result = change(self.state.as_mut().ok_or(StoreError::Poisoned)?, (self.clock)())?;
+        self.checkpoint(false)?;
+        Ok(result)
+    }
+
+    fn sweep(&mut self) -> Result<(), FolderError> {
+        while self.state()?.queue.needs_sweep() {
+            self.checkpoint(true)?;
+        }
+        Ok(())
+    }
+
+    fn checkpoint(&mut self, sweeps: bool) -> Result<(), StoreError> {
+        let mut state = self.state.take().ok_or(StoreError::Poisoned)?;
+        let result = state.save(&*self.store, sweeps);
+        self.state = match result {
+            Ok(()) => Some(state),
+            Err(StoreError::Disk(DiskError::NoSpace { .. })) => Some(State::load(&self.store)?),
+            Err(_) => None,
+        };
+        result
+    }
+}
+
+impl State {
+    fn load(store: &Arc<SegmentStore<RedbStore>>) -> Result<Self, StoreError> {
+        let groups = tables::load(&**store, tables::GROUPS, Coordinator::load_row)?;
+        Ok(Self { queue: Queue::load(store.clone())?, groups, scheduler: Scheduler::default() })
+    }
+
+    fn save(&mut self, store: &dyn OrderedStore, sweeps: bool) -> Result<(), StoreError> {
+        let mut rows = StoreBatch::default();
+        self.queue.take_rows(&mut rows);
+        if sweeps {
+            self.queue.sweep(&mut rows)?;
+        }
+        rows.ops.extend(self.groups.take_rows().map(|(key, row)| (tables::GROUPS, key, row)));
+        if !rows.ops.is_empty() {
+            store.commit(rows)?;
+        }
+        self.queue.rows_done(0);
+        Ok(())
+    }
+}
+
+fn batch(records: &[Record], now_ms: u64) -> Result<Batch, BatchError> {
+    let bytes = records.iter().map(Record::encoded_len).sum();
+    if records.is_empty() {
+        return Err(BatchError::Invalid("there are no records"));
+    } else if bytes > BATCH_BYTES_MAX {
+        return Err(BatchError::TooLarge { bytes });
+    }
+    let mut records = records.to_vec();
+    records.iter_mut().filter(|it| it.timestamp_ms == 0).for_each(|it| it.timestamp_ms = now_ms.cast_signed());
+    Batch::parse(Batch::build(&records, None).bytes().clone())
+}
+
+const READ_BYTES: usize = 1 << 20;
+
+#[cfg(test)]
+mod tests;

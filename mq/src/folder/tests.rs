@@ -1,0 +1,165 @@
+//! A folder on a simulated disk that loses power, fills up and decays.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use triune_sim::Rng;
+use triune_storage::{Fate, MemDisk};
+
+use super::*;
+use crate::Setting::{self, *};
+use crate::{DELIVER_AT_HEADER, Settings};
+
+fn open(disk: &MemDisk) -> Result<Folder, FolderError> {
+    Folder::open_on(Arc::new(disk.clone()), || 1_000_000)
+}
+
+fn topic(name: &str, texts: &[(Setting, &str)]) -> NewTopic {
+    let edits: Vec<_> = texts.iter().map(|(setting, text)| setting.set(text).unwrap()).collect();
+    NewTopic { settings: Settings::default().with(&edits), ..NewTopic::new(name, 1) }
+}
+
+fn read_all(folder: &Folder, topic: &str) -> Vec<Record> {
+    let (mut offset, mut all) = (folder.offsets(topic, 0).unwrap().start, Vec::new());
+    while let records @ [.., last] = folder.read(topic, 0, offset).unwrap().as_slice() {
+        offset = last.offset + 1;
+        all.extend_from_slice(records);
+    }
+    all
+}
+
+fn last_values(records: &[Record]) -> BTreeMap<Option<Bytes>, &Record> {
+    records.iter().map(|record| (record.key.clone(), record)).collect()
+}
+
+#[test]
+fn invalid_calls_change_nothing() {
+    let mut folder = open(&MemDisk::new()).unwrap();
+    assert_eq!([(); 2].map(|()| folder.create_topic(&NewTopic::new("t", 2))), [Ok(true), Ok(false)]);
+    let (one, unknown) = ([Record::new("one")], FolderError::Queue(QueueError::UnknownTopicOrPartition));
+    assert_eq!(folder.append("t", 2, &one), Err(unknown.clone()));
+    assert_eq!(folder.commit("g", "u", 0, 0), Err(unknown));
+    assert_eq!(folder.commit("", "t", 0, 0), Err(FolderError::Offset(ErrorCode::INVALID_GROUP_ID)));
+    assert!(matches!(folder.append("t", 1, &[]), Err(FolderError::Batch(_))));
+    assert!(matches!(folder.append("t", 1, &[Record::new(vec![0; 1 << 20])]), Err(FolderError::Batch(_))));
+    assert_eq!(folder.read("t", 1, 1), Err(QueueError::OffsetOutOfRange.into()));
+    assert_eq!((folder.append("t", 1, &one), folder.committed("g", "t", 1)), (Ok(0..1), None));
+    assert_eq!(folder.read("t", 1, 0).unwrap(), [Record { timestamp_ms: 1_000_000, ..Record::new("one") }]);
+}
+
+#[test]
+fn cleaning_removes_expired_records_and_their_files_but_no_offsets() {
+    let disk = MemDisk::new();
+    let mut folder = open(&disk).unwrap();
+    folder.create_topic(&topic("t", &[(RetentionMs, "1000")])).unwrap();
+    folder.append("t", 0, &[Record::new(vec![7; 5000])]).unwrap();
+    folder.commit("g", "t", 0, 1).unwrap();
+    folder.clean().unwrap();
+    assert_eq!((folder.offsets("t", 0), disk.list("segments").unwrap().len()), (Ok(0..1), 1));
+    drop(folder);
+    let mut folder = Folder::open_on(Arc::new(disk.clone()), || 1 << 40).unwrap();
+    folder.commit("other", "t", 0, 0).unwrap();
+    folder.clean().unwrap();
+    assert_eq!((folder.offsets("t", 0), disk.list("segments").unwrap().len()), (Ok(1..1), 0));
+    assert_eq!(folder.committed("g", "t", 0), Some(1));
+}
+
+#[test]
+fn delayed_records_move_once_when_they_are_due() {
+    let disk = MemDisk::new();
+    let mut folder = open(&disk).unwrap();
+    folder.create_topic(&topic("t", &[])).unwrap();
+    folder.create_topic(&topic("later", &[(DelayTarget, "t")])).unwrap();
+    let at =
+        |ms: &'static str| Record { headers: vec![(DELIVER_AT_HEADER.into(), Some(ms.into()))], ..Record::new(ms) };
+    folder.append("later", 0, &[at("2000000"), at("999999")]).unwrap();
+    folder.deliver_due().unwrap();
+    assert_eq!(folder.offsets("t", 0), Ok(0..1));
+    let mut folder = Folder::open_on(Arc::new(disk.power_loss(&mut |_| Fate::Lost)), || 2_000_000).unwrap();
+    folder.deliver_due().unwrap();
+    assert!(read_all(&folder, "t").into_iter().flat_map(|record| record.value).eq(["999999", "2000000"]));
+}
+
+#[test]
+fn a_full_disk_refuses_an_append_and_is_left_by_deleting_a_topic() {
+    let (disk, large) = (MemDisk::new(), [Record::new(vec![7; 500_000])]);
+    let mut folder = open(&disk).unwrap();
+    ["old", "new"].into_iter().for_each(|name| assert_eq!(folder.create_topic(&topic(name, &[])), Ok(true)));
+    folder.append("old", 0, &large).unwrap();
+    folder.commit("g", "old", 0, 1).unwrap();
+    disk.set_capacity(Some(disk.used() + 200_000));
+    let refused = folder.append("new", 0, &large);
+    assert!(matches!(refused, Err(FolderError::Store(StoreError::Disk(DiskError::NoSpace { .. })))));
+    assert_eq!((folder.offsets("new", 0), read_all(&folder, "old").len()), (Ok(0..0), 1));
+    folder.delete_topic("old").unwrap();
+    assert_eq!((folder.append("new", 0, &large), folder.committed("g", "old", 0)), (Ok(0..1), None));
+    assert!(folder.topics().map(|topic| topic.name).eq(["new"]));
+}
+
+#[test]
+fn nothing_is_served_after_a_failed_sync_or_from_a_damaged_file() {
+    let disk = MemDisk::new();
+    let mut folder = open(&disk).unwrap();
+    folder.create_topic(&topic("t", &[])).unwrap();
+    folder.append("t", 0, &[Record::new("one")]).unwrap();
+    assert!(disk.flip("segments/000000-0000000000.log", 68, 1));
+    assert_eq!(folder.read("t", 0, 0), Err(QueueError::Storage.into()));
+    disk.fail_op(1);
+    folder.append("t", 0, &[Record::new("two")]).unwrap_err();
+    assert_eq!(folder.read("t", 0, 1), Err(StoreError::Poisoned.into()));
+}
+
+/// What the calls so far should have left.
+#[derive(Clone, Default)]
+struct Model {
+    records: Vec<Record>,
+    committed: Option<i64>,
+}
+
+#[test]
+fn power_loss_keeps_every_call_that_returned_and_tears_none() {
+    let seed = std::env::var("TRIUNE_SIM_SEED").map_or(0, |seed| seed.parse().unwrap());
+    let seeds = std::env::var("TRIUNE_SIM_SEEDS").map_or(4, |seeds| seeds.parse().unwrap());
+    let mut removed = 0;
+    for seed in seed..seed + seeds {
+        let (mut rng, mut disk, mut model) = (Rng::new(seed), MemDisk::new(), Model::default());
+        let texts = [&[(CleanupPolicy, "compact"), (SegmentBytes, "1")][..], &[(RetentionBytes, "2000")]];
+        let mut folder = open(&disk).unwrap();
+        folder.create_topic(&topic("t", texts[seed as usize % 2])).unwrap();
+        for _ in 0..8 {
+            disk.cut_power_after(rng.below(200));
+            let mut attempted = model.clone();
+            while call(&mut folder, &mut attempted, &mut rng).is_ok() {
+                model = attempted.clone();
+            }
+            disk = disk.power_loss(&mut |_| *rng.pick(&[Fate::Lost, Fate::Kept, Fate::Torn]).unwrap());
+            folder = open(&disk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+            let (offsets, committed) = (folder.offsets("t", 0).unwrap(), folder.committed("g", "t", 0));
+            let matches = |it: &Model| (it.records.len() as i64, it.committed) == (offsets.end, committed);
+            model = [model, attempted].into_iter().find(matches).unwrap_or_else(|| panic!("seed {seed}"));
+            let (read, expected) = (read_all(&folder, "t"), &model.records[offsets.start as usize..]);
+            let is_complete = if seed % 2 == 0 { offsets.start == 0 } else { read == expected };
+            assert!(is_complete && read.iter().all(|record| expected.contains(record)), "seed {seed}");
+            assert_eq!(last_values(&read), last_values(expected), "seed {seed}");
+        }
+        removed += u64::from(read_all(&folder, "t").len() < model.records.len());
+    }
+    assert!(removed > seeds / 2);
+}
+
+fn call(folder: &mut Folder, model: &mut Model, rng: &mut Rng) -> Result<(), FolderError> {
+    let end = model.records.len();
+    match rng.below(5) {
+        0 => folder.clean(),
+        1 => folder.commit("g", "t", 0, *model.committed.insert(rng.below(1000) as i64)),
+        _ => {
+            for offset in (end as i64..).take(rng.range(1, 4) as usize) {
+                let (key, value) = (Some(rng.below(6).to_string().into()), vec![offset as u8; 200]);
+                model.records.push(Record { offset, timestamp_ms: 1, key, ..Record::new(value) });
+            }
+            let offsets = folder.append("t", 0, &model.records[end..])?;
+            assert_eq!(offsets, end as i64..model.records.len() as i64);
+            Ok(())
+        }
+    }
+}

@@ -231,10 +231,8 @@ fn a_repair_waits_for_room_on_a_full_disk() {
 fn damage_on_all_replicas_loses_nothing_while_they_append_and_clean() {
     let texts = [(CleanupPolicy, "compact,delete"), (SegmentBytes, "1")];
     let compacted = Settings::default().with(&texts.map(|(setting, text)| setting.set(text).unwrap()));
-    let seed = std::env::var("TRIUNE_SIM_SEED").map_or(0, |seed| seed.parse().unwrap());
-    let seeds = std::env::var("TRIUNE_SIM_SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
     let mut repaired = 0;
-    for seed in seed..seed + seeds {
+    for seed in 0..20 {
         let mut cluster = Cluster::new(seed, &if seed % 2 == 0 { compacted.clone() } else { Settings::default() });
         for _ in 0..5 {
             work(&mut cluster, seed);
@@ -249,7 +247,7 @@ fn damage_on_all_replicas_loses_nothing_while_they_append_and_clean() {
         }
         repaired += cluster.stats(0)[1];
     }
-    assert!(repaired >= seeds);
+    assert!(repaired >= 20);
 }
 
 /// Each replica gets one damaged byte. A replica's reads may fail meanwhile, but return only what was written.

@@ -65,6 +65,7 @@
 pub mod acl;
 mod bindings;
 mod command;
+mod deadlines;
 mod durable;
 mod error;
 mod families;
@@ -76,6 +77,7 @@ mod number;
 pub mod partition;
 mod rdb;
 mod resp;
+mod s3fifo;
 #[cfg_attr(not(feature = "lua"), allow(dead_code, reason = "only the interpreter calls much of it"))]
 mod script;
 pub mod server;

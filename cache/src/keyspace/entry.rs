@@ -1,6 +1,8 @@
 //! A key with its value: 32 bytes in the table, and for a short string one allocation.
 
+use crate::deadlines::Expiring;
 use crate::error::{Error, Result};
+use crate::s3fifo::{Usage, Weighted};
 use crate::table::Item;
 use crate::value::{Collection, Value, Variant};
 
@@ -10,8 +12,7 @@ pub(crate) struct Entry {
     /// The keyspace's change counter at the last write.
     pub(super) version: u64,
     hash: u32,
-    /// Belongs to `eviction.rs`.
-    pub(super) usage: u16,
+    pub(super) usage: Usage,
     /// This field and the next describe a packed body.
     key_len: u8,
     has_deadline: bool,
@@ -48,12 +49,12 @@ impl Entry {
         };
         let trailer = deadline.map(u64::to_le_bytes);
         let body = Body::Packed([key.name, string, trailer.as_slice().as_flattened()].concat().into());
-        Self { body, version: 0, hash: key.hash, usage: 0, key_len, has_deadline: deadline.is_some() }
+        Self { body, version: 0, hash: key.hash, usage: Usage::default(), key_len, has_deadline: deadline.is_some() }
     }
 
     pub(super) fn with_value(key: Key<'_>, value: Value, id: u64, deadline: Option<u64>) -> Self {
         let body = Body::Boxed(Box::new(Boxed { key: key.name.into(), deadline, id, value }));
-        Self { body, version: 0, hash: key.hash, usage: 0, key_len: 0, has_deadline: false }
+        Self { body, version: 0, hash: key.hash, usage: Usage::default(), key_len: 0, has_deadline: false }
     }
 
     /// The last millisecond since 1970 in which the key exists.
@@ -104,6 +105,11 @@ impl Entry {
             Body::Boxed(boxed) => BOXED_OVERHEAD + boxed.key.len() + boxed.value.bytes(),
         };
         (SLOT_OVERHEAD + body + self.deadline().map_or(0, |_| DEADLINE_OVERHEAD)) as u64
+    }
+
+    /// Recent uses, at most 3.
+    pub(crate) fn hits(&self) -> u16 {
+        self.usage.hits()
     }
 
     pub(super) fn id(&self) -> u64 {
@@ -174,6 +180,26 @@ impl Item for Entry {
             Body::Packed(bytes) => bytes.split_at(self.key_len.into()).0,
             Body::Boxed(boxed) => &boxed.key,
         }
+    }
+}
+
+impl Weighted for Entry {
+    fn weight(&self) -> u64 {
+        self.bytes()
+    }
+
+    fn usage(&self) -> Usage {
+        self.usage
+    }
+
+    fn usage_mut(&mut self) -> &mut Usage {
+        &mut self.usage
+    }
+}
+
+impl Expiring for Entry {
+    fn deadline(&self) -> Option<u64> {
+        self.deadline()
     }
 }
 

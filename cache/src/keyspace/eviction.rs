@@ -1,22 +1,11 @@
-//! Chooses keys to evict with S3-FIFO, weighted by bytes (Yang et al., SOSP 2023).
-//!
-//! ```text
-//! new key ─▶ small queue (10 %) ── used again ──▶ main queue ── used again: another round
-//!                │ not used                        ▲     └───── not used: evicted
-//!                ▼                                 │
-//!      evicted, hash kept as a ghost ── set again ─┘
-//! ```
-//!
-//! A queue holds tickets, not keys. Deleting a key leaves its ticket behind; a ticket is valid only while an entry
-//! with its hash carries its tag.
+//! Maps Redis' eviction policies onto S3-FIFO.
 
-use std::collections::VecDeque;
 use std::fmt;
 use std::str::FromStr;
 
 use super::entry::Entry;
 use super::{Databases, PerDatabase};
-use crate::table::{Item, Place};
+use crate::s3fifo::S3Fifo;
 
 /// What happens above `maxmemory`. It parses from and prints as Redis' names.
 ///
@@ -49,25 +38,7 @@ pub struct UnknownPolicy;
 #[derive(Debug, Default)]
 pub(super) struct Eviction {
     pub(super) policy: Policy,
-    small: Queue,
-    main: Queue,
-    /// Hashes of recently evicted keys. A new one overwrites an old one, which approximates the paper's ghost queue.
-    ghosts: Vec<u32>,
-    serial: u16,
-}
-
-#[derive(Debug, Default)]
-struct Queue {
-    tickets: VecDeque<Ticket>,
-    entries: usize,
-    bytes: u64,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Ticket {
-    hash: u32,
-    tag: u16,
-    db: u8,
+    pub(super) queues: S3Fifo,
 }
 
 impl Eviction {
@@ -79,7 +50,7 @@ impl Eviction {
         *self = Self { policy, ..Self::default() };
         for (table, db) in tables.iter_mut().zip(0..) {
             for entry in table.iter_mut() {
-                entry.usage = 0;
+                entry.usage = Default::default();
                 self.update(db, entry, 0);
             }
         }
@@ -92,102 +63,7 @@ impl Eviction {
             Victims::All => true,
             Victims::Volatile => entry.deadline().is_some(),
         };
-        if !evictable {
-            self.forget(entry, old_bytes);
-        } else if entry.usage & QUEUED != 0 {
-            let queue = self.queue(entry.usage);
-            queue.bytes = queue.bytes - old_bytes + entry.bytes();
-        } else {
-            let returned = self.ghost(entry.hash()).is_some_and(|ghost| *ghost == entry.hash());
-            self.enqueue(db, entry, if returned { MAIN } else { 0 });
-        }
-    }
-
-    pub(super) fn forget(&mut self, entry: &mut Entry, bytes: u64) {
-        let usage = std::mem::take(&mut entry.usage);
-        if usage & QUEUED != 0 {
-            let queue = self.queue(usage);
-            queue.entries -= 1;
-            queue.bytes -= bytes;
-        }
-    }
-
-    /// Returns an entry that the caller must remove.
-    pub(super) fn victim(&mut self, databases: &mut Databases) -> Option<(u8, Place)> {
-        let mut reprieves = 0;
-        loop {
-            let from_small = self.small.bytes * 9 > self.main.bytes;
-            let ticket = if from_small { &mut self.small } else { &mut self.main }.tickets.pop_front()?;
-            let Some(place) = ticket.find(databases) else { continue };
-            let entry = &mut databases[ticket.db][place];
-            let hits = entry.hits();
-            if hits == 0 || reprieves == REPRIEVES_MAX {
-                if from_small {
-                    self.add_ghost(ticket.hash);
-                }
-                return Some((ticket.db, place));
-            }
-            reprieves += 1;
-            self.forget(entry, entry.bytes());
-            self.enqueue(ticket.db, entry, MAIN | (hits - 1));
-        }
-    }
-
-    /// Drops a few invalid tickets if they are the majority. Otherwise a cache that is never full would collect them.
-    pub(super) fn compact(&mut self, databases: &Databases) {
-        for queue in [&mut self.small, &mut self.main] {
-            for _ in 0..queue.tickets.len().saturating_sub(2 * queue.entries).min(4) {
-                let valid = queue.tickets.pop_front().filter(|ticket| ticket.find(databases).is_some());
-                queue.tickets.extend(valid);
-            }
-        }
-    }
-
-    fn enqueue(&mut self, db: u8, entry: &mut Entry, usage: u16) {
-        self.serial = self.serial.wrapping_add(SERIAL_STEP);
-        entry.usage = self.serial | QUEUED | usage;
-        let queue = self.queue(usage);
-        queue.tickets.push_back(Ticket { hash: entry.hash(), tag: entry.usage & !HITS, db });
-        queue.entries += 1;
-        queue.bytes += entry.bytes();
-    }
-
-    fn queue(&mut self, usage: u16) -> &mut Queue {
-        if usage & MAIN == 0 { &mut self.small } else { &mut self.main }
-    }
-
-    fn ghost(&mut self, hash: u32) -> Option<&mut u32> {
-        let index = (hash as usize).checked_rem(self.ghosts.len())?;
-        self.ghosts.get_mut(index)
-    }
-
-    fn add_ghost(&mut self, hash: u32) {
-        let entries = self.small.entries + self.main.entries;
-        if !(entries / 2..=entries * 2).contains(&self.ghosts.len()) {
-            self.ghosts = vec![0; entries];
-        }
-        if let Some(ghost) = self.ghost(hash) {
-            *ghost = hash;
-        }
-    }
-}
-
-impl Ticket {
-    fn find(self, databases: &Databases) -> Option<Place> {
-        databases[self.db].find(self.hash, |entry| entry.usage & !HITS == self.tag)
-    }
-}
-
-impl Entry {
-    /// Recent uses, at most 3.
-    pub(crate) fn hits(&self) -> u16 {
-        self.usage & HITS
-    }
-
-    pub(super) fn touch(&mut self) {
-        if self.hits() < HITS {
-            self.usage += 1;
-        }
+        if evictable { self.queues.update(db, entry, old_bytes) } else { self.queues.forget(entry, old_bytes) }
     }
 }
 
@@ -223,14 +99,6 @@ const POLICIES: [Policy; 8] = [
     NO_EVICTION,
 ];
 
-// The bits of `Entry::usage`. All but the hits form the tag.
-const HITS: u16 = 0b11;
-const MAIN: u16 = 1 << 2;
-const QUEUED: u16 = 1 << 3;
-const SERIAL_STEP: u16 = 1 << 4;
-/// Bounds the time of one eviction when nearly all keys were used recently.
-const REPRIEVES_MAX: usize = 1024;
-
 #[cfg(test)]
 mod tests {
     use crate::keyspace::{Access, Keyspace};
@@ -245,6 +113,6 @@ mod tests {
             db.set(b"lock", b"", None);
             db.delete(b"lock");
         }
-        assert!(keyspace.ledger.eviction.small.tickets.len() < 300);
+        assert!(keyspace.ledger.eviction.queues.tickets() < 300);
     }
 }

@@ -1,8 +1,5 @@
 //! Everything that must follow a change to an entry: bytes, deadlines, versions, eviction queues and rows.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry as MapEntry;
-
 use super::PerDatabase;
 use super::changes::ChangedKeys;
 use super::entry::Entry;
@@ -11,6 +8,7 @@ use super::journal::Journal;
 use super::loading::Loading;
 use super::ready::ReadyKeys;
 use super::transfer::Outflow;
+use crate::deadlines::Deadlines;
 use crate::table::Item;
 use crate::value::Value;
 
@@ -20,8 +18,7 @@ pub(super) struct Ledger {
     pub(super) database_bytes: PerDatabase<u64>,
     /// Counts changes. It supplies versions and collection ids.
     pub(super) counter: u64,
-    /// The number of keys for each deadline, database and hash.
-    pub(super) deadlines: BTreeMap<(u64, u8, u32), u32>,
+    pub(super) deadlines: Deadlines,
     pub(super) volatile: PerDatabase<u64>,
     /// For each bucket of keys, the highest version of a removed entry. Empty until the first removal.
     tombstones: Vec<u64>,
@@ -97,7 +94,7 @@ impl Ledger {
     pub(super) fn removed(&mut self, db: u8, entry: &mut Entry) {
         let (before, bucket) = (Footprint::of(entry), bucket(db, entry.hash()));
         self.account(db, entry.hash(), before, Footprint::default());
-        self.eviction.forget(entry, before.bytes);
+        self.eviction.queues.forget(entry, before.bytes);
         self.note_change(db, entry.name());
         self.raise_tombstone(bucket, entry.version);
         self.vacated(db, entry);
@@ -131,21 +128,10 @@ impl Ledger {
     pub(super) fn account(&mut self, db: u8, hash: u32, before: Footprint, after: Footprint) {
         self.bytes = self.bytes - before.bytes + after.bytes;
         self.database_bytes[db] = self.database_bytes[db] - before.bytes + after.bytes;
-        if before.deadline == after.deadline {
-            return;
-        }
-        if let Some(deadline) = before.deadline
-            && let MapEntry::Occupied(mut keys) = self.deadlines.entry((deadline, db, hash))
-        {
-            self.volatile[db] -= 1;
-            *keys.get_mut() -= 1;
-            if *keys.get() == 0 {
-                keys.remove();
-            }
-        }
-        if let Some(deadline) = after.deadline {
-            self.volatile[db] += 1;
-            *self.deadlines.entry((deadline, db, hash)).or_default() += 1;
+        if before.deadline != after.deadline {
+            self.volatile[db] += u64::from(after.deadline.is_some());
+            self.volatile[db] -= u64::from(before.deadline.is_some());
+            self.deadlines.update(db, hash, before.deadline, after.deadline);
         }
     }
 }

@@ -151,8 +151,8 @@ impl Keyspace {
                 break;
             }
             let victim = match self.ledger.eviction.policy.victims {
-                Victims::NextToExpire => self.next_to_expire(),
-                _ => self.ledger.eviction.victim(&mut self.databases),
+                Victims::NextToExpire => self.ledger.deadlines.first(&self.databases.0),
+                _ => self.ledger.eviction.queues.victim(&mut self.databases.0),
             };
             let Some((db, place)) = victim else { return false };
             self.discard_as(('e', "evicted"), db, place);
@@ -165,8 +165,7 @@ impl Keyspace {
     /// Removes up to `keys_max` expired keys, earliest deadline first.
     pub fn expire(&mut self, now_ms: u64, keys_max: usize) {
         for _ in 0..keys_max {
-            let due = self.next_expiry().filter(|&due_ms| due_ms <= now_ms);
-            let Some((db, place)) = due.and_then(|_| self.next_to_expire()) else { break };
+            let Some((db, place)) = self.ledger.deadlines.first_expired(&self.databases.0, now_ms) else { break };
             self.discard_as(('x', "expired"), db, place);
             self.counters.expired += 1;
             self.ledger.note_no_writer();
@@ -175,7 +174,7 @@ impl Keyspace {
 
     /// The time from which [`Self::expire`] has work.
     pub fn next_expiry(&self) -> Option<u64> {
-        self.ledger.deadlines.keys().next().map(|(deadline, ..)| deadline.saturating_add(1))
+        self.ledger.deadlines.next_expiry()
     }
 
     /// Returns a number that changes whenever the key is written, deleted or expires. `WATCH` compares it.
@@ -244,7 +243,7 @@ impl Keyspace {
 
     /// Iterates over what [`Self::expire`] would remove.
     pub(crate) fn expired(&self, now_ms: u64) -> impl Iterator<Item = &Entry> {
-        self.ledger.deadlines.range(..(now_ms, 0, 0)).filter_map(|(&(deadline, db, hash), _)| {
+        self.ledger.deadlines.expired(now_ms).filter_map(|(deadline, db, hash)| {
             let table = &self.databases[db];
             Some(&table[table.find(hash, |entry| entry.deadline() == Some(deadline))?])
         })
@@ -262,14 +261,8 @@ impl Keyspace {
         Key { name, hash: self.hasher.short(name) }
     }
 
-    fn next_to_expire(&self) -> Option<(u8, Place)> {
-        let &(deadline, db, hash) = self.ledger.deadlines.keys().next()?;
-        let place = self.databases[db].find(hash, |entry| entry.deadline() == Some(deadline));
-        Some((db, place.expect("every deadline belongs to an entry")))
-    }
-
     fn insert(&mut self, db: u8, place: Place, mut entry: Entry) {
-        self.ledger.eviction.compact(&self.databases);
+        self.ledger.eviction.queues.compact(&self.databases.0);
         self.ledger.added(db, &mut entry);
         self.databases[db].insert(place, entry);
     }

@@ -131,7 +131,7 @@ impl Keyspace {
         let Some(mut outflow) = self.ledger.outflow.take_if(|outflow| outflow.unsent.is_empty()) else { return (0, 0) };
         if is_ending && !mem::replace(&mut outflow.is_ending, true) {
             // A client may have seen these keys as expired. A slower clock at the target must not bring them back.
-            for (&(_, db, hash), _) in self.ledger.deadlines.range(..(now_ms, 0, 0)) {
+            for (_, db, hash) in self.ledger.deadlines.expired(now_ms) {
                 self.databases[db].scan(hash, 1).0.into_iter().for_each(|entry| outflow.key_changed(db, entry));
             }
         }

@@ -293,7 +293,7 @@ impl View<'_> {
 
     fn modify(&mut self, place: Place, change: impl FnOnce(&mut Entry)) {
         let Keyspace { databases, ledger, .. } = &mut *self.keyspace;
-        ledger.eviction.compact(databases);
+        ledger.eviction.queues.compact(&databases.0);
         let entry = &mut databases[self.number][place];
         let before = Footprint::of(entry);
         change(entry);
@@ -312,7 +312,7 @@ impl View<'_> {
             }
         })?;
         if self.is_visible(&self.table()[place]) {
-            self.keyspace.databases[self.number][place].touch();
+            self.keyspace.databases[self.number][place].usage.touch();
             return Ok(place);
         }
         // A durable read runs on one replica only, so it must leave the entry where it is.

@@ -140,6 +140,11 @@ pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]
     if offset + bytes.len() > DURABLE_BYTES_MAX && Class::of(cx.db.number) == Class::Durable {
         return Err(Error::new("ERR string exceeds maximum allowed size (32 MiB in a durable database)"));
     }
+    // Otherwise a request of 30 bytes could take 512 MiB, whatever the limit.
+    let (end, limit) = ((offset + bytes.len()) as u64, cx.db.bytes_max());
+    if limit != 0 && end > limit.max(ALWAYS_ALLOWED_BYTES) && Class::of(cx.db.number) == Class::Memory {
+        return Err(Error::OOM);
+    }
     cx.db.write_at(key, offset, bytes);
     Ok(())
 }
@@ -183,3 +188,5 @@ impl<'a> Expiry<'a> {
 
 /// A durable string is one row, and a row must fit into a frame of a snapshot.
 pub(super) const DURABLE_BYTES_MAX: usize = 32 << 20;
+/// A string may grow to this size even under a lower `maxmemory`.
+const ALWAYS_ALLOWED_BYTES: u64 = 1 << 20;

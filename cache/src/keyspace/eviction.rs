@@ -67,6 +67,12 @@ impl Eviction {
     }
 }
 
+impl Policy {
+    pub(crate) fn evicts(self) -> bool {
+        self.victims != Victims::None
+    }
+}
+
 impl Default for Policy {
     fn default() -> Self {
         NO_EVICTION

@@ -145,9 +145,15 @@ impl Keyspace {
     ///
     /// As in Redis, this happens before a write, so the last write may exceed the limit. After the limit was lowered
     /// by much, each call does only a part of the work.
+    #[inline]
     pub fn make_room(&mut self) -> bool {
+        !self.is_full() || self.evict_to(self.bytes_max)
+    }
+
+    /// Like [`Self::make_room`], for another limit.
+    pub(crate) fn evict_to(&mut self, bytes_max: u64) -> bool {
         for _ in 0..EVICTIONS_MAX {
-            if !self.is_full() {
+            if !self.exceeds(bytes_max) {
                 break;
             }
             let victim = match self.ledger.eviction.policy.victims {

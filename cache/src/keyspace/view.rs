@@ -50,6 +50,11 @@ impl View<'_> {
         self.keyspace.has_blocked
     }
 
+    /// The limit of the keyspace, or 0.
+    pub(crate) fn bytes_max(&self) -> u64 {
+        self.keyspace.bytes_max
+    }
+
     /// Names the event that the following changes are reported as.
     pub(crate) fn report_as(&mut self, event: Event) {
         self.keyspace.notices.current = Some(event);

@@ -85,6 +85,10 @@ impl Parser {
         Ok(Some(request))
     }
 
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.spans.capacity() * size_of::<Range<u32>>() + self.unquoted.capacity()
+    }
+
     fn array(&mut self, input: &[u8]) -> Result<bool, ProtocolError> {
         if self.parsed == 0 {
             let Some(line) = self.line(input, b"\r\n", "mbulk count string")? else { return Ok(false) };

@@ -26,7 +26,8 @@ pub struct Settings {
     pub keeps_values: bool,
     /// The database that [`Mode::Cluster`] serves.
     pub cluster_database: u8,
-    /// The memory limit of each class in bytes, or 0 for no limit.
+    /// The memory limit in bytes, or 0 for no limit. It covers [`MemoryUsage`](super::MemoryUsage), and separately the
+    /// durable class.
     pub maxmemory: u64,
     /// What the memory class does at the limit.
     pub policy: Policy,
@@ -334,6 +335,8 @@ pub struct Counters {
     pub protocol_errors: u64,
     /// Connections closed because their input or output buffer was full.
     pub overflows: u64,
+    /// Connections closed to keep the buffers within `maxmemory`.
+    pub evicted_clients: u64,
     /// Logins that failed, and commands that their user may not run.
     pub denied: u64,
 }

@@ -14,6 +14,7 @@ use triune_transport::{GroupId, Nanos};
 
 use super::activity::Stage;
 use super::connection::Connection;
+use super::dispatch::BATCH_BYTES_MAX;
 use super::message::{Action, Job, Reply, Status, ToOwner};
 use super::routing::SUSPECT_AFTER;
 use super::scripts::{Attempts, Report};
@@ -102,7 +103,7 @@ pub(super) struct PendingCall {
 /// What a call waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
-    /// A reachable leader, or news about slots. Nothing has been sent.
+    /// A reachable leader, room in the link to it, or news about slots. Nothing has been sent.
     Leader,
     Owner,
     Log,
@@ -175,6 +176,10 @@ impl Server {
             return accepted(reply);
         }
         self.require_leader(conn)?;
+        if batch.commands.len() > BATCH_BYTES_MAX && self.is_uplink_full(conn.progress.group) {
+            self.start_call(conn, Target::Leader, false);
+            return Err(Stop::Wait);
+        }
         self.tracking.begin_call(&batch);
         let waited_ms = conn.progress.started_at.map_or(0, |at| self.time.now.since(at).as_millis());
         let call = self.start_call(conn, Target::Owner, action == Action::Write);

@@ -27,11 +27,17 @@ pub(super) struct Connection {
 
     /// Starts at the first command that has no reply yet.
     pub(super) input: BytesMut,
+    /// The size of the allocation, which `BytesMut` does not tell once it has advanced.
+    pub(super) input_capacity: usize,
     pub(super) input_ended: bool,
     pub(super) parser: Parser,
     pub(super) progress: Progress,
     pub(super) doubts: Doubts,
     pub(super) output: Vec<u8>,
+    /// The size of the buffer that the embedder is writing.
+    pub(super) unsent_bytes: usize,
+    /// This connection's part of [`MemoryUsage::clients`](super::MemoryUsage::clients).
+    pub(super) counted_bytes: u64,
     pub(super) flow: Flow,
 
     pub(super) protocol: Protocol,
@@ -49,6 +55,7 @@ pub(super) struct Connection {
 
     pub(super) multi: Option<Multi>,
     pub(super) watches: Vec<Watch>,
+    pub(super) watched_key_bytes: usize,
     /// The term of the first memory-class watch. Versions of different terms are not comparable.
     pub(super) watch_epoch: Option<u64>,
     /// The groups that gave the versions.
@@ -74,6 +81,8 @@ pub(super) struct Subscriptions {
     pub(super) channels: BTreeSet<Bytes>,
     pub(super) patterns: BTreeSet<Bytes>,
     pub(super) shards: BTreeSet<Bytes>,
+    /// An estimate of their memory on this member.
+    pub(super) bytes: usize,
 }
 
 impl Connection {
@@ -86,11 +95,14 @@ impl Connection {
             had_login_at: now,
             active_at: now,
             input: BytesMut::new(),
+            input_capacity: 0,
             input_ended: false,
             parser: Parser::default(),
             progress: Progress::default(),
             doubts: Doubts::default(),
             output: Vec::new(),
+            unsent_bytes: 0,
+            counted_bytes: 0,
             flow: Flow::Open,
             protocol: Protocol::Resp2,
             reply_mode: ReplyMode::On,
@@ -104,6 +116,7 @@ impl Connection {
             tracker: None,
             multi: None,
             watches: Vec::new(),
+            watched_key_bytes: 0,
             watch_epoch: None,
             watch_groups: BTreeSet::new(),
             subscriptions: Subscriptions::default(),
@@ -164,7 +177,7 @@ impl Connection {
     }
 
     pub(super) fn unwatch(&mut self) {
-        self.watches = Vec::new();
+        (self.watches, self.watched_key_bytes) = (Vec::new(), 0);
         self.watch_epoch = None;
         self.watch_groups.clear();
     }

@@ -4,7 +4,7 @@
 
 use std::mem;
 
-use bytes::{Buf as _, BytesMut};
+use bytes::Buf as _;
 use triune_transport::Nanos;
 
 use super::access::{asks_users, needs_current_users};
@@ -81,9 +81,8 @@ impl Server {
             input.advance(consumed);
             self.finish_command(conn);
         }
-        // `try_reclaim` reveals the size of the allocation, which `capacity` does not after `advance`.
-        let release = input.is_empty() && input.try_reclaim(INPUT_KEPT_BYTES);
-        (conn.input, conn.parser) = (if release { BytesMut::new() } else { input }, parser);
+        (conn.input, conn.parser) = (input, parser);
+        conn.trim_input();
 
         let progress = &conn.progress;
         let runs = progress.call.is_some() && !progress.blocking && !progress.waits_for(Target::Leader);
@@ -344,6 +343,4 @@ pub(super) fn any_database(class: Class) -> u8 {
 const QUICK_BYTES_MAX: usize = 16 << 10;
 const BATCH_COMMANDS_MAX: usize = 128;
 /// A larger command travels alone.
-const BATCH_BYTES_MAX: usize = 64 << 10;
-/// An idle connection keeps an input buffer up to this size.
-const INPUT_KEPT_BYTES: usize = 256 << 10;
+pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;

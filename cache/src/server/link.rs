@@ -115,6 +115,15 @@ impl Link {
         self.outgoing.len()
     }
 
+    /// The backlog without publications, which have a limit of their own.
+    pub(super) fn call_bytes(&self) -> usize {
+        self.outgoing.len().saturating_sub(self.publication_bytes)
+    }
+
+    pub(super) fn held_bytes(&self) -> u64 {
+        (self.outgoing.len() + self.incoming.len()) as u64
+    }
+
     pub(super) fn next_frame(&mut self) -> Option<Bytes> {
         // After a loss, one frame at a time is enough to find out whether the peer is back.
         let window = if self.stalled_ticks >= RESEND_TICKS { FRAME_BYTES_MAX } else { WINDOW_BYTES };

@@ -23,6 +23,7 @@ mod durable;
 mod fences;
 mod interests;
 mod link;
+mod memory;
 mod message;
 mod near;
 mod notifications;
@@ -52,6 +53,7 @@ use self::config::Assignments;
 pub use self::config::Tuning;
 use self::connection::Connection;
 use self::interests::Topic;
+pub use self::memory::MemoryUsage;
 use self::message::Usage;
 use self::near::Copies;
 use self::owner::Owner;
@@ -80,7 +82,7 @@ pub struct Server {
     next_sweep: Nanos,
     counters: Counters,
     /// The totals at the last `CONFIG RESETSTAT`. Metrics are never reset.
-    reset_totals: [u64; 6],
+    reset_totals: [u64; 7],
     activity: Activity,
     assignments: Assignments,
     pause: Option<Pause>,
@@ -90,6 +92,9 @@ pub struct Server {
 
     /// An entry is `None` while [`Self::with_connection`] has borrowed it.
     connections: BTreeMap<ConnectionId, Option<Box<Connection>>>,
+    /// See [`MemoryUsage`].
+    client_bytes: u64,
+    link_bytes: u64,
     runnable: VecDeque<ConnectionId>,
     calls: BTreeMap<u64, ConnectionId>,
     /// The last number given to a call or a link.
@@ -134,13 +139,15 @@ impl Server {
             next_tick: time.now,
             next_sweep: time.now,
             counters: Counters::default(),
-            reset_totals: [0; 6],
+            reset_totals: [0; 7],
             activity: Activity::default(),
             assignments: Assignments::new(),
             pause: None,
             effects: Vec::new(),
             needs_flush: false,
             connections: BTreeMap::new(),
+            client_bytes: 0,
+            link_bytes: 0,
             runnable: VecDeque::new(),
             calls: BTreeMap::new(),
             sequence: 0,
@@ -183,21 +190,34 @@ impl Server {
             } else if conn.is_open() {
                 conn.active_at = server.time.now;
                 conn.input.extend_from_slice(bytes);
+                conn.input_capacity = conn.input_capacity.max(conn.input.capacity());
                 server.dispatch(clock, conn);
             }
         });
         self.settle(clock);
     }
 
-    /// Swaps the connection's output into `buffer` if that is empty, and returns what to do next.
+    /// Moves the connection's output into `buffer` if that is empty, and returns what to do next.
+    ///
+    /// The buffer counts against `maxmemory` until the next call, or until [`output_sent`](Self::output_sent).
     pub fn take_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>) -> Flow {
         let Some(Some(conn)) = self.connections.get_mut(&id) else { return Flow::Abort };
         let open = if conn.has_enough_input() { Flow::Pause } else { Flow::Open };
         if conn.flow != Flow::Abort && (!buffer.is_empty() || conn.progress.withholds_output) {
             return open;
         }
-        mem::swap(&mut conn.output, buffer);
+        *buffer = mem::take(&mut conn.output);
+        conn.unsent_bytes = if conn.flow == Flow::Abort { 0 } else { buffer.capacity() };
+        conn.recount(&mut self.client_bytes);
         if conn.flow == Flow::Open { open } else { conn.flow }
+    }
+
+    /// The embedder has written and freed the buffer from [`take_output`](Self::take_output).
+    pub fn output_sent(&mut self, id: ConnectionId) {
+        if let Some(Some(conn)) = self.connections.get_mut(&id) {
+            conn.unsent_bytes = 0;
+            conn.recount(&mut self.client_bytes);
+        }
     }
 
     /// Handles one event.
@@ -231,7 +251,7 @@ impl Server {
             Input::EndOfInput(id) => self.with_connection(id, Self::on_end_of_input),
             Input::Closed(id) => {
                 self.with_connection(id, |server, conn| server.close(conn, Flow::Abort));
-                self.connections.remove(&id);
+                self.client_bytes -= self.connections.remove(&id).flatten().map_or(0, |conn| conn.counted_bytes);
             }
             Input::Wake => self.on_wake(),
         }
@@ -294,14 +314,10 @@ impl Server {
     /// Lets the owner and the connections take turns until both have to wait.
     fn settle(&mut self, clock: &dyn Clock) {
         loop {
-            for group in self.groups() {
-                let Some(owner) = &mut self.shards[group].owner else { continue };
-                for (node, message) in owner.run(clock, &mut self.effects) {
-                    self.send_to_door(group, node, message);
-                }
-            }
-            if self.has_trackers() {
-                self.deliver_invalidations();
+            self.run_owners(clock);
+            if self.limit_memory() {
+                // Evictions cause notifications and invalidations.
+                self.run_owners(clock);
             }
             if self.runnable.is_empty() {
                 return;
@@ -309,7 +325,28 @@ impl Server {
             while let Some(id) = self.runnable.pop_front() {
                 self.with_connection(id, |server, conn| server.dispatch(clock, conn));
                 self.effects.push(Effect::Wake(id));
+                self.limit_memory();
             }
+        }
+    }
+
+    fn run_owners(&mut self, clock: &dyn Clock) {
+        for group in self.groups() {
+            while let Some(owner) = &mut self.shards[group].owner
+                && let messages = owner.run(clock, &mut self.effects)
+                && !messages.is_empty()
+            {
+                // This member takes its replies at once, so its jobs that have waited for that run in the next turn.
+                owner.set_backlog(self.settings.node, 0);
+                messages.into_iter().for_each(|(node, message)| self.send_to_door(group, node, message));
+                self.limit_memory();
+            }
+        }
+        if self.has_trackers() {
+            self.deliver_invalidations();
+        }
+        if self.needs_flush {
+            self.measure_links();
         }
     }
 
@@ -329,6 +366,7 @@ impl Server {
     fn with_connection(&mut self, id: ConnectionId, work: impl FnOnce(&mut Self, &mut Connection)) {
         let Some(mut conn) = self.connections.get_mut(&id).and_then(Option::take) else { return };
         work(self, &mut conn);
+        conn.recount(&mut self.client_bytes);
         self.connections.insert(id, Some(conn));
     }
 

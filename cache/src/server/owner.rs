@@ -14,6 +14,7 @@
 
 mod coherence;
 mod custody;
+mod memory;
 mod read_through;
 mod scripts;
 
@@ -27,6 +28,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use self::coherence::Coherence;
 use self::custody::{Custody, set_up};
 pub(super) use self::custody::{Stage, Unanswered};
+use self::memory::Backlogs;
 use self::read_through::ReadThrough;
 use self::scripts::Scripts;
 use super::fences::Fences;
@@ -38,9 +40,7 @@ use super::waiters::{Line, Waiters, lines_of};
 use super::{Clock, Effect, OUTPUT_PAUSE_BYTES, Reading, Settings, TxnId};
 use crate::partition::SlotMap;
 use crate::txn::Txn;
-use crate::{
-    Batch, Call, Class, Command, DATABASES, Error, Flags, Keyspace, Outcome, Parser, Protocol, Stats, Watch, Writer,
-};
+use crate::{Batch, Call, Class, Command, DATABASES, Error, Flags, Keyspace, Outcome, Parser, Protocol, Watch, Writer};
 
 #[derive(Debug)]
 pub(super) struct Owner {
@@ -76,6 +76,8 @@ pub(super) struct Owner {
     elected_at: Nanos,
     /// Publications wait for a member that is alive. `PUBLISH` is held until it has caught up.
     congested: bool,
+    backlogs: Backlogs,
+    reply_bytes_max: u64,
 
     unconfirmed: Vec<(NodeId, ToDoor)>,
     outbox: Vec<(NodeId, ToDoor)>,
@@ -124,16 +126,11 @@ impl Owner {
             absent: others,
             elected_at: now,
             congested: false,
+            backlogs: Backlogs::default(),
+            reply_bytes_max: u64::MAX,
             unconfirmed: Vec::new(),
             outbox: Vec::new(),
         }
-    }
-
-    pub(super) fn configure(&mut self, settings: &Settings, bytes_max: u64) {
-        self.keyspace.set_limit(bytes_max, settings.policy);
-        self.keyspace.report_events(settings.keyspace_events);
-        self.keyspace.stream_node_entries = settings.tuning.stream_node_entries;
-        self.scripts.busy_after_ms = settings.busy_reply_threshold_ms;
     }
 
     pub(super) fn begin(&mut self, time: &Reading) {
@@ -165,18 +162,8 @@ impl Owner {
         self.is_used |= !self.coherence.followers.is_empty();
     }
 
-    pub(super) fn stats(&self) -> Stats {
-        self.scripts.lent.as_ref().map_or_else(|| self.keyspace.stats(), |lent| lent.stats)
-    }
-
     pub(super) fn has_subscribers_at(&self, node: NodeId) -> bool {
         self.interests.has_member(node)
-    }
-
-    pub(super) fn set_congested(&mut self, congested: bool) {
-        if mem::replace(&mut self.congested, congested) && !congested {
-            self.retry_held();
-        }
     }
 
     /// Runs a data command that cannot block, unless it has to be held. The caller is responsible for invariant 2.
@@ -199,6 +186,7 @@ impl Owner {
 
     /// Sends the reply as soon as the lease is seen to hold.
     pub(super) fn reply(&mut self, (node, call): Caller, reply: Reply) {
+        self.backlogs.add(node, reply.bytes.len());
         self.unconfirmed.push((node, ToDoor::Reply(Reply { call, ..reply })));
     }
 
@@ -318,9 +306,9 @@ impl Owner {
             let time = clock.read();
             while let Some((arrived, task)) = self.queue.pop_front() {
                 if let Some(task) = self.start(&time, arrived, task, effects) {
-                    let waits_for_round = matches!(&task, Task::Job(_, job) if self.scripts.delays(job));
+                    let waits_elsewhere = matches!(&task, Task::Job(node, job) if self.scripts.delays(job) || self.backlogs.is_full(*node));
                     self.txns_wait |= matches!(task, Task::Prepare(..))
-                        || !waits_for_round && self.serves(&time) && time.now.since(arrived) >= STARVATION_WAIT;
+                        || !waits_elsewhere && self.serves(&time) && time.now.since(arrived) >= STARVATION_WAIT;
                     self.held.push_back((arrived, task));
                 }
             }
@@ -374,7 +362,7 @@ impl Owner {
                 self.fences.insert(id, txn.clone());
                 effects.push(Effect::Prepared(id, txn));
             }
-            Task::Job(node, mut job) if self.serves(time) => {
+            Task::Job(node, mut job) if self.serves(time) && !self.backlogs.is_full(node) => {
                 let caller = (node, job.call);
                 match self.divert(node, &job).unwrap_or_else(|| self.attempt(time, &job)) {
                     Attempt::Done(reply) => self.reply(caller, reply),
@@ -436,6 +424,7 @@ impl Owner {
         let protocol = if batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
         let (mut db, mut bytes, mut ends) = (database(batch.db.into()), Vec::new(), Vec::new());
         self.keyspace.has_blocked = batch.has_blocked;
+        let mut is_too_large = false;
         let stopped = for_each_command(batch, |command, args| {
             if !batch.multi {
                 // As in Redis, blocked clients are served between the commands of a pipeline.
@@ -458,11 +447,15 @@ impl Owner {
                 return ControlFlow::Break(Attempt::Blocked { lines: lines_of(db, command, args), timeout_ms });
             }
             self.drain_changes(batch.tracker);
+            // A transaction must run to its end, even if no connection can take its replies.
+            is_too_large |= batch.multi && bytes.len() as u64 > self.reply_bytes_max;
+            bytes.truncate(if is_too_large { 0 } else { bytes.len() });
             ends.push(bytes.len() as u64);
             ControlFlow::Continue(())
         });
         self.keyspace.has_blocked = false;
         match stopped {
+            _ if is_too_large => Attempt::Done(Reply::with_status(Status::ReplyLost)),
             Some(Attempt::Blocked { .. }) if ends.is_empty() && !bytes.is_empty() => {
                 Attempt::Done(Reply { bytes: bytes.into(), ..Reply::with_status(Status::NotRun) })
             }

@@ -8,6 +8,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::calls::Target;
 use super::link::{Frame, Link};
+use super::memory::LINK_BYTES_MAX;
 use super::message::{Action, Envelope, Job, ToDoor, ToOwner};
 use super::owner::Owner;
 use super::shard::{FIRST, Shard};
@@ -17,7 +18,7 @@ use super::{Effect, Flow, Server};
 #[derive(Debug)]
 pub(super) struct Uplink {
     node: NodeId,
-    link: Link,
+    pub(super) link: Link,
     /// The owner has answered since the link opened or the connection last broke.
     connected: bool,
 }
@@ -28,6 +29,10 @@ impl Server {
         self.shards[group].leader.filter(|_| {
             !self.users.is_outdated && self.shards[group].uplink.as_ref().is_none_or(|uplink| uplink.connected)
         })
+    }
+
+    pub(super) fn is_uplink_full(&self, group: GroupId) -> bool {
+        self.shards[group].uplink.as_ref().is_some_and(|uplink| uplink.link.call_bytes() > LINK_BYTES_MAX)
     }
 
     /// How long an owner on another member has sent nothing. While calls wait, it is probed at every tick.
@@ -98,7 +103,7 @@ impl Server {
         } else {
             link.send(&Envelope { to_owner: None, to_door: Some(message) });
         }
-        self.pace_publishers(group);
+        self.pace_owner(group);
     }
 
     pub(super) fn on_frame(&mut self, from: NodeId, frame: Bytes) {
@@ -150,7 +155,7 @@ impl Server {
             }
         }
         dead.into_iter().for_each(|node| self.close_downlink(group, node));
-        self.pace_publishers(group);
+        self.pace_owner(group);
     }
 
     pub(super) fn flush_links(&mut self, group: GroupId) {
@@ -163,12 +168,14 @@ impl Server {
         }
     }
 
-    /// A publisher must not outrun the link to a living member. A dead member must not stop it.
-    fn pace_publishers(&mut self, group: GroupId) {
+    /// Neither replies nor publishers may outrun the link to a living member. A dead member must not stop a publisher.
+    fn pace_owner(&mut self, group: GroupId) {
         let mut living =
             self.shards[group].downlinks.values().filter(|link| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
         let congested = living.any(|link| link.publication_bytes > CONGESTION_BYTES);
-        self.with_owner(group, |owner, _| owner.set_congested(congested));
+        let Shard { owner: Some(owner), downlinks, .. } = &mut self.shards[group] else { return };
+        owner.set_congested(congested);
+        downlinks.iter().for_each(|(node, link)| owner.set_backlog(*node, link.call_bytes()));
     }
 
     /// The other members may have a new owner, which knows nothing of this member's subscribers.
@@ -248,10 +255,11 @@ impl Server {
         if is_new {
             self.spread_assignments();
         }
-        self.pace_publishers(group);
+        self.pace_owner(group);
     }
 
     fn on_frame_from_owner(&mut self, group: GroupId, from: NodeId, frame: &Frame) {
+        let was_full = self.is_uplink_full(group);
         let Some(uplink) = self.shards[group].uplink.as_mut().filter(|up| (up.node, up.link.id) == (from, frame.link))
         else {
             return;
@@ -263,7 +271,7 @@ impl Server {
         for message in uplink.link.receive(self.time.now, frame).into_iter().filter_map(|envelope| envelope.to_door) {
             self.on_message(group, message);
         }
-        if !was_connected {
+        if !was_connected || was_full && !self.is_uplink_full(group) {
             self.retry_calls(Target::Leader);
         }
     }

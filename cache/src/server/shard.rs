@@ -36,6 +36,12 @@ pub(super) struct Shard {
     pub(super) succession: Succession,
 }
 
+impl Shard {
+    pub(super) fn links(&self) -> impl Iterator<Item = &Link> {
+        self.uplink.iter().map(|uplink| &uplink.link).chain(self.downlinks.values())
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Shards(Vec<Shard>);
 

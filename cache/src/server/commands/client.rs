@@ -128,7 +128,7 @@ impl Server {
             psub = subscriptions.patterns.len(),
             ssub = subscriptions.shards.len(),
             multi = conn.multi.as_ref().map_or(-1, |multi| multi.commands.len().cast_signed()),
-            total = size_of::<Connection>() + qbuf + free + queued + rbs,
+            total = size_of::<Connection>() as u64 + conn.counted_bytes,
             omem = conn.output.len(),
             user = conn.user(),
             redir = self.redirection(conn),

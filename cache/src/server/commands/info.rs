@@ -33,7 +33,8 @@ impl Server {
             "stats" => {
                 let fields = [
                     ("total.allocated", total),
-                    ("clients.normal", total - memory - durable),
+                    ("clients.normal", self.client_bytes),
+                    ("cluster.links", self.link_bytes),
                     ("keys.count", keys),
                     ("keys.bytes-per-key", (memory + durable) / keys.max(1)),
                     ("dataset.bytes", memory + durable),
@@ -61,12 +62,13 @@ impl Server {
         Ok(())
     }
 
-    fn totals(&self) -> [(&'static str, u64); 6] {
+    fn totals(&self) -> [(&'static str, u64); 7] {
         [
             ("total_connections_received", self.counters.connections),
             ("total_commands_processed", self.counters.commands),
             ("expired_keys", self.total(|usage| usage.expired)),
             ("evicted_keys", self.total(|usage| usage.evicted)),
+            ("evicted_clients", self.counters.evicted_clients),
             ("keyspace_hits", self.total(|usage| usage.hits)),
             ("keyspace_misses", self.total(|usage| usage.misses)),
         ]
@@ -78,8 +80,7 @@ impl Server {
     }
 
     fn used_memory(&self) -> u64 {
-        let buffers: usize = self.other_connections().map(|conn| conn.input.capacity() + conn.output.capacity()).sum();
-        self.total(|usage| usage.used_bytes) + (buffers + self.connections.len() * size_of::<Connection>()) as u64
+        self.total(|usage| usage.used_bytes) + self.client_bytes + self.link_bytes
     }
 
     /// Clients need `INFO` to connect, so it uses the last known figures if there is no owner.
@@ -142,7 +143,10 @@ impl Server {
                 ("used_memory_human", &megabytes(self.used_memory())),
                 ("used_memory_dataset", &self.total(|usage| usage.used_bytes)),
                 ("used_memory_rss", &process().resident_bytes),
+                ("mem_clients_normal", &self.client_bytes),
+                ("mem_cluster_links", &self.link_bytes),
                 ("lazyfree_pending_objects", &0),
+                ("triune_used_memory_limited", &self.memory_usage().total()),
                 ("triune_used_memory_durable", &self.durable_usage.used_bytes),
                 ("number_of_cached_scripts", &self.scripts.sources.count()),
                 ("maxmemory", &self.settings.maxmemory),

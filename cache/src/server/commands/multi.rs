@@ -102,6 +102,7 @@ impl Server {
         };
         // The slots may have left that group while its reply was on the way.
         conn.watch_groups.insert(conn.progress.answered_by.0);
+        conn.watched_key_bytes += keys.clone().map(|key| key.len()).sum::<usize>();
         conn.watches.extend(keys.zip(reply.versions).map(|(key, version)| watch(key, version)));
         conn.reply().ok();
         Ok(())

@@ -11,8 +11,9 @@ use triune_transport::GroupId;
 use crate::server::calls::Stop;
 use crate::server::connection::Connection;
 use crate::server::interests::{Kind, Topic, matching};
+use crate::server::memory::SUBSCRIPTION_BYTES;
 use crate::server::message::{Action, Interest, Publication, ToOwner};
-use crate::server::{Effect, Flow, Server};
+use crate::server::{ConnectionId, Effect, Flow, Server};
 use crate::{Batch, Class};
 
 impl Server {
@@ -65,34 +66,42 @@ impl Server {
     }
 
     pub(in crate::server) fn deliver(&mut self, publication: &Publication) {
-        let mut overflowed = Vec::new();
-        for (topic, ids) in matching(&self.subscribers, publication) {
+        let topics = matching(&self.subscribers, publication);
+        let audience: Vec<_> =
+            topics.map(|(topic, ids)| (topic.clone(), Vec::from_iter(ids.iter().copied()))).collect();
+        for (topic, ids) in audience {
             for id in ids {
-                let Some(Some(conn)) = self.connections.get_mut(id) else { continue };
-                if conn.output.len() > SUBSCRIBER_BYTES_MAX {
-                    overflowed.push(*id);
-                    continue;
-                }
-                if conn.output.is_empty() {
-                    self.effects.push(Effect::Wake(*id));
-                }
-                write_message(conn, topic, publication);
+                self.push_to(id, |conn| write_message(conn, &topic, publication));
             }
         }
-        for id in overflowed {
-            self.counters.overflows += 1;
-            self.with_connection(id, |server, conn| server.close(conn, Flow::Abort));
-        }
+    }
+
+    /// Writes a message that answers no request. One message can go to all connections, so each copy is checked against
+    /// the memory limit.
+    pub(in crate::server) fn push_to(&mut self, id: ConnectionId, write: impl FnOnce(&mut Connection)) {
+        self.with_connection(id, |server, conn| {
+            if !conn.is_open() {
+                return;
+            }
+            if conn.output.len() > SUBSCRIBER_BYTES_MAX {
+                server.counters.overflows += 1;
+                return server.close(conn, Flow::Abort);
+            }
+            server.effects.extend(conn.output.is_empty().then_some(Effect::Wake(id)));
+            write(conn);
+        });
+        self.limit_memory();
     }
 
     fn set_subscription(&mut self, conn: &mut Connection, topic: Topic, subscribed: bool) {
         let (names, ids) = (conn.subscriptions.of(topic.0), self.subscribers.entry(topic.clone()).or_default());
+        let bytes = topic.1.len() + SUBSCRIPTION_BYTES;
         if subscribed {
             names.insert(topic.1.clone());
-            ids.insert(conn.id);
+            conn.subscriptions.bytes += if ids.insert(conn.id) { bytes } else { 0 };
         } else {
             names.remove(&topic.1);
-            ids.remove(&conn.id);
+            conn.subscriptions.bytes -= if ids.remove(&conn.id) { bytes } else { 0 };
         }
         if ids.is_empty() {
             self.subscribers.remove(&topic);

@@ -7,6 +7,7 @@ use triune_transport::{GroupId, NodeId};
 use super::{Attempt, Caller, Owner, Task};
 use crate::Keyspace;
 use crate::partition::{Chunk, Layout, Phase, SlotSet, StepResult};
+use crate::server::memory::value_bytes_max;
 use crate::server::message::{Job, Reply, Status, ToDoor};
 use crate::server::transfer::Legacy;
 use crate::server::{Reading, Settings};
@@ -201,7 +202,7 @@ impl Owner {
 
 /// Prepares a new or an inherited keyspace.
 pub(super) fn set_up(keyspace: &mut Keyspace, settings: &Settings, group: GroupId, epoch: u64) {
-    keyspace.set_limit(settings.maxmemory, settings.policy);
+    keyspace.set_limit(value_bytes_max(settings.maxmemory), settings.policy);
     keyspace.start_loading(settings.bindings.clone(), [group.0.into(), epoch].map(u64::to_le_bytes).as_flattened());
 }
 

@@ -27,11 +27,10 @@ use triune_transport::{GroupId, Nanos};
 use self::commands::Options;
 use self::resume::History;
 use self::table::Table;
-use super::commands::pubsub::SUBSCRIBER_BYTES_MAX;
 use super::connection::Connection;
 use super::message::ToOwner;
 use super::owner::for_each_command;
-use super::{ConnectionId, Effect, Flow, Server};
+use super::{ConnectionId, Server};
 use crate::{Batch, ChangedKeys, Class, Command, Flags, Protocol, Writer};
 
 /// Random, so that the trackers of all members differ.
@@ -294,6 +293,7 @@ impl Server {
             history.push(invalidation.clone());
         }
         let (Some(source), redirect) = (source.map(|conn| conn.id), tracker.options.redirect) else { return };
+        self.counters.invalidations += 1;
         if let Some(target) = redirect.filter(|target| open(*target).is_none()) {
             tracker.is_redirect_broken = true;
             self.push_to(source, |conn| write_broken_redirect(conn, target));
@@ -302,18 +302,6 @@ impl Server {
                 write_invalidation(conn, &invalidation, redirect.is_some())
             });
         }
-    }
-
-    fn push_to(&mut self, id: ConnectionId, write: impl FnOnce(&mut Connection)) {
-        self.with_connection(id, |server, conn| {
-            if conn.output.len() > SUBSCRIBER_BYTES_MAX {
-                server.counters.overflows += 1;
-                return server.close(conn, Flow::Abort);
-            }
-            server.effects.extend(conn.output.is_empty().then_some(Effect::Wake(id)));
-            server.counters.invalidations += 1;
-            write(conn);
-        });
     }
 }
 

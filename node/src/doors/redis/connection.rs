@@ -130,8 +130,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         }
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
         self.written = 0;
-        self.output.clear();
-        self.output.shrink_to(OUTPUT_KEPT_BYTES);
+        if std::mem::take(&mut self.output).capacity() > 0 {
+            self.door.server.borrow_mut().output_sent(self.id);
+        }
         Poll::Ready(Ok(()))
     }
 
@@ -153,8 +154,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
 }
 
 const READ_BYTES: usize = 64 << 10;
-/// An idle connection keeps an output buffer up to this size.
-const OUTPUT_KEPT_BYTES: usize = 128 << 10;
 
 #[cfg(test)]
 mod tests {

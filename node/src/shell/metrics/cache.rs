@@ -18,6 +18,7 @@ pub(super) fn export(page: &mut Page, Figures { counters, clients, memory }: &Fi
         ("unknown_outcome", counters.unknown_outcomes),
         ("protocol_error", counters.protocol_errors),
         ("buffer_full", counters.overflows),
+        ("maxmemory", counters.evicted_clients),
     ];
     let closed = closed.map(|(reason, count)| ([("reason", reason)], ConstCounter::new(count)));
     page.family("triune_redis_closed", "Redis connections closed by the server", closed);

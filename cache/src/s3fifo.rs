@@ -98,7 +98,16 @@ impl S3Fifo {
                 let valid = queue.tickets.pop_front().filter(|ticket| ticket.find(tables).is_some());
                 queue.tickets.extend(valid);
             }
+            // The small queue holds everything until the first eviction, and a ring buffer touches all of its memory.
+            if queue.tickets.capacity() > 64 + 3 * queue.tickets.len() {
+                queue.tickets.shrink_to(queue.tickets.len() * 3 / 2);
+            }
         }
+    }
+
+    /// An estimate of the memory of the tickets and the ghosts.
+    pub(crate) fn bytes(&self) -> u64 {
+        (self.small.items + self.main.items) as u64 * ITEM_BYTES
     }
 
     #[cfg(test)]
@@ -163,5 +172,7 @@ const HITS: u16 = 0b11;
 const MAIN: u16 = 1 << 2;
 const QUEUED: u16 = 1 << 3;
 const SERIAL_STEP: u16 = 1 << 4;
+/// A ticket in a queue that is two thirds full, and a ghost.
+const ITEM_BYTES: u64 = 16;
 /// Bounds the time of one eviction when nearly all keys were used recently.
 const REPRIEVES_MAX: usize = 1024;

@@ -1,15 +1,17 @@
 //! A hash table that is sorted by hash. It holds the keys of a database and the elements of collections.
 //!
 //! ```text
-//! top bits of the hash    00      01      10      11       directory (extendible hashing: Fagin et al., 1979)
+//! top bits of `skew`      00      01      10      11       directory (extendible hashing: Fagin et al., 1979)
 //!                          ▼       ▼       ▼       ▼
-//! remaining bits        [a·bc·] [·de·f] [g··hi·j··k·]      segments (ordered linear probing: Amble and Knuth, 1974)
+//! range of hashes       [a·bc·] [·de·f] [g··hi·j··k·]      segments (ordered linear probing: Amble and Knuth, 1974)
 //! ```
 //!
 //! 1. Items are sorted by hash, then by name. The order does not depend on the table's history, so replicas agree on
 //!    it, and a `SCAN` cursor is simply a hash: no item is missed or repeated, however the table grows or shrinks.
 //! 2. An item lies at or after its home slot, with no empty slot in between.
 //! 3. An insert resizes or splits one segment, so there is no pause for rehashing.
+//! 4. Segments differ in width by up to a factor of two, as in spiral storage (Martin, 1979). Equal segments would all
+//!    grow at the same time, and none would reuse the memory that another has freed.
 
 #![expect(clippy::indexing_slicing, reason = "every index is computed in this file")]
 
@@ -45,13 +47,24 @@ struct Segment<T> {
     slots: Vec<Option<T>>,
     homes: usize,
     len: usize,
-    /// The number of top bits that all hashes in this segment share.
+    span: Span,
+    /// Home slots for each hash, times 2³².
+    stride: u64,
+}
+
+/// The hashes of a segment.
+#[derive(Clone, Copy, Debug)]
+struct Span {
+    first: u32,
+    last: u32,
+    /// The number of top bits that they share after [`skew`].
     depth: u32,
 }
 
 impl<T: Item> Table<T> {
     pub(crate) fn new() -> Self {
-        Self { directory: Box::default(), segments: vec![Segment::build(0, 0, iter::empty())], len: 0 }
+        let all = Span { first: 0, last: u32::MAX, depth: 0 };
+        Self { directory: Box::default(), segments: vec![Segment::build(all, 0, iter::empty())], len: 0 }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -85,13 +98,21 @@ impl<T: Item> Table<T> {
         Some(place)
     }
 
+    /// Reads the slots where an item probably lies, without a branch on their contents. The result has no meaning.
+    #[inline]
+    pub(crate) fn prefetch(&self, hash: u32) -> bool {
+        let segment = &self.segments[self.segment_of(hash)];
+        let is_used = |offset| segment.slots.get(segment.home(hash) + offset).is_some_and(Option::is_some);
+        is_used(0) ^ is_used(2) ^ is_used(4)
+    }
+
     pub(crate) fn insert(&mut self, place: Place, item: T) {
-        let (hash, segment) = (item.hash(), &mut self.segments[place.segment]);
+        let segment = &mut self.segments[place.segment];
         segment.insert(place.slot, item);
         self.len += 1;
         if segment.len > UNSPREAD_MAX && segment.len * 100 > segment.homes * LOAD_PERCENT_MAX {
-            if segment.len > SPLIT_LEN && segment.depth < DEPTH_MAX {
-                self.split(place.segment, hash);
+            if segment.len > SPLIT_LEN && segment.span.depth < DEPTH_MAX {
+                self.split(place.segment);
             } else {
                 segment.resize();
             }
@@ -102,7 +123,7 @@ impl<T: Item> Table<T> {
         let segment = &mut self.segments[place.segment];
         let item = segment.remove(place.slot);
         self.len -= 1;
-        if segment.len * 3 < segment.homes {
+        if segment.len * 2 < segment.homes {
             segment.resize();
         }
         // Segments do not merge. The table is rebuilt instead, once that moves under 1 % of what it once held.
@@ -166,13 +187,13 @@ impl<T: Item> Table<T> {
     }
 
     fn iter_from(&self, hash: u32) -> impl Iterator<Item = &T> {
-        let next = |&hash: &u32| (hash | u32::MAX >> self.segments[self.segment_of(hash)].depth).checked_add(1);
+        let next = |&hash: &u32| self.segments[self.segment_of(hash)].span.last.checked_add(1);
         let places = iter::successors(Some(hash), next).map(|hash| self.lower_bound(hash));
         places.flat_map(|place| &self.segments[place.segment].slots[place.slot..]).flatten()
     }
 
     fn segment_of(&self, hash: u32) -> usize {
-        self.directory.get(scale(hash, self.directory.len())).map_or(0, |&index| index as usize)
+        self.directory.get(scale(skew(hash), self.directory.len())).map_or(0, |&index| index as usize)
     }
 
     #[inline]
@@ -191,21 +212,20 @@ impl<T: Item> Table<T> {
         self.segments[place.segment].slots.get(place.slot)?.as_ref().filter(|item| item.hash() == hash)
     }
 
-    /// Moves the upper half of the segment that holds `hash` into a new segment.
-    fn split(&mut self, index: usize, hash: u32) {
+    /// Moves the upper half of a segment into a new segment.
+    fn split(&mut self, index: usize) {
         let segment = &mut self.segments[index];
-        let (depth, len) = (segment.depth + 1, segment.len);
-        let last = hash | u32::MAX >> segment.depth;
-        let middle = last - (u32::MAX >> depth);
-        let lower = segment.slots.iter().flatten().take_while(|item| item.hash() < middle).count();
+        let ([low, high], len) = (segment.span.halves(), segment.len);
+        let depth = high.depth;
+        let lower = segment.slots.iter().flatten().take_while(|item| item.hash() < high.first).count();
         let mut items = mem::take(&mut segment.slots).into_iter().flatten();
-        *segment = Segment::build(depth, lower, items.by_ref().take(lower));
+        *segment = Segment::build(low, lower, items.by_ref().take(lower));
         if self.directory.len() < 1 << depth {
             self.directory = (0..1usize << depth).map(|at| self.directory.get(at / 2).copied().unwrap_or(0)).collect();
         }
         let size = self.directory.len();
-        self.directory[scale(middle, size)..=scale(last, size)].fill(self.segments.len() as u32);
-        self.segments.push(Segment::build(depth, len - lower, items));
+        self.directory[scale(skew(high.first), size)..=scale(skew(high.last), size)].fill(self.segments.len() as u32);
+        self.segments.push(Segment::build(high, len - lower, items));
     }
 }
 
@@ -224,9 +244,10 @@ impl<T> IndexMut<Place> for Table<T> {
 }
 
 impl<T: Item> Segment<T> {
-    fn build(depth: u32, len: usize, sorted: impl Iterator<Item = T>) -> Self {
+    fn build(span: Span, len: usize, sorted: impl Iterator<Item = T>) -> Self {
         let homes = if len > UNSPREAD_MAX { len * 3 / 2 } else { 0 };
-        let mut segment = Self { slots: Vec::with_capacity(homes + len.min(4)), homes, len, depth };
+        let stride = ((homes as u64) << 32) / (u64::from(span.last - span.first) + 1);
+        let mut segment = Self { slots: Vec::with_capacity(homes + len.min(4)), homes, len, span, stride };
         for item in sorted {
             segment.pad(segment.home(item.hash()));
             segment.push(item);
@@ -236,11 +257,11 @@ impl<T: Item> Segment<T> {
     }
 
     fn resize(&mut self) {
-        *self = Self::build(self.depth, self.len, mem::take(&mut self.slots).into_iter().flatten());
+        *self = Self::build(self.span, self.len, mem::take(&mut self.slots).into_iter().flatten());
     }
 
     fn home(&self, hash: u32) -> usize {
-        scale(hash << self.depth, self.homes)
+        ((u64::from(hash - self.span.first) * self.stride) >> 32) as usize
     }
 
     fn insert(&mut self, at: usize, item: T) {
@@ -271,6 +292,25 @@ impl<T: Item> Segment<T> {
     }
 }
 
+impl Span {
+    fn halves(self) -> [Self; 2] {
+        let depth = self.depth + 1;
+        let middle = (skew(self.first) >> (32 - depth) | 1) << (32 - depth);
+        let (mut below, mut above) = (self.first, self.last);
+        while above - below > 1 {
+            let hash = below.midpoint(above);
+            *(if skew(hash) < middle { &mut below } else { &mut above }) = hash;
+        }
+        [Self { last: below, depth, ..self }, Self { first: above, depth, ..self }]
+    }
+}
+
+/// Keeps the order of hashes, and packs the highest twice as densely as the lowest: (4x − x²) / 3 for x from 0 to 1.
+fn skew(hash: u32) -> u32 {
+    let hash = u64::from(hash);
+    ((4 * hash - (hash * hash).div_ceil(1 << 32)) / 3) as u32
+}
+
 /// Maps a hash to `0..len` and keeps the order.
 fn scale(hash: u32, len: usize) -> usize {
     ((u64::from(hash) * len as u64) >> 32) as usize
@@ -294,6 +334,21 @@ mod tests {
 
         fn name(&self) -> &[u8] {
             &self.1
+        }
+    }
+
+    #[test]
+    fn the_halves_of_a_span_are_what_the_directory_tells_apart() {
+        let mut spans = vec![Span { first: 0, last: u32::MAX, depth: 0 }];
+        for depth in 1..=DEPTH_MAX {
+            // All spans at first, and an even sample of the deeper ones.
+            spans = spans.iter().step_by(if depth > 12 { 2 } else { 1 }).flat_map(|span| span.halves()).collect();
+            for [low, high] in spans.as_chunks().0 {
+                let prefix = |hash| skew(hash) >> (32 - depth);
+                let even = prefix(low.first) & !1;
+                assert_eq!([low.first, low.last, high.first, high.last].map(prefix), [even, even, even + 1, even + 1]);
+                assert_eq!(low.last + 1, high.first);
+            }
         }
     }
 

@@ -1,5 +1,8 @@
 //! A key with its value: 32 bytes in the table, and for a short string one allocation.
 
+use std::mem;
+
+use super::defragmentation::BLOCK_BYTES_MAX;
 use crate::deadlines::Expiring;
 use crate::error::{Error, Result};
 use crate::s3fifo::{Usage, Weighted};
@@ -110,6 +113,34 @@ impl Entry {
     /// Recent uses, at most 3.
     pub(crate) fn hits(&self) -> u16 {
         self.usage.hits()
+    }
+
+    /// The allocation that holds a string, unless it is empty or too large to be worth moving.
+    #[inline]
+    pub(super) fn block(&self) -> Option<&[u8]> {
+        let block: &[u8] = match (&self.body, self.value()) {
+            (Body::Packed(bytes), _) => bytes,
+            (_, Some(Value::String(string))) => string,
+            _ => return None,
+        };
+        (1..=BLOCK_BYTES_MAX).contains(&block.len()).then_some(block)
+    }
+
+    /// Puts a copy in place of the [block](Self::block), and returns the original.
+    pub(super) fn replace_block(&mut self, copy: impl FnOnce(&[u8]) -> Vec<u8>) -> Vec<u8> {
+        match &mut self.body {
+            Body::Packed(bytes) => {
+                let copy = copy(bytes);
+                mem::replace(bytes, copy.into()).into()
+            }
+            Body::Boxed(boxed) => match &mut boxed.value {
+                Value::String(string) => {
+                    let copy = copy(string);
+                    mem::replace(string, copy)
+                }
+                _ => Vec::new(),
+            },
+        }
     }
 
     pub(super) fn id(&self) -> u64 {

@@ -2,6 +2,7 @@
 
 use super::PerDatabase;
 use super::changes::ChangedKeys;
+use super::defragmentation::Holes;
 use super::entry::Entry;
 use super::eviction::Eviction;
 use super::journal::Journal;
@@ -16,6 +17,7 @@ use crate::value::Value;
 pub(super) struct Ledger {
     pub(super) bytes: u64,
     pub(super) database_bytes: PerDatabase<u64>,
+    pub(super) holes: Holes,
     /// Counts changes. It supplies versions and collection ids.
     pub(super) counter: u64,
     pub(super) deadlines: Deadlines,
@@ -38,12 +40,13 @@ pub(super) struct Ledger {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Footprint {
     bytes: u64,
+    block_len: usize,
     deadline: Option<u64>,
 }
 
 impl Footprint {
     pub(super) fn of(entry: &Entry) -> Self {
-        Self { bytes: entry.bytes(), deadline: entry.deadline() }
+        Self { bytes: entry.bytes(), block_len: entry.block().map_or(0, <[u8]>::len), deadline: entry.deadline() }
     }
 }
 
@@ -128,6 +131,7 @@ impl Ledger {
     pub(super) fn account(&mut self, db: u8, hash: u32, before: Footprint, after: Footprint) {
         self.bytes = self.bytes - before.bytes + after.bytes;
         self.database_bytes[db] = self.database_bytes[db] - before.bytes + after.bytes;
+        self.holes.update(before.block_len, after.block_len);
         if before.deadline != after.deadline {
             self.volatile[db] += u64::from(after.deadline.is_some());
             self.volatile[db] -= u64::from(before.deadline.is_some());

@@ -7,6 +7,7 @@
 
 mod changes;
 mod copies;
+mod defragmentation;
 mod entry;
 mod eviction;
 mod journal;
@@ -20,10 +21,12 @@ mod transfer;
 mod view;
 
 use std::cell::Cell;
+use std::hint::black_box;
 use std::ops::{Index, IndexMut};
 
 pub use changes::ChangedKeys;
 pub(crate) use copies::KeyCopy;
+use defragmentation::Pass;
 pub(crate) use entry::Entry;
 use entry::Key;
 use eviction::Victims;
@@ -79,6 +82,7 @@ pub struct Keyspace {
     /// A script has called the running command.
     pub(crate) in_script: bool,
     bytes_max: u64,
+    pass: Option<Box<Pass>>,
     /// Only the event counters are kept here. `stats` adds the rest.
     counters: Stats,
     /// The latest deadline of a key that was hidden because it had expired.
@@ -117,6 +121,9 @@ struct PerDatabase<T>([T; DATABASES as usize]);
 type Databases = PerDatabase<Table<Entry>>;
 
 impl Keyspace {
+    /// About as many reads as a core can have in flight.
+    pub(crate) const PREFETCH_KEYS: usize = 16;
+
     /// Creates an empty keyspace without a limit. Clients must not be able to guess `seed`.
     pub fn new(seed: u64) -> Self {
         Self {
@@ -130,6 +137,7 @@ impl Keyspace {
             rng: Rng(Hasher(seed).long(b"random")),
             in_script: false,
             bytes_max: 0,
+            pass: None,
             counters: Stats::default(),
             hidden_deadline: Cell::new(None),
         }
@@ -209,7 +217,7 @@ impl Keyspace {
         // Functions and receipts are not keys of any client.
         let is_hidden = |db| self.ledger.journal.is_some() && Class::of(db) == Class::Memory;
         let of = |db| if is_hidden(db) { DatabaseStats::default() } else { of(db) };
-        Stats { used_bytes: self.ledger.bytes, databases: std::array::from_fn(|db| of(db as u8)), ..self.counters }
+        Stats { used_bytes: self.used_bytes(), databases: std::array::from_fn(|db| of(db as u8)), ..self.counters }
     }
 
     /// Sets the event counts to 0.
@@ -218,7 +226,7 @@ impl Keyspace {
     }
 
     pub(crate) fn used_bytes(&self) -> u64 {
-        self.ledger.bytes
+        self.ledger.bytes + self.ledger.eviction.queues.bytes()
     }
 
     pub(crate) fn database_bytes(&self, db: u8) -> u64 {
@@ -230,7 +238,7 @@ impl Keyspace {
     }
 
     pub(crate) fn exceeds(&self, bytes_max: u64) -> bool {
-        bytes_max != 0 && self.ledger.bytes > bytes_max
+        bytes_max != 0 && self.used_bytes() > bytes_max
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -245,6 +253,27 @@ impl Keyspace {
     /// Like [`Self::peek`], but also finds a key that has expired.
     pub(crate) fn stored(&self, db: u8, key: &[u8]) -> Option<&Entry> {
         self.databases[db].lookup(self.hasher.short(key), key)
+    }
+
+    /// Whether a database is unlikely to fit into the processor's own caches.
+    pub(crate) fn is_large(&self, db: u8) -> bool {
+        self.databases[db].len() > 8192
+    }
+
+    pub(crate) fn hash(&self, key: &[u8]) -> u32 {
+        self.hasher.short(key)
+    }
+
+    /// Reads the slots of these keys, and then their strings. The reads of each loop are independent, so they overlap.
+    pub(crate) fn prefetch(&self, db: u8, hashes: &[u32]) {
+        let table = &self.databases[db];
+        black_box(hashes.iter().fold(false, |sum, hash| sum ^ table.prefetch(*hash)));
+        let mut blocks: [&[u8]; Self::PREFETCH_KEYS] = Default::default();
+        for (block, hash) in blocks.iter_mut().zip(hashes) {
+            *block = table.find(*hash, |_| true).and_then(|place| table[place].block()).unwrap_or_default();
+        }
+        let ends = |block: &[u8]| block.first().unwrap_or(&0) ^ block.last().unwrap_or(&0);
+        black_box(blocks.into_iter().fold(0, |sum, block| sum ^ ends(block)));
     }
 
     /// Iterates over what [`Self::expire`] would remove.

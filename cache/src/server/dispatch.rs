@@ -14,6 +14,7 @@ use super::commands::cluster::slot_of;
 use super::commands::control::ReplyMode;
 use super::connection::Connection;
 use super::message::Reply;
+use super::prefetch::prefetch;
 use super::shard::{FIRST, locate};
 use super::waiters::lines_of;
 use super::{Clock, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Server};
@@ -106,7 +107,7 @@ impl Server {
             return 0;
         }
         let (mut consumed, mut writes, output_start) = (0, false, conn.output.len());
-        let mut chosen = None;
+        let (mut chosen, mut prefetched) = (None, 0);
         let quick_bytes_max = if self.records_each_command() { 0 } else { QUICK_BYTES_MAX };
         while let Some(rest @ [_, ..]) = input.get(consumed..)
             && conn.output.len() < OUTPUT_PAUSE_BYTES
@@ -116,9 +117,15 @@ impl Server {
             && *chosen.get_or_insert(group) == group
             && let Some(owner) = &mut self.shards[group].owner
         {
+            if consumed >= prefetched && request.consumed < rest.len() {
+                prefetched = consumed + owner.values().map_or(0, |values| prefetch(values, conn.db, rest));
+            }
             let (is_quick, start) = (command.is_quick() && request.consumed <= quick_bytes_max, conn.output.len());
             if !is_quick && self.activity.statistics.has_tallies() {
                 self.activity.statistics.share_time(lap(&mut self.time, clock));
+            }
+            if consumed == 0 {
+                conn.output.reserve(OUTPUT_BYTES_PER_INPUT_BYTE * rest.len().min(1024));
             }
             let call = Call { command, args: &request, db: conn.db, now_ms: self.time.unix_ms, in_multi: false };
             if !owner.run_in_place(&self.time, call, &mut conn.reply()) {
@@ -341,6 +348,8 @@ pub(super) fn any_database(class: Class) -> u8 {
 
 /// A string command with a longer request or reply is timed by itself.
 const QUICK_BYTES_MAX: usize = 16 << 10;
+/// A guess that spares a new output buffer most of its growth.
+const OUTPUT_BYTES_PER_INPUT_BYTE: usize = 2;
 const BATCH_COMMANDS_MAX: usize = 128;
 /// A larger command travels alone.
 pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;

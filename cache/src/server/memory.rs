@@ -17,7 +17,7 @@ use super::connection::Connection;
 use super::link::Link;
 use super::owner::Owner;
 use super::{Flow, Server, Settings};
-use crate::{Parser, Watch};
+use crate::{Keyspace, Parser, Watch};
 
 /// The memory that a member limits, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,6 +43,14 @@ impl Server {
     pub fn memory_usage(&self) -> MemoryUsage {
         let values = self.shards.owners().map(Owner::used_bytes).sum();
         MemoryUsage { values, clients: self.client_bytes, links: self.link_bytes }
+    }
+
+    /// Does under a millisecond of defragmentation, if there is need. Returns whether to call again soon.
+    ///
+    /// Its course depends on addresses, so it is no part of [`step`](Self::step), and it changes nothing else.
+    pub fn defragment(&mut self) -> bool {
+        self.groups()
+            .any(|group| self.shards[group].owner.as_mut().and_then(Owner::values).is_some_and(Keyspace::defragment))
     }
 
     /// Follows everything that can take memory. No connection may be borrowed. Returns whether the limit was exceeded.

@@ -28,6 +28,7 @@ mod message;
 mod near;
 mod notifications;
 mod owner;
+mod prefetch;
 mod routing;
 mod scripts;
 mod shard;

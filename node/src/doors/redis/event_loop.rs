@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::{Instant, sleep};
 use triune_cache::server::{DurableRequest, Effect, Input, Settings};
 use triune_transport::{Channel, Nanos, Transport};
@@ -106,6 +106,11 @@ impl EventLoop {
             if deadline < armed_for {
                 armed_for = deadline;
                 timer.as_mut().reset(Instant::now() + deadline.since((self.inbox.shared.now)()).into());
+            }
+            if self.door.server.borrow_mut().defragment() {
+                // The clients get a turn after each slice.
+                self.door.has_effects.notify_one();
+                yield_now().await;
             }
         }
     }

@@ -9,6 +9,7 @@ mod coherence_seeds;
 mod commands;
 mod failover;
 mod fills;
+mod memory;
 mod near;
 mod read_through;
 #[cfg(feature = "lua")]

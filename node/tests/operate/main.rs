@@ -27,6 +27,7 @@ mod monitoring;
 mod ranges;
 mod read_through;
 mod redis;
+mod redis_memory;
 mod redis_scripts;
 mod redis_users;
 mod requests;

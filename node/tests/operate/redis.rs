@@ -189,6 +189,7 @@ fn a_limit_refuses_the_excess_and_keeps_the_connection() {
         assert!(redis.call("MULTI;SET c 1;EXEC").contains("-EXECABORT Transaction discarded because of: OOM"));
         assert_eq!(redis.call("DEL a;SET c 1"), ":1 +OK");
     }
+    assert_eq!(redis.call("CONFIG SET maxmemory 1gb"), "+OK");
     let value = "x".repeat(33 << 20);
     redis.send(format!("*3\r\n$3\r\nSET\r\n$1\r\nc\r\n${}\r\n{value}\r\n", value.len()));
     assert!(redis.reply().starts_with("-ERR request is too large"));

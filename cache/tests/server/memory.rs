@@ -1,0 +1,262 @@
+//! The memory limit with its buffers (I9): scripted cases, and seeded runs with greedy clients, elections and lost frames.
+//!
+//! `CACHE_SEEDS=N` runs the first N seeds.
+
+use std::collections::BTreeSet;
+
+use triune_cache::encode_request;
+use triune_cache::server::{Flow, Input, MemoryUsage, Settings};
+use triune_sim::Rng;
+use triune_transport::Nanos;
+
+use crate::cluster::{Cluster, Conn, Node, id};
+
+fn start(maxmemory: u64, policy: &str) -> Cluster {
+    let (mut cluster, policy) = (Cluster::new(), policy.parse().unwrap());
+    let settings = Settings { maxmemory, policy, ..Settings::default() };
+    cluster.nodes = (0..3).map(|index| Node::start_with(index, cluster.now, settings.clone())).collect();
+    cluster.elect(0);
+    cluster
+}
+
+impl Cluster {
+    fn request(&mut self, conn: Conn, args: &[&[u8]]) {
+        let mut bytes = Vec::new();
+        encode_request(args, &mut bytes);
+        self.send_bytes(conn, &bytes);
+    }
+
+    /// Opens a connection that stops in the middle of a request.
+    fn stall(&mut self, member: usize, bytes: u64) -> Conn {
+        let conn = self.connect(member);
+        self.send_bytes(conn, &[b"*1\r\n$500000000\r\n", &*vec![0; bytes as usize]].concat());
+        conn
+    }
+
+    /// Takes no output.
+    fn is_aborted(&mut self, conn: Conn) -> bool {
+        self.nodes[conn.0].server.take_output(conn.1, &mut vec![0]) == Flow::Abort
+    }
+
+    fn usage(&self, member: usize) -> MemoryUsage {
+        self.nodes[member].server.memory_usage()
+    }
+
+    fn fill(&mut self, conn: Conn, megabytes: u64) {
+        (0..megabytes).for_each(|key| self.check(conn, &format!("SETRANGE {key} 999999 x"), ":1000000"));
+    }
+}
+
+#[test]
+fn buffers_displace_a_quarter_of_the_values_and_then_the_largest_is_closed() {
+    let mut cluster = start(64 * MIB, "allkeys-lru");
+    let small = cluster.connect(0);
+    cluster.fill(small, 70);
+    let stalled = [5, 7, 3].map(|size| cluster.stall(0, size * MIB));
+    assert!((48 * MIB..49 * MIB).contains(&cluster.usage(0).values));
+    let last = cluster.stall(0, 2 * MIB);
+    assert_eq!(stalled.map(|conn| cluster.is_aborted(conn)), [false, true, false]);
+    assert!(!cluster.is_aborted(last));
+    cluster.check(small, "SET a 1;GET a", "+OK $1 1");
+}
+
+#[test]
+fn without_eviction_buffers_give_way_to_values() {
+    let mut cluster = start(32 * MIB, "noeviction");
+    let (small, stalled) = (cluster.connect(0), cluster.stall(0, 20 * MIB));
+    assert!(!cluster.is_aborted(stalled));
+    cluster.fill(small, 32);
+    assert!(cluster.is_aborted(stalled));
+    cluster.check(small, "SET a 1;DEL 0", "-OOM command not allowed when used memory > 'maxmemory'. :1");
+    cluster.check(
+        small,
+        "SETBIT a 4000000000 1;SET a 1",
+        "-OOM command not allowed when used memory > 'maxmemory'. +OK",
+    );
+}
+
+#[test]
+fn a_transaction_whose_replies_exceed_the_limit_runs_and_loses_its_connection() {
+    let mut cluster = start(8 * MIB, "noeviction");
+    let (conn, other) = (cluster.connect(1), cluster.connect(1));
+    cluster.fill(conn, 1);
+    cluster.send(conn, &format!("MULTI;{}INCR done;EXEC", "GET 0;".repeat(20)));
+    while let Some((from, to, frame)) = cluster.frames.pop_front() {
+        cluster.step(to, Input::Frame(id(from), frame));
+        assert!(cluster.usage(0).links < MIB);
+    }
+    assert!(cluster.output(conn).ends_with("+QUEUED CLOSED"));
+    cluster.check(other, "GET done", "$1 1");
+}
+
+#[test]
+fn large_requests_and_replies_wait_for_room_in_the_link_and_all_arrive() {
+    let mut cluster = start(0, "noeviction");
+    let conns = [(); 20].map(|()| cluster.connect(1));
+    let value = vec![b'x'; MIB as usize];
+    for (args, reply_bytes) in [(&[b"SET", &b"k"[..], &value][..], 3), (&[b"GET", b"k"], MIB as usize + 9)] {
+        conns.iter().for_each(|conn| cluster.request(*conn, args));
+        while let Some((from, to, frame)) = cluster.frames.pop_front() {
+            cluster.step(to, Input::Frame(id(from), frame));
+            assert!(cluster.usage(to).links < 7 * MIB);
+        }
+        assert_eq!(conns.map(|conn| cluster.output(conn).len()), [reply_bytes; 20]);
+    }
+}
+
+#[test]
+fn greedy_clients_never_take_a_member_past_its_limit_under_seeds() {
+    let mut closed = BTreeSet::new();
+    for seed in 0..std::env::var("CACHE_SEEDS").map_or(3, |count| count.parse().unwrap()) {
+        closed.extend(World::new(seed, MAXMEMORY).run().unwrap_or_else(|error| panic!("seed {seed}: {error}")));
+    }
+    assert!(HABITS.iter().all(|habit| closed.contains(habit)), "only {closed:?} were closed");
+    assert!(World::new(0, 0).run().is_err_and(|error| error.starts_with("I9")));
+}
+
+struct World {
+    cluster: Cluster,
+    rng: Rng,
+    evicts: bool,
+    greedy: Vec<Greedy>,
+    /// One on each member, with the step of its unanswered request.
+    small: Vec<(Conn, Option<u64>)>,
+    closed: BTreeSet<Habit>,
+    block: Vec<u8>,
+}
+
+/// A client that never reads.
+struct Greedy {
+    conn: Conn,
+    habit: Habit,
+    /// What the member must be holding for it, by the client's own count.
+    sent_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Habit {
+    HalfRequest,
+    Queue,
+    Watch,
+    Subscribe,
+    Read,
+    Listen,
+}
+
+impl World {
+    fn new(seed: u64, maxmemory: u64) -> Self {
+        let policy = ["allkeys-lru", "noeviction", "volatile-lru"][seed as usize % 3];
+        let mut cluster = start(maxmemory, policy);
+        let small = (0..3).map(|member| (cluster.connect(member), None)).collect();
+        let (evicts, block) = (policy == "allkeys-lru", vec![b'x'; MIB as usize]);
+        Self { cluster, rng: Rng::new(seed), evicts, greedy: Vec::new(), small, closed: BTreeSet::new(), block }
+    }
+
+    fn run(mut self) -> Result<BTreeSet<Habit>, String> {
+        for step in 0..STEPS {
+            if step % 150 == 149 {
+                self.cluster.elect(self.rng.index(3).unwrap());
+            }
+            self.write();
+            self.misbehave();
+            self.carry_frames()?;
+            self.serve_small(step)?;
+        }
+        for conn in self.greedy.iter().map(|client| client.conn).chain(self.small.iter().map(|(conn, _)| *conn)) {
+            self.cluster.step(conn.0, Input::Closed(conn.1));
+        }
+        self.cluster.advance(2000);
+        match (0..3).map(|member| self.cluster.usage(member)).find(|usage| usage.clients + usage.links > 0) {
+            Some(usage) => Err(format!("I9: {usage:?} without any connection")),
+            None => Ok(self.closed),
+        }
+    }
+
+    /// A client that hangs up at once leaves its request in the link.
+    fn write(&mut self) {
+        let conn = self.cluster.connect(self.rng.index(3).unwrap());
+        let (key, value) = (self.rng.below(150).to_string(), &self.block[self.rng.below(MIB) as usize..]);
+        match self.rng.below(8) {
+            0 => self.cluster.request(conn, &[b"PUBLISH", b"news", value]),
+            1 => self.cluster.request(conn, &[b"SET", b"big", &self.block]),
+            2 => self.cluster.request(conn, &[b"SETEX", key.as_bytes(), b"100", value]),
+            _ => self.cluster.request(conn, &[b"SET", key.as_bytes(), value]),
+        }
+        self.cluster.step(conn.0, Input::Closed(conn.1));
+    }
+
+    fn misbehave(&mut self) {
+        if self.greedy.len() < 12 {
+            let conn = self.cluster.connect(*self.rng.pick(&[0, 0, 0, 1]).unwrap());
+            let habit = *self.rng.pick(&HABITS).unwrap();
+            match habit {
+                Habit::HalfRequest => self.cluster.send_bytes(conn, b"*1\r\n$500000000\r\n"),
+                Habit::Queue => self.cluster.send(conn, "MULTI"),
+                Habit::Listen => self.cluster.send(conn, "SUBSCRIBE news"),
+                Habit::Watch | Habit::Subscribe | Habit::Read => {}
+            }
+            self.greedy.push(Greedy { conn, habit, sent_bytes: 0 });
+        }
+        let index = self.rng.index(self.greedy.len()).unwrap();
+        let Greedy { conn, habit, sent_bytes } = &mut self.greedy[index];
+        let name = &[&self.rng.next_u64().to_le_bytes(), &self.block[self.rng.below(MIB) as usize..]].concat();
+        match habit {
+            Habit::HalfRequest => self.cluster.send_bytes(*conn, name),
+            Habit::Queue => self.cluster.request(*conn, &[b"GET", name]),
+            Habit::Watch => self.cluster.request(*conn, &[b"WATCH", name]),
+            Habit::Subscribe => self.cluster.request(*conn, &[b"SUBSCRIBE", name]),
+            Habit::Read => return self.cluster.send(*conn, "MGET big big big big"),
+            Habit::Listen => return,
+        }
+        *sent_bytes += name.len() as u64;
+    }
+
+    fn carry_frames(&mut self) -> Result<(), String> {
+        self.cluster.now = self.cluster.now.after(Nanos::from_millis(20));
+        (0..3).for_each(|member| self.cluster.wake_if_due(member));
+        (0..3).try_for_each(|member| self.check(member))?;
+        while let Some((from, to, frame)) = self.cluster.frames.pop_front() {
+            if self.rng.below(200) > 0 {
+                self.cluster.step(to, Input::Frame(id(from), frame));
+                self.check(to)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check(&mut self, member: usize) -> Result<(), String> {
+        for client in self.greedy.extract_if(.., |client| self.cluster.is_aborted(client.conn)).collect::<Vec<_>>() {
+            self.closed.insert(client.habit);
+            self.cluster.step(client.conn.0, Input::Closed(client.conn.1));
+        }
+        let usage = self.cluster.usage(member);
+        let sent: u64 =
+            self.greedy.iter().filter(|client| client.conn.0 == member).map(|client| client.sent_bytes).sum();
+        // Connections may always hold 8 MiB, which here is 6 MiB more than the reserve. One write can cross the limit.
+        let limit = if self.evicts { MAXMEMORY } else { MAXMEMORY + 7 * MIB };
+        let holds = usage.values + usage.clients <= limit && (usage.total() <= limit || usage.clients <= 8 * MIB);
+        if holds && sent <= usage.clients { Ok(()) } else { Err(format!("I9: {usage:?} with {sent} bytes sent")) }
+    }
+
+    fn serve_small(&mut self, step: u64) -> Result<(), String> {
+        for (conn, asked_at) in &mut self.small {
+            match (self.cluster.output(*conn).as_str(), *asked_at) {
+                ("", None) => {
+                    self.cluster.send(*conn, "SET small 1");
+                    *asked_at = Some(step);
+                }
+                ("", Some(at)) if step - at < 120 => {}
+                ("+OK", _) => *asked_at = None,
+                (reply, _) if reply.starts_with("-OOM") && !self.evicts => *asked_at = None,
+                (reply, _) => return Err(format!("a small client of member {} got {reply:?}", conn.0)),
+            }
+        }
+        Ok(())
+    }
+}
+
+const HABITS: [Habit; 6] =
+    [Habit::HalfRequest, Habit::Queue, Habit::Watch, Habit::Subscribe, Habit::Read, Habit::Listen];
+const MIB: u64 = 1 << 20;
+const MAXMEMORY: u64 = 32 * MIB;
+const STEPS: u64 = 250;

@@ -1,0 +1,65 @@
+//! The resident memory of a real member under `--maxmemory`, with greedy clients and with changing value sizes.
+
+use std::fs;
+
+use crate::cluster::Cluster;
+use crate::redis::{Redis, one_member, retry};
+
+/// Reads a line of `/proc/PID/status`.
+fn megabytes(cluster: &Cluster, field: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{}/status", cluster.pid(0))).unwrap();
+    status.split(field).nth(1).unwrap().split_whitespace().next().unwrap().parse::<u64>().unwrap() >> 10
+}
+
+fn figure(redis: &mut Redis, name: &str) -> u64 {
+    redis.call("INFO").split(&format!("\n{name}:")).nth(1).unwrap().lines().next().unwrap().parse().unwrap()
+}
+
+#[test]
+fn greedy_clients_do_not_grow_the_process_and_a_small_client_is_served() {
+    let (cluster, addr) = one_member(&["--maxmemory=64MiB", "--maxmemory-policy=allkeys-lru"]);
+    let mut small = Redis::connect(&addr);
+    let before = megabytes(&cluster, "VmHWM:");
+    assert_eq!(small.call("SETRANGE big 999999 x"), ":1000000");
+    let block = "x".repeat(1_000_000);
+    let habits = [
+        ("*1\r\n$500000000\r\n", block.clone()),
+        ("MULTI\r\n", format!("*2\r\n$3\r\nGET\r\n$1000000\r\n{block}\r\n")),
+        ("", format!("*2\r\n$5\r\nWATCH\r\n$1000000\r\n{block}\r\n")),
+        ("MGET big big big big big big big big\r\n", block.clone()),
+    ];
+    // Together they ask for 640 MB.
+    let mut greedy = Vec::new();
+    for (opening, more) in habits.iter().cycle().take(64) {
+        let mut redis = Redis::connect(&addr);
+        redis.send(opening);
+        (0..8).for_each(|_| redis.send(more));
+        greedy.push(redis);
+        assert_eq!(small.call("SET a 1;STRLEN big"), "+OK :1000000");
+        assert!(figure(&mut small, "triune_used_memory_limited") <= 64 << 20);
+    }
+    retry("most are closed", || (figure(&mut small, "evicted_clients") >= 48).then_some(()));
+    let grown = megabytes(&cluster, "VmHWM:") - before;
+    assert!(grown < 3 * 64, "the process has grown by {grown} MiB");
+    drop(greedy);
+    retry("the buffers are freed", || (figure(&mut small, "mem_clients_normal") < 100_000).then_some(()));
+}
+
+/// Every tenth key is read, so it survives among keys that are evicted.
+#[test]
+fn values_of_changing_sizes_do_not_grow_the_process() {
+    let (cluster, addr) = one_member(&["--maxmemory=64MiB", "--maxmemory-policy=allkeys-lru"]);
+    let mut redis = Redis::connect(&addr);
+    let before = megabytes(&cluster, "VmHWM:");
+    for size in [4000, 6000, 8000, 16_000, 24_000, 40_000, 60_000] {
+        let value = "x".repeat(size);
+        for batch in 0..(80 << 20) / size / 10 {
+            let set = |key| format!("*3\r\n$3\r\nSET\r\n$13\r\n{size:05}:{batch:05}:{key}\r\n${size}\r\n{value}\r\n");
+            redis.send((0..10).map(set).collect::<String>() + &format!("STRLEN {size:05}:{batch:05}:9\r\n"));
+            (0..10).for_each(|_| assert_eq!(redis.reply(), "+OK"));
+            assert_eq!(redis.reply(), format!(":{size}"));
+        }
+    }
+    let grown = megabytes(&cluster, "VmHWM:") - before;
+    assert!(grown < 2 * 64, "the process has grown by {grown} MiB");
+}

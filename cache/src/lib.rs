@@ -1,6 +1,15 @@
-//! Runs Redis commands on an in-memory keyspace, alone or as a replicated state machine.
+//! A cache in two forms: typed and inside your process, or as the core of a Redis server.
 //!
-//! The crate opens no socket and reads no clock. The caller passes in bytes and the time, and gets bytes back.
+//! **For a cache in your own program, start at [`local`].** With `default-features = false` the crate builds no Lua.
+//!
+//! ```
+//! let squares = triune_cache::local::Cache::new(10_000);
+//! squares.insert(3, 9);
+//! assert_eq!(squares.get(&3), Some(9));
+//! ```
+//!
+//! The rest runs Redis commands on an in-memory keyspace, alone or as a replicated state machine. It opens no socket and
+//! reads no clock. The caller passes in bytes and the time, and gets bytes back.
 //!
 //! ```
 //! use triune_cache::{Call, Command, Keyspace, Parser, Protocol, Writer};
@@ -27,6 +36,7 @@
 //! | `families/` | the data commands, one file per family |
 //! | `keyspace/` | [`Keyspace`]: entries, expiry, eviction, versions |
 //! | `value/`, `table.rs` | the collections, and the hash table under them |
+//! | `s3fifo.rs`, `deadlines.rs`, `fill.rs` | eviction, expiry and fill tokens, for the keyspace and for [`local`] |
 //! | `rdb/` | the payloads of `DUMP` and `RESTORE` |
 //! | `durable/` | [`Durable`]: a keyspace that is driven by a log |
 //! | `partition/` | which group holds which slots, and the steps of a move |
@@ -49,6 +59,7 @@
 //! - `OBJECT ENCODING` names the encoding that Redis would choose for the current contents. `OBJECT FREQ` is at most
 //!   3, and `OBJECT IDLETIME` is an error.
 //! - `WATCH` on a missing key also fails if another key in the same one of 4096 buckets is deleted.
+//! - `SETRANGE`, `SETBIT` and `APPEND` answer OOM if the string alone would exceed both `maxmemory` and 1 MiB.
 //! - The result of `SORT` is at most 512 MiB.
 //! - In a durable database a string holds at most 32 MiB. Once a `MULTI` is 128 MiB above `maxmemory`, its further
 //!   commands that add data answer OOM.
@@ -73,6 +84,7 @@ mod fill;
 mod glob;
 mod hash;
 mod keyspace;
+pub mod local;
 mod number;
 pub mod partition;
 mod rdb;

@@ -8,6 +8,7 @@ mod differential;
 mod durable;
 mod grammar;
 mod limits;
+mod local;
 mod memory;
 mod sockets;
 mod txn;

@@ -100,7 +100,7 @@ impl Server {
     fn close_largest(&mut self, bytes_max: u64) {
         while self.client_bytes > bytes_max {
             let holders = self.connections.values().flatten().filter(|conn| conn.counted_bytes > 0);
-            let Some(largest) = holders.max_by_key(|conn| conn.counted_bytes) else { return };
+            let Some(largest) = holders.max_by_key(|conn| conn.blame()) else { return };
             self.counters.evicted_clients += 1;
             self.with_connection(largest.id, |server, conn| {
                 server.close(conn, Flow::Abort);
@@ -117,6 +117,13 @@ impl Connection {
         let bytes = self.held_bytes() as u64;
         *total = *total - self.counted_bytes + bytes;
         self.counted_bytes = bytes;
+    }
+
+    /// A running command is about to free its request. Without this discount, a publisher would be closed before the
+    /// subscribers that its message has filled.
+    fn blame(&self) -> u64 {
+        let is_running = self.progress.call.is_some() && !self.is_blocked();
+        if is_running { self.counted_bytes / 8 } else { self.counted_bytes }
     }
 
     /// O(1). It counts what is allocated, not what is filled.

@@ -76,6 +76,16 @@ fn without_eviction_buffers_give_way_to_values() {
 }
 
 #[test]
+fn a_message_that_does_not_fit_for_all_closes_subscribers_and_not_its_publisher() {
+    let mut cluster = start(16 * MIB, "noeviction");
+    let (publisher, subscribers) = (cluster.connect(0), [(); 40].map(|()| cluster.connect(0)));
+    subscribers.iter().for_each(|conn| cluster.check(*conn, "SUBSCRIBE n", "*3 $9 subscribe $1 n :1"));
+    cluster.request(publisher, &[b"PUBLISH", b"n", &vec![0; MIB as usize]]);
+    cluster.expect(publisher, ":40");
+    assert!((10..16).contains(&subscribers.iter().filter(|conn| !cluster.is_aborted(**conn)).count()));
+}
+
+#[test]
 fn a_transaction_whose_replies_exceed_the_limit_runs_and_loses_its_connection() {
     let mut cluster = start(8 * MIB, "noeviction");
     let (conn, other) = (cluster.connect(1), cluster.connect(1));

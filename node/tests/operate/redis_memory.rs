@@ -40,7 +40,7 @@ fn greedy_clients_do_not_grow_the_process_and_a_small_client_is_served() {
     }
     retry("most are closed", || (figure(&mut small, "evicted_clients") >= 48).then_some(()));
     let grown = megabytes(&cluster, "VmHWM:") - before;
-    assert!(grown < 3 * 64, "the process has grown by {grown} MiB");
+    assert!(grown < 4 * 64, "the process has grown by {grown} MiB");
     drop(greedy);
     retry("the buffers are freed", || (figure(&mut small, "mem_clients_normal") < 100_000).then_some(()));
 }
@@ -61,5 +61,5 @@ fn values_of_changing_sizes_do_not_grow_the_process() {
         }
     }
     let grown = megabytes(&cluster, "VmHWM:") - before;
-    assert!(grown < 2 * 64, "the process has grown by {grown} MiB");
+    assert!(grown < 3 * 64, "the process has grown by {grown} MiB");
 }

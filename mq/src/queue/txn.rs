@@ -73,6 +73,9 @@ impl Queue {
         let existing = self.topics.get(&step.topic).map(|topic| topic.partitions);
         let defaults = Settings::default();
         let settings = self.topics.get(&step.topic).map_or(&defaults, |topic| &topic.settings);
+        let target = self.topics.get(&step.topic).and_then(|topic| self.topics.target_of(topic));
+        let settings = [settings, target.map_or(settings, |target| &target.settings)];
+        let bytes = (HEADER_BYTES + step.record(0).encoded_len()) as i64;
         let reserved = created.len() as i32 * partitions_default;
         if existing.is_none() && created.insert(&step.topic) {
             self.topics.check_new(&step.topic, partitions_default, reserved)?;
@@ -82,9 +85,9 @@ impl Queue {
             Err(QueueError::UnknownTopicOrPartition)
         } else if !self.holds(step) {
             Err(QueueError::OutsideFirstShard)
-        } else if HEADER_BYTES + step.record(0).encoded_len() > settings.get(Setting::MaxMessageBytes) as usize {
+        } else if settings.iter().any(|settings| bytes > settings.get(Setting::MaxMessageBytes)) {
             Err(QueueError::RecordTooLarge)
-        } else if step.key.is_none() && settings.compacts() {
+        } else if step.key.is_none() && settings.iter().any(|settings| settings.compacts()) {
             Err(QueueError::KeyRequired)
         } else {
             Ok(())

@@ -51,8 +51,9 @@ impl Queue {
     /// Returns the number of partitions of the dead-letter topic, if it exists and takes dead letters.
     pub(super) fn dead_letter_partitions(&self, rules: &Rules) -> Option<i32> {
         let topic = self.topic(&rules.dead_letter_topic)?;
-        // Compaction would remove letters, and refuse those without a key.
-        (topic.settings.get(Setting::TakesDeadLetters) != 0 && !topic.settings.compacts()).then_some(topic.partitions)
+        // Compaction would remove letters, and refuse those without a key. So could the target of a delay topic.
+        let keeps_letters = !topic.settings.compacts() && topic.settings.delay_target().is_none();
+        (topic.settings.get(Setting::TakesDeadLetters) != 0 && keeps_letters).then_some(topic.partitions)
     }
 
     fn acquire_claim(&mut self, op: &Acquire, claim: &Claim, now_ms: u64) -> Option<Vec<AcquiredRecords>> {

@@ -10,7 +10,7 @@ use super::{Due, Job, Release, Schedule, Slot, TargetBatch};
 use crate::batch::BatchView;
 use crate::batch::record::RecordView;
 use crate::queue::rows::PartitionId;
-use crate::{Batch, Compression, QueueError, partition_for_key};
+use crate::{Batch, Compression, QueueError, Setting, partition_for_key};
 
 /// Works out the [`Release`]s of one shard. It belongs on a thread that may block.
 ///
@@ -88,7 +88,8 @@ impl Waiting {
         if step.now_ms < self.retry_at_ms {
             return Ok(None);
         }
-        if self.schedule != job.schedule || self.index.is_exhausted() {
+        let has_deleted_records = self.index.lowest_offset().is_some_and(|offset| offset < job.start_offset);
+        if self.schedule != job.schedule || self.index.is_exhausted() || has_deleted_records {
             *self = Self { schedule: job.schedule, ..Self::default() };
         }
         let mut moved = Vec::new();
@@ -108,7 +109,7 @@ impl Waiting {
             after: self.schedule,
             start_before: job.start_offset,
             start_after: self.index.lowest_offset().unwrap_or(self.indexed_end),
-            batches: into_batches(moved, step.now_ms),
+            batches: into_batches(moved, job.target.settings.get(Setting::MaxMessageBytes) as usize, step.now_ms),
         }))
     }
 
@@ -145,7 +146,9 @@ impl Waiting {
     /// Has limits of its own, so that a flood of new records does not hold up the due ones.
     fn take_due(&mut self, job: &Job, step: &mut Step, moved: &mut Vec<Moved>) -> Result<(), QueueError> {
         let (mut slots, mut bytes) = (Vec::new(), 0);
+        // One record can have 16 MiB, and two of them would not fit into a log entry.
         while bytes < MOVED_BYTES_MAX
+            && step.moved_bytes < 2 * MOVED_BYTES_MAX
             && slots.len() < TAKEN_MAX
             && let Some((slot, size)) = self.index.pop_due(step.now_ms)
         {
@@ -231,9 +234,18 @@ impl Job {
 }
 
 /// The records get the time of the move. With their old one, the target's retention could remove them at once.
-fn into_batches(mut moved: Vec<Moved>, now_ms: i64) -> Vec<TargetBatch> {
+///
+/// Only a batch of one record can exceed `bytes_max`, if it compresses worse than it did for its producer.
+fn into_batches(mut moved: Vec<Moved>, bytes_max: usize, now_ms: i64) -> Vec<TargetBatch> {
     moved.sort_by_key(|record| record.partition);
-    let batches = moved.chunk_by(|a, b| (a.partition, a.codec) == (b.partition, b.codec)).filter_map(|run| {
+    let (mut bytes, size) = (0, |record: &Moved| record.content.len() + RECORD_OVERHEAD_BYTES);
+    let joins_batch = |last: &Moved, next: &Moved| {
+        let joins = (last.partition, last.codec) == (next.partition, next.codec)
+            && bytes + size(last) + size(next) <= bytes_max;
+        bytes = if joins { bytes + size(last) } else { 0 };
+        joins
+    };
+    let batches = moved.chunk_by(joins_batch).filter_map(|run| {
         let Moved { partition, codec, .. } = *run.first()?;
         let batch = Batch::of_contents(run.iter().map(|record| &*record.content), now_ms, codec);
         Some(TargetBatch { partition, batch: batch.bytes().clone() })
@@ -244,7 +256,7 @@ fn into_batches(mut moved: Vec<Moved>, now_ms: i64) -> Vec<TargetBatch> {
 /// For all partitions together.
 const INDEXED_MAX: usize = if cfg!(test) { 16 } else { 1_000_000 };
 const READ_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 32 << 20 };
-/// A step moves at most about three times as much, so that it fits into one log entry.
+/// A step moves at most three times as much, and one more record.
 const MOVED_BYTES_MAX: usize = if cfg!(test) { 400 } else { 512 << 10 };
 /// Each due record may lie in another chunk.
 const TAKEN_MAX: usize = 2048;

@@ -106,6 +106,36 @@ fn deleted_records_are_not_delivered_even_if_their_release_is_on_its_way() {
 }
 
 #[test]
+fn a_deleted_record_no_longer_holds_the_start_offset() {
+    let (queue, mut scheduler) = (&mut start(), Scheduler::default());
+    for (due_ms, waiting) in [(1000, 0..1), (1, 2..2)] {
+        send(queue, &[delayed("a", due_ms)]).unwrap();
+        queue.release(&scheduler.step(queue.due(1)));
+        assert_eq!(waiting_offsets(queue, 0), waiting);
+        queue.delete_records(&DeleteRecords { topic: "d".into(), partition: 0, below: None }).unwrap();
+    }
+}
+
+#[test]
+fn a_step_moves_one_large_record_and_batches_respect_the_targets_limit() {
+    let queue = &mut start();
+    let edits = vec![Setting::MaxMessageBytes.set("1200").unwrap()];
+    queue.alter_topic(&TopicChange { name: "t".into(), partitions: None, edits }).unwrap();
+    send(queue, &[delayed("a", 5)]).unwrap();
+    settle(queue, 5);
+    for (bytes, due_ms) in [(1000, 6), (1000, 1), (300, 1), (1000, 6)] {
+        send(queue, &[delayed("x".repeat(bytes), due_ms)]).unwrap();
+    }
+    let mut scheduler = Scheduler::default();
+    while delivered(queue, 0).len() < 5 {
+        let releases = scheduler.step(queue.due(6));
+        let sizes: Vec<_> = releases.iter().flat_map(|it| &it.batches).map(|it| it.batch.len()).collect();
+        assert!(sizes.iter().all(|size| *size <= 1200) && sizes.iter().sum::<usize>() < 2000, "{sizes:?}");
+        queue.release(&releases);
+    }
+}
+
+#[test]
 fn records_wait_while_their_target_is_missing_or_a_delay_topic() {
     let queue = &mut start();
     send(queue, &[delayed("a", 1)]).unwrap();

@@ -15,7 +15,7 @@ use tonic::{Request, Streaming};
 
 use super::progress::ProgressBar;
 use crate::backup::Verifier;
-use crate::backup::native::{Header, MAGIC};
+use crate::backup::native::{HEADER_BYTES, Header, MAGIC};
 use crate::cli::client::{Target, print_line, refused};
 use crate::doors::etcd::BACKUP_HEADER;
 use crate::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient};
@@ -43,13 +43,19 @@ pub(crate) async fn run(options: Options) -> anyhow::Result<ExitCode> {
 
 async fn save(options: &Options) -> anyhow::Result<()> {
     let mut part = PartFile::create(&options.file)?;
-    let (mut download, first) = match Download::from_any(options, "linearizable").await {
+    let (mut download, mut first) = match Download::from_any(options, "linearizable").await {
         Err(error) if options.allow_stale => {
             eprintln!("warning: this backup may lack recent writes: {error}");
             Download::from_any(options, "allow-stale").await?
         }
         result => result?,
     };
+    // The header of version 1 is shorter, and comes alone if a large piece follows it.
+    while first.len() < HEADER_BYTES
+        && let Some(more) = download.next().await?
+    {
+        first = [first, more].concat().into();
+    }
     let header = Header::decode(&first).ok().with_context(|| {
         format!("{} did not send a Triune backup; for an etcd server, use `etcdctl snapshot save`", download.endpoint)
     })?;

@@ -135,7 +135,8 @@ impl World {
         for (offset, deliveries) in self.all.acquire(member, offer) {
             let fate = self.fates.get_mut(&(offer.claim.partition.1 as usize, offset)).expect("it is not a marker");
             assert!(fate.lock.is_none_or(|(_, until)| until <= self.all.now_ms), "{offset} has two locks");
-            assert!(!fate.is_accepted && !(fate.is_aborted && self.all.rules.read_committed), "{offset} is delivered");
+            let is_hidden = fate.is_aborted && self.all.rules.read_committed;
+            assert!(!fate.is_accepted && !is_hidden, "{offset} is delivered");
             assert!(deliveries == fate.deliveries + 1 && deliveries <= self.all.rules.deliveries_max);
             (fate.lock, fate.deliveries) = (Some((member, self.all.now_ms + LOCK_MS)), deliveries);
         }

@@ -14,7 +14,8 @@ use super::state::Place;
 use super::window::{State, Window};
 use crate::wire::AcquiredRecords;
 use crate::{
-    BATCH_BYTES_MAX, Batch, CommittedFilter, Fetch, FetchPartition, FetchPlan, Fetched, Plan, Queue, QueueError,
+    BATCH_BYTES_MAX, Batch, CommittedFilter, Compression, Fetch, FetchPartition, FetchPlan, Fetched, Plan, Queue,
+    QueueError,
 };
 
 /// A consumer's request for records from one shard.
@@ -212,10 +213,9 @@ impl Vacancies {
 fn runs(batch: &Batch) -> Vec<Range<i64>> {
     let whole = batch.base_offset()..batch.end_offset();
     let is_compacted = i64::from(batch.view().count()) < whole.end - whole.start;
-    match is_compacted.then(|| batch.records()) {
-        Some(Ok(records)) => records.iter().map(|record| record.offset..record.offset + 1).collect(),
-        _ => vec![whole],
-    }
+    let Some(Ok(inflated)) = is_compacted.then(|| batch.view().inflate()) else { return vec![whole] };
+    let runs = inflated.records().map(|record| record.map(|it| it.offset..it.offset + 1));
+    runs.collect::<Result<_, _>>().unwrap_or_else(|_| vec![whole])
 }
 
 impl Offer {
@@ -259,12 +259,16 @@ fn copy(fetched: &Fetched, wanted: &[i64]) -> Result<Copies, QueueError> {
         if wanted.peek().is_none_or(|offset| *offset >= batch.end_offset()) {
             continue;
         }
-        let records = batch.records().or(Err(QueueError::Storage))?;
+        // A decoded header takes up to 32 times its encoded size, so the records stay encoded.
+        let inflated = batch.view().inflate().or(Err(QueueError::Storage))?;
+        let mut records = inflated.records().peekable();
         while let Some(offset) = wanted.next_if(|offset| *offset < batch.end_offset()) {
-            let found = records.binary_search_by_key(&offset, |record| record.offset).ok();
-            let record = found.and_then(|at| records.get(at)).filter(|it| it.encoded_len() <= BATCH_BYTES_MAX);
+            while records.next_if(|record| record.as_ref().is_ok_and(|it| it.offset < offset)).is_some() {}
+            let next = records.peek().map(Result::as_ref).transpose().or(Err(QueueError::Storage))?;
+            let record = next.filter(|it| it.offset == offset && it.content.len() <= BATCH_BYTES_MAX);
             let copy =
-                record.map(|it| Batch::build(std::slice::from_ref(it), None).bytes().clone()).unwrap_or_default();
+                record.map(|it| Batch::of_contents([it.content].into_iter(), it.timestamp_ms, Compression::None));
+            let copy = copy.map(|batch| batch.bytes().clone()).unwrap_or_default();
             bytes += copy.len();
             copies.insert(offset, copy);
             if bytes >= COPIES_BYTES_MAX {

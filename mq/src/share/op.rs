@@ -197,9 +197,11 @@ impl Op {
         }
     }
 
-    /// Returns whether it carries records for a dead-letter topic.
-    pub fn has_copies(&self) -> bool {
-        matches!(self, Self::Settle(settle) if settle.settlements.iter().any(|it| !it.copies.is_empty()))
+    /// Returns whether it can append dead letters.
+    pub fn may_append(&self) -> bool {
+        let Self::Settle(Settle { rules, settlements, .. }) = self else { return false };
+        let is_ready = |it: &Settlement| !rules.copies_records || !it.copies.is_empty();
+        !rules.dead_letter_topic.is_empty() && settlements.iter().any(|it| it.may_fail() && is_ready(it))
     }
 
     /// Encodes the operation for the log.
@@ -213,6 +215,13 @@ impl Op {
     /// If the bytes are damaged or were written by a newer version.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
         from_stored(bytes)
+    }
+}
+
+impl Settlement {
+    /// Returns whether it can make a record fail. A release does that after the last delivery.
+    pub fn may_fail(&self) -> bool {
+        self.acks.is_empty() || self.acks.iter().any(|ack| matches!(ack.verdict, Verdict::Release | Verdict::Reject))
     }
 }
 

@@ -150,7 +150,9 @@ impl Shards {
 
     fn log(&mut self, settle: Settle) -> Result<Rest, ErrorCode> {
         let shard = settle.settlements[0].partition.1 as usize;
-        let Answer::Settled(mut results) = self.apply(shard, &Op::Settle(settle)) else { panic!() };
+        let (op, end) = (Op::Settle(settle), self.queues[0].offsets("dead", 0));
+        let Answer::Settled(mut results) = self.apply(shard, &op) else { panic!() };
+        assert!(op.may_append() || self.queues[0].offsets("dead", 0) == end, "{op:?}");
         results.remove(0)
     }
 
@@ -254,6 +256,33 @@ fn a_rejection_and_its_dead_letter_are_one_entry() {
     );
     let headers = ["topic", "partition", "offset", "group", "delivery.count", "message"].map(|it| header(letter, it));
     assert_eq!(headers, ["t", "0", "0", "g", "1", "Offset rejected by client."]);
+}
+
+#[test]
+fn only_the_wanted_records_are_copied_and_not_those_that_are_too_large() {
+    let all = &mut Shards::new();
+    let mut records = all.records(0, 5);
+    records[2].value = Some(vec![0; crate::BATCH_BYTES_MAX].into());
+    all.append(0, Batch::build(&records, None).compress(Compression::Lz4).unwrap());
+    let copies = all.queues[0].share_copies((all.topic_id, 0), &[1..3, 4..5]).finish().remove(0).unwrap();
+    let copy = |at: usize| Batch::build(&records[at..=at], None).bytes().clone();
+    assert_eq!(copies, [(1, copy(1)), (2, Default::default()), (4, copy(4))].into());
+}
+
+#[test]
+fn whatever_can_write_a_dead_letter_counts_as_appending() {
+    let all = &mut Shards::new();
+    let appends = |all: &Shards| {
+        [Some(Accept), Some(Renew), Some(Release), Some(Reject), None].map(|verdict| {
+            let acks = verdict.map(|verdict| Ack { offsets: 0..1, verdict }).into_iter().collect();
+            Op::Settle(all.settlement("a", 0, acks, Copies::new())).may_append()
+        })
+    };
+    assert_eq!(appends(all), [false; 5], "the copies are missing");
+    all.rules.copies_records = false;
+    assert_eq!(appends(all), [false, false, true, true, true]);
+    all.rules.dead_letter_topic.clear();
+    assert_eq!(appends(all), [false; 5]);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use triune_mq::share::{Ack, Answer, Copies, Op, Partition, Rest, Rules, Settle, Settlement, Verdict};
+use triune_mq::share::{Ack, Answer, Copies, Op, Partition, Rest, Rules, Settle, Settlement};
 use triune_mq::wire::{
     ErrorCode, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgedPartition, ShareAcknowledgedTopic,
     ShareTopic,
@@ -18,6 +18,7 @@ use super::super::rights::{Need, Rights};
 use super::super::{KafkaDoor, unexpected};
 use super::sessions::{CLOSE, Change, ConnectionId, Consumer, Name, OPEN};
 use crate::doors::segments::finish;
+use crate::member::api::Refusal;
 use crate::member::stores::mq::{self, ShareQuery};
 
 /// The topics of one request by their ids.
@@ -121,7 +122,7 @@ impl KafkaDoor {
         if epoch == OPEN {
             return Err(ErrorCode::INVALID_SHARE_SESSION_EPOCH);
         }
-        let consumer = self.share_sessions.advance(name, Change { epoch, added: Vec::new(), forgotten: Vec::new() })?;
+        let consumer = self.share_sessions.advance(name, Change { epoch, ..Change::default() })?;
         let known = self.share_topics(request.topics.iter().map(|topic| topic.topic_id)).await;
         let mut results: BTreeMap<_, _> = partitions_of(&request.topics).into_iter().map(|it| (it, Ok(()))).collect();
         results.extend(self.acknowledge(&consumer, |it| known.group_of(rights, it), request.topics).await);
@@ -160,8 +161,7 @@ impl KafkaDoor {
         ends_session: bool,
     ) -> Results<()> {
         // With old settings, a failed record could miss a dead-letter topic that was just configured.
-        let is_harmless = |ack: &Ack| matches!(ack.verdict, Verdict::Accept | Verdict::Renew);
-        let may_fail = settlements.iter().any(|it| it.acks.is_empty() || !it.acks.iter().all(is_harmless));
+        let may_fail = settlements.iter().any(Settlement::may_fail);
         let rules = match self.share_settings(&consumer.name.0, may_fail).await {
             Ok((settings, _)) if may_fail => settings.rules(),
             // Without the topic, a full outbox does not delay the operation.
@@ -221,7 +221,18 @@ impl KafkaDoor {
             tracing::warn!(group = group_id, topic, "{UNUSABLE}");
             Rejection::new(code, format!("{topic}: {UNUSABLE}"))
         };
-        match self.write_share(group, Op::Settle(settle)).await {
+        let fallback = (!settle.rules.copies_records).then(|| settle.clone());
+        let mut outcome = self.write_share(group, Op::Settle(settle)).await;
+        if let (Err(Refusal::NoSpace), Some(mut settle)) = (&outcome, fallback) {
+            // Letters that lack their copies are left as the rest, so this settles all other records and appends nothing.
+            settle.rules.copies_records = true;
+            outcome = self.write_share(group, Op::Settle(settle)).await;
+            if let Ok(Answer::Settled(rests)) = &mut outcome {
+                let waiting = rests.iter_mut().filter(|rest| rest.as_ref().is_ok_and(|it| !it.offsets.is_empty()));
+                waiting.for_each(|rest| *rest = Err(ErrorCode::KAFKA_STORAGE_ERROR));
+            }
+        }
+        match outcome {
             Ok(Answer::Settled(rests)) => rests.into_iter().map(|rest| rest.map_err(explain)).collect(),
             Ok(other) => vec![Err(super::code_in(&other).into()); count],
             Err(refusal) => all_refused(count, &refusal, Kind::Produce),

@@ -21,7 +21,7 @@ use super::super::session::Session;
 use super::super::{KafkaDoor, unexpected};
 use super::acknowledge::{Topics, by_topic, name_of, partitions_of};
 use super::code_in;
-use super::sessions::{CLOSE, Change, Consumer, OPEN};
+use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
 use crate::doors::auth::now_ms;
 use crate::doors::segments::finish;
 use crate::member::api::Refusal;
@@ -62,7 +62,10 @@ impl KafkaDoor {
     ) -> Result<ShareFetchResponse, ErrorCode> {
         let rights = &session.rights().cloned().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
         let (named, epoch) = (partitions_of(&request.topics), request.share_session_epoch);
-        let consumer = self.enter_session(rights, session, &mut request)?;
+        let name = name_of(rights, request.group_id.take(), request.member_id.take())?;
+        let known = self.share_topics(named.iter().map(|(id, _)| *id)).await;
+        let unusable = named.iter().copied().filter(|it| known.group_of(rights, *it).is_err()).collect();
+        let consumer = self.enter_session(name, session, &request, unusable)?;
         let topics = self.share_topics(consumer.partitions.iter().chain(&named).map(|(id, _)| *id)).await;
         let mut found = Found::default();
         named.into_iter().for_each(|partition| _ = found.at(partition));
@@ -108,11 +111,11 @@ impl KafkaDoor {
 
     fn enter_session(
         &self,
-        rights: &Rights,
+        name: Name,
         session: &Session<'_>,
-        request: &mut ShareFetchRequest,
+        request: &ShareFetchRequest,
+        unusable: Vec<Partition>,
     ) -> Result<Consumer, ErrorCode> {
-        let name = name_of(rights, request.group_id.take(), request.member_id.take())?;
         let (epoch, mut partitions) =
             (request.share_session_epoch, request.topics.iter().flat_map(|it| &it.partitions));
         if epoch == OPEN {
@@ -123,7 +126,7 @@ impl KafkaDoor {
         }
         let forgotten = request.forgotten_topics_data.iter();
         let forgotten = forgotten.flat_map(|it| it.partitions.iter().map(|index| (it.topic_id, *index))).collect();
-        self.share_sessions.advance(name, Change { epoch, added: partitions_of(&request.topics), forgotten })
+        self.share_sessions.advance(name, Change { epoch, added: partitions_of(&request.topics), unusable, forgotten })
     }
 
     async fn search(&self, mut search: Search<'_>, deadline: Instant) {

@@ -2,6 +2,7 @@
 //!
 //! 1. A session belongs to the connection that opened it and ends with it. Other connections can use it.
 //! 2. Sessions are local. The locks that they have acquired are replicated, and outlive this member.
+//! 3. A connection owns few sessions, and each has few partitions that were missing or forbidden when it added them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,9 +43,12 @@ pub(super) struct Peers {
 }
 
 /// How a request changes its session.
+#[derive(Default)]
 pub(super) struct Change {
     pub(super) epoch: i32,
     pub(super) added: Vec<Partition>,
+    /// Those of `added` that do not exist or that the user may not read.
+    pub(super) unusable: Vec<Partition>,
     pub(super) forgotten: Vec<Partition>,
 }
 
@@ -62,6 +66,9 @@ struct Session {
     holder: Holder,
     next_epoch: i32,
     wanted: BTreeSet<Partition>,
+    /// Those of `wanted` that were unusable when they were added. A client names a partition only once, so it would
+    /// never get the records of one that was dropped because this replica lagged.
+    unusable: BTreeSet<Partition>,
     /// The session may hold locks in these.
     used: BTreeSet<Partition>,
     peers: Arc<Peers>,
@@ -77,6 +84,9 @@ impl Sessions {
     /// Starts a session at epoch 0. It inherits the locks of one that it replaces.
     pub(super) fn open(&self, name: &Name, connection: ConnectionId, groups: usize) -> Result<(), ErrorCode> {
         let mut table = self.0.lock();
+        if table.owned_by(connection).filter(|owned| *owned != name).count() >= CONNECTION_SESSIONS_MAX {
+            return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
+        }
         let (holder, used) = match table.remove(name) {
             Some(old) => (old.holder, old.used),
             None if table.size >= SIZE_MAX => return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED),
@@ -86,7 +96,8 @@ impl Sessions {
         let peers = other.map(|(_, session)| Arc::clone(&session.peers)).unwrap_or_else(|| {
             Arc::new(Peers { turns: (0..groups).map(|_| Default::default()).collect(), settled: Notify::new() })
         });
-        let session = Session { connection, holder, next_epoch: OPEN, wanted: BTreeSet::new(), used, peers };
+        let (wanted, unusable) = Default::default();
+        let session = Session { connection, holder, next_epoch: OPEN, wanted, unusable, used, peers };
         table.size += session.size();
         table.by_connection.insert((connection, name.clone()));
         table.by_name.insert(name.clone(), session);
@@ -104,9 +115,17 @@ impl Sessions {
         if !added.is_empty() && (*size + added.len() > SIZE_MAX || session.size() + added.len() > SESSION_SIZE_MAX) {
             return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
         }
+        let unusable: Vec<_> = change.unusable.into_iter().filter(|it| !session.wanted.contains(it)).collect();
+        if session.unusable.len() + unusable.len() > UNUSABLE_MAX {
+            return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
+        }
         *size -= session.size();
         session.wanted.extend(added);
-        change.forgotten.iter().for_each(|partition| _ = session.wanted.remove(partition));
+        session.unusable.extend(unusable);
+        for partition in &change.forgotten {
+            session.wanted.remove(partition);
+            session.unusable.remove(partition);
+        }
         *size += session.size();
         session.next_epoch = session.next_epoch.checked_add(1).unwrap_or(1);
         let mut partitions: Vec<_> = session.wanted.iter().copied().collect();
@@ -130,13 +149,16 @@ impl Sessions {
     }
 
     pub(super) fn of_connection(&self, connection: ConnectionId) -> Vec<Name> {
-        let table = self.0.lock();
-        let later = table.by_connection.range((connection, Name::default())..);
-        later.take_while(|(owner, _)| *owner == connection).map(|(_, name)| name.clone()).collect()
+        self.0.lock().owned_by(connection).cloned().collect()
     }
 }
 
 impl Table {
+    fn owned_by(&self, connection: ConnectionId) -> impl Iterator<Item = &Name> {
+        let later = self.by_connection.range((connection, Name::default())..);
+        later.take_while(move |(owner, _)| *owner == connection).map(|(_, name)| name)
+    }
+
     fn remove(&mut self, name: &Name) -> Option<Session> {
         let session = self.by_name.remove(name)?;
         self.by_connection.remove(&(session.connection, name.clone()));
@@ -157,3 +179,39 @@ pub(super) const CLOSE: i32 = -1;
 /// Enough for 10,000 sessions with 50 partitions each.
 const SIZE_MAX: usize = 2_000_000;
 const SESSION_SIZE_MAX: usize = 50_000;
+/// A consumer needs one.
+const CONNECTION_SESSIONS_MAX: usize = 4;
+const UNUSABLE_MAX: usize = 100;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REFUSED: Result<(), ErrorCode> = Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
+
+    fn name(member: usize) -> Name {
+        ("g".into(), member.to_string())
+    }
+
+    #[test]
+    fn a_connection_owns_few_sessions() {
+        let (sessions, greedy, other) = (Sessions::default(), ConnectionId::new(), ConnectionId::new());
+        let open = |member, connection| sessions.open(&name(member), connection, 1);
+        (0..CONNECTION_SESSIONS_MAX).for_each(|member| open(member, greedy).unwrap());
+        assert_eq!([open(99, greedy), open(0, greedy)], [REFUSED, Ok(())]);
+        assert_eq!([open(99, other), open(99, greedy)], [Ok(()), REFUSED]);
+        assert!(sessions.close(name(0)).is_some() && open(99, greedy).is_ok());
+    }
+
+    #[test]
+    fn a_session_keeps_few_unusable_partitions() {
+        let sessions = Sessions::default();
+        sessions.open(&name(0), ConnectionId::new(), 1).unwrap();
+        let add = |epoch, topic_id, count, forgotten| {
+            let added: Vec<_> = (0..count as i32).map(|index| (topic_id, index)).collect();
+            sessions.advance(name(0), Change { epoch, unusable: added.clone(), added, forgotten }).map(drop)
+        };
+        assert_eq!([add(0, 1, UNUSABLE_MAX + 1, vec![]), add(0, 1, UNUSABLE_MAX, vec![])], [REFUSED, Ok(())]);
+        assert_eq!([add(1, 2, 1, vec![]), add(1, 1, 1, vec![(1, 5)]), add(2, 2, 1, vec![])], [REFUSED, Ok(()), Ok(())]);
+    }
+}

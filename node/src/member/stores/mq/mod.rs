@@ -153,7 +153,7 @@ impl Engine for MqStore {
                 deleted.iter().flatten().for_each(|topic| self.topic_deleted(topic));
                 Answer::Topics(deleted)
             }
-            Op::Share(op) => return Ok(self.apply_share(origin, &op)),
+            Op::Share(op) => return Ok(self.apply_share(cx, origin, &op)),
             Op::Group(op)
                 if queue.has_share_group(op.group_id()) && !self.groups.coordinator.has_group(op.group_id()) =>
             {

@@ -55,7 +55,7 @@ pub enum Op {
     Txn(Txn),
     /// Changes a consumer group. It is accepted on a full disk, so that consumers continue.
     Group(Box<group::Op>),
-    /// Changes a share group. It is accepted on a full disk, unless it copies records to a dead-letter topic.
+    /// Changes a share group. It is accepted on a full disk, unless it can append dead letters.
     Share(Box<share::Op>),
     /// Like `Produce`, from a producer with a transactional id.
     ProduceAs(Box<Sender>, Vec<Append>),
@@ -111,7 +111,7 @@ impl Op {
     /// Whether the queue's quota applies to it.
     pub(crate) fn appends_records(&self) -> bool {
         match self {
-            Self::Share(op) => op.has_copies(),
+            Self::Share(op) => op.may_append(),
             // Each added partition gets a marker, which cannot be refused later.
             Self::Transaction(op) => matches!(op.action, transaction::Action::AddPartitions(_)),
             op => matches!(op, Self::Produce(_) | Self::ProduceAs(..) | Self::Txn(_)),

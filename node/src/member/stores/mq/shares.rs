@@ -7,7 +7,7 @@ use triune_mq::wire::ErrorCode;
 use triune_mq::{Queue, group};
 
 use super::{Answer, MqStore, Op};
-use crate::member::stores::engine::{Origin, Step};
+use crate::member::stores::engine::{Context, Origin, Step};
 
 /// A read about share groups.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,7 +31,7 @@ impl ShareQuery {
 }
 
 impl MqStore {
-    pub(super) fn apply_share(&mut self, origin: &Origin, op: &share::Op) -> Step<Answer> {
+    pub(super) fn apply_share(&mut self, cx: &mut Context<Self>, origin: &Origin, op: &share::Op) -> Step<Answer> {
         let may_create = matches!(op, share::Op::Heartbeat(_) | share::Op::Reset(_));
         let is_taken = self.groups.coordinator.has_group(op.group_id()) && !self.queue.has_share_group(op.group_id());
         let answer = if may_create && is_taken {
@@ -40,7 +40,11 @@ impl MqStore {
             self.queue.apply_share(op, origin.stamp_ms)
         };
         let answer = Answer::Share(answer.into());
-        if matches!(op, share::Op::Reset(_)) { self.after_delivery(origin, answer) } else { Step::Done(answer) }
+        match op {
+            share::Op::Reset(_) => self.after_delivery(origin, answer),
+            _ if op.may_append() => self.throttle(cx, origin, answer),
+            _ => Step::Done(answer),
+        }
     }
 
     /// Answers an operation on a consumer group whose id belongs to a share group. The codes are Kafka's.

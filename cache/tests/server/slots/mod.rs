@@ -223,7 +223,7 @@ fn the_groups_on_a_member_share_its_memory() {
 #[test]
 #[cfg(feature = "lua")]
 fn a_script_has_the_memory_limit_of_its_class() {
-    let mut world = World::new(1, Settings { maxmemory: 210 << 20, ..Settings::default() });
+    let mut world = World::new(1, Settings { maxmemory: 224 << 20, ..Settings::default() });
     let conn = world.connect(0, Mode::Standalone);
     let set = "EVAL \"return redis.call('set', KEYS[1], 1)\" 1 {a}1";
     assert_eq!(world.call(conn, &format!("SETRANGE a {} x;{set}", 205 << 20)), "+OK");

@@ -30,7 +30,9 @@
 //! 1. After every call, the weight of all entries is within the limit. Eviction is S3-FIFO, so keys that are used once
 //!    do not displace keys that are used often.
 //! 2. No call returns a stored value that has expired, or that an earlier call has replaced or removed.
-//! 3. A key has at most one load at a time, unless a load outlasts [`Builder::fill_lease`].
+//! 3. A key has at most one load at a time, with three exceptions: the load outlasts [`Builder::fill_lease`]; the key is
+//!    inserted, removed or cleared meanwhile, which revokes the load's token; or the table of tokens is full, so that a
+//!    miss gets none. A load without a token stores nothing.
 //! 4. A load stores its value only if the key was not inserted, removed or cleared since the miss.
 //!
 //! The code for eviction, expiry and fill tokens, and the hash table, are the server's. `tests/keyspace/local.rs` checks the

@@ -169,7 +169,7 @@ impl Server {
         for id in self.other_connections().map(|conn| conn.id).collect::<Vec<_>>() {
             self.with_connection(id, Self::renew_login);
         }
-        self.retry_calls(Target::Leader);
+        self.retry_unsent_calls();
     }
 
     /// Otherwise clients without credentials could occupy all connections forever.
@@ -206,7 +206,9 @@ impl Server {
             _ if conn.may_run_first_command() => {}
             Target::Owner => self.send_to_owner(conn.progress.group, ToOwner::Cancel(call.id)),
             Target::Element => self.retry_call(conn),
-            Target::Log | Target::Leader | Target::Users | Target::Pause => conn.progress.signalled = true,
+            Target::Log | Target::Leader | Target::Link | Target::Users | Target::Pause => {
+                conn.progress.signalled = true
+            }
         }
     }
 }

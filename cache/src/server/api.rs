@@ -167,8 +167,10 @@ pub enum Input {
     Conclude(TxnId, Option<bool>),
     /// The result of the [`Effect::Durable`] with this number.
     Durable(u64, DurableResult),
-    /// Blocked commands may continue at these durable keys. `None` means that any key may have changed.
+    /// Blocked commands may continue at these durable keys. `None` stands for too many to list.
     DurableReady(Option<Vec<(u8, Bytes)>>),
+    /// A snapshot has replaced the durable keys of a group, so any of them may have changed.
+    DurableInstalled,
     /// This member has applied changes of durable keys. They should precede the result of the request that made them.
     DurableChanges(ChangedKeys),
     /// Keeps the bound keys up to date.

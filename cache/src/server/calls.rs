@@ -98,13 +98,17 @@ pub(super) struct PendingCall {
     pub(super) id: u64,
     pub(super) target: Target,
     writes: bool,
+    /// The size of the copy that the owner or the log has.
+    pub(super) request_bytes: usize,
 }
 
 /// What a call waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
-    /// A reachable leader, room in the link to it, or news about slots. Nothing has been sent.
+    /// A reachable leader, or news about slots. Nothing has been sent.
     Leader,
+    /// Room in the link to the owner. Nothing has been sent, but the wait is part of normal service.
+    Link,
     Owner,
     Log,
     /// An element at a durable key.
@@ -118,6 +122,18 @@ pub(super) enum Target {
 impl Progress {
     pub(super) fn waits_for(&self, target: Target) -> bool {
         self.call.is_some_and(|call| call.target == target)
+    }
+
+    fn waits_to_send(&self) -> bool {
+        self.waits_for(Target::Leader) || self.waits_for(Target::Link)
+    }
+
+    /// Notes what the call that has just started sends.
+    pub(super) fn count_request(&mut self, batch: &Batch) {
+        if let Some(call) = &mut self.call {
+            call.request_bytes =
+                batch.commands.len() + batch.watches.iter().map(|watch| watch.key.len()).sum::<usize>();
+        }
     }
 
     /// Whether the command, or a part of it, has taken effect and can no longer be refused.
@@ -176,13 +192,11 @@ impl Server {
             return accepted(reply);
         }
         self.require_leader(conn)?;
-        if batch.commands.len() > BATCH_BYTES_MAX && self.is_uplink_full(conn.progress.group) {
-            self.start_call(conn, Target::Leader, false);
-            return Err(Stop::Wait);
-        }
+        self.require_room_in_link(conn, &batch)?;
         self.tracking.begin_call(&batch);
         let waited_ms = conn.progress.started_at.map_or(0, |at| self.time.now.since(at).as_millis());
         let call = self.start_call(conn, Target::Owner, action == Action::Write);
+        conn.progress.count_request(&batch);
         self.counters.forwarded += u64::from(self.shards[conn.progress.group].owner.is_none());
         let job = Job {
             call,
@@ -204,10 +218,11 @@ impl Server {
             return accepted(reply);
         }
         self.require_leader(conn)?;
+        let call = self.start_call(conn, Target::Log, matches!(request, DurableRequest::Write(_)));
         if let DurableRequest::Read(batch) | DurableRequest::Write(batch) = &request {
             self.tracking.begin_call(batch);
+            conn.progress.count_request(batch);
         }
-        let call = self.start_call(conn, Target::Log, matches!(request, DurableRequest::Write(_)));
         self.effects.push(Effect::Durable(call, conn.progress.group, request));
         Err(Stop::Wait)
     }
@@ -228,11 +243,20 @@ impl Server {
         Ok(())
     }
 
+    /// Holds a large batch while the link to the owner is behind.
+    pub(super) fn require_room_in_link(&mut self, conn: &mut Connection, batch: &Batch) -> Result<(), Stop> {
+        if batch.commands.len() > BATCH_BYTES_MAX && self.is_uplink_full(conn.progress.group) {
+            self.start_call(conn, Target::Link, false);
+            return Err(Stop::Wait);
+        }
+        Ok(())
+    }
+
     pub(super) fn start_call(&mut self, conn: &mut Connection, target: Target, writes: bool) -> u64 {
         assert!(conn.progress.call.is_none(), "a connection has at most one call");
         self.sequence += 1;
         self.calls.insert(self.sequence, conn.id);
-        conn.progress.call = Some(PendingCall { id: self.sequence, target, writes });
+        conn.progress.call = Some(PendingCall { id: self.sequence, target, writes, request_bytes: 0 });
         conn.progress.routed_at = self.transfers.updates;
         conn.progress.started_at.get_or_insert(self.time.now);
         conn.progress.held_since.get_or_insert(self.time.now);
@@ -267,10 +291,10 @@ impl Server {
 
     /// Dispatches the command again.
     pub(super) fn retry_call(&mut self, conn: &mut Connection) {
-        if conn.input_ended {
+        if conn.input_ended && !conn.progress.waits_for(Target::Link) {
             return self.close(conn, Flow::Finish);
         }
-        if conn.progress.blocking && !conn.progress.waits_for(Target::Leader) {
+        if conn.progress.blocking && !conn.progress.waits_to_send() {
             conn.progress.held_since = None;
         }
         self.end_call(conn);
@@ -278,9 +302,10 @@ impl Server {
         self.runnable.push_back(conn.id);
     }
 
-    pub(super) fn retry_calls(&mut self, target: Target) {
+    /// Retries the commands that wait for a leader or for room in the link to it.
+    pub(super) fn retry_unsent_calls(&mut self) {
         self.for_each_call(|server, conn| {
-            if conn.progress.waits_for(target) {
+            if conn.progress.waits_to_send() {
                 server.retry_call(conn);
             }
         });
@@ -363,8 +388,8 @@ impl Server {
         let overdue = held > if optional { OPTIONAL_HOLD } else { hold_limit(conn) };
         let refuse = match call.target {
             _ if optional => overdue,
-            Target::Leader if in_doubt && held > DOUBT_HOLD => return self.close_in_doubt(conn),
-            Target::Leader => overdue && !in_doubt,
+            Target::Leader | Target::Link if in_doubt && held > DOUBT_HOLD => return self.close_in_doubt(conn),
+            Target::Leader | Target::Link => overdue && !in_doubt,
             Target::Owner if silence > DOUBT_HOLD && call.writes => return self.close_in_doubt(conn),
             Target::Owner if overdue && !in_doubt && !blocking => {
                 // Only the owner knows whether the job has run. If it has not, the answer is `NotRun`.
@@ -378,7 +403,10 @@ impl Server {
         };
         if refuse {
             conn.progress.overdue = true;
-            self.abandon_call(conn);
+            // There is nothing to cancel, and a client that has ended its input must still get the error.
+            if call.target != Target::Link {
+                self.abandon_call(conn);
+            }
             self.retry_call(conn);
         }
     }

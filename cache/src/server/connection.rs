@@ -127,8 +127,8 @@ impl Connection {
         matches!(self.flow, Flow::Open | Flow::Resume)
     }
 
-    /// Slows a bulk load down to the speed of the owner or the log. A held or blocked client is still read, because
-    /// its hang-up must be noticed.
+    /// Slows a bulk load down to the speed of the owner, the link or the log. A client that is blocked or waits for a
+    /// leader is still read, because its hang-up must be noticed.
     pub(super) fn has_enough_input(&self) -> bool {
         const READ_AHEAD_BYTES: usize = 1 << 20;
         let Self { input, progress, .. } = self;
@@ -137,7 +137,7 @@ impl Connection {
         }
         input.len() > READ_AHEAD_BYTES + progress.pipeline.iter().sum::<usize>()
             && !progress.blocking
-            && (progress.waits_for(Target::Owner) || progress.waits_for(Target::Log))
+            && [Target::Owner, Target::Link, Target::Log].into_iter().any(|target| progress.waits_for(target))
     }
 
     /// Whether it waits for another client or for the end of a pause.

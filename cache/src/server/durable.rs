@@ -73,11 +73,13 @@ impl Server {
         });
     }
 
+    pub(super) fn on_durable_installed(&mut self) {
+        self.tracking.on_changes(Changes { all: true, ..Changes::default() });
+        self.on_durable_ready(None);
+    }
+
     pub(super) fn on_durable_ready(&mut self, keys: Option<Vec<Key>>) {
-        let Some(keys) = keys else {
-            self.tracking.on_changes(Changes { all: true, ..Changes::default() });
-            return self.signal(self.durable_waiters.all());
-        };
+        let Some(keys) = keys else { return self.signal(self.durable_waiters.all()) };
         self.signal_first(keys.iter().flat_map(|key| self.durable_waiters.lines(key)).collect());
     }
 

@@ -47,7 +47,8 @@ impl Server {
 
     /// Does under a millisecond of defragmentation, if there is need. Returns whether to call again soon.
     ///
-    /// Its course depends on addresses, so it is no part of [`step`](Self::step), and it changes nothing else.
+    /// Its course depends on addresses, so it changes nothing else. [`step`](Self::step) does a slice only between two
+    /// rounds of scripts, when the embedder has no chance to.
     pub fn defragment(&mut self) -> bool {
         self.groups()
             .any(|group| self.shards[group].owner.as_mut().and_then(Owner::values).is_some_and(Keyspace::defragment))
@@ -130,8 +131,7 @@ impl Connection {
     #[inline]
     fn held_bytes(&self) -> usize {
         let input = self.input_capacity + self.parser.held_bytes();
-        // The owner or the log has a copy of the request.
-        let copy = if self.progress.call.is_some() { self.input.len() } else { 0 };
+        let copy = self.progress.call.map_or(0, |call| call.request_bytes);
         let queued = self.multi.as_ref().map_or(0, |multi| multi.bytes + multi.commands.len() * QUEUED_COMMAND_BYTES);
         let watches = self.watched_key_bytes + self.watches.capacity() * size_of::<Watch>();
         input + copy + self.output.capacity() + self.unsent_bytes + queued + watches + self.subscriptions.bytes

@@ -240,6 +240,7 @@ impl Server {
             Input::Conclude(id, held) => self.with_owner(FIRST, |owner, time| owner.conclude(time, id, held)),
             Input::Durable(call, result) => self.on_durable_result(call, result),
             Input::DurableReady(keys) => self.on_durable_ready(keys),
+            Input::DurableInstalled => self.on_durable_installed(),
             Input::DurableChanges(mut keys) => {
                 self.on_durable_notices(mem::take(&mut keys.notices));
                 self.tracking.on_durable_changes(keys);

@@ -517,7 +517,10 @@ impl Owner {
     fn serve_first_waiter(&mut self, time: &Reading, line: &Line) -> Option<()> {
         let caller = self.waiters.first(line)?;
         let (arrived, job) = self.blocked.get(&caller)?.clone();
-        match self.run_batch(time, &job.batch) {
+        // A read takes nothing away, so one element can cause any number of replies.
+        let must_wait = job.action() == Action::Read && self.backlogs.is_full(caller.0);
+        let attempt = if must_wait { Attempt::Held } else { self.run_batch(time, &job.batch) };
+        match attempt {
             Attempt::Blocked { .. } => return None,
             Attempt::Done(reply) => self.reply(caller, reply),
             Attempt::Held => self.queue.push_back((arrived, Task::Job(caller.0, job))),

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use prost::Message as _;
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::calls::Target;
 use super::link::{Frame, Link};
 use super::memory::LINK_BYTES_MAX;
 use super::message::{Action, Envelope, Job, ToDoor, ToOwner};
@@ -80,7 +79,7 @@ impl Server {
                 }
             }
         }
-        self.retry_calls(Target::Leader);
+        self.retry_unsent_calls();
     }
 
     pub(super) fn send_to_owner(&mut self, group: GroupId, message: ToOwner) {
@@ -272,7 +271,7 @@ impl Server {
             self.on_message(group, message);
         }
         if !was_connected || was_full && !self.is_uplink_full(group) {
-            self.retry_calls(Target::Leader);
+            self.retry_unsent_calls();
         }
     }
 

@@ -20,29 +20,29 @@ fn start(maxmemory: u64, policy: &str) -> Cluster {
 }
 
 impl Cluster {
-    fn request(&mut self, conn: Conn, args: &[&[u8]]) {
+    pub(crate) fn request(&mut self, conn: Conn, args: &[&[u8]]) {
         let mut bytes = Vec::new();
         encode_request(args, &mut bytes);
         self.send_bytes(conn, &bytes);
     }
 
     /// Opens a connection that stops in the middle of a request.
-    fn stall(&mut self, member: usize, bytes: u64) -> Conn {
+    pub(crate) fn stall(&mut self, member: usize, bytes: u64) -> Conn {
         let conn = self.connect(member);
         self.send_bytes(conn, &[b"*1\r\n$500000000\r\n", &*vec![0; bytes as usize]].concat());
         conn
     }
 
     /// Takes no output.
-    fn is_aborted(&mut self, conn: Conn) -> bool {
+    pub(crate) fn is_aborted(&mut self, conn: Conn) -> bool {
         self.nodes[conn.0].server.take_output(conn.1, &mut vec![0]) == Flow::Abort
     }
 
-    fn usage(&self, member: usize) -> MemoryUsage {
+    pub(crate) fn usage(&self, member: usize) -> MemoryUsage {
         self.nodes[member].server.memory_usage()
     }
 
-    fn fill(&mut self, conn: Conn, megabytes: u64) {
+    pub(crate) fn fill(&mut self, conn: Conn, megabytes: u64) {
         (0..megabytes).for_each(|key| self.check(conn, &format!("SETRANGE {key} 999999 x"), ":1000000"));
     }
 }
@@ -112,6 +112,45 @@ fn large_requests_and_replies_wait_for_room_in_the_link_and_all_arrive() {
         }
         assert_eq!(conns.map(|conn| cluster.output(conn).len()), [reply_bytes; 20]);
     }
+}
+
+#[test]
+fn a_client_that_waits_for_the_link_is_paused_and_may_end_its_input() {
+    let mut cluster = start(0, "noeviction");
+    let [first, loader, half_closed] = [(); 3].map(|()| cluster.connect(1));
+    let value = vec![b'x'; MIB as usize];
+    cluster.request(first, &[b"SET", b"first", &value.repeat(5)]);
+    (0..3).for_each(|_| cluster.request(loader, &[b"APPEND", b"loaded", &value]));
+    assert_eq!(cluster.output(loader), "PAUSED");
+    cluster.request(half_closed, &[b"SET", b"last", &value]);
+    cluster.step(1, Input::EndOfInput(half_closed.1));
+    cluster.expect(loader, ":1048576 :2097152 :3145728");
+    assert_eq!(cluster.output(half_closed), "+OK CLOSED");
+}
+
+#[test]
+fn the_wait_for_the_link_ends_at_the_hold_limit() {
+    let mut cluster = start(0, "noeviction");
+    let [first, conn] = [(); 2].map(|()| cluster.connect(1));
+    cluster.nodes[0].isolated = true;
+    cluster.request(first, &[b"SET", b"first", &vec![0; 5 * MIB as usize]]);
+    cluster.request(conn, &[b"SET", b"last", &vec![0; MIB as usize]]);
+    cluster.step(1, Input::EndOfInput(conn.1));
+    cluster.advance(2600);
+    cluster.expect(conn, "-LOADING Redis is loading the dataset in memory CLOSED");
+}
+
+#[test]
+fn blocked_readers_are_woken_no_faster_than_the_link_takes_their_replies() {
+    let mut cluster = start(0, "noeviction");
+    let (writer, readers) = (cluster.connect(0), [(); 20].map(|()| cluster.connect(1)));
+    readers.iter().for_each(|conn| cluster.check(*conn, "XREAD BLOCK 0 STREAMS s $", ""));
+    cluster.request(writer, &[b"XADD", b"s", b"1-1", b"f", &vec![b'x'; MIB as usize]]);
+    while let Some((from, to, frame)) = cluster.frames.pop_front() {
+        assert!(cluster.usage(0).links < 7 * MIB);
+        cluster.step(to, Input::Frame(id(from), frame));
+    }
+    assert!(readers.iter().all(|conn| cluster.output(*conn).len() > MIB as usize));
 }
 
 #[test]
@@ -267,6 +306,6 @@ impl World {
 
 const HABITS: [Habit; 6] =
     [Habit::HalfRequest, Habit::Queue, Habit::Watch, Habit::Subscribe, Habit::Read, Habit::Listen];
-const MIB: u64 = 1 << 20;
+pub(crate) const MIB: u64 = 1 << 20;
 const MAXMEMORY: u64 = 32 * MIB;
 const STEPS: u64 = 250;

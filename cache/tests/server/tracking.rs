@@ -68,12 +68,14 @@ fn a_client_drops_everything_when_changes_may_be_lost() {
         let (mut cluster, [writer, ..]) = start(&settings());
         let reader = tracker(&mut cluster, 1, "");
         cluster.check(reader, "GET k", "_");
+        // Too many ready keys are no gap.
+        cluster.step(1, Input::DurableReady(None));
         cluster.advance(5000);
         cluster.expect(reader, "");
         match gap {
             "election" => cluster.elect(2),
             "silence" => cluster.nodes[1].isolated = true,
-            "snapshot" => cluster.step(1, Input::DurableReady(None)),
+            "snapshot" => cluster.step(1, Input::DurableInstalled),
             _ => set_long_key(&mut cluster, writer, 1 << 20),
         }
         cluster.advance(3100);

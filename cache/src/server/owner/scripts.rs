@@ -133,6 +133,7 @@ impl Owner {
         let may_publish = !self.congested && self.absent.is_empty();
         if !(running.is_none() && is_free && fits && may_publish && self.serves(time))
             || self.scripts.has_ended
+            || self.backlogs.is_full(node)
             || class == Class::Memory && self.batch_awaits_keys(time, &job.batch)
         {
             return Some(job);

@@ -81,9 +81,11 @@ impl Server {
             return Err(Stop::Wait);
         }
         self.require_leader(conn)?;
+        self.require_room_in_link(conn, &batch)?;
         self.tracking.begin_call(&batch);
         let is_paused = self.pause.is_some() && !conn.progress.has_run();
         let call = self.start_call(conn, Target::Owner, true);
+        conn.progress.count_request(&batch);
         let first = Attempts {
             class,
             group,
@@ -171,6 +173,9 @@ impl Server {
         let (notice, commit) = owner.end_round(&self.time, round, call);
         // The keyspace may have missed a `CONFIG SET`.
         self.configure_owners();
+        // The next round may take the keyspace in this step, so under steady load this is the only chance.
+        self.limit_memory();
+        self.defragment();
         self.effects.extend(commit.map(|request| Effect::Durable(call, group, request)));
         self.announce_scripts(group, notice);
     }

@@ -15,7 +15,6 @@ use self::legacy::{Arrival, Start};
 use self::mover::Mover;
 use self::parcel::{Address, Sender};
 pub(super) use self::parcel::{Parcel, Receipt};
-use super::calls::Target;
 use super::shard::{FIRST, Shard};
 use super::{DurableRequest, DurableResult, Effect, Server};
 use crate::partition::{Layout, Ownership, Phase, StepResult};
@@ -73,7 +72,7 @@ impl Server {
         let Ownership { layout, goal, .. } = &self.shards[FIRST].succession.ownership;
         self.transfers.plan = layout.plan(goal);
         self.transfers.updates += 1;
-        self.retry_calls(Target::Leader);
+        self.retry_unsent_calls();
         if has_new_layout {
             self.share_memory();
             self.on_durable_ready(None);

@@ -2,6 +2,7 @@
 
 mod commands;
 mod limits;
+mod memory;
 mod sandbox;
 mod seeds;
 

@@ -155,7 +155,7 @@ impl Handle {
                 cache::Event::Ready(keys) => Input::DurableReady(keys),
                 cache::Event::Job(_) => unreachable!("the shell runs jobs"),
                 cache::Event::Changed(keys) => Input::DurableChanges(keys),
-                cache::Event::Installed => Input::DurableReady(None),
+                cache::Event::Installed => Input::DurableInstalled,
                 cache::Event::Ownership(ownership) => Input::Ownership(group, ownership),
                 cache::Event::Begin(epoch) => Input::Begin(group, epoch),
                 cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),

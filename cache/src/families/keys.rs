@@ -43,6 +43,7 @@ pub(crate) fn renamenx(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn move_key(cx: &mut Context, args: Args) -> Result {
     let [key, db] = exactly(args)?;
     let db = database(cx, int32(db)?)?;
+    cx.db.check_unbound(db, key)?;
     if db == cx.db.number { Err(SAME_OBJECT) } else { rename_if_free(cx, key, db, key) }
 }
 
@@ -60,6 +61,7 @@ pub(crate) fn copy(cx: &mut Context, args: Args) -> Result {
     if (db, to) == (cx.db.number, from) {
         return Err(SAME_OBJECT);
     }
+    cx.db.check_unbound(db, to)?;
     let allowed = cx.db.entry(from).is_some() && (replace || cx.db.other(db).entry(to).is_none());
     if allowed {
         cx.db.copy(from, db, to);

@@ -55,6 +55,11 @@ impl View<'_> {
         self.peek(key).filter(|_| !self.keyspace.needs_load(self.number, key))
     }
 
+    /// For a command that writes to another database than its own.
+    pub(crate) fn check_unbound(&self, db: u8, key: &[u8]) -> Result<(), Error> {
+        if self.keyspace.bindings().binds(db, key) { Err(READ_ONLY) } else { Ok(()) }
+    }
+
     pub(crate) fn claim_fill(&mut self, key: &[u8], lease_ms: u64) -> Claim {
         self.keyspace.ledger.loading.fills.claim(&fill_key(self.number, key), self.now_ms, lease_ms)
     }

@@ -100,6 +100,8 @@ impl Server {
         if Class::of(conn.db) != Class::Memory
             || conn.multi.is_some()
             || self.pause.is_some()
+            // Otherwise a `SELECT` would be refused, and the next command would run in the wrong database.
+            || self.knows_busy_script()
             || conn.reply_mode != ReplyMode::On
             || conn.tracker.is_some()
             || conn.is_resp2_subscriber()

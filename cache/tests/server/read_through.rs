@@ -83,13 +83,13 @@ fn a_put_is_acknowledged_after_the_owner_and_the_near_copies_have_dropped_the_ke
 #[test]
 fn redis_commands_cannot_give_a_bound_key_another_value() {
     let (mut cluster, [conn, ..]) = start(&settings());
-    cluster.check(conn, "SET u:1 x", "-ERR this key is bound to the key-value store by cache.bind; write it there");
-    for smuggle in ["MOVE u:1 0", "COPY u:1 u:1 DB 0 REPLACE", "SWAPDB 0 1"] {
-        cluster.send(conn, &format!("SELECT 1;SET u:1 x;{smuggle};SELECT 0;MULTI;GET u:1;EXEC"));
-        cluster.output(conn);
-        load(&mut cluster, 1, Some("a"));
-        cluster.expect(conn, "*1 $1 a");
-    }
+    let refusal = "-ERR this key is bound to the key-value store by cache.bind; write it there";
+    cluster.check(conn, "SET u:1 x;SELECT 1;SET u:1 x", &format!("{refusal} +OK +OK"));
+    cluster.check(conn, "MOVE u:1 0;COPY u:1 u:1 DB 0 REPLACE;GET u:1", &format!("{refusal} {refusal} $1 x"));
+    cluster.send(conn, "SWAPDB 0 1;SELECT 0;MULTI;GET u:1;EXEC");
+    cluster.output(conn);
+    load(&mut cluster, 1, Some("a"));
+    cluster.expect(conn, "*1 $1 a");
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn loads_are_bounded_in_number_and_by_maxmemory() {
 #[test]
 fn the_patterns_of_sort_show_only_bound_keys_that_are_loaded() {
     let (mut cluster, [conn, ..]) = start(&settings());
-    cluster.check(conn, "SELECT 1;SET u:1 x;MOVE u:1 0;SELECT 0;RPUSH ids 1", "+OK +OK :1 +OK :1");
+    cluster.check(conn, "SELECT 1;SET u:1 x;SWAPDB 0 1;SELECT 0;RPUSH ids 1", "+OK +OK +OK +OK :1");
     cluster.check(conn, "SORT ids BY u:* GET u:*", "*1 $-1");
     cluster.send(conn, "GET u:1;SORT ids GET u:*");
     load(&mut cluster, 1, Some("a"));

@@ -153,6 +153,10 @@ impl Server {
         true
     }
 
+    pub(in crate::server) fn knows_busy_script(&self) -> bool {
+        !self.scripts.busy.is_empty()
+    }
+
     /// Returns the error for a command that must not run while a script is busy.
     pub(in crate::server) fn busy_error(&self, conn: &Connection, command: &Command) -> Option<String> {
         let (error, _) = self.scripts.busy.values().next()?;

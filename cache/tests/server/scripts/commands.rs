@@ -99,13 +99,15 @@ fn scripts_and_functions_outlast_their_owner_and_flushall() {
 #[test]
 fn a_busy_durable_script_is_killed_from_any_member_and_leaves_no_trace() {
     let mut world = World::new();
-    let (conn, other) = (world.connect(1, 9), world.connect(2, 9));
+    let (at_owner, conn, other) = (world.connect(0, 0), world.connect(1, 9), world.connect(2, 9));
     world.cluster.check(conn, &format!("{INCR};EVAL \"{WRITES_AND_LOOPS}\" 0;{INCR}"), "");
     world.while_running(|cluster| {
         cluster.check(other, "PING", "+PONG");
         cluster.advance(5100);
-        cluster.send(other, "PING");
-        assert_has(cluster.output(other), "-BUSY Redis is busy running a script");
+        for (conn, command) in [(other, "PING"), (at_owner, "GET k")] {
+            cluster.send(conn, command);
+            assert_has(cluster.output(conn), "-BUSY Redis is busy running a script");
+        }
         cluster.check(other, "SCRIPT KILL", "+OK");
     });
     assert_eq!(world.output(conn), ":1 -ERR Script killed by user with SCRIPT KILL... :2");

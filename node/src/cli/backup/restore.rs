@@ -39,10 +39,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
     if let Some(dir) = &options.data_dir {
         let revision_bump = options.bump_revision.unwrap_or(0);
         let restored = with_progress("restoring", &file, |file| Restore { file, backup, revision_bump }.run(dir));
+        let groups = if backup.groups() > 1 { format!(" with --groups {}", backup.groups()) } else { String::new() };
         let revision = restored.with_context(|| format!("cannot restore into {}", dir.display()))?;
         print_line(&format!(
             "restored {} at revision {revision}\nnext: restore the same file for every member in --initial-cluster, then \
-             start them all",
+             start them all{groups}",
             dir.display()
         ));
     }

@@ -22,7 +22,7 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List all consumer groups
+    /// List all consumer groups. For share groups, use kafka-share-groups.sh
     List,
     /// Show a group's members, and its offset and lag in each partition
     Describe { group: String },
@@ -73,7 +73,10 @@ fn list(client: &mut Client) -> anyhow::Result<String> {
 
 fn describe(client: &mut Client, id: &str) -> anyhow::Result<String> {
     let group = find(client, id)?;
-    ensure!(group.group_state != "Dead", "the group {id} does not exist");
+    ensure!(
+        group.group_state != "Dead",
+        "the group {id} does not exist, or is a share group; for those, use kafka-share-groups.sh"
+    );
     let committed = client.call(&OffsetFetchRequest { group_id: id.into(), ..Default::default() })?;
     committed.error_code.into_result()?;
     let mut offsets = Table::new(&["TOPIC", "PARTITION", "COMMITTED", "NEXT OFFSET", "LAG"]);

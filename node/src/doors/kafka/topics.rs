@@ -6,7 +6,7 @@ use triune_mq::wire::{
     CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, ErrorCode,
     MetadataRequest, MetadataResponse, MetadataResponsePartition, MetadataResponseTopic,
 };
-use triune_mq::{NewTopic, TopicDescription, check_topic_name};
+use triune_mq::{NewTopic, QueueError, Setting, TopicDescription, check_topic_name};
 use triune_transport::GroupId;
 
 use super::brokers::Brokers;
@@ -221,6 +221,9 @@ fn validate(rights: &Rights, topic: &CreatableTopic, majority: usize) -> Result<
     check_topic_name(&topic.name)?;
     let settings = configs::parse(&topic.configs, majority)?;
     settings.delay_target().into_iter().try_for_each(|target| rights.topic(Need::Write, target))?;
+    if settings.overrides(Setting::DelayTarget) && settings.delay_target().is_none() {
+        return Err(QueueError::NoDelayTarget.into());
+    }
     let replicas = i32::from(topic.replication_factor);
     if replicas < 1 && replicas != DEFAULT {
         return Err(ErrorCode::INVALID_REPLICATION_FACTOR.into());

@@ -13,7 +13,11 @@ fn delayed_records_and_the_total_order_survive_the_death_of_each_member() {
     let cluster = &mut Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=2"]);
     connect(cluster, 0).create("plain");
     let create = |arguments: &str| command(cluster, &format!("topic create {arguments}"), "");
-    assert!(create("later --set triune.delay.target=now").unwrap_err().contains("must name an existing topic"));
+    for target in ["now", ""] {
+        assert!(
+            create(&format!("later --set triune.delay.target={target}")).unwrap_err().contains("must name an existing")
+        );
+    }
     create("now --set triune.group=0").unwrap();
     create("later --set triune.delay.target=now --set triune.group=1").unwrap();
     create("a --partitions 3 --set triune.group=1").unwrap();

@@ -118,7 +118,13 @@ impl Run {
             popped = words.get(1).filter(|_| words[0] == "SPOP").map(|key| (key, ours, theirs));
         }
         let [mut ours, mut theirs] = self.events();
-        if steps.iter().any(|(words, _)| words.iter().any(|word| word == "SMOVE")) {
+        let has =
+            |wanted: &str| steps.iter().flat_map(|(words, _)| words).any(|word| word.eq_ignore_ascii_case(wanted));
+        // See `findings/redis-failed-bitfield-creates-unlogged-key.sh`.
+        if has("BITFIELD") && has("FAIL") {
+            [&mut ours, &mut theirs].into_iter().for_each(|events| events.retain(|event| !event.contains(":setbit ")));
+        }
+        if has("SMOVE") {
             ours.sort();
             theirs.sort();
         }

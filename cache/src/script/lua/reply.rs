@@ -50,7 +50,8 @@ pub(super) fn write(lua: &Lua, value: &Value, out: &mut Writer<'_>, depth: usize
     match *value {
         Value::String(ref text) => out.bulk(&text.as_bytes()),
         Value::Integer(number) => out.int(number),
-        Value::Number(number) => out.int(number as i64),
+        // Redis on x86-64 gives the minimum for every number that does not fit.
+        Value::Number(number) => out.int(if number < i64::MAX as f64 { number as i64 } else { i64::MIN }),
         Value::Boolean(flag) => match (state(lua).protocol, out.protocol()) {
             (Protocol::Resp3, Protocol::Resp3) => out.raw(if flag { b"#t\r\n" } else { b"#f\r\n" }),
             (Protocol::Resp2, _) if !flag => out.null(),

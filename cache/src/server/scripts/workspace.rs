@@ -138,7 +138,8 @@ impl Workspace {
             self.keyspace.rng = Rng(seeds.next());
         }
         self.keyspace.execute(call, out);
-        if call.command.is_write() && self.keyspace.change_mark() != mark {
+        // `LTRIM` has a notification even if it removes nothing, and only logged commands are notified.
+        if call.command.is_write() && self.keyspace.change_mark() != mark || call.command.name == "ltrim" {
             if mem::replace(&mut self.selected, call.db) != call.db {
                 encode_request(&[b"select", call.db.to_string().as_bytes()], &mut self.commands);
             }

@@ -92,8 +92,10 @@ impl Layout {
         (self.move_number(), self.phase()) == (move_number, phase)
     }
 
-    pub(crate) fn is_moving(&self, slot: u16) -> bool {
-        self.moving.is_some_and(|span| span.slots().contains(&slot))
+    /// It is false during the copy, which can take long.
+    pub(crate) fn is_changing_owner(&self, slot: u16) -> bool {
+        matches!(self.phase(), Phase::Released | Phase::Acquired)
+            && self.moving.is_some_and(|span| span.slots().contains(&slot))
     }
 
     pub(crate) fn is_valid(&self) -> bool {

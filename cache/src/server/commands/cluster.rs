@@ -37,9 +37,9 @@ impl Server {
         let Some(slot) = slot.filter(|_| !conn.progress.has_run()) else { return Ok(()) };
         conn.progress.group = self.map.group_of(slot);
         self.require_leader(conn)?;
-        // Members learn of a move at different times, and would send the client back and forth. And only this member can
-        // find out whether its earlier attempt has run.
-        let must_forward = self.transfers.layout.is_moving(slot) || !conn.doubts.calls.is_empty();
+        // Members learn of a new owner at different times, and would send the client back and forth. And only this
+        // member can find out whether its earlier attempt has run.
+        let must_forward = self.transfers.layout.is_changing_owner(slot) || !conn.doubts.calls.is_empty();
         match self.remote_owner(conn.progress.group).filter(|_| !must_forward) {
             Some(Node { host, port, .. }) if writes || !conn.readonly => {
                 Err(format!("MOVED {slot} {host}:{port}").into())

@@ -64,6 +64,19 @@ fn the_cluster_port_shows_each_owner_as_a_master() {
     }
 }
 
+/// Otherwise a client with an old map would pay for forwarding until the copy ends.
+#[test]
+fn the_cluster_port_names_the_source_while_slots_are_copied() {
+    let (mut world, conn) = start(0);
+    world.call(conn, "SETRANGE c 5000000 end");
+    let conn = world.connect(0, Mode::Cluster);
+    world.assign(5461..=10921, 2);
+    world.until(|world| world.layout().phase() == Phase::Importing);
+    (0..20).for_each(|_| world.step());
+    assert_eq!(world.layout().phase(), Phase::Importing);
+    assert_eq!(world.call(conn, "STRLEN c"), "-MOVED 7365 host:7001");
+}
+
 #[test]
 fn values_of_every_type_and_size_move_unchanged() {
     for db in [0, 8] {

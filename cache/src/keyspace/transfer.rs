@@ -99,6 +99,11 @@ impl Keyspace {
         self.ledger.outflow.as_ref().is_some_and(|outflow| outflow.is_drained())
     }
 
+    /// Whether several passes have not shrunk the changes to one chunk.
+    pub(crate) fn is_export_behind(&self) -> bool {
+        self.ledger.outflow.as_ref().is_some_and(|outflow| outflow.passes > USUAL_PASSES && !outflow.queue.is_empty())
+    }
+
     /// Returns the next chunk, or `None` if the stream has failed or was replaced. `is_ending` promises that no command
     /// uses its keys any more.
     pub(crate) fn export(&mut self, stream: u64, now_ms: u64, is_ending: bool) -> Option<Chunk> {
@@ -226,6 +231,7 @@ impl Keyspace {
 /// The memory of the keys that are encoded at once: less than a millisecond of work.
 const SLICE_BYTES: u64 = 96 << 10;
 const CHUNK_BYTES_MAX: usize = 256 << 10;
+const USUAL_PASSES: u32 = 3;
 /// If commands change keys faster than they are copied, further passes gain nothing.
 const PASSES_MAX: u32 = 8;
 const NEW_KEYS_MAX: usize = 1 << 20;

@@ -290,7 +290,8 @@ impl Owner {
         if self.expiry_due && self.scripts.lent.is_none() {
             Nanos::ZERO
         } else {
-            self.waiters.next_deadline().min(self.scripts.next_deadline()).min(self.coherence.directory.next_deadline())
+            let waits = self.waiters.next_deadline().min(self.scripts.next_deadline());
+            waits.min(self.coherence.directory.next_deadline()).min(self.custody.next_sweep.unwrap_or(Nanos::MAX))
         }
     }
 

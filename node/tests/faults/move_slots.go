@@ -1,8 +1,8 @@
-// Writes at a fixed rate through a cluster client with default settings while `triune slots` moves a third of the slots
-// from group to group. Each write returns the key's previous value, so it also checks for a miss.
+// Writes at a fixed rate through a cluster client while `triune slots` moves a third of the slots from group to group.
+// Each write returns the key's previous value, so it also checks for a miss.
 //
-// A pause is the time from sending a command to its reply, including redirects. Commands are measured one by one, because
-// go-redis sleeps before it repeats a redirected pipeline.
+// A pause is the time from sending a pipeline to its last reply, including redirects. With `-pipeline 1`, the system calls
+// of the client and the members alone need most of two cores.
 package main
 
 import (
@@ -19,12 +19,13 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-const writers, burstLength = 16, 4
+const writers = 16
 
 var (
 	rate   = flag.Int("rate", 30000, "writes per second")
 	keys   = flag.Int("keys", 300000, "keys, each with 64 bytes")
 	moves  = flag.Int("moves", 12, "number of moves")
+	depth  = flag.Int("pipeline", 16, "writes that are sent together")
 	limits = flag.Bool("limits", true, "fail if the rate is not reached or the pauses are too long")
 
 	errors, misses, wrongValues atomic.Int64
@@ -77,17 +78,15 @@ func (w *writer) writeAll() {
 func measure(name string, all []*writer, during func()) bool {
 	var done atomic.Bool
 	results, began := make(chan []time.Duration), time.Now()
-	interval := time.Second * writers * burstLength / time.Duration(*rate)
+	interval := time.Second * writers * time.Duration(*depth) / time.Duration(*rate)
 	for _, w := range all {
 		go func() {
 			var pauses []time.Duration
 			for due := began.Add(interval / writers * time.Duration(w.id)); !done.Load(); due = due.Add(interval) {
 				time.Sleep(time.Until(due))
-				for range burstLength {
-					sent := time.Now()
-					w.write(1)
-					pauses = append(pauses, time.Since(sent).Round(10*time.Microsecond))
-				}
+				sent := time.Now()
+				w.write(*depth)
+				pauses = append(pauses, time.Since(sent).Round(10*time.Microsecond))
 			}
 			results <- pauses
 		}()
@@ -100,14 +99,15 @@ func measure(name string, all []*writer, during func()) bool {
 	}
 	slices.Sort(pauses)
 	count, seconds := len(pauses), time.Since(began).Seconds()
-	reached, p99, longest := float64(count)/seconds, pauses[count*99/100], pauses[count-1]
+	reached, p99, longest := float64(count**depth)/seconds, pauses[count*99/100], pauses[count-1]
 	fmt.Printf("%s: %.1f s, %.0f writes/s, pauses p50 %v, p99 %v, max %v\n", name, seconds, reached, pauses[count/2], p99, longest)
 	return reached >= 0.98*float64(*rate) && p99 <= 10*time.Millisecond && longest <= 50*time.Millisecond
 }
 
 func main() {
 	flag.Parse()
-	client := redis.NewClusterClient(&redis.ClusterOptions{Addrs: flag.Args()[2:]})
+	// By default, go-redis sleeps before it repeats a redirected pipeline.
+	client := redis.NewClusterClient(&redis.ClusterOptions{Addrs: flag.Args()[2:], MinRetryBackoff: -1, MaxRetryBackoff: -1})
 	var all []*writer
 	for id := range writers {
 		all = append(all, &writer{client: client, id: id})

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use triune_transport::{GroupId, NodeId};
+use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{Attempt, Caller, Owner, Task};
 use crate::Keyspace;
@@ -24,6 +24,8 @@ pub(in crate::server) struct Custody {
     /// The values of the incoming slots are complete and in use, although the log does not say so yet.
     pub(in crate::server) has_received: bool,
     pub(in crate::server) unanswered: Unanswered,
+    /// Set while strays are being deleted.
+    pub(in crate::server) next_sweep: Option<Nanos>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -179,10 +181,13 @@ impl Owner {
     pub(super) fn remove_outdated(&mut self, time: &Reading) {
         self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
         self.keyspace.expire_fills(time.unix_ms);
-        if self.needs_sweep() {
-            self.keyspace.sweep();
+        if self.custody.next_sweep.is_none_or(|at| at <= time.now) {
+            if self.needs_sweep() {
+                self.keyspace.sweep();
+            }
+            self.custody.next_sweep = self.needs_sweep().then(|| time.now.after(SWEEP_PAUSE));
         }
-        self.expiry_due = self.needs_sweep() || self.keyspace.next_expiry().is_some_and(|at| at <= time.unix_ms);
+        self.expiry_due = self.keyspace.next_expiry().is_some_and(|at| at <= time.unix_ms);
     }
 
     fn needs_sweep(&self) -> bool {
@@ -209,3 +214,5 @@ pub(super) fn set_up(keyspace: &mut Keyspace, settings: &Settings, group: GroupI
 /// Far longer than a door holds a write whose outcome it does not know.
 const UNANSWERED_KEPT_MS: u64 = 120_000;
 const EXPIRY_SLICE_KEYS: usize = 2000;
+/// Leaves most of the time after a move to the clients.
+const SWEEP_PAUSE: Nanos = Nanos::from_millis(4);

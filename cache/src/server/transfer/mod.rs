@@ -56,7 +56,8 @@ pub(super) struct Succession {
 
 impl Transfers {
     pub(super) fn next_deadline(&self) -> Nanos {
-        if self.local_receipt.is_some() { Nanos::ZERO } else { Nanos::MAX }
+        let rest_ends = self.mover.as_ref().and_then(|mover| mover.rests_until);
+        if self.local_receipt.is_some() { Nanos::ZERO } else { rest_ends.unwrap_or(Nanos::MAX) }
     }
 }
 

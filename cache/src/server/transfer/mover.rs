@@ -9,6 +9,7 @@
 //! 2. The last parcel leaves under the source's lease, and `Acquired` follows its receipt. So no owner of the source
 //!    still serves the slots when any owner of the target begins to.
 //! 3. The values are given away once. The target may have changed them and crashed, so a further stream is empty.
+//! 4. Before the release, the copy of the memory class rests after each parcel, unless the clients' writes outrun it.
 
 use triune_transport::{GroupId, Nanos};
 
@@ -36,6 +37,8 @@ pub(super) struct Mover {
     copied_at: Nanos,
     /// The stream of the memory class.
     pub(super) sender: Option<Sender>,
+    /// Set while that stream leaves the processor to the clients.
+    pub(super) rests_until: Option<Nanos>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -83,6 +86,7 @@ impl Server {
             return;
         }
         let mut mover = self.transfers.mover.take().unwrap_or_else(|| Mover { id, ..Mover::default() });
+        mover.rests_until = None;
         if let (Some(span), Phase::Importing | Phase::Released) = (moving, layout.phase()) {
             self.copy_memory(&mut mover, span);
         }
@@ -172,7 +176,12 @@ impl Server {
         }
         let sender = mover.sender.as_mut()?;
         let ending = (is_released && owner.serves(&self.time)).then(|| owner.custody.unanswered.clone());
-        sender.fill(&self.time, owner.values()?, ending.as_ref());
+        // After the release, commands wait for the stream.
+        let may_rest = !is_released && !owner.values()?.is_export_behind();
+        mover.rests_until = sender.end_of_rest().filter(|end| may_rest && self.time.now < *end);
+        if mover.rests_until.is_none() {
+            sender.fill(&self.time, owner.values()?, ending.as_ref());
+        }
         owner.custody.owes_values &= !sender.parcel.chunk.is_last;
         self.transmit(sender);
         Some(())

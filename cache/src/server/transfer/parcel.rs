@@ -119,6 +119,12 @@ impl Sender {
         (self.parcel.chunk, self.state, self.sent_at, self.heard_at) = (chunk, State::InFlight, None, time.now);
     }
 
+    /// When a paced stream may continue. A slow receipt means that either end is busy, so the rest grows with it.
+    pub(super) fn end_of_rest(&self) -> Option<Nanos> {
+        let round_trip = self.heard_at.since(self.sent_at.filter(|_| self.state == State::Confirmed)?);
+        Some(self.heard_at.after(Nanos(round_trip.0.saturating_mul(REST_PER_ROUND_TRIP)).min(REST_MAX)))
+    }
+
     fn is_due(&self, now: Nanos) -> bool {
         self.sent_at.is_none_or(|at| now.since(at) >= TICK)
     }
@@ -174,3 +180,7 @@ impl Server {
         Some(Address { node: self.shards[group].leader?, group, epoch: self.shards[group].epoch })
     }
 }
+
+const REST_PER_ROUND_TRIP: u64 = 4;
+/// Longer round trips are the network's doing.
+const REST_MAX: Nanos = Nanos::from_millis(10);

@@ -11,6 +11,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 /// How a file is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpenMode {
@@ -84,6 +86,22 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
         Ok(())
     }
 
+    /// Like [`DiskFile::write_vectored_at`], for bytes that are unlikely to be read soon. It may bypass the page cache.
+    ///
+    /// # Errors
+    /// As [`DiskFile::write_at`].
+    fn write_bulk_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
+        self.write_vectored_at(offset, parts)
+    }
+
+    /// Like [`DiskFile::read_at`], for bytes that are unlikely to be read again. It may bypass the page cache.
+    ///
+    /// # Errors
+    /// When the device fails.
+    fn read_bulk_at(&self, offset: u64, len: usize) -> Result<Bytes, DiskError> {
+        read_to_bytes(self, offset, len)
+    }
+
     /// Sets the length; new bytes read as zero.
     ///
     /// # Errors
@@ -101,6 +119,13 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// # Errors
     /// After an error the caller must not rely on any byte that was not durable before.
     fn sync(&self) -> Result<(), DiskError>;
+}
+
+pub(crate) fn read_to_bytes(file: &(impl DiskFile + ?Sized), offset: u64, len: usize) -> Result<Bytes, DiskError> {
+    let mut buffer = vec![0; len];
+    let count = file.read_at(offset, &mut buffer)?;
+    buffer.truncate(count);
+    Ok(buffer.into())
 }
 
 /// The size and free space of a disk, in bytes.

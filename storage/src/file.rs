@@ -9,14 +9,18 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use rustix::fs::FallocateFlags;
 
+use crate::direct::DirectFile;
+use crate::disk::read_to_bytes;
 use crate::{Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout};
 
 /// A data directory on the real disk, locked until this value is dropped.
 #[derive(Debug)]
 pub struct FileDisk {
     root: PathBuf,
+    uses_direct_io: bool,
     /// Held for its lock.
     _lock: File,
 }
@@ -55,10 +59,16 @@ impl FileDisk {
         let lock = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
         let lock = lock.map_err(|e| error(&shown, "open LOCK", &e))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self { root, _lock: lock }),
+            Ok(()) => Ok(Self { root, uses_direct_io: true, _lock: lock }),
             Err(TryLockError::WouldBlock) => Err(LockError::InUse { path: shown }),
             Err(TryLockError::Error(e)) => Err(error(&shown, "lock", &e).into()),
         }
+    }
+
+    /// Sets whether large bulk transfers bypass the page cache. By default they do, if the file system can.
+    #[must_use]
+    pub fn with_direct_io(self, uses_direct_io: bool) -> Self {
+        Self { uses_direct_io, ..self }
     }
 
     /// The path of the locked data directory.
@@ -83,7 +93,7 @@ impl Disk for FileDisk {
             OpenMode::CreateNew => options.write(true).create_new(true),
         };
         let file = options.open(self.at(path)).map_err(|e| error(path, "open", &e))?;
-        Ok(Arc::new(OpenFile { file, path: path.to_owned() }))
+        Ok(Arc::new(OpenFile { file, path: path.to_owned(), mode, uses_direct_io: self.uses_direct_io }))
     }
 
     fn list(&self, dir: &str) -> Result<Vec<String>, DiskError> {
@@ -139,11 +149,19 @@ impl Disk for FileDisk {
 struct OpenFile {
     file: File,
     path: String,
+    mode: OpenMode,
+    uses_direct_io: bool,
 }
 
 impl OpenFile {
     fn error(&self, op: &'static str, e: &io::Error) -> DiskError {
         error(&self.path, op, e)
+    }
+
+    /// Returns `None` if the transfer must go through the page cache instead.
+    fn try_direct<T>(&self, transfer: impl FnOnce(DirectFile<'_>) -> io::Result<T>) -> Option<io::Result<T>> {
+        let file = self.uses_direct_io.then(|| DirectFile::open(&self.file, self.mode != OpenMode::Read))??;
+        Some(transfer(file)).filter(|result| !result.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::InvalidInput))
     }
 }
 
@@ -187,6 +205,21 @@ impl DiskFile for OpenFile {
             }
         }
         Ok(())
+    }
+
+    fn write_bulk_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
+        let is_large = parts.iter().map(|part| part.len()).sum::<usize>() >= DIRECT_WRITE_BYTES_MIN;
+        match is_large.then(|| self.try_direct(|file| file.write(offset, parts))).flatten() {
+            Some(written) => written.map_err(|e| self.error("write", &e)),
+            None => self.write_vectored_at(offset, parts),
+        }
+    }
+
+    fn read_bulk_at(&self, offset: u64, len: usize) -> Result<Bytes, DiskError> {
+        match (len >= DIRECT_READ_BYTES_MIN).then(|| self.try_direct(|file| file.read(offset, len))).flatten() {
+            Some(read) => read.map_err(|e| self.error("read", &e)),
+            None => read_to_bytes(self, offset, len),
+        }
     }
 
     fn set_len(&self, len: u64) -> Result<(), DiskError> {
@@ -245,6 +278,9 @@ fn error(path: &str, op: &'static str, e: &io::Error) -> DiskError {
 
 /// The limit on buffers per `pwritev` (Linux: UIO_MAXIOV).
 const IOV_MAX: usize = 1024;
+/// Below these sizes, waiting for the device costs more than the page cache does.
+const DIRECT_WRITE_BYTES_MIN: usize = 256 << 10;
+const DIRECT_READ_BYTES_MIN: usize = 64 << 10;
 
 #[cfg(test)]
 mod tests {

@@ -43,6 +43,8 @@
 
 #[cfg(feature = "conformance")]
 pub mod conformance;
+#[cfg(feature = "file")]
+mod direct;
 mod disk;
 mod entry;
 #[cfg(feature = "file")]

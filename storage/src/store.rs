@@ -88,6 +88,23 @@ pub trait StoreView: Send {
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError>;
 
+    /// Like an ascending [`StoreView::scan`], but `visit` may keep the values. A value may be part of a larger buffer.
+    ///
+    /// # Errors
+    /// As [`StoreView::get`].
+    fn scan_shared(
+        &self,
+        table: Table,
+        range: KeyRange<'_>,
+        visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
+    ) -> Result<(), StoreError> {
+        self.scan(table, range, false, &mut |key, value| visit(key, Bytes::copy_from_slice(value)))
+    }
+
+    /// Announces a [`StoreView::scan_shared`] of the first `bytes` of values in `range`. A store that keeps its values
+    /// elsewhere may read them now. The scan reports any errors.
+    fn prefetch(&self, _table: Table, _range: KeyRange<'_>, _bytes: usize) {}
+
     /// Like an ascending [`StoreView::scan`], but a store that keeps its values elsewhere does not read them.
     ///
     /// # Errors

@@ -82,6 +82,14 @@ struct Part {
     visible_end: i64,
 }
 
+/// The reads that a consumer of old records will probably ask for next.
+#[derive(Debug)]
+pub struct Prefetch {
+    store: Store,
+    /// Each partition with an offset and a number of bytes.
+    reads: Vec<(PartitionId, i64, usize)>,
+}
+
 /// What the remaining partitions of a fetch may use.
 struct Budget {
     bytes: usize,
@@ -144,6 +152,13 @@ impl FetchPlan {
         self.bytes_max
     }
 
+    /// Like [`Plan::finish`], and also returns a guess at the next fetch if this one leaves records on disk.
+    pub fn finish_with_prefetch(self) -> (Vec<Result<Fetched, QueueError>>, Option<Prefetch>) {
+        let (mut next, mut read_bytes) = (Prefetch { store: self.store, reads: Vec::new() }, 0);
+        let results = self.parts.into_iter().map(|part| part?.finish(&mut next, &mut read_bytes)).collect();
+        (results, Some(next).filter(|next| !next.reads.is_empty()))
+    }
+
     /// The size of the result, if it reaches the end of every partition. Otherwise waiting would not improve it.
     pub(super) fn bytes_if_caught_up(&self) -> Option<usize> {
         let parts = self.parts.iter().map(|part| part.as_ref().ok());
@@ -164,8 +179,14 @@ impl Plan for FetchPlan {
     }
 
     fn finish(self) -> Vec<Result<Fetched, QueueError>> {
-        let mut read_bytes = 0;
-        self.parts.into_iter().map(|part| part?.finish(&self.store, &mut read_bytes)).collect()
+        self.finish_with_prefetch().0
+    }
+}
+
+impl Prefetch {
+    /// Reads into the store's bounded buffer. It waits for the disk, so run it on another thread.
+    pub fn run(self) {
+        self.reads.into_iter().for_each(|(id, offset, bytes)| self.store.prefetch(id, offset, bytes));
     }
 }
 
@@ -175,19 +196,30 @@ impl Part {
         self.fetched
     }
 
-    fn finish(mut self, store: &Store, read_bytes: &mut usize) -> Result<Fetched, QueueError> {
+    fn finish(mut self, next: &mut Prefetch, read_bytes: &mut usize) -> Result<Fetched, QueueError> {
         if self.cursor.is_done() || *read_bytes >= READ_BYTES_MAX {
             return Ok(self.into_fetched());
         }
-        let read = store.read_until(self.id, self.cursor.offset, |chunk| {
+        let wanted_bytes = self.cursor.bytes_left();
+        next.store.prefetch(self.id, self.cursor.offset, wanted_bytes);
+        let read = next.store.read_until(self.id, self.cursor.offset, |chunk| {
             *read_bytes += chunk.len();
             let part = self.cursor.take(chunk);
-            self.fetched.records.extend(part.map(Bytes::copy_from_slice));
+            self.fetched.records.extend(part.map(|part| chunk.slice_ref(part)));
             part.is_none() || self.cursor.is_done()
         });
         // The records before a damaged or missing chunk are served. The next fetch starts there and gets the error.
         if self.fetched.records.is_empty() && !self.cursor.is_done() {
             return read.and(Err(QueueError::Storage));
+        }
+        let records = &mut self.fetched.records;
+        if size(records) < SHARED_BYTES_MIN {
+            records.iter_mut().for_each(|part| *part = Bytes::copy_from_slice(part));
+        }
+        // A consumer that has stopped for lack of room, and not of records, comes back for more.
+        if self.cursor.bytes_left() == 0 && self.cursor.offset < self.visible_end && !records.is_empty() {
+            // The chunk that ends the next read is needed too.
+            next.reads.push((self.id, self.cursor.offset, 2 * wanted_bytes));
         }
         Ok(self.into_fetched())
     }
@@ -199,6 +231,9 @@ fn size(records: &[Bytes]) -> usize {
 
 /// Bounds the memory that one slow consumer can hold.
 pub const FETCH_BYTES_MAX: usize = 16 << 20;
+
+/// A smaller result is copied. Otherwise a slow consumer could keep the much larger buffers of the store alive.
+const SHARED_BYTES_MIN: usize = 256 << 10;
 
 /// A chunk is read whole, however little of it is wanted. After this much, the remaining partitions return nothing.
 const READ_BYTES_MAX: usize = 2 * FETCH_BYTES_MAX;

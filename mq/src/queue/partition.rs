@@ -198,6 +198,10 @@ impl Cursor {
         Self { offset: offsets.start, end_offset: offsets.end, bytes_left: bytes_max, at_least_one }
     }
 
+    pub(super) const fn bytes_left(&self) -> usize {
+        self.bytes_left
+    }
+
     pub(super) const fn is_done(&self) -> bool {
         self.offset >= self.end_offset || (self.bytes_left == 0 && !self.at_least_one)
     }

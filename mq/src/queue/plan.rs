@@ -33,7 +33,7 @@ impl Store {
         &self,
         id: PartitionId,
         offset: i64,
-        mut visit: impl FnMut(&[u8]) -> bool,
+        mut visit: impl FnMut(&Bytes) -> bool,
     ) -> Result<(), QueueError> {
         if self.read(id, offset, &mut visit)? { Ok(()) } else { Err(missing(id, offset)) }
     }
@@ -50,6 +50,13 @@ impl Store {
             End::Gap => Err(missing(id, offset)),
             end => Ok(end == End::Stopped),
         }
+    }
+
+    /// Lets the store prepare a `read` of about `bytes`.
+    pub(super) fn prefetch(&self, id: PartitionId, offset: i64, bytes: usize) {
+        let Ok(view) = self.0.view() else { return };
+        let (from, below) = (id.key_with(offset + 1), id.key_with(i64::MAX));
+        view.prefetch(tables::RECORDS, rows::between(&from, &below), bytes);
     }
 
     /// Visits the rows of the time index that state a size, oldest first, while `visit` returns true.
@@ -101,12 +108,12 @@ impl Store {
         let (view, mut end) = (self.0.view()?, End::LastChunk);
         for series in [id.compacted(), id] {
             let (from, below) = (series.key_with(*offset + 1), series.key_with(i64::MAX));
-            view.scan(tables::RECORDS, rows::between(&from, &below), false, &mut |key, chunk| {
-                let passed = BatchView::all(chunk).take_while(|batch| batch.end_offset() <= *offset);
-                let rest = chunk.split_at(passed.map(BatchView::len).sum()).1;
-                if series == id && BatchView::all(rest).next().is_none_or(|first| first.base_offset() > *offset) {
+            view.scan_shared(tables::RECORDS, rows::between(&from, &below), &mut |key, chunk| {
+                let passed = BatchView::all(&chunk).take_while(|batch| batch.end_offset() <= *offset);
+                let rest = chunk.slice(passed.map(BatchView::len).sum::<usize>()..);
+                if series == id && BatchView::all(&rest).next().is_none_or(|first| first.base_offset() > *offset) {
                     end = End::Gap;
-                } else if visit(rest) {
+                } else if visit(&rest) {
                     end = End::Stopped;
                 } else if let Some((_, end_offset)) = PartitionId::from_key_with(key) {
                     *offset = end_offset;
@@ -121,7 +128,7 @@ impl Store {
     }
 }
 
-type Visit<'a> = dyn FnMut(&[u8]) -> bool + 'a;
+type Visit<'a> = dyn FnMut(&Bytes) -> bool + 'a;
 
 /// Why a scan ended.
 #[derive(PartialEq)]

@@ -10,6 +10,7 @@ use prost::Message;
 use triune_storage::{Disk, DiskError, DiskFile, OpenMode, StoreError};
 
 use super::pins::lock;
+use super::read_ahead::ReadAhead;
 use super::repair::DAMAGED_MAX;
 use crate::tables::RECORDS;
 
@@ -41,7 +42,7 @@ pub(super) struct Location {
     #[prost(uint64, tag = "1")]
     segment: u64,
     #[prost(uint64, tag = "2")]
-    position: u64,
+    pub(super) position: u64,
     #[prost(uint64, tag = "3")]
     pub(super) len: u64,
     /// Unlike the batches' own checksums, it covers their offsets and detects another partition's bytes.
@@ -73,12 +74,13 @@ pub(super) struct Files {
     dir: String,
     /// The keys of the chunks that have failed a read since the last `take_damaged`.
     damaged: Mutex<BTreeSet<Bytes>>,
+    pub(super) read_ahead: Mutex<ReadAhead>,
 }
 
 impl Files {
     pub(super) fn open(disk: Arc<dyn Disk>, dir: &str) -> Result<Self, DiskError> {
         disk.create_dir_all(dir)?;
-        Ok(Self { disk, dir: dir.to_owned(), damaged: Mutex::default() })
+        Ok(Self { disk, dir: dir.to_owned(), damaged: Mutex::default(), read_ahead: Mutex::default() })
     }
 
     pub(super) fn list(&self) -> Result<Vec<SegmentId>, DiskError> {
@@ -109,7 +111,7 @@ impl Files {
 
     fn append(&self, (id, position, chunks): Append<'_>) -> Result<(), DiskError> {
         let file = self.disk.open(&self.path(id), if position == 0 { OpenMode::Create } else { OpenMode::Write })?;
-        file.write_vectored_at(position, &chunks.iter().map(Bytes::as_ref).collect::<Vec<_>>())?;
+        file.write_bulk_at(position, &chunks.iter().map(Bytes::as_ref).collect::<Vec<_>>())?;
         file.sync()
     }
 
@@ -148,8 +150,12 @@ impl Files {
         Ok(self.disk.space()?.map_or(u64::MAX, |space| space.free))
     }
 
+    pub(super) fn read_bulk(&self, id: SegmentId, position: u64, len: usize) -> Result<Bytes, DiskError> {
+        self.disk.open(&self.path(id), OpenMode::Read)?.read_bulk_at(position, len)
+    }
+
     pub(super) const fn reader(&self) -> Reader<'_> {
-        Reader { files: self, open: None, buffer: Vec::new() }
+        Reader { files: self, open: None, buffer: Bytes::new() }
     }
 
     pub(super) fn report_damage(&self, key: &[u8]) {
@@ -172,11 +178,11 @@ impl Files {
 pub(super) struct Reader<'a> {
     files: &'a Files,
     open: Option<(SegmentId, Arc<dyn DiskFile>)>,
-    buffer: Vec<u8>,
+    buffer: Bytes,
 }
 
 impl Reader<'_> {
-    pub(super) fn read(&mut self, key: &[u8], id: SegmentId, location: Location) -> Result<&[u8], StoreError> {
+    pub(super) fn read(&mut self, key: &[u8], id: SegmentId, location: Location) -> Result<&Bytes, StoreError> {
         let (files, Location { position, len, .. }) = (self.files, location);
         let (chunk, is_intact) = self.read_unchecked(id, location)?;
         if !is_intact {
@@ -188,16 +194,21 @@ impl Reader<'_> {
     }
 
     /// Returns whatever is at the location, and whether it is the chunk. Fails only if the file cannot be opened.
-    pub(super) fn read_unchecked(&mut self, id: SegmentId, location: Location) -> Result<(&[u8], bool), DiskError> {
+    pub(super) fn read_unchecked(&mut self, id: SegmentId, location: Location) -> Result<(&Bytes, bool), DiskError> {
         let (_, file) = match self.open.take() {
             Some(open) if open.0 == id => self.open.insert(open),
             _ => self.open.insert((id, self.files.disk.open(&self.files.path(id), OpenMode::Read)?)),
         };
-        self.buffer.resize(location.len as usize, 0);
+        let len = location.len as usize;
         // An unreadable sector is damage like any other.
-        let read = file.read_at(location.position, &mut self.buffer);
-        let read = read.inspect_err(|error| tracing::error!(%error, "cannot read a segment file")).unwrap_or(0);
-        self.buffer.iter_mut().skip(read).for_each(|byte| *byte = 0);
+        let read = file.read_bulk_at(location.position, len);
+        self.buffer =
+            read.inspect_err(|error| tracing::error!(%error, "cannot read a segment file")).unwrap_or_default();
+        if self.buffer.len() < len {
+            let mut padded = self.buffer.to_vec();
+            padded.resize(len, 0);
+            self.buffer = padded.into();
+        }
         Ok((&self.buffer, location.matches(&self.buffer)))
     }
 }

@@ -24,6 +24,7 @@
 
 mod files;
 mod pins;
+mod read_ahead;
 mod reclaim;
 pub(crate) mod repair;
 pub(crate) mod view;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use triune_storage::{KeyRange, StoreError, StoreView, Table};
 
 use super::files::{Files, Location, SegmentId};
-use super::pins::Pin;
+use super::pins::{Pin, lock};
 use crate::tables::{RECORDS, SEGMENTS};
 
 /// The view that [`SegmentStore::pinned_view`](crate::SegmentStore::pinned_view) returns.
@@ -90,6 +90,40 @@ impl StoreView for PinnedView {
         self.scan_locations(range, reverse, &mut |key, id, location| Ok(visit(key, reader.read(key, id, location)?)))
     }
 
+    fn scan_shared(
+        &self,
+        table: Table,
+        range: KeyRange<'_>,
+        visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
+    ) -> Result<(), StoreError> {
+        if table != RECORDS {
+            return self.inner.scan_shared(table, range, visit);
+        }
+        let mut reader = self.files.reader();
+        self.scan_locations(range, false, &mut |key, id, location| {
+            let extent = lock(&self.files.read_ahead).find(id, location);
+            let chunk = match extent.and_then(|extent| extent.fetch(&self.files, id, location)) {
+                Some(chunk) => chunk,
+                None => reader.read(key, id, location)?.clone(),
+            };
+            Ok(visit(key, chunk))
+        })
+    }
+
+    fn prefetch(&self, table: Table, range: KeyRange<'_>, bytes: usize) {
+        if table != RECORDS {
+            return self.inner.prefetch(table, range, bytes);
+        }
+        let (mut chunks, mut left) = (Vec::new(), bytes as u64);
+        let _reported_by_the_scan = self.scan_locations(range, false, &mut |_, id, location| {
+            chunks.push((id, location));
+            left = left.saturating_sub(location.len);
+            Ok(left > 0 && chunks.len() < PREFETCH_CHUNKS_MAX)
+        });
+        let extents = lock(&self.files.read_ahead).admit(chunks);
+        extents.iter().for_each(|extent| _ = extent.load(&self.files));
+    }
+
     fn scan_keys(
         &self,
         table: Table,
@@ -99,3 +133,6 @@ impl StoreView for PinnedView {
         self.inner.scan_keys(table, range, visit)
     }
 }
+
+/// Bounds the work for a partition whose chunks are too small to be read ahead.
+const PREFETCH_CHUNKS_MAX: usize = 256;

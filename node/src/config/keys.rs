@@ -46,7 +46,7 @@ impl Key {
             "jwt_method" => "METHOD",
             "data_dir" => "DIR",
             "doors" => "DOORS",
-            "insecure" | "auto_create_topics" => "BOOL",
+            "insecure" | "auto_create_topics" | "direct_io" => "BOOL",
             "rack" => "NAME",
             "cluster_database" => "DATABASE",
             "initial_cluster" => "NAME=HOST:PORT,...",
@@ -344,6 +344,12 @@ pub const KEYS: &[Key] = &[
         "storage-segment-bytes",
         "8MiB",
         "Size of a log segment; one extra segment is reserved for when the disk is full",
+    ),
+    both(
+        "storage.direct_io",
+        "storage-direct-io",
+        "true",
+        "Bypass the page cache for large writes and reads of the queue's records",
     ),
     both(
         "consensus.protocol",

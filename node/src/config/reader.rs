@@ -316,7 +316,8 @@ impl<'a> Reader<'a> {
             bytes @ SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX => Ok(bytes),
             _ => Err("a size from 1MiB to 1GiB"),
         })?;
-        Ok(Storage { disk, segment_bytes })
+        let direct_io = self.value("storage.direct_io", "", |text| text.parse().map_err(|_| "true or false"))?;
+        Ok(Storage { disk, segment_bytes, direct_io })
     }
 
     fn consensus(&mut self, groups: u32) -> Result<Consensus, ConfigError> {

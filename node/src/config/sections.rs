@@ -93,6 +93,7 @@ pub struct Admin {
 pub struct Storage {
     pub disk: DiskMode,
     pub segment_bytes: u64,
+    pub direct_io: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

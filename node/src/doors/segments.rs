@@ -1,10 +1,12 @@
 //! Finishes the queue's reads. Those that need segment files run on a thread that may block.
 
 use tokio::sync::Semaphore;
-use triune_mq::{Plan, QueueError};
+use triune_mq::{FetchPlan, Fetched, Plan, QueueError};
 
 /// Bounds the threads and open files that consumers of old records take in this process.
 static READERS: Semaphore = Semaphore::const_new(8);
+/// The same for reading ahead, which is skipped when all are busy.
+static PREFETCHERS: Semaphore = Semaphore::const_new(4);
 
 /// Returns the plan's results, without yielding if they are all in memory.
 ///
@@ -15,6 +17,21 @@ pub async fn finish<P: Plan>(plan: P) -> Vec<Result<P::Item, QueueError>> {
         return plan.finish();
     }
     blocking(&READERS, || plan.finish()).await
+}
+
+/// Like [`finish`], and starts to read what the consumer will probably fetch next.
+pub async fn finish_fetch(plan: FetchPlan) -> Vec<Result<Fetched, QueueError>> {
+    if !plan.is_slow() {
+        return plan.finish();
+    }
+    let (results, prefetch) = blocking(&READERS, || plan.finish_with_prefetch()).await;
+    if let (Some(prefetch), Ok(permit)) = (prefetch, PREFETCHERS.try_acquire()) {
+        tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            prefetch.run();
+        });
+    }
+    results
 }
 
 /// Runs `work` on a thread that may block. It holds a permit of `threads` until it ends.

@@ -23,7 +23,7 @@ use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, me
 use super::rights::{Need, Rights};
 use super::routing::{Part, in_request_order};
 use super::{HOLD_MAX, KafkaDoor, unexpected};
-use crate::doors::segments::finish;
+use crate::doors::segments::{finish, finish_fetch};
 use crate::member::api::{Call, FIRST_GROUP, Refusal};
 use crate::member::stores::mq::{Answer, Query};
 
@@ -374,7 +374,7 @@ fn to_fetch(request: &FetchRequest) -> Fetch {
 
 async fn finished(count: usize, answer: Result<Answer, Refusal>) -> Results<Fetched> {
     match answer {
-        Ok(Answer::Fetch(plan)) => each(finish(plan).await),
+        Ok(Answer::Fetch(plan)) => each(finish_fetch(plan).await),
         Ok(other) => unexpected(&other),
         Err(refusal) => all_refused(count, &refusal, Kind::Read),
     }

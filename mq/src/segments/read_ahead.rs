@@ -1,0 +1,123 @@
+//! The chunks that were read for consumers of old records, in a buffer of fixed size.
+//!
+//! Large writes and reads of segment files bypass the page cache. This buffer takes its place: it is filled while a
+//! consumer still works on its last response, and consumers at about the same offset share it.
+//!
+//! 1. An extent is read once. A second thread that needs it waits for the first.
+//! 2. Only chunks that match their checksums are kept. Any failure is left to an ordinary read, which reports it.
+//! 3. A new extent never displaces one that a consumer is still expected to fetch. Too many consumers therefore lose
+//!    the read-ahead, but do not make the disk read everything twice.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+
+use super::files::{Files, Location, SegmentId};
+
+#[derive(Debug, Default)]
+pub(super) struct ReadAhead {
+    /// Oldest first, each with the value of `offered_bytes` when it came.
+    extents: VecDeque<(u64, Arc<Extent>)>,
+    bytes: u64,
+    /// All that was offered so far. It serves as a clock.
+    offered_bytes: u64,
+}
+
+/// Chunks that follow each other in one file.
+#[derive(Debug)]
+pub(super) struct Extent {
+    id: SegmentId,
+    locations: Vec<Location>,
+    chunks: OnceLock<Vec<Bytes>>,
+    is_fetched: AtomicBool,
+}
+
+impl ReadAhead {
+    pub(super) fn find(&self, id: SegmentId, location: Location) -> Option<Arc<Extent>> {
+        let mut extents = self.extents.iter().rev().map(|(_, extent)| extent);
+        extents.find(|extent| extent.index_of(id, location).is_some()).cloned()
+    }
+
+    /// Makes room for the chunks that are not here yet. Returns their extents, which are still to be loaded.
+    pub(super) fn admit(&mut self, chunks: Vec<(SegmentId, Location)>) -> Vec<Arc<Extent>> {
+        let mut extents = Vec::<Extent>::new();
+        for (id, location) in chunks {
+            match extents.last_mut() {
+                Some(last) if last.is_continued_by(id, location) => last.locations.push(location),
+                _ if self.find(id, location).is_some() => {}
+                _ => extents.push(Extent::new(id, location)),
+            }
+        }
+        extents.into_iter().filter(|extent| extent.len() >= EXTENT_BYTES_MIN).map_while(|it| self.insert(it)).collect()
+    }
+
+    fn insert(&mut self, extent: Extent) -> Option<Arc<Extent>> {
+        self.offered_bytes += extent.len();
+        while self.bytes + extent.len() > BUFFER_BYTES {
+            let is_done = |(since, old): &(u64, Arc<Extent>)| {
+                old.is_fetched.load(Ordering::Relaxed) || self.offered_bytes - since > ABANDONED_AFTER_BYTES
+            };
+            let (_, old) = self.extents.remove(self.extents.iter().position(is_done)?)?;
+            self.bytes -= old.len();
+        }
+        let extent = Arc::new(extent);
+        self.bytes += extent.len();
+        self.extents.push_back((self.offered_bytes, Arc::clone(&extent)));
+        Some(extent)
+    }
+}
+
+impl Extent {
+    /// Returns the chunks before the first one that is damaged or unreadable.
+    pub(super) fn load(&self, files: &Files) -> &[Bytes] {
+        self.chunks.get_or_init(|| {
+            let mut rest = files.read_bulk(self.id, self.start(), self.len() as usize).unwrap_or_default();
+            let next = |location: &Location| {
+                Some(rest.split_to(rest.len().min(location.len as usize))).filter(|chunk| location.matches(chunk))
+            };
+            self.locations.iter().map_while(next).collect()
+        })
+    }
+
+    pub(super) fn fetch(&self, files: &Files, id: SegmentId, location: Location) -> Option<Bytes> {
+        let index = self.index_of(id, location)?;
+        let chunk = self.load(files).get(index).cloned();
+        self.is_fetched.store(true, Ordering::Relaxed);
+        chunk
+    }
+
+    fn new(id: SegmentId, first: Location) -> Self {
+        Self { id, locations: vec![first], chunks: OnceLock::new(), is_fetched: false.into() }
+    }
+
+    fn start(&self) -> u64 {
+        self.locations.first().map_or(0, |first| first.position)
+    }
+
+    fn end(&self) -> u64 {
+        self.locations.last().map_or(0, |last| last.position + last.len)
+    }
+
+    fn len(&self) -> u64 {
+        self.end() - self.start()
+    }
+
+    fn is_continued_by(&self, id: SegmentId, next: Location) -> bool {
+        id == self.id && next.position == self.end() && self.len() + next.len <= EXTENT_BYTES_MAX
+    }
+
+    fn index_of(&self, id: SegmentId, location: Location) -> Option<usize> {
+        let locations = if id == self.id { self.locations.as_slice() } else { &[] };
+        let index = locations.partition_point(|other| other.position < location.position);
+        (locations.get(index) == Some(&location)).then_some(index)
+    }
+}
+
+/// A single chunk may be larger.
+const EXTENT_BYTES_MAX: u64 = if cfg!(test) { 1 << 10 } else { 512 << 10 };
+/// Smaller reads are served well by the page cache. This also bounds the search for a chunk.
+const EXTENT_BYTES_MIN: u64 = EXTENT_BYTES_MAX / 8;
+const BUFFER_BYTES: u64 = 64 * EXTENT_BYTES_MAX;
+const ABANDONED_AFTER_BYTES: u64 = 16 * BUFFER_BYTES;

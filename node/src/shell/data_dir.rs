@@ -73,10 +73,10 @@ pub(super) async fn lock(dir: &Path, stop: &watch::Receiver<bool>) -> Result<Fil
     Err(End::Stopped)
 }
 
-/// Applies the fault injection selected by `--disk`.
+/// Applies `--storage-direct-io`, and the fault injection selected by `--disk`.
 pub(super) fn with_disk_mode(disk: FileDisk, config: &Resolved) -> Arc<dyn Disk> {
     let crate::config::DiskMode { lossy, nosync, fail_sync } = config.storage.disk;
-    DiskMode { lossy, nosync, fail_sync }.wrap(Arc::new(disk))
+    DiskMode { lossy, nosync, fail_sync }.wrap(Arc::new(disk.with_direct_io(config.storage.direct_io)))
 }
 
 fn lock_failed(dir: &Path, error: LockError) -> anyhow::Error {
@@ -214,12 +214,16 @@ pub(super) struct LogShare {
 
 /// Limits the log on a small disk, where it would otherwise leave too little room for the state.
 pub(super) fn log_share(disk: &dyn Disk, config: &Resolved) -> LogShare {
-    let (keep_bytes, spares) = (config.consensus.log_bytes_max, WalConfig::default().spare_segments_max);
+    let spares_within = |bytes: u64| (bytes / config.storage.segment_bytes).max(2) as usize;
+    let (keep_bytes, spares) = (config.consensus.log_bytes_max, spares_within(SPARE_BYTES_MAX));
     let Ok(Some(space)) = disk.space() else { return LogShare { keep_bytes, spares } };
     let is_small = space.total / DISK_SEGMENTS_MIN < config.storage.segment_bytes;
-    LogShare { keep_bytes: keep_bytes.min(space.total / 8), spares: if is_small { 0 } else { spares } }
+    let spares = if is_small { 0 } else { spares.min(spares_within(space.total / DISK_SEGMENTS_MIN)) };
+    LogShare { keep_bytes: keep_bytes.min(space.total / 8), spares }
 }
 
+/// One flush can free this much. Overwriting a freed segment is much cheaper than allocating and syncing a new one.
+const SPARE_BYTES_MAX: u64 = 128 << 20;
 /// A disk with room for fewer segments keeps no spares.
 const DISK_SEGMENTS_MIN: u64 = 64;
 

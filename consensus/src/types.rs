@@ -522,7 +522,7 @@ pub struct SnapshotMeta {
     pub mark: SnapshotMark,
     /// Its length in bytes.
     pub bytes: u64,
-    /// CRC32C of all its bytes.
+    /// A checksum that tells it from other snapshots with this mark, such as the CRC32C of all its bytes.
     pub crc: u32,
 }
 
@@ -537,6 +537,8 @@ pub enum SnapshotOp {
         at_least: Index,
     },
     /// Read a chunk of the snapshot at `position`; answered by [`SnapshotEvent::Chunk`].
+    ///
+    /// After a chunk below `len_max`, the sender waits until the receiver has said which offset it needs next.
     Read {
         /// Identifies the response.
         req: FetchId,
@@ -573,7 +575,9 @@ pub enum SnapshotEvent {
         offset: u64,
         data: Option<Bytes>,
     },
-    /// All bytes below `upto` are stored.
+    /// All bytes below `upto` are stored or not needed. An offset beyond the written chunk makes the sender skip ahead.
+    ///
+    /// An embedder that skips must answer a write beyond its own offset, or an early install, with `Failed`.
     Written { position: Position, upto: u64 },
     /// The state is now the snapshot's, durably.
     Installed(SnapshotMark),

@@ -37,6 +37,8 @@ pub(crate) struct Sending {
     pub(crate) kept: Option<u64>,
     /// Sent up to here.
     pub(crate) sent: u64,
+    /// The last chunk was short, so the next one waits for its reply.
+    pub(crate) ends_section: bool,
     /// The chunk being read from our disk.
     pub(crate) reading: Option<FetchId>,
     /// When the peer last made progress. The offer is repeated after a timeout.
@@ -317,10 +319,11 @@ impl Progress {
         hash.until(*silent_until);
         hash.option(*fetch, |hash, req| hash.number(req.0));
         hash.index(*commit_sent);
-        hash.option(sending.as_ref(), |hash, Sending { meta, kept, sent, reading, moved_at }| {
+        hash.option(sending.as_ref(), |hash, Sending { meta, kept, sent, ends_section, reading, moved_at }| {
             hash.meta(meta);
             hash.option(*kept, StateHash::number);
             hash.number(*sent);
+            hash.flag(*ends_section);
             hash.option(*reading, |hash, req| hash.number(req.0));
             hash.age(*moved_at);
         });

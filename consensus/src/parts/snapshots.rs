@@ -11,6 +11,8 @@
 //! 1. The protocol does not change the log while a snapshot is being installed.
 //! 2. Total traffic is limited to `snapshot_bytes_per_s`, so that catch-up does not starve replication.
 //! 3. After a crash between the install and the log's reset, recovery finds the applied mark beyond the log.
+//! 4. A follower that has a part already replies with a later offset, and the leader skips to it. After a short chunk
+//!    the leader waits for the reply, so that it does not fill the window with bytes that may be skipped.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
@@ -105,7 +107,9 @@ impl Snapshots {
         match &self.meta {
             Some(meta) if meta.mark.position.index >= base => {
                 let meta = meta.clone();
-                peer.sending = Some(Sending { meta, kept: None, sent: 0, reading: None, moved_at: send_context.now });
+                let moved_at = send_context.now;
+                peer.sending =
+                    Some(Sending { meta, kept: None, sent: 0, ends_section: false, reading: None, moved_at });
                 offer(send_context, node, peer, out);
             }
             _ if !self.taking && send_context.now >= self.ask_at => {
@@ -148,6 +152,8 @@ impl Snapshots {
         match data {
             Some(data) if !data.is_empty() && offset == sending.sent => {
                 sending.sent += data.len() as u64;
+                sending.ends_section =
+                    data.len() < send_context.cfg.chunk_bytes_max && sending.sent < sending.meta.bytes;
                 self.pace.sent(send_context.now, data.len(), send_context.cfg.snapshot_bytes_per_s);
                 send_context.send(node, Channel::Bulk, M::chunk(send_context.epoch, position, offset, data), out);
             }
@@ -232,13 +238,13 @@ fn offer<M: SnapshotMsg>(send_context: &SendContext<'_>, node: NodeId, peer: &mu
 }
 
 fn read_chunk<M>(cfg: &Config, peer: &mut Progress, fetches: &mut Fetches, out: &mut Effects<M>) {
-    let window = (cfg.chunk_bytes_max as u64).saturating_mul(CHUNKS_MAX);
     let Some(sending) = peer.sending.as_mut().filter(|sending| sending.reading.is_none()) else {
         return;
     };
     let Some(kept) = sending.kept else {
         return;
     };
+    let window = if sending.ends_section { 1 } else { (cfg.chunk_bytes_max as u64).saturating_mul(CHUNKS_MAX) };
     if sending.sent < sending.meta.bytes && sending.sent - kept.min(sending.sent) < window {
         let req = fetches.next();
         sending.reading = Some(req);
@@ -307,14 +313,14 @@ impl Receiver {
         send_context.send(from, Channel::Bulk, M::chunk_reply(send_context.epoch, position, 0), out);
     }
 
-    /// Stores a chunk if it is the next one.
+    /// Stores a chunk if it holds the next byte. After a skip, that may be in its middle.
     pub(crate) fn on_chunk<M>(&mut self, position: Position, offset: u64, data: Bytes, out: &mut Effects<M>) {
         let Some(incoming) = self.0.as_ref().filter(|i| i.meta.mark.position == position && !i.installing) else {
             return;
         };
-        let fits = offset == incoming.asked && data.len() as u64 <= incoming.meta.bytes - offset;
-        if fits && !data.is_empty() {
-            self.write(data, out);
+        let passed = incoming.asked.checked_sub(offset).filter(|passed| *passed < data.len() as u64);
+        if let Some(passed) = passed.filter(|_| data.len() as u64 <= incoming.meta.bytes - offset) {
+            self.write(data.slice(passed as usize..), out);
         }
     }
 
@@ -327,7 +333,7 @@ impl Receiver {
         }
     }
 
-    /// Reports to the sender that all bytes below `upto` are stored.
+    /// Reports to the sender that all bytes below `upto` are stored or not needed.
     pub(crate) fn on_written<M: SnapshotMsg>(
         &mut self,
         send_context: &SendContext<'_>,
@@ -338,7 +344,10 @@ impl Receiver {
         let Some(incoming) = self.0.as_mut().filter(|incoming| incoming.meta.mark.position == position) else {
             return;
         };
-        incoming.kept = incoming.kept.max(upto.min(incoming.asked));
+        // A late answer about an earlier transfer may lead to a gap. The embedder then reports a failure.
+        if incoming.begun && upto <= incoming.meta.bytes {
+            (incoming.kept, incoming.asked) = (incoming.kept.max(upto), incoming.asked.max(upto));
+        }
         if let Some(leader) = leader {
             send_context.send(leader, Channel::Bulk, M::chunk_reply(send_context.epoch, position, incoming.kept), out);
         }
@@ -403,7 +412,88 @@ impl Receiver {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::VecDeque;
+    use std::ops::Range;
+
+    use triune_storage::IoSeq;
+    use triune_transport::GroupId;
+
     use super::*;
+
+    enum Msg {
+        Offer(SnapshotMeta),
+        Chunk(u64, Bytes),
+        Reply(u64),
+    }
+
+    impl SnapshotMsg for Msg {
+        fn offer(_: Epoch, meta: SnapshotMeta) -> Self {
+            Self::Offer(meta)
+        }
+
+        fn chunk(_: Epoch, _: Position, offset: u64, data: Bytes) -> Self {
+            Self::Chunk(offset, data)
+        }
+
+        fn chunk_reply(_: Epoch, _: Position, upto: u64) -> Self {
+            Self::Reply(upto)
+        }
+    }
+
+    /// Sends 200 bytes in chunks of 10 to a receiver that has the bytes in `held`. Returns how many were sent.
+    ///
+    /// No time passes, so a transfer that needs a timeout stays incomplete.
+    fn transfer(section_end: u64, held: Range<u64>) -> usize {
+        let cfg = Config { chunk_bytes_max: 10, snapshot_bytes_per_s: 0, ..Config::new(GroupId(0), NodeId(1), 1) };
+        let context = SendContext { cfg: &cfg, now: Nanos::ZERO, epoch: Epoch(1), after: IoSeq::default() };
+        let (node, position, mut peer) = (NodeId(2), Position::ZERO, Progress::new(Index::ZERO, Nanos::ZERO));
+        let (mut snapshots, mut receiver, mut fetches) =
+            (Snapshots::default(), Receiver::default(), Fetches::default());
+        let (mut out, mut pending, mut sent) = (Effects::default(), VecDeque::new(), 0);
+        peer.snapshot();
+        snapshots.on_taken(&context, Some(SnapshotMeta { bytes: 200, ..SnapshotMeta::default() }));
+        loop {
+            snapshots.drive(&context, node, &mut peer, Index::ZERO, &mut fetches, &mut out);
+            pending.extend(out.drain());
+            match pending.pop_front() {
+                Some(Effect::Send { msg: Msg::Offer(meta), .. }) => receiver.accept(&context, node, meta, &mut out),
+                Some(Effect::Send { msg: Msg::Chunk(offset, data), .. }) => {
+                    sent += data.len();
+                    receiver.on_chunk(position, offset, data, &mut out);
+                }
+                Some(Effect::Send { msg: Msg::Reply(upto), .. }) => {
+                    Snapshots::on_chunk_reply(&context, node, &mut peer, (position, upto), &mut out);
+                }
+                Some(Effect::Snapshot(op)) => match *op {
+                    SnapshotOp::Read { req, offset, .. } => {
+                        let len = (if offset < section_end { section_end } else { 200 } - offset).min(10);
+                        let read = (req, offset, Some(vec![0; len as usize].into()));
+                        snapshots.on_chunk_read(&context, [(node, &mut peer)].into_iter(), read, &mut out);
+                    }
+                    SnapshotOp::Write { offset, data, .. } => {
+                        let end = offset + data.len() as u64;
+                        let upto = if held.contains(&end) { held.end } else { end };
+                        receiver.on_written(&context, Some(node), (position, upto), &mut out);
+                    }
+                    other => panic!("{other:?}"),
+                },
+                _ => break,
+            }
+        }
+        assert!(receiver.complete().is_some(), "the transfer stalled");
+        sent
+    }
+
+    #[test]
+    fn what_the_receiver_skips_after_a_short_chunk_is_not_sent() {
+        assert_eq!(transfer(25, 25..150), 75);
+        assert_eq!(transfer(25, 25..200), 25);
+    }
+
+    #[test]
+    fn a_skip_may_end_inside_a_chunk_in_flight() {
+        (21..200).for_each(|end| assert!(transfer(0, 20..end) <= 20 + 40 + 200 - end as usize));
+    }
 
     #[test]
     fn chunks_leave_at_the_rate_and_one_heartbeat_ahead_of_it() {

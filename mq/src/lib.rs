@@ -90,6 +90,7 @@ pub use queue::topics::{
 pub use queue::txn::{Publish, Txn};
 pub use queue::{Append, Appended, Queue, QueueStats};
 pub use segments::SegmentStore;
+pub use segments::kept::{ChunkSummary, KeptChunks};
 pub use segments::repair::{AnySegmentStore, RepairMessage, RepairStats, Repairer};
 pub use segments::view::PinnedView;
 pub use settings::{Setting, SettingEdit, Settings};

@@ -47,7 +47,7 @@ pub(super) struct Location {
     pub(super) len: u64,
     /// Unlike the batches' own checksums, it covers their offsets and detects another partition's bytes.
     #[prost(fixed32, tag = "4")]
-    crc: u32,
+    pub(super) crc: u32,
 }
 
 impl Location {

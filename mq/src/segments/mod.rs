@@ -23,6 +23,7 @@
 //! Source: Lu et al., "WiscKey: Separating Keys from Values in SSD-conscious Storage" (FAST 2016).
 
 mod files;
+pub(crate) mod kept;
 mod pins;
 mod read_ahead;
 mod reclaim;
@@ -51,7 +52,8 @@ pub struct SegmentStore<S: ?Sized> {
     /// The topics that have lost chunks since `reclaim` last looked at them.
     shrunk: Mutex<Topics>,
     reclaiming: Mutex<Option<reclaim::Run>>,
-    next_segment: AtomicU64,
+    /// Shared with a successor.
+    next_segment: Arc<AtomicU64>,
     poisoned: AtomicBool,
     inner: S,
 }
@@ -89,20 +91,25 @@ impl<S: OrderedStore> SegmentStore<S> {
     /// # Errors
     /// As [`SegmentStore::clean_up`].
     pub fn open(inner: S, disk: Arc<dyn Disk>, dir: &str) -> Result<Self, StoreError> {
-        let store = Self::with_files(inner, Arc::new(Files::open(disk, dir)?))?;
+        let files = Arc::new(Files::open(disk, dir)?);
+        let next_segment = files.list()?.iter().map(|id| id.number.saturating_add(1)).max().unwrap_or(0);
+        let store = Self::with_files(inner, files, Arc::new(next_segment.into()));
         store.clean_up()?;
         Ok(store)
     }
 
     /// Starts a replacement for this store on an empty `inner`, for example to import a snapshot.
     ///
-    /// It writes new files into the same directory, so replacing the inner store replaces everything atomically. Do not
-    /// commit to this store meanwhile. Afterwards [clean up](Self::clean_up) the one that remains.
+    /// It writes new files into the same directory, so replacing the inner store replaces everything atomically. This
+    /// store may take commits meanwhile. Only when one of the two is given up, [clean up](Self::clean_up) the other.
     ///
     /// # Errors
-    /// If the directory cannot be read.
+    /// If this store is poisoned. It may be unknown then which files a restart needs.
     pub fn successor(&self, inner: S) -> Result<Self, StoreError> {
-        Self::with_files(inner, Arc::clone(&self.files))
+        if self.poisoned.load(Ordering::Acquire) {
+            return Err(StoreError::Poisoned);
+        }
+        Ok(Self::with_files(inner, Arc::clone(&self.files), Arc::clone(&self.next_segment)))
     }
 
     /// Returns a view whose files stay on disk until it is dropped. Call it between commits, and read it on any thread.
@@ -144,23 +151,25 @@ impl<S: OrderedStore> SegmentStore<S> {
         &self.inner
     }
 
-    fn with_files(inner: S, files: Arc<Files>) -> Result<Self, StoreError> {
-        let next_segment = files.list()?.iter().map(|id| id.number.saturating_add(1)).max().unwrap_or(0);
-        Ok(Self {
+    fn with_files(inner: S, files: Arc<Files>, next_segment: Arc<AtomicU64>) -> Self {
+        Self {
             inner,
             files,
             pins: Pins::default(),
             shrunk: Mutex::default(),
             reclaiming: Mutex::default(),
-            next_segment: next_segment.into(),
+            next_segment,
             poisoned: false.into(),
-        })
+        }
     }
 }
 
 impl<S: OrderedStore + ?Sized> SegmentStore<S> {
-    /// An ordinary view, which also tells where the chunks are.
-    fn locations(&self) -> Result<PinnedView, StoreError> {
+    /// Returns an ordinary view, which also tells where the chunks are. It does not keep their files.
+    ///
+    /// # Errors
+    /// If the inner store fails.
+    pub fn locations(&self) -> Result<PinnedView, StoreError> {
         Ok(PinnedView { inner: self.inner.view()?, files: Arc::clone(&self.files), _pin: None })
     }
 

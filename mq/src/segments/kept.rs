@@ -1,0 +1,176 @@
+//! Decides which chunks of a snapshot a lagging replica already has, and hands them to its successor without a copy.
+//!
+//! ```text
+//! the sender's chunks     │     │     │  b  │  c  │      b and c are sent, and the first batches of b are dropped
+//! the receiver's       │    │   │   │    │
+//!                          ▲ needed from here, says the snapshot: the receiver's first chunk is not handed over
+//! ```
+//! 1. The receiver's state is an earlier state of the sender's log, and a topic's number is never reused. So the two
+//!    have the same batch at each offset of a partition, wherever their chunks end.
+//! 2. A replica removes only chunks that no later state needs. So it has every needed batch below its last chunk's end,
+//!    and may go on committing while the snapshot arrives.
+//! 3. Compaction writes new contents under old keys. Its chunks are kept only if their length and checksum are equal.
+//! 4. No segment file is read. Damage stays where it is, for `repair`.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
+
+use bytes::Bytes;
+use prost::Message as _;
+use triune_storage::{StoreBatch, StoreError, StoreView};
+
+use super::files::{Location, SegmentId, is_compacted};
+use super::repair::AnySegmentStore;
+use super::view::PinnedView;
+use super::{Segment, segment};
+use crate::batch::BatchView;
+use crate::queue::cleanup::needed_offsets;
+use crate::tables::{RECORDS, SEGMENTS};
+
+/// Describes a chunk without its bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ChunkSummary {
+    /// In bytes.
+    pub len: u64,
+    /// The CRC32C of all its bytes.
+    pub crc: u32,
+}
+
+/// The chunks of a store that its [successor](crate::SegmentStore::successor) takes over.
+///
+/// Its size grows with the partitions and the compacted chunks, not with the other chunks.
+#[derive(Debug, Default)]
+pub struct KeptChunks {
+    /// For each partition of the snapshot, where the store's original chunks ended when it was first compared.
+    ends: BTreeMap<Partition, i64>,
+    compacted: BTreeMap<Vec<u8>, ChunkSummary>,
+}
+
+/// The part of a key before the end offset.
+type Partition = [u8; 12];
+
+impl KeptChunks {
+    /// Returns whether `own` has the records of a snapshot's chunk. If so, they are kept.
+    ///
+    /// # Errors
+    /// If the inner store fails.
+    pub fn keep(&mut self, own: &PinnedView, key: &[u8], chunk: ChunkSummary) -> Result<bool, StoreError> {
+        let Some((partition, end)) = original(key) else {
+            let is_equal = own.locate(key)?.is_some_and(|(_, location)| summary(location) == chunk);
+            self.compacted.extend(is_equal.then(|| (key.to_vec(), chunk)));
+            return Ok(is_equal);
+        };
+        let own_end = match self.ends.get(&partition) {
+            Some(own_end) => *own_end,
+            None => *self.ends.entry(partition).or_insert(last_end(own, partition)?),
+        };
+        Ok(end <= own_end)
+    }
+
+    /// Returns a received chunk without the batches that are kept.
+    pub fn missing_part(&self, key: &[u8], chunk: &Bytes) -> Bytes {
+        let own_end = original(key).and_then(|(partition, _)| self.ends.get(&partition));
+        let kept = BatchView::all(chunk).take_while(|batch| own_end.is_some_and(|end| batch.end_offset() <= *end));
+        chunk.slice(kept.map(BatchView::len).sum::<usize>()..)
+    }
+
+    /// Lists the kept chunks and their files in `successor`, and returns their size. It must hold all other rows of the
+    /// snapshot. Afterwards, commit to neither store until one of them is given up.
+    ///
+    /// # Errors
+    /// If an inner store fails, or `old` has lost a compacted chunk that it had.
+    pub fn hand_over(mut self, old: &AnySegmentStore, successor: &AnySegmentStore) -> Result<u64, StoreError> {
+        let (mut used, mut after) = (BTreeMap::new(), Some(Vec::new()));
+        let mut rows = StoreBatch::default();
+        while let Some(key) = after {
+            if !rows.ops.is_empty() {
+                successor.inner.commit(std::mem::take(&mut rows))?;
+            }
+            after = self.list_slice((&old.locations()?, &*successor.inner.view()?), &key, &mut used, &mut rows)?;
+        }
+        if !self.compacted.is_empty() {
+            return Err(StoreError::Engine("a compacted chunk was replaced while the snapshot arrived".into()));
+        }
+        for (id, Used { chunks, bytes }) in &used {
+            let len = segment(&*old.inner.view()?, *id)?.len;
+            let row = Segment { len, chunks: *chunks, unused: len.saturating_sub(*bytes) };
+            rows.ops.push((SEGMENTS, id.key(), Some(row.encode_to_vec().into())));
+        }
+        successor.inner.commit(rows)?;
+        Ok(used.values().map(|used| used.bytes).sum())
+    }
+
+    /// Adds the rows of the kept chunks above `after`. Returns the last key if more may follow.
+    fn list_slice(
+        &mut self,
+        (old, snapshot): (&PinnedView, &dyn StoreView),
+        after: &[u8],
+        used: &mut BTreeMap<SegmentId, Used>,
+        rows: &mut StoreBatch,
+    ) -> Result<Option<Vec<u8>>, StoreError> {
+        let (mut last, mut needed_from) = (None, None);
+        old.scan_locations((Excluded(after), Unbounded), false, &mut |key, id, location| {
+            let is_kept = match original(key) {
+                None => self.compacted.get(key) == Some(&summary(location)) && self.compacted.remove(key).is_some(),
+                Some((partition, end)) => {
+                    if needed_from.is_none_or(|(of, _)| of != partition) {
+                        needed_from = Some((partition, needed_offsets(snapshot, key)?.map_or(0, |range| range.start)));
+                    }
+                    needed_from.is_some_and(|(_, start)| start < end) && self.ends.get(&partition) >= Some(&end)
+                }
+            };
+            if is_kept {
+                let used = used.entry(id).or_default();
+                (used.chunks, used.bytes) = (used.chunks + 1, used.bytes + location.len);
+                rows.ops.push((RECORDS, Bytes::copy_from_slice(key), Some(location.encode_to_vec().into())));
+            }
+            last = (rows.ops.len() >= SLICE_ROWS).then(|| key.to_vec());
+            Ok(last.is_none())
+        })?;
+        Ok(last)
+    }
+}
+
+/// The kept part of a segment.
+#[derive(Default)]
+struct Used {
+    chunks: u64,
+    bytes: u64,
+}
+
+impl PinnedView {
+    /// Visits the chunks in [`RECORDS`] until `visit` returns false, without reading a segment file.
+    ///
+    /// # Errors
+    /// If the inner store fails.
+    pub fn scan_summaries(
+        &self,
+        from: Bound<&[u8]>,
+        mut visit: impl FnMut(&[u8], ChunkSummary) -> bool,
+    ) -> Result<(), StoreError> {
+        self.scan_locations((from, Unbounded), false, &mut |key, _, location| Ok(visit(key, summary(location))))
+    }
+}
+
+const fn summary(location: Location) -> ChunkSummary {
+    ChunkSummary { len: location.len, crc: location.crc }
+}
+
+/// Splits the key of a chunk that compaction has not written into its partition and its end offset.
+fn original(key: &[u8]) -> Option<(Partition, i64)> {
+    let (partition, end) = key.split_last_chunk().filter(|_| !is_compacted(key))?;
+    Some((partition.try_into().ok()?, i64::from_be_bytes(*end) ^ i64::MIN))
+}
+
+/// Returns 0 if the partition has no original chunk.
+fn last_end(view: &PinnedView, partition: Partition) -> Result<i64, StoreError> {
+    let (highest, mut end) = ([&partition[..], &[0xff; 8]].concat(), 0);
+    view.scan_locations((Included(&partition), Included(&highest)), true, &mut |key, _, _| {
+        end = original(key).map_or(0, |(_, end)| end);
+        Ok(false)
+    })?;
+    Ok(end)
+}
+
+/// The rows in one commit.
+const SLICE_ROWS: usize = 1 << 16;

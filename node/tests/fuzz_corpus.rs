@@ -52,7 +52,9 @@ fn a_saved_state_at_the_largest_position_is_rejected() {
 
 #[test]
 fn mutations_get_past_the_checksums() {
-    for target in ["transport", "hard-state", "snapshot", "backup", "wal", "identity", "batch"].map(Target::named) {
+    for target in
+        ["transport", "hard-state", "snapshot", "transfer", "backup", "wal", "identity", "batch"].map(Target::named)
+    {
         let mut input = (target.seeds)().pop().unwrap();
         let payloads: Vec<_> = (0..input.len()).filter(|at| input[*at..].starts_with(PAYLOAD.as_bytes())).collect();
         assert!(!payloads.is_empty(), "the seed of {} has no payload", target.name);

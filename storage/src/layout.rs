@@ -6,7 +6,7 @@
 //! identity              who it is (see `identity`)
 //! wal/                  the log of all groups
 //! groups/<id>/state     a group's store
-//! groups/<id>/snap/     its snapshots
+//! groups/<id>/state.new its successor, while a snapshot arrives
 //! groups/light          one store for the states of all groups that fit into a row
 //! mq/<topic>-<n>.log    the queue's segment files
 //! cache/
@@ -45,9 +45,9 @@ pub fn group_state(id: u32) -> String {
 /// The store file that all groups except group 0 share. The path is kept so that older directories still open.
 pub const SHARED_STATE: &str = "groups/light";
 
-/// The snapshot directory of group `id`.
-pub fn group_snapshots(id: u32) -> String {
-    format!("{GROUPS}/{id}/snap")
+/// The store file that a snapshot of group `id` is written to.
+pub fn group_successor(id: u32) -> String {
+    format!("{GROUPS}/{id}/state.new")
 }
 
 /// Sets all data aside, so that the member can come back with a new disk id: everything but `LOCK`, [`DEV_MARK`]
@@ -79,7 +79,7 @@ mod tests {
         let disk = MemDisk::new();
         Identity::blank("m1", 0xAB).save(&disk).unwrap();
         disk.open(LOCK, OpenMode::Create).unwrap();
-        for dir in [WAL.to_owned(), group_snapshots(0)] {
+        for dir in [WAL.to_owned(), group_dir(0)] {
             disk.create_dir_all(&dir).unwrap();
             disk.open(&format!("{dir}/file"), OpenMode::Create).unwrap().sync().unwrap();
             disk.sync_dir(&dir).unwrap();
@@ -94,7 +94,7 @@ mod tests {
         assert_eq!(retire(&disk, 0xAB).unwrap(), "retired-00000000000000ab");
         assert_eq!(disk.list("").unwrap(), [LOCK, "retired-00000000000000ab"]);
         assert_eq!(disk.list("retired-00000000000000ab").unwrap(), ["groups", "identity", "wal"]);
-        assert_eq!(disk.list("retired-00000000000000ab/groups/0/snap").unwrap(), ["file"]);
+        assert_eq!(disk.list("retired-00000000000000ab/groups/0").unwrap(), ["file"]);
         assert_eq!(Identity::load(&disk).unwrap(), None);
     }
 

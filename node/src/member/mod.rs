@@ -41,6 +41,7 @@ mod stored;
 pub mod stores;
 #[cfg(test)]
 mod tests;
+pub mod transfer;
 
 use std::sync::Arc;
 

@@ -5,13 +5,13 @@
 //!                                     end: 0 u8 │ rows u64 │ crc32c u32 of all before it
 //! ```
 //! Numbers are little-endian. Rows are ordered by table and key. One row is the mark, which gives the snapshot's log
-//! position. Both the writer and the reader work in pieces and never hold the whole snapshot.
+//! position. Both the writer and the reader work in pieces and never hold the whole snapshot. A backup holds it
+//! as it is. For a lagging member, `transfer` wraps it and sends the queue's records separately.
 //!
 //! 1. A snapshot with a flipped, lost or added byte is refused as a whole.
 //! 2. Memory is allocated only for bytes that have arrived, and a length above [`ROW_BYTES_MAX`] is rejected.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -103,10 +103,9 @@ fn length_of(view: &dyn StoreView, tables: impl IntoIterator<Item = Table>) -> R
     Ok(bytes)
 }
 
-/// A snapshot that can be read at any offset, like a file, but is encoded from its view on demand.
-pub struct Stream {
-    view: Box<dyn StoreView>,
-    meta: SnapshotMeta,
+/// Reads a snapshot at any offset, by encoding it from a view on demand. Each call must pass the same view.
+#[derive(Default)]
+pub(super) struct Stream {
     /// The newest pieces, each with the cursor at its end.
     recent: VecDeque<(Bytes, Cursor)>,
     /// One cursor for each multiple of `RESTART_BYTES` that was passed.
@@ -114,24 +113,8 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Visits all rows once, to find the snapshot's length. It reads no segment file yet.
-    ///
-    /// # Errors
-    /// When the store fails, or there is no state yet.
-    pub fn pinned(view: Box<PinnedView>) -> Result<Self, WriteError<Infallible>> {
-        Self::with_length(length(&view).map_err(StateError::from)?, view)
-    }
-
-    /// Returns what [`write()`] would.
-    pub const fn meta(&self) -> &SnapshotMeta {
-        &self.meta
-    }
-
     /// Returns up to `len_max` bytes. The result is empty only at the end.
-    ///
-    /// # Errors
-    /// When the store fails.
-    pub fn read(&mut self, offset: u64, len_max: usize) -> Result<Bytes, StoreError> {
+    pub(super) fn read(&mut self, view: &dyn StoreView, offset: u64, len_max: usize) -> Result<Bytes, StoreError> {
         loop {
             for (piece, end) in &self.recent {
                 let start = end.offset - piece.len() as u64;
@@ -144,16 +127,11 @@ impl Stream {
             if cursor.ended {
                 return Ok(Bytes::new());
             }
-            let piece = cursor.next_piece(&*self.view)?;
+            let piece = cursor.next_piece(view)?;
             self.restarts.entry(cursor.offset / RESTART_BYTES).or_insert_with(|| cursor.clone());
             self.recent.truncate(RECENT_PIECES - 1);
             self.recent.push_front((piece, cursor));
         }
-    }
-
-    fn with_length(bytes: u64, view: Box<dyn StoreView>) -> Result<Self, WriteError<Infallible>> {
-        let meta = SnapshotMeta { mark: applied_mark(&*view)?.ok_or(WriteError::Blank)?, bytes, crc: CRC_RESIDUE };
-        Ok(Self { view, meta, recent: VecDeque::new(), restarts: BTreeMap::new() })
     }
 
     fn cursor_before(&self, offset: u64) -> Cursor {
@@ -311,11 +289,11 @@ const MAGIC: &[u8] = b"TRIUNES1";
 const END: u8 = 0;
 const ROW_HEADER_BYTES: usize = 9;
 const END_BYTES: usize = 13;
-/// The CRC32C of any bytes that end with their own CRC32C. So a snapshot's checksum is known before it is read.
-const CRC_RESIDUE: u32 = 0x4867_4bc7;
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+
     use triune_storage::{MemStore, OrderedStore};
 
     use super::*;
@@ -381,13 +359,13 @@ mod tests {
     fn a_stream_gives_the_same_bytes_in_any_order() {
         let store = sample(1_000);
         let ((meta, bytes), view) = (bytes_of(&store), store.view().unwrap());
-        let mut stream = Stream::with_length(length_of(&*view, state_tables()).unwrap(), view).unwrap();
-        assert_eq!(*stream.meta(), meta);
+        let mut stream = Stream::default();
+        assert_eq!(length_of(&*view, state_tables()), Ok(meta.bytes));
         for offset in (1..100).map(|n| n * n * 70_001 % bytes.len()).chain([0, bytes.len() - 1]) {
-            let read = stream.read(offset as u64, 700).unwrap();
+            let read = stream.read(&*view, offset as u64, 700).unwrap();
             assert!((1..=700).contains(&read.len()) && bytes[offset..].starts_with(&read), "at {offset}");
         }
-        assert!(stream.read(meta.bytes, 700).unwrap().is_empty());
+        assert!(stream.read(&*view, meta.bytes, 700).unwrap().is_empty());
     }
 
     #[test]

@@ -61,27 +61,34 @@ impl GroupStores {
         outcome
     }
 
-    /// Lets `fill` write a blank store, which then replaces the group's rows and files atomically.
-    pub(super) fn replace(
-        &mut self,
-        group: GroupId,
-        fill: impl FnOnce(&GroupStore) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
+    /// Returns a blank store beside the group's.
+    pub(super) fn successor(&self, group: GroupId) -> Result<GroupStore, StoreError> {
         let old = self.get(group);
-        let next = old.successor(old.inner().next_generation()?)?;
-        if let Err(error) = fill(&next).and_then(|()| Ok(next.inner().activate()?)) {
-            match next.inner().clear() {
-                Ok(()) | Err(StoreError::Disk(DiskError::NoSpace { .. })) => old.clean_up()?,
-                // It is unknown whether the switch was written, so the files of both stores must stay.
-                Err(_) => old.poison(),
-            }
-            return Err(error);
+        old.successor(old.inner().next_generation()?)
+    }
+
+    /// Replaces the group's rows and files atomically. If that fails, `next` is abandoned.
+    pub(super) fn replace(&mut self, group: GroupId, next: GroupStore) -> Result<(), StoreError> {
+        if let Err(error) = next.inner().activate() {
+            return self.abandon(group, &next).and(Err(error));
         }
-        old.poison();
+        self.get(group).poison();
         if let Err(error) = next.clean_up() {
             tracing::warn!(%group, %error, "cannot remove the files that a snapshot replaced; the next start does it");
         }
         self.by_group.insert(group, Arc::new(next));
         Ok(())
+    }
+
+    /// Removes the rows and files of a successor.
+    pub(super) fn abandon(&self, group: GroupId, next: &GroupStore) -> Result<(), StoreError> {
+        match next.inner().clear() {
+            Ok(()) | Err(StoreError::Disk(DiskError::NoSpace { .. })) => self.get(group).clean_up(),
+            // It is unknown whether a switch was written, so the files of both stores must stay.
+            Err(error) => {
+                self.get(group).poison();
+                Err(error)
+            }
+        }
     }
 }

@@ -41,7 +41,8 @@ use super::outputs::{Outputs, Signals};
 use super::peers::{PeerSink, Peers, bind_peers};
 use super::port::MemberPort;
 use super::queue_repair::{QueueRepair, RepairInbox};
-use super::store_thread::{StoreThread, Stores};
+use super::store_thread::StoreThread;
+use super::stores::Stores;
 use super::{queue_cleaner, queue_scheduler};
 
 /// How long a shutdown waits for leadership transfers and running requests.

@@ -43,6 +43,8 @@ mod queue_repair;
 mod queue_scheduler;
 pub mod recover;
 pub(crate) mod restore;
+mod snapshot_receiver;
 mod snapshot_sender;
 pub mod start;
 mod store_thread;
+mod stores;

@@ -16,7 +16,7 @@ use triune_transport::GroupId;
 
 use super::metrics::Metrics;
 use crate::member::api::Request;
-use crate::member::snapshot::Stream;
+use crate::member::transfer::Outgoing;
 
 pub(super) enum Job {
     Take {
@@ -29,7 +29,7 @@ pub(super) enum Job {
 
 pub(super) struct SnapshotSender {
     /// Each with the time of its last use.
-    open: BTreeMap<(GroupId, Position), (Stream, Instant)>,
+    open: BTreeMap<(GroupId, Position), (Outgoing, Instant)>,
     metrics: Arc<Metrics>,
 }
 
@@ -86,7 +86,7 @@ impl SnapshotSender {
         at_least: Index,
     ) -> anyhow::Result<SnapshotMeta> {
         let began = Instant::now();
-        let stream = Stream::pinned(view?)?;
+        let stream = Outgoing::new(view?)?;
         let meta = stream.meta().clone();
         anyhow::ensure!(meta.mark.position.index >= at_least, "the store is behind the start of the log");
         self.open.insert((group, meta.mark.position), (stream, Instant::now()));

@@ -5,9 +5,8 @@
 //!
 //! ```text
 //! groups/<id>/state              the store
-//! groups/<id>/state.new          a snapshot being installed; renamed over `state` when whole
+//! groups/<id>/state.new          a snapshot that is being received; renamed over `state` when whole
 //! groups/<id>/state.defrag       the copy that a defragmentation makes; renamed over `state` when complete
-//! groups/<id>/snap/incoming      a snapshot that is being received
 //! groups/light                   the store of the groups beside 0
 //! mq/                            the queue's segment files; `state` lists the valid ones
 //! mq/<id>/                       the same for the other groups
@@ -15,10 +14,9 @@
 //! Between jobs it also shrinks, scrubs and repairs the segment files.
 //!
 //! 1. `state` is replaced by rename only, when the new one is complete, checked and synced.
-//! 2. Nothing in `snap/` survives a start: all of it can be made or asked for again.
+//! 2. A partial snapshot does not survive a start: it can be asked for again.
 //! 3. An install ends a running defragmentation first. Otherwise the copy of the old state could replace the new one.
 
-use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -28,100 +26,25 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use triune_consensus::{SnapshotEvent, SnapshotMeta, SnapshotOp};
-use triune_mq::{AnySegmentStore, PinnedView, SHARDS_MAX};
-use triune_storage::{Disk, DiskError, DiskFile, OpenMode, OrderedStore, StoreBatch, StoreError, layout};
+use triune_storage::{DiskError, StoreError};
 use triune_transport::{GroupId, NodeId};
 
-use super::data_dir::{GROUP, MainStore, open_main_store, open_store};
+use super::data_dir::GROUP;
 use super::defrag::{Caller, Defragmenter};
-use super::group_stores::GroupStores;
 use super::metrics::Metrics;
 use super::queue_repair::QueueRepair;
+use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_sender::{self, SnapshotSender};
+use super::stores::Stores;
 use crate::doors::Port;
 use crate::doors::views::{self, ViewSender, ViewSource};
+use crate::member::StoredState;
 use crate::member::api::{Flush, Request, StoreFile};
-use crate::member::{StoredState, snapshot};
 
 /// Jobs that may wait before snapshot chunks are dropped; a sender's window is far smaller.
 const JOBS_MAX: usize = 4_096;
 /// The same for repair messages. It is lower, so that they cannot displace snapshot chunks.
 const REPAIR_JOBS_MAX: usize = 256;
-/// Rows of a snapshot committed at once while it is installed, in bytes.
-const INSTALL_BATCH_BYTES: usize = 4 << 20;
-/// Bytes of a snapshot read at once while it is installed.
-const READ_BYTES: usize = 256 << 10;
-
-/// The open stores of a member, and the disk they are on.
-pub(super) struct Stores {
-    pub(super) disk: Arc<dyn Disk>,
-    /// The store of group 0.
-    pub(super) main: Arc<MainStore>,
-    /// The stores of the other groups, if there are any.
-    pub(super) shared: Option<GroupStores>,
-}
-
-impl Stores {
-    fn shared(&self) -> &GroupStores {
-        self.shared.as_ref().expect("a member with several groups has the shared file")
-    }
-
-    fn rows(&self, group: GroupId) -> Arc<dyn OrderedStore> {
-        if group == GROUP { self.main.clone() } else { self.shared().get(group).clone() }
-    }
-
-    fn view(&self, group: GroupId) -> Result<Box<PinnedView>, StoreError> {
-        if group == GROUP { self.main.pinned_view() } else { self.shared().get(group).pinned_view() }
-    }
-
-    /// The stores of the groups that can hold records, in order.
-    fn shards(&self) -> Vec<&AnySegmentStore> {
-        let others = self.shared.iter().flat_map(GroupStores::iter).map(|store| &**store as &AnySegmentStore);
-        [&*self.main as &AnySegmentStore].into_iter().chain(others).take(SHARDS_MAX as usize).collect()
-    }
-
-    /// Takes one step in the first group that has unused space, and returns whether there was one.
-    fn reclaim(&self) -> Result<bool, StoreError> {
-        let mut others = self.shared.iter().flat_map(GroupStores::iter);
-        others.try_fold(self.main.reclaim()?, |stepped, store| Ok(stepped || store.reclaim()?))
-    }
-
-    fn commit(&self, flush: &Flush) -> Result<(), StoreError> {
-        match flush.file {
-            StoreFile::First => flush.batches.iter().try_for_each(|(_, batch)| self.main.commit(batch.clone())),
-            StoreFile::Shared => self.shared().commit(&flush.batches),
-        }
-    }
-
-    /// Lets `fill` write a blank store, which then replaces the group's rows atomically.
-    fn replace(
-        &mut self,
-        group: GroupId,
-        fill: impl FnOnce(&dyn OrderedStore) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
-        if let Some(shared) = self.shared.as_mut().filter(|_| group != GROUP) {
-            return shared.replace(group, |blank| fill(blank));
-        }
-        let path = layout::group_state(GROUP.0);
-        let new_path = format!("{path}.new");
-        match self.disk.remove(&new_path) {
-            Ok(()) | Err(DiskError::NotFound { .. }) => {}
-            Err(error) => return Err(error.into()),
-        }
-        let filled = fill(&self.main.successor(open_store(&self.disk, &new_path)?)?);
-        if filled.is_err() {
-            self.disk.remove(&new_path)?;
-            self.main.clean_up()?;
-            return filled;
-        }
-        // If a later step fails, it is unknown which store a restart finds. The next flush then stops the member.
-        self.main.poison();
-        self.disk.rename(&new_path, &path)?;
-        self.disk.sync_dir(&layout::group_dir(GROUP.0))?;
-        self.main = open_main_store(&self.disk)?;
-        Ok(())
-    }
-}
 
 #[derive(Debug)]
 pub(super) enum Job {
@@ -192,13 +115,8 @@ impl StoreThread {
         metrics: Arc<Metrics>,
         repair: QueueRepair,
     ) -> anyhow::Result<Self> {
-        let Stores { disk, main, .. } = &stores;
-        metrics.store_bytes.store(main.inner().bytes()?, Ordering::Relaxed);
-        for name in disk.list(layout::GROUPS)? {
-            if let Ok(group) = name.parse() {
-                disk.remove_dir_all(&layout::group_snapshots(group))?;
-            }
-        }
+        metrics.store_bytes.store(stores.main.inner().bytes()?, Ordering::Relaxed);
+        stores.remove_successor_file()?;
         let (jobs, inbox) = channel();
         let waiting = Arc::new(AtomicUsize::new(0));
         let abandon = Arc::new(AtomicBool::new(false));
@@ -208,7 +126,7 @@ impl StoreThread {
         let worker = Worker {
             stores,
             sender: sender.clone(),
-            snapshots: BTreeMap::new(),
+            receiver: SnapshotReceiver::default(),
             defragmenter: Defragmenter::default(),
             repair,
             flush_errors: [None, None],
@@ -275,7 +193,7 @@ fn spawn_thread(
 struct Worker {
     stores: Stores,
     sender: Sender<(GroupId, snapshot_sender::Job)>,
-    snapshots: BTreeMap<GroupId, Snapshots>,
+    receiver: SnapshotReceiver,
     defragmenter: Defragmenter,
     repair: QueueRepair,
     /// For each [`StoreFile`], why its last flush failed. That may have removed records, so the rows alone are not a
@@ -371,30 +289,37 @@ impl Worker {
 
     fn snapshot(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
         let job = match op {
+            SnapshotOp::Write { meta, offset, data } => {
+                let event = self.receiver.write(&self.stores, group, meta, (offset, &data));
+                return Some(Request::Snapshot { group, event, state: None });
+            }
+            SnapshotOp::Install { meta } => return Some(self.install(group, meta)),
             SnapshotOp::Take { at_least } => snapshot_sender::Job::Take { view: self.stores.view(group), at_least },
-            SnapshotOp::Drop { .. } => snapshot_sender::Job::Use(op),
-            _ => return self.receive(group, op),
+            SnapshotOp::Drop { position } => {
+                self.receiver.discard(&self.stores, group, position);
+                snapshot_sender::Job::Use(op)
+            }
+            _ => return None,
         };
         let _ended = self.sender.send((group, job));
         None
     }
 
-    fn receive(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
-        if group == GROUP && matches!(op, SnapshotOp::Install { .. }) {
+    fn install(&mut self, group: GroupId, meta: SnapshotMeta) -> Request {
+        if group == GROUP {
             self.defragmenter.fail("the store is being replaced by a snapshot from the leader");
         }
-        let snapshots = self.snapshots.entry(group).or_insert_with(|| Snapshots::new(group, &self.stores.disk));
-        let event = snapshots.execute(&mut self.stores, op)?;
+        let event = self.receiver.install(&mut self.stores, group, meta);
         if !matches!(event, SnapshotEvent::Installed(_)) {
-            return Some(Request::Snapshot { group, event, state: None });
+            return Request::Snapshot { group, event, state: None };
         }
-        Some(match StoredState::read(group, self.stores.rows(group)) {
+        match StoredState::read(group, self.stores.rows(group)) {
             Ok(read) => Request::Snapshot { group, event, state: Some(Box::new(read)) },
             Err(error) => {
                 tracing::error!(%group, %error, "an installed snapshot cannot be read");
                 Request::StoreFailed { group, corrupt: true }
             }
-        })
+        }
     }
 
     fn publish_size(&self) {
@@ -414,120 +339,6 @@ impl Worker {
 fn failed(group: GroupId, error: &StoreError) -> Request {
     tracing::error!(%group, %error, "flush failed");
     Request::StoreFailed { group, corrupt: matches!(error, StoreError::Corrupt { .. }) }
-}
-
-/// A snapshot on its way in.
-struct Incoming {
-    meta: SnapshotMeta,
-    file: Arc<dyn DiskFile>,
-    upto: u64,
-}
-
-/// Receives one group's snapshots.
-struct Snapshots {
-    group: GroupId,
-    disk: Arc<dyn Disk>,
-    /// Created on first use.
-    dir: String,
-    incoming: Option<Incoming>,
-}
-
-impl Snapshots {
-    fn new(group: GroupId, disk: &Arc<dyn Disk>) -> Self {
-        let dir = layout::group_snapshots(group.0);
-        Self { group, disk: Arc::clone(disk), dir, incoming: None }
-    }
-
-    fn execute(&mut self, stores: &mut Stores, op: SnapshotOp) -> Option<SnapshotEvent> {
-        match op {
-            SnapshotOp::Write { meta, offset, data } => {
-                let position = meta.mark.position;
-                Some(match self.write(meta, offset, &data) {
-                    Ok(upto) => SnapshotEvent::Written { position, upto },
-                    Err(error) => {
-                        tracing::warn!(%error, "a snapshot chunk could not be kept");
-                        self.discard_incoming();
-                        SnapshotEvent::Failed { position }
-                    }
-                })
-            }
-            SnapshotOp::Install { meta } => {
-                let position = meta.mark.position;
-                Some(match self.install(stores, &meta) {
-                    Ok(()) => SnapshotEvent::Installed(meta.mark),
-                    Err(error) => {
-                        tracing::warn!(error = %format!("{error:#}"), "a snapshot could not be installed");
-                        self.discard_incoming();
-                        SnapshotEvent::Failed { position }
-                    }
-                })
-            }
-            _ => None,
-        }
-    }
-
-    /// Keeps a chunk that continues what is kept; says how far that goes.
-    fn write(&mut self, meta: SnapshotMeta, offset: u64, data: &[u8]) -> Result<u64, DiskError> {
-        let known = self.incoming.as_ref().is_some_and(|incoming| incoming.meta == meta);
-        if !known {
-            if offset != 0 {
-                return Ok(0);
-            }
-            self.disk.create_dir_all(&self.dir)?;
-            let file = self.disk.open(&format!("{}/incoming", self.dir), OpenMode::Create)?;
-            file.set_len(0)?;
-            self.incoming = Some(Incoming { meta, file, upto: 0 });
-        }
-        let Some(incoming) = &mut self.incoming else { return Ok(0) };
-        let end = offset + data.len() as u64;
-        if offset == incoming.upto && end <= incoming.meta.bytes {
-            incoming.file.write_at(offset, data)?;
-            incoming.upto = end;
-        }
-        Ok(incoming.upto)
-    }
-
-    /// Checks the received bytes into a new store, and puts it in the old one's place.
-    fn install(&mut self, stores: &mut Stores, meta: &SnapshotMeta) -> anyhow::Result<()> {
-        let incoming = self.incoming.take().filter(|i| i.meta == *meta && i.upto == meta.bytes);
-        let incoming = incoming.ok_or_else(|| anyhow::anyhow!("its bytes are not all here"))?;
-        stores.replace(self.group, |blank| import(&*incoming.file, meta, blank))?;
-        self.discard_incoming();
-        Ok(())
-    }
-
-    fn discard_incoming(&mut self) {
-        self.incoming = None;
-        let _ = self.disk.remove(&format!("{}/incoming", self.dir));
-    }
-}
-
-/// Reads a snapshot file into a blank store.
-fn import(file: &dyn DiskFile, meta: &SnapshotMeta, store: &dyn OrderedStore) -> anyhow::Result<()> {
-    let mut reader = snapshot::Reader::new();
-    let mut batch = StoreBatch::default();
-    let mut pending = 0;
-    let mut crc = 0;
-    let mut at = 0;
-    let mut buf = vec![0; READ_BYTES];
-    while at < meta.bytes {
-        let len = file.read_at(at, &mut buf)?;
-        anyhow::ensure!(len > 0, "its file is shorter than it should be");
-        let piece = buf.get(..len).unwrap_or_default();
-        crc = crc32c::crc32c_append(crc, piece);
-        reader.push(piece, &mut batch)?;
-        at += len as u64;
-        pending += len;
-        if pending >= INSTALL_BATCH_BYTES {
-            store.commit(std::mem::take(&mut batch))?;
-            pending = 0;
-        }
-    }
-    reader.finish()?;
-    anyhow::ensure!(crc == meta.crc, "its checksum does not match");
-    store.commit(batch)?;
-    anyhow::ensure!(snapshot::is_whole(&*store.view()?, &meta.mark)?, "its contents do not match its position");
-    Ok(())
 }
 
 #[cfg(test)]

@@ -224,9 +224,9 @@ fn a_follower_far_behind_catches_up_while_writes_go_on() {
         let good = GoodClient::start(&endpoints[0]);
         let began = std::time::Instant::now();
         cluster.launch(2);
-        // The first chunk creates this directory. The transfer then stays unfinished for as long as the follower is paused.
-        let snapshots = cluster.data(2).join(triune_storage::layout::group_snapshots(0));
-        until("the snapshot begins", || async { snapshots.exists().then_some(()) }).await;
+        // The first chunk creates this file. The transfer then stays unfinished for as long as the follower is paused.
+        let successor = cluster.data(2).join(triune_storage::layout::group_successor(0));
+        until("the snapshot begins", || async { successor.exists().then_some(()) }).await;
         cluster.pause(2);
         let before = good.writes();
         until("writes continue during the transfer", || async { (good.writes() > before + 10).then_some(()) }).await;

@@ -28,7 +28,7 @@ pub struct Damage {
     is_enabled: bool,
     has_begun: bool,
     planned: Option<Flip>,
-    /// The last flip, until its store is readable or replaced.
+    /// The last flip, until its group is readable on its node. A snapshot may keep the damaged file.
     done: Option<Flip>,
     /// By node, with the life that it belongs to.
     repairers: BTreeMap<usize, (u64, Repairer)>,
@@ -65,7 +65,7 @@ impl Damage {
     }
 
     pub fn step(&mut self, now: Nanos, nodes: &[Node], is_quiet: bool, counters: &mut Counters) {
-        self.done.take_if(|flip| !flip.is_in_current_store(nodes) || is_readable(flip));
+        self.done.take_if(|flip| is_readable(&nodes[flip.node].files.store(flip.group)));
         if self.is_enabled && !is_quiet && self.done.is_none() {
             self.planned =
                 self.planned.take().filter(|flip| flip.is_in_current_store(nodes)).or_else(|| self.plan(nodes));
@@ -83,6 +83,10 @@ impl Damage {
     fn plan(&mut self, nodes: &[Node]) -> Option<Flip> {
         let node = self.rng.index(nodes.len())?;
         let group = GroupId(self.rng.below(nodes[node].groups.into()) as u32);
+        // The files of an unfinished snapshot are not the store's yet.
+        if nodes[node].files.receiving.contains_key(&group) {
+            return None;
+        }
         let (store, disk) = nodes[node].files.store(group);
         let topic = topic_number(&store, self.rng.pick(&[crate::queue::TOPIC, crate::cleanup::TOPIC])?)?;
         let name = disk.list("mq").unwrap().into_iter().find(|name| name.starts_with(&format!("{topic:06}-")))?;
@@ -142,8 +146,8 @@ fn topic_number(store: &Store, name: &str) -> Option<u64> {
 }
 
 /// Reads through a second store, so that the member's own must find the damage without help.
-fn is_readable(flip: &Flip) -> bool {
-    let disk = Arc::new(flip.disk.power_loss(&mut |_| Fate::Kept));
-    let twin = SegmentStore::open(Arc::clone(flip.store.inner()), disk, "mq").unwrap();
+fn is_readable((store, disk): &(Arc<Store>, MemDisk)) -> bool {
+    let disk = Arc::new(disk.power_loss(&mut |_| Fate::Kept));
+    let twin = SegmentStore::open(Arc::clone(store.inner()), disk, "mq").unwrap();
     twin.view().unwrap().scan(RECORDS, (Unbounded, Unbounded), false, &mut |_, _| true).is_ok()
 }

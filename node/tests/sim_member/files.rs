@@ -4,14 +4,15 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use triune_consensus::{Position, SnapshotEvent, SnapshotMark, SnapshotOp};
+use triune_consensus::{Position, SnapshotEvent, SnapshotMeta, SnapshotOp};
 use triune_mq::SegmentStore;
-use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
+use triune_storage::{DiskError, Fate, MemDisk, MemStore, OrderedStore, StoreError};
 use triune_transport::GroupId;
 
+use super::member::StoredState;
 use super::member::api::{FIRST_GROUP, Flush, Request};
 use super::member::shared::GroupRows;
-use super::member::{StoredState, snapshot};
+use super::member::transfer::{Incoming, Outgoing, ReceiveError, StorePair};
 
 /// A group's rows and segment files.
 pub(crate) type Store = SegmentStore<Arc<dyn OrderedStore>>;
@@ -21,15 +22,24 @@ pub(crate) struct Files {
     shared: Arc<dyn OrderedStore>,
     /// Each store has a disk of its own, so a read that began before a snapshot was installed can finish.
     stores: RefCell<BTreeMap<GroupId, (Arc<Store>, MemDisk)>>,
-    taken: BTreeMap<(GroupId, Position), snapshot::Stream>,
-    received: BTreeMap<GroupId, Vec<u8>>,
+    taken: BTreeMap<(GroupId, Position), Outgoing>,
+    pub(crate) receiving: BTreeMap<GroupId, Receiving>,
+    /// What the snapshots have met, for the simulation's counters.
+    pub(crate) seen: Vec<&'static str>,
+}
+
+pub(crate) struct Receiving {
+    incoming: Incoming,
+    successor: Store,
+    /// The successor's rows, in a group other than 0.
+    generation: Option<GroupRows>,
 }
 
 impl Default for Files {
     fn default() -> Self {
-        let (first, shared) = (with_segments(Arc::new(MemStore::new())), Arc::new(MemStore::new()));
+        let (first, shared) = (open(Arc::new(MemStore::new()), MemDisk::new()), Arc::new(MemStore::new()));
         let stores = RefCell::new([(FIRST_GROUP, first.clone())].into());
-        Self { first: first.0, shared, stores, taken: BTreeMap::new(), received: BTreeMap::new() }
+        Self { first: first.0, shared, stores, taken: BTreeMap::new(), receiving: BTreeMap::new(), seen: Vec::new() }
     }
 }
 
@@ -37,7 +47,9 @@ impl Files {
     /// Snapshot files do not survive a restart.
     pub(crate) fn restart(&mut self) {
         self.taken.clear();
-        self.received.clear();
+        while let Some(&group) = self.receiving.keys().next() {
+            self.abandon(group, "snapshot lost in a crash");
+        }
     }
 
     pub(crate) fn commit(&self, flush: Flush) -> Request {
@@ -48,7 +60,7 @@ impl Files {
     pub(crate) fn snapshot(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
         let event = match op {
             SnapshotOp::Take { .. } => {
-                let stream = snapshot::Stream::pinned(self.store(group).0.pinned_view().unwrap()).unwrap();
+                let stream = Outgoing::new(self.store(group).0.pinned_view().unwrap()).unwrap();
                 let meta = stream.meta().clone();
                 self.taken.insert((group, meta.mark.position), stream);
                 SnapshotEvent::Taken(Some(meta))
@@ -57,9 +69,23 @@ impl Files {
                 let data = self.taken.get_mut(&(group, position)).and_then(|stream| stream.read(offset, len_max).ok());
                 SnapshotEvent::Chunk { req, offset, data }
             }
-            SnapshotOp::Write { meta, offset, data } => self.receive(group, meta.mark.position, offset as usize, &data),
-            SnapshotOp::Install { meta } => self.install(group, meta.mark),
-            SnapshotOp::Drop { position } => return self.taken.remove(&(group, position)).and(None),
+            SnapshotOp::Write { meta, offset, data } => {
+                let (position, written) = (meta.mark.position, self.receive(group, &meta, offset, &data));
+                written.map_or_else(
+                    |error| self.fail(group, position, &error),
+                    |upto| SnapshotEvent::Written { position, upto },
+                )
+            }
+            SnapshotOp::Install { meta } => match self.install(group, &meta) {
+                Ok(()) => SnapshotEvent::Installed(meta.mark),
+                Err(error) => self.fail(group, meta.mark.position, &error),
+            },
+            SnapshotOp::Drop { position } => {
+                if self.receiving.get(&group).is_some_and(|it| it.incoming.meta().mark.position == position) {
+                    self.abandon(group, "snapshot given up");
+                }
+                return self.taken.remove(&(group, position)).and(None);
+            }
             _ => panic!("unknown snapshot operation"),
         };
         let read = || Box::new(StoredState::read(group, self.rows(group)).unwrap());
@@ -73,47 +99,70 @@ impl Files {
 
     /// The group's store, and the disk of its segment files.
     pub(crate) fn store(&self, group: GroupId) -> (Arc<Store>, MemDisk) {
-        let open = || with_segments(Arc::new(GroupRows::open(&self.shared, group).unwrap()));
-        self.stores.borrow_mut().entry(group).or_insert_with(open).clone()
+        let blank = || open(Arc::new(GroupRows::open(&self.shared, group).unwrap()), MemDisk::new());
+        self.stores.borrow_mut().entry(group).or_insert_with(blank).clone()
     }
 
     fn rows(&self, group: GroupId) -> Arc<dyn OrderedStore> {
         self.store(group).0
     }
 
-    fn receive(&mut self, group: GroupId, position: Position, offset: usize, chunk: &[u8]) -> SnapshotEvent {
-        let received = self.received.entry(group).or_default();
-        if offset > received.len() {
-            return SnapshotEvent::Failed { position };
+    fn receive(&mut self, group: GroupId, meta: &SnapshotMeta, offset: u64, piece: &[u8]) -> Result<u64, ReceiveError> {
+        let old = self.store(group).0;
+        if offset == 0 {
+            self.abandon(group, "snapshot given up");
+            let generation = (group != FIRST_GROUP).then(|| GroupRows::open(&self.shared, group)?.next_generation());
+            let generation = generation.transpose()?;
+            let successor = old.successor(match generation.clone() {
+                Some(rows) => Arc::new(rows),
+                None => Arc::new(MemStore::new()),
+            })?;
+            self.receiving
+                .insert(group, Receiving { incoming: Incoming::new(meta.clone(), 1 << 10), successor, generation });
         }
-        received.truncate(offset);
-        received.extend_from_slice(chunk);
-        SnapshotEvent::Written { position, upto: received.len() as u64 }
+        let known = self.receiving.get_mut(&group).filter(|it| it.incoming.meta() == meta);
+        let Receiving { incoming, successor, .. } = known.ok_or(ReceiveError::Gap)?;
+        let upto = incoming.push(StorePair { old: &*old, successor }, offset, piece)?;
+        self.seen.extend((upto > offset + piece.len() as u64).then_some("snapshot skipped records"));
+        Ok(upto)
     }
 
-    fn install(&mut self, group: GroupId, mark: SnapshotMark) -> SnapshotEvent {
-        let (mut reader, mut batch) = (snapshot::Reader::new(), StoreBatch::default());
-        if reader.push(self.received.entry(group).or_default(), &mut batch).and_then(|()| reader.finish()).is_err() {
-            return SnapshotEvent::Failed { position: mark.position };
-        }
-        let next = (group != FIRST_GROUP).then(|| GroupRows::open(&self.shared, group)?.next_generation());
-        let next = next.transpose().unwrap();
-        let (store, disk) = with_segments(match next.clone() {
-            Some(rows) => Arc::new(rows),
-            None => Arc::new(MemStore::new()),
-        });
-        store.commit(batch).unwrap();
-        match next {
+    /// The new store gets only what a power loss would leave of the files.
+    fn install(&mut self, group: GroupId, meta: &SnapshotMeta) -> Result<(), ReceiveError> {
+        let known = self.receiving.remove(&group).filter(|it| it.incoming.meta() == meta);
+        let (Receiving { incoming, successor, generation }, (old, disk)) =
+            (known.ok_or(ReceiveError::Gap)?, self.store(group));
+        let received = incoming.finish(StorePair { old: &*old, successor: &successor })?;
+        self.seen.extend((received.kept_bytes > 0).then_some("snapshot kept records"));
+        let (store, disk) = open(Arc::clone(successor.inner()), disk.power_loss(&mut |_| Fate::Lost));
+        match generation {
             Some(rows) => rows.activate().unwrap(),
             None => self.first = store.clone(),
         }
         self.stores.get_mut().insert(group, (store, disk));
-        assert!(snapshot::is_whole(&*self.rows(group).view().unwrap(), &mark).unwrap());
-        SnapshotEvent::Installed(mark)
+        Ok(())
+    }
+
+    /// No fault damages a stream, so every other error is a bug.
+    fn fail(&mut self, group: GroupId, position: Position, error: &ReceiveError) -> SnapshotEvent {
+        self.seen.push(match error {
+            ReceiveError::Gap => "snapshot with a gap",
+            ReceiveError::Store(StoreError::Disk(DiskError::NoSpace { .. })) => "snapshot on a full disk",
+            _ => panic!("group {group}: {error}"),
+        });
+        self.receiving.remove(&group);
+        self.store(group).0.clean_up().unwrap();
+        SnapshotEvent::Failed { position }
+    }
+
+    fn abandon(&mut self, group: GroupId, reason: &'static str) {
+        if self.receiving.remove(&group).is_some() {
+            self.seen.push(reason);
+            self.store(group).0.clean_up().unwrap();
+        }
     }
 }
 
-fn with_segments(rows: Arc<dyn OrderedStore>) -> (Arc<Store>, MemDisk) {
-    let disk = MemDisk::new();
+fn open(rows: Arc<dyn OrderedStore>, disk: MemDisk) -> (Arc<Store>, MemDisk) {
     (Arc::new(SegmentStore::open(rows, Arc::new(disk.clone()), "mq").unwrap()), disk)
 }

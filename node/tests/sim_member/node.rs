@@ -272,13 +272,19 @@ impl Node {
         self.clock.now_at(now)
     }
 
-    /// Runs the store's next job and returns its result for the member. A flush needs disk space.
+    /// Runs the store's next job and returns its result for the member. A flush and a snapshot need disk space.
     pub fn do_job(&mut self, has_room: bool) -> Option<Request> {
         self.job_under_way = false;
         match self.jobs.pop_front()? {
             Job::Flush(flush) if has_room => Some(self.files.commit(flush)),
             Job::Flush(flush) => Some(Request::FlushRefused(flush)),
-            Job::Snapshot(group, op) => self.files.snapshot(group, op),
+            Job::Snapshot(group, op) => {
+                let disk = self.files.store(group).1;
+                disk.set_capacity((!has_room).then(|| disk.used()));
+                let request = self.files.snapshot(group, op);
+                self.files.store(group).1.set_capacity(None);
+                request
+            }
         }
     }
 }

@@ -35,7 +35,7 @@ use crate::operator::{self, AllowedTasks, ClusterView, Operator, RestartStep, Ta
 use crate::queue::QueueClients;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 34] = [
+pub const SOMETIMES: [&str; 38] = [
     "order committed",
     "snapshot of another group",
     "entry half applied",
@@ -53,6 +53,10 @@ pub const SOMETIMES: [&str; 34] = [
     "no space",
     "wall jump",
     "snapshot installed",
+    "snapshot skipped records",
+    "snapshot kept records",
+    "snapshot given up",
+    "snapshot on a full disk",
     "forwarded frame",
     "lease ended",
     "watch resumed",
@@ -76,7 +80,8 @@ pub const SOMETIMES: [&str; 34] = [
 pub const OF_SLEEP: [&str; 2] = ["group fell asleep", "group woken"];
 
 /// What some thousand seeds together must have seen as well.
-pub const RARELY: [&str; 4] = ["outcome unknown", "timed out", "flush refused", "flush of the other groups refused"];
+pub const RARELY: [&str; 5] =
+    ["snapshot lost in a crash", "outcome unknown", "timed out", "flush refused", "flush of the other groups refused"];
 
 const FAULTS: [FaultClass; 14] = [
     FaultClass::Loss,
@@ -413,8 +418,13 @@ impl World {
             }
             Ev::Job { n, life } => {
                 if self.nodes[n].life == life {
-                    let has_room = !self.nodes[n].full || self.rng.below(2) == 0;
-                    if let Some(request) = self.nodes[n].do_job(has_room) {
+                    // A snapshot may not fit on a disk that has room for flushes.
+                    let is_snapshot = matches!(self.nodes[n].jobs.front(), Some(Job::Snapshot(..)));
+                    let is_too_large = is_snapshot && !self.quiet && self.rng.below(12) == 0;
+                    let has_room = !is_too_large && (!self.nodes[n].full || self.rng.below(2) == 0);
+                    let request = self.nodes[n].do_job(has_room);
+                    self.nodes[n].files.seen.drain(..).for_each(|event| self.counters.hit(event));
+                    if let Some(request) = request {
                         match &request {
                             Request::Snapshot { group: GroupId(1..), state: Some(_), .. } => {
                                 self.counters.hit("snapshot of another group")

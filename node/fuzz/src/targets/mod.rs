@@ -20,6 +20,7 @@ mod sasl;
 mod scripts;
 mod share;
 mod slots;
+mod transfer;
 mod transport;
 
 use bytes::Bytes;
@@ -41,6 +42,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "commit-log", run: commit::log, seeds: commit::log_seeds },
     Target { name: "member", run: member::message, seeds: member::message_seeds },
     Target { name: "snapshot", run: member::snapshot, seeds: member::snapshot_seeds },
+    Target { name: "transfer", run: transfer::stream, seeds: transfer::seeds },
     Target { name: "backup", run: backup::file, seeds: backup::seeds },
     Target { name: "wal", run: files::wal, seeds: files::wal_seeds },
     Target { name: "identity", run: files::identity, seeds: files::identity_seeds },

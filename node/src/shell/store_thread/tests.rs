@@ -2,10 +2,13 @@
 
 use triune_consensus::{FetchId, Index};
 use triune_mq::tables::RECORDS;
-use triune_storage::{MemDisk, Table};
+use triune_storage::{Disk, MemDisk, OrderedStore, StoreBatch, Table, layout};
 
 use super::*;
 use crate::member::mark::Mark;
+use crate::shell::data_dir::{open_main_store, open_store};
+use crate::shell::group_stores::GroupStores;
+use crate::shell::snapshot_receiver::COMMIT_BYTES;
 use crate::shell::snapshot_sender::IDLE_MAX;
 
 fn chunk(topic: u64, bytes: usize) -> (Table, Bytes, Option<Bytes>) {
@@ -40,10 +43,12 @@ fn read_all(sender: &mut SnapshotSender, meta: &SnapshotMeta) -> Option<Vec<u8>>
     Some(all)
 }
 
-fn install(stores: &mut Stores, meta: SnapshotMeta, bytes: Vec<u8>) -> bool {
-    let mut snapshots = Snapshots::new(GROUP, &stores.disk);
-    snapshots.execute(stores, SnapshotOp::Write { meta: meta.clone(), offset: 0, data: bytes.into() });
-    matches!(snapshots.execute(stores, SnapshotOp::Install { meta }), Some(SnapshotEvent::Installed(_)))
+fn install(stores: &mut Stores, meta: SnapshotMeta, bytes: &[u8]) -> bool {
+    let mut receiver = SnapshotReceiver::default();
+    for (offset, piece) in (0..).step_by(1 << 20).zip(bytes.chunks(1 << 20)) {
+        receiver.write(stores, GROUP, meta.clone(), (offset, piece));
+    }
+    matches!(receiver.install(stores, GROUP, meta), SnapshotEvent::Installed(_))
 }
 
 fn flush(stores: &Stores, row: (Table, Bytes, Option<Bytes>)) {
@@ -63,7 +68,7 @@ fn a_snapshot_needs_no_disk_space_and_outlives_later_flushes() {
     flush(&leader, chunk(0, 0));
     flush(&leader, chunk(2, 9));
     let bytes = read_all(&mut sender, &meta).unwrap();
-    assert!(install(&mut follower, meta, bytes));
+    assert!(install(&mut follower, meta, &bytes));
     assert_eq!(sizes(&follower), [1000, 1000, 0]);
     flush(&follower, chunk(2, 9));
     assert_eq!((sizes(&follower), follower.disk.list(layout::MQ).unwrap().len()), ([1000, 1000, 9], 3));
@@ -89,11 +94,34 @@ fn a_snapshot_that_nobody_reads_releases_its_files() {
 
 #[test]
 fn a_failed_import_leaves_the_old_store_and_no_other_files() {
-    let ((leader, _), (mut follower, disk)) = (stores(3, INSTALL_BATCH_BYTES / 2), stores(1, 5));
+    let ((leader, _), (mut follower, disk)) = (stores(3, COMMIT_BYTES as usize / 2), stores(1, 5));
     let (mut sender, meta) = take(&leader);
     let (mut bytes, used) = (read_all(&mut sender, &meta).unwrap(), disk.used());
     *bytes.last_mut().unwrap() ^= 1;
-    assert!(!install(&mut follower, meta, bytes));
+    assert!(!install(&mut follower, meta, &bytes));
+    assert_eq!(disk.used(), used);
+    flush(&follower, chunk(1, 9));
+    assert_eq!(sizes(&follower), [5, 9, 0]);
+}
+
+#[test]
+fn a_snapshot_that_is_dropped_replaced_or_too_large_gives_its_space_back() {
+    let ((leader, _), (follower, disk)) = (stores(3, COMMIT_BYTES as usize / 2), stores(1, 5));
+    let (mut sender, meta) = take(&leader);
+    let (bytes, used) = (read_all(&mut sender, &meta).unwrap(), disk.used());
+    let (mut receiver, position) = (SnapshotReceiver::default(), meta.mark.position);
+    let begin = |receiver: &mut SnapshotReceiver| {
+        let event = receiver.write(&follower, GROUP, meta.clone(), (0, &bytes[..bytes.len() - 1]));
+        matches!(event, SnapshotEvent::Written { .. }) && disk.used() >= used + COMMIT_BYTES
+    };
+    assert!(begin(&mut receiver));
+    receiver.write(&follower, GROUP, SnapshotMeta { crc: !meta.crc, ..meta.clone() }, (0, &bytes[..1]));
+    assert_eq!(disk.list(layout::MQ).unwrap().len(), 1);
+    assert!(begin(&mut receiver));
+    receiver.discard(&follower, GROUP, position);
+    assert_eq!(disk.used(), used);
+    disk.set_capacity(Some(used + COMMIT_BYTES));
+    assert!(!begin(&mut receiver));
     assert_eq!(disk.used(), used);
     flush(&follower, chunk(1, 9));
     assert_eq!(sizes(&follower), [5, 9, 0]);
@@ -107,10 +135,13 @@ fn another_group_has_its_own_segments_through_imports_and_restarts() {
     let batch = |bytes| StoreBatch { ops: vec![chunk(0, bytes)] };
     groups.commit(&[(GroupId(1), batch(10)), (GroupId(2), batch(20))]).unwrap();
     for bytes in [11, 12] {
-        groups.replace(GroupId(1), |blank| Ok(blank.commit(batch(bytes))?)).unwrap();
+        let next = groups.successor(GroupId(1)).unwrap();
+        next.commit(batch(bytes)).unwrap();
+        groups.replace(GroupId(1), next).unwrap();
     }
-    let interrupted = groups.replace(GroupId(2), |blank| Ok(blank.commit(batch(21)).and(Err(StoreError::Poisoned))?));
-    assert!(interrupted.is_err());
+    let interrupted = groups.successor(GroupId(2)).unwrap();
+    interrupted.commit(batch(21)).unwrap();
+    groups.abandon(GroupId(2), &interrupted).unwrap();
     assert_eq!(["mq/1", "mq/2"].map(|dir| disk.list(dir).unwrap().len()), [1, 1]);
     let groups = GroupStores::open(&disk, file, 3).unwrap();
     assert!(groups.iter().map(|store| store.get(RECORDS, &[0; 8]).unwrap().unwrap().len()).eq([12, 20]));

@@ -1,6 +1,7 @@
 //! The Kafka port of three processes: elections, a lagging member, a full disk, and the command line.
 
 mod admin;
+mod catch_up;
 mod cleanup;
 pub mod client;
 mod damage;

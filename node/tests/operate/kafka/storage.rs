@@ -56,12 +56,11 @@ fn records_survive_a_snapshot_a_defragmentation_a_power_loss_and_a_lost_file() {
     write(&cluster, &[2]);
     write(&cluster, &[2]);
     cluster.kill(2);
-    let replaced = segments(&cluster, 2);
     // The second flush shows that the first has ended and released its part of the log.
     write(&cluster, &[0, 1]);
     write(&cluster, &[0, 1]);
     cluster.launch(2);
-    eventually("a snapshot replaces the old files", || replaced.iter().all(|file| !file.exists()).then_some(()));
+    eventually("a snapshot arrives", || cluster.log_text(2).contains("stored a snapshot").then_some(()));
     crate::runtime().block_on(async {
         let channel = crate::channel(&cluster.endpoints()[2]);
         crate::serving(&channel).await;

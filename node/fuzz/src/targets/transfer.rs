@@ -1,0 +1,71 @@
+//! A snapshot from the leader, for a member that has some of its records. It never changes that member's own store.
+
+use std::sync::Arc;
+
+use triune_consensus::SnapshotMeta;
+use triune_mq::tables::RECORDS;
+use triune_mq::{Append, Batch, NewTopic, Queue, Record, SegmentStore};
+use triune_node::member::mark::MARK_TABLE;
+use triune_node::member::transfer::{Incoming, Outgoing, StorePair};
+use triune_storage::{MemDisk, MemStore, OrderedStore as _, StoreBatch};
+
+use super::cap::Cap;
+use super::{PAYLOAD, crc_of, len_at, seal, select, with_selector};
+
+/// The selector is the size of the pieces.
+pub(super) fn stream(input: &[u8]) -> bool {
+    let ((piece_bytes, body), (old, rows)) = (select(input), store(1));
+    let stream = sealed(&body);
+    let (successor, piece_bytes) = (old.successor(MemStore::new()).unwrap(), usize::from(piece_bytes) + 1);
+    let meta = SnapshotMeta { bytes: stream.len() as u64, ..outgoing().meta().clone() };
+    let is_valid = Cap::RECOVERY.check(input.len(), || {
+        let (mut incoming, stores) = (Incoming::new(meta, 64), StorePair { old: &old, successor: &successor });
+        let mut pieces = (0..).step_by(piece_bytes).zip(stream.chunks(piece_bytes));
+        pieces.all(|(offset, piece)| incoming.push(stores, offset, piece).is_ok()) && incoming.finish(stores).is_ok()
+    });
+    for (_, key, chunk) in rows.ops.into_iter().filter(|(table, ..)| *table == RECORDS) {
+        assert_eq!(old.get(RECORDS, &key), Ok(chunk));
+    }
+    is_valid
+}
+
+pub(super) fn seeds() -> Vec<Vec<u8>> {
+    let (mut outgoing, mut stream) = (outgoing(), Vec::new());
+    while (stream.len() as u64) < outgoing.meta().bytes {
+        stream.extend(outgoing.read(stream.len() as u64, 1 << 10).unwrap());
+    }
+    vec![with_selector(99, stream)]
+}
+
+fn sealed(body: &[u8]) -> Vec<u8> {
+    let (mut stream, mut at) = (body.to_vec(), 16 + len_at(body, 8).unwrap_or(0));
+    if let Some(rows) = body.get(16..at - 4) {
+        seal(&mut stream, at - 4, crc_of(&[rows]));
+    }
+    while let Some((key_len, len)) = len_at(body, at).zip(len_at(body, at + 4))
+        && let Some(frame) = body.get(at + 12..at + 12 + key_len + len)
+    {
+        seal(&mut stream, at + 8, crc_of(&[&frame[key_len..], &frame[..key_len]]));
+        at += 12 + frame.len();
+    }
+    stream
+}
+
+fn outgoing() -> Outgoing {
+    Outgoing::new(store(2).0.pinned_view().unwrap()).unwrap()
+}
+
+/// One partition has a single batch, and the other has `batches`.
+fn store(batches: usize) -> (SegmentStore<MemStore>, StoreBatch) {
+    let mut queue = Queue::load(Arc::new(MemStore::new())).unwrap();
+    queue.create_topic(&NewTopic::new("t", 2), 0).unwrap();
+    for partition in [0].into_iter().chain(vec![1; batches]) {
+        let batch = Batch::build(&[Record::new(PAYLOAD)], None);
+        queue.append(&Append { topic: "t".into(), partition, batch }, 0).unwrap();
+    }
+    let mut rows = StoreBatch { ops: vec![(MARK_TABLE, "mark".into(), Some("".into()))] };
+    queue.take_rows(&mut rows);
+    let store = SegmentStore::open(MemStore::new(), Arc::new(MemDisk::new()), "mq").unwrap();
+    store.commit(rows.clone()).unwrap();
+    (store, rows)
+}

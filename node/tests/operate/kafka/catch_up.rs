@@ -1,0 +1,92 @@
+//! A member that was away gets a snapshot with only the records that it lacks.
+
+use bytes::Bytes;
+
+use super::client::{batch, eventually, produce};
+use super::storage::{delete, read, segment_bytes, segments};
+use super::{command, connect};
+use crate::cluster::{Cluster, Server};
+
+const VALUE_BYTES: usize = 100_000;
+
+/// Topics with their groups.
+const TOPICS: [(&str, u32); 3] = [("first", 0), ("second", 1), ("recreated", 1)];
+
+fn create(cluster: &Cluster, (topic, group): (&str, u32)) {
+    eventually("the topic exists", || {
+        let created = command(cluster, &format!("topic create {topic} --set triune.group={group}"), "");
+        created.or_else(|_| command(cluster, &format!("consume {topic}"), "")).ok()
+    });
+}
+
+/// Appends to each topic, and waits until the first `running` members have everything in their segment files.
+fn write(cluster: &Cluster, written: &mut [Vec<Bytes>; 3], counts: [usize; 3], running: usize) {
+    let mut client = connect(cluster, 0);
+    for (((topic, _), values), count) in TOPICS.into_iter().zip(&mut *written).zip(counts) {
+        for _ in 0..count {
+            let mut value = format!("{topic} {} {running}", values.len()).into_bytes();
+            value.resize(VALUE_BYTES, b'.');
+            assert_eq!(client.produce(&produce(topic, batch(value.clone()))), Ok(values.len() as i64));
+            values.push(value.into());
+        }
+    }
+    let bytes = written.iter().flatten().count() * batch(written[0][0].clone()).len();
+    eventually("they are flushed", || (0..running).all(|at| segment_bytes(cluster, at) == bytes).then_some(()));
+}
+
+fn only_missing_records_are_sent(protocol: &'static str) {
+    let flags = ["--groups=2", "--consensus-snapshot-entries=1", protocol];
+    let (mut cluster, mut written) =
+        (Cluster::start_with(Server::Triune { disk: "lossy" }, &flags), Default::default());
+    TOPICS.into_iter().for_each(|topic| create(&cluster, topic));
+    write(&cluster, &mut written, [20, 20, 1], 3);
+    // A second flush shows that the first has been committed and has released its part of the log.
+    write(&cluster, &mut written, [1, 1, 0], 3);
+    cluster.kill(2);
+    let old_files = segments(&cluster, 2);
+    eventually("the topic is deleted", || {
+        delete(&mut connect(&cluster, 0), "recreated");
+        command(&cluster, "consume recreated", "").err()
+    });
+    written[2].clear();
+    create(&cluster, TOPICS[2]);
+    (0..2).for_each(|_| write(&cluster, &mut written, [2, 2, 1], 2));
+
+    let check_records = |cluster: &Cluster| {
+        crate::runtime().block_on(async { crate::serving(&crate::channel(&cluster.endpoints()[2])).await });
+        for ((topic, _), values) in TOPICS.into_iter().zip(&written) {
+            assert!(read(&mut connect(cluster, 2), topic, values.len()) == *values, "{topic}");
+        }
+    };
+    cluster.launch(2);
+    eventually("both groups got a snapshot", || {
+        (cluster.log_text(2).matches("stored a snapshot").count() >= 2).then_some(())
+    });
+    check_records(&cluster);
+    let (endpoint, series) = (&cluster.endpoints()[2], "etcd_network_peer_received_bytes_total");
+    let received = crate::runtime().block_on(crate::monitoring::metric(endpoint, series)).unwrap() as usize;
+    // It has 40 records for certain, and lacks 10 to 12. Some of these may come from the log as well.
+    assert!(received < 24 * VALUE_BYTES, "{received} bytes were received");
+    assert_eq!(old_files.iter().filter(|file| file.exists()).count(), 2, "only the deleted topic's file is gone");
+
+    cluster.kill(2);
+    cluster.launch(2);
+    check_records(&cluster);
+    assert!(!cluster.log_text(2).contains("damaged"));
+    cluster.check_running();
+}
+
+#[test]
+fn a_member_that_was_away_receives_only_the_records_that_it_lacks() {
+    only_missing_records_are_sent("--protocol=raft");
+}
+
+#[test]
+fn the_same_holds_with_paxos() {
+    only_missing_records_are_sent("--protocol=paxos");
+}
+
+#[test]
+fn the_same_holds_with_zab() {
+    only_missing_records_are_sent("--protocol=zab");
+}

@@ -99,9 +99,12 @@ impl Keyspace {
         self.ledger.outflow.as_ref().is_some_and(|outflow| outflow.is_drained())
     }
 
-    /// Whether several passes have not shrunk the changes to one chunk.
+    /// Whether changes pile up, or several passes have not shrunk them to one chunk.
     pub(crate) fn is_export_behind(&self) -> bool {
-        self.ledger.outflow.as_ref().is_some_and(|outflow| outflow.passes > USUAL_PASSES && !outflow.queue.is_empty())
+        self.ledger.outflow.as_ref().is_some_and(|outflow| {
+            outflow.changed.len() > outflow.changed_max / 8
+                || outflow.passes > USUAL_PASSES && !outflow.queue.is_empty()
+        })
     }
 
     /// Returns the next chunk, or `None` if the stream has failed or was replaced. `is_ending` promises that no command
@@ -247,7 +250,9 @@ mod tests {
         keyspace.begin_export(7, SlotSet::all());
         assert!(keyspace.export(7, 0, false).unwrap().has_caught_up);
         keyspace.ledger.outflow.as_mut().unwrap().changed_max = 3;
+        assert!(!keyspace.is_export_behind());
         (0..9).for_each(|key| keyspace.view(0, 0, Access::Write).set(&[key], b"", None));
+        assert!(keyspace.is_export_behind());
         assert_eq!(keyspace.ledger.outflow.as_ref().unwrap().changed.len(), 4);
         assert_eq!(keyspace.export(7, 0, true), None);
     }

@@ -2,6 +2,8 @@
 
 use std::{fmt, sync::Arc};
 
+use bytes::Bytes;
+
 use crate::{DiskError, DiskFile};
 
 /// The operations that a [`GuardedFile`] intercepts. Both are forwarded by default.
@@ -41,6 +43,14 @@ impl<G: Guard> DiskFile for GuardedFile<G> {
 
     fn write_vectored_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
         self.file.write_vectored_at(offset, parts)
+    }
+
+    fn write_bulk_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
+        self.file.write_bulk_at(offset, parts)
+    }
+
+    fn read_bulk_at(&self, offset: u64, len: usize) -> Result<Bytes, DiskError> {
+        self.file.read_bulk_at(offset, len)
     }
 
     fn set_len(&self, len: u64) -> Result<(), DiskError> {

@@ -80,6 +80,8 @@ struct Part {
     cursor: Cursor,
     /// The end of the partition at this isolation level.
     visible_end: i64,
+    /// The chunks below this offset are in the compacted series.
+    compacted_end: i64,
 }
 
 /// The reads that a consumer of old records will probably ask for next.
@@ -88,6 +90,7 @@ pub struct Prefetch {
     store: Store,
     /// Each partition with an offset and a number of bytes.
     reads: Vec<(PartitionId, i64, usize)>,
+    bytes_left: usize,
 }
 
 /// What the remaining partitions of a fetch may use.
@@ -142,6 +145,7 @@ impl Queue {
             fetched: Fetched { high_watermark, last_stable_offset, aborted, log_start_offset, records },
             cursor,
             visible_end,
+            compacted_end: partition.committed_compacted_end,
         })
     }
 }
@@ -154,7 +158,8 @@ impl FetchPlan {
 
     /// Like [`Plan::finish`], and also returns a guess at the next fetch if this one leaves records on disk.
     pub fn finish_with_prefetch(self) -> (Vec<Result<Fetched, QueueError>>, Option<Prefetch>) {
-        let (mut next, mut read_bytes) = (Prefetch { store: self.store, reads: Vec::new() }, 0);
+        let mut next = Prefetch { store: self.store, reads: Vec::new(), bytes_left: PREFETCH_BYTES_MAX };
+        let mut read_bytes = 0;
         let results = self.parts.into_iter().map(|part| part?.finish(&mut next, &mut read_bytes)).collect();
         (results, Some(next).filter(|next| !next.reads.is_empty()))
     }
@@ -188,9 +193,19 @@ impl Prefetch {
     pub fn run(self) {
         self.reads.into_iter().for_each(|(id, offset, bytes)| self.store.prefetch(id, offset, bytes));
     }
+
+    fn add(&mut self, series: PartitionId, offset: i64, bytes: usize) {
+        let bytes = bytes.min(self.bytes_left);
+        self.bytes_left -= bytes;
+        self.reads.extend((bytes > 0).then_some((series, offset, bytes)));
+    }
 }
 
 impl Part {
+    fn series(&self) -> PartitionId {
+        if self.cursor.offset < self.compacted_end { self.id.compacted() } else { self.id }
+    }
+
     fn into_fetched(mut self) -> Fetched {
         self.fetched.aborted.retain(|aborted| aborted.first_offset < self.cursor.offset);
         self.fetched
@@ -201,7 +216,7 @@ impl Part {
             return Ok(self.into_fetched());
         }
         let wanted_bytes = self.cursor.bytes_left();
-        next.store.prefetch(self.id, self.cursor.offset, wanted_bytes);
+        next.store.prefetch(self.series(), self.cursor.offset, wanted_bytes);
         let read = next.store.read_until(self.id, self.cursor.offset, |chunk| {
             *read_bytes += chunk.len();
             let part = self.cursor.take(chunk);
@@ -219,7 +234,7 @@ impl Part {
         // A consumer that has stopped for lack of room, and not of records, comes back for more.
         if self.cursor.bytes_left() == 0 && self.cursor.offset < self.visible_end && !records.is_empty() {
             // The chunk that ends the next read is needed too.
-            next.reads.push((self.id, self.cursor.offset, 2 * wanted_bytes));
+            next.add(self.series(), self.cursor.offset, 2 * wanted_bytes);
         }
         Ok(self.into_fetched())
     }
@@ -232,8 +247,11 @@ fn size(records: &[Bytes]) -> usize {
 /// Bounds the memory that one slow consumer can hold.
 pub const FETCH_BYTES_MAX: usize = 16 << 20;
 
-/// A smaller result is copied. Otherwise a slow consumer could keep the much larger buffers of the store alive.
-const SHARED_BYTES_MIN: usize = 256 << 10;
+/// A result keeps the store's buffers alive, which may hold 1 MiB more than it does. A smaller one is therefore copied.
+const SHARED_BYTES_MIN: usize = 512 << 10;
+
+/// A quarter of the store's buffer, so that one consumer cannot take all of it.
+const PREFETCH_BYTES_MAX: usize = 8 << 20;
 
 /// A chunk is read whole, however little of it is wanted. After this much, the remaining partitions return nothing.
 const READ_BYTES_MAX: usize = 2 * FETCH_BYTES_MAX;

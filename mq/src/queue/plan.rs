@@ -52,10 +52,10 @@ impl Store {
         }
     }
 
-    /// Lets the store prepare a `read` of about `bytes`.
-    pub(super) fn prefetch(&self, id: PartitionId, offset: i64, bytes: usize) {
+    /// Lets the store prepare a `read` of about `bytes` from one series of chunks.
+    pub(super) fn prefetch(&self, series: PartitionId, offset: i64, bytes: usize) {
         let Ok(view) = self.0.view() else { return };
-        let (from, below) = (id.key_with(offset + 1), id.key_with(i64::MAX));
+        let (from, below) = (series.key_with(offset + 1), series.key_with(i64::MAX));
         view.prefetch(tables::RECORDS, rows::between(&from, &below), bytes);
     }
 

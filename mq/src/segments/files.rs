@@ -199,16 +199,12 @@ impl Reader<'_> {
             Some(open) if open.0 == id => self.open.insert(open),
             _ => self.open.insert((id, self.files.disk.open(&self.files.path(id), OpenMode::Read)?)),
         };
-        let len = location.len as usize;
+        let mut buffer = vec![0; location.len as usize];
         // An unreadable sector is damage like any other.
-        let read = file.read_bulk_at(location.position, len);
-        self.buffer =
-            read.inspect_err(|error| tracing::error!(%error, "cannot read a segment file")).unwrap_or_default();
-        if self.buffer.len() < len {
-            let mut padded = self.buffer.to_vec();
-            padded.resize(len, 0);
-            self.buffer = padded.into();
+        if let Err(error) = file.read_at(location.position, &mut buffer) {
+            tracing::error!(%error, "cannot read a segment file");
         }
+        self.buffer = buffer.into();
         Ok((&self.buffer, location.matches(&self.buffer)))
     }
 }

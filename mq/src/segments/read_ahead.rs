@@ -31,6 +31,7 @@ pub(super) struct Extent {
     id: SegmentId,
     locations: Vec<Location>,
     chunks: OnceLock<Vec<Bytes>>,
+    /// A consumer has reached the last chunk.
     is_fetched: AtomicBool,
 }
 
@@ -84,7 +85,7 @@ impl Extent {
     pub(super) fn fetch(&self, files: &Files, id: SegmentId, location: Location) -> Option<Bytes> {
         let index = self.index_of(id, location)?;
         let chunk = self.load(files).get(index).cloned();
-        self.is_fetched.store(true, Ordering::Relaxed);
+        self.is_fetched.fetch_or(index + 1 == self.locations.len(), Ordering::Relaxed);
         chunk
     }
 

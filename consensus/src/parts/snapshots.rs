@@ -136,12 +136,13 @@ impl Snapshots {
     pub(crate) fn on_chunk_read<'p, M: SnapshotMsg>(
         &mut self,
         send_context: &SendContext<'_>,
-        mut peers: impl Iterator<Item = (NodeId, &'p mut Progress)>,
+        peers: impl Iterator<Item = (NodeId, &'p mut Progress)>,
         (req, offset, data): (FetchId, u64, Option<Bytes>),
         out: &mut Effects<M>,
     ) {
         let reading = |peer: &Progress| peer.sending.as_ref().is_some_and(|sending| sending.reading == Some(req));
-        let Some((node, peer)) = peers.find(|(_, peer)| reading(peer)) else {
+        let (mut readers, others): (Vec<_>, Vec<_>) = peers.partition(|(_, peer)| reading(peer));
+        let Some((node, peer)) = readers.pop() else {
             return;
         };
         let Some(sending) = peer.sending.as_mut() else {
@@ -159,8 +160,12 @@ impl Snapshots {
             }
             Some(data) if !data.is_empty() => {}
             _ => {
-                // That snapshot is gone, or cannot be read: begin with another.
+                // That snapshot is gone, or cannot be read. Another at the same position may have other bytes, so every
+                // transfer of it begins again.
                 peer.sending = None;
+                for (_, other) in others {
+                    other.sending.take_if(|sending| sending.meta.mark.position == position);
+                }
                 if self.meta.take_if(|meta| meta.mark.position == position).is_some() {
                     out.push(Effect::snapshot(SnapshotOp::Drop { position }));
                 }

@@ -242,6 +242,11 @@ impl Bridge {
         self.start(call, within, needs_leader).await
     }
 
+    /// A [`Bridge::call`] with the default deadline, for callers that need only the reply or the reason.
+    pub(crate) async fn ask(&self, call: Call) -> Result<Reply, Refusal> {
+        self.call(call, None, false).await.map(|(_, reply)| reply).map_err(|error| error.refusal)
+    }
+
     /// Like [`Bridge::call`], but queues the call before it returns. Calls reach the member in the order started.
     pub fn start(
         &self,

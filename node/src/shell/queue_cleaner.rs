@@ -51,11 +51,9 @@ async fn call_if_leader(bridge: &Bridge, group: GroupId, call: Call) -> Option<A
     if bridge.topology().borrow().leader_of(group) != Some(node) {
         return None;
     }
-    let result = bridge.call(call.in_group(group), None, false).await;
-    match result
-        .inspect_err(|error| tracing::warn!(reason = %error.refusal, "cannot clean the queue; it will be retried"))
-    {
-        Ok((_, Reply::Mq(answer))) => Some(answer),
+    let result = bridge.ask(call.in_group(group)).await;
+    match result.inspect_err(|reason| tracing::warn!(%reason, "cannot clean the queue; it will be retried")) {
+        Ok(Reply::Mq(answer)) => Some(answer),
         _ => None,
     }
 }

@@ -32,7 +32,7 @@ async fn follow_leadership(bridge: &Bridge, group: GroupId) {
 async fn schedule(bridge: &Bridge, group: GroupId) {
     let mut scheduler = Scheduler::default();
     loop {
-        let due = match call(bridge, group, Call::read(Query::Due { now_ms: wall_ms() }, false)).await {
+        let due = match bridge.ask(Call::read(Query::Due { now_ms: wall_ms() }, false).in_group(group)).await {
             Ok(Reply::Mq(Answer::Due(due))) if due.has_delay_topics() => due,
             _ => return sleep(IDLE_INTERVAL).await,
         };
@@ -53,17 +53,13 @@ async fn schedule(bridge: &Bridge, group: GroupId) {
 async fn log(bridge: &Bridge, group: GroupId, releases: Vec<Release>) {
     let mut has_warned = false;
     while !releases.is_empty()
-        && let Err(reason) = call(bridge, group, Call::write(Op::Release(releases.clone()))).await
+        && let Err(reason) = bridge.ask(Call::write(Op::Release(releases.clone())).in_group(group)).await
     {
         if reason != Refusal::Busy && !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(group = group.0, %reason, "cannot move delayed records; it will be retried");
         }
         sleep(IDLE_INTERVAL).await;
     }
-}
-
-async fn call(bridge: &Bridge, group: GroupId, call: Call) -> Result<Reply, Refusal> {
-    bridge.call(call.in_group(group), None, false).await.map(|(_, reply)| reply).map_err(|error| error.refusal)
 }
 
 /// A record is at most this late, plus one write to the log.

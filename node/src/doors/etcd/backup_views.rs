@@ -94,8 +94,7 @@ async fn all_true(calls: impl Iterator<Item = impl Future<Output = Result<bool, 
 }
 
 async fn call(bridge: &Bridge, group: GroupId, call: Call) -> Result<Reply, Status> {
-    let result = bridge.call(call.in_group(group), None, false).await;
-    result.map(|(_, reply)| reply).map_err(|error| status_of(&error.refusal))
+    bridge.ask(call.in_group(group)).await.map_err(|refusal| status_of(&refusal))
 }
 
 /// Shorter than the time for which the Kafka port repeats a call that a hold refuses.

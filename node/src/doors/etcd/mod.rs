@@ -147,7 +147,7 @@ impl EtcdDoor {
     /// Makes a cheap call that the member answers locally, after it has taken all earlier requests from its inbox.
     async fn ping(&self) -> Result<(), Refusal> {
         let call = Call::MemberList { linearizable: false };
-        self.bridge.call(call, None, false).await.map(drop).map_err(|error| error.refusal)
+        self.bridge.ask(call).await.map(drop)
     }
 }
 

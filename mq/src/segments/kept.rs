@@ -78,7 +78,8 @@ impl KeptChunks {
     /// snapshot. Afterwards, commit to neither store until one of them is given up.
     ///
     /// # Errors
-    /// If an inner store fails, or `old` has lost a compacted chunk that it had.
+    /// If an inner store fails, or `old` has lost a compacted chunk that it had. [`StoreError::Corrupt`] if one of the
+    /// files is missing or too short.
     pub fn hand_over(mut self, old: &AnySegmentStore, successor: &AnySegmentStore) -> Result<u64, StoreError> {
         let (mut used, mut after) = (BTreeMap::new(), Some(Vec::new()));
         let mut rows = StoreBatch::default();
@@ -93,6 +94,7 @@ impl KeptChunks {
         }
         for (id, Used { chunks, bytes }) in &used {
             let len = segment(&*old.inner.view()?, *id)?.len;
+            old.files.require(*id, len)?;
             let row = Segment { len, chunks: *chunks, unused: len.saturating_sub(*bytes) };
             rows.ops.push((SEGMENTS, id.key(), Some(row.encode_to_vec().into())));
         }

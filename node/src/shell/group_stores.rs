@@ -25,6 +25,9 @@ impl GroupStores {
         let mut by_group = BTreeMap::new();
         for group in (1..count).map(GroupId) {
             let (rows, dir) = (GroupRows::open(&file, group)?, format!("{}/{}", layout::MQ, group.0));
+            if let Err(error) = rows.next_generation() {
+                tracing::warn!(%group, %error, "cannot remove the rows of an unfinished snapshot");
+            }
             by_group.insert(group, Arc::new(SegmentStore::open(rows, Arc::clone(disk), &dir)?));
         }
         // A store makes only the name of its own directory durable, not that of `mq`.

@@ -2,10 +2,13 @@
 //!
 //! 1. The group's store changes only in the install, which replaces it atomically.
 //! 2. A snapshot that fails, is dropped or is followed by another gives its disk space back at once.
+//! 3. So does one that has stalled. A new leader may send log entries instead, and never mention the snapshot.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use triune_consensus::{Position, SnapshotEvent, SnapshotMeta};
+use triune_storage::StoreError;
 use triune_transport::GroupId;
 
 use super::stores::{Stores, Successor};
@@ -13,7 +16,13 @@ use crate::member::transfer::{Incoming, ReceiveError, Received};
 
 #[derive(Default)]
 pub(super) struct SnapshotReceiver {
-    by_group: BTreeMap<GroupId, (Incoming, Successor)>,
+    by_group: BTreeMap<GroupId, Transfer>,
+}
+
+struct Transfer {
+    incoming: Incoming,
+    successor: Successor,
+    written_at: Instant,
 }
 
 impl SnapshotReceiver {
@@ -35,24 +44,43 @@ impl SnapshotReceiver {
         }
     }
 
-    pub(super) fn install(&mut self, stores: &mut Stores, group: GroupId, meta: SnapshotMeta) -> SnapshotEvent {
+    /// Fails if the old store is damaged, because another attempt would keep the same files.
+    pub(super) fn install(
+        &mut self,
+        stores: &mut Stores,
+        group: GroupId,
+        meta: SnapshotMeta,
+    ) -> Result<SnapshotEvent, StoreError> {
         match self.finish(stores, group, &meta) {
             Ok(Received { received_bytes, kept_bytes }) => {
                 tracing::info!(%group, received_bytes, kept_bytes, "stored a snapshot");
-                SnapshotEvent::Installed(meta.mark)
+                Ok(SnapshotEvent::Installed(meta.mark))
             }
+            Err(ReceiveError::Store(error @ StoreError::Corrupt { .. })) => Err(error),
             Err(error) => {
                 tracing::warn!(%group, %error, "a snapshot could not be installed");
-                SnapshotEvent::Failed { position: meta.mark.position }
+                Ok(SnapshotEvent::Failed { position: meta.mark.position })
             }
         }
     }
 
     /// Gives up the snapshot at `position`, if it is the one that is arriving.
     pub(super) fn discard(&mut self, stores: &Stores, group: GroupId, position: Position) {
-        if self.by_group.get(&group).is_some_and(|(incoming, _)| incoming.meta().mark.position == position) {
+        if self.by_group.get(&group).is_some_and(|transfer| transfer.incoming.meta().mark.position == position) {
             self.abandon(stores, group);
         }
+    }
+
+    pub(super) fn discard_stalled(&mut self, stores: &Stores, now: Instant) {
+        let stalled = self.by_group.extract_if(.., |_, transfer| now.duration_since(transfer.written_at) >= STALL_MAX);
+        stalled.for_each(|(_, transfer)| stores.abandon(transfer.successor));
+    }
+
+    /// Returns whether there were any.
+    pub(super) fn discard_all(&mut self, stores: &Stores) -> bool {
+        let had_any = !self.by_group.is_empty();
+        std::mem::take(&mut self.by_group).into_values().for_each(|transfer| stores.abandon(transfer.successor));
+        had_any
     }
 
     fn push(
@@ -64,15 +92,17 @@ impl SnapshotReceiver {
     ) -> Result<u64, ReceiveError> {
         if offset == 0 {
             self.abandon(stores, group);
-            self.by_group.insert(group, (Incoming::new(meta.clone(), COMMIT_BYTES), stores.successor(group)?));
+            let (incoming, successor) = (Incoming::new(meta.clone(), COMMIT_BYTES), stores.successor(group)?);
+            self.by_group.insert(group, Transfer { incoming, successor, written_at: Instant::now() });
         }
-        let known = self.by_group.get_mut(&group).filter(|(incoming, _)| *incoming.meta() == meta);
-        let (incoming, successor) = known.ok_or(ReceiveError::Gap)?;
+        let known = self.by_group.get_mut(&group).filter(|transfer| *transfer.incoming.meta() == meta);
+        let Transfer { incoming, successor, written_at } = known.ok_or(ReceiveError::Gap)?;
+        *written_at = Instant::now();
         incoming.push(stores.pair(successor), offset, piece)
     }
 
     fn finish(&mut self, stores: &mut Stores, group: GroupId, meta: &SnapshotMeta) -> Result<Received, ReceiveError> {
-        let (incoming, successor) = self.by_group.remove(&group).ok_or(ReceiveError::Gap)?;
+        let Transfer { incoming, successor, .. } = self.by_group.remove(&group).ok_or(ReceiveError::Gap)?;
         let is_offered = incoming.meta() == meta;
         match if is_offered { incoming.finish(stores.pair(&successor)) } else { Err(ReceiveError::Gap) } {
             Ok(received) => Ok(stores.replace(successor).map(|()| received)?),
@@ -84,11 +114,13 @@ impl SnapshotReceiver {
     }
 
     fn abandon(&mut self, stores: &Stores, group: GroupId) {
-        if let Some((_, successor)) = self.by_group.remove(&group) {
-            stores.abandon(successor);
+        if let Some(transfer) = self.by_group.remove(&group) {
+            stores.abandon(transfer.successor);
         }
     }
 }
 
 /// How much of a snapshot is committed at once.
 pub(super) const COMMIT_BYTES: u64 = 4 << 20;
+/// Longer than a sender keeps a snapshot that nobody reads.
+pub(super) const STALL_MAX: Duration = Duration::from_secs(60);

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use triune_consensus::{SnapshotEvent, SnapshotMeta, SnapshotOp};
-use triune_storage::{DiskError, StoreError};
+use triune_storage::{DiskError, StoreError, layout};
 use triune_transport::{GroupId, NodeId};
 
 use super::data_dir::GROUP;
@@ -117,6 +117,8 @@ impl StoreThread {
     ) -> anyhow::Result<Self> {
         metrics.store_bytes.store(stores.main.inner().bytes()?, Ordering::Relaxed);
         stores.remove_successor_file()?;
+        // Earlier versions received snapshots there.
+        stores.disk.remove_dir_all(&format!("{}/snap", layout::group_dir(GROUP.0)))?;
         let (jobs, inbox) = channel();
         let waiting = Arc::new(AtomicUsize::new(0));
         let abandon = Arc::new(AtomicBool::new(false));
@@ -230,6 +232,7 @@ impl Worker {
             if self.repair.until_tick().is_zero() {
                 let stats = self.repair.tick(&self.stores.shards());
                 *self.metrics.repair.lock() = stats;
+                self.receiver.discard_stalled(&self.stores, Instant::now());
             }
             // A failed commit also poisons the store, so the next flush stops the member.
             let reclaimed = self.stores.reclaim();
@@ -277,6 +280,10 @@ impl Worker {
                 self.defragmenter.fail("the disk has no room for both the copy and new writes");
                 self.stores.commit(flush)
             }
+            // So do the snapshots that are arriving.
+            Err(StoreError::Disk(DiskError::NoSpace { .. })) if self.receiver.discard_all(&self.stores) => {
+                self.stores.commit(flush)
+            }
             // The failure has ended all views, which frees the pages and files that a backup or a snapshot kept.
             Err(StoreError::Disk(DiskError::NoSpace { .. })) if last_error.is_none() => self.stores.commit(flush),
             result => result,
@@ -309,10 +316,14 @@ impl Worker {
         if group == GROUP {
             self.defragmenter.fail("the store is being replaced by a snapshot from the leader");
         }
-        let event = self.receiver.install(&mut self.stores, group, meta);
-        if !matches!(event, SnapshotEvent::Installed(_)) {
-            return Request::Snapshot { group, event, state: None };
-        }
+        let event = match self.receiver.install(&mut self.stores, group, meta) {
+            Ok(event @ SnapshotEvent::Installed(_)) => event,
+            Ok(event) => return Request::Snapshot { group, event, state: None },
+            Err(error) => {
+                tracing::error!(%group, %error, "cannot install a snapshot, because the stored records are damaged");
+                return Request::StoreFailed { group, corrupt: true };
+            }
+        };
         match StoredState::read(group, self.stores.rows(group)) {
             Ok(read) => Request::Snapshot { group, event, state: Some(Box::new(read)) },
             Err(error) => {

@@ -27,6 +27,8 @@ pub struct Incoming {
     kept: KeptChunks,
     /// Where the frames lie that are still needed, in order.
     missing: VecDeque<Range<u64>>,
+    /// The sum of the checksums of those frames.
+    missing_sum: u32,
     batch: StoreBatch,
     received_bytes: u64,
     /// What `received_bytes` was at the last commit.
@@ -95,6 +97,7 @@ impl Incoming {
             partial: BytesMut::new(),
             kept: KeptChunks::default(),
             missing: VecDeque::new(),
+            missing_sum: 0,
             batch: StoreBatch::default(),
             received_bytes: 0,
             committed_bytes: 0,
@@ -143,6 +146,8 @@ impl Incoming {
     pub fn finish(self, stores: StorePair<'_>) -> Result<Received, ReceiveError> {
         if !matches!(self.phase, Phase::Frames) || !self.missing.is_empty() {
             return Err(ReceiveError::Gap);
+        } else if self.missing_sum != 0 {
+            return Err(ReadError::Checksum.into());
         }
         stores.successor.commit(self.batch)?;
         if !snapshot::is_whole(&*stores.successor.view()?, &self.meta.mark)? {
@@ -181,6 +186,7 @@ impl Incoming {
             let frame = *next_frame..next_frame.checked_add(frame_len(&key, chunk.len)).ok_or(ReadError::End)?;
             *next_frame = frame.end;
             if !self.kept.keep(&own, &key, chunk)? {
+                self.missing_sum = self.missing_sum.wrapping_add(crc32c::crc32c_append(chunk.crc, &key));
                 let before = self.missing.pop_back_if(|before| before.end == frame.start);
                 self.missing.push_back(before.map_or(frame.start, |before| before.start)..frame.end);
             }
@@ -211,6 +217,7 @@ impl Incoming {
             if frame_crc(&key, &chunk) != crc {
                 return Err(ReadError::Checksum);
             }
+            self.missing_sum = self.missing_sum.wrapping_sub(crc);
             let chunk = self.kept.missing_part(&key, &chunk);
             if chunk.is_empty() {
                 return Err(ReadError::Row);

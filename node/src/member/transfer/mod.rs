@@ -11,8 +11,8 @@
 //! a section, which makes the sender wait for that answer, so it does not run on into records that the receiver has.
 //!
 //! 1. What arrives goes into a successor of the receiver's store. That store stays unchanged and in use.
-//! 2. Every byte that is used has passed a checksum: that of the rows, or that of its frame.
-//! 3. Memory is allocated only for bytes that have arrived, and does not grow with the partitions' lengths.
+//! 2. Every byte that is used has passed a checksum: that of the rows, or that of its frame. The frames are the listed ones.
+//! 3. Memory is allocated only for bytes that have arrived, and for the keys of the compacted chunks that are kept.
 
 mod incoming;
 mod outgoing;

@@ -2,13 +2,13 @@
 
 use triune_consensus::{FetchId, Index};
 use triune_mq::tables::RECORDS;
-use triune_storage::{Disk, MemDisk, OrderedStore, StoreBatch, Table, layout};
+use triune_storage::{Disk, MemDisk, OrderedStore, StoreBatch, Table};
 
 use super::*;
 use crate::member::mark::Mark;
 use crate::shell::data_dir::{open_main_store, open_store};
 use crate::shell::group_stores::GroupStores;
-use crate::shell::snapshot_receiver::COMMIT_BYTES;
+use crate::shell::snapshot_receiver::{COMMIT_BYTES, STALL_MAX};
 use crate::shell::snapshot_sender::IDLE_MAX;
 
 fn chunk(topic: u64, bytes: usize) -> (Table, Bytes, Option<Bytes>) {
@@ -44,11 +44,15 @@ fn read_all(sender: &mut SnapshotSender, meta: &SnapshotMeta) -> Option<Vec<u8>>
 }
 
 fn install(stores: &mut Stores, meta: SnapshotMeta, bytes: &[u8]) -> bool {
+    matches!(try_install(stores, meta, bytes), Ok(SnapshotEvent::Installed(_)))
+}
+
+fn try_install(stores: &mut Stores, meta: SnapshotMeta, bytes: &[u8]) -> Result<SnapshotEvent, StoreError> {
     let mut receiver = SnapshotReceiver::default();
     for (offset, piece) in (0..).step_by(1 << 20).zip(bytes.chunks(1 << 20)) {
         receiver.write(stores, GROUP, meta.clone(), (offset, piece));
     }
-    matches!(receiver.install(stores, GROUP, meta), SnapshotEvent::Installed(_))
+    receiver.install(stores, GROUP, meta)
 }
 
 fn flush(stores: &Stores, row: (Table, Bytes, Option<Bytes>)) {
@@ -105,6 +109,15 @@ fn a_failed_import_leaves_the_old_store_and_no_other_files() {
 }
 
 #[test]
+fn a_snapshot_does_not_keep_a_file_that_is_gone() {
+    let ((leader, _), (mut follower, disk)) = (stores(1, 1000), stores(1, 1000));
+    let (mut sender, meta) = take(&leader);
+    let bytes = read_all(&mut sender, &meta).unwrap();
+    disk.remove("mq/000000-0000000000.log").unwrap();
+    assert!(matches!(try_install(&mut follower, meta, &bytes), Err(StoreError::Corrupt { .. })));
+}
+
+#[test]
 fn a_snapshot_that_is_dropped_replaced_or_too_large_gives_its_space_back() {
     let ((leader, _), (follower, disk)) = (stores(3, COMMIT_BYTES as usize / 2), stores(1, 5));
     let (mut sender, meta) = take(&leader);
@@ -119,6 +132,9 @@ fn a_snapshot_that_is_dropped_replaced_or_too_large_gives_its_space_back() {
     assert_eq!(disk.list(layout::MQ).unwrap().len(), 1);
     assert!(begin(&mut receiver));
     receiver.discard(&follower, GROUP, position);
+    assert_eq!(disk.used(), used);
+    assert!(begin(&mut receiver));
+    receiver.discard_stalled(&follower, Instant::now() + STALL_MAX);
     assert_eq!(disk.used(), used);
     disk.set_capacity(Some(used + COMMIT_BYTES));
     assert!(!begin(&mut receiver));

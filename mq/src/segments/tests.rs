@@ -198,7 +198,11 @@ fn a_full_disk_is_left_by_a_topics_tombstone_even_if_it_is_pinned() {
     assert_eq!((disk.used(), contents(&store).unwrap().len()), (2000, 1));
     assert!(pinned.get(RECORDS, &[0; 16]).is_err());
     let mut lengths = Vec::new();
-    store.pinned_view().unwrap().scan_chunk_lengths(|_, len| lengths.push(len)).unwrap();
+    let visit = |_: &[u8], chunk: kept::ChunkSummary| {
+        lengths.push(chunk.len);
+        true
+    };
+    store.pinned_view().unwrap().scan_summaries(Bound::Unbounded, visit).unwrap();
     assert_eq!(lengths, [2000]);
 }
 

@@ -1,6 +1,6 @@
 //! A view of the inner store that replaces each location with its chunk.
 
-use std::ops::Bound::{Included, Unbounded};
+use std::ops::Bound::Included;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,17 +19,6 @@ pub struct PinnedView {
 }
 
 impl PinnedView {
-    /// Visits the key and the length of each value in [`RECORDS`], without reading a segment file.
-    ///
-    /// # Errors
-    /// If the inner store fails.
-    pub fn scan_chunk_lengths(&self, mut visit: impl FnMut(&[u8], u64)) -> Result<(), StoreError> {
-        self.scan_locations((Unbounded, Unbounded), false, &mut |key, _, location| {
-            visit(key, location.len);
-            Ok(true)
-        })
-    }
-
     pub(super) fn locate(&self, key: &[u8]) -> Result<Option<(SegmentId, Location)>, StoreError> {
         let mut found = None;
         self.scan_locations((Included(key), Included(key)), false, &mut |_, id, location| {

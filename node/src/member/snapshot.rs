@@ -88,7 +88,10 @@ pub fn write<E: std::error::Error + 'static>(
 /// When the store fails.
 pub fn length(view: &PinnedView) -> Result<u64, StoreError> {
     let mut bytes = length_of(view, state_tables().into_iter().filter(|table| *table != tables::RECORDS))?;
-    view.scan_chunk_lengths(|key, len| bytes += (ROW_HEADER_BYTES + key.len()) as u64 + len)?;
+    view.scan_summaries(Unbounded, |key, chunk| {
+        bytes += (ROW_HEADER_BYTES + key.len()) as u64 + chunk.len;
+        true
+    })?;
     Ok(bytes)
 }
 

@@ -38,15 +38,21 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
 }
 
 fn sealed(body: &[u8]) -> Vec<u8> {
-    let (mut stream, mut at) = (body.to_vec(), 16 + len_at(body, 8).unwrap_or(0));
-    if let Some(rows) = body.get(16..at - 4) {
-        seal(&mut stream, at - 4, crc_of(&[rows]));
-    }
+    let rows_end = 16 + len_at(body, 8).unwrap_or(0);
+    let (mut stream, mut at) = (body.to_vec(), rows_end);
     while let Some((key_len, len)) = len_at(body, at).zip(len_at(body, at + 4))
         && let Some(frame) = body.get(at + 12..at + 12 + key_len + len)
     {
-        seal(&mut stream, at + 8, crc_of(&[&frame[key_len..], &frame[..key_len]]));
+        let (key, chunk) = frame.split_at(key_len);
+        seal(&mut stream, at + 8, crc_of(&[chunk, key]));
+        let listed = [key, &body[at + 4..at + 8]].concat();
+        if let Some(row) = body[..rows_end].windows(listed.len()).position(|window| window == listed) {
+            seal(&mut stream, row + listed.len(), crc_of(&[chunk]));
+        }
         at += 12 + frame.len();
+    }
+    if let Some(crc) = stream.get(16..rows_end - 4).map(|rows| crc_of(&[rows])) {
+        seal(&mut stream, rows_end - 4, crc);
     }
     stream
 }

@@ -56,13 +56,15 @@ pub(super) struct Frames<'a, S> {
     buffer: BytesMut,
     /// The room to offer the next read. It follows the traffic, so that quiet connections stay small.
     read_bytes: usize,
+    /// The size of the last frame, as a guess at the next one.
+    frame_bytes: usize,
     budget: &'a Semaphore,
     reserved: Option<SemaphorePermit<'a>>,
 }
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
     pub(super) fn new(stream: S, budget: &'a Semaphore) -> Self {
-        Self { stream, buffer: BytesMut::new(), read_bytes: READ_BYTES_MIN, budget, reserved: None }
+        Self { stream, buffer: BytesMut::new(), read_bytes: READ_BYTES_MIN, frame_bytes: 0, budget, reserved: None }
     }
 
     /// Waits for the next frame and returns it without its size.
@@ -98,6 +100,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
     pub(super) fn next_buffered(&mut self, wanted: impl FnOnce(&[u8]) -> bool) -> Option<Bytes> {
         let size = self.announced()?;
         wanted(self.buffer.get(SIZE_BYTES..)?.get(..size)?).then(|| {
+            self.frame_bytes = SIZE_BYTES + size;
             self.buffer.advance(SIZE_BYTES);
             self.buffer.split_to(size).freeze()
         })
@@ -148,12 +151,20 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
     }
 
     async fn read(&mut self) -> Result<(), Closed> {
-        if self.buffer.capacity() - self.buffer.len() < self.read_bytes / 2 {
+        if self.buffer.capacity() - self.buffer.len() < self.room_needed().min(self.read_bytes) {
             self.buffer.reserve(self.read_bytes);
         }
         let count = self.stream.read_buf(&mut self.buffer).await?;
         self.read_bytes = (4 * count).max(self.read_bytes / 8 * 7).clamp(READ_BYTES_MIN, READ_AHEAD_BYTES / 2);
         if count == 0 { Err(Closed::ByClient) } else { Ok(()) }
+    }
+
+    /// Growing the buffer copies it. So it grows before a large frame begins, and afterwards only if that does not fit.
+    fn room_needed(&self) -> usize {
+        match (SIZE_BYTES + self.announced().unwrap_or(0)).checked_sub(self.buffer.len()) {
+            Some(missing @ 1..) if self.buffer.len() > CHEAP_COPY_BYTES_MAX => missing,
+            _ => self.frame_bytes.max(self.read_bytes / 2),
+        }
     }
 }
 
@@ -164,6 +175,7 @@ pub(super) const LARGE_FRAMES_BYTES_MAX: usize = 256 << 20;
 /// Most clients limit their requests to 1 MiB, so they never wait for the shared budget.
 const READ_AHEAD_BYTES: usize = 2 << 20;
 const READ_BYTES_MIN: usize = 4 << 10;
+const CHEAP_COPY_BYTES_MAX: usize = 16 << 10;
 /// Kafka's default for `connections.max.idle.ms`.
 const IDLE_MAX: Duration = Duration::from_secs(600);
 /// The longest pause within a frame, and the time for a frame that occupies the shared budget.
@@ -191,6 +203,26 @@ mod tests {
         let mut frames = Frames::new(server, &budget);
         assert!(matches!(timeout(2 * STALL_MAX, frames.next(FRAME_BYTES_MAX)).await, Ok(Err(Closed::TimedOut(_)))));
         assert!(frames.buffer.capacity() <= READ_BYTES_MIN);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_frames_of_a_busy_producer_stay_where_they_arrive() {
+        const SIZE: usize = 900_000;
+        let (budget, (mut client, server)) = (Semaphore::new(0), duplex(2 * SIZE));
+        let wire = [&(SIZE as u32).to_be_bytes()[..], &vec![0; SIZE]].concat();
+        let (mut frames, mut logged) = (Frames::new(server, &budget), Vec::new());
+        for round in 0..4 {
+            let (start, rest) = wire.split_at(SIZE / 4);
+            client.write_all(start).await.unwrap();
+            assert!(timeout(STALL_MAX / 2, frames.next(FRAME_BYTES_MAX)).await.is_err());
+            let first_address = frames.buffer[SIZE_BYTES..].as_ptr();
+            let (middle, end) = rest.split_at(SIZE / 2);
+            client.write_all(middle).await.unwrap();
+            assert!(timeout(STALL_MAX / 2, frames.next(FRAME_BYTES_MAX)).await.is_err());
+            client.write_all(end).await.unwrap();
+            logged.push(frames.next(FRAME_BYTES_MAX).await.unwrap());
+            assert!(round == 0 || logged[round].as_ptr() == first_address, "frame {round} was copied");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -11,11 +11,12 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
 use bytes::Bytes;
+use rustix::buffer::spare_capacity;
+use rustix::io::{pread, retry_on_intr};
 
 /// A file with a second descriptor for direct I/O. Both calls fail with `InvalidInput` if the device has larger blocks.
 pub(crate) struct DirectFile<'a> {
@@ -35,25 +36,23 @@ impl<'a> DirectFile<'a> {
     /// Returns fewer bytes only at the end of the file.
     pub(crate) fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let skipped = (offset % BLOCK_BYTES as u64) as usize;
-        let (mut buffer, blocks) = aligned((skipped + len).next_multiple_of(BLOCK_BYTES));
-        let mut end = blocks.start;
+        let mut buffer = with_aligned_room((skipped + len).next_multiple_of(BLOCK_BYTES));
+        let (padding, first_block) = (buffer.len(), offset - skipped as u64);
         // A read that ends inside a block has reached the end of the file.
-        while end < blocks.end && (end - blocks.start).is_multiple_of(BLOCK_BYTES) {
-            let position = offset - skipped as u64 + (end - blocks.start) as u64;
-            match self.direct.read_at(buffer.split_at_mut(blocks.end).0.split_at_mut(end).1, position) {
-                Ok(0) => break,
-                Ok(count) => end += count,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
+        while buffer.len() < buffer.capacity() && (buffer.len() - padding).is_multiple_of(BLOCK_BYTES) {
+            let position = first_block + (buffer.len() - padding) as u64;
+            if retry_on_intr(|| pread(&self.direct, spare_capacity(&mut buffer), position))? == 0 {
+                break;
             }
         }
-        let start = end.min(blocks.start + skipped);
-        Ok(Bytes::from(buffer).slice(start..end.min(start + len)))
+        let wanted = buffer.len().min(padding + skipped)..buffer.len().min(padding + skipped + len);
+        Ok(Bytes::from(buffer).slice(wanted))
     }
 
     pub(crate) fn write(&self, mut offset: u64, parts: &[&[u8]]) -> io::Result<()> {
         let mut left: usize = parts.iter().map(|part| part.len()).sum();
-        let (mut buffer, blocks) = aligned(left.min(WRITE_BYTES_MAX));
+        let mut buffer = with_aligned_room(left.min(WRITE_BYTES_MAX));
+        let padding = buffer.len();
         let mut source = Gather { current: &[], rest: parts };
         while left > 0 {
             let to_boundary = (offset.next_multiple_of(BLOCK_BYTES as u64) - offset) as usize;
@@ -62,9 +61,9 @@ impl<'a> DirectFile<'a> {
                 (0, count) => (&self.direct, count * BLOCK_BYTES),
                 _ => (self.cached, left.min(to_boundary)),
             };
-            let piece = buffer.split_at_mut(blocks.start).1.split_at_mut(len).0;
-            source.fill(piece);
-            file.write_all_at(piece, offset)?;
+            buffer.truncate(padding);
+            source.move_to(&mut buffer, len);
+            file.write_all_at(buffer.split_at(padding).1, offset)?;
             (offset, left) = (offset + len as u64, left - len);
         }
         Ok(())
@@ -78,24 +77,29 @@ struct Gather<'a> {
 }
 
 impl Gather<'_> {
-    fn fill(&mut self, mut piece: &mut [u8]) {
-        while !piece.is_empty() {
+    fn move_to(&mut self, buffer: &mut Vec<u8>, mut len: usize) {
+        while len > 0 {
             if self.current.is_empty() {
                 self.current = self.rest.split_off_first().expect("the pieces add up to the parts");
             }
-            let (taken, filled);
-            (taken, self.current) = self.current.split_at(piece.len().min(self.current.len()));
-            (filled, piece) = piece.split_at_mut(taken.len());
-            filled.copy_from_slice(taken);
+            let taken;
+            (taken, self.current) = self.current.split_at(len.min(self.current.len()));
+            buffer.extend_from_slice(taken);
+            len -= taken.len();
         }
     }
 }
 
-/// Returns a buffer, and `len` bytes in it that start at a multiple of the block size.
-fn aligned(len: usize) -> (Vec<u8>, Range<usize>) {
-    let buffer = vec![0; len + BLOCK_BYTES];
-    let start = buffer.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
-    (buffer, start..start + len)
+/// Returns a padded buffer whose spare capacity is `len` bytes at a multiple of the block size.
+///
+/// The room is not zeroed, which would take almost as long as verifying what is read into it. Allocators shrink a large
+/// buffer in place. If one moves it, the transfer fails with `InvalidInput` and goes through the page cache.
+fn with_aligned_room(len: usize) -> Vec<u8> {
+    let mut buffer = Vec::<u8>::with_capacity(len + BLOCK_BYTES);
+    let padding = buffer.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
+    buffer.resize(padding, 0);
+    buffer.shrink_to(padding + len);
+    buffer
 }
 
 #[cfg(target_os = "linux")]
@@ -112,6 +116,15 @@ mod tests {
     use super::*;
     use crate::testdir::TestDir;
     use crate::{Disk, FileDisk, OpenMode};
+
+    #[test]
+    fn the_room_for_a_transfer_is_whole_blocks() {
+        for len in [64 << 10, 516 << 10, WRITE_BYTES_MAX] {
+            let mut buffer = with_aligned_room(len);
+            let room = buffer.spare_capacity_mut();
+            assert_eq!((room.as_ptr().addr() % BLOCK_BYTES, room.len()), (0, len));
+        }
+    }
 
     #[test]
     fn bulk_transfers_agree_with_plain_ones_at_every_alignment() {

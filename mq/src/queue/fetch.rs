@@ -88,9 +88,18 @@ struct Part {
 #[derive(Debug)]
 pub struct Prefetch {
     store: Store,
-    /// Each partition with an offset and a number of bytes.
-    reads: Vec<(PartitionId, i64, usize)>,
-    bytes_left: usize,
+    reads: Vec<Read>,
+}
+
+/// A series of chunks, an offset in it, and a number of bytes.
+type Read = (PartitionId, i64, usize);
+
+/// Completes the parts of one fetch from the store, and guesses the reads of the next fetch.
+struct StoreReads {
+    store: Store,
+    read_bytes: usize,
+    next: Vec<Read>,
+    next_bytes: usize,
 }
 
 /// What the remaining partitions of a fetch may use.
@@ -158,10 +167,9 @@ impl FetchPlan {
 
     /// Like [`Plan::finish`], and also returns a guess at the next fetch if this one leaves records on disk.
     pub fn finish_with_prefetch(self) -> (Vec<Result<Fetched, QueueError>>, Option<Prefetch>) {
-        let mut next = Prefetch { store: self.store, reads: Vec::new(), bytes_left: PREFETCH_BYTES_MAX };
-        let mut read_bytes = 0;
-        let results = self.parts.into_iter().map(|part| part?.finish(&mut next, &mut read_bytes)).collect();
-        (results, Some(next).filter(|next| !next.reads.is_empty()))
+        let mut reads = StoreReads { store: self.store, read_bytes: 0, next: Vec::new(), next_bytes: 0 };
+        let results = self.parts.into_iter().map(|part| reads.finish(part?)).collect();
+        (results, (!reads.next.is_empty()).then_some(Prefetch { store: reads.store, reads: reads.next }))
     }
 
     /// The size of the result, if it reaches the end of every partition. Otherwise waiting would not improve it.
@@ -193,11 +201,37 @@ impl Prefetch {
     pub fn run(self) {
         self.reads.into_iter().for_each(|(id, offset, bytes)| self.store.prefetch(id, offset, bytes));
     }
+}
 
-    fn add(&mut self, series: PartitionId, offset: i64, bytes: usize) {
-        let bytes = bytes.min(self.bytes_left);
-        self.bytes_left -= bytes;
-        self.reads.extend((bytes > 0).then_some((series, offset, bytes)));
+impl StoreReads {
+    fn finish(&mut self, mut part: Part) -> Result<Fetched, QueueError> {
+        if part.cursor.is_done() || self.read_bytes >= READ_BYTES_MAX {
+            return Ok(part.into_fetched());
+        }
+        let wanted_bytes = part.cursor.bytes_left();
+        self.store.prefetch(part.series(), part.cursor.offset, wanted_bytes);
+        let read = self.store.read_until(part.id, part.cursor.offset, |chunk| {
+            self.read_bytes += chunk.len();
+            let taken = part.cursor.take(chunk);
+            part.fetched.records.extend(taken.map(|taken| chunk.slice_ref(taken)));
+            taken.is_none() || part.cursor.is_done()
+        });
+        let records = &mut part.fetched.records;
+        // The records before a damaged or missing chunk are served. The next fetch starts there and gets the error.
+        if records.is_empty() && !part.cursor.is_done() {
+            return read.and(Err(QueueError::Storage));
+        }
+        if size(records) < SHARED_BYTES_MIN {
+            records.iter_mut().for_each(|shared| *shared = Bytes::copy_from_slice(shared));
+        }
+        // A consumer that has stopped for lack of room, and not of records, comes back for more.
+        if part.cursor.bytes_left() == 0 && part.cursor.offset < part.visible_end && !records.is_empty() {
+            // The chunk that ends the next read is needed too.
+            let bytes = (2 * wanted_bytes).min(PREFETCH_BYTES_MAX - self.next_bytes);
+            self.next_bytes += bytes;
+            self.next.extend((bytes > 0).then_some((part.series(), part.cursor.offset, bytes)));
+        }
+        Ok(part.into_fetched())
     }
 }
 
@@ -209,34 +243,6 @@ impl Part {
     fn into_fetched(mut self) -> Fetched {
         self.fetched.aborted.retain(|aborted| aborted.first_offset < self.cursor.offset);
         self.fetched
-    }
-
-    fn finish(mut self, next: &mut Prefetch, read_bytes: &mut usize) -> Result<Fetched, QueueError> {
-        if self.cursor.is_done() || *read_bytes >= READ_BYTES_MAX {
-            return Ok(self.into_fetched());
-        }
-        let wanted_bytes = self.cursor.bytes_left();
-        next.store.prefetch(self.series(), self.cursor.offset, wanted_bytes);
-        let read = next.store.read_until(self.id, self.cursor.offset, |chunk| {
-            *read_bytes += chunk.len();
-            let part = self.cursor.take(chunk);
-            self.fetched.records.extend(part.map(|part| chunk.slice_ref(part)));
-            part.is_none() || self.cursor.is_done()
-        });
-        // The records before a damaged or missing chunk are served. The next fetch starts there and gets the error.
-        if self.fetched.records.is_empty() && !self.cursor.is_done() {
-            return read.and(Err(QueueError::Storage));
-        }
-        let records = &mut self.fetched.records;
-        if size(records) < SHARED_BYTES_MIN {
-            records.iter_mut().for_each(|part| *part = Bytes::copy_from_slice(part));
-        }
-        // A consumer that has stopped for lack of room, and not of records, comes back for more.
-        if self.cursor.bytes_left() == 0 && self.cursor.offset < self.visible_end && !records.is_empty() {
-            // The chunk that ends the next read is needed too.
-            next.add(self.series(), self.cursor.offset, 2 * wanted_bytes);
-        }
-        Ok(self.into_fetched())
     }
 }
 

@@ -501,6 +501,27 @@ mod tests {
     }
 
     #[test]
+    fn a_failed_read_ends_every_transfer_of_that_snapshot() {
+        let cfg = Config::new(GroupId(0), NodeId(1), 1);
+        let context = SendContext { cfg: &cfg, now: Nanos::ZERO, epoch: Epoch(1), after: IoSeq::default() };
+        let (mut snapshots, mut fetches, mut out) =
+            (Snapshots::default(), Fetches::default(), Effects::<Msg>::default());
+        snapshots.on_taken(&context, Some(SnapshotMeta { bytes: 200, ..SnapshotMeta::default() }));
+        let mut peers = [2, 3].map(|node| (NodeId(node), Progress::new(Index::ZERO, Nanos::ZERO)));
+        for (node, peer) in &mut peers {
+            peer.snapshot();
+            snapshots.drive(&context, *node, peer, Index::ZERO, &mut fetches, &mut out);
+            Snapshots::on_chunk_reply(&context, *node, peer, (Position::ZERO, 0), &mut out);
+            snapshots.drive(&context, *node, peer, Index::ZERO, &mut fetches, &mut out);
+        }
+        let [Some(req), Some(_)] = peers.each_ref().map(|(_, peer)| peer.sending.as_ref()?.reading) else {
+            panic!("both transfers wait for a read");
+        };
+        snapshots.on_chunk_read(&context, peers.iter_mut().map(|(node, peer)| (*node, peer)), (req, 0, None), &mut out);
+        assert!(peers.iter().all(|(_, peer)| peer.sending.is_none()) && snapshots.meta.is_none());
+    }
+
+    #[test]
     fn chunks_leave_at_the_rate_and_one_heartbeat_ahead_of_it() {
         let (heartbeat, rate, chunk) = (Nanos::from_millis(100), 1_000_000, 10_000);
         let mut pace = Pace::default();

@@ -136,6 +136,9 @@ fn a_snapshot_that_is_dropped_replaced_or_too_large_gives_its_space_back() {
     assert!(begin(&mut receiver));
     receiver.discard_stalled(&follower, Instant::now() + STALL_MAX);
     assert_eq!(disk.used(), used);
+    assert!(begin(&mut receiver));
+    assert!(receiver.discard_all(&follower) && !receiver.discard_all(&follower));
+    assert_eq!(disk.used(), used);
     disk.set_capacity(Some(used + COMMIT_BYTES));
     assert!(!begin(&mut receiver));
     assert_eq!(disk.used(), used);

@@ -38,6 +38,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use prost::Message;
 use triune_storage::{Disk, DiskError, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+use triune_transport::Nanos;
 
 use self::files::{Files, Location, SegmentId, is_compacted, topic_of};
 use self::pins::{Pins, lock};
@@ -171,6 +172,13 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
     /// If the inner store fails.
     pub fn locations(&self) -> Result<PinnedView, StoreError> {
         Ok(PinnedView { inner: self.inner.view()?, files: Arc::clone(&self.files), _pin: None })
+    }
+
+    /// Frees up to 32 MiB of records that were read ahead, once no consumer has read old records for 30 s.
+    ///
+    /// Call it every few seconds, with the time of any monotonic clock.
+    pub fn free_idle_buffer(&self, now: Nanos) {
+        lock(&self.files.read_ahead).free_if_idle(now);
     }
 
     fn commit_making_room(&self, rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {

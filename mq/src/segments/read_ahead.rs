@@ -7,12 +7,14 @@
 //! 2. Only chunks that match their checksums are kept. Any failure is left to an ordinary read, which reports it.
 //! 3. A new extent never displaces one that a consumer is still expected to fetch. Too many consumers therefore lose
 //!    the read-ahead, but do not make the disk read everything twice.
+//! 4. The memory is freed when no consumer has read old records for [`IDLE_MAX`].
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use triune_transport::Nanos;
 
 use super::files::{Files, Location, SegmentId};
 
@@ -23,6 +25,8 @@ pub(super) struct ReadAhead {
     bytes: u64,
     /// All that was offered so far. It serves as a clock.
     offered_bytes: u64,
+    /// The first call of `free_if_idle` since the last use.
+    idle_since: Option<Nanos>,
 }
 
 /// Chunks that follow each other in one file.
@@ -36,7 +40,8 @@ pub(super) struct Extent {
 }
 
 impl ReadAhead {
-    pub(super) fn find(&self, id: SegmentId, location: Location) -> Option<Arc<Extent>> {
+    pub(super) fn find(&mut self, id: SegmentId, location: Location) -> Option<Arc<Extent>> {
+        self.idle_since = None;
         let mut extents = self.extents.iter().rev().map(|(_, extent)| extent);
         extents.find(|extent| extent.index_of(id, location).is_some()).cloned()
     }
@@ -52,6 +57,12 @@ impl ReadAhead {
             }
         }
         extents.into_iter().filter(|extent| extent.len() >= EXTENT_BYTES_MIN).map_while(|it| self.insert(it)).collect()
+    }
+
+    pub(super) fn free_if_idle(&mut self, now: Nanos) {
+        if now.since(*self.idle_since.get_or_insert(now)) >= IDLE_MAX {
+            *self = Self::default();
+        }
     }
 
     fn insert(&mut self, extent: Extent) -> Option<Arc<Extent>> {
@@ -122,3 +133,4 @@ const EXTENT_BYTES_MAX: u64 = if cfg!(test) { 1 << 10 } else { 512 << 10 };
 const EXTENT_BYTES_MIN: u64 = EXTENT_BYTES_MAX / 8;
 const BUFFER_BYTES: u64 = 64 * EXTENT_BYTES_MAX;
 const ABANDONED_AFTER_BYTES: u64 = 16 * BUFFER_BYTES;
+pub(super) const IDLE_MAX: Nanos = Nanos::from_secs(30);

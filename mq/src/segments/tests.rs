@@ -126,6 +126,21 @@ fn chunks_that_were_read_ahead_need_no_disk() {
 }
 
 #[test]
+fn the_buffer_is_freed_only_after_consumers_have_stopped() {
+    let (store, disk) = blank();
+    store.commit(batch(&[(0, 0, 300)])).unwrap();
+    prefetch(&store, 0, usize::MAX);
+    remove_files(&disk);
+    let tick = |count: u64| store.free_idle_buffer(Nanos(count * read_ahead::IDLE_MAX.0));
+    for count in 0..3 {
+        tick(count);
+        assert!(fetched(&store, 0).is_ok());
+    }
+    (3..5).for_each(tick);
+    assert!(fetched(&store, 0).is_err());
+}
+
+#[test]
 fn damage_that_was_read_ahead_is_reported_and_never_served() {
     let (store, disk) = blank();
     store.commit(batch(&[(0, 0, 200), (0, 1, 200), (0, 2, 200)])).unwrap();

@@ -10,14 +10,13 @@ use prost::Message as _;
 use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION};
 use triune_mq::{AnySegmentStore, RepairMessage, RepairStats, Repairer};
 use triune_transport::tcp::TcpTransport;
-use triune_transport::{Channel, Event, NodeId, Transport as _};
+use triune_transport::{Channel, Event, Nanos, NodeId, Transport as _};
 
 use super::store_thread::{Job, Jobs};
 
 pub(super) struct QueueRepair {
     repairer: Repairer,
     transport: Arc<TcpTransport>,
-    started: Instant,
     next_tick: Instant,
 }
 
@@ -27,18 +26,17 @@ pub(super) struct RepairInbox(Arc<OnceLock<Weak<Jobs>>>);
 
 impl QueueRepair {
     pub(super) fn new(transport: Arc<TcpTransport>, scrub_interval: Option<Duration>) -> Self {
-        let (repairer, now) = (Repairer::new(scrub_interval.map(Into::into)), Instant::now());
-        Self { repairer, transport, started: now, next_tick: now }
+        Self { repairer: Repairer::new(scrub_interval.map(Into::into)), transport, next_tick: Instant::now() }
     }
 
     pub(super) fn until_tick(&self) -> Duration {
         self.next_tick.saturating_duration_since(Instant::now())
     }
 
-    pub(super) fn tick(&mut self, stores: &[&AnySegmentStore]) -> RepairStats {
+    pub(super) fn tick(&mut self, now: Nanos, stores: &[&AnySegmentStore]) -> RepairStats {
         let peers = self.transport.peers().into_iter().filter(|peer| peer.connected);
         let peers: Vec<_> = peers.map(|status| status.peer).collect();
-        for (peer, request) in self.repairer.tick(self.started.elapsed().into(), stores, &peers) {
+        for (peer, request) in self.repairer.tick(now, stores, &peers) {
             self.send(peer, &request);
         }
         self.next_tick = Instant::now() + Duration::from(Repairer::TICK);

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use triune_consensus::{SnapshotEvent, SnapshotMeta, SnapshotOp};
 use triune_storage::{DiskError, StoreError, layout};
-use triune_transport::{GroupId, NodeId};
+use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::data_dir::GROUP;
 use super::defrag::{Caller, Defragmenter};
@@ -209,7 +209,7 @@ struct Worker {
 
 impl Worker {
     fn run(mut self, jobs: &Receiver<Job>) {
-        let mut reclaiming = false;
+        let (started, mut reclaiming) = (Instant::now(), false);
         loop {
             // The steps of background work alternate with the jobs.
             let is_busy = reclaiming || self.defragmenter.is_running();
@@ -230,9 +230,7 @@ impl Worker {
                 Err(RecvTimeoutError::Disconnected) => return,
             }
             if self.repair.until_tick().is_zero() {
-                let stats = self.repair.tick(&self.stores.shards());
-                *self.metrics.repair.lock() = stats;
-                self.receiver.discard_stalled(&self.stores, Instant::now());
+                self.tick(started.elapsed().into());
             }
             // A failed commit also poisons the store, so the next flush stops the member.
             let reclaimed = self.stores.reclaim();
@@ -243,6 +241,14 @@ impl Worker {
                 self.publish_size();
             }
         }
+    }
+
+    fn tick(&mut self, uptime: Nanos) {
+        let shards = self.stores.shards();
+        let stats = self.repair.tick(uptime, &shards);
+        *self.metrics.repair.lock() = stats;
+        shards.iter().for_each(|store| store.free_idle_buffer(uptime));
+        self.receiver.discard_stalled(&self.stores, Instant::now());
     }
 
     fn execute(&mut self, job: Job) -> Option<Request> {

@@ -221,7 +221,8 @@ pub struct Config {
     /// Log entries kept for followers below the index the embedder offers to compact. Default 10,000.
     pub keep_entries: u64,
     /// Limits the size of those retained entries. 0 means unlimited. Counts entries appended since startup, accurate to
-    /// 1 MiB. Default 512 MiB.
+    /// 1 MiB. Default 512 MiB. Until the receiver of a snapshot has caught up, it gets four times as much, and eight
+    /// times `keep_entries`.
     pub keep_bytes: u64,
     /// An idle group sleeps after this many heartbeats. 0, the default, disables sleep. If it is enabled, the embedder
     /// must monitor nodes with [`crate::heartbeat`].

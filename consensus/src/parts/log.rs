@@ -245,19 +245,15 @@ impl Log {
     }
 
     /// How much of the durably applied log may be released. Keeps entries that lagging followers probably need, and
-    /// those after a snapshot in transfer, whose receiver would otherwise need another one.
-    pub(crate) fn release_target(
-        &self,
-        cfg: &Config,
-        upto: Index,
-        sending: impl Iterator<Item = Position>,
-    ) -> Option<Index> {
-        let mut target = self.beyond_keep(cfg, upto).0;
-        let lag_max = cfg.keep_entries.max(SENDING_KEEP_ENTRIES_MIN).saturating_mul(8);
-        for position in sending.filter(|position| upto.0 - position.index.0.min(upto.0) <= lag_max) {
-            target = target.min(position.index.0);
+    /// within wider limits those above each [held index](super::Progress::held_index).
+    pub(crate) fn release_target(&self, cfg: &Config, upto: Index, held: impl Iterator<Item = Index>) -> Option<Index> {
+        let entries_max = cfg.keep_entries.max(HELD_ENTRIES_MIN).saturating_mul(8);
+        let mut oldest = self.base.index.max(Index(upto.0.saturating_sub(entries_max)));
+        if cfg.keep_bytes > 0 {
+            oldest = oldest.max(self.behind(cfg.keep_bytes.saturating_mul(4)));
         }
-        Some(Index(target)).filter(|target| *target > self.base.index)
+        let target = held.filter(|index| *index >= oldest).fold(self.beyond_keep(cfg, upto), Index::min);
+        Some(target).filter(|target| *target > self.base.index)
     }
 
     /// The release target on a full disk, where retained entries block all writes. Keeps only entries after `in_step`,
@@ -307,8 +303,8 @@ impl Log {
     }
 }
 
-/// Entries kept after a snapshot in transfer, even if `keep_entries` is small.
-const SENDING_KEEP_ENTRIES_MIN: u64 = 1_024;
+/// Takes the place of a smaller `keep_entries` in the limit for the receiver of a snapshot.
+const HELD_ENTRIES_MIN: u64 = 1_024;
 
 /// The granularity of the log's size accounting.
 const MARK_BYTES: u64 = 1 << 20;
@@ -320,6 +316,8 @@ pub(crate) fn cost(entry: &Entry) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use triune_transport::{GroupId, NodeId};
+
     use super::*;
 
     fn entry(epoch: u64, index: u64) -> Entry {
@@ -378,6 +376,15 @@ mod tests {
         log.check_invariants();
         assert_eq!((log.base(), log.last()), (Position::new(3, 4), Position::new(7, 6)));
         assert_eq!(log.epoch_at(Index(3)), None);
+    }
+
+    #[test]
+    fn entries_are_held_for_a_snapshot_up_to_four_times_the_usual_bytes() {
+        let cfg = Config { keep_bytes: 2 << 20, ..Config::new(GroupId(0), NodeId(1), 1) };
+        let mut log = log(&[]);
+        (1..=20).for_each(|index| log.append(Entry { sections: vec![vec![0; 1 << 20].into()], ..entry(1, index) }));
+        let target = |held| log.release_target(&cfg, Index(20), [Index(held)].into_iter());
+        assert_eq!([11, 12, 19].map(target), [18, 12, 18].map(|index| Some(Index(index))));
     }
 
     #[test]

@@ -67,6 +67,8 @@ pub(crate) struct Progress {
     /// The last commit index sent to it.
     pub(crate) commit_sent: Index,
     pub(crate) sending: Option<Sending>,
+    /// It needed a snapshot, and has not been sent the end of the log since.
+    is_catching_up: bool,
 }
 
 impl Progress {
@@ -85,6 +87,7 @@ impl Progress {
             fetch: None,
             commit_sent: Index::ZERO,
             sending: None,
+            is_catching_up: false,
         }
     }
 
@@ -165,6 +168,7 @@ impl Progress {
     pub(crate) fn snapshot(&mut self) {
         self.clear_flight();
         self.state = State::Snapshot;
+        self.is_catching_up = true;
     }
 
     /// The peer requests the entries after `after`, which are released. Starts a snapshot unless a useful one is in flight.
@@ -240,6 +244,9 @@ impl Progress {
                 }
             }
         }
+        if self.state == State::Replicate && self.next > log.last().index {
+            self.is_catching_up = false;
+        }
     }
 
     /// Sends entries fetched for this peer, unless they are stale.
@@ -284,7 +291,16 @@ impl Progress {
         (self.state == State::Replicate).then_some(self.matched)
     }
 
-    /// Where the snapshot being sent ends: the log above it must stay.
+    /// The entries above this index should stay beyond the usual limits, or the peer would need another snapshot.
+    ///
+    /// That holds during a snapshot, and afterwards until the peer has caught up or has fallen silent.
+    pub(crate) fn held_index(&self, now: Nanos, cfg: &Config) -> Option<Index> {
+        let is_heard = now.since(self.heard_at) < cfg.election_max;
+        let after_snapshot = (self.is_catching_up && is_heard).then_some(self.matched);
+        self.sending_position().map(|position| position.index).or(after_snapshot)
+    }
+
+    /// Where the snapshot being sent ends.
     pub(crate) fn sending_position(&self) -> Option<Position> {
         self.sending.as_ref().map(|sending| sending.meta.mark.position)
     }
@@ -304,6 +320,7 @@ impl Progress {
             fetch,
             commit_sent,
             sending,
+            is_catching_up,
         } = self;
         hash.index(*matched);
         hash.index(*next);
@@ -319,6 +336,7 @@ impl Progress {
         hash.until(*silent_until);
         hash.option(*fetch, |hash, req| hash.number(req.0));
         hash.index(*commit_sent);
+        hash.flag(*is_catching_up);
         hash.option(sending.as_ref(), |hash, Sending { meta, kept, sent, ends_section, reading, moved_at }| {
             hash.meta(meta);
             hash.option(*kept, StateHash::number);

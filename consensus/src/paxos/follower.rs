@@ -250,8 +250,8 @@ impl Paxos {
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
         let recipients =
             self.snapshot_handover.iter().flat_map(|snapshot_handover| snapshot_handover.recipients.values());
-        let target =
-            self.log.release_target(&self.cfg, upto, peers.chain(recipients).filter_map(Progress::sending_position));
+        let held = peers.chain(recipients).filter_map(|peer| peer.held_index(self.now, &self.cfg));
+        let target = self.log.release_target(&self.cfg, upto, held);
         release(&mut self.log, &mut self.configs, target, out);
     }
 

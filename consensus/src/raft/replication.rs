@@ -380,8 +380,9 @@ impl Raft {
     /// The state machine holds everything ≤ `upto` durably. Keeps what lagging followers are likely to need.
     pub(super) fn on_compact(&mut self, upto: Index, out: &mut Effects<RaftMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
-        let sending = self.lead.iter().flat_map(|lead| lead.peers.values()).filter_map(Progress::sending_position);
-        let target = self.log.release_target(&self.cfg, upto, sending);
+        let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
+        let target =
+            self.log.release_target(&self.cfg, upto, peers.filter_map(|it| it.held_index(self.now, &self.cfg)));
         release(&mut self.log, &mut self.configs, target, out);
     }
 

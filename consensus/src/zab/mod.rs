@@ -620,10 +620,10 @@ impl Zab {
     /// The state machine holds everything ≤ `upto` durably. Keeps what lagging followers are likely to need.
     fn on_compact(&mut self, upto: Index, out: &mut Effects<ZabMsg>) {
         let upto = upto.min(self.applying.applied()).min(self.io.durable_last());
-        let sending = self.lead.iter().flat_map(|lead| lead.peers.values());
-        let sending = sending.filter_map(|peer| peer.progress.sending_position());
-        let sending = sending.chain(self.upload.iter().filter_map(|upload| upload.sending_position()));
-        let target = self.log.release_target(&self.cfg, upto, sending);
+        let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
+        let held = peers.filter_map(|peer| peer.progress.held_index(self.now, &self.cfg));
+        let upload = self.upload.iter().filter_map(|upload| Some(upload.sending_position()?.index));
+        let target = self.log.release_target(&self.cfg, upto, held.chain(upload));
         release(&mut self.log, &mut self.configs, target, out);
     }
 

@@ -2,6 +2,7 @@
 //!
 //! The files share one binary, so that their common code is compiled and linked once.
 
+mod catch_up;
 mod common;
 mod paxos_handover;
 mod paxos_paper;

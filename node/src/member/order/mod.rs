@@ -288,11 +288,12 @@ impl Order {
                 Effect::Read { id, outcome } => turn.push_lane(group, ToLane::ReadReady { id, outcome }),
                 Effect::Admin { id, outcome } => self.on_admin_done(turn, group, id, outcome),
                 Effect::Fetch { req, first, last, bytes_max } => {
+                    self.retention.on_catch_up(group);
                     turn.out.push(MachineEffect::Fetch { group, req, first, last, bytes_max });
                 }
                 Effect::Snapshot(op) => {
                     if matches!(*op, SnapshotOp::Read { .. }) {
-                        self.retention.on_snapshot_read(group);
+                        self.retention.on_catch_up(group);
                     }
                     turn.push_group(group, ToGroup::SnapshotOp(*op));
                 }

@@ -2,7 +2,7 @@
 //!
 //! Each replica bounds its own entries. But all groups share the log's segments, which are freed in order, so one old
 //! entry of an idle group would hold everything that the busy groups write after it. Entries therefore also age with the
-//! bytes that all groups together apply.
+//! bytes that all groups together apply. They may become four times as old while a follower catches up.
 
 use std::collections::BTreeMap;
 
@@ -14,25 +14,30 @@ pub(super) struct Retention {
     step_bytes: u64,
     /// Since the last step.
     applied_bytes: u64,
-    /// How far each group's state was durable at the last steps, oldest first, and how far it is now.
-    durable: BTreeMap<GroupId, [Index; STEPS]>,
+    groups: BTreeMap<GroupId, History>,
+}
+
+#[derive(Debug, Default)]
+struct History {
+    /// How far the group's state is durable now, and how far it was at each earlier step.
+    durable: [Index; HELD_STEPS],
+    /// For this many more steps, a follower counts as catching up.
+    held_steps: usize,
 }
 
 impl Retention {
     pub(super) const fn new(keep_bytes: u64) -> Self {
         let keep_bytes = if keep_bytes == 0 { KEEP_BYTES_DEFAULT } else { keep_bytes };
-        Self { step_bytes: keep_bytes / STEPS as u64, applied_bytes: 0, durable: BTreeMap::new() }
+        Self { step_bytes: keep_bytes / STEPS as u64, applied_bytes: 0, groups: BTreeMap::new() }
     }
 
     pub(super) fn on_durable(&mut self, group: GroupId, upto: Index) {
-        let [.., newest] = self.durable.entry(group).or_default();
-        *newest = upto;
+        self.groups.entry(group).or_default().durable[0] = upto;
     }
 
-    /// The receiver needs the entries after its snapshot, so their age starts again.
-    pub(super) fn on_snapshot_read(&mut self, group: GroupId) {
-        let [older @ .., _] = self.durable.entry(group).or_default();
-        older.fill(Index::ZERO);
+    /// The replica has read a part of a snapshot, or entries that are no longer in memory.
+    pub(super) fn on_catch_up(&mut self, group: GroupId) {
+        self.groups.entry(group).or_default().held_steps = STEPS;
     }
 
     /// Calls `release` for the groups whose entries have become too old.
@@ -42,13 +47,35 @@ impl Retention {
             return;
         }
         self.applied_bytes = 0;
-        for (group, indexes) in &mut self.durable {
-            release(*group, indexes[0]);
-            indexes.copy_within(1.., 0);
+        for (group, History { durable, held_steps }) in &mut self.groups {
+            release(*group, if *held_steps > 0 { durable[HELD_STEPS - 1] } else { durable[STEPS - 1] });
+            *held_steps = held_steps.saturating_sub(1);
+            durable.copy_within(..HELD_STEPS - 1, 1);
         }
     }
 }
 
 const STEPS: usize = 8;
+const HELD_STEPS: usize = 4 * STEPS;
 /// For a replica that bounds only the number of its entries.
 const KEEP_BYTES_DEFAULT: u64 = 512 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_follower_that_keeps_catching_up_holds_the_log_only_so_long() {
+        for (is_catching_up, age_steps) in [(false, STEPS), (true, HELD_STEPS)] {
+            let (mut retention, mut released) = (Retention::new(STEPS as u64), Index::ZERO);
+            for step in 1..=100 {
+                retention.on_durable(GroupId(1), Index(step));
+                if is_catching_up {
+                    retention.on_catch_up(GroupId(1));
+                }
+                retention.on_applied(&[Entry { head: "x".into(), ..Entry::default() }], |_, upto| released = upto);
+            }
+            assert_eq!(released, Index(101 - age_steps as u64));
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! A follower that was away catches up although the leader keeps writing and compacting.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+#![cfg(all(any(feature = "raft", feature = "paxos", feature = "zab"), feature = "check"))]
+
+use triune_consensus::Input;
+use triune_consensus::invariants::Subject;
+use triune_consensus::world::Notification;
+use triune_transport::{Nanos, NodeId};
+
+use crate::pump::Pump;
+
+/// Messages to the follower take one round each, and the leader writes and compacts in every round.
+fn one_snapshot_is_enough<S: Subject>() {
+    let mut pump = Pump::<S>::with(3, |cfg| {
+        (cfg.keep_entries, cfg.chunk_bytes_max, cfg.append_bytes_max, cfg.inflight_msgs_max) = (8, 1, 1, 2);
+    });
+    let leader = pump.elect();
+    let follower = NodeId(leader.0 % 3 + 1);
+    pump.isolate(follower);
+    for round in 0..400 {
+        if round == 40 {
+            pump.cut.clear();
+        }
+        pump.put(leader, round % 4, round);
+        pump.now = pump.now.after(Nanos::from_millis(10));
+        pump.step(leader, Input::Timeout);
+        pump.settle_only(|flying| flying.to == follower);
+        pump.settle_until(|flying| flying.to == follower);
+        pump.checkpoint(leader);
+    }
+    pump.pass(Nanos::from_secs(1));
+    let installs = pump.notifications.iter().filter(|(_, it)| matches!(it, Notification::Installed(_)));
+    assert_eq!(installs.count(), 1);
+    assert_eq!(pump.nodes[&follower].machine.values, pump.nodes[&leader].machine.values);
+}
+
+#[test]
+#[cfg(feature = "raft")]
+fn one_snapshot_is_enough_in_raft() {
+    one_snapshot_is_enough::<triune_consensus::raft::Raft>();
+}
+
+#[test]
+#[cfg(feature = "paxos")]
+fn one_snapshot_is_enough_in_paxos() {
+    one_snapshot_is_enough::<triune_consensus::paxos::Paxos>();
+}
+
+#[test]
+#[cfg(feature = "zab")]
+fn one_snapshot_is_enough_in_zab() {
+    one_snapshot_is_enough::<triune_consensus::zab::Zab>();
+}

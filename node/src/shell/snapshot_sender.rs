@@ -41,7 +41,12 @@ impl SnapshotSender {
     /// Works until `jobs` is closed or `answer` returns false.
     pub(super) fn run(mut self, jobs: &Receiver<(GroupId, Job)>, answer: impl Fn(Request) -> bool) {
         loop {
-            match jobs.recv_timeout(IDLE_MAX / 2) {
+            // After a slow job, a snapshot may seem idle only because its next read is waiting.
+            let job = jobs.try_recv().or_else(|_| {
+                self.close_idle(Instant::now());
+                jobs.recv_timeout(IDLE_MAX / 2)
+            });
+            match job {
                 Ok((group, job)) => {
                     let event = self.execute(group, job);
                     if event.is_some_and(|event| !answer(Request::Snapshot { group, event, state: None })) {
@@ -51,7 +56,6 @@ impl SnapshotSender {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            self.close_idle(Instant::now());
         }
     }
 

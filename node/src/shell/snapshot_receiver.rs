@@ -3,12 +3,14 @@
 //! 1. The group's store changes only in the install, which replaces it atomically.
 //! 2. A snapshot that fails, is dropped or is followed by another gives its disk space back at once.
 //! 3. So does one that has stalled. A new leader may send log entries instead, and never mention the snapshot.
+//! 4. A snapshot that does not fit is refused before its records arrive. The failure is reported only after a pause,
+//!    because the leader starts again at once.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use triune_consensus::{Position, SnapshotEvent, SnapshotMeta};
-use triune_storage::StoreError;
+use triune_storage::{DiskError, StoreError, layout};
 use triune_transport::GroupId;
 
 use super::stores::{Stores, Successor};
@@ -17,31 +19,50 @@ use crate::member::transfer::{Incoming, ReceiveError, Received};
 #[derive(Default)]
 pub(super) struct SnapshotReceiver {
     by_group: BTreeMap<GroupId, Transfer>,
+    /// The snapshots that did not fit, each with the end of its pause.
+    paused: BTreeMap<GroupId, (Position, Instant)>,
 }
 
 struct Transfer {
     incoming: Incoming,
     successor: Successor,
     written_at: Instant,
+    is_known_to_fit: bool,
 }
 
 impl SnapshotReceiver {
+    /// Returns `None` during a pause.
     pub(super) fn write(
         &mut self,
         stores: &Stores,
         group: GroupId,
         meta: SnapshotMeta,
         (offset, piece): (u64, &[u8]),
-    ) -> SnapshotEvent {
+    ) -> Option<SnapshotEvent> {
         let position = meta.mark.position;
-        match self.push(stores, group, meta, (offset, piece)) {
-            Ok(upto) => SnapshotEvent::Written { position, upto },
-            Err(error) => {
-                tracing::warn!(%group, %error, "cannot store a part of a snapshot; the transfer starts again");
-                self.abandon(stores, group);
-                SnapshotEvent::Failed { position }
-            }
+        if offset > 0 && self.paused.get(&group).is_some_and(|(paused, _)| *paused == position) {
+            return None;
         }
+        let error = match self.push(stores, group, meta, (offset, piece)) {
+            Ok(upto) => return Some(SnapshotEvent::Written { position, upto }),
+            Err(error) => error,
+        };
+        // The pieces that were on their way when a transfer failed need no warning of their own.
+        if self.by_group.contains_key(&group) || offset == 0 {
+            tracing::warn!(%group, %error, "cannot store a snapshot; the transfer will start again");
+        }
+        self.abandon(stores, group);
+        if matches!(error, ReceiveError::Store(StoreError::Disk(DiskError::NoSpace { .. }))) {
+            self.paused.insert(group, (position, Instant::now() + PAUSE));
+            return None;
+        }
+        Some(SnapshotEvent::Failed { position })
+    }
+
+    /// Returns the failures whose pause has ended.
+    pub(super) fn end_pauses(&mut self, now: Instant) -> Vec<(GroupId, SnapshotEvent)> {
+        let ended = self.paused.extract_if(.., |_, (_, until)| *until <= now);
+        ended.map(|(group, (position, _))| (group, SnapshotEvent::Failed { position })).collect()
     }
 
     /// Fails if the old store is damaged, because another attempt would keep the same files.
@@ -92,13 +113,20 @@ impl SnapshotReceiver {
     ) -> Result<u64, ReceiveError> {
         if offset == 0 {
             self.abandon(stores, group);
+            self.paused.remove(&group);
             let (incoming, successor) = (Incoming::new(meta.clone(), COMMIT_BYTES), stores.successor(group)?);
-            self.by_group.insert(group, Transfer { incoming, successor, written_at: Instant::now() });
+            let transfer = Transfer { incoming, successor, written_at: Instant::now(), is_known_to_fit: false };
+            self.by_group.insert(group, transfer);
         }
         let known = self.by_group.get_mut(&group).filter(|transfer| *transfer.incoming.meta() == meta);
-        let Transfer { incoming, successor, written_at } = known.ok_or(ReceiveError::Gap)?;
+        let Transfer { incoming, successor, written_at, is_known_to_fit } = known.ok_or(ReceiveError::Gap)?;
         *written_at = Instant::now();
-        incoming.push(stores.pair(successor), offset, piece)
+        let upto = incoming.push(stores.pair(successor), offset, piece)?;
+        if !*is_known_to_fit && let Some(missing_bytes) = incoming.missing_bytes() {
+            check_space(stores, group, missing_bytes)?;
+            *is_known_to_fit = true;
+        }
+        Ok(upto)
     }
 
     fn finish(&mut self, stores: &mut Stores, group: GroupId, meta: &SnapshotMeta) -> Result<Received, ReceiveError> {
@@ -120,7 +148,21 @@ impl SnapshotReceiver {
     }
 }
 
+fn check_space(stores: &Stores, group: GroupId, missing_bytes: u64) -> Result<(), StoreError> {
+    let free_bytes = stores.disk.space()?.map_or(u64::MAX, |space| space.free);
+    if missing_bytes > free_bytes {
+        tracing::error!(
+            %group, missing_bytes, free_bytes,
+            "the leader's records do not fit on this disk; enlarge it, or delete retired-* in the data directory"
+        );
+        return Err(DiskError::NoSpace { path: layout::MQ.to_owned() }.into());
+    }
+    tracing::info!(%group, missing_bytes, "receiving a snapshot");
+    Ok(())
+}
+
 /// How much of a snapshot is committed at once.
 pub(super) const COMMIT_BYTES: u64 = 4 << 20;
 /// Longer than a sender keeps a snapshot that nobody reads.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(60);
+pub(super) const PAUSE: Duration = Duration::from_secs(10);

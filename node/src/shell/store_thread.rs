@@ -249,6 +249,9 @@ impl Worker {
         *self.metrics.repair.lock() = stats;
         shards.iter().for_each(|store| store.free_idle_buffer(uptime));
         self.receiver.discard_stalled(&self.stores, Instant::now());
+        for (group, event) in self.receiver.end_pauses(Instant::now()) {
+            self.answer(Request::Snapshot { group, event, state: None });
+        }
     }
 
     fn execute(&mut self, job: Job) -> Option<Request> {
@@ -303,7 +306,7 @@ impl Worker {
     fn snapshot(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
         let job = match op {
             SnapshotOp::Write { meta, offset, data } => {
-                let event = self.receiver.write(&self.stores, group, meta, (offset, &data));
+                let event = self.receiver.write(&self.stores, group, meta, (offset, &data))?;
                 return Some(Request::Snapshot { group, event, state: None });
             }
             SnapshotOp::Install { meta } => return Some(self.install(group, meta)),

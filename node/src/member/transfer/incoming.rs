@@ -110,6 +110,12 @@ impl Incoming {
         &self.meta
     }
 
+    /// Returns the size of the records that are still to come, or `None` until their list has arrived.
+    pub fn missing_bytes(&self) -> Option<u64> {
+        let sizes = self.missing.iter().map(|range| range.end - range.start.max(self.upto));
+        matches!(self.phase, Phase::Frames).then(|| sizes.sum())
+    }
+
     /// Takes the needed part of a piece. Returns the next offset that is needed, or the stream's length if none is.
     ///
     /// # Errors

@@ -8,7 +8,7 @@ use super::*;
 use crate::member::mark::Mark;
 use crate::shell::data_dir::{open_main_store, open_store};
 use crate::shell::group_stores::GroupStores;
-use crate::shell::snapshot_receiver::{COMMIT_BYTES, STALL_MAX};
+use crate::shell::snapshot_receiver::{COMMIT_BYTES, PAUSE, STALL_MAX};
 use crate::shell::snapshot_sender::IDLE_MAX;
 
 fn chunk(topic: u64, bytes: usize) -> (Table, Bytes, Option<Bytes>) {
@@ -125,7 +125,7 @@ fn a_snapshot_that_is_dropped_replaced_or_too_large_gives_its_space_back() {
     let (mut receiver, position) = (SnapshotReceiver::default(), meta.mark.position);
     let begin = |receiver: &mut SnapshotReceiver| {
         let event = receiver.write(&follower, GROUP, meta.clone(), (0, &bytes[..bytes.len() - 1]));
-        matches!(event, SnapshotEvent::Written { .. }) && disk.used() >= used + COMMIT_BYTES
+        matches!(event, Some(SnapshotEvent::Written { .. })) && disk.used() >= used + COMMIT_BYTES
     };
     assert!(begin(&mut receiver));
     receiver.write(&follower, GROUP, SnapshotMeta { crc: !meta.crc, ..meta.clone() }, (0, &bytes[..1]));
@@ -144,6 +144,22 @@ fn a_snapshot_that_is_dropped_replaced_or_too_large_gives_its_space_back() {
     assert_eq!(disk.used(), used);
     flush(&follower, chunk(1, 9));
     assert_eq!(sizes(&follower), [5, 9, 0]);
+}
+
+#[test]
+fn a_snapshot_that_does_not_fit_stops_at_its_list_and_fails_after_a_pause() {
+    let ((leader, _), (mut follower, disk)) = (stores(3, COMMIT_BYTES as usize), stores(1, 5));
+    let (mut sender, meta) = take(&leader);
+    let (bytes, used) = (read_all(&mut sender, &meta).unwrap(), disk.used());
+    let (mut receiver, began) = (SnapshotReceiver::default(), Instant::now());
+    disk.set_capacity(Some(used + 2 * COMMIT_BYTES));
+    for (offset, piece) in (0..).step_by(1 << 20).zip(bytes.chunks(1 << 20)) {
+        assert!(receiver.write(&follower, GROUP, meta.clone(), (offset, piece)).is_none());
+    }
+    assert!(receiver.end_pauses(began).is_empty());
+    assert!(matches!(receiver.end_pauses(Instant::now() + PAUSE)[..], [(GROUP, SnapshotEvent::Failed { .. })]));
+    disk.set_capacity(None);
+    assert!(install(&mut follower, meta, &bytes));
 }
 
 #[test]

@@ -18,6 +18,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use triune_txn::mvcc;
 
 use super::auth::{self, AuthSettings, Logins};
+use super::catch_up::CatchUp;
 use super::views::{View, ViewSource};
 use crate::member::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, StreamId};
 use crate::member::stores::auth::Accounts;
@@ -113,6 +114,7 @@ pub struct Bridge {
     views: OnceLock<ViewSource>,
     next: AtomicU64,
     pub(super) auth: auth::State,
+    pub(super) catch_up: CatchUp,
     topology: watch::Sender<Topology>,
     calls: Mutex<HashMap<u64, oneshot::Sender<Answer>>>,
     streams: Mutex<HashMap<u64, mpsc::UnboundedSender<WatchItem>>>,
@@ -144,6 +146,7 @@ impl Bridge {
     pub fn with_auth(settings: AuthSettings) -> Self {
         Self {
             auth: auth::State::new(settings),
+            catch_up: CatchUp::default(),
             port: OnceLock::new(),
             views: OnceLock::new(),
             next: AtomicU64::new(1),

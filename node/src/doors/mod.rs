@@ -5,6 +5,7 @@
 mod accept;
 pub mod auth;
 mod bridge;
+mod catch_up;
 mod client;
 pub mod etcd;
 pub(crate) mod kafka;

@@ -65,8 +65,9 @@ impl Admin {
     pub async fn not_ready(&self) -> Option<&'static str> {
         match self.status().await {
             None => Some("the member does not answer"),
-            Some(status) if status.leader == 0 => Some("no leader"),
-            Some(status) if !status.caught_up || !self.bridge.logins().is_ready() => Some("catching up"),
+            Some(status) if !status.has_leader => Some("no leader"),
+            Some(status) if status.leader == 0 || !status.caught_up => Some("catching up"),
+            Some(_) if !self.bridge.logins().is_ready() || self.bridge.lagging_group().is_some() => Some("catching up"),
             Some(_) if !(self.open)() => Some("shutting down"),
             Some(_) => None,
         }

@@ -60,7 +60,10 @@ impl Check {
                 fail_if(corrupt, "alarm activated: CORRUPT")
             }
             Self::SerializableRead => read(bridge, true).await,
-            Self::LinearizableRead => read(bridge, false).await,
+            Self::LinearizableRead => {
+                read(bridge, false).await?;
+                bridge.lagging_group().map_or(Ok(()), |group| Err(format!("catching up in group {}", group.0)))
+            }
             Self::NonLearner => fail_if(status(bridge).await?.role == Role::Learner, "not supported for learner"),
         }
     }

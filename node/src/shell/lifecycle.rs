@@ -270,6 +270,8 @@ impl Lifecycle {
         self.tasks.spawn(async move { metrics.peers.probe(&transport).await });
         let bridge = Arc::clone(&self.bridge);
         self.tasks.spawn(async move { bridge.logins().run().await });
+        let (bridge, groups) = (Arc::clone(&self.bridge), config.node.groups);
+        self.tasks.spawn(async move { bridge.follow_catch_up(groups).await });
         let cleanup_interval = Duration::from_millis(config.mq.cleanup_interval_ms.into());
         self.tasks.spawn(queue_cleaner::run(Arc::clone(&self.bridge), cleanup_interval));
         self.tasks.spawn(queue_scheduler::run(Arc::clone(&self.bridge)));

@@ -186,7 +186,7 @@ async fn alarm(client: &Channel, action: AlarmAction, kind: AlarmType) {
 }
 
 /// The status code and body of a page.
-async fn page(endpoint: &str, path: &str) -> (u16, String) {
+pub async fn page(endpoint: &str, path: &str) -> (u16, String) {
     let response = http_get(endpoint, path).await;
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())

@@ -68,7 +68,8 @@ impl KafkaDoor {
         let own = find(topology.node)?;
         let substitute =
             if self.is_cut_off() { all.get(self.opened.elapsed().as_secs() as usize % all.len())? } else { own };
-        let leaders = self.groups().map(|group| topology.leader_of(group).filter(|node| answering.contains(node)));
+        let is_named = |group, node: &NodeId| answering.contains(node) || self.may_lag_in(group);
+        let leaders = self.groups().map(|group| topology.leader_of(group).filter(|node| is_named(group, node)));
         let leaders: Vec<_> = leaders.map(|leader| leader.and_then(find).unwrap_or(substitute).1.clone()).collect();
         Some(Brokers {
             cluster_id: cluster_id(&topology),
@@ -167,7 +168,7 @@ impl KafkaDoor {
     /// leader is asked in its first group only, so that the others stay asleep.
     async fn answering_leaders(&self) -> Vec<NodeId> {
         let mut first_groups = BTreeMap::new();
-        for group in self.groups() {
+        for group in self.groups().filter(|group| !self.may_lag_in(*group)) {
             first_groups.entry(self.known_leader(group)).or_insert(group);
         }
         let probes = first_groups.into_iter().map(|(leader, group)| async move {
@@ -175,6 +176,11 @@ impl KafkaDoor {
             self.call_in(group, probe, LEADER_ANSWERS_WITHIN).await.is_ok().then_some(leader)
         });
         join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    /// There a read fails even if the leader answers, and this member is a poor substitute.
+    fn may_lag_in(&self, group: GroupId) -> bool {
+        self.bridge.lagging_group().is_some_and(|first| group >= first)
     }
 
     fn reaches(&self, topology: &Topology, node: NodeId) -> bool {

@@ -30,7 +30,7 @@ fn write(cluster: &Cluster, written: &mut [Vec<Bytes>; 3], counts: [usize; 3], r
             values.push(value.into());
         }
     }
-    let bytes = written.iter().flatten().count() * batch(written[0][0].clone()).len();
+    let bytes = written.iter().flatten().count() * batch(vec![0; VALUE_BYTES]).len();
     eventually("they are flushed", || (0..running).all(|at| segment_bytes(cluster, at) == bytes).then_some(()));
 }
 
@@ -79,6 +79,28 @@ fn only_missing_records_are_sent(protocol: &'static str) {
 #[test]
 fn a_member_that_was_away_receives_only_the_records_that_it_lacks() {
     only_missing_records_are_sent("--protocol=raft");
+}
+
+#[test]
+fn a_member_is_not_ready_until_every_group_has_caught_up() {
+    // The 3 MB of group 1 would take five minutes. Group 0 has far less.
+    let flags = ["--groups=2", "--consensus-snapshot-entries=1", "--consensus-snapshot-bytes-per-s=10000"];
+    let (mut cluster, mut written) = (Cluster::start_with(Server::Triune { disk: "real" }, &flags), Default::default());
+    TOPICS.into_iter().for_each(|topic| create(&cluster, topic));
+    write(&cluster, &mut written, [0, 1, 0], 3);
+    cluster.kill(2);
+    eventually("group 1 has a leader", || command(&cluster, "consume second", "").ok());
+    (0..3).for_each(|_| write(&cluster, &mut written, [0, 10, 0], 2));
+    cluster.launch(2);
+    let (runtime, endpoint) = (crate::runtime(), cluster.endpoints().remove(2));
+    let readiness = || runtime.block_on(crate::monitoring::page(&endpoint, "/readyz"));
+    eventually("its snapshot has begun", || cluster.log_text(2).contains("receiving a snapshot group=1").then_some(()));
+    eventually("only group 1 is behind", || readiness().1.contains("catching up in group 1").then_some(()));
+    eventually("it names another member as the leader", || {
+        let metadata = connect(&cluster, 2).metadata("second", false);
+        let leader = metadata.brokers.iter().find(|it| it.node_id == metadata.topics[0].partitions[0].leader_id)?;
+        (!cluster.kafka_addrs()[2].ends_with(&format!(":{}", leader.port))).then_some(())
+    });
 }
 
 #[test]

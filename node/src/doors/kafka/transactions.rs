@@ -257,6 +257,8 @@ pub(super) fn transaction_answer(answer: Result<mq::Answer, Refusal>) -> Answer 
     match answer {
         Ok(mq::Answer::Transaction(answer)) => answer,
         Ok(other) => unexpected(&other),
+        // Only adding partitions needs space. With a coordinator's error, the producer would retry without a hint.
+        Err(Refusal::NoSpace) => Answer::Failed(ErrorCode::KAFKA_STORAGE_ERROR),
         Err(refusal) => Answer::Failed(code_of(&refusal, Kind::Group)),
     }
 }

@@ -92,6 +92,10 @@ fn a_branch_reports_each_partitions_own_error() {
         (client.produce(&filler) == Err(ErrorCode::KAFKA_STORAGE_ERROR)).then_some(())
     });
     assert_eq!(next.send("refused"), Err(ErrorCode::KAFKA_STORAGE_ERROR));
+    let Sequence { producer_id, epoch: producer_epoch, .. } = next.sequence;
+    let topics = vec![TopicPartitions { name: "t".into(), partitions: vec![0] }];
+    let add = AddPartitionsToTxnRequest { transactional_id: "p".into(), producer_id, producer_epoch, topics };
+    assert_eq!(client.call(&add).topics[0].partitions[0].error_code, ErrorCode::KAFKA_STORAGE_ERROR);
 }
 
 /// Kills the member `leader` on the way.

@@ -57,6 +57,24 @@ impl Client {
         decode::<A>(self.exchange(&encode(request))?)
     }
 
+    /// Runs a read at each known member in turn, while it fails because a member lags or has damaged records.
+    pub(super) fn read_anywhere<T>(
+        &mut self,
+        mut read: impl FnMut(&mut Self) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let is_local = |error: &anyhow::Error| {
+            matches!(error.downcast_ref(), Some(&(ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::KAFKA_STORAGE_ERROR)))
+        };
+        for _ in 1..self.addrs.len() {
+            match read(self) {
+                Err(error) if is_local(&error) => self.stream = None,
+                result => return result,
+            }
+            self.addrs.rotate_left(1);
+        }
+        read(self)
+    }
+
     /// Looks up a topic and learns the addresses of the other members.
     pub(super) fn topic(&mut self, name: &str, create: bool) -> anyhow::Result<MetadataResponseTopic> {
         let topics = Some(vec![MetadataRequestTopic { topic_id: 0, name: Some(name.into()) }]);
@@ -96,10 +114,11 @@ impl Client {
     ) -> anyhow::Result<Vec<i64>> {
         let wanted = |partition_index| ListOffsetsPartition { partition_index, timestamp, ..Default::default() };
         let topics = vec![ListOffsetsTopic { name: topic.into(), partitions: partitions.map(wanted).collect() }];
-        let response =
-            self.call(&ListOffsetsRequest { timeout_ms: 0, replica_id: -1, isolation_level: READ_COMMITTED, topics })?;
-        let found = response.topics.iter().flat_map(|topic| &topic.partitions);
-        found.map(|found| Ok(found.error_code.into_result().map(|()| found.offset)?)).collect()
+        let request = ListOffsetsRequest { timeout_ms: 0, replica_id: -1, isolation_level: READ_COMMITTED, topics };
+        self.read_anywhere(|client| {
+            let found = client.call(&request)?.topics.into_iter().flat_map(|topic| topic.partitions);
+            found.map(|found| Ok(found.error_code.into_result().map(|()| found.offset)?)).collect()
+        })
     }
 
     fn exchange(&mut self, request: &[u8]) -> anyhow::Result<Vec<u8>> {
@@ -125,8 +144,8 @@ impl Client {
         }
         let failures = failures.join("; ");
         bail!(
-            "no member answers ({failures}); check that --brokers names a running Kafka port, and whether it needs \
-             --cacert or --user"
+            "no member answers ({failures}); check that --brokers names the Kafka port of a member that is ready, and \
+             whether it needs --cacert or --user"
         )
     }
 }

@@ -42,10 +42,12 @@ pub(crate) struct Options {
 
 struct Consumer {
     client: Client,
-    /// By topic and partition. A partition is removed when all its records are printed.
-    cursors: BTreeMap<(String, i32), Cursor>,
+    cursors: Cursors,
     printer: Printer,
 }
+
+/// By topic and partition. A partition is removed when all its records are printed.
+type Cursors = BTreeMap<(String, i32), Cursor>;
 
 struct Cursor {
     /// The offsets to print.
@@ -126,44 +128,46 @@ impl Consumer {
         Ok(())
     }
 
-    /// Asks for more of each partition whose batches are all printed.
     fn fetch(&mut self) -> anyhow::Result<()> {
-        let partition_max_bytes = (BUFFERED_BYTES_MAX / self.cursors.len()).min(1 << 20) as i32;
-        let mut topics = Vec::<FetchTopic>::new();
-        for ((topic, partition), cursor) in self.cursors.iter().filter(|(_, cursor)| cursor.needs_fetch()) {
-            let (partition, fetch_offset) = (*partition, cursor.fetched_end);
-            let wanted = FetchPartition { partition, fetch_offset, partition_max_bytes, ..Default::default() };
-            match topics.last_mut().filter(|last| last.topic == *topic) {
-                Some(last) => last.partitions.push(wanted),
-                None => topics.push(FetchTopic { topic_id: 0, topic: topic.clone(), partitions: vec![wanted] }),
-            }
-        }
-        let response = self.client.call(&FetchRequest {
-            max_wait_ms: 2_000,
-            min_bytes: 1,
-            isolation_level: READ_COMMITTED,
-            topics,
-            ..Default::default()
-        })?;
-        response.error_code.into_result()?;
-        for response in response.responses {
-            for fetched in response.partitions {
-                let name = (response.topic.clone(), fetched.partition_index);
-                fetched
-                    .error_code
-                    .into_result()
-                    .with_context(|| format!("partition {} of topic {}", name.1, name.0))?;
-                let cursor = self.cursors.get_mut(&name).context(UNEXPECTED_PARTITION)?;
-                let aborted = fetched.aborted_transactions.into_iter().flatten();
-                let mut filter = CommittedFilter::new(aborted.map(|it| (it.producer_id, it.first_offset)));
-                for batch in fetched.records.0.into_iter().flat_map(Batch::split) {
-                    cursor.fetched_end = batch.end_offset();
-                    cursor.batches.extend(filter.accepts(&batch).then_some(batch));
-                }
-            }
-        }
-        Ok(())
+        self.client.read_anywhere(|client| fetch(client, &mut self.cursors))
     }
+}
+
+/// Asks for more of each partition whose batches are all printed.
+fn fetch(client: &mut Client, cursors: &mut Cursors) -> anyhow::Result<()> {
+    let partition_max_bytes = (BUFFERED_BYTES_MAX / cursors.len()).min(1 << 20) as i32;
+    let mut topics = Vec::<FetchTopic>::new();
+    for ((topic, partition), cursor) in cursors.iter().filter(|(_, cursor)| cursor.needs_fetch()) {
+        let (partition, fetch_offset) = (*partition, cursor.fetched_end);
+        let wanted = FetchPartition { partition, fetch_offset, partition_max_bytes, ..Default::default() };
+        match topics.last_mut().filter(|last| last.topic == *topic) {
+            Some(last) => last.partitions.push(wanted),
+            None => topics.push(FetchTopic { topic_id: 0, topic: topic.clone(), partitions: vec![wanted] }),
+        }
+    }
+    let response = client.call(&FetchRequest {
+        max_wait_ms: 2_000,
+        min_bytes: 1,
+        isolation_level: READ_COMMITTED,
+        topics,
+        ..Default::default()
+    })?;
+    response.error_code.into_result()?;
+    for response in response.responses {
+        for fetched in response.partitions {
+            let name = (response.topic.clone(), fetched.partition_index);
+            let cursor = cursors.get_mut(&name).context(UNEXPECTED_PARTITION)?;
+            let place = || format!("cannot read offset {} of partition {} of {}", cursor.fetched_end, name.1, name.0);
+            fetched.error_code.into_result().with_context(place)?;
+            let aborted = fetched.aborted_transactions.into_iter().flatten();
+            let mut filter = CommittedFilter::new(aborted.map(|it| (it.producer_id, it.first_offset)));
+            for batch in fetched.records.0.into_iter().flat_map(Batch::split) {
+                cursor.fetched_end = batch.end_offset();
+                cursor.batches.extend(filter.accepts(&batch).then_some(batch));
+            }
+        }
+    }
+    Ok(())
 }
 
 impl Cursor {

@@ -5,8 +5,8 @@ use std::io::{self, Write as _};
 use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
 use triune_mq::wire::{
-    DescribeGroupsRequest, DescribedGroup, ListGroupsRequest, OffsetCommitRequest, OffsetCommitRequestPartition,
-    OffsetCommitRequestTopic, OffsetFetchRequest,
+    DescribeGroupsRequest, DescribedGroup, ErrorCode, ListGroupsRequest, OffsetCommitRequest,
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest, ShareGroupDescribeRequest,
 };
 
 use super::client::{Brokers, Client, select_partitions};
@@ -63,8 +63,9 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
 
 fn list(client: &mut Client) -> anyhow::Result<String> {
     client.move_to_coordinator()?;
-    let (response, mut table) = (client.call(&ListGroupsRequest::default())?, Table::new(&["GROUP", "STATE"]));
+    let (mut response, mut table) = (client.call(&ListGroupsRequest::default())?, Table::new(&["GROUP", "STATE"]));
     response.error_code.into_result()?;
+    response.groups.sort_by(|a, b| a.group_id.cmp(&b.group_id));
     for group in response.groups.into_iter().filter(|group| group.protocol_type != "share") {
         table.push(vec![group.group_id.escape_debug().to_string(), group.group_state]);
     }
@@ -100,9 +101,12 @@ fn describe(client: &mut Client, id: &str) -> anyhow::Result<String> {
 }
 
 fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run }: Reset) -> anyhow::Result<String> {
+    let found = find(client, &group)?;
+    ensure!(found.members.is_empty(), "the group {group} has members; stop its consumers first");
+    let is_new = found.group_state == "Dead";
     ensure!(
-        dry_run || find(client, &group)?.members.is_empty(),
-        "the group {group} has members; stop its consumers first"
+        !(is_new && is_share_group(client, &group)?),
+        "{group} is a share group; reset it with kafka-share-groups.sh"
     );
     let indexes = select_partitions(&client.topic(&topic, false)?, partition)?;
     let stored = client.offsets(&topic, indexes.clone())?;
@@ -121,7 +125,7 @@ fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run }: Re
     }
     if !dry_run {
         let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: topic, partitions }];
-        let response = client.call(&OffsetCommitRequest { group_id: group, topics, ..Default::default() })?;
+        let response = client.call(&OffsetCommitRequest { group_id: group.clone(), topics, ..Default::default() })?;
         for result in response.topics.iter().flat_map(|topic| &topic.partitions) {
             result
                 .error_code
@@ -129,7 +133,15 @@ fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run }: Re
                 .with_context(|| format!("cannot reset partition {}", result.partition_index))?;
         }
     }
+    if is_new {
+        eprintln!("note: {group} is a new group");
+    }
     Ok(table.to_string())
+}
+
+fn is_share_group(client: &mut Client, id: &str) -> anyhow::Result<bool> {
+    let response = client.call(&ShareGroupDescribeRequest { group_ids: vec![id.into()], ..Default::default() })?;
+    Ok(response.groups.iter().any(|group| group.error_code == ErrorCode::NONE))
 }
 
 fn find(client: &mut Client, id: &str) -> anyhow::Result<DescribedGroup> {

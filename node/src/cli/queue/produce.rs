@@ -12,7 +12,7 @@ use clap::builder::NonEmptyStringValueParser;
 use triune_mq::wire::{InitProducerIdRequest, PartitionProduceData, ProduceRequest, TopicProduceData};
 use triune_mq::{Batch, Record, Sequence, partition_for_key};
 
-use super::client::{Brokers, Client, select_partitions};
+use super::client::{Brokers, Client, check, select_partitions};
 use super::progress::Progress;
 
 #[derive(Debug, Args)]
@@ -109,8 +109,8 @@ impl Producer {
         let topic_data =
             vec![TopicProduceData { topic_id: 0, name: self.topic.clone(), partition_data: batches.collect() }];
         let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 10_000, topic_data };
-        for result in self.client.call(&request)?.responses.iter().flat_map(|topic| &topic.partition_responses) {
-            result.error_code.into_result().with_context(|| format!("partition {}", result.index))?;
+        for result in self.client.call(&request)?.responses.into_iter().flat_map(|topic| topic.partition_responses) {
+            check(result.error_code, result.error_message).with_context(|| format!("partition {}", result.index))?;
         }
         self.progress.add(count as u64, std::mem::take(&mut self.pending_bytes) - count * RECORD_OVERHEAD_BYTES);
         Ok(())

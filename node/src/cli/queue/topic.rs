@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 
 use anyhow::{Context as _, bail};
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use triune_mq::wire::{
     AlterableConfig, CreatableTopic, CreatableTopicConfig, CreatePartitionsRequest, CreatePartitionsTopic,
     CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest, DescribeConfigsResource, ErrorCode,
@@ -34,11 +34,11 @@ enum Action {
         set: Vec<CreatableTopicConfig>,
     },
     /// Change a topic's settings, or add partitions
+    #[command(group = ArgGroup::new("change").args(["partitions", "set", "reset"]).required(true).multiple(true))]
     Alter {
         topic: String,
         /// New number of partitions. It changes which partition a key belongs to
-        #[arg(long, value_name = "COUNT", required_unless_present_any = ["set", "reset"])]
-        #[arg(conflicts_with_all = ["set", "reset"])]
+        #[arg(long, value_name = "COUNT", conflicts_with_all = ["set", "reset"])]
         partitions: Option<u16>,
         /// Override a setting. Can be repeated
         #[arg(long, value_name = "NAME=VALUE", value_parser = parse_setting)]

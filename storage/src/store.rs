@@ -24,8 +24,8 @@ pub enum StoreError {
     /// The underlying disk failed. Stop; recover by opening again.
     #[error("store: {0}")]
     Disk(#[from] DiskError),
-    /// A value's checksum does not match: the disk id must be retired.
-    #[error("store: table {table}: value checksum mismatch")]
+    /// A value fails its checksum, cannot be decoded or is missing. Restore the data from another copy.
+    #[error("store: a value of table {table} is damaged or missing")]
     Corrupt {
         /// The table it was found in.
         table: u8,

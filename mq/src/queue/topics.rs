@@ -7,7 +7,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_storage::{StoreBatch, StoreError, StoreView};
+use triune_storage::{OrderedStore, StoreBatch, StoreError, StoreView};
 
 use super::Totals;
 use super::rows::{self, PartitionId};
@@ -79,6 +79,14 @@ pub fn check_topic_name(name: &str) -> Result<(), QueueError> {
         && !matches!(name, "." | "..")
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     if valid { Ok(()) } else { Err(QueueError::InvalidTopic) }
+}
+
+/// Returns the topic, the partition and the end offset that a key of [`tables::RECORDS`] names.
+pub(crate) fn describe_chunk(store: &dyn OrderedStore, chunk_key: &[u8]) -> Option<(String, i32, i64)> {
+    let (id, end_offset) = PartitionId::from_key_with(chunk_key)?;
+    let topic = Topic::decode(store.get(tables::TOPICS, &key(id.topic)).ok()??).ok()?;
+    // The sign marks the compacted series.
+    Some((topic.name, id.index & i32::MAX, end_offset))
 }
 
 /// A row of [`tables::TOPICS`].

@@ -133,7 +133,12 @@ impl<'a> Reader<'a> {
         if addr.ip().is_unspecified() && self.layers.find(advertise_key).is_none() {
             return Err(ConfigError::AdvertiseNeeded { listener, addr });
         }
-        let advertise = self.value(advertise_key, &written, HostPort::from_str)?;
+        let advertise = self.value(advertise_key, &written, |text| match HostPort::from_str(text)? {
+            wildcard if wildcard.ip().is_some_and(|ip| ip.is_unspecified()) => {
+                Err("expected the address that others connect to, not a wildcard address")
+            }
+            advertise => Ok(advertise),
+        })?;
         Ok((addr, advertise))
     }
 

@@ -77,6 +77,7 @@ fn invalid_settings_are_rejected_with_advice() {
         refused(&[(key, "10.1.2.3:1")], key, "--insecure");
     }
     refused(&[("redis.cluster_addr", "0.0.0.0:1")], "wildcard", "--redis-cluster-advertise");
+    refused(&[("kafka.advertise", "0.0.0.0:1")], "wildcard", "kafka.advertise");
     refused(&[("peer.addr", "127.0.0.1:7000")], "--peer-addr", "--redis-cluster-addr");
     refused(&[("node.port_offset", "60000")], "66379", "--port-offset");
     refused(&[("cache.maxmemory", "101%")], "cache.maxmemory", "1% to 100%");

@@ -200,7 +200,11 @@ pub(super) fn retire(config: &Resolved) -> anyhow::Result<()> {
     let old = Identity::load(&*disk).ok().flatten().map(|identity| identity.disk);
     let aside = layout::retire(&*disk, old.map_or_else(random_id, Ok)?)?;
     let dir = config.node.data_dir.join(&aside);
-    tracing::error!(aside = %dir.display(), "moved the damaged data aside; this member rejoins with a new disk ID");
+    tracing::error!(
+        aside = %dir.display(),
+        "moved the damaged data aside; this member rejoins with a new disk ID; if the other members are healthy, \
+         delete the old data to free its space"
+    );
     Ok(())
 }
 

@@ -30,6 +30,7 @@ use self::scrub::Scrub;
 use super::SegmentStore;
 use super::files::Location;
 use crate::queue::cleanup::needed_offsets;
+use crate::queue::topics::describe_chunk;
 use crate::tables::RECORDS;
 
 /// Finds and repairs damage in one replica's segment files, and supplies the other replicas.
@@ -157,7 +158,15 @@ impl Repairer {
             return None;
         };
         if damage.attempts == 0 {
-            tracing::warn!(path, bytes = location.len, "records are damaged; asking the other members for a copy");
+            let (topic, partition, end_offset) = describe_chunk(&store.inner, key).unwrap_or_default();
+            tracing::warn!(
+                path,
+                topic,
+                partition,
+                end_offset,
+                bytes = location.len,
+                "records are damaged; asking the other members for a copy"
+            );
             (damage.attempts, self.stats.found) = (1, self.stats.found + 1);
         }
         Some((location, bytes))

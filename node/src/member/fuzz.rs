@@ -12,10 +12,10 @@ pub fn forward(frame: Bytes) -> bool {
     super::forward::decode(frame).is_some()
 }
 
-/// Returns whether the head of a log entry decodes as a command.
-pub fn command(mut head: Bytes) -> bool {
+/// Returns whether a log entry decodes as a command.
+pub fn command(mut head: Bytes, sections: Vec<Bytes>) -> bool {
     let control = Envelope::take(&mut head).and_then(|_| ControlOp::decode(&head));
-    control.is_ok_and(|control| control.is_some() || Ops::decode(head, Vec::new()).is_ok())
+    control.is_ok_and(|control| control.is_some() || Ops::decode(head, sections).is_ok())
 }
 
 /// Returns whether the context of a configuration entry decodes.

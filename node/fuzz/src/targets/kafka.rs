@@ -4,22 +4,24 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_mq::group::{Coordinator, Entry, Heartbeat, Join, Matches, Op, Topic};
+use triune_mq::share::Ack;
 use triune_mq::transaction::{self, Action, Participants, Producer};
 use triune_mq::wire::{
-    Added, ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, Request,
+    self, Added, Api, ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, Request,
     SyncGroupRequest, TopicPartitions, Writer,
 };
 use triune_mq::{Batch, Delivery, NewTopic, Pattern, Queue, Record};
 use triune_storage::MemStore;
 
 use super::cap::Cap;
-use super::{join, split};
+use super::{join, select, split, with_selector};
 
 /// The input is a list of frames.
 pub(super) fn requests(input: &[u8]) -> bool {
     let mut coordinator = Coordinator::default();
     for (frame, unique) in split(input).into_iter().zip(0..) {
-        let Ok((header, request)) = Cap::BINARY.check(frame.len(), || Request::decode(frame)) else { return false };
+        let len = frame.len();
+        let Ok((header, request)) = Cap::BINARY.check(len, || Request::decode(frame)) else { return false };
         // Without its tags and trailing bytes, the same request may exceed the allocation limit.
         if let Ok((_, again)) = Request::decode(encode(&request, header.version)) {
             assert_eq!(again, request);
@@ -45,12 +47,14 @@ pub(super) fn requests(input: &[u8]) -> bool {
             Request::OffsetCommit(request) => Op::Commit(request),
             Request::ShareAcknowledge(request) => {
                 let partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
-                partitions.for_each(|it| drop(triune_mq::share::Ack::parse(&it.acknowledgement_batches)));
+                partitions.for_each(|it| drop(Cap::RECOVERY.check(len, || Ack::parse(&it.acknowledgement_batches))));
                 continue;
             }
             _ => continue,
         };
-        let logged = Op::from_bytes(op.to_bytes()).expect("every replica can decode what a door accepts");
+        let bytes = op.to_bytes();
+        let logged = Cap::BINARY.check(bytes.len(), || Op::from_bytes(bytes));
+        let logged = logged.expect("every replica can decode what a door accepts");
         let topic = &|name: &str| Some(Topic { id: crc32c::crc32c(name.as_bytes()).into(), partitions: 3 });
         coordinator.apply(Entry { stamp_ms: 1, unique, topic }, &logged);
     }
@@ -106,6 +110,21 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let (classic, sync) = (join_as(String::new()), encode(&Request::SyncGroup(sync), 3));
     seeds.push(join(&[classic.clone(), sync, heartbeat(("a", 0)), classic, heartbeat(("a", -1))]));
     seeds
+}
+
+/// The responses that the command line reads. The first byte selects the API.
+pub(super) fn response(input: &[u8]) -> bool {
+    let (selector, frame) = select(input);
+    RESPONSES.get(usize::from(selector)).is_some_and(|decodes| Cap::BINARY.check(input.len(), || decodes(frame)))
+}
+
+pub(super) fn response_seeds() -> Vec<Vec<u8>> {
+    let blank = |selector| [0, 1].map(|filler| with_selector(selector, [&[0; 5][..], &[filler; 64]].concat()));
+    (0..RESPONSES.len() as u8).flat_map(blank).filter(|input| response(input)).collect()
+}
+
+fn decodes<A: Api>(frame: Bytes) -> bool {
+    wire::decode_response::<A>(frame, A::KEY.version_by_name()).is_ok()
 }
 
 /// The input is a list of logged operations on Kafka transactions.
@@ -173,6 +192,27 @@ fn encode(request: &Request, version: i16) -> Bytes {
     request.encode(version, 0, "", &mut writer);
     writer.to_bytes().slice(4..)
 }
+
+const RESPONSES: &[fn(Bytes) -> bool] = &[
+    decodes::<wire::ProduceRequest>,
+    decodes::<wire::FetchRequest>,
+    decodes::<wire::FetchOrderRequest>,
+    decodes::<wire::ListOffsetsRequest>,
+    decodes::<wire::MetadataRequest>,
+    decodes::<wire::InitProducerIdRequest>,
+    decodes::<wire::CreateTopicsRequest>,
+    decodes::<wire::CreatePartitionsRequest>,
+    decodes::<wire::DeleteTopicsRequest>,
+    decodes::<wire::DescribeConfigsRequest>,
+    decodes::<wire::IncrementalAlterConfigsRequest>,
+    decodes::<wire::ListGroupsRequest>,
+    decodes::<wire::DescribeGroupsRequest>,
+    decodes::<wire::ShareGroupDescribeRequest>,
+    decodes::<wire::OffsetCommitRequest>,
+    decodes::<wire::OffsetFetchRequest>,
+    decodes::<wire::SaslHandshakeRequest>,
+    decodes::<wire::SaslAuthenticateRequest>,
+];
 
 /// A classic consumer of the topic `t`.
 const SUBSCRIPTION: &str = "\0\x01\0\0\0\x01\0\x01t\0\0\0\0\0\0\0\0";

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use triune_consensus::session::{Seq, SessionTable, SessionTag};
+use triune_mq::{Append, Batch, NewTopic, Queue, Record, Sequence};
 use triune_node::member::formation::{self, Formation, Members, Request, RequestFrame, Response, ResponseFrame};
 use triune_node::member::mark::{MARK_TABLE, SESSION_TABLE};
 use triune_node::member::snapshot::{self, ReadError};
@@ -19,16 +20,21 @@ use triune_txn::mvcc::{DeleteRangeOp, LeaseGrantOp, PutOp, Store, StoreLimits};
 use super::cap::Cap;
 use super::consensus::weighted;
 use super::etcd::{field, txn};
-use super::{PAYLOAD, crc_of, seal, select, with_selector, zero_filled};
+use super::{PAYLOAD, crc_of, join, seal, select, split, with_selector, zero_filled};
 
 pub(super) fn message(input: &[u8]) -> bool {
     let len = input.len();
     match select(input) {
         (0, body) => Cap::BINARY.check(len, || fuzz::forward(body)),
-        (1, body) => Cap::REPEATED.check(len, || fuzz::command(body)),
+        (1, body) => Cap::REPEATED.check(len, || fuzz::command(body, Vec::new())),
         (2, body) => Cap::BINARY.check(len, || fuzz::config_context(body)),
         (3, body) => Cap::REPEATED.check(len, || question(body)),
         (4, body) => Cap::REPEATED.check(len, || ResponseFrame::decode(body).is_ok()),
+        (6, body) => {
+            let mut parts = split(&body).into_iter();
+            let (head, sections) = (parts.next().unwrap_or_default(), parts.collect());
+            Cap::REPEATED.check(len, || fuzz::command(head, sections))
+        }
         (_, body) => group_row(body),
     }
 }
@@ -62,8 +68,20 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
         with_selector(5, [field(4, [1; 8]), field(11, weighted().quorums.encode())].concat()),
     ];
     seeds.extend((0..16).filter_map(|kind| zero_filled(&[0, 1, 0, kind], message)));
-    seeds.extend((16..64).map(|op| command(op, &[])).filter(|seed| message(seed)));
+    seeds.extend((16..128).map(|op| command(op, &[])).filter(|seed| message(seed)));
+    seeds.extend(queue_commands().filter(|seed| message(seed)));
     seeds
+}
+
+/// Tries each operation of the queue with an empty section, and with a batch for partition 0 of the topic `t`.
+fn queue_commands() -> impl Iterator<Item = Vec<u8>> {
+    (96..128).flat_map(|op| {
+        let head = |body: &[u8]| [vec![0; 48], field(op, body)].concat();
+        let produce = head(&field(1, [field(1, "t"), field(2, [0])].concat()));
+        let batch = Batch::build(&[Record::default()], None).bytes().to_vec();
+        let entries = [vec![head(&[]), vec![]], vec![produce.clone(), batch.clone()], vec![produce, vec![], batch]];
+        entries.map(|parts| with_selector(6, join(&parts)))
+    })
 }
 
 /// The first byte sets the size of each chunk. The rows are loaded even if the stream is rejected later on, because
@@ -86,6 +104,7 @@ fn read_stream(stream: &[u8], chunk_bytes: usize) -> (StoreBatch, Result<(), Rea
 
 pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
     let mut rows = kv_rows();
+    add_queue_rows(&mut rows);
     let system = [
         ("mark", [field(4, [1; 8]), field(10, weighted().quorums.encode())].concat()),
         ("member/\0\0\0\x01", record().encode_to_vec()),
@@ -118,6 +137,17 @@ fn kv_rows() -> StoreBatch {
     kv.apply_put(Index::ZERO, &put).unwrap();
     kv.apply_delete_range(Index::ZERO, &DeleteRangeOp { key: put.key, ..DeleteRangeOp::default() }).unwrap();
     kv.take_flush().unwrap().batch
+}
+
+/// A topic with a batch from an idempotent producer.
+fn add_queue_rows(rows: &mut StoreBatch) {
+    let mut queue = Queue::load(Arc::new(MemStore::new())).unwrap();
+    let topic = queue.create_topic(&NewTopic::new("t", 2), 0).unwrap().name;
+    let sequence = Sequence { producer_id: queue.init_producer(), epoch: 0, first: 0 };
+    queue
+        .append(&Append { topic, partition: 0, batch: Batch::build(&[Record::default()], Some(sequence)) }, 0)
+        .unwrap();
+    queue.take_rows(rows);
 }
 
 fn store_of(rows: StoreBatch) -> Arc<MemStore> {

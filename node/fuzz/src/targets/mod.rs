@@ -48,6 +48,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "identity", run: files::identity, seeds: files::identity_seeds },
     Target { name: "batch", run: batch::produce, seeds: batch::seeds },
     Target { name: "kafka", run: kafka::requests, seeds: kafka::seeds },
+    Target { name: "kafka-response", run: kafka::response, seeds: kafka::response_seeds },
     Target { name: "kafka-txn", run: kafka::transactions, seeds: kafka::transaction_seeds },
     Target { name: "kafka-share", run: share::operations, seeds: share::seeds },
     Target { name: "kafka-shard", run: kafka::delivery, seeds: kafka::delivery_seeds },

@@ -10,6 +10,7 @@ use triune_mq::wire::ShareGroupHeartbeatRequest;
 use triune_mq::{Append, Batch, NewTopic, Queue, Record, Setting, Settings};
 use triune_storage::{MemStore, OrderedStore as _, StoreBatch};
 
+use super::cap::Cap;
 use super::{join, split};
 
 /// The input is a list of operations.
@@ -17,7 +18,7 @@ pub(super) fn operations(input: &[u8]) -> bool {
     let (store, mut rows) = (Arc::new(MemStore::new()), StoreBatch::default());
     let (mut queue, _) = queue(store.clone());
     for (bytes, now_ms) in split(input).into_iter().zip(1..) {
-        let Ok(op) = Op::from_bytes(bytes) else { return false };
+        let Ok(op) = Cap::REPEATED.check(bytes.len(), || Op::from_bytes(bytes)) else { return false };
         queue.apply_share(&op, now_ms);
     }
     queue.take_rows(&mut rows);

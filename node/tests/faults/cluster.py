@@ -10,6 +10,7 @@ that is cut off from the others. TRIUNE names the binary. TRIUNE_PORT_OFFSET mov
 repeats the choice of faults. After a failure, the data and the logs are kept.
 """
 
+import json
 import os
 import random
 import shutil
@@ -103,18 +104,24 @@ class Cluster:
             self.start(member, **options)
         self.await_service()
 
+    def page(self, member, path):
+        """A page of the admin port, or None if the member does not answer."""
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with suppress(OSError), opener.open(f"http://{self.addresses('admin')[member]}{path}", timeout=10) as page:
+            return page.read().decode()
+
     def metric(self, member, name):
         """The value of a metric, or None if the member does not answer. The name includes any labels."""
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with suppress(OSError), opener.open(f"http://{self.addresses('admin')[member]}/metrics", timeout=10) as page:
-            lines = page.read().decode().splitlines()
-            return next((float(line.split()[-1]) for line in lines if line.startswith(f"{name} ")), None)
+        lines = (self.page(member, "/metrics") or "").splitlines()
+        return next((float(line.split()[-1]) for line in lines if line.startswith(f"{name} ")), None)
 
-    def leader(self):
-        """The member that leads group 0."""
+    def leader(self, group=0):
+        def leads(member):
+            groups = json.loads(self.page(member, "/groups") or "[]")
+            return any((found["group"], found["role"]) == (group, "leader") for found in groups)
 
         def sole_leader():
-            leaders = [member for member in MEMBERS if self.metric(member, "etcd_server_is_leader")]
+            leaders = list(filter(leads, MEMBERS))
             return len(leaders) == 1 and leaders
 
         return self.until("there is one leader", sole_leader)[0]
@@ -133,11 +140,15 @@ class Cluster:
             assert time.monotonic() < deadline, f"timed out waiting until {what}"
             time.sleep(0.2)
 
-    def faults(self, count):
-        """Injects one fault at a time. Yields its entry in FAULTS when it is over and all members serve again."""
+    def faults(self, count, groups=1):
+        """Injects one fault at a time. Yields its entry in FAULTS when it is over and all members serve again.
+
+        "leader" is that of a random one of the first `groups`.
+        """
         for number in range(count):
             action, target = FAULTS[number % len(FAULTS)]
-            victims = {"leader": [self.leader()], "any": [self.random.choice(MEMBERS)], "all": list(MEMBERS)}[target]
+            leader = self.leader(self.random.randrange(groups))
+            victims = {"leader": [leader], "any": [self.random.choice(MEMBERS)], "all": list(MEMBERS)}[target]
             # The first faults of the leader last long enough for an election.
             seconds = FAULT_SECONDS[1] if number < 3 else self.random.uniform(*FAULT_SECONDS)
             now = time.strftime("%T", time.gmtime())

@@ -99,6 +99,6 @@ FAULTS, GROUPS, DISK = sys.argv[1:]
 with Cluster(["--doors=kafka,admin", f"--groups={GROUPS}", f"--disk={DISK}"]) as cluster:
     cluster.start_all()
     workload = Workload(cluster)
-    for _ in itertools.chain([None], cluster.faults(int(FAULTS))):
+    for _ in itertools.chain([None], cluster.faults(int(FAULTS), int(GROUPS))):
         workload.await_progress()
     print(f"ok: {FAULTS} faults, {GROUPS} groups, {DISK} disk, {workload.finish()}, no rebalance")

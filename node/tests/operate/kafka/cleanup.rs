@@ -80,6 +80,7 @@ fn compaction_removes_old_values_and_tombstones(cluster: &Cluster) {
     let tombstone = Batch::build(&[triune_mq::Record { key: Some("c".into()), value: None, ..record("") }], None);
     let mut client = connect(cluster, 0);
     assert_eq!(client.produce(&produce("table", batch("no key"))), Err(ErrorCode::INVALID_RECORD));
+    assert!(command(cluster, "produce table", "no key").unwrap_err().contains("key"));
     client.produce(&produce("table", tombstone.bytes().clone())).unwrap();
     command(cluster, "produce table --key-separator =", "d=5").unwrap();
     let consume = || command(cluster, "consume table --key-separator =", "").unwrap();
@@ -107,6 +108,11 @@ fn a_groups_lag_is_shown_and_reset(cluster: &Cluster) {
         let lines = [
             r#"kafka_consumergroup_lag{consumergroup="g",partition="1",topic="t"} 1"#,
             r#"kafka_consumergroup_lag_sum{consumergroup="a\"b",topic="t"} 3"#,
+            r#"kafka_consumergroup_current_offset{consumergroup="g",partition="0",topic="t"} 3"#,
+            r#"kafka_consumergroup_current_offset_sum{consumergroup="g",topic="t"} 4"#,
+            r#"kafka_consumergroup_members{consumergroup="g"} 0"#,
+            r#"kafka_topic_partitions{topic="t"} 2"#,
+            r#"kafka_topic_partition_current_offset{partition="1",topic="t"} 2"#,
             r#"kafka_topic_partition_oldest_offset{partition="0",topic="t"} 2"#,
         ];
         lines.iter().all(|line| pages.lines().filter(|found| found == line).count() == 1).then_some(())

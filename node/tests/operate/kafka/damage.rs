@@ -67,8 +67,21 @@ fn the_scrub_repairs_one_batch_that_is_damaged_on_all_members() {
         await_metric(&cluster, member, "triune_mq_chunks_repaired_total", 1.0);
         await_metric(&cluster, member, "triune_mq_damaged_chunks", 0.0);
         assert!(cluster.log_text(member).contains("records are damaged"));
+        assert!(cluster.log_text(member).contains(r#"topic="t" partition=0 end_offset="#));
         assert!(read(&mut connect(&cluster, member), "t", values.len()) == values, "member {member}");
     }
+}
+
+#[test]
+fn the_console_consumer_continues_at_another_member() {
+    let (mut cluster, values) = start(1, &["--mq-scrub-interval-ms=0"]);
+    cluster.kill(2);
+    flip_record(&cluster, 2, "value 01", 100);
+    cluster.launch(2);
+    connect(&cluster, 2);
+    let printed = triune(&[&"consume", &"t", &"--brokers", &cluster.kafka_addrs()[2]]).unwrap();
+    assert!(printed.lines().eq(values.iter().map(|value| str::from_utf8(value).unwrap())));
+    await_metric(&cluster, 2, "triune_mq_chunks_found_damaged_total", 1.0);
 }
 
 #[test]

@@ -35,6 +35,7 @@ fn one_client_cannot_exhaust_or_block_the_port() {
     a_large_fetch_does_not_stay_in_memory(client);
     one_request_deletes_at_most_1000_topics(client);
     unread_responses_are_bounded_and_block_nobody(member, client);
+    a_consumer_that_does_not_read_holds_one_response(member, client);
     a_bad_partition_does_not_hold_back_the_others(member, client);
 }
 
@@ -97,6 +98,29 @@ fn unread_responses_are_bounded_and_block_nobody(member: &Member, client: &mut C
     assert_eq!((count(), member.metric("kafka_shortened_fetches_total")), (1, 1));
     drop(stalled);
     eventually("responses are large again", || (count() == 16).then_some(()));
+}
+
+fn a_consumer_that_does_not_read_holds_one_response(member: &Member, client: &mut Client) {
+    let (runtime, endpoint) = (crate::runtime(), &member.cluster.endpoints()[member.at]);
+    let resident_mib = || {
+        runtime.block_on(crate::monitoring::metric(endpoint, "process_resident_memory_bytes")).unwrap() as usize >> 20
+    };
+    let (before_mib, mut request) = (resident_mib(), fetch("large", 15, 0));
+    request.topics[0].partitions[0].partition_max_bytes = 1 << 20;
+    let answered = || member.metric("kafka_request_duration_seconds_count{api=\"Fetch\"}");
+    let answered_before = answered();
+    let _stalled = [(); 32].map(|()| {
+        let mut client = member.connect();
+        (0..100).for_each(|_| client.send(&request));
+        client.0.peek(&mut [0]).unwrap();
+        client
+    });
+    // The connections take turns, so the others have had the chance to run all their requests.
+    (0..100).for_each(|_| assert_eq!(values(client.call(&request)).unwrap().len(), 1));
+    // The sockets' buffers take a few responses each. Responses from memory share their bytes, so count them too.
+    assert!(answered() - answered_before < 100 + 32 * 50, "requests are served although nobody reads");
+    let grown_mib = resident_mib().saturating_sub(before_mib);
+    assert!(grown_mib < 4 * 32, "3,200 unread responses of 1 MB take {grown_mib} MiB");
 }
 
 fn a_bad_partition_does_not_hold_back_the_others(member: &mut Member, client: &mut Client) {

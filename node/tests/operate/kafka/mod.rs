@@ -39,6 +39,11 @@ fn start_with(server: Server, flags: &[&'static str]) -> (Cluster, usize) {
     (cluster, leader)
 }
 
+fn set_nospace_alarm(endpoint: &str, is_active: bool) {
+    let request = AlarmRequest { action: if is_active { 1 } else { 2 }, member_id: 1, alarm: 1 };
+    crate::runtime().block_on(async { MaintenanceClient::new(crate::channel(endpoint)).alarm(request).await.unwrap() });
+}
+
 fn connect(cluster: &Cluster, member: usize) -> Client {
     Client::connect(&cluster.kafka_addrs()[member])
 }
@@ -124,10 +129,7 @@ fn the_nospace_alarm_stops_producers_but_not_consumers() {
     let mut client = connect(&cluster, leader);
     client.produce(&produce("t", batch("kept"))).unwrap();
     let endpoint = &cluster.endpoints()[leader];
-    crate::runtime().block_on(async {
-        let activate_nospace = AlarmRequest { action: 1, member_id: 1, alarm: 1 };
-        MaintenanceClient::new(crate::channel(endpoint)).alarm(activate_nospace).await.unwrap();
-    });
+    set_nospace_alarm(endpoint, true);
     assert_eq!(client.produce(&produce("t", batch("refused"))), Err(ErrorCode::KAFKA_STORAGE_ERROR));
     assert_eq!(client.fetch("t", 0, 0).unwrap(), ["kept"]);
     let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "t".into(), partitions: vec![Default::default()] }];

@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use triune_mq::partition_for_key;
 use triune_mq::wire::*;
 
-use super::client::{Client, batch, eventually, produce};
-use super::{command, connect};
+use super::client::{Client, batch, eventually, fetch, produce};
+use super::{command, connect, set_nospace_alarm};
 use crate::cluster::{Cluster, Server};
 
 const ACCEPT: i8 = 1;
@@ -129,6 +129,35 @@ fn locks_and_dead_letters_survive_the_death_of_the_partitions_leader() {
     let dead = eventually("both letters arrive", || admin.fetch("dead", 0, 100).ok().filter(|all| all.len() > 1));
     assert_eq!(dead, ["1", "2"]);
     offsets_are_reset_and_deleted(admin, &mut a);
+}
+
+#[test]
+fn a_full_disk_holds_back_only_the_records_that_fail() {
+    let (cluster, leader) = &super::start();
+    let (admin, endpoint) = (&mut connect(cluster, *leader), &cluster.endpoints()[*leader]);
+    command(cluster, "topic create dead --set errors.deadletterqueue.group.enable=true", "").unwrap();
+    for (name, value) in [
+        ("share.auto.offset.reset", "earliest"),
+        ("share.record.lock.duration.ms", "600000"),
+        ("errors.deadletterqueue.topic.name", "dead"),
+    ] {
+        assert_eq!(configure(admin, "own", name, value), ErrorCode::NONE);
+    }
+    (0..3).for_each(|offset| assert_eq!(admin.produce(&produce("t", batch(offset.to_string()))), Ok(offset)));
+    set_nospace_alarm(endpoint, true);
+    let mut consumer = Consumer::join(connect(cluster, *leader), "a", "t");
+    assert_eq!(consumer.next(3), [(0, 1), (1, 1), (2, 1)]);
+    assert_eq!(consumer.acknowledge(0..=0, &[ACCEPT]), ErrorCode::NONE);
+    assert_eq!(consumer.acknowledge(1..=2, &[REJECT, ACCEPT]), ErrorCode::KAFKA_STORAGE_ERROR);
+    let mut letters = || admin.call(&fetch("dead", 0, 0)).responses[0].partitions[0].high_watermark;
+    assert_eq!(letters(), 0);
+
+    set_nospace_alarm(endpoint, false);
+    assert_eq!(consumer.acknowledge(2..=2, &[ACCEPT]), ErrorCode::INVALID_RECORD_STATE);
+    assert_eq!(consumer.acknowledge(1..=1, &[REJECT]), ErrorCode::NONE);
+    assert_eq!(letters(), 1);
+    let reset = command(cluster, "consumer-group reset own t --to 0 --dry-run", "");
+    assert!(reset.unwrap_err().contains("is a share group"));
 }
 
 fn offsets_are_reset_and_deleted(admin: &mut Client, consumer: &mut Consumer) {

@@ -60,16 +60,17 @@ impl Queue {
         let (place, has_room) = (self.place_of(claim.partition)?, self.shares.has_room(&op.group_id));
         let (mut window, mut acquired) = (self.shares.window(&op.group_id, &place)?.clone(), Vec::new());
         let locked_until_ms = now_ms.saturating_add_signed(op.rules.lock_ms.into());
+        let mut limit = window.limit(&op.rules, has_room);
         for piece in &claim.pieces {
             // Another consumer may have taken some of the records since the proposer saw them.
             let spans = window.spans(piece.offsets.start..piece.offsets.end.min(place.offsets.end));
             let spans: Vec<_> = spans.filter(|(_, span)| span.state(&op.rules, now_ms) == State::Available).collect();
             for (offsets, span) in spans {
-                let limit = window.limit(&op.rules, has_room);
                 if offsets.start >= limit {
                     break;
                 }
                 if !piece.has_records {
+                    limit += if has_room { offsets.end - offsets.start } else { 0 };
                     window.set(offsets, Span::DONE);
                     continue;
                 }

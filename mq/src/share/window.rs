@@ -1,11 +1,13 @@
 //! The progress of one share group in one partition, which Kafka calls a share-partition.
 //!
 //! ```text
-//!          start                                  end           start + window_max
+//!          start                                  end                   limit
 //! ── done ───┼─ locked ─┬─ done ─┬─ available ─┬─ locked ─┼── never delivered ──┼──▶ offsets
 //! ```
 //! 1. Spans cover the offsets from the start to the end without gaps, and the first one is not done.
 //! 2. A lock that has ended stays in its span. The time decides how the span is read.
+//! 3. At most `window_max` records below the limit are not done. Kafka counts the done ones too, which lets the slowest
+//!    consumer set the pace of the whole partition.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -75,8 +77,11 @@ impl Window {
     }
 
     /// Returns the offset from which nothing is delivered. Without room in memory, the window does not grow.
+    ///
+    /// It takes time linear in the number of spans.
     pub(super) fn limit(&self, rules: &Rules, has_room: bool) -> i64 {
-        let limit = self.start + i64::from(rules.window_max);
+        let done = self.stored().filter(|(_, span)| span.is_done).map(|(offsets, _)| offsets.end - offsets.start);
+        let limit = self.start + done.sum::<i64>() + i64::from(rules.window_max);
         if has_room { limit } else { limit.min(self.end().max(self.start + 1)) }
     }
 

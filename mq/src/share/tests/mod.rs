@@ -321,17 +321,18 @@ fn a_record_waits_while_the_dead_letter_topic_is_unusable() {
 }
 
 #[test]
-fn deliveries_stay_within_the_window_and_an_empty_poll_has_nothing_to_log() {
+fn only_unfinished_records_count_as_locks_and_an_empty_poll_has_nothing_to_log() {
     let all = &mut Shards::new();
     all.rules.window_max = 6;
     let idle = all.outlook(0, 1, true);
     assert!(idle.plan.partitions().is_empty() && idle.unstarted.is_empty() && idle.idle.len() == 1);
-    (0..2).for_each(|_| all.produce(0, 4));
+    (0..4).for_each(|_| all.produce(0, 4));
     assert_eq!(all.acquire("a", &all.offer(0, 1, true).unwrap()), firsts(0..4));
     assert_eq!((all.poll("a", 9), all.ack("a", &[(1..6, Accept)])), (firsts(4..6), Ok(())));
+    assert_eq!(all.poll("b", 9), firsts(6..11));
     let full = all.outlook(0, 1, true);
     assert!(full.plan.partitions().is_empty() && full.idle.is_empty());
-    assert_eq!((all.ack("a", &[(0..1, Accept)]), all.poll("a", 9)), (Ok(()), firsts(6..8)));
+    assert_eq!((all.ack("a", &[(0..1, Accept)]), all.poll("a", 9)), (Ok(()), firsts(11..12)));
 }
 
 #[test]

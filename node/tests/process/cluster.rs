@@ -116,8 +116,10 @@ impl Cluster {
         Self { server, etcd_binary: "etcd".into(), founders, extra: Vec::new(), dir, members }
     }
 
-    /// One more flag, or value of one, forevery member started from now on.
+    /// One more flag, or value of one, for every member started from now on. `--name=value` replaces an earlier value.
     pub fn flag(&mut self, flag: &'static str) {
+        let name = |flag: &'static str| flag.split_once('=').map(|(name, _)| name);
+        self.extra.retain(|earlier| name(flag).is_none() || name(earlier) != name(flag));
         self.extra.push(flag);
     }
 

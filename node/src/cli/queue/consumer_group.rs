@@ -102,7 +102,7 @@ fn describe(client: &mut Client, id: &str) -> anyhow::Result<String> {
 
 fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run }: Reset) -> anyhow::Result<String> {
     let found = find(client, &group)?;
-    ensure!(found.members.is_empty(), "the group {group} has members; stop its consumers first");
+    ensure!(dry_run || found.members.is_empty(), "the group {group} has members; stop its consumers first");
     let is_new = found.group_state == "Dead";
     ensure!(
         !(is_new && is_share_group(client, &group)?),

@@ -54,7 +54,7 @@ impl KafkaDoor {
 
     /// Returns `None` if this member was removed from the cluster.
     pub(super) async fn brokers(&self) -> Option<Brokers> {
-        let answering = self.answering_leaders().await;
+        let answers = self.probe_leaders().await;
         let topology = self.bridge.topology();
         let topology = topology.borrow();
         let mut all: Vec<_> = topology.members.iter().filter_map(|member| self.broker(&topology, member)).collect();
@@ -68,8 +68,10 @@ impl KafkaDoor {
         let own = find(topology.node)?;
         let substitute =
             if self.is_cut_off() { all.get(self.opened.elapsed().as_secs() as usize % all.len())? } else { own };
-        let is_named = |group, node: &NodeId| answering.contains(node) || self.may_lag_in(group);
-        let leaders = self.groups().map(|group| topology.leader_of(group).filter(|node| is_named(group, node)));
+        let is_named = |group, node| {
+            answers.get(&node).copied().unwrap_or_else(|| self.may_lag_in(group) && self.reaches(&topology, node))
+        };
+        let leaders = self.groups().map(|group| topology.leader_of(group).filter(|node| is_named(group, *node)));
         let leaders: Vec<_> = leaders.map(|leader| leader.and_then(find).unwrap_or(substitute).1.clone()).collect();
         Some(Brokers {
             cluster_id: cluster_id(&topology),
@@ -166,14 +168,14 @@ impl KafkaDoor {
 
     /// A dead leader is only replaced after an election timeout. A read shows sooner whether it still answers. Each
     /// leader is asked in its first group only, so that the others stay asleep.
-    async fn answering_leaders(&self) -> Vec<NodeId> {
+    async fn probe_leaders(&self) -> BTreeMap<NodeId, bool> {
         let mut first_groups = BTreeMap::new();
         for group in self.groups().filter(|group| !self.may_lag_in(*group)) {
             first_groups.entry(self.known_leader(group)).or_insert(group);
         }
         let probes = first_groups.into_iter().map(|(leader, group)| async move {
             let (leader, probe) = (leader?, Call::read(Query::Shard, true));
-            self.call_in(group, probe, LEADER_ANSWERS_WITHIN).await.is_ok().then_some(leader)
+            Some((leader, self.call_in(group, probe, LEADER_ANSWERS_WITHIN).await.is_ok()))
         });
         join_all(probes).await.into_iter().flatten().collect()
     }

@@ -101,6 +101,16 @@ fn a_member_is_not_ready_until_every_group_has_caught_up() {
         let leader = metadata.brokers.iter().find(|it| it.node_id == metadata.topics[0].partitions[0].leader_id)?;
         (!cluster.kafka_addrs()[2].ends_with(&format!(":{}", leader.port))).then_some(())
     });
+
+    cluster.kill_all();
+    cluster.flag("--consensus-snapshot-bytes-per-s=0");
+    (0..3).for_each(|member| cluster.launch(member));
+    eventually("it is ready", || {
+        std::net::TcpStream::connect(&endpoint).ok()?;
+        (readiness().0 == 200).then_some(())
+    });
+    let records = connect(&cluster, 2).fetch("second", 30, 0);
+    assert_eq!(records.unwrap().last(), written[1].last());
 }
 
 #[test]

@@ -121,4 +121,5 @@ fn a_groups_lag_is_shown_and_reset(cluster: &Cluster) {
     let join = client.new_member(600_000);
     client.call(&join);
     assert!(triune("reset g t --to 0").unwrap_err().contains("stop its consumers"));
+    triune("reset g t --to 0 --dry-run").unwrap();
 }

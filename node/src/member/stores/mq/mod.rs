@@ -112,6 +112,11 @@ impl Engine for MqStore {
         self.release_producers(cx);
     }
 
+    fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), Refusal> {
+        // A member becomes ready with this query, which returns no records.
+        if corrupt && !matches!(query, Query::Shard) { Err(Refusal::Corrupt) } else { Ok(()) }
+    }
+
     fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
         match op {
             Op::CreateTopics(topics) => limits.fill_in_partitions(topics),

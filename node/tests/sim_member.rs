@@ -36,7 +36,7 @@ mod orders;
 mod queue;
 #[path = "sim_member/transactions.rs"]
 mod transactions;
-#[path = "sim_member/world.rs"]
+#[path = "sim_member/world/mod.rs"]
 mod world;
 
 use triune_node::member::{self, ProtocolKind};

@@ -1,0 +1,83 @@
+//! Decides when each kind of client calls, and passes the call to a member. The clients choose what they ask.
+
+use triune_consensus::MachineInput;
+use triune_node::member::api::{Call, Request, RequestId};
+use triune_transport::{GroupId, Nanos};
+
+use super::{Ev, World};
+use crate::clients::{Open, disarm};
+
+impl World {
+    pub(super) fn next_call(&mut self, client: u64) {
+        let at = self.now.after(Nanos::from_micros(100)).after(self.rng.exponential(Nanos::from_millis(20)));
+        self.events.push(at, Ev::Client(client));
+    }
+
+    pub(super) fn ask(&mut self, client: u64) -> Result<(), String> {
+        if self.stopped {
+            return Ok(());
+        }
+        let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
+        let Some(n) = self.rng.pick(&alive).copied() else {
+            self.next_call(client);
+            return Ok(());
+        };
+        // What every member's watch has passed may be forgotten.
+        let watching = self.orders.iter().zip(&self.nodes).filter(|(_, node)| !node.gone);
+        let told =
+            watching.map(|(order, _)| order).map(|order| order.last().map_or(1, |r| r.revision)).min().unwrap_or(1);
+        let (call, asked) = if self.no_space_seen && self.nodes.iter().all(|node| !node.full) {
+            self.no_space_seen = false;
+            disarm()
+        } else {
+            self.clients.draw(told - 1)
+        };
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        let open = Open { at: self.now, node: n, asked, chunks: Vec::new() };
+        self.open.insert(id, (client, open));
+        self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+    }
+
+    pub(super) fn ask_cache(&mut self) -> Result<(), String> {
+        if self.stopped {
+            return Ok(());
+        }
+        self.events.push(self.now.after(self.rng.exponential(Nanos::from_millis(25))), Ev::CacheClient);
+        let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
+        let Some(&n) = self.rng.pick(&alive) else { return Ok(()) };
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        let now_ms = u64::try_from(self.nodes[n].clock.wall_ms_at(self.now)).unwrap_or(0);
+        let Some(call) = self.cache.call(id, n, now_ms) else { return Ok(()) };
+        self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+    }
+
+    pub(super) fn ask_queue(&mut self) -> Result<(), String> {
+        if self.stopped {
+            return Ok(());
+        }
+        self.events.push(self.now.after(self.rng.exponential(Nanos::from_millis(9))), Ev::QueueClient);
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
+        let next = if self.rng.coin() || !self.queue.is_ready() {
+            self.queue.call(id, &alive)
+        } else {
+            self.cleanup.call(id, &alive)
+        };
+        let Some((n, call)) = next else { return Ok(()) };
+        self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+    }
+
+    /// Asks any member whether a group commits.
+    pub(super) fn probe(&mut self, group: GroupId) -> Result<(), String> {
+        let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
+        let Some(n) = self.rng.pick(&alive).copied() else { return Ok(()) };
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        self.probes.insert(id, group);
+        let call = Request::Call { id, within: None, needs_leader: false, call: Call::Probe { group: group.0 } };
+        self.input(n, MachineInput::Request(call))
+    }
+}

@@ -1,0 +1,326 @@
+//! The shell of a simulated member: executes its effects on the disk, the store and the network, and passes its replies
+//! to the clients.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use triune_consensus::{MachineEffect, MachineInput, Role};
+use triune_node::member::api::{Call, Fatal, Output, Refusal, Reply, Request};
+use triune_node::member::stores::kv::WatchRequest;
+use triune_node::member::stores::{self, Event, kv};
+use triune_sim::checker::order::Revision;
+use triune_sim::{Delivery, NetEvent};
+use triune_storage::{IoSeq, ReadError, StreamId as Stream, WalError};
+use triune_transport::{GroupId, Nanos};
+use triune_txn::mvcc;
+
+use super::{Ev, World};
+use crate::clients::{Kind, event_of};
+use crate::node::{Job, Node};
+
+impl World {
+    pub(super) fn execute(&mut self, n: usize, effects: Vec<MachineEffect<Output>>) -> Result<(), String> {
+        for effect in effects {
+            if self.nodes[n].member.is_none() {
+                return Ok(());
+            }
+            match effect {
+                MachineEffect::Persist(batch) => {
+                    self.trace.event(self.now, self.nodes[n].id, "persist", &batch.seq);
+                    self.nodes[n].writes.push(batch);
+                    if self.nodes[n].syncing.is_empty() {
+                        let at = self.now.after(Nanos::from_micros(self.rng.range(1, 50)));
+                        self.events.push(at, Ev::Write { n, life: self.nodes[n].life });
+                    }
+                }
+                MachineEffect::Send { to, channel, frame } => {
+                    if channel == triune_transport::Channel::Forward {
+                        self.counters.hit("forwarded frame");
+                    }
+                    let mut out = Vec::new();
+                    let from = self.nodes[n].id;
+                    self.trace.event(self.now, from, "send", &(to, channel, frame.len()));
+                    if self.net.send(self.now, from, to, channel, frame, &mut out).is_err() {
+                        self.counters.hit("frame refused");
+                        self.trace.event(self.now, from, "refused", &to);
+                    }
+                    self.deliveries(out);
+                }
+                MachineEffect::Fetch { group, req, first, last, bytes_max } => {
+                    let reader = self.nodes[n].wal.as_ref().expect("it lives").reader();
+                    let entries = match reader.read(Stream(group.0), first..=last, bytes_max) {
+                        Ok(entries) => (!entries.is_empty()).then_some(entries),
+                        Err(ReadError::Released { .. } | ReadError::Absent { .. }) => None,
+                        Err(error) => return Err(format!("{}: {error}", self.nodes[n].name)),
+                    };
+                    let at = self.now.after(Nanos::from_micros(self.rng.range(10, 2_000)));
+                    let input = MachineInput::Fetched { group, req, entries };
+                    self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
+                }
+                MachineEffect::Release { group, upto } => {
+                    self.nodes[n].wal.as_mut().expect("it lives").release(Stream(group.0), upto);
+                }
+                MachineEffect::Output(output) => self.output(n, output)?,
+                _ => return Err("an effect this world does not know".into()),
+            }
+        }
+        Ok(())
+    }
+
+    fn output(&mut self, n: usize, output: Output) -> Result<(), String> {
+        match output {
+            Output::Reply { id, result, .. } if self.joins.contains_key(&id) => {
+                let (node, disk) = self.joins.remove(&id).expect("just seen");
+                let unknown = matches!(result, Err(Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberNotFound));
+                if unknown && self.allowed_tasks.removes && self.nodes[node].id == disk {
+                    self.counters.hit("removed before it was let in");
+                    self.retire(node);
+                    return Ok(());
+                }
+                if result.is_ok() && self.nodes[node].id == disk && self.nodes[node].blank {
+                    self.nodes[node].blank = false;
+                    self.events.push(self.now.after(Nanos::from_millis(5)), Ev::Restart(node));
+                }
+            }
+            Output::Reply { id, result, .. } if self.tasks.contains_key(&id) => {
+                let (o, _) = self.tasks.remove(&id).expect("just seen");
+                self.task_answered(o, &result)?;
+            }
+            Output::Reply { id, result, .. } if self.cache.waits_for(id) => {
+                self.cache.answered(id, result, &mut self.counters)?;
+            }
+            Output::Reply { id, result, .. } if self.cleanup.waits_for(id) => {
+                self.cleanup.answered(id, result, &mut self.counters)?;
+            }
+            Output::Reply { id, result, .. } if self.queue.waits_for(id) => {
+                self.queue.answered(id, result, &mut self.counters)?;
+            }
+            Output::Reply { id, result, .. } if self.probes.contains_key(&id) => {
+                let group = self.probes.remove(&id).expect("just seen");
+                if result.is_ok() {
+                    self.counters.hit("group probed");
+                    self.probed.insert(group);
+                }
+            }
+            Output::Reply { id, result: Ok(Reply::Kv(kv::Answer::RangeChunk { kvs, rest })), .. } => {
+                let Some((_, open)) = self.open.get_mut(&id) else { return Ok(()) };
+                open.chunks.extend(kvs);
+                self.counters.hit("range in chunks");
+                let at = self.now.after(self.rng.exponential(Nanos::from_millis(5)));
+                let call = Request::Call {
+                    id,
+                    within: None,
+                    needs_leader: false,
+                    call: Call::read(kv::Query::RangeRest(rest), false),
+                };
+                self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input: MachineInput::Request(call) });
+            }
+            Output::Reply { id, header, mut result } => {
+                let Some((client, mut open)) = self.open.remove(&id) else { return Ok(()) };
+                if let Ok(Reply::Kv(kv::Answer::Range(range))) = &mut result {
+                    range.kvs.splice(..0, open.chunks.drain(..));
+                }
+                self.trace.event(self.now, self.nodes[n].id, "reply", &(id.0, header.revision, result.is_ok()));
+                match &result {
+                    Ok(_) if open.asked.kind == Kind::Kv => self.nodes[n].answered_at = Some(self.now),
+                    Ok(_) => {}
+                    Err(Refusal::TimedOut | Refusal::NeverProposed) => self.counters.hit("timed out"),
+                    Err(Refusal::Unknown) => self.counters.hit("outcome unknown"),
+                    Err(Refusal::NoSpace) => {
+                        self.no_space_seen = true;
+                        self.counters.hit("no space");
+                    }
+                    Err(_) => {}
+                }
+                let now = self.now;
+                self.clients.answered(client, now, open, header.revision, result, &mut self.histories)?;
+                self.next_call(client);
+            }
+            Output::Store { event: Event::Kv(kv::Event::Responses { stream, responses, bytes }), .. } => {
+                if stream == self.nodes[n].stream {
+                    self.watched(n, &responses)?;
+                }
+                let at = self.now.after(self.rng.exponential(Nanos::from_millis(2)));
+                let event = WatchRequest::Taken { bytes };
+                let input = MachineInput::Request(Request::watch(stream, event));
+                self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
+            }
+            // It drains, or its member was removed.
+            Output::Store { event: Event::Kv(kv::Event::End { refusal: Refusal::Stopped, .. }), .. }
+                if self.allowed_tasks.changes => {}
+            Output::Store { event: Event::Kv(kv::Event::End { refusal, .. }), .. } => {
+                return Err(format!("a watch ended: {refusal}"));
+            }
+            Output::Store { group, event: Event::Cache(stores::cache::Event::Job(job)), .. } => {
+                self.counters.hit("cache job");
+                let at = self.now.after(self.rng.exponential(Nanos::from_millis(5)));
+                let input = MachineInput::Request(Request::Resume { group, input: stores::Input::Cache(job.run()) });
+                self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
+            }
+            Output::Flush(flush) => {
+                self.nodes[n].jobs.push_back(Job::Flush(flush));
+                self.plan_job(n);
+            }
+            Output::Snapshot { group, op } => {
+                self.nodes[n].jobs.push_back(Job::Snapshot(group, op));
+                self.plan_job(n);
+            }
+            Output::Role { group, role, epoch, .. } => {
+                self.trace.event(self.now, self.nodes[n].id, "role", &(group, role, epoch));
+                let leased = |node: &Node| {
+                    node.member.is_some()
+                        && node
+                            .leases
+                            .get(&group)
+                            .copied()
+                            .flatten()
+                            .is_some_and(|(old, until)| old < epoch && node.local(self.now) < until)
+                };
+                if role == Role::Leader && self.nodes.iter().any(leased) {
+                    return Err(format!("term {epoch} has a leader while an earlier lease lasts"));
+                }
+                if role == Role::Leader {
+                    self.counters.hit(if group.0 == 0 { "leader" } else { "leader of another group" });
+                }
+            }
+            Output::Fatal(Fatal::Removed) if self.allowed_tasks.removes => {
+                self.counters.hit("removed member ended");
+                self.retire(n);
+            }
+            Output::Lease { group, epoch, until } => {
+                _ = self.nodes[n].leases.insert(group, until.map(|until| (epoch, until)))
+            }
+            Output::Drained => self.nodes[n].drained = true,
+            Output::Fatal(fatal) => return Err(format!("{} ends: {fatal}", self.nodes[n].name)),
+            Output::Members(_) | Output::Farewell { .. } | Output::Store { event: Event::Cache(_), .. } => {}
+            _ => return Err("an output this world does not know".into()),
+        }
+        Ok(())
+    }
+
+    fn watched(&mut self, n: usize, responses: &[mvcc::WatchResponse]) -> Result<(), String> {
+        for response in responses {
+            if let Some(reason) = response.canceled {
+                return Err(format!("{}: the watch was cancelled: {reason}", self.nodes[n].name));
+            }
+            for event in response.events.iter() {
+                let revision = event.kv.mod_revision;
+                let order = &mut self.orders[n];
+                match order.last_mut() {
+                    Some(last) if last.revision == revision => last.events.push(event_of(event)),
+                    Some(last) if last.revision > revision => {
+                        return Err(format!("{}: revision {revision} after {}", self.nodes[n].name, last.revision));
+                    }
+                    _ => order.push(Revision { revision, events: vec![event_of(event)] }),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    // The disk and the store.
+
+    pub(super) fn write(&mut self, n: usize) -> Result<(), String> {
+        let node = &mut self.nodes[n];
+        if node.member.is_none() || node.paused || !node.syncing.is_empty() || node.writes.is_empty() {
+            return Ok(());
+        }
+        let batches = std::mem::take(&mut node.writes);
+        let wal = node.wal.as_mut().expect("it lives");
+        let was_in_reserve = node.in_reserve;
+        let result = match wal.append(&batches) {
+            Err(WalError::NoSpace) => {
+                node.in_reserve = true;
+                wal.append_reserved(&batches)
+            }
+            other => {
+                node.in_reserve = false;
+                other
+            }
+        };
+        match result {
+            Ok(_) => {
+                node.syncing = batches;
+                let took = Nanos::from_micros(50).after(self.rng.exponential(self.sync_mean));
+                self.events.push(self.now.after(took), Ev::Synced { n, life: self.nodes[n].life });
+            }
+            Err(WalError::NoSpace) => {
+                node.writes = batches;
+                let (at, life) = (self.now.after(Nanos::from_millis(100)), node.life);
+                self.events.push(at, Ev::Write { n, life });
+            }
+            Err(_) => {
+                self.counters.hit("failed write");
+                return self.poisoned(n);
+            }
+        }
+        match (was_in_reserve, self.nodes[n].in_reserve) {
+            (false, true) => self.input(n, MachineInput::NoSpace),
+            (true, false) => self.input(n, MachineInput::SpaceAgain),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn on_synced(&mut self, n: usize, life: u64) -> Result<(), String> {
+        let node = &mut self.nodes[n];
+        if node.life != life {
+            return Ok(());
+        }
+        if node.paused {
+            let at = self.now.after(Nanos::from_millis(20));
+            self.events.push(at, Ev::Synced { n, life });
+            return Ok(());
+        }
+        let done = std::mem::take(&mut node.syncing);
+        if node.wal.as_mut().expect("it lives").sync().is_err() {
+            self.counters.hit("failed write");
+            return self.poisoned(n);
+        }
+        let durable: BTreeMap<GroupId, IoSeq> = done.iter().map(|write| (GroupId(write.stream.0), write.seq)).collect();
+        for (group, seq) in durable {
+            self.input(n, MachineInput::Persisted { group, seq })?;
+        }
+        self.write(n)
+    }
+
+    /// A write failed: the process ends, and comes back by itself.
+    fn poisoned(&mut self, n: usize) -> Result<(), String> {
+        self.stop(n, false);
+        self.events.push(self.now.after(Nanos::from_secs(1)), Ev::Restart(n));
+        Ok(())
+    }
+
+    pub(super) fn plan_job(&mut self, n: usize) {
+        let node = &mut self.nodes[n];
+        if node.member.is_none() || node.paused || node.job_under_way || node.jobs.is_empty() {
+            return;
+        }
+        node.job_under_way = true;
+        let took = Nanos::from_micros(100).after(self.rng.exponential(Nanos::from_millis(15)));
+        self.events.push(self.now.after(took), Ev::Job { n, life: self.nodes[n].life });
+    }
+
+    // The network.
+
+    pub(super) fn deliveries(&mut self, out: Vec<Delivery<Bytes>>) {
+        for delivery in out {
+            self.events.push(delivery.at, Ev::Net(delivery));
+        }
+    }
+
+    pub(super) fn deliver(&mut self, delivery: Delivery<Bytes>) -> Result<(), String> {
+        let mut out = Vec::new();
+        let arrival = self.net.arrive(self.now, delivery, &mut out);
+        self.deliveries(out);
+        let Some(arrival) = arrival else { return Ok(()) };
+        // A disk that is gone hears nothing more.
+        let Some(n) = self.nodes.iter().position(|node| node.id == arrival.to) else { return Ok(()) };
+        let peer = arrival.from;
+        let input = match arrival.event {
+            NetEvent::Up { lane, session } => MachineInput::Link { peer, lane, session, up: true },
+            NetEvent::Down { lane, session } => MachineInput::Link { peer, lane, session, up: false },
+            NetEvent::Frame { channel, session, frame } => MachineInput::Frame { from: peer, session, channel, frame },
+        };
+        self.input(n, input)
+    }
+}

@@ -1,0 +1,273 @@
+//! Starts and stops processes, and carries out the faults that the injector draws.
+//!
+//! A fault that the cluster could not survive, such as the loss of a disk among two voters, is skipped.
+
+use std::collections::BTreeSet;
+
+use triune_consensus::MachineInput;
+use triune_node::member::api::{Call, Request, RequestId};
+use triune_node::member::stores::kv::WatchRequest;
+use triune_sim::{DiskOp, Fault};
+use triune_transport::{Nanos, NodeId};
+use triune_txn::mvcc;
+
+use super::{Ev, World};
+use crate::node::Node;
+
+impl World {
+    pub(super) fn plan_chaos(&mut self) {
+        if let Some(at) = self.chaos.next_at() {
+            self.events.push(at.max(self.now), Ev::Chaos);
+        }
+    }
+
+    pub(super) fn start(&mut self, n: usize) -> Result<(), String> {
+        if self.nodes[n].member.is_some() || self.nodes[n].gone {
+            return Ok(());
+        }
+        if self.nodes[n].blank {
+            self.events.push(self.now.after(Nanos::from_millis(100)), Ev::Rejoin(n));
+            return Ok(());
+        }
+        self.boots += 1;
+        let (now, boot) = (self.now, self.boots);
+        let formed = self.formed.clone();
+        // A fault that was armed before may hit the start itself; in the quiet it hits once at most.
+        let mut tries = if self.quiet { 4 } else { 1 };
+        while let Err(error) = self.nodes[n].start(now, &formed, boot) {
+            self.counters.hit("start failed");
+            self.nodes[n].end(false);
+            self.disk_dies(n, true);
+            tries -= 1;
+            if tries == 0 {
+                // A member outside the healed quorum keeps its full disk. It must start once that is drained.
+                let must_start = self.quiet && !self.nodes[n].full;
+                return if must_start { Err(format!("{} cannot start: {error}", self.nodes[n].name)) } else { Ok(()) };
+            }
+        }
+        if self.nodes[n].former.is_empty() {
+            self.chaos.repaired(self.nodes[n].id);
+        }
+        let mut out = Vec::new();
+        self.net.start(now, self.nodes[n].id, &mut out);
+        self.deliveries(out);
+        let stream = self.nodes[n].stream;
+        let seen = self.orders[n].last().map_or(1, |r| r.revision);
+        if seen > 1 {
+            self.counters.hit("watch resumed");
+        }
+        let open = WatchRequest::Open { needs_leader: false };
+        let wish = mvcc::WatchCreate { range_end: "\0".into(), start_revision: seen + 1, ..Default::default() };
+        for event in [open, WatchRequest::Create(wish)] {
+            self.input(n, MachineInput::Request(Request::watch(stream, event)))?;
+        }
+        Ok(())
+    }
+
+    /// A blank disk asks to join until a member accepts. It counts as repaired once it is in the table.
+    pub(super) fn rejoin(&mut self, n: usize) -> Result<(), String> {
+        let (id, name) = (self.nodes[n].id, self.nodes[n].name.clone());
+        if self.nodes[n].gone {
+            return Ok(());
+        }
+        let tables = || self.nodes.iter().filter_map(|node| node.member.as_ref());
+        let is_listed = |id: NodeId| tables().any(|m| m.members().any(|r| r.disk == id.0));
+        // It starts only after it has received the acceptance.
+        if is_listed(id) && !self.nodes[n].blank {
+            // A disk not yet replaced goes on counting as damaged, under the id it was drawn for.
+            self.nodes[n].drawn_as = id;
+            let added = std::mem::take(&mut self.nodes[n].added);
+            self.counters.hit(if added { "member let in" } else { "disk replaced" });
+            self.set_members();
+            return Ok(());
+        }
+        self.events.push(self.now.after(Nanos::from_millis(300)), Ev::Rejoin(n));
+        let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
+        let door = self.rng.pick(&alive).copied();
+        if let (true, Some(door)) = (self.nodes[n].blank, door) {
+            self.next_request += 1;
+            let request = RequestId(self.next_request);
+            self.joins.insert(request, (n, id));
+            let peer_addr = self.nodes[n].addr.clone();
+            let call = if self.nodes[n].added {
+                Call::Join { name, disk: id, peer_addr }
+            } else {
+                Call::Replace { name, disk: id, peer_addr }
+            };
+            let call = Request::Call { id: request, within: None, needs_leader: false, call };
+            self.input(door, MachineInput::Request(call))?;
+        }
+        Ok(())
+    }
+
+    /// Gives the fault injector all current and future members.
+    pub(super) fn set_members(&mut self) {
+        let here = |node: &&Node| !(node.gone || node.added && node.blank);
+        let ids: Vec<NodeId> = self.nodes.iter().filter(here).map(|node| node.drawn_as).collect();
+        self.chaos.set_members(&ids);
+    }
+
+    /// Its member was removed: the process ends for good.
+    pub(super) fn retire(&mut self, n: usize) {
+        self.stop(n, false);
+        self.nodes[n].gone = true;
+        self.set_members();
+    }
+
+    /// The process is gone: what its clients asked is in doubt.
+    pub(super) fn stop(&mut self, n: usize, power: bool) {
+        if self.nodes[n].member.is_none() {
+            return;
+        }
+        let commits = self.rng.coin();
+        if self.nodes[n].job_under_way && !commits {
+            self.counters.hit("flush lost in a crash");
+        }
+        self.nodes[n].end(commits);
+        self.nodes[n].life += 1;
+        self.disk_dies(n, power);
+        let mut out = Vec::new();
+        self.net.crash(self.now, self.nodes[n].id, &mut out);
+        self.deliveries(out);
+        self.cache.member_stopped(n);
+        self.queue.member_stopped(n);
+        self.cleanup.member_stopped(n);
+        let gone: Vec<RequestId> = self.open.iter().filter(|(_, (_, o))| o.node == n).map(|(id, _)| *id).collect();
+        for id in gone {
+            if let Some((client, open)) = self.open.remove(&id) {
+                self.histories.lost(client, open.at, open.asked);
+                self.next_call(client);
+            }
+        }
+        for (_, (o, _)) in self.tasks.extract_if(.., |_, (_, door)| *door == n).collect::<Vec<_>>() {
+            self.operators[o].asked = false;
+        }
+    }
+
+    fn disk_dies(&mut self, n: usize, power: bool) {
+        if power {
+            let mut rng = self.rng.fork("crash");
+            self.rng.next_u64();
+            self.nodes[n].disk.crash(&mut rng);
+        } else {
+            self.nodes[n].disk.kill();
+        }
+    }
+
+    pub(super) fn carry_out(&mut self, fault: Fault) -> Result<(), String> {
+        self.trace.event(self.now, NodeId(0), "fault", &fault);
+        let find = |w: &Self, id: NodeId| w.nodes.iter().position(|node| node.is(id)).expect("a member");
+        let mut out = Vec::new();
+        match fault {
+            Fault::Kill(id) => {
+                self.counters.hit("kill");
+                let n = find(self, id);
+                self.stop(n, false);
+            }
+            Fault::PowerLoss(id) => {
+                self.counters.hit("power loss");
+                let n = find(self, id);
+                self.stop(n, true);
+                if self.nodes.iter().all(|node| node.member.is_none()) {
+                    self.counters.hit("power loss of all");
+                }
+            }
+            // The current voters could not survive this loss.
+            Fault::LoseDisk(id) if !self.may_lose(find(self, id)) => self.chaos.repaired(id),
+            Fault::FailSync(id) if self.allowed_tasks.changes && self.voters().len() < 3 => self.chaos.repaired(id),
+            Fault::LoseDisk(id) => {
+                let n = find(self, id);
+                self.stop(n, true);
+                // The atlas counts the disk as damaged under the id it was drawn for, until it is replaced.
+                let new = NodeId(1_000 + self.rng.below(1 << 30));
+                let rng = self.rng.fork("lost");
+                self.nodes[n].lose_disk(new, &rng);
+            }
+            Fault::Start(id) => {
+                let n = find(self, id);
+                self.start(n)?;
+            }
+            Fault::Pause(id) => {
+                self.counters.hit("pause");
+                let n = find(self, id);
+                self.nodes[n].paused = self.nodes[n].member.is_some();
+            }
+            Fault::Resume(id) => {
+                let n = find(self, id);
+                self.resume(n)?;
+            }
+            Fault::Partition(topology) => {
+                self.counters.hit("partition");
+                self.net.apply(self.now, &topology, &mut out);
+            }
+            Fault::Heal => self.net.heal(self.now, &mut out),
+            Fault::Clog { from, to, until } => self.net.clog(from, to, until),
+            Fault::FailSync(id) => {
+                let n = find(self, id);
+                self.nodes[n].disk.fail_nth(DiskOp::Sync, 1);
+            }
+            Fault::FailWrite(id) => {
+                let n = find(self, id);
+                self.nodes[n].disk.fail_nth(DiskOp::Write, 1);
+            }
+            Fault::Fill(id) => {
+                let n = find(self, id);
+                let used = self.nodes[n].disk.used_bytes();
+                self.nodes[n].disk.set_capacity(Some(used));
+                self.nodes[n].full = true;
+            }
+            Fault::Drain(id) => {
+                let n = find(self, id);
+                self.nodes[n].disk.set_capacity(None);
+                self.nodes[n].full = false;
+                self.start(n)?;
+            }
+            Fault::Drift(id, ppm) => {
+                let n = find(self, id);
+                let now = self.now;
+                self.nodes[n].clock.set_drift(now, ppm);
+                self.plan_timer(n);
+            }
+            Fault::JumpWall(id, ms) => {
+                self.counters.hit("wall jump");
+                let n = find(self, id);
+                self.nodes[n].clock.jump_wall(ms);
+            }
+            other => return Err(format!("this world does not know {other:?}")),
+        }
+        self.deliveries(out);
+        Ok(())
+    }
+
+    /// Whether the cluster survives the loss of this disk: nobody is removed in this seed, no other disk is missing, and
+    /// the voters are at least three under every configuration any member knows of.
+    fn may_lose(&self, n: usize) -> bool {
+        if !self.allowed_tasks.changes {
+            return true;
+        }
+        let views = || self.nodes.iter().filter_map(|node| node.member.as_ref()?.view());
+        let whole = |node: &Node| !node.blank || node.added;
+        let formed = |half: &BTreeSet<NodeId>| half.is_empty() || half.len() >= 3;
+        !self.allowed_tasks.removes
+            && !self.nodes[n].added
+            && self.nodes.iter().all(whole)
+            && self
+                .nodes
+                .iter()
+                .all(|node| node.gone || node.blank || node.member.is_some() || node.id == self.nodes[n].id)
+            && views().all(|view| view.config.voters.len() >= 3 && formed(&view.config.outgoing))
+            && self.newest().is_some_and(|m| m.members().all(|r| r.joining_disk == 0 && (!r.learner || !r.promote)))
+    }
+
+    pub(super) fn resume(&mut self, n: usize) -> Result<(), String> {
+        if std::mem::take(&mut self.nodes[n].paused) {
+            for input in std::mem::take(&mut self.nodes[n].held) {
+                self.input(n, input)?;
+            }
+            self.on_timer(n)?;
+            self.write(n)?;
+            self.plan_job(n);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,351 @@
+//! The world of one seed: members, network, disks, clocks, faults, clients, and what must hold.
+//!
+//! 1. Members at one position hold one state.
+//! 2. Every answered operation is explained by WGL (per key) and by the order the watches gave (everything).
+//! 3. The watches of all members, resumed over restarts, give one order, without gap.
+//! 4. When the faults end, every member answers, and all come to one state.
+//! 5. On every member, each voter of the applied configuration is a disk in the member table.
+//! 6. After the faults end, all operator tasks finish, the table matches the configuration, and removed members know
+//!    it.
+
+mod calls;
+mod effects;
+mod faults;
+mod machines;
+mod operators;
+mod verdict;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use triune_consensus::{MachineInput, Position};
+use triune_node::member::api::{Request, RequestId, StoreFile};
+use triune_node::member::stores::system::FormedMember;
+use triune_sim::checker::order::Revision;
+use triune_sim::{Chaos, Counters, Delivery, EventQueue, FaultClass, Net, Rng, SeedRun, Swarm, Trace};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use crate::cache::CacheClients;
+use crate::cleanup::CleanupClients;
+use crate::clients::{Clients, Histories, Open};
+use crate::damage::Damage;
+use crate::node::{Job, Node, protocols};
+use crate::operator::{AllowedTasks, Operator};
+use crate::queue::QueueClients;
+
+/// Events that must occur over many seeds.
+pub const SOMETIMES: [&str; 38] = [
+    "order committed",
+    "snapshot of another group",
+    "entry half applied",
+    "range in chunks",
+    "leader of another group",
+    "group probed",
+    "disk replaced",
+    "leader",
+    "kill",
+    "power loss",
+    "power loss of all",
+    "pause",
+    "partition",
+    "failed write",
+    "no space",
+    "wall jump",
+    "snapshot installed",
+    "snapshot skipped records",
+    "snapshot kept records",
+    "snapshot given up",
+    "snapshot on a full disk",
+    "forwarded frame",
+    "lease ended",
+    "watch resumed",
+    "flush lost in a crash",
+    "one member",
+    "member added",
+    "learner added",
+    "member let in",
+    "learner promoted",
+    "promoted by hand",
+    "member removed",
+    "leader removed",
+    "removed member ended",
+    "address changed",
+    "leadership moved",
+    "leadership moved to a paused member",
+    "rolling restart",
+];
+
+/// Additional events for protocols whose idle groups sleep (only Raft).
+pub const OF_SLEEP: [&str; 2] = ["group fell asleep", "group woken"];
+
+/// What some thousand seeds together must have seen as well.
+pub const RARELY: [&str; 5] =
+    ["snapshot lost in a crash", "outcome unknown", "timed out", "flush refused", "flush of the other groups refused"];
+
+const FAULTS: [FaultClass; 14] = [
+    FaultClass::Loss,
+    FaultClass::Partition,
+    FaultClass::Clog,
+    FaultClass::Kill,
+    FaultClass::PowerLoss,
+    FaultClass::PowerLossOfAll,
+    FaultClass::Pause,
+    FaultClass::SlowDisk,
+    FaultClass::SyncError,
+    FaultClass::WriteError,
+    FaultClass::NoSpace,
+    FaultClass::Drift,
+    FaultClass::WallJump,
+    FaultClass::LostDisk,
+];
+
+const CLIENTS: u64 = 6;
+const OPERATORS: usize = 2;
+/// How often an operator looks.
+const LOOK_EVERY: Nanos = Nanos::from_millis(100);
+
+enum Ev {
+    Net(Delivery<Bytes>),
+    Timer { n: usize, life: u64 },
+    Turn { n: usize, life: u64 },
+    Synced { n: usize, life: u64 },
+    Write { n: usize, life: u64 },
+    Job { n: usize, life: u64 },
+    Input { n: usize, life: u64, input: MachineInput<Request> },
+    Client(u64),
+    CacheClient,
+    QueueClient,
+    Operator(usize),
+    Restart(usize),
+    Resume(usize),
+    Rejoin(usize),
+    Chaos,
+    Damage,
+    Wall,
+}
+
+struct World {
+    now: Nanos,
+    rng: Rng,
+    events: EventQueue<Ev>,
+    net: Net,
+    nodes: Vec<Node>,
+    formed: Vec<FormedMember>,
+    chaos: Chaos,
+    damage: Damage,
+    sync_mean: Nanos,
+    clients: Clients,
+    cache: CacheClients,
+    queue: QueueClients,
+    cleanup: CleanupClients,
+    open: BTreeMap<RequestId, (u64, Open)>,
+    /// Pending join requests, with their node and disk.
+    joins: BTreeMap<RequestId, (usize, NodeId)>,
+    operators: Vec<Operator>,
+    allowed_tasks: AllowedTasks,
+    /// Pending operator calls, with their operator and member.
+    tasks: BTreeMap<RequestId, (usize, usize)>,
+    next_request: u64,
+    /// Each member's watch history, across restarts.
+    orders: Vec<Vec<Revision>>,
+    digests: BTreeMap<Position, u64>,
+    /// The same for groups other than 0.
+    other_digests: BTreeMap<(GroupId, Position), u64>,
+    groups: u32,
+    /// Probes on their way, and the groups that answered one in this phase.
+    probes: BTreeMap<RequestId, GroupId>,
+    probed: BTreeSet<GroupId>,
+    histories: Histories,
+    trace: Trace,
+    counters: Counters,
+    steps: u64,
+    boots: u64,
+    quiet: bool,
+    no_space_seen: bool,
+    /// The clients have stopped.
+    stopped: bool,
+    /// When the phase of the liveness check began.
+    phase_at: Nanos,
+}
+
+pub fn run(seed: u64, steps_max: u64) -> Result<SeedRun, String> {
+    let mut rng = Rng::new(seed);
+    let count = match seed % 10 {
+        0 => 1,
+        5 => 5,
+        _ => 3,
+    };
+    let formed: Vec<FormedMember> = (1..=count)
+        .map(|n| FormedMember { name: format!("m{n}"), disk: NodeId(n * 17), peer_addr: format!("m{n}:2380") })
+        .collect();
+    let ids: Vec<NodeId> = formed.iter().map(|member| member.disk).collect();
+    let groups = u32::try_from(rng.range(1, 4)).unwrap_or(1);
+    let swarm = Swarm::draw(&mut rng, &FAULTS, Nanos::from_millis(500));
+    let mut care = rng.fork("care");
+    let changes = care.below(3) > 0;
+    let allowed_tasks = AllowedTasks { changes, removes: changes && care.below(3) > 0 };
+    let groups = std::env::var("TRIUNE_SIM_GROUPS").map_or(groups, |text| text.parse().expect("a number"));
+    let about = format!("{count} members, {groups} groups, {}, {swarm}, {allowed_tasks:?}", protocols());
+    let mut world = World {
+        now: Nanos::ZERO,
+        operators: (0..OPERATORS).map(|_| Operator::default()).collect(),
+        allowed_tasks,
+        tasks: BTreeMap::new(),
+        net: Net::new(swarm.net_config(true), &rng),
+        nodes: formed.iter().map(|member| Node::new(member.disk, member.name.clone(), groups, &mut rng)).collect(),
+        // A sync takes 200 µs, or up to 50 ms where slow disks are on.
+        sync_mean: Nanos(200_000 + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50),
+        chaos: Chaos::new(swarm, &ids, Nanos::from_secs(2), &rng),
+        damage: Damage::new(&rng, !allowed_tasks.removes),
+        clients: Clients::new(&rng),
+        cache: CacheClients::new(&rng, groups),
+        queue: QueueClients::new(&rng),
+        cleanup: CleanupClients::new(&rng, GroupId(groups - 1)),
+        orders: vec![Vec::new(); ids.len()],
+        formed,
+        rng,
+        events: EventQueue::new(),
+        open: BTreeMap::new(),
+        joins: BTreeMap::new(),
+        next_request: 0,
+        digests: BTreeMap::new(),
+        other_digests: BTreeMap::new(),
+        groups,
+        probes: BTreeMap::new(),
+        probed: BTreeSet::new(),
+        histories: Histories::default(),
+        trace: Trace::with_lines(if std::env::var("TRIUNE_SIM_TRACE").is_ok() { 20_000 } else { 0 }),
+        counters: Counters::new(),
+        steps: 0,
+        boots: seed << 20,
+        quiet: false,
+        no_space_seen: false,
+        stopped: false,
+        phase_at: Nanos::ZERO,
+    };
+    let result = world.live(steps_max);
+    result.map_err(|message| {
+        let lines: Vec<&str> = world.trace.lines().collect();
+        format!("{message}\n{about}\n{}", lines.join("\n"))
+    })?;
+    if count == 1 {
+        world.counters.hit("one member");
+    }
+    Ok(SeedRun { steps: world.steps, faults: world.chaos.drawn(), hash: world.trace.hash(), counters: world.counters })
+}
+
+impl World {
+    fn live(&mut self, steps_max: u64) -> Result<(), String> {
+        for n in 0..self.nodes.len() {
+            self.start(n)?;
+        }
+        for client in 0..CLIENTS {
+            self.events.push(Nanos::from_millis(client * 10), Ev::Client(client));
+        }
+        if self.allowed_tasks.changes {
+            for o in 0..OPERATORS {
+                self.events.push(Nanos::from_millis(1_500 + o as u64), Ev::Operator(o));
+            }
+        }
+        self.events.push(Nanos::ZERO, Ev::CacheClient);
+        self.events.push(Nanos::ZERO, Ev::QueueClient);
+        self.events.push(Nanos::from_secs(1), Ev::Wall);
+        self.events.push(Nanos::ZERO, Ev::Damage);
+        self.plan_chaos();
+        while self.steps < steps_max {
+            self.turn()?;
+        }
+        self.liveness()?;
+        self.expect("all damage is repaired", Nanos::from_secs(30), |w| Ok(w.damage.is_repaired()))?;
+        self.judge_queue()?;
+        self.judge()
+    }
+
+    fn turn(&mut self) -> Result<(), String> {
+        let Some((at, event)) = self.events.pop() else { return Err("the event queue is empty".into()) };
+        self.now = at;
+        match event {
+            Ev::Net(delivery) => self.deliver(delivery)?,
+            Ev::Timer { n, life } => {
+                if self.nodes[n].life == life {
+                    self.nodes[n].timer_at = None;
+                    self.on_timer(n)?;
+                }
+            }
+            Ev::Turn { n, life } => {
+                if self.nodes[n].life == life {
+                    self.nodes[n].turn_planned = false;
+                    self.poke(n)?;
+                }
+            }
+            Ev::Synced { n, life } => self.on_synced(n, life)?,
+            Ev::Write { n, life } => {
+                if self.nodes[n].life == life {
+                    self.write(n)?;
+                }
+            }
+            Ev::Job { n, life } => {
+                if self.nodes[n].life == life {
+                    // A snapshot may not fit on a disk that has room for flushes.
+                    let is_snapshot = matches!(self.nodes[n].jobs.front(), Some(Job::Snapshot(..)));
+                    let is_too_large = is_snapshot && !self.quiet && self.rng.below(12) == 0;
+                    let has_room = !is_too_large && (!self.nodes[n].full || self.rng.below(2) == 0);
+                    let request = self.nodes[n].do_job(has_room);
+                    self.nodes[n].files.seen.drain(..).for_each(|event| self.counters.hit(event));
+                    if let Some(request) = request {
+                        match &request {
+                            Request::Snapshot { group: GroupId(1..), state: Some(_), .. } => {
+                                self.counters.hit("snapshot of another group")
+                            }
+                            Request::Snapshot { state: Some(_), .. } => self.counters.hit("snapshot installed"),
+                            Request::FlushRefused(flush) if flush.file == StoreFile::First => {
+                                self.counters.hit("flush refused")
+                            }
+                            Request::FlushRefused(_) => self.counters.hit("flush of the other groups refused"),
+                            _ => {}
+                        }
+                        self.input(n, MachineInput::Request(request))?;
+                    }
+                    self.plan_job(n);
+                }
+            }
+            Ev::Input { n, life, input } => {
+                if self.nodes[n].life == life {
+                    self.input(n, input)?;
+                }
+            }
+            Ev::Client(client) => self.ask(client)?,
+            Ev::CacheClient => self.ask_cache()?,
+            Ev::QueueClient => self.ask_queue()?,
+            Ev::Operator(o) => self.operate(o)?,
+            Ev::Restart(n) => self.start(n)?,
+            Ev::Resume(n) => self.resume(n)?,
+            Ev::Rejoin(n) => self.rejoin(n)?,
+            Ev::Chaos => {
+                while let Some(fault) = self.chaos.next(self.now) {
+                    self.carry_out(fault)?;
+                }
+                self.plan_chaos();
+            }
+            Ev::Damage => {
+                self.damage.step(self.now, &self.nodes, self.quiet, &mut self.counters);
+                self.queue.expects_damage = self.damage.has_begun();
+                self.events.push(self.now.after(Damage::STEP), Ev::Damage);
+            }
+            Ev::Wall => {
+                for n in 0..self.nodes.len() {
+                    let ms = u64::try_from(self.nodes[n].clock.wall_ms_at(self.now)).unwrap_or(0);
+                    self.input(n, MachineInput::Request(Request::WallClock(ms)))?;
+                }
+                let one = GroupId(u32::try_from(self.rng.below(u64::from(self.groups))).unwrap_or(0));
+                for group in (0..self.groups).map(GroupId) {
+                    if !self.stopped && (self.quiet || group == one) {
+                        self.probe(group)?;
+                    }
+                }
+                self.events.push(self.now.after(Nanos::from_secs(1)), Ev::Wall);
+            }
+        }
+        Ok(())
+    }
+}

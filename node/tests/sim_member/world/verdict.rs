@@ -1,0 +1,183 @@
+//! The end of a seed: stops the faults, waits for progress, and runs the checkers on the histories and the stores.
+
+use triune_node::member::Member;
+use triune_node::member::stores::system::MemberRecord;
+use triune_sim::Fault;
+use triune_sim::checker::order::{self, MemberOrder};
+use triune_sim::checker::wgl::{Limits, check_by_key};
+use triune_transport::{Nanos, NodeId};
+
+use super::World;
+use crate::clients::Judge;
+use crate::node::Node;
+
+impl World {
+    /// After the faults, pending tasks must finish. Then a quorum alone must serve, and finally all members must serve
+    /// and converge.
+    pub(super) fn liveness(&mut self) -> Result<(), String> {
+        if self.allowed_tasks.changes {
+            // Which voters are a quorum is only known once nothing changes any more.
+            self.set_members();
+            for fault in self.chaos.finish(None) {
+                self.carry_out(fault)?;
+            }
+            self.quiet = true;
+            // Start any member whose earlier start failed.
+            for n in 0..self.nodes.len() {
+                self.start(n)?;
+            }
+            self.expect("every errand ends", Nanos::from_secs(60), |w| {
+                Ok(w.operators.iter().all(|operator| operator.task.is_none()))
+            })?;
+            self.expect("the configuration is what the table says", Nanos::from_secs(60), |w| Ok(w.agrees()))?;
+            self.expect("removed members know of their removal", Nanos::from_secs(30), |w| Ok(w.removed_know()))?;
+            self.set_members();
+        }
+        let voters = self.voters();
+        let quorum = if self.allowed_tasks.changes { voters.len() } else { self.nodes.len() } / 2 + 1;
+        let core = if self.allowed_tasks.changes {
+            let mut voters = voters;
+            self.rng.shuffle(&mut voters);
+            // The faults know each by the id it was drawn for.
+            let drawn_as = |id: NodeId| self.nodes.iter().find(|node| node.id == id).map_or(id, |node| node.drawn_as);
+            voters.into_iter().take(quorum).map(drawn_as).collect()
+        } else {
+            self.chaos.draw_core(quorum)
+        };
+        for fault in self.chaos.finish(Some(&core)) {
+            self.carry_out(fault)?;
+        }
+        self.quiet = true;
+        let is_core = |n: &usize| core.iter().any(|id| self.nodes[*n].is(*id));
+        let core: Vec<usize> = (0..self.nodes.len()).filter(is_core).collect();
+        self.expect("a quorum serves", Nanos::from_secs(20), |w| w.each_answers(&core))?;
+        let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
+        for id in ids {
+            for fault in [Fault::Drain(id), Fault::Resume(id), Fault::Start(id)] {
+                self.carry_out(fault)?;
+            }
+        }
+        self.carry_out(Fault::Heal)?;
+        let all: Vec<usize> = (0..self.nodes.len()).filter(|n| !self.nodes[*n].gone).collect();
+        self.expect("every member serves", Nanos::from_secs(20), |w| w.each_answers(&all))?;
+        self.probed.clear();
+        self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
+        self.stopped = true;
+        self.expect("every call is answered", Nanos::from_secs(20), |w| {
+            Ok(w.open.is_empty() && w.cache.is_idle() && w.queue.is_idle() && w.cleanup.is_idle())
+        })?;
+        // Leases that still run would go on changing revisions: let them end first.
+        self.expect("all come to one state", Nanos::from_secs(60), |w| {
+            let at = |n: usize| w.nodes[n].member.as_ref().map(|m| (m.position(), m.store().leases().len()));
+            let told = |n: usize| w.orders[n].last().map_or(1, |r| r.revision);
+            let first = all[0];
+            let revision = w.nodes[first].member.as_ref().map_or(0, |m| m.store().revision());
+            let groups = |n: usize| w.nodes[n].member.iter().flat_map(Member::groups).collect::<Vec<_>>();
+            let same = all.iter().all(|n| at(*n) == at(first) && groups(*n) == groups(first) && told(*n) == revision);
+            Ok(same && at(first).is_some_and(|(_, l)| l == 0))
+        })
+    }
+
+    /// The table of the member that has applied most.
+    pub(super) fn newest(&self) -> Option<&Member> {
+        self.nodes.iter().filter_map(|node| node.member.as_ref()).max_by_key(|member| member.position())
+    }
+
+    pub(super) fn voters(&self) -> Vec<NodeId> {
+        self.newest().map(|m| m.configuration().voters.iter().copied().collect()).unwrap_or_default()
+    }
+
+    /// Whether nothing is left to be moved: each process that was started is in its place.
+    fn agrees(&self) -> bool {
+        let Some(member) = self.newest() else { return false };
+        let config = member.configuration();
+        let whole = |r: &MemberRecord| {
+            let node = r.node();
+            let placed = if r.learner { config.learners.contains(&node) } else { config.voters.contains(&node) };
+            (placed && !r.promote && r.joining_disk == 0) || !r.is_started()
+        };
+        let known = |node: &NodeId| member.members().any(|r| r.node() == *node);
+        let started = self.nodes.iter().filter(|node| !node.gone && !node.blank);
+        // A leader that was removed is the first to know; the others must, too, or they still count it as a voter.
+        let gone = |node: &Node| node.gone && config.contains(node.id);
+        !config.is_joint()
+            && !self.nodes.iter().any(gone)
+            && member.members().all(whole)
+            && config.members().iter().all(known)
+            && started.clone().all(|node| node.member.as_ref().is_some_and(|m| m.position() == member.position()))
+            && self.nodes.iter().all(|node| node.gone || !node.blank)
+    }
+
+    fn removed_know(&self) -> bool {
+        let Some(member) = self.newest() else { return false };
+        self.nodes.iter().all(|node| node.gone || member.members().any(|r| r.node() == node.id))
+    }
+
+    /// Asks each of `nodes` something until all have answered. State between calls lives in the counters.
+    fn each_answers(&mut self, nodes: &[usize]) -> Result<bool, String> {
+        Ok(nodes
+            .iter()
+            .all(|n| self.nodes[*n].member.as_ref().and_then(|m| m.view()).is_some_and(|view| view.leader.is_some()))
+            && nodes.iter().all(|n| self.answers_since(*n)))
+    }
+
+    fn answers_since(&self, n: usize) -> bool {
+        self.nodes[n].answered_at.is_some_and(|at| at >= self.phase_at)
+    }
+
+    pub(super) fn expect(
+        &mut self,
+        what: &str,
+        within: Nanos,
+        mut done: impl FnMut(&mut Self) -> Result<bool, String>,
+    ) -> Result<(), String> {
+        let end = self.now.after(within);
+        self.phase_at = self.now;
+        while !done(self)? {
+            if self.now > end {
+                let views: Vec<String> = self.nodes.iter().map(Node::describe).collect();
+                return Err(format!("not within {within:?}: {what}\n{}", views.join("\n")));
+            }
+            self.turn()?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn judge_queue(&mut self) -> Result<(), String> {
+        self.expect("all transactions end, and every member flushes", Nanos::from_secs(20), |w| {
+            let (Some(newest), mut nodes) = (w.newest(), w.nodes.iter().filter(|node| !node.gone)) else {
+                return Ok(false);
+            };
+            Ok(nodes.clone().all(|node| node.flushed() == Some(newest.position()) && node.has_flushed_others(newest))
+                && nodes.all(|node| crate::transactions::have_ended(&node.stores())))
+        })?;
+        let stores = self.nodes.iter().filter(|node| !node.gone).map(Node::stores);
+        self.cleanup.judge(stores.clone().filter_map(|mut all| all.pop()))?;
+        self.queue.judge(stores)
+    }
+
+    pub(super) fn judge(&mut self) -> Result<(), String> {
+        let node = self.nodes.iter_mut().find(|node| node.member.is_some()).expect("the cluster serves");
+        let (now, member) = (node.local(self.now), node.member.as_mut().expect("it runs"));
+        self.counters.add("order committed", self.clients.orders.judge(member, now)?);
+        let orders = self.nodes.iter().zip(&self.orders);
+        let longest = self.orders.iter().max_by_key(|order| order.len()).expect("at least one member");
+        // A removed member must have seen a prefix of the same order.
+        if let Some((node, _)) = orders.clone().find(|(_, order)| !longest.starts_with(order)) {
+            return Err(format!("{} saw another order", node.name));
+        }
+        let orders: Vec<MemberOrder> = orders
+            .filter(|(node, _)| !node.gone)
+            .map(|(node, revisions)| MemberOrder { member: node.name.clone(), revisions: revisions.clone() })
+            .collect();
+        let report = order::check(&self.histories.order, &orders, |_| true).map_err(|e| format!("order: {e}"))?;
+        self.counters.add("acknowledged writes", report.writes as u64);
+        self.counters.add("reads", report.reads as u64);
+        self.counters.add("lease ended", report.leases_ended as u64);
+        self.counters.add("unknown and carried out", report.took_effect.len() as u64);
+        let report = check_by_key(&Judge::default(), &self.histories.single, |op| op.0.clone(), Limits::default())
+            .map_err(|e| e.to_string())?;
+        self.counters.add("operations judged by WGL", report.ops as u64);
+        if report.passed() { Ok(()) } else { Err(format!("not linearizable: {:?}", report.failures.first())) }
+    }
+}

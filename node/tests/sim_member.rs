@@ -22,18 +22,28 @@ mod cache;
 mod cleanup;
 #[path = "sim_member/clients.rs"]
 mod clients;
+#[path = "sim_member/clocks.rs"]
+mod clocks;
 #[path = "sim_member/damage.rs"]
 mod damage;
+#[path = "sim_member/delays.rs"]
+mod delays;
 #[path = "sim_member/files.rs"]
 mod files;
+#[path = "sim_member/jobs.rs"]
+mod jobs;
 #[path = "sim_member/node.rs"]
 mod node;
 #[path = "sim_member/operator.rs"]
 mod operator;
 #[path = "sim_member/orders.rs"]
 mod orders;
+#[path = "sim_member/pipeline.rs"]
+mod pipeline;
 #[path = "sim_member/queue.rs"]
 mod queue;
+#[path = "sim_member/shares.rs"]
+mod shares;
 #[path = "sim_member/transactions.rs"]
 mod transactions;
 #[path = "sim_member/world/mod.rs"]
@@ -41,6 +51,8 @@ mod world;
 
 use triune_node::member::{self, ProtocolKind};
 use triune_sim::Plan;
+
+use crate::world::Workload;
 
 #[cfg(feature = "mimalloc")]
 #[global_allocator]
@@ -64,7 +76,7 @@ fn any_seed_keeps_every_promise() {
     let (first, seeds, steps) = (env("TRIUNE_SIM_SEED", 1), env("TRIUNE_SIM_SEEDS", 6), env("TRIUNE_SIM_STEPS", 6_000));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let started = std::time::Instant::now();
-    let summary = plan(first, seeds).run_on_threads(threads, None, |seed| world::run(seed, steps));
+    let summary = plan(first, seeds).run_on_threads(threads, None, |seed| world::run(seed, steps, Workload::All));
     println!("{summary}");
     println!("{} steps/s", summary.steps * 1_000 / (started.elapsed().as_millis() as u64).max(1));
     assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
@@ -74,6 +86,8 @@ fn any_seed_keeps_every_promise() {
         summary.counters.require(&damage::SOMETIMES).unwrap();
         summary.counters.require(&cache::SOMETIMES).unwrap();
         summary.counters.require(&queue::SOMETIMES).unwrap();
+        summary.counters.require(&shares::SOMETIMES).unwrap();
+        summary.counters.require(&delays::SOMETIMES).unwrap();
         summary.counters.require(&transactions::SOMETIMES).unwrap();
         if node::protocols() == ProtocolKind::Raft.into() {
             summary.counters.require(&world::OF_SLEEP).unwrap();
@@ -85,6 +99,8 @@ fn any_seed_keeps_every_promise() {
 }
 
 /// Seeds that a search found to fail. In most, members left while others still counted on them.
+///
+/// More clients would give them other traces, so they run without share groups and delay topics.
 #[test]
 #[ignore = "seconds each: .ci/run has them, optimised"]
 fn seeds_that_failed_once_hold() {
@@ -94,7 +110,7 @@ fn seeds_that_failed_once_hold() {
         _ => &[830_001_766, 830_004_140, 830_005_718, 1_224_039_017],
     };
     for seed in seeds {
-        if let Err(failure) = world::run(*seed, 6_000) {
+        if let Err(failure) = world::run(*seed, 6_000, Workload::WithoutPipelines) {
             panic!("seed {seed}: {failure}");
         }
     }
@@ -103,7 +119,7 @@ fn seeds_that_failed_once_hold() {
 #[test]
 fn one_seed_gives_one_trace() {
     for seed in 1..=2 {
-        let (a, b) = (world::run(seed, 1_500).unwrap(), world::run(seed, 1_500).unwrap());
+        let [a, b] = [(); 2].map(|()| world::run(seed, 1_500, Workload::All).unwrap());
         assert_eq!((a.hash, a.steps), (b.hash, b.steps), "seed {seed}");
     }
 }

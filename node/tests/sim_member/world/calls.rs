@@ -1,11 +1,12 @@
 //! Decides when each kind of client calls, and passes the call to a member. The clients choose what they ask.
 
 use triune_consensus::MachineInput;
-use triune_node::member::api::{Call, Request, RequestId};
+use triune_node::member::api::{Call, Refusal, Reply, Request, RequestId};
 use triune_transport::{GroupId, Nanos};
 
 use super::{Ev, World};
 use crate::clients::{Open, disarm};
+use crate::clocks::Clocks;
 
 impl World {
     pub(super) fn next_call(&mut self, client: u64) {
@@ -68,6 +69,41 @@ impl World {
         };
         let Some((n, call)) = next else { return Ok(()) };
         self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+    }
+
+    /// These clients go on after the others have stopped, until all their records have moved.
+    pub(super) fn ask_pipeline(&mut self) -> Result<(), String> {
+        if self.shares.has_finished() && self.delays.has_finished() {
+            return Ok(());
+        }
+        self.events.push(self.now.after(self.rng.exponential(Nanos::from_millis(14))), Ev::PipelineClient);
+        // Like the door, no client starts before the queue is spread over the groups.
+        if !self.queue.is_ready() {
+            return Ok(());
+        }
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
+        let clocks = Clocks { now: self.now, nodes: &self.nodes, error: self.clock_error };
+        let next = if self.stopped && std::mem::take(&mut self.no_space_seen) {
+            // Nothing moves during the alarm, and no other client is left to end it.
+            self.rng.pick(&alive).map(|n| (*n, disarm().0))
+        } else if self.rng.below(3) > 0 {
+            self.shares.call(id, &alive, &clocks)
+        } else {
+            self.delays.call(id, &alive, &clocks)
+        };
+        let Some((n, call)) = next else { return Ok(()) };
+        self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+    }
+
+    pub(super) fn pipeline_answered(&mut self, id: RequestId, result: Result<Reply, Refusal>) -> Result<(), String> {
+        self.no_space_seen |= matches!(result, Err(Refusal::NoSpace));
+        if self.delays.waits_for(id) {
+            return self.delays.answered(id, result, &mut self.counters);
+        }
+        let clocks = Clocks { now: self.now, nodes: &self.nodes, error: self.clock_error };
+        self.shares.answered(id, result, &clocks, &mut self.counters)
     }
 
     /// Asks any member whether a group commits.

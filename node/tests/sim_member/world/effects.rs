@@ -95,6 +95,9 @@ impl World {
             Output::Reply { id, result, .. } if self.queue.waits_for(id) => {
                 self.queue.answered(id, result, &mut self.counters)?;
             }
+            Output::Reply { id, result, .. } if self.shares.waits_for(id) || self.delays.waits_for(id) => {
+                self.pipeline_answered(id, result)?;
+            }
             Output::Reply { id, result, .. } if self.probes.contains_key(&id) => {
                 let group = self.probes.remove(&id).expect("just seen");
                 if result.is_ok() {
@@ -181,7 +184,9 @@ impl World {
                 }
                 if role == Role::Leader {
                     self.counters.hit(if group.0 == 0 { "leader" } else { "leader of another group" });
+                    self.shares.leader_elected(group);
                 }
+                self.delays.role_changed(n, group, role == Role::Leader);
             }
             Output::Fatal(Fatal::Removed) if self.allowed_tasks.removes => {
                 self.counters.hit("removed member ended");

@@ -132,6 +132,8 @@ impl World {
         self.cache.member_stopped(n);
         self.queue.member_stopped(n);
         self.cleanup.member_stopped(n);
+        self.shares.member_stopped(n);
+        self.delays.member_stopped(n);
         let gone: Vec<RequestId> = self.open.iter().filter(|(_, (_, o))| o.node == n).map(|(id, _)| *id).collect();
         for id in gone {
             if let Some((client, open)) = self.open.remove(&id) {
@@ -232,6 +234,7 @@ impl World {
                 self.counters.hit("wall jump");
                 let n = find(self, id);
                 self.nodes[n].clock.jump_wall(ms);
+                self.clock_error.wall_jumped(ms);
             }
             other => return Err(format!("this world does not know {other:?}")),
         }
@@ -261,6 +264,7 @@ impl World {
 
     pub(super) fn resume(&mut self, n: usize) -> Result<(), String> {
         if std::mem::take(&mut self.nodes[n].paused) {
+            self.clock_error.member_resumed();
             for input in std::mem::take(&mut self.nodes[n].held) {
                 self.input(n, input)?;
             }

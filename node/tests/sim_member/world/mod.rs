@@ -28,10 +28,13 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use crate::cache::CacheClients;
 use crate::cleanup::CleanupClients;
 use crate::clients::{Clients, Histories, Open};
+use crate::clocks::ClockError;
 use crate::damage::Damage;
+use crate::delays::DelayClients;
 use crate::node::{Job, Node, protocols};
 use crate::operator::{AllowedTasks, Operator};
 use crate::queue::QueueClients;
+use crate::shares::ShareClients;
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 38] = [
@@ -104,6 +107,14 @@ const OPERATORS: usize = 2;
 /// How often an operator looks.
 const LOOK_EVERY: Nanos = Nanos::from_millis(100);
 
+/// Which clients call the members.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Workload {
+    All,
+    /// Without the clients of share groups and delay topics.
+    WithoutPipelines,
+}
+
 enum Ev {
     Net(Delivery<Bytes>),
     Timer { n: usize, life: u64 },
@@ -115,6 +126,7 @@ enum Ev {
     Client(u64),
     CacheClient,
     QueueClient,
+    PipelineClient,
     Operator(usize),
     Restart(usize),
     Resume(usize),
@@ -138,6 +150,9 @@ struct World {
     cache: CacheClients,
     queue: QueueClients,
     cleanup: CleanupClients,
+    shares: ShareClients,
+    delays: DelayClients,
+    clock_error: ClockError,
     open: BTreeMap<RequestId, (u64, Open)>,
     /// Pending join requests, with their node and disk.
     joins: BTreeMap<RequestId, (usize, NodeId)>,
@@ -162,13 +177,13 @@ struct World {
     boots: u64,
     quiet: bool,
     no_space_seen: bool,
-    /// The clients have stopped.
+    /// The clients have stopped, except those of share groups and delay topics.
     stopped: bool,
     /// When the phase of the liveness check began.
     phase_at: Nanos,
 }
 
-pub fn run(seed: u64, steps_max: u64) -> Result<SeedRun, String> {
+pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, String> {
     let mut rng = Rng::new(seed);
     let count = match seed % 10 {
         0 => 1,
@@ -201,6 +216,9 @@ pub fn run(seed: u64, steps_max: u64) -> Result<SeedRun, String> {
         cache: CacheClients::new(&rng, groups),
         queue: QueueClients::new(&rng),
         cleanup: CleanupClients::new(&rng, GroupId(groups - 1)),
+        shares: ShareClients::new(&rng),
+        delays: DelayClients::new(&rng),
+        clock_error: ClockError::WITHOUT_FAULTS,
         orders: vec![Vec::new(); ids.len()],
         formed,
         rng,
@@ -223,7 +241,7 @@ pub fn run(seed: u64, steps_max: u64) -> Result<SeedRun, String> {
         stopped: false,
         phase_at: Nanos::ZERO,
     };
-    let result = world.live(steps_max);
+    let result = world.live(steps_max, workload);
     result.map_err(|message| {
         let lines: Vec<&str> = world.trace.lines().collect();
         format!("{message}\n{about}\n{}", lines.join("\n"))
@@ -235,7 +253,7 @@ pub fn run(seed: u64, steps_max: u64) -> Result<SeedRun, String> {
 }
 
 impl World {
-    fn live(&mut self, steps_max: u64) -> Result<(), String> {
+    fn live(&mut self, steps_max: u64, workload: Workload) -> Result<(), String> {
         for n in 0..self.nodes.len() {
             self.start(n)?;
         }
@@ -249,6 +267,9 @@ impl World {
         }
         self.events.push(Nanos::ZERO, Ev::CacheClient);
         self.events.push(Nanos::ZERO, Ev::QueueClient);
+        if workload == Workload::All {
+            self.events.push(Nanos::ZERO, Ev::PipelineClient);
+        }
         self.events.push(Nanos::from_secs(1), Ev::Wall);
         self.events.push(Nanos::ZERO, Ev::Damage);
         self.plan_chaos();
@@ -317,6 +338,7 @@ impl World {
             Ev::Client(client) => self.ask(client)?,
             Ev::CacheClient => self.ask_cache()?,
             Ev::QueueClient => self.ask_queue()?,
+            Ev::PipelineClient => self.ask_pipeline()?,
             Ev::Operator(o) => self.operate(o)?,
             Ev::Restart(n) => self.start(n)?,
             Ev::Resume(n) => self.resume(n)?,

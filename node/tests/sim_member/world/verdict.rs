@@ -58,13 +58,17 @@ impl World {
             }
         }
         self.carry_out(Fault::Heal)?;
+        (self.shares.is_finishing, self.delays.is_finishing) = (true, true);
         let all: Vec<usize> = (0..self.nodes.len()).filter(|n| !self.nodes[*n].gone).collect();
         self.expect("every member serves", Nanos::from_secs(20), |w| w.each_answers(&all))?;
         self.probed.clear();
         self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
         self.stopped = true;
+        self.expect("every job is done", Nanos::from_secs(60), |w| Ok(w.shares.has_finished()))?;
+        self.expect("every delayed record arrives", Nanos::from_secs(20), |w| Ok(w.delays.has_finished()))?;
         self.expect("every call is answered", Nanos::from_secs(20), |w| {
-            Ok(w.open.is_empty() && w.cache.is_idle() && w.queue.is_idle() && w.cleanup.is_idle())
+            let queue_is_idle = w.queue.is_idle() && w.cleanup.is_idle() && w.shares.is_idle() && w.delays.is_idle();
+            Ok(w.open.is_empty() && w.cache.is_idle() && queue_is_idle)
         })?;
         // Leases that still run would go on changing revisions: let them end first.
         self.expect("all come to one state", Nanos::from_secs(60), |w| {
@@ -153,6 +157,9 @@ impl World {
         })?;
         let stores = self.nodes.iter().filter(|node| !node.gone).map(Node::stores);
         self.cleanup.judge(stores.clone().filter_map(|mut all| all.pop()))?;
+        let members: Vec<_> = stores.clone().collect();
+        self.shares.judge(&members, &mut self.counters)?;
+        self.delays.judge(&members, &mut self.counters)?;
         self.queue.judge(stores)
     }
 

@@ -31,7 +31,7 @@ KNOWN_FAILURES = {
 }
 CONSUMER_PROTOCOL_ONLY = {"0153"}
 # They measure latency, so nothing runs beside them.
-ALONE = {"0055"}
+ALONE = {"0055", "0127"}
 PARALLEL = int(os.environ.get("TRIUNE_PARALLEL", 12))
 TEST_SECONDS_MAX = 1800
 

@@ -7,7 +7,7 @@
 //! 1. A failed commit poisons the store, unless the disk was full. In that case redb can no longer read, so it is
 //!    reopened in place, as after a crash, and later commits proceed normally.
 //! 2. Reads see the last commit that returned `Ok`, or one that failed after it was durable.
-//! 3. A view remains usable after such a reopen, because the last commit is the same.
+//! 3. A view remains usable after such a reopen, because the rows are the same.
 
 mod defrag;
 
@@ -139,6 +139,23 @@ impl Engine {
         *self.database.write().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
+    /// Reopens at once, so that reads need not wait, and frees the pages that views have held.
+    fn reopen_on_full_disk(&self) -> Result<(), StoreError> {
+        self.close();
+        if let Err(error) = self.with(|_| Ok(())) {
+            // The next read tries again.
+            tracing::warn!(%error, "the store could not be reopened after the disk filled up");
+            return Ok(());
+        }
+        // redb frees those pages only at the end of a commit, which is too late for a batch that needs them. This commit
+        // changes no row, so it is not counted.
+        match self.with(|database| write(database, &StoreBatch::default())) {
+            Err(StoreError::Disk(DiskError::NoSpace { .. })) => self.close(),
+            result => result?,
+        }
+        Ok(())
+    }
+
     fn snapshot(&self) -> Result<Snapshot, StoreError> {
         // Before the transaction begins: a commit in between makes the snapshot newer than it says, never older.
         let commits = self.commits.load(Ordering::Acquire);
@@ -201,20 +218,14 @@ impl OrderedStore for RedbStore {
         if let Some(journal) = &mut *journal {
             journal.record(batch, &done);
         }
-        match &done {
-            Ok(()) => {}
-            Err(StoreError::Disk(DiskError::NoSpace { .. })) => {
-                engine.close();
-                // Reopen now, so that reads need not wait. If this fails, the next read retries.
-                if let Err(error) = engine.with(|_| Ok(())) {
-                    tracing::warn!(%error, "the store could not be reopened after the disk filled up");
-                }
-            }
-            Err(error) => {
-                tracing::warn!(%error, "store poisoned");
-                self.poisoned.store(true, Ordering::Release);
-            }
-        }
+        let usable = match &done {
+            Err(StoreError::Disk(DiskError::NoSpace { .. })) => engine.reopen_on_full_disk(),
+            done => done.clone(),
+        };
+        usable.inspect_err(|error| {
+            tracing::warn!(%error, "store poisoned");
+            self.poisoned.store(true, Ordering::Release);
+        })?;
         done
     }
 
@@ -486,6 +497,19 @@ mod tests {
         store.commit(big).unwrap();
         assert_eq!(store.get(Table(1), b"a").unwrap(), None);
         assert_eq!(store.get(Table(1), b"b").unwrap().unwrap().len(), 8 << 20);
+    }
+
+    #[test]
+    fn a_full_disk_frees_the_pages_that_only_an_old_view_holds() {
+        let disk = MemDisk::new();
+        let store = open(&disk).unwrap();
+        store.commit(StoreBatch { ops: vec![put("filler", &"x".repeat(3 << 20))] }).unwrap();
+        let overwrite = StoreBatch { ops: vec![put("a", &"y".repeat(300_000))] };
+        (0..3).for_each(|_| store.commit(overwrite.clone()).unwrap());
+        disk.set_capacity(Some(disk.used()));
+        let _view = store.view().unwrap();
+        assert!((0..100).any(|_| store.commit(overwrite.clone()).is_err()));
+        store.commit(overwrite).unwrap();
     }
 
     #[test]

@@ -54,7 +54,7 @@ impl StartCommand {
         flags.extend(addrs.iter().map(|(listener, addr)| (format!("{}-addr", listener.name()), addr.to_string())));
         flags.push(("join".to_owned(), join.join(",")));
         flags.extend(settings.iter().filter_map(|setting| {
-            let (path, value) = setting.split_once('=').filter(|(path, _)| keys::SHARED.contains(path))?;
+            let (path, value) = setting.split_once('=').filter(|(path, _)| keys::is_shared(path))?;
             Some((keys::find(path)?.flag.to_owned(), value.to_owned()))
         }));
         Self {

@@ -5,6 +5,8 @@
 //! 1. A flag is unique, and so is a key; a test checks both.
 //! 2. The environment variable of a flag is `TRIUNE_` + the flag in capitals.
 
+use crate::member::limits::Limit;
+
 /// One row of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Key {
@@ -131,9 +133,13 @@ fn distance(a: &str, b: &str) -> usize {
 /// The default of `tls.peer_name`. It has no dot, so no wildcard matches it and no public CA issues it.
 pub const PEER_NAME: &str = "triune-member";
 
-/// Settings that a new member copies from its cluster. The first two must be equal on all members. The others should
-/// be, so that clients see the same behaviour everywhere.
-pub const SHARED: &[&str] = &[
+/// Whether a new member copies this setting from its cluster. The groups and the protocol must be equal on all members.
+/// The others should be, so that clients see the same behaviour everywhere.
+pub fn is_shared(path: &str) -> bool {
+    SHARED.contains(&path) || Limit::ALL.iter().any(|limit| limit.setting() == path)
+}
+
+const SHARED: &[&str] = &[
     "node.groups",
     "consensus.protocol",
     "node.doors",
@@ -178,7 +184,22 @@ const fn start(path: &'static str, flag: &'static str, default: Option<&'static 
 }
 
 /// All settings, in the order of `--help`.
-pub const KEYS: &[Key] = &[
+#[expect(clippy::indexing_slicing, reason = "evaluated by the compiler")]
+pub const KEYS: &[Key] = &{
+    let mut keys = [OTHERS[0]; OTHERS.len() + Limit::ALL.len()];
+    let (others, limits) = keys.split_at_mut(OTHERS.len());
+    others.copy_from_slice(OTHERS);
+    let mut i = 0;
+    while i < limits.len() {
+        let (limit, row) = (Limit::ALL[i], Limit::ALL[i].row());
+        limits[i] = both(limit.setting(), row.flag, row.default_text, row.help);
+        i += 1;
+    }
+    keys
+};
+
+/// The settings that are not in the table of limits.
+const OTHERS: &[Key] = &[
     start("node.name", "name", None, "Name of this member, unique in the cluster [default: the host name]"),
     Key {
         path: "node.data_dir",
@@ -243,7 +264,6 @@ pub const KEYS: &[Key] = &[
         "0",
         "History to keep: hours, a duration (30m, 72h) or a number of revisions; 0 disables automatic compaction",
     ),
-    both("etcd.connections_max", "etcd-connections-max", "10000", "Maximum number of client connections"),
     start("redis.addr", "redis-addr", Some("127.0.0.1:6379"), "Address to listen on for Redis clients"),
     start("redis.advertise", "redis-advertise", None, "Address that Redis clients connect to [default: --redis-addr]"),
     start(
@@ -264,7 +284,6 @@ pub const KEYS: &[Key] = &[
         "0",
         "The database that Redis Cluster clients use; 8 to 15 are durable",
     ),
-    both("redis.connections_max", "redis-connections-max", "10000", "Maximum number of connections on both ports"),
     both(
         "cache.maxmemory",
         "maxmemory",
@@ -294,7 +313,6 @@ pub const KEYS: &[Key] = &[
     ),
     start("kafka.addr", "kafka-addr", Some("127.0.0.1:9092"), "Address to listen on for Kafka clients"),
     start("kafka.advertise", "kafka-advertise", None, "Address that Kafka clients connect to [default: --kafka-addr]"),
-    both("kafka.connections_max", "kafka-connections-max", "10000", "Maximum number of client connections"),
     both(
         "mq.partitions_default",
         "mq-partitions-default",

@@ -3,7 +3,8 @@
 //! [`keys`] lists every setting. [`Layers`] holds the text that the operator wrote and where. [`Resolved`] holds the
 //! typed, validated values and is all that the rest of the program sees.
 //!
-//! To add a setting, add a row to `keys.rs`, a field to `sections.rs` and a line to `reader.rs`.
+//! To add a setting, add a row to `keys.rs`, a field to `sections.rs` and a line to `reader.rs`. A limit that
+//! all clients share needs only a row in [`crate::member::limits`].
 
 mod error;
 pub mod keys;

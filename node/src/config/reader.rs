@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, str::FromStr};
 
 use triune_consensus::ReadMode;
 
+use crate::member::limits::{Limit, LimitValues};
 use crate::member::{Protocols, sizes::REQUEST_BYTES_CEILING};
 
 use super::keys::{self, KEYS};
@@ -44,6 +45,7 @@ impl<'a> Reader<'a> {
             consensus: self.consensus(node.groups)?,
             tls: self.tls()?,
             auth: self.auth()?,
+            limits: self.limits()?,
             node,
             peer,
             settings: self.settings,
@@ -93,6 +95,10 @@ impl<'a> Reader<'a> {
             let number: u64 = text.parse().map_err(|_| expected)?;
             if number < min { Err(expected) } else { T::try_from(number).map_err(|_| "a smaller number") }
         })
+    }
+
+    fn positive_size(&mut self, path: &'static str) -> Result<u64, ConfigError> {
+        self.value(path, "", |text| Some(parse_bytes(text)?).filter(|bytes| *bytes > 0).ok_or("a size above 0"))
     }
 
     /// An empty value means no file.
@@ -195,25 +201,20 @@ impl<'a> Reader<'a> {
             advertise,
             request_bytes_max,
             txn_ops_max: self.number("etcd.txn_ops_max", 1)?,
-            quota_bytes: self.value("etcd.quota_bytes", "", |text| match parse_bytes(text)? {
-                0 => Err("a size above 0"),
-                bytes => Ok(bytes),
-            })?,
+            quota_bytes: self.positive_size("etcd.quota_bytes")?,
             lease_ttl_s_min: self.number("etcd.lease_ttl_s_min", 1)?,
             watch_progress_s: self.number("etcd.watch_progress_s", 1)?,
             auto_compaction: self.auto_compaction()?,
-            connections_max: self.number("etcd.connections_max", 1)?,
         })
     }
 
     fn redis(&mut self) -> Result<Redis, ConfigError> {
         let (addr, advertise) = self.addresses(Listener::Redis, "redis.advertise")?;
         let (cluster_addr, cluster_advertise) = self.addresses(Listener::RedisCluster, "redis.cluster_advertise")?;
-        let connections_max = self.number("redis.connections_max", 1)?;
         let cluster_database = self.value("redis.cluster_database", "", |text| {
             text.parse().ok().filter(|db| *db < triune_cache::DATABASES).ok_or("a database from 0 to 15")
         })?;
-        Ok(Redis { addr, advertise, cluster_addr, cluster_advertise, cluster_database, connections_max })
+        Ok(Redis { addr, advertise, cluster_addr, cluster_advertise, cluster_database })
     }
 
     fn cache(&mut self, machine: &Machine) -> Result<Cache, ConfigError> {
@@ -231,7 +232,7 @@ impl<'a> Reader<'a> {
 
     fn kafka(&mut self) -> Result<Kafka, ConfigError> {
         let (addr, advertise) = self.addresses(Listener::Kafka, "kafka.advertise")?;
-        Ok(Kafka { addr, advertise, connections_max: self.number("kafka.connections_max", 1)? })
+        Ok(Kafka { addr, advertise })
     }
 
     fn mq(&mut self) -> Result<Mq, ConfigError> {
@@ -313,6 +314,15 @@ impl<'a> Reader<'a> {
             jwt_key,
             jwt_method: self.value("auth.jwt_method", "", |text| Ok(text.to_owned()))?,
         })
+    }
+
+    fn limits(&mut self) -> Result<LimitValues, ConfigError> {
+        let mut values = LimitValues::default();
+        for limit in Limit::ALL {
+            let path = limit.setting();
+            values.set(*limit, if path.contains("bytes") { self.positive_size(path)? } else { self.number(path, 1)? });
+        }
+        Ok(values)
     }
 
     fn storage(&mut self) -> Result<Storage, ConfigError> {

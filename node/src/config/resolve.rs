@@ -9,6 +9,7 @@ use super::{
     Admin, Auth, Cache, ConfigError, Consensus, Etcd, HostPort, InitialClusterProblem, Kafka, Layers, Listener, Mq,
     Node, Origin, Peer, Redis, Storage, Tls,
 };
+use crate::member::limits::LimitValues;
 use crate::tls::Throwaway;
 
 /// All settings of one member.
@@ -27,6 +28,7 @@ pub struct Resolved {
     pub consensus: Consensus,
     pub tls: Tls,
     pub auth: Auth,
+    pub limits: LimitValues,
     pub(super) settings: Vec<Setting>,
 }
 
@@ -67,11 +69,11 @@ impl Resolved {
         &self.settings
     }
 
-    /// What `triune member add` needs to know, each as `key=value`: the [shared](keys::SHARED) settings that were set
+    /// What `triune member add` needs to know, each as `key=value`: the [shared](keys::is_shared) settings that were set
     /// explicitly, and `exposed=NAME` for each port that is advertised to other machines.
     #[must_use]
     pub fn shared_settings(&self) -> Vec<String> {
-        let is_shared = |setting: &&Setting| setting.origin != Origin::Default && keys::SHARED.contains(&setting.key);
+        let is_shared = |setting: &&Setting| setting.origin != Origin::Default && keys::is_shared(setting.key);
         let is_exposed = |listener: &Listener| self.advertised(*listener).is_some_and(|addr| !addr.is_loopback());
         let shared = self.settings.iter().filter(is_shared).map(|setting| format!("{}={}", setting.key, setting.value));
         let exposed = Listener::ALL.into_iter().filter(is_exposed);

@@ -42,7 +42,6 @@ pub struct Etcd {
     pub lease_ttl_s_min: u32,
     pub watch_progress_s: u32,
     pub auto_compaction: AutoCompaction,
-    pub connections_max: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,8 +51,6 @@ pub struct Redis {
     pub cluster_addr: SocketAddr,
     pub cluster_advertise: HostPort,
     pub cluster_database: u8,
-    /// Covers both ports together.
-    pub connections_max: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,7 +66,6 @@ pub struct Cache {
 pub struct Kafka {
     pub addr: SocketAddr,
     pub advertise: HostPort,
-    pub connections_max: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -17,10 +17,12 @@ use triune_storage::StoreError;
 use triune_transport::{GroupId, Nanos, NodeId};
 use triune_txn::mvcc;
 
+use super::Gauges;
 use super::auth::{self, AuthSettings, Logins};
 use super::catch_up::CatchUp;
 use super::views::{View, ViewSource};
 use crate::member::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, StreamId};
+use crate::member::limits::LimitValues;
 use crate::member::stores::auth::Accounts;
 use crate::member::stores::kv::WatchRequest;
 use crate::member::stores::{Event, kv, system};
@@ -115,6 +117,7 @@ pub struct Bridge {
     next: AtomicU64,
     pub(super) auth: auth::State,
     pub(super) catch_up: CatchUp,
+    gauges: Gauges,
     topology: watch::Sender<Topology>,
     calls: Mutex<HashMap<u64, oneshot::Sender<Answer>>>,
     streams: Mutex<HashMap<u64, mpsc::UnboundedSender<WatchItem>>>,
@@ -147,6 +150,7 @@ impl Bridge {
         Self {
             auth: auth::State::new(settings),
             catch_up: CatchUp::default(),
+            gauges: Gauges::default(),
             port: OnceLock::new(),
             views: OnceLock::new(),
             next: AtomicU64::new(1),
@@ -156,6 +160,17 @@ impl Bridge {
             gone: Mutex::new(Vec::new()),
             some_gone: AtomicBool::new(false),
         }
+    }
+
+    /// Replaces the default limits.
+    #[must_use]
+    pub fn with_limits(self, limits: LimitValues) -> Self {
+        Self { gauges: Gauges::new(limits), ..self }
+    }
+
+    /// The member's limits, and their use by the doors.
+    pub const fn gauges(&self) -> &Gauges {
+        &self.gauges
     }
 
     /// Connects the bridge to its member. Later calls have no effect.

@@ -17,6 +17,7 @@ use prost::encoding::{WireType, decode_key, decode_varint, message};
 use triune_transport::GroupId;
 
 use super::ids::CommandId;
+use super::limits::LoggedLimits;
 
 /// A command on its way to the leader's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,8 +132,9 @@ impl From<prost::DecodeError> for CommandError {
 }
 
 /// An operation on the group itself. It is always alone in its entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ControlOp {
+    SetLimits(LoggedLimits),
     OpenSession(OpenSession),
     ConfigSettled(ConfigSettled),
     Probe(Probe),
@@ -142,6 +144,7 @@ impl ControlOp {
     pub(crate) fn encode(self) -> Body {
         let mut body = Body::default();
         match &self {
+            Self::SetLimits(op) => body.put_field(SET_LIMITS, op),
             Self::OpenSession(op) => body.put_field(OPEN_SESSION, op),
             Self::ConfigSettled(op) => body.put_field(CONFIG_SETTLED, op),
             Self::Probe(op) => body.put_field(PROBE, op),
@@ -152,6 +155,7 @@ impl ControlOp {
     /// Returns `None` if the head holds operations of stores.
     pub(crate) fn decode(mut head: &[u8]) -> Result<Option<Self>, CommandError> {
         Ok(Some(match decode_key(&mut head)?.0 {
+            SET_LIMITS => Self::SetLimits(Message::decode_length_delimited(head)?),
             OPEN_SESSION => Self::OpenSession(Message::decode_length_delimited(head)?),
             CONFIG_SETTLED => Self::ConfigSettled(Message::decode_length_delimited(head)?),
             PROBE => Self::Probe(Message::decode_length_delimited(head)?),
@@ -191,6 +195,7 @@ pub(crate) const PRINCIPAL: u32 = 15;
 const OP_NUMBER_MIN: u32 = 16;
 const OPEN_SESSION: u32 = 16;
 const CONFIG_SETTLED: u32 = 26;
+const SET_LIMITS: u32 = 27;
 const PROBE: u32 = 30;
 
 #[cfg(test)]

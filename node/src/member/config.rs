@@ -7,6 +7,7 @@ use triune_consensus::{Config, Recovered};
 use triune_storage::OrderedStore;
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
 
+use super::limits::LimitValues;
 use super::protocols::Protocols;
 use super::stores::Limits;
 use super::stores::system::{ClientAddrs, FormedMember};
@@ -81,6 +82,8 @@ pub struct MemberLimits {
     pub member_stable_for: Nanos,
     /// Whether a transfer of the leadership begins with `Output::HandOver`. Set it if a cache door runs. Default false.
     pub hands_over: bool,
+    /// The limits that all clients share. The leader of a group logs those that decide the result of an entry.
+    pub shared: LimitValues,
     /// Each store's own limits.
     pub stores: Limits,
 }
@@ -96,6 +99,7 @@ impl Default for MemberLimits {
             flush_bytes: 16 << 20,
             member_stable_for: Nanos::ZERO,
             hands_over: false,
+            shared: LimitValues::default(),
             stores: Limits::default(),
         }
     }

@@ -10,6 +10,7 @@ use triune_storage::{Index, Position, StoreView, Table};
 use triune_transport::NodeId;
 
 use super::error::StateError;
+use super::limits::LoggedLimits;
 use super::rng::mix;
 
 /// Holds the mark under the key `mark`. In group 0 the system tables use its other keys.
@@ -34,6 +35,7 @@ pub(crate) struct Mark {
     pub(crate) settled_index: Index,
     /// See `Probe::table_index_min`.
     pub(crate) table_index_min: Index,
+    pub(crate) limits: LoggedLimits,
     /// The highest stamp applied.
     pub(crate) stamp_ms: u64,
     /// A hash chain over the results that no store's digest covers.
@@ -68,6 +70,7 @@ impl Mark {
             quorums: self.config.quorums.encode(),
             settled_index: self.settled_index.0,
             table_index_min: self.table_index_min.0,
+            limits: Some(self.limits.clone()),
         };
         (MARK_TABLE, Bytes::from_static(MARK_KEY), Some(row.encode_to_vec().into()))
     }
@@ -106,6 +109,7 @@ impl TryFrom<MarkRow> for Mark {
             config_index: Index(row.config_index),
             settled_index: Index(row.settled_index),
             table_index_min: Index(row.table_index_min),
+            limits: row.limits.unwrap_or_default(),
             stamp_ms: row.stamp_ms,
             chain: row.chain,
         })
@@ -138,6 +142,8 @@ struct MarkRow {
     settled_index: u64,
     #[prost(fixed64, tag = "12")]
     table_index_min: u64,
+    #[prost(message, optional, tag = "13")]
+    limits: Option<LoggedLimits>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -168,8 +174,8 @@ fn corrupt() -> StateError {
 
 pub(crate) const MARK_KEY: &[u8] = b"mark";
 /// 2 added removed and unstarted members. 3 added sessions and stores in every group. 4 added users.
-/// 5 spread the queue and the cache over the groups.
-const FORMAT: u32 = 5;
+/// 5 spread the queue and the cache over the groups. 6 added replicated limits.
+const FORMAT: u32 = 6;
 
 #[cfg(test)]
 mod tests {
@@ -191,6 +197,7 @@ mod tests {
             config_index: Index(4),
             settled_index: Index(2),
             table_index_min: Index(7),
+            limits: LoggedLimits::default(),
             stamp_ms: 77,
             chain: 5,
         };

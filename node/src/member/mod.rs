@@ -25,6 +25,7 @@ pub mod formation;
 mod forward;
 pub mod fuzz;
 mod ids;
+pub mod limits;
 pub mod mark;
 mod order;
 mod protocols;
@@ -122,7 +123,14 @@ impl Member {
         let MemberConfig { cluster, node, boot, limits, protocols, first, others, .. } = config;
         let (election_min, election_max) = (first.replica.election_min, first.replica.election_max);
 
-        let local = Local { cluster_id: cluster.0, member_id: 0, node, boot, waiting_max: limits.waiting_max };
+        let local = Local {
+            cluster_id: cluster.0,
+            member_id: 0,
+            node,
+            boot,
+            waiting_max: limits.waiting_max,
+            limits: limits.shared,
+        };
         let setup = Setup { group: FIRST_GROUP, groups, now, election_min, election_max };
         let mut state = State::new(stored, local, &limits, &setup, protocols.to_string());
         let mut queues = Queues::default();

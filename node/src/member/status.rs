@@ -2,6 +2,8 @@
 
 use triune_consensus::Role;
 
+use super::limits::Usage;
+
 /// Accompanies every reply and event. The fields are those of etcd's `ResponseHeader`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Header {
@@ -86,6 +88,8 @@ pub struct Status {
     pub watchers: u64,
     /// Leases that are granted and not yet revoked.
     pub leases: u64,
+    /// The use of the shared limits, in all groups.
+    pub usage: Usage,
     /// Topics, records and producers.
     pub queue: triune_mq::QueueStats,
     /// Equal on all members at equal `applied`.

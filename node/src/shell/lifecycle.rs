@@ -104,7 +104,8 @@ impl Lifecycle {
         ready: impl FnOnce(ClusterId) + Send + 'static,
     ) -> Result<Self, End> {
         let certificates = Arc::new(Certificates::load(config).map_err(End::Refused)?);
-        let bridge = Arc::new(Bridge::with_auth(auth_settings(config).map_err(End::Refused)?));
+        let bridge =
+            Arc::new(Bridge::with_auth(auth_settings(config).map_err(End::Refused)?).with_limits(config.limits));
         let disk = data_dir::with_disk_mode(data_dir::lock(&config.node.data_dir, &stop).await?, config);
         let identity = data_dir::identity(&*disk, config)?;
         let port = MemberPort::connect(&bridge);
@@ -203,6 +204,7 @@ impl Lifecycle {
             certificates: Arc::clone(&self.certificates),
             transport: Arc::downgrade(&self.transport),
         };
+        self.tasks.spawn(exporter.clone().watch_limits());
         let open = Arc::clone(&self.open);
         let admin =
             Arc::new(Admin { bridge: Arc::clone(&self.bridge), open: Box::new(move || open.load(Ordering::Acquire)) });

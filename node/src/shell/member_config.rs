@@ -11,6 +11,7 @@ use triune_transport::{ClusterId, Nanos, NodeId};
 
 use crate::config::{Door, Listener, Resolved};
 use crate::doors::auth::{AuthSettings, JwtKey};
+use crate::member::limits::Limit;
 use crate::member::sizes::{REQUEST_BYTES_CEILING, backlog_bytes_max};
 use crate::member::stores::Limits;
 use crate::member::stores::auth::Password;
@@ -55,7 +56,7 @@ pub(super) fn cache_settings(config: &Resolved, identity: &Identity, seed: u64) 
         drift_ppm: config.consensus.drift_ppm,
         bindings: config.cache.bind.clone(),
         tracking_table_max_keys: 1_000_000,
-        connections_max: config.redis.connections_max,
+        connections_max: config.limits.len(Limit::RedisConnections),
         busy_reply_threshold_ms: 5000,
         keyspace_events: config.cache.notify_keyspace_events,
         tuning: Default::default(),
@@ -111,6 +112,7 @@ pub(super) fn member_config(
         quota_bytes: config.etcd.quota_bytes,
         hands_over: true,
         member_stable_for: Nanos::from_secs(consensus.member_stable_s.into()),
+        shared: config.limits,
         stores: store_limits(config),
         ..MemberLimits::default()
     };

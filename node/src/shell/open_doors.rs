@@ -11,6 +11,7 @@ use crate::config::{Listener, Resolved};
 use crate::doors::etcd::{EtcdConfig, EtcdDoor};
 use crate::doors::kafka::KafkaDoor;
 use crate::doors::{Acceptor, Bridge, ConnectionLimit, redis};
+use crate::member::limits::Limit;
 
 use super::admin::Admin;
 use super::metrics::{Exporter, Measured};
@@ -46,7 +47,7 @@ impl Doors<'_> {
         let (cache, bindings) = (self.exporter.cache.clone(), self.config.cache.bind.clone());
         let routes = EtcdDoor::new(Arc::clone(self.bridge), door).with_cache(cache, bindings).routes();
         let routes = Measured::new(pages::beside(routes, &self.exporter), Arc::clone(&self.exporter.metrics));
-        let acceptor = self.acceptor(listener, Listener::Etcd, self.config.etcd.connections_max);
+        let acceptor = self.acceptor(listener, Listener::Etcd, self.config.limits.len(Limit::EtcdConnections));
         self.tasks.spawn(listen::serve_grpc(acceptor, routes, self.closing.clone()));
         Ok(())
     }
@@ -62,7 +63,7 @@ impl Doors<'_> {
             self.config.mq.clone(),
             metrics,
         ));
-        let acceptor = self.acceptor(listener, Listener::Kafka, settings.connections_max);
+        let acceptor = self.acceptor(listener, Listener::Kafka, self.config.limits.len(Limit::KafkaConnections));
         self.tasks.spawn(async move {
             let (server, stop) = (Arc::clone(&door), closing.clone());
             let serve = move |stream, client| server.serve(stream, client, stop);
@@ -75,7 +76,7 @@ impl Doors<'_> {
     }
 
     async fn redis(&self) -> anyhow::Result<()> {
-        let limit = ConnectionLimit::new(self.config.redis.connections_max, redis::TOO_MANY_CLIENTS);
+        let limit = ConnectionLimit::new(self.config.limits.len(Limit::RedisConnections), redis::TOO_MANY_CLIENTS);
         for (listener, mode) in [(Listener::Redis, Mode::Standalone), (Listener::RedisCluster, Mode::Cluster)] {
             let tls = self.exporter.certificates.for_port(listener);
             let Some(listener) = self.bind(listener).await? else { continue };

@@ -27,8 +27,7 @@ impl State {
         status.applied = first.mark.position.index.0;
         status.caught_up = status.has_leader && status.applied >= status.commit;
         status.digest = first.digest();
-        first.stores.report(&mut status);
-        self.report_other_shards(&mut status);
+        self.groups.iter().for_each(|group| group.stores.report(&mut status));
         turn.reply(id, first.header(), Ok(Reply::Status(status)));
     }
 

@@ -14,9 +14,8 @@ use triune_transport::{GroupId, Nanos};
 
 use super::State;
 use super::group::Group;
-use crate::member::api::{FIRST_GROUP, Status};
+use crate::member::api::FIRST_GROUP;
 use crate::member::queues::{ToLane, Turn};
-use crate::member::stores::engine::Engine;
 use crate::member::stores::mq::{MqStore, Op};
 
 #[derive(Debug, Default)]
@@ -84,10 +83,6 @@ impl State {
     pub(super) fn publish_quota(&mut self) -> bool {
         self.relay.was_over_quota = self.is_queue_over_quota();
         self.relay.was_over_quota
-    }
-
-    pub(super) fn report_other_shards(&self, status: &mut Status) {
-        shards(&self.groups).skip(1).for_each(|group| store(group).report(status));
     }
 
     fn is_queue_over_quota(&self) -> bool {

@@ -15,6 +15,7 @@ use super::messages::Question;
 use super::{Event, Input, Limits, Listed, Loaded, Op, Query, Reply, Stores};
 use crate::member::error::{Refusal, StateError};
 use crate::member::ids::{CommandId, FIRST_GROUP, Ticket};
+use crate::member::limits::LimitValues;
 use crate::member::mark::{MARK_TABLE, SESSION_TABLE};
 use crate::member::status::Status;
 
@@ -73,6 +74,10 @@ impl Stores {
         each_store!(E => if let Some(stored) = E::loaded(&mut loaded).take() {
             self.with(outbox, |store, cx| E::install(store, cx, stored));
         });
+    }
+
+    pub(crate) fn set_limits(&mut self, limits: &LimitValues) {
+        each_store!(E => E::slot(self).iter_mut().for_each(|store| Engine::set_limits(&mut **store, limits)));
     }
 
     pub(crate) fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply> {
@@ -237,7 +242,7 @@ mod tests {
 
     #[test]
     fn no_two_stores_share_a_table_or_an_operation_number() {
-        let (mut tables, mut numbers) = (BTreeSet::from([0, 5, 6, 7]), BTreeSet::from([16, 26, 30]));
+        let (mut tables, mut numbers) = (BTreeSet::from([0, 5, 6, 7]), BTreeSet::from([16, 26, 27, 30]));
         each_store!(E => {
             assert!(E::TABLES.iter().all(|table| tables.insert(table.0)));
             assert!({ <E as Engine>::Op::NUMBERS }.all(|number| numbers.insert(number)));

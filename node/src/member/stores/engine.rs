@@ -6,8 +6,8 @@
 //! ask ──▶ leader: read index ─▶ request ─▶ response
 //! ```
 //!
-//! 1. The replicated state depends only on the operations and their [`Origin`], never on `Context::now`, a
-//!    [`Ticket`] or a local limit.
+//! 1. The replicated state depends only on the operations, their [`Origin`] and the replicated limits, never on
+//!    `Context::now`, a [`Ticket`] or a local limit.
 //! 2. A refused operation changes no data.
 //! 3. After `check` has accepted a branch, `execute` does not refuse it.
 //! 4. The rows taken so far, read back with `load`, are the state. A snapshot is these rows.
@@ -27,6 +27,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use crate::member::command::{Body, CommandError, Payload};
 use crate::member::error::{Refusal, StateError};
 use crate::member::ids::{CommandId, Ticket};
+use crate::member::limits::LimitValues;
 use crate::member::rng::Rng;
 use crate::member::status::Status;
 
@@ -58,6 +59,9 @@ pub(crate) trait Engine: Sized + fmt::Debug + Send {
     fn new(stored: Self::Stored, limits: &Self::Limits, setup: &Setup) -> Self;
     /// Replaces the state with a snapshot's. Deferred answers are still expected. Rows in flight are void.
     fn install(&mut self, cx: &mut Context<Self>, stored: Self::Stored);
+
+    /// Takes the group's replicated limits. Follows `new` and `install`, and each entry that changes them.
+    fn set_limits(&mut self, limits: &LimitValues) {}
 
     /// Validates and completes an operation at the member that the client called, before it is proposed.
     fn admit(op: &mut Self::Op, limits: &Self::Limits, rng: &mut Rng) -> Result<(), Refusal> {
@@ -116,7 +120,7 @@ pub(crate) trait Engine: Sized + fmt::Debug + Send {
     fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {}
     /// Equal on all members at equal index, and 0 as long as the store is unused.
     fn digest(&self) -> u64;
-    /// Adds this store's figures.
+    /// Adds this store's figures. It is called every few seconds for every group, so it must be quick.
     fn report(&self, status: &mut Status) {}
 }
 

@@ -6,6 +6,7 @@ mod files;
 mod groups;
 mod kit;
 mod leaving;
+mod limits;
 mod membership;
 mod restored;
 mod rights;

@@ -8,6 +8,7 @@ mod cache;
 mod grpc;
 mod kafka;
 mod lag;
+mod limits;
 mod page;
 mod peers;
 pub(super) mod process;
@@ -90,6 +91,14 @@ impl Exporter {
         Router::new().route("/metrics", get(scrape)).with_state(self.clone())
     }
 
+    async fn status(&self) -> Option<(Header, Box<Status>)> {
+        let status = self.bridge.call(Call::Status, Some(STATUS_WITHIN.into()), false);
+        match tokio::time::timeout(STATUS_WITHIN, status).await {
+            Ok(Ok((header, Reply::Status(status)))) => Some((header, status)),
+            _ => None,
+        }
+    }
+
     fn render(&self, member: Option<&(Header, Box<Status>)>, lag: Option<&LagReport>) -> String {
         let mut page = Page::default();
         // Always present: the alert for a missing leader must also fire while a cluster fails to form.
@@ -124,6 +133,7 @@ impl Exporter {
         kafka::export(&mut page, &self.metrics.kafka);
         cache::export(&mut page, &self.cache.figures());
         page.counter("triune_login_failures", "Failed logins on all ports", self.bridge.logins().failures());
+        limits::export(&mut page, &self.usage(member.map(|(_, status)| &**status)));
         export_tls(&mut page, &self.certificates);
         process::export(&mut page);
         page.encode()
@@ -137,11 +147,7 @@ impl FromRef<Exporter> for Guard {
 }
 
 async fn scrape(_: Authorized, State(exporter): State<Exporter>) -> Response {
-    let status = exporter.bridge.call(Call::Status, Some(STATUS_WITHIN.into()), false);
-    let member = match tokio::time::timeout(STATUS_WITHIN, status).await {
-        Ok(Ok((header, Reply::Status(status)))) => Some((header, status)),
-        _ => None,
-    };
+    let member = exporter.status().await;
     let leads = member.as_ref().is_some_and(|(_, status)| status.role == Role::Leader);
     let lag = if leads { lag::read(&exporter.bridge).await } else { None };
     // Rendering reads `/proc`, and the member shares this runtime.

@@ -208,6 +208,11 @@ impl Group {
 
     fn apply_control(&mut self, turn: &mut Turn<'_>, index: Index, op: ControlOp) -> Reply {
         match op {
+            ControlOp::SetLimits(limits) => {
+                self.stores.set_limits(&limits.values());
+                self.mark.limits = limits;
+                self.chain(CHAIN_SKIPPED);
+            }
             ControlOp::OpenSession(open) => self.open_session(turn, index, open),
             ControlOp::ConfigSettled(op) => {
                 self.mark.settled_index = self.mark.settled_index.max(Index(op.config_index));

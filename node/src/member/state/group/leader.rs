@@ -9,10 +9,10 @@
 //! 2. A prepared command is applied before any later term begins, or not at all.
 //! 3. At most one copy of a command is between `prepare` and `conclude`.
 
-use triune_transport::NodeId;
+use triune_transport::{Nanos, NodeId};
 
 use super::Group;
-use crate::member::command::{Command, Envelope, principal};
+use crate::member::command::{Command, ControlOp, Envelope, principal};
 use crate::member::forward::Rejection;
 use crate::member::ids::CommandId;
 use crate::member::queues::{RoleState, ToReplica, Turn};
@@ -46,7 +46,19 @@ impl Group {
     pub(super) fn try_establish(&mut self) {
         if !self.established && self.role.leads() && self.mark.position.index >= self.role.last {
             self.established = true;
+            self.limits_at = (self.mark.limits != self.local.limits.replicated()).then_some(self.outbox.now);
             self.stores.begin(&mut self.outbox, self.role.epoch);
+        }
+    }
+
+    /// The command has no session, so nothing repeats it if the replica is busy. The timer does.
+    pub(super) fn propose_limits(&mut self, turn: &mut Turn<'_>) {
+        let limits = self.local.limits.replicated();
+        if self.established && self.mark.limits != limits {
+            self.limits_at = Some(turn.now.after(LIMITS_RETRY));
+            let envelope = Envelope { group: self.id, ..Envelope::default() };
+            let command = Command::new(envelope, ControlOp::SetLimits(limits).encode());
+            turn.push_replica(self.id, ToReplica::Prepared { from: None, command, epoch: self.role.epoch });
         }
     }
 
@@ -113,3 +125,5 @@ impl Group {
         }
     }
 }
+
+const LIMITS_RETRY: Nanos = Nanos::from_secs(1);

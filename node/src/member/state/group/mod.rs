@@ -15,6 +15,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::member::api::{Fatal, Header, Output, Refusal};
 use crate::member::ids::{CommandId, Ticket};
+use crate::member::limits::LimitValues;
 use crate::member::mark::Mark;
 use crate::member::queues::{Read, RoleState, ToGroup, ToLane, Turn};
 use crate::member::rng::mix;
@@ -36,6 +37,7 @@ pub(crate) struct Local {
     pub(crate) node: NodeId,
     pub(crate) boot: u64,
     pub(crate) waiting_max: usize,
+    pub(crate) limits: LimitValues,
 }
 
 #[derive(Debug)]
@@ -58,6 +60,8 @@ pub(crate) struct Group {
     deferred: BTreeSet<Ticket>,
     /// When expired reads are looked for next.
     sweep_at: Option<Nanos>,
+    /// When the leader proposes its limits next, if the group has others.
+    limits_at: Option<Nanos>,
     preparations: BTreeMap<CommandId, Preparation>,
     pub(super) rows: Rows,
     outbox: Outbox,
@@ -65,12 +69,14 @@ pub(crate) struct Group {
 
 impl Group {
     pub(super) fn new(stored: StoredState, local: Local, limits: &Limits, setup: &Setup) -> Self {
+        let mut stores = Stores::new(stored.stores, limits, setup);
+        stores.set_limits(&stored.mark.limits.values());
         Self {
             id: setup.group,
             rows: Rows::durable_at(stored.mark.position.index),
             mark: stored.mark,
             sessions: stored.sessions,
-            stores: Stores::new(stored.stores, limits, setup),
+            stores,
             local,
             own_session: None,
             role: RoleState::default(),
@@ -79,6 +85,7 @@ impl Group {
             reads: BTreeMap::new(),
             deferred: BTreeSet::new(),
             sweep_at: None,
+            limits_at: None,
             preparations: BTreeMap::new(),
             outbox: Outbox::default(),
         }
@@ -112,6 +119,9 @@ impl Group {
         if self.established {
             self.stores.tick(&mut self.outbox);
         }
+        if self.limits_at.take_if(|at| *at <= turn.now).is_some() {
+            self.propose_limits(turn);
+        }
         if self.sweep_at.take_if(|at| *at <= turn.now).is_some() {
             self.expire_reads(turn);
         }
@@ -141,7 +151,7 @@ impl Group {
     /// [`Nanos::ZERO`] means that work is left over.
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         let tick = if self.established { self.stores.next_tick() } else { None };
-        [self.stores.next_turn(), tick, self.sweep_at].into_iter().flatten().min()
+        [self.stores.next_turn(), tick, self.sweep_at, self.limits_at].into_iter().flatten().min()
     }
 
     pub(super) const fn is_mid_entry(&self) -> bool {

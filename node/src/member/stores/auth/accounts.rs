@@ -237,7 +237,6 @@ impl Accounts {
         at_most("bytes in a name", user.name.len(), NAME_BYTES_MAX)?;
         at_most("passwords of a user", user.passwords.len(), PASSWORDS_MAX)?;
         at_most("bytes in a user's record", user.encoded_len(), USER_BYTES_MAX)?;
-        at_most("users", if old.is_none() && user.name != ROOT { self.users.len() + 1 } else { 0 }, RECORDS_MAX)?;
         let keeps_logins = |old: &&User| !user.disabled && old.passwords.iter().all(|p| user.passwords.contains(p));
         user.logins_since = old.filter(keeps_logins).map_or(self.revision, |old| old.logins_since);
         user.revision = self.revision;
@@ -253,11 +252,22 @@ impl Accounts {
         Ok(vec![RowKey::User(name)])
     }
 
+    /// The number of users other than root, who can always be added, and of roles.
+    pub(super) fn counts(&self) -> [usize; 2] {
+        [self.users.len() - usize::from(self.user(ROOT).is_some()), self.roles.len()]
+    }
+
+    /// Refuses this table if it has more users or roles than `before` and than the limit.
+    pub(super) fn check_growth(&self, before: &Self, records_max: usize) -> Result<(), Refusal> {
+        let ([users, roles], [old_users, old_roles]) = (self.counts(), before.counts());
+        at_most("users", users, records_max.max(old_users))?;
+        at_most("roles", roles, records_max.max(old_roles))
+    }
+
     fn add_role(&mut self, name: String) -> Result<Changes, Refusal> {
         require(!name.is_empty(), AuthError::RoleEmpty)?;
         require(self.role(&name).is_none(), AuthError::RoleExists)?;
         at_most("bytes in a name", name.len(), NAME_BYTES_MAX)?;
-        at_most("roles", self.roles.len() + 1, RECORDS_MAX)?;
         Ok(self.put_role(Role { name, permissions: Vec::new() }))
     }
 
@@ -333,4 +343,3 @@ const NAME_BYTES_MAX: usize = 1 << 10;
 const PASSWORDS_MAX: usize = 8;
 const USER_BYTES_MAX: usize = 32 << 10;
 const ROLE_BYTES_MAX: usize = 256 << 10;
-const RECORDS_MAX: usize = 10_000;

@@ -25,6 +25,8 @@ use super::engine::{
 use crate::member::command::{Body, CommandError, Payload};
 use crate::member::error::{Refusal, StateError};
 use crate::member::ids::Ticket;
+use crate::member::limits::{Limit, LimitValues};
+use crate::member::status::Status;
 use accounts::RowKey;
 pub use accounts::{Account, Accounts};
 pub use records::{Op, Password, Permission, Principal, ROOT, Role, Scram, Token, User};
@@ -69,6 +71,7 @@ pub type Limits = ();
 pub(crate) struct AuthStore {
     pub(crate) accounts: Arc<Accounts>,
     changed: BTreeSet<RowKey>,
+    records_max: usize,
 }
 
 impl Engine for AuthStore {
@@ -88,7 +91,11 @@ impl Engine for AuthStore {
     }
 
     fn new(accounts: Accounts, (): &Limits, _: &Setup) -> Self {
-        Self { accounts: Arc::new(accounts), changed: BTreeSet::new() }
+        Self { accounts: Arc::new(accounts), changed: BTreeSet::new(), records_max: usize::MAX }
+    }
+
+    fn set_limits(&mut self, limits: &LimitValues) {
+        self.records_max = limits.len(Limit::AuthRecords);
     }
 
     fn install(&mut self, cx: &mut Context<Self>, accounts: Accounts) {
@@ -108,6 +115,7 @@ impl Engine for AuthStore {
             cx.emit(Event::Token(token, origin.stamp_ms));
         } else {
             let (accounts, changes) = self.accounts.after(op)?;
+            accounts.check_growth(&self.accounts, self.records_max)?;
             self.changed.extend(changes);
             self.publish(cx, accounts.with_seed(origin.seed));
             // A member that restarts without a quorum enforces the table on its disk.
@@ -137,6 +145,11 @@ impl Engine for AuthStore {
 
     fn digest(&self) -> u64 {
         self.accounts.revision() << 1 | u64::from(self.accounts.is_enabled())
+    }
+
+    fn report(&self, status: &mut Status) {
+        let [users, roles] = self.accounts.counts();
+        status.usage.record(Limit::AuthRecords.setting(), users.max(roles) as u64, self.records_max as u64);
     }
 }
 

@@ -1,0 +1,193 @@
+//! The limits that all clients share, and how much of each is in use.
+//!
+//! A row of the table gives a limit its setting, its metrics and its warning. `docs/limits.md` says what a client sees
+//! at each.
+//!
+//! 1. A limit with a number decides the result of entries, so it is *replicated*: the leader of each group logs its own
+//!    value, and stores see only the logged one. The number is never reused.
+//! 2. A replicated limit that was never logged has its default. So that default is part of the log's format.
+//! 3. The other limits are local to a member.
+
+use std::collections::BTreeMap;
+
+/// Each row is `Name [number] "setting" "flag" default [unit] "help"`.
+macro_rules! limits {
+    ($($name:ident [$($number:literal)?] $setting:literal $flag:literal $default:literal $($unit:ident)?, $help:literal;)*) => {
+        /// A limit that all clients share.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Limit { $(#[doc = $help] $name,)* }
+
+        impl Limit {
+            /// Every limit, in the order of `--help`.
+            pub const ALL: &[Self] = &[$(Self::$name,)*];
+
+            pub(crate) const fn row(self) -> Row {
+                match self {
+                    $(Self::$name => Row {
+                        number: limits!(@number $($number)?),
+                        setting: $setting,
+                        flag: $flag,
+                        default: $default $(* limits!(@bytes $unit))?,
+                        default_text: concat!($default $(, stringify!($unit))?),
+                        help: $help,
+                    },)*
+                }
+            }
+        }
+    };
+    (@number) => { None };
+    (@number $number:literal) => { Some($number) };
+    (@bytes KiB) => { (1 << 10) };
+    (@bytes MiB) => { (1 << 20) };
+    (@bytes GiB) => { (1 << 30) };
+}
+
+limits! {
+    // Users and the key-value store: numbers 1 to 19.
+    AuthRecords [1] "auth.records_max" "auth-records-max" 10_000, "Maximum number of users, and of roles";
+    EtcdConnections [] "etcd.connections_max" "etcd-connections-max" 10_000, "Maximum number of client connections";
+
+    // The cache: numbers 20 to 39.
+    RedisConnections [] "redis.connections_max" "redis-connections-max" 10_000,
+        "Maximum number of connections on both ports";
+
+    // The queue: numbers 40 to 59.
+    KafkaConnections [] "kafka.connections_max" "kafka-connections-max" 10_000, "Maximum number of client connections";
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Row {
+    number: Option<u32>,
+    setting: &'static str,
+    pub(crate) flag: &'static str,
+    default: u64,
+    pub(crate) default_text: &'static str,
+    pub(crate) help: &'static str,
+}
+
+impl Limit {
+    /// Returns its name in the configuration file and in metrics. A name that contains `bytes` takes a size.
+    pub const fn setting(self) -> &'static str {
+        self.row().setting
+    }
+}
+
+/// A value for each [`Limit`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LimitValues([u64; Limit::ALL.len()]);
+
+impl Default for LimitValues {
+    fn default() -> Self {
+        let mut values = Self([0; _]);
+        Limit::ALL.iter().for_each(|limit| values.set(*limit, limit.row().default));
+        values
+    }
+}
+
+#[expect(clippy::indexing_slicing, reason = "there is a value for each variant")]
+impl LimitValues {
+    /// Returns a count, or a size in bytes.
+    pub const fn get(&self, limit: Limit) -> u64 {
+        self.0[limit as usize]
+    }
+
+    /// Like [`get`](Self::get), for comparison with a length.
+    pub fn len(&self, limit: Limit) -> usize {
+        self.get(limit).try_into().unwrap_or(usize::MAX)
+    }
+
+    /// Replaces one value.
+    pub const fn set(&mut self, limit: Limit, value: u64) {
+        self.0[limit as usize] = value;
+    }
+
+    pub(crate) fn replicated(&self) -> LoggedLimits {
+        let changed = Limit::ALL.iter().filter(|limit| self.get(**limit) != limit.row().default);
+        LoggedLimits { values: changed.filter_map(|limit| Some((limit.row().number?, self.get(*limit)))).collect() }
+    }
+}
+
+/// The replicated limits that differ from their defaults, by number.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct LoggedLimits {
+    #[prost(btree_map = "uint32, uint64", tag = "1")]
+    values: BTreeMap<u32, u64>,
+}
+
+impl LoggedLimits {
+    /// Returns these values, and the defaults of all other limits.
+    pub(crate) fn values(&self) -> LimitValues {
+        let mut values = LimitValues::default();
+        for limit in Limit::ALL {
+            if let Some(value) = limit.row().number.and_then(|number| self.values.get(&number)) {
+                values.set(*limit, *value);
+            }
+        }
+        values
+    }
+}
+
+/// How much of each limit is in use, by the name of its setting.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Usage(BTreeMap<&'static str, Level>);
+
+/// The use of one limit, in its own unit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Level {
+    /// May exceed `max`, for example after the limit was lowered.
+    pub used: u64,
+    /// The limit in effect.
+    pub max: u64,
+}
+
+impl Level {
+    /// Whether at least this share is in use.
+    pub const fn reaches_percent(self, percent: u8) -> bool {
+        self.used as u128 * 100 >= self.max as u128 * percent as u128
+    }
+}
+
+impl Usage {
+    /// Records the use of a limit. If each group has its own, the fullest group counts.
+    pub fn record(&mut self, setting: &'static str, used: u64, max: u64) {
+        let level = self.0.entry(setting).or_insert(Level { used, max });
+        if u128::from(used) * u128::from(level.max) > u128::from(level.used) * u128::from(max) {
+            *level = Level { used, max };
+        }
+    }
+
+    /// Lists the limits by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, Level)> + '_ {
+        self.0.iter().map(|(setting, level)| (*setting, *level))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn numbers_are_unique() {
+        let mut numbers = BTreeSet::new();
+        assert!(Limit::ALL.iter().filter_map(|limit| limit.row().number).all(|number| numbers.insert(number)));
+    }
+
+    #[test]
+    fn the_book_lists_every_limit_with_its_default() {
+        let page = include_str!("../../../docs/limits.md");
+        for Row { flag, default_text, .. } in Limit::ALL.iter().map(|limit| limit.row()) {
+            let line = page.lines().find(|line| line.starts_with('|') && line.contains(&format!("`--{flag}`")));
+            let cell = format!("|{default_text}|");
+            assert!(line.is_some_and(|line| line.replace([',', ' '], "").contains(&cell)), "--{flag}");
+        }
+    }
+
+    #[test]
+    fn the_fullest_group_is_reported() {
+        let mut usage = Usage::default();
+        [(5, 10), (7, 100), (3, 4)].into_iter().for_each(|(used, max)| usage.record("x", used, max));
+        assert_eq!(usage.iter().collect::<Vec<_>>(), [("x", Level { used: 3, max: 4 })]);
+    }
+}

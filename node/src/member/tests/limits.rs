@@ -1,0 +1,53 @@
+//! A replicated limit has the leader's value on every member.
+
+use triune_transport::Nanos;
+
+use super::kit::*;
+use crate::member::MemberLimits;
+use crate::member::api::*;
+use crate::member::limits::{Level, Limit};
+use crate::member::stores::auth::Op;
+
+fn add_role(c: &mut Cluster, n: usize, name: &str) -> Result<Reply, Refusal> {
+    c.call(n, Call::write(Op::AddRole(name.into())))
+}
+
+fn level(c: &mut Cluster, n: usize) -> Option<Level> {
+    let Ok(Reply::Status(status)) = c.call(n, Call::Status) else { panic!("no status") };
+    status.usage.iter().find(|(setting, _)| *setting == Limit::AuthRecords.setting()).map(|(_, level)| level)
+}
+
+#[test]
+fn the_leaders_value_holds_after_a_restart_and_a_snapshot_until_another_member_leads() {
+    let mut limits = MemberLimits::default();
+    limits.shared.set(Limit::AuthRecords, 1);
+    let mut c = Cluster::with(3, limits, 4);
+    c.settle();
+    add_role(&mut c, 0, "a").unwrap();
+    let (leader, follower) = (c.leader().unwrap(), c.a_follower());
+
+    c.limits = MemberLimits::default();
+    for missed in [0, 50] {
+        c.run_for(Nanos::from_secs(1));
+        c.stop(follower);
+        for _ in 0..missed {
+            c.call(leader, put("k", "v")).unwrap();
+            c.run_for(Nanos::from_millis(20));
+        }
+        c.start(follower);
+        c.run_for(Nanos::from_secs(2));
+        assert!(matches!(add_role(&mut c, follower, "b"), Err(Refusal::Exhausted(_))));
+        assert_eq!(level(&mut c, follower), Some(Level { used: 1, max: 1 }));
+    }
+    assert_eq!(c.nodes[follower].installs, 1);
+
+    for n in 0..3 {
+        c.stop(n);
+        c.start(n);
+    }
+    c.settle();
+    c.run_for(Nanos::from_secs(1));
+    add_role(&mut c, 0, "b").unwrap();
+    c.run_for(Nanos::from_secs(1));
+    c.check_digests();
+}

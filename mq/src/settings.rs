@@ -282,7 +282,8 @@ impl Settings {
         (self.get(Setting::TimestampType) != 0).then_some(now_ms.cast_signed())
     }
 
-    pub(crate) fn is_too_new(&self, timestamp_ms: i64, now_ms: u64) -> bool {
+    /// Returns whether `message.timestamp.after.max.ms` rules out a record with this timestamp.
+    pub fn is_too_new(&self, timestamp_ms: i64, now_ms: u64) -> bool {
         timestamp_ms.saturating_sub_unsigned(now_ms) > self.get(Setting::TimestampAfterMaxMs)
             && self.append_time(now_ms).is_none()
     }

@@ -42,6 +42,22 @@ impl Compression {
         }
     }
 
+    /// Rejects what [`decode`](Self::decode) accepts but the Java client does not: its consumer could never get past
+    /// such a batch. Earlier releases stored some, so decoding must go on accepting them.
+    pub(super) fn check_portable(self, input: &[u8]) -> Result<(), BatchError> {
+        match self {
+            Self::Lz4 if input.starts_with(LZ4_MAGIC) && input.get(4).is_some_and(|it| it & LZ4_INDEPENDENT == 0) => {
+                Err(BatchError::Invalid("the blocks of an lz4 frame must be independent, not linked"))
+            }
+            Self::Lz4 => after_lz4_frame(input, has_proper_end).map(drop).ok_or(UNDECODABLE),
+            Self::Snappy => match input.strip_prefix(SNAPPY_JAVA_MAGIC).and_then(<[u8]>::first_chunk) {
+                Some(version) if i32::from_be_bytes(*version) < 1 => Err(UNDECODABLE),
+                _ => Ok(()),
+            },
+            Self::None | Self::Gzip | Self::Zstd => Ok(()),
+        }
+    }
+
     /// Appends to `out` and returns the codec that was used. There is no encoder for zstd; gzip comes closest in size.
     pub(super) fn encode(self, records: &[u8], out: &mut Vec<u8>) -> Self {
         match self {
@@ -92,15 +108,17 @@ fn read_snappy_block(block: &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> 
 
 /// The decoder also accepts the legacy format, and a frame that ends after any block. Consumers do not.
 fn read_lz4(input: &mut &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> {
-    if !after_lz4_frame(input).is_some_and(<[u8]>::is_empty) {
+    if !after_lz4_frame(input, |_, _| true).is_some_and(<[u8]>::is_empty) {
         return Err(UNDECODABLE);
     }
     read_all(&mut lz4_flex::frame::FrameDecoder::new(input), out)
 }
 
-/// Follows the lengths of a standard frame's blocks to its end mark.
-fn after_lz4_frame(input: &[u8]) -> Option<&[u8]> {
+/// Follows the lengths of a standard frame's blocks to its end mark. `accepts` gets each compressed block, and the
+/// size to which it may expand.
+fn after_lz4_frame(input: &[u8], accepts: fn(&[u8], usize) -> bool) -> Option<&[u8]> {
     let (flags, rest) = input.strip_prefix(LZ4_MAGIC)?.split_first()?;
+    let block_bytes_max = 256 << (2 * (rest.first()? >> 4 & 7));
     let optional = |flag: u8, len: usize| if flags & flag == 0 { 0 } else { len };
     let (content_size, block_checksum, content_checksum) = (optional(0x08, 8), optional(0x10, 4), optional(0x04, 4));
     let mut rest = rest.get(2 + content_size..)?;
@@ -108,10 +126,36 @@ fn after_lz4_frame(input: &[u8]) -> Option<&[u8]> {
         let (len, block) = rest.split_first_chunk()?;
         match u32::from_le_bytes(*len) {
             0 => return block.get(content_checksum..),
-            // The highest bit marks an uncompressed block.
-            len => rest = block.get((len & (u32::MAX >> 1)) as usize + block_checksum..)?,
+            len if len & LZ4_UNCOMPRESSED == 0 && !accepts(block.get(..len as usize)?, block_bytes_max) => return None,
+            len => rest = block.get((len & !LZ4_UNCOMPRESSED) as usize + block_checksum..)?,
         }
     }
+}
+
+/// The reference decoder needs five literals after the last match, and 12 bytes of room from its start.
+/// Source: "LZ4 Block Format Description", "End of block conditions".
+fn has_proper_end(mut block: &[u8], bytes_max: usize) -> bool {
+    let length = |nibble: u8, block: &mut &[u8]| {
+        let (mut sum, mut continues) = (usize::from(nibble), nibble == 15);
+        while continues {
+            let byte = *block.split_off_first()?;
+            (sum, continues) = (sum + usize::from(byte), byte == 255);
+        }
+        Some(sum)
+    };
+    let (mut written, mut last_match) = (0, None);
+    let mut walk = || loop {
+        let token = *block.split_off_first()?;
+        let literals = length(token >> 4, &mut block)?;
+        block = block.get(literals..)?;
+        if block.is_empty() {
+            return Some(last_match.is_none_or(|start| literals >= 5 && start + 12 <= bytes_max));
+        }
+        block = block.get(2..)?;
+        last_match = Some(written + literals);
+        written += literals + 4 + length(token & 15, &mut block)?;
+    };
+    walk().unwrap_or(false)
 }
 
 /// A streaming decoder would fill the frame's window, up to 128 MiB, before it returns a byte.
@@ -131,6 +175,10 @@ fn read_zstd(input: &mut &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> {
 }
 
 const LZ4_MAGIC: &[u8] = b"\x04\x22\x4d\x18";
+/// A bit of the frame's flags.
+const LZ4_INDEPENDENT: u8 = 0x20;
+/// A bit of a block's length.
+const LZ4_UNCOMPRESSED: u32 = 1 << 31;
 /// Bits of the frame header's descriptor (RFC 8878, section 3.1.1.1.1).
 const ZSTD_HAS_CONTENT_SIZE: u8 = 0xe0;
 const ZSTD_RESERVED: u8 = 0x08;

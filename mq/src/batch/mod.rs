@@ -63,6 +63,7 @@ impl Batch {
             return Err(BatchError::Invalid("expected exactly one batch per partition"));
         }
         view.check_header()?;
+        view.compression().check_portable(view.0.split_at(HEADER_BYTES).1)?;
         let (max_timestamp_ms, has_keys) = view.inflate_within(budget_bytes)?.check_records()?;
         if view.compression() == Compression::None && max_timestamp_ms == view.max_timestamp_ms() {
             return Ok(Self(bytes));
@@ -168,11 +169,12 @@ impl Batch {
         self.view().records_in(&bytes).map(|record| Ok(record?.to_record(&bytes))).collect()
     }
 
-    /// Returns the positions of the first records that have no key. It may decompress them.
-    pub fn keyless(&self, count_max: usize) -> Vec<i32> {
+    /// Returns the positions of the first records that `fault` objects to. It gets whether a record has a key, and its
+    /// timestamp. This may decompress the records.
+    pub fn faults<E>(&self, count_max: usize, fault: impl Fn(bool, i64) -> Option<E>) -> Vec<(i32, E)> {
         let Ok(inflated) = self.view().inflate() else { return Vec::new() };
-        let keyless = (0..).zip(inflated.records().flatten()).filter(|(_, record)| record.key.is_none());
-        keyless.map(|(position, _)| position).take(count_max).collect()
+        let records = (0..).zip(inflated.records().flatten());
+        records.filter_map(|(at, it)| Some((at, fault(it.key.is_some(), it.timestamp_ms)?))).take(count_max).collect()
     }
 
     pub(crate) fn view(&self) -> BatchView<'_> {
@@ -539,6 +541,41 @@ mod tests {
         ];
         for (case, result) in results.iter().enumerate() {
             assert!(matches!(result, Err(BatchError::Invalid(_))), "case {case}: {result:?}");
+        }
+    }
+
+    #[test]
+    fn framings_that_the_java_client_cannot_read_are_rejected_but_stay_readable() {
+        use lz4_flex::frame::{BlockMode, FrameEncoder, FrameInfo};
+        let plain = Batch::build(&[Record::new("x".repeat(30))], None);
+        let (header, records) = plain.0.split_at(HEADER_BYTES);
+        let linked = {
+            let mut encoder = FrameEncoder::with_frame_info(FrameInfo::new().block_mode(BlockMode::Linked), Vec::new());
+            std::io::Write::write_all(&mut encoder, records).unwrap();
+            encoder.finish().unwrap()
+        };
+        let lz4_ending_with = |literals: u8| {
+            let last = &records[records.len() - usize::from(literals)..];
+            let block = [&[0x7f], &records[..7], &[1, 0, 11 - literals, literals << 4], last].concat();
+            [&b"\x04\x22\x4d\x18\x60\x40\x82"[..], &(block.len() as u32).to_le_bytes(), &block, &[0; 4]].concat()
+        };
+        let snappy_of_version = |version: u8| {
+            let block = snap::raw::Encoder::new().compress_vec(records).unwrap();
+            [&b"\x82SNAPPY\0"[..], &[0, 0, 0, version, 0, 0, 0, 1, 0, 0, 0, block.len() as u8], &block].concat()
+        };
+        let cases = [
+            (Compression::Lz4, linked, false),
+            (Compression::Lz4, lz4_ending_with(4), false),
+            (Compression::Lz4, lz4_ending_with(5), true),
+            (Compression::Snappy, snappy_of_version(0), false),
+            (Compression::Snappy, snappy_of_version(1), true),
+        ];
+        for (case, (codec, compressed, is_valid)) in cases.into_iter().enumerate() {
+            let mut bytes = [header, &compressed].concat();
+            overwrite(&mut bytes, ATTRIBUTES, [0, codec as u8]);
+            let stored = Batch::seal(bytes);
+            assert_eq!(stored.records(), plain.records(), "case {case}");
+            assert_eq!(Batch::parse(stored.0).is_ok(), is_valid, "case {case}");
         }
     }
 

@@ -20,9 +20,9 @@ use super::offsets::Offsets;
 use super::op::{Answer, Expire, Join, Phase, Wait};
 use super::rows::{Budget, Key, Rows};
 use crate::wire::{
-    DescribedGroup, DescribedGroupMember, ErrorCode, JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse,
-    JoinGroupResponseMember, MemberIdentity, MemberResponse, OffsetCommitRequest, SyncGroupRequest, SyncGroupResponse,
-    messages,
+    Added, DescribedGroup, DescribedGroupMember, ErrorCode, JoinGroupRequest, JoinGroupRequestProtocol,
+    JoinGroupResponse, JoinGroupResponseMember, MemberIdentity, MemberResponse, OffsetCommitRequest, SyncGroupRequest,
+    SyncGroupResponse, messages,
 };
 
 /// Methods write the rows of the members that they change. The caller writes the header's row.
@@ -49,6 +49,8 @@ messages! {
         leader: String,
         /// The log time at which a group without members is removed. 0 while it has members.
         expires_ms: u64,
+        /// The longest time for which a commit has asked to keep its offsets. Only versions 2 to 4 can do that.
+        retention_ms: Added<u64>,
     }
 
     pub(super) struct Member {
@@ -140,17 +142,27 @@ impl Group {
         }
         self.insert(rows, &id, member);
         if keeps_generation {
-            // The response names the old id as leader, so that a restarted leader does not compute an assignment.
-            let response = self.joined(&id);
+            // A restarted leader must not compute an assignment, but must know that it leads: in the Java client, only
+            // the leader watches for new partitions. Older versions cannot say both, so they name the old id as leader.
+            let skip_assignment = leads && is_new && join.can_skip_assignment.0 == Some(true);
+            if skip_assignment {
+                self.header.leader.clone_from(&id);
+            }
+            let response = JoinGroupResponse { skip_assignment, ..self.joined(&id) };
             if leads {
                 self.header.leader = id;
             }
-            return Ok(response);
+            return Ok(Answer::Joined(response));
         }
+        Ok(self.await_generation(&id, request))
+    }
+
+    /// Answers a member that has asked to join the next generation.
+    pub(super) fn await_generation(&mut self, id: &str, request: &JoinGroupRequest) -> Answer {
         self.header.protocol_type.clone_from(&request.protocol_type);
-        let wait = self.wait(&id, request.group_instance_id.clone(), Phase::PreparingRebalance);
+        let wait = self.wait(id, request.group_instance_id.clone(), Phase::PreparingRebalance);
         self.rebalance();
-        Ok(self.outcome(&wait).unwrap_or(Answer::Wait(wait)))
+        self.outcome(&wait).unwrap_or(Answer::Wait(wait))
     }
 
     pub(super) fn sync(&mut self, rows: &mut Rows, request: &SyncGroupRequest) -> Result<Answer, ErrorCode> {
@@ -158,7 +170,10 @@ impl Group {
             return self.sync_with_consumers(request);
         }
         self.check_member(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
-        if request.protocol_type.as_ref().is_some_and(|kind| *kind != self.header.protocol_type)
+        if self.header.phase == Phase::PreparingRebalance {
+            // After a downgrade the group has no protocol yet, and clients do not retry the error below.
+            return Ok(Answer::Code(ErrorCode::REBALANCE_IN_PROGRESS));
+        } else if request.protocol_type.as_ref().is_some_and(|kind| *kind != self.header.protocol_type)
             || request.protocol_name.as_ref().is_some_and(|name| *name != self.header.protocol)
         {
             return Err(ErrorCode::INCONSISTENT_GROUP_PROTOCOL);
@@ -203,7 +218,18 @@ impl Group {
             let ids: Vec<_> = expire.member_ids.iter().filter(silent).cloned().collect();
             self.evict(rows, &ids);
             self.end_delay(rows);
+            // A static member keeps its partitions until its session ends, even if it misses a rebalance (KIP-345).
+            if expire.is_overdue.0 == Some(true)
+                && self.stage() == (expire.generation, Phase::PreparingRebalance)
+                && self.has_waiting_member()
+            {
+                self.form_generation();
+            }
         }
+    }
+
+    pub(super) fn has_waiting_member(&self) -> bool {
+        self.active().any(|(_, member)| self.is_waiting(member))
     }
 
     /// Returns the response to a join or sync, unless it must wait longer.
@@ -214,7 +240,7 @@ impl Group {
         };
         match wait.stage {
             stage if stage == self.stage() => None,
-            (_, Phase::PreparingRebalance) => Some(self.joined(&wait.member_id)),
+            (_, Phase::PreparingRebalance) => Some(Answer::Joined(self.joined(&wait.member_id))),
             (generation, _) if self.stage() == (generation, Phase::Stable) => Some(Answer::Synced(SyncGroupResponse {
                 protocol_type: Some(self.header.protocol_type.clone()),
                 protocol_name: Some(self.header.protocol.clone()),
@@ -239,11 +265,7 @@ impl Group {
         if request.generation_id < 0 && self.header.phase == Phase::Empty {
             return Ok(());
         } else if self.topics.is_some() {
-            return self.check_consumer_commit(
-                &request.member_id,
-                request.generation_id,
-                ErrorCode::STALE_MEMBER_EPOCH,
-            );
+            return self.check_consumer_epoch(&request.member_id, request.generation_id);
         }
         self.check_member(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
         // Commits are allowed while preparing: that is when members give up their partitions.
@@ -256,11 +278,7 @@ impl Group {
         if request.generation_id < 0 && (is_unnamed || self.header.phase == Phase::Empty) {
             return Ok(());
         } else if self.topics.is_some() {
-            return self.check_consumer_commit(
-                &request.member_id,
-                request.generation_id,
-                ErrorCode::ILLEGAL_GENERATION,
-            );
+            return self.check_consumer_epoch(&request.member_id, request.generation_id);
         }
         self.check_member(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)
     }
@@ -326,10 +344,15 @@ impl Group {
     fn rebalance(&mut self) {
         self.header.phase = Phase::PreparingRebalance;
         // Kafka also waits for pending members. Then one lost response stalls the group for a session timeout.
-        if self.delay_ms.is_some() || !self.active().all(|(_, member)| self.is_waiting(member)) {
-            return;
+        if self.delay_ms.is_none() && self.active().all(|(_, member)| self.is_waiting(member)) {
+            self.form_generation();
         }
-        let leader = self.members.get_key_value(&self.header.leader).or_else(|| self.active().next());
+    }
+
+    /// The leader is a member that has joined, and the same as before if possible.
+    fn form_generation(&mut self) {
+        let joined = || self.active().filter(|(_, member)| self.is_waiting(member));
+        let leader = joined().find(|(id, _)| **id == self.header.leader).or_else(|| joined().next());
         (self.header.phase, self.header.leader, self.header.protocol) = match leader {
             Some((id, leader)) => (Phase::CompletingRebalance, id.clone(), self.choose_protocol(leader)),
             None => Default::default(),
@@ -385,14 +408,14 @@ impl Group {
         }
     }
 
-    fn joined(&self, id: &str) -> Answer {
+    fn joined(&self, id: &str) -> JoinGroupResponse {
         let Header { generation, protocol_type, protocol, leader, .. } = self.header.clone();
         let members = self.members.iter().filter_map(|(id, member)| {
             let metadata = member.metadata(&protocol)?.clone();
             let group_instance_id = member.instance_id.clone();
             Some(JoinGroupResponseMember { member_id: id.clone(), group_instance_id, metadata })
         });
-        Answer::Joined(JoinGroupResponse {
+        JoinGroupResponse {
             members: if id == leader { members.collect() } else { Vec::new() },
             generation_id: generation,
             protocol_type: Some(protocol_type),
@@ -400,7 +423,7 @@ impl Group {
             leader,
             member_id: id.to_owned(),
             ..Default::default()
-        })
+        }
     }
 
     fn wait(&self, member_id: &str, instance_id: Option<String>, phase: Phase) -> Wait {

@@ -116,12 +116,16 @@ impl Group {
         }
     }
 
-    pub(super) fn check_consumer_commit(&self, id: &str, epoch: i32, stale: ErrorCode) -> Result<(), ErrorCode> {
+    pub(super) fn check_consumer_epoch(&self, id: &str, epoch: i32) -> Result<(), ErrorCode> {
         let consumer = self.consumers.get(id).ok_or(ErrorCode::UNKNOWN_MEMBER_ID)?;
         if epoch == consumer.epoch || (consumer.revoked_epoch < epoch && epoch < consumer.epoch) {
             Ok(())
         } else {
-            Err(if consumer.classic().is_some() { ErrorCode::ILLEGAL_GENERATION } else { stale })
+            Err(if consumer.classic().is_some() {
+                ErrorCode::ILLEGAL_GENERATION
+            } else {
+                ErrorCode::STALE_MEMBER_EPOCH
+            })
         }
     }
 

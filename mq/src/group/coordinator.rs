@@ -47,6 +47,8 @@ impl Coordinator {
             Op::Leave(request) => self.change(id, stamp_ms, |group, rows| group.leave(rows, &request.members)),
             Op::Commit(request) => self.change(id, stamp_ms, |group, rows| {
                 group.check_commit(request)?;
+                let asked_ms = u64::try_from(request.retention_time_ms).ok().filter(|ms| *ms > OFFSETS_RETENTION_MS);
+                group.header.retention_ms.0 = group.header.retention_ms.0.max(asked_ms);
                 let exists =
                     |name: &str, index| (entry.topic)(name).is_some_and(|it| (0..it.partitions).contains(&index));
                 Ok(Answer::Committed(group.offsets.commit(rows, request, None, &exists)))
@@ -77,6 +79,13 @@ impl Coordinator {
             Query::Offsets(request) => {
                 let unknown = Group::default();
                 let group = self.groups.get(&request.group_id).unwrap_or(&unknown);
+                // Tools, and consumers that assign partitions by hand, have no epoch.
+                if let Some(asker) = request.groups.first().filter(|it| it.member_epoch > 0 && group.topics.is_some())
+                    && let Some(id) = &asker.member_id
+                    && let Err(code) = group.check_consumer_epoch(id, asker.member_epoch)
+                {
+                    return Answer::Code(code);
+                }
                 Answer::Offsets(group.offsets.fetch(request.topics.as_deref(), request.require_stable))
             }
             Query::List => {
@@ -194,7 +203,8 @@ impl Coordinator {
         self.unused.remove(&(before.expires_ms, id.to_owned()));
         group.header.expires_ms = 0;
         if group.is_empty() {
-            let retention_ms = if group.offsets.is_empty() { EMPTY_RETENTION_MS } else { OFFSETS_RETENTION_MS };
+            let offsets_ms = group.header.retention_ms.0.unwrap_or(OFFSETS_RETENTION_MS);
+            let retention_ms = if group.offsets.is_empty() { EMPTY_RETENTION_MS } else { offsets_ms };
             group.header.expires_ms = stamp_ms.saturating_add(retention_ms);
             self.unused.insert((group.header.expires_ms, id.to_owned()));
         }

@@ -101,7 +101,7 @@ impl Group {
         entry: Entry<'_>,
     ) -> Result<Answer, ErrorCode> {
         let (request, is_new) = (&join.request, join.request.member_id.is_empty());
-        let (known_id, old) = self.find_joining(request)?.map(|(id, old)| (id.clone(), old.clone())).unzip();
+        let (known_id, old) = self.find_joining(join)?.map(|(id, old)| (id.clone(), old.clone())).unzip();
         let subscription =
             self.subscription_of(request, known_id.as_ref()).ok_or(ErrorCode::INCONSISTENT_GROUP_PROTOCOL)?;
         let id = if is_new { member_id(&join.client_id, entry.unique) } else { request.member_id.clone() };
@@ -116,8 +116,14 @@ impl Group {
             self.update_consumer(rows, known_id.as_deref(), &id, old.with_member(member, subscription.topics))?;
         self.update_target(rows, entry, &id, resubscribed);
         let generation_id = self.reconcile(rows, &id, Some(&partitions(&subscription.owned, entry)))?.0.epoch;
-        // A static member may have replaced the last consumer.
-        self.downgrade(rows);
+        // A static member may have replaced the last consumer. The group then needs a leader, and its assignment.
+        if self.downgrade(rows)
+            && join.can_skip_assignment.0.is_some()
+            && let Some(member) = self.members.remove(&id)
+        {
+            self.insert(rows, &id, Member { joined: self.next_generation(), ..member });
+            return Ok(self.await_generation(&id, request));
+        }
         Ok(Answer::Joined(JoinGroupResponse {
             generation_id,
             protocol_type: Some(CONSUMER.into()),
@@ -130,9 +136,12 @@ impl Group {
     pub(super) fn sync_with_consumers(&self, request: &SyncGroupRequest) -> Result<Answer, ErrorCode> {
         let consumer =
             self.classic_consumer(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
+        // A member that joined just before the upgrade expects the protocol that the classic group had chosen.
+        let mut offered = consumer.classic().into_iter().flat_map(|extras| &extras.protocols).map(|offer| &offer.name);
+        let name = offered.find(|name| request.protocol_name.as_ref().is_none_or(|expected| expected == *name));
         Ok(Answer::Synced(SyncGroupResponse {
             protocol_type: Some(CONSUMER.into()),
-            protocol_name: consumer.classic().and_then(|extras| Some(extras.protocols.first()?.name.clone())),
+            protocol_name: Some(name.ok_or(ErrorCode::INCONSISTENT_GROUP_PROTOCOL)?.clone()),
             assignment: consumer.classic_assignment(&self.topic_names()),
             ..Default::default()
         }))
@@ -198,9 +207,11 @@ impl Group {
     }
 
     /// An unknown member id counts as new, because the first step of a join stores nothing.
-    fn find_joining(&self, request: &JoinGroupRequest) -> Result<Option<(&String, &Consumer)>, ErrorCode> {
-        let (id, instance_id) = (&request.member_id, request.group_instance_id.as_deref());
+    fn find_joining(&self, join: &Join) -> Result<Option<(&String, &Consumer)>, ErrorCode> {
+        let (id, instance_id) = (&join.request.member_id, join.request.group_instance_id.as_deref());
         match self.find_consumer(id, instance_id) {
+            // In the classic protocol the newer holder of an instance id always wins, as after a crash.
+            found if id.is_empty() && join.can_skip_assignment.0.is_some() => Ok(found),
             None if id.len() > MEMBER_ID_BYTES_MAX || (instance_id.is_some() && !id.is_empty()) => {
                 Err(ErrorCode::UNKNOWN_MEMBER_ID)
             }

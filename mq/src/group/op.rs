@@ -41,6 +41,9 @@ messages! {
         /// How long a group without members waits for more of them (KIP-134). An entry without it is from an earlier
         /// release, and cannot join the consumers of KIP-848.
         initial_delay_ms: Added<i32>,
+        /// From version 9 on, a group leader can be told to keep the assignment (KIP-814). An entry without it is from
+        /// an earlier release, and cannot replace a running consumer of KIP-848.
+        can_skip_assignment: Added<bool>,
     }
 
     /// A ConsumerGroupHeartbeat request and what the broker knows about its sender.
@@ -65,13 +68,15 @@ messages! {
         generation: i32,
         phase: Phase,
         member_ids: Vec<String>,
+        /// The rebalance timeout has passed, so the next generation forms without waiting for static members.
+        is_overdue: Added<bool>,
     }
 }
 
 /// A question that any replica answers from its own state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Query {
-    /// Committed offsets. Partitions without one get -1.
+    /// Committed offsets. Partitions without one get -1. The first of its `groups` may name the consumer that asks.
     Offsets(OffsetFetchRequest),
     /// All groups.
     List,
@@ -184,7 +189,10 @@ impl Wire for Op {
             1 => Self::Join(reader.read()?),
             2 => Self::Sync(reader.read()?),
             3 => Self::Leave(reader.read()?),
-            4 => Self::Commit(reader.read()?),
+            4 => {
+                let (request, Added(retention_ms)) = (reader.read()?, reader.read()?);
+                Self::Commit(OffsetCommitRequest { retention_time_ms: retention_ms.unwrap_or(-1), ..request })
+            }
             5 => Self::Delete(reader.read()?),
             6 => Self::Expire(reader.read()?),
             7 => Self::Heartbeat(reader.read()?),
@@ -198,7 +206,11 @@ impl Wire for Op {
             Self::Join(body) => writer.variant(1, body),
             Self::Sync(body) => writer.variant(2, body),
             Self::Leave(body) => writer.variant(3, body),
-            Self::Commit(body) => writer.variant(4, body),
+            Self::Commit(body) => {
+                writer.variant(4, body);
+                // The stored version of the request lacks this field.
+                Added(Some(body.retention_time_ms).filter(|ms| *ms > 0)).encode(writer);
+            }
             Self::Delete(body) => writer.variant(5, body),
             Self::Expire(body) => writer.variant(6, body),
             Self::Heartbeat(body) => writer.variant(7, body),

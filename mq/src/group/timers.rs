@@ -9,7 +9,7 @@ use super::classic::Group;
 use super::consumer::SESSION_TIMEOUT_MS;
 use super::coordinator::Coordinator;
 use super::op::{Expire, Op, Phase};
-use crate::wire::{ErrorCode, HeartbeatRequest};
+use crate::wire::{Added, ErrorCode, HeartbeatRequest};
 
 /// Decides when members have timed out. Create it when a term begins and drop it when the term ends.
 #[derive(Debug)]
@@ -111,7 +111,8 @@ impl Timers {
                 clock.check_at = clock.first_deadline(group);
             } else {
                 let (generation, phase) = group.stage();
-                propose(Op::Expire(Expire { group_id: id.clone(), generation, phase, member_ids }));
+                let is_overdue = Added(Some(clock.stage_ends(group) <= now));
+                propose(Op::Expire(Expire { group_id: id.clone(), generation, phase, member_ids, is_overdue }));
                 clock.check_at = now.after(PROPOSE_AGAIN_AFTER);
             }
             self.checks.insert((clock.check_at, id));
@@ -179,13 +180,18 @@ impl Clock {
             .is_some_and(|((partitions, _), it)| *partitions == it.revoking)
     }
 
-    /// When each member times out: at the end of its session, or when a rebalance stops waiting for it.
-    fn deadlines<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = (Nanos, &'a String)> {
+    /// When a rebalance stops waiting for the members' requests.
+    fn stage_ends(&self, group: &Group) -> Nanos {
         let longest_ms = group.members.values().map(|member| member.rebalance_timeout_ms).max().unwrap_or(0);
-        let stage_ends = match group.header.phase {
+        match group.header.phase {
             Phase::PreparingRebalance | Phase::CompletingRebalance => self.stage_began.after(span(longest_ms)),
             Phase::Empty | Phase::Stable => Nanos::MAX,
-        };
+        }
+    }
+
+    /// When each member times out: at the end of its session, or when a rebalance cannot go on with it.
+    fn deadlines<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = (Nanos, &'a String)> {
+        let (stage_ends, is_preparing) = (self.stage_ends(group), group.header.phase == Phase::PreparingRebalance);
         let consumers = group.consumers.iter().filter_map(move |(id, consumer)| {
             let session_ms = consumer.classic().map_or(SESSION_TIMEOUT_MS, |extras| extras.session_timeout_ms);
             let session_ends = self.heard.get(id)?.after(span(session_ms));
@@ -194,13 +200,16 @@ impl Clock {
         });
         consumers.chain(group.members.iter().filter_map(move |(id, member)| {
             let session_ends = self.heard.get(id)?.after(span(member.session_timeout_ms));
-            Some((if member.is_pending() { session_ends } else { session_ends.min(stage_ends) }, id))
+            let may_be_absent = member.is_pending() || (is_preparing && member.instance_id.is_some());
+            Some((if may_be_absent { session_ends } else { session_ends.min(stage_ends) }, id))
         }))
     }
 
     fn first_deadline(&self, group: &Group) -> Nanos {
         let delay_ends = group.delay_ms.map(|ms| self.stage_began.after(span(ms)));
-        self.deadlines(group).map(|(deadline, _)| deadline).chain(delay_ends).min().unwrap_or(Nanos::MAX)
+        let holds_joins = group.header.phase == Phase::PreparingRebalance && group.has_waiting_member();
+        let wait_ends = delay_ends.or_else(|| holds_joins.then(|| self.stage_ends(group)));
+        self.deadlines(group).map(|(deadline, _)| deadline).chain(wait_ends).min().unwrap_or(Nanos::MAX)
     }
 }
 

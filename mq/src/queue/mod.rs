@@ -85,7 +85,7 @@ pub struct Appended {
     pub base_offset: i64,
     /// The partition's lowest offset.
     pub log_start_offset: i64,
-    /// The timestamp that the records got, if the topic uses `LogAppendTime` and the batch is not a repetition.
+    /// The timestamp that the records got, if the topic uses `LogAppendTime`.
     pub append_time_ms: Option<i64>,
 }
 
@@ -297,9 +297,9 @@ impl Queue {
             // A shard does not know how many ids the others have issued.
             let issued_below = if self.totals.shard.is_some() { i64::MAX / 2 } else { self.totals.next_producer_id };
             let remembered = (remembered_from..issued_below).contains(&sequence.producer_id);
-            let span = producers::Span::new(sequence, batch.last_offset_delta(), end_offset);
-            if let Some(base_offset) = self.producers.check(id, sequence, span, remembered)? {
-                return Ok(self.appended(id, base_offset));
+            let span = producers::Span::new(sequence, batch.last_offset_delta(), end_offset, append_time_ms);
+            if let Some(first) = self.producers.check(id, sequence, span, remembered)? {
+                return Ok(Appended { append_time_ms: first.append_time_ms, ..self.appended(id, first.base_offset) });
             }
             // A batch that is already stored succeeds even if the settings have changed since.
             allowed?;

@@ -51,12 +51,19 @@ pub(super) struct Span {
     #[prost(int32, tag = "2")]
     last: i32,
     #[prost(int64, tag = "3")]
-    base_offset: i64,
+    pub(super) base_offset: i64,
+    #[prost(int64, optional, tag = "4")]
+    pub(super) append_time_ms: Option<i64>,
 }
 
 impl Span {
-    pub(super) const fn new(sequence: Sequence, last_offset_delta: i32, base_offset: i64) -> Self {
-        Self { first: sequence.first, last: advance(sequence.first, last_offset_delta), base_offset }
+    pub(super) const fn new(
+        sequence: Sequence,
+        last_offset_delta: i32,
+        base_offset: i64,
+        append_time_ms: Option<i64>,
+    ) -> Self {
+        Self { first: sequence.first, last: advance(sequence.first, last_offset_delta), base_offset, append_time_ms }
     }
 }
 
@@ -86,14 +93,14 @@ impl Producers {
         })
     }
 
-    /// Returns the base offset if the batch is a duplicate. `remembered`: no state of this producer was ever dropped.
+    /// Returns the earlier batch if this one repeats it. `remembered`: no state of this producer was ever dropped.
     pub(super) fn check(
         &self,
         id: PartitionId,
         sequence: Sequence,
         span: Span,
         remembered: bool,
-    ) -> Result<Option<i64>, QueueError> {
+    ) -> Result<Option<Span>, QueueError> {
         let epoch = i32::from(sequence.epoch);
         let expected = match self.by_key.get(&(id, sequence.producer_id)) {
             None if remembered => 0,
@@ -102,7 +109,7 @@ impl Producers {
             Some(producer) if epoch > producer.epoch => 0,
             Some(Producer { batches, .. }) => {
                 if let Some(earlier) = batches.iter().find(|old| (old.first, old.last) == (span.first, span.last)) {
-                    return Ok(Some(earlier.base_offset));
+                    return Ok(Some(*earlier));
                 }
                 batches.last().map_or(0, |previous| advance(previous.last, 1))
             }

@@ -75,6 +75,7 @@ codes! {
     68 NON_EMPTY_GROUP "the group still has members";
     69 GROUP_ID_NOT_FOUND "the group does not exist";
     70 FETCH_SESSION_ID_NOT_FOUND "the fetch session does not exist; send a full fetch";
+    76 UNSUPPORTED_COMPRESSION_TYPE "zstd needs version 7 of Produce";
     79 MEMBER_ID_REQUIRED "join again with the member id in this response";
     81 GROUP_MAX_SIZE_REACHED "there is no room for the member";
     82 FENCED_INSTANCE_ID "another member has joined with this instance id";

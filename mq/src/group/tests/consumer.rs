@@ -10,7 +10,7 @@ use super::*;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Client {
     id: String,
-    instance_id: Option<String>,
+    pub(super) instance_id: Option<String>,
     pub(super) epoch: i32,
     assigned: BTreeSet<i32>,
     /// What the application is reading.
@@ -83,6 +83,13 @@ fn a_partition_moves_after_its_release_and_older_commits_are_fenced() {
     assert_eq!((a.beat(broker), a.epoch), (Ok(5), 3));
     let (accepted, refused) = (ErrorCode::NONE, ErrorCode::STALE_MEMBER_EPOCH);
     assert_eq!([1, 2, 3, 4].map(|epoch| broker.commit("a", epoch, 7, 5)), [refused, accepted, accepted, refused]);
+    let fetch = |(id, member_epoch): (&str, i32)| {
+        let groups = vec![OffsetFetchRequestGroup { member_id: Some(id.into()), member_epoch, ..Default::default() }];
+        let request = OffsetFetchRequest { group_id: "g".into(), groups, ..Default::default() };
+        if let Answer::Code(code) = broker.coordinator.read(Query::Offsets(request)) { code } else { accepted }
+    };
+    let askers = [("a", 1), ("a", 3), ("x", 3), ("x", -1)];
+    assert_eq!(askers.map(fetch), [refused, accepted, ErrorCode::UNKNOWN_MEMBER_ID, accepted]);
 }
 
 #[test]

@@ -69,6 +69,52 @@ fn a_running_group_changes_its_protocol_in_both_directions() {
     assert_eq!((old.poll(broker), broker.offset(0), broker.coordinator.groups["g"].members.len()), (8, 3, 1));
 }
 
+/// Names the protocol that JoinGroup gave, as version 5 does.
+fn sync_after(broker: &mut Broker, response: &JoinGroupResponse) -> Answer {
+    let id = &response.member_id;
+    let Op::Sync(mut request) = sync(id, response.generation_id, &[(id, 7)]) else { panic!("not a sync") };
+    (request.protocol_type, request.protocol_name) = (response.protocol_type.clone(), response.protocol_name.clone());
+    broker.apply(Op::Sync(request))
+}
+
+#[test]
+fn the_last_static_consumer_returns_to_the_classic_protocol_as_the_leader() {
+    for has_left in [true, false] {
+        let (broker, mut new) = (&mut Broker::new(), Client::new("new"));
+        new.instance_id = Some("host-1".into());
+        new.beat(broker).unwrap();
+        if has_left {
+            new.epoch = -2;
+            new.beat(broker).unwrap();
+        }
+        let response = joined(broker.apply(Op::Join(as_instance(Classic::default().join()))));
+        assert_eq!((&response.leader, response.members.len()), (&response.member_id, 1));
+        assert!(matches!(sync_after(broker, &response), Answer::Synced(synced) if synced.assignment == [7][..]));
+        assert_eq!(broker.stage().1, Phase::Stable);
+        broker.fail_over(0);
+    }
+}
+
+#[test]
+fn a_change_of_protocol_between_join_and_sync_is_not_fatal() {
+    let (ref mut broker, old, mut new) = mixed();
+    let response = joined(broker.apply(Op::Join(Classic { owned: Vec::new(), ..old }.join())));
+    new.epoch = -1;
+    new.beat(broker).unwrap();
+    assert_eq!(sync_after(broker, &response), Answer::Code(ErrorCode::REBALANCE_IN_PROGRESS));
+
+    let (broker, mut leader) = (&mut Broker::new(), Classic::default());
+    leader.poll(broker);
+    let mut prefers_sticky = Classic::default().join();
+    let offers = &mut prefers_sticky.request.protocols;
+    offers.insert(0, JoinGroupRequestProtocol { name: "sticky".into(), ..offers[0].clone() });
+    let waiting = broker.apply(Op::Join(prefers_sticky));
+    leader.poll(broker);
+    let response = joined(broker.resume(waiting));
+    Client::new("new").beat(broker).unwrap();
+    assert!(matches!(sync_after(broker, &response), Answer::Synced(it) if it.protocol_name == response.protocol_name));
+}
+
 #[test]
 fn a_classic_member_that_does_not_join_again_is_removed() {
     let (ref mut broker, old, mut new) = mixed();

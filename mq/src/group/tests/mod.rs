@@ -135,11 +135,16 @@ fn offering(id: &str, protocols: &[&str]) -> Join {
         protocols: protocols.iter().map(offer).collect(),
         ..Default::default()
     };
-    Join { request, initial_delay_ms: Added(Some(0)), ..Default::default() }
+    Join { request, initial_delay_ms: Added(Some(0)), can_skip_assignment: Added(Some(true)), ..Default::default() }
 }
 
 fn join(id: &str) -> Join {
     offering(id, &["range"])
+}
+
+fn as_instance(mut join: Join) -> Join {
+    join.request.group_instance_id = Some("host-1".into());
+    join
 }
 
 /// An assignment is a bit mask of eight partitions.
@@ -219,15 +224,55 @@ fn the_majority_chooses_among_the_common_protocols() {
 
 #[test]
 fn a_restarted_static_member_keeps_its_assignment_and_fences_its_predecessor() {
-    let as_instance = |id: &str| {
-        let mut join = join(id);
-        join.request.group_instance_id = Some("host-1".into());
-        join
-    };
+    let as_instance = |id| as_instance(join(id));
     let (mut broker, old) = Broker::with_member(as_instance(""));
     let new = joined(broker.apply(Op::Join(as_instance("")))).member_id;
     assert!(matches!(broker.apply(sync(&new, 1, &[])), Answer::Synced(response) if response.assignment == [7][..]));
     assert_eq!(broker.apply(Op::Join(as_instance(&old))), Answer::Code(ErrorCode::FENCED_INSTANCE_ID));
+}
+
+#[test]
+fn a_restarted_static_leader_learns_that_it_leads_if_it_can_skip_the_assignment() {
+    let (mut broker, old) = Broker::with_member(as_instance(join("")));
+    let before_v9 =
+        joined(broker.apply(Op::Join(Join { can_skip_assignment: Added(Some(false)), ..as_instance(join("")) })));
+    assert_eq!((before_v9.leader, before_v9.members.len(), before_v9.skip_assignment), (old, 0, false));
+    let new = joined(broker.apply(Op::Join(as_instance(join("")))));
+    assert_eq!((&new.leader, new.members.len(), new.skip_assignment), (&new.member_id, 1, true));
+    assert_eq!(broker.stage(), (1, Phase::Stable));
+    let asked = joined(broker.apply(Op::Join(as_instance(join(&new.member_id)))));
+    assert_eq!((asked.generation_id, asked.skip_assignment), (2, false));
+}
+
+#[test]
+fn a_static_member_that_misses_a_rebalance_stays_until_its_session_ends() {
+    let mut first = as_instance(join(""));
+    first.request.session_timeout_ms = REBALANCE_MS as i32 + 1_000;
+    let (mut broker, absent) = Broker::with_member(first);
+    let waiting = broker.apply(Op::Join(join("")));
+    assert_eq!(broker.proposals_after(REBALANCE_MS - 1), []);
+    broker.pass(1);
+    let second = joined(broker.resume(waiting));
+    assert_eq!((second.generation_id, second.members.len(), &second.leader), (2, 2, &second.member_id));
+    broker.apply(sync(&second.member_id, 2, &[(&absent, 3)]));
+    broker.pass(999);
+    assert_eq!(broker.stage(), (2, Phase::Stable));
+    broker.pass(1);
+    assert_eq!(broker.heartbeat(&absent, 2), ErrorCode::UNKNOWN_MEMBER_ID);
+    broker.fail_over(0);
+}
+
+#[test]
+fn a_commit_can_ask_for_a_longer_retention() {
+    let (mut broker, retention_ms) = (Broker::new(), 2 * coordinator::OFFSETS_RETENTION_MS);
+    broker.commit("", -1, 0, 3);
+    let retention_time_ms = retention_ms as i64;
+    broker.apply(Op::Commit(OffsetCommitRequest { group_id: "g".into(), retention_time_ms, ..Default::default() }));
+    for (ms, offset) in [(retention_ms - 1, 3), (1, -1)] {
+        broker.fail_over(ms);
+        broker.apply(Op::Delete("other".into()));
+        assert_eq!(broker.offset(0), offset);
+    }
 }
 
 #[test]

@@ -17,6 +17,7 @@ use triune_mq::wire::{
 };
 
 use super::KafkaDoor;
+use super::errors::without_storage_error;
 use super::frames::{Closed, FRAME_BYTES_MAX, Frames};
 use super::rights::Rights;
 use super::session::Session;
@@ -376,6 +377,10 @@ async fn fetch<'a>(
     let response = door.fetch(&authorize(session, header.key)?, request, room).await;
     let mut response = door.without_revoked(&authorize(session, header.key)?, response);
     ids.restore_fetched(&mut response);
+    if header.version < 6 {
+        let partitions = response.responses.iter_mut().flat_map(|topic| &mut topic.partitions);
+        partitions.for_each(|partition| partition.error_code = without_storage_error(partition.error_code));
+    }
     if let Some(bucket) = bucket {
         let records = response.responses.iter().flat_map(|topic| &topic.partitions).flat_map(|it| &it.records.0);
         response.throttle_time_ms = door.charge(bucket, records.map(Bytes::len).sum());

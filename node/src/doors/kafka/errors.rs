@@ -46,6 +46,11 @@ pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
     }
 }
 
+/// A client from before `KAFKA_STORAGE_ERROR` existed would not retry it.
+pub(super) fn without_storage_error(code: ErrorCode) -> ErrorCode {
+    if code == ErrorCode::KAFKA_STORAGE_ERROR { ErrorCode::NOT_LEADER_OR_FOLLOWER } else { code }
+}
+
 impl Rejection {
     pub(super) fn new(code: ErrorCode, message: impl ToString) -> Self {
         Self { code, message: message.to_string() }

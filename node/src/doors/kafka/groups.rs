@@ -13,9 +13,9 @@ use triune_mq::wire::{
     DescribeGroupsRequest, DescribeGroupsResponse, DescribedConsumerGroup, DescribedGroup, ErrorCode, HeartbeatRequest,
     HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse, ListGroupsRequest,
     ListGroupsResponse, MemberIdentity, OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponseTopic,
-    OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchResponse,
-    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponseTopic, RequestHeader, SyncGroupRequest,
-    SyncGroupResponse, TopicPartitions,
+    OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchResponse, OffsetFetchResponseGroup,
+    OffsetFetchResponsePartition, OffsetFetchResponseTopic, RequestHeader, SyncGroupRequest, SyncGroupResponse,
+    TopicPartitions,
 };
 
 use super::errors::{Kind, code_of};
@@ -35,12 +35,14 @@ impl KafkaDoor {
         address: IpAddr,
     ) -> JoinGroupResponse {
         let member_id = request.member_id.clone();
+        log_reason("a consumer asks to join its group", &request.group_id, request.reason.as_deref());
         let join = Join {
             request,
             client_id: String::from_utf8_lossy(&header.client_id).into(),
             client_host: format!("/{address}"),
             two_steps: header.version >= 4,
             initial_delay_ms: Added(Some(self.settings.initial_rebalance_delay_ms.into())),
+            can_skip_assignment: Added(Some(header.version >= 9)),
         };
         match self.change_group(rights, Op::Join(join)).await {
             Answer::Joined(response) => response,
@@ -142,6 +144,8 @@ impl KafkaDoor {
         if is_single {
             request.members = vec![MemberIdentity { member_id: request.member_id.clone(), ..Default::default() }];
         }
+        let reason = request.members.first().and_then(|member| member.reason.as_deref());
+        log_reason("a consumer asks to leave its group", &request.group_id, reason);
         match self.change_group(rights, Op::Leave(request)).await {
             Answer::Left(members) => {
                 let error_code = members.first().filter(|_| is_single).map_or(ErrorCode::NONE, |only| only.error_code);
@@ -190,14 +194,15 @@ impl KafkaDoor {
             return self.offsets_of(rights, request).await;
         }
         let (mut groups, mut seen) = (Vec::<OffsetFetchResponseGroup>::new(), BTreeSet::new());
-        for OffsetFetchRequestGroup { group_id, topics, .. } in request.groups {
+        for mut asked in request.groups {
+            let group_id = asked.group_id.clone();
             if !seen.insert(group_id.clone()) {
                 continue;
             }
             let one = OffsetFetchRequest {
                 group_id: group_id.clone(),
-                topics,
-                groups: Vec::new(),
+                topics: asked.topics.take(),
+                groups: vec![asked],
                 require_stable: request.require_stable,
             };
             let OffsetFetchResponse { topics, error_code, .. } = match groups.last() {
@@ -377,6 +382,13 @@ impl KafkaDoor {
             Answer::Code(code) => self.metrics.count(*code),
             other => unexpected(other),
         }
+    }
+}
+
+/// Clients explain their rebalances for the broker's log (KIP-800).
+fn log_reason(what: &str, group: &str, reason: Option<&str>) {
+    if let Some(reason) = reason.filter(|reason| !reason.is_empty()) {
+        tracing::debug!(group, reason, "{what}");
     }
 }
 

@@ -3,6 +3,8 @@
 //! Whatever `acks` says, a request ends when a quorum has synced its batches. Only one entry per connection and
 //! group is in flight, because two could change places when they are sent again after an election.
 
+use std::time::UNIX_EPOCH;
+
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 use triune_mq::transaction::Sender;
@@ -10,10 +12,10 @@ use triune_mq::wire::{
     BatchIndexAndErrorMessage, ErrorCode, InitProducerIdResponse, PartitionProduceResponse, ProduceRequest,
     ProduceResponse, RequestHeader, TopicProduceResponse, Writer,
 };
-use triune_mq::{Append, Appended, Batch, BatchError, QueueError, check_topic_name};
+use triune_mq::{Append, Appended, Batch, BatchError, Compression, QueueError, check_topic_name};
 use triune_transport::GroupId;
 
-use super::errors::{Kind, Rejection, Results, all_refused, code_of, merge};
+use super::errors::{Kind, Rejection, Results, all_refused, code_of, merge, without_storage_error};
 use super::frames::Closed;
 use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;
@@ -51,9 +53,12 @@ impl KafkaDoor {
                     failed |= result.is_err();
                     let lacks_keys = result.as_ref().is_err_and(|error| *error == QueueError::KeyRequired.into());
                     let mut response = self.partition_response(partition.index, result);
-                    if lacks_keys && errors_left > 0 {
-                        response.record_errors = keyless(partition.records, errors_left).await;
+                    if (lacks_keys || response.error_code == ErrorCode::INVALID_TIMESTAMP) && errors_left > 0 {
+                        response.record_errors =
+                            Box::pin(self.record_errors(&topic.name, partition.records, lacks_keys, errors_left)).await;
                         errors_left -= response.record_errors.len();
+                    } else if header.version < 4 {
+                        response.error_code = without_storage_error(response.error_code);
                     }
                     partition_responses.push(response);
                 }
@@ -99,7 +104,7 @@ impl KafkaDoor {
         let may_send =
             sender.iter().try_for_each(|sender| rights.transactional_id(Need::Write, &sender.transactional_id));
         let (mut appends, mut checks) = (Vec::with_capacity(run.len()), Vec::with_capacity(run.len()));
-        for (_, request) in run {
+        for (header, request) in run {
             let mut budget_bytes = REQUEST_INFLATED_BYTES_MAX;
             for topic in &request.topic_data {
                 let allowed = may_send.and(rights.topic(Need::Write, &topic.name));
@@ -108,6 +113,7 @@ impl KafkaDoor {
                         Ok(()) => parse(&partition.records, &mut budget_bytes).await.map_err(Rejection::from),
                         Err(rejection) => Err(rejection),
                     };
+                    let batch = batch.and_then(|batch| check_as_sent(batch, header.version));
                     let append = |batch| Append { topic: topic.name.clone(), partition: partition.index, batch };
                     checks.push(batch.map(|batch| appends.push(append(batch))));
                     if partition.records.len() > YIELD_AFTER_BYTES {
@@ -160,6 +166,33 @@ impl KafkaDoor {
         results
     }
 
+    /// Tells the producer which records have caused their batch to be rejected (KIP-467).
+    async fn record_errors(
+        &self,
+        topic: &str,
+        records: Bytes,
+        lacks_keys: bool,
+        count_max: usize,
+    ) -> Vec<BatchIndexAndErrorMessage> {
+        let Some(Ok(topic)) = self.find_topics(&Rights::All, &[topic.into()], false).await.pop() else {
+            return Vec::new();
+        };
+        let now_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
+        let fault = move |has_key: bool, timestamp_ms| match topic.settings.is_too_new(timestamp_ms, now_ms) {
+            true => Some(QueueError::TimestampTooNew),
+            false => (lacks_keys && !has_key).then_some(QueueError::KeyRequired),
+        };
+        let find = move || {
+            let faults = Batch::split(records).flat_map(|batch| batch.faults(count_max, &fault));
+            let to_wire = |(batch_index, error): (i32, QueueError)| BatchIndexAndErrorMessage {
+                batch_index,
+                batch_index_error_message: Some(error.to_string()),
+            };
+            faults.map(to_wire).collect()
+        };
+        blocking(&DECODERS, find).await
+    }
+
     fn partition_response(&self, index: i32, result: Result<Appended, Rejection>) -> PartitionProduceResponse {
         match result {
             Ok(Appended { base_offset, log_start_offset, append_time_ms, .. }) => {
@@ -202,18 +235,15 @@ async fn parse(records: &Bytes, budget_bytes: &mut usize) -> Result<Batch, Batch
     }
 }
 
-/// Tells the producer which records have caused their batch to be rejected (KIP-467).
-async fn keyless(records: Bytes, count_max: usize) -> Vec<BatchIndexAndErrorMessage> {
-    let find = move || {
-        let positions = Batch::split(records).flat_map(|batch| batch.keyless(count_max));
-        positions
-            .map(|batch_index| BatchIndexAndErrorMessage {
-                batch_index,
-                batch_index_error_message: Some(QueueError::KeyRequired.to_string()),
-            })
-            .collect()
-    };
-    blocking(&DECODERS, find).await
+/// Applies the rules that hold for a producer's batch, but not for a stored one.
+fn check_as_sent(batch: Batch, version: i16) -> Result<Batch, Rejection> {
+    if batch.compression() == Compression::Zstd && version < 7 {
+        Err(ErrorCode::UNSUPPORTED_COMPRESSION_TYPE.into())
+    } else if batch.base_offset() != 0 {
+        Err(BatchError::Invalid("the base offset must be 0").into())
+    } else {
+        Ok(batch)
+    }
 }
 
 /// Bounds the threads and the memory that decompression takes.

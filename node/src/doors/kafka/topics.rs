@@ -69,6 +69,11 @@ impl KafkaDoor {
             cluster_id: Some(brokers.cluster_id),
             brokers: if keeps_dead { [brokers.all, brokers.dead].concat() } else { brokers.all },
             topics,
+            cluster_authorized_operations: if request.include_cluster_authorized_operations {
+                rights.cluster_operations()
+            } else {
+                i32::MIN
+            },
             ..Default::default()
         })
     }

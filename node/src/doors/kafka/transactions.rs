@@ -91,6 +91,12 @@ impl KafkaDoor {
             Answer::Partitions(topics) => topics,
             other => commit.results(|_, _| self.code_and_producer(&other, false).0),
         };
+        // Version 6 added this error (KIP-1319).
+        for result in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+            if version < 6 && result.error_code == ErrorCode::STALE_MEMBER_EPOCH {
+                result.error_code = ErrorCode::ILLEGAL_GENERATION;
+            }
+        }
         topics.extend(denied);
         ids.restore_committed(&mut topics);
         let topics = topics.into_iter().map(|it| TxnOffsetCommitResponseTopic {

@@ -42,7 +42,11 @@ impl Client {
 
     /// Uses the newest version, in which topics may have ids.
     pub fn call_newest<A: Api>(&mut self, request: &A) -> A::Response {
-        let (mut writer, version) = (Writer::default(), *ApiKey::versions(A::KEY).end());
+        self.call_in_version(*ApiKey::versions(A::KEY).end(), request)
+    }
+
+    pub fn call_in_version<A: Api>(&mut self, version: i16, request: &A) -> A::Response {
+        let mut writer = Writer::default();
         writer.request(version, 0, "test", request);
         self.0.write_all(&writer.to_bytes()).unwrap();
         decode_response::<A>(self.receive_frame(), version).unwrap().1

@@ -131,6 +131,8 @@ fn the_nospace_alarm_stops_producers_but_not_consumers() {
     let endpoint = &cluster.endpoints()[leader];
     set_nospace_alarm(endpoint, true);
     assert_eq!(client.produce(&produce("t", batch("refused"))), Err(ErrorCode::KAFKA_STORAGE_ERROR));
+    let before_v4 = client.call_in_version(3, &produce("t", batch("refused")));
+    assert_eq!(before_v4.responses[0].partition_responses[0].error_code, ErrorCode::NOT_LEADER_OR_FOLLOWER);
     assert_eq!(client.fetch("t", 0, 0).unwrap(), ["kept"]);
     let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "t".into(), partitions: vec![Default::default()] }];
     let committed = client.call(&OffsetCommitRequest { group_id: "g".into(), topics, ..Default::default() });
@@ -141,8 +143,8 @@ fn the_nospace_alarm_stops_producers_but_not_consumers() {
     let (mut http, mut page) = (Client::connect(endpoint).0, String::new());
     http.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
     http.read_to_string(&mut page).unwrap();
-    assert!(page.contains("triune_kafka_errors_total{error=\"KAFKA_STORAGE_ERROR\"} 1\n"), "{page}");
-    assert!(page.contains("triune_kafka_request_duration_seconds_count{api=\"Produce\"} 2\n"), "{page}");
+    assert!(page.contains("triune_kafka_errors_total{error=\"KAFKA_STORAGE_ERROR\"} 2\n"), "{page}");
+    assert!(page.contains("triune_kafka_request_duration_seconds_count{api=\"Produce\"} 3\n"), "{page}");
 }
 
 #[test]

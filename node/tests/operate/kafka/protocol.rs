@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::time::Instant;
 
 use triune_mq::wire::*;
-use triune_mq::{Batch, Sequence};
+use triune_mq::{Batch, Record, Sequence};
 
 use super::client::{Client, batch, eventually, fetch, frame, produce, record, values};
 
@@ -14,7 +14,7 @@ fn edge_cases_and_bad_input_get_kafkas_answers() {
     let (cluster, leader) = super::start();
     let addr = &std::env::var("KAFKA_REFERENCE").unwrap_or_else(|_| cluster.kafka_addrs().remove((leader + 1) % 3));
     let client = &mut Client::connect(addr);
-    for topic in ["log", "pipeline", "once"] {
+    for topic in ["log", "pipeline", "once", "zstd"] {
         client.create(topic);
         eventually("the partition is served", || client.fetch(topic, 0, 0).ok());
     }
@@ -28,6 +28,62 @@ fn edge_cases_and_bad_input_get_kafkas_answers() {
     pipelined_requests_keep_their_order(client);
     a_repeated_batch_is_stored_once(client);
     topics_are_validated(client);
+    each_version_has_its_meaning(client);
+    topics_with_rules_for_timestamps(client);
+}
+
+fn each_version_has_its_meaning(client: &mut Client) {
+    let plain = batch("x");
+    let (header, records) = plain.split_at(61);
+    let mut zstd = [header, b"\x28\xb5\x2f\xfd\0\x58", &[(records.len() << 3 | 1) as u8, 0, 0], records].concat();
+    (zstd[11], zstd[22]) = (zstd.len() as u8 - 12, 4);
+    let crc = crc32c::crc32c(&zstd[21..]);
+    zstd[17..21].copy_from_slice(&crc.to_be_bytes());
+    let request = produce("zstd", zstd.into());
+    let codes =
+        [6, 7].map(|version| client.call_in_version(version, &request).responses[0].partition_responses[0].error_code);
+    assert_eq!(codes, [ErrorCode::UNSUPPORTED_COMPRESSION_TYPE, ErrorCode::NONE]);
+
+    let request = MetadataRequest { include_cluster_authorized_operations: true, ..Default::default() };
+    assert!(client.call_in_version(8, &request).cluster_authorized_operations > 0);
+
+    let join = JoinGroupRequest { member_id: String::new(), group_instance_id: Some("i".into()), ..new_member(client) };
+    let JoinGroupResponse { generation_id, member_id, .. } = client.call(&join);
+    client.call(&SyncGroupRequest { group_id: "g".into(), generation_id, member_id, ..Default::default() });
+    let restarts = [8, 9].map(|version| client.call_in_version(version, &join));
+    assert_eq!(restarts.map(|it| (it.leader == it.member_id, it.skip_assignment)), [(false, false), (true, true)]);
+}
+
+fn new_member(client: &mut Client) -> JoinGroupRequest {
+    let find = FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..Default::default() };
+    eventually("the group has a coordinator", || client.call(&find).coordinators[0].error_code.into_result().ok());
+    let offsets = OffsetFetchRequest { group_id: "g".into(), ..Default::default() };
+    eventually("the coordinator is ready", || client.call(&offsets).error_code.into_result().ok());
+    client.new_member(100)
+}
+
+fn topics_with_rules_for_timestamps(client: &mut Client) {
+    for (name, value) in [("message.timestamp.type", "LogAppendTime"), ("message.timestamp.after.max.ms", "1000")] {
+        let configs = vec![CreatableTopicConfig { name: name.into(), value: Some(value.into()) }];
+        let topic = CreatableTopic {
+            name: value.into(),
+            num_partitions: 1,
+            replication_factor: -1,
+            configs,
+            ..Default::default()
+        };
+        client.call(&CreateTopicsRequest { topics: vec![topic], timeout_ms: 30_000, ..Default::default() });
+        eventually("the partition is served", || client.fetch(value, 0, 0).ok());
+    }
+    let producer_id = client.call(&InitProducerIdRequest::default()).producer_id;
+    let records = [record("a"), Record { timestamp_ms: 1 << 50, ..record("b") }, record("c")];
+    let batch = Batch::build(&records, Some(Sequence { producer_id, epoch: 0, first: 0 }));
+    let [first, repeated, refused] = ["LogAppendTime", "LogAppendTime", "1000"].map(|topic| {
+        client.call(&produce(topic, batch.bytes().clone())).responses.remove(0).partition_responses.remove(0)
+    });
+    assert!(first.log_append_time_ms > 0 && repeated == first, "{first:?} {repeated:?}");
+    assert_eq!(refused.error_code, ErrorCode::INVALID_TIMESTAMP);
+    assert!(refused.record_errors.iter().map(|error| error.batch_index).eq([1]));
 }
 
 fn undecodable_requests_close_their_connection(addr: &str) {
@@ -69,6 +125,7 @@ fn bad_batches_store_nothing(client: &mut Client) {
         (produce("log", damaged.into()), ErrorCode::CORRUPT_MESSAGE),
         (produce("log", batch(vec![0; 3 << 20])), ErrorCode::MESSAGE_TOO_LARGE),
         (produce("log", batch("x").repeat(2).into()), ErrorCode::INVALID_RECORD),
+        (produce("log", [&7_i64.to_be_bytes(), &batch("x")[8..]].concat().into()), ErrorCode::INVALID_RECORD),
         (ProduceRequest { acks: 2, ..produce("log", batch("x")) }, ErrorCode::INVALID_REQUIRED_ACKS),
     ] {
         assert_eq!(client.produce(&request), Err(code));

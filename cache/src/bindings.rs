@@ -1,12 +1,16 @@
-//! Which keys of database 0 show keys of another store, called the source.
+//! Which cache keys show keys of another store, called the source.
 
 use std::str::FromStr;
 
 use bytes::Bytes;
 
-/// Pairs of a cache key prefix and a source key prefix, written as `CACHE=SOURCE,...`.
+use crate::DATABASES;
+
+/// Each has a database, a cache key prefix and a source key prefix. They are written as `DATABASE/CACHE=SOURCE,...`.
+///
+/// Cache prefixes do not overlap, even in different databases, so a name is bound at most once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Bindings(Vec<(Bytes, Bytes)>);
+pub struct Bindings(Vec<(u8, Bytes, Bytes)>);
 
 impl Bindings {
     /// Without bindings, read-through is off.
@@ -16,7 +20,12 @@ impl Bindings {
 
     /// Whether the source supplies the value of this cache key.
     pub fn binds(&self, db: u8, key: &[u8]) -> bool {
-        db == 0 && self.0.iter().any(|(prefix, _)| key.starts_with(prefix))
+        self.0.iter().any(|(bound, prefix, _)| *bound == db && key.starts_with(prefix))
+    }
+
+    /// The database of each binding.
+    pub fn databases(&self) -> impl Iterator<Item = u8> {
+        self.0.iter().map(|(db, ..)| *db)
     }
 
     /// Whether a cache key shows one of these source keys. As in etcd, an empty `end` selects only `key`, and a zero
@@ -24,15 +33,20 @@ impl Bindings {
     pub fn covers_source(&self, key: &[u8], end: &[u8]) -> bool {
         self.0
             .iter()
-            .any(|(_, prefix)| key.starts_with(prefix) || key < &prefix[..] && (end == [0] || end > &prefix[..]))
+            .any(|(.., prefix)| key.starts_with(prefix) || key < &prefix[..] && (end == [0] || end > &prefix[..]))
+    }
+
+    /// The database in which the key is bound, or 0 if it is not.
+    pub(crate) fn database(&self, key: &[u8]) -> u8 {
+        self.0.iter().find(|(_, prefix, _)| key.starts_with(prefix)).map_or(0, |(db, ..)| *db)
     }
 
     pub(crate) fn source_key(&self, key: &[u8]) -> Option<Bytes> {
-        self.0.iter().find_map(|(cache, source)| replace_prefix(key, cache, source))
+        self.0.iter().find_map(|(_, cache, source)| replace_prefix(key, cache, source))
     }
 
     pub(crate) fn cache_keys(&self, source_key: &[u8]) -> Vec<Bytes> {
-        self.0.iter().filter_map(|(cache, source)| replace_prefix(source_key, source, cache)).collect()
+        self.0.iter().filter_map(|(_, cache, source)| replace_prefix(source_key, source, cache)).collect()
     }
 }
 
@@ -41,18 +55,22 @@ impl FromStr for Bindings {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mut pairs: Vec<(Bytes, Bytes)> = Vec::new();
-        for pair in text.split_terminator(',') {
-            let prefixes: Vec<_> = pair.split('=').map(str::as_bytes).collect();
-            let [cache @ [_, ..], source @ [_, ..]] = *prefixes else {
+        let mut pairs: Vec<(u8, Bytes, Bytes)> = Vec::new();
+        for binding in text.split_terminator(',') {
+            let Some((Ok(db @ ..DATABASES), pair)) = binding.split_once('/').map(|(db, pair)| (db.parse(), pair))
+            else {
                 return Err(
-                    "CACHE_PREFIX=KEY_PREFIX,... with prefixes that are not empty and contain neither = nor a comma",
+                    "DATABASE/CACHE_PREFIX=KEY_PREFIX,... with a database from 0 to 15, such as 8/user:=/users/",
                 );
             };
-            if pairs.iter().any(|(other, _)| other.starts_with(cache) || cache.starts_with(other)) {
+            let prefixes: Vec<_> = pair.split('=').map(str::as_bytes).collect();
+            let [cache @ [_, ..], source @ [_, ..]] = *prefixes else {
+                return Err("prefixes that are not empty and contain neither = nor a comma");
+            };
+            if pairs.iter().any(|(_, other, _)| other.starts_with(cache) || cache.starts_with(other)) {
                 return Err("cache prefixes that do not overlap");
             }
-            pairs.push((Bytes::copy_from_slice(cache), Bytes::copy_from_slice(source)));
+            pairs.push((db, Bytes::copy_from_slice(cache), Bytes::copy_from_slice(source)));
         }
         Ok(Self(pairs))
     }
@@ -68,7 +86,7 @@ mod tests {
 
     #[test]
     fn a_range_is_covered_exactly_if_it_can_hold_a_bound_key() {
-        let bindings: Bindings = "u:=m/".parse().unwrap();
+        let bindings: Bindings = "8/u:=m/".parse().unwrap();
         let covers = |(key, end): (&str, &str)| bindings.covers_source(key.as_bytes(), end.as_bytes());
         assert!(
             [("m/", ""), ("m/1", ""), ("a", "m/0"), ("a", "z"), ("\0", "\0"), ("m/5", "z")].into_iter().all(covers)
@@ -78,6 +96,10 @@ mod tests {
 
     #[test]
     fn ambiguous_bindings_are_rejected() {
-        assert!(["a", "a=", "=a", "a=b=c", "a=x,ab=y"].iter().all(|text| text.parse::<Bindings>().is_err()));
+        assert!(
+            ["a=b", "a=/b", "16/a=b", "0/a", "0/a=", "0/=a", "0/a=b=c", "0/a=x,1/ab=y"]
+                .iter()
+                .all(|text| text.parse::<Bindings>().is_err())
+        );
     }
 }

@@ -105,7 +105,7 @@ pub use error::{Error, FormatError};
 pub use fill::{Claim, FillToken, Fills};
 pub use glob::glob_match;
 pub use keyspace::{
-    ChangedKeys, Class, DATABASES, DatabaseStats, EventClasses, Keyspace, Policy, Stats, UnknownPolicy,
+    ChangedKeys, Class, Classes, DATABASES, DatabaseStats, EventClasses, Keyspace, Policy, Stats, UnknownPolicy,
 };
 pub use number::parse_int;
 pub use resp::{Parser, Protocol, ProtocolError, Request, Writer, encode_request};

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::acl::Rules;
 use crate::durable::{Durable, Stamp};
 use crate::error::Error;
-use crate::keyspace::{Access, Class, DATABASES, Entry, Keyspace};
+use crate::keyspace::{Access, Class, Classes, DATABASES, Entry, Keyspace};
 
 /// Compares, and the steps to take if they hold or fail. Compares of other stores also decide the branch.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -35,6 +35,9 @@ pub struct Txn {
     /// The leader's results. Required if a key is in the memory class.
     #[prost(message, optional, tag = "5")]
     pub memory: Option<Evaluation>,
+    /// See [`Self::with_classes`].
+    #[prost(uint32, optional, tag = "14")]
+    pub memory_databases: Option<u32>,
 }
 
 /// A condition on one key.
@@ -129,10 +132,10 @@ pub enum TxnError {
     #[error("{}", Error::OOM)]
     OutOfMemory = 2,
     /// Use Redis commands for values of this size.
-    #[error("a transaction can read at most 1 MiB from cache databases 0 to 7 and 32 MiB from databases 8 to 15")]
+    #[error("a transaction can read at most 1 MiB from the cache's memory databases and 32 MiB from durable ones")]
     TooLarge = 3,
     /// Retry.
-    #[error("the leader could not evaluate the keys in cache databases 0 to 7; try again")]
+    #[error("the leader could not evaluate the cache keys; try again")]
     NotEvaluated = 4,
     /// Move the key's slot to group 0, then retry.
     #[error("a transaction can only use cache keys whose slots are in group 0; move the slot with `triune slots move`")]
@@ -142,12 +145,18 @@ pub enum TxnError {
 impl Txn {
     /// Creates a transaction without a limit that the leader has not evaluated yet.
     pub fn new(compares: Vec<Compare>, success: Vec<Step>, failure: Vec<Step>) -> Self {
-        Self { compares, success, failure, bytes_max: 0, memory: None }
+        Self { compares, success, failure, ..Self::default() }
+    }
+
+    /// Records the classes that the leader knows. The transaction fails if one of its keys has another by then.
+    #[must_use]
+    pub fn with_classes(self, classes: Classes) -> Self {
+        Self { memory_databases: classes.to_field(), ..self }
     }
 
     /// Iterates over the keys of one class in the compares and both branches. A key may repeat.
     pub fn keys(&self, class: Class) -> impl Iterator<Item = (u8, &Bytes)> {
-        self.all_keys().filter_map(move |(db, key)| Some((in_class(db, class)?, key)))
+        self.all_keys().filter_map(move |(db, key)| Some((self.in_class(db, class)?, key)))
     }
 
     /// Whether the rules allow the `GET`, `SET` and `DEL` commands that the compares and both branches stand for.
@@ -172,12 +181,16 @@ impl Txn {
         self.compares.iter().map(|compare| (compare.db, &compare.key)).chain(steps)
     }
 
+    fn in_class(&self, db: u32, class: Class) -> Option<u8> {
+        u8::try_from(db).ok().filter(|&db| db < DATABASES && Classes::from_field(self.memory_databases).of(db) == class)
+    }
+
     fn branch(&self, held: bool) -> &[Step] {
         if held { &self.success } else { &self.failure }
     }
 
     fn steps(&self, held: bool, class: Class) -> impl Iterator<Item = (u8, &Step)> {
-        self.branch(held).iter().filter_map(move |step| Some((in_class(step.db, class)?, step)))
+        self.branch(held).iter().filter_map(move |step| Some((self.in_class(step.db, class)?, step)))
     }
 
     fn memory_results(&self, held: bool) -> Result<&[StepResult], TxnError> {
@@ -264,6 +277,10 @@ impl Durable {
         if txn.all_keys().any(|(db, _)| db >= DATABASES.into()) {
             return Err(TxnError::NoSuchDatabase);
         }
+        let is_outdated = |now: Classes| txn.all_keys().any(|(db, _)| txn.in_class(db, now.of(db as u8)).is_none());
+        if self.classes().is_some_and(is_outdated) {
+            return Err(TxnError::NotEvaluated);
+        }
         if !txn.all_keys().all(|(_, key)| self.keyspace().holds_key(key)) {
             return Err(TxnError::OtherGroup);
         }
@@ -271,7 +288,7 @@ impl Durable {
         let mut durable = part.preview(keyspace, held, keyspace.exceeds(txn.bytes_max))?.into_iter();
         let mut memory = txn.memory_results(held)?.iter().cloned();
         let next =
-            |step: &Step| if in_class(step.db, Class::Memory).is_some() { memory.next() } else { durable.next() };
+            |step: &Step| if txn.in_class(step.db, Class::Memory).is_some() { memory.next() } else { durable.next() };
         txn.branch(held).iter().map(next).collect::<Option<_>>().ok_or(TxnError::NotEvaluated)
     }
 
@@ -281,6 +298,8 @@ impl Durable {
     /// Exactly when [`Self::check`] fails.
     pub fn commit(&mut self, txn: &Txn, held: bool, stamp: Stamp) -> Result<Vec<StepResult>, TxnError> {
         let results = self.check(txn, held, stamp.now_ms)?;
+        self.advance(stamp);
+        self.choose_classes(txn.memory_databases);
         Part { txn, class: Class::Durable, now_ms: stamp.now_ms }.write(self.advance(stamp), held);
         Ok(results)
     }
@@ -296,7 +315,8 @@ struct Part<'a> {
 impl Part<'_> {
     fn compares_hold(&self, keyspace: &Keyspace) -> bool {
         self.txn.compares.iter().all(|compare| {
-            in_class(compare.db, self.class)
+            self.txn
+                .in_class(compare.db, self.class)
                 .is_none_or(|db| compare.holds(keyspace.peek(db, &compare.key, self.now_ms)))
         })
     }
@@ -339,10 +359,6 @@ impl Part<'_> {
             }
         }
     }
-}
-
-fn in_class(db: u32, class: Class) -> Option<u8> {
-    u8::try_from(db).ok().filter(|&db| db < DATABASES && Class::of(db) == class)
 }
 
 /// Values read from the memory class travel in the log entry.

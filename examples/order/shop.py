@@ -12,7 +12,6 @@ import kafka
 import redis
 
 HOST = "127.0.0.1"
-CACHE_DB = 8  # In Triune, databases 8 to 15 are replicated and durable.
 TOPIC = "orders"
 
 
@@ -23,7 +22,7 @@ class OneTransaction:
         self.etcd = Etcd(options.etcd)
 
     async def place(self, key, value, after_first_write):
-        writes = [key, f".triune/cache/{CACHE_DB}/{key}", f".triune/mq/{TOPIC}//{key}"]
+        writes = [key, f".triune/cache/0/{key}", f".triune/mq/{TOPIC}//{key}"]
         is_new = await self.etcd.put_unless_exists(key, writes, value)
         after_first_write()
         return is_new
@@ -76,7 +75,7 @@ class Etcd:
 def connect_cache(ports):
     """A Redis client takes one address, so try the members in turn."""
     for port in ports:
-        client = redis.Redis(HOST, port, db=CACHE_DB, retry=None)
+        client = redis.Redis(HOST, port, retry=None)
         try:
             client.ping()
             return client

@@ -105,7 +105,7 @@ enum Action {
     Consume(queue::consume::Options),
     /// List consumer groups, show their lag or reset their offsets
     ConsumerGroup(queue::consumer_group::Options),
-    /// Save all three stores to a file while the cluster keeps serving (except cache databases 0 to 7)
+    /// Save all three stores to a file while the cluster keeps serving (except the cache's memory databases)
     Backup(backup::save::Options),
     /// Fill the data directory of a new cluster's member from a backup or an etcd snapshot
     Restore(backup::restore::Options),

@@ -3,11 +3,12 @@
 use bytes::Bytes;
 
 use super::Speculation;
+use crate::keyspace::{Classes, DATABASES, TABLES, stored_number};
 
 /// Commands of one connection that run without anything in between: a pipeline or a transaction.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Batch {
-    /// The database selected at the start, from 8 to 15.
+    /// The database selected at the start.
     #[prost(uint32, tag = "1")]
     pub db: u32,
     /// Whether the replies use RESP3.
@@ -43,6 +44,33 @@ pub struct Batch {
     /// For commands on all keys: the [digest](crate::partition::SlotSet::digest) of the slots that they must cover.
     #[prost(fixed64, tag = "15")]
     pub slots_digest: u64,
+    /// If set, the [`Classes`] by which the sender has routed the batch. It runs only if they are still in force.
+    #[prost(uint32, optional, tag = "14")]
+    pub memory_databases: Option<u32>,
+}
+
+impl Batch {
+    pub(crate) fn classes(&self) -> Classes {
+        Classes::from_field(self.memory_databases)
+    }
+
+    /// The database that a number in this batch stands for. Only scripts can reach functions and receipts.
+    pub(crate) fn database(&self, number: i64) -> Option<u8> {
+        let db = u8::try_from(number).ok();
+        match self.speculation {
+            None => db.filter(|db| *db < DATABASES),
+            Some(_) if self.revision < 4 => db.filter(|db| *db < DATABASES).map(stored_number),
+            Some(_) => db.filter(|db| *db < TABLES),
+        }
+    }
+
+    /// Applies [`Self::database`] to the keys that scripts have used.
+    pub(super) fn with_current_numbers(mut self) -> Self {
+        if let Some(Speculation { reads, wanted, .. }) = self.speculation.as_deref_mut().filter(|_| self.revision < 4) {
+            reads.iter_mut().chain(wanted).for_each(|key| key.db = stored_number(key.db as u8).into());
+        }
+        self
+    }
 }
 
 /// A key as `WATCH` saw it.
@@ -86,6 +114,6 @@ pub enum End {
     WatchFailed,
     /// The transaction adds data and the keyspace is above its limit. Nothing ran.
     OutOfMemory,
-    /// The group does not have the slots. Nothing ran.
+    /// The group does not have the slots, or a database has changed its class. Nothing ran.
     Moved,
 }

@@ -24,19 +24,19 @@ pub use cost::Budget;
 use cost::{copy_cost, whole_cost};
 pub use run::Run;
 pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow, command_seeds};
+pub(crate) use speculation::Findings;
 pub use speculation::Speculation;
-pub(crate) use speculation::{Findings, RECEIPTS_DB};
 use steps::SlotRows;
 
 use crate::command::{Command, Flags};
 use crate::error::FormatError;
-use crate::keyspace::{ChangedKeys, Class, Keyspace, RowLoader};
+use crate::keyspace::{ChangedKeys, Class, Keyspace, RECEIPTS_DB, RowLoader};
 use crate::number::parse_int;
 use crate::partition::Ownership;
 use crate::resp::Parser;
 use crate::txn::Txn;
 
-/// One replica of databases 8 to 15. It never evicts.
+/// One replica of the durable databases. It never evicts.
 #[derive(Debug)]
 pub struct Durable {
     keyspace: Keyspace,
@@ -207,7 +207,7 @@ impl Loader {
 
 impl Batch {
     /// The version of what commands do. A member must not apply a batch of a later revision.
-    pub const REVISION: u32 = 3;
+    pub const REVISION: u32 = 4;
 
     /// Whether one of the commands has these flags. O(commands).
     pub fn has(&self, flags: Flags) -> bool {
@@ -219,7 +219,7 @@ impl Batch {
         let (exempts_receipts, mut is_receipt) = (self.speculation.is_some() && self.revision >= 3, false);
         self.any(|command, args| {
             if let ("select", [_, db]) = (command.name, args) {
-                is_receipt = exempts_receipts && parse_int(db) == Some(RECEIPTS_DB.into());
+                is_receipt = exempts_receipts && parse_int(db).and_then(|db| self.database(db)) == Some(RECEIPTS_DB);
             }
             command.flags.contains(Flags::DENYOOM) && !is_receipt
         })

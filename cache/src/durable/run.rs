@@ -9,7 +9,7 @@ use super::{Batch, Budget, End, Replies, Stamp};
 use crate::command::{Call, Command, Flags, Outcome};
 use crate::error::Error;
 use crate::hash::{Hasher, Rng};
-use crate::keyspace::{Class, DATABASES, Keyspace, Policy};
+use crate::keyspace::{Class, Keyspace, Policy};
 use crate::number::parse_int;
 use crate::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
 
@@ -32,8 +32,8 @@ impl Run {
     /// Without `replies_wanted`, reads are skipped and the replies are empty.
     pub fn new(batch: Batch, stamp: Stamp, replies_wanted: bool) -> Self {
         let seed = batch.speculation.as_ref().map_or(stamp.seed, |speculation| speculation.seed);
-        let (selected, seeds) = (durable_db(batch.db.into()), command_seeds(seed));
-        let replies = Replies::default();
+        let (selected, seeds) = (batch.database(batch.db.into()), command_seeds(seed));
+        let (batch, replies) = (batch.with_current_numbers(), Replies::default());
         Self { batch, stamp, has_begun: false, replies_wanted, replies, write_reply_bytes: 0, selected, seeds }
     }
 
@@ -46,7 +46,7 @@ impl Run {
     pub(super) fn begin(&mut self, keyspace: &mut Keyspace, before_ms: u64) {
         let (batch, now_ms) = (&self.batch, self.now_ms());
         keyspace.set_limit(batch.bytes_max, Policy::default());
-        let version = |db: u32, key| Some(keyspace.version(durable_db(db.into())?, key, now_ms));
+        let version = |db: u32, key| Some(keyspace.version(batch.database(db.into())?, key, now_ms));
         if !keyspace.holds_batch(batch) {
             self.replies.end = End::Moved;
         } else if batch.multi && keyspace.is_full() && batch.has(Flags::DENYOOM) {
@@ -92,6 +92,7 @@ impl Run {
 
     fn execute(&mut self, keyspace: &mut Keyspace, command: Result<&'static Command, Error>, args: &[&[u8]]) {
         let call = command.as_ref().ok().and_then(|command| self.call(command, args));
+        let call = call.filter(|call| keyspace.classes.of(call.db) == Class::Durable);
         let may_skip = call.is_some_and(|call| !self.runs_everywhere(call.command));
         let is_full = self.replies.bytes.len() > BULK_BYTES_MAX;
         let Batch { resp3, bytes_max, .. } = self.batch;
@@ -159,18 +160,12 @@ pub(crate) fn can_grow(command: &Command) -> bool {
     command.flags.contains(Flags::DENYOOM) || matches!(command.name, "xreadgroup" | "xclaim" | "xautoclaim")
 }
 
-/// Functions and receipts are in databases that only a commit of scripts can select.
 fn select(args: &[&[u8]], batch: &Batch, selected: &mut Option<u8>, out: &mut Writer<'_>) {
-    let is_allowed = |db: &u8| *db < DATABASES && (Class::of(*db) == Class::Durable || batch.speculation.is_some());
-    let Some(db) = args.last().and_then(|arg| parse_int(arg)?.try_into().ok()).filter(is_allowed) else {
+    let Some(db) = args.last().and_then(|arg| batch.database(parse_int(arg)?)) else {
         return out.error(Error::NO_SUCH_DB);
     };
     *selected = Some(db);
     out.ok();
-}
-
-fn durable_db(number: i64) -> Option<u8> {
-    u8::try_from(number).ok().filter(|&db| db < DATABASES && Class::of(db) == Class::Durable)
 }
 
 /// A pipeline ends once its writes have returned this much, so that no popped element has to be dropped.

@@ -11,7 +11,7 @@ use prost::Message;
 
 use super::cost::whole_cost;
 use super::{End, Replies, Watch};
-use crate::keyspace::{DATABASES, Entry, KeyCopy, Keyspace};
+use crate::keyspace::{Entry, KeyCopy, Keyspace, RECEIPTS_DB, TABLES};
 
 /// Makes a [`Batch`](super::Batch) a request of the member that runs scripts.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -154,8 +154,5 @@ impl Speculation {
 }
 
 fn database(number: u32) -> u8 {
-    number as u8 % DATABASES
+    number as u8 % TABLES
 }
-
-/// Holds the outcome of each connection's last script. Clients cannot select it: its number belongs to the memory class.
-pub(crate) const RECEIPTS_DB: u8 = 1;

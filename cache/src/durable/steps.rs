@@ -6,8 +6,8 @@ use prost::Message;
 use super::cost::whole_cost;
 use super::{Durable, Stamp};
 use crate::error::FormatError;
-use crate::keyspace::Intake;
-use crate::partition::{Claim, Export, Import, Layout, Ownership, Phase, Step, StepResult};
+use crate::keyspace::{Classes, Intake};
+use crate::partition::{Claim, Export, Import, Layout, Ownership, Phase, Reclassify, Step, StepResult};
 
 /// The contents of the rows, as they were last taken or loaded.
 #[derive(Debug, Default)]
@@ -34,10 +34,26 @@ impl Durable {
         &self.ownership
     }
 
+    /// Returns `None` in a new cluster. Its first owner or transaction chooses the classes.
+    pub fn classes(&self) -> Option<Classes> {
+        let Ownership { layout, tenure, .. } = &self.ownership;
+        (layout.version > 0 || *tenure > 0 || self.keyspace.change_count() > 0).then(|| layout.classes())
+    }
+
+    /// Has an effect only in a new cluster.
+    pub(crate) fn choose_classes(&mut self, field: Option<u32>) {
+        if field.is_some() && self.classes().is_none() {
+            self.adopt(self.ownership.layout.with_classes(Classes::from_field(field)));
+        }
+    }
+
     /// Applies a logged step. `result_wanted` is true at the member that proposed it.
     pub fn step(&mut self, step: Step, stamp: Stamp, result_wanted: bool) -> StepResult {
         let is_unused = self.clock_ms.is_none();
         self.advance(stamp);
+        if let Step::Claim(claim) = &step {
+            self.choose_classes(claim.memory_databases);
+        }
         let Ownership { goal, tenure, epoch, .. } = &mut self.ownership;
         match step {
             Step::Assign(span) if span.is_valid() => *goal = goal.with(span),
@@ -48,7 +64,8 @@ impl Durable {
             Step::Export(_) => self.keyspace.end_export(),
             Step::Import(import) => return self.import(&import),
             Step::Sweep(move_number) => return self.sweep(move_number),
-            Step::Claim(Claim { epoch: claimed, groups }) => {
+            Step::Reclassify(change) => self.reclassify(&change),
+            Step::Claim(Claim { epoch: claimed, groups, .. }) => {
                 if is_unused && groups > 1 {
                     *goal = goal.balanced(groups);
                 }
@@ -105,7 +122,16 @@ impl Durable {
     fn adopt(&mut self, layout: Layout) {
         if layout.version > self.ownership.layout.version {
             self.keyspace.set_slots(layout.map.slots_of(layout.home()));
-            self.ownership.layout = layout;
+            (self.keyspace.classes, self.ownership.layout) = (layout.classes(), layout);
+        }
+    }
+
+    /// The version rises even if no class changes, so that a late copy of the step has no effect.
+    fn reclassify(&mut self, change: &Reclassify) {
+        let Ownership { layout, tenure, .. } = &self.ownership;
+        if (change.version, change.tenure) == (layout.version, *tenure) && layout.is_all_in_first_group() {
+            let wanted = Classes::from_field(change.memory_databases);
+            self.adopt(layout.with_classes(layout.classes().changed_to(wanted, |db| self.keyspace.has_keys(db))));
         }
     }
 

@@ -38,7 +38,7 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     }
     let ttl_ms = u64::try_from(int(ttl)?).or(Err(Error::new("ERR Invalid TTL value, must be >= 0")))?;
     let payload = Decoder::open(payload).ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
-    let string_bytes = if Class::of(cx.db.number) == Class::Durable { DURABLE_BYTES_MAX } else { BULK_BYTES_MAX };
+    let string_bytes = if cx.db.class() == Class::Durable { DURABLE_BYTES_MAX } else { BULK_BYTES_MAX };
     let value = payload.value(cx.db.hasher(), Limits { string_bytes, value_bytes: 4 * string_bytes });
     let value = value.ok_or(Error::new("ERR Bad data format"))?;
     match (ttl_ms > 0).then(|| ttl_ms.saturating_add(origin_ms).min(i64::MAX as u64)) {

@@ -65,9 +65,11 @@ fn redeem(cx: &mut Context, key: &[u8], token: &[u8]) -> Result<bool> {
 
 /// Tokens are not replicated.
 fn require_memory_class(cx: &Context) -> Result {
-    match Class::of(cx.db.number) {
+    match cx.db.class() {
         Class::Memory => Ok(()),
-        Class::Durable => Err(Error::new("ERR fill tokens exist only in databases 0 to 7")),
+        Class::Durable => {
+            Err(Error::new("ERR fill tokens exist only in the databases that --cache-memory-databases names"))
+        }
     }
 }
 

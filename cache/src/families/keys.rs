@@ -5,7 +5,7 @@ use super::common::Scan;
 use super::{Args, Context};
 use crate::error::{Error, Result};
 use crate::glob::glob_match;
-use crate::keyspace::{Class, DATABASES, Entry};
+use crate::keyspace::{DATABASES, Entry};
 use crate::resp::Writer;
 use crate::table::Item;
 
@@ -106,9 +106,7 @@ pub(crate) fn flushdb(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn flushall(cx: &mut Context, args: Args) -> Result {
     check_flush_mode(args)?;
-    // A durable keyspace keeps functions and receipts under the numbers of the memory class.
-    let first = if Class::of(cx.db.number) == Class::Durable { DATABASES / 2 } else { 0 };
-    (first..DATABASES).for_each(|db| cx.db.other(db).clear());
+    (0..DATABASES).for_each(|db| cx.db.other(db).clear());
     cx.reply(Writer::ok)
 }
 
@@ -145,11 +143,11 @@ fn int32(arg: &[u8]) -> Result<i64> {
     int_within(arg, i32::MIN.into()..=i32::MAX.into())
 }
 
-fn database(cx: &Context, number: i64) -> Result<u8> {
+fn database(cx: &mut Context, number: i64) -> Result<u8> {
     let db = u8::try_from(number).ok().filter(|&db| db < DATABASES).ok_or(Error::NO_SUCH_DB)?;
-    if Class::of(db) == Class::of(cx.db.number) { Ok(db) } else { Err(OTHER_CLASS) }
+    if cx.db.other(db).class() == cx.db.class() { Ok(db) } else { Err(OTHER_CLASS) }
 }
 
 const SAME_OBJECT: Error = Error::new("ERR source and destination objects are the same");
 const OTHER_CLASS: Error =
-    Error::new("ERR the selected and the named databases must all be in memory (0 to 7) or all be durable (8 to 15)");
+    Error::new("ERR a command cannot use both memory databases (--cache-memory-databases) and durable databases");

@@ -137,12 +137,12 @@ pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]
     if offset.saturating_add(bytes.len()) > BULK_BYTES_MAX {
         return Err(Error::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
     }
-    if offset + bytes.len() > DURABLE_BYTES_MAX && Class::of(cx.db.number) == Class::Durable {
+    if offset + bytes.len() > DURABLE_BYTES_MAX && cx.db.class() == Class::Durable {
         return Err(Error::new("ERR string exceeds maximum allowed size (32 MiB in a durable database)"));
     }
     // Otherwise a request of 30 bytes could take 512 MiB, whatever the limit.
     let (end, limit) = ((offset + bytes.len()) as u64, cx.db.bytes_max());
-    if limit != 0 && end > limit.max(ALWAYS_ALLOWED_BYTES) && Class::of(cx.db.number) == Class::Memory {
+    if limit != 0 && end > limit.max(ALWAYS_ALLOWED_BYTES) && cx.db.class() == Class::Memory {
         return Err(Error::OOM);
     }
     cx.db.write_at(key, offset, bytes);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::ledger::Ledger;
-use super::{Class, Keyspace, Notice};
+use super::{DATABASES, Keyspace, Notice};
 
 /// The keys that have changed since the last report.
 #[derive(Debug, Default)]
@@ -35,9 +35,8 @@ impl Ledger {
     #[inline]
     pub(super) fn note_change(&mut self, db: u8, key: &[u8]) {
         self.written(db, key);
-        // A durable keyspace uses the other class's databases for itself.
         if let Some(changes @ ChangedKeys { all: false, .. }) = &mut self.changes
-            && (self.journal.is_none() || Class::of(db) == Class::Durable)
+            && db < DATABASES
         {
             changes.bytes += key.len() + size_of::<(Bytes, bool)>();
             if changes.bytes > BYTES_MAX {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::entry::Entry;
+use super::stored_number;
 use crate::hash::Hasher;
 use crate::table::Item;
 use crate::value::Row;
@@ -22,7 +23,13 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn key_changed(&mut self, db: u8, entry: &Entry) {
-        let facts = [db.into(), entry.hash().into(), entry.version, entry.bytes(), entry.deadline().unwrap_or(0)];
+        let facts = [
+            stored_number(db).into(),
+            entry.hash().into(),
+            entry.version,
+            entry.bytes(),
+            entry.deadline().unwrap_or(0),
+        ];
         self.chain(facts.map(u64::to_le_bytes).as_flattened());
         self.chain(entry.string().unwrap_or_default());
         self.keys.insert((db, entry.name().to_vec()));

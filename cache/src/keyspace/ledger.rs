@@ -1,6 +1,5 @@
 //! Everything that must follow a change to an entry: bytes, deadlines, versions, eviction queues and rows.
 
-use super::PerDatabase;
 use super::changes::ChangedKeys;
 use super::defragmentation::Holes;
 use super::entry::Entry;
@@ -9,6 +8,7 @@ use super::journal::Journal;
 use super::loading::Loading;
 use super::ready::ReadyKeys;
 use super::transfer::Outflow;
+use super::{PerDatabase, stored_number};
 use crate::deadlines::Deadlines;
 use crate::table::Item;
 use crate::value::Value;
@@ -141,7 +141,7 @@ impl Ledger {
 }
 
 pub(super) fn bucket(db: u8, hash: u32) -> u16 {
-    (hash as u16 ^ u16::from(db)) % BUCKETS
+    (hash as u16 ^ u16::from(stored_number(db))) % BUCKETS
 }
 
 pub(super) const BUCKETS: u16 = 4096;

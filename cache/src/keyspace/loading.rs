@@ -40,7 +40,7 @@ impl Ledger {
 
     #[cold]
     fn end_loading(&mut self, db: u8, key: &[u8]) {
-        if db == 0 {
+        if self.loading.bindings.binds(db, key) {
             self.loading.unload(key);
         }
         if !self.loading.fills.is_empty() && self.loading.fills.revoke(&fill_key(db, key)) {
@@ -105,14 +105,14 @@ impl Keyspace {
         self.unload(&key, now_ms);
         if let Some(value) = value {
             self.notices.current = None;
-            self.view(0, now_ms, Access::Write).set(&key, value, None);
+            self.view(self.bindings().database(&key), now_ms, Access::Write).set(&key, value, None);
         }
         self.ledger.loading.loaded_bytes += key.len() + ENTRY_BYTES;
         self.ledger.loading.loaded.insert(key);
     }
 
     pub(crate) fn unload(&mut self, key: &[u8], now_ms: u64) {
-        self.view(0, now_ms, Access::Write).delete(key);
+        self.view(self.bindings().database(key), now_ms, Access::Write).delete(key);
         self.ledger.loading.unload(key);
     }
 

@@ -6,6 +6,7 @@
 //! 4. In the durable class a read changes nothing that a later write can observe.
 
 mod changes;
+mod classes;
 mod copies;
 mod defragmentation;
 mod entry;
@@ -25,6 +26,8 @@ use std::hint::black_box;
 use std::ops::{Index, IndexMut};
 
 pub use changes::ChangedKeys;
+pub(crate) use classes::{CATALOG_DB, RECEIPTS_DB, TABLES, stored_number};
+pub use classes::{Class, Classes, DATABASES};
 pub(crate) use copies::KeyCopy;
 use defragmentation::Pass;
 pub(crate) use entry::Entry;
@@ -43,26 +46,8 @@ pub(crate) use view::{Access, View};
 use crate::hash::{Hasher, Rng};
 use crate::table::{Item, Place, Table};
 
-/// Databases are numbered from 0 to 15.
-pub const DATABASES: u8 = 16;
 /// Redis' default `stream-node-max-entries`.
 pub(crate) const STREAM_NODE_ENTRIES: u32 = 100;
-
-/// How a database keeps its keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
-    /// Databases 0 to 7: in the memory of one member, and lost if it crashes.
-    Memory,
-    /// Databases 8 to 15: replicated through the log.
-    Durable,
-}
-
-impl Class {
-    /// The class is fixed by the database number.
-    pub const fn of(db: u8) -> Self {
-        if db < DATABASES / 2 { Self::Memory } else { Self::Durable }
-    }
-}
 
 /// Keys and their values.
 ///
@@ -72,6 +57,8 @@ pub struct Keyspace {
     databases: Databases,
     ledger: Ledger,
     pub(crate) share: Share,
+    /// Only the databases of this keyspace's own class have keys.
+    pub(crate) classes: Classes,
     hasher: Hasher,
     notices: Notices,
     /// See [`Batch::stream_node_entries`](crate::Batch::stream_node_entries).
@@ -116,7 +103,7 @@ pub struct DatabaseStats {
 }
 
 #[derive(Debug, Default)]
-struct PerDatabase<T>([T; DATABASES as usize]);
+struct PerDatabase<T>([T; TABLES as usize]);
 
 type Databases = PerDatabase<Table<Entry>>;
 
@@ -130,6 +117,7 @@ impl Keyspace {
             databases: PerDatabase(std::array::from_fn(|_| Table::new())),
             ledger: Ledger::default(),
             share: Share::default(),
+            classes: Classes::default(),
             hasher: Hasher(seed),
             notices: Notices::default(),
             stream_node_entries: STREAM_NODE_ENTRIES,
@@ -214,9 +202,6 @@ impl Keyspace {
     /// Returns current sizes, and event counts since the last reset.
     pub fn stats(&self) -> Stats {
         let of = |db| DatabaseStats { keys: self.databases[db].len() as u64, expires: self.ledger.volatile[db] };
-        // Functions and receipts are not keys of any client.
-        let is_hidden = |db| self.ledger.journal.is_some() && Class::of(db) == Class::Memory;
-        let of = |db| if is_hidden(db) { DatabaseStats::default() } else { of(db) };
         Stats { used_bytes: self.used_bytes(), databases: std::array::from_fn(|db| of(db as u8)), ..self.counters }
     }
 
@@ -227,6 +212,11 @@ impl Keyspace {
 
     pub(crate) fn used_bytes(&self) -> u64 {
         self.ledger.bytes + self.ledger.eviction.queues.bytes()
+    }
+
+    /// Keys that have expired count until they are removed.
+    pub(crate) fn has_keys(&self, db: u8) -> bool {
+        self.databases[db].len() > 0
     }
 
     pub(crate) fn database_bytes(&self, db: u8) -> u64 {

@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 
-use super::{Class, Keyspace};
+use super::{DATABASES, Keyspace};
 use crate::command::Command;
 
 /// The value of `notify-keyspace-events`. It parses from and prints as Redis' letters. The default is none.
@@ -84,10 +84,8 @@ impl Keyspace {
 
     #[inline(never)]
     fn add_notice(&mut self, event: Event, db: u8, key: &[u8]) {
-        // A durable keyspace uses the other class's databases for itself.
-        let is_visible = self.ledger.journal.is_none() || Class::of(db) == Class::Durable;
         let Notices { wanted, list, bytes, current } = &mut self.notices;
-        if is_visible && wanted.has(event.0) && *bytes < BYTES_MAX {
+        if db < DATABASES && wanted.has(event.0) && *bytes < BYTES_MAX {
             *bytes += key.len() + size_of::<Notice>();
             list.push(Notice { event, db, key: Bytes::copy_from_slice(key) });
         }

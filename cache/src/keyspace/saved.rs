@@ -8,7 +8,7 @@ use prost::Message;
 use super::entry::Entry;
 use super::journal::Journal;
 use super::ledger::Footprint;
-use super::{DATABASES, Keyspace};
+use super::{Keyspace, TABLES, stored_number};
 use crate::error::FormatError;
 use crate::table::Item;
 use crate::value::Value;
@@ -75,7 +75,10 @@ impl Keyspace {
         }
         for (db, key) in journal.keys {
             let entry = self.databases[db].lookup(self.hasher.short(&key), &key);
-            put([&[KEY, db], key.as_slice()].concat(), entry.map(|entry| Record::of(entry).encode_to_vec()));
+            put(
+                [&[KEY, stored_number(db)], key.as_slice()].concat(),
+                entry.map(|entry| Record::of(entry).encode_to_vec()),
+            );
         }
         for ((id, name), value) in journal.elements {
             put([[ELEMENT].as_slice(), &id.to_be_bytes(), &name].concat(), value);
@@ -109,8 +112,8 @@ impl RowLoader {
             ([KEY, db, key @ ..], Some((keyspace, _))) => {
                 let entry = Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace, key)?;
                 if entry.collection().is_none() {
-                    keyspace.restore(*db, entry)?;
-                } else if self.collections.insert(entry.id(), (*db, entry)).is_some() {
+                    keyspace.restore(stored_number(*db), entry)?;
+                } else if self.collections.insert(entry.id(), (stored_number(*db), entry)).is_some() {
                     return Err(FormatError("collection id"));
                 }
             }
@@ -168,7 +171,7 @@ pub(super) fn validate(db: u8, entry: &Entry) -> Result<u8, FormatError> {
     if entry.collection().is_some_and(|collection| collection.len() == 0) {
         return Err(FormatError("empty collection"));
     }
-    Some(db).filter(|&db| db < DATABASES).ok_or(FormatError("database number"))
+    Some(db).filter(|&db| db < TABLES).ok_or(FormatError("database number"))
 }
 
 // The first byte of a row's key.

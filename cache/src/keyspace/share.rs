@@ -3,8 +3,6 @@
 //! Keys are not indexed by slot, which would cost memory for every key. During a move, the tables therefore also hold
 //! *strays*: keys that have arrived early or have not been deleted yet. No command sees or changes a stray.
 
-use std::ops::Range;
-
 use super::ledger::BUCKETS;
 use super::transfer::Intake;
 use super::{DATABASES, Entry, Keyspace};
@@ -69,7 +67,11 @@ impl Keyspace {
         }
     }
 
+    /// Whether the batch has come to the right class and group.
     pub(crate) fn holds_batch(&self, batch: &Batch) -> bool {
+        if batch.memory_databases.is_some_and(|_| batch.classes() != self.classes) {
+            return false;
+        }
         if batch
             .speculation
             .as_ref()
@@ -85,12 +87,10 @@ impl Keyspace {
         while let Ok(Some(args)) = parser.parse(rest) {
             match Command::resolve(&args) {
                 Ok(command) if command.name == "select" => {
-                    db = args.last().and_then(|db| parse_int(db)).unwrap_or(0) as u8
+                    db = args.last().and_then(|db| batch.database(parse_int(db)?)).unwrap_or(0)
                 }
                 // Scripts see one group, and keep their own records outside the slots.
-                Ok(command)
-                    if batch.speculation.is_some()
-                        && (command.spans_slots() || !self.sharded_databases().contains(&db)) => {}
+                Ok(command) if batch.speculation.is_some() && (command.spans_slots() || db >= DATABASES) => {}
                 Ok(command) if !self.holds_command(command, &args, batch.slots_digest) => return false,
                 _ => {}
             }
@@ -149,7 +149,7 @@ impl Keyspace {
     /// Returns some entries of one database, and the position after them unless they are the last.
     pub(super) fn page_at(&self, position: Position) -> (u8, Vec<&Entry>, Option<Position>) {
         let mut databases =
-            self.sharded_databases().filter(|db| u64::from(*db) >= position >> 32 && self.databases[*db].len() > 0);
+            (0..DATABASES).filter(|db| u64::from(*db) >= position >> 32 && self.databases[*db].len() > 0);
         let Some(db) = databases.next() else { return (0, Vec::new(), None) };
         let start = u64::from(db) << 32;
         let (entries, cursor) = self.databases[db].scan(position.saturating_sub(start) as u32, PAGE_KEYS);
@@ -164,13 +164,8 @@ impl Keyspace {
         }
     }
 
-    /// The databases of this keyspace's class.
-    pub(super) fn sharded_databases(&self) -> Range<u8> {
-        if self.ledger.journal.is_some() { DATABASES / 2..DATABASES } else { 0..DATABASES / 2 }
-    }
-
     fn is_foreign(&self, db: u8, key: &[u8]) -> bool {
-        self.sharded_databases().contains(&db) && !self.holds_key(key)
+        db < DATABASES && !self.holds_key(key)
     }
 }
 

@@ -6,14 +6,13 @@
 
 use std::collections::BTreeSet;
 use std::mem;
-use std::ops::Range;
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::saved::{Record, load_element, validate};
 use super::share::Position;
-use super::{Entry, Keyspace};
+use super::{DATABASES, Entry, Keyspace};
 use crate::partition::{Chunk, SlotSet, StepResult};
 use crate::table::Item;
 
@@ -23,7 +22,6 @@ pub(super) struct Outflow {
     stream: u64,
     chunks: u64,
     slots: SlotSet,
-    databases: Range<u8>,
     /// `None` after the first pass.
     scan_from: Option<Position>,
     passes: u32,
@@ -66,7 +64,7 @@ impl Outflow {
     #[cold]
     pub(super) fn key_changed(&mut self, db: u8, entry: &Entry) {
         let is_scanned = self.scan_from.is_none_or(|from| (u64::from(db) << 32 | u64::from(entry.hash())) < from);
-        if is_scanned && !self.has_failed() && self.databases.contains(&db) && self.slots.contains_key(entry.name()) {
+        if is_scanned && !self.has_failed() && db < DATABASES && self.slots.contains_key(entry.name()) {
             self.changed.insert((db, entry.name().to_vec()));
         }
     }
@@ -83,10 +81,9 @@ impl Outflow {
 impl Keyspace {
     /// Replaces any earlier stream, and returns chunk 0.
     pub(crate) fn begin_export(&mut self, stream: u64, slots: SlotSet) -> Chunk {
-        let (databases, scan_from) = (self.sharded_databases(), (slots.count() > 0).then_some(0));
-        let changed_max = databases.clone().map(|db| self.databases[db].len()).sum::<usize>() + NEW_KEYS_MAX;
-        self.ledger.outflow =
-            Some(Box::new(Outflow { stream, slots, databases, scan_from, changed_max, ..Outflow::default() }));
+        let scan_from = (slots.count() > 0).then_some(0);
+        let changed_max = (0..DATABASES).map(|db| self.databases[db].len()).sum::<usize>() + NEW_KEYS_MAX;
+        self.ledger.outflow = Some(Box::new(Outflow { stream, slots, scan_from, changed_max, ..Outflow::default() }));
         Chunk { stream, ..Chunk::default() }
     }
 
@@ -188,7 +185,7 @@ impl Keyspace {
 
     /// Deletes the key in every database.
     pub(crate) fn remove_everywhere(&mut self, key: &[u8]) {
-        self.sharded_databases().for_each(|db| self.remove_stored(db, key));
+        (0..DATABASES).for_each(|db| self.remove_stored(db, key));
     }
 
     fn refill(&self, outflow: &mut Outflow) {
@@ -215,7 +212,7 @@ impl Keyspace {
     fn unpack(&mut self, mut bytes: &[u8]) -> Option<()> {
         while !bytes.is_empty() {
             let Transferred { db, key, record, elements } = Transferred::decode_length_delimited(&mut bytes).ok()?;
-            let db = u8::try_from(db).ok().filter(|db| self.sharded_databases().contains(db))?;
+            let db = u8::try_from(db).ok().filter(|db| *db < DATABASES)?;
             let Some(mut record) = record else {
                 self.remove_stored(db, &key);
                 continue;

@@ -4,7 +4,7 @@ use std::mem;
 
 use super::entry::{Entry, Key};
 use super::ledger::{Footprint, Ledger};
-use super::{Event, Keyspace};
+use super::{Class, Event, Keyspace};
 use crate::error::{Error, Result};
 use crate::hash::Hasher;
 use crate::table::{Item, Place, Table};
@@ -32,6 +32,10 @@ impl Keyspace {
 impl View<'_> {
     pub(crate) fn other(&mut self, db: u8) -> View<'_> {
         self.keyspace.view(db, self.now_ms, self.access)
+    }
+
+    pub(crate) fn class(&self) -> Class {
+        self.keyspace.classes.of(self.number)
     }
 
     pub(crate) fn in_script(&self) -> bool {

@@ -1,13 +1,14 @@
-//! The slot map together with the move in progress.
+//! The slot map together with the move in progress and the classes of the databases.
 
 use triune_transport::GroupId;
 
 use super::{GROUPS_MAX, SlotMap, Span};
+use crate::Classes;
 
 /// One state of the whole cluster's slots.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Layout {
-    /// Rises by one with each [`Phase`].
+    /// Rises by one with each [`Phase`]. A change of classes counts as a whole move.
     #[prost(uint64, tag = "1")]
     pub version: u64,
     /// It changes at [`Phase::Released`].
@@ -18,6 +19,9 @@ pub struct Layout {
     pub moving: Option<Span>,
     #[prost(uint32, tag = "4")]
     source: u32,
+    /// See [`Self::classes`].
+    #[prost(uint32, optional, tag = "5")]
+    memory_databases: Option<u32>,
 }
 
 /// How far a move has come.
@@ -62,6 +66,20 @@ impl Layout {
             3 => Phase::Released,
             _ => Phase::Acquired,
         }
+    }
+
+    /// They change only while group 0 has all slots. Another group learns them before it gets a slot.
+    #[inline]
+    pub fn classes(&self) -> Classes {
+        Classes::from_field(self.memory_databases)
+    }
+
+    pub(crate) fn is_all_in_first_group(&self) -> bool {
+        self.moving.is_none() && self.map.sole_group() == Some(GroupId(0))
+    }
+
+    pub(crate) fn with_classes(&self, classes: Classes) -> Self {
+        Self { version: self.version + PHASES, memory_databases: classes.to_field(), ..self.clone() }
     }
 
     /// The group that gives up the moving slots.
@@ -110,14 +128,14 @@ impl Layout {
     pub(crate) fn plan(&self, goal: &SlotMap) -> Option<Self> {
         let span = self.map.moves_to(goal).next().filter(|_| self.moving.is_none())?;
         let source = self.map.group_of(*span.slots().start()).0;
-        Some(Self { version: self.version + 1, map: self.map.clone(), moving: Some(span), source })
+        Some(Self { version: self.version + 1, map: self.map.clone(), moving: Some(span), source, ..*self })
     }
 
     pub(crate) fn next(&self) -> Self {
         let span = self.moving.expect("only a move has a next phase");
         let map = if self.phase() == Phase::Importing { self.map.with(span) } else { self.map.clone() };
         let moving = self.moving.filter(|_| self.phase() != Phase::Acquired);
-        Self { version: self.version + 1, map, moving, source: self.source }
+        Self { version: self.version + 1, map, moving, ..*self }
     }
 }
 

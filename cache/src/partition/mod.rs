@@ -21,4 +21,4 @@ mod step;
 
 pub use layout::{Layout, Ownership, Phase};
 pub use map::{GROUPS_MAX, SlotMap, SlotSet, Span};
-pub use step::{Chunk, Claim, Export, Import, Step, StepResult};
+pub use step::{Chunk, Claim, Export, Import, Reclassify, Step, StepResult};

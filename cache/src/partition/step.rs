@@ -29,6 +29,9 @@ pub enum Step {
     /// Announces an owner of the memory class, before it serves.
     #[prost(message, tag = "7")]
     Claim(Claim),
+    /// In group 0, before an owner serves: changes the class of databases that have no keys.
+    #[prost(message, tag = "8")]
+    Reclassify(Reclassify),
 }
 
 /// The argument of [`Step::Export`].
@@ -60,9 +63,25 @@ pub struct Import {
 pub struct Claim {
     #[prost(uint64, tag = "1")]
     pub(crate) epoch: u64,
-    /// In group 0: a cache that was never used is spread over this many groups.
+    /// Only in the logs of earlier versions, which spread a new cache over this many groups.
     #[prost(uint32, tag = "2")]
     pub(crate) groups: u32,
+    /// In group 0: the classes of a new cluster.
+    #[prost(uint32, optional, tag = "3")]
+    pub(crate) memory_databases: Option<u32>,
+}
+
+/// The argument of [`Step::Reclassify`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Reclassify {
+    /// The owner that has checked the memory databases. Under a later one they may have keys.
+    #[prost(uint64, tag = "1")]
+    pub(crate) tenure: u64,
+    /// The layout that it has seen.
+    #[prost(uint64, tag = "2")]
+    pub(crate) version: u64,
+    #[prost(uint32, optional, tag = "3")]
+    pub(crate) memory_databases: Option<u32>,
 }
 
 /// A piece of a stream of keys.
@@ -103,7 +122,7 @@ pub enum StepResult {
 
 #[derive(Clone, PartialEq, Message)]
 struct Encoded {
-    #[prost(oneof = "Step", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "Step", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     step: Option<Step>,
 }
 

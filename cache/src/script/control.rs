@@ -23,6 +23,8 @@ pub(crate) struct Running {
     /// It has made a change that cannot be undone.
     pub(crate) has_written: bool,
     pub(crate) stop: Option<Error>,
+    /// Set by [`Control::fail`].
+    pub(crate) failure: Option<&'static str>,
 }
 
 impl Control {
@@ -49,6 +51,14 @@ impl Control {
         script.stop.get_or_insert(reason);
         self.stopped.store(true, Relaxed);
         true
+    }
+
+    /// Ends the running script with an error that it cannot catch, even if it has written.
+    pub(crate) fn fail(&self, text: &'static str) {
+        if let Some(script) = self.running().as_mut().filter(|script| script.stop.is_none()) {
+            (script.stop, script.failure) = (Some(Error::new(text)), Some(text));
+            self.stopped.store(true, Relaxed);
+        }
     }
 
     /// Stops this script and all later ones. Nobody will look at their keys again.

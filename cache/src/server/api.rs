@@ -10,7 +10,7 @@ use super::source::{Load, SourceEvent};
 use crate::acl::{Password, Update, User, Users};
 use crate::partition::{GROUPS_MAX, Ownership, Step, StepResult};
 use crate::txn::Txn;
-use crate::{Batch, Bindings, ChangedKeys, Policy, Replies, Stats};
+use crate::{Batch, Bindings, ChangedKeys, Classes, Policy, Replies, Stats};
 
 /// Local settings. They may differ between members.
 #[derive(Clone, Debug, Default)]
@@ -24,6 +24,9 @@ pub struct Settings {
     /// Whether the memory class can outlive a term. Each owner then logs a [`Step::Claim`] before it serves. It must be
     /// the same on all members.
     pub keeps_values: bool,
+    /// The classes that a new cluster gets, and that empty databases change to when this member begins to own group 0.
+    /// With `None` a new cluster has only durable databases, and nothing changes. It needs `keeps_values`.
+    pub classes: Option<Classes>,
     /// The database that [`Mode::Cluster`] serves.
     pub cluster_database: u8,
     /// The memory limit in bytes, or 0 for no limit. It covers [`MemoryUsage`](super::MemoryUsage), and separately the
@@ -214,6 +217,8 @@ pub enum Effect {
     Prepared(TxnId, Txn),
     /// This member leads but has given up its lease, as after a failed leadership transfer. Start a new term.
     Resign(GroupId),
+    /// Write this warning to the log.
+    Warn(String),
     /// The group is in use and needs its lease. Wake it, or postpone its sleep.
     KeepAwake(GroupId),
     /// Transfer the leadership of this term to this member. `None` if no candidate has taken the values.
@@ -339,6 +344,8 @@ pub struct Counters {
     pub overflows: u64,
     /// Connections closed to keep the buffers within `maxmemory`.
     pub evicted_clients: u64,
+    /// How often this member has begun to own memory databases without the keys of the previous owner.
+    pub memory_losses: u64,
     /// Logins that failed, and commands that their user may not run.
     pub denied: u64,
 }

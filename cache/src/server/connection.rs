@@ -12,7 +12,7 @@ use super::interests::Kind;
 use super::tracking::TrackerId;
 use super::{ANONYMOUS_BYTES_MAX, Client, ConnectionId, Flow};
 use crate::acl::DEFAULT_USER;
-use crate::{Batch, Command, Parser, Protocol, Watch, Writer};
+use crate::{Batch, Class, Classes, Command, Parser, Protocol, Watch, Writer};
 
 #[derive(Debug)]
 pub(super) struct Connection {
@@ -43,6 +43,8 @@ pub(super) struct Connection {
     pub(super) protocol: Protocol,
     pub(super) reply_mode: ReplyMode,
     pub(super) db: u8,
+    /// Those by which the current command is routed.
+    pub(super) classes: Classes,
     /// On the cluster port, clients know it as database 0.
     pub(super) initial_db: u8,
     pub(super) name: String,
@@ -60,6 +62,8 @@ pub(super) struct Connection {
     pub(super) watch_epoch: Option<u64>,
     /// The groups that gave the versions.
     pub(super) watch_groups: BTreeSet<GroupId>,
+    /// A watched key has changed its class since.
+    pub(super) has_void_watch: bool,
     pub(super) subscriptions: Subscriptions,
 }
 
@@ -107,6 +111,7 @@ impl Connection {
             protocol: Protocol::Resp2,
             reply_mode: ReplyMode::On,
             db,
+            classes: Classes::default(),
             initial_db: db,
             name: String::new(),
             library: String::new(),
@@ -119,6 +124,7 @@ impl Connection {
             watched_key_bytes: 0,
             watch_epoch: None,
             watch_groups: BTreeSet::new(),
+            has_void_watch: false,
             subscriptions: Subscriptions::default(),
         }
     }
@@ -164,6 +170,25 @@ impl Connection {
         self.protocol == Protocol::Resp2 && !self.subscriptions.is_empty()
     }
 
+    pub(super) fn class(&self) -> Class {
+        self.classes.of(self.db)
+    }
+
+    /// The first database of the class, or 0 for a batch without keys in a class without databases.
+    pub(super) fn any_database(&self, class: Class) -> u8 {
+        self.classes.databases(class).next().unwrap_or(0)
+    }
+
+    /// A command of which a part has run keeps its plan.
+    #[inline]
+    pub(super) fn adopt_classes(&mut self, classes: Classes) {
+        if self.classes != classes && !self.progress.has_run() {
+            let has_changed = |watch: &Watch| classes.of(watch.db as u8) != self.classes.of(watch.db as u8);
+            self.has_void_watch |= self.watches.iter().any(has_changed);
+            self.classes = classes;
+        }
+    }
+
     pub(super) fn batch(&self, commands: Vec<u8>) -> Batch {
         let resp3 = self.protocol == Protocol::Resp3;
         Batch {
@@ -172,13 +197,15 @@ impl Connection {
             commands: commands.into(),
             revision: Batch::REVISION,
             tracker: self.tracker,
+            // The second part of a command has no keys, and can no longer be routed again.
+            memory_databases: self.classes.to_field().filter(|_| !self.progress.has_run()),
             ..Batch::default()
         }
     }
 
     pub(super) fn unwatch(&mut self) {
         (self.watches, self.watched_key_bytes) = (Vec::new(), 0);
-        self.watch_epoch = None;
+        (self.watch_epoch, self.has_void_watch) = (None, false);
         self.watch_groups.clear();
     }
 }

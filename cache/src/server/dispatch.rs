@@ -33,15 +33,20 @@ pub(super) enum Route {
 }
 
 impl Route {
-    pub(super) fn of(command: &Command, db: u8, mode: Mode) -> Self {
+    pub(super) fn of(command: &Command, db: u8, conn: &Connection) -> Self {
+        let (class, mode) = (conn.classes.of(db), conn.client.mode);
         match command.name {
             // The cluster port shows only one database, so it must not delete keys of the other class.
-            "flushall" if mode == Mode::Standalone => Self::Both,
-            _ if command.is_data() => Self::To(Class::of(db)),
+            "flushall"
+                if mode == Mode::Standalone && conn.classes.has(Class::Memory) && conn.classes.has(Class::Durable) =>
+            {
+                Self::Both
+            }
+            _ if command.is_data() => Self::To(class),
             _ if command.changes_functions() => Self::To(Class::Durable),
-            _ if command.is_scripting() => Self::To(Class::of(db)),
+            _ if command.is_scripting() => Self::To(class),
             "publish" | "spublish" => Self::To(Class::Memory),
-            "cluster|countkeysinslot" | "cluster|getkeysinslot" if mode == Mode::Cluster => Self::To(Class::of(db)),
+            "cluster|countkeysinslot" | "cluster|getkeysinslot" if mode == Mode::Cluster => Self::To(class),
             name if name.starts_with("pubsub|") && name != "pubsub|help" => Self::To(Class::Memory),
             _ => Self::Here,
         }
@@ -70,6 +75,8 @@ impl Server {
                 break;
             }
             conn.progress.overdue |= overdue;
+            conn.progress.check_generation(self.transfers.layout.generation());
+            conn.adopt_classes(self.transfers.layout.classes());
             parser.before_login = conn.login.is_none() && !conn.progress.has_run();
             let mut consumed = self.run_in_place(clock, conn, &mut parser, &input);
             if consumed == 0 && conn.progress.call.is_none() {
@@ -97,7 +104,7 @@ impl Server {
         if self.shards.owners().next().is_none() || self.users.is_outdated || !conn.doubts.calls.is_empty() {
             return 0;
         }
-        if Class::of(conn.db) != Class::Memory
+        if conn.class() != Class::Memory
             || conn.multi.is_some()
             || self.pause.is_some()
             // Otherwise a `SELECT` would be refused, and the next command would run in the wrong database.
@@ -203,7 +210,6 @@ impl Server {
     /// `input` holds the command's own bytes and the bytes after it.
     fn run_command(&mut self, conn: &mut Connection, args: &[&[u8]], input: (&[u8], &[u8])) -> Result<(), Stop> {
         conn.progress.group = FIRST;
-        conn.progress.check_generation(self.transfers.layout.generation());
         let command = self.admit(conn, args).inspect_err(|stop| {
             if let (Stop::Error(_), Some(multi)) = (stop, &mut conn.multi) {
                 multi.failed = true;
@@ -219,7 +225,7 @@ impl Server {
             return Ok(());
         }
         self.obey_pause(conn, command)?;
-        let class = match Route::of(command, conn.db, conn.client.mode) {
+        let class = match Route::of(command, conn.db, conn) {
             Route::Here => return self.run_here(conn, command, args),
             Route::Both => return self.flush_all(conn, args),
             Route::To(class) => class,
@@ -330,7 +336,7 @@ impl Pipeline {
 fn batchable(conn: &Connection, class: Class, args: &[&[u8]]) -> Option<&'static Command> {
     args.first()?;
     Command::resolve(args).ok().filter(|command| {
-        Route::of(command, conn.db, conn.client.mode) == Route::To(class)
+        Route::of(command, conn.db, conn) == Route::To(class)
             && !command.may_block(args)
             && conn.may_run(command, args)
             && (conn.client.mode == Mode::Standalone || slot_of(command, args).is_ok())
@@ -342,10 +348,6 @@ fn lap(time: &mut Reading, clock: &dyn Clock) -> Nanos {
     let before = time.now;
     *time = clock.read();
     time.now.since(before)
-}
-
-pub(super) fn any_database(class: Class) -> u8 {
-    (0..crate::DATABASES).find(|db| Class::of(*db) == class).expect("each class has a database")
 }
 
 /// A string command with a longer request or reply is timed by itself.

@@ -112,7 +112,7 @@ fn keys_do_not_cross_between_the_classes() {
     let mut client = Client::new(1);
     client.run("SET k 1");
     for command in ["MOVE k 8", "COPY k k DB 15", "SWAPDB 0 8"] {
-        assert!(client.run(command).contains("all be durable"), "{command}");
+        assert!(client.run(command).contains("--cache-memory-databases"), "{command}");
     }
 }
 

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use triune_cache::{Batch, Budget, Durable, End, Loader, Run, Stamp, Watch};
+use triune_cache::partition::Step;
+use triune_cache::txn::{self, Txn, TxnError};
+use triune_cache::{Batch, Budget, Classes, Durable, End, Loader, Run, Speculation, Stamp, Watch};
 use triune_sim::Rng;
 
 use crate::grammar::Grammar;
@@ -187,4 +189,49 @@ fn logged_commands_keep_their_meaning() {
     );
     replica.run("XADD x * f v; XADD x * f w; XGROUP CREATE x g 0; XREADGROUP GROUP g c STREAMS x >; XDEL x 1000-1");
     assert_eq!(replica.state.digest(), 0xca049ece38228e68);
+}
+
+/// A claim for term 1 without classes, as earlier versions logged it, and one for term 2 with no memory database.
+const CLAIMS: [&[u8]; 2] = [b"\x3a\x02\x08\x01", b"\x3a\x04\x08\x02\x18\x00"];
+
+fn claim(state: &mut Durable, bytes: &'static [u8]) -> String {
+    state.step(Step::from_bytes(bytes.into()).unwrap(), STAMP, true);
+    state.classes().unwrap().to_string()
+}
+
+#[test]
+fn a_cluster_from_before_the_choice_of_classes_keeps_its_split() {
+    let mut old = Durable::default();
+    assert_eq!(CLAIMS.map(|bytes| claim(&mut old, bytes)), ["0-7", "0-7"]);
+    assert_eq!(claim(&mut Durable::default(), CLAIMS[1]), "none");
+}
+
+#[test]
+fn a_transaction_before_the_first_owner_chooses_the_classes() {
+    let mut state = Durable::default();
+    let set = Txn::new(vec![], vec![txn::Step::set(0, "k".into(), "v".into(), None)], vec![]);
+    state.commit(&set.clone().with_classes("9".parse().unwrap()), true, STAMP).unwrap();
+    assert_eq!(claim(&mut state, CLAIMS[1]), "9");
+    state.check(&set.clone().with_classes(Classes::ALL_DURABLE), true, 0).unwrap();
+    let outdated = Txn::new(vec![], vec![txn::Step::delete(9, "k".into())], vec![]).with_classes(Classes::ALL_DURABLE);
+    assert_eq!(state.check(&outdated, true, 0), Err(TxnError::NotEvaluated));
+}
+
+#[test]
+fn functions_and_receipts_keep_the_rows_that_they_had_as_databases_0_and_1() {
+    let commit = |revision, [functions, receipts]: [u8; 2]| {
+        let mut replica = Replica::default();
+        let mut run = |commands: &str, reads| {
+            let speculation = Some(Box::new(Speculation { reads, ..Speculation::default() }));
+            replica.state.apply(&Batch { revision, speculation, ..batch(commands) }, STAMP, true).end
+        };
+        run(&format!("SELECT {functions}; SET f 1; SELECT {receipts}; SET r 1"), vec![]);
+        assert_eq!(run("SET k 1", vec![Watch { db: receipts.into(), key: "r".into(), version: 0 }]), End::WatchFailed);
+        assert!(replica.state.keyspace().stats().databases.iter().all(|db| db.keys == 0));
+        replica.flush();
+        replica.rows
+    };
+    let rows = commit(3, [0, 1]);
+    assert!(rows.contains_key(&b"\x02\x00f"[..]) && rows.contains_key(&b"\x02\x01r"[..]));
+    assert_eq!(rows, commit(4, [16, 17]));
 }

@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, Conn, Node};
 use crate::failover::set_txn;
 
 pub(crate) fn settings() -> Settings {
-    Settings { copy_life: Nanos::from_millis(50), bindings: "u:=/users/".parse().unwrap(), ..Settings::default() }
+    Settings { copy_life: Nanos::from_millis(50), bindings: "0/u:=/users/".parse().unwrap(), ..Settings::default() }
 }
 
 /// Returns a cluster whose owner is member 0, and a connection to each member.

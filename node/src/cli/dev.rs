@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
+use triune_cache::Class;
 
 use crate::config::{ConfigError, Dev, Layers, Resolved};
 use crate::shell::{self, dev_dirs};
@@ -45,6 +46,12 @@ pub(super) fn run(Options { fresh, members, tls, show_settings, settings }: Opti
     }
     if let Some(first) = dev.members.first() {
         print_group_limit(first);
+        if let Some(classes) = first.cache.memory_databases.filter(|classes| classes.has(Class::Memory)) {
+            eprintln!(
+                "Cache databases {classes} are kept only in the leader's memory (--cache-memory-databases). \
+                 All others are durable."
+            );
+        }
     }
     Ok(shell::dev::run(dev))
 }

@@ -31,7 +31,8 @@ pub(super) enum Action {
         #[command(flatten)]
         options: Options,
     },
-    /// Give all groups the same number of slots. This may undo earlier moves
+    /// Give all groups the same number of slots. One command, script or MULTI can then use only keys of one group.
+    /// This may undo earlier moves
     Rebalance(Options),
 }
 
@@ -52,6 +53,9 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
     };
     let (endpoint, mut client) = connect(&target).await?;
     let mut response = call(endpoint, &mut client, SlotsRequest { assign, rebalance }).await?;
+    if (rebalance || assign.is_some()) && response.ownership.goal.sole_group().is_none() {
+        eprintln!("{SPREAD_NOTICE}");
+    }
     while !no_wait && !remaining(&response).is_empty() {
         tokio::time::sleep(POLL_INTERVAL).await;
         let polled = call(endpoint, &mut client, SlotsRequest::default()).await;
@@ -107,4 +111,11 @@ fn parse_slots(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
     }
 }
 
+const SPREAD_NOTICE: &str = "\
+The slots are being spread over several groups. For Redis clients this means:
+  - A command, script or MULTI with keys of several groups fails with CROSSSLOT, also on the plain Redis port. Give keys
+    that are used together the same {tag}. Most job queues and session stores do not, unless they are set up for Redis Cluster.
+  - KEYS, SCAN, DBSIZE and FLUSHDB are no longer atomic, and SWAPDB fails.
+  - A transaction across stores can use only keys of group 0.
+To undo it, run `triune slots move 0-16383 --to 0`.";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -54,7 +54,8 @@ impl Key {
             "initial_cluster" => "NAME=HOST:PORT,...",
             "join" => "HOST:PORT,...",
             "port_offset" => "K",
-            "bind" => "CACHE=KEY,...",
+            "bind" => "DB/CACHE=KEY,...",
+            "memory_databases" => "DATABASES",
             "maxmemory" => "SIZE|PERCENT",
             "maxmemory_policy" => "POLICY",
             "notify_keyspace_events" => "CLASSES",
@@ -155,6 +156,7 @@ const SHARED: &[&str] = &[
     "etcd.auto_compaction_mode",
     "etcd.auto_compaction_retention",
     "redis.cluster_database",
+    "cache.memory_databases",
     "cache.maxmemory",
     "cache.maxmemory_policy",
     "cache.notify_keyspace_events",
@@ -278,17 +280,21 @@ const OTHERS: &[Key] = &[
         None,
         "Address that Redis Cluster clients are redirected to [default: --redis-cluster-addr]",
     ),
-    both(
-        "redis.cluster_database",
-        "redis-cluster-database",
-        "0",
-        "The database that Redis Cluster clients use; 8 to 15 are durable",
-    ),
+    both("redis.cluster_database", "redis-cluster-database", "0", "The database that Redis Cluster clients use"),
+    Key {
+        path: "cache.memory_databases",
+        flag: "cache-memory-databases",
+        default: None,
+        help: "Cache databases that are kept only in the leader's memory and lost when it fails, such as 8-15, or none; \
+               all others are durable. In an existing cluster it changes only empty databases [default: none in a new \
+               cluster, otherwise unchanged; dev: 8-15]",
+        scope: Scope::Both,
+    },
     both(
         "cache.maxmemory",
         "maxmemory",
         "25%",
-        "Memory limit for databases 0 to 7, and separately for 8 to 15: a size, or a share of the machine's or \
+        "Memory limit for the durable databases, and separately for the others: a size, or a share of the machine's or \
          container's memory; 0 means no limit",
     ),
     both(
@@ -296,7 +302,7 @@ const OTHERS: &[Key] = &[
         "maxmemory-policy",
         "noeviction",
         "What happens at --maxmemory: noeviction rejects writes; allkeys-lru and Redis's other policies evict keys \
-         from databases 0 to 7",
+         from the memory databases",
     ),
     both(
         "cache.notify_keyspace_events",
@@ -308,7 +314,7 @@ const OTHERS: &[Key] = &[
         "cache.bind",
         "cache-bind",
         "",
-        "Read-through: with user:=/users/, the key user:7 in database 0 shows the key /users/7 of the key-value store; \
+        "Read-through: with 8/user:=/users/, the key user:7 in memory database 8 shows the key /users/7 of the key-value store; \
          must be equal on all members",
     ),
     start("kafka.addr", "kafka-addr", Some("127.0.0.1:9092"), "Address to listen on for Kafka clients"),

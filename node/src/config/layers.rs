@@ -206,9 +206,9 @@ mod tests {
 
     #[test]
     fn bindings_are_a_table() {
-        let file = Temporary::new("bind", "[cache.bind]\n'a:' = '/a/'\n'b:' = '/b/'\n");
+        let file = Temporary::new("bind", "[cache.bind]\n'8/a:' = '/a/'\n'8/b:' = '/b/'\n");
         let layers = Layers::read(Some(file.0.clone()), environment(&[]), []).expect("read");
-        assert_eq!(layers.find("cache.bind").expect("set").text, "a:=/a/,b:=/b/");
+        assert_eq!(layers.find("cache.bind").expect("set").text, "8/a:=/a/,8/b:=/b/");
     }
 
     #[test]

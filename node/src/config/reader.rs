@@ -7,6 +7,8 @@ use triune_consensus::ReadMode;
 use crate::member::limits::{Limit, LimitValues};
 use crate::member::{Protocols, sizes::REQUEST_BYTES_CEILING};
 
+use triune_cache::{Bindings, Class, Classes};
+
 use super::keys::{self, KEYS};
 use super::machine::Machine;
 use super::value::{parse_log_level, parse_memory};
@@ -220,13 +222,31 @@ impl<'a> Reader<'a> {
     fn cache(&mut self, machine: &Machine) -> Result<Cache, ConfigError> {
         const POLICIES: &str = "noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu, \
                                 volatile-random, volatile-ttl";
+        let memory_databases: Option<Classes> =
+            self.value(
+                "cache.memory_databases",
+                "",
+                |text| {
+                    if text.is_empty() { Ok(None) } else { text.parse().map(Some) }
+                },
+            )?;
+        let bind = self.value("cache.bind", "", |text| {
+            let bindings: Bindings = text.parse()?;
+            let is_named = |db| memory_databases.is_some_and(|classes| classes.of(db) == Class::Memory);
+            if bindings.databases().all(is_named) {
+                Ok(bindings)
+            } else {
+                Err("only databases that --cache-memory-databases names")
+            }
+        })?;
         Ok(Cache {
+            memory_databases,
             maxmemory: self.value("cache.maxmemory", "", |text| parse_memory(text, machine.memory_bytes))?,
             maxmemory_policy: self.value("cache.maxmemory_policy", "", |text| text.parse().or(Err(POLICIES)))?,
             notify_keyspace_events: self.value("cache.notify_keyspace_events", "", |text| {
                 text.parse().or(Err("letters from Ag$lshzxeKEtmdn"))
             })?,
-            bind: self.parsed("cache.bind")?,
+            bind,
         })
     }
 

@@ -198,6 +198,7 @@ impl Dev {
                 ("node.name", name),
                 ("node.data_dir", data_dir),
                 ("node.initial_cluster", cluster.clone()),
+                ("cache.memory_databases", "8-15".to_owned()),
                 // Members start and stop at slightly different times, so a refused peer connection is normal.
                 ("node.log_level", "warn,triune_transport=error".to_owned()),
             ];

@@ -55,6 +55,8 @@ pub struct Redis {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cache {
+    /// `None` leaves the classes as they are.
+    pub memory_databases: Option<triune_cache::Classes>,
     /// In bytes; 0 means no limit.
     pub maxmemory: u64,
     pub maxmemory_policy: triune_cache::Policy,

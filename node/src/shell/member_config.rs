@@ -48,6 +48,7 @@ pub(super) fn cache_settings(config: &Resolved, identity: &Identity, seed: u64) 
         seed,
         groups: config.node.groups,
         keeps_values: true,
+        classes: config.cache.memory_databases,
         cluster_database: config.redis.cluster_database,
         maxmemory: config.cache.maxmemory,
         policy: config.cache.maxmemory_policy,
@@ -151,6 +152,7 @@ fn store_limits(config: &Resolved) -> Limits {
     limits.kv.lease_ttl_s_min = config.etcd.lease_ttl_s_min.into();
     limits.mq.quota_bytes = config.mq.quota_bytes.unwrap_or(u64::MAX);
     limits.cache.turn_budget = triune_cache::Budget(2 << 20);
+    limits.cache.first_classes = config.cache.memory_databases.unwrap_or(triune_cache::Classes::ALL_DURABLE);
     limits.mq.partitions_default = config.mq.partitions_default.cast_signed();
     limits
 }

@@ -57,7 +57,7 @@ fn run_printed_commands(flags: &str) {
     let dir = scratch();
     fs::write(dir.join("password"), "two words\n").unwrap();
     let dev = Dev::run(&dir, "log", &format!("'{TRIUNE}' dev {flags} --port-offset {}", free_ports_offset()));
-    assert_eq!(dev.stderr(), "");
+    assert!(dev.stderr().starts_with("Cache databases 8-15 ") && dev.stderr().lines().count() == 1, "{}", dev.stderr());
     let run = |line: &str| {
         let mut shell = Command::new("timeout");
         let output = shell.args(["90", "sh", "-c", line]).env("ETCDCTL_COMMAND_TIMEOUT", "60s").output().unwrap();

@@ -14,6 +14,7 @@ import itertools
 import json
 import random
 import socket
+import subprocess
 import sys
 import time
 import urllib.request
@@ -23,7 +24,7 @@ from http.client import HTTPException
 
 from cluster import HOST, MEMBERS, Cluster, background
 
-DATABASES = {"memory": 0, "bound": 0, "durable": 8}
+DATABASES = {"memory": 8, "bound": 8, "durable": 0}
 TIMEOUT_SECONDS = 15
 # Enough for a near copy, and for some reads of it.
 READS_PER_BURST = 20
@@ -112,7 +113,7 @@ class Workload:
             if kind == "bound":
                 self.put(member, register.key.replace("bound:", "/rows/"), value)
             elif kind == "memory" and value % 3 == 0 and GROUPS == "1":
-                self.put(member, f".triune/cache/0/{register.key}", value)
+                self.put(member, f".triune/cache/{DATABASES[register.kind]}/{register.key}", value)
             elif value % 3 == 1:
                 # The script declares another key of the same slot, so the owner learns of the write only afterwards.
                 redis.call(f"EVAL \"redis.call('set', unpack(ARGV))\" 1 {{{register.key}}} {register.key} {value}")
@@ -207,8 +208,10 @@ def near_hits(cluster):
 
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 FAULTS, GROUPS = sys.argv[1:]
-with Cluster(["--doors=etcd,redis,admin", f"--groups={GROUPS}", "--cache-bind=bound:=/rows/"]) as cluster:
+FLAGS = ["--doors=etcd,redis,admin", f"--groups={GROUPS}", "--cache-memory-databases=8-15", "--cache-bind=8/bound:=/rows/"]
+with Cluster(FLAGS) as cluster:
     cluster.start_all()
+    subprocess.run([cluster.binary, "slots", "rebalance", "--endpoints", cluster.addresses("etcd")[0]], check=True, capture_output=True)
     workload = Workload(cluster)
     for _ in itertools.chain([None], cluster.faults(int(FAULTS))):
         hits = near_hits(cluster)

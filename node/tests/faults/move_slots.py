@@ -6,12 +6,14 @@ import sys
 from cluster import Cluster
 
 database, *client = sys.argv[1:]
-with Cluster(["--groups=3", f"--redis-cluster-database={database}"], proxied=False) as cluster:
+flags = ["--groups=3", "--cache-memory-databases=0-7", f"--redis-cluster-database={database}"]
+with Cluster(flags, proxied=False) as cluster:
     cluster.start_all()
     etcd = cluster.addresses("etcd")[0]
+    rebalance = [cluster.binary, "slots", "rebalance", "--endpoints", etcd]
 
     def has_settled():
-        table = subprocess.check_output([cluster.binary, "slots", "rebalance", "--endpoints", etcd], text=True)
+        table = subprocess.run(rebalance, check=True, capture_output=True, text=True).stdout
         owners = [line.split()[-1] for line in table.splitlines()[1:]]
         return "no leader" not in table and len(set(owners)) == 3
 

@@ -14,7 +14,7 @@ use triune_node::pb::etcdserverpb::{
 
 use crate::cluster::{Cluster, Server, triune};
 use crate::kafka::client::{Client, eventually, produce, record};
-use crate::redis::Redis;
+use crate::redis::{BOTH_CLASSES, Redis};
 use crate::{channel, get, put, runtime, serving, until};
 
 const SERVER: Server = Server::Triune { disk: "real" };
@@ -22,6 +22,7 @@ const SERVER: Server = Server::Triune { disk: "real" };
 #[test]
 fn a_backup_has_offsets_producers_and_the_durable_cache_and_bad_restores_are_rejected() {
     let mut old = Cluster::prepare_sized(SERVER, 1);
+    old.flag(BOTH_CLASSES);
     old.launch(0);
     Redis::connect(&old.redis_addrs()[0]).call("SET k memory;SELECT 8;SET k durable");
     let mut kafka = Client::connect(&old.kafka_addrs()[0]);
@@ -48,6 +49,7 @@ fn a_backup_has_offsets_producers_and_the_durable_cache_and_bad_restores_are_rej
 
     let mut new = Cluster::restore(&file, 2, &[]);
     assert_eq!(Redis::connect(&new.redis_addrs()[0]).call("GET k;SELECT 8;GET k"), "$-1 +OK $7 durable");
+    assert!(Redis::connect(&new.redis_addrs()[0]).call("CONFIG GET cache-memory-databases").ends_with(" 0-7"));
     let mut kafka = Client::connect(&new.kafka_addrs()[0]);
     assert_eq!([0, 1].map(|first| kafka.produce(&numbered(first))), [Ok(0), Ok(1)], "the repeated batch is recognised");
     assert!(kafka.call(&InitProducerIdRequest::default()).producer_id > lost_id);
@@ -76,6 +78,7 @@ fn a_backup_of_several_groups_has_every_partition_and_slot() {
     kafka(&old, "topic alter t --partitions 3", "");
     kafka(&old, "produce t", "a\nb\nc\n");
     assert_eq!(Redis::connect(&old.redis_addrs()[0]).call("SELECT 8;SET a 1;SET b 2;SET c 3"), "+OK +OK +OK +OK");
+    crate::slots::run(&old, 0, "slots rebalance").unwrap();
     let file = old.dir().join("backup");
     assert!(save(&old, &file).unwrap().contains("with 3 groups"));
     kafka(&old, "topic create lost", "");

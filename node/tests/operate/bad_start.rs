@@ -41,6 +41,8 @@ fn wrong_flags_and_keys_are_refused_by_name() {
     refused(&["start", "--config", file.to_str().unwrap()], &["adress", "etcd.addr"]);
     std::fs::write(&file, "[tls]\ncert = \"cert.pem\"\n").unwrap();
     refused(&["start", "--config", file.to_str().unwrap()], &["tls.cert requires tls.key"]);
+    refused(&["start", "--cache-bind", "0/u:=/u/"], &["cache.bind", "--cache-memory-databases"]);
+    refused(&["start", "--cache-bind", "u:=/u/"], &["DATABASE/CACHE_PREFIX"]);
     refused(&["start", "--etcd-addr", "0.0.0.0:2379"], &["--etcd-advertise"]);
     refused(&["start", "--etcd-addr", "0.0.0.0:2379", "--etcd-advertise", "h:2379"], &["--insecure"]);
     let _ = std::fs::remove_dir_all(dir);

@@ -11,8 +11,9 @@ use crate::{channel, runtime};
 
 #[test]
 fn a_bound_key_follows_puts_deletes_transactions_and_leases() {
-    let (cluster, addr) = one_member(&["--cache-bind=u:=/users/"]);
+    let (cluster, addr) = one_member(&["--cache-memory-databases=9", "--cache-bind=9/u:=/users/"]);
     let mut redis = Redis::connect(&addr);
+    redis.call("SELECT 9");
     let put = |value: &str, lease| PutOp {
         key: "/users/1".into(),
         value: value.to_owned().into(),
@@ -39,7 +40,7 @@ fn a_bound_key_follows_puts_deletes_transactions_and_leases() {
             kv.delete_range(delete).await.unwrap();
             assert_eq!(redis.call("GET u:1"), "$-1");
         }
-        let copy = PutOp { key: ".triune/cache/0/u:1".into(), ..PutOp::default() };
+        let copy = PutOp { key: ".triune/cache/9/u:1".into(), ..PutOp::default() };
         assert!(kv.put(copy).await.unwrap_err().message().contains("cache.bind"));
 
         leases.lease_grant(LeaseGrantRequest { id: 1, ttl: 600 }).await.unwrap();

@@ -77,10 +77,14 @@ pub fn retry<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// A single member has no elections, so it keeps its values however busy the machine is.
+/// Databases 0 to 7 are in memory, and 8 to 15 are durable.
+pub const BOTH_CLASSES: &str = "--cache-memory-databases=0-7";
+
+/// A single member has no elections, so it keeps its values however busy the machine is. It has [`BOTH_CLASSES`],
+/// unless `flags` say otherwise.
 pub fn one_member(flags: &[&'static str]) -> (Cluster, String) {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
-    flags.iter().for_each(|flag| cluster.flag(flag));
+    [BOTH_CLASSES].iter().chain(flags).for_each(|flag| cluster.flag(flag));
     cluster.start_by(0, &[]);
     cluster.launch(0);
     let addr = cluster.redis_addrs().swap_remove(0);
@@ -98,7 +102,7 @@ fn set(addr: &str, value: &str) {
 
 #[test]
 fn cases_that_broke_other_servers_get_the_replies_of_redis_in_both_classes() {
-    let (_cluster, addr) = one_member(&[]);
+    let (_cluster, addr) = one_member(&["--cache-memory-databases=8-15"]);
     let aborted = "+OK -ERR wrong number of arguments for 'set' command +QUEUED \
                    -EXECABORT Transaction discarded because of previous errors. $-1";
     let cases = [
@@ -118,7 +122,7 @@ fn cases_that_broke_other_servers_get_the_replies_of_redis_in_both_classes() {
         (2, "WATCH a;MULTI;PUBLISH none x;INCR a;EXEC", "+OK +OK +QUEUED +QUEUED *2 :0 :1"),
         (2, "MULTI;INCR a;FLUSHALL;INCR a;EXEC", "+OK +QUEUED +QUEUED +QUEUED *3 :1 +OK :1"),
     ];
-    for (db, (protocol, commands, replies)) in [1, 9].into_iter().flat_map(|db| cases.map(|case| (db, case))) {
+    for (db, (protocol, commands, replies)) in [0, 9].into_iter().flat_map(|db| cases.map(|case| (db, case))) {
         let mut redis = Redis::connect(&addr);
         redis.call(&format!("HELLO {protocol};FLUSHALL;SELECT {db}"));
         assert_eq!(redis.call(commands), replies, "{commands} in database {db}");
@@ -245,7 +249,7 @@ fn the_nospace_alarm_refuses_only_what_adds_durable_data() {
 #[ignore = "waits for elections; the gate runs it"]
 fn a_paused_owner_never_returns_its_old_value_in_any_protocol() {
     for protocol in ["raft", "paxos", "zab"] {
-        let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--protocol", protocol]);
+        let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--protocol", protocol, BOTH_CLASSES]);
         let (addrs, old) = (cluster.redis_addrs(), owner(&cluster));
         set(&addrs[old], "old");
         let mut reader = Redis::connect(&addrs[old]);
@@ -261,7 +265,7 @@ fn a_paused_owner_never_returns_its_old_value_in_any_protocol() {
 #[test]
 #[ignore = "waits for elections; the gate runs it"]
 fn the_cache_serves_again_after_a_failed_leadership_transfer() {
-    let mut cluster = Cluster::start(Server::Triune { disk: "real" });
+    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
     let (endpoints, leader) = (cluster.endpoints(), owner(&cluster));
     let target = (leader + 1) % 3;
     set(&cluster.redis_addrs()[leader], "kept");
@@ -280,7 +284,7 @@ fn the_cache_serves_again_after_a_failed_leadership_transfer() {
 #[test]
 #[ignore = "a busy machine can cause an election; the gate runs it"]
 fn a_durable_command_that_runs_for_seconds_causes_no_election() {
-    let cluster = Cluster::start(Server::Triune { disk: "real" });
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
     let mut redis = Redis::connect(&cluster.redis_addrs()[owner(&cluster)]);
     redis.call("SET witness 1;SELECT 8;SETRANGE a 1999 x");
     let (mut count, mut took) = (1, Duration::ZERO);
@@ -303,4 +307,48 @@ fn what_long_durable_commands_did_survives_a_restart() {
     retry("the member has stopped", || cluster.exited(0));
     cluster.launch(0);
     assert_eq!(Redis::connect(&addr).call("SELECT 8;EXISTS b;LPOS c y"), "+OK :0 :4000");
+}
+
+#[test]
+fn by_default_database_0_is_durable_and_has_what_job_queues_use() {
+    let (mut cluster, addr) = one_member(&["--cache-memory-databases=", "--groups=3", "--notify-keyspace-events=El"]);
+    let [mut redis, mut worker, mut subscriber, mut tracking] = [&addr; 4].map(|addr| Redis::connect(addr));
+    subscriber.call("SUBSCRIBE __keyevent@0__:rpush");
+    tracking.call("HELLO 3;CLIENT TRACKING ON;GET lock");
+    worker.send("BLMOVE jobs active LEFT RIGHT 0\r\n");
+    redis.await_blocked(1);
+    let script = "EVAL \"redis.call('set', 'lock', 'x') return redis.call('rpush', 'jobs', 'a')\" 0";
+    assert_eq!(redis.call(script), ":1");
+    assert_eq!(worker.reply(), "$1 a");
+    assert!(subscriber.reply().ends_with("jobs"));
+    assert_eq!(tracking.reply(), ">2 $10 invalidate *1 $4 lock");
+    assert!(redis.call("WATCH a b;MULTI;MSET a 1 b 2;XADD events 1 f v;EXEC").ends_with("*2 +OK $3 1-0"));
+    assert_eq!(
+        redis.call("FUNCTION LOAD \"#!lua name=l\\nredis.register_function('f', function() return 1 end)\""),
+        "$1 l"
+    );
+
+    cluster.kill(0);
+    cluster.launch(0);
+    assert_eq!(Redis::connect(&addr).call("SET lock y NX;LLEN active;XLEN events;DBSIZE"), "$-1 :1 :1 :5");
+    assert_eq!(Redis::connect(&cluster.redis_cluster_addrs()[0]).call("GET a;FLUSHALL;FCALL f 0"), "$1 1 +OK :1");
+    assert!(!cluster.log_text(0).contains("are lost"));
+}
+
+#[test]
+fn a_restart_changes_the_class_of_empty_databases_and_a_loss_is_reported() {
+    let (mut cluster, addr) = one_member(&["--cache-memory-databases=none"]);
+    assert_eq!(Redis::connect(&addr).call("SET k kept"), "+OK");
+    cluster.flag("--cache-memory-databases=0-1");
+    for is_lost in [false, true] {
+        cluster.kill(0);
+        cluster.launch(0);
+        let replies = Redis::connect(&addr).call("GET k;SELECT 1;SET k x GET;CONFIG GET cache-memory-databases");
+        assert_eq!(replies, "$4 kept +OK $-1 *2 $22 cache-memory-databases $1 1");
+        retry("the log is complete", || cluster.log_text(0).contains("only an empty database").then_some(()));
+        let line = format!("\ntriune_cache_memory_losses_total {}\n", u8::from(is_lost));
+        let page = || runtime().block_on(crate::care::http_get(&cluster.endpoints()[0], "/metrics"));
+        retry(&line, || page().contains(&line).then_some(()));
+        assert_eq!(cluster.log_text(0).contains("cache databases 1 in group 0 are lost"), is_lost);
+    }
 }

@@ -7,7 +7,7 @@ use triune_node::pb::etcdserverpb::PutRequest;
 use triune_node::pb::etcdserverpb::kv_client::KvClient;
 
 use crate::cluster::{Cluster, Server};
-use crate::redis::{Redis, one_member, owner, retry};
+use crate::redis::{BOTH_CLASSES, Redis, one_member, owner, retry};
 use crate::slots::run;
 use crate::{channel, runtime};
 
@@ -38,7 +38,7 @@ fn a_slow_script_commits_although_other_clients_keep_writing_its_key() {
 #[test]
 #[ignore = "a busy machine can cause an election; the gate runs it"]
 fn an_endless_script_stalls_no_other_store_and_functions_survive_failover_and_restart() {
-    let mut cluster = Cluster::start(Server::Triune { disk: "real" });
+    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
     let (leader, addrs) = (owner(&cluster), cluster.redis_addrs());
     let (mut looping, mut other) = (Redis::connect(&addrs[leader]), Redis::connect(&addrs[(leader + 1) % 3]));
     assert_eq!(other.call(&format!("FUNCTION LOAD \"{LIBRARY}\";FCALL f 0;SELECT 9")), "$3 lib :1 +OK");

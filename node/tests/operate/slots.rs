@@ -6,7 +6,7 @@ use triune_node::pb::etcdserverpb::PutRequest;
 use triune_node::pb::etcdserverpb::kv_client::KvClient;
 
 use crate::cluster::{Cluster, Server, output, triune};
-use crate::redis::{Redis, one_member, retry};
+use crate::redis::{BOTH_CLASSES, Redis, one_member, retry};
 use crate::{channel, runtime};
 
 pub fn run(cluster: &Cluster, member: usize, line: &str) -> Result<String, String> {
@@ -33,9 +33,14 @@ fn owner(cluster: &Cluster) -> usize {
 fn both_classes_move_between_groups_and_survive_sigterm() {
     let (mut cluster, _) = one_member(&["--groups", "3", "--redis-cluster-database", "8"]);
     assert_eq!(call(&cluster, 0, "SET a 1;SET b 2;SELECT 8;SET a 3"), "+OK +OK +OK +OK");
-    retry("the slots have spread", || {
-        run(&cluster, 0, "slots list").ok().filter(|list| list.contains("10922-16383  5462   2"))
-    });
+    assert!(run(&cluster, 0, "slots list").unwrap().contains("0-16383  16384  0"));
+    let mut rebalance = Command::new(env!("CARGO_BIN_EXE_triune"));
+    let printed = rebalance
+        .args(["slots", "rebalance", "--timeout", "30", "--endpoints", &cluster.endpoints()[0]])
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&printed.stdout).contains("10922-16383  5462   2"), "{printed:?}");
+    assert!(String::from_utf8_lossy(&printed.stderr).contains("CROSSSLOT"), "{printed:?}");
     assert!(call(&cluster, 0, "MGET a b").starts_with("-CROSSSLOT"));
     assert!(run(&cluster, 0, "slots move 7 --to 3").unwrap_err().contains("groups from 0 to 2"));
     assert!(triune(&[&"slots", &"move", &"9-8", &"--to", &"0"]).unwrap_err().contains("a range such as"));
@@ -61,6 +66,7 @@ fn both_classes_move_between_groups_and_survive_sigterm() {
 fn a_transaction_across_stores_has_the_current_memory_limit_of_group_0() {
     let (cluster, _) = one_member(&["--groups", "3", "--maxmemory", "3000000"]);
     assert_eq!(call(&cluster, 0, "SELECT 8;SETRANGE b 2000000 x"), "+OK :2000001");
+    run(&cluster, 0, "slots rebalance").unwrap();
     let put = || {
         let put = PutRequest { key: ".triune/cache/8/{b}1".into(), ..PutRequest::default() };
         runtime().block_on(async { KvClient::new(channel(&cluster.endpoints()[0])).put(put).await })
@@ -93,7 +99,7 @@ fn the_memory_class_survives_restarts_and_the_removal_of_its_owner() {
 }
 
 fn restart_and_remove(protocol: &'static str) {
-    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--protocol", protocol]);
+    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--protocol", protocol, BOTH_CLASSES]);
     let first = owner(&cluster);
     let (second, third) = ((first + 1) % 3, (first + 2) % 3);
     let mut sentinel = Redis::connect(&cluster.redis_addrs()[second]);

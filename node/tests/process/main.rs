@@ -97,7 +97,8 @@ fn an_order_is_in_all_three_stores_or_in_none() {
         [("raft", "lossy", false), ("raft", "real", true), ("paxos", "lossy", true), ("zab", "lossy", true)]
     {
         alone(protocol, |protocol, seed, full| async move {
-            let cluster = Cluster::start_with(Server::Triune { disk }, &["--protocol", protocol]);
+            let cluster =
+                Cluster::start_with(Server::Triune { disk }, &["--protocol", protocol, "--cache-memory-databases=0"]);
             orders::place_and_check(cluster, memory, seed, full).await;
             Ok(())
         });

@@ -44,7 +44,8 @@ impl Server {
             }
             "doctor" => {
                 let [memory, durable, limit] = [memory, durable, self.settings.maxmemory].map(megabytes);
-                let text = format!("Databases 0 to 7 use {memory}, and 8 to 15 use {durable}. maxmemory is {limit}.\n");
+                let text =
+                    format!("Memory databases use {memory}, and durable ones {durable}. maxmemory is {limit}.\n");
                 out.verbatim(text.as_bytes());
             }
             // Redis gives these two replies with any allocator but jemalloc.

@@ -16,7 +16,7 @@ use crate::partition::SlotMap;
 use crate::server::activity::{Answered, error_at};
 use crate::server::calls::Stop;
 use crate::server::connection::{Connection, Multi};
-use crate::server::dispatch::{Route, any_database, has_effect};
+use crate::server::dispatch::{Route, has_effect};
 use crate::server::message::{Action, Reply, Status};
 use crate::server::shard::{FIRST, common, group_of_keys};
 use crate::server::{DurableRequest, Flow, Mode, Server};
@@ -92,7 +92,7 @@ impl Server {
         let db = conn.db;
         let keys = keys.iter().map(|key| Bytes::copy_from_slice(key));
         let watch = |key, version| Watch { db: db.into(), key, version };
-        let reply = if Class::of(db) == Class::Durable {
+        let reply = if conn.class() == Class::Durable {
             self.ask_log(conn, DurableRequest::Versions(db, keys.clone().collect()))?
         } else {
             let watches = keys.clone().map(|key| watch(key, 0)).collect();
@@ -148,8 +148,8 @@ impl Server {
             // The slots may have moved since the first part ran.
             group if conn.progress.has_run() => conn.progress.group = group.unwrap_or(FIRST),
             Err(error) => return Err(error.into()),
-            // Versions of different groups are not comparable.
-            Ok(group) if conn.watch_groups.iter().any(|watched| *watched != group) => {
+            // Versions of different groups or classes are not comparable.
+            Ok(group) if conn.has_void_watch || conn.watch_groups.iter().any(|watched| *watched != group) => {
                 if conn.doubts.calls.is_empty() {
                     conn.reply().null_array()
                 } else {
@@ -203,7 +203,7 @@ impl Server {
 
     fn run_part(&mut self, conn: &mut Connection, class: Class, part: &mut Part) -> Result<(), Stop> {
         if part.count > 0 || part.has_keys {
-            let (db, watches) = (any_database(class).into(), mem::take(&mut part.watches));
+            let (db, watches) = (conn.any_database(class).into(), mem::take(&mut part.watches));
             let batch = Batch { db, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
             part.reply = if part.has_scripts {
                 self.ask_scripts(conn, class, batch)?
@@ -218,10 +218,10 @@ impl Server {
 impl Plan {
     fn new(map: &SlotMap, conn: &Connection, multi: &Multi) -> Self {
         let [memory, durable] =
-            [Class::Memory, Class::Durable].map(|class| Part { db: any_database(class), ..Part::default() });
+            [Class::Memory, Class::Durable].map(|class| Part { db: conn.any_database(class), ..Part::default() });
         let mut plan = Self { memory, durable, sources: Vec::new(), slots: Vec::new(), groups: Vec::new() };
         for watch in &conn.watches {
-            let part = plan.part(Class::of(watch.db as u8));
+            let part = plan.part(conn.classes.of(watch.db as u8));
             part.watches.push(watch.clone());
             part.has_keys = true;
             plan.groups.push(Ok(map.group_of(slot(&watch.key))));
@@ -240,7 +240,7 @@ impl Plan {
                 plan.slots.extend(command.keys(&args).map(slot));
             }
             plan.groups.extend(group_of_keys(map, command, &args).transpose());
-            let source = match Route::of(command, db, mode) {
+            let source = match Route::of(command, db, conn) {
                 Route::Here => None,
                 Route::To(class) => {
                     if command.is_data() || command.is_scripting() && !command.changes_functions() {
@@ -250,9 +250,9 @@ impl Plan {
                 }
                 Route::Both => {
                     // The reply comes from the other class, where it can still fail after the transaction has run.
-                    let other = if Class::of(db) == Class::Memory { Class::Durable } else { Class::Memory };
-                    plan.part(Class::of(db)).select(db);
-                    plan.part(Class::of(db)).push(command, &args);
+                    let other = if conn.classes.of(db) == Class::Memory { Class::Durable } else { Class::Memory };
+                    plan.part(conn.classes.of(db)).select(db);
+                    plan.part(conn.classes.of(db)).push(command, &args);
                     Some((other, plan.part(other).push(command, &args)))
                 }
             };
@@ -298,6 +298,7 @@ fn discarded(stop: Stop) -> Stop {
     Stop::Error([b"EXECABORT Transaction discarded because of: ", &*reason].concat())
 }
 
-const BOTH_CLASSES: &str = "a transaction cannot use both memory databases (0 to 7) and durable databases (8 to 15)";
+const BOTH_CLASSES: &str =
+    "a transaction cannot use both memory databases (--cache-memory-databases) and durable databases";
 const RULES_CHANGED: &str = "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC \
     call. This command is no longer allowed for the following reason";

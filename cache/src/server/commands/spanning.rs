@@ -11,7 +11,6 @@ use crate::partition::GROUPS_MAX;
 use crate::server::Server;
 use crate::server::calls::Stop;
 use crate::server::connection::Connection;
-use crate::server::dispatch::any_database;
 use crate::server::message::Reply;
 use crate::{Batch, Class, Command, encode_request};
 
@@ -49,7 +48,7 @@ impl Server {
     /// The durable class goes first, because only it can refuse.
     pub(in crate::server) fn flush_all(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
         for class in [Class::Durable, Class::Memory] {
-            self.ask_groups(conn, &self.map.groups(), (any_database(class), args), true)?;
+            self.ask_groups(conn, &self.map.groups(), (conn.any_database(class), args), true)?;
         }
         conn.reply().ok();
         Ok(())
@@ -92,10 +91,11 @@ impl Server {
         let mut commands = Vec::new();
         encode_request(args, &mut commands);
         let batch = Batch { db: db.into(), ..conn.batch(commands) };
+        let class = conn.classes.of(db);
         conn.progress.generation = Some(self.transfers.layout.generation());
-        self.ask_each(conn, Class::of(db), groups.iter().copied(), |server, conn| {
+        self.ask_each(conn, class, groups.iter().copied(), |server, conn| {
             let slots_digest = server.map.slots_of(conn.progress.group).digest();
-            let reply = server.ask(conn, Class::of(db), Batch { slots_digest, ..batch.clone() }, writes)?;
+            let reply = server.ask(conn, class, Batch { slots_digest, ..batch.clone() }, writes)?;
             conn.progress.in_doubt |= writes;
             match &*reply.bytes {
                 [b'-', error @ ..] => Err(error.trim_ascii_end().into()),

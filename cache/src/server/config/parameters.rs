@@ -101,6 +101,7 @@ pub(super) static PARAMETERS: &[Parameter] = &[
     Parameter("latency-monitor-threshold", field!(tuning.latency_threshold_ms, number, 0..=i64::MAX)),
     Parameter("stream-node-max-entries", field!(tuning.stream_node_entries, number, 1..=10_000)),
     Parameter("appendonly", Access::Fixed(|_, _| "no".into())),
+    Parameter("cache-memory-databases", Access::Fixed(|_, conn| conn.classes.to_string())),
     Parameter("client-query-buffer-limit", Access::Fixed(|_, _| INPUT_BYTES_MAX.to_string())),
     Parameter(
         "cluster-enabled",

@@ -135,7 +135,11 @@ impl Owner {
     /// A request that cannot be served now is dropped. The door asks again if the key stays hot.
     pub(super) fn serve_borrows(&mut self, time: &Reading) {
         for (node, loan) in mem::take(&mut self.coherence.borrows) {
-            if self.serves(time) && self.coherence.directory.may_lend() && self.scripts.lent.is_none() {
+            if self.serves(time)
+                && self.coherence.directory.may_lend()
+                && self.scripts.lent.is_none()
+                && loan.read.classes() == self.keyspace.classes
+            {
                 for_each_command(&loan.read, |command, args| {
                     let db = database(loan.read.db.into());
                     let call = Call { command, args, db, now_ms: time.unix_ms, in_multi: false };

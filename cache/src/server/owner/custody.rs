@@ -75,7 +75,7 @@ impl Owner {
         self.custody.owes_values =
             has_lost && layout.phase() == Phase::Released && self.custody.stage == Stage::Serving;
         (self.custody.layout, self.custody.has_received) = (layout.clone(), false);
-        self.keyspace.share.intake = None;
+        (self.keyspace.share.intake, self.keyspace.classes) = (None, layout.classes());
         if before.includes(&slots) {
             self.keyspace.set_slots(slots);
         } else {

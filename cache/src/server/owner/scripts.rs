@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Attempt, Caller, Owner, database, for_each_command};
+use super::{Attempt, Caller, Owner, for_each_command};
 use crate::hash::Hasher;
 use crate::script::{Control, KILLED};
 use crate::server::message::{Job, Publication, Reply, Status, ToDoor};
@@ -170,7 +170,7 @@ impl Owner {
         } else {
             engine.workspace(
                 self.group,
-                self.keyspace.slots(),
+                (self.keyspace.slots(), self.keyspace.classes),
                 scripts.committed.take().map(|(_, store)| store),
                 time.unix_ms,
             )
@@ -370,8 +370,9 @@ impl Owner {
             self.keyspace.unload_all(time.unix_ms);
         }
         for key in bound_keys.into_iter().flatten() {
-            let value = substitute.stored(0, &key).and_then(|entry| entry.string().ok());
-            if substitute.needs_load(0, &key) {
+            let db = substitute.bindings().database(&key);
+            let value = substitute.stored(db, &key).and_then(|entry| entry.string().ok());
+            if substitute.needs_load(db, &key) {
                 self.keyspace.unload(&key, time.unix_ms);
             } else {
                 self.keyspace.load(key, value, time.unix_ms);
@@ -416,7 +417,7 @@ impl Owner {
 }
 
 fn class_of(job: &Job) -> Class {
-    Class::of(database(job.batch.db.into()))
+    if job.context.as_ref().is_some_and(|context| context.is_durable) { Class::Durable } else { Class::Memory }
 }
 
 fn runs_alone(job: &Job) -> bool {

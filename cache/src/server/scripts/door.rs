@@ -13,7 +13,7 @@ use super::{Context, Notice, Question, Round, named_scripts};
 use crate::script::{SOURCE_BYTES_MAX, Sources, sha1};
 use crate::server::calls::{Stop, Target, accepted};
 use crate::server::connection::{Connection, Multi};
-use crate::server::dispatch::{Route, any_database};
+use crate::server::dispatch::Route;
 use crate::server::message::{Action, Job, Reply, Status, ToDoor, ToOwner};
 use crate::server::owner::for_each_command;
 use crate::server::routing::SUSPECT_AFTER;
@@ -55,8 +55,9 @@ impl Server {
         let command = Command::resolve(&args).expect("the round has resolved it");
         let mut conn = Connection::new(ConnectionId(0), Client { mode, ..Client::default() }, None, 0, self.time.now);
         // Inside a transaction no handler waits.
+        conn.adopt_classes(self.transfers.layout.classes());
         (conn.protocol, conn.multi) = (protocol, Some(Multi::default()));
-        if Route::of(command, 0, mode) != Route::Here {
+        if Route::of(command, 0, &conn) != Route::Here {
             self.with_owner(group, |owner, _| owner.answer_script(command, &args, &mut conn.reply()));
         } else if let Err(Stop::Error(text)) = self.run_here(&mut conn, command, &args) {
             conn.reply().error(text);
@@ -76,7 +77,12 @@ impl Server {
         }
         let (group, is_in_doubt) = (conn.progress.group, conn.has_script_in_doubt());
         // A busy script would only block the next owner too. Receipts do not move with their slots.
-        if conn.progress.script.as_ref().is_some_and(|script| script.was_busy || is_in_doubt && script.group != group) {
+        if conn
+            .progress
+            .script
+            .as_ref()
+            .is_some_and(|script| script.was_busy || is_in_doubt && (script.group, script.class) != (group, class))
+        {
             self.close_in_doubt(conn);
             return Err(Stop::Wait);
         }
@@ -96,7 +102,7 @@ impl Server {
             may_write: false,
         };
         let attempts = conn.progress.script.get_or_insert(Box::new(first));
-        attempts.group = group;
+        (attempts.group, attempts.class) = (group, class);
         let context = Context {
             rules: conn.login.as_ref().map_or(Some(Default::default()), |login| login.packed_rules()),
             is_cluster: conn.client.mode == Mode::Cluster,
@@ -107,14 +113,13 @@ impl Server {
             in_doubt_since_ms: is_in_doubt.then_some(attempts.began_ms),
             is_monitored: !self.activity.monitors.is_empty(),
             is_paused,
+            is_durable: class == Class::Durable,
             ..Context::default()
         };
-        // `FUNCTION LOAD` is durable in any database.
-        let db = if Class::of(batch.db as u8) == class { batch.db } else { any_database(class).into() };
         let bytes_max = if class == Class::Durable { self.durable_bytes_max(group) } else { 0 };
         // Durable scripts have receipts instead.
         let earlier_calls = if class == Class::Memory { conn.doubts.calls.clone() } else { Vec::new() };
-        let (batch, context) = (Batch { db, bytes_max, ..batch }, Some(Box::new(context)));
+        let (batch, context) = (Batch { bytes_max, ..batch }, Some(Box::new(context)));
         let job = Job {
             call,
             action: Action::Write.into(),

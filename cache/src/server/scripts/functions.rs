@@ -5,12 +5,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::CATALOG_KEY;
 use super::round::{Engine, is_flush_mode};
 use super::session::{Session, Store};
 use super::workspace::{Failure, read_findings, request};
-use super::{CATALOG_DB, CATALOG_KEY};
 use crate::error::Result;
 use crate::families::args::keyword;
+use crate::keyspace::CATALOG_DB;
 use crate::script::catalog::{Catalog, read_dump};
 use crate::script::{Running, header};
 use crate::server::DurableRequest;

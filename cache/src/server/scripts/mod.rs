@@ -92,6 +92,9 @@ pub(super) struct Context {
     /// `CLIENT PAUSE WRITE` is active. Only the owner knows the flags of all scripts and functions.
     #[prost(bool, tag = "11")]
     is_paused: bool,
+    /// It may differ from the class of the selected database: `FUNCTION LOAD` is durable in any.
+    #[prost(bool, tag = "13")]
+    pub(super) is_durable: bool,
     /// Set by the owner: the log has refused the job's round, perhaps because of another job.
     #[prost(bool, tag = "12")]
     pub(super) runs_alone: bool,
@@ -126,5 +129,4 @@ fn named_scripts<'a, 'b>(name: &str, args: &'b [&'a [u8]]) -> &'b [&'a [u8]] {
 }
 
 // Clients cannot select the first databases of a durable keyspace, because those numbers belong to the memory class.
-const CATALOG_DB: u8 = 0;
 const CATALOG_KEY: &[u8] = b"functions";

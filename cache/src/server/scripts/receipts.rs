@@ -8,7 +8,7 @@ use prost::Message as _;
 use super::workspace::Workspace;
 use super::{Context, ScriptHost};
 use crate::Speculation;
-use crate::durable::RECEIPTS_DB;
+use crate::keyspace::RECEIPTS_DB;
 use crate::server::message::{Reply, Status};
 
 impl Workspace {

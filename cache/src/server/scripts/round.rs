@@ -11,17 +11,17 @@ use super::functions::KnownCatalog;
 use super::session::{Session, Store};
 use super::workspace::{Failure, Workspace};
 use super::{Context, Notice, ScriptHost, named_scripts};
-use crate::durable::RECEIPTS_DB;
 use crate::error::Result;
 use crate::families::args::keyword;
 use crate::hash::Rng;
+use crate::keyspace::RECEIPTS_DB;
 use crate::partition::SlotSet;
 use crate::script::header::{self, ScriptFlags};
 use crate::script::{Control, Invocation, NO_FUNCTION, Running, Runtime, Sources};
 use crate::server::message::{Job, Publication, Reply, Status};
 use crate::server::owner::for_each_command;
 use crate::server::{Input, OUTPUT_PAUSE_BYTES};
-use crate::{Batch, Command, Error, Flags, Protocol, Speculation, Writer, parse_int};
+use crate::{Batch, Classes, Command, Error, Flags, Protocol, Speculation, Writer, parse_int};
 
 /// Batches with scripts, together with the keys and the interpreter that they need.
 #[derive(Debug)]
@@ -63,7 +63,12 @@ impl Round {
         while !self.attempt(host)
             && let Store::Durable(failed) = &self.store
         {
-            self.store = self.engine.workspace(self.group, failed.slots.clone(), Some(self.store), host.read().unix_ms);
+            self.store = self.engine.workspace(
+                self.group,
+                (failed.slots.clone(), failed.keyspace.classes),
+                Some(self.store),
+                host.read().unix_ms,
+            );
             self.tasks.iter_mut().for_each(Task::reset);
         }
         // A round can create more keys than the owner's slice of expiry removes. This keeps pace, off the server's thread.
@@ -119,12 +124,12 @@ impl Engine {
     pub(in crate::server) fn workspace(
         &mut self,
         group: GroupId,
-        slots: SlotSet,
+        scope: (SlotSet, Classes),
         previous: Option<Store>,
         now_ms: u64,
     ) -> Store {
         let shelf = if let Some(Store::Durable(previous)) = previous { previous.shelf } else { Default::default() };
-        Store::Durable(Box::new(Workspace::new(group, slots, shelf, now_ms, self.rng.next())))
+        Store::Durable(Box::new(Workspace::new(group, scope, shelf, now_ms, self.rng.next())))
     }
 
     fn run_job(&mut self, session: &mut Session<'_>, context: &Context) -> Reply {

@@ -16,7 +16,7 @@ use crate::script::{Control, Host, KILLED};
 use crate::server::Mode;
 use crate::server::commands::session::database;
 use crate::server::message::Publication;
-use crate::{Batch, Call, Class, Command, DATABASES, Error, Flags, Keyspace, Watch, Writer, slot};
+use crate::{Batch, Call, Command, DATABASES, Error, Flags, Keyspace, Watch, Writer, slot};
 
 /// The keys of a round.
 #[derive(Debug)]
@@ -196,13 +196,16 @@ impl<'a> Session<'a> {
     }
 
     fn select(&mut self, index: &[u8], out: &mut Writer<'_>) {
+        let classes = self.store.keyspace().classes;
         match database(Mode::Standalone, index) {
-            Ok(db) if Class::of(db) == Class::of(self.db) => {
+            Ok(db) if classes.of(db) == classes.of(self.db) => {
                 self.db = db;
                 out.ok();
             }
+            // Redis never refuses this, so a script that ignores the error would go on in the wrong database.
             Ok(_) => {
-                out.error("ERR a script cannot use both memory databases (0 to 7) and durable databases (8 to 15)")
+                self.control.fail(BOTH_CLASSES);
+                out.error(BOTH_CLASSES);
             }
             Err(error) => out.error(error),
         }
@@ -310,6 +313,8 @@ impl Host for Session<'_> {
     }
 }
 
+const BOTH_CLASSES: &str =
+    "ERR a script cannot use both memory databases (--cache-memory-databases) and durable databases";
 const ROUND_BYTES: usize = 1 << 20;
 const PUBLISHED_BYTES_MAX: usize = 32 << 20;
 const LOGGED_LINES_MAX: usize = 1000;

@@ -11,14 +11,14 @@ use prost::Message as _;
 use triune_transport::GroupId;
 
 use super::ScriptHost;
-use crate::durable::{Findings, RECEIPTS_DB, command_seeds};
+use crate::durable::{Findings, command_seeds};
 use crate::hash::Rng;
-use crate::keyspace::Entry;
+use crate::keyspace::{CATALOG_DB, Entry, RECEIPTS_DB};
 use crate::partition::SlotSet;
 use crate::server::waiters::Key;
 use crate::server::{DurableRequest, DurableResult};
 use crate::{
-    Batch, Call, Class, Command, DATABASES, End, Error, Keyspace, Protocol, SLOTS, Speculation, Watch, Writer,
+    Batch, Call, Class, Classes, Command, DATABASES, End, Error, Keyspace, Protocol, SLOTS, Speculation, Watch, Writer,
     encode_request, parse_int,
 };
 
@@ -71,11 +71,17 @@ pub(in crate::server) enum Failure {
 }
 
 impl Workspace {
-    pub(super) fn new(group: GroupId, slots: SlotSet, shelf: Shelf, now_ms: u64, seed: u64) -> Self {
+    pub(super) fn new(
+        group: GroupId,
+        (slots, classes): (SlotSet, Classes),
+        shelf: Shelf,
+        now_ms: u64,
+        seed: u64,
+    ) -> Self {
         Self {
             group,
             slots,
-            keyspace: Keyspace::new(0),
+            keyspace: empty_keyspace(0, classes),
             basis: Speculation { now_ms: now_ms.max(shelf.clock_ms), seed, ..Speculation::default() },
             fetched: BTreeMap::new(),
             listed: BTreeSet::new(),
@@ -83,7 +89,7 @@ impl Workspace {
             shelf,
             watches: Vec::new(),
             commands: Vec::new(),
-            selected: FIRST_DB,
+            selected: CATALOG_DB,
             seeds: command_seeds(seed),
             read_bytes: 0,
             used_bytes: 0,
@@ -213,18 +219,18 @@ impl Workspace {
 
     /// The copies do not know the slots, so [`Keyspace::execute`] cannot tell.
     fn reaches_other_group(&self, Call { command, args, db, .. }: Call<'_>) -> bool {
-        db >= FIRST_DB
+        db < DATABASES
             && self.slots.count() < SLOTS.into()
             && (reads_any_value(command, args) || !command.keys(args).all(|key| self.slots.contains_key(key)))
     }
 
     /// Fetches everything that the command can touch.
     fn provide(&mut self, host: &mut dyn ScriptHost, Call { command, args, db, .. }: Call<'_>) {
-        let mut databases = vec![db];
+        let (mut databases, durable) = (vec![db], self.keyspace.classes.databases(Class::Durable));
         let is_named = |db: &u8| args.iter().any(|arg| parse_int(arg) == Some((*db).into()));
         match command.name {
-            "flushall" => databases.extend(FIRST_DB..DATABASES),
-            "move" | "copy" | "swapdb" => databases.extend((FIRST_DB..DATABASES).filter(is_named)),
+            "flushall" => databases.extend(durable),
+            "move" | "copy" | "swapdb" => databases.extend(durable.filter(is_named)),
             _ => {}
         }
         let reads_any_value = reads_any_value(command, args);
@@ -268,7 +274,8 @@ impl Workspace {
         let findings = read_findings(host.durable(self.group, DurableRequest::Peek(batch)));
         let findings = findings.map_err(|failure| self.failure = Some(failure)).ok()?;
         if self.basis.hash_seed.replace(findings.hash_seed).is_none() {
-            (self.keyspace, self.used_bytes) = (Keyspace::new(findings.hash_seed), findings.used_bytes);
+            (self.keyspace, self.used_bytes) =
+                (empty_keyspace(findings.hash_seed, self.keyspace.classes), findings.used_bytes);
             self.receipt_bytes = findings.receipt_bytes;
             self.keyspace.rng = Rng(self.basis.seed);
         }
@@ -287,7 +294,7 @@ impl Shelf {
 pub(super) fn request(template: Batch, speculation: Speculation) -> Batch {
     let speculation = Some(Box::new(speculation));
     Batch {
-        db: FIRST_DB.into(),
+        db: CATALOG_DB.into(),
         multi: true,
         bytes_max: 0,
         revision: Batch::REVISION,
@@ -309,6 +316,12 @@ pub(super) fn read_findings(result: DurableResult) -> Result<Findings, Failure> 
     }
 }
 
+fn empty_keyspace(hash_seed: u64, classes: Classes) -> Keyspace {
+    let mut keyspace = Keyspace::new(hash_seed);
+    keyspace.classes = classes;
+    keyspace
+}
+
 fn reads_any_value(command: &Command, args: &[&[u8]]) -> bool {
     command.name == "swapdb" || command.option_with_key_pattern(args).is_some()
 }
@@ -317,8 +330,6 @@ fn watch((db, key): &Key, version: u64) -> Watch {
     Watch { db: (*db).into(), key: key.clone(), version }
 }
 
-const FIRST_DB: u8 = DATABASES / 2;
-const _: () = assert!(matches!(Class::of(FIRST_DB), Class::Durable));
 const ENTRY_BYTES_MAX: usize = 16 << 20;
 const TOO_LARGE: Error =
     Error::new("ERR a script in a durable database may write 16 MiB and use keys of 1 GiB; nothing was changed");

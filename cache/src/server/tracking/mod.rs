@@ -136,7 +136,7 @@ impl Tracking {
             ControlFlow::<()>::Continue(())
         });
         tracker.has_read |= in_flight.reads;
-        tracker.has_read_memory_class |= in_flight.reads && Class::of(batch.db as u8) == Class::Memory;
+        tracker.has_read_memory_class |= in_flight.reads && batch.classes().of(batch.db as u8) == Class::Memory;
     }
 
     /// The connection's command has its reply.

@@ -7,6 +7,7 @@
 //! ```
 //! 1. Every owner logs a claim before it serves, and the log numbers the claims.
 //! 2. Owner *n* + 1 inherits only from owner *n*. Nobody has served in between, so the values are the newest.
+//! 3. Classes change between the claim and the first command, when the owner knows which memory databases are empty.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -14,12 +15,12 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::parcel::{Address, Parcel, Sender, State};
 use super::{STALL_TIMEOUT, Succession};
-use crate::Keyspace;
-use crate::partition::{Claim, Step, StepResult};
+use crate::partition::{Claim, Reclassify, Step, StepResult};
 use crate::server::link::Frame;
 use crate::server::owner::{Owner, Stage, Unanswered};
 use crate::server::shard::{FIRST, Shard};
 use crate::server::{DurableRequest, Effect, Server, TICK};
+use crate::{Class, Classes, Keyspace};
 
 #[derive(Debug)]
 pub(in crate::server) struct Legacy {
@@ -45,13 +46,23 @@ pub(super) struct Arrival {
 /// An owner in [`Stage::Starting`].
 #[derive(Debug)]
 pub(super) struct Start {
-    claim: Option<u64>,
-    /// Set if the claim has failed.
+    task: Task,
+    /// The step that is on its way through the log.
+    call: Option<u64>,
+    /// Set if that step has failed.
     pub(super) retry_at: Option<Nanos>,
     /// The members that may have a legacy. Each offers it before it opens its link.
     awaited: Vec<NodeId>,
     offer_by: Nanos,
     complete_by: Nanos,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Task {
+    Inherit,
+    /// No further legacy is accepted.
+    Reclassify,
+    Serve,
 }
 
 impl Server {
@@ -73,8 +84,8 @@ impl Server {
             self.set_leader(group, None, 0);
             let Some(mut legacy) = self.shards[group].succession.legacy.take() else { continue };
             let mut parcel = Parcel::of_all(0, &mut legacy.keyspace, legacy.tenure);
-            let mut next =
-                Some(parcel.chunk.clone()).filter(|_| legacy.keyspace.stats().databases.iter().any(|db| db.keys > 0));
+            // Even without keys, the file shows that none were lost.
+            let mut next = Some(parcel.chunk.clone()).filter(|_| self.has_memory_class(group));
             while let Some(chunk) = next {
                 parcel.unanswered = if chunk.is_last { legacy.unanswered.encode() } else { Vec::new() };
                 parcel.chunk = chunk;
@@ -101,7 +112,8 @@ impl Server {
             let awaited = others.filter(|node| Some(*node) != lost).collect();
             let [offer_by, complete_by] =
                 if is_cold { COLD_WAITS } else { WARM_WAITS }.map(|wait| self.time.now.after(wait));
-            succession.start = Some(Start { claim: None, retry_at: None, awaited, offer_by, complete_by });
+            succession.start =
+                Some(Start { task: Task::Inherit, call: None, retry_at: None, awaited, offer_by, complete_by });
             owner.custody.stage = Stage::Starting;
         }
         succession.handed_over = None;
@@ -113,32 +125,103 @@ impl Server {
         if let Some(legacy) = owner.as_mut().and_then(Owner::bequeath) {
             succession.legacy = Some(legacy);
         }
-        self.effects.extend(succession.start.take().and_then(|start| start.claim).map(Effect::Cancel));
+        self.effects.extend(succession.start.take().and_then(|start| start.call).map(Effect::Cancel));
         (succession.handover, succession.offer, succession.arrival, succession.imported_at) = (None, None, None, None);
     }
 
     pub(super) fn advance_start(&mut self, group: GroupId) -> Option<()> {
         let Shard { owner, succession, downlinks, epoch, .. } = &mut self.shards[group];
-        let (start, owner, now) = (succession.start.as_ref()?, owner.as_mut()?, self.time.now);
+        let (start, owner, now) = (succession.start.as_mut()?, owner.as_mut()?, self.time.now);
         owner.values()?;
-        let Some(tenure) = owner.custody.tenure else {
-            if start.claim.is_none() && start.retry_at.is_none_or(|at| at <= now) {
-                let claim = Claim { epoch: *epoch, groups: if group == FIRST { self.settings.groups } else { 0 } };
-                let call = self.request(group, DurableRequest::Step(Step::Claim(claim)));
-                self.shards[group].succession.start.as_mut()?.claim = Some(call);
-            }
+        if start.call.is_some() || start.retry_at.is_some_and(|at| now < at) {
             return None;
+        }
+        let Some(tenure) = owner.custody.tenure else {
+            let classes = self.settings.classes.unwrap_or(Classes::ALL_DURABLE);
+            let memory_databases = classes.to_field().filter(|_| group == FIRST);
+            let claim = Claim { epoch: *epoch, memory_databases, ..Claim::default() };
+            return self.take_start_step(group, Step::Claim(claim));
         };
         let is_newest = |legacy: &Legacy| legacy.tenure.checked_add(1) == Some(tenure);
         let is_arriving = succession.arrival.iter().flat_map(|arrival| &arrival.legacy).any(is_newest);
         let may_be_offered = tenure > 1 && start.awaited.iter().any(|node| !downlinks.contains_key(node));
-        let legacy = succession.legacy.take().filter(is_newest);
-        if legacy.is_some() || !(is_arriving && now < start.complete_by || may_be_offered && now < start.offer_by) {
-            owner.inherit(&self.settings, legacy);
-            (succession.start, succession.arrival) = (None, None);
-            self.share_memory();
+        succession.legacy.take_if(|legacy| !is_newest(legacy));
+        if start.task == Task::Inherit {
+            let may_come = is_arriving && now < start.complete_by || may_be_offered && now < start.offer_by;
+            if succession.legacy.is_none() && may_come {
+                return None;
+            }
+            (start.task, succession.arrival) = (Task::Reclassify, None);
+            if succession.legacy.is_none() && tenure > 1 {
+                self.report_loss(group);
+            }
         }
+        if let Some(change) = self.wanted_change(group, tenure) {
+            return self.take_start_step(group, Step::Reclassify(change));
+        }
+        self.report_kept_classes(group);
+        let Shard { owner, succession, .. } = &mut self.shards[group];
+        succession.start = None;
+        owner.as_mut()?.inherit(&self.settings, succession.legacy.take());
+        self.share_memory();
         Some(())
+    }
+
+    fn take_start_step(&mut self, group: GroupId, step: Step) -> Option<()> {
+        let call = self.request(group, DurableRequest::Step(step));
+        let start = self.shards[group].succession.start.as_mut()?;
+        (start.call, start.retry_at) = (Some(call), None);
+        None
+    }
+
+    /// The log checks the durable databases, and this checks the others.
+    fn wanted_change(&self, group: GroupId, tenure: u64) -> Option<Reclassify> {
+        let Succession { start, legacy, ownership, .. } = &self.shards[group].succession;
+        let (layout, is_due) = (&ownership.layout, start.as_ref()?.task == Task::Reclassify && group == FIRST);
+        let has_keys = |db| legacy.as_ref().is_some_and(|legacy| legacy.keyspace.has_keys(db));
+        let classes = layout.classes().changed_to(self.settings.classes?, has_keys);
+        (is_due && classes != layout.classes() && layout.is_all_in_first_group()).then(|| Reclassify {
+            tenure,
+            version: layout.version,
+            memory_databases: classes.to_field(),
+        })
+    }
+
+    /// Whether the group can have keys in memory databases.
+    fn has_memory_class(&self, group: GroupId) -> bool {
+        // Only the log of group 0 says that a move has ended.
+        let layout = &self.transfers.layout;
+        let moving = layout.moving.filter(|_| !self.awaits_first_owner());
+        let is_involved = moving.is_some_and(|span| [span.group(), layout.source()].contains(&group));
+        layout.classes().has(Class::Memory) && (is_involved || layout.map.slots_of(group).count() > 0)
+    }
+
+    fn report_loss(&mut self, group: GroupId) {
+        if self.has_memory_class(group) {
+            let classes = self.transfers.layout.classes();
+            self.counters.memory_losses += 1;
+            self.effects.push(Effect::Warn(format!(
+                "the keys of cache databases {classes} in group {} are lost, because the previous leader did not hand \
+                 them over; only the databases that --cache-memory-databases does not name are durable",
+                group.0
+            )));
+        }
+    }
+
+    fn report_kept_classes(&mut self, group: GroupId) {
+        let layout = &self.shards[group].succession.ownership.layout;
+        if let Some(wanted) = self.settings.classes.filter(|wanted| group == FIRST && *wanted != layout.classes()) {
+            let remedy = if layout.is_all_in_first_group() {
+                "only an empty database can change its class; empty the others"
+            } else {
+                "classes change only while group 0 has all slots; run `triune slots move 0-16383 --to 0`"
+            };
+            self.effects.push(Effect::Warn(format!(
+                "--cache-memory-databases is {wanted}, but the cluster's memory databases are {}: {remedy}, then \
+                 restart the leader",
+                layout.classes()
+            )));
+        }
     }
 
     /// Offers the legacy to a later leader, and drops it once that one has it or has begun without it.
@@ -170,7 +253,11 @@ impl Server {
         if !is_offer && *leader != Some(from) {
             return None;
         }
-        if if is_offer { start.is_none() } else { self.transfers.is_stopping } {
+        if if is_offer {
+            start.as_ref().is_none_or(|start| start.task != Task::Inherit)
+        } else {
+            self.transfers.is_stopping
+        } {
             return Some(StepResult::Refused);
         }
         let mut known = arrival.iter().flat_map(|arrival| &arrival.legacy).chain(legacy);
@@ -191,10 +278,14 @@ impl Server {
     pub(super) fn on_succession_result(&mut self, group: GroupId, call: u64, result: &StepResult) {
         let Shard { owner, succession, .. } = &mut self.shards[group];
         if let (Some(start), Some(owner)) = (&mut succession.start, owner)
-            && start.claim.take_if(|claim| *claim == call).is_some()
+            && start.call.take_if(|pending| *pending == call).is_some()
         {
-            owner.custody.tenure = if let StepResult::Tenure(tenure) = result { Some(*tenure) } else { None };
-            start.retry_at = owner.custody.tenure.is_none().then(|| self.time.now.after(TICK));
+            start.retry_at = None;
+            match result {
+                StepResult::Tenure(tenure) => owner.custody.tenure = Some(*tenure),
+                StepResult::Done if start.task == Task::Reclassify => start.task = Task::Serve,
+                _ => start.retry_at = Some(self.time.now.after(TICK)),
+            }
         }
         if let Some(&mut Arrival { from, stream, ref mut check, .. }) = succession.arrival.as_mut()
             && check.take_if(|check| *check == call).is_some()

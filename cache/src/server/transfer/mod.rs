@@ -90,9 +90,9 @@ impl Server {
         }
     }
 
-    /// Only a cache that was never used is spread by itself, so no command may precede the first owner in the log.
+    /// The first owner chooses the classes, so no command can be routed before it.
     pub(super) fn awaits_first_owner(&self) -> bool {
-        self.settings.groups > 1 && self.settings.keeps_values && self.shards[FIRST].succession.ownership.tenure == 0
+        self.settings.keeps_values && self.shards[FIRST].succession.ownership.tenure == 0
     }
 
     pub(super) fn advance_transfers(&mut self) {

@@ -218,3 +218,21 @@ fn a_put_to_a_bound_key_does_not_wait_for_a_script_and_is_not_missed() {
     load(&mut world.cluster, 2, Some("new"));
     world.cluster.expect(conn, "$3 new");
 }
+
+/// Some lock libraries begin each script with `redis.pcall('SELECT', db)`.
+#[test]
+fn a_script_cannot_go_on_after_selecting_the_other_class() {
+    let mut world = World::new();
+    for (db, other) in [(0, 9), (9, 0)] {
+        let conn = world.connect(1, db);
+        for select in ["redis.pcall('select', DB)", "pcall(redis.call, 'select', DB)"] {
+            let select = select.replace("DB", &other.to_string());
+            for before in ["", "redis.call('set', 'earlier', 1)"] {
+                let reply = world.eval(conn, &format!("{before} {select} return redis.call('set', 'lock', 1, 'NX')"));
+                assert!(reply.starts_with("-ERR") && reply.contains("--cache-memory-databases"), "{reply}");
+            }
+        }
+        world.check(conn, "EXISTS lock;EXISTS earlier", if db == 0 { ":0 :1" } else { ":0 :0" });
+        assert_eq!(world.eval(conn, "redis.pcall('select', 99) return 1"), ":1");
+    }
+}

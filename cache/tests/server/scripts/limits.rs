@@ -65,8 +65,8 @@ fn above_maxmemory_the_number_of_receipts_is_limited() {
     assert_eq!(world.call(known, &["EVAL", POP, "0", "1"]), "$1 x");
     // This stands for the receipts of many connections.
     let speculation = Some(Box::new(Speculation::default()));
-    let commands = "SELECT 1\nSETRANGE others 18000000 x\n".into();
-    let others = Batch { db: 8, commands, speculation, ..Batch::default() };
+    let commands = "SELECT 17\nSETRANGE others 18000000 x\n".into();
+    let others = Batch { db: 8, commands, speculation, revision: Batch::REVISION, ..Batch::default() };
     world.log.serve(DurableRequest::Write(others), world.cluster.now);
     assert_has(world.pop_on_new_connection(1), "-OOM");
     assert_eq!(world.call(known, &["EVAL", POP, "0", "1"]), "$1 x");

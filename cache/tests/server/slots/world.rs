@@ -10,7 +10,7 @@ use triune_cache::server::{
     ScriptHost, Server, Settings, TxnId,
 };
 use triune_cache::txn::Txn;
-use triune_cache::{Budget, Durable, End, Loader, Replies, Stamp};
+use triune_cache::{Budget, Classes, Durable, End, Loader, Replies, Stamp};
 use triune_sim::Rng;
 use triune_transport::{GroupId, Nanos};
 
@@ -28,7 +28,9 @@ pub(super) struct World {
     /// Whether each applied transaction was executed.
     pub(super) txns: BTreeMap<TxnId, bool>,
     pub(super) frames: Vec<(usize, usize, Bytes)>,
-    settings: Settings,
+    /// For members that start from now on.
+    pub(super) settings: Settings,
+    pub(super) warnings: Vec<String>,
 }
 
 pub(super) struct Member {
@@ -97,6 +99,16 @@ impl ScriptHost for Member {
 impl World {
     /// Returns when the slots have spread. Member *n* leads group *n*.
     pub(super) fn new(seed: u64, settings: Settings) -> Self {
+        let mut world =
+            Self::start(seed, Settings { classes: settings.classes.or(Some(Classes::default())), ..settings });
+        let request = DurableRequest::Step(Step::Rebalance(3));
+        world.groups[0].proposals.push(Entry::Request { boot: 0, call: 0, request });
+        world.until(|world| world.layout().map.sole_group().is_none() && world.is_settled());
+        world
+    }
+
+    /// Like [`Self::new`], but all slots stay in group 0.
+    pub(super) fn start(seed: u64, settings: Settings) -> Self {
         let mut world = Self {
             rng: Rng::new(seed),
             now: Nanos::from_secs(1000),
@@ -107,6 +119,7 @@ impl World {
             failed_over_at: Nanos::ZERO,
             txns: BTreeMap::new(),
             frames: Vec::new(),
+            warnings: Vec::new(),
             settings: Settings { groups: 3, keeps_values: true, ..settings },
         };
         for index in 0..3 {
@@ -114,7 +127,7 @@ impl World {
             world.members.push(member);
             world.elect(index, index);
         }
-        world.until(|world| world.layout().version > 0 && world.is_settled());
+        world.until(|world| world.owns(0));
         world
     }
 
@@ -249,6 +262,19 @@ impl World {
         !reply.is_empty()
     }
 
+    /// Whether the member serves as the owner of group 0.
+    pub(super) fn owns(&mut self, index: usize) -> bool {
+        let conn = self.connect(index, Mode::Standalone);
+        self.send(conn, "PUBSUB NUMPAT");
+        let reply = self.output(conn);
+        self.input(index, Input::Closed(conn.1));
+        !reply.is_empty()
+    }
+
+    pub(super) fn memory_losses(&self) -> u64 {
+        self.members.iter().map(|member| member.server.counters().memory_losses).sum()
+    }
+
     pub(super) fn input(&mut self, index: usize, input: Input) {
         self.drive(index, |server, clock| server.step(clock, input));
     }
@@ -304,7 +330,7 @@ impl World {
         Member { server, clock, boot, replicas, rounds: VecDeque::new() }
     }
 
-    fn elect(&mut self, group: usize, leader: usize) {
+    pub(super) fn elect(&mut self, group: usize, leader: usize) {
         let state = &mut self.groups[group];
         (state.leader, state.epoch, state.heartbeat_at, state.is_handing_over) =
             (Some(leader), state.epoch + 2, self.now, false);
@@ -395,6 +421,7 @@ impl World {
                     self.groups[0].proposals.push(Entry::Txn { boot, id, txn })
                 }
                 Effect::Scripts(round) => self.members[index].rounds.push_back(round),
+                Effect::Warn(text) => self.warnings.push(text),
                 Effect::Resign(group) => self.hand_over(group.0 as usize),
                 Effect::HandedOver(GroupId(group), epoch, to) if epoch == self.groups[group as usize].epoch => {
                     let state = &mut self.groups[group as usize];

@@ -5,7 +5,7 @@ use triune_cache::partition::{GROUPS_MAX, Step};
 use triune_cache::server::{
     Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, Server, Settings,
 };
-use triune_cache::{Batch, Durable, Loader, Stamp};
+use triune_cache::{Batch, Classes, Durable, Loader, Stamp};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::cap::Cap;
@@ -46,6 +46,8 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             let result = replica.step(step.clone(), STAMP, true);
             if let (GroupId(0), Step::Claim(_)) = (group, step) {
                 replica.apply(&Batch { db: 8, commands: FILL.into(), ..Batch::default() }, STAMP, false);
+                records[1].push(Step::Rebalance(2).into_bytes());
+                replica.step(Step::Rebalance(2), STAMP, true);
             }
             server.step(&Leader, Input::Ownership(group, Box::new(replica.ownership().clone())));
             server.step(&Leader, Input::Durable(call, DurableResult::Step(result)));
@@ -61,7 +63,10 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
 }
 
 fn server() -> Server {
-    Server::new(Settings { groups: 2, keeps_values: true, ..Settings::default() }, &Leader)
+    Server::new(
+        Settings { groups: 2, keeps_values: true, classes: Some(Classes::default()), ..Settings::default() },
+        &Leader,
+    )
 }
 
 struct Leader;

@@ -161,6 +161,7 @@ impl EventLoop {
                 });
             }
             Effect::HandedOver(group, epoch, to) => self.tell_member(move || Request::HandedOver { group, epoch, to }),
+            Effect::Warn(text) => tracing::warn!("{text}"),
             Effect::Resign(group) => {
                 tracing::warn!(%group, "the cache has no lease after a failed leadership transfer; starting another transfer");
                 self.tell_member(move || Request::Resign(group));

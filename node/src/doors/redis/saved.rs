@@ -16,14 +16,14 @@ pub(super) fn try_save(disk: &dyn Disk, server: &mut Server, waited: Duration) -
             return false;
         }
         tracing::warn!(
-            "a script that has written is still running; its group's keys in cache databases 0 to 7 are lost"
+            "a script that has written is still running; its group's keys in the cache's memory databases are lost"
         );
     }
     match write(disk, server) {
         Ok(0) => {}
-        Ok(bytes) => tracing::info!(bytes, file = path(), "saved cache databases 0 to 7"),
+        Ok(bytes) => tracing::info!(bytes, file = path(), "saved the cache's memory databases"),
         Err(error) => {
-            tracing::warn!(%error, file = path(), "cannot save cache databases 0 to 7; their keys are lost");
+            tracing::warn!(%error, file = path(), "cannot save the cache's memory databases; their keys are lost");
             let _absent = disk.remove(&path());
         }
     }
@@ -37,8 +37,10 @@ pub(super) fn load(disk: &dyn Disk, server: &mut Server) {
         file => file.map_err(Into::into).and_then(|file| read(&*file, server)),
     };
     match result.and(disk.remove(&path()).map_err(Into::into)) {
-        Ok(()) => tracing::info!("loaded cache databases 0 to 7; they are used unless another member has led since"),
-        Err(error) => tracing::warn!(%error, file = path(), "cannot load all of cache databases 0 to 7"),
+        Ok(()) => {
+            tracing::info!("loaded the cache's memory databases; they are used unless another member has led since")
+        }
+        Err(error) => tracing::warn!(%error, file = path(), "cannot load all of the cache's memory databases"),
     }
 }
 

@@ -32,7 +32,10 @@ impl BoundKeys {
                 Op::Kv(kv::Op::Txn(txn)) => self.are_written_by_txn(txn),
                 Op::Kv(kv::Op::LeaseRevoke(_)) => true,
                 Op::Cache(cache::Op::Txn(txn))
-                    if txn.keys(Class::Memory).any(|(db, key)| self.bindings.binds(db, key)) =>
+                    if txn
+                        .keys(Class::Memory)
+                        .chain(txn.keys(Class::Durable))
+                        .any(|(db, key)| self.bindings.binds(db, key)) =>
                 {
                     return Err(Refusal::Invalid(
                         "this cache key is bound by cache.bind; use the key that it shows".into(),

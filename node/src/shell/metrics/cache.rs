@@ -23,6 +23,11 @@ pub(super) fn export(page: &mut Page, Figures { counters, clients, memory }: &Fi
     let closed = closed.map(|(reason, count)| ([("reason", reason)], ConstCounter::new(count)));
     page.family("triune_redis_closed", "Redis connections closed by the server", closed);
 
+    page.counter(
+        "triune_cache_memory_losses",
+        "Times that this member became an owner without the keys of the memory databases",
+        counters.memory_losses,
+    );
     page.gauge("triune_cache_is_owner", "Whether this member holds the memory databases", u64::from(memory.is_some()));
     let Some(stats) = memory else { return };
     page.gauge("triune_cache_used_bytes", "Bytes used by the memory databases", stats.used_bytes);

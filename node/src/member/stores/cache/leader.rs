@@ -56,6 +56,10 @@ impl LeaderState for Cache {
     }
 
     fn prepare(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
+        let op = match op {
+            Op::Txn(txn) => Op::Txn(txn.with_classes(self.durable.classes().unwrap_or(self.first_classes))),
+            op => op,
+        };
         if self.gate.opens_at.is_some() && op.can_disturb_scripts() {
             self.gate.held.push((command, op));
             return None;

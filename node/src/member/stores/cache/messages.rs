@@ -4,7 +4,7 @@ use bytes::Bytes;
 use triune_cache::partition::{Ownership, StepResult};
 use triune_cache::server::TxnId;
 use triune_cache::txn::{self, Txn};
-use triune_cache::{Batch, Budget, ChangedKeys, Replies, Stats};
+use triune_cache::{Batch, Budget, ChangedKeys, Classes, Replies, Stats};
 
 use super::{Finished, Job};
 
@@ -78,11 +78,13 @@ pub enum Event {
 pub struct Limits {
     /// The work of one turn. An operation above it becomes an [`Event::Job`]. By default there is no limit.
     pub turn_budget: Budget,
+    /// The classes of a new cluster, in case a transaction precedes the first owner.
+    pub first_classes: Classes,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { turn_budget: Budget::UNLIMITED }
+        Self { turn_budget: Budget::UNLIMITED, first_classes: Classes::default() }
     }
 }
 

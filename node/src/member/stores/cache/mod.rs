@@ -1,4 +1,4 @@
-//! Connects the cache to the member. The replicated state is the durable class, databases 8 to 15.
+//! Connects the cache to the member. The replicated state is the durable class.
 //!
 //! The rules are in [`triune_cache::Durable`]. Values of the memory class are in neither rows nor digests.
 
@@ -23,7 +23,7 @@ pub use op::Op;
 use sweeper::Sweeper;
 use triune_cache::partition::Ownership;
 use triune_cache::txn::TxnError;
-use triune_cache::{Batch, Budget, DATABASES, Durable, End, Loader, Replies, Run, Stamp};
+use triune_cache::{Batch, Budget, Classes, DATABASES, Durable, End, Loader, Replies, Run, Stamp};
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::Nanos;
 
@@ -39,6 +39,7 @@ pub(crate) struct Cache {
     sweeper: Sweeper,
     gate: Gate,
     preparations: Preparations,
+    first_classes: Classes,
     turn_budget: Budget,
     /// What is left of it in this turn.
     budget: Budget,
@@ -83,6 +84,7 @@ impl Engine for Cache {
             sweeper: Sweeper::default(),
             gate: Gate::default(),
             preparations: Preparations::default(),
+            first_classes: limits.first_classes,
             turn_budget: limits.turn_budget,
             budget: limits.turn_budget,
             work: None,
@@ -226,7 +228,7 @@ impl Cache {
             cx.emit(Event::Changed(keys));
         }
         self.gate.applied(cx.now, &answer);
-        if let Answer::Step(_) = answer {
+        if let Answer::Step(_) | Answer::Txn(_) = answer {
             self.announce(cx);
         }
         let ready = self.durable.take_ready();

@@ -1,0 +1,142 @@
+//! Which databases are durable: the default, changes, and the loss of the others.
+
+use triune_cache::Classes;
+use triune_cache::server::{Mode, Settings};
+
+use super::world::World;
+
+fn classes(text: &str) -> Option<Classes> {
+    Some(text.parse().unwrap())
+}
+
+/// Sends commands through a new connection to member 1.
+fn call(world: &mut World, commands: &str) -> String {
+    let conn = world.connect(1, Mode::Standalone);
+    world.call(conn, commands)
+}
+
+fn memory_databases(world: &mut World) -> String {
+    call(world, "DBSIZE;CONFIG GET cache-memory-databases").rsplit(' ').next().unwrap().into()
+}
+
+/// Restarts all members with other settings, and with the values that they have saved.
+fn restart_with(world: &mut World, text: &str) {
+    world.settings.classes = classes(text);
+    let files = [0, 1, 2].map(|member| world.save(member));
+    files.iter().enumerate().for_each(|(member, file)| world.restart(member, file));
+    world.until(|world| world.groups[0].leader.is_some_and(|leader| world.owns(leader)));
+}
+
+#[test]
+fn by_default_every_database_survives_a_crash_and_all_keys_are_in_one_group() {
+    let mut world = World::start(1, Settings::default());
+    for db in 0..16 {
+        assert_eq!(call(&mut world, &format!("SELECT {db};MSET a 1 b 2 c {db};SET lock x NX")), "+OK");
+    }
+    world.restart(0, &[]);
+    for db in 0..16 {
+        assert_eq!(call(&mut world, &format!("SELECT {db};INCRBY c 0")), format!(":{db}"));
+        assert_eq!(call(&mut world, &format!("SELECT {db};SET lock y NX")), "$-1");
+    }
+    assert_eq!(world.layout().map.groups().len(), 1);
+    assert!(world.warnings.is_empty(), "{:?}", world.warnings);
+    assert!(call(&mut world, "FILL.GET k 1 0").contains("--cache-memory-databases"));
+    assert_eq!(call(&mut world, "MULTI;FLUSHALL;PUBLISH a b;SET k 1;EXEC"), "*3 +OK :0 +OK");
+    assert_eq!(call(&mut world, "SELECT 15;DBSIZE"), ":0");
+    world.compare_replicas();
+}
+
+#[test]
+fn durable_databases_0_and_1_show_no_receipts_and_move_with_their_slots() {
+    let mut world = World::start(1, Settings::default());
+    let script = "EVAL \"redis.call('select', 1) return redis.call('incr', KEYS[1])\" 1 a";
+    assert_eq!(call(&mut world, &format!("SET a 7;{script}")), ":1");
+    world.assign(0..=16383, 2);
+    world.until(|world| world.is_settled());
+    world.restart(2, &[]);
+    assert_eq!(call(&mut world, script), ":2");
+    assert_eq!([call(&mut world, "GET a"), call(&mut world, "SELECT 1;KEYS *")], ["$1 7", "*1 $1 a"]);
+    world.compare_replicas();
+}
+
+#[test]
+fn only_empty_databases_change_their_class() {
+    for seed in 0..10 {
+        let mut world = World::start(seed, Settings { classes: classes("0-1"), ..Settings::default() });
+        assert_eq!(call(&mut world, "SET k 0;SELECT 2;SET k 2"), "+OK");
+        restart_with(&mut world, "2-3");
+        assert_eq!(memory_databases(&mut world), "0,3");
+        assert_eq!([call(&mut world, "GET k"), call(&mut world, "SELECT 2;GET k")], ["$1 0", "$1 2"]);
+        assert!(world.warnings[0].contains("is 2-3, but the cluster's memory databases are 0,3"));
+
+        call(&mut world, "SELECT 1;SET k 1;SELECT 3;SET k 3");
+        world.settings.classes = None;
+        (0..3).for_each(|member| world.restart(member, &[]));
+        world.until(|world| world.groups[0].leader.is_some_and(|leader| world.owns(leader)));
+        assert_eq!(memory_databases(&mut world), "0,3");
+        assert_eq!([call(&mut world, "SELECT 1;GET k"), call(&mut world, "SELECT 3;GET k")], ["$1 1", "$-1"]);
+    }
+}
+
+/// Member 1 keeps its connections, and learns of the change at a random time.
+#[test]
+fn commands_in_flight_follow_a_change_of_class() {
+    for (seed, (before, after)) in (0..40).zip([("0", "none"), ("none", "0")].into_iter().cycle()) {
+        let mut world = World::start(seed, Settings { classes: classes(before), ..Settings::default() });
+        let [blocked, watching, writer] = [(); 3].map(|()| world.connect(1, Mode::Standalone));
+        world.call(watching, "WATCH w");
+        world.send(blocked, "BLPOP q 0");
+        world.settings.classes = classes(after);
+        [0, 2].into_iter().for_each(|member| world.restart(member, &[]));
+        world.elect(0, 2);
+        (0..seed / 2).for_each(|_| world.step());
+        assert_eq!(world.call(writer, "INCR n;RPUSH q a"), ":1", "seed {seed}");
+        assert_eq!(world.reply(blocked), "*2 $1 q $1 a", "seed {seed}");
+        assert_eq!(world.call(writer, "INCR n"), ":2", "seed {seed}");
+        // A durable write that comes first keeps the database durable.
+        if memory_databases(&mut world) == after {
+            assert_eq!(world.call(watching, "MULTI;SET w 1;EXEC"), "*-1", "seed {seed}");
+        } else {
+            assert_eq!(before, "none", "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn classes_stay_while_the_slots_are_spread() {
+    let mut world = World::new(1, Settings::default());
+    restart_with(&mut world, "none");
+    assert_eq!(memory_databases(&mut world), "0-7");
+    assert!(world.warnings.iter().any(|text| text.contains("triune slots move")), "{:?}", world.warnings);
+}
+
+#[test]
+fn a_cluster_can_have_only_memory_databases() {
+    let mut world = World::start(1, Settings { classes: classes("0-15"), ..Settings::default() });
+    assert_eq!(call(&mut world, "SELECT 15;SET k 1;MOVE k 0;FLUSHALL;SELECT 0;DBSIZE"), ":0");
+}
+
+#[test]
+fn a_crash_of_the_owner_is_reported_as_a_loss_and_a_planned_change_is_not() {
+    let mut world = World::start(1, Settings { classes: classes("8-15"), ..Settings::default() });
+    world.until(|world| world.owns(0));
+    restart_with(&mut world, "8-15");
+    let first = world.groups[0].leader.unwrap();
+    world.hand_over(0);
+    world.until(|world| world.groups[0].leader.is_some_and(|leader| leader != first && world.owns(leader)));
+    assert_eq!((world.memory_losses(), world.warnings.len()), (0, 0));
+    (0..3).for_each(|member| world.restart(member, &[]));
+    world.until(|world| world.memory_losses() == 1);
+    assert!(matches!(&world.warnings[..], [text] if text.contains("databases 8-15 in group 0 are lost")));
+}
+
+#[test]
+fn a_group_that_has_given_its_slots_away_loses_nothing() {
+    let mut world = World::new(1, Settings::default());
+    world.assign(0..=16383, 0);
+    world.until(|world| world.is_settled());
+    world.restart(1, &[]);
+    world.until(|world| world.groups[1].leader.is_some());
+    (0..200).for_each(|_| world.step());
+    assert!(world.warnings.is_empty(), "{:?}", world.warnings);
+}

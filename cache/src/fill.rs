@@ -14,13 +14,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 /// The live fill tokens of one cache. Times are milliseconds on any clock.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Fills {
     /// The deadline and the token of each key.
     by_key: BTreeMap<Bytes, (u64, FillToken)>,
     by_deadline: BTreeMap<(u64, FillToken), Bytes>,
     last_token: u64,
     bytes: usize,
+    bytes_max: usize,
 }
 
 /// Proves that its key has not been written since the miss.
@@ -41,10 +42,24 @@ pub enum Claim {
     Full,
 }
 
+impl Default for Fills {
+    fn default() -> Self {
+        Self::new(0, Self::BYTES_DEFAULT)
+    }
+}
+
 impl Fills {
+    /// The default limit on the size of the table: about 90,000 tokens for short keys.
+    pub const BYTES_DEFAULT: usize = 16 << 20;
+
     /// Tokens count up from `seed`. A random seed keeps them apart from the tokens of an earlier table.
-    pub fn new(seed: u64) -> Self {
-        Self { last_token: seed, ..Self::default() }
+    pub fn new(seed: u64, bytes_max: usize) -> Self {
+        Self { by_key: BTreeMap::new(), by_deadline: BTreeMap::new(), last_token: seed, bytes: 0, bytes_max }
+    }
+
+    /// Estimates the memory that the tokens take.
+    pub const fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Expired tokens count until [`Self::pop_expired`] has removed them.
@@ -58,7 +73,7 @@ impl Fills {
             return Claim::Taken { until_ms };
         }
         self.revoke(key);
-        if self.bytes + key.len() + ENTRY_BYTES > BYTES_MAX {
+        if self.bytes + key.len() + ENTRY_BYTES > self.bytes_max {
             return Claim::Full;
         }
         self.bytes += key.len() + ENTRY_BYTES;
@@ -90,7 +105,6 @@ impl Fills {
     }
 }
 
-const BYTES_MAX: usize = 16 << 20;
 const ENTRY_BYTES: usize = 160;
 
 #[cfg(test)]
@@ -99,7 +113,7 @@ mod tests {
 
     #[test]
     fn a_token_ends_once_by_redemption_revocation_or_expiry() {
-        let mut fills = Fills::new(0);
+        let mut fills = Fills::default();
         assert_eq!(fills.claim(b"k", 0, 10), Claim::Granted(FillToken(1)));
         assert_eq!(fills.claim(b"k", 9, 10), Claim::Taken { until_ms: 10 });
         assert!(!fills.redeem(b"k", FillToken(1), 10));
@@ -111,7 +125,7 @@ mod tests {
 
     #[test]
     fn a_full_table_grants_no_token_until_one_has_expired() {
-        let (mut fills, large) = (Fills::new(0), vec![0; BYTES_MAX - ENTRY_BYTES]);
+        let (mut fills, large) = (Fills::new(0, 1_000), vec![0; 1_000 - ENTRY_BYTES]);
         fills.claim(&large, 0, 10);
         assert_eq!((fills.claim(b"k", 0, 10), fills.pop_expired(9)), (Claim::Full, None));
         assert!(fills.pop_expired(10).is_some());

@@ -76,8 +76,13 @@ impl View<'_> {
 
 impl Keyspace {
     /// Prepares a new keyspace for an owner. Its fill tokens differ from those of every other owner.
-    pub(crate) fn start_loading(&mut self, bindings: Bindings, owner_id: &[u8]) {
-        self.ledger.loading = Loading { fills: Fills::new(self.hasher.long(owner_id)), bindings, ..Loading::default() };
+    pub(crate) fn start_loading(&mut self, bindings: Bindings, owner_id: &[u8], fill_bytes_max: usize) {
+        self.ledger.loading =
+            Loading { fills: Fills::new(self.hasher.long(owner_id), fill_bytes_max), bindings, ..Loading::default() };
+    }
+
+    pub(crate) const fn fill_bytes(&self) -> usize {
+        self.ledger.loading.fills.bytes()
     }
 
     /// Ends the fill tokens that have expired by `now_ms`, and makes their keys ready.

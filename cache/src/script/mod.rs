@@ -57,7 +57,7 @@ impl Runtime {
     pub(crate) fn add_script(&mut self, source: &[u8]) -> Result<String> {
         let sha = sha1(source);
         self.compile(&sha, source)?;
-        for evicted in self.sources.insert(&sha, source) {
+        for evicted in self.sources.insert(&sha, source, Sources::BYTES_DEFAULT) {
             self.scripts.remove(&evicted);
         }
         Ok(sha)

@@ -13,6 +13,8 @@ pub(crate) struct Sources {
 }
 
 impl Sources {
+    pub(crate) const BYTES_DEFAULT: usize = 32 << 20;
+
     /// Normalizes a client's argument.
     pub(crate) fn name(sha: &[u8]) -> String {
         if sha.len() == 40 { String::from_utf8_lossy(sha).to_ascii_lowercase() } else { String::new() }
@@ -20,6 +22,10 @@ impl Sources {
 
     pub(crate) fn count(&self) -> usize {
         self.by_sha.len()
+    }
+
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(crate) fn get(&mut self, sha: &str) -> Option<Bytes> {
@@ -30,16 +36,16 @@ impl Sources {
     }
 
     /// Returns the scripts that had to make room.
-    pub(crate) fn insert(&mut self, sha: &str, source: &[u8]) -> Vec<String> {
+    pub(crate) fn insert(&mut self, sha: &str, source: &[u8], bytes_max: usize) -> Vec<String> {
         let mut evicted = Vec::new();
         if self.get(sha).is_some() {
             return evicted;
         }
-        if self.bytes + source.len() > BYTES_MAX {
+        if self.bytes + source.len() > bytes_max {
             let mut by_age: Vec<_> = self.by_sha.iter().map(|(sha, (_, used))| (*used, sha.clone())).collect();
             by_age.sort_unstable();
             for (_, sha) in by_age {
-                if self.bytes > BYTES_MAX / 2 {
+                if self.bytes > bytes_max / 2 {
                     self.bytes -= self.by_sha.remove(&sha).map_or(0, |(source, _)| source.len() + OVERHEAD);
                     evicted.push(sha);
                 }
@@ -52,7 +58,6 @@ impl Sources {
     }
 }
 
-const BYTES_MAX: usize = 32 << 20;
 const OVERHEAD: usize = 512;
 
 #[cfg(test)]
@@ -63,7 +68,7 @@ mod tests {
     fn a_flood_of_scripts_takes_bounded_memory_and_spares_one_that_is_in_use() {
         let mut sources = Sources::default();
         for number in 0..100 {
-            sources.insert(&number.to_string(), &vec![0; 1 << 20]);
+            sources.insert(&number.to_string(), &vec![0; 1 << 20], 32 << 20);
             assert!(sources.get("0").is_some() && sources.count() <= 32);
         }
     }

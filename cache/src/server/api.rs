@@ -7,8 +7,10 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::Round;
 use super::source::{Load, SourceEvent};
+use crate::Fills;
 use crate::acl::{Password, Update, User, Users};
 use crate::partition::{GROUPS_MAX, Ownership, Step, StepResult};
+use crate::script::Sources;
 use crate::txn::Txn;
 use crate::{Batch, Bindings, ChangedKeys, Classes, Policy, Replies, Stats};
 
@@ -46,14 +48,33 @@ pub struct Settings {
     pub drift_ppm: u32,
     /// The keys that read through to the source. Must be equal on all members.
     pub bindings: Bindings,
-    /// How many keys this member remembers for tracking clients. 0 leaves only the limit of 256 MiB.
+    /// How many keys this member remembers for tracking clients. 0 leaves only the limit in bytes.
     pub tracking_table_max_keys: u64,
+    /// The most that these tables may hold.
+    pub capacities: Capacities,
     /// After a script has run this long, other commands get `BUSY`. 0 means never.
     pub busy_reply_threshold_ms: u64,
     /// Reported as `maxclients`. The embedder enforces it.
     pub connections_max: usize,
     /// Reported by `INFO`.
     pub process_id: u32,
+}
+
+/// The sizes of the tables that all clients share. A full one costs clients work, but gives no wrong result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Capacities {
+    /// The scripts known to `EVALSHA`. Those used least recently are dropped. Default 32 MiB.
+    pub script_bytes: usize,
+    /// The keys that tracking clients have read. Some are invalidated early. Default 256 MiB.
+    pub tracking_bytes: usize,
+    /// The live fill tokens of one group. A miss gets no token. Default 16 MiB.
+    pub fill_bytes: usize,
+}
+
+impl Default for Capacities {
+    fn default() -> Self {
+        Self { script_bytes: Sources::BYTES_DEFAULT, tracking_bytes: 256 << 20, fill_bytes: Fills::BYTES_DEFAULT }
+    }
 }
 
 /// What the whole process has taken from the operating system.

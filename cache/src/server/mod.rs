@@ -45,8 +45,8 @@ use triune_transport::Nanos;
 use self::access::Login;
 use self::activity::Activity;
 pub use self::api::{
-    Client, Clock, ConnectionId, Counters, Departure, DurableRequest, DurableResult, Effect, Flow, Input, Lease,
-    Member, Mode, ProcessUsage, Reading, Settings, TxnId, UserRequest, UserResult,
+    Capacities, Client, Clock, ConnectionId, Counters, Departure, DurableRequest, DurableResult, Effect, Flow, Input,
+    Lease, Member, Mode, ProcessUsage, Reading, Settings, TxnId, UserRequest, UserResult,
 };
 use self::commands::acl_log;
 use self::commands::control::Pause;
@@ -221,6 +221,11 @@ impl Server {
         }
     }
 
+    /// Whether the client has logged in, or needs no login.
+    pub fn has_login(&self, id: ConnectionId) -> bool {
+        matches!(self.connections.get(&id), Some(Some(conn)) if conn.login.is_some())
+    }
+
     /// Handles one event.
     pub fn step(&mut self, clock: &dyn Clock, input: Input) {
         self.time = clock.read();
@@ -282,6 +287,15 @@ impl Server {
     /// Returns the totals since the start.
     pub fn counters(&self) -> Counters {
         self.counters
+    }
+
+    /// Returns how much of [`Settings::capacities`] is in use.
+    pub fn capacities_used(&self) -> Capacities {
+        Capacities {
+            script_bytes: self.scripts.sources.bytes(),
+            tracking_bytes: self.tracking.table_bytes(),
+            fill_bytes: self.shards.owners().map(Owner::fill_bytes).max().unwrap_or(0),
+        }
     }
 
     /// Returns the figures of the memory class in the groups that this member leads, if any.

@@ -1,6 +1,6 @@
-//! Accepts TCP connections for a door and limits their number. It knows nothing about the protocol.
+//! Accepts TCP connections for a door. It knows nothing about the protocol.
 //!
-//! 1. A connection beyond the limit is closed at once. Existing connections are not affected.
+//! 1. A connection that `connections.rs` refuses is closed at once.
 //! 2. No connection is accepted after the stop signal.
 //! 3. The TLS handshake runs in the connection's own task, so a stalled client does not delay others.
 
@@ -8,15 +8,16 @@ use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{AbortRegistration, Abortable};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::task::JoinSet;
+use tokio::sync::watch;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
 use triune_transport::tcp::Stream;
 
-use super::{Client, User};
+use super::{Client, ConnectionLimit, User};
 use crate::tls::{PortTls, common_name};
 
 /// A listening port with a connection limit.
@@ -28,44 +29,33 @@ pub struct Acceptor {
     warned_at: Option<Instant>,
 }
 
-/// A maximum number of open connections. Clones share the count, so one limit can cover several ports.
-#[derive(Debug, Clone)]
-pub struct ConnectionLimit {
-    slots: Arc<Semaphore>,
-    rejection: &'static [u8],
-}
-
 /// A connection that was accepted within the limit.
 #[derive(Debug)]
 pub struct Connection {
     socket: TcpStream,
     client: Client,
     tls: Option<Arc<PortTls>>,
-    slot: OwnedSemaphorePermit,
+    replaced: AbortRegistration,
 }
 
 impl Connection {
-    /// Completes the TLS handshake if the port has one, then runs `handle`. Both count against the limit.
+    /// Completes the TLS handshake if the port has one, then runs `handle`. Both count against the limit, and
+    /// are dropped if the connection is replaced before it has logged in.
     pub async fn serve<F: Future<Output = ()>>(self, handle: impl FnOnce(Stream, Client) -> F) {
-        let Self { socket, mut client, tls, slot } = self;
-        let stream = match tls {
-            Some(tls) => tls.accept(socket, client.remote).await,
-            None => Some(socket.into()),
+        let Self { socket, mut client, tls, replaced } = self;
+        let _place = client.place.clone();
+        let serving = async {
+            let stream = match tls {
+                Some(tls) => tls.accept(socket, client.remote).await,
+                None => Some(socket.into()),
+            };
+            let Some(stream) = stream else { return };
+            if let Some(name) = stream.peer_certificate().and_then(|certificate| common_name(certificate)) {
+                client.user = User::Certificate(name.into());
+            }
+            handle(stream, client).await;
         };
-        let Some(stream) = stream else { return };
-        if let Some(name) = stream.peer_certificate().and_then(|certificate| common_name(certificate)) {
-            client.user = User::Certificate(name.into());
-        }
-        handle(stream, client).await;
-        drop(slot);
-    }
-}
-
-impl ConnectionLimit {
-    /// Allows `connections_max` connections. Further clients of a plain port are sent `rejection`.
-    #[must_use]
-    pub fn new(connections_max: usize, rejection: &'static [u8]) -> Self {
-        Self { slots: Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS))), rejection }
+        let _replaced = Abortable::new(serving, replaced).await;
     }
 }
 
@@ -107,6 +97,8 @@ impl Acceptor {
     /// No connection is lost if the future is dropped.
     pub async fn accept(&mut self) -> Connection {
         loop {
+            // Lets the task of a replaced connection close it.
+            yield_now().await;
             match self.try_accept().await {
                 Ok(Some(connection)) => return connection,
                 Ok(None) => self.warn("too many connections"),
@@ -120,7 +112,7 @@ impl Acceptor {
 
     async fn try_accept(&self) -> io::Result<Option<Connection>> {
         let (stream, remote) = self.listener.accept().await?;
-        let Ok(slot) = Arc::clone(&self.limit.slots).try_acquire_owned() else {
+        let Some((place, replaced)) = self.limit.admit(remote.ip()) else {
             if self.tls.is_none() {
                 // The socket is non-blocking and its send buffer is empty, so one write is enough.
                 let _best_effort = stream.into_std()?.write(self.limit.rejection);
@@ -130,8 +122,8 @@ impl Acceptor {
         let _best_effort = stream.set_nodelay(true);
         // A client whose host has vanished would keep its slot forever, and its blocked pop would swallow an element.
         let _best_effort = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER));
-        let client = Client { user: User::Anonymous, remote, local: stream.local_addr()? };
-        Ok(Some(Connection { socket: stream, client, tls: self.tls.clone(), slot }))
+        let client = Client { user: User::Anonymous, remote, local: stream.local_addr()?, place };
+        Ok(Some(Connection { socket: stream, client, tls: self.tls.clone(), replaced }))
     }
 
     fn warn(&mut self, reason: &str) {
@@ -157,6 +149,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
+    use crate::doors::Connections;
 
     async fn listen(limit: &ConnectionLimit) -> (Acceptor, SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -166,10 +159,11 @@ mod tests {
 
     #[tokio::test]
     async fn two_ports_share_a_limit_and_a_freed_slot_is_reused() {
-        let limit = ConnectionLimit::new(1, b"full");
+        let limit = Connections::new(100).limit(1, b"full");
         let ((mut first, first_addr), (mut second, second_addr)) = (listen(&limit).await, listen(&limit).await);
         let _client = TcpStream::connect(first_addr).await.unwrap();
         let accepted = first.accept().await;
+        accepted.client.place.log_in();
 
         let (mut rejected, mut reply) = (TcpStream::connect(second_addr).await.unwrap(), String::new());
         tokio::select! {
@@ -183,7 +177,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_stop_closes_the_port_and_lets_open_connections_finish() {
-        let (acceptor, addr) = listen(&ConnectionLimit::new(8, b"")).await;
+        let (acceptor, addr) = listen(&Connections::new(100).limit(8, b"")).await;
         let (signal, stop) = watch::channel(false);
         let server = tokio::spawn(acceptor.serve(stop, |mut stream, _| async move {
             stream.write_u8(1).await.unwrap();

@@ -3,8 +3,10 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use super::Place;
+
 /// The identity and addresses of one client connection.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Client {
     /// Every command of the connection runs as this user.
     pub user: User,
@@ -12,6 +14,8 @@ pub struct Client {
     pub remote: SocketAddr,
     /// The address that the client connected to.
     pub local: SocketAddr,
+    /// The door reports the login here.
+    pub place: Place,
 }
 
 /// The identity that a connection acts as.

@@ -7,6 +7,7 @@ pub mod auth;
 mod bridge;
 mod catch_up;
 mod client;
+mod connections;
 pub mod etcd;
 mod gauges;
 pub(crate) mod kafka;
@@ -14,8 +15,9 @@ pub(crate) mod redis;
 pub mod segments;
 pub(crate) mod views;
 
-pub use accept::{Acceptor, Connection, ConnectionLimit};
+pub use accept::{Acceptor, Connection};
 pub use bridge::{Bridge, CallError, Port, PortError, Topology, WatchItem, WatchStream};
 pub use client::{Client, User};
+pub use connections::{ConnectionLimit, Connections, Place};
 pub use gauges::Gauges;
 pub use kafka::sasl;

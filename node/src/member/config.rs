@@ -7,7 +7,7 @@ use triune_consensus::{Config, Recovered};
 use triune_storage::OrderedStore;
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
 
-use super::limits::LimitValues;
+use super::limits::{Limit, LimitValues};
 use super::protocols::Protocols;
 use super::stores::Limits;
 use super::stores::system::{ClientAddrs, FormedMember};
@@ -70,7 +70,7 @@ pub struct MemberLimits {
     pub request_bytes_max: usize,
     /// The size of the key-value store at which the NOSPACE alarm is raised. Default 2 GiB, as in etcd.
     pub quota_bytes: u64,
-    /// Calls that may wait for a leader, a quorum or an apply. More are refused as `Busy`. Default 10,000.
+    /// Calls that may wait for a leader, a quorum or an apply. More are refused as `Busy`. Default 20,000.
     pub waiting_max: usize,
     /// Bytes of writes that may wait. One write with its payload may take half of it. Default 64 MiB.
     pub waiting_bytes_max: usize,
@@ -93,8 +93,8 @@ impl Default for MemberLimits {
         Self {
             request_bytes_max: 3 << 19,
             quota_bytes: 2 << 30,
-            waiting_max: 10_000,
-            waiting_bytes_max: 64 << 20,
+            waiting_max: LimitValues::default().len(Limit::WaitingRequests),
+            waiting_bytes_max: LimitValues::default().len(Limit::WaitingBytes),
             flush_every: Nanos::from_millis(100),
             flush_bytes: 16 << 20,
             member_stable_for: Nanos::ZERO,

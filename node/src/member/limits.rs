@@ -43,13 +43,28 @@ macro_rules! limits {
 }
 
 limits! {
+    WaitingRequests [] "node.waiting_requests_max" "waiting-requests-max" 20_000,
+        "Maximum number of requests of all stores that wait for a leader or a quorum";
+    WaitingBytes [] "node.waiting_bytes_max" "waiting-bytes-max" 64 MiB,
+        "Maximum size of the writes of all stores that wait; one write may take half";
+
     // Users and the key-value store: numbers 1 to 19.
     AuthRecords [1] "auth.records_max" "auth-records-max" 10_000, "Maximum number of users, and of roles";
     EtcdConnections [] "etcd.connections_max" "etcd-connections-max" 10_000, "Maximum number of client connections";
+    EtcdCalls [] "etcd.calls_max" "etcd-calls-max" 11_000, "Maximum number of open calls, without watches and locks";
+    EtcdWatchStreams [] "etcd.watch_streams_max" "etcd-watch-streams-max" 100_000,
+        "Maximum number of watch streams and of calls that wait for a lock or an election";
+    EtcdBufferBytes [] "etcd.buffer_bytes_max" "etcd-buffer-bytes-max" 512 MiB,
+        "Maximum size of unfinished requests and unread responses";
 
     // The cache: numbers 20 to 39.
     RedisConnections [] "redis.connections_max" "redis-connections-max" 10_000,
         "Maximum number of connections on both ports";
+    CacheScriptBytes [] "cache.script_bytes_max" "cache-script-bytes-max" 32 MiB,
+        "Maximum size of the scripts that a member remembers for EVALSHA";
+    CacheTrackingBytes [] "cache.tracking_bytes_max" "cache-tracking-bytes-max" 256 MiB,
+        "Maximum size of the table of keys that tracking clients have read";
+    CacheFillBytes [] "cache.fill_bytes_max" "cache-fill-bytes-max" 16 MiB, "Maximum size of a group's live fill tokens";
 
     // The queue: numbers 40 to 59.
     KafkaConnections [] "kafka.connections_max" "kafka-connections-max" 10_000, "Maximum number of client connections";
@@ -161,6 +176,10 @@ impl Usage {
         self.0.iter().map(|(setting, level)| (*setting, *level))
     }
 }
+
+/// One taker of a shared resource may hold this many times what is still free. So the one that takes most is refused
+/// first, and room remains for the others (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
+pub(crate) const SHARE: usize = 10;
 
 #[cfg(test)]
 mod tests {

@@ -21,14 +21,13 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
 use tonic::codegen::{Service, StdError};
 
 use super::calls::{Calls, Executor};
 use super::pacing::{Pacer, SLICE_BYTES};
 
 /// Serves until the client disconnects. After `stop` it accepts no new call and ends with the last running one.
-pub(super) async fn serve<T, S, B>(socket: T, routes: S, mut stop: watch::Receiver<bool>)
+pub(super) async fn serve<T, S, B>(socket: T, routes: S, stop: impl Future<Output = ()>)
 where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     S: Service<Request<Incoming>, Response = Response<B>, Error: Into<StdError>, Future: Send> + Send + 'static,
@@ -44,7 +43,7 @@ where
     let serving = async {
         tokio::select! {
             result = connection.as_mut() => return result,
-            _ = stop.wait_for(|stop| *stop) => {}
+            () = stop => {}
         }
         connection.as_mut().graceful_shutdown();
         connection.await
@@ -147,9 +146,8 @@ mod tests {
         }
         let bystander = begin(&other, "/started");
         settle().await;
-        let (_running, stop) = watch::channel(false);
-        tokio::spawn(serve(busy_socket, routes.clone(), stop.clone()));
-        tokio::spawn(serve(other_socket, routes, stop));
+        tokio::spawn(serve(busy_socket, routes.clone(), std::future::pending()));
+        tokio::spawn(serve(other_socket, routes, std::future::pending()));
 
         let served_first = count(bystander).await;
         assert!(served_first < CALLS / 8, "the other connection waited for {served_first} calls");

@@ -15,6 +15,7 @@ use crate::tls::Throwaway;
 
 use super::end::End;
 use super::lifecycle::run_member;
+use super::open_files::OpenFiles;
 use super::start::{fail, on_signals};
 use super::{data_dir, dev_dirs, dev_examples, logs};
 
@@ -69,12 +70,13 @@ pub fn run(dev: Dev) -> ExitCode {
         end_on_signal.send_replace(true);
     });
     let (reporter, reports) = mpsc::channel();
+    let files = OpenFiles::raise(dev.members.len());
     let mut threads = Vec::new();
     for (at, member) in dev.members.iter().enumerate() {
         let member = with_disk_faults(at, member);
         let (stop, reporter) = (stop.clone(), reporter.clone());
         let thread = std::thread::Builder::new().name(member.node.name.clone());
-        match thread.spawn(move || supervise(at, member, &stop, &reporter)) {
+        match thread.spawn(move || supervise(at, member, files, &stop, &reporter)) {
             Ok(thread) => threads.push(thread),
             Err(error) => {
                 end.send_replace(true);
@@ -142,12 +144,18 @@ fn with_disk_faults(at: usize, member: &Resolved) -> Resolved {
 }
 
 /// Runs one member and restarts it after each failure.
-fn supervise(at: usize, mut member: Resolved, stop: &watch::Receiver<bool>, reporter: &mpsc::Sender<Report>) {
+fn supervise(
+    at: usize,
+    mut member: Resolved,
+    files: OpenFiles,
+    stop: &watch::Receiver<bool>,
+    reporter: &mpsc::Sender<Report>,
+) {
     let mut pause = PAUSE_MIN;
     let mut first = true;
     while !*stop.borrow() {
         let began = Instant::now();
-        let Some(end) = run_once(at, &member, stop, reporter) else { break };
+        let Some(end) = run_once(at, &member, files, stop, reporter) else { break };
         match end {
             End::Stopped => break,
             End::Removed => {
@@ -183,6 +191,7 @@ fn supervise(at: usize, mut member: Resolved, stop: &watch::Receiver<bool>, repo
 fn run_once(
     at: usize,
     member: &Resolved,
+    files: OpenFiles,
     stop: &watch::Receiver<bool>,
     reporter: &mpsc::Sender<Report>,
 ) -> Option<End> {
@@ -199,7 +208,7 @@ fn run_once(
     let ready = move |cluster| {
         let _gone = reporter.send(Report::Ready(at, cluster));
     };
-    let end = runtime.block_on(run_member(member, stop.clone(), ready));
+    let end = runtime.block_on(run_member(member, files, stop.clone(), ready));
     runtime.shutdown_timeout(DROP_TIMEOUT);
     Some(end)
 }

@@ -24,7 +24,7 @@ use triune_transport::tcp::TcpTransport;
 use triune_transport::{ClusterId, Nanos, NodeId, Transport};
 
 use crate::config::Resolved;
-use crate::doors::{Bridge, Port as _, redis};
+use crate::doors::{Bridge, Connections, Port as _, redis};
 use crate::member::Member;
 use crate::member::api::{Fatal, Request};
 use crate::tls::Certificates;
@@ -37,6 +37,7 @@ use super::end::{End, member_failed, unrepairable, with_causes};
 use super::member_config::{auth_settings, cache_settings, member_config, wall_ms};
 use super::metrics::{Exporter, Metrics};
 use super::open_doors::Doors;
+use super::open_files::OpenFiles;
 use super::outputs::{Outputs, Signals};
 use super::peers::{PeerSink, Peers, bind_peers};
 use super::port::MemberPort;
@@ -63,10 +64,11 @@ const READY_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Runs the member until `stop` or a fatal error. Calls `ready` once, when the member starts serving.
 pub(super) async fn run_member(
     config: &Resolved,
+    files: OpenFiles,
     stop: watch::Receiver<bool>,
     ready: impl FnOnce(ClusterId) + Send + 'static,
 ) -> End {
-    match Lifecycle::begin(config, stop, ready).await {
+    match Lifecycle::begin(config, files, stop, ready).await {
         Ok(lifecycle) => lifecycle.run().await,
         Err(end) => end,
     }
@@ -80,6 +82,7 @@ struct Lifecycle {
     open: Arc<AtomicBool>,
     /// Whether this is a one-member cluster, so that the data has no other copy.
     alone: bool,
+    files: OpenFiles,
     bridge: Arc<Bridge>,
     transport: Arc<TcpTransport>,
     certificates: Arc<Certificates>,
@@ -100,6 +103,7 @@ struct Lifecycle {
 impl Lifecycle {
     async fn begin(
         config: &Resolved,
+        files: OpenFiles,
         stop: watch::Receiver<bool>,
         ready: impl FnOnce(ClusterId) + Send + 'static,
     ) -> Result<Self, End> {
@@ -117,7 +121,9 @@ impl Lifecycle {
         let repair_inbox = RepairInbox::default();
         let sink = PeerSink { driver: driver.event_sink(), cache: cache.clone(), repair: repair_inbox.clone() };
         let settings = cache_settings(config, &identity, data_dir::random_id().map_err(End::Refused)?);
-        let transport = bind_peers(config, &identity, certificates.for_peers(), sink).await.map_err(End::Refused)?;
+        let transport = bind_peers(config, &identity, certificates.for_peers(), sink, files.for_peers())
+            .await
+            .map_err(End::Refused)?;
         let cache_thread = redis::Thread::spawn(settings, inbox, Arc::clone(&bridge), transport.clone());
         let room = Arc::downgrade(&transport);
         driver.on_room(move || {
@@ -130,6 +136,7 @@ impl Lifecycle {
             closing: watch::Sender::new(false),
             open: Arc::default(),
             alone: false,
+            files,
             bridge,
             transport,
             certificates,
@@ -208,9 +215,20 @@ impl Lifecycle {
         let open = Arc::clone(&self.open);
         let admin =
             Arc::new(Admin { bridge: Arc::clone(&self.bridge), open: Box::new(move || open.load(Ordering::Acquire)) });
-        Doors { config, bridge: &self.bridge, exporter, closing: self.closing.subscribe(), tasks: &mut self.doors }
-            .open(&admin)
-            .await?;
+        let files_max = self.files.for_clients(config);
+        let (connections, gauges) = (Connections::new(files_max), self.bridge.gauges());
+        let measured = connections.clone();
+        gauges.measure_other("open_files", files_max as u64, move || measured.open());
+        Doors {
+            config,
+            bridge: &self.bridge,
+            exporter,
+            connections,
+            closing: self.closing.subscribe(),
+            tasks: &mut self.doors,
+        }
+        .open(&admin)
+        .await?;
         self.open.store(true, Ordering::Release);
         Ok(admin)
     }

@@ -2,7 +2,8 @@
 //!
 //! 1. Every request carries its connection's `Arc<Client>` as an extension.
 //! 2. A connection that does not complete its handshake within [`HANDSHAKE_TIMEOUT`] is closed.
-//! 3. After the stop signal no connection is accepted. Running requests may finish until the owner drops the task.
+//! 3. While authentication is enabled, so is a connection to the etcd port without a login after [`LOGIN_TIMEOUT`].
+//! 4. After the stop signal no connection is accepted. Running requests may finish until the owner drops the task.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,11 +20,12 @@ use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tonic::codegen::Service;
 use triune_transport::tcp::Stream;
 
-use crate::doors::{Acceptor, Client};
+use crate::doors::{Acceptor, Client, Place};
+use crate::member::stores::auth::Accounts;
 
 use super::authority::AuthorityRewriter;
 use super::connection;
@@ -32,6 +34,8 @@ use super::pages::Routes;
 
 /// How long a new connection may take to send the HTTP/2 preface or the start of an HTTP/1 request.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// As on the Redis and Kafka ports. Running calls may finish, and the client can connect again.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// HTTP/2's preface and the header of the settings that follow it.
 const FIRST_BYTES: usize = 24 + 9;
 /// The size of a read while the rewriter is active.
@@ -44,11 +48,34 @@ pub(super) async fn bind(door: &str, addr: SocketAddr) -> anyhow::Result<TcpList
 }
 
 /// Serves gRPC and HTTP/1 pages. After `stop`, returns when the last request has ended.
-pub(super) async fn serve_grpc(acceptor: Acceptor, routes: Measured<Routes>, stop: watch::Receiver<bool>) {
+pub(super) async fn serve_grpc(
+    acceptor: Acceptor,
+    routes: Measured<Routes>,
+    accounts: watch::Receiver<Arc<Accounts>>,
+    mut stop: watch::Receiver<bool>,
+) {
     let closing = stop.clone();
-    let serve =
-        move |stream, client| connection::serve(DoorStream::new(stream), WithClient(routes, Arc::new(client)), stop);
+    let serve = move |stream, client: Client| {
+        let overdue = login_overdue(client.place.clone(), accounts);
+        let end = async move {
+            tokio::select! {
+                _ = stop.wait_for(|stop| *stop) => {}
+                () = overdue => {}
+            }
+        };
+        connection::serve(DoorStream::new(stream), WithClient(routes, Arc::new(client)), end)
+    };
     acceptor.serve(closing, serve).await;
+}
+
+async fn login_overdue(place: Place, accounts: watch::Receiver<Arc<Accounts>>) {
+    while !place.has_logged_in() {
+        sleep(LOGIN_TIMEOUT).await;
+        if !place.has_logged_in() && accounts.borrow().is_enabled() {
+            return;
+        }
+    }
+    std::future::pending().await
 }
 
 /// Serves HTTP/1. After `stop`, returns when the last response has been written.
@@ -184,6 +211,26 @@ mod tests {
             let mut received = vec![0; text.len() + 1];
             let more = tokio::time::timeout(HANDSHAKE_TIMEOUT * 3, door.read_exact(&mut received)).await;
             assert_eq!(more.is_ok_and(|read| read.is_err()), ended, "{} bytes", text.len());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_connection_without_a_required_login_is_overdue() {
+        let listener = bind("etcd", SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        let mut acceptor = Acceptor::new(listener, crate::doors::Connections::new(9).limit(9, b""), None);
+        for (is_required, logs_in) in [(false, false), (true, true), (true, false)] {
+            let accounts = watch::Sender::new(Arc::new(Accounts::new(is_required, 1, Vec::new(), Vec::new())));
+            let _client = TcpStream::connect(addr).await.unwrap();
+            let check = async |_, client: Client| {
+                if logs_in {
+                    client.place.log_in();
+                }
+                let overdue =
+                    tokio::time::timeout(LOGIN_TIMEOUT * 3, login_overdue(client.place, accounts.subscribe()));
+                assert_eq!(overdue.await.is_ok(), is_required && !logs_in);
+            };
+            acceptor.accept().await.serve(check).await;
         }
     }
 

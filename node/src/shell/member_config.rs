@@ -58,6 +58,11 @@ pub(super) fn cache_settings(config: &Resolved, identity: &Identity, seed: u64) 
         bindings: config.cache.bind.clone(),
         tracking_table_max_keys: 1_000_000,
         connections_max: config.limits.len(Limit::RedisConnections),
+        capacities: triune_cache::server::Capacities {
+            script_bytes: config.limits.len(Limit::CacheScriptBytes),
+            tracking_bytes: config.limits.len(Limit::CacheTrackingBytes),
+            fill_bytes: config.limits.len(Limit::CacheFillBytes),
+        },
         busy_reply_threshold_ms: 5000,
         keyspace_events: config.cache.notify_keyspace_events,
         tuning: Default::default(),
@@ -109,7 +114,8 @@ pub(super) fn member_config(
     let voters = (!formed.is_empty()).then(|| Configuration::of(formed.iter().map(|member| member.disk)));
     let limits = MemberLimits {
         request_bytes_max: config.etcd.request_bytes_max,
-        waiting_bytes_max: backlog_bytes_max(MemberLimits::default().waiting_bytes_max, config.etcd.request_bytes_max),
+        waiting_max: config.limits.len(Limit::WaitingRequests),
+        waiting_bytes_max: backlog_bytes_max(config.limits.len(Limit::WaitingBytes), config.etcd.request_bytes_max),
         quota_bytes: config.etcd.quota_bytes,
         hands_over: true,
         member_stable_for: Nanos::from_secs(consensus.member_stable_s.into()),
@@ -147,6 +153,8 @@ pub(super) fn member_config(
 fn store_limits(config: &Resolved) -> Limits {
     let mut limits = Limits::default();
     limits.kv.txn_ops_max = config.etcd.txn_ops_max;
+    limits.kv.streams_max = config.limits.len(Limit::EtcdWatchStreams);
+    limits.kv.scans_max = config.limits.len(Limit::EtcdCalls);
     limits.kv.bindings = config.cache.bind.clone();
     limits.kv.progress_every = Nanos::from_secs(config.etcd.watch_progress_s.into());
     limits.kv.lease_ttl_s_min = config.etcd.lease_ttl_s_min.into();

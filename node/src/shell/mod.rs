@@ -32,6 +32,7 @@ mod logs;
 mod member_config;
 mod metrics;
 mod open_doors;
+mod open_files;
 mod outputs;
 mod pacing;
 mod page_access;

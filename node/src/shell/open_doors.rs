@@ -10,7 +10,7 @@ use triune_cache::server::Mode;
 use crate::config::{Listener, Resolved};
 use crate::doors::etcd::{EtcdConfig, EtcdDoor};
 use crate::doors::kafka::KafkaDoor;
-use crate::doors::{Acceptor, Bridge, ConnectionLimit, redis};
+use crate::doors::{Acceptor, Bridge, ConnectionLimit, Connections, redis};
 use crate::member::limits::Limit;
 
 use super::admin::Admin;
@@ -22,6 +22,7 @@ pub(super) struct Doors<'a> {
     pub(super) config: &'a Resolved,
     pub(super) bridge: &'a Arc<Bridge>,
     pub(super) exporter: Exporter,
+    pub(super) connections: Connections,
     /// Becomes `true` when the doors must stop accepting connections and finish their requests.
     pub(super) closing: watch::Receiver<bool>,
     /// A graceful shutdown waits briefly for these tasks, then aborts them.
@@ -47,8 +48,8 @@ impl Doors<'_> {
         let (cache, bindings) = (self.exporter.cache.clone(), self.config.cache.bind.clone());
         let routes = EtcdDoor::new(Arc::clone(self.bridge), door).with_cache(cache, bindings).routes();
         let routes = Measured::new(pages::beside(routes, &self.exporter), Arc::clone(&self.exporter.metrics));
-        let acceptor = self.acceptor(listener, Listener::Etcd, self.config.limits.len(Limit::EtcdConnections));
-        self.tasks.spawn(listen::serve_grpc(acceptor, routes, self.closing.clone()));
+        let acceptor = self.acceptor(listener, Listener::Etcd, self.limit(Limit::EtcdConnections, b""));
+        self.tasks.spawn(listen::serve_grpc(acceptor, routes, self.bridge.accounts(), self.closing.clone()));
         Ok(())
     }
 
@@ -63,7 +64,7 @@ impl Doors<'_> {
             self.config.mq.clone(),
             metrics,
         ));
-        let acceptor = self.acceptor(listener, Listener::Kafka, self.config.limits.len(Limit::KafkaConnections));
+        let acceptor = self.acceptor(listener, Listener::Kafka, self.limit(Limit::KafkaConnections, b""));
         self.tasks.spawn(async move {
             let (server, stop) = (Arc::clone(&door), closing.clone());
             let serve = move |stream, client| server.serve(stream, client, stop);
@@ -76,7 +77,7 @@ impl Doors<'_> {
     }
 
     async fn redis(&self) -> anyhow::Result<()> {
-        let limit = ConnectionLimit::new(self.config.limits.len(Limit::RedisConnections), redis::TOO_MANY_CLIENTS);
+        let limit = self.limit(Limit::RedisConnections, redis::TOO_MANY_CLIENTS);
         for (listener, mode) in [(Listener::Redis, Mode::Standalone), (Listener::RedisCluster, Mode::Cluster)] {
             let tls = self.exporter.certificates.for_port(listener);
             let Some(listener) = self.bind(listener).await? else { continue };
@@ -89,13 +90,20 @@ impl Doors<'_> {
     async fn admin(&mut self, admin: &Arc<Admin>) -> anyhow::Result<()> {
         let Some(listener) = self.bind(Listener::Admin).await? else { return Ok(()) };
         let routes = Arc::clone(admin).routes().merge(self.exporter.routes());
-        let acceptor = self.acceptor(listener, Listener::Admin, ADMIN_CONNECTIONS_MAX);
+        let acceptor = self.acceptor(listener, Listener::Admin, self.connections.limit(ADMIN_CONNECTIONS_MAX, b""));
         self.tasks.spawn(listen::serve_http(acceptor, routes, self.closing.clone()));
         Ok(())
     }
 
-    fn acceptor(&self, socket: TcpListener, listener: Listener, connections_max: usize) -> Acceptor {
-        Acceptor::new(socket, ConnectionLimit::new(connections_max, b""), self.exporter.certificates.for_port(listener))
+    fn limit(&self, setting: Limit, rejection: &'static [u8]) -> ConnectionLimit {
+        let limit = self.connections.limit(self.config.limits.len(setting), rejection);
+        let measured = limit.clone();
+        self.bridge.gauges().measure(setting, move || measured.open());
+        limit
+    }
+
+    fn acceptor(&self, socket: TcpListener, listener: Listener, limit: ConnectionLimit) -> Acceptor {
+        Acceptor::new(socket, limit, self.exporter.certificates.for_port(listener))
     }
 
     /// Returns `None` if the listener's door is disabled.

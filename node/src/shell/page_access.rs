@@ -12,9 +12,9 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 
-use crate::doors::Bridge;
 use crate::doors::auth::Logins;
 use crate::doors::etcd::{Audience, remote_ip};
+use crate::doors::{Bridge, Client};
 use crate::member::api::AuthError;
 
 /// A handler that takes this runs only for a client with the right.
@@ -45,7 +45,9 @@ async fn authorize(logins: Logins<'_>, request: &Parts) -> Result<(), AuthError>
     }
     let principal = match basic_credentials(request).as_deref().and_then(|text| text.split_once(':')) {
         Some((name, password)) => {
-            logins.login(remote_ip(&request.extensions), name.as_bytes(), password.as_bytes()).await?
+            let principal = logins.login(remote_ip(&request.extensions), name.as_bytes(), password.as_bytes()).await?;
+            request.extensions.get::<Arc<Client>>().inspect(|client| client.place.log_in());
+            principal
         }
         None => Audience::Users.admit(logins, &request.headers, &request.extensions).await?.unwrap_or_default(),
     };

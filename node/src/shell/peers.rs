@@ -117,6 +117,7 @@ pub(super) async fn bind_peers(
     identity: &Identity,
     security: Security,
     sink: PeerSink,
+    inbound_max: usize,
 ) -> anyhow::Result<Arc<TcpTransport>> {
     let mut tcp = TcpConfig::new(NodeId(identity.disk));
     tcp.cluster = ClusterId(identity.cluster);
@@ -126,6 +127,7 @@ pub(super) async fn bind_peers(
     tcp.advertise = config.peer.advertise.to_string();
     tcp.frame_bytes_max = MESSAGE_BYTES_MAX;
     tcp.queue_bytes_max += MESSAGE_BYTES_MAX;
+    tcp.inbound_max = inbound_max;
     tcp.security = security;
     tcp.seed = data_dir::random_id()?;
     tcp.sink = Some(Arc::new(sink));

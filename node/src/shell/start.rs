@@ -9,6 +9,7 @@ use crate::config::{Peer, Resolved};
 
 use super::end::End;
 use super::lifecycle::run_member;
+use super::open_files::OpenFiles;
 use super::{data_dir, dev_dirs, logs};
 
 /// A bug in Triune: `EX_SOFTWARE` of sysexits.
@@ -26,6 +27,7 @@ pub fn run(config: Resolved) -> ExitCode {
         return fail(&error);
     }
     warn_if_unreachable(&config.peer);
+    let files = OpenFiles::raise(1);
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = match builder.worker_threads(workers()).thread_name("triune").enable_all().build() {
         Ok(runtime) => runtime,
@@ -38,9 +40,13 @@ pub fn run(config: Resolved) -> ExitCode {
         };
         loop {
             let name = config.node.name.clone();
-            let end =
-                run_member(&config, stop.clone(), move |cluster| tracing::info!(member = name, %cluster, "ready"))
-                    .await;
+            let end = run_member(
+                &config,
+                files,
+                stop.clone(),
+                move |cluster| tracing::info!(member = name, %cluster, "ready"),
+            )
+            .await;
             let End::Damaged(reason) = &end else { return end };
             tracing::error!(reason, "the data is damaged; this member stops voting until it is restored");
             if let Err(error) = data_dir::retire(&config) {

@@ -9,7 +9,8 @@ use tonic::transport::Channel;
 use triune_node::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
 
 use super::cluster::{Cluster, Server};
-use super::{PATIENCE, channel, put, runtime, serving};
+use super::monitoring::metric;
+use super::{PATIENCE, channel, put, runtime, serving, until};
 
 const BURST: i64 = 20_000;
 
@@ -69,6 +70,26 @@ fn a_watch_continues_after_the_client_closes_its_sending_side() {
         // After a round trip on the same connection, the server has seen the end of the requests.
         watch_key(&client).await;
         assert_delivers(watch, &other).await;
+    });
+}
+
+#[test]
+fn the_connection_with_most_watch_streams_is_refused_and_another_is_served() {
+    let (cluster, _) = super::redis::one_member(&["--etcd-watch-streams-max=22"]);
+    runtime().block_on(async {
+        let other = channel(&cluster.endpoints()[0]);
+        serving(&other).await;
+        let (greedy, mut held) = (connect(&cluster).await, Vec::new());
+        for _ in 0..20 {
+            held.push(watch_key(&greedy).await);
+        }
+        let refused = Call::begin(&greedy, "Watch/Watch").response.await.unwrap();
+        assert_eq!(refused.headers()["grpc-status"], "14");
+        assert_delivers(watch_key(&connect(&cluster).await).await, &other).await;
+
+        drop(held);
+        let (at, used) = (&cluster.endpoints()[0], "triune_limit_used{limit=\"etcd.watch_streams_max\"}");
+        until("the streams end", || async { metric(at, used).await.filter(|used| *used == 0.0) }).await;
     });
 }
 

@@ -24,6 +24,7 @@ mod large_requests;
 mod locks;
 mod member_add;
 mod monitoring;
+mod open_files;
 mod ranges;
 mod read_through;
 mod redis;

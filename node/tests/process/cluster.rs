@@ -33,6 +33,8 @@ pub enum Server {
 pub struct Cluster {
     server: Server,
     pub etcd_binary: PathBuf,
+    /// The limits on open files of members started from now on, as `soft:hard`.
+    pub open_files: Option<&'static str>,
     /// The first members, which form the cluster.
     founders: usize,
     extra: Vec<&'static str>,
@@ -113,7 +115,7 @@ impl Cluster {
     pub fn prepare_sized(server: Server, founders: usize) -> Self {
         let dir = scratch();
         let members = (0..founders).map(|_| Member::new()).collect();
-        Self { server, etcd_binary: "etcd".into(), founders, extra: Vec::new(), dir, members }
+        Self { server, etcd_binary: "etcd".into(), open_files: None, founders, extra: Vec::new(), dir, members }
     }
 
     /// One more flag, or value of one, for every member started from now on. `--name=value` replaces an earlier value.
@@ -218,6 +220,10 @@ impl Cluster {
         assert!(self.members[at].child.is_none(), "member {at} runs already");
         let log = File::options().create(true).append(true).open(self.log(at)).expect("a log file");
         let mut command = self.command(at);
+        if let Some(limits) = self.open_files {
+            let direct = std::mem::replace(&mut command, Command::new("prlimit"));
+            command.arg(format!("--nofile={limits}")).arg(direct.get_program()).args(direct.get_args());
+        }
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("TRIUNE_") || name.to_string_lossy().starts_with("ETCD_") {
                 command.env_remove(name);

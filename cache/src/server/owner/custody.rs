@@ -208,7 +208,11 @@ impl Owner {
 /// Prepares a new or an inherited keyspace.
 pub(super) fn set_up(keyspace: &mut Keyspace, settings: &Settings, group: GroupId, epoch: u64) {
     keyspace.set_limit(value_bytes_max(settings.maxmemory), settings.policy);
-    keyspace.start_loading(settings.bindings.clone(), [group.0.into(), epoch].map(u64::to_le_bytes).as_flattened());
+    keyspace.start_loading(
+        settings.bindings.clone(),
+        [group.0.into(), epoch].map(u64::to_le_bytes).as_flattened(),
+        settings.capacities.fill_bytes,
+    );
 }
 
 /// Far longer than a door holds a write whose outcome it does not know.

@@ -38,6 +38,10 @@ impl Owner {
         self.scripts.lent.as_ref().map_or_else(|| self.keyspace.stats(), |lent| lent.stats)
     }
 
+    pub(in crate::server) const fn fill_bytes(&self) -> usize {
+        self.keyspace.fill_bytes()
+    }
+
     #[inline]
     pub(in crate::server) fn used_bytes(&self) -> u64 {
         self.scripts.lent.as_ref().map_or_else(|| self.keyspace.used_bytes(), |lent| lent.stats.used_bytes)

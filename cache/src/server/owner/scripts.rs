@@ -165,7 +165,7 @@ impl Owner {
         let store = if scripts.claims_keyspace() {
             scripts.lent = Some(Box::new(Lent { stats: self.keyspace.stats(), bound_keys: Some(BTreeSet::new()) }));
             let mut substitute = Keyspace::new(self.keyspace.hash_seed());
-            substitute.start_loading(self.keyspace.bindings().clone(), &[]);
+            substitute.start_loading(self.keyspace.bindings().clone(), &[], 0);
             Store::Memory(Box::new(mem::replace(&mut self.keyspace, substitute)))
         } else {
             engine.workspace(

@@ -107,7 +107,11 @@ impl Server {
             rules: conn.login.as_ref().map_or(Some(Default::default()), |login| login.packed_rules()),
             is_cluster: conn.client.mode == Mode::Cluster,
             has_sources: attempts.sends_sources,
-            sources: self.scripts.exchange_sources(&batch, attempts.sends_sources),
+            sources: self.scripts.exchange_sources(
+                &batch,
+                attempts.sends_sources,
+                self.settings.capacities.script_bytes,
+            ),
             receipt_key: [self.settings.node.0, self.settings.seed, conn.id.0].map(u64::to_be_bytes).concat().into(),
             serial: attempts.serial,
             in_doubt_since_ms: is_in_doubt.then_some(attempts.began_ms),
@@ -212,7 +216,7 @@ impl Server {
             }
         }
         for source in notice.loaded {
-            self.scripts.sources.insert(&sha1(&source), &source);
+            self.scripts.sources.insert(&sha1(&source), &source, self.settings.capacities.script_bytes);
         }
     }
 
@@ -227,13 +231,13 @@ impl Server {
 
 impl Door {
     /// Remembers the sources in the batch. If `wanted`, returns those that the batch names.
-    fn exchange_sources(&mut self, batch: &Batch, wanted: bool) -> Vec<Bytes> {
+    fn exchange_sources(&mut self, batch: &Batch, wanted: bool, bytes_max: usize) -> Vec<Bytes> {
         let mut named = BTreeMap::new();
         for_each_command::<()>(batch, |command, args| {
             if let ("eval" | "eval_ro", [_, source, ..]) = (command.name, args)
                 && source.len() <= SOURCE_BYTES_MAX
             {
-                self.sources.insert(&sha1(source), source);
+                self.sources.insert(&sha1(source), source, bytes_max);
             }
             for sha in named_scripts(command.name, args).iter().map(|sha| Sources::name(sha)) {
                 named.extend(self.sources.get(&sha).filter(|_| wanted).map(|source| (sha, source)));

@@ -122,6 +122,10 @@ impl Tracking {
         [self.trackers.len() - self.parked.len(), self.table.readers.len(), self.table.items, self.prefixes.len()]
     }
 
+    pub(super) const fn table_bytes(&self) -> usize {
+        self.table.bytes()
+    }
+
     /// Registers the reads of a batch that is about to be sent.
     pub(super) fn begin_call(&mut self, batch: &Batch) {
         let Some((id, tracker)) = batch.tracker.and_then(|id| Some((id, self.trackers.get_mut(&id)?))) else { return };
@@ -262,7 +266,11 @@ impl Server {
     }
 
     pub(super) fn deliver_invalidations(&mut self) {
-        while let Some(key) = self.tracking.table.victim(self.settings.tracking_table_max_keys as usize) {
+        while let Some(key) = self
+            .tracking
+            .table
+            .victim(self.settings.tracking_table_max_keys as usize, self.settings.capacities.tracking_bytes)
+        {
             self.tracking.invalidate_key(&key, None);
         }
         for (id, invalidation) in mem::take(&mut self.tracking.outbox) {

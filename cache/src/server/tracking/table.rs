@@ -34,9 +34,13 @@ impl Table {
         Some((key, readers))
     }
 
+    pub(super) const fn bytes(&self) -> usize {
+        self.key_bytes + self.items * ITEM_BYTES
+    }
+
     /// Returns a key to remove if the table is too large. A `keys_max` of 0 leaves only the limit in bytes.
-    pub(super) fn victim(&mut self, keys_max: usize) -> Option<Bytes> {
-        if (keys_max == 0 || self.readers.len() <= keys_max) && self.key_bytes + self.items * ITEM_BYTES <= BYTES_MAX {
+    pub(super) fn victim(&mut self, keys_max: usize, bytes_max: usize) -> Option<Bytes> {
+        if (keys_max == 0 || self.readers.len() <= keys_max) && self.bytes() <= bytes_max {
             return None;
         }
         self.cursor = self.readers.range(self.cursor.clone()..).chain(&self.readers).next()?.0.clone();
@@ -44,7 +48,6 @@ impl Table {
     }
 }
 
-const BYTES_MAX: usize = 256 << 20;
 const KEY_BYTES: usize = 192;
 const ITEM_BYTES: usize = 16;
 
@@ -52,12 +55,14 @@ const ITEM_BYTES: usize = 16;
 mod tests {
     use super::*;
 
+    const BYTES_MAX: usize = 1 << 20;
+
     #[test]
     fn the_table_is_bounded_even_without_a_limit_on_keys() {
         let mut table = Table { key_bytes: BYTES_MAX - 300, ..Table::default() };
         table.insert(b"k", 0);
-        assert_eq!(table.victim(0), None);
+        assert_eq!(table.victim(0, BYTES_MAX), None);
         (1..10).for_each(|id| table.insert(b"k", id));
-        assert_eq!(table.victim(0), Some("k".into()));
+        assert_eq!(table.victim(0, BYTES_MAX), Some("k".into()));
     }
 }

@@ -47,5 +47,5 @@ impl Drop for Guest {
 
 const GUARANTEED: usize = 4;
 const PER_ADDRESS_MAX: usize = 1_000;
-/// A health check waits in the member, which has 10,000 places.
+/// A health check waits in the member, which has 20,000 places by default.
 const TOTAL_MAX: usize = 4_000;

@@ -33,6 +33,7 @@ pub(crate) use guests::Guest;
 pub use jwt::JwtKey;
 pub use passwords::{ITERATIONS, Mechanism, SALT_BYTES, random};
 use throttle::Throttle;
+pub(super) use throttle::network;
 use tokens::Tokens;
 
 /// How a member authenticates its clients.

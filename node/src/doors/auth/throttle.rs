@@ -57,7 +57,7 @@ impl Attempt {
 }
 
 /// One IPv6 host usually owns a whole /64.
-pub(super) fn network(addr: IpAddr) -> u128 {
+pub(crate) fn network(addr: IpAddr) -> u128 {
     match addr.to_canonical() {
         IpAddr::V4(addr) => addr.to_bits().into(),
         IpAddr::V6(addr) => addr.to_bits() | u128::from(u64::MAX),

@@ -43,7 +43,7 @@ impl Audience {
         headers: &HeaderMap,
         extensions: &Extensions,
     ) -> Result<Option<Principal>, AuthError> {
-        let identify = |accounts: &Accounts| {
+        let identify = |accounts: &Accounts| -> Result<_, AuthError> {
             let principal = match (token(headers), client(extensions).map(|client| &client.user)) {
                 // This member may not have applied the entry that enabled authentication yet.
                 (Some(token), _) => logins.find_token(token).ok_or(AuthError::InvalidToken)?,
@@ -53,6 +53,13 @@ impl Audience {
             };
             accounts.authorize(&principal, |_| self != Self::Root)?;
             Ok(Some(principal))
+        };
+        let identify = |accounts: &Accounts| {
+            let principal = identify(accounts)?;
+            if let Some(client) = client(extensions).filter(|_| principal.is_some() || !accounts.is_enabled()) {
+                client.place.log_in();
+            }
+            Ok(principal)
         };
         if let Ok(principal) = identify(&logins.accounts()) {
             return Ok(principal);

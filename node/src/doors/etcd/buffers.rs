@@ -1,6 +1,6 @@
 //! Bounds the memory of unfinished requests and unread answers. HTTP/2 flow control bounds neither.
 //!
-//! While all connections together hold more than [`BYTES_MAX`], a connection that already has [`MESSAGES_FREE`] such
+//! While all connections together hold more than the limit, a connection that already has [`MESSAGES_FREE`] such
 //! messages gets no further one. So a client that stalls is refused, and the others are not.
 
 use std::collections::HashMap;
@@ -15,8 +15,11 @@ use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
 
+use crate::doors::Gauges;
+use crate::member::limits::Limit;
+
 /// The accounts of one door.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct Buffers(Arc<Mutex<Usage>>);
 
 /// A connection, identified by the client's address.
@@ -25,6 +28,7 @@ pub(super) type Owner = Option<SocketAddr>;
 #[derive(Debug, Default)]
 struct Usage {
     bytes: usize,
+    bytes_max: usize,
     messages: HashMap<Owner, usize>,
 }
 
@@ -36,10 +40,17 @@ pub(super) struct Charge {
 }
 
 impl Buffers {
+    pub(super) fn new(gauges: &Gauges) -> Self {
+        let usage = Arc::new(Mutex::new(Usage { bytes_max: gauges.max(Limit::EtcdBufferBytes), ..Usage::default() }));
+        let measured = Arc::clone(&usage);
+        gauges.measure(Limit::EtcdBufferBytes, move || measured.lock().bytes as u64);
+        Self(usage)
+    }
+
     pub(super) fn charge(&self, owner: Owner, bytes: usize) -> Option<Charge> {
         let usage = &mut *self.0.lock();
         let messages = usage.messages.entry(owner).or_default();
-        (*messages < MESSAGES_FREE || usage.bytes + bytes <= BYTES_MAX).then(|| {
+        (*messages < MESSAGES_FREE || usage.bytes + bytes <= usage.bytes_max).then(|| {
             *messages += 1;
             usage.bytes += bytes;
             Charge { buffers: self.clone(), owner, bytes }
@@ -97,7 +108,6 @@ impl AsRef<[u8]> for Charged<Bytes> {
     }
 }
 
-const BYTES_MAX: usize = 512 << 20;
 const MESSAGES_FREE: usize = 64;
 /// A smaller answer costs no more than the call's own state, which the limit on open calls bounds.
 const COUNTED_BYTES_MIN: usize = 4 << 10;
@@ -109,12 +119,12 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_connection_with_unread_answers_is_refused_until_it_reads_one() {
-        let (buffers, stalled) = (Buffers::default(), "127.0.0.1:1".parse().ok());
+        let (buffers, stalled) = (Buffers::new(&Gauges::default()), "127.0.0.1:1".parse().ok());
         let answer = |owner| {
             let mut body = Body::new(Encoded::whole(&vec![0; COUNTED_BYTES_MIN]).unwrap());
             buffers.hold(owner, &mut body).map(|()| body)
         };
-        let large = buffers.charge(None, BYTES_MAX);
+        let large = buffers.charge(None, 512 << 20);
         let mut unread: Vec<_> = (0..MESSAGES_FREE).map(|_| answer(stalled).unwrap()).collect();
         let mut body = unread.pop().unwrap();
         let queued = std::future::poll_fn(move |cx| Pin::new(&mut body).poll_frame(cx)).await;

@@ -5,6 +5,7 @@ mod auth;
 mod backup;
 mod backup_views;
 mod buffers;
+mod calls;
 mod cluster;
 mod commit;
 mod concurrency;
@@ -80,6 +81,7 @@ pub struct EtcdDoor {
     /// One permit for each backup in progress.
     backups: Arc<Semaphore>,
     buffers: buffers::Buffers,
+    calls: calls::Calls,
     encoder: Arc<large::Encoder>,
     cache: Option<redis::Handle>,
     bound_keys: Option<Arc<BoundKeys>>,
@@ -91,11 +93,12 @@ impl EtcdDoor {
         let renewals_ahead = Arc::new(Semaphore::new(lease::READ_AHEAD_MAX));
         let backups = Arc::new(Semaphore::new(backup::BACKUPS_MAX));
         Self {
+            buffers: buffers::Buffers::new(bridge.gauges()),
+            calls: calls::Calls::new(bridge.gauges()),
             bridge,
             config,
             renewals_ahead,
             backups,
-            buffers: buffers::Buffers::default(),
             encoder: Arc::default(),
             cache: None,
             bound_keys: None,

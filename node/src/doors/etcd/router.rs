@@ -46,10 +46,7 @@ impl Service<Request<Body>> for Router {
         let message_bytes_max = door.config.request_bytes_max + SLACK_BYTES;
         let incoming = Incoming { headers: head.headers, extensions: head.extensions, body, message_bytes_max };
         Box::pin(async move {
-            let owner = incoming.owner();
-            let result = dispatch(&door, head.uri.path(), incoming).await;
-            let result =
-                result.and_then(|mut response| door.buffers.hold(owner, response.body_mut()).map(|()| response));
+            let result = serve(&door, head.uri.path(), incoming).await;
             Ok(result.unwrap_or_else(|status| concurrency::error(head.uri.path(), translate(status)).into_http()))
         })
     }
@@ -78,9 +75,25 @@ async fn admit(logins: Logins<'_>, audience: Audience, incoming: &mut Incoming) 
     Ok(Some(guest))
 }
 
-async fn dispatch(door: &EtcdDoor, path: &str, mut incoming: Incoming) -> Result<Response<Body>, Status> {
-    let (audience, logins) = (Audience::of(path), door.bridge.logins());
-    let _guest = admit(logins, audience, &mut incoming).await?;
+async fn serve(door: &EtcdDoor, path: &str, mut incoming: Incoming) -> Result<Response<Body>, Status> {
+    let (owner, audience) = (incoming.owner(), Audience::of(path));
+    let _guest = admit(door.bridge.logins(), audience, &mut incoming).await?;
+    let call = door.calls.admit(owner, path)?;
+    let mut response = dispatch(door, path, audience, incoming).await?;
+    if let Some(call) = call {
+        call.until_end_of(response.body_mut());
+    }
+    door.buffers.hold(owner, response.body_mut())?;
+    Ok(response)
+}
+
+async fn dispatch(
+    door: &EtcdDoor,
+    path: &str,
+    audience: Audience,
+    mut incoming: Incoming,
+) -> Result<Response<Body>, Status> {
+    let logins = door.bridge.logins();
     gateway::translate_body(&mut incoming);
     let request = match path {
         "/etcdserverpb.Watch/Watch" => return Watch::watch(door, incoming.stream()?).await.map(streaming),

@@ -23,13 +23,14 @@ use super::rights::Rights;
 use super::session::Session;
 use super::throttle::{Bucket, Turn, WAIT_MAX};
 use super::topic_ids::unnamed;
-use crate::doors::Client;
+use crate::doors::{Client, Place};
 
 pub(super) struct Connection<'a, S> {
     door: &'a Arc<KafkaDoor>,
     session: Session<'a>,
     frames: Frames<'a, S>,
     output: Output<'a>,
+    place: Place,
     /// No request has been handled yet.
     is_new: bool,
     /// The current request is large, so it has waited for its quota before it was read.
@@ -49,7 +50,16 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     pub(super) fn new(door: &'a Arc<KafkaDoor>, stream: S, client: &Client, stop: watch::Receiver<bool>) -> Self {
         let frames = Frames::new(stream, &door.large_frames);
         let session = Session::new(&door.bridge, client);
-        Self { door, session, frames, output: Output::default(), is_new: true, turn: None, stop }
+        Self {
+            door,
+            session,
+            frames,
+            output: Output::default(),
+            place: client.place.clone(),
+            is_new: true,
+            turn: None,
+            stop,
+        }
     }
 
     pub(super) async fn run(mut self) -> Closed {
@@ -65,6 +75,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         loop {
             if self.session.rights().is_none() {
                 self.log_in().await?;
+                self.place.log_in();
             }
             self.serve_next(FRAME_BYTES_MAX).await?;
         }
@@ -93,6 +104,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             _ = self.stop.wait_for(|stop| *stop) => return Err(Closed::Stopping),
             frame = next => frame?,
         };
+        if !self.place.has_logged_in() && self.session.rights().is_some() {
+            self.place.log_in();
+        }
         // Requests that precede a bad one are still answered.
         let outcome = self.handle(frame).await;
         self.turn = None;
@@ -447,7 +461,7 @@ mod tests {
             Arc::default(),
         ));
         let address = ([127, 0, 0, 1], 1).into();
-        (door, Client { user: User::Anonymous, remote: address, local: address })
+        (door, Client { user: User::Anonymous, remote: address, local: address, place: Place::default() })
     }
 
     #[tokio::test(start_paused = true)]

@@ -18,7 +18,7 @@ use triune_transport::tcp::starts_tls;
 
 use super::handle::Shared;
 use super::users::UserFeed;
-use crate::doors::{Client, User};
+use crate::doors::{Client, Place, User};
 
 /// What the tasks of the door's thread share.
 pub(super) struct Door {
@@ -82,18 +82,25 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(door: &Door, stream
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     door.wakers.borrow_mut().insert(id, waker);
 
-    let mut connection =
-        Connection { door, id, stream, output: Vec::new(), written: 0, input_began: false, input_ended: false };
+    let mut connection = Connection {
+        door,
+        id,
+        place: &client.place,
+        stream,
+        output: Vec::new(),
+        written: 0,
+        input_began: false,
+        input_ended: false,
+    };
     if let Err(error) = poll_fn(|cx| connection.poll(cx)).await {
         tracing::debug!(addr = %client.remote, %error, "Redis connection failed");
     }
-    door.wakers.borrow_mut().remove(&id);
-    door.drive(|server, clock| server.step(clock, Input::Closed(id)));
 }
 
 struct Connection<'a, S> {
     door: &'a Door,
     id: ConnectionId,
+    place: &'a Place,
     stream: S,
     output: Vec<u8>,
     written: usize,
@@ -115,6 +122,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
             _ => {}
         }
         let has_read = !self.input_ended && flow != Flow::Pause && self.poll_read(cx)?.is_ready();
+        if !self.place.has_logged_in() && self.input_began && self.door.server.borrow().has_login(self.id) {
+            self.place.log_in();
+        }
         if has_read || flushed && (had_backlog || flow == Flow::Resume) {
             cx.waker().wake_by_ref();
         }
@@ -153,6 +163,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     }
 }
 
+/// The task is also dropped when its connection is replaced.
+impl<S> Drop for Connection<'_, S> {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.door.wakers.borrow_mut().remove(&self.id);
+            self.door.drive(|server, clock| server.step(clock, Input::Closed(self.id)));
+        }
+    }
+}
+
 const READ_BYTES: usize = 64 << 10;
 
 #[cfg(test)]
@@ -168,7 +188,7 @@ mod tests {
         let door =
             Door::new(Settings::default(), Handle::new(|| Nanos::ZERO, || 0).1.shared, UserFeed::new(Arc::default()));
         let addr = ([127, 0, 0, 1], 1).into();
-        let client = Client { user: User::Anonymous, remote: addr, local: addr };
+        let client = Client { user: User::Anonymous, remote: addr, local: addr, place: Place::default() };
         let ((mut near, far), mut replies) = (duplex(100), String::new());
         tokio::join!(serve(&door, far, &client, Mode::Standalone), async {
             near.write_all(&b"PING\r\n".repeat(30_000)).await.unwrap();

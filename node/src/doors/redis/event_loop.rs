@@ -179,7 +179,12 @@ impl EventLoop {
 
     fn publish_figures(&self) {
         let server = self.door.server.borrow();
-        let figures = Figures { counters: server.counters(), clients: self.door.clients(), memory: server.stats() };
+        let figures = Figures {
+            counters: server.counters(),
+            clients: self.door.clients(),
+            used: server.capacities_used(),
+            memory: server.stats(),
+        };
         *self.inbox.shared.figures.lock() = figures;
     }
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use triune_cache::Stats;
 use triune_cache::partition::GROUPS_MAX;
-use triune_cache::server::{Clock, Counters, Departure, Input, Lease, Member, Mode, Reading};
+use triune_cache::server::{Capacities, Clock, Counters, Departure, Input, Lease, Member, Mode, Reading};
 use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION};
 use triune_storage::Disk;
 use triune_transport::{Channel, Event, GroupId, Lane, Nanos, NodeId};
@@ -70,6 +70,7 @@ pub(crate) struct Port {
 pub(crate) struct Figures {
     pub(crate) counters: Counters,
     pub(crate) clients: usize,
+    pub(crate) used: Capacities,
     /// `None` unless this member is an owner.
     pub(crate) memory: Option<Stats>,
 }

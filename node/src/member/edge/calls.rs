@@ -9,7 +9,9 @@ use super::{AdminWait, Edge};
 use crate::member::api::{AlarmAction, Call, FIRST_GROUP, Refusal, Reply, RequestId, Status};
 use crate::member::command::{ControlOp, Probe};
 use crate::member::ids::Ticket;
+use crate::member::limits::{Limit, SHARE, Usage};
 use crate::member::queues::{Read, ReadKind, ToGroup, ToOrder, ToState, Turn};
+use crate::member::sizes::REQUEST_BYTES_CEILING;
 use crate::member::stores::auth::Principal;
 use crate::member::stores::engine::Weight;
 use crate::member::stores::system::op::{AlarmOp, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberJoin};
@@ -151,7 +153,7 @@ impl Edge {
         let head_bytes = pending.command.head.len();
         check_size(head_bytes, limits.request_bytes_max)?;
         if !pending.command.sections.is_empty() {
-            check_size(pending.command.bytes(), limits.waiting_bytes_max / 2)?;
+            check_size(pending.command.bytes(), (limits.waiting_bytes_max / 2).min(REQUEST_BYTES_CEILING))?;
         }
         if weight > Weight::Essential && self.state.corrupt {
             return Err(Refusal::Corrupt);
@@ -166,8 +168,9 @@ impl Edge {
 
     fn enqueue(&mut self, group: GroupId, pending: Pending) -> Result<(), Refusal> {
         self.check_room()?;
-        let bytes = pending.command.bytes() + self.busy_lanes().map(|lane| lane.window.bytes()).sum::<usize>();
-        if bytes > self.config.limits.waiting_bytes_max || self.lane(group).window.span() > SPAN_MAX {
+        let free = self.config.limits.waiting_bytes_max.checked_sub(self.waiting_bytes() + pending.command.bytes());
+        let own = self.busy_lanes().map(|lane| lane.window.bytes_of(pending.store)).sum::<usize>();
+        if free.is_none_or(|free| own / SHARE > free) || self.lane(group).window.span() > SPAN_MAX {
             return Err(Refusal::Busy);
         }
         self.proposals += 1;
@@ -188,7 +191,7 @@ impl Edge {
     fn ask(&mut self, now: Nanos, caller: Caller, group: GroupId, request: &LeaderRequest) -> Result<(), Refusal> {
         self.check_room()?;
         let question = request.encode();
-        check_size(question.body.len(), self.config.limits.waiting_bytes_max / 2)?;
+        check_size(question.body.len(), (self.config.limits.waiting_bytes_max / 2).min(REQUEST_BYTES_CEILING))?;
         let read = self.new_read(now, caller, request.wait_max(), ReadKind::Question(question));
         let lane = self.lane(group);
         if lane.role.leads() {
@@ -213,8 +216,16 @@ impl Edge {
         Ok(())
     }
 
+    fn waiting_bytes(&self) -> usize {
+        self.busy_lanes().map(|lane| lane.window.bytes()).sum()
+    }
+
     fn status(&self) -> Status {
+        let (mut usage, limits) = (Usage::default(), &self.config.limits);
+        usage.record(Limit::WaitingRequests.setting(), self.waiting() as u64, limits.waiting_max as u64);
+        usage.record(Limit::WaitingBytes.setting(), self.waiting_bytes() as u64, limits.waiting_bytes_max as u64);
         Status {
+            usage,
             pending: self.waiting() as u64,
             leader_changes: self.leader_changes,
             proposals: (self.proposals, self.lanes.iter().map(|lane| lane.failed).sum()),

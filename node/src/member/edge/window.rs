@@ -8,7 +8,7 @@
 //! Sequence numbers are consecutive and continue across sessions. Every command below `base` was answered or abandoned,
 //! so the session table forgets it and skips late copies.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use triune_storage::Epoch;
 use triune_transport::Nanos;
@@ -23,6 +23,8 @@ use crate::member::stores::{Op, Ops};
 pub(super) struct Pending {
     pub(super) waiter: Waiter,
     pub(super) command: Command,
+    /// The store of its first operation, or 0.
+    pub(super) store: u32,
     pub(super) deadline: Nanos,
     pub(super) sent_at: Nanos,
     /// The number of copies sent.
@@ -36,12 +38,13 @@ pub(super) struct Pending {
 impl Pending {
     pub(super) fn new(waiter: Waiter, body: Body, deadline: Nanos) -> Self {
         let command = Command::new(Envelope::default(), body);
-        Self { waiter, command, deadline, sent_at: Nanos::ZERO, tries: 0, rejected: false, only_in: None }
+        Self { waiter, command, store: 0, deadline, sent_at: Nanos::ZERO, tries: 0, rejected: false, only_in: None }
     }
 
     pub(super) fn of(waiter: Waiter, ops: Ops, principal: Option<&Principal>, deadline: Nanos) -> Self {
         let needs_prepare = ops.as_slice().iter().any(Op::needs_prepare);
-        let mut pending = Self::new(waiter, ops.encode(principal), deadline);
+        let store = ops.as_slice().first().map_or(0, Op::store);
+        let mut pending = Self { store, ..Self::new(waiter, ops.encode(principal), deadline) };
         pending.command.envelope.needs_prepare = needs_prepare;
         pending
     }
@@ -71,18 +74,18 @@ pub(super) struct Window {
     /// Invariant: the first slot is not blank.
     slots: VecDeque<Option<Pending>>,
     live: usize,
-    bytes: usize,
+    bytes_by_store: BTreeMap<u32, usize>,
 }
 
 impl Window {
     pub(super) const fn new() -> Self {
-        Self { base: 1, slots: VecDeque::new(), live: 0, bytes: 0 }
+        Self { base: 1, slots: VecDeque::new(), live: 0, bytes_by_store: BTreeMap::new() }
     }
 
     /// Adds a command and returns its sequence number.
     pub(super) fn push(&mut self, pending: Pending) -> u64 {
         self.live += 1;
-        self.bytes += pending.command.bytes();
+        *self.bytes_by_store.entry(pending.store).or_default() += pending.command.bytes();
         self.slots.push_back(Some(pending));
         self.base + self.slots.len() as u64 - 1
     }
@@ -91,7 +94,7 @@ impl Window {
     pub(super) fn take(&mut self, seq: u64) -> Option<Pending> {
         let pending = self.slot(seq)?.take()?;
         self.live -= 1;
-        self.bytes -= pending.command.bytes();
+        *self.bytes_by_store.entry(pending.store).or_default() -= pending.command.bytes();
         while matches!(self.slots.front(), Some(None)) {
             self.slots.pop_front();
             self.base += 1;
@@ -118,8 +121,12 @@ impl Window {
         self.live
     }
 
-    pub(super) const fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes_by_store.values().sum()
+    }
+
+    pub(super) fn bytes_of(&self, store: u32) -> usize {
+        self.bytes_by_store.get(&store).copied().unwrap_or(0)
     }
 
     /// The number of slots, including empty ones. One stuck command makes it grow.

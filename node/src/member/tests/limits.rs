@@ -1,6 +1,6 @@
-//! A replicated limit has the leader's value on every member.
+//! Limits that all clients share.
 
-use triune_transport::Nanos;
+use triune_transport::{Channel, Nanos};
 
 use super::kit::*;
 use crate::member::MemberLimits;
@@ -50,4 +50,17 @@ fn the_leaders_value_holds_after_a_restart_and_a_snapshot_until_another_member_l
     add_role(&mut c, 0, "b").unwrap();
     c.run_for(Nanos::from_secs(1));
     c.check_digests();
+}
+
+#[test]
+fn the_writes_of_one_store_leave_room_for_those_of_another() {
+    let mut c = Cluster::with(3, MemberLimits { waiting_bytes_max: 10_000, ..MemberLimits::default() }, 10_000);
+    c.settle();
+    let n = c.a_follower();
+    c.mute = Some(Channel::Forward);
+    let last = (0..200).map(|_| c.ask(n, put("k", "v"))).last().unwrap();
+    assert_eq!(c.answer(n, last).1, Err(Refusal::Busy));
+    let other = c.ask(n, Call::write(Op::AddRole("r".repeat(100))));
+    c.mute = None;
+    assert!(c.answer(n, other).1.is_ok());
 }

@@ -5,7 +5,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use super::page::Page;
 use crate::doors::redis::Figures;
 
-pub(super) fn export(page: &mut Page, Figures { counters, clients, memory }: &Figures) {
+pub(super) fn export(page: &mut Page, Figures { counters, clients, memory, .. }: &Figures) {
     page.gauge("triune_redis_clients", "Open Redis connections", *clients);
     page.counter("triune_redis_connections", "Redis connections accepted", counters.connections);
     page.counter("triune_redis_commands", "Redis commands answered", counters.commands);

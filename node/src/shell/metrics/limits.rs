@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::ConstGauge;
+use triune_cache::server::Capacities;
 
 use super::Exporter;
 use super::page::Page;
 use crate::config::keys;
 use crate::member::api::Status;
-use crate::member::limits::{Level, Usage};
+use crate::member::limits::{Level, Limit, Usage};
 
 impl Exporter {
     /// Logs each limit when its use reaches 80 %, and again when it has fallen below 70 %. Never returns.
@@ -41,7 +42,16 @@ impl Exporter {
         if let Some(status) = status {
             usage.record("etcd.quota_bytes", status.db_bytes_in_use, status.quota_bytes);
         }
-        self.bridge.gauges().report(&mut usage);
+        let (gauges, Capacities { script_bytes, tracking_bytes, fill_bytes }) =
+            (self.bridge.gauges(), self.cache.figures().used);
+        for (limit, used) in [
+            (Limit::CacheScriptBytes, script_bytes),
+            (Limit::CacheTrackingBytes, tracking_bytes),
+            (Limit::CacheFillBytes, fill_bytes),
+        ] {
+            usage.record(limit.setting(), used as u64, gauges.max(limit) as u64);
+        }
+        gauges.report(&mut usage);
         usage
     }
 }

@@ -31,7 +31,7 @@ fn a_request_from_a_web_page_is_forbidden() {
 
 fn keep_alive() -> Exchange {
     let method = Method::find("/etcdserverpb.Lease/LeaseKeepAlive").unwrap();
-    Exchange { method, buffers: Default::default(), owner: None }
+    Exchange { method, buffers: super::Buffers::new(&Default::default()), owner: None }
 }
 
 #[tokio::test]

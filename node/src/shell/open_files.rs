@@ -1,0 +1,38 @@
+//! Divides the process's limit on open files between client connections and what a member cannot do without.
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::config::Resolved;
+
+/// The number of files that one member may have open.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OpenFiles(u64);
+
+impl OpenFiles {
+    /// Raises the soft limit to the hard limit, and divides it between the members of this process.
+    pub(super) fn raise(members: usize) -> Self {
+        let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+        if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+            tracing::warn!(%error, "cannot raise the limit on open files");
+        }
+        Self(getrlimit(Resource::Nofile).current.unwrap_or(u32::MAX.into()) / members as u64)
+    }
+
+    /// The most connections on all client ports together.
+    pub(super) fn for_clients(self, config: &Resolved) -> usize {
+        // Each log segment is open, and the log grows to four times its usual size while a member catches up.
+        let segments = match config.consensus.log_bytes_max {
+            0 => u64::MAX,
+            bytes => bytes / config.storage.segment_bytes * 4,
+        };
+        (self.0 - segments.saturating_add(RESERVED).min(self.0 / 2)) as usize
+    }
+
+    /// The most connections on the peer port.
+    pub(super) fn for_peers(self) -> usize {
+        (self.0 / 8).clamp(16, 256) as usize
+    }
+}
+
+/// Connections to and from peers, the queue's files during a flush, and the state files.
+const RESERVED: u64 = 640;

@@ -57,6 +57,9 @@ pub struct Settings {
     overrides: BTreeMap<u32, i64>,
     #[prost(string, tag = "2")]
     delay_target: String,
+    /// See [`Settings::with_retention_default`].
+    #[prost(sint64, optional, tag = "3")]
+    retention_ms_default: Option<i64>,
 }
 
 /// A valid change to one [`Setting`].
@@ -154,7 +157,7 @@ impl Setting {
         Ok(SettingEdit { value: Some(0), kept: !self.parse_list(text)?, ..self.reset() })
     }
 
-    /// Mostly Kafka's, but records do not expire. Replicas must agree on these, so they never change.
+    /// Mostly Kafka's. Replicas must agree on these, so they never change. A topic stores its own default for retention.
     const fn default_value(self) -> i64 {
         match self {
             Self::CleanupPolicy => DELETE,
@@ -258,6 +261,13 @@ impl Settings {
         self
     }
 
+    /// Sets the value that [`Setting::RetentionMs`] has while it is not overridden. It does not apply to a delay topic or
+    /// a topic for dead letters, because their records still wait to be handled.
+    #[must_use]
+    pub fn with_retention_default(self, retention_ms_default: Option<i64>) -> Self {
+        Self { retention_ms_default, ..self }
+    }
+
     /// Returns `None` unless these are the settings of a delay topic.
     pub fn delay_target(&self) -> Option<&str> {
         Some(self.delay_target.as_str()).filter(|target| !target.is_empty())
@@ -274,7 +284,9 @@ impl Settings {
     }
 
     pub(crate) fn get(&self, setting: Setting) -> i64 {
-        self.overrides.get(&(setting as u32)).copied().unwrap_or(setting.default_value())
+        let may_expire = || self.delay_target.is_empty() && self.get(Setting::TakesDeadLetters) == 0;
+        let own_default = || self.retention_ms_default.filter(|_| setting == Setting::RetentionMs && may_expire());
+        self.overrides.get(&(setting as u32)).copied().or_else(own_default).unwrap_or(setting.default_value())
     }
 
     /// The timestamp that replaces those of the producer, if any.
@@ -328,6 +340,21 @@ mod tests {
             assert!(setting.set("a/b").is_err());
             assert!(setting == Setting::DelayTarget || numbers.all(|text| setting.set(text).is_err()));
         }
+    }
+
+    #[test]
+    fn the_default_retention_spares_compacted_delayed_and_dead_records() {
+        let new = Settings::default().with_retention_default(Some(7));
+        let retention = |edits: &[SettingEdit]| new.clone().with(edits).retention(Setting::RetentionMs);
+        let forever = Setting::RetentionMs.set("-1").unwrap();
+        assert_eq!(retention(&[forever.clone(), Setting::RetentionMs.reset()]), Some(7));
+        assert_eq!(retention(&[Setting::CleanupPolicy.append("compact").unwrap()]), Some(7));
+        let spared =
+            [(Setting::CleanupPolicy, "compact"), (Setting::DelayTarget, "t"), (Setting::TakesDeadLetters, "true")];
+        for edit in spared.map(|(setting, text)| setting.set(text).unwrap()).into_iter().chain([forever]) {
+            assert_eq!(retention(std::slice::from_ref(&edit)), None, "{edit:?}");
+        }
+        assert_eq!(Settings::decode(&[][..]).unwrap().retention(Setting::RetentionMs), None, "an older topic");
     }
 
     #[test]

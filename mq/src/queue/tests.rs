@@ -221,7 +221,7 @@ fn step(topic: &str, partition: Option<i32>, key: Option<&'static str>) -> Publi
 fn a_transaction_creates_topics_and_chooses_partitions() {
     let (mut queue, _) = setup();
     let success = vec![step("u", None, None), step("u", None, Some("21")), step("u", Some(340), None)];
-    let txn = Txn { success, failure: vec![step("?", None, None)], partitions_default: 1000 };
+    let txn = Txn { success, failure: vec![step("?", None, None)], partitions_default: 1000, ..Txn::default() };
     assert_eq!(queue.check_txn(&txn, false).unwrap_err().error, QueueError::InvalidTopic);
     for expected in [[(0, 0), (340, 0), (340, 1)], [(1, 0), (340, 2), (340, 3)]] {
         queue.check_txn(&txn, true).unwrap();
@@ -235,7 +235,7 @@ fn a_transaction_creates_topics_and_chooses_partitions() {
 fn a_transaction_is_checked_as_a_whole() {
     let (queue, _) = setup();
     let check = |success| {
-        let txn = Txn { success, failure: vec![], partitions_default: 10_000 };
+        let txn = Txn { success, partitions_default: 10_000, ..Txn::default() };
         queue.check_txn(&txn, true).map_err(|failed| failed.error)
     };
     let sized = |bytes| vec![Publish { value: vec![0; bytes].into(), ..step("t", None, None) }];

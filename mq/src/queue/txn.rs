@@ -23,6 +23,9 @@ pub struct Txn {
     /// The number of partitions for each topic that the transaction creates.
     #[prost(int32, tag = "3")]
     pub partitions_default: i32,
+    /// For the same topics. See [`Settings::with_retention_default`].
+    #[prost(sint64, optional, tag = "4")]
+    pub retention_ms_default: Option<i64>,
 }
 
 /// One record of a [`Txn`].
@@ -60,7 +63,7 @@ impl Queue {
     /// # Panics
     /// May panic if [`Queue::check_txn`] rejects the branch.
     pub fn execute_txn(&mut self, txn: &Txn, held: bool, now_ms: u64, seed: u64) -> Vec<Appended> {
-        let publish = |step| self.publish(step, txn.partitions_default, now_ms, seed).expect("the branch was checked");
+        let publish = |step| self.publish(step, txn, now_ms, seed).expect("the branch was checked");
         txn.branch(held).iter().map(publish).collect()
     }
 
@@ -101,9 +104,10 @@ impl Queue {
         partitions.iter().all(|index| self.check_held(&step.topic, *index) != Err(QueueError::OtherShard))
     }
 
-    fn publish(&mut self, step: &Publish, partitions: i32, now_ms: u64, seed: u64) -> Result<Appended, QueueError> {
+    fn publish(&mut self, step: &Publish, txn: &Txn, now_ms: u64, seed: u64) -> Result<Appended, QueueError> {
         if self.topics.get(&step.topic).is_none() {
-            let mut topic = NewTopic::new(&step.topic, partitions);
+            let mut topic = NewTopic::new(&step.topic, txn.partitions_default);
+            topic.settings = topic.settings.with_retention_default(txn.retention_ms_default);
             if let Some(shard) = self.totals.shard {
                 topic.settings = topic.settings.pinned(shard.index.into());
             }

@@ -162,6 +162,7 @@ const SHARED: &[&str] = &[
     "cache.notify_keyspace_events",
     "cache.bind",
     "mq.partitions_default",
+    "mq.retention_ms",
     "mq.quota_bytes",
     "tls.cert",
     "tls.key",
@@ -342,6 +343,12 @@ const OTHERS: &[Key] = &[
         "mq-rack",
         None,
         "Rack or zone of this member; Kafka consumers with this client.rack read from it",
+    ),
+    both(
+        "mq.retention_ms",
+        "mq-retention-ms",
+        "604800000",
+        "Time that a new topic keeps its records, unless it sets retention.ms; 0 for no limit",
     ),
     both("mq.quota_bytes", "mq-quota-bytes", "0", "Size of all topics at which records are rejected; 0 for no limit"),
     both(

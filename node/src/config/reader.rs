@@ -275,6 +275,7 @@ impl<'a> Reader<'a> {
                 text.parse().map_err(|_| "an integer from 0 to 65535")
             })?,
             partitions_default,
+            retention_ms: Some(self.number("mq.retention_ms", 0)?).filter(|ms| *ms > 0),
             quota_bytes,
             cleanup_interval_ms: self.number("mq.cleanup_interval_ms", 1)?,
             scrub_interval_ms: self.number("mq.scrub_interval_ms", 0)?,

@@ -77,6 +77,7 @@ pub struct Mq {
     pub auto_create_topics: bool,
     pub initial_rebalance_delay_ms: u16,
     pub partitions_default: u32,
+    pub retention_ms: Option<i64>,
     pub quota_bytes: Option<u64>,
     pub cleanup_interval_ms: u32,
     pub scrub_interval_ms: u64,

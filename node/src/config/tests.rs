@@ -38,6 +38,7 @@ fn the_default_is_one_member_on_loopback() {
     }
     assert_eq!(resolved.node.initial_cluster.len(), 1);
     assert_eq!(resolved.etcd.request_bytes_max, 1_572_864);
+    assert_eq!(resolved.mq.retention_ms, Some(7 * 24 * 3_600_000));
     assert_eq!((resolved.etcd.txn_ops_max, resolved.etcd.quota_bytes), (128, 2 << 30));
     assert!(resolved.settings().iter().all(|setting| setting.origin == Origin::Default));
     let all = KEYS.iter().map(|key| key.path);

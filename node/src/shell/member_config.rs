@@ -161,6 +161,7 @@ fn store_limits(config: &Resolved) -> Limits {
     limits.mq.quota_bytes = config.mq.quota_bytes.unwrap_or(u64::MAX);
     limits.cache.turn_budget = triune_cache::Budget(2 << 20);
     limits.cache.first_classes = config.cache.memory_databases.unwrap_or(triune_cache::Classes::ALL_DURABLE);
+    limits.mq.retention_ms_default = config.mq.retention_ms;
     limits.mq.partitions_default = config.mq.partitions_default.cast_signed();
     limits
 }

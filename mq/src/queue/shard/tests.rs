@@ -221,6 +221,7 @@ fn a_transaction_across_stores_stays_in_the_first_shard() {
     let txn = |topic: &str, partition| Txn {
         success: vec![Publish { topic: topic.into(), partition, ..Publish::default() }],
         partitions_default: 2,
+        retention_ms_default: None,
         ..Txn::default()
     };
     let errors = [Some(0), Some(1), None].map(|at| c.queue(0).check_txn(&txn("t", at), true).err().map(|it| it.error));

@@ -54,7 +54,10 @@ impl KafkaDoor {
                 RESOURCE_TOPIC => {
                     check_topic(rights, Need::Describe, &resource.resource_name).and(topic).map(|topic| topic.settings)
                 }
-                RESOURCE_BROKER => rights.cluster().map(|()| Settings::default()).map_err(Rejection::from),
+                RESOURCE_BROKER => {
+                    let defaults = Settings::default().with_retention_default(self.settings.retention_ms);
+                    rights.cluster().map(|()| defaults).map_err(Rejection::from)
+                }
                 _ => Err(Rejection::new(ErrorCode::INVALID_REQUEST, "only topics, groups and brokers have settings")),
             };
             let mut configs: Vec<_> =
@@ -219,7 +222,8 @@ fn describe(
     };
     let variable = Setting::ALL.into_iter().map(|setting| {
         let (broker_name, kind) = broker_name_and_type(setting);
-        let mut config = default(setting.name(), broker_name, Settings::default().text(setting), kind);
+        let inherited = settings.clone().with(&[setting.reset()]).text(setting);
+        let mut config = default(setting.name(), broker_name, inherited, kind);
         config.read_only = !is_topic;
         if settings.overrides(setting) {
             (config.value, config.config_source) = (Some(settings.text(setting)), SOURCE_TOPIC);

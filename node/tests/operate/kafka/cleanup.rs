@@ -18,6 +18,41 @@ fn topics_are_trimmed_compacted_and_monitored() {
     trim_compact_and_monitor(&cluster);
 }
 
+#[test]
+fn a_topic_keeps_the_default_retention_that_it_was_created_with() {
+    let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
+    cluster.flag("--mq-cleanup-interval-ms=50");
+    cluster.launch(0);
+    connect(&cluster, 0).create("earlier");
+    cluster.kill(0);
+    cluster.flag("--mq-retention-ms=604800000");
+    cluster.launch(0);
+    let mut client = connect(&cluster, 0);
+    client.create("implicit");
+    let triune = |arguments: &str| command(&cluster, arguments, "").unwrap();
+    triune("topic create explicit");
+    triune("topic create delayed --set triune.delay.target=explicit");
+    triune("topic create dead --set errors.deadletterqueue.group.enable=true");
+    let channel = || crate::channel(&cluster.endpoints()[0]);
+    crate::runtime().block_on(async { crate::put(&channel(), ".triune/mq/published//k", b"v").await.unwrap() });
+    triune("topic alter explicit --set retention.ms=1");
+    triune("topic alter explicit --reset retention.ms");
+
+    for topic in ["earlier", "dead", "explicit", "implicit"] {
+        assert_eq!(client.produce(&produce(topic, batch("from 1970"))), Ok(0));
+    }
+    for topic in ["explicit", "implicit"] {
+        eventually("the record expires", || client.fetch(topic, 0, 0).err());
+    }
+    for topic in ["explicit", "implicit", "published"] {
+        assert!(triune(&format!("topic settings {topic}")).contains(" retention.ms 604800000"), "{topic}");
+    }
+    for topic in ["earlier", "dead", "delayed"] {
+        assert!(triune(&format!("topic settings {topic}")).contains(" retention.ms -1"), "{topic}");
+    }
+    assert_eq!(client.fetch("earlier", 0, 0).unwrap(), ["from 1970"]);
+}
+
 /// Needs an empty topic `t`.
 pub(super) fn trim_compact_and_monitor(cluster: &Cluster) {
     retention_frees_the_quota_and_the_disk(cluster);

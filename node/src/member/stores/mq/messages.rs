@@ -118,6 +118,8 @@ pub type Event = Infallible;
 pub struct Limits {
     /// The partitions of a topic that is created without a number. Default 1, as in Kafka.
     pub partitions_default: i32,
+    /// How long a new topic keeps its records, unless it overrides that. By default there is no limit.
+    pub retention_ms_default: Option<i64>,
     /// While more records than this wait for a flush, producers wait for their answers. Default 64 MiB.
     pub unwritten_bytes_max: usize,
     /// The newest records stay in memory up to this size, for consumers that keep up. Default 32 MiB.
@@ -134,16 +136,26 @@ impl Limits {
         self
     }
 
-    /// Replaces Kafka's -1 for "the broker's default".
-    pub(super) fn fill_in_partitions(&self, topics: &mut [NewTopic]) {
-        for topic in topics.iter_mut().filter(|topic| topic.partitions == -1) {
-            topic.partitions = self.partitions_default;
+    /// The defaults travel in the log entry, so that members with different settings create the same topic.
+    pub(super) fn fill_in_defaults(&self, topics: &mut [NewTopic]) {
+        for topic in topics {
+            // Kafka's value for "the broker's default".
+            if topic.partitions == -1 {
+                topic.partitions = self.partitions_default;
+            }
+            topic.settings = std::mem::take(&mut topic.settings).with_retention_default(self.retention_ms_default);
         }
     }
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { partitions_default: 1, unwritten_bytes_max: 64 << 20, recent_bytes_max: 32 << 20, quota_bytes: u64::MAX }
+        Self {
+            partitions_default: 1,
+            retention_ms_default: None,
+            unwritten_bytes_max: 64 << 20,
+            recent_bytes_max: 32 << 20,
+            quota_bytes: u64::MAX,
+        }
     }
 }

@@ -119,14 +119,17 @@ impl Engine for MqStore {
 
     fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
         match op {
-            Op::CreateTopics(topics) => limits.fill_in_partitions(topics),
+            Op::CreateTopics(topics) => limits.fill_in_defaults(topics),
             Op::DeleteTopics(names) if names.len() > DELETIONS_MAX => {
                 return Err(Refusal::Invalid(format!("one request can delete at most {DELETIONS_MAX} topics").into()));
             }
             Op::Group(op) => groups::admit(&op.to_bytes())?,
             Op::Share(op) => groups::admit(&op.to_bytes())?,
             Op::Transaction(op) => groups::admit(&op.to_bytes())?,
-            Op::Txn(txn) => txn.partitions_default = limits.partitions_default,
+            Op::Txn(txn) => {
+                txn.partitions_default = limits.partitions_default;
+                txn.retention_ms_default = limits.retention_ms_default;
+            }
             _ => {}
         }
         Ok(())
@@ -209,7 +212,7 @@ impl Engine for MqStore {
             Query::Sizes(names) => Answer::Sizes(names.iter().map(|name| queue.sizes(name)).collect()),
             Query::Quotas => Answer::Quotas(Some(queue.quotas())),
             Query::ValidateTopics(mut topics) => {
-                self.limits.fill_in_partitions(&mut topics);
+                self.limits.fill_in_defaults(&mut topics);
                 Answer::Topics(topics.iter().map(|new| queue.validate_topic(new)).collect())
             }
             Query::ValidateChanges(all) => Answer::Topics(all.iter().map(|one| queue.validate_change(one)).collect()),

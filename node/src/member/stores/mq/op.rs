@@ -51,7 +51,7 @@ pub enum Op {
     Release(Vec<Release>),
     /// Issues an id for an idempotent producer.
     InitProducer,
-    /// The only operation that may share an entry with other stores. The member fills in `partitions_default`.
+    /// The only operation that may share an entry with other stores. The member fills in the defaults for new topics.
     Txn(Txn),
     /// Changes a consumer group. It is accepted on a full disk, so that consumers continue.
     Group(Box<group::Op>),

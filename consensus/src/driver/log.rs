@@ -49,6 +49,14 @@ pub trait LogWrite: Send + 'static {
         self.commit(batches, space)
     }
 
+    /// Checks whether ordinary space is available again. The driver calls it while the log is idle on a full disk.
+    ///
+    /// # Errors
+    /// [`LogError::NoSpace`] if it is not, or if only a commit can tell. Any other error is final.
+    fn find_space(&mut self) -> Result<(), LogError> {
+        Err(LogError::NoSpace)
+    }
+
     /// Whether commits never block, as in memory. The driver then commits inline instead of on the log thread. Such a
     /// log must not return [`LogError::NoSpace`].
     fn is_immediate(&self) -> bool {

@@ -9,7 +9,7 @@
 //!             ordinary fails: NoSpace         reserve fails
 //!  Ordinary ───────────────────────▶ Reserve ◀────────────▶ hold, wait, try again
 //!     ▲                                 │
-//!     └── ordinary succeeds: SpaceAgain ┘   (tried at most once per `space_retry`, and after each release)
+//!     └── ordinary succeeds: SpaceAgain ┘   (tried with each write, and every `space_retry` while idle)
 //! ```
 
 use std::any::Any;
@@ -212,7 +212,10 @@ impl Worker {
         loop {
             let mut queue = self.shared.lock();
             while queue.batches.is_empty() && queue.releases.is_empty() && queue.run_mode == RunMode::Serve {
-                queue = self.shared.sleep(queue, None);
+                queue = self.shared.sleep(queue, (self.space == Space::Reserve).then_some(self.space_retry));
+                if self.space == Space::Reserve {
+                    break;
+                }
             }
             let run_mode = queue.run_mode;
             std::mem::swap(&mut queue.batches, &mut batches);
@@ -233,8 +236,17 @@ impl Worker {
                 self.commit(now)?;
                 rest = later;
             }
+            let is_idle = batches.is_empty();
             self.give_back(&mut batches);
             self.release(releases)?;
+            // The machine refuses most writes while the disk is full, so none may come to find the space.
+            if is_idle && self.space == Space::Reserve {
+                match self.writer.find_space() {
+                    Ok(()) => self.set_space(Space::Ordinary),
+                    Err(LogError::NoSpace) => {}
+                    Err(error) => return Err(LogEnd::Failed(error)),
+                }
+            }
         }
     }
 

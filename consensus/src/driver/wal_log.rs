@@ -28,6 +28,10 @@ impl LogWrite for WalWriter {
         appended.and_then(|_| wal.sync()).map_err(failed)
     }
 
+    fn find_space(&mut self) -> Result<(), LogError> {
+        self.wal.as_mut().map_or(Err(WalError::Poisoned), Wal::restore_reserve).map_err(failed)
+    }
+
     fn release(&mut self, stream: StreamId, upto: Index) -> Result<(), LogError> {
         if let Some(wal) = &mut self.wal {
             wal.release(stream, upto);

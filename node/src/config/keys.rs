@@ -164,6 +164,7 @@ const SHARED: &[&str] = &[
     "mq.partitions_default",
     "mq.retention_ms",
     "mq.quota_bytes",
+    "mq.disk_free_bytes_min",
     "tls.cert",
     "tls.key",
     "tls.ca",
@@ -351,6 +352,12 @@ const OTHERS: &[Key] = &[
         "Time that a new topic keeps its records, unless it sets retention.ms; 0 for no limit",
     ),
     both("mq.quota_bytes", "mq-quota-bytes", "0", "Size of all topics at which records are rejected; 0 for no limit"),
+    both(
+        "mq.disk_free_bytes_min",
+        "mq-disk-free-bytes-min",
+        "4GiB",
+        "Disk space that the queue leaves to the other stores, up to a quarter of the disk",
+    ),
     both(
         "mq.cleanup_interval_ms",
         "mq-cleanup-interval-ms",

@@ -277,6 +277,7 @@ impl<'a> Reader<'a> {
             partitions_default,
             retention_ms: Some(self.number("mq.retention_ms", 0)?).filter(|ms| *ms > 0),
             quota_bytes,
+            disk_free_bytes_min: self.value("mq.disk_free_bytes_min", "", parse_bytes)?,
             cleanup_interval_ms: self.number("mq.cleanup_interval_ms", 1)?,
             scrub_interval_ms: self.number("mq.scrub_interval_ms", 0)?,
         })

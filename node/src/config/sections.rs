@@ -79,6 +79,7 @@ pub struct Mq {
     pub partitions_default: u32,
     pub retention_ms: Option<i64>,
     pub quota_bytes: Option<u64>,
+    pub disk_free_bytes_min: u64,
     pub cleanup_interval_ms: u32,
     pub scrub_interval_ms: u64,
 }

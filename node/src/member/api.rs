@@ -3,13 +3,13 @@
 //! The member holds no channels. A call carries an id chosen by its door, and the reply carries the id back.
 
 use triune_consensus::{Role, SnapshotEvent, SnapshotOp};
-use triune_storage::StoreBatch;
+use triune_storage::{DiskSpace, StoreBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
 use triune_txn::mvcc;
 
 pub use super::error::{AuthError, Fatal, KvError, Refusal};
 pub use super::ids::{CommandId, FIRST_GROUP, RequestId, StreamId};
-pub use super::status::{AlarmKind, GroupStatus, Header, Status};
+pub use super::status::{AlarmKind, DiskLevel, GroupStatus, Header, Room, Status};
 use super::stored::StoredState;
 pub use super::stores::Reply;
 use super::stores::auth::Principal;
@@ -34,6 +34,8 @@ pub enum Request {
     Flushed(StoreFile),
     /// The disk had no room for this flush, and each group's part was written whole or not at all.
     FlushRefused(Flush),
+    /// The size and the free space of the disk. Send it when they change.
+    DiskSpace(DiskSpace),
     /// A store file failed, and the member must stop. If it is `corrupt`, the disk id must be retired too.
     StoreFailed { group: GroupId, corrupt: bool },
     /// Answers [`Output::Snapshot`]. `state` accompanies [`SnapshotEvent::Installed`].

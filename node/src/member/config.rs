@@ -70,6 +70,8 @@ pub struct MemberLimits {
     pub request_bytes_max: usize,
     /// The size of the key-value store at which the NOSPACE alarm is raised. Default 2 GiB, as in etcd.
     pub quota_bytes: u64,
+    /// The disk space that the queue leaves to the other stores, up to a quarter of the disk. Default 4 GiB.
+    pub free_bytes_min: u64,
     /// Calls that may wait for a leader, a quorum or an apply. More are refused as `Busy`. Default 20,000.
     pub waiting_max: usize,
     /// Bytes of writes that may wait. One write with its payload may take half of it. Default 64 MiB.
@@ -93,6 +95,7 @@ impl Default for MemberLimits {
         Self {
             request_bytes_max: 3 << 19,
             quota_bytes: 2 << 30,
+            free_bytes_min: 4 << 30,
             waiting_max: LimitValues::default().len(Limit::WaitingRequests),
             waiting_bytes_max: LimitValues::default().len(Limit::WaitingBytes),
             flush_every: Nanos::from_millis(100),

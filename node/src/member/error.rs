@@ -97,7 +97,7 @@ pub enum Refusal {
     /// The store was not defragmented, for this reason. No data is lost; remove the cause and retry.
     #[error("cannot defragment: {0}")]
     Defragment(Box<str>),
-    /// The quota or the disk is full.
+    /// A quota is reached, or too many disks are full.
     #[error("no space")]
     NoSpace,
     /// The state is damaged; nothing is written until the alarm is cleared.

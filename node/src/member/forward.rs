@@ -12,6 +12,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION, ProposeError};
 use triune_transport::GroupId;
 
+use super::api::DiskLevel;
 use super::command::{Command, ControlOp, Envelope};
 use super::ids::CommandId;
 use super::stores::{Ops, Question};
@@ -37,6 +38,8 @@ pub(crate) enum Forward {
     /// The sender has no leader. It gets an answer only if it was removed or replaced. A learner never campaigns, so it
     /// has no other way to find that out.
     Leaderless,
+    /// The sender's disk space. It is repeated while it is short.
+    Disk(DiskLevel),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,6 +110,10 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
         Forward::Replaced => header(&mut buf, REPLACED, group),
         Forward::Removed => header(&mut buf, REMOVED, group),
         Forward::Leaderless => header(&mut buf, LEADERLESS, group),
+        Forward::Disk(level) => {
+            header(&mut buf, DISK, group);
+            buf.put_u8(*level as u8);
+        }
     }
     buf.freeze()
 }
@@ -130,6 +137,7 @@ pub(crate) fn decode(mut frame: Bytes) -> Option<(GroupId, Forward)> {
         REPLACED => Forward::Replaced,
         REMOVED => Forward::Removed,
         LEADERLESS => Forward::Leaderless,
+        DISK => Forward::Disk(*DiskLevel::ALL.get(usize::from(frame.try_get_u8().ok()?))?),
         _ => return None,
     };
     Some((group, message))
@@ -176,6 +184,7 @@ const LEADERLESS: u16 = 7;
 const REJECTED: u16 = 8;
 const QUESTION: u16 = 9;
 const RESPONSE: u16 = 10;
+const DISK: u16 = 14;
 
 #[cfg(test)]
 mod tests {
@@ -200,6 +209,7 @@ mod tests {
             Forward::Replaced,
             Forward::Removed,
             Forward::Leaderless,
+            Forward::Disk(DiskLevel::Stuck),
             Forward::Propose(vec![command.clone(), Command { sections: vec![], ..command }]),
             Forward::Rejected(vec![(id, Rejection::NotLeader), (id, Rejection::Busy)]),
             Forward::Question { req: 1, question: Question { store: 32, body: "body".into() } },

@@ -142,13 +142,21 @@ impl Member {
         let members = first_records(cluster, &formed);
         let form = FormCluster { members, groups, protocols: protocols.to_string() };
         let announce = MemberUpdate { disk: node.0, version, peer_addr, client_urls, addrs: Some(Box::new(addrs)) };
-        let hands_over = limits.hands_over;
+        let MemberLimits { hands_over, free_bytes_min, .. } = limits;
         let edge = Edge::new(EdgeConfig { node, boot, form, announce, limits, election_min, election_max });
 
         let formed = first.recovered.formed.clone();
         let replica = protocols.of(FIRST_GROUP).recover(first.replica.clone(), now, first.recovered);
         let replica = replica.map_err(|source| MemberError::Replica { group: FIRST_GROUP, source })?;
-        let factory = Factory { hands_over, groups, protocols, config: first.replica, streams: others.streams, formed };
+        let factory = Factory {
+            hands_over,
+            free_bytes_min,
+            groups,
+            protocols,
+            config: first.replica,
+            streams: others.streams,
+            formed,
+        };
         let order = Order::new(node, boot, replica, factory, LeaderClock::new(now, wall_ms));
         Ok(Self { order, state, edge, queues, fatal: None })
     }
@@ -396,6 +404,7 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
         Forward::Question { req, question } => turn.push_lane(group, ToLane::Question { from, req, question }),
         Forward::Response { req, response } => turn.push_lane(group, ToLane::Response { req, response }),
         Forward::Leaderless => {}
+        Forward::Disk(level) => turn.queues.order.push_back(ToOrder::PeerDisk(from, level)),
         // Any peer can be believed: a disk id never returns.
         Forward::Replaced => state.fail(Fatal::Replaced),
         Forward::Removed => state.fail(Fatal::Removed),
@@ -413,6 +422,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Resume { group, input } => state.step_group(turn, group, ToGroup::Input(input)),
         Request::Flushed(file) => turn.queues.state.push_back(ToState::Flushed(file)),
         Request::FlushRefused(flush) => turn.queues.state.push_back(ToState::FlushRefused(flush)),
+        Request::DiskSpace(space) => turn.queues.order.push_back(ToOrder::DiskSpace(space)),
         Request::StoreFailed { group, corrupt } => {
             state.fail(if corrupt { Fatal::Corrupt(group) } else { Fatal::Storage })
         }

@@ -15,10 +15,12 @@ use triune_consensus::{
     AdminError, AdminId, AdminOp, Configuration, Entry, FetchId, Index, MachineEffect, ReadError, ReadId, Role,
     SnapshotEvent, SnapshotMark, SnapshotOp,
 };
-use triune_storage::{Epoch, IoSeq};
+use triune_storage::{DiskSpace, Epoch, IoSeq};
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
-use super::api::{Call, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Status, StoreFile};
+use super::api::{
+    Call, DiskLevel, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Room, Status, StoreFile,
+};
 use super::command::Command;
 use super::forward::{self, Forward, Rejection};
 use super::ids::{CommandId, Ticket};
@@ -84,6 +86,10 @@ pub(super) enum ToOrder {
     },
     Timeout,
     WallClock(u64),
+    DiskSpace(DiskSpace),
+    /// Whether the log or a store file has found the disk full.
+    DiskFull(bool),
+    PeerDisk(NodeId, DiskLevel),
     /// These groups exist besides group 0. Each has its mark, unless it is blank.
     Groups(Vec<(GroupId, Option<SnapshotMark>)>),
     /// The configuration that the other groups should have, according to group 0 at `index`.
@@ -210,9 +216,9 @@ pub(super) enum ToEdge {
         id: AdminId,
         outcome: Result<(), AdminError>,
     },
-    Space {
-        full: bool,
-    },
+    Room(Room),
+    /// Transfer the leadership of group 0 to this member.
+    Yield(NodeId),
     Link {
         peer: NodeId,
         up: bool,
@@ -308,6 +314,7 @@ pub(super) struct Progress {
     pub(super) bytes: u64,
     pub(super) queue_over_quota: bool,
     pub(super) no_space: bool,
+    pub(super) quota_alarm: bool,
     pub(super) corrupt: bool,
     /// The same `Arc` for as long as the table does not change.
     pub(super) members: Arc<Vec<MemberRecord>>,

@@ -20,8 +20,10 @@ pub struct Header {
 /// A condition that restricts the whole cluster until an operator clears it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlarmKind {
-    /// The quota or a disk is full. Writes that add data are refused.
+    /// Raised by an operator, or by an older version. Writes that add data are refused in all stores.
     NoSpace,
+    /// The key-value store has reached its quota, and only it refuses such writes. Clients see it as NOSPACE.
+    Quota,
     /// The state is damaged. Reads and writes are refused.
     Corrupt,
 }
@@ -30,10 +32,39 @@ impl AlarmKind {
     /// Returns the name that etcd uses.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::NoSpace => "NOSPACE",
+            Self::NoSpace | Self::Quota => "NOSPACE",
             Self::Corrupt => "CORRUPT",
         }
     }
+}
+
+/// How short of disk space a member is. The numbers appear in messages and metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum DiskLevel {
+    /// There is room for all writes.
+    #[default]
+    Ample = 0,
+    /// What is free is kept for the stores other than the queue.
+    Low = 1,
+    /// It will be full within moments if writes continue.
+    Tight = 2,
+    /// The log uses its reserve, or a flush did not fit.
+    Full = 3,
+    /// The log cannot be written, so the member drops behind.
+    Stuck = 4,
+}
+
+impl DiskLevel {
+    pub(super) const ALL: [Self; 5] = [Self::Ample, Self::Low, Self::Tight, Self::Full, Self::Stuck];
+}
+
+/// The disk space of the cluster, as one member sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct Room {
+    /// This member's level.
+    pub own: DiskLevel,
+    /// `Low` refuses new records for the queue, and `Full` all writes that add data.
+    pub quorum: DiskLevel,
 }
 
 /// One group, as this member's replica sees it.
@@ -96,6 +127,8 @@ pub struct Status {
     pub digest: u64,
     /// The active alarms, each with the id of the member that raised it.
     pub alarms: Vec<(u64, AlarmKind)>,
+    /// How full the disks are.
+    pub room: Room,
     /// Calls that wait here for a leader, a quorum or an apply.
     pub pending: u64,
     /// Counted since this member started.

@@ -44,7 +44,7 @@ use super::port::MemberPort;
 use super::queue_repair::{QueueRepair, RepairInbox};
 use super::store_thread::StoreThread;
 use super::stores::Stores;
-use super::{queue_cleaner, queue_scheduler};
+use super::{free_space, queue_cleaner, queue_scheduler};
 
 /// How long a shutdown waits for leadership transfers and running requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -286,6 +286,7 @@ impl Lifecycle {
         self.port.set(driver.clone());
         self.driver = Some(driver);
         self.tasks.spawn(send_wall_clock(self.port.clone(), peers));
+        self.tasks.spawn(free_space::run(Arc::clone(&self.disk), self.port.clone(), Arc::clone(&self.metrics)));
         let (metrics, transport) = (Arc::clone(&self.metrics), Arc::clone(&self.transport));
         self.tasks.spawn(async move { metrics.peers.probe(&transport).await });
         let bridge = Arc::clone(&self.bridge);

@@ -117,6 +117,7 @@ pub(super) fn member_config(
         waiting_max: config.limits.len(Limit::WaitingRequests),
         waiting_bytes_max: backlog_bytes_max(config.limits.len(Limit::WaitingBytes), config.etcd.request_bytes_max),
         quota_bytes: config.etcd.quota_bytes,
+        free_bytes_min: config.mq.disk_free_bytes_min,
         hands_over: true,
         member_stable_for: Nanos::from_secs(consensus.member_stable_s.into()),
         shared: config.limits,

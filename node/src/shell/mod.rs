@@ -23,6 +23,7 @@ pub mod dev;
 pub(crate) mod dev_dirs;
 mod dev_examples;
 mod end;
+mod free_space;
 pub mod fuzz;
 mod group_stores;
 mod health;

@@ -21,6 +21,8 @@ pub(super) struct SnapshotReceiver {
     by_group: BTreeMap<GroupId, Transfer>,
     /// The snapshots that did not fit, each with the end of its pause.
     paused: BTreeMap<GroupId, (Position, Instant)>,
+    /// When each group's last snapshot did not fit, unless one was installed since.
+    refused_at: BTreeMap<GroupId, Instant>,
 }
 
 struct Transfer {
@@ -54,9 +56,15 @@ impl SnapshotReceiver {
         self.abandon(stores, group);
         if matches!(error, ReceiveError::Store(StoreError::Disk(DiskError::NoSpace { .. }))) {
             self.paused.insert(group, (position, Instant::now() + PAUSE));
+            self.refused_at.insert(group, Instant::now());
             return None;
         }
         Some(SnapshotEvent::Failed { position })
+    }
+
+    /// Whether a snapshot did not fit lately. This lasts beyond the pause, until the next attempt has had its time.
+    pub(super) fn lacks_space(&self, now: Instant) -> bool {
+        self.refused_at.values().any(|at| now.duration_since(*at) < STALL_MAX)
     }
 
     /// Returns the failures whose pause has ended.
@@ -75,6 +83,7 @@ impl SnapshotReceiver {
         match self.finish(stores, group, &meta) {
             Ok(Received { received_bytes, kept_bytes }) => {
                 tracing::info!(%group, received_bytes, kept_bytes, "stored a snapshot");
+                self.refused_at.remove(&group);
                 Ok(SnapshotEvent::Installed(meta.mark))
             }
             Err(ReceiveError::Store(error @ StoreError::Corrupt { .. })) => Err(error),

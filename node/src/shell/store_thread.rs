@@ -249,6 +249,7 @@ impl Worker {
         *self.metrics.repair.lock() = stats;
         shards.iter().for_each(|store| store.free_idle_buffer(uptime));
         self.receiver.discard_stalled(&self.stores, Instant::now());
+        self.metrics.snapshot_lacks_space.store(self.receiver.lacks_space(Instant::now()), Ordering::Relaxed);
         for (group, event) in self.receiver.end_pauses(Instant::now()) {
             self.answer(Request::Snapshot { group, event, state: None });
         }
@@ -284,7 +285,7 @@ impl Worker {
         let (began, [first, shared]) = (Instant::now(), &mut self.flush_errors);
         let last_error = if flush.file == StoreFile::First { first } else { shared };
         let result = match self.stores.commit(flush) {
-            // A refused flush raises the alarm for the whole cluster, so the copy gives up its space first.
+            // A refused flush can stop writes, so the copy gives up its space first.
             Err(StoreError::Disk(DiskError::NoSpace { .. })) if self.defragmenter.is_running() => {
                 self.defragmenter.fail("the disk has no room for both the copy and new writes");
                 self.stores.commit(flush)

@@ -177,7 +177,7 @@ fn a_full_disk_on_either_side_ends_only_the_backup() {
             KvClient::new(channel(endpoint)).compact(CompactionRequest { revision, physical: true }).await.unwrap();
         }
         assert!(drain(stalled).await.unwrap_err().message().contains("cannot back up"));
-        assert!(!cluster.log_text(0).contains("alarm raised"));
+        assert!(!cluster.log_text(0).contains("disk is full"));
     });
 }
 

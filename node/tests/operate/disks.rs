@@ -407,9 +407,7 @@ impl Drop for SmallDisks {
 fn a_full_disk_refuses_writes_loses_nothing_and_is_left_by_deleting() {
     use tonic::Code;
     use triune_node::pb::etcdserverpb::kv_client::KvClient;
-    use triune_node::pb::etcdserverpb::{
-        AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, alarm_request::AlarmAction,
-    };
+    use triune_node::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
 
     runtime().block_on(async {
         let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
@@ -431,12 +429,6 @@ fn a_full_disk_refuses_writes_loses_nothing_and_is_left_by_deleting() {
             assert!(written.len() < 2_000, "the disk never fills");
         };
         assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
-        let get_alarms = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
-        until("the alarm is raised", || async {
-            let alarms = MaintenanceClient::new(client.clone()).alarm(get_alarms).await.ok()?.into_inner().alarms;
-            alarms.iter().any(|a| a.alarm() == AlarmType::Nospace).then_some(())
-        })
-        .await;
         for key in &written {
             assert!(get(&client, key, false).await.unwrap().is_some(), "{key} was acknowledged and is lost");
         }
@@ -456,17 +448,7 @@ fn a_full_disk_refuses_writes_loses_nothing_and_is_left_by_deleting() {
             }
         })
         .await;
-        // With the alarm cleared and space freed, writes are taken again.
-        let clear = AlarmRequest {
-            action: AlarmAction::Deactivate.into(),
-            alarm: AlarmType::Nospace.into(),
-            ..AlarmRequest::default()
-        };
-        until("writes are taken again", || async {
-            let _ = MaintenanceClient::new(client.clone()).alarm(clear).await;
-            put(&client, "again", b"1").await.ok()
-        })
-        .await;
+        until("writes return by themselves", || async { put(&client, "again", b"1").await.ok() }).await;
         cluster.check_running();
         cluster.kill_all();
     });

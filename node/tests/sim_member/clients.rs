@@ -44,7 +44,6 @@ pub enum Kind {
     Grant,
     KeepAlive(i64),
     Compact,
-    Disarm,
     Order(u64),
 }
 
@@ -334,12 +333,6 @@ fn kv(call: Call, op: Op, single: Option<Single>) -> (Call, Asked) {
 fn compact(revision: i64) -> (Call, Asked) {
     let call = Call::write(kv::Op::Compact(mvcc::CompactOp { revision, physical: revision % 2 == 0 }));
     (call, Asked { op: None, single: None, kind: Kind::Compact })
-}
-
-pub fn disarm() -> (Call, Asked) {
-    use triune_node::member::api::{AlarmAction, AlarmKind};
-    let call = Call::Alarm { action: AlarmAction::Deactivate, member: 0, alarm: Some(AlarmKind::NoSpace) };
-    (call, Asked { op: None, single: None, kind: Kind::Disarm })
 }
 
 fn kv_of(kv: &mvcc::KeyValue) -> Kv {

@@ -74,6 +74,8 @@ pub struct Node {
     /// The log writes into its reserve.
     pub in_reserve: bool,
     pub full: bool,
+    /// No flush fits. On a disk that is only `full`, some do.
+    pub stores_full: bool,
     pub jobs: VecDeque<Job>,
     pub job_under_way: bool,
     pub timer_at: Option<Nanos>,
@@ -116,6 +118,7 @@ impl Node {
             syncing: Vec::new(),
             in_reserve: false,
             full: false,
+            stores_full: false,
             jobs: VecDeque::new(),
             job_under_way: false,
             timer_at: None,

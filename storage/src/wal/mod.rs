@@ -264,6 +264,16 @@ impl Wal {
         self.append_with(batches, true)
     }
 
+    /// Syncs the pending releases and tries to replace the reserve, so that an idle log notices free space.
+    ///
+    /// # Errors
+    /// `NoSpace` while [`append`](Self::append) would return it for lack of a reserve. Otherwise as [`sync`](Self::sync).
+    pub fn restore_reserve(&mut self) -> Result<(), WalError> {
+        self.append_reserved(&[])?;
+        self.sync()?;
+        self.keep_reserve()
+    }
+
     fn append_with(&mut self, batches: &[StreamBatch], reserved: bool) -> Result<Appended, WalError> {
         if self.poisoned {
             return Err(WalError::Poisoned);

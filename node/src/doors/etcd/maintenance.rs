@@ -152,7 +152,7 @@ fn is_version(text: &str) -> bool {
 
 fn alarm_member(member_id: u64, kind: AlarmKind) -> pb::AlarmMember {
     let alarm = match kind {
-        AlarmKind::NoSpace => pb::AlarmType::Nospace,
+        AlarmKind::NoSpace | AlarmKind::Quota => pb::AlarmType::Nospace,
         AlarmKind::Corrupt => pb::AlarmType::Corrupt,
     };
     pb::AlarmMember { member_id, alarm: alarm.into() }

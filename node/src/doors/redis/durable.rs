@@ -50,7 +50,7 @@ pub(super) fn error_text(refusal: &Refusal, writes: bool) -> Option<String> {
             "LOADING Redis is loading the dataset in memory".into()
         }
         Busy => "TRYAGAIN too many requests are waiting for the log".into(),
-        NoSpace => "MISCONF the disk or the quota is full; free space, then disarm the NOSPACE alarm".into(),
+        NoSpace => "MISCONF too many disks of the cluster are full, or an operator has raised the NOSPACE alarm".into(),
         Corrupt => "MISCONF durable databases are unavailable while the CORRUPT alarm is active".into(),
         other => format!("ERR {other}"),
     })

@@ -6,7 +6,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::timing::WAIT_MAX;
 use super::window::{Pending, Waiter};
 use super::{AdminWait, Edge};
-use crate::member::api::{AlarmAction, Call, FIRST_GROUP, Refusal, Reply, RequestId, Status};
+use crate::member::api::{AlarmAction, Call, DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Status};
 use crate::member::command::{ControlOp, Probe};
 use crate::member::ids::Ticket;
 use crate::member::limits::{Limit, SHARE, Usage};
@@ -143,12 +143,13 @@ impl Edge {
         let limits = &self.config.limits;
         ops.admit(&limits.stores, &mut self.rng)?;
         // This raises no alarm: the other stores continue, and retention may make room.
-        if self.state.queue_over_quota
+        if (self.state.queue_over_quota || self.room.quorum >= DiskLevel::Low)
             && ops.as_slice().iter().any(|op| matches!(op, Op::Mq(op) if op.appends_records()))
         {
             return Err(Refusal::NoSpace);
         }
         let (weight, deadline) = (ops.weight(), self.deadline(now, caller, ops.wait_max()));
+        let adds_keys = ops.adds_keys();
         let pending = Pending::of(Waiter::Call(caller.id), ops, by, deadline);
         let head_bytes = pending.command.head.len();
         check_size(head_bytes, limits.request_bytes_max)?;
@@ -158,9 +159,11 @@ impl Edge {
         if weight > Weight::Essential && self.state.corrupt {
             return Err(Refusal::Corrupt);
         }
-        let over_quota = self.state.bytes + head_bytes as u64 > limits.quota_bytes;
-        if weight == Weight::Growing && (self.state.no_space || self.duties.disk_full || over_quota) {
-            self.duties.needs_alarm |= !self.state.no_space;
+        if weight == Weight::Growing && (self.state.no_space || self.room.quorum >= DiskLevel::Full) {
+            return Err(Refusal::NoSpace);
+        }
+        if adds_keys && (self.state.quota_alarm || self.state.bytes + head_bytes as u64 > limits.quota_bytes) {
+            self.duties.needs_alarm |= !self.state.quota_alarm;
             return Err(Refusal::NoSpace);
         }
         Ok(pending)

@@ -1,4 +1,4 @@
-//! What a member does without a client: it forms the cluster, announces its addresses, raises the NOSPACE alarm, hands
+//! What a member does without a client: it forms the cluster, announces its addresses, raises the quota's alarm, hands
 //! over its leaderships at shutdown, and helps removed members to learn of their removal.
 //!
 //! Each duty is derived from the current state at the end of every turn, so a lost command needs no retry logic.
@@ -18,7 +18,6 @@ use crate::member::stores::system::{self, MemberRecord, alarm_number};
 
 #[derive(Debug, Default)]
 pub(super) struct Duties {
-    pub(super) disk_full: bool,
     pub(super) needs_alarm: bool,
     /// The member table has matched this member's own description at least once since its start.
     announced: bool,
@@ -36,11 +35,6 @@ enum Phase {
 }
 
 impl Duties {
-    pub(super) const fn set_disk_full(&mut self, full: bool) {
-        self.disk_full = full;
-        self.needs_alarm |= full;
-    }
-
     pub(super) fn is_stopping(&self) -> bool {
         self.phase != Phase::Serving
     }
@@ -65,7 +59,7 @@ impl Edge {
         }
         let member = self.state.header.member_id;
         if member != 0 && !self.first().is_pending(Duty::Alarm) && std::mem::take(&mut self.duties.needs_alarm) {
-            let op = AlarmOp { clear: false, member, alarm: alarm_number(AlarmKind::NoSpace) };
+            let op = AlarmOp { clear: false, member, alarm: alarm_number(AlarmKind::Quota) };
             self.propose_system(now, Duty::Alarm, system::Op::Alarm(op));
         }
         if self.state.established && !self.state.settled {

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use triune_consensus::{AdminError, AdminId, AdminOp};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::api::{FIRST_GROUP, Refusal, Reply, RequestId};
+use super::api::{DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Room};
 use super::command::OpenSession;
 use super::config::MemberLimits;
 use super::forward::Forward;
@@ -55,6 +55,7 @@ pub(super) struct Edge {
     config: EdgeConfig,
     rng: Rng,
     state: Progress,
+    room: Room,
     /// The peers that are connected, and since when.
     links: BTreeMap<NodeId, Nanos>,
     /// Indexed by group number.
@@ -77,7 +78,7 @@ pub(super) struct Edge {
 enum AdminWait {
     /// A client's transfer of the leadership.
     Move { id: RequestId, deadline: Nanos },
-    /// A transfer to any voter.
+    /// A transfer that the member makes by itself.
     Resign,
     /// A step of the configuration, requested at `at`. `intent` is set if a client waits for it.
     Reconcile { intent: Option<(u64, Intent)>, at: Nanos },
@@ -89,6 +90,7 @@ impl Edge {
         Self {
             rng: Rng::new(mix(config.boot ^ mix(config.node.0))),
             state: Progress::default(),
+            room: Room::default(),
             links: BTreeMap::new(),
             lanes: (0..config.form.groups).map(|group| Lane::new(GroupId(group), identity)).collect(),
             busy: BTreeSet::from([FIRST_GROUP]),
@@ -116,7 +118,8 @@ impl Edge {
             ToEdge::Cancel(id) => _ = self.cancelled.insert(Ticket::Call(id)),
             ToEdge::Progress(progress) => self.state = progress,
             ToEdge::AdminDone { id, outcome } => self.on_admin(turn, id, &outcome),
-            ToEdge::Space { full } => self.duties.set_disk_full(full),
+            ToEdge::Room(room) => self.room = room,
+            ToEdge::Yield(to) => self.request_admin(turn, AdminWait::Resign, AdminOp::Transfer { to: Some(to) }),
             ToEdge::Link { peer, up: true } => _ = self.links.insert(peer, turn.now),
             ToEdge::Link { peer, up: false } => _ = self.links.remove(&peer),
             ToEdge::Timeout => self.on_timeout(turn),
@@ -275,6 +278,10 @@ impl Edge {
     }
 
     fn check_room(&self) -> Result<(), Refusal> {
+        // Waiting would only delay the client's move to another member.
+        if self.room.own == DiskLevel::Stuck {
+            return Err(Refusal::NoLeader);
+        }
         if self.waiting() < self.config.limits.waiting_max { Ok(()) } else { Err(Refusal::Busy) }
     }
 

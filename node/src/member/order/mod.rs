@@ -8,6 +8,7 @@ mod handover;
 mod placement;
 mod propose;
 mod retention;
+mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -16,9 +17,10 @@ use bytes::{Bytes, BytesMut};
 use triune_cache::partition::GROUPS_MAX;
 use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored, heartbeat_frame, is_heartbeat};
 use triune_consensus::{AdminId, AdminOp, Effect, Index, Input, MachineEffect, RoleChange, SnapshotOp, View};
+use triune_storage::IoSeq;
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
-use super::api::{FIRST_GROUP, Fatal, GroupStatus, Output, Status};
+use super::api::{DiskLevel, FIRST_GROUP, Fatal, GroupStatus, Output, Status};
 use super::forward::Rejection;
 use super::ids::CommandId;
 use super::queues::{RoleState, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
@@ -29,6 +31,7 @@ pub(super) use placement::Factory;
 use placement::Placement;
 use propose::Proposals;
 use retention::Retention;
+use space::Space;
 
 pub(super) struct Order {
     node: NodeId,
@@ -46,6 +49,7 @@ pub(super) struct Order {
     factory: Factory,
     placement: Placement,
     retention: Retention,
+    space: Space,
     clock: LeaderClock,
     rng: Rng,
     arena: BytesMut,
@@ -67,6 +71,8 @@ struct Slot {
     handover: Option<(AdminId, AdminOp)>,
     /// See `Probe::table_index_min`.
     table_index_min: Index,
+    /// The last write to the log, until it is durable.
+    unsynced: Option<IoSeq>,
     /// As recorded in `Order::deadlines`.
     deadline: Option<Nanos>,
     /// As reported to `Order::beat`.
@@ -86,6 +92,7 @@ impl Order {
             beat: HeartbeatBatcher::new(factory.config.heartbeat, factory.config.election_min),
             heartbeat_frame: heartbeat_frame(),
             retention: Retention::new(factory.config.keep_bytes),
+            space: Space::new(factory.free_bytes_min),
             factory,
             placement: Placement::default(),
             clock,
@@ -105,6 +112,9 @@ impl Order {
             ToOrder::Link { peer, session, up } => self.on_link(turn, peer, session, up),
             ToOrder::Timeout => self.on_timeout(turn),
             ToOrder::WallClock(ms) => self.clock.wall(turn.now, ms),
+            ToOrder::DiskSpace(space) => self.space.on_measured(turn.now, space),
+            ToOrder::DiskFull(is_full) => self.space.set_full(turn.now, is_full),
+            ToOrder::PeerDisk(peer, level) => self.space.on_report(turn.now, peer, level),
             ToOrder::Groups(marks) => marks.into_iter().for_each(|(group, mark)| self.open_group(turn, group, mark)),
             ToOrder::Placement { index, config } => self.placement.set_target(turn.now, index, config),
             ToOrder::Drain => self.placement.begin_drain(turn.now),
@@ -124,6 +134,7 @@ impl Order {
         while let Some(group) = self.gathered.pop_first() {
             self.submit(turn, group);
         }
+        self.review_space(turn);
         self.review_placement(turn);
         self.send_rejections(turn);
     }
@@ -135,7 +146,7 @@ impl Order {
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         let replica = self.deadlines.first().map(|(at, _)| *at);
-        [replica, self.placement.review_at, self.beat.next_deadline()].into_iter().flatten().min()
+        [replica, self.placement.review_at, self.space.review_at, self.beat.next_deadline()].into_iter().flatten().min()
     }
 
     pub(super) fn views(&self) -> impl Iterator<Item = (GroupId, View<()>)> {
@@ -156,6 +167,7 @@ impl Order {
             lease: None,
             handover: None,
             table_index_min: Index::ZERO,
+            unsynced: None,
             deadline: None,
             asleep: false,
         };
@@ -183,7 +195,11 @@ impl Order {
                 self.input(turn, group, Input::Applied { upto });
             }
             ToReplica::TableIndexMin(index) => slot.table_index_min = slot.table_index_min.max(index),
-            ToReplica::Persisted(seq) => self.input(turn, group, Input::Persisted(seq)),
+            ToReplica::Persisted(seq) => {
+                slot.unsynced.take_if(|last| *last <= seq);
+                self.space.waiting_since = None;
+                self.input(turn, group, Input::Persisted(seq));
+            }
             ToReplica::Fetched { req, entries } => self.input(turn, group, Input::Entries { req, entries }),
             ToReplica::Admin { id, op } => self.admin(turn, group, id, op),
             ToReplica::Resign => self.request(turn, group, AdminOp::Transfer { to: None }),
@@ -206,6 +222,9 @@ impl Order {
     }
 
     fn on_frame(&mut self, turn: &mut Turn<'_>, from: NodeId, session: LinkSession, frame: Bytes) {
+        if self.space.room.own == DiskLevel::Stuck {
+            return;
+        }
         self.step_beat(turn, |beat, now, effects| beat.heard(now, from, effects));
         if is_heartbeat(&frame) {
             return;
@@ -272,7 +291,10 @@ impl Order {
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
             match effect {
-                Effect::Persist(batch) => turn.out.push(MachineEffect::Persist(batch)),
+                Effect::Persist(batch) => {
+                    self.slots.entry(group).and_modify(|slot| slot.unsynced = Some(batch.seq));
+                    turn.out.push(MachineEffect::Persist(batch));
+                }
                 Effect::Send { to, channel, msg, after: _ } => {
                     self.beat.sent(turn.now, to);
                     turn.out.push(MachineEffect::Send { to, channel, frame: msg });
@@ -374,6 +396,7 @@ impl Order {
             (status.role, status.commit) = (first.role, first.commit.0);
         }
         let count = |which: fn(&RoleState) -> bool| self.slots.values().filter(|slot| which(&slot.role)).count() as u64;
+        status.room = self.space.room;
         status.groups = self.slots.len() as u64;
         status.groups_led = count(RoleState::leads);
         status.groups_leaderless = count(|role| role.leader.is_none());

@@ -33,6 +33,8 @@ pub(crate) struct Factory {
     pub(crate) protocols: Protocols,
     /// See `MemberLimits::hands_over`.
     pub(crate) hands_over: bool,
+    /// See `MemberLimits::free_bytes_min`.
+    pub(crate) free_bytes_min: u64,
     /// The settings of group 0's replica.
     pub(crate) config: Config,
     pub(crate) streams: BTreeMap<GroupId, Recovered>,
@@ -145,7 +147,8 @@ impl Order {
         let Placement { target, in_flight, draining, .. } = &self.placement;
         let load = |node| self.slots.values().filter(|slot| slot.role.leader == Some(node)).count();
         let peers = target.voters.iter().copied().filter(|node| *node != self.node && self.links.contains_key(node));
-        let mut loads: Vec<_> = peers.map(|node| (load(node), node)).collect();
+        let mut loads: Vec<_> =
+            peers.filter(|node| self.space.may_lead(*node)).map(|node| (load(node), node)).collect();
         let mut moves = Vec::new();
         for group in led.iter().rev().filter(|group| !in_flight.contains_key(group)).take(MOVES_MAX) {
             let Some((least, node)) = loads.iter_mut().min() else { break };

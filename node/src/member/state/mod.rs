@@ -3,8 +3,8 @@
 //! This file routes messages to groups and keeps their timers. A group without messages or timers costs nothing.
 //!
 //! The log and the store files share one disk, and each can block the other: rows that cannot be written hold back the
-//! log, and a log kept for followers takes the room that the rows need. So when either finds the disk full, the edge
-//! refuses writes that add data, and the log gives up what it keeps for followers.
+//! log, and a log kept for followers takes the room that the rows need. So when either finds the disk full, the log
+//! gives up what it keeps for followers. `order/space.rs` decides what that means for writes.
 
 mod flusher;
 mod group;
@@ -19,7 +19,7 @@ use triune_txn::mvcc;
 
 use super::api::{Call, FIRST_GROUP, Fatal, Flush, Output, Refusal, StoreFile};
 use super::config::MemberLimits;
-use super::queues::{ToEdge, ToGroup, ToReplica, ToState, Turn};
+use super::queues::{ToGroup, ToOrder, ToReplica, ToState, Turn};
 use super::stored::StoredState;
 use super::stores::engine::{Notice, Setup};
 use super::stores::kv::KvStore;
@@ -332,12 +332,7 @@ impl State {
     fn follow_space(&mut self, turn: &mut Turn<'_>, write_refused: bool) {
         let full = self.log_full || self.first_file.is_disk_full() || self.shared_file.is_disk_full();
         if std::mem::replace(&mut self.disk_full, full) != full {
-            turn.queues.edge.push_back(ToEdge::Space { full });
-            if full {
-                tracing::warn!("no space left on the disk: refusing writes that add data, and shortening the log");
-            } else {
-                tracing::info!("the disk has space again");
-            }
+            turn.queues.order.push_back(ToOrder::DiskFull(full));
         }
         if write_refused {
             self.groups.iter().for_each(|group| group.release_log(turn, true));

@@ -85,6 +85,7 @@ impl State {
             bytes: self.kv().approx_bytes(),
             queue_over_quota,
             no_space: tables.is_alarmed(AlarmKind::NoSpace),
+            quota_alarm: tables.is_alarmed(AlarmKind::Quota),
             corrupt: tables.is_alarmed(AlarmKind::Corrupt),
             members: Arc::clone(&self.roster.members),
             gone: Arc::clone(&self.roster.gone),

@@ -51,6 +51,11 @@ impl Ops {
         self.as_slice().iter().map(weight).fold(Weight::Essential, Weight::max)
     }
 
+    /// Whether the key-value store's quota applies.
+    pub(crate) fn adds_keys(&self) -> bool {
+        self.as_slice().iter().any(|op| matches!(op, Op::Kv(op) if op.weight() == Weight::Growing))
+    }
+
     pub(crate) fn wait_max(&self) -> Nanos {
         self.as_slice().iter().map(|op| match_store!(Op(_) = op, E => E::WAIT_MAX)).fold(Nanos::MAX, Nanos::min)
     }

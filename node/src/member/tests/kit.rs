@@ -69,6 +69,9 @@ pub(super) struct Cluster {
     pub(super) hold_credit: bool,
     /// Flushes are not answered.
     pub(super) hold_flushes: bool,
+    /// The log of this node completes no write.
+    pub(super) stuck_log: Option<usize>,
+    held_writes: Vec<MachineEffect<Output>>,
     /// Counts the writes of all members.
     pub(super) log_writes: u64,
     held: Vec<(usize, Flush)>,
@@ -128,6 +131,8 @@ impl Cluster {
             mute: None,
             hold_credit: false,
             hold_flushes: false,
+            stuck_log: None,
+            held_writes: Vec::new(),
             log_writes: 0,
             held: Vec::new(),
             limits,
@@ -278,6 +283,7 @@ impl Cluster {
         let mut inputs = Vec::new();
         for effect in effects {
             match effect {
+                MachineEffect::Persist(_) if self.stuck_log == Some(n) => self.held_writes.push(effect),
                 MachineEffect::Persist(batch) => {
                     self.log_writes += 1;
                     inputs.push(self.nodes[n].disk.persist(batch));
@@ -423,6 +429,11 @@ impl Cluster {
 
     pub(super) fn watch(&mut self, n: usize, stream: u64, event: WatchRequest) {
         self.step(n, MachineInput::Request(Request::watch(StreamId(stream), event)));
+    }
+
+    pub(super) fn release_log(&mut self) {
+        let (n, writes) = (self.stuck_log.take().unwrap(), std::mem::take(&mut self.held_writes));
+        self.execute(n, writes);
     }
 
     pub(super) fn release_flushes(&mut self) {

@@ -13,6 +13,7 @@ mod rights;
 mod serving;
 mod shards;
 mod slices;
+mod space;
 mod stores;
 mod table;
 

@@ -260,23 +260,6 @@ fn the_quota_raises_the_alarm_and_still_allows_deletes() {
     c.check_digests();
 }
 
-#[test]
-fn a_full_disk_raises_the_alarm_and_refuses_what_grows() {
-    let mut c = Cluster::ready(3);
-    let follower = c.a_follower();
-    c.step(follower, MachineInput::NoSpace);
-    assert_eq!(c.call(follower, put("k", "v")), Err(Refusal::NoSpace));
-    c.run_for(secs(1));
-    let leader = c.leader().unwrap();
-    assert_eq!(c.call(leader, put("k", "v")), Err(Refusal::NoSpace), "all members have the alarm");
-    assert!(c.call(leader, get("k")).is_ok());
-    c.step(follower, MachineInput::SpaceAgain);
-    let clear = Call::Alarm { action: AlarmAction::Deactivate, member: 0, alarm: Some(AlarmKind::NoSpace) };
-    assert!(c.call(leader, clear).is_ok());
-    c.run_for(secs(1));
-    assert!(c.call(follower, put("k", "v")).is_ok());
-}
-
 fn put_leased(key: &str, lease: i64) -> Call {
     Call::write(kv::Op::Put(mvcc::PutOp { key: key.to_owned().into(), lease, ..Default::default() }))
 }
@@ -526,8 +509,6 @@ fn a_refused_flush_is_merged_into_the_next_without_deleted_rows() {
     c.run_for(secs(1));
     assert!(c.flush_bytes(0) < 10_000, "deletes take room from the flush: {} bytes", c.flush_bytes(0));
     c.release_flushes();
-    let clear = Call::Alarm { action: AlarmAction::Deactivate, member: 0, alarm: Some(AlarmKind::NoSpace) };
-    assert!(c.call(0, clear).is_ok());
     assert!(c.call(0, put("again", "v")).is_ok());
     c.run_for(secs(1));
     let revision = c.member(0).store().revision();

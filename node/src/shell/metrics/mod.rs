@@ -13,7 +13,7 @@ mod page;
 mod peers;
 pub(super) mod process;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -51,6 +51,9 @@ pub(super) struct Metrics {
     pub(super) defragmentation: Histogram,
     /// The size of the store's file, kept current by the store thread.
     pub(super) store_bytes: AtomicU64,
+    pub(super) disk_free_bytes: AtomicU64,
+    /// Also kept current by the store thread.
+    pub(super) snapshot_lacks_space: AtomicBool,
     pub(super) repair: Mutex<RepairStats>,
     pub(super) grpc: grpc::GrpcMetrics,
     pub(super) kafka: Arc<KafkaMetrics>,
@@ -67,6 +70,8 @@ impl Default for Metrics {
             snapshot: histogram(0.01, 17),
             defragmentation: histogram(0.1, 13),
             store_bytes: AtomicU64::new(0),
+            disk_free_bytes: AtomicU64::new(0),
+            snapshot_lacks_space: AtomicBool::new(false),
             repair: Mutex::default(),
             grpc: grpc::GrpcMetrics::default(),
             kafka: Arc::default(),
@@ -189,10 +194,13 @@ fn export_store(page: &mut Page, header: &Header, status: &Status) {
     page.gauge("etcd_debugging_mvcc_watcher_total", "Watchers at this member", status.watchers);
     page.gauge("triune_leases", "Leases in the store", status.leases);
     let alarms = [AlarmKind::NoSpace, AlarmKind::Corrupt].map(|kind| {
-        let count = status.alarms.iter().filter(|(_, active)| *active == kind).count();
+        let count = status.alarms.iter().filter(|(_, active)| active.name() == kind.name()).count();
         ([("kind", kind.name().to_lowercase())], ConstGauge::new(count))
     });
     page.family("triune_alarms", "Active alarms", alarms);
+    let (own, quorum) = (status.room.own as u64, status.room.quorum as u64);
+    page.gauge("triune_disk_level", "This member's disk: 0 ample, 1 low, 2 tight, 3 full, 4 dropping behind", own);
+    page.gauge("triune_disk_quorum_level", "Writes refused for disk space: 0 none, 1 records, 3 all new data", quorum);
 }
 
 fn export_queue(page: &mut Page, stats: &QueueStats) {
@@ -228,6 +236,8 @@ fn export_driver(page: &mut Page, stats: &DriverStats) {
 fn export_disk(page: &mut Page, metrics: &Metrics) {
     let Metrics { wal_sync, store_commit, snapshot, defragmentation, store_bytes, .. } = metrics;
     page.gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the store's file", store_bytes.load(Ordering::Relaxed));
+    let free_bytes = metrics.disk_free_bytes.load(Ordering::Relaxed);
+    page.gauge("triune_disk_free_bytes", "Free space in the data directory's file system", free_bytes);
     page.histogram("etcd_disk_wal_fsync_duration_seconds", "Time to append to the log and sync it", wal_sync);
     page.histogram("etcd_disk_backend_commit_duration_seconds", "Time to commit a batch to the store", store_commit);
     page.histogram("etcd_disk_backend_snapshot_duration_seconds", "Time to prepare a snapshot for a peer", snapshot);

@@ -83,10 +83,9 @@ fn records_survive_a_snapshot_a_defragmentation_a_power_loss_and_a_lost_file() {
 #[cfg(feature = "clients")]
 #[test]
 fn a_full_disk_loses_nothing_and_is_left_by_deleting_another_topic() {
-    use triune_node::pb::etcdserverpb::AlarmRequest;
-
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
     let _disks = crate::disks::SmallDisks::mount(&cluster);
+    cluster.flag("--mq-disk-free-bytes-min=0");
     (0..3).for_each(|member| cluster.launch(member));
     let (mut client, value) = (connect(&cluster, 0), Bytes::from(vec![7; 256 << 10]));
     ["old", "new"].into_iter().for_each(|topic| client.create(topic));
@@ -94,12 +93,8 @@ fn a_full_disk_loses_nothing_and_is_left_by_deleting_another_topic() {
     (0..64).for_each(|offset| assert_eq!(client.produce(&request("old")), Ok(offset)));
     let written = (0..256).position(|_| client.produce(&request("new")).is_err()).expect("the disk fills");
 
-    let runtime = crate::runtime();
     eventually("producing works again", || {
         delete(&mut client, "old");
-        let disarm = AlarmRequest { action: 2, member_id: 0, alarm: 1 };
-        let endpoint = &cluster.endpoints()[0];
-        runtime.block_on(async { MaintenanceClient::new(crate::channel(endpoint)).alarm(disarm).await }).ok()?;
         client.produce(&request("new")).ok()
     });
     for member in 0..3 {
@@ -107,5 +102,66 @@ fn a_full_disk_loses_nothing_and_is_left_by_deleting_another_topic() {
         eventually("one topic's file remains", || (segments(&cluster, member).len() == 1).then_some(()));
     }
     cluster.check_running();
+    cluster.kill_all();
+}
+
+/// Three members on small disks, with the topic `t`.
+#[cfg(feature = "clients")]
+fn start_on_small_disks(groups: &'static str) -> (Cluster, crate::disks::SmallDisks) {
+    let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
+    let disks = crate::disks::SmallDisks::mount(&cluster);
+    [groups, "--storage-segment-bytes=1MiB"].into_iter().for_each(|flag| cluster.flag(flag));
+    (0..3).for_each(|member| cluster.launch(member));
+    connect(&cluster, 0).create("t");
+    (cluster, disks)
+}
+
+#[cfg(feature = "clients")]
+fn put(cluster: &Cluster, member: usize) -> Result<i64, tonic::Code> {
+    let put = async { crate::put(&crate::channel(&cluster.endpoints()[member]), "k", b"v").await };
+    crate::runtime().block_on(put).map_err(|status| status.code())
+}
+
+#[cfg(feature = "clients")]
+#[test]
+fn a_producer_leaves_room_on_the_disk_for_the_other_stores() {
+    let (cluster, _disks) = start_on_small_disks("--groups=1");
+    let (mut client, request) = (connect(&cluster, 0), produce("t", batch(vec![7; 32 << 10])));
+    let refusal = Err(triune_mq::wire::ErrorCode::KAFKA_STORAGE_ERROR);
+    eventually("the queue stops, and the key-value store continues", || {
+        ((0..64).any(|_| client.produce(&request) == refusal) && put(&cluster, 0).is_ok()).then_some(())
+    });
+    assert!((0..3).all(|member| !cluster.log_text(member).contains("disk is full")));
+    delete(&mut client, "t");
+    eventually("producing works again", || super::command(&cluster, "produce t", "again").ok());
+}
+
+#[cfg(feature = "clients")]
+#[test]
+fn a_leader_with_a_full_disk_drops_behind_and_catches_up_when_it_has_room() {
+    let (mut cluster, _disks) = start_on_small_disks("--groups=3");
+    let full = eventually("there is a leader", || {
+        usize::try_from(connect(&cluster, 0).metadata("t", false).topics[0].partitions[0].leader_id - 1).ok()
+    });
+    let filler = cluster.data(full).join("filler");
+    fs::write(&filler, vec![0; 64 << 20]).unwrap_err();
+
+    let (other, value) = ((full + 1) % 3, Bytes::from(vec![7; 64 << 10]));
+    let (mut client, mut written) = (connect(&cluster, other), 0);
+    let mut append = || {
+        let result = client.produce(&produce("t", batch(value.clone())));
+        assert_ne!(result, Err(triune_mq::wire::ErrorCode::KAFKA_STORAGE_ERROR));
+        written = result.ok()? as usize + 1;
+        Some(())
+    };
+    eventually("it drops behind", || append().filter(|()| cluster.log_text(full).contains("drops behind")));
+    (0..200).for_each(|_| eventually("records are accepted", &mut append));
+    eventually("keys are accepted", || put(&cluster, other).ok());
+    eventually("it turns its clients away", || (put(&cluster, full) == Err(tonic::Code::Unavailable)).then_some(()));
+
+    fs::remove_file(filler).unwrap();
+    assert!(read(&mut connect(&cluster, full), "t", written).iter().all(|read| *read == value));
+    cluster.kill(other);
+    eventually("its vote counts", || put(&cluster, full).ok());
     cluster.kill_all();
 }

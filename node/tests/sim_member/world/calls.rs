@@ -5,7 +5,7 @@ use triune_node::member::api::{Call, Refusal, Reply, Request, RequestId};
 use triune_transport::{GroupId, Nanos};
 
 use super::{Ev, World};
-use crate::clients::{Open, disarm};
+use crate::clients::Open;
 use crate::clocks::Clocks;
 
 impl World {
@@ -27,12 +27,7 @@ impl World {
         let watching = self.orders.iter().zip(&self.nodes).filter(|(_, node)| !node.gone);
         let told =
             watching.map(|(order, _)| order).map(|order| order.last().map_or(1, |r| r.revision)).min().unwrap_or(1);
-        let (call, asked) = if self.no_space_seen && self.nodes.iter().all(|node| !node.full) {
-            self.no_space_seen = false;
-            disarm()
-        } else {
-            self.clients.draw(told - 1)
-        };
+        let (call, asked) = self.clients.draw(told - 1);
         self.next_request += 1;
         let id = RequestId(self.next_request);
         let open = Open { at: self.now, node: n, asked, chunks: Vec::new() };
@@ -85,10 +80,7 @@ impl World {
         let id = RequestId(self.next_request);
         let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
         let clocks = Clocks { now: self.now, nodes: &self.nodes, error: self.clock_error };
-        let next = if self.stopped && std::mem::take(&mut self.no_space_seen) {
-            // Nothing moves during the alarm, and no other client is left to end it.
-            self.rng.pick(&alive).map(|n| (*n, disarm().0))
-        } else if self.rng.below(3) > 0 {
+        let next = if self.rng.below(3) > 0 {
             self.shares.call(id, &alive, &clocks)
         } else {
             self.delays.call(id, &alive, &clocks)
@@ -98,7 +90,6 @@ impl World {
     }
 
     pub(super) fn pipeline_answered(&mut self, id: RequestId, result: Result<Reply, Refusal>) -> Result<(), String> {
-        self.no_space_seen |= matches!(result, Err(Refusal::NoSpace));
         if self.delays.waits_for(id) {
             return self.delays.answered(id, result, &mut self.counters);
         }

@@ -124,15 +124,13 @@ impl World {
                     range.kvs.splice(..0, open.chunks.drain(..));
                 }
                 self.trace.event(self.now, self.nodes[n].id, "reply", &(id.0, header.revision, result.is_ok()));
+                self.puts += u64::from(matches!(result, Ok(Reply::Kv(kv::Answer::Put { .. }))));
                 match &result {
                     Ok(_) if open.asked.kind == Kind::Kv => self.nodes[n].answered_at = Some(self.now),
                     Ok(_) => {}
                     Err(Refusal::TimedOut | Refusal::NeverProposed) => self.counters.hit("timed out"),
                     Err(Refusal::Unknown) => self.counters.hit("outcome unknown"),
-                    Err(Refusal::NoSpace) => {
-                        self.no_space_seen = true;
-                        self.counters.hit("no space");
-                    }
+                    Err(Refusal::NoSpace) => self.counters.hit("no space"),
                     Err(_) => {}
                 }
                 let now = self.now;
@@ -263,6 +261,22 @@ impl World {
             (false, true) => self.input(n, MachineInput::NoSpace),
             (true, false) => self.input(n, MachineInput::SpaceAgain),
             _ => Ok(()),
+        }
+    }
+
+    /// What the driver does while the log is idle on a full disk.
+    pub(super) fn find_space(&mut self, n: usize) -> Result<(), String> {
+        let node = &mut self.nodes[n];
+        if !node.in_reserve || node.paused || !node.syncing.is_empty() || !node.writes.is_empty() {
+            return Ok(());
+        }
+        match node.wal.as_mut().expect("it lives").restore_reserve() {
+            Ok(()) => {
+                node.in_reserve = false;
+                self.input(n, MachineInput::SpaceAgain)
+            }
+            Err(WalError::NoSpace) => Ok(()),
+            Err(_) => self.poisoned(n),
         }
     }
 

@@ -7,6 +7,7 @@
 //! 5. On every member, each voter of the applied configuration is a disk in the member table.
 //! 6. After the faults end, all operator tasks finish, the table matches the configuration, and removed members know
 //!    it.
+//! 7. While one disk of three or more is full, writes continue. Nobody has to act when it has room again.
 
 mod calls;
 mod effects;
@@ -37,7 +38,7 @@ use crate::queue::QueueClients;
 use crate::shares::ShareClients;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 38] = [
+pub const SOMETIMES: [&str; 39] = [
     "order committed",
     "snapshot of another group",
     "entry half applied",
@@ -53,6 +54,7 @@ pub const SOMETIMES: [&str; 38] = [
     "partition",
     "failed write",
     "no space",
+    "full member dropped behind",
     "wall jump",
     "snapshot installed",
     "snapshot skipped records",
@@ -176,7 +178,8 @@ struct World {
     steps: u64,
     boots: u64,
     quiet: bool,
-    no_space_seen: bool,
+    /// Puts that were acknowledged to the clients of the key-value store.
+    puts: u64,
     /// The clients have stopped, except those of share groups and delay topics.
     stopped: bool,
     /// When the phase of the liveness check began.
@@ -237,7 +240,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         steps: 0,
         boots: seed << 20,
         quiet: false,
-        no_space_seen: false,
+        puts: 0,
         stopped: false,
         phase_at: Nanos::ZERO,
     };
@@ -310,7 +313,8 @@ impl World {
                     // A snapshot may not fit on a disk that has room for flushes.
                     let is_snapshot = matches!(self.nodes[n].jobs.front(), Some(Job::Snapshot(..)));
                     let is_too_large = is_snapshot && !self.quiet && self.rng.below(12) == 0;
-                    let has_room = !is_too_large && (!self.nodes[n].full || self.rng.below(2) == 0);
+                    let node = &self.nodes[n];
+                    let has_room = !is_too_large && !node.stores_full && (!node.full || self.rng.below(2) == 0);
                     let request = self.nodes[n].do_job(has_room);
                     self.nodes[n].files.seen.drain(..).for_each(|event| self.counters.hit(event));
                     if let Some(request) = request {
@@ -359,6 +363,7 @@ impl World {
                     let ms = u64::try_from(self.nodes[n].clock.wall_ms_at(self.now)).unwrap_or(0);
                     self.input(n, MachineInput::Request(Request::WallClock(ms)))?;
                 }
+                (0..self.nodes.len()).try_for_each(|n| self.find_space(n))?;
                 let one = GroupId(u32::try_from(self.rng.below(u64::from(self.groups))).unwrap_or(0));
                 for group in (0..self.groups).map(GroupId) {
                     if !self.stopped && (self.quiet || group == one) {

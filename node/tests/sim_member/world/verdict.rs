@@ -63,6 +63,9 @@ impl World {
         self.expect("every member serves", Nanos::from_secs(20), |w| w.each_answers(&all))?;
         self.probed.clear();
         self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
+        if self.voters().len() >= 3 && self.rng.below(8) == 0 {
+            self.fill_one_disk(&all)?;
+        }
         self.stopped = true;
         self.expect("every job is done", Nanos::from_secs(60), |w| Ok(w.shares.has_finished()))?;
         self.expect("every delayed record arrives", Nanos::from_secs(20), |w| Ok(w.delays.has_finished()))?;
@@ -80,6 +83,29 @@ impl World {
             let same = all.iter().all(|n| at(*n) == at(first) && groups(*n) == groups(first) && told(*n) == revision);
             Ok(same && at(first).is_some_and(|(_, l)| l == 0))
         })
+    }
+
+    /// The disk of a random voter stays full until its log is stuck and the others have released what it lacks.
+    fn fill_one_disk(&mut self, all: &[usize]) -> Result<(), String> {
+        let voters = self.voters();
+        let id = *self.rng.pick(&voters).expect("there are voters");
+        let Some(full) = self.nodes.iter().position(|node| node.id == id) else { return Ok(()) };
+        self.carry_out(Fault::Fill(id))?;
+        self.nodes[full].stores_full = true;
+        let applied = |member: Option<&Member>| member.map_or(0, |member| member.position().index.0);
+        self.expect("the member with the full disk drops behind", Nanos::from_secs(60), |w| {
+            let node = &w.nodes[full];
+            Ok(node.member.is_none() || node.in_reserve && applied(w.newest()) > applied(node.member.as_ref()) + 100)
+        })?;
+        let puts = self.puts;
+        self.probed.clear();
+        self.expect("writes continue beside one full disk", Nanos::from_secs(30), |w| {
+            Ok(w.puts > puts + 10 && w.probed.len() == w.groups as usize)
+        })?;
+        self.counters.hit("full member dropped behind");
+        self.nodes[full].stores_full = false;
+        self.carry_out(Fault::Drain(id))?;
+        self.expect("the member serves again once it has room", Nanos::from_secs(30), |w| w.each_answers(all))
     }
 
     /// The table of the member that has applied most.

@@ -248,7 +248,9 @@ impl Group {
         if is_active(AlarmKind::Corrupt) && ops.weight() > Weight::Essential {
             return Err(Refusal::Corrupt);
         }
-        if is_active(AlarmKind::NoSpace) && ops.weight() == Weight::Growing {
+        if (is_active(AlarmKind::NoSpace) && ops.weight() == Weight::Growing)
+            || (is_active(AlarmKind::Quota) && ops.adds_keys())
+        {
             return Err(Refusal::NoSpace);
         }
         Ok(())

@@ -237,9 +237,11 @@ impl System {
         concerned
     }
 
-    /// Filters the alarms by member (0 for any) and kind (`None` for any).
+    /// Filters the alarms by member (0 for any) and by the name of their kind (`None` for any).
     pub(crate) fn alarms_of(&self, member: u64, kind: Option<AlarmKind>) -> Vec<(u64, AlarmKind)> {
-        let concerns = |(m, k): &&(u64, AlarmKind)| (member == 0 || *m == member) && kind.is_none_or(|kind| *k == kind);
+        let concerns = |(m, k): &&(u64, AlarmKind)| {
+            (member == 0 || *m == member) && kind.is_none_or(|kind| k.name() == kind.name())
+        };
         self.alarms.iter().filter(concerns).copied().collect()
     }
 
@@ -279,6 +281,7 @@ pub(crate) const fn alarm_number(kind: AlarmKind) -> u32 {
     match kind {
         AlarmKind::NoSpace => 1,
         AlarmKind::Corrupt => 2,
+        AlarmKind::Quota => 16,
     }
 }
 
@@ -286,6 +289,7 @@ const fn alarm_of(number: u32) -> Option<AlarmKind> {
     match number {
         1 => Some(AlarmKind::NoSpace),
         2 => Some(AlarmKind::Corrupt),
+        16 => Some(AlarmKind::Quota),
         _ => None,
     }
 }

@@ -99,6 +99,8 @@ pub struct Topology {
     pub leader: Option<NodeId>,
     /// The epoch of this member's replica of group 0.
     pub epoch: u64,
+    /// See [`Output::Stuck`].
+    pub stuck: Vec<NodeId>,
     /// See [`Topology::leader_of`].
     pub other_leaders: HashMap<GroupId, Option<NodeId>>,
 }

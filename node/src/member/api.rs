@@ -174,6 +174,8 @@ pub enum Output {
     Role { group: GroupId, role: Role, leader: Option<NodeId>, epoch: u64 },
     /// The new member table. The transport must reach all of [`MemberRecord::peers`].
     Members(Vec<MemberRecord>),
+    /// The members that drop behind because their disks are full, possibly this one. Send no clients to them.
+    Stuck(Vec<NodeId>),
     /// A removed member still sends frames. Keep it reachable for some seconds, so that it learns of its removal.
     Farewell { node: NodeId, addr: String },
     /// The member has stopped for this reason.

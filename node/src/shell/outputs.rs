@@ -71,6 +71,7 @@ impl OutputSink<Output> for Outputs {
             Some(Output::Defragment { id, header }) => {
                 self.jobs.push(Job::Defragment(Caller { bridge: Arc::clone(&self.bridge), id, header }));
             }
+            Some(Output::Stuck(nodes)) => self.bridge.update_topology(|topology| topology.stuck = nodes),
             Some(Output::Farewell { node, addr }) => self.peers.keep_removed(node, &addr),
             Some(Output::Fatal(fatal)) => {
                 self.signals.fatal.send_replace(Some(fatal));

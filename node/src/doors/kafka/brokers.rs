@@ -66,8 +66,9 @@ impl KafkaDoor {
             .collect();
         let find = |wanted| all.iter().find(|(node, _)| *node == wanted);
         let own = find(topology.node)?;
-        let substitute =
-            if self.is_cut_off() { all.get(self.opened.elapsed().as_secs() as usize % all.len())? } else { own };
+        let mut others = all.iter().filter(|(node, _)| !topology.stuck.contains(node)).cycle();
+        let turn = self.opened.elapsed().as_secs() as usize % all.len();
+        let substitute = if self.is_cut_off() { others.nth(turn).unwrap_or(own) } else { own };
         let is_named = |group, node| {
             answers.get(&node).copied().unwrap_or_else(|| self.may_lag_in(group) && self.reaches(&topology, node))
         };
@@ -186,7 +187,8 @@ impl KafkaDoor {
     }
 
     fn reaches(&self, topology: &Topology, node: NodeId) -> bool {
-        node == topology.node || self.peers.upgrade().is_some_and(|peers| peers.is_connected(node))
+        let is_connected = || self.peers.upgrade().is_some_and(|peers| peers.is_connected(node));
+        node == topology.node || (is_connected() && !topology.stuck.contains(&node))
     }
 
     fn broker(&self, topology: &Topology, member: &MemberRecord) -> Option<(NodeId, MetadataResponseBroker)> {

@@ -130,10 +130,13 @@ impl KafkaDoor {
         let mut topology = self.bridge.topology();
         self.learn_shards().await;
         let is_led = |topology: &Topology| self.groups().all(|group| topology.leader_of(group).is_some());
-        while topology.wait_for(|topology| !is_led(topology)).await.is_ok() {
-            while timeout(HOLD_MAX, topology.wait_for(is_led)).await.is_err() {
-                self.cut_off.store(true, Ordering::Relaxed);
-            }
+        let is_stuck = |topology: &Topology| topology.stuck.contains(&topology.node);
+        let serves = |topology: &Topology| is_led(topology) && !is_stuck(topology);
+        while topology.wait_for(|topology| !serves(topology)).await.is_ok() {
+            // An election is worth waiting for, but a full disk is not.
+            let _expired = timeout(HOLD_MAX, topology.wait_for(|now| serves(now) || is_stuck(now))).await.map(drop);
+            self.cut_off.store(!serves(&topology.borrow()), Ordering::Relaxed);
+            let _closed = topology.wait_for(serves).await.map(drop);
             self.cut_off.store(false, Ordering::Relaxed);
         }
     }

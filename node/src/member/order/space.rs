@@ -14,7 +14,7 @@ use triune_storage::DiskSpace;
 use triune_transport::{Nanos, NodeId};
 
 use super::Order;
-use crate::member::api::{DiskLevel, FIRST_GROUP, Room};
+use crate::member::api::{DiskLevel, FIRST_GROUP, Output, Room};
 use crate::member::forward::Forward;
 use crate::member::queues::{ToEdge, Turn};
 
@@ -32,6 +32,8 @@ pub(super) struct Space {
     peers: BTreeMap<NodeId, (DiskLevel, Nanos)>,
     /// As last sent to the edge.
     pub(super) room: Room,
+    /// As last sent to the shell.
+    stuck: Vec<NodeId>,
     pub(super) review_at: Option<Nanos>,
     /// A transfer holds back proposals, so one that fails is not repeated before this.
     transfer_at: Nanos,
@@ -96,6 +98,12 @@ impl Order {
             log_change(before, room);
             turn.queues.edge.push_back(ToEdge::Room(room));
         }
+        let levels = self.space.peers.iter().map(|(peer, (level, _))| (*peer, *level)).chain([(self.node, own)]);
+        let stuck: Vec<_> = levels.filter(|(_, level)| *level == DiskLevel::Stuck).map(|(node, _)| node).collect();
+        if stuck != self.space.stuck {
+            self.space.stuck.clone_from(&stuck);
+            turn.output(Output::Stuck(stuck));
+        }
         if own.max(before.own) > DiskLevel::Ample {
             self.links.keys().for_each(|peer| turn.send(*peer, FIRST_GROUP, &Forward::Disk(own)));
         }
@@ -155,6 +163,7 @@ fn log_change(before: Room, now: Room) {
     match now.own {
         level if level == before.own => {}
         DiskLevel::Ample => tracing::info!("this member has enough disk space again"),
+        _ if now.own < before.own => {}
         DiskLevel::Low | DiskLevel::Tight => tracing::warn!("this member's disk is almost full"),
         DiskLevel::Full => tracing::warn!("this member's disk is full; free some space"),
         DiskLevel::Stuck => tracing::error!("this member's disk is full, and it drops behind until it has space"),

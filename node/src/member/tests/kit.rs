@@ -345,6 +345,7 @@ impl Cluster {
             | Output::HandOver { .. }
             | Output::Role { .. }
             | Output::Members(_)
+            | Output::Stuck(_)
             | Output::Farewell { .. }
             | Output::Defragment { .. } => {}
             Output::Fatal(fatal) => node.fatal = Some(fatal),

@@ -129,7 +129,7 @@ fn a_producer_leaves_room_on_the_disk_for_the_other_stores() {
     let (mut client, request) = (connect(&cluster, 0), produce("t", batch(vec![7; 32 << 10])));
     let refusal = Err(triune_mq::wire::ErrorCode::KAFKA_STORAGE_ERROR);
     eventually("the queue stops, and the key-value store continues", || {
-        ((0..64).any(|_| client.produce(&request) == refusal) && put(&cluster, 0).is_ok()).then_some(())
+        ((0..16).any(|_| client.produce(&request) == refusal) && put(&cluster, 0).is_ok()).then_some(())
     });
     assert!((0..3).all(|member| !cluster.log_text(member).contains("disk is full")));
     delete(&mut client, "t");
@@ -140,9 +140,7 @@ fn a_producer_leaves_room_on_the_disk_for_the_other_stores() {
 #[test]
 fn a_leader_with_a_full_disk_drops_behind_and_catches_up_when_it_has_room() {
     let (mut cluster, _disks) = start_on_small_disks("--groups=3");
-    let full = eventually("there is a leader", || {
-        usize::try_from(connect(&cluster, 0).metadata("t", false).topics[0].partitions[0].leader_id - 1).ok()
-    });
+    let full = super::named_leader(&cluster, 0);
     let filler = cluster.data(full).join("filler");
     fs::write(&filler, vec![0; 64 << 20]).unwrap_err();
 
@@ -158,6 +156,9 @@ fn a_leader_with_a_full_disk_drops_behind_and_catches_up_when_it_has_room() {
     (0..200).for_each(|_| eventually("records are accepted", &mut append));
     eventually("keys are accepted", || put(&cluster, other).ok());
     eventually("it turns its clients away", || (put(&cluster, full) == Err(tonic::Code::Unavailable)).then_some(()));
+    for member in [full, other] {
+        eventually("no client is sent to it", || (super::named_leader(&cluster, member) != full).then_some(()));
+    }
 
     fs::remove_file(filler).unwrap();
     assert!(read(&mut connect(&cluster, full), "t", written).iter().all(|read| *read == value));

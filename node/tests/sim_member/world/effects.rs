@@ -195,7 +195,10 @@ impl World {
             }
             Output::Drained => self.nodes[n].drained = true,
             Output::Fatal(fatal) => return Err(format!("{} ends: {fatal}", self.nodes[n].name)),
-            Output::Members(_) | Output::Farewell { .. } | Output::Store { event: Event::Cache(_), .. } => {}
+            Output::Members(_)
+            | Output::Stuck(_)
+            | Output::Farewell { .. }
+            | Output::Store { event: Event::Cache(_), .. } => {}
             _ => return Err("an output this world does not know".into()),
         }
         Ok(())

@@ -100,12 +100,15 @@ mod value;
 
 pub use bindings::Bindings;
 pub use command::{Call, Command, Flags, Outcome};
-pub use durable::{Batch, Budget, Durable, End, Loader, Replies, Run, Speculation, Stamp, Watch};
+pub use durable::{
+    Batch, Budget, Checkpoint, Durable, End, Eviction, Loader, Replies, Run, Scan, Speculation, Stamp, Watch,
+};
 pub use error::{Error, FormatError};
 pub use fill::{Claim, FillToken, Fills};
 pub use glob::glob_match;
 pub use keyspace::{
-    ChangedKeys, Class, Classes, DATABASES, DatabaseStats, EventClasses, Keyspace, Policy, Stats, UnknownPolicy,
+    ChangedKeys, Class, Classes, DATABASES, DatabaseStats, DeadRows, EventClasses, Garbage, Keyspace, Policy, Stats,
+    UnknownPolicy,
 };
 pub use number::parse_int;
 pub use resp::{Parser, Protocol, ProtocolError, Request, Writer, encode_request};

@@ -156,6 +156,11 @@ impl Usage {
         }
     }
 
+    /// Forgets one use.
+    pub(crate) fn age(&mut self) {
+        self.0 -= self.hits().min(1);
+    }
+
     fn tag(self) -> u16 {
         self.0 & !HITS
     }

@@ -186,7 +186,7 @@ impl<T: Item> Table<T> {
         items
     }
 
-    fn iter_from(&self, hash: u32) -> impl Iterator<Item = &T> {
+    pub(crate) fn iter_from(&self, hash: u32) -> impl Iterator<Item = &T> {
         let next = |&hash: &u32| self.segments[self.segment_of(hash)].span.last.checked_add(1);
         let places = iter::successors(Some(hash), next).map(|hash| self.lower_bound(hash));
         places.flat_map(|place| &self.segments[place.segment].slots[place.slot..]).flatten()

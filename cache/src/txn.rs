@@ -285,7 +285,8 @@ impl Durable {
             return Err(TxnError::OtherGroup);
         }
         let (keyspace, part) = (self.keyspace(), Part { txn, class: Class::Durable, now_ms });
-        let mut durable = part.preview(keyspace, held, keyspace.exceeds(txn.bytes_max))?.into_iter();
+        let is_full = txn.bytes_max > 0 && keyspace.exceeds(txn.bytes_max.saturating_add(keyspace.headroom()));
+        let mut durable = part.preview(keyspace, held, is_full)?.into_iter();
         let mut memory = txn.memory_results(held)?.iter().cloned();
         let next =
             |step: &Step| if txn.in_class(step.db, Class::Memory).is_some() { memory.next() } else { durable.next() };

@@ -87,6 +87,24 @@ pub struct Watch {
     pub version: u64,
 }
 
+/// The leader's decision on eviction.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Eviction {
+    /// The name of the [`Policy`](crate::Policy) from now on.
+    #[prost(string, tag = "1")]
+    pub(super) policy: String,
+    /// Each is deleted if it still has this version.
+    #[prost(message, repeated, tag = "2")]
+    pub(super) victims: Vec<Watch>,
+}
+
+impl Eviction {
+    /// Whether it names no key.
+    pub fn is_empty(&self) -> bool {
+        self.victims.is_empty()
+    }
+}
+
 /// The result of a [`Batch`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replies {
@@ -114,6 +132,8 @@ pub enum End {
     WatchFailed,
     /// The transaction adds data and the keyspace is above its limit. Nothing ran.
     OutOfMemory,
+    /// The estimate of the transaction is above the limit on work. Nothing ran.
+    TooMuchWork,
     /// The group does not have the slots, or a database has changed its class. Nothing ran.
     Moved,
 }

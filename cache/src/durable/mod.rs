@@ -9,34 +9,39 @@
 //! 3. Only the log expires keys. A read that would be the first to see a key as expired goes through the log. Otherwise
 //!    a member with a slower clock could show the key again.
 //! 4. What a write command does is part of the log format. A change needs a new [`Batch::REVISION`].
+//! 5. An entry takes little time. A write whose estimate (`cost.rs`) is above the limit is refused, a deletion leaves
+//!    its work to the background (`keyspace/garbage.rs`), and a long read runs on the saved rows (`excerpt.rs`).
 //!
 //! Scripts cannot keep these rules, so only the commands that they call are logged: see `speculation.rs`.
 
 mod batch;
 mod cost;
+mod excerpt;
 mod run;
 mod speculation;
 mod steps;
 
-pub use batch::{Batch, End, Replies, Watch};
+pub use batch::{Batch, End, Eviction, Replies, Watch};
 use bytes::Bytes;
 pub use cost::Budget;
-use cost::{copy_cost, whole_cost};
+pub(crate) use cost::copy_cost;
+use cost::{Forecast, KEY, LOOKUP};
+pub use excerpt::{Checkpoint, Scan};
 pub use run::Run;
 pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow, command_seeds};
 pub(crate) use speculation::Findings;
 pub use speculation::Speculation;
 use steps::SlotRows;
 
-use crate::command::{Command, Flags};
+use crate::command::{Call, Command, Flags};
 use crate::error::FormatError;
-use crate::keyspace::{ChangedKeys, Class, Keyspace, RECEIPTS_DB, RowLoader};
+use crate::keyspace::{ChangedKeys, Class, DeadRows, Garbage, Keyspace, Policy, RECEIPTS_DB, RowLoader};
 use crate::number::parse_int;
 use crate::partition::Ownership;
 use crate::resp::Parser;
 use crate::txn::Txn;
 
-/// One replica of the durable databases. It never evicts.
+/// One replica of the durable databases.
 #[derive(Debug)]
 pub struct Durable {
     keyspace: Keyspace,
@@ -73,13 +78,18 @@ impl Durable {
     pub fn resume(&mut self, run: &mut Run, budget: &mut Budget) -> bool {
         if !run.has_begun {
             let now_ms = run.stamp.now_ms;
-            if !budget.spend(|| self.expiry_cost(now_ms, EXPIRED_PER_BATCH) + run.batch.cost(&self.keyspace)) {
+            run.classify(&self.keyspace);
+            if !budget.spend(|| self.expiry_cost(now_ms, EXPIRED_PER_BATCH) + run.starting_cost(&self.keyspace)) {
                 return false;
             }
             let before_ms = self.clock_ms();
             // Scripts run a little before the entry's time, and may need a key that has expired since.
             let keys_max = if run.batch.speculation.is_some() { 0 } else { EXPIRED_PER_BATCH };
-            self.advance(run.stamp).expire(now_ms, keys_max);
+            let keyspace = self.advance(run.stamp);
+            if run.batch.revision >= Batch::BOUNDED {
+                keyspace.begin_freeing_lazily();
+            }
+            keyspace.expire(now_ms, keys_max);
             run.begin(&mut self.keyspace, before_ms);
         }
         run.proceed(&mut self.keyspace, budget)
@@ -99,7 +109,7 @@ impl Durable {
         }
         let stamp = Stamp { now_ms: now_ms.max(self.clock_ms()), seed: self.keyspace.rng.next() };
         self.keyspace.hidden_deadline.set(None);
-        let mut run = Run::new(batch.clone(), stamp, true);
+        let mut run = Run::new(batch.clone(), stamp, true).on_this_replica(&self.keyspace);
         let replies = (run.proceed(&mut self.keyspace, budget) || run.may_end_early()).then(|| run.into_replies())?;
         self.keyspace.hidden_deadline.get().is_none_or(|deadline| deadline < self.clock_ms()).then_some(replies)
     }
@@ -111,12 +121,61 @@ impl Durable {
 
     /// Estimates [`Self::expire`] in the unit of [`Budget`].
     pub fn expiry_cost(&self, now_ms: u64, keys_max: usize) -> u64 {
-        self.keyspace.expired(now_ms).take(keys_max).map(whole_cost).sum()
+        self.keyspace.expired(now_ms).take(keys_max).map(|entry| self.keyspace.removal_cost(entry)).sum()
+    }
+
+    /// Sets the most work that a write may take, in the unit of [`Budget`]. All replicas must set the same limit at the
+    /// same entry. By default there is none.
+    pub fn set_work_max(&mut self, work_max: u64) {
+        self.keyspace.work_max = work_max;
+    }
+
+    /// Whether a leader with this policy and this memory limit (0: none) should log [`Self::plan_eviction`].
+    pub fn needs_eviction(&self, policy: Policy, bytes_max: u64) -> bool {
+        let keyspace = &self.keyspace;
+        // The entry also ends the old way of deleting, before a large value expires.
+        self.clock_ms.is_some() && keyspace.logged_policy() != policy
+            || keyspace.used_bytes() > 0 && !keyspace.frees_lazily()
+            || keyspace.exceeds(bytes_max) && keyspace.headroom() > 0
+    }
+
+    /// The policy of the last [`Self::evict`].
+    pub fn policy(&self) -> Policy {
+        self.keyspace.logged_policy()
+    }
+
+    /// Picks keys to evict. It changes nothing that is replicated.
+    pub fn plan_eviction(&mut self, policy: Policy, bytes_max: u64) -> Eviction {
+        let is_due = self.keyspace.logged_policy() == policy && self.keyspace.exceeds(bytes_max);
+        // Going a little below the limit saves an entry for every write.
+        let excess = self.keyspace.used_bytes().saturating_sub(bytes_max - bytes_max / 64);
+        let victims = if is_due { self.keyspace.pick_victims(excess) } else { Vec::new() };
+        Eviction { policy: policy.to_string(), victims }
+    }
+
+    /// Applies a logged eviction.
+    pub fn evict(&mut self, eviction: &Eviction, stamp: Stamp) {
+        let keyspace = self.advance(stamp);
+        keyspace.begin_freeing_lazily();
+        keyspace.set_logged_policy(eviction.policy.parse().unwrap_or_default());
+        eviction.victims.iter().for_each(|victim| keyspace.evict(victim));
+    }
+
+    /// Returns deleted values if there are too many for [`Self::take_rows`] to free. Pass what [`Garbage::free`] returns
+    /// to [`Self::take_dead_rows`].
+    pub fn take_garbage(&mut self) -> Option<Garbage> {
+        self.keyspace.take_garbage()
+    }
+
+    /// Returns the keys of some rows to delete. They must follow the rows of a [`Self::take_rows`] at the same entry.
+    pub fn take_dead_rows(&self, rows: &mut DeadRows) -> impl Iterator<Item = Vec<u8>> {
+        self.keyspace.take_dead_rows(rows)
     }
 
     /// Estimates [`Self::commit`], which may replace large collections.
     pub fn commit_cost(&self, txn: &Txn) -> u64 {
-        txn.keys(Class::Durable).filter_map(|(db, key)| self.keyspace.stored(db, key)).map(whole_cost).sum()
+        let stored = txn.keys(Class::Durable).map(|(db, key)| self.keyspace.stored(db, key));
+        stored.map(|entry| entry.map_or(KEY, |entry| self.keyspace.removal_cost(entry))).sum()
     }
 
     /// Gives access to versions and figures.
@@ -166,7 +225,9 @@ impl Durable {
     /// Begins to apply an entry.
     pub(crate) fn advance(&mut self, stamp: Stamp) -> &mut Keyspace {
         if self.clock_ms.replace(stamp.now_ms).is_none() {
+            let work_max = self.keyspace.work_max;
             self.keyspace = Keyspace::with_journal(stamp.seed, 0);
+            self.keyspace.work_max = work_max;
         }
         self.keyspace.report_changes(true);
         self.has_new_rows = true;
@@ -208,6 +269,8 @@ impl Loader {
 impl Batch {
     /// The version of what commands do. A member must not apply a batch of a later revision.
     pub const REVISION: u32 = 4;
+    /// The first revision whose work is limited.
+    const BOUNDED: u32 = 4;
 
     /// Whether one of the commands has these flags. O(commands).
     pub fn has(&self, flags: Flags) -> bool {
@@ -225,6 +288,12 @@ impl Batch {
         })
     }
 
+    /// The sender's memory limit, or 0 for none. A read does not state it.
+    pub fn memory_limit(&self) -> Option<u64> {
+        let bytes_max = self.speculation.as_ref().map_or(self.bytes_max, |speculation| speculation.bytes_max);
+        (bytes_max > 0 || self.has(Flags::WRITE)).then_some(bytes_max)
+    }
+
     fn any(&self, mut test: impl FnMut(&Command, &[&[u8]]) -> bool) -> bool {
         let (mut parser, mut rest) = (Parser::default(), &*self.commands);
         while let Ok(Some(request)) = parser.parse(rest) {
@@ -239,7 +308,35 @@ impl Batch {
     /// The cost of parsing it and of checking its watches.
     fn cost(&self, keyspace: &Keyspace) -> u64 {
         let scripts = self.speculation.as_ref().map_or(0, |speculation| speculation.cost(keyspace));
-        scripts + 4 * copy_cost(self.commands.len()) + 16 * self.watches.len() as u64
+        scripts + self.parsing_cost()
+    }
+
+    fn parsing_cost(&self) -> u64 {
+        8 * self.commands.len() as u64 + LOOKUP * self.watches.len() as u64
+    }
+
+    /// Estimates all commands before the first has run. It stops once the work is above `work_max`.
+    fn estimate(&self, keyspace: &Keyspace, now_ms: u64, work_max: u64) -> u64 {
+        let (mut forecast, mut work) = (Forecast::default(), 0u64);
+        self.for_each_call(now_ms, |call| {
+            work = work.saturating_add(forecast.advance(keyspace, call).work);
+            work <= work_max
+        });
+        work
+    }
+
+    /// Visits the commands other than `SELECT`, until `visit` returns false.
+    fn for_each_call(&self, now_ms: u64, mut visit: impl FnMut(Call<'_>) -> bool) {
+        let (mut parser, mut rest, mut db) =
+            (Parser::default(), &*self.commands, self.database(self.db.into()).unwrap_or(0));
+        while let Ok(Some(args)) = parser.parse(rest) {
+            match Command::resolve(&args) {
+                Ok(command) if command.name == "select" => db = run::selected_db(&args, self).unwrap_or(db),
+                Ok(command) if !visit(Call { command, args: &args, db, now_ms, in_multi: self.multi }) => break,
+                _ => {}
+            }
+            rest = rest.split_at(args.consumed).1;
+        }
     }
 }
 

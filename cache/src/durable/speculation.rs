@@ -9,7 +9,7 @@
 
 use prost::Message;
 
-use super::cost::whole_cost;
+use super::cost::{ELEMENT, LOOKUP, reading_cost};
 use super::{End, Replies, Watch};
 use crate::keyspace::{Entry, KeyCopy, Keyspace, RECEIPTS_DB, TABLES};
 
@@ -43,6 +43,9 @@ pub struct Speculation {
     /// If set, the digest of the slots that the group must have. A list of keys is complete only for those.
     #[prost(fixed64, optional, tag = "9")]
     pub slots_digest: Option<u64>,
+    /// The memory limit that the scripts have observed, or 0. It tells the leader when to evict.
+    #[prost(uint64, tag = "20")]
+    pub bytes_max: u64,
 }
 
 /// The reply to a [`Speculation`]: the state of the replica afterwards.
@@ -59,6 +62,7 @@ pub(crate) struct Findings {
     pub(crate) hash_seed: u64,
     #[prost(uint64, tag = "4")]
     pub(crate) clock_ms: u64,
+    /// Without the headroom that eviction allows.
     #[prost(uint64, tag = "5")]
     pub(crate) used_bytes: u64,
     #[prost(message, repeated, tag = "6")]
@@ -66,6 +70,8 @@ pub(crate) struct Findings {
     /// The part of `used_bytes` that is in [`RECEIPTS_DB`].
     #[prost(uint64, tag = "7")]
     pub(crate) receipt_bytes: u64,
+    #[prost(uint64, tag = "20")]
+    pub(crate) work_max: u64,
 }
 
 /// One key in [`Findings`].
@@ -122,7 +128,8 @@ impl Speculation {
             digest: keyspace.digest(),
             hash_seed: keyspace.hash_seed(),
             clock_ms,
-            used_bytes: keyspace.used_bytes(),
+            used_bytes: keyspace.used_bytes().saturating_sub(keyspace.headroom()),
+            work_max: keyspace.work_max,
             receipt_bytes: keyspace.database_bytes(RECEIPTS_DB),
             outlines: self.list.map(|db| keyspace.outlines(database(db), self.now_ms)).unwrap_or_default(),
         };
@@ -135,11 +142,11 @@ impl Speculation {
         if lookups > 1 << 16 {
             return u64::MAX / 2;
         }
-        let listing = if self.list.is_some() { keyspace.used_bytes() } else { 0 };
-        32 * lookups + listing + self.copied(keyspace).map(whole_cost).sum::<u64>()
+        let listing = self.list.map(database).map_or(0, |db| keyspace.database_len(db) * 2 * (LOOKUP + ELEMENT));
+        2 * LOOKUP * lookups + listing + self.copied(keyspace).map(reading_cost).sum::<u64>()
     }
 
-    fn commits(&self) -> bool {
+    pub(super) fn commits(&self) -> bool {
         self.hold_ms.is_some()
     }
 

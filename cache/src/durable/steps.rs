@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::cost::whole_cost;
 use super::{Durable, Stamp};
 use crate::error::FormatError;
 use crate::keyspace::{Classes, Intake};
@@ -79,14 +78,18 @@ impl Durable {
     /// Estimates [`Self::step`] in the unit of [`Budget`](super::Budget). It changes nothing that is replicated.
     pub fn step_cost(&mut self, step: &Step, stamp: Stamp) -> u64 {
         match step {
-            Step::Export(_) => 4 * self.keyspace.plan_export(stamp.now_ms, false).1,
+            Step::Export(_) => 16 * self.keyspace.plan_export(stamp.now_ms, false).1,
             Step::Import(Import { chunk, .. }) if chunk.is_partial => 0,
             Step::Import(Import { chunk, .. }) if chunk.number > 0 => {
-                8 * self.parts().iter().chain([&chunk.bytes]).map(|part| part.len() as u64).sum::<u64>()
+                64 * self.parts().iter().chain([&chunk.bytes]).map(|part| part.len() as u64).sum::<u64>()
             }
-            Step::Import(_) | Step::Sweep(_) => {
-                self.keyspace.next_strays().into_iter().flat_map(|(_, strays, _)| strays).map(whole_cost).sum()
-            }
+            Step::Import(_) | Step::Sweep(_) => self
+                .keyspace
+                .next_strays()
+                .into_iter()
+                .flat_map(|(_, strays, _)| strays)
+                .map(|entry| self.keyspace.removal_cost(entry))
+                .sum(),
             _ => 0,
         }
     }
@@ -187,5 +190,5 @@ impl SlotRows {
 }
 
 // The first byte of a row's key.
-const STATE: u8 = 8;
+pub(super) const STATE: u8 = 8;
 const PART: u8 = 9;

@@ -37,10 +37,18 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
         return Err(Error::new("BUSYKEY Target key name already exists."));
     }
     let ttl_ms = u64::try_from(int(ttl)?).or(Err(Error::new("ERR Invalid TTL value, must be >= 0")))?;
+    let payload_bytes = payload.len();
     let payload = Decoder::open(payload).ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
     let string_bytes = if cx.db.class() == Class::Durable { DURABLE_BYTES_MAX } else { BULK_BYTES_MAX };
-    let value = payload.value(cx.db.hasher(), Limits { string_bytes, value_bytes: 4 * string_bytes });
-    let value = value.ok_or(Error::new("ERR Bad data format"))?;
+    // Only decoding tells what a compressed payload expands to.
+    let affordable = usize::try_from(cx.db.spare_work() / WORK_PER_BYTE).unwrap_or(usize::MAX);
+    let limits = Limits { string_bytes: string_bytes.min(affordable), value_bytes: affordable.min(4 * string_bytes) };
+    let Some(value) = payload.value(cx.db.hasher(), limits) else {
+        let may_be_too_large = affordable < 4 * string_bytes && payload_bytes.saturating_mul(4096) > affordable;
+        cx.db.spend(payload_bytes.saturating_mul(4096).min(limits.value_bytes) as u64 * WORK_PER_BYTE)?;
+        return Err(if may_be_too_large { BAD_OR_LARGE } else { Error::new("ERR Bad data format") });
+    };
+    cx.db.spend(value.bytes() as u64 * WORK_PER_BYTE)?;
     match (ttl_ms > 0).then(|| ttl_ms.saturating_add(origin_ms).min(i64::MAX as u64)) {
         Some(deadline) if deadline <= cx.db.now_ms => _ = cx.db.delete(key),
         deadline => cx.db.restore(key, value, deadline),
@@ -48,5 +56,8 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     cx.reply(Writer::ok)
 }
 
+/// A small element takes about 50 bytes.
+const WORK_PER_BYTE: u64 = 12;
+const BAD_OR_LARGE: Error = Error::new("ERR Bad data format, or the value is too large for --cache-work-max");
 const BAD_IDLE: Error = Error::new("ERR Invalid IDLETIME value, must be >= 0");
 const BAD_FREQ: Error = Error::new("ERR Invalid FREQ value, must be >= 0 and <= 255");

@@ -104,8 +104,13 @@ pub(crate) fn ltrim(cx: &mut Context, args: Args) -> Result {
     if cx.db.get::<List>(key)?.is_some_and(|list| index_range(first, last, list.len()).len() == list.len()) {
         cx.db.notify(('l', "ltrim"), key);
     }
+    let len = cx.db.get::<List>(key)?.map_or(0, List::len);
+    let kept = index_range(first, last, len);
+    if cx.db.prefers_rebuild(len - kept.len(), len) {
+        cx.db.rebuild::<List>(key, |old, new| old.range(kept).for_each(|element| new.push(Side::Right, element)));
+        return cx.reply(Writer::ok);
+    }
     cx.db.edit::<List, _>(key, |list| {
-        let kept = index_range(first, last, list.len());
         list.remove_range(kept.end..list.len());
         list.remove_range(0..kept.start);
         cx.out.ok();

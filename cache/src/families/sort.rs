@@ -42,6 +42,7 @@ pub(crate) fn sort(cx: &mut Context, args: Args) -> Result {
     let elements = sort.elements(db, key)?.into_iter();
     let page = elements.skip(offset.try_into().unwrap_or(0)).take(count.try_into().unwrap_or(usize::MAX));
     let values = bounded(page.flat_map(|element| sort.get.iter().map(move |get| lookup(db, get, element))))?;
+    db.spend(1)?;
     if let Some(destination) = sort.store {
         let values: Vec<_> = values.into_iter().map(|value| value.unwrap_or_default().to_vec()).collect();
         let len =
@@ -93,6 +94,7 @@ impl<'a> Sort<'a> {
         }
         let weighted = elements.into_iter().map(|element| Some((self.weight(db, element)?, element)));
         let mut weighted = weighted.collect::<Option<Vec<_>>>().ok_or(NOT_A_NUMBER)?;
+        db.spend(1)?;
         weighted.sort_by(|(a, _), (b, _)| {
             let order = a.partial_cmp(b).unwrap_or(Ordering::Equal);
             if self.descending { order.reverse() } else { order }
@@ -126,10 +128,12 @@ fn lookup<'d>(db: &'d View, pattern: &[u8], element: &'d [u8]) -> Option<&'d [u8
     }
     let (prefix, rest) = split_once(pattern, b"*")?;
     let entry = |suffix| db.peek_undeclared(&[prefix, element, suffix].concat());
-    match split_once(rest, b"->") {
+    let value = match split_once(rest, b"->") {
         Some((suffix, field @ [_, ..])) => entry(suffix)?.downcast::<Hash>().ok()?.get(field),
         _ => entry(rest)?.string().ok(),
-    }
+    };
+    // Once the work is used up, the caller's next `spend` fails too.
+    value.filter(|value| db.spend(3 * value.len() as u64).is_ok())
 }
 
 fn split_once<'a>(text: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {

@@ -187,6 +187,6 @@ impl<'a> Expiry<'a> {
 }
 
 /// A durable string is one row, and a row must fit into a frame of a snapshot.
-pub(super) const DURABLE_BYTES_MAX: usize = 32 << 20;
+pub(crate) const DURABLE_BYTES_MAX: usize = 32 << 20;
 /// A string may grow to this size even under a lower `maxmemory`.
 const ALWAYS_ALLOWED_BYTES: u64 = 1 << 20;

@@ -69,24 +69,30 @@ pub(crate) fn count(cx: &mut Context, args: Args, by: By) -> Result {
 pub(crate) fn remove(cx: &mut Context, args: Args, by: By) -> Result {
     let [key, min, max] = exactly(args)?;
     let bounds = Bounds::parse(by, min, max)?;
-    cx.db.edit::<SortedSet, _>(key, |set| {
-        let ranks = bounds.ranks(set);
-        cx.out.count(ranks.len());
-        set.remove_range(ranks);
-    })
+    let (ranks, len) = cx.db.get::<SortedSet>(key)?.map_or((0..0, 0), |set| (bounds.ranks(set), set.len()));
+    cx.out.count(ranks.len());
+    if cx.db.prefers_rebuild(ranks.len(), len) {
+        cx.db.rebuild::<SortedSet>(key, |old, new| {
+            let kept = old.range(0..ranks.start).chain(old.range(ranks.end..len));
+            kept.for_each(|member| new.insert(member.name(), member.score));
+        });
+        return Ok(());
+    }
+    cx.db.edit::<SortedSet, _>(key, |set| set.remove_range(ranks))
 }
 
 /// Counts the members that a request selects, if it is a valid range command with one key.
 pub(crate) fn selected(command: &Command, request: Args, set: &SortedSet) -> Option<usize> {
     let side = if command.name.starts_with("zrev") { Side::Right } else { Side::Left };
     let by = match command.name {
-        "zrange" => None,
+        "zrange" | "zrangestore" => None,
         "zrevrange" | "zremrangebyrank" => Some(By::Rank),
         name if name.ends_with("byscore") => Some(By::Score),
         name if name.ends_with("bylex") => Some(By::Lex),
         _ => return None,
     };
-    Some(Query::parse(command, request.get(1..)?, by.map(|by| (by, side))).ok()?.ranks(set).len())
+    let args = request.get(if command.name == "zrangestore" { 2 } else { 1 }..)?;
+    Some(Query::parse(command, args, by.map(|by| (by, side))).ok()?.ranks(set).len())
 }
 
 impl<'a> Query<'a> {

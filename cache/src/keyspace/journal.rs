@@ -40,6 +40,10 @@ impl Journal {
         if let Some(value) = &row.value {
             self.chain(value);
         }
+        self.put(id, row);
+    }
+
+    pub(super) fn put(&mut self, id: u64, row: Row) {
         // Deletions of short-lived collections would pile up here, outside `maxmemory`.
         if row.value.is_none() && id > self.taken_id {
             self.elements.remove(&(id, row.name));
@@ -54,7 +58,7 @@ impl Journal {
     }
 
     /// Takes only the end of a long string, so that `APPEND` stays O(1).
-    fn chain(&mut self, bytes: &[u8]) {
+    pub(super) fn chain(&mut self, bytes: &[u8]) {
         self.digest = Hasher(self.digest).long(bytes.split_at(bytes.len().saturating_sub(256)).1);
     }
 }

@@ -3,7 +3,8 @@
 use super::changes::ChangedKeys;
 use super::defragmentation::Holes;
 use super::entry::Entry;
-use super::eviction::Eviction;
+use super::eviction::{Eviction, Policy};
+use super::garbage::Garbage;
 use super::journal::Journal;
 use super::loading::Loading;
 use super::ready::ReadyKeys;
@@ -32,6 +33,15 @@ pub(super) struct Ledger {
     pub(super) ready: Option<ReadyKeys>,
     /// `None` in the memory class.
     pub(super) journal: Option<Journal>,
+    /// Whether deleted collections go to `garbage`. The log turns this on, and it stays on.
+    pub(super) frees_lazily: bool,
+    pub(super) garbage: Garbage,
+    /// The rows of keys up to this version are dead.
+    pub(super) cleared_at: PerDatabase<u64>,
+    /// The policy of the durable class. `eviction` is for the memory class.
+    pub(super) logged_policy: Policy,
+    /// The hash at which the leader's next sample begins. It is not replicated.
+    pub(super) victim_hand: u32,
     /// Set while keys are copied to another keyspace.
     pub(super) outflow: Option<Box<Outflow>>,
 }
@@ -110,11 +120,12 @@ impl Ledger {
         }
     }
 
-    /// Deletes the rows of the entry's elements.
-    pub(super) fn discarded(&mut self, entry: &Entry) {
-        if let Some(journal) = &mut self.journal {
-            journal.all_elements_changed(entry, false);
-        }
+    /// Gives every missing key a new version, and returns it.
+    pub(super) fn change_all_versions(&mut self) -> u64 {
+        let version = self.next_number();
+        (0..BUCKETS).for_each(|bucket| self.raise_tombstone(bucket, version));
+        self.journal.iter_mut().for_each(|journal| journal.buckets.extend(0..BUCKETS));
+        version
     }
 
     pub(super) fn tombstone(&self, bucket: u16) -> u64 {

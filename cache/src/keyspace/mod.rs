@@ -11,6 +11,7 @@ mod copies;
 mod defragmentation;
 mod entry;
 mod eviction;
+mod garbage;
 mod journal;
 mod ledger;
 mod loading;
@@ -19,6 +20,7 @@ mod ready;
 mod saved;
 mod share;
 mod transfer;
+mod victims;
 mod view;
 
 use std::cell::Cell;
@@ -34,11 +36,12 @@ pub(crate) use entry::Entry;
 use entry::Key;
 use eviction::Victims;
 pub use eviction::{Policy, UnknownPolicy};
+pub use garbage::{DeadRows, Garbage};
 use ledger::Ledger;
 pub use notices::EventClasses;
 use notices::Notices;
 pub(crate) use notices::{Event, Notice};
-pub(crate) use saved::RowLoader;
+pub(crate) use saved::{Figures, RowLoader, element_row, key_row};
 use share::Share;
 pub(crate) use transfer::Intake;
 pub(crate) use view::{Access, View};
@@ -69,6 +72,10 @@ pub struct Keyspace {
     /// A script has called the running command.
     pub(crate) in_script: bool,
     bytes_max: u64,
+    /// The most work that a durable write may take, in the unit of [`Budget`](crate::Budget).
+    pub(crate) work_max: u64,
+    /// What is left for work that no estimate can foresee. See [`View::spend`].
+    pub(crate) spare_work: Cell<u64>,
     pass: Option<Box<Pass>>,
     /// Only the event counters are kept here. `stats` adds the rest.
     counters: Stats,
@@ -102,7 +109,7 @@ pub struct DatabaseStats {
     pub expires: u64,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct PerDatabase<T>([T; TABLES as usize]);
 
 type Databases = PerDatabase<Table<Entry>>;
@@ -125,6 +132,8 @@ impl Keyspace {
             rng: Rng(Hasher(seed).long(b"random")),
             in_script: false,
             bytes_max: 0,
+            work_max: u64::MAX,
+            spare_work: Cell::new(u64::MAX),
             pass: None,
             counters: Stats::default(),
             hidden_deadline: Cell::new(None),
@@ -223,6 +232,23 @@ impl Keyspace {
         self.ledger.database_bytes[db]
     }
 
+    pub(crate) fn database_len(&self, db: u8) -> u64 {
+        self.databases[db].len() as u64
+    }
+
+    /// The length of the next `count` keys from this cursor of `SCAN`.
+    pub(crate) fn name_bytes(&self, db: u8, cursor: u32, count: usize) -> u64 {
+        self.databases[db].iter_from(cursor).take(count).map(|entry| entry.name().len() as u64).sum()
+    }
+
+    pub(crate) fn logged_policy(&self) -> Policy {
+        self.ledger.logged_policy
+    }
+
+    pub(crate) fn set_logged_policy(&mut self, policy: Policy) {
+        self.ledger.logged_policy = policy;
+    }
+
     pub(crate) fn bytes_max(&self) -> u64 {
         self.bytes_max
     }
@@ -309,16 +335,16 @@ impl Keyspace {
     }
 
     fn discard_as(&mut self, event: Event, db: u8, place: Place) {
-        let entry = self.take(db, place);
-        self.ledger.discarded(&entry);
+        let mut entry = self.take(db, place);
+        self.ledger.discarded(&mut entry);
         if !self.is_stray(db, &entry) {
             self.notify(event, db, entry.name());
         }
     }
 
     fn discard(&mut self, db: u8, place: Place) {
-        let entry = self.take(db, place);
-        self.ledger.discarded(&entry);
+        let mut entry = self.take(db, place);
+        self.ledger.discarded(&mut entry);
     }
 }
 

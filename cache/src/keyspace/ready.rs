@@ -17,6 +17,10 @@ pub(super) struct ReadyKeys {
 }
 
 impl ReadyKeys {
+    pub(super) fn add_all(&mut self) {
+        self.bytes = BYTES_MAX + 1;
+    }
+
     pub(super) fn add(&mut self, db: u8, name: &[u8]) {
         if self.bytes <= BYTES_MAX {
             let key = (db, Bytes::copy_from_slice(name));

@@ -6,12 +6,13 @@ use std::mem;
 use prost::Message;
 
 use super::entry::Entry;
+use super::garbage::DeadRows;
 use super::journal::Journal;
 use super::ledger::Footprint;
-use super::{Keyspace, TABLES, stored_number};
+use super::{Keyspace, PerDatabase, TABLES, stored_number};
 use crate::error::FormatError;
 use crate::table::Item;
-use crate::value::Value;
+use crate::value::{Row, Value};
 
 #[derive(Clone, PartialEq, Message)]
 struct Header {
@@ -23,6 +24,22 @@ struct Header {
     clock_ms: u64,
     #[prost(fixed64, tag = "4")]
     digest: u64,
+    #[prost(bool, tag = "20")]
+    frees_lazily: bool,
+    /// One for each database, or none.
+    #[prost(uint64, repeated, tag = "21")]
+    cleared_at: Vec<u64>,
+    /// Missing for `noeviction`.
+    #[prost(string, optional, tag = "22")]
+    policy: Option<String>,
+}
+
+/// What a keyspace that was loaded from only some of the rows must report like the whole one.
+#[derive(Clone, Debug)]
+pub(crate) struct Figures {
+    database_bytes: PerDatabase<u64>,
+    volatile: PerDatabase<u64>,
+    work_max: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -66,8 +83,26 @@ impl Keyspace {
     pub(crate) fn take_rows(&mut self, clock_ms: u64, mut put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
         let digest = self.digest();
         let Some(journal) = &mut self.ledger.journal else { return };
+        let garbage = self.ledger.garbage.is_small().then(|| mem::take(&mut self.ledger.garbage));
+        for row in garbage.unwrap_or_default().free().into_keys() {
+            match row.as_slice() {
+                [KEY, db, key @ ..] => _ = journal.keys.insert((stored_number(*db), key.to_vec())),
+                row => {
+                    let (id, name) = split_element_row(row).expect("garbage has two kinds of rows");
+                    journal.put(id, Row { name: name.to_vec(), value: None });
+                }
+            }
+        }
         let journal = mem::replace(journal, Journal { digest, taken_id: self.ledger.counter, ..Journal::default() });
-        let header = Header { seed: self.hasher.0, counter: self.ledger.counter, clock_ms, digest };
+        let header = Header {
+            seed: self.hasher.0,
+            counter: self.ledger.counter,
+            clock_ms,
+            digest,
+            frees_lazily: self.ledger.frees_lazily,
+            cleared_at: if self.ledger.frees_lazily { self.ledger.cleared_at.0.into() } else { Vec::new() },
+            policy: self.logged_policy().evicts().then(|| self.logged_policy().to_string()),
+        };
         put(vec![HEADER], Some(header.encode_to_vec()));
         for bucket in journal.buckets {
             let [high, low] = bucket.to_be_bytes();
@@ -75,19 +110,36 @@ impl Keyspace {
         }
         for (db, key) in journal.keys {
             let entry = self.databases[db].lookup(self.hasher.short(&key), &key);
-            put(
-                [&[KEY, stored_number(db)], key.as_slice()].concat(),
-                entry.map(|entry| Record::of(entry).encode_to_vec()),
-            );
+            put(key_row(db, &key), entry.map(|entry| Record::of(entry).encode_to_vec()));
         }
         for ((id, name), value) in journal.elements {
-            put([[ELEMENT].as_slice(), &id.to_be_bytes(), &name].concat(), value);
+            put(element_row(id, &name), value);
         }
+    }
+
+    /// A key that exists again has a new row in place of the dead one.
+    pub(crate) fn take_dead_rows(&self, rows: &mut DeadRows) -> impl Iterator<Item = Vec<u8>> {
+        let is_live = |row: &[u8]| matches!(row, [KEY, db, key @ ..] if self.stored(stored_number(*db), key).is_some());
+        rows.take_slice().into_keys().filter(move |row| !is_live(row))
+    }
+
+    pub(crate) fn figures(&self) -> Figures {
+        let (database_bytes, volatile) = (self.ledger.database_bytes.clone(), self.ledger.volatile.clone());
+        Figures { database_bytes, volatile, work_max: self.work_max }
+    }
+
+    /// No write may follow.
+    pub(crate) fn adopt_figures(&mut self, figures: &Figures) {
+        Figures {
+            database_bytes: self.ledger.database_bytes,
+            volatile: self.ledger.volatile,
+            work_max: self.work_max,
+        } = figures.clone();
+        self.ledger.bytes = self.ledger.database_bytes.0.iter().sum();
     }
 
     /// Inserts an entry with its saved version, and without a trace in the journal.
     fn restore(&mut self, db: u8, entry: Entry) -> Result<(), FormatError> {
-        let db = validate(db, &entry)?;
         let place = self.databases[db].search(entry.hash(), entry.name()).err().ok_or(FormatError("repeated key"))?;
         self.ledger.account(db, entry.hash(), Footprint::default(), Footprint::of(&entry));
         self.databases[db].insert(place, entry);
@@ -103,35 +155,64 @@ impl RowLoader {
                 let mut keyspace = Keyspace::with_journal(header.seed, header.digest);
                 keyspace.ledger.counter = header.counter;
                 keyspace.ledger.journal.iter_mut().for_each(|journal| journal.taken_id = header.counter);
+                keyspace.ledger.frees_lazily = header.frees_lazily;
+                keyspace.ledger.cleared_at.0.iter_mut().zip(&header.cleared_at).for_each(|(at, saved)| *at = *saved);
+                let policy = header.policy.as_deref().map(str::parse).transpose().map_err(|_| FormatError("policy"))?;
+                keyspace.set_logged_policy(policy.unwrap_or_default());
                 self.state = Some((keyspace, header.clock_ms));
             }
             (&[TOMBSTONE, high, low], Some((keyspace, _))) => {
                 let version = value.try_into().map_err(|_| FormatError("tombstone"))?;
                 keyspace.ledger.raise_tombstone(u16::from_be_bytes([high, low]), u64::from_be_bytes(version));
             }
-            ([KEY, db, key @ ..], Some((keyspace, _))) => {
-                let entry = Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace, key)?;
-                if entry.collection().is_none() {
+            ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) => {
+                let entry = Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace, name)?;
+                if (1..=keyspace.ledger.cleared_at[stored_number(*db)]).contains(&entry.version) {
+                    keyspace.ledger.garbage.add_row(key);
+                } else if entry.collection().is_none() {
                     keyspace.restore(stored_number(*db), entry)?;
                 } else if self.collections.insert(entry.id(), (stored_number(*db), entry)).is_some() {
                     return Err(FormatError("collection id"));
                 }
             }
-            ([ELEMENT, rest @ ..], _) => {
-                let (id, name) = rest.split_first_chunk().ok_or(FormatError("row key"))?;
-                let (_, entry) =
-                    self.collections.get_mut(&u64::from_be_bytes(*id)).ok_or(FormatError("collection id"))?;
-                load_element(entry, name, value)?;
+            ([ELEMENT, ..], Some((keyspace, _))) => {
+                let (id, name) = split_element_row(key).ok_or(FormatError("row key"))?;
+                match self.collections.get_mut(&id) {
+                    Some((_, entry)) => load_element(entry, name, value)?,
+                    None if keyspace.frees_lazily() && id <= keyspace.ledger.counter => {
+                        keyspace.ledger.garbage.add_row(key)
+                    }
+                    None => return Err(FormatError("collection id")),
+                }
             }
             _ => return Err(FormatError("row key")),
         }
         Ok(())
     }
 
+    /// Adds a key with an empty value. Returns false if the row is of another kind.
+    pub(crate) fn add_outline(&mut self, key: &[u8], value: &[u8]) -> Result<bool, FormatError> {
+        let ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) = (key, &mut self.state) else {
+            return Ok(false);
+        };
+        let record = Record { string: Vec::new(), ..Record::decode(value).map_err(|_| FormatError("record"))? };
+        if record.version > keyspace.ledger.cleared_at[stored_number(*db)] {
+            keyspace.restore(stored_number(*db), record.to_entry(keyspace, name)?)?;
+        }
+        Ok(true)
+    }
+
+    /// The collections that wait for their elements.
+    pub(crate) fn collection_ids(&self) -> Vec<u64> {
+        self.collections.keys().copied().collect()
+    }
+
     /// Returns the keyspace and its clock, or `None` if there were no rows.
     pub(crate) fn finish(mut self) -> Result<Option<(Keyspace, u64)>, FormatError> {
         if let Some((keyspace, _)) = &mut self.state {
-            self.collections.into_values().try_for_each(|(db, entry)| keyspace.restore(db, entry))?;
+            self.collections
+                .into_values()
+                .try_for_each(|(db, entry)| keyspace.restore(validate(db, &entry)?, entry))?;
         }
         Ok(self.state)
     }
@@ -161,6 +242,18 @@ impl Record {
         entry.version = self.version;
         Ok(entry)
     }
+}
+
+pub(crate) fn key_row(db: u8, key: &[u8]) -> Vec<u8> {
+    [&[KEY, stored_number(db)], key].concat()
+}
+
+pub(crate) fn element_row(id: u64, name: &[u8]) -> Vec<u8> {
+    [[ELEMENT].as_slice(), &id.to_be_bytes(), name].concat()
+}
+
+fn split_element_row(row: &[u8]) -> Option<(u64, &[u8])> {
+    row.get(1..)?.split_first_chunk().map(|(id, name)| (u64::from_be_bytes(*id), name))
 }
 
 pub(super) fn load_element(entry: &mut Entry, name: &[u8], value: &[u8]) -> Result<(), FormatError> {

@@ -3,7 +3,6 @@
 //! Keys are not indexed by slot, which would cost memory for every key. During a move, the tables therefore also hold
 //! *strays*: keys that have arrived early or have not been deleted yet. No command sees or changes a stray.
 
-use super::ledger::BUCKETS;
 use super::transfer::Intake;
 use super::{DATABASES, Entry, Keyspace};
 use crate::partition::SlotSet;
@@ -40,9 +39,7 @@ impl Keyspace {
         (self.share.strays_from, self.share.intake) = (None, None);
         self.set_slots(slots);
         // A watched key may have been created and deleted while its slot was away.
-        let version = self.ledger.next_number();
-        (0..BUCKETS).for_each(|bucket| self.ledger.raise_tombstone(bucket, version));
-        self.ledger.journal.iter_mut().for_each(|journal| journal.buckets.extend(0..BUCKETS));
+        self.ledger.change_all_versions();
     }
 
     #[inline]

@@ -59,6 +59,17 @@ impl View<'_> {
         self.keyspace.bytes_max
     }
 
+    /// Pays for work that depends on more than the sizes of the command's keys. Call it before changing anything.
+    pub(crate) fn spend(&self, work: u64) -> Result {
+        let left = self.spare_work().checked_sub(work);
+        self.keyspace.spare_work.set(left.unwrap_or(0));
+        left.map(drop).ok_or(Error::TOO_MUCH_WORK)
+    }
+
+    pub(crate) fn spare_work(&self) -> u64 {
+        self.keyspace.spare_work.get()
+    }
+
     /// Names the event that the following changes are reported as.
     pub(crate) fn report_as(&mut self, event: Event) {
         self.keyspace.notices.current = Some(event);
@@ -135,10 +146,14 @@ impl View<'_> {
         self.notify_change(key.name, found.is_err());
         match found {
             Ok(place) => {
-                let old = &self.keyspace.databases[self.number][place];
-                self.keyspace.ledger.vacated(self.number, old);
-                self.keyspace.ledger.discarded(old);
-                self.modify(place, |entry| entry.set_string(string, deadline));
+                let Keyspace { databases, ledger, .. } = &mut *self.keyspace;
+                ledger.eviction.queues.compact(&databases.0);
+                let entry = &mut databases[self.number][place];
+                let before = Footprint::of(entry);
+                ledger.vacated(self.number, entry);
+                ledger.discarded(entry);
+                entry.set_string(string, deadline);
+                ledger.changed(self.number, entry, before);
             }
             Err(place) => self.keyspace.insert(self.number, place, Entry::with_string(key, string, deadline)),
         }
@@ -207,6 +222,29 @@ impl View<'_> {
         Ok(result)
     }
 
+    /// Whether [`Self::rebuild`] is the faster way to remove `removed` of `len` elements.
+    pub(crate) fn prefers_rebuild(&self, removed: usize, len: usize) -> bool {
+        self.keyspace.frees_lazily() && removed > 1024 && removed > len / 2
+    }
+
+    /// Removes most of a collection by copying the rest to a new one. The old one is freed like a deleted value.
+    pub(crate) fn rebuild<T: Variant>(&mut self, key: &[u8], copy: impl FnOnce(&T, &mut Edit<'_, T>)) {
+        let Some(place) = self.find(key) else { return };
+        let (db, name) = (self.number, self.keyspace.key(key));
+        let (mut old, mut value) = (self.keyspace.take(db, place), T::empty(self.hasher()));
+        if let (Ok(old), Some(new)) = (old.downcast(), T::of_mut(&mut value)) {
+            copy(old, &mut Edit::new(new, false));
+        }
+        self.keyspace.ledger.discarded(&mut old);
+        self.notify_change(key, false);
+        if value.collection().is_none_or(|kept| kept.len() == 0) {
+            return self.notify(DELETED, key);
+        }
+        let entry = Entry::with_value(name, value, self.keyspace.ledger.next_number(), old.deadline());
+        self.keyspace.ledger.journal.iter_mut().for_each(|journal| journal.all_elements_changed(&entry, true));
+        self.keyspace.replace(db, entry);
+    }
+
     /// Stores a new collection in place of any value and returns its length.
     pub(crate) fn store<T: Variant>(&mut self, key: &[u8], fill: impl FnOnce(&mut Edit<'_, T>)) -> Result<usize> {
         let existed = self.find(key).inspect(|&place| self.keyspace.discard(self.number, place)).is_some();
@@ -265,9 +303,12 @@ impl View<'_> {
         self.keyspace.notify(('g', "copy_to"), to_db, to_key);
     }
 
-    /// O(keys).
+    /// O(keys), except in a large durable database.
     pub(crate) fn clear(&mut self) {
-        self.drain(|ledger, entry| ledger.discarded(&entry));
+        if self.keyspace.clears_lazily(self.number) {
+            return self.clear_lazily();
+        }
+        self.drain(|ledger, mut entry| ledger.discarded(&mut entry));
     }
 
     /// O(keys) in both databases.

@@ -61,6 +61,7 @@ impl Server {
                     }
                     End::Moved => Reply::with_status(Status::Moved),
                     End::WatchFailed => Reply::with_status(Status::WatchFailed),
+                    End::TooMuchWork => Reply::refused(Error::TOO_MUCH_WORK),
                     End::OutOfMemory => Reply::refused(Error::OOM),
                 },
                 DurableResult::Versions(versions) => Reply { versions, ..Reply::default() },

@@ -13,7 +13,7 @@ use crate::{readable, request, seeds};
 #[derive(Default)]
 pub(crate) struct Replica {
     pub(crate) state: Durable,
-    rows: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub(crate) rows: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl Replica {
@@ -22,7 +22,7 @@ impl Replica {
     }
 
     /// Returns the number of changed rows.
-    fn flush(&mut self) -> usize {
+    pub(crate) fn flush(&mut self) -> usize {
         let mut count = 0;
         self.state.take_rows(|key, value| {
             self.rows.remove(&key);
@@ -180,15 +180,17 @@ fn a_short_entry_cannot_allocate_without_bound() {
 /// If this fails, old log entries would replay differently. See `docs/formats-cache.md`.
 #[test]
 fn logged_commands_keep_their_meaning() {
-    let mut replica = Replica::default();
-    replica.run("SETEX s 9 1; INCRBYFLOAT s 0.1; HSET h a 1 b 2; RPUSH l a c; LINSERT l AFTER a b");
-    replica.run("SADD t a b c d e f g h i j; SPOP t; SPOP t 2; ZUNIONSTORE z 1 t WEIGHTS 0.1; RENAME z h");
-    assert_eq!(replica.state.digest(), 0x96c109cf6e8423d5);
-    replica.run(
-        "PFADD p a b; BITFIELD b INCRBY i5 3 99; GEOADD g 13.3 38.1 a -70 50 b; GEORADIUS g 0 0 9999 km STOREDIST d",
-    );
-    replica.run("XADD x * f v; XADD x * f w; XGROUP CREATE x g 0; XREADGROUP GROUP g c STREAMS x >; XDEL x 1000-1");
-    assert_eq!(replica.state.digest(), 0xca049ece38228e68);
+    let mut state = Durable::default();
+    let mut run = |commands| {
+        state.apply(&Batch { revision: 3, ..batch(commands) }, STAMP, true);
+        state.digest()
+    };
+    run("SETEX s 9 1; INCRBYFLOAT s 0.1; HSET h a 1 b 2; RPUSH l a c; LINSERT l AFTER a b");
+    run("SADD t a b c d e f g h i j; SPOP t; SPOP t 2; ZUNIONSTORE z 1 t WEIGHTS 0.1; RENAME z h");
+    assert_eq!(run(""), 0x96c109cf6e8423d5);
+    run("PFADD p a b; BITFIELD b INCRBY i5 3 99; GEOADD g 13.3 38.1 a -70 50 b; GEORADIUS g 0 0 9999 km STOREDIST d");
+    run("XADD x * f v; XADD x * f w; XGROUP CREATE x g 0; XREADGROUP GROUP g c STREAMS x >; XDEL x 1000-1");
+    assert_eq!(run(""), 0xca049ece38228e68);
 }
 
 /// A claim for term 1 without classes, as earlier versions logged it, and one for term 2 with no memory database.
@@ -229,6 +231,8 @@ fn functions_and_receipts_keep_the_rows_that_they_had_as_databases_0_and_1() {
         assert_eq!(run("SET k 1", vec![Watch { db: receipts.into(), key: "r".into(), version: 0 }]), End::WatchFailed);
         assert!(replica.state.keyspace().stats().databases.iter().all(|db| db.keys == 0));
         replica.flush();
+        // Revision 4 also marks the header.
+        replica.rows.insert(vec![0], replica.state.digest().to_be_bytes().into());
         replica.rows
     };
     let rows = commit(3, [0, 1]);

@@ -36,19 +36,17 @@ fn a_budget_stops_the_commands_that_touch_much_and_no_others() {
             )),
         )
     });
-    let mut fits = |commands: &str, now_ms| {
-        replica.state.resume(&mut Run::new(batch(commands), Stamp { now_ms, ..STAMP }, true), &mut Budget(20_000))
-    };
-    let long = "FLUSHALL;KEYS *;SCAN 0 COUNT 9999;UNLINK l;SET s 1;RENAME a z;EXPIRE z 0;COPY l m;SORT l;LRANGE l 0 -1;\
+    let mut fits =
+        |commands: &str| replica.state.resume(&mut Run::new(batch(commands), STAMP, true), &mut Budget(100_000));
+    let long = "KEYS *;SCAN 0 COUNT 9999;COPY l m;SORT l;LRANGE l 0 -1;\
                 LTRIM l 0 0;SPOP s 1999;SRANDMEMBER s -9999;SUNION s;ZREMRANGEBYSCORE z 5 inf;LCS a a;SETRANGE b 999999 x;\
                 XRANGE x - +;XREAD STREAMS x 0;XADD x MAXLEN 1 * f v;GEORADIUS g 1 1 500 km";
-    long.split(';').for_each(|command| assert!(!fits(command, 1_000), "{command}"));
+    long.split(';').for_each(|command| assert!(!fits(command), "{command}"));
     let short = "SCAN 0;SSCAN s 0;LRANGE l -9 -1;LTRIM l 1 -1;BLPOP l 0;SPOP s;ZRANGE z 0 9;ZREMRANGEBYSCORE z 0 5;\
                  ZREVRANGEBYSCORE z inf 0 LIMIT 0 9;ZADD z 1 a;EXPIRE z 1;XREAD STREAMS x $;XRANGE x - + COUNT 9;\
-                 XADD x MAXLEN 1999 * f v;GEORADIUS g 1.5 1 100 m";
-    short.split(';').for_each(|command| assert!(fits(command, 1_000), "{command}"));
-    assert!(!fits(&["INCR n"; 500].join(";"), 1_000));
-    assert!(!fits("GET n", 9_000), "a large key has expired");
+                 XADD x MAXLEN 1999 * f v;GEORADIUS g 1.5 1 100 m;UNLINK l;SET s 1;RENAME a z";
+    short.split(';').for_each(|command| assert!(fits(command), "{command}"));
+    assert!(!fits(&["INCR n"; 500].join(";")));
 }
 
 #[test]
@@ -56,7 +54,7 @@ fn a_pipeline_with_large_replies_ends_at_the_same_command_on_every_replica() {
     for replies_wanted in [true, false] {
         let mut replica = Replica::default();
         replica.run("SETRANGE a 600000 x; COPY a b; COPY a c");
-        let read = replica.state.read(&batch("GET a;GET b;GET c"), 0, &mut Budget(50_000));
+        let read = replica.state.read(&batch("GET a;GET b;GET c"), 0, &mut Budget(700_000));
         assert_eq!(read.unwrap().ends.len(), 1);
         let replies = replica.state.apply(&batch("GET a;GETDEL a;GETDEL b;GETDEL c"), STAMP, replies_wanted);
         assert_eq!((replies.ends.len(), replica.run("KEYS *").as_str()), (3, "*1 $1 c"));

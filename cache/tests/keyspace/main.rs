@@ -12,6 +12,7 @@ mod local;
 mod memory;
 mod sockets;
 mod txn;
+mod work;
 
 use triune_cache::{Call, Command, Keyspace, Outcome, Protocol, Writer, encode_request};
 

@@ -57,7 +57,7 @@ impl Key {
             "bind" => "DB/CACHE=KEY,...",
             "memory_databases" => "DATABASES",
             "maxmemory" => "SIZE|PERCENT",
-            "maxmemory_policy" => "POLICY",
+            "maxmemory_policy" | "durable_policy" => "POLICY",
             "notify_keyspace_events" => "CLASSES",
             "addr" | "advertise" | "cluster_addr" | "cluster_advertise" => "HOST:PORT",
             "log" => "FORMAT",
@@ -159,6 +159,7 @@ const SHARED: &[&str] = &[
     "cache.memory_databases",
     "cache.maxmemory",
     "cache.maxmemory_policy",
+    "cache.durable_policy",
     "cache.notify_keyspace_events",
     "cache.bind",
     "mq.partitions_default",
@@ -305,6 +306,12 @@ const OTHERS: &[Key] = &[
         "noeviction",
         "What happens at --maxmemory: noeviction rejects writes; allkeys-lru and Redis's other policies evict keys \
          from the memory databases",
+    ),
+    both(
+        "cache.durable_policy",
+        "cache-durable-policy",
+        "noeviction",
+        "Like --maxmemory-policy, for the durable databases. Any policy but noeviction can delete jobs and locks",
     ),
     both(
         "cache.notify_keyspace_events",

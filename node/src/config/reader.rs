@@ -243,6 +243,7 @@ impl<'a> Reader<'a> {
             memory_databases,
             maxmemory: self.value("cache.maxmemory", "", |text| parse_memory(text, machine.memory_bytes))?,
             maxmemory_policy: self.value("cache.maxmemory_policy", "", |text| text.parse().or(Err(POLICIES)))?,
+            durable_policy: self.value("cache.durable_policy", "", |text| text.parse().or(Err(POLICIES)))?,
             notify_keyspace_events: self.value("cache.notify_keyspace_events", "", |text| {
                 text.parse().or(Err("letters from Ag$lshzxeKEtmdn"))
             })?,

@@ -60,6 +60,7 @@ pub struct Cache {
     /// In bytes; 0 means no limit.
     pub maxmemory: u64,
     pub maxmemory_policy: triune_cache::Policy,
+    pub durable_policy: triune_cache::Policy,
     pub notify_keyspace_events: triune_cache::EventClasses,
     pub bind: triune_cache::Bindings,
 }

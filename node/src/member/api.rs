@@ -83,6 +83,8 @@ pub enum Call {
     MemberList { linearizable: bool },
     /// A linearizable read of nothing. It succeeds if the cluster serves.
     Health,
+    /// Answered at once. It succeeds if a long entry is being applied, which other calls must wait for.
+    IsApplying,
     /// Returns the free space in group 0's store file to the file system. See [`Output::Defragment`].
     Defragment,
     /// Lists every group as this member's replicas see it.

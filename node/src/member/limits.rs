@@ -58,6 +58,8 @@ limits! {
         "Maximum size of unfinished requests and unread responses";
 
     // The cache: numbers 20 to 39.
+    CacheWork [30] "cache.work_max" "cache-work-max" 500_000,
+        "Most work that one write to a durable database may take, in units of about a microsecond";
     RedisConnections [] "redis.connections_max" "redis-connections-max" 10_000,
         "Maximum number of connections on both ports";
     CacheScriptBytes [] "cache.script_bytes_max" "cache-script-bytes-max" 32 MiB,

@@ -55,7 +55,7 @@ use triune_storage::OrderedStore;
 use triune_transport::{Channel, GroupId, Lane, LinkSession, Nanos, NodeId};
 use triune_txn::mvcc;
 
-use api::{FIRST_GROUP, Fatal, Output, Refusal, Request};
+use api::{Call, FIRST_GROUP, Fatal, Output, Refusal, Reply, Request};
 pub use config::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
 use edge::{Edge, EdgeConfig};
 pub use error::StateError;
@@ -413,6 +413,9 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
 
 fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
     match request {
+        Request::Call { id, call: Call::IsApplying, .. } => {
+            turn.reply(id, state.first().header(), state.is_mid_entry().then_some(Reply::Health).ok_or(Refusal::Busy))
+        }
         Request::Call { id, within, needs_leader, call } => match state.authorize_for_others(call) {
             Ok(call) => turn.queues.edge.push_back(ToEdge::Call { id, within, needs_leader, call }),
             Err(refusal) => turn.reply(id, state.first().header(), Err(refusal)),

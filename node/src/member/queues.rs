@@ -247,6 +247,8 @@ pub(super) enum ToLane {
     },
     /// The command is applied and must not be sent again. `Answered` follows later.
     Deferred(CommandId),
+    /// Like `Deferred`, for a long read. As any read that has begun, it has no deadline.
+    Reading(CommandId),
     /// A store's own operation, to be proposed only while this member leads in `epoch`.
     Propose {
         epoch: Epoch,

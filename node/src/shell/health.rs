@@ -59,7 +59,11 @@ impl Check {
                 let corrupt = status(bridge).await?.alarms.iter().any(|(_, kind)| *kind == AlarmKind::Corrupt);
                 fail_if(corrupt, "alarm activated: CORRUPT")
             }
-            Self::SerializableRead => read(bridge, true).await,
+            // Restarting a member in a long entry would only make it apply that entry again.
+            Self::SerializableRead => tokio::select! {
+                result = read(bridge, true) => result,
+                () = is_applying(bridge) => Ok(()),
+            },
             Self::LinearizableRead => {
                 read(bridge, false).await?;
                 bridge.lagging_group().map_or(Ok(()), |group| Err(format!("catching up in group {}", group.0)))
@@ -132,6 +136,16 @@ async fn read(bridge: &Bridge, serializable: bool) -> Result<(), String> {
     ask(bridge, Call::read(kv::Query::Range(op), !serializable)).await.map(drop)
 }
 
+/// Returns once the member reports that it is busy with a long entry.
+async fn is_applying(bridge: &Bridge) {
+    loop {
+        tokio::time::sleep(APPLYING_POLL).await;
+        if ask(bridge, Call::IsApplying).await.is_ok() {
+            return;
+        }
+    }
+}
+
 async fn ask(bridge: &Bridge, call: Call) -> Result<Reply, String> {
     // The outer timeout is for a member that is stuck, and so cannot enforce the inner one.
     let refusal = match tokio::time::timeout(WITHIN, bridge.call(call, Some(WITHIN.into()), false)).await {
@@ -155,5 +169,6 @@ fn parameter<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
 /// Liveness does not depend on other members: restarting this one does not bring back a quorum.
 const LIVE: &[Check] = &[Check::SerializableRead];
 const READY: &[Check] = &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
+const APPLYING_POLL: Duration = Duration::from_millis(50);
 /// How long one check may take.
 const WITHIN: Duration = Duration::from_secs(5);

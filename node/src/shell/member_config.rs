@@ -160,7 +160,8 @@ fn store_limits(config: &Resolved) -> Limits {
     limits.kv.progress_every = Nanos::from_secs(config.etcd.watch_progress_s.into());
     limits.kv.lease_ttl_s_min = config.etcd.lease_ttl_s_min.into();
     limits.mq.quota_bytes = config.mq.quota_bytes.unwrap_or(u64::MAX);
-    limits.cache.turn_budget = triune_cache::Budget(2 << 20);
+    limits.cache.turn_budget = triune_cache::Budget(20_000_000);
+    (limits.cache.policy, limits.cache.maxmemory) = (config.cache.durable_policy, config.cache.maxmemory);
     limits.cache.first_classes = config.cache.memory_databases.unwrap_or(triune_cache::Classes::ALL_DURABLE);
     limits.mq.retention_ms_default = config.mq.retention_ms;
     limits.mq.partitions_default = config.mq.partitions_default.cast_signed();

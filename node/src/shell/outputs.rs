@@ -84,7 +84,7 @@ impl OutputSink<Output> for Outputs {
     }
 }
 
-/// Nothing waits for the thread at a shutdown. The entry is applied again after the restart.
+/// Nothing waits for the thread at a shutdown. An unfinished entry is applied again after the restart.
 fn run_cache_job(port: MemberPort, group: GroupId, job: Box<cache::Job>) {
     let run = move || {
         let _stopped = port.request_wait(match catch_unwind(AssertUnwindSafe(|| job.run())) {

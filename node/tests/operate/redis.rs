@@ -284,13 +284,13 @@ fn the_cache_serves_again_after_a_failed_leadership_transfer() {
 #[test]
 #[ignore = "a busy machine can cause an election; the gate runs it"]
 fn a_durable_command_that_runs_for_seconds_causes_no_election() {
-    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES, "--cache-work-max=1000000000"]);
     let mut redis = Redis::connect(&cluster.redis_addrs()[owner(&cluster)]);
     redis.call("SET witness 1;SELECT 8;SETRANGE a 1999 x");
     let (mut count, mut took) = (1, Duration::ZERO);
     while took < Duration::from_millis(2500) {
         let started = Instant::now();
-        assert!(redis.call(&format!("MULTI;{}EXEC", "LCS a a LEN;".repeat(count))).ends_with(":2000"));
+        assert!(redis.call(&format!("MULTI;DEL b;{}EXEC", "LCS a a LEN;".repeat(count))).ends_with(":2000"));
         (count, took) = (count + count / 2 + 1, started.elapsed());
     }
     assert_eq!(redis.call("SELECT 0;GET witness"), "+OK $1 1", "an election empties database 0");
@@ -350,5 +350,38 @@ fn a_restart_changes_the_class_of_empty_databases_and_a_loss_is_reported() {
         let page = || runtime().block_on(crate::care::http_get(&cluster.endpoints()[0], "/metrics"));
         retry(&line, || page().contains(&line).then_some(()));
         assert_eq!(cluster.log_text(0).contains("cache databases 1 in group 0 are lost"), is_lost);
+    }
+}
+
+#[test]
+fn a_long_write_is_refused_and_a_long_read_lets_writes_through() {
+    let (_cluster, addr) = one_member(&[]);
+    let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(&addr));
+    other.call("SELECT 8");
+    redis.call("SELECT 8;SETRANGE text 1999 x");
+    (0..4).for_each(|_| drop(redis.call(&format!("RPUSH words{}", " word".repeat(5_000)))));
+    let refused = redis.call(&format!("MULTI;SET first 1;{}EXEC", "SORT words ALPHA STORE out;".repeat(1_500)));
+    assert!(refused.ends_with("raise --cache-work-max"));
+    assert_eq!(redis.call("EXISTS first out"), ":0");
+    // Scripts copy their keys with a long read.
+    assert!(redis.call("SETRANGE big 7999999 x;RPUSH l big big big;SORT l BY nosort GET * STORE long").ends_with(":3"));
+    assert_eq!(redis.call("EVAL \"return redis.call('rpush', 'long', 'x')\" 0;DEL long"), ":4 :1");
+    assert!(redis.call("MULTI;LCS text text LEN;LCS text text LEN;EXEC").ends_with("*2 :2000 :2000"));
+
+    // This takes minutes. The writes that follow it in the log are answered all the same.
+    redis.call(&format!("SETRANGE text 4999 x;MULTI{}", ";LCS text text LEN".repeat(2_000)));
+    redis.send("EXEC\r\n");
+    (1..=50).for_each(|count| assert_eq!(other.call("INCR count"), format!(":{count}")));
+}
+
+#[test]
+fn the_durable_databases_evict_by_their_own_policy() {
+    for (flag, evicts) in [("--cache-durable-policy=allkeys-lru", true), ("--maxmemory-policy=allkeys-lru", false)] {
+        let (_cluster, addr) = one_member(&["--maxmemory=4MiB", flag]);
+        let mut redis = Redis::connect(&addr);
+        redis.call("SELECT 8");
+        let accepted = (0..10).filter(|key| redis.call(&format!("SETRANGE {key} 999999 x")) == ":1000000").count();
+        assert_eq!(accepted, if evicts { 10 } else { 5 });
+        retry("keys are evicted", || (redis.call("DBSIZE") == if evicts { ":4" } else { ":5" }).then_some(()));
     }
 }

@@ -140,11 +140,11 @@ impl CacheClients {
 impl Client {
     fn call(&self, now_ms: u64) -> Call {
         let Self { group, token, .. } = *self;
-        let batch =
-            |commands: String| Batch { db: DB.into(), multi: true, commands: commands.into(), ..Batch::default() };
+        let template = Batch { db: DB.into(), multi: true, revision: Batch::REVISION, ..Batch::default() };
+        let batch = |commands: String| Batch { commands: commands.into(), ..template.clone() };
         let read = batch(format!("LLEN list\nEXISTS {token}\nLRANGE list -30 -1\n"));
         let write = batch(format!(
-            "INCR counter\nRPUSH list {token}\nSET {token} x PX 150\nSADD set a{token} b{token}\nSPOP set\n"
+            "INCR counter\nRPUSH list {token}\nSET {token} x PX 150\nSADD set a{token} b{token}\nSPOP set\nCOPY set copy REPLACE\n"
         ));
         let query = |query: Query| Call::Read { group, query: query.into(), linearizable: true };
         let log = |batch| Call::Write { group, ops: Ops::One(Op::Batch(batch).into()) };
@@ -158,7 +158,7 @@ impl Client {
             Step::Commit { version, .. } => {
                 let reads = vec![Watch { db: DB.into(), key: "list".into(), version }];
                 let basis = Speculation { now_ms, seed: token, reads, hold_ms: Some(20), ..Speculation::default() };
-                log(Batch { speculation: Some(Box::new(basis)), revision: Batch::REVISION, ..write })
+                log(Batch { speculation: Some(Box::new(basis)), ..write })
             }
             Step::Write => log(write),
         }
@@ -217,7 +217,7 @@ impl History {
 
     /// Returns the token's position.
     fn check_write(&mut self, client: &Client, replies: &Replies) -> Result<u64, &'static str> {
-        let [counter, len, _] = numbers(replies)[..] else { return Err("malformed replies") };
+        let [counter, len, _, _] = numbers(replies)[..] else { return Err("malformed replies") };
         require(counter == len, "a transaction ran in part")?;
         require(len > client.len_min, "an earlier write is lost")?;
         self.place(client.token, Some(len)).map(|()| len)

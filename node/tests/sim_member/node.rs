@@ -170,7 +170,7 @@ impl Node {
         if boot % 5 < 2 {
             // With these, a handful of keys makes a long read or a large write.
             (limits.stores.kv.slice_work, limits.stores.kv.chunk_bytes) = (8, 150);
-            limits.stores.cache.turn_budget = triune_cache::Budget(1_000);
+            limits.stores.cache.turn_budget = triune_cache::Budget(4_000);
         }
         let wall_ms = u64::try_from(self.clock.wall_ms_at(now)).unwrap_or(0);
         let config = MemberConfig {

@@ -79,12 +79,13 @@ pub(crate) fn candidates(command: &Command, request: Args, set: &SortedSet) -> O
     let form = match command.name.trim_end_matches("_ro") {
         "georadius" => Form::AroundPoint,
         "georadiusbymember" => Form::AroundMember,
-        "geosearch" => Form::Options,
+        "geosearch" | "geosearchstore" => Form::Options,
         _ => return None,
     };
-    let query = Query::default().parse(command, form, Options(request.get(2..)?), Some(set)).ok()?;
+    let options = Options(request.get(if command.name == "geosearchstore" { 3 } else { 2 }..)?);
+    let query = Query::default().parse(command, form, options, Some(set)).ok()?;
     let ranges = query.area?.ranks(query.centre?.0, set);
-    query.destination.is_none().then(|| ranges.map(|ranks| ranks.len()).sum())
+    Some(ranges.map(|ranks| ranks.len()).sum())
 }
 
 impl<'a> Query<'a> {

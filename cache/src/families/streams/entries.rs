@@ -6,7 +6,7 @@ use crate::error::{Error, Result};
 use crate::families::args::{Options, exactly, int, keyword, leading};
 use crate::families::{Args, Context};
 use crate::resp::{Writer, encode_request};
-use crate::value::{Edit, Header, Id, Side, Stream};
+use crate::value::{Collection, Edit, Header, Id, Side, Stream};
 
 /// The arguments of `XADD` and `XTRIM`:
 /// `key [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] [id field value ...]`
@@ -74,6 +74,12 @@ pub(crate) fn xadd(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn xtrim(cx: &mut Context, args: Args) -> Result {
     let change = Change::parse(cx.command, args)?;
     let node_entries = cx.db.stream_node_entries();
+    let stream = cx.db.get::<Stream>(change.key)?;
+    let (count, len) = stream.map_or((0, 0), |stream| (change.trim_count(stream, node_entries), stream.len()));
+    if cx.db.prefers_rebuild(count, len) {
+        cx.db.rebuild::<Stream>(change.key, |old, new| new.copy_without_first(old, count));
+        return cx.reply(|out| out.count(count));
+    }
     cx.db.edit(change.key, |stream| cx.out.count(change.trim(stream, node_entries)))
 }
 
@@ -189,6 +195,14 @@ impl<'a> Change<'a> {
 
     /// Returns the number of entries removed.
     fn trim(&self, stream: &mut Edit<'_, Stream>, node_entries: usize) -> usize {
+        let count = self.trim_count(stream, node_entries);
+        for _ in 0..count {
+            stream.remove(stream.first_id());
+        }
+        count
+    }
+
+    fn trim_count(&self, stream: &Stream, node_entries: usize) -> usize {
         // Entries that are gone have left the first node incomplete.
         let gone = (stream.header().added as usize).saturating_sub(stream.entries().len());
         let (node_entries, gone) = if node_entries == 0 { (NODE_ENTRIES, 0) } else { (node_entries, gone) };
@@ -196,9 +210,6 @@ impl<'a> Change<'a> {
         let mut count = self.excess(stream, limit.unwrap_or(usize::MAX));
         if self.approximate && count < stream.entries().len() {
             count = count.saturating_sub((gone + count) % node_entries);
-        }
-        for _ in 0..count {
-            stream.remove(stream.first_id());
         }
         count
     }

@@ -115,7 +115,7 @@ impl<'a> Session<'a> {
 
     /// Whether the round should end before the next command that can wait.
     pub(super) fn should_yield(&self) -> bool {
-        matches!(&self.store, Store::Durable(workspace) if workspace.entry_bytes() > ROUND_BYTES)
+        matches!(&self.store, Store::Durable(workspace) if workspace.entry_bytes() > ROUND_BYTES || workspace.has_much_work())
             || self.store.failure().is_some()
             || self.host.read().now >= self.ends_at
     }

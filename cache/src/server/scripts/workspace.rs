@@ -11,7 +11,7 @@ use prost::Message as _;
 use triune_transport::GroupId;
 
 use super::ScriptHost;
-use crate::durable::{Findings, command_seeds};
+use crate::durable::{Findings, command_seeds, copy_cost};
 use crate::hash::Rng;
 use crate::keyspace::{CATALOG_DB, Entry, RECEIPTS_DB};
 use crate::partition::SlotSet;
@@ -41,6 +41,9 @@ pub(in crate::server) struct Workspace {
     selected: u8,
     seeds: Rng,
     read_bytes: usize,
+    /// The work that `commands` will be for a replica, and the limit on it.
+    work: u64,
+    work_max: u64,
     /// The size that the replica will have after `commands`.
     pub(super) used_bytes: u64,
     /// The part of it that receipts take.
@@ -92,6 +95,8 @@ impl Workspace {
             selected: CATALOG_DB,
             seeds: command_seeds(seed),
             read_bytes: 0,
+            work: 0,
+            work_max: u64::MAX,
             used_bytes: 0,
             receipt_bytes: 0,
             failure: None,
@@ -109,6 +114,11 @@ impl Workspace {
     /// About the size of the log entry.
     pub(super) fn entry_bytes(&self) -> usize {
         self.commands.len() + self.read_bytes
+    }
+
+    /// Whether a further script could be refused for the work of earlier ones.
+    pub(super) fn has_much_work(&self) -> bool {
+        self.work > self.work_max / 16
     }
 
     /// The key must have been fetched, and nothing written yet.
@@ -143,6 +153,9 @@ impl Workspace {
             }
             self.keyspace.rng = Rng(seeds.next());
         }
+        let (work, start) =
+            (if call.command.is_write() { self.keyspace.cost_of(call).work } else { 0 }, out.buffer.len());
+        self.keyspace.spare_work.set(u64::MAX);
         self.keyspace.execute(call, out);
         // `LTRIM` has a notification even if it removes nothing, and only logged commands are notified.
         if call.command.is_write() && self.keyspace.change_mark() != mark || call.command.name == "ltrim" {
@@ -151,6 +164,12 @@ impl Workspace {
             }
             encode_request(call.args, &mut self.commands);
             self.seeds = seeds;
+            let unforeseen =
+                u64::MAX - self.keyspace.spare_work.get() + 4 * copy_cost((out.buffer.len() - start) as u64);
+            // The receipt must not turn a script that has kept to the limit into one that is refused.
+            if call.db != RECEIPTS_DB {
+                self.work = self.work.saturating_add(work).saturating_add(unforeseen);
+            }
             let grown = |total: u64| (total + self.keyspace.used_bytes()).saturating_sub(used_bytes);
             self.used_bytes = grown(self.used_bytes);
             if call.db == RECEIPTS_DB {
@@ -159,6 +178,8 @@ impl Workspace {
         }
         if self.entry_bytes() > ENTRY_BYTES_MAX || self.keyspace.used_bytes() > Speculation::COPIED_BYTES_MAX {
             self.failure = Some(Failure::Rejected(TOO_LARGE));
+        } else if self.work > self.work_max {
+            self.failure = Some(Failure::Rejected(Error::TOO_MUCH_WORK));
         }
     }
 
@@ -195,6 +216,7 @@ impl Workspace {
     pub(in crate::server) fn commit(&mut self, template: Batch, hold_ms: u64) -> Batch {
         let is_large =
             |(db, key): &&Key| self.keyspace.stored(*db, key).is_some_and(|entry| entry.bytes() > SMALL_BYTES);
+        self.basis.bytes_max = template.bytes_max;
         self.basis.wanted = self.fetched.keys().filter(is_large).map(|key| watch(key, 0)).collect();
         Batch {
             commands: if self.failure.is_none() { mem::take(&mut self.commands).into() } else { Bytes::new() },
@@ -279,7 +301,7 @@ impl Workspace {
             self.receipt_bytes = findings.receipt_bytes;
             self.keyspace.rng = Rng(self.basis.seed);
         }
-        self.shelf.clock_ms = findings.clock_ms;
+        (self.shelf.clock_ms, self.work_max) = (findings.clock_ms, findings.work_max);
         Some(findings)
     }
 }

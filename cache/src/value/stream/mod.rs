@@ -109,6 +109,19 @@ impl Edit<'_, Stream> {
         self.value.entries.insert(id, fields.into());
     }
 
+    /// Fills a new stream, whose rows are not recorded, with all of `old` but its first `count` entries.
+    pub(crate) fn copy_without_first(&mut self, old: &Stream, count: usize) {
+        let kept = old.entries.iter().rev().take(old.entries.len() - count);
+        let entries: BTreeMap<_, _> = kept.map(|(id, fields)| (*id, fields.clone())).collect();
+        entries.values().for_each(|fields| self.value.size.add(fields.len()));
+        (self.value.header, self.value.entries) = (old.header, entries);
+        for (name, Group { cursor, pending, consumers }) in &old.groups {
+            self.set_cursor(name, *cursor);
+            consumers.iter().for_each(|(member, state)| _ = self.touch_consumer(name, member, state.seen_ms));
+            pending.iter().for_each(|(id, delivery)| _ = self.deliver(name, *id, delivery.clone()));
+        }
+    }
+
     pub(crate) fn remove(&mut self, id: Id) -> bool {
         let Some(fields) = self.value.entries.remove(&id) else { return false };
         self.value.size.subtract(fields.len());

@@ -119,6 +119,18 @@ fn a_full_disk_stops_only_the_scripts_that_add_data() {
     assert_eq!(conns.map(|conn| world.output(conn)), ["+PONG", ":40", "-MISCONF", "$1 x"]);
 }
 
+#[test]
+fn a_script_whose_writes_would_hold_up_the_log_changes_nothing() {
+    let mut world = World::with_list(0);
+    world.log.replica.set_work_max(1_000_000);
+    let conn = world.connect(0, 9);
+    let sorts = |count| format!("for i = 1, {count} do redis.call('sort', 'list', 'alpha', 'store', 'out') end");
+    assert_has(world.eval(conn, &sorts(100)), "--cache-work-max");
+    world.check(conn, "EXISTS out", ":0");
+    assert_eq!(world.eval(conn, &sorts(10)), "$-1");
+    assert_eq!(world.eval(conn, "for i = 1, 100 do redis.call('sort_ro', 'list', 'alpha') end"), "$-1");
+}
+
 impl World {
     /// Database 9 has a list of 40 elements.
     fn with_list(maxmemory: u64) -> Self {

@@ -160,6 +160,14 @@ impl Lane {
         }
     }
 
+    pub(super) fn on_reading(&mut self, turn: &mut Turn<'_>, id: CommandId) {
+        let is_own = self.is_own(id);
+        self.on_deferred(turn, id);
+        if let Some((_, deadline)) = self.deferred.get_mut(&id.seq).filter(|_| is_own) {
+            *deadline = Nanos::MAX;
+        }
+    }
+
     pub(super) fn on_rejected(&mut self, turn: &mut Turn<'_>, id: CommandId, why: Rejection) {
         if id.session == 0 {
             // Not at once: the member that rejected the opening may remain the leader known here for a while.

@@ -175,6 +175,7 @@ impl Edge {
         match message {
             ToLane::Answered { id, header, result } => lane.on_answer(turn, id, header, result),
             ToLane::Deferred(id) => lane.on_deferred(turn, id),
+            ToLane::Reading(id) => lane.on_reading(turn, id),
             ToLane::Rejected(commands) => commands.into_iter().for_each(|(id, why)| lane.on_rejected(turn, id, why)),
             ToLane::Role(role) => lane.on_role(turn, role),
             ToLane::Session(session) => lane.on_session(turn, session),

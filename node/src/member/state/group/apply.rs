@@ -25,11 +25,12 @@ use crate::member::command::{CommandError, ControlOp, Envelope, OpenSession, pri
 use crate::member::ids::Ticket;
 use crate::member::queues::{ToGroup, ToLane, ToReplica, ToState, Turn};
 use crate::member::stores::auth::Principal;
+use crate::member::stores::cache::Cache;
 use crate::member::stores::engine::{Failure, Origin, Outcome, Step, Weight};
 use crate::member::stores::mq::MqStore;
 use crate::member::stores::system::SystemStore;
 use crate::member::stores::system::op::ConfigContext;
-use crate::member::stores::{Op, Ops};
+use crate::member::stores::{Listed, Op, Ops};
 
 /// A command whose operations are being executed.
 #[derive(Debug)]
@@ -199,7 +200,9 @@ impl Group {
             (Some(ticket), Some(result)) => self.answer(turn, ticket, result),
             (Some(ticket), None) => {
                 self.deferred.insert(ticket);
-                turn.push_lane(self.id, ToLane::Deferred(command));
+                // The cache defers only reads.
+                let is_read = entry.store == Cache::ID;
+                turn.push_lane(self.id, if is_read { ToLane::Reading(command) } else { ToLane::Deferred(command) });
             }
             (None, _) => {}
         }

@@ -1,4 +1,4 @@
-//! What only the leader does for the cache: it expires durable keys and prepares transactions with memory-class keys.
+//! What only the leader does for the cache: it expires and evicts durable keys and prepares transactions with memory-class keys.
 //!
 //! ```text
 //! prepare ─ Event::Prepare ─▶ door: fence, evaluate ─ Input::Prepared ─▶ log ─▶ execute
@@ -45,7 +45,7 @@ impl LeaderState for Cache {
 
     fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {
         self.sweeper = Sweeper::default();
-        self.gate.opens_at = None;
+        (self.gate.opens_at, self.evictor.retry_at) = (None, None);
         cx.emit(Event::Begin(epoch.0));
     }
 
@@ -85,7 +85,8 @@ impl LeaderState for Cache {
     }
 
     fn next_tick(&self) -> Option<Nanos> {
-        self.gate.opens_at.or_else(|| self.sweeper.next_tick(&self.durable))
+        let due = [self.evictor.next_tick(&self.durable), self.sweeper.next_tick(&self.durable)];
+        self.gate.opens_at.or(due.into_iter().flatten().min())
     }
 
     fn tick(&mut self, cx: &mut Context<Self>) {
@@ -97,6 +98,9 @@ impl LeaderState for Cache {
             if let Some(op) = self.prepare(cx, command, op) {
                 cx.prepared(command, op);
             }
+        }
+        if let Some(op) = self.evictor.tick(cx.now, &mut self.durable) {
+            cx.propose(op);
         }
         if let Some(op) = self.sweeper.tick(cx.now, &self.durable) {
             cx.propose(op);

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use triune_cache::partition::{Ownership, StepResult};
 use triune_cache::server::TxnId;
 use triune_cache::txn::{self, Txn};
-use triune_cache::{Batch, Budget, ChangedKeys, Classes, Replies, Stats};
+use triune_cache::{Batch, Budget, ChangedKeys, Classes, Policy, Replies, Stats};
 
 use super::{Finished, Job};
 
@@ -76,15 +76,24 @@ pub enum Event {
 /// This member's settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The work of one turn. An operation above it becomes an [`Event::Job`]. By default there is no limit.
+    /// The work of one turn. An operation or a read above it becomes an [`Event::Job`]. By default there is no limit.
     pub turn_budget: Budget,
     /// The classes of a new cluster, in case a transaction precedes the first owner.
     pub first_classes: Classes,
+    /// It applies to the groups that this member leads.
+    pub policy: Policy,
+    /// The memory limit until a write has stated one, or 0.
+    pub maxmemory: u64,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { turn_budget: Budget::UNLIMITED, first_classes: Classes::default() }
+        Self {
+            turn_budget: Budget::UNLIMITED,
+            first_classes: Classes::default(),
+            policy: Policy::default(),
+            maxmemory: 0,
+        }
     }
 }
 

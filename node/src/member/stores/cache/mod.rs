@@ -2,6 +2,8 @@
 //!
 //! The rules are in [`triune_cache::Durable`]. Values of the memory class are in neither rows nor digests.
 
+mod background;
+mod evictor;
 mod gate;
 mod job;
 mod leader;
@@ -14,8 +16,10 @@ use std::mem;
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
+use background::{Background, LongRead};
+use evictor::Evictor;
 use gate::Gate;
-use job::Work;
+use job::{Applied, Loan, Task, TaskResult, Work};
 pub use job::{Finished, Job};
 use leader::Preparations;
 pub use messages::{Answer, Event, Input, Limits, Query, Request};
@@ -30,6 +34,8 @@ use triune_transport::Nanos;
 use super::engine::{Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Setup, Step};
 use crate::member::error::{Refusal, StateError};
 use crate::member::ids::Ticket;
+use crate::member::limits::{Limit, LimitValues};
+use crate::member::status::Status;
 
 #[derive(Debug)]
 pub(crate) struct Cache {
@@ -37,6 +43,8 @@ pub(crate) struct Cache {
     /// As the door knows it.
     announced: Ownership,
     sweeper: Sweeper,
+    evictor: Evictor,
+    background: Background,
     gate: Gate,
     preparations: Preparations,
     first_classes: Classes,
@@ -45,8 +53,13 @@ pub(crate) struct Cache {
     budget: Budget,
     /// The rest of the paused operation, unless a job has it.
     work: Option<Work>,
-    /// The answer that a job has brought back.
-    answer: Option<Answer>,
+    /// What a job has brought back.
+    applied: Option<Applied>,
+    /// The ticket and the seed of the running operation.
+    origin: (Option<Ticket>, u64),
+    work_max: u64,
+    /// The highest estimate of a recent write, and when it is forgotten.
+    peak_work: (u64, Nanos),
     has_job: bool,
     /// The `Batch::tracker` of the running operation.
     tracker: Option<u64>,
@@ -63,7 +76,7 @@ impl Engine for Cache {
     type Input = Input;
     type Event = Event;
     type Limits = Limits;
-    type Stored = Box<Durable>;
+    type Stored = (Box<Durable>, Arc<dyn OrderedStore>);
 
     const TABLES: &'static [Table] = &[TABLE];
 
@@ -74,21 +87,26 @@ impl Engine for Cache {
             added.is_ok()
         })?;
         added?;
-        Ok(Box::new(loader.finish()?))
+        Ok((Box::new(loader.finish()?), Arc::clone(rows)))
     }
 
-    fn new(stored: Self::Stored, limits: &Limits, _: &Setup) -> Self {
+    fn new((stored, rows): Self::Stored, limits: &Limits, _: &Setup) -> Self {
         Self {
             durable: *stored,
             announced: Ownership::default(),
             sweeper: Sweeper::default(),
+            evictor: Evictor::new(limits.policy, limits.maxmemory),
+            background: Background::new(rows),
             gate: Gate::default(),
             preparations: Preparations::default(),
             first_classes: limits.first_classes,
             turn_budget: limits.turn_budget,
             budget: limits.turn_budget,
             work: None,
-            answer: None,
+            applied: None,
+            origin: (None, 0),
+            work_max: u64::MAX,
+            peak_work: (0, Nanos::ZERO),
             has_job: false,
             tracker: None,
             rows: StoreBatch::default(),
@@ -96,11 +114,17 @@ impl Engine for Cache {
         }
     }
 
-    fn install(&mut self, cx: &mut Context<Self>, stored: Self::Stored) {
+    fn install(&mut self, cx: &mut Context<Self>, (stored, rows): Self::Stored) {
         self.durable = *stored;
+        self.background.install(rows);
         self.rows = StoreBatch::default();
         cx.emit(Event::Installed);
         self.announce(cx);
+    }
+
+    fn set_limits(&mut self, limits: &LimitValues) {
+        self.work_max = limits.get(Limit::CacheWork);
+        self.durable.set_work_max(self.work_max.saturating_mul(UNITS_PER_LIMIT));
     }
 
     fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), Refusal> {
@@ -127,11 +151,16 @@ impl Engine for Cache {
         }
         self.preparations.executed(origin.command, held);
         self.sweeper.applied(cx.now, &op);
+        self.evictor.applied(&op);
         self.gate.applying(&op);
+        self.origin = (origin.ticket, origin.seed);
         let stamp = Stamp { now_ms: origin.stamp_ms, seed: origin.seed };
         self.tracker = if let Op::Batch(batch) = &op { batch.tracker } else { None };
         self.work = Some(match op {
-            Op::Batch(batch) => Work::Batch(Run::new(batch, stamp, origin.ticket.is_some())),
+            Op::Batch(batch) => {
+                Work::Batch(Run::new(batch, stamp, origin.ticket.is_some()).with_read_budget(self.turn_budget))
+            }
+            Op::Evict(eviction) => Work::Evict(eviction, stamp),
             Op::Txn(txn) => Work::Txn(txn, held, stamp),
             Op::Step(step) => Work::Step(step, stamp, origin.ticket.is_some()),
             Op::Expire(keys_max) => Work::Expire(keys_max as usize, stamp),
@@ -142,9 +171,9 @@ impl Engine for Cache {
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<Answer> {
         self.budget = self.turn_budget;
         let step = self.advance(cx);
-        if self.work.is_some() {
+        if let Some(work) = self.work.take() {
             let (durable, rows) = (mem::take(&mut self.durable), mem::take(&mut self.rows));
-            cx.emit(Event::Job(Box::new(Job { durable, work: self.work.take(), rows })));
+            cx.emit(Event::Job(Box::new(Job(Task::Apply(Box::new(Loan { durable, rows }), work)))));
             self.has_job = true;
         }
         Ok(step)
@@ -174,6 +203,7 @@ impl Engine for Cache {
 
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.reads.retain(|(ticket, ..)| !tickets.contains(ticket));
+        self.background.cancel(tickets);
     }
 
     fn input(&mut self, cx: &mut Context<Self>, input: Input) {
@@ -183,10 +213,15 @@ impl Engine for Cache {
                     cx.prepared(command, Op::Txn(txn));
                 }
             }
-            Input::Finished(finished) => {
-                let Finished { durable, answer, rows } = *finished;
-                (self.durable, self.answer, self.rows, self.has_job) = (durable, Some(answer), rows, false);
-            }
+            // These bypass the inbox, so another job may hold the keyspace.
+            Input::Finished(finished) => match finished.0 {
+                TaskResult::Applied(loan, applied) => {
+                    (self.durable, self.rows, self.applied, self.has_job) =
+                        (loan.durable, loan.rows, Some(applied), false);
+                }
+                TaskResult::Read((ticket, replies)) => self.background.on_read(cx, ticket, replies),
+                TaskResult::Freed(rows) => self.background.on_freed(cx, rows),
+            },
         }
     }
 
@@ -198,6 +233,10 @@ impl Engine for Cache {
 
     fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
         self.budget = self.turn_budget;
+        self.background.turn(cx, &mut self.durable);
+        if cx.now > self.peak_work.1 {
+            self.peak_work.0 = 0;
+        }
         while self.budget != Budget(0)
             && let Some((ticket, batch, now_ms)) = self.reads.pop_front()
         {
@@ -213,29 +252,58 @@ impl Engine for Cache {
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
         batch.ops.extend(mem::take(&mut self.rows).ops);
         job::take_rows(&mut self.durable, batch);
+        self.background.take_rows(&self.durable, batch);
+    }
+
+    fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {
+        self.background.rows_done(cx, durable);
     }
 
     fn digest(&self) -> u64 {
         self.durable.digest()
     }
+
+    fn report(&self, status: &mut Status) {
+        status.usage.record(Limit::CacheWork.setting(), self.peak_work.0 / UNITS_PER_LIMIT, self.work_max);
+        if self.evictor.bytes_max > 0 {
+            status.usage.record("cache.maxmemory", self.durable.keyspace().stats().used_bytes, self.evictor.bytes_max);
+        }
+    }
 }
 
 impl Cache {
     fn advance(&mut self, cx: &mut Context<Self>) -> Step<Answer> {
-        let answer = self.answer.take().or_else(|| job::advance(&mut self.work, &mut self.durable, &mut self.budget));
-        let Some(answer) = answer else { return Step::Paused };
+        let applied = self.applied.take().or_else(|| job::advance(&mut self.work, &mut self.durable, &mut self.budget));
+        let answer = match applied {
+            None => return Step::Paused,
+            Some(Applied::Batch(run)) => self.finish(cx, run),
+            Some(Applied::Other(answer)) => Some(answer),
+        };
         if let Some(keys) = self.durable.take_changes(self.tracker) {
             cx.emit(Event::Changed(keys));
         }
-        self.gate.applied(cx.now, &answer);
-        if let Answer::Step(_) | Answer::Txn(_) = answer {
+        self.gate.applied(cx.now, answer.as_ref().unwrap_or(&Answer::Done));
+        if let Some(Answer::Step(_) | Answer::Txn(_)) = answer {
             self.announce(cx);
         }
         let ready = self.durable.take_ready();
         if ready.as_ref().is_none_or(|keys| !keys.is_empty()) {
             cx.emit(Event::Ready(ready));
         }
-        Step::Done(answer)
+        answer.map_or(Step::Deferred, Step::Done)
+    }
+
+    /// Returns `None` for a long read, which is answered later.
+    fn finish(&mut self, cx: &mut Context<Self>, run: Run) -> Option<Answer> {
+        if run.work() >= self.peak_work.0 {
+            self.peak_work = (run.work(), cx.now.after(PEAK_KEPT));
+        }
+        match (run.finish(), self.origin) {
+            (Ok(replies), _) => return Some(Answer::Replies(replies)),
+            (Err(batch), (Some(ticket), seed)) => self.background.add_read(cx, LongRead { ticket, batch, seed }),
+            (Err(_), (None, _)) => {}
+        }
+        None
     }
 
     fn announce(&mut self, cx: &mut Context<Self>) {
@@ -245,7 +313,7 @@ impl Cache {
         }
     }
 
-    /// A read may use a whole budget. A longer one goes through the log, where it can become a job.
+    /// A read may use a whole budget. A longer one goes through the log, and from there to the saved rows.
     fn read_batch(&mut self, batch: Batch, now_ms: u64) -> Answer {
         let mut left = self.turn_budget;
         let replies = self.durable.read(&batch, now_ms, &mut left);
@@ -262,6 +330,9 @@ fn refusal(error: TxnError) -> Refusal {
     }
 }
 
+/// The setting counts in microseconds, and a [`Budget`] in nanoseconds.
+const UNITS_PER_LIMIT: u64 = 1_000;
+const PEAK_KEPT: Nanos = Nanos::from_secs(60);
 const TABLE: Table = Table(8);
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use triune_cache::partition::Step;
 use triune_cache::txn::Txn;
-use triune_cache::{Batch, Class};
+use triune_cache::{Batch, Class, Eviction};
 
 use crate::member::command::{Body, CommandError, Payload};
 use crate::member::stores::engine::{Operation, Weight};
@@ -20,6 +20,8 @@ pub enum Op {
     Txn(Txn),
     /// Removes up to this many expired keys. The leader proposes it.
     Expire(u32),
+    /// Sets the eviction policy of the durable class and deletes keys. The leader proposes it.
+    Evict(Eviction),
     /// Changes slots or owners.
     Step(Step),
 }
@@ -37,6 +39,7 @@ impl Operation for Op {
                 body.sections.push(step.into_bytes());
                 body.put_field(STEP, &());
             }
+            Self::Evict(eviction) => body.put_field(EVICT, &eviction),
             Self::Txn(txn) => body.put_field(TXN, &txn),
             Self::Expire(keys_max) => body.put_field(EXPIRE, &keys_max),
         }
@@ -53,6 +56,7 @@ impl Operation for Op {
                 Self::Batch(batch)
             }
             STEP => Self::Step(payload.next().and_then(Step::from_bytes).ok_or(CommandError::Malformed)?),
+            EVICT => Self::Evict(Message::decode(field)?),
             TXN => Self::Txn(Message::decode(field)?),
             EXPIRE => Self::Expire(Message::decode(field)?),
             op => return Err(CommandError::Unknown { op }),
@@ -95,4 +99,5 @@ const TXN: u32 = 65;
 const EXPIRE: u32 = 66;
 /// Members from before `Batch::revision` would ignore that field.
 const REVISED_BATCH: u32 = 67;
+const EVICT: u32 = 68;
 const STEP: u32 = 72;

@@ -29,7 +29,7 @@ fn draw(rng: &mut Rng) -> Op {
             .into(),
         _ => "BLPOP l 0\nRENAME a b\n".to_owned(),
     };
-    Op::Batch(Batch { bytes_max: 900, ..batch(commands) })
+    Op::Batch(Batch { bytes_max: 900, revision: if n == 0 { Batch::REVISION } else { 0 }, ..batch(commands) })
 }
 
 #[test]

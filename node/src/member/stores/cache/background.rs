@@ -1,0 +1,150 @@
+//! Work that runs beside the log: long reads, and freeing what was deleted.
+//!
+//! ```text
+//! long read ─▶ waiting ─ take_rows ─▶ covered ─ the rows are durable ─▶ job on a view of them ─▶ answer
+//! deletion ──▶ garbage ─ job ─▶ dead rows ─ a slice in each flush ─▶ gone
+//! ```
+
+use std::collections::BTreeSet;
+use std::ops::Bound::{Included, Unbounded};
+use std::sync::Arc;
+
+use triune_cache::{Batch, Checkpoint, DeadRows, Durable, Replies};
+use triune_storage::{OrderedStore, StoreBatch, StoreView};
+
+use super::job::Task;
+use super::{Answer, Cache, Event, Job, TABLE};
+use crate::member::error::Refusal;
+use crate::member::ids::Ticket;
+use crate::member::stores::engine::Context;
+
+#[derive(Debug)]
+pub(super) struct Background {
+    pub(super) rows: Arc<dyn OrderedStore>,
+    /// Bounded by the number of connections.
+    waiting: Vec<LongRead>,
+    /// The reads whose entries are in the flush in flight.
+    covered: Option<(Checkpoint, Vec<LongRead>)>,
+    /// The number of reads that jobs are running.
+    running: usize,
+    dead_rows: DeadRows,
+    is_freeing: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct LongRead {
+    pub(super) ticket: Ticket,
+    pub(super) batch: Box<Batch>,
+    pub(super) seed: u64,
+}
+
+/// A long read, with the rows that it runs on.
+pub(super) struct Reading {
+    view: Box<dyn StoreView>,
+    checkpoint: Checkpoint,
+    read: LongRead,
+}
+
+impl Background {
+    pub(super) fn new(rows: Arc<dyn OrderedStore>) -> Self {
+        let dead_rows = DeadRows::default();
+        Self { rows, waiting: Vec::new(), covered: None, running: 0, dead_rows, is_freeing: false }
+    }
+
+    pub(super) fn add_read(&mut self, cx: &mut Context<Cache>, read: LongRead) {
+        self.waiting.push(read);
+        cx.request_flush(true);
+    }
+
+    pub(super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.waiting.retain(|read| !tickets.contains(&read.ticket));
+    }
+
+    pub(super) fn turn(&mut self, cx: &mut Context<Cache>, durable: &mut Durable) {
+        if !self.is_freeing
+            && let Some(garbage) = durable.take_garbage()
+        {
+            self.is_freeing = true;
+            cx.emit(Event::Job(Box::new(Job(Task::Free(garbage)))));
+        }
+    }
+
+    pub(super) fn on_freed(&mut self, cx: &mut Context<Cache>, rows: DeadRows) {
+        self.is_freeing = false;
+        self.dead_rows.append(rows);
+        cx.request_flush(false);
+    }
+
+    pub(super) fn on_read(&mut self, cx: &mut Context<Cache>, ticket: Ticket, replies: Option<Replies>) {
+        self.running -= 1;
+        cx.answer(ticket, replies.map(Answer::Replies).ok_or(Refusal::Busy));
+        self.request_flush(cx);
+    }
+
+    /// Follows the replica's own rows.
+    pub(super) fn take_rows(&mut self, durable: &Durable, batch: &mut StoreBatch) {
+        batch.ops.extend(durable.take_dead_rows(&mut self.dead_rows).map(|key| (TABLE, key.into(), None)));
+        if let count @ 1.. = self.startable() {
+            self.covered = Some((durable.checkpoint(), self.waiting.drain(..count).collect()));
+        }
+    }
+
+    pub(super) fn rows_done(&mut self, cx: &mut Context<Cache>, are_durable: bool) {
+        if let Some((checkpoint, reads)) = self.covered.take() {
+            for read in reads {
+                match are_durable.then(|| self.rows.view()) {
+                    Some(Ok(view)) => {
+                        self.running += 1;
+                        let reading = Reading { view, checkpoint: checkpoint.clone(), read };
+                        cx.emit(Event::Job(Box::new(Job(Task::Read(reading)))));
+                    }
+                    Some(Err(_)) => cx.answer(read.ticket, Err(Refusal::Busy)),
+                    None => cx.answer(read.ticket, Err(Refusal::NoSpace)),
+                }
+            }
+        }
+        self.request_flush(cx);
+    }
+
+    /// The flush in flight is void. Dead rows stay dead in the new state, which is a later one.
+    pub(super) fn install(&mut self, rows: Arc<dyn OrderedStore>) {
+        self.rows = rows;
+        self.waiting.extend(self.covered.take().into_iter().flat_map(|(_, reads)| reads));
+    }
+
+    fn startable(&self) -> usize {
+        self.waiting.len().min(READS_MAX - self.running)
+    }
+
+    fn request_flush(&self, cx: &mut Context<Cache>) {
+        if self.startable() > 0 || !self.dead_rows.is_empty() {
+            cx.request_flush(self.startable() > 0);
+        }
+    }
+}
+
+impl Reading {
+    /// The read fails if a snapshot has replaced the rows, or if they cannot be read. Its client may repeat it.
+    pub(super) fn run(self) -> (Ticket, Option<Replies>) {
+        let Self { view, checkpoint, read: LongRead { ticket, batch, seed } } = self;
+        let mut failure = None;
+        let first_error = &mut failure;
+        let scan = move |from: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
+            if first_error.is_none() {
+                *first_error = view.scan(TABLE, (Included(from), Unbounded), false, visit).err();
+            }
+        };
+        let replies = checkpoint.read(*batch, seed, Box::new(scan)).map_err(|error| error.to_string());
+        let result = failure.map_or(replies, |error| Err(error.to_string()));
+        (ticket, result.inspect_err(|error| tracing::warn!(error, "a long read of the cache has failed")).ok())
+    }
+}
+
+impl std::fmt::Debug for Reading {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Reading").field("read", &self.read).finish_non_exhaustive()
+    }
+}
+
+/// Each takes a thread and a copy of its keys. With only one, a very long read would stop all others.
+const READS_MAX: usize = 4;

@@ -56,6 +56,8 @@ limits! {
         "Maximum number of watch streams and of calls that wait for a lock or an election";
     EtcdBufferBytes [] "etcd.buffer_bytes_max" "etcd-buffer-bytes-max" 512 MiB,
         "Maximum size of unfinished requests and unread responses";
+    EtcdWork [15] "etcd.work_max" "etcd-work-max" 500_000,
+        "Most work that the reads of one writing transaction may take, in units of about a microsecond";
 
     // The cache: numbers 20 to 39.
     CacheWork [30] "cache.work_max" "cache-work-max" 500_000,

@@ -37,6 +37,7 @@ mod check_request;
 mod cursor;
 mod digest;
 mod error;
+mod estimate;
 mod hash;
 mod index;
 mod lease;

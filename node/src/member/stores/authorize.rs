@@ -37,7 +37,7 @@ impl Checker<'_> {
         match op {
             Op::Kv(kv::Op::Put(op)) => self.put(op),
             Op::Kv(kv::Op::DeleteRange(op)) => self.change(&op.key, &op.range_end, op.prev_kv),
-            Op::Kv(kv::Op::Txn(op)) => self.txn(op),
+            Op::Kv(kv::Op::Txn(op) | kv::Op::UnlimitedTxn(op)) => self.txn(op),
             Op::Kv(kv::Op::LeaseGrant(_)) => true,
             Op::Kv(kv::Op::LeaseRevoke(op)) => self.lease(Write, op.id),
             Op::Cache(cache::Op::Txn(txn)) => txn.is_allowed_by(self.account.cache_rules()),

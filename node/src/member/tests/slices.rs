@@ -149,6 +149,8 @@ fn a_large_deletion_is_atomic_and_does_not_block_heartbeats() {
         c.step(leader, MachineInput::Timeout);
         assert!(c.sent(leader, Channel::Heartbeat) > heartbeats);
         assert!(c.member(leader).is_mid_entry());
+        let probe = c.ask(leader, Call::IsApplying);
+        assert!(c.nodes[leader].answers.get(&probe).is_some_and(|(_, reply)| reply.is_ok()));
 
         assert_eq!(value_of(c.call(leader, range(all()))), None);
         c.run_for(Nanos::from_secs(1));
@@ -156,6 +158,22 @@ fn a_large_deletion_is_atomic_and_does_not_block_heartbeats() {
         let [_created, deletion] = &c.nodes[leader].watched[&StreamId(1)][..] else { panic!("not one response") };
         assert_eq!(deletion.events.iter().filter(|event| event.prev_kv.is_some()).count(), KEYS);
     }
+}
+
+#[test]
+fn a_writing_transaction_that_reads_too_much_is_refused_on_every_member() {
+    let mut c = filled(3);
+    let reads = |op: RangeOp| vec![mvcc::Request::Range(op); 127];
+    let write = || mvcc::Request::Put(mvcc::PutOp { key: "witness".into(), ..<_>::default() });
+    let revision = c.member(0).store().revision();
+    let refused = c.call(0, txn(reads(all()).into_iter().chain([write()])));
+    assert!(matches!(refused, Err(Refusal::Invalid(text)) if text.contains("--etcd-work-max")));
+    assert_eq!(c.member(0).store().revision(), revision);
+
+    let first = mvcc::Request::Range(RangeOp { limit: 1, ..all() });
+    c.call(0, txn([first, mvcc::Request::Range(all()), mvcc::Request::DeleteRange(delete_all()), write()])).unwrap();
+    c.run_for(Nanos::from_secs(1));
+    c.check_digests();
 }
 
 #[test]

@@ -25,6 +25,8 @@ pub enum Op {
     Put(mvcc::PutOp),
     DeleteRange(mvcc::DeleteRangeOp),
     Txn(mvcc::TxnOp),
+    /// A transaction from before the limit on work. Only old logs have it.
+    UnlimitedTxn(mvcc::TxnOp),
     Compact(mvcc::CompactOp),
     /// For id 0, the member draws an id.
     LeaseGrant(mvcc::LeaseGrantOp),
@@ -154,11 +156,12 @@ impl Operation for Op {
         match &self {
             Self::Put(op) => body.put_field(32, op),
             Self::DeleteRange(op) => body.put_field(33, op),
-            Self::Txn(op) => body.put_field(34, op),
+            Self::UnlimitedTxn(op) => body.put_field(34, op),
             Self::Compact(op) => body.put_field(35, op),
             Self::LeaseGrant(op) => body.put_field(36, op),
             Self::LeaseRevoke(op) => body.put_field(37, op),
             Self::LeaseCheckpoint(op) => body.put_field(38, op),
+            Self::Txn(op) => body.put_field(48, op),
         }
     }
 
@@ -166,11 +169,12 @@ impl Operation for Op {
         Ok(match number {
             32 => Self::Put(Message::decode(field)?),
             33 => Self::DeleteRange(Message::decode(field)?),
-            34 => Self::Txn(Message::decode(field)?),
+            34 => Self::UnlimitedTxn(Message::decode(field)?),
             35 => Self::Compact(Message::decode(field)?),
             36 => Self::LeaseGrant(Message::decode(field)?),
             37 => Self::LeaseRevoke(Message::decode(field)?),
             38 => Self::LeaseCheckpoint(Message::decode(field)?),
+            48 => Self::Txn(Message::decode(field)?),
             op => return Err(CommandError::Unknown { op }),
         })
     }
@@ -178,7 +182,7 @@ impl Operation for Op {
     fn weight(&self) -> Weight {
         match self {
             Self::Put(_) | Self::LeaseGrant(_) => Weight::Growing,
-            Self::Txn(txn) if has_put(txn) => Weight::Growing,
+            Self::Txn(txn) | Self::UnlimitedTxn(txn) if has_put(txn) => Weight::Growing,
             _ => Weight::Neutral,
         }
     }
@@ -189,7 +193,7 @@ impl Op {
         match self {
             Self::Put(op) => mvcc::check_put(op).map_err(refusal).and_then(|()| check_new_key(&op.key)),
             Self::DeleteRange(op) => mvcc::check_delete_range(op).map_err(refusal).and_then(|()| check_key(&op.key)),
-            Self::Txn(op) => check_txn(op, limits),
+            Self::Txn(op) | Self::UnlimitedTxn(op) => check_txn(op, limits),
             Self::LeaseGrant(op) => {
                 while op.id == 0 {
                     op.id = (rng.draw() >> 1).cast_signed();
@@ -203,7 +207,7 @@ impl Op {
 
     pub(super) fn as_txn(&self) -> Result<&mvcc::TxnOp, Refusal> {
         match self {
-            Self::Txn(txn) => Ok(txn),
+            Self::Txn(txn) | Self::UnlimitedTxn(txn) => Ok(txn),
             _ => Err(Refusal::Invalid("only a transaction can commit together with other stores".into())),
         }
     }

@@ -7,6 +7,7 @@ mod reads;
 mod watch;
 mod writes;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ use triune_txn::mvcc::{self, Budget};
 use super::engine::{Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Setup, Step};
 use crate::member::error::{KvError, Refusal, StateError};
 use crate::member::ids::Ticket;
+use crate::member::limits::{Limit, LimitValues};
 use crate::member::mark::Mark;
 use crate::member::rng::Rng;
 use crate::member::status::Status;
@@ -46,6 +48,10 @@ pub(crate) struct KvStore {
     removals: Vec<Ticket>,
     flush_in_flight: Option<mvcc::FlushMark>,
     slice_work: usize,
+    work_max: usize,
+    /// The estimate of the longest transaction since `peak_since`.
+    peak_work: Cell<usize>,
+    peak_since: Nanos,
     election_min: Nanos,
     bindings: Bindings,
     reported_revision: mvcc::Revision,
@@ -85,6 +91,9 @@ impl Engine for KvStore {
             removals: Vec::new(),
             flush_in_flight: None,
             slice_work: limits.slice_work,
+            work_max: usize::MAX,
+            peak_work: Cell::new(0),
+            peak_since: setup.now,
             election_min: setup.election_min,
         }
     }
@@ -95,6 +104,10 @@ impl Engine for KvStore {
         self.watches.hub.resync(&self.store);
         self.reads.on_installed();
         self.report_installed(cx);
+    }
+
+    fn set_limits(&mut self, limits: &LimitValues) {
+        self.work_max = limits.len(Limit::EtcdWork);
     }
 
     fn admit(op: &mut Op, limits: &Limits, rng: &mut Rng) -> Result<(), Refusal> {
@@ -110,11 +123,12 @@ impl Engine for KvStore {
     }
 
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<Answer> {
+        self.check_work(&op)?;
         let (index, store) = (origin.index, &mut self.store);
         self.watches.on_write(cx.now);
         let sliced = match op {
             Op::DeleteRange(op) => SlicedWrite::Delete(mvcc::DeleteWrite::new(store, index, op)),
-            Op::Txn(op) => SlicedWrite::Txn(mvcc::TxnWrite::new(store, index, op)),
+            Op::Txn(op) | Op::UnlimitedTxn(op) => SlicedWrite::Txn(mvcc::TxnWrite::new(store, index, op)),
             Op::LeaseRevoke(op) => SlicedWrite::Revoke(mvcc::RevokeWrite::new(store, index, op), op.id),
             Op::Put(op) => {
                 let mvcc::Applied { result, events } = store.apply_put(index, &op)?;
@@ -137,6 +151,7 @@ impl Engine for KvStore {
     }
 
     fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
+        self.check_work(op)?;
         Ok(self.store.compares_hold(&op.as_txn()?.compares)?)
     }
 
@@ -146,7 +161,7 @@ impl Engine for KvStore {
     }
 
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<Answer> {
-        let Op::Txn(txn) = op else { unreachable!("`check` accepts only transactions") };
+        let (Op::Txn(txn) | Op::UnlimitedTxn(txn)) = op else { unreachable!("`check` accepts only transactions") };
         self.watches.on_write(cx.now);
         self.write_slice(cx, SlicedWrite::Txn(mvcc::TxnWrite::decided(&self.store, origin.index, txn, held)))
     }
@@ -181,6 +196,9 @@ impl Engine for KvStore {
 
     fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
         self.write_budget = write_budget(self.slice_work);
+        if cx.now.since(self.peak_since) > PEAK_KEPT {
+            (self.peak_work, self.peak_since) = (Cell::new(0), cx.now);
+        }
         self.watches.turn(cx, &self.store)?;
         self.reads.turn(&self.store, |ticket, result| cx.answer(ticket, result))
     }
@@ -217,6 +235,7 @@ impl Engine for KvStore {
 
     fn report(&self, status: &mut Status) {
         status.db_bytes_in_use += self.store.approx_bytes();
+        status.usage.record(Limit::EtcdWork.setting(), self.peak_work.get() as u64, self.work_max as u64);
         status.keys = self.store.keys_len() as u64;
         status.watchers = self.watches.hub.watch_counts().0 as u64;
         status.leases = self.store.leases().len() as u64;
@@ -224,6 +243,15 @@ impl Engine for KvStore {
 }
 
 impl KvStore {
+    /// A transaction that writes holds up the log while it reads.
+    fn check_work(&self, op: &Op) -> Result<(), Refusal> {
+        let Op::Txn(txn) = op else { return Ok(()) };
+        let work =
+            self.store.reading_work(txn, self.work_max.saturating_mul(UNITS_PER_LIMIT)).div_ceil(UNITS_PER_LIMIT);
+        self.peak_work.update(|peak| peak.max(work));
+        if work > self.work_max { Err(Refusal::Invalid(TOO_MUCH_WORK.into())) } else { Ok(()) }
+    }
+
     fn write_slice(&mut self, cx: &mut Context<Self>, write: SlicedWrite) -> Outcome<Answer> {
         match write.step(&mut self.store, &mut self.watches.hub, &mut self.lease_clock, &mut self.write_budget)? {
             Sliced::Done(result) => {
@@ -261,6 +289,12 @@ impl<E: std::error::Error + Into<KvError>> From<mvcc::ApplyError<E>> for Failure
 const fn write_budget(slice_work: usize) -> Budget {
     Budget::new(slice_work.saturating_mul(8))
 }
+
+/// The setting counts in microseconds, and a [`Budget`] in steps of about 20 ns.
+const UNITS_PER_LIMIT: usize = 50;
+const PEAK_KEPT: Nanos = Nanos::from_secs(60);
+const TOO_MUCH_WORK: &str =
+    "the transaction writes and reads too many keys; read them in a separate request, or raise --etcd-work-max";
 
 #[cfg(test)]
 mod tests {

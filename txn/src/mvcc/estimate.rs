@@ -1,0 +1,94 @@
+//! Estimates what a writing transaction will read, before it changes anything.
+//!
+//! The result may refuse a log entry, so it depends only on replicated state: not on what is in memory, and not on how
+//! far a compaction has been swept.
+
+use super::budget::cost;
+use super::index::Span;
+use super::op::{CompareTarget, RangeOp, Request, RequestOp, Revision, SortOrder, SortTarget, TxnOp};
+use super::store::Store;
+
+struct Estimate<'a> {
+    store: &'a Store,
+    /// In the units of [`Budget`](super::Budget).
+    work: usize,
+    work_max: usize,
+    /// What the earlier puts may add to any read.
+    written: usize,
+    has_deleted: bool,
+}
+
+impl Store {
+    /// Estimates the compares and the longer branch in the units of [`Budget`](super::Budget), up to a little above
+    /// `work_max`. That takes at most a quarter of the work. The first deletion of a range is free.
+    #[must_use]
+    pub fn reading_work(&self, op: &TxnOp, work_max: usize) -> usize {
+        let mut estimate = Estimate { store: self, work: 0, work_max, written: 0, has_deleted: false };
+        estimate.txn(op);
+        estimate.work
+    }
+}
+
+impl Estimate<'_> {
+    /// The depth of nesting is limited when the request is decoded.
+    fn txn(&mut self, op: &TxnOp) {
+        for compare in &op.compares {
+            let needs_rows = matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease);
+            self.walk(Span::new(&compare.key, &compare.range_end), 0, if needs_rows { usize::MAX } else { 0 });
+        }
+        let mut other = Self { ..*self };
+        self.branch(&op.success);
+        other.branch(&op.failure);
+        (self.work, self.written) = (self.work.max(other.work), self.written.max(other.written));
+        self.has_deleted |= other.has_deleted;
+    }
+
+    fn branch(&mut self, steps: &[RequestOp]) {
+        for request in steps.iter().filter_map(|step| step.request.as_ref()) {
+            match request {
+                Request::Txn(op) => self.txn(op),
+                Request::Range(op) => self.walk(Span::new(&op.key, &op.range_end), op.revision, rows_read(op)),
+                Request::Put(op) => {
+                    self.written += (op.key.len() + op.value.len()) / 64;
+                    self.walk(Span::Point(&op.key), 0, usize::from(op.prev_kv || op.ignore_value));
+                }
+                Request::DeleteRange(op) if op.range_end.is_empty() => {}
+                // Later deletions may visit the same keys again.
+                Request::DeleteRange(op) if self.has_deleted => self.walk(Span::new(&op.key, &op.range_end), 0, 0),
+                Request::DeleteRange(_) => self.has_deleted = true,
+            }
+        }
+    }
+
+    /// Visits a range, of which up to `rows` pairs are read.
+    fn walk(&mut self, span: Span<'_>, revision: Revision, mut rows: usize) {
+        let Store { index, compacted, revision: current, .. } = self.store;
+        // The request fails with any other revision.
+        let revision = if (*compacted.max(&1)..=*current).contains(&revision) { revision } else { *current };
+        self.work += cost::TREE + if rows > 0 { self.written } else { 0 };
+        for (_, versions) in index.range(span) {
+            if self.work > self.work_max {
+                return;
+            }
+            let head = versions.head();
+            if !head.is_tombstone() || head.rev().main >= *compacted {
+                self.work += 4 * cost::KEY;
+            }
+            if let Some(point) = versions.live_at(revision).filter(|_| rows > 0) {
+                rows -= 1;
+                self.work += cost::SEEK + cost::row(point.bytes() as usize);
+            }
+        }
+    }
+}
+
+fn rows_read(op: &RangeOp) -> usize {
+    let filters = [op.min_mod_revision, op.max_mod_revision, op.min_create_revision, op.max_create_revision];
+    let reads_the_first =
+        op.sort_target() == SortTarget::Key && op.sort_order() != SortOrder::Descend && filters == [0; 4];
+    match usize::try_from(op.limit) {
+        _ if op.count_only => 0,
+        Ok(limit @ 1..) if reads_the_first => limit,
+        _ => usize::MAX,
+    }
+}

@@ -116,10 +116,14 @@ impl KafkaDoor {
 
     pub(super) async fn delete_named(&self, rights: &Rights, names: Vec<String>) -> Vec<DeletableTopicResult> {
         let names = distinct(names);
-        let mut allowed = Vec::new();
+        let mut allowed: Vec<String> = Vec::new();
         let mut check = |name| rights.topic(Need::Manage, name).map(|()| allowed.push(lookup_name(name).into()));
         let checks = names.iter().map(|name| Ok(check(name)?)).collect();
-        let results = merge(checks, topics_of(self.write(Op::DeleteTopics(allowed)).await, names.len(), Kind::Admin));
+        let mut deleted = Vec::new();
+        for part in allowed.chunks(DELETIONS_PER_ENTRY) {
+            deleted.extend(topics_of(self.write(Op::DeleteTopics(part.to_vec())).await, part.len(), Kind::Admin));
+        }
+        let results = merge(checks, deleted);
         let responses = names.into_iter().zip(results).map(|(name, result)| {
             let (error_code, error_message) = self.outcome(result);
             DeletableTopicResult { name: Some(name), topic_id: 0, error_code, error_message }
@@ -251,3 +255,5 @@ fn validate(rights: &Rights, topic: &CreatableTopic, majority: usize) -> Result<
 
 /// Leaves a number to the broker.
 const DEFAULT: i32 = -1;
+/// Each deleted topic visits every consumer group, and the log waits meanwhile.
+const DELETIONS_PER_ENTRY: usize = 32;

@@ -33,7 +33,7 @@ fn one_client_cannot_exhaust_or_block_the_port() {
     let client = &mut member.connect();
     metrics_follow_the_traffic(member, client);
     a_large_fetch_does_not_stay_in_memory(client);
-    one_request_deletes_at_most_1000_topics(client);
+    one_request_deletes_more_topics_than_one_entry_may(client);
     unread_responses_are_bounded_and_block_nobody(member, client);
     a_consumer_that_does_not_read_holds_one_response(member, client);
     a_bad_partition_does_not_hold_back_the_others(member, client);
@@ -71,15 +71,11 @@ fn a_large_fetch_does_not_stay_in_memory(client: &mut Client) {
     assert_eq!(client.call(&request).responses[0].partitions.len(), 5_000);
 }
 
-fn one_request_deletes_at_most_1000_topics(client: &mut Client) {
-    for (count, code) in [(1_001, ErrorCode::INVALID_REQUEST), (1_000, ErrorCode::NONE)] {
-        let topic_names = ["wide".into()].into_iter().chain((1..count).map(|n| format!("t{n}"))).collect();
-        assert_eq!(
-            client.call(&DeleteTopicsRequest { topics: Vec::new(), topic_names, timeout_ms: 0 }).responses[0]
-                .error_code,
-            code
-        );
-    }
+fn one_request_deletes_more_topics_than_one_entry_may(client: &mut Client) {
+    let topic_names = (0..1_000).map(|n| format!("t{n}")).chain(["wide".into()]).collect();
+    let responses = client.call(&DeleteTopicsRequest { topics: Vec::new(), topic_names, timeout_ms: 0 }).responses;
+    let deleted = responses.iter().filter(|response| response.error_code == ErrorCode::NONE);
+    assert_eq!(deleted.map(|response| response.name.as_deref()).collect::<Vec<_>>(), [Some("wide")]);
 }
 
 fn unread_responses_are_bounded_and_block_nobody(member: &Member, client: &mut Client) {

@@ -74,6 +74,7 @@ pub use partitioner::partition_for_key;
 pub use pattern::Pattern;
 pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
 pub use queue::delay::{DELAY_PARTITIONS_MAX, Due, Release, Scheduler};
+pub use queue::fence::Fence;
 pub use queue::fetch::{FETCH_BYTES_MAX, Fetch, FetchPartition, FetchPlan, Fetched, Prefetch};
 pub use queue::isolation::Aborted;
 pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};

@@ -81,7 +81,7 @@ pub use self::dial::{DialError, exchange};
 pub use self::hello::{HELLO_PAYLOAD_BYTES_MAX, HELLO_TEXT_BYTES_MAX, Hello, HelloError, Refusal};
 pub use self::inbound::Exchange;
 pub use self::stats::TcpStats;
-pub use self::stream::{Security, Stream, starts_tls};
+pub use self::stream::{Security, Stream, Unread, starts_tls};
 #[cfg(feature = "tls")]
 pub use self::tls::{PeerTls, server_name};
 

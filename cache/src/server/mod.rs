@@ -284,6 +284,11 @@ impl Server {
         self.next_tick.min(owner).min(self.transfers.next_deadline()).min(self.durable_waiters.next_deadline())
     }
 
+    /// Returns the connection that waits for this [`Effect::Durable`] or [`Effect::User`], if one does.
+    pub fn caller_of(&self, call: u64) -> Option<ConnectionId> {
+        self.calls.get(&call).copied()
+    }
+
     /// Returns the totals since the start.
     pub fn counters(&self) -> Counters {
         self.counters

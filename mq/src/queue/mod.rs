@@ -11,6 +11,7 @@
 
 pub(crate) mod cleanup;
 pub(crate) mod delay;
+pub(crate) mod fence;
 pub(crate) mod fetch;
 pub(crate) mod isolation;
 pub(crate) mod offsets;
@@ -34,6 +35,7 @@ use bytes::Bytes;
 use prost::Message;
 use triune_storage::{OrderedStore, StoreBatch, StoreError};
 
+use self::fence::Marks;
 use self::isolation::Isolation;
 use self::partitions::Partitions;
 use self::plan::Store;
@@ -63,6 +65,7 @@ pub struct Queue {
     quotas: Quotas,
     changed_quotas: BTreeSet<QuotaKey>,
     outbox: Outbox,
+    marks: Marks,
 }
 
 /// A batch and its destination.
@@ -160,6 +163,7 @@ impl Queue {
             producers: Producers::load(&*view)?,
             isolation: Isolation::load(&*view)?,
             outbox: Outbox::load(&*view)?,
+            marks: Marks::load(&*view)?,
         })
     }
 
@@ -341,6 +345,7 @@ impl Queue {
         self.producers.take_rows(batch);
         self.isolation.take_rows(batch);
         self.outbox.take_rows(batch);
+        self.marks.take_rows(batch);
     }
 
     /// Ends a checkpoint: all rows taken so far are committed. Evicts the oldest committed records until memory holds

@@ -13,7 +13,7 @@ use crate::wire::{
     DecodeError, DescribedTransaction, ErrorCode, ListedTransaction, OffsetCommitRequest, TopicPartitions, from_stored,
     to_stored,
 };
-use crate::{Append, Appended, QueueError, group};
+use crate::{Append, Appended, Queue, QueueError, group};
 
 /// Holds the transactions. Replicas that apply the same operations in the same order are equal.
 #[derive(Debug, Default, PartialEq)]
@@ -57,6 +57,17 @@ impl Coordinator {
             code => QueueError::Transaction(code),
         })?;
         all.queue.append_admitted(append, all.stamp_ms)
+    }
+
+    /// Before an abort, repeats its [marks](crate::Fence) in the other shards of the transaction. A batch or an offset
+    /// that is still on its way there could otherwise enter the next transaction.
+    pub fn mark_branches(&self, queue: &mut Queue, op: &Op, subjects: &[u64]) {
+        let aborted = self.by_id.get(&op.transactional_id).filter(|it| op.aborts() && it.producer == op.producer);
+        for participant in aborted.into_iter().flat_map(|it| it.participants.range(Participant::Shard(0)..)) {
+            if let Participant::Shard(shard) = participant {
+                queue.send(*shard, &Message::Mark(subjects.to_vec()));
+            }
+        }
     }
 
     /// Takes time in proportion to the answer, or to all ids for [`Query::List`].
@@ -162,6 +173,7 @@ impl Coordinator {
             Action::End { commit } => {
                 self.change(id, stamp_ms, |transaction| transaction.end(scope, sender, *commit, op.v2))
             }
+            Action::Cancel => self.change(id, stamp_ms, |transaction| transaction.cancel(scope, sender)),
             Action::Expire { number } => self.change(id, stamp_ms, |transaction| transaction.expire(scope, *number)),
         }
     }

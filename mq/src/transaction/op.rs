@@ -44,6 +44,9 @@ pub enum Action {
         /// Otherwise it aborts.
         commit: bool,
     },
+    /// Aborts in version 1 of the protocol, and also succeeds if the transaction never began here or has timed out. It is
+    /// only for a producer that does not abort after a commit with an unknown outcome.
+    Cancel,
     /// Aborts a transaction that has timed out. Proposed by [`Timers`](super::Timers).
     Expire {
         /// Tells it from later transactions in the same epoch.
@@ -103,6 +106,11 @@ impl Op {
         if let Action::CommitOffsets(request) = &self.action { &request.group_id } else { &self.transactional_id }
     }
 
+    /// Whether the producer asks to abort its transaction.
+    pub const fn aborts(&self) -> bool {
+        matches!(self.action, Action::End { commit: false } | Action::Cancel)
+    }
+
     /// Encodes the operation for the log.
     pub fn to_bytes(&self) -> Bytes {
         to_stored(self)
@@ -126,6 +134,7 @@ impl Wire for Action {
             4 => Self::CommitOffsets(reader.read()?),
             5 => Self::End { commit: reader.read()? },
             6 => Self::Expire { number: reader.read()? },
+            7 => Self::Cancel,
             _ => return Err(DecodeError::Malformed("unknown transaction operation")),
         })
     }
@@ -138,6 +147,7 @@ impl Wire for Action {
             Self::CommitOffsets(request) => writer.variant(4, request),
             Self::End { commit } => writer.variant(5, commit),
             Self::Expire { number } => writer.variant(6, number),
+            Self::Cancel => 7_i8.encode(writer),
         }
     }
 }

@@ -108,6 +108,15 @@ impl Transaction {
         if self.state == State::complete(commit) { Ok(()) } else { Err(ErrorCode::INVALID_TXN_STATE) }
     }
 
+    pub(super) fn cancel(&mut self, scope: &mut Scope<'_, '_>, sender: Producer) -> Result<(), ErrorCode> {
+        // After a timeout, the producer asks for the new epoch with `init`.
+        if !(self.is_previous(sender) && self.state == State::CompleteAbort) {
+            self.check(sender)?;
+            self.decide(scope, false, false);
+        }
+        Ok(())
+    }
+
     /// The new epoch keeps the producer from committing the rest of the transaction as a new one.
     pub(super) fn expire(&mut self, scope: &mut Scope<'_, '_>, number: u64) -> Result<(), ErrorCode> {
         if !self.is_ongoing() || number != self.number {

@@ -15,9 +15,8 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
-use triune_transport::tcp::Stream;
 
-use super::{Client, ConnectionLimit, User};
+use super::{Client, ClientStream, ConnectionLimit, User};
 use crate::tls::{PortTls, common_name};
 
 /// A listening port with a connection limit.
@@ -41,7 +40,7 @@ pub struct Connection {
 impl Connection {
     /// Completes the TLS handshake if the port has one, then runs `handle`. Both count against the limit, and
     /// are dropped if the connection is replaced before it has logged in.
-    pub async fn serve<F: Future<Output = ()>>(self, handle: impl FnOnce(Stream, Client) -> F) {
+    pub async fn serve<F: Future<Output = ()>>(self, handle: impl FnOnce(ClientStream, Client) -> F) {
         let Self { socket, mut client, tls, replaced } = self;
         let _place = client.place.clone();
         let serving = async {
@@ -53,7 +52,8 @@ impl Connection {
             if let Some(name) = stream.peer_certificate().and_then(|certificate| common_name(certificate)) {
                 client.user = User::Certificate(name.into());
             }
-            handle(stream, client).await;
+            let (stream, presence) = ClientStream::new(stream);
+            presence.scope(async { handle(stream, client).await }).await;
         };
         let _replaced = Abortable::new(serving, replaced).await;
     }
@@ -72,7 +72,7 @@ impl Acceptor {
     /// Dropping the future aborts all connections.
     pub async fn serve<H, F>(mut self, mut stop: watch::Receiver<bool>, handle: H)
     where
-        H: FnOnce(Stream, Client) -> F + Clone + Send + 'static,
+        H: FnOnce(ClientStream, Client) -> F + Clone + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
         let mut tasks = JoinSet::new();

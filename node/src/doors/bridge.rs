@@ -4,6 +4,7 @@
 //! 2. Dropping a waiter removes it from the table and cancels its call.
 //! 3. Watch responses of a stream arrive in order; the bytes on their way are bounded by the member's credit.
 //! 4. Returned credit and stream closures are retried while the member is busy. Otherwise a stream would stall or leak.
+//! 5. A write is sent again only while its client is still there.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -20,8 +21,10 @@ use triune_txn::mvcc;
 use super::Gauges;
 use super::auth::{self, AuthSettings, Logins};
 use super::catch_up::CatchUp;
+use super::kafka;
+use super::presence::Presence;
 use super::views::{View, ViewSource};
-use crate::member::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, StreamId};
+use crate::member::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, Resend, StreamId};
 use crate::member::limits::LimitValues;
 use crate::member::stores::auth::Accounts;
 use crate::member::stores::kv::WatchRequest;
@@ -119,9 +122,10 @@ pub struct Bridge {
     next: AtomicU64,
     pub(super) auth: auth::State,
     pub(super) catch_up: CatchUp,
+    pub(super) progress: kafka::Progress,
     gauges: Gauges,
     topology: watch::Sender<Topology>,
-    calls: Mutex<HashMap<u64, oneshot::Sender<Answer>>>,
+    calls: Mutex<HashMap<u64, (oneshot::Sender<Answer>, Presence)>>,
     streams: Mutex<HashMap<u64, mpsc::UnboundedSender<WatchItem>>>,
     /// Closed streams that the member was too busy to learn about. Retried with the next request.
     gone: Mutex<Vec<StreamId>>,
@@ -152,6 +156,7 @@ impl Bridge {
         Self {
             auth: auth::State::new(settings),
             catch_up: CatchUp::default(),
+            progress: kafka::Progress::default(),
             gauges: Gauges::default(),
             port: OnceLock::new(),
             views: OnceLock::new(),
@@ -276,7 +281,7 @@ impl Bridge {
     ) -> impl Future<Output = Result<(Header, Reply), CallError>> + '_ {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (answer, waiter) = oneshot::channel();
-        self.calls.lock().insert(id, answer);
+        self.calls.lock().insert(id, (answer, Presence::current()));
         let place = WaiterGuard { bridge: self, id };
         let queued = self.request(Request::Call { id: RequestId(id), within, needs_leader, call });
         async move {
@@ -305,11 +310,17 @@ impl Bridge {
 
     /// Delivers an output that is meant for a door, and returns any other.
     pub fn deliver(&self, output: Output) -> Option<Output> {
+        self.progress.follow(&output);
         match output {
+            Output::Store { event: Event::Mq(_), .. } => None,
             Output::Reply { id, header, result } => {
-                if let Some(waiter) = self.calls.lock().remove(&id.0) {
+                if let Some((waiter, _)) = self.calls.lock().remove(&id.0) {
                     let _ = waiter.send((header, result));
                 }
+                None
+            }
+            Output::Resend(resend) => {
+                self.confirm(resend);
                 None
             }
             Output::Store { header, event: Event::Kv(kv::Event::Responses { stream, responses, bytes }), .. } => {
@@ -332,6 +343,20 @@ impl Bridge {
     pub fn close(&self) {
         self.calls.lock().clear();
         self.streams.lock().clear();
+    }
+
+    /// Lets the member send the writes whose clients still wait. The others end with an unknown outcome.
+    fn confirm(&self, mut resend: Resend) {
+        resend.retain(|id| {
+            let presence = self.calls.lock().get(&id.0).map(|(_, presence)| presence.clone());
+            let waits = presence.map_or(Some(false), |presence| presence.waits());
+            if waits == Some(false) {
+                self.calls.lock().remove(&id.0);
+                let _asked_again_if_lost = self.request(Request::Cancel(id));
+            }
+            waits == Some(true)
+        });
+        let _asked_again_if_lost = self.request(Request::Resend(resend));
     }
 
     fn push(&self, stream: StreamId, item: WatchItem) {

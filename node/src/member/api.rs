@@ -3,7 +3,7 @@
 //! The member holds no channels. A call carries an id chosen by its door, and the reply carries the id back.
 
 use triune_consensus::{Role, SnapshotEvent, SnapshotOp};
-use triune_storage::{DiskSpace, StoreBatch};
+use triune_storage::{DiskSpace, Epoch, StoreBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
 use triune_txn::mvcc;
 
@@ -26,6 +26,8 @@ pub enum Request {
     Call { id: RequestId, within: Option<Nanos>, needs_leader: bool, call: Call },
     /// The client no longer waits for this call. A write may still take effect.
     Cancel(RequestId),
+    /// Answers [`Output::Resend`] with the writes whose clients still wait.
+    Resend(Resend),
     /// A one-way message to a store.
     Store { group: GroupId, input: Input },
     /// Like `Store`, for the result that a paused entry waits for. It overtakes the messages behind that entry.
@@ -166,6 +168,8 @@ pub enum AlarmAction {
 pub enum Output {
     /// Answers a [`Request::Call`].
     Reply { id: RequestId, header: Header, result: Result<Reply, Refusal> },
+    /// Remove the writes whose clients have gone, and send the rest back as [`Request::Resend`].
+    Resend(Resend),
     /// A one-way message from a store.
     Store { group: GroupId, header: Header, event: Event },
     /// Commit this on another thread, then send [`Request::Flushed`] or [`Request::FlushRefused`].
@@ -191,6 +195,24 @@ pub enum Output {
     HandOver { group: GroupId, epoch: u64, candidates: Vec<NodeId> },
     /// Follows [`Request::Drain`] when this member no longer leads any group.
     Drained,
+}
+
+/// Writes that have waited, and could go to the leader now. Their clients may have given up meanwhile, and gone on at
+/// another member. Such a write must not overtake what its client did next.
+#[derive(Clone, Debug)]
+pub struct Resend {
+    pub(super) group: GroupId,
+    /// The answer is void in any other epoch.
+    pub(super) epoch: Epoch,
+    /// Each call with the sequence number of its command.
+    pub(super) calls: Vec<(RequestId, u64)>,
+}
+
+impl Resend {
+    /// Keeps the calls for which `waits` holds.
+    pub fn retain(&mut self, mut waits: impl FnMut(RequestId) -> bool) {
+        self.calls.retain(|(id, _)| waits(*id));
+    }
 }
 
 /// Rows to commit, atomically for each group. Each file has at most one flush in flight.

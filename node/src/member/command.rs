@@ -92,6 +92,13 @@ impl Body {
         self.head.reserve_exact(message::encoded_len(number, op));
         message::encode(number, op, &mut self.head);
     }
+
+    /// Returns the fields that `encode` puts, instead of adding them to the head. Its sections are added.
+    pub(crate) fn nested(&mut self, encode: impl FnOnce(&mut Self)) -> Bytes {
+        let outer = std::mem::take(&mut self.head);
+        encode(self);
+        std::mem::replace(&mut self.head, outer).into()
+    }
 }
 
 /// Decodes the principal of a head. A command without one comes from the member itself, or was checked by its door.

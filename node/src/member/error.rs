@@ -91,6 +91,9 @@ pub enum Refusal {
     /// Only the leader serves this call. Retry there.
     #[error("not leader")]
     NotLeader,
+    /// A later request of the same client may have been applied first, so this one was not. Retry if it still matters.
+    #[error("the request was delayed, and a later one may have overtaken it")]
+    Late,
     /// Too many requests wait here; this one was never proposed. Try again later.
     #[error("too many requests")]
     Busy,

@@ -421,6 +421,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
             Err(refusal) => turn.reply(id, state.first().header(), Err(refusal)),
         },
         Request::Cancel(id) => turn.queues.edge.push_back(ToEdge::Cancel(id)),
+        Request::Resend(resend) => turn.push_lane(resend.group, ToLane::Resend(resend)),
         Request::Store { group, input } => turn.push_group(group, ToGroup::Input(input)),
         Request::Resume { group, input } => state.step_group(turn, group, ToGroup::Input(input)),
         Request::Flushed(file) => turn.queues.state.push_back(ToState::Flushed(file)),

@@ -240,6 +240,7 @@ pub(super) enum ToLane {
         sessions: Box<SessionTable>,
     },
     Rejected(Vec<(CommandId, Rejection)>),
+    Resend(super::api::Resend),
     Answered {
         id: CommandId,
         header: Header,

@@ -22,9 +22,8 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tonic::codegen::Service;
-use triune_transport::tcp::Stream;
 
-use crate::doors::{Acceptor, Client, Place};
+use crate::doors::{Acceptor, Client, ClientStream, Place, Presence};
 use crate::member::stores::auth::Accounts;
 
 use super::authority::AuthorityRewriter;
@@ -63,7 +62,8 @@ pub(super) async fn serve_grpc(
                 () = overdue => {}
             }
         };
-        connection::serve(DoorStream::new(stream), WithClient(routes, Arc::new(client)), end)
+        let serving = connection::serve(DoorStream::new(stream), WithClient(routes, Arc::new(client)), end);
+        Presence::current().cancelling_in_band().scope(serving)
     };
     acceptor.serve(closing, serve).await;
 }
@@ -118,7 +118,7 @@ impl<S: Service<Request<B>>, B> Service<Request<B>> for WithClient<S> {
 
 /// A client's socket, with the handshake timeout and the repair of `:authority`.
 struct DoorStream {
-    stream: Stream,
+    stream: ClientStream,
     /// Bytes that must still arrive before the deadline.
     missing_bytes: usize,
     deadline: Pin<Box<Sleep>>,
@@ -128,7 +128,7 @@ struct DoorStream {
 }
 
 impl DoorStream {
-    fn new(stream: Stream) -> Self {
+    fn new(stream: ClientStream) -> Self {
         let deadline = Box::pin(sleep_until(Instant::now() + HANDSHAKE_TIMEOUT));
         Self {
             stream,
@@ -205,7 +205,7 @@ mod tests {
         let listener = bind("etcd", SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
         for (text, ended) in [(&b"P"[..], true), (&[7; FIRST_BYTES][..], false)] {
             let (mut client, server) = connect(&listener).await;
-            let mut door = DoorStream::new(server.into());
+            let mut door = DoorStream::new(ClientStream::new(server.into()).0);
             client.write_all(text).await.unwrap();
             // Ask for one byte more than was sent, so that the read waits.
             let mut received = vec![0; text.len() + 1];

@@ -43,7 +43,7 @@ pub struct QueueClients {
     placement: Option<Placement>,
     next_value: u64,
     seen: Records,
-    transactional: TransactionalClient,
+    pub transactional: TransactionalClient,
 }
 
 #[derive(Debug)]
@@ -95,8 +95,7 @@ impl QueueClients {
             && self.transactional.open.is_none()
             && self.rng.below(2) == 0
         {
-            self.transactional.open = Some((id, member));
-            return Some((member, self.transactional.call(shard)));
+            return Some((member, self.transactional.call((id, member), shard, &mut self.rng)?));
         }
         let mut client = self.idle.swap_remove(self.rng.index(self.idle.len())?);
         let call = match self.placement.map(|placement| GroupId(placement.shard_of(client.partition))) {
@@ -117,7 +116,9 @@ impl QueueClients {
     }
 
     pub fn waits_for(&self, id: RequestId) -> bool {
-        self.open.contains_key(&id) || self.transactional.open.is_some_and(|(open, _)| open == id)
+        self.open.contains_key(&id)
+            || self.transactional.late.contains(&id)
+            || self.transactional.open.is_some_and(|(open, _)| open == id)
     }
 
     pub fn is_idle(&self) -> bool {
@@ -135,6 +136,12 @@ impl QueueClients {
         result: Result<Reply, Refusal>,
         counters: &mut Counters,
     ) -> Result<(), String> {
+        if self.transactional.late.remove(&id) {
+            if result == Err(Refusal::Late) {
+                counters.hit(crate::transactions::SOMETIMES[4]);
+            }
+            return Ok(());
+        }
         if self.transactional.open.take_if(|(open, _)| *open == id).is_some() {
             return self.transactional.answered(result, &mut self.rng, counters);
         }

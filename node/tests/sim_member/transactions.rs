@@ -3,28 +3,34 @@
 //!
 //! It repeats a request at random members until it gets an answer. Its timeout is short, so leaders abort some of its
 //! transactions. Both partitions must finally show exactly the numbers whose commits were acknowledged.
+//!
+//! Some requests get stuck, as in the socket of a paused member. The producer repeats them or aborts, and they arrive
+//! during a later transaction. In version 1 of the protocol, only their fences tell them from that transaction's own.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
 use triune_mq::transaction::{self, Action, Producer, Sender};
 use triune_mq::wire::{self, ErrorCode};
 use triune_mq::{
-    Append, Batch, CommittedFilter, Fetch, FetchPartition, NewTopic, Placement, Plan, Queue, QueueError, Record,
+    Append, Batch, CommittedFilter, Fence, Fetch, FetchPartition, NewTopic, Placement, Plan, Queue, QueueError, Record,
     Sequence, Shard, group, tables,
 };
 use triune_node::member::api::{Call, Refusal, Reply, RequestId};
 use triune_node::member::stores::mq::{Answer, Op, Query};
+use triune_node::member::stores::{self, Ops};
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
 /// What many seeds together must have seen.
-pub const SOMETIMES: [&str; 4] = [
+pub const SOMETIMES: [&str; 5] = [
     "Kafka transaction committed",
     "Kafka transaction aborted",
     "Kafka transaction lost",
     "Kafka transaction over groups",
+    "late Kafka request refused",
 ];
 
 /// The topic and the transactional id.
@@ -42,8 +48,18 @@ pub struct TransactionalClient {
     producer: Producer,
     number: i64,
     committed: Vec<i64>,
-    /// A delayed Init fenced the producer while it waited for these commits.
-    unknown: Vec<i64>,
+    /// The version of the protocol. It is drawn again with each epoch.
+    v2: bool,
+    /// The next sequence number of each partition.
+    sequences: [i32; 2],
+    /// No copy of the current step's request has been made.
+    is_first_try: bool,
+    /// Requests that no member has read yet, with the number of their transaction.
+    stuck: Vec<(i64, Call)>,
+    /// The calls that they have become. Nobody waits for these.
+    pub late: BTreeSet<RequestId>,
+    /// What each member has reported about each group.
+    marks: BTreeMap<(usize, GroupId), u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -60,7 +76,37 @@ enum Step {
 }
 
 impl TransactionalClient {
-    pub fn call(&self, shard: Shard) -> Call {
+    pub fn marked(&mut self, member: usize, group: GroupId, marks: u64) {
+        self.marks.insert((member, group), marks);
+    }
+
+    /// Returns the producer's next call or a late one, or nothing if the request gets stuck.
+    pub fn call(&mut self, (id, member): (RequestId, usize), shard: Shard, rng: &mut Rng) -> Option<Call> {
+        if self.stuck.first().is_some_and(|(number, _)| *number < self.number) && rng.below(4) == 0 {
+            self.late.insert(id);
+            return Some(self.stuck.remove(0).1);
+        }
+        let mut call = self.request(shard);
+        if let Call::Write { group, ops: Ops::One(stores::Op::Mq(op)) } = &mut call
+            && let Some(fence) = op.fence()
+        {
+            let seen = self.marks.get(&(member, *group)).copied().unwrap_or(0);
+            *op = Op::Fenced((Fence { seen, connection: id.0, ..fence }, op.clone()).into());
+        }
+        let is_first_try = std::mem::take(&mut self.is_first_try);
+        if matches!(self.step, Step::Create | Step::Locate) || rng.below(12) > 0 {
+            self.open = Some((id, member));
+            return Some(call);
+        }
+        self.stuck.push((self.number, call));
+        // Like librdkafka, it then uses the sequence number of an unacknowledged batch again.
+        if is_first_try && !matches!(self.step, Step::Init | Step::End(_)) && rng.coin() {
+            self.step = Step::End(false);
+        }
+        None
+    }
+
+    fn request(&self, shard: Shard) -> Call {
         let (transactional_id, Producer { id: producer_id, epoch }) = (NAME.into(), self.producer);
         let (producer, action) = match self.step {
             Step::Create => return Call::write(Op::CreateTopics(vec![NewTopic::new(NAME, 2)])),
@@ -72,16 +118,18 @@ impl TransactionalClient {
             Step::AddGroup => (self.producer, Action::AddGroup(GROUP.into())),
             Step::SendOffset => (self.producer, Action::CommitOffsets(offset_commit(self.number))),
             Step::Send(partition) => {
+                let first = self.sequences[partition as usize];
                 let record = Record { timestamp_ms: self.number, ..Record::default() };
-                let batch = Batch::build_transactional(&[record], Sequence { producer_id, epoch, first: 0 });
+                let batch = Batch::build_transactional(&[record], Sequence { producer_id, epoch, first });
                 let appends = vec![Append { topic: NAME.into(), partition, batch }];
-                return Call::write(Op::ProduceAs(Sender { transactional_id, v2: true }.into(), appends))
+                return Call::write(Op::ProduceAs(Sender { transactional_id, v2: self.v2 }.into(), appends))
                     .in_group(GroupId(self.placement.shard_of(partition)));
             }
             Step::Init => (Producer::default(), Action::Init { timeout_ms: [2000, 300][self.number as usize % 2] }),
+            Step::End(false) if !self.v2 => (self.producer, Action::Cancel),
             Step::End(commit) => (self.producer, Action::End { commit }),
         };
-        let op = transaction::Op { transactional_id, producer, v2: true, action };
+        let op = transaction::Op { transactional_id, producer, v2: self.v2, action };
         let group = GroupId(shard.of_name(op.routing_name()));
         Call::write(Op::Transaction(op.into())).in_group(group)
     }
@@ -95,6 +143,10 @@ impl TransactionalClient {
         use transaction::Answer::{Failed, Partitions, Producer};
         let is_spread = self.placement != Placement::default();
         let Ok(Reply::Mq(answer)) = result else { return Ok(()) };
+        if let (Step::Send(partition), Answer::Produce(results)) = (self.step, &answer) {
+            self.sequences[partition as usize] += i32::from(results[0].is_ok());
+        }
+        self.is_first_try = true;
         self.step = match (self.step, answer) {
             (Step::Create, _) => Step::Locate,
             (Step::Locate, Answer::Topics(topics)) => {
@@ -117,9 +169,8 @@ impl TransactionalClient {
             (Step::Send(_), Answer::Produce(results)) if results[0] == Err(QueueError::StaleProducerEpoch) => {
                 Step::Init
             }
-            (Step::End(commit), Answer::Transaction(Failed(code))) => {
+            (Step::End(_), Answer::Transaction(Failed(_))) => {
                 counters.hit(SOMETIMES[2]);
-                self.unknown.extend((commit && code == ErrorCode::PRODUCER_FENCED).then_some(self.number));
                 Step::Init
             }
             (step, Answer::Transaction(Producer(producer))) => {
@@ -130,8 +181,11 @@ impl TransactionalClient {
                     }
                     self.committed.extend(commit.then_some(self.number));
                 }
+                if producer != self.producer {
+                    (self.sequences, self.v2) = ([0; 2], rng.below(3) == 0);
+                }
                 (self.producer, self.number) = (producer, self.number + 1);
-                if is_spread { Step::AddPartitions } else { Step::Send(0) }
+                if is_spread || !self.v2 { Step::AddPartitions } else { Step::Send(0) }
             }
             other => return Err(format!("Kafka transaction: unexpected {other:?}")),
         };
@@ -145,8 +199,7 @@ impl TransactionalClient {
         if offset.as_ref() != first.last() {
             return Err(format!("Kafka transactions: the offset is {offset:?} after {first:?}"));
         }
-        let is_unknown =
-            |number: &i64| self.unknown.contains(number) || (self.step, self.number) == (Step::End(true), *number);
+        let is_unknown = |number: &i64| (self.step, self.number) == (Step::End(true), *number);
         if first == second && first.iter().filter(|number| !is_unknown(number)).eq(&self.committed) {
             return Ok(());
         }

@@ -1,11 +1,14 @@
 //! One type for plain and encrypted connections, so that the code above it is compiled once.
 
 use std::io::{self, IoSlice};
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::mem::MaybeUninit;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, Waker};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::task::unconstrained;
 
 #[cfg(feature = "tls")]
 use super::tls;
@@ -58,7 +61,35 @@ pub(super) enum Kind {
     Tls(Box<tls::Session>),
 }
 
+/// What the socket of a [`Stream`] has received and not yet passed on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unread {
+    /// The connection is open and quiet.
+    Nothing,
+    /// The connection is open, and the next read returns data.
+    Bytes,
+    /// The other end has closed or reset the connection, possibly after sending more bytes.
+    End,
+}
+
 impl Stream {
+    /// Looks into the socket without reading. It asks the kernel, because what the runtime knows is out of date just
+    /// after the process was stopped.
+    pub fn unread(&self) -> Unread {
+        match SockRef::from(self.socket()).peek(&mut [MaybeUninit::uninit()]) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Unread::Nothing,
+            Ok(0) | Err(_) => Unread::End,
+            // Only the runtime's events show an end that waits behind bytes.
+            Ok(_) => {
+                let ready = pin!(unconstrained(self.socket().ready(Interest::READABLE)));
+                match ready.poll(&mut Context::from_waker(Waker::noop())) {
+                    Poll::Ready(Ok(ready)) if ready.is_read_closed() => Unread::End,
+                    _ => Unread::Bytes,
+                }
+            }
+        }
+    }
+
     pub(super) fn socket(&self) -> &TcpStream {
         match &self.0 {
             Kind::Plain(socket) => socket,

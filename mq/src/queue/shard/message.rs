@@ -28,6 +28,8 @@ pub(crate) enum Message {
     Join(String, Branch),
     /// The transaction of this id is decided.
     End(String, Marker),
+    /// Marks the subjects of a request that the sender has applied.
+    Mark(Vec<u64>),
     /// For the topic with this number, and not for a later one of the same name.
     Append(u64, Append),
     /// The coordinator of a share group has changed its start offsets.
@@ -77,6 +79,7 @@ impl Delivery {
                 }
                 Message::ResetShare(reset) => all.queue.reset_windows(&reset),
                 Message::DeleteShare(id) => all.queue.shares.forget(&id, |_| true),
+                Message::Mark(subjects) => all.queue.mark(&subjects, 0),
                 Message::AbortAll => transactions.branches.abort_all(all, self.stream),
                 Message::Join(id, branch) => transactions.branches.join(id, branch),
                 Message::End(id, marker) => transactions.branches.end(all, id, marker),
@@ -138,6 +141,7 @@ impl Wire for Message {
             }
             7 => Self::KeepTopics(reader.read()?),
             8 => Self::AbortAll,
+            9 => Self::Mark(reader.read()?),
             20 => Self::ResetShare(reader.read()?),
             21 => Self::DeleteShare(reader.read()?),
             _ => return Err(MALFORMED),
@@ -155,6 +159,7 @@ impl Wire for Message {
             Self::KeepTopics(numbers) => writer.variant(7, numbers),
             Self::ResetShare(reset) => writer.variant(20, reset),
             Self::DeleteShare(id) => writer.variant(21, id),
+            Self::Mark(subjects) => writer.variant(9, subjects),
             Self::AbortAll => 8_i8.encode(writer),
             Self::Join(id, branch) => {
                 writer.variant(4, id);

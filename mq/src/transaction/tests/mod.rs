@@ -316,3 +316,25 @@ fn cleanup_respects_aborted_and_open_transactions() {
         .scan_keys(crate::tables::ABORTED_TRANSACTIONS, all, &mut |_| panic!("a row is left"))
         .unwrap();
 }
+
+#[test]
+fn a_producer_can_cancel_what_never_began_or_has_timed_out_unless_it_is_fenced() {
+    let mut broker = Broker::new(false);
+    let a = broker.init("a");
+    assert_eq!([ABORT, Action::Cancel].map(|end| broker.act("a", a, end)), [Err(ErrorCode::INVALID_TXN_STATE), Ok(a)]);
+    for (first, end) in [(0, COMMIT), (1, Action::Cancel)] {
+        broker.act("a", a, add("t", [0])).unwrap();
+        broker.send("a", &record(a, first, first.into())).unwrap();
+        assert_eq!([end, Action::Cancel].map(|end| broker.act("a", a, end)), [Ok(a); 2]);
+    }
+    assert_eq!(broker.committed(), [0]);
+
+    broker.act("a", a, add("t", [0])).unwrap();
+    let expire = broker.proposals_after(TIMEOUT_MS).remove(0);
+    broker.apply(&expire).unwrap();
+    broker.act("a", a, Action::Cancel).unwrap();
+    assert_eq!(broker.act("a", a, add("t", [0])), Err(ErrorCode::PRODUCER_FENCED));
+    let next = broker.act("a", a, INIT).unwrap();
+    broker.init("a");
+    assert_eq!(broker.act("a", next, Action::Cancel), Err(ErrorCode::PRODUCER_FENCED));
+}

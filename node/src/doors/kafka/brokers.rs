@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use triune_mq::wire::{
     ApiVersionsRequest, ErrorCode, FindCoordinatorRequest, FindCoordinatorResponse, FoundCoordinator,
     MetadataResponseBroker,
@@ -17,9 +17,9 @@ use super::rights::{Need, Rights};
 use super::{HOLD_MAX, KafkaDoor};
 use crate::config::HostPort;
 use crate::doors::Topology;
-use crate::member::api::Call;
+use crate::member::api::{Call, Reply};
 use crate::member::stores::mq::Query;
-use crate::member::stores::system::MemberRecord;
+use crate::member::stores::system::{self, MemberRecord};
 
 pub(super) struct Brokers {
     pub(super) cluster_id: String,
@@ -82,6 +82,26 @@ impl KafkaDoor {
             own_id: own.1.node_id,
             all: all.into_iter().map(|(_, broker)| broker).collect(),
         })
+    }
+
+    /// Lists the members that were removed lately, each with the address of a living one.
+    ///
+    /// librdkafka waits forever for a coordinator that disappears from the metadata (its issue 5511). It follows this
+    /// address instead, and there its first TxnOffsetCommit makes it look for the real coordinator.
+    pub(super) async fn removed_brokers(&self, brokers: &Brokers) -> Vec<MetadataResponseBroker> {
+        // The preferred one answers lists, and would be asked for them twice.
+        let other = brokers.all.iter().find(|broker| broker.node_id != brokers.preferred.node_id);
+        let alias = |node_id| MetadataResponseBroker { node_id, ..other.unwrap_or(&brokers.preferred).clone() };
+        self.removed_lately().await.into_iter().map(alias).collect()
+    }
+
+    pub(super) async fn removed_lately(&self) -> Vec<i32> {
+        let ids = match self.bridge.ask(Call::read(system::Query::RemovedOrdinals, false)).await {
+            Ok(Reply::System(system::Answer::Ordinals(ordinals))) => ordinals.into_iter().map(u32::cast_signed),
+            _ => return Vec::new(),
+        };
+        let mut removed = self.removed.lock();
+        ids.filter(|id| removed.entry(*id).or_insert_with(Instant::now).elapsed() < REMOVED_LISTED_FOR).collect()
     }
 
     /// Clients ask every broker for its groups or transactions and concatenate the answers, so only one may list them.
@@ -208,5 +228,7 @@ fn cluster_id(topology: &Topology) -> String {
 
 /// After this time, a member names itself instead of the leader. A mistake only costs the client a hop.
 const LEADER_ANSWERS_WITHIN: Duration = Duration::from_millis(300);
+/// By default, librdkafka forgets a coordinator that it has not used for 15 minutes.
+const REMOVED_LISTED_FOR: Duration = Duration::from_secs(20 * 60);
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;

@@ -16,14 +16,14 @@ use triune_mq::wire::{
     ProduceRequest, Request, RequestHeader, SaslAuthenticateResponse, ShareFetchRequest, ShareFetchResponse, Writer,
 };
 
-use super::KafkaDoor;
 use super::errors::without_storage_error;
 use super::frames::{Closed, FRAME_BYTES_MAX, Frames};
 use super::rights::Rights;
 use super::session::Session;
 use super::throttle::{Bucket, Turn, WAIT_MAX};
 use super::topic_ids::unnamed;
-use crate::doors::{Client, Place};
+use super::{KafkaDoor, fence};
+use crate::doors::{Client, Place, Presence};
 
 pub(super) struct Connection<'a, S> {
     door: &'a Arc<KafkaDoor>,
@@ -64,7 +64,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     pub(super) async fn run(mut self) -> Closed {
         let Err(reason) = self.serve().await;
-        Box::pin(self.door.close_share_sessions(self.session.connection)).await;
+        Box::pin(Presence::default().scope(self.door.close_share_sessions(self.session.connection))).await;
         self.frames.close().await;
         reason
     }
@@ -103,6 +103,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             biased;
             _ = self.stop.wait_for(|stop| *stop) => return Err(Closed::Stopping),
             frame = next => frame?,
+            never = fence::follow_terms(&self.door.bridge) => match never {},
         };
         if !self.place.has_logged_in() && self.session.rights().is_some() {
             self.place.log_in();
@@ -110,6 +111,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         // Requests that precede a bad one are still answered.
         let outcome = self.handle(frame).await;
         self.turn = None;
+        fence::before_response(&self.door.bridge, || self.frames.is_quiet());
         let sent = self.frames.write(&self.output.writer, self.output.room.take()).await?;
         self.door.metrics.sent_bytes.inc_by(sent as u64);
         self.output.writer.clear();
@@ -247,7 +249,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         }
         self.turn = None;
         let count = run.len();
-        let outcome = self.door.produce(&rights, run, throttle_time_ms, &mut self.output.writer).await;
+        // A producer that wanted responses and has gone sends its batches again, and then newer ones, to another member.
+        let client = if run.iter().any(|(_, it)| it.acks != 0) { Presence::current() } else { Presence::default() };
+        if client.has_hung_up() {
+            return Err(Closed::ByClient);
+        }
+        let outcome = client.scope(self.door.produce(&rights, run, throttle_time_ms, &mut self.output.writer)).await;
         self.door.metrics.served(ApiKey::Produce, count, began);
         outcome.and(decoded.map_err(Closed::from))
     }
@@ -298,15 +305,23 @@ async fn dispatch<'a>(
         }
         Request::DescribeConfigs(request) => out.response(header, &door.describe_configs(rights, request).await),
         Request::AddPartitionsToTxn(request) => {
-            out.response(header, &door.add_partitions_to_txn(rights, request, version).await)
+            let response = door.add_partitions_to_txn(rights, request, version).await;
+            let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
+            session.failed_to_add = results.any(|result| result.error_code != ErrorCode::NONE);
+            out.response(header, &response)
         }
         Request::AddOffsetsToTxn(request) => {
             out.response(header, &door.add_offsets_to_txn(rights, request, version).await)
         }
         Request::TxnOffsetCommit(request) => {
-            out.response(header, &door.txn_offset_commit(rights, request, version).await)
+            let is_first = !std::mem::replace(&mut session.has_sent_offsets, true);
+            let redirects = is_first && session.is_librdkafka && !door.removed_lately().await.is_empty();
+            out.response(header, &door.txn_offset_commit(rights, request, version, redirects).await)
         }
-        Request::EndTxn(request) => out.response(header, &door.end_txn(rights, request, version).await),
+        Request::EndTxn(request) => {
+            let may_cancel = std::mem::take(&mut session.failed_to_add) || session.is_librdkafka;
+            out.response(header, &door.end_txn(rights, request, version, may_cancel).await)
+        }
         Request::DescribeTransactions(request) => {
             out.response(header, &door.describe_transactions(rights, request).await)
         }

@@ -27,7 +27,9 @@ pub(super) enum Kind {
 
 /// An unknown outcome never becomes a code that tells the client that nothing happened.
 pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
-    use Refusal::{Busy, Corrupt, Exhausted, Invalid, NeverProposed, NoLeader, NoSpace, NotLeader, Stopped, TooLarge};
+    use Refusal::{
+        Busy, Corrupt, Exhausted, Invalid, Late, NeverProposed, NoLeader, NoSpace, NotLeader, Stopped, TooLarge,
+    };
     match (kind, refusal) {
         (_, Refusal::Auth(_)) => ErrorCode::CLUSTER_AUTHORIZATION_FAILED,
         // After the other coordinator errors, some producers stop asking.
@@ -40,8 +42,10 @@ pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
         // Consumers pass a timeout on to the application, but handle this code themselves.
         (Kind::Read, _) => ErrorCode::NOT_LEADER_OR_FOLLOWER,
         (_, Exhausted(_)) => ErrorCode::POLICY_VIOLATION,
-        (Kind::Produce, Busy | NeverProposed | NoLeader | NotLeader | Stopped) => ErrorCode::NOT_LEADER_OR_FOLLOWER,
-        (Kind::Admin, Busy | NeverProposed | NoLeader | NotLeader | Stopped) => ErrorCode::NOT_CONTROLLER,
+        (Kind::Produce, Busy | NeverProposed | NoLeader | NotLeader | Late | Stopped) => {
+            ErrorCode::NOT_LEADER_OR_FOLLOWER
+        }
+        (Kind::Admin, Busy | NeverProposed | NoLeader | NotLeader | Late | Stopped) => ErrorCode::NOT_CONTROLLER,
         (Kind::Produce | Kind::Admin, _) => ErrorCode::REQUEST_TIMED_OUT,
     }
 }

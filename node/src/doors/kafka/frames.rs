@@ -8,12 +8,16 @@ use std::io::{self, IoSlice};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::unconstrained;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 use triune_mq::wire::{ApiKey, DecodeError, ErrorCode, Writer};
+use triune_transport::tcp::Unread;
 
+use crate::doors::Presence;
 use crate::member::api::Refusal;
 
 /// Why a connection ends.
@@ -104,6 +108,14 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
             self.buffer.advance(SIZE_BYTES);
             self.buffer.split_to(size).freeze()
         })
+    }
+
+    /// Whether all bytes that have arrived belong to frames that were returned.
+    pub(super) fn is_quiet(&mut self) -> bool {
+        // TLS may hold decrypted bytes, which only a read shows.
+        self.buffer.is_empty()
+            && Presence::current().unread() == Unread::Nothing
+            && unconstrained(self.stream.read_buf(&mut self.buffer)).now_or_never().is_none()
     }
 
     /// Reads ahead and returns if the client disconnects. Cancel safe.

@@ -18,6 +18,7 @@ mod configs;
 mod connection;
 mod describe;
 mod errors;
+mod fence;
 mod fetch;
 mod frames;
 mod groups;
@@ -38,10 +39,12 @@ mod topics;
 mod transactions;
 mod users;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -57,6 +60,7 @@ use crate::config::{HostPort, Mq};
 use crate::member::api::{Call, Refusal, Reply};
 use crate::member::stores::mq::{Answer, Op, Query};
 
+pub(super) use self::fence::Progress;
 pub(crate) use self::metrics::KafkaMetrics;
 
 /// What all Kafka connections of one member share.
@@ -75,6 +79,8 @@ pub(crate) struct KafkaDoor {
     shard: OnceLock<Shard>,
     /// Some group has been without a known leader for [`HOLD_MAX`].
     cut_off: AtomicBool,
+    /// The ids of removed brokers, and when this door learned of each.
+    removed: Mutex<BTreeMap<i32, Instant>>,
     opened: Instant,
 }
 
@@ -99,6 +105,7 @@ impl KafkaDoor {
             share_sessions: share::Sessions::default(),
             shard: OnceLock::new(),
             cut_off: AtomicBool::new(false),
+            removed: Mutex::default(),
             opened: Instant::now(),
         }
     }
@@ -109,7 +116,7 @@ impl KafkaDoor {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         self.metrics.connections.inc();
-        let reason = Connection::new(&self, stream, &client, stop).run().await;
+        let reason = fence::scope(&self.bridge, Connection::new(&self, stream, &client, stop).run()).await;
         self.metrics.connections.dec();
         if reason.is_bad_request() {
             self.metrics.bad_requests.inc();
@@ -163,13 +170,17 @@ impl KafkaDoor {
     async fn call_in(&self, group: GroupId, call: Call, hold: Duration) -> Result<Answer, Refusal> {
         let deadline = Instant::now() + hold;
         let is_local = matches!(call, Call::Read { linearizable: false, .. });
+        let call = fence::add(&self.bridge, group, call);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.bridge.call(call.clone().in_group(group), (!is_local).then(|| left.into()), false).await {
                 Ok((_, Reply::Mq(answer))) => return Ok(answer),
                 Ok((_, other)) => unexpected(&other),
                 Err(error) if error.refusal == Refusal::Busy && left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
-                Err(error) => return Err(error.refusal),
+                Err(error) => {
+                    fence::after_failure(&error.refusal);
+                    return Err(error.refusal);
+                }
             }
         }
     }

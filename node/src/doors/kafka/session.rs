@@ -30,6 +30,10 @@ pub(super) struct Session<'a> {
     pub(super) principal: Principal,
     /// As the client says in ApiVersions.
     pub(super) is_librdkafka: bool,
+    /// Its last AddPartitionsToTxn has failed, and no EndTxn has followed.
+    pub(super) failed_to_add: bool,
+    /// It has sent a TxnOffsetCommit.
+    pub(super) has_sent_offsets: bool,
     logins: Logins<'a>,
     accounts: watch::Receiver<Arc<Accounts>>,
     rights: Option<Rights>,
@@ -60,6 +64,8 @@ impl<'a> Session<'a> {
             connection: ConnectionId::new(),
             principal,
             is_librdkafka: false,
+            failed_to_add: false,
+            has_sent_offsets: false,
             logins,
             accounts,
             rights: None,

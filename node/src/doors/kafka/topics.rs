@@ -30,6 +30,9 @@ impl KafkaDoor {
         // librdkafka looks for a new coordinator for a transaction's offsets only while it still knows the old one.
         // Requests without topics get only the living brokers, because administrative clients go on to ask each of them.
         let keeps_dead = is_librdkafka && request.topics.as_ref().is_some_and(|topics| !topics.is_empty());
+        // It sends such a request itself when its new coordinator is a broker that it does not know yet.
+        let keeps_removed = keeps_dead || (is_librdkafka && request.topics.is_some() && brokers.all.len() > 1);
+        let removed = if keeps_removed { self.removed_brokers(&brokers).await } else { Vec::new() };
         let describe = |topic: &TopicDescription| MetadataResponseTopic {
             topic_authorized_operations: if request.include_topic_authorized_operations {
                 rights.topic_operations(&topic.name)
@@ -67,7 +70,7 @@ impl KafkaDoor {
         Ok(MetadataResponse {
             controller_id: brokers.preferred.node_id,
             cluster_id: Some(brokers.cluster_id),
-            brokers: if keeps_dead { [brokers.all, brokers.dead].concat() } else { brokers.all },
+            brokers: [brokers.all, if keeps_dead { brokers.dead } else { Vec::new() }, removed].concat(),
             topics,
             cluster_authorized_operations: if request.include_cluster_authorized_operations {
                 rights.cluster_operations()

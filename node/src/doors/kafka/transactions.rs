@@ -76,18 +76,25 @@ impl KafkaDoor {
         AddOffsetsToTxnResponse { throttle_time_ms: 0, error_code }
     }
 
+    /// With `redirects`, the client may have come here for a [removed broker](Self::removed_brokers).
     pub(super) async fn txn_offset_commit(
         &self,
         rights: &Rights,
         mut request: TxnOffsetCommitRequest,
         version: i16,
+        redirects: bool,
     ) -> TxnOffsetCommitResponse {
         let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
         let mut commit = to_commit(request.clone());
         let denied = self.take_denied(rights, &mut commit);
         let action = Action::CommitOffsets(commit.clone());
         let op = op(request.transactional_id, request.producer_id, request.producer_epoch, action);
-        let mut topics = match self.change_transaction(rights, Op { v2: version >= 5, ..op }).await {
+        let answer = if redirects {
+            Answer::Failed(ErrorCode::NOT_COORDINATOR)
+        } else {
+            self.change_transaction(rights, Op { v2: version >= 5, ..op }).await
+        };
+        let mut topics = match answer {
             Answer::Partitions(topics) => topics,
             other => commit.results(|_, _| self.code_and_producer(&other, false).0),
         };
@@ -107,9 +114,19 @@ impl KafkaDoor {
         TxnOffsetCommitResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
-    pub(super) async fn end_txn(&self, rights: &Rights, request: EndTxnRequest, version: i16) -> EndTxnResponse {
+    /// librdkafka aborts even if it could not add a partition, and gives up for good if that fails. Other clients abort
+    /// after a commit with an unknown outcome, and must not be told that this worked. `may_cancel` rules that out.
+    pub(super) async fn end_txn(
+        &self,
+        rights: &Rights,
+        request: EndTxnRequest,
+        version: i16,
+        may_cancel: bool,
+    ) -> EndTxnResponse {
         let EndTxnRequest { transactional_id, producer_id, producer_epoch, committed: commit } = request;
-        let op = Op { v2: version >= 5, ..op(transactional_id, producer_id, producer_epoch, Action::End { commit }) };
+        let v2 = version >= 5;
+        let action = if may_cancel && !commit && !v2 { Action::Cancel } else { Action::End { commit } };
+        let op = Op { v2, ..op(transactional_id, producer_id, producer_epoch, action) };
         let (error_code, next) = self.code_and_producer(&self.change_transaction(rights, op).await, version >= 2);
         EndTxnResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }
     }

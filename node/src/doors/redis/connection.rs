@@ -3,7 +3,7 @@
 //! A task reads once and then yields before it writes. No client can monopolize the thread, and as in Redis, all ready
 //! clients are read before any is answered. Reading goes on while a command is held, so that a hang-up is noticed.
 
-use std::cell::{RefCell, RefMut};
+use std::cell::{Cell, RefCell, RefMut};
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
@@ -14,11 +14,12 @@ use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use triune_cache::server::{self, Clock, ConnectionId, Flow, Input, Mode, Server, Settings};
+use triune_transport::Nanos;
 use triune_transport::tcp::starts_tls;
 
 use super::handle::Shared;
 use super::users::UserFeed;
-use crate::doors::{Client, Place, User};
+use crate::doors::{Client, Place, Presence, User};
 
 /// What the tasks of the door's thread share.
 pub(super) struct Door {
@@ -27,7 +28,11 @@ pub(super) struct Door {
     pub(super) has_effects: Notify,
     clock: Arc<Shared>,
     users: RefCell<UserFeed>,
-    wakers: RefCell<HashMap<ConnectionId, Waker>>,
+    wakers: RefCell<HashMap<ConnectionId, (Waker, Presence)>>,
+    /// When the thread last ran. The server's tick wakes it several times a second.
+    ran_at: Cell<Option<Nanos>>,
+    /// Until then, connections and input may be left over from a stall.
+    backlog_until: Cell<Nanos>,
     /// One for all connections, so that an idle connection needs little memory.
     read_buffer: RefCell<Vec<u8>>,
 }
@@ -40,12 +45,36 @@ impl Door {
             clock,
             users: RefCell::new(users),
             wakers: RefCell::default(),
+            ran_at: Cell::new(None),
+            backlog_until: Cell::new(Nanos::ZERO),
             read_buffer: RefCell::new(vec![0; READ_BYTES]),
         }
     }
 
     pub(super) fn wake(&self, id: ConnectionId) {
-        self.wakers.borrow().get(&id).into_iter().for_each(Waker::wake_by_ref);
+        self.wakers.borrow().get(&id).into_iter().for_each(|(waker, _)| waker.wake_by_ref());
+    }
+
+    pub(super) fn presence_of(&self, call: u64) -> Presence {
+        let (caller, wakers) = (self.server.borrow().caller_of(call), self.wakers.borrow());
+        caller.and_then(|id| wakers.get(&id)).map(|(_, presence)| presence.clone()).unwrap_or_default()
+    }
+
+    /// Drops the clients that hung up while the thread did not run, and with them their commands. Returns whether a
+    /// stall has just ended: a hang-up behind unread input, or in the listener's queue, shows only a moment later.
+    ///
+    /// A command that is followed by the end of the input normally runs, as `nc` expects. But after a stall it is more
+    /// likely from a client that has timed out, and has since written newer values through another member.
+    pub(super) fn notice_stall(&self) -> bool {
+        let now = (self.clock.now)();
+        if self.ran_at.replace(Some(now)).is_none_or(|at| now.since(at) < STALL_MIN) {
+            return now < self.backlog_until.get();
+        }
+        self.backlog_until.set(now.after(BACKLOG_TIME));
+        for (id, _) in self.wakers.borrow().iter().filter(|(_, (_, presence))| presence.has_hung_up()) {
+            self.drive(|server, clock| server.step(clock, Input::Closed(*id)));
+        }
+        true
     }
 
     pub(super) fn clients(&self) -> usize {
@@ -80,7 +109,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(door: &Door, stream
     let (remote, local) = (client.remote.to_string(), client.local.to_string());
     let id = door.current_server().connect(server::Client { mode, user, remote, local });
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-    door.wakers.borrow_mut().insert(id, waker);
+    door.wakers.borrow_mut().insert(id, (waker, Presence::current()));
 
     let mut connection = Connection {
         door,
@@ -110,6 +139,9 @@ struct Connection<'a, S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.door.notice_stall() && Presence::current().has_hung_up() {
+            return Poll::Ready(Ok(()));
+        }
         let had_backlog = !self.output.is_empty();
         let flow = self.door.server.borrow_mut().take_output(self.id, &mut self.output);
         if flow == Flow::Abort {
@@ -174,11 +206,13 @@ impl<S> Drop for Connection<'_, S> {
 }
 
 const READ_BYTES: usize = 64 << 10;
+/// The shortest default election timeout. Few clients give up sooner.
+const STALL_MIN: Nanos = Nanos::from_secs(1);
+const BACKLOG_TIME: Nanos = Nanos::from_millis(500);
 
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
-    use triune_transport::Nanos;
 
     use super::*;
     use crate::doors::redis::Handle;

@@ -76,6 +76,7 @@ impl EventLoop {
                     self.publish_figures();
                 }
             }
+            self.door.notice_stall();
             for message in messages.drain(..) {
                 match message {
                     Message::Input(input) => self.step(input),
@@ -130,11 +131,12 @@ impl EventLoop {
             }
             Effect::Durable(call, group, request) => {
                 let result = durable::call(Arc::clone(&self.bridge), group, request, (self.inbox.shared.unix_ms)());
+                let result = self.door.presence_of(call).scope(result);
                 let task = self.tasks.spawn_local(async move { Ok(Some(Input::Durable(call, result.await))) });
                 self.calls.insert(call, task);
             }
             Effect::User(call, request) => {
-                let result = users::call(Arc::clone(&self.bridge), request);
+                let result = self.door.presence_of(call).scope(users::call(Arc::clone(&self.bridge), request));
                 let task = self.tasks.spawn_local(async move { Ok(Some(Input::User(call, result.await))) });
                 self.calls.insert(call, task);
             }

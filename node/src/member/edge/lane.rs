@@ -4,6 +4,8 @@
 //! 2. A definite refusal is given only for a command that is in no log. Otherwise the client gets the result of the
 //!    apply, or an error that leaves the outcome open.
 //! 3. What a leader decides by itself is proposed only to its own replica, in the epoch of the decision.
+//! 4. A client's command goes to the leader that was known when it arrived. For any other copy, the door is first asked
+//!    whether the client still waits. Otherwise the command could take effect after that client's next one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +17,7 @@ use triune_transport::{Channel, GroupId, Nanos};
 use super::reads::Reads;
 use super::timing::{RESEND_FIRST, TICK};
 use super::window::{Duty, Pending, Waiter, Window};
-use crate::member::api::{FIRST_GROUP, Header, Refusal, Reply};
+use crate::member::api::{FIRST_GROUP, Header, Output, Refusal, Reply, Resend};
 use crate::member::command::{Command, ControlOp, Envelope, OpenSession};
 use crate::member::forward::{Rejection, put_command};
 use crate::member::ids::{CommandId, RequestId, Ticket};
@@ -68,7 +70,8 @@ impl Lane {
     }
 
     /// Queues a command and returns its sequence number.
-    pub(super) fn push(&mut self, pending: Pending) -> u64 {
+    pub(super) fn push(&mut self, mut pending: Pending) -> u64 {
+        pending.wanted_in = self.role.leader.map(|_| self.role.epoch);
         if let Waiter::Duty(duty) = pending.waiter {
             self.duties.insert(duty);
         }
@@ -182,6 +185,16 @@ impl Lane {
         }
     }
 
+    pub(super) fn on_resend(&mut self, resend: &Resend) {
+        for (_, seq) in &resend.calls {
+            // The door may have been asked twice.
+            if let Some(pending) = self.window.get_mut(*seq).filter(|pending| pending.rejected) {
+                (pending.wanted_in, pending.rejected) = (Some(resend.epoch), false);
+                self.unsent.push(*seq);
+            }
+        }
+    }
+
     pub(super) fn on_role(&mut self, turn: &mut Turn<'_>, role: RoleState) {
         let before = std::mem::replace(&mut self.role, role);
         if (before.role, before.leader, before.epoch) == (role.role, role.leader, role.epoch) {
@@ -274,8 +287,20 @@ impl Lane {
         }
         let (group, acked_below) = (self.group, self.window.acked_below());
         let mut commands = Vec::with_capacity(self.unsent.len());
+        let mut held = Resend { group, epoch: self.role.epoch, calls: Vec::new() };
+        // A tick and the door's answer can name the same command.
+        self.unsent.sort_unstable();
+        self.unsent.dedup();
         for seq in self.unsent.drain(..) {
             let Some(pending) = self.window.get_mut(seq) else { continue };
+            if let Waiter::Call(id) = pending.waiter
+                && pending.wanted_in.take() != Some(held.epoch)
+            {
+                pending.rejected = true;
+                // After a pause, the tick that ends the call may still be to come.
+                held.calls.extend((turn.now < pending.deadline).then_some((id, seq)));
+                continue;
+            }
             (pending.sent_at, pending.tries, pending.rejected) = (turn.now, pending.tries + 1, false);
             let id = CommandId { session: session.0, seq };
             pending.command.envelope = Envelope { group, id, acked_below, ..pending.command.envelope };
@@ -283,6 +308,9 @@ impl Lane {
         }
         if !commands.is_empty() {
             self.forward(turn, commands);
+        }
+        if !held.calls.is_empty() {
+            turn.output(Output::Resend(held));
         }
     }
 

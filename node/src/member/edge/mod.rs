@@ -177,6 +177,7 @@ impl Edge {
             ToLane::Deferred(id) => lane.on_deferred(turn, id),
             ToLane::Reading(id) => lane.on_reading(turn, id),
             ToLane::Rejected(commands) => commands.into_iter().for_each(|(id, why)| lane.on_rejected(turn, id, why)),
+            ToLane::Resend(resend) => lane.on_resend(&resend),
             ToLane::Role(role) => lane.on_role(turn, role),
             ToLane::Session(session) => lane.on_session(turn, session),
             ToLane::Installed { session, sessions } => lane.on_installed(turn, session, *sessions),

@@ -29,8 +29,10 @@ pub(super) struct Pending {
     pub(super) sent_at: Nanos,
     /// The number of copies sent.
     pub(super) tries: u32,
-    /// The last copy was rejected. Another is sent at the next tick.
+    /// The last copy was rejected, or held back. Another is due at the next tick.
     pub(super) rejected: bool,
+    /// Its client is known to wait, so one copy may go to the leader of this epoch.
+    pub(super) wanted_in: Option<Epoch>,
     /// The command is valid only while this member leads in this epoch.
     pub(super) only_in: Option<Epoch>,
 }
@@ -38,7 +40,17 @@ pub(super) struct Pending {
 impl Pending {
     pub(super) fn new(waiter: Waiter, body: Body, deadline: Nanos) -> Self {
         let command = Command::new(Envelope::default(), body);
-        Self { waiter, command, store: 0, deadline, sent_at: Nanos::ZERO, tries: 0, rejected: false, only_in: None }
+        Self {
+            waiter,
+            command,
+            store: 0,
+            deadline,
+            sent_at: Nanos::ZERO,
+            tries: 0,
+            rejected: false,
+            wanted_in: None,
+            only_in: None,
+        }
     }
 
     pub(super) fn of(waiter: Waiter, ops: Ops, principal: Option<&Principal>, deadline: Nanos) -> Self {

@@ -45,6 +45,8 @@ pub(super) struct Node {
     pub(super) disk: Disk,
     boot: u64,
     pub(super) answers: BTreeMap<RequestId, Answer>,
+    /// The calls whose clients have gone, although no `Cancel` has said so.
+    pub(super) departed: Vec<RequestId>,
     pub(super) watched: BTreeMap<StreamId, Vec<mvcc::WatchResponse>>,
     /// Credit not yet given back, where the test holds it.
     pub(super) owed: BTreeMap<StreamId, usize>,
@@ -114,6 +116,7 @@ impl Cluster {
             disk: Disk::default(),
             boot: 0,
             answers: BTreeMap::new(),
+            departed: Vec::new(),
             watched: BTreeMap::new(),
             owed: BTreeMap::new(),
             ended: BTreeMap::new(),
@@ -171,6 +174,7 @@ impl Cluster {
             disk: Disk::default(),
             boot: 0,
             answers: BTreeMap::new(),
+            departed: Vec::new(),
             watched: BTreeMap::new(),
             owed: BTreeMap::new(),
             ended: BTreeMap::new(),
@@ -332,6 +336,10 @@ impl Cluster {
             }
             Output::Store { event: Event::Kv(kv::Event::End { stream, refusal }), .. } => {
                 node.ended.insert(stream, refusal);
+            }
+            Output::Resend(mut resend) => {
+                resend.retain(|id| !node.departed.contains(&id));
+                inputs.push(MachineInput::Request(Request::Resend(resend)));
             }
             Output::Flush(flush) if self.hold_flushes && flush.file == StoreFile::First => self.held.push((n, flush)),
             Output::Flush(flush) => inputs.push(MachineInput::Request(node.disk.files.commit(flush))),

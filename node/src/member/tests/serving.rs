@@ -37,6 +37,22 @@ pub(super) fn events(c: &Cluster, n: usize, stream: u64) -> Vec<mvcc::Event> {
 }
 
 #[test]
+fn a_write_is_sent_again_only_if_its_client_still_waits() {
+    let mut c = Cluster::ready(3);
+    let n = c.a_follower();
+    c.mute = Some(Channel::Forward);
+    let (gone, waiting) = (c.ask(n, put("gone", "old")), c.ask(n, put("waiting", "v")));
+    c.run_for(Nanos::from_millis(10));
+    c.nodes[n].departed.push(gone);
+    let leader = c.leader().unwrap();
+    c.call(leader, put("gone", "new")).unwrap();
+    c.mute = None;
+    c.answer(n, waiting).1.unwrap();
+    assert_eq!(c.answer(n, gone).1, Err(Refusal::TimedOut));
+    assert_eq!(value_of(c.call(n, get("gone"))), Some("new".into()));
+}
+
+#[test]
 fn a_single_member_serves() {
     let mut c = Cluster::ready(1);
     assert!(matches!(c.call(0, put("k", "v")), Ok(Reply::Kv(kv::Answer::Put(_)))));

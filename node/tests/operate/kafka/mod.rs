@@ -7,6 +7,7 @@ pub mod client;
 mod damage;
 mod extensions;
 mod known_bugs;
+mod late;
 mod limits;
 mod protocol;
 mod security;

@@ -158,6 +158,14 @@ impl World {
                 let input = MachineInput::Request(Request::Resume { group, input: stores::Input::Cache(job.run()) });
                 self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
             }
+            Output::Resend(resend) => {
+                let at = self.now.after(Nanos::from_micros(self.rng.range(1, 200)));
+                let input = MachineInput::Request(Request::Resend(resend));
+                self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
+            }
+            Output::Store { group, event: Event::Mq(stores::mq::Event::Marked(count)), .. } => {
+                self.queue.transactional.marked(n, group, count);
+            }
             Output::Flush(flush) => {
                 self.nodes[n].jobs.push_back(Job::Flush(flush));
                 self.plan_job(n);

@@ -110,8 +110,13 @@ pub enum Answer {
 
 /// The queue takes no one-way messages.
 pub type Input = Infallible;
-/// The queue sends no one-way messages.
-pub type Event = Infallible;
+
+/// A one-way message from the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// The new value of [`Queue::marks`](triune_mq::Queue::marks). It precedes the answers that depend on it.
+    Marked(u64),
+}
 
 /// The queue's local settings.
 #[derive(Clone, Copy, Debug)]

@@ -11,6 +11,7 @@ mod messages;
 mod op;
 mod shards;
 mod shares;
+mod subjects;
 mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,6 +50,8 @@ pub(crate) struct MqStore {
     release_at: Option<Nanos>,
     /// `take_rows` cannot fail, so the next turn reports this.
     sweep_error: Option<StoreError>,
+    /// As of the last [`Event::Marked`].
+    marks_reported: u64,
 }
 
 impl Engine for MqStore {
@@ -101,6 +104,7 @@ impl Engine for MqStore {
             throttled: BTreeMap::new(),
             release_at: None,
             sweep_error: None,
+            marks_reported: 0,
         }
     }
 
@@ -118,6 +122,7 @@ impl Engine for MqStore {
     }
 
     fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
+        let op = if let Op::Fenced(fenced) = op { &mut fenced.1 } else { op };
         match op {
             Op::CreateTopics(topics) => limits.fill_in_defaults(topics),
             Op::DeleteTopics(names) if names.len() > DELETIONS_MAX => {
@@ -136,6 +141,10 @@ impl Engine for MqStore {
     }
 
     fn check(&self, origin: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
+        if matches!(op, Op::Fenced(fenced) if self.queue.is_overtaken(&fenced.0)) {
+            return Err(Refusal::Late.into());
+        }
+        let op = op.unfenced();
         self.check_shard(origin, op)?;
         let Op::Txn(txn) = op else { return Ok(()) };
         Ok(self.queue.check_txn(txn, held).map_err(refusal)?)
@@ -145,6 +154,15 @@ impl Engine for MqStore {
         let (queue, Origin { stamp_ms, seed, .. }) = (&mut self.queue, *origin);
         let awaits_delivery = op.awaits_delivery();
         let answer = match op {
+            Op::Fenced(fenced) => {
+                let (fence, op) = *fenced;
+                queue.mark(&fence.marked, fence.connection);
+                if let Op::Transaction(op) = &op {
+                    self.transactions.coordinator.mark_branches(queue, op, &fence.marked);
+                }
+                self.report_marks(cx);
+                return self.execute(cx, origin, op, held);
+            }
             Op::Spread(count) => self.spread(count, seed),
             Op::Deliver(delivery) => self.deliver(&delivery, stamp_ms),
             Op::Trim(receipts) => self.trim(&receipts),
@@ -247,6 +265,7 @@ impl Engine for MqStore {
     }
 
     fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
+        self.report_marks(cx);
         self.wake_polls(cx, cx.now);
         if self.release_at.is_some_and(|at| at <= cx.now) {
             self.release_producers(cx);
@@ -255,7 +274,8 @@ impl Engine for MqStore {
     }
 
     fn next_turn(&self) -> Option<Nanos> {
-        self.polls.next_deadline().into_iter().chain(self.release_at).min()
+        let unreported = (self.marks_reported != self.queue.marks()).then_some(Nanos::ZERO);
+        self.polls.next_deadline().into_iter().chain(self.release_at).chain(unreported).min()
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
@@ -298,6 +318,12 @@ impl Engine for MqStore {
 }
 
 impl MqStore {
+    fn report_marks(&mut self, cx: &mut Context<Self>) {
+        if std::mem::replace(&mut self.marks_reported, self.queue.marks()) != self.marks_reported {
+            cx.emit(Event::Marked(self.marks_reported));
+        }
+    }
+
     fn topic_deleted(&mut self, topic: &TopicDescription) {
         self.groups.coordinator.topic_deleted(&topic.name);
     }

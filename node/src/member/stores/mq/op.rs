@@ -10,11 +10,11 @@ use bytes::Bytes;
 use prost::Message;
 use triune_mq::transaction::{self, Sender};
 use triune_mq::{
-    Append, Batch, Cleanup, DeleteRecords, Delivery, NewTopic, Positions, QuotaChange, Release, TopicChange, Txn,
-    group, share,
+    Append, Batch, Cleanup, DeleteRecords, Delivery, Fence, NewTopic, Positions, QuotaChange, Release, TopicChange,
+    Txn, group, share,
 };
 
-use crate::member::command::{Body, CommandError, Payload};
+use crate::member::command::{Body, CommandError, Payload, take_field};
 use crate::member::stores::engine::{Operation, Weight};
 
 /// A change to the queue.
@@ -61,7 +61,13 @@ pub enum Op {
     ProduceAs(Box<Sender>, Vec<Append>),
     /// Changes a Kafka transaction. It can end on a full disk, because an open transaction holds consumers back.
     Transaction(Box<transaction::Op>),
+    /// A client's request with its [`Op::fence`]. It fails with `Refusal::Late` if it may come too late.
+    Fenced(Box<(Fence, Self)>),
 }
+
+/// A fence, and the head of the operation behind it.
+#[derive(Message)]
+struct Fenced(#[prost(message, required, tag = "1")] Fence, #[prost(bytes = "bytes", tag = "2")] Bytes);
 
 #[derive(Message)]
 struct Destinations(#[prost(message, repeated, tag = "1")] Vec<Destination>);
@@ -100,6 +106,11 @@ struct Releases(#[prost(message, repeated, tag = "1")] Vec<Release>);
 struct Hold(#[prost(uint64, tag = "1")] u64, #[prost(uint64, tag = "2")] u64);
 
 impl Op {
+    /// Returns the operation itself, without its fence.
+    pub(crate) fn unfenced(&self) -> &Self {
+        if let Self::Fenced(fenced) = self { &fenced.1 } else { self }
+    }
+
     /// Whether its client expects to find the effect in other groups.
     pub(super) const fn awaits_delivery(&self) -> bool {
         match self {
@@ -110,7 +121,7 @@ impl Op {
 
     /// Whether the queue's quota applies to it.
     pub(crate) fn appends_records(&self) -> bool {
-        match self {
+        match self.unfenced() {
             Self::Share(op) => op.may_append(),
             // Each added partition gets a marker, which cannot be refused later.
             Self::Transaction(op) => matches!(op.action, transaction::Action::AddPartitions(_)),
@@ -124,6 +135,11 @@ impl Operation for Op {
 
     fn encode(self, body: &mut Body) {
         match self {
+            Self::Fenced(fenced) => {
+                let (fence, op) = *fenced;
+                let head = body.nested(|body| op.encode(body));
+                body.put_field(FENCED, &Fenced(fence, head));
+            }
             Self::Spread(count) => body.put_field(SPREAD, &count),
             Self::Deliver(delivery) => {
                 body.put_field(DELIVER, &());
@@ -168,6 +184,13 @@ impl Operation for Op {
 
     fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError> {
         Ok(match number {
+            FENCED => {
+                let Fenced(fence, mut head) = Fenced::decode(field)?;
+                match take_field(&mut head)? {
+                    (FENCED, _) => return Err(CommandError::Malformed),
+                    (number, field) => Self::Fenced((fence, Self::decode(number, field, payload)?).into()),
+                }
+            }
             SPREAD => Self::Spread(u32::decode(field)?),
             DELIVER => {
                 let delivery = payload.next().and_then(|bytes| Delivery::from_bytes(bytes).ok());
@@ -205,6 +228,7 @@ impl Operation for Op {
 
     fn weight(&self) -> Weight {
         match self {
+            Self::Fenced(fenced) => fenced.1.weight(),
             Self::Spread(_) | Self::Deliver(_) | Self::Trim(_) | Self::Hold { .. } => Weight::Essential,
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
             Self::Release(_) => Weight::Growing,
@@ -265,3 +289,4 @@ const GROUP: u32 = 112;
 const TRANSACTION: u32 = 113;
 const PRODUCE_AS: u32 = 114;
 const SHARE: u32 = 115;
+const FENCED: u32 = 116;

@@ -33,6 +33,7 @@ pub(crate) use tables::{System, alarm_number};
 #[expect(missing_docs, reason = "as the calls of the same names")]
 pub enum Query {
     MemberList,
+    RemovedOrdinals,
     Alarms { member: u64, alarm: Option<AlarmKind> },
 }
 
@@ -44,6 +45,8 @@ pub enum Answer {
     Done,
     /// All members, by ordinal.
     MemberList(Vec<MemberRecord>),
+    /// The highest few ordinals that no member has any more.
+    Ordinals(Vec<u32>),
     /// The new member, which has no disk yet, and all members including it.
     MemberAdd { member: Box<MemberRecord>, members: Vec<MemberRecord> },
     /// The alarms that were listed, raised or cleared, each with its member id.
@@ -146,6 +149,7 @@ impl Engine for SystemStore {
             // The first leader has not written the table yet.
             Query::MemberList if self.tables.members.is_empty() => Err(Refusal::Unhealthy.into()),
             Query::MemberList => Ok(Some(Answer::MemberList(self.members()))),
+            Query::RemovedOrdinals => Ok(Some(Answer::Ordinals(self.tables.removed_ordinals()))),
             Query::Alarms { member, alarm } => Ok(Some(Answer::Alarms(self.tables.alarms_of(member, alarm)))),
         }
     }

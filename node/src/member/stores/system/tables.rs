@@ -250,6 +250,11 @@ impl System {
         self.alarms.iter().any(|(_, k)| *k == kind)
     }
 
+    /// Five are enough to replace all voters.
+    pub(super) fn removed_ordinals(&self) -> Vec<u32> {
+        (1..=self.ordinal_max).rev().filter(|ordinal| !self.members.contains_key(ordinal)).take(5).collect()
+    }
+
     /// Moves a member to the list of removed members.
     pub(super) fn drop_member(&mut self, ordinal: u32, index: Index) {
         let Some(record) = self.members.remove(&ordinal) else { return };

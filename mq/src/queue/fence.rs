@@ -1,0 +1,154 @@
+//! Refuses a request that a later one of the same client may have overtaken.
+//!
+//! In Kafka only the coordinator serves a request, so one that is stuck at a former coordinator fails. Here any member
+//! forwards it, however late. So requests name their *subjects*, such as one producer's transaction, and leave numbered
+//! *marks* on them. A request also says how many marks existed at some moment before its client can have given up on it.
+//! Whatever that client did next has a higher number, and the request is refused if it finds such a mark.
+//!
+//! ```text
+//! member A:  sees 7 marks ─ abort arrives ─ paused ······················ forwards it: mark 9 > 7, refused
+//! member B:                                    abort: mark 8 ─ next transaction begins: mark 9
+//! ```
+//! 1. A refusal changes nothing. A client that still waits repeats the request, which has then seen the mark.
+//! 2. The requests of one connection reach the log in order, so they do not refuse each other.
+//! 3. The oldest marks are forgotten. A request that is older than all remaining ones is then refused.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included};
+
+use bytes::Bytes;
+use prost::Message;
+use triune_storage::{StoreBatch, StoreError, StoreView};
+
+use super::{Queue, rows};
+use crate::tables;
+
+/// Accompanies a client's request through the log. Subjects are hashes that the caller chooses.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Fence {
+    /// [`Queue::marks`] at a moment when the client had not given up on the request.
+    #[prost(uint64, tag = "1")]
+    pub seen: u64,
+    /// A random number. Requests may share it only if each was applied or refused before the next was sent.
+    #[prost(fixed64, tag = "2")]
+    pub connection: u64,
+    /// The request is refused if one of these subjects has a mark that it has not seen.
+    #[prost(fixed64, repeated, tag = "3")]
+    pub checked: Vec<u64>,
+    /// Otherwise it marks these, whatever its result.
+    #[prost(fixed64, repeated, tag = "4")]
+    pub marked: Vec<u64>,
+}
+
+/// The last mark of each subject.
+#[derive(Debug, Default)]
+pub(super) struct Marks {
+    by_subject: BTreeMap<u64, Mark>,
+    by_number: BTreeMap<u64, u64>,
+    dirty: BTreeSet<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+struct Mark {
+    #[prost(uint64, tag = "1")]
+    number: u64,
+    #[prost(fixed64, tag = "2")]
+    connection: u64,
+}
+
+impl Queue {
+    /// Counts the marks that were ever set in this shard.
+    pub fn marks(&self) -> u64 {
+        self.marks.by_number.last_key_value().map_or(0, |(number, _)| *number)
+    }
+
+    /// Returns whether the request must be refused.
+    pub fn is_overtaken(&self, fence: &Fence) -> bool {
+        let Marks { by_subject, by_number, .. } = &self.marks;
+        let oldest = by_number.keys().next().filter(|_| by_number.len() >= MARKS_MAX);
+        fence.checked.iter().any(|subject| match by_subject.get(subject) {
+            Some(mark) => mark.number > fence.seen && mark.connection != fence.connection,
+            None => oldest.is_some_and(|oldest| oldest - 1 > fence.seen),
+        })
+    }
+
+    /// Sets the marks of a request that is applied.
+    pub fn mark(&mut self, subjects: &[u64], connection: u64) {
+        for &subject in subjects {
+            let number = self.marks() + 1;
+            self.chain([subject]);
+            let Marks { by_subject, by_number, dirty } = &mut self.marks;
+            if let Some(old) = by_subject.insert(subject, Mark { number, connection }) {
+                by_number.remove(&old.number);
+            }
+            by_number.insert(number, subject);
+            dirty.insert(subject);
+            if by_number.len() > MARKS_MAX
+                && let Some((_, oldest)) = by_number.pop_first()
+            {
+                by_subject.remove(&oldest);
+                dirty.insert(oldest);
+            }
+        }
+    }
+}
+
+impl Marks {
+    pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
+        let (mut all, mut valid) = (Self::default(), true);
+        view.scan(tables::TOTALS, (Included(&[KEY_PREFIX]), Excluded(&[KEY_PREFIX + 1])), false, &mut |key, row| {
+            let subject = key.last_chunk().copied().map(u64::from_be_bytes);
+            let found = subject.zip(Mark::decode(row).ok()).filter(|(_, mark)| mark.number > 0);
+            all.by_subject.extend(found);
+            all.by_number.extend(found.map(|(subject, mark)| (mark.number, subject)));
+            valid = found.is_some();
+            valid
+        })?;
+        if valid { Ok(all) } else { Err(rows::corrupt(tables::TOTALS)) }
+    }
+
+    pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
+        for subject in std::mem::take(&mut self.dirty) {
+            let key = Bytes::from([&[KEY_PREFIX][..], &subject.to_be_bytes()].concat());
+            batch.ops.push((tables::TOTALS, key, self.by_subject.get(&subject).map(rows::encode)));
+        }
+    }
+}
+
+const KEY_PREFIX: u8 = b'm';
+/// About 5 MB. It decides the result of entries, so it is part of the log's format.
+const MARKS_MAX: usize = 1 << 16;
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use triune_storage::{MemStore, OrderedStore as _};
+
+    use super::*;
+
+    #[test]
+    fn an_unseen_mark_of_another_connection_refuses_a_request_even_after_it_is_forgotten() {
+        let store = Arc::new(MemStore::new());
+        let reload = |mut queue: Queue| {
+            let mut batch = StoreBatch::default();
+            queue.take_rows(&mut batch);
+            store.commit(batch).unwrap();
+            Queue::load(store.clone()).unwrap()
+        };
+        let refuses = |queue: &Queue, subject, seen, connection| {
+            queue.is_overtaken(&Fence { seen, connection, checked: vec![subject], marked: Vec::new() })
+        };
+        let mut queue = Queue::load(store.clone()).unwrap();
+        queue.mark(&[10, 11, 10], 1);
+        queue = reload(queue);
+        assert!(refuses(&queue, 10, 2, 2));
+        for (subject, seen, connection) in [(10, 3, 2), (10, 0, 1), (11, 2, 2), (12, 0, 2)] {
+            assert!(!refuses(&queue, subject, seen, connection));
+        }
+        queue.mark(&(100..).take(MARKS_MAX).collect::<Vec<_>>(), 1);
+        queue = reload(queue);
+        assert_eq!((queue.marks(), queue.marks.by_subject.len()), (MARKS_MAX as u64 + 3, MARKS_MAX));
+        assert!(refuses(&queue, 10, 2, 2) && !refuses(&queue, 10, 3, 2));
+    }
+}

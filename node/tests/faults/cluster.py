@@ -1,4 +1,4 @@
-"""Three server processes on loopback, and the faults to inject into them: kills, pauses and network partitions.
+"""Three server processes on loopback, and the faults to inject into them: kills, pauses, partitions and new members.
 
     with Cluster(["--doors=kafka,admin"]) as cluster:
         cluster.start_all()
@@ -23,7 +23,7 @@ import time
 import urllib.request
 from contextlib import suppress
 from pathlib import Path
-from subprocess import PIPE, Popen
+from subprocess import PIPE, Popen, run
 
 HOST = "127.0.0.1"
 MEMBERS = range(3)
@@ -53,13 +53,13 @@ class Cluster:
         self.seed = int(os.environ.get("TRIUNE_FAULT_SEED", random.randrange(1 << 32)))
         self.random = random.Random(self.seed)
         self.directory = Path(tempfile.mkdtemp(prefix="triune-faults-"))
-        free = free_ports()
+        self.free_ports = free = free_ports()
         self.ports = [{name: next(free) for name in PORTS} for _ in MEMBERS]
         self.advertised = [next(free) if proxied else ports["peer"] for ports in self.ports]
         self.network = Network()
         for member in MEMBERS if proxied else ():
             self.network.listen(member, self.advertised[member], self.ports[member]["peer"])
-        self.processes = {}
+        self.processes, self.replaced = {}, set()
 
     def __enter__(self):
         signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
@@ -94,7 +94,9 @@ class Cluster:
 
     def start(self, member, **options):
         peers = ",".join(f"m{n}={HOST}:{port}" for n, port in enumerate(self.advertised))
-        flags = [f"--name=m{member}", f"--data-dir={self.directory}/m{member}", f"--initial-cluster={peers}"]
+        others = ",".join(f"{HOST}:{port}" for n, port in enumerate(self.advertised) if n != member)
+        origin = f"--join={others}" if member in self.replaced else f"--initial-cluster={peers}"
+        flags = [f"--name=m{member}", f"--data-dir={self.directory}/m{member}", origin]
         flags += [f"--{name}-addr={HOST}:{port}" for name, port in self.ports[member].items()]
         flags += [f"--peer-advertise={HOST}:{self.advertised[member]}", *self.flags]
         self.spawn(f"m{member}", [self.binary, "start", *flags], env={}, **options)
@@ -140,17 +142,17 @@ class Cluster:
             assert time.monotonic() < deadline, f"timed out waiting until {what}"
             time.sleep(0.2)
 
-    def faults(self, count, groups=1):
-        """Injects one fault at a time. Yields its entry in FAULTS when it is over and all members serve again.
+    def faults(self, count, groups=1, kinds=FAULTS, seconds_range=FAULT_SECONDS):
+        """Injects one fault at a time. Yields its entry in `kinds` when it is over and all members serve again.
 
         "leader" is that of a random one of the first `groups`.
         """
         for number in range(count):
-            action, target = FAULTS[number % len(FAULTS)]
+            action, target = kinds[number % len(kinds)]
             leader = self.leader(self.random.randrange(groups))
             victims = {"leader": [leader], "any": [self.random.choice(MEMBERS)], "all": list(MEMBERS)}[target]
             # The first faults of the leader last long enough for an election.
-            seconds = FAULT_SECONDS[1] if number < 3 else self.random.uniform(*FAULT_SECONDS)
+            seconds = seconds_range[1] if number < 3 else self.random.uniform(*seconds_range)
             now = time.strftime("%T", time.gmtime())
             print(f"{now} fault {number + 1} of {count}: {action} {target} {victims} for {seconds:.1f} s", flush=True)
             self.inject(action, victims, seconds)
@@ -168,13 +170,34 @@ class Cluster:
             self.processes[f"m{victim}"].send_signal(signal.SIGSTOP)
             time.sleep(seconds)
             self.processes[f"m{victim}"].send_signal(signal.SIGCONT)
+        elif action == "replace":
+            self.replace(victim)
         else:
             others = self.random.sample([member for member in MEMBERS if member != victim], 2)
             inward, outward = [(other, victim) for other in others], [(victim, other) for other in others]
             links = {"isolate": inward + outward, "deafen": inward, "cut one link of": [inward[0], outward[0]]}
-            self.network.cut(links[action])
+            self.network.cut((links | {"mute": outward})[action])
             time.sleep(seconds)
             self.network.heal(reset=self.random.random() < 0.5)
+
+    def replace(self, member):
+        """Removes a member and adds a new one under its name. The etcd door must be open."""
+        name, endpoint = f"m{member}", self.addresses("etcd")[(member + 1) % len(MEMBERS)]
+
+        def command(*words):
+            return run([self.binary, "member", *words, f"--endpoints={endpoint}"], capture_output=True, text=True)
+
+        self.until(f"{name} is removed", lambda: self.processes[name].poll() == 0 or not command("remove", name))
+        self.stop(name)
+        shutil.rmtree(self.directory / name)
+        # One address stays, so that clients can always bootstrap again.
+        if member != 0:
+            self.ports[member]["kafka"] = next(self.free_ports)
+        address = f"--peer-addr={HOST}:{self.advertised[member]}"
+        self.until(f"{name} is added", lambda: command("add", name, address) and "unstarted" in command("list").stdout)
+        self.replaced.add(member)
+        self.start(member)
+        self.until(f"{name} votes", lambda: command("list").stdout.count("voter") == len(MEMBERS))
 
 
 class Network:

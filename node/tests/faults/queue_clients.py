@@ -1,6 +1,7 @@
-"""Usage: queue_clients.py idempotent|transactional|group|audit BROKERS TOPIC NAME
+"""Usage: queue_clients.py idempotent|transactional|group|copier|audit BROKERS TOPIC NAME
 
-The librdkafka clients of queue_faults.py. Each prints the events that queue_history.py describes, stops at the end of
+The librdkafka clients of queue_faults.py and queue_loop.py.
+Each prints the events that queue_history.py describes, stops at the end of
 its input, and fails on an error that an application could not retry. KAFKA_SETTINGS may hold further settings, as
 NAME=VALUE separated by spaces.
 """
@@ -113,6 +114,50 @@ def group():
         list(threads.map(group_member, range(2)))
 
 
+def copier():
+    """Turns each record of TOPIC into a debit and a credit in TOPIC-out, in the transaction that commits its offset."""
+    consumer, rebalanced = new_consumer({"enable.auto.commit": False, "heartbeat.interval.ms": 500}), []
+    consumer.subscribe([TOPIC], on_revoke=lambda *_: rebalanced.append(True))
+    # An abort that meets a batch's retry waits until that batch times out.
+    producer = Producer(COMMON | {"transactional.id": f"{NAME}-{os.getpid()}", "message.timeout.ms": 20_000} | OVERRIDES)
+    retry(producer.init_transactions)
+    while runs_after(0):
+        rebalanced.clear()
+        messages = consumer.consume(200, 0.1)
+        # If OffsetFetch gets NOT_COORDINATOR, librdkafka reports an error and never starts to read the partition.
+        failed = any(message.error() for message in messages)
+        if messages and (rebalanced or failed or not copy(producer, messages, consumer.consumer_group_metadata())):
+            # Without offsets, it goes back to the committed ones.
+            consumer.assign([TopicPartition(TOPIC, each.partition) for each in consumer.assignment()])
+    consumer.close()
+
+
+def copy(producer, messages, group_metadata):
+    """Returns whether the transaction has committed. The pauses make it likely that a late request meets it."""
+    ends = {message.partition(): message.offset() + 1 for message in messages}
+    offsets = [TopicPartition(TOPIC, partition, end) for partition, end in ends.items()]
+    producer.begin_transaction()
+    try:
+        for partition, key in enumerate(["debit", "credit"]):
+            for message in messages:
+                producer.produce(f"{TOPIC}-out", message.value(), key, partition)
+            runs_after(random.uniform(0, 0.1))
+        retry(lambda: producer.send_offsets_to_transaction(offsets, group_metadata))
+        # A fault hits mostly the request that the producer is about to send.
+        runs_after(random.uniform(0, 0.3))
+        if random.random() < 0.6:
+            retry(producer.commit_transaction)
+            for message in messages:
+                report_record("acknowledged", message)
+            return True
+    except KafkaException as exception:
+        print(exception, file=sys.stderr)
+        if not exception.args[0].txn_requires_abort():
+            raise
+    retry(producer.abort_transaction)
+    return False
+
+
 def audit():
     consumer = new_consumer({"enable.partition.eof": True, "enable.auto.commit": False})
     unread = set(consumer.list_topics(TOPIC).topics[TOPIC].partitions)
@@ -127,4 +172,4 @@ def audit():
     consumer.close()
 
 
-{role.__name__: role for role in (idempotent, transactional, group, audit)}[ROLE]()
+{role.__name__: role for role in (idempotent, transactional, group, copier, audit)}[ROLE]()

@@ -60,7 +60,9 @@ class Round:
         self.sender.join()
         self.cluster.until("the producer ends", lambda: len(self.outcomes(("queued", "failed"))) == self.sent)
         queued = self.outcomes("queued")
-        self.cluster.until("every queued job has run", lambda: queued <= set(self.done()))
+        # The time limit applies to each job, because a busy machine can take minutes for all of them.
+        while missing := queued - set(self.done()):
+            self.cluster.until(f"one of {len(missing)} remaining jobs runs", lambda: missing & set(self.done()))
         # Their children end with them only after SIGTERM.
         for role in "produce", "work":
             process = self.cluster.processes.pop(f"{self.name}-{role}")

@@ -22,7 +22,7 @@ pub enum Workload {
     GetSerializable,
     /// Transactions with one successful compare and one put
     Txn,
-    /// The same transactions with an entry in cache database 8 and a record in the topic "bench"; Triune only
+    /// The same transactions with an entry in cache database 0 and a record in the topic "bench"; Triune only
     Commit,
     /// Linearizable reads and puts, see --read-percent
     Mixed,
@@ -93,7 +93,7 @@ impl Source {
             Workload::Get => range(key, false),
             Workload::GetSerializable => range(key, true),
             Workload::Txn => self.txn(key, &[]),
-            Workload::Commit => self.txn(key, &[".triune/cache/8/", ".triune/mq/bench//"]),
+            Workload::Commit => self.txn(key, &[".triune/cache/0/", ".triune/mq/bench//"]),
             Workload::Mixed if self.random.below(100) < self.read_percent => range(key, false),
             Workload::Mixed => self.put(key),
         }

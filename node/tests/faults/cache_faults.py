@@ -178,7 +178,7 @@ class Workload:
             for register in self.all_registers():
                 redis.call(f"SELECT {DATABASES[register.kind]}")
                 register.check(register.floor, redis.call(f"GET {register.key}"))
-            redis.call("SELECT 8")
+            redis.call(f"SELECT {DATABASES['durable']}")
             for writer in MEMBERS:
                 stored = [int(value) for value in redis.call(f"LRANGE list:{writer} 0 -1")]
                 assert len(stored) == len(set(stored)), f"list:{writer} has a duplicate"

@@ -2,9 +2,8 @@
 //!
 //! The enums are exhaustive so that the compiler checks their mapping to a protocol's error codes.
 
-use crate::queue::shard::TOPIC_COPIES_MAX;
 use crate::wire::ErrorCode;
-use crate::{BATCH_BYTES_MAX, DELAY_PARTITIONS_MAX, INFLATED_BYTES_MAX, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX};
+use crate::{BATCH_BYTES_MAX, INFLATED_BYTES_MAX, TOPIC_PARTITIONS_MAX};
 
 /// Why bytes are not an acceptable record batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,7 +47,7 @@ pub enum QueueError {
     #[error("triune.group cannot be changed after the topic is created")]
     PlacementFixed,
     /// Retry after deleting topics.
-    #[error("the number of topics times the number of groups is at most {TOPIC_COPIES_MAX}; delete unused topics")]
+    #[error("there are too many topics; delete unused ones or raise --mq-topic-copies-max")]
     TooManyTopics,
     /// Continue at the partition's earliest or latest offset.
     #[error("the offset is outside the partition")]
@@ -63,8 +62,14 @@ pub enum QueueError {
     #[error("a topic has 1 to {TOPIC_PARTITIONS_MAX} partitions")]
     InvalidPartitions,
     /// Retry after deleting topics.
-    #[error("all topics together have at most {PARTITIONS_MAX} partitions; delete unused topics")]
+    #[error("there are too many partitions; delete unused topics or raise --mq-partitions-max")]
     TooManyPartitions,
+    /// Retry. The state of a producer ends a day after its last batch.
+    #[error("too many idempotent producers have written to this topic within a day; raise --mq-producer-states-max")]
+    TooManyProducers,
+    /// Retry when other transactions have ended.
+    #[error("the open transactions have too many partitions; raise --mq-transaction-partitions-max")]
+    TooManyParticipants,
     /// Do not retry.
     #[error("the record batch exceeds the topic's max.message.bytes, which is at most {BATCH_BYTES_MAX}")]
     RecordTooLarge,
@@ -99,7 +104,7 @@ pub enum QueueError {
     #[error("a delay topic keeps each record until it is due, so it cannot have retention limits or compaction")]
     DelayWithCleanup,
     /// Use fewer partitions.
-    #[error("all delay topics together have at most {DELAY_PARTITIONS_MAX} partitions")]
+    #[error("the delay topics have too many partitions; delete unused ones or raise --mq-delay-partitions-max")]
     TooManyDelayPartitions,
     /// Retry, if possible at another replica. The cause is logged.
     #[error("the records cannot be read from disk")]

@@ -52,6 +52,7 @@ mod error;
 #[cfg(feature = "folder")]
 mod folder;
 pub mod group;
+mod limits;
 mod partitioner;
 mod pattern;
 mod queue;
@@ -70,10 +71,11 @@ pub use batch::{BATCH_BYTES_MAX, Batch, Sequence};
 pub use error::{BatchError, QueueError, SettingError, TxnError};
 #[cfg(feature = "folder")]
 pub use folder::{Folder, FolderError};
+pub use limits::{Ledger, SharedLimits, family};
 pub use partitioner::partition_for_key;
 pub use pattern::Pattern;
 pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
-pub use queue::delay::{DELAY_PARTITIONS_MAX, Due, Release, Scheduler};
+pub use queue::delay::{Due, Release, Scheduler};
 pub use queue::fence::Fence;
 pub use queue::fetch::{FETCH_BYTES_MAX, Fetch, FetchPartition, FetchPlan, Fetched, Prefetch};
 pub use queue::isolation::Aborted;
@@ -81,13 +83,11 @@ pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
 pub use queue::order::{OrderPlan, OrderQuery, Run};
 pub use queue::plan::Plan;
 pub use queue::polls::Polls;
-pub use queue::quotas::{Entity, QUOTAS_MAX, QuotaChange, QuotaKey, Quotas};
+pub use queue::quotas::{Entity, QuotaChange, QuotaKey, Quotas};
 pub use queue::shard::message::Delivery;
 pub use queue::shard::outbox::Positions;
 pub use queue::shard::{Placement, SHARDS_MAX, Shard};
-pub use queue::topics::{
-    NewTopic, PARTITIONS_MAX, TOPIC_PARTITIONS_MAX, TopicChange, TopicDescription, check_topic_name,
-};
+pub use queue::topics::{NewTopic, TOPIC_PARTITIONS_MAX, TopicChange, TopicDescription, check_topic_name};
 pub use queue::txn::{Publish, Txn};
 pub use queue::{Append, Appended, Queue, QueueStats};
 pub use segments::SegmentStore;

@@ -332,12 +332,12 @@ impl Group {
         let size = |offers: &[JoinGroupRequestProtocol]| -> usize {
             offers.iter().map(|offer| offer.name.len() + offer.metadata.len()).sum()
         };
-        let has_room = !rows.are_full(&self.id, Budget::Members);
-        let fits = match previous_id.and_then(|id| self.members.get(id)) {
-            Some(member) => has_room || size(&request.protocols) <= size(&member.protocols),
-            None => has_room && self.members.len() < MEMBERS_MAX,
-        };
-        if fits { Ok(previous_id.cloned()) } else { Err(ErrorCode::GROUP_MAX_SIZE_REACHED) }
+        match previous_id.and_then(|id| self.members.get(id)) {
+            Some(member) if size(&request.protocols) <= size(&member.protocols) => {}
+            None if self.members.len() >= MEMBERS_MAX => return Err(ErrorCode::GROUP_MAX_SIZE_REACHED),
+            _ => rows.check_room(&self.id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)?,
+        }
+        Ok(previous_id.cloned())
     }
 
     /// Starts or continues a rebalance, and forms the next generation if every member has joined.

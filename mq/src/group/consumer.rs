@@ -228,12 +228,10 @@ impl Group {
         if old.is_none_or(|old| !new.topics.is_subset(&old.topics) || new.extra_bytes() > old.extra_bytes()) {
             let others = || self.consumers.iter().filter(|(id, _)| Some(id.as_str()) != known_id);
             let subscriptions = new.topics.len() + others().map(|(_, other)| other.topics.len()).sum::<usize>();
-            if others().count() >= MEMBERS_MAX
-                || subscriptions > SUBSCRIPTIONS_MAX
-                || rows.are_full(&self.id, Budget::Members)
-            {
+            if others().count() >= MEMBERS_MAX || subscriptions > SUBSCRIPTIONS_MAX {
                 return Err(ErrorCode::GROUP_MAX_SIZE_REACHED);
             }
+            rows.check_room(&self.id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)?;
         }
         let resubscribed = old.is_none_or(|old| (&old.topics, &old.assignor) != (&new.topics, &new.assignor));
         self.drop_consumer(rows, known_id.unwrap_or(id));

@@ -19,7 +19,7 @@ pub struct Coordinator {
     pub(super) groups: BTreeMap<String, Group>,
     /// The groups without members, by the log time at which they are removed.
     unused: BTreeSet<(u64, String)>,
-    pub(super) rows: Rows,
+    pub(crate) rows: Rows,
 }
 
 /// What an operation needs to know about its place in the log. It must be equal at all replicas.

@@ -63,12 +63,10 @@ impl Group {
         let consumers = self.active().map(|(id, member)| Some((id.clone(), self.to_consumer(member, entry)?)));
         let consumers: BTreeMap<_, _> = consumers.collect::<Option<_>>().ok_or(ErrorCode::GROUP_ID_NOT_FOUND)?;
         let subscriptions: usize = consumers.values().map(|consumer| consumer.topics.len()).sum();
-        if consumers.len() >= MEMBERS_MAX
-            || subscriptions >= SUBSCRIPTIONS_MAX
-            || rows.are_full(&self.id, Budget::Members)
-        {
+        if consumers.len() >= MEMBERS_MAX || subscriptions >= SUBSCRIPTIONS_MAX {
             return Err(ErrorCode::GROUP_MAX_SIZE_REACHED);
         }
+        rows.check_room(&self.id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)?;
         std::mem::take(&mut self.members).keys().for_each(|id| rows.delete(&self.id, Key::Member(id)));
         consumers.iter().for_each(|(id, consumer)| rows.put(&self.id, Key::Consumer(id), consumer));
         // The new consumer's heartbeat looks the topics up, and so starts the next epoch.

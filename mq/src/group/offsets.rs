@@ -108,8 +108,11 @@ impl Offsets {
             pending.retain(|other| Some(other.producer_id) != producer_id);
             let grows =
                 !pending.is_empty() || self.get(topic, partition).is_none_or(|old| old.metadata.len() < metadata.len());
-            if pending.len() >= PENDING_MAX || (grows && rows.are_full(&request.group_id, Budget::Offsets)) {
-                return ErrorCode::INVALID_COMMIT_OFFSET_SIZE;
+            let too_large = ErrorCode::INVALID_COMMIT_OFFSET_SIZE;
+            if pending.len() >= PENDING_MAX {
+                return too_large;
+            } else if grows && let Err(code) = rows.check_room(&request.group_id, Budget::Offsets, too_large) {
+                return code;
             }
             let new = Committed { offset: new.committed_offset, leader_epoch: new.committed_leader_epoch, metadata };
             match producer_id {

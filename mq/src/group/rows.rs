@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::wire::{DecodeError, Wire, to_stored};
+use crate::wire::{DecodeError, ErrorCode, Wire, to_stored};
+use crate::{Ledger, SharedLimits, family};
 
 /// Names a row within a group. Stored as the group id's length (16 bits), the id, a kind, and the fields.
 #[derive(Clone, Copy, Debug)]
@@ -69,30 +70,23 @@ pub(crate) enum Budget {
     Offsets,
 }
 
-impl Budget {
-    /// For all groups together. Replicas must agree on it, so it is not a setting.
-    pub(super) const fn bytes_max(self) -> usize {
-        match self {
-            Self::Members => 256 << 20,
-            Self::Offsets => 128 << 20,
-        }
-    }
-}
-
 /// Bytes in each budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Usage {
-    pub(super) members: usize,
-    pub(super) offsets: usize,
+struct Usage {
+    members: usize,
+    offsets: usize,
 }
 
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Rows {
-    /// What each row adds to `digest` and `total`.
+    /// What each row adds to the digest and the sizes.
     shares: BTreeMap<Bytes, (u64, usize)>,
     pub(crate) changed: BTreeMap<Bytes, Option<Bytes>>,
     pub(crate) digest: u64,
-    pub(super) total: Usage,
+    pub(crate) limits: SharedLimits,
+    /// The bytes in each budget, by the family of the group's id.
+    pub(crate) members: Ledger,
+    pub(crate) offsets: Ledger,
     by_group: BTreeMap<String, Usage>,
 }
 
@@ -131,18 +125,30 @@ impl Rows {
     }
 
     /// Whether the group's requests that add data must be refused. One request may overshoot the limit.
-    ///
-    /// A group gets at most a quarter of a budget, and the last quarter is reserved for small groups.
     pub(crate) fn are_full(&self, group_id: &str, budget: Budget) -> bool {
-        let usage = self.by_group.get(group_id).copied().unwrap_or_default();
-        let (own, total) = match budget {
-            Budget::Members => (usage.members, self.total.members),
-            // A new group also needs a header.
-            Budget::Offsets if usage.members == 0 && self.are_full(group_id, Budget::Members) => return true,
-            Budget::Offsets => (usage.offsets, self.total.offsets),
+        self.check_room(group_id, budget, ErrorCode::POLICY_VIOLATION).is_err()
+    }
+
+    /// Fails with `too_large` if the group has reached its own limit. At the shared limit, clients retry the error.
+    pub(crate) fn check_room(&self, group_id: &str, budget: Budget, too_large: ErrorCode) -> Result<(), ErrorCode> {
+        let (own, taker) = (self.by_group.get(group_id).copied().unwrap_or_default(), family(group_id));
+        let fits_members = self.members.has_room(taker, 1, self.limits.member_bytes);
+        let (is_too_large, fits) = match budget {
+            Budget::Members => (own.members >= GROUP_MEMBER_BYTES_MAX, fits_members),
+            Budget::Offsets => {
+                // A new group also needs a header.
+                let has_header = own.members > 0 || fits_members;
+                (
+                    own.offsets >= GROUP_OFFSET_BYTES_MAX,
+                    has_header && self.offsets.has_room(taker, 1, self.limits.offset_bytes),
+                )
+            }
         };
-        let quarter = budget.bytes_max() / 4;
-        own >= quarter || total >= quarter * if own < SMALL_GROUP_BYTES { 4 } else { 3 }
+        match (is_too_large, fits) {
+            (true, _) => Err(too_large),
+            (false, false) => Err(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS),
+            (false, true) => Ok(()),
+        }
     }
 
     fn replace(&mut self, group_id: &str, key: Key<'_>, old: (u64, usize), new: (u64, usize)) {
@@ -151,20 +157,20 @@ impl Rows {
             return;
         }
         let group = self.by_group.entry(group_id.to_owned()).or_default();
-        for usage in [&mut *group, &mut self.total] {
-            let bytes = match key {
-                Key::Offset(..) | Key::Pending(..) => &mut usage.offsets,
-                _ => &mut usage.members,
-            };
-            *bytes = *bytes + new.1 - old.1;
-        }
+        let (bytes, ledger) = match key {
+            Key::Offset(..) | Key::Pending(..) => (&mut group.offsets, &mut self.offsets),
+            _ => (&mut group.members, &mut self.members),
+        };
+        *bytes = *bytes + new.1 - old.1;
+        ledger.resize(family(group_id), old.1, new.1);
         if *group == Usage::default() {
             self.by_group.remove(group_id);
         }
     }
 }
 
-/// About 200 offsets or 100 members.
-const SMALL_GROUP_BYTES: usize = 64 << 10;
+/// These two bound the work and the response of a request that concerns one group.
+const GROUP_MEMBER_BYTES_MAX: usize = 64 << 20;
+const GROUP_OFFSET_BYTES_MAX: usize = 32 << 20;
 /// An estimate of the map entries that hold a row in memory.
 const ROW_OVERHEAD_BYTES: usize = 256;

@@ -7,7 +7,7 @@
 //! 1. Results and the digest depend only on the sequence of changes and their arguments, not on checkpoints or reads.
 //! 2. Offsets are assigned without gaps from 0. Only `cleanup` removes records.
 //! 3. Memory holds a suffix of each partition, and the store holds at least the rest.
-//! 4. A change that fails has no effect.
+//! 4. A change that fails has no effect, except that old producer state may expire.
 
 pub(crate) mod cleanup;
 pub(crate) mod delay;
@@ -48,7 +48,7 @@ use self::topics::{NewTopic, TopicChange, TopicDescription, Topics};
 use crate::batch::BatchView;
 use crate::share::Shares;
 use crate::wire::ErrorCode;
-use crate::{Batch, QueueError, tables};
+use crate::{Batch, QueueError, SharedLimits, tables};
 
 /// Topics, their records and the state of idempotent producers.
 #[derive(Debug)]
@@ -188,8 +188,8 @@ impl Queue {
     /// As [`Queue::create_topic`].
     pub fn validate_topic(&self, topic: &NewTopic) -> Result<TopicDescription, QueueError> {
         self.topics.check_new(&topic.name, topic.partitions, 0)?;
-        self.topics.check_new_delay_topic(&topic.settings, topic.partitions)?;
-        self.check_copies(1)?;
+        self.topics.check_new_delay_topic(topic)?;
+        self.check_copies(&topic.name, 1)?;
         let NewTopic { name, partitions, settings } = topic.clone();
         Ok(TopicDescription { name, id: [0; 16], partitions, settings, placement: self.place(topic)? })
     }
@@ -297,6 +297,11 @@ impl Queue {
             return Err(QueueError::OffsetOutOfRange);
         }
         if let Some(sequence) = batch.sequence() {
+            if !self.producers.has_room(id, sequence.producer_id, self.topics.limits.producer_states) {
+                // This may be the only producer that is still sending, so its retries must make the room.
+                self.expire_producers(now_ms);
+                return Err(QueueError::TooManyProducers);
+            }
             let remembered_from = self.totals.remembered_from.max(topic.remembered_from);
             // A shard does not know how many ids the others have issued.
             let issued_below = if self.totals.shard.is_some() { i64::MAX / 2 } else { self.totals.next_producer_id };
@@ -323,8 +328,7 @@ impl Queue {
                     self.totals.remembered_from = self.totals.next_producer_id;
                 }
             }
-            let dropped = self.producers.expire(now_ms);
-            self.totals.remembered_from = self.totals.remembered_from.max(self.id_above(dropped));
+            self.expire_producers(now_ms);
         }
         allowed?;
         Ok(self.push_at(id, batch, append_time_ms))
@@ -374,6 +378,15 @@ impl Queue {
             stored_bytes: self.partitions.stored_bytes(),
             unwritten_bytes: self.unwritten_bytes() as u64,
         }
+    }
+
+    pub(crate) const fn set_limits(&mut self, limits: SharedLimits) {
+        (self.topics.limits, self.shares.rows.limits) = (limits, limits);
+    }
+
+    fn expire_producers(&mut self, now_ms: u64) {
+        let dropped = self.producers.expire(now_ms);
+        self.totals.remembered_from = self.totals.remembered_from.max(self.id_above(dropped));
     }
 
     fn push_at(&mut self, id: PartitionId, batch: BatchView<'_>, append_time_ms: Option<i64>) -> Appended {

@@ -8,8 +8,8 @@
 //! | otherwise | must follow the last one |
 //!
 //! A producer's first batch must start at 0, or a lost first batch would go unnoticed. If the producer's state may have
-//! been dropped, any sequence number is accepted. State is dropped after a day without appends, and oldest first when
-//! there is too much of it.
+//! been dropped, any sequence number is accepted. State is dropped only after a day without appends, or with its
+//! topic. When there is too much of it, the topic that has most accepts no further producers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use triune_storage::{StoreBatch, StoreError, StoreView};
 
 use super::rows::{self, PartitionId};
 use crate::wire::ProducerState;
-use crate::{QueueError, Sequence, tables};
+use crate::{Ledger, QueueError, Sequence, tables};
 
 /// A partition and a producer id.
 type Key = (PartitionId, i64);
@@ -27,6 +27,8 @@ type Key = (PartitionId, i64);
 pub(super) struct Producers {
     by_key: BTreeMap<Key, Producer>,
     by_age: BTreeSet<(u64, Key)>,
+    /// By the topic's number.
+    counts: Ledger,
     dirty: BTreeSet<Key>,
 }
 
@@ -74,6 +76,7 @@ impl Producers {
             let key = PartitionId::from_key_with(key)?;
             all.by_age.insert((producer.used_secs, key));
             all.by_key.insert(key, producer);
+            all.counts.resize(key.0.topic, 0, 1);
             Some(())
         })?;
         Ok(all)
@@ -91,6 +94,10 @@ impl Producers {
             last_timestamp: producer.used_secs.cast_signed() * 1000,
             ..Default::default()
         })
+    }
+
+    pub(super) fn has_room(&self, id: PartitionId, producer_id: i64, states_max: usize) -> bool {
+        self.counts.has_room(id.topic, 1, states_max) || self.by_key.contains_key(&(id, producer_id))
     }
 
     /// Returns the earlier batch if this one repeats it. `remembered`: no state of this producer was ever dropped.
@@ -120,6 +127,7 @@ impl Producers {
     pub(super) fn record(&mut self, id: PartitionId, sequence: Sequence, span: Span, now_ms: u64) {
         let (key, now_secs) = ((id, sequence.producer_id), now_ms / 1000);
         let producer = self.by_key.entry(key).or_default();
+        self.counts.resize(id.topic, 0, producer.batches.is_empty().into());
         if producer.batches.is_empty() || producer.used_secs != now_secs {
             self.by_age.remove(&(producer.used_secs, key));
             self.by_age.insert((now_secs, key));
@@ -143,12 +151,13 @@ impl Producers {
     /// Returns the highest producer id that had state in the topic.
     pub(super) fn delete_topic(&mut self, topic: u64) -> Option<i64> {
         let ids = PartitionId::all_of(topic);
-        let mut highest = None;
+        let (mut highest, count) = (None, self.len());
         for (key, producer) in self.by_key.extract_if((ids.start, 0)..(ids.end, 0), |_, _| true) {
             self.by_age.remove(&(producer.used_secs, key));
             self.dirty.insert(key);
             highest = highest.max(Some(key.1));
         }
+        self.counts.resize(topic, count - self.len(), 0);
         highest
     }
 
@@ -160,11 +169,12 @@ impl Producers {
 
     fn expire_oldest(&mut self, now_secs: u64) -> Option<i64> {
         let (used_secs, key) = *self.by_age.first()?;
-        if self.len() <= STATES_MAX && now_secs.saturating_sub(used_secs) <= IDLE_SECS_MAX {
+        if now_secs.saturating_sub(used_secs) <= IDLE_SECS_MAX {
             return None;
         }
         self.by_age.pop_first();
         self.by_key.remove(&key);
+        self.counts.resize(key.0.topic, 1, 0);
         self.dirty.insert(key);
         Some(key.1)
     }
@@ -179,6 +189,3 @@ const BATCHES_MAX: usize = 5;
 
 /// The default of Kafka's `producer.id.expiration.ms`.
 const IDLE_SECS_MAX: u64 = 24 * 60 * 60;
-
-/// Bounds the memory at roughly 70 MB.
-const STATES_MAX: usize = 250_000;

@@ -48,12 +48,9 @@ pub struct QuotaChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Quotas(Arc<BTreeMap<QuotaKey, u64>>);
 
-/// The most quotas that a queue stores.
-pub const QUOTAS_MAX: usize = 10_000;
-
 impl Quotas {
     /// Lists them by entity.
-    pub fn iter(&self) -> impl Iterator<Item = (&QuotaKey, &u64)> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&QuotaKey, &u64)> {
         self.0.iter()
     }
 
@@ -81,11 +78,11 @@ impl Queue {
         self.quotas.clone()
     }
 
-    /// Makes all changes, or returns false and makes none if they could exceed [`QUOTAS_MAX`].
+    /// Makes all changes, or returns false and makes none if they could exceed the [limit](crate::SharedLimits::quotas).
     pub fn alter_quotas(&mut self, changes: Vec<QuotaChange>) -> bool {
         let added =
             changes.iter().filter(|change| change.bytes_per_second > 0 && !self.quotas.0.contains_key(&change.key));
-        if self.quotas.0.len() + added.count() > QUOTAS_MAX {
+        if added.count() > self.topics.limits.quotas.saturating_sub(self.quotas.0.len()) {
             return false;
         }
         for QuotaChange { key, bytes_per_second } in changes {
@@ -146,6 +143,6 @@ mod tests {
         let mut set = |users: std::ops::Range<usize>| {
             queue.alter_quotas(users.map(|n| change((Some(&n.to_string()), None), 1)).collect())
         };
-        assert_eq!([set(1..QUOTAS_MAX + 1), set(0..2), set(1..2)], [true, false, true]);
+        assert_eq!([set(1..10_001), set(0..2), set(1..2)], [true, false, true]);
     }
 }

@@ -94,10 +94,15 @@ fn topics_respect_names_and_limits() {
     for partitions in [-1, 0, 10_001, i32::MAX] {
         assert_eq!(create(&mut queue, "u", partitions), Err(QueueError::InvalidPartitions));
     }
-    (0..9).for_each(|n| drop(create(&mut queue, &n.to_string(), 10_000).unwrap()));
+    (0..8).for_each(|n| drop(create(&mut queue, &format!("job-{n}"), 10_000).unwrap()));
+    assert_eq!(create(&mut queue, "job-8", 10_000), Err(QueueError::TooManyPartitions));
     let before = queue.topic("t").unwrap();
     restart(&mut queue);
-    assert_eq!(create(&mut queue, "u", 10_000), Err(QueueError::TooManyPartitions));
+    create(&mut queue, "orders", 5_000).unwrap();
+    queue.set_limits(SharedLimits { partitions: 10, ..SharedLimits::default() });
+    assert_eq!(create(&mut queue, "u", 1), Err(QueueError::TooManyPartitions));
+    queue.alter_topic(&TopicChange { name: "t".into(), partitions: None, edits: vec![] }).unwrap();
+    queue.set_limits(SharedLimits::default());
     let grow = |partitions| TopicChange { name: "t".into(), partitions: Some(partitions), edits: vec![] };
     assert_eq!(queue.alter_topic(&grow(2)), Err(QueueError::PartitionsNotIncreased));
     assert_eq!(queue.alter_topic(&grow(10_001)), Err(QueueError::InvalidPartitions));
@@ -139,6 +144,41 @@ fn a_producer_continues_after_its_state_was_dropped() {
     queue.delete_topic("t").unwrap();
     create(&mut queue, "t", 1).unwrap();
     assert_eq!(send(&mut queue, (busy, 0, 4), day_ms + 1000), Ok(0));
+}
+
+/// Lets a new producer write to each partition of `wide`. Returns how many accepted it.
+fn write_widely(queue: &mut Queue, partitions: i32, now_ms: u64) -> usize {
+    let batch = Batch::build(&[record(1)], Some(Sequence { producer_id: queue.init_producer(), epoch: 0, first: 0 }));
+    let append = |partition| Append { topic: "wide".into(), partition, batch: batch.clone() };
+    (0..partitions).filter(|partition| queue.append(&append(*partition), now_ms).is_ok()).count()
+}
+
+#[test]
+fn a_retry_is_stored_once_however_many_producers_have_written_since() {
+    let (mut queue, _) = setup();
+    create(&mut queue, "wide", 1_000).unwrap();
+    let id = queue.init_producer();
+    assert_eq!(send(&mut queue, (id, 0, 0), 0), Ok(0));
+    (0..251).for_each(|_| assert_eq!(write_widely(&mut queue, 1_000, 8_000), 1_000));
+    assert_eq!(send(&mut queue, (id, 0, 0), 16_000), Ok(0));
+}
+
+#[test]
+fn at_the_limit_the_topic_with_most_producers_waits_until_they_expire() {
+    let ((mut queue, _), day_ms) = (setup(), 86_401_000);
+    create(&mut queue, "wide", 10).unwrap();
+    (0..8).for_each(|_| _ = write_widely(&mut queue, 10, 0));
+    restart(&mut queue);
+    queue.set_limits(SharedLimits { producer_states: 100, ..SharedLimits::default() });
+    assert_eq!([(); 2].map(|()| write_widely(&mut queue, 10, 1_000)), [9, 0]);
+    let batch = Batch::build(&[record(1)], Some(Sequence { producer_id: 0, epoch: 0, first: 1 }));
+    assert!(queue.append(&Append { topic: "wide".into(), partition: 0, batch }, 1_000).is_ok(), "it has state");
+    let new = queue.init_producer();
+    assert_eq!([(); 2].map(|()| send(&mut queue, (new, 0, 0), 1_000)), [Ok(0); 2]);
+    assert_eq!(write_widely(&mut queue, 10, day_ms), 9);
+    queue.delete_topic("wide").unwrap();
+    create(&mut queue, "wide", 80).unwrap();
+    assert_eq!(write_widely(&mut queue, 80, day_ms), 80);
 }
 
 #[test]

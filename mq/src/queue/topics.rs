@@ -1,6 +1,4 @@
 //! The list of topics: names, ids, numbers of partitions and settings.
-//!
-//! The limits are constants because all replicas must reject the same topics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -12,13 +10,10 @@ use triune_storage::{OrderedStore, StoreBatch, StoreError, StoreView};
 use super::Totals;
 use super::rows::{self, PartitionId};
 use crate::batch::BatchView;
-use crate::{Placement, QueueError, Setting, SettingEdit, Settings, tables};
+use crate::{Ledger, Placement, QueueError, Setting, SettingEdit, Settings, SharedLimits, family, tables};
 
 /// The most partitions that one topic can have.
 pub const TOPIC_PARTITIONS_MAX: i32 = 10_000;
-
-/// The most partitions that all topics together can have.
-pub const PARTITIONS_MAX: i32 = 100_000;
 
 /// A topic to create.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -168,7 +163,11 @@ pub(super) struct Topics {
     by_name: BTreeMap<String, Topic>,
     names_by_number: BTreeMap<u64, String>,
     delay_names: BTreeSet<String>,
-    partitions: i32,
+    pub(super) limits: SharedLimits,
+    /// These three count by the family of the name.
+    partitions: Ledger,
+    pub(super) delay_partitions: Ledger,
+    pub(super) count: Ledger,
     /// Deleted topics whose records may still be in the store.
     deleted: BTreeSet<u64>,
     changed_rows: BTreeMap<u64, Bytes>,
@@ -181,7 +180,7 @@ impl Topics {
             if topic == Topic::default() {
                 topics.deleted.insert(u64::from_be_bytes(key.try_into().ok()?));
             } else {
-                topics.check_new(&topic.name, topic.partitions, 0).ok()?;
+                topics.check_name(&topic.name).and(check_count(topic.partitions)).ok()?;
                 topics.insert(topic);
             }
             Some(())
@@ -210,8 +209,8 @@ impl Topics {
         self.delay_names.iter().filter_map(|name| self.get(name))
     }
 
-    pub(super) const fn partitions(&self) -> i32 {
-        self.partitions
+    pub(super) const fn partitions(&self) -> usize {
+        self.partitions.total()
     }
 
     pub(super) fn partition(&self, name: &str, index: i32) -> Result<PartitionId, QueueError> {
@@ -220,21 +219,19 @@ impl Topics {
 
     /// `reserved` counts the partitions of other topics that will be created first.
     pub(super) fn check_new(&self, name: &str, partitions: i32, reserved: i32) -> Result<(), QueueError> {
-        check_topic_name(name)?;
-        if self.by_name.contains_key(name) {
-            return Err(QueueError::TopicExists);
-        }
-        self.check_partitions(partitions, reserved)
+        self.check_name(name)?;
+        check_count(partitions)?;
+        self.check_room(name, partitions.saturating_add(reserved))
     }
 
-    fn check_partitions(&self, partitions: i32, reserved: i32) -> Result<(), QueueError> {
-        if !(1..=TOPIC_PARTITIONS_MAX).contains(&partitions) {
-            Err(QueueError::InvalidPartitions)
-        } else if self.partitions + reserved + partitions > PARTITIONS_MAX {
-            Err(QueueError::TooManyPartitions)
-        } else {
-            Ok(())
-        }
+    fn check_name(&self, name: &str) -> Result<(), QueueError> {
+        check_topic_name(name)?;
+        if self.by_name.contains_key(name) { Err(QueueError::TopicExists) } else { Ok(()) }
+    }
+
+    fn check_room(&self, name: &str, added: i32) -> Result<(), QueueError> {
+        let fits = added == 0 || self.partitions.has_room(family(name), added as usize, self.limits.partitions);
+        if fits { Ok(()) } else { Err(QueueError::TooManyPartitions) }
     }
 
     pub(super) fn create(
@@ -256,7 +253,8 @@ impl Topics {
             return Err(QueueError::PartitionsNotIncreased);
         }
         let partitions = change.partitions.unwrap_or(old.partitions);
-        self.check_partitions(partitions, -old.partitions)?;
+        check_count(partitions)?;
+        self.check_room(&old.name, partitions - old.partitions)?;
         let pin = old.settings.get(Setting::Group);
         let settings = match old.settings.clone().with(&change.edits) {
             new if new.get(Setting::Group) == pin => new,
@@ -269,7 +267,7 @@ impl Topics {
             (Some(target), None) => settings.delayed_to(target),
             _ => return Err(QueueError::DelayTargetFixed),
         };
-        self.check_delay_topic(&settings, partitions - old.partitions)?;
+        self.check_delay_topic(&old.name, &settings, partitions - old.partitions)?;
         Ok(Topic { partitions, settings, version: old.version + 1, ..old })
     }
 
@@ -282,7 +280,7 @@ impl Topics {
 
     pub(super) fn delete(&mut self, name: &str) -> Result<Topic, QueueError> {
         let topic = self.by_name.remove(name).ok_or(QueueError::UnknownTopicOrPartition)?;
-        self.partitions -= topic.partitions;
+        self.account(&topic, 1, 0);
         self.names_by_number.remove(&topic.number);
         self.delay_names.remove(name);
         self.deleted.insert(topic.number);
@@ -320,9 +318,25 @@ impl Topics {
     fn insert(&mut self, topic: Topic) {
         self.names_by_number.insert(topic.number, topic.name.clone());
         self.delay_names.extend(topic.settings.delay_target().map(|_| topic.name.clone()));
-        self.partitions += topic.partitions;
-        self.partitions -= self.by_name.insert(topic.name.clone(), topic).map_or(0, |old| old.partitions);
+        self.account(&topic, 0, 1);
+        if let Some(old) = self.by_name.insert(topic.name.clone(), topic) {
+            self.account(&old, 1, 0);
+        }
     }
+
+    /// The topic was counted `old` times, and is counted `new` times from now on.
+    fn account(&mut self, topic: &Topic, old: usize, new: usize) {
+        let (taker, partitions) = (family(&topic.name), topic.partitions as usize);
+        self.count.resize(taker, old, new);
+        self.partitions.resize(taker, old * partitions, new * partitions);
+        if topic.settings.delay_target().is_some() {
+            self.delay_partitions.resize(taker, old * partitions, new * partitions);
+        }
+    }
+}
+
+fn check_count(partitions: i32) -> Result<(), QueueError> {
+    if (1..=TOPIC_PARTITIONS_MAX).contains(&partitions) { Ok(()) } else { Err(QueueError::InvalidPartitions) }
 }
 
 fn key(number: u64) -> Bytes {

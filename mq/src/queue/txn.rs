@@ -82,7 +82,7 @@ impl Queue {
         let reserved = created.len() as i32 * partitions_default;
         if existing.is_none() && created.insert(&step.topic) {
             self.topics.check_new(&step.topic, partitions_default, reserved)?;
-            self.check_copies(created.len())?;
+            self.check_copies(&step.topic, created.len())?;
         }
         if step.partition.is_some_and(|index| !(0..existing.unwrap_or(partitions_default)).contains(&index)) {
             Err(QueueError::UnknownTopicOrPartition)

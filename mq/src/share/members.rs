@@ -133,7 +133,7 @@ impl Shares {
         }
         member.rack_id = rack_id.clone().or(member.rack_id);
         if old != Some(&member) {
-            self.check_room(group_id, ErrorCode::GROUP_MAX_SIZE_REACHED)?;
+            self.check_room(group_id)?;
         }
         self.create(group_id).map(|()| member)
     }

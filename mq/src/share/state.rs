@@ -25,7 +25,7 @@ pub(crate) struct Shares {
     pub(super) settings: BTreeMap<String, GroupSettings>,
     /// By group, topic and index, for the partitions of this shard.
     windows: BTreeMap<String, BTreeMap<(String, i32), Window>>,
-    pub(super) rows: Rows,
+    pub(crate) rows: Rows,
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -233,7 +233,7 @@ impl Shares {
     /// Has no effect if the group exists.
     pub(super) fn create(&mut self, id: &str) -> Result<(), ErrorCode> {
         if !self.groups.contains_key(id) {
-            self.check_room(id, ErrorCode::GROUP_MAX_SIZE_REACHED)?;
+            self.check_room(id)?;
             self.groups.insert(id.into(), Group::default());
             self.rows.put(id, Key::Header, &0_i32);
         }
@@ -241,8 +241,8 @@ impl Shares {
     }
 
     /// Members, settings and the groups themselves share one budget.
-    pub(super) fn check_room(&self, id: &str, otherwise: ErrorCode) -> Result<(), ErrorCode> {
-        if self.rows.are_full(id, Budget::Members) { Err(otherwise) } else { Ok(()) }
+    pub(super) fn check_room(&self, id: &str) -> Result<(), ErrorCode> {
+        self.rows.check_room(id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)
     }
 
     fn check_empty(&self, id: &str) -> Result<(), ErrorCode> {
@@ -265,7 +265,7 @@ impl Shares {
             return Ok(());
         }
         if !self.settings.contains_key(group_id) {
-            self.check_room(group_id, ErrorCode::POLICY_VIOLATION)?;
+            self.check_room(group_id).or(Err(ErrorCode::POLICY_VIOLATION))?;
         }
         self.rows.put(group_id, Key::Settings, &settings);
         self.settings.insert(group_id.clone(), settings);

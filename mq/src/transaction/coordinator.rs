@@ -13,7 +13,7 @@ use crate::wire::{
     DecodeError, DescribedTransaction, ErrorCode, ListedTransaction, OffsetCommitRequest, TopicPartitions, from_stored,
     to_stored,
 };
-use crate::{Append, Appended, Queue, QueueError, group};
+use crate::{Append, Appended, Ledger, Queue, QueueError, SharedLimits, family, group};
 
 /// Holds the transactions. Replicas that apply the same operations in the same order are equal.
 #[derive(Debug, Default, PartialEq)]
@@ -22,7 +22,10 @@ pub struct Coordinator {
     pub(crate) branches: Branches,
     /// The ids without an ongoing transaction, by the time of their last use.
     idle: BTreeSet<(u64, String)>,
-    participants: usize,
+    pub(crate) limits: SharedLimits,
+    /// These two count by the family of the id.
+    pub(crate) ids: Ledger,
+    pub(crate) participants: Ledger,
     digest: u64,
     dirty: BTreeSet<String>,
 }
@@ -54,6 +57,7 @@ impl Coordinator {
         };
         admitted.map_err(|code| match code {
             ErrorCode::PRODUCER_FENCED => QueueError::StaleProducerEpoch,
+            NO_ROOM => QueueError::TooManyParticipants,
             code => QueueError::Transaction(code),
         })?;
         all.queue.append_admitted(append, all.stamp_ms)
@@ -188,15 +192,13 @@ impl Coordinator {
             return Ok(());
         }
         for (used_ms, oldest) in self.idle.iter().take(2).cloned().collect::<Vec<_>>() {
-            // Even a full table keeps the ids of producers that are at work.
-            let idle_ms_max = if self.by_id.len() >= IDS_MAX { TIMEOUT_MS_MAX as u64 } else { IDLE_MS_MAX };
-            if stamp_ms.saturating_sub(used_ms) >= idle_ms_max {
+            if stamp_ms.saturating_sub(used_ms) >= IDLE_MS_MAX {
                 self.remove(&oldest);
                 self.dirty.insert(oldest);
             }
         }
-        if self.by_id.len() >= IDS_MAX {
-            return Err(ErrorCode::COORDINATOR_NOT_AVAILABLE);
+        if !self.ids.has_room(family(id), 1, self.limits.transactional_ids) {
+            return Err(NO_ROOM);
         }
         self.insert(id, Transaction::default());
         Ok(())
@@ -267,16 +269,14 @@ impl Coordinator {
     ) -> Result<(), ErrorCode> {
         let present = &self.by_id.get(id).ok_or(UNKNOWN_ID)?.participants;
         wanted.retain(|participant| !present.contains(participant));
-        // A quarter of all places is reserved for small transactions.
-        let reserved = if present.len() + wanted.len() > PARTICIPANTS_MAX / 100 { ALL_PARTICIPANTS_MAX / 4 } else { 0 };
         if wanted.is_empty() {
             return Ok(());
         } else if !may_add {
             return Err(ErrorCode::INVALID_TXN_STATE);
-        } else if present.len() + wanted.len() > PARTICIPANTS_MAX
-            || self.participants + wanted.len() + reserved > ALL_PARTICIPANTS_MAX
-        {
+        } else if present.len() + wanted.len() > PARTICIPANTS_MAX {
             return Err(ErrorCode::POLICY_VIOLATION);
+        } else if !self.participants.has_room(family(id), wanted.len(), self.limits.participants) {
+            return Err(NO_ROOM);
         }
         let add = |transaction: &mut Transaction| {
             wanted.into_iter().for_each(|participant| transaction.add(participant, stamp_ms));
@@ -307,7 +307,8 @@ impl Coordinator {
 
     fn insert(&mut self, id: &str, transaction: Transaction) {
         self.digest = self.digest.wrapping_add(transaction.hash(id));
-        self.participants += transaction.participants.len();
+        self.ids.resize(family(id), 0, 1);
+        self.participants.resize(family(id), 0, transaction.participants.len());
         if !transaction.is_ongoing() {
             self.idle.insert((transaction.used_ms, id.to_owned()));
         }
@@ -317,19 +318,20 @@ impl Coordinator {
     fn remove(&mut self, id: &str) -> Option<Transaction> {
         let (id, transaction) = self.by_id.remove_entry(id)?;
         self.digest = self.digest.wrapping_sub(transaction.hash(&id));
-        self.participants -= transaction.participants.len();
+        self.ids.resize(family(&id), 1, 0);
+        self.participants.resize(family(&id), transaction.participants.len(), 0);
         self.idle.remove(&(transaction.used_ms, id));
         Some(transaction)
     }
 }
 
+/// At a shared limit. Producers retry it.
+const NO_ROOM: ErrorCode = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
 const UNKNOWN_ID: ErrorCode = ErrorCode::INVALID_PRODUCER_ID_MAPPING;
 /// Kafka's default for `transaction.max.timeout.ms`.
 const TIMEOUT_MS_MAX: i32 = 900_000;
 /// Kafka's default for `transactional.id.expiration.ms`.
 pub(super) const IDLE_MS_MAX: u64 = 7 * 24 * 3_600_000;
 const ID_BYTES_MAX: usize = 1024;
-const IDS_MAX: usize = 100_000;
 /// One entry writes all markers of a transaction.
 const PARTICIPANTS_MAX: usize = 10_000;
-const ALL_PARTICIPANTS_MAX: usize = 250_000;

@@ -19,7 +19,8 @@ impl Timers {
     /// Starts all timeouts in full, so that an election aborts no transaction.
     pub fn new(now: Nanos, coordinator: &Coordinator) -> Self {
         let mut timers = Self { by_id: BTreeMap::new(), by_deadline: BTreeSet::new() };
-        coordinator.by_id.keys().for_each(|id| timers.follow(now, coordinator, id));
+        let ongoing = coordinator.by_id.iter().filter(|(_, transaction)| transaction.is_ongoing());
+        ongoing.for_each(|(id, _)| timers.follow(now, coordinator, id));
         timers
     }
 

@@ -34,7 +34,7 @@ codes! {
     7 REQUEST_TIMED_OUT "the request timed out and may have taken effect";
     10 MESSAGE_TOO_LARGE "the record batch exceeds the broker's size limit";
     12 OFFSET_METADATA_TOO_LARGE "the metadata of the offset is too long";
-    14 COORDINATOR_LOAD_IN_PROGRESS "the coordinator is not ready; retry";
+    14 COORDINATOR_LOAD_IN_PROGRESS "the coordinator is not ready, or has reached a limit; retry";
     15 COORDINATOR_NOT_AVAILABLE "the coordinator cannot serve; find it again and retry";
     16 NOT_COORDINATOR "this broker cannot serve the group; find the coordinator again and retry";
     17 INVALID_TOPIC_EXCEPTION "a topic name has 1 to 249 letters, digits, dots, underscores or hyphens";

@@ -306,34 +306,43 @@ fn an_unused_group_leaves_nothing_behind_after_the_retention() {
 }
 
 #[test]
-fn a_full_coordinator_refuses_growth_and_serves_running_consumers() {
+fn a_full_coordinator_delays_growth_and_serves_running_consumers() {
     let (mut broker, id) = Broker::with_member(join(""));
     broker.commit(&id, 1, 0, 3);
-    broker.coordinator.rows.total.members += rows::Budget::Members.bytes_max();
-    broker.coordinator.rows.total.offsets += rows::Budget::Offsets.bytes_max();
-    assert_eq!(broker.apply(Op::Join(join(""))), Answer::Code(ErrorCode::GROUP_MAX_SIZE_REACHED));
-    assert_eq!(broker.commit(&id, 1, 1, 4), ErrorCode::INVALID_COMMIT_OFFSET_SIZE);
+    broker.coordinator.rows.limits = crate::SharedLimits { member_bytes: 1, offset_bytes: 1, ..Default::default() };
+    assert_eq!(broker.apply(Op::Join(join(""))), Answer::Code(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS));
+    assert_eq!(broker.commit(&id, 1, 1, 4), ErrorCode::COORDINATOR_LOAD_IN_PROGRESS);
     assert_eq!(broker.commit(&id, 1, 0, 4), ErrorCode::NONE);
+    assert_eq!(joined(broker.apply(Op::Join(join(&id)))).generation_id, 2);
+}
+
+/// Commits offsets with much metadata, and returns the result for the last partition.
+fn commit_widely(broker: &mut Broker, group_id: &str, count: i32) -> ErrorCode {
+    let blank = OffsetCommitRequestPartition { committed_metadata: Some("m".repeat(3_800)), ..Default::default() };
+    let partitions =
+        (0..count).map(|partition_index| OffsetCommitRequestPartition { partition_index, ..blank.clone() });
+    let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "t".into(), partitions: partitions.collect() }];
+    broker.topic.partitions = count;
+    let answer =
+        broker.apply(Op::Commit(OffsetCommitRequest { group_id: group_id.into(), topics, ..Default::default() }));
+    let Answer::Committed(topics) = answer else { panic!("{answer:?}") };
+    topics[0].partitions.last().unwrap().error_code
 }
 
 #[test]
-fn large_groups_leave_room_for_the_members_and_offsets_of_others() {
-    let mut broker = Broker::new();
-    let mut accepted_mib = |group_id: &str| {
-        let committed_metadata = Some("m".repeat(3_800));
-        let blank = OffsetCommitRequestPartition { committed_metadata, ..Default::default() };
-        let partitions =
-            (0..9_000).map(|partition_index| OffsetCommitRequestPartition { partition_index, ..blank.clone() });
-        let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "t".into(), partitions: partitions.collect() }];
-        let op = Op::Commit(OffsetCommitRequest { group_id: group_id.into(), topics, ..Default::default() });
-        broker
-            .coordinator
-            .apply(Entry { stamp_ms: 0, unique: 0, topic: &|_| Some(Topic { id: 1, partitions: 9_000 }) }, &op);
-        broker.coordinator.rows.total.offsets >> 20
-    };
-    assert_eq!(["a", "b", "c", "d"].map(&mut accepted_mib), [32, 64, 96, 96]);
-    assert_eq!(broker.commit("", -1, 0, 3), ErrorCode::NONE);
-    broker.coordinator.rows.total.offsets += 1 << 30;
+fn one_group_has_a_limit_of_its_own() {
+    let broker = &mut Broker::new();
+    assert_eq!(commit_widely(broker, "large", 9_000), ErrorCode::INVALID_COMMIT_OFFSET_SIZE);
+    assert_eq!(broker.coordinator.rows.offsets.total() >> 20, 32);
+}
+
+#[test]
+fn a_program_with_a_new_group_for_each_start_leaves_room_for_others() {
+    let broker = &mut Broker::new();
+    broker.coordinator.rows.limits.offset_bytes = 1 << 20;
+    let codes: Vec<_> = (0..100).map(|n| commit_widely(broker, &format!("console-consumer-{n}"), 4)).collect();
+    assert_eq!([codes[50], codes[99]], [ErrorCode::NONE, ErrorCode::COORDINATOR_LOAD_IN_PROGRESS]);
+    assert_eq!(commit_widely(broker, "billing", 4), ErrorCode::NONE);
     assert_eq!(joined(broker.apply(Op::Join(join("")))).generation_id, 1);
 }
 

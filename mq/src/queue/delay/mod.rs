@@ -28,10 +28,7 @@ use super::isolation::AbortedRanges;
 use super::plan::Store;
 use super::rows::PartitionId;
 use super::topics::{Topic, Topics};
-use crate::{Batch, QueueError, Setting, Settings};
-
-/// The most partitions that all delay topics together can have. Each is checked many times a second.
-pub const DELAY_PARTITIONS_MAX: i32 = 1_000;
+use crate::{Batch, NewTopic, QueueError, Setting, Settings, family};
 
 /// The partitions that have new or due records. It does not borrow the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,6 +120,10 @@ impl Due {
 }
 
 impl Queue {
+    pub(crate) const fn delay_partitions(&self) -> usize {
+        self.topics.delay_partitions.total()
+    }
+
     /// Finds the work for a [`Scheduler`]. The records of a topic whose target is missing wait.
     pub fn due(&self, now_ms: u64) -> Due {
         let mut due = Due { now_ms: now_ms.cast_signed(), partitions: BTreeSet::new(), jobs: Vec::new() };
@@ -190,22 +191,25 @@ impl Topics {
         self.usable_target(topic.settings.delay_target()?)
     }
 
-    pub(super) fn check_new_delay_topic(&self, settings: &Settings, partitions: i32) -> Result<(), QueueError> {
+    pub(super) fn check_new_delay_topic(
+        &self,
+        NewTopic { name, partitions, settings }: &NewTopic,
+    ) -> Result<(), QueueError> {
         if settings.delay_target().is_some_and(|target| self.usable_target(target).is_none()) {
             return Err(QueueError::NoDelayTarget);
         }
-        self.check_delay_topic(settings, partitions)
+        self.check_delay_topic(name, settings, *partitions)
     }
 
     /// Accepts any topic that is not a delay topic.
-    pub(super) fn check_delay_topic(&self, settings: &Settings, added_partitions: i32) -> Result<(), QueueError> {
+    pub(super) fn check_delay_topic(&self, name: &str, settings: &Settings, added: i32) -> Result<(), QueueError> {
         let has_retention = [Setting::RetentionMs, Setting::RetentionBytes].map(|limit| settings.retention(limit));
         if settings.delay_target().is_none() {
             Ok(())
         } else if settings.compacts() || has_retention != [None; 2] {
             Err(QueueError::DelayWithCleanup)
-        } else if self.delay_topics().map(|topic| topic.partitions).sum::<i32>() + added_partitions
-            > DELAY_PARTITIONS_MAX
+        } else if added > 0
+            && !self.delay_partitions.has_room(family(name), added as usize, self.limits.delay_partitions)
         {
             Err(QueueError::TooManyDelayPartitions)
         } else {

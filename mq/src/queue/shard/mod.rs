@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use self::message::Message;
 use super::Queue;
 use super::topics::{NewTopic, Topic};
-use crate::{Append, Batch, QueueError, Setting, partition_for_key};
+use crate::{Append, Batch, QueueError, Setting, family, partition_for_key};
 
 /// Every shard has a copy of the topic table, so more would cost memory and spread the work no further.
 pub const SHARDS_MAX: u32 = 64;
@@ -144,14 +144,14 @@ impl Queue {
             Ok(first) if first < count => Ok(Placement { first, cycle: 0 }),
             Ok(_) => Err(QueueError::NoSuchShard),
             Err(_) if count == 1 => Ok(Placement::default()),
-            Err(_) => Ok(Placement { first: self.topics.partitions().cast_unsigned() % count, cycle: count }),
+            Err(_) => Ok(Placement { first: self.topics.partitions() as u32 % count, cycle: count }),
         }
     }
 
-    /// Checks that all shards have room for `new` more topics.
-    pub(super) fn check_copies(&self, new: usize) -> Result<(), QueueError> {
-        let copies = (self.topics.iter().len() + new) * self.shard().count as usize;
-        if copies > TOPIC_COPIES_MAX { Err(QueueError::TooManyTopics) } else { Ok(()) }
+    /// Checks that all shards have room for `new` more topics with such a name.
+    pub(super) fn check_copies(&self, name: &str, new: usize) -> Result<(), QueueError> {
+        let topics_max = self.topics.limits.topic_copies / self.shard().count as usize;
+        if self.topics.count.has_room(family(name), new, topics_max) { Ok(()) } else { Err(QueueError::TooManyTopics) }
     }
 
     /// Sends a topic's row to the other shards.
@@ -183,5 +183,3 @@ impl Queue {
 
 /// The counters of one queue's shards are closer than this.
 pub(super) const PRODUCER_IDS_APART_MAX: i64 = 1 << 36;
-/// The limit on topics times shards.
-pub(crate) const TOPIC_COPIES_MAX: usize = 500_000;

@@ -103,6 +103,7 @@ const fn for_produce(code: ErrorCode) -> ErrorCode {
     match code {
         ErrorCode::PRODUCER_FENCED => ErrorCode::INVALID_PRODUCER_EPOCH,
         ErrorCode::NOT_COORDINATOR => ErrorCode::NOT_LEADER_OR_FOLLOWER,
+        ErrorCode::COORDINATOR_LOAD_IN_PROGRESS => ErrorCode::KAFKA_STORAGE_ERROR,
         code => code,
     }
 }

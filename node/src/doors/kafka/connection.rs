@@ -17,13 +17,14 @@ use triune_mq::wire::{
 };
 
 use super::errors::without_storage_error;
-use super::frames::{Closed, FRAME_BYTES_MAX, Frames};
+use super::frames::{Closed, Frames, frame_bytes_max};
 use super::rights::Rights;
 use super::session::Session;
 use super::throttle::{Bucket, Turn, WAIT_MAX};
 use super::topic_ids::unnamed;
 use super::{KafkaDoor, fence};
 use crate::doors::{Client, Place, Presence};
+use crate::member::limits::Limit;
 
 pub(super) struct Connection<'a, S> {
     door: &'a Arc<KafkaDoor>,
@@ -77,7 +78,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 self.log_in().await?;
                 self.place.log_in();
             }
-            self.serve_next(FRAME_BYTES_MAX).await?;
+            self.serve_next(frame_bytes_max(self.door.bridge.gauges().max(Limit::KafkaLargeRequestBytes))).await?;
         }
     }
 
@@ -462,7 +463,7 @@ mod tests {
 
     use super::*;
     use crate::doors::auth::AuthSettings;
-    use crate::doors::kafka::frames::LARGE_FRAMES_BYTES_MAX;
+    use crate::doors::kafka::frames::FRAME_BYTES_MAX;
     use crate::doors::kafka::throttle::tests::limited;
     use crate::doors::{Bridge, User};
 
@@ -491,7 +492,7 @@ mod tests {
         let mut connection = Connection::new(&door, stream, &client, stop);
         let mut serving = std::pin::pin!(connection.serve_next(FRAME_BYTES_MAX));
         let early = timeout(WAIT_MAX / 2, &mut serving).await;
-        assert!(early.is_err() && door.large_frames.available_permits() == LARGE_FRAMES_BYTES_MAX);
+        assert!(early.is_err() && door.large_frames.available_permits() == 256 << 20);
         assert!(matches!(serving.await, Err(Closed::OverQuota)));
     }
 

@@ -106,7 +106,10 @@ impl From<QueueError> for Rejection {
             QueueError::OutOfOrderSequence => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
             QueueError::StaleProducerEpoch => ErrorCode::INVALID_PRODUCER_EPOCH,
             QueueError::Transaction(code) => code,
-            QueueError::Storage => ErrorCode::KAFKA_STORAGE_ERROR,
+            // Every producer retries this code, and knows that nothing was stored.
+            QueueError::Storage | QueueError::TooManyProducers | QueueError::TooManyParticipants => {
+                ErrorCode::KAFKA_STORAGE_ERROR
+            }
         };
         Self::new(code, error)
     }

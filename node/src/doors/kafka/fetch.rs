@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::select_all;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::SemaphorePermit;
 use triune_mq::wire::{
     AbortedTransaction, ErrorCode, FetchPartitionResponse, FetchRequest, FetchResponse, FetchableTopicResponse,
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse, Records,
@@ -25,20 +25,8 @@ use super::routing::{Part, in_request_order};
 use super::{HOLD_MAX, KafkaDoor, unexpected};
 use crate::doors::segments::{finish, finish_fetch};
 use crate::member::api::{Call, FIRST_GROUP, Refusal};
+use crate::member::limits::Limit;
 use crate::member::stores::mq::{Answer, Query};
-
-/// The memory that the large fetches of all connections share. A permit is a byte.
-#[derive(Debug)]
-pub(super) struct FetchBudget {
-    requests: Semaphore,
-    responses: Semaphore,
-}
-
-impl Default for FetchBudget {
-    fn default() -> Self {
-        Self { requests: Semaphore::new(REQUESTS_BYTES_MAX), responses: Semaphore::new(RESPONSES_BYTES_MAX) }
-    }
-}
 
 impl KafkaDoor {
     /// The caller keeps `room` until the response is written.
@@ -63,10 +51,11 @@ impl KafkaDoor {
         if request.topics.is_empty() && !denied.is_empty() {
             tokio::time::sleep(ERROR_DELAY).await;
         }
-        let bytes = memory_bytes(&request).min(REQUESTS_BYTES_MAX);
+        let bytes = memory_bytes(&request);
         let _request_room = if bytes > SMALL_BYTES_MAX {
             request.max_wait_ms = request.max_wait_ms.min(LARGE_WAIT_MS_MAX);
-            self.fetch_budget.requests.acquire_many(bytes as u32).await.ok()
+            let bytes = bytes.min(self.bridge.gauges().max(Limit::KafkaFetchRequestBytes));
+            self.fetch_requests.acquire_many(bytes as u32).await.ok()
         } else {
             None
         };
@@ -260,7 +249,7 @@ impl KafkaDoor {
             return true;
         }
         let missing = bytes.saturating_sub(room.as_ref().map_or(0, SemaphorePermit::num_permits));
-        let Ok(mut more) = self.fetch_budget.responses.try_acquire_many(missing as u32) else {
+        let Ok(mut more) = self.fetch_responses.try_acquire_many(missing as u32) else {
             self.metrics.shortened_fetches.inc();
             return false;
         };
@@ -401,7 +390,5 @@ const WAIT_MAX: Duration = Duration::from_secs(300);
 const CONFIRM_WAIT_MAX: Duration = Duration::from_millis(300);
 /// Up to this size, a request or a response needs no room in the budget. One batch can be as large.
 const SMALL_BYTES_MAX: usize = 1 << 20;
-const REQUESTS_BYTES_MAX: usize = 128 << 20;
-const RESPONSES_BYTES_MAX: usize = 256 << 20;
 /// The default of `fetch.max.wait.ms`. Other large requests may be waiting for the room.
 const LARGE_WAIT_MS_MAX: i32 = 500;

@@ -180,10 +180,14 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
     }
 }
 
+/// The size limit of a frame. One that exceeds the whole shared budget would wait forever.
+pub(super) fn frame_bytes_max(budget_bytes: usize) -> usize {
+    budget_bytes.clamp(READ_AHEAD_BYTES - SIZE_BYTES, FRAME_BYTES_MAX)
+}
+
 const SIZE_BYTES: usize = 4;
 /// Kafka's default for `socket.request.max.bytes`.
 pub(super) const FRAME_BYTES_MAX: usize = 100 << 20;
-pub(super) const LARGE_FRAMES_BYTES_MAX: usize = 256 << 20;
 /// Most clients limit their requests to 1 MiB, so they never wait for the shared budget.
 const READ_AHEAD_BYTES: usize = 2 << 20;
 const READ_BYTES_MIN: usize = 4 << 10;

@@ -53,11 +53,11 @@ use triune_transport::GroupId;
 use triune_transport::tcp::TcpTransport;
 
 use self::connection::Connection;
-use self::fetch::FetchBudget;
 use self::throttle::Throttle;
 use super::{Bridge, Client, Topology};
 use crate::config::{HostPort, Mq};
 use crate::member::api::{Call, Refusal, Reply};
+use crate::member::limits::Limit;
 use crate::member::stores::mq::{Answer, Op, Query};
 
 pub(super) use self::fence::Progress;
@@ -71,9 +71,10 @@ pub(crate) struct KafkaDoor {
     advertised: HostPort,
     settings: Mq,
     metrics: Arc<KafkaMetrics>,
-    /// One permit for each byte of the large requests that may be in memory together.
+    /// The memory that all connections share for large requests, large fetches and their responses. A permit is a byte.
     large_frames: Semaphore,
-    fetch_budget: FetchBudget,
+    fetch_requests: Semaphore,
+    fetch_responses: Semaphore,
     throttle: Throttle,
     share_sessions: share::Sessions,
     shard: OnceLock<Shard>,
@@ -92,21 +93,22 @@ impl KafkaDoor {
         settings: Mq,
         metrics: Arc<KafkaMetrics>,
     ) -> Self {
-        let large_frames = Semaphore::new(frames::LARGE_FRAMES_BYTES_MAX);
+        let budget = |limit| Semaphore::new(permits(&bridge, limit));
         Self {
-            bridge,
             peers,
             advertised,
             settings,
             metrics,
-            large_frames,
-            fetch_budget: FetchBudget::default(),
-            throttle: Throttle::default(),
-            share_sessions: share::Sessions::default(),
+            large_frames: budget(Limit::KafkaLargeRequestBytes),
+            fetch_requests: budget(Limit::KafkaFetchRequestBytes),
+            fetch_responses: budget(Limit::KafkaFetchResponseBytes),
+            throttle: Throttle::new(bridge.gauges().max(Limit::KafkaQuotaClients)),
+            share_sessions: share::Sessions::new(bridge.gauges().max(Limit::KafkaShareSessionBytes)),
             shard: OnceLock::new(),
             cut_off: AtomicBool::new(false),
             removed: Mutex::default(),
             opened: Instant::now(),
+            bridge,
         }
     }
 
@@ -125,11 +127,24 @@ impl KafkaDoor {
     }
 
     /// Follows the leaders and the quotas. Run it as long as connections are served.
-    pub(crate) async fn watch(&self) {
+    pub(crate) async fn watch(self: &Arc<Self>) {
+        self.report_limits();
         tokio::select! {
             () = self.watch_leader() => {}
             () = self.watch_quotas() => {}
         }
+    }
+
+    fn report_limits(self: &Arc<Self>) {
+        let measure = |limit, used: fn(&Self, usize) -> usize| {
+            let (door, max) = (Arc::downgrade(self), permits(&self.bridge, limit));
+            self.bridge.gauges().measure(limit, move || door.upgrade().map_or(0, |door| used(&door, max) as u64));
+        };
+        measure(Limit::KafkaLargeRequestBytes, |door, max| max - door.large_frames.available_permits());
+        measure(Limit::KafkaFetchRequestBytes, |door, max| max - door.fetch_requests.available_permits());
+        measure(Limit::KafkaFetchResponseBytes, |door, max| max - door.fetch_responses.available_permits());
+        measure(Limit::KafkaShareSessionBytes, |door, _| door.share_sessions.bytes());
+        measure(Limit::KafkaQuotaClients, |door, _| door.throttle.bucket_count());
     }
 
     /// Tracks whether this member is cut off.
@@ -184,6 +199,10 @@ impl KafkaDoor {
             }
         }
     }
+}
+
+fn permits(bridge: &Bridge, limit: Limit) -> usize {
+    bridge.gauges().max(limit).min(Semaphore::MAX_PERMITS)
 }
 
 /// Each kind of call has one kind of answer, so any other is a bug in the store.

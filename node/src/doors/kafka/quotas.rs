@@ -7,7 +7,7 @@ use triune_mq::wire::{
     DescribeClientQuotasResponse, ErrorCode, QuotaAlteration, QuotaEntity, QuotaEntry, QuotaFilter, QuotaOp,
     QuotaValue,
 };
-use triune_mq::{Entity, QUOTAS_MAX, QuotaChange, QuotaKey, Quotas};
+use triune_mq::{Entity, QuotaChange, QuotaKey, Quotas};
 
 use super::errors::{Rejection, Results};
 use super::rights::Rights;
@@ -66,8 +66,11 @@ impl KafkaDoor {
     }
 
     async fn store_quotas(&self, changes: Vec<QuotaChange>) -> Result<(), Rejection> {
-        if changes.len() > QUOTAS_MAX {
-            return Err(too_many());
+        if changes.len() > CHANGES_MAX {
+            return Err(Rejection::new(
+                ErrorCode::POLICY_VIOLATION,
+                format!("one request changes at most {CHANGES_MAX} quotas"),
+            ));
         }
         self.throttle.set_quotas(quotas_of(self.write(Op::AlterQuotas(changes)).await?)?);
         Ok(())
@@ -158,7 +161,10 @@ fn invalid(message: &str) -> Rejection {
 }
 
 fn too_many() -> Rejection {
-    Rejection::new(ErrorCode::POLICY_VIOLATION, format!("a cluster has at most {QUOTAS_MAX} quotas"))
+    Rejection::new(
+        ErrorCode::POLICY_VIOLATION,
+        "there are too many quotas; remove some or raise --mq-client-quotas-max",
+    )
 }
 
 const USER: &str = "user";
@@ -168,3 +174,5 @@ const CONSUMER_RATE: &str = "consumer_byte_rate";
 // The first and the last match type of a filter.
 const EXACT: i8 = 0;
 const ANY: i8 = 2;
+/// Bounds the size of the log entry.
+const CHANGES_MAX: usize = 10_000;

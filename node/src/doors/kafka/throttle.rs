@@ -14,8 +14,9 @@ use tokio::time::{Instant, sleep_until};
 use triune_mq::wire::{ApiKey, RequestHeader};
 use triune_mq::{Entity, QuotaKey, Quotas};
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Throttle {
+    buckets_max: usize,
     has_quotas: AtomicBool,
     quotas: Mutex<Quotas>,
     /// A new rate starts a new bucket.
@@ -43,6 +44,14 @@ pub(super) struct Bucket {
 }
 
 impl Throttle {
+    pub(super) fn new(buckets_max: usize) -> Self {
+        Self { buckets_max, has_quotas: AtomicBool::new(false), quotas: Mutex::default(), buckets: Mutex::default() }
+    }
+
+    pub(super) fn bucket_count(&self) -> usize {
+        self.buckets.lock().len()
+    }
+
     /// Also forgets the buckets without debt.
     pub(super) fn set_quotas(&self, quotas: Quotas) {
         let now = Instant::now();
@@ -68,7 +77,7 @@ impl Throttle {
         };
         let (own, buckets) = (Bucket { key: QuotaKey { entity, consumes }, bytes_per_second }, self.buckets.lock());
         // Without room, the clients of a default quota share one bucket.
-        let has_room = buckets.len() < BUCKETS_MAX || buckets.contains_key(&own);
+        let has_room = buckets.len() < self.buckets_max || buckets.contains_key(&own);
         Some(if has_room { own } else { Bucket { key: key.clone(), bytes_per_second } })
     }
 
@@ -103,7 +112,6 @@ pub(super) const NAME_BYTES_MAX: usize = 255;
 const BURST: Duration = Duration::from_secs(1);
 /// Bounds a response's pause, and how long a request holds its connection. The debt itself has no bound.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(300);
-const BUCKETS_MAX: usize = 10_000;
 
 #[cfg(test)]
 pub(super) mod tests {
@@ -111,6 +119,8 @@ pub(super) mod tests {
     use triune_storage::MemStore;
 
     use super::*;
+
+    const BUCKETS_MAX: usize = 100;
 
     /// Limits every producer to 1,000 bytes per second, and returns the bucket of one client id.
     pub(in crate::doors::kafka) fn limited(throttle: &Throttle, id: usize) -> Bucket {
@@ -126,7 +136,7 @@ pub(super) mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn more_connections_do_not_raise_the_rate() {
-        let (throttle, began) = (Throttle::default(), Instant::now());
+        let (throttle, began) = (Throttle::new(BUCKETS_MAX), Instant::now());
         let bucket = limited(&throttle, 0);
         throttle.charge(bucket.clone(), 401_000);
         let produce = async |_| {
@@ -140,7 +150,7 @@ pub(super) mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_client_keeps_its_rate_and_the_buckets_are_bounded() {
-        let throttle = Throttle::default();
+        let throttle = Throttle::new(BUCKETS_MAX);
         let (bucket, began) = (|id| limited(&throttle, id), Instant::now());
         for _ in 0..10 {
             throttle.charge(bucket(0), 500);

@@ -19,6 +19,7 @@ public class JavaClient {
         } else {
             consume(args[1], args[2]);
             administer(args[1], args[2]);
+            restartStaticMember(args[1]);
         }
     }
 
@@ -89,6 +90,34 @@ public class JavaClient {
             thread.setDaemon(true);
             thread.start();
         });
+    }
+
+    /** A static member changes its protocol and restarts as the leader. Then it must still notice a new partition. */
+    static void restartStaticMember(String brokers) throws Exception {
+        try (var admin = Admin.create(Map.of("bootstrap.servers", brokers))) {
+            var topic = "static-" + UUID.randomUUID();
+            admin.createTopics(List.of(new NewTopic(topic, 1, (short) 3))).all().get();
+            var protocols = List.of("consumer", "classic", "classic");
+            for (int run = 0; run < protocols.size(); run++) {
+                Map<String, Object> settings = Map.of("bootstrap.servers", brokers, "group.id", topic,
+                        "group.instance.id", "one", "group.protocol", protocols.get(run), "metadata.max.age.ms", 200);
+                try (var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {
+                    consumer.subscribe(List.of(topic));
+                    awaitPartitions(consumer, 1);
+                    if (run < protocols.size() - 1) continue;
+                    admin.createPartitions(Map.of(topic, NewPartitions.increaseTo(2))).all().get();
+                    awaitPartitions(consumer, 2);
+                }
+            }
+            admin.deleteTopics(List.of(topic)).all().get();
+        }
+    }
+
+    static void awaitPartitions(Consumer<?, ?> consumer, int count) {
+        for (int polls = 0; consumer.assignment().size() < count; polls++) {
+            assert polls < 600 : "not assigned: " + count + " partitions";
+            consumer.poll(Duration.ofMillis(100));
+        }
     }
 
     /** Calls the APIs that producers and consumers do not use. */

@@ -6,7 +6,7 @@ use triune_mq::wire::*;
 use triune_mq::{Batch, Sequence};
 
 use super::client::{Client, batch, eventually, fetch, produce, record, values};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Server};
 
 struct Member {
     cluster: Cluster,
@@ -19,10 +19,14 @@ impl Member {
     }
 
     fn metric(&self, name: &str) -> usize {
+        self.find_metric(name).expect(name)
+    }
+
+    fn find_metric(&self, name: &str) -> Option<usize> {
         let (mut http, mut page) = (Client::connect(&self.cluster.endpoints()[self.at]).0, String::new());
         http.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
         http.read_to_string(&mut page).unwrap();
-        page.lines().find_map(|line| line.strip_prefix(&format!("triune_{name} "))?.parse().ok()).expect(name)
+        page.lines().find_map(|line| line.strip_prefix(&format!("triune_{name} "))?.trim_end_matches(".0").parse().ok())
     }
 }
 
@@ -130,4 +134,36 @@ fn a_bad_partition_does_not_hold_back_the_others(member: &mut Member, client: &m
     eventually("the error is confirmed", || (code_of_missing() == ErrorCode::UNKNOWN_TOPIC_OR_PARTITION).then_some(()));
     (1..3).for_each(|other| member.cluster.kill((member.at + other) % 3));
     eventually("no quorum confirms it", || (code_of_missing() == ErrorCode::NOT_LEADER_OR_FOLLOWER).then_some(()));
+}
+
+#[test]
+fn at_a_shared_limit_the_largest_taker_waits_and_nothing_is_forgotten() {
+    let flags = ["--mq-producer-states-max=100", "--kafka-large-requests-bytes-max=3MiB"];
+    let (cluster, leader) = super::start_with(Server::Triune { disk: "real" }, &flags);
+    let member = &Member { cluster, at: (leader + 1) % 3 };
+    let client = &mut member.connect();
+    let level = |name: &str, limit: &str| member.find_metric(&format!("limit_{name}{{limit=\"{limit}\"}}"));
+    eventually("the limit is logged", || (level("max", "mq.producer_states_max")? == 100).then_some(()));
+    client.create("crowded");
+    let first_batch_of_a_new_producer = |client: &mut Client, topic| {
+        let sequence =
+            Sequence { producer_id: client.call(&InitProducerIdRequest::default()).producer_id, epoch: 0, first: 0 };
+        produce(topic, Batch::build(&[record("x")], Some(sequence)).bytes().clone())
+    };
+    let early = first_batch_of_a_new_producer(client, "t");
+    assert_eq!(client.produce(&early), Ok(0));
+    for number in 0..90 {
+        let request = first_batch_of_a_new_producer(client, "crowded");
+        assert_eq!(
+            client.produce(&request),
+            if number < 88 { Ok(number) } else { Err(ErrorCode::KAFKA_STORAGE_ERROR) }
+        );
+    }
+    let late = first_batch_of_a_new_producer(client, "t");
+    assert_eq!([client.produce(&early), client.produce(&late)], [Ok(0), Ok(1)]);
+    eventually("the use is reported", || (level("used", "mq.producer_states_max")? == 90).then_some(()));
+
+    client.0.write_all(&[&(3_u32 << 20).to_be_bytes()[..], &vec![0; 5 << 19]].concat()).unwrap();
+    eventually("the request counts", || (level("used", "kafka.large_requests_bytes_max")? == 3 << 20).then_some(()));
+    assert_eq!(member.connect().produce(&late), Ok(1));
 }

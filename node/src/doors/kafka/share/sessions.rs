@@ -11,10 +11,11 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use triune_mq::share::{Holder, Partition};
 use triune_mq::wire::ErrorCode;
+use triune_mq::{Ledger, family};
 
 use crate::doors::auth::random;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(in crate::doors::kafka) struct Sessions(Mutex<Table>);
 
 /// Tells the open connections apart.
@@ -56,8 +57,9 @@ pub(super) struct Change {
 struct Table {
     by_name: BTreeMap<Name, Session>,
     by_connection: BTreeSet<(ConnectionId, Name)>,
-    /// The sum of [`Session::size`].
-    size: usize,
+    /// The sums of [`Session::size`], by the family of the group's id.
+    sizes: Ledger,
+    size_max: usize,
 }
 
 #[derive(Debug)]
@@ -81,6 +83,14 @@ impl ConnectionId {
 }
 
 impl Sessions {
+    pub(in crate::doors::kafka) fn new(bytes_max: usize) -> Self {
+        Self(Mutex::new(Table { size_max: bytes_max / PARTITION_BYTES, ..Table::default() }))
+    }
+
+    pub(in crate::doors::kafka) fn bytes(&self) -> usize {
+        self.0.lock().sizes.total() * PARTITION_BYTES
+    }
+
     /// Starts a session at epoch 0. It inherits the locks of one that it replaces.
     pub(super) fn open(&self, name: &Name, connection: ConnectionId, groups: usize) -> Result<(), ErrorCode> {
         let mut table = self.0.lock();
@@ -89,7 +99,9 @@ impl Sessions {
         }
         let (holder, used) = match table.remove(name) {
             Some(old) => (old.holder, old.used),
-            None if table.size >= SIZE_MAX => return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED),
+            None if !table.sizes.has_room(family(&name.0), EMPTY_SIZE, table.size_max) => {
+                return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
+            }
             None => (Holder::new(&name.1, u64::from_le_bytes(random())), BTreeSet::new()),
         };
         let other = table.by_name.range((name.0.clone(), String::new())..).next().filter(|(it, _)| it.0 == name.0);
@@ -98,7 +110,7 @@ impl Sessions {
         });
         let (wanted, unusable) = Default::default();
         let session = Session { connection, holder, next_epoch: OPEN, wanted, unusable, used, peers };
-        table.size += session.size();
+        table.sizes.resize(family(&name.0), 0, session.size());
         table.by_connection.insert((connection, name.clone()));
         table.by_name.insert(name.clone(), session);
         Ok(())
@@ -106,27 +118,29 @@ impl Sessions {
 
     /// Accepts the next request of a session. The last one must be followed by [`Sessions::close`].
     pub(super) fn advance(&self, name: Name, change: Change) -> Result<Consumer, ErrorCode> {
-        let Table { by_name, size, .. } = &mut *self.0.lock();
+        let Table { by_name, sizes, size_max, .. } = &mut *self.0.lock();
         let session = by_name.get_mut(&name).ok_or(ErrorCode::SHARE_SESSION_NOT_FOUND)?;
         if ![session.next_epoch, CLOSE].contains(&change.epoch) {
             return Err(ErrorCode::INVALID_SHARE_SESSION_EPOCH);
         }
         let added: Vec<_> = change.added.into_iter().filter(|it| !session.wanted.contains(it)).collect();
-        if !added.is_empty() && (*size + added.len() > SIZE_MAX || session.size() + added.len() > SESSION_SIZE_MAX) {
+        let (taker, old_size) = (family(&name.0), session.size());
+        if !added.is_empty()
+            && (!sizes.has_room(taker, added.len(), *size_max) || old_size + added.len() > SESSION_SIZE_MAX)
+        {
             return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
         }
         let unusable: Vec<_> = change.unusable.into_iter().filter(|it| !session.wanted.contains(it)).collect();
         if session.unusable.len() + unusable.len() > UNUSABLE_MAX {
             return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
         }
-        *size -= session.size();
         session.wanted.extend(added);
         session.unusable.extend(unusable);
         for partition in &change.forgotten {
             session.wanted.remove(partition);
             session.unusable.remove(partition);
         }
-        *size += session.size();
+        sizes.resize(taker, old_size, session.size());
         session.next_epoch = session.next_epoch.checked_add(1).unwrap_or(1);
         let mut partitions: Vec<_> = session.wanted.iter().copied().collect();
         partitions.rotate_left(session.next_epoch as usize % session.wanted.len().max(1));
@@ -135,11 +149,13 @@ impl Sessions {
 
     /// Remembers where locks must be released when the session ends. Without room, they are left to time out.
     pub(super) fn will_lock(&self, name: &Name, partitions: impl Iterator<Item = Partition>) {
-        let Table { by_name, size, .. } = &mut *self.0.lock();
-        let Some(session) = by_name.get_mut(name) else { return };
-        *size -= session.size();
-        session.used.extend(partitions.take(SIZE_MAX.saturating_sub(*size + session.size())));
-        *size += session.size();
+        let Table { by_name, sizes, size_max, .. } = &mut *self.0.lock();
+        let (Some(session), taker) = (by_name.get_mut(name), family(&name.0)) else { return };
+        for partition in partitions {
+            if sizes.has_room(taker, 1, *size_max) && session.used.insert(partition) {
+                sizes.resize(taker, 0, 1);
+            }
+        }
     }
 
     /// Returns the consumer with the partitions in which it may hold locks.
@@ -162,22 +178,22 @@ impl Table {
     fn remove(&mut self, name: &Name) -> Option<Session> {
         let session = self.by_name.remove(name)?;
         self.by_connection.remove(&(session.connection, name.clone()));
-        self.size -= session.size();
+        self.sizes.resize(family(&name.0), session.size(), 0);
         Some(session)
     }
 }
 
 impl Session {
-    /// Counted in partitions, which take about 50 bytes each.
+    /// Counted in partitions.
     fn size(&self) -> usize {
-        100 + self.wanted.len() + self.used.len()
+        EMPTY_SIZE + self.wanted.len() + self.used.len()
     }
 }
 
 pub(super) const OPEN: i32 = 0;
 pub(super) const CLOSE: i32 = -1;
-/// Enough for 10,000 sessions with 50 partitions each.
-const SIZE_MAX: usize = 2_000_000;
+const PARTITION_BYTES: usize = 50;
+const EMPTY_SIZE: usize = 100;
 const SESSION_SIZE_MAX: usize = 50_000;
 /// A consumer needs one.
 const CONNECTION_SESSIONS_MAX: usize = 4;
@@ -195,7 +211,7 @@ mod tests {
 
     #[test]
     fn a_connection_owns_few_sessions() {
-        let (sessions, greedy, other) = (Sessions::default(), ConnectionId::new(), ConnectionId::new());
+        let (sessions, greedy, other) = (Sessions::new(1 << 20), ConnectionId::new(), ConnectionId::new());
         let open = |member, connection| sessions.open(&name(member), connection, 1);
         (0..CONNECTION_SESSIONS_MAX).for_each(|member| open(member, greedy).unwrap());
         assert_eq!([open(99, greedy), open(0, greedy)], [REFUSED, Ok(())]);
@@ -204,8 +220,16 @@ mod tests {
     }
 
     #[test]
+    fn the_sessions_of_one_group_leave_room_for_others() {
+        let sessions = Sessions::new(1 << 20);
+        let open = |name| sessions.open(&name, ConnectionId::new(), 1);
+        assert_eq!((0..300).filter(|member| open(name(*member)).is_ok()).count(), 186);
+        assert_eq!([open(name(300)), open(("other".into(), "0".into()))], [REFUSED, Ok(())]);
+    }
+
+    #[test]
     fn a_session_keeps_few_unusable_partitions() {
-        let sessions = Sessions::default();
+        let sessions = Sessions::new(1 << 20);
         sessions.open(&name(0), ConnectionId::new(), 1).unwrap();
         let add = |epoch, topic_id, count, forgotten| {
             let added: Vec<_> = (0..count as i32).map(|index| (topic_id, index)).collect();

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use triune_mq::group::Coordinator;
 use triune_mq::transaction::{self, Participants};
-use triune_mq::{Polls, Queue, QueueError, TopicDescription, TxnError, tables};
+use triune_mq::{Polls, Queue, QueueError, SharedLimits, TopicDescription, TxnError, tables};
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::Nanos;
 
@@ -33,6 +33,7 @@ use self::transactions::Transactions;
 use super::engine::{Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Setup, Step};
 use crate::member::error::{Refusal, StateError};
 use crate::member::ids::Ticket;
+use crate::member::limits::{Limit, LimitValues};
 use crate::member::rng::Rng;
 use crate::member::status::Status;
 
@@ -43,6 +44,7 @@ pub(crate) struct MqStore {
     transactions: Transactions,
     shards: Shards,
     limits: Limits,
+    shared_limits: SharedLimits,
     polls: Polls<Ticket>,
     /// Answers to producers that wait for a flush.
     throttled: BTreeMap<Ticket, Answer>,
@@ -99,6 +101,7 @@ impl Engine for MqStore {
             groups,
             transactions: Transactions { coordinator: transactions, timers: None },
             limits: limits.shared_by(shards.count as usize),
+            shared_limits: SharedLimits::default(),
             shards,
             polls: Polls::default(),
             throttled: BTreeMap::new(),
@@ -114,6 +117,11 @@ impl Engine for MqStore {
         self.transactions.install(cx.now, transactions);
         self.wake_polls(cx, Nanos::MAX);
         self.release_producers(cx);
+    }
+
+    fn set_limits(&mut self, limits: &LimitValues) {
+        rows_of(&mut self.shared_limits).into_iter().for_each(|(limit, max)| *max = limits.len(limit));
+        self.shared_limits.apply(&mut self.queue, &mut self.groups.coordinator, &mut self.transactions.coordinator);
     }
 
     fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), Refusal> {
@@ -314,6 +322,10 @@ impl Engine for MqStore {
         all.records_total = all.records_total.wrapping_add(own.records_total);
         all.stored_bytes += own.stored_bytes;
         all.unwritten_bytes += own.unwritten_bytes;
+        let mut used = SharedLimits::used(&self.queue, &self.groups.coordinator, &self.transactions.coordinator);
+        for ((limit, used), (_, max)) in rows_of(&mut used).into_iter().zip(rows_of(&mut { self.shared_limits })) {
+            status.usage.record(limit.setting(), *used as u64, *max as u64);
+        }
     }
 }
 
@@ -350,6 +362,21 @@ impl MqStore {
     fn wake_polls(&mut self, cx: &mut Context<Self>, deadline_max: Nanos) {
         self.polls.wake(&mut self.queue, deadline_max, |ticket, plan| cx.answer(ticket, Ok(Answer::Fetch(plan))));
     }
+}
+
+/// Pairs each amount with its row in the table of limits.
+const fn rows_of(amounts: &mut SharedLimits) -> [(Limit, &mut usize); 9] {
+    [
+        (Limit::MqProducerStates, &mut amounts.producer_states),
+        (Limit::MqTransactionalIds, &mut amounts.transactional_ids),
+        (Limit::MqTransactionPartitions, &mut amounts.participants),
+        (Limit::MqPartitions, &mut amounts.partitions),
+        (Limit::MqDelayPartitions, &mut amounts.delay_partitions),
+        (Limit::MqTopicCopies, &mut amounts.topic_copies),
+        (Limit::MqClientQuotas, &mut amounts.quotas),
+        (Limit::MqMemberBytes, &mut amounts.member_bytes),
+        (Limit::MqOffsetBytes, &mut amounts.offset_bytes),
+    ]
 }
 
 fn refusal(failed: TxnError) -> Refusal {

@@ -1,0 +1,162 @@
+//! The limits that all clients of a queue share, and the rule that divides them.
+//!
+//! 1. Nothing is dropped to make room. At a limit, the request that would add something is refused.
+//! 2. A *taker* may hold at most eight times what is still free. Alone, it stops at 89 %. The largest taker is always
+//!    refused first, and a new one finds room until the limit is all but reached.
+//!
+//! The log does not say which client sent an entry, and one program may use a new connection and a new name each time.
+//! So a taker is a topic, or a [`family`] of names.
+//!
+//! Source: Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998.
+
+use std::collections::BTreeMap;
+
+use crate::{Queue, group, transaction};
+
+/// An amount for each limit. The limits decide results, so they must be equal on all replicas at each entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SharedLimits {
+    /// Pairs of an idempotent producer and a partition. Each takes about 300 bytes.
+    pub producer_states: usize,
+    /// Including those that have been idle for up to 7 days.
+    pub transactional_ids: usize,
+    /// Partitions and consumer groups in open transactions.
+    pub participants: usize,
+    /// Of all topics.
+    pub partitions: usize,
+    /// Of all delay topics.
+    pub delay_partitions: usize,
+    /// Topics times shards.
+    pub topic_copies: usize,
+    /// Client quotas.
+    pub quotas: usize,
+    /// For the members of all consumer groups, and again for those of all share groups.
+    pub member_bytes: usize,
+    /// For the offsets of all consumer groups, and again for the unfinished records of all share groups.
+    pub offset_bytes: usize,
+}
+
+impl Default for SharedLimits {
+    fn default() -> Self {
+        Self {
+            producer_states: 1_000_000,
+            transactional_ids: 1_000_000,
+            participants: 250_000,
+            partitions: 100_000,
+            delay_partitions: 1_000,
+            topic_copies: 500_000,
+            quotas: 10_000,
+            member_bytes: 256 << 20,
+            offset_bytes: 128 << 20,
+        }
+    }
+}
+
+impl SharedLimits {
+    /// Replaces the limits, which are not stored. What exceeds a lower limit stays.
+    pub fn apply(
+        self,
+        queue: &mut Queue,
+        groups: &mut group::Coordinator,
+        transactions: &mut transaction::Coordinator,
+    ) {
+        queue.set_limits(self);
+        (groups.rows.limits, transactions.limits) = (self, self);
+    }
+
+    /// Returns how much of each limit is in use.
+    pub fn used(queue: &Queue, groups: &group::Coordinator, transactions: &transaction::Coordinator) -> Self {
+        let (stats, consumers, shares) = (queue.stats(), &groups.rows, &queue.shares.rows);
+        Self {
+            producer_states: stats.producers as usize,
+            transactional_ids: transactions.ids.total(),
+            participants: transactions.participants.total(),
+            partitions: stats.partitions as usize,
+            delay_partitions: queue.delay_partitions(),
+            topic_copies: stats.topics as usize * queue.shard().count as usize,
+            quotas: queue.quotas().iter().len(),
+            member_bytes: consumers.members.total().max(shares.members.total()),
+            offset_bytes: consumers.offsets.total().max(shares.offsets.total()),
+        }
+    }
+}
+
+/// How much of one limit each taker holds.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Ledger {
+    by_taker: BTreeMap<u64, usize>,
+    total: usize,
+}
+
+impl Ledger {
+    /// Returns the sum over all takers.
+    pub const fn total(&self) -> usize {
+        self.total
+    }
+
+    /// Returns whether the taker may add `more` under the limit `max`.
+    pub fn has_room(&self, taker: u64, more: usize, max: usize) -> bool {
+        let own = self.by_taker.get(&taker).copied().unwrap_or(0) + more;
+        max.checked_sub(self.total + more).is_some_and(|free| own.div_ceil(8) <= free.saturating_add(1))
+    }
+
+    /// Records that something of the taker has changed its size from `old` to `new`.
+    pub fn resize(&mut self, taker: u64, old: usize, new: usize) {
+        if old == new {
+            return;
+        }
+        let own = self.by_taker.entry(taker).or_default();
+        (*own, self.total) = (*own + new - old, self.total + new - old);
+        if *own == 0 {
+            self.by_taker.remove(&taker);
+        }
+    }
+}
+
+/// Returns the taker for a name. Names that differ only in generated parts, such as numbers and UUIDs, have the same.
+///
+/// It decides the results of entries, so it is part of the log's format.
+pub fn family(name: &str) -> u64 {
+    let is_generated = |word: &[u8]| {
+        word.iter().all(u8::is_ascii_hexdigit) || (word.len() >= 16 && word.iter().any(u8::is_ascii_digit))
+    };
+    let words = name.as_bytes().split(u8::is_ascii_punctuation).filter(|word| !is_generated(word));
+    // FNV-1a.
+    let letters = words.flatten().filter(|byte| !byte.is_ascii_digit());
+    letters.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_greedy_taker_leaves_room_for_the_next() {
+        let mut ledger = Ledger::default();
+        let taken = [1, 2, 3].map(|taker| {
+            (0..)
+                .take_while(|_| {
+                    ledger.has_room(taker, 1, 9_000) && {
+                        ledger.resize(taker, 0, 1);
+                        true
+                    }
+                })
+                .count()
+        });
+        assert_eq!(taken, [8_000, 889, 99]);
+        assert!(ledger.has_room(4, 11, 9_000) && !ledger.has_room(4, 13, 9_000) && !ledger.has_room(4, 1, 10));
+    }
+
+    #[test]
+    fn generated_names_form_one_family() {
+        let families = [
+            ["sink-0-17", "sink-11-103680"],
+            ["app-0b1e6f3c-face-4d1a-9c55-2f7e8a9b0c1d-1", "app-deadbeef-12ab-4e00-8abc-0123456789ab-12"],
+            ["worker7", "worker812"],
+            ["reply.V1StGXR8Z5jdHi6BmyT", "reply.4f90d13a42Zq8uWxKpLm"],
+            ["sink-orders-1", "sink-orders-2"],
+        ];
+        assert!(families.iter().all(|[one, other]| family(one) == family(other)));
+        assert_eq!(std::collections::BTreeSet::from(families.map(|[one, _]| family(one))).len(), families.len());
+    }
+}

@@ -1,9 +1,13 @@
 //! The keys that expire, in the order of their deadlines. The keyspace and the local cache share it.
 //!
 //! A deadline is the last millisecond in which its key exists. The index holds hashes, so it copies no key.
+//!
+//! `now_ms` measures elapsed time, and so do most deadlines. One that a client gave as a time of day has the bit
+//! [`ABSOLUTE`], and moves against the others when the time of day is stepped.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::ops::Range;
 
 use crate::table::{Item, Place, Table};
 
@@ -11,12 +15,21 @@ pub(crate) trait Expiring: Item {
     fn deadline(&self) -> Option<u64>;
 }
 
+/// Marks a deadline in milliseconds since 1970. The other bits hold any time that Redis accepts.
+pub(crate) const ABSOLUTE: u64 = 1 << 63;
+
+/// A deadline, a table and a hash.
+type Slot = (u64, u8, u32);
+
 /// An index for each table, so that a table can be emptied at once.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
     tables: Vec<Index>,
-    /// The earliest deadline with the [`rank`] of its table, and its hash. Every command asks for it.
-    first: Option<(u64, u8, u32)>,
+    /// The earliest deadline of each kind, with the [`rank`] of its table, and its hash. Every command asks for them.
+    first_relative: Option<Slot>,
+    first_absolute: Option<Slot>,
+    /// The time of day minus `now_ms`. While it is `None`, the two are one clock and no deadline is marked.
+    pub(crate) day_offset_ms: Option<i64>,
 }
 
 /// The number of keys for each deadline and hash.
@@ -39,10 +52,11 @@ impl Deadlines {
             *index.entry((deadline, hash)).or_default() += 1;
         }
         let [before, after] = [before, after].map(|deadline| Some((deadline?, rank(table), hash)));
-        if before == self.first {
+        if before.is_some() && [self.first_relative, self.first_absolute].contains(&before) {
             self.find_first();
-        } else {
-            self.first = self.first.into_iter().chain(after).min();
+        } else if let Some(after) = after {
+            let first = if after.0 < ABSOLUTE { &mut self.first_relative } else { &mut self.first_absolute };
+            *first = Some(first.map_or(after, |first| first.min(after)));
         }
     }
 
@@ -53,17 +67,28 @@ impl Deadlines {
         index
     }
 
+    /// Converts a deadline to the clock of `now_ms`.
+    pub(crate) fn resolve(&self, deadline: u64) -> u64 {
+        match deadline.checked_sub(ABSOLUTE) {
+            Some(day_ms) => day_ms.saturating_sub_signed(self.day_offset_ms.unwrap_or(0)).min(!ABSOLUTE),
+            None => deadline,
+        }
+    }
+
+    /// Converts a deadline, or `now_ms`, to the time of day.
+    pub(crate) fn day_ms(&self, time: u64) -> u64 {
+        let convert = || time.saturating_add_signed(self.day_offset_ms.unwrap_or(0)).min(!ABSOLUTE);
+        time.checked_sub(ABSOLUTE).unwrap_or_else(convert)
+    }
+
     /// The time from which a key has expired.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
-        self.first.map(|(deadline, ..)| deadline.saturating_add(1))
+        self.earliest().map(|(deadline, ..)| self.resolve(deadline) + 1)
     }
 
     /// Finds the key with the earliest deadline.
     pub(crate) fn first<T: Expiring>(&self, tables: &[Table<T>]) -> Option<(u8, Place)> {
-        let (deadline, ranked, hash) = self.first?;
-        let table = rank(ranked);
-        let place = tables.get(usize::from(table))?.find(hash, |item| item.deadline() == Some(deadline));
-        Some((table, place.expect("every deadline belongs to an item")))
+        self.earliest().map(|(deadline, ranked, hash)| find(tables, (deadline, rank(ranked), hash)))
     }
 
     /// Like [`Self::first`], if that key has expired.
@@ -72,21 +97,49 @@ impl Deadlines {
     }
 
     /// Iterates over the deadlines, tables and hashes of the keys that have expired, table by table.
-    pub(crate) fn expired(&self, now_ms: u64) -> impl Iterator<Item = (u64, u8, u32)> {
-        let tables = self.tables.iter().zip(0..).filter(move |_| self.next_expiry().is_some_and(|at| at <= now_ms));
-        tables.flat_map(move |(index, table)| index.range(..(now_ms, 0)).map(move |(&(at, hash), _)| (at, table, hash)))
+    pub(crate) fn expired(&self, now_ms: u64) -> impl Iterator<Item = Slot> {
+        let all = || self.within(0..now_ms.min(ABSOLUTE)).chain(self.within(ABSOLUTE..ABSOLUTE | self.day_ms(now_ms)));
+        self.next_expiry().is_some_and(|at| at <= now_ms).then(all).into_iter().flatten()
     }
 
-    /// Iterates over the deadlines and hashes of a table, earliest first.
-    pub(crate) fn of_table(&self, table: u8) -> impl Iterator<Item = (u64, u32)> {
-        self.tables.get(usize::from(table)).into_iter().flat_map(Index::keys).copied()
+    /// Iterates over a range of deadlines, table by table.
+    pub(crate) fn within(&self, Range { start, end }: Range<u64>) -> impl Iterator<Item = Slot> {
+        let tables = self.tables.iter().zip(0..);
+        tables.flat_map(move |(index, table)| {
+            index.range((start, 0)..(end, 0)).map(move |(&(at, hash), _)| (at, table, hash))
+        })
+    }
+
+    /// Iterates over the deadlines and hashes of a table: the `count` earliest of each kind.
+    pub(crate) fn of_table(&self, table: u8, count: usize) -> impl Iterator<Item = (u64, u32)> {
+        let tables = self.tables.get(usize::from(table)).into_iter();
+        tables
+            .flat_map(move |index| {
+                index.range(..(ABSOLUTE, 0)).take(count).chain(index.range((ABSOLUTE, 0)..).take(count))
+            })
+            .map(|(key, _)| *key)
+    }
+
+    fn earliest(&self) -> Option<Slot> {
+        self.first_relative.into_iter().chain(self.first_absolute).min_by_key(|(deadline, ..)| self.resolve(*deadline))
     }
 
     fn find_first(&mut self) {
-        let first =
-            |(index, table): (&Index, u8)| index.keys().next().map(|&(deadline, hash)| (deadline, rank(table), hash));
-        self.first = self.tables.iter().zip(0..).filter_map(first).min();
+        let first_from = |start: u64| {
+            let first = |(index, table): (&Index, u8)| {
+                index.range((start, 0)..).next().map(|(&(deadline, hash), _)| (deadline, rank(table), hash))
+            };
+            self.tables.iter().zip(0..).filter_map(first).min()
+        };
+        let (relative, absolute) = (first_from(0).filter(|first| first.0 < ABSOLUTE), first_from(ABSOLUTE));
+        (self.first_relative, self.first_absolute) = (relative, absolute);
     }
+}
+
+pub(crate) fn find<T: Expiring>(tables: &[Table<T>], (deadline, table, hash): Slot) -> (u8, Place) {
+    let place =
+        tables.get(usize::from(table)).and_then(|items| items.find(hash, |item| item.deadline() == Some(deadline)));
+    (table, place.expect("every deadline belongs to an item"))
 }
 
 /// The order of expiry is part of the log's format, and receipts (table 17) expire before the keys of clients.

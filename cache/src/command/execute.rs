@@ -15,7 +15,7 @@ pub struct Call<'a> {
     pub args: &'a [&'a [u8]],
     /// The selected database.
     pub db: u8,
-    /// Milliseconds since 1970.
+    /// Elapsed milliseconds. See [`Keyspace::set_day_offset`].
     pub now_ms: u64,
     /// Inside a transaction a command never blocks, and the caller has called [`Keyspace::make_room`] beforehand.
     pub in_multi: bool,

@@ -55,7 +55,7 @@ pub struct Durable {
 /// What the leader adds to a log entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Stamp {
-    /// Milliseconds since 1970. It must not decrease from one entry to the next.
+    /// Elapsed milliseconds; see [`Durable::set_day_offset`]. It must not decrease from one entry to the next.
     pub now_ms: u64,
     /// A random number. The first entry's number also seeds the hash function.
     pub seed: u64,
@@ -117,6 +117,23 @@ impl Durable {
     /// Applies a logged request to remove up to `keys_max` expired keys.
     pub fn expire(&mut self, stamp: Stamp, keys_max: usize) {
         self.advance(stamp).expire(stamp.now_ms, keys_max);
+    }
+
+    /// Sets the time of day minus the stamps, from the entry with the time `now_ms` on. The offset is not in the rows,
+    /// so call it after loading too.
+    pub fn set_day_offset(&mut self, now_ms: u64, offset_ms: i64) {
+        // The keys that have expired by now must stay so for a reader whose clock is behind.
+        if self.clock_ms.is_some() && self.keyspace.day_offset_ms().is_some_and(|before| offset_ms < before) {
+            self.advance(Stamp { now_ms, seed: 0 });
+        }
+        self.keyspace.set_day_offset(now_ms, offset_ms);
+    }
+
+    /// Makes up for a jump of the stamps, which only data from before [`Self::set_day_offset`] can meet.
+    pub fn postpone_deadlines(&mut self, by_ms: u64) {
+        if let Some(now_ms) = self.clock_ms {
+            self.advance(Stamp { now_ms, seed: 0 }).postpone_deadlines(by_ms);
+        }
     }
 
     /// Estimates [`Self::expire`] in the unit of [`Budget`].
@@ -225,9 +242,10 @@ impl Durable {
     /// Begins to apply an entry.
     pub(crate) fn advance(&mut self, stamp: Stamp) -> &mut Keyspace {
         if self.clock_ms.replace(stamp.now_ms).is_none() {
-            let work_max = self.keyspace.work_max;
+            let (work_max, day_offset_ms) = (self.keyspace.work_max, self.keyspace.day_offset_ms());
             self.keyspace = Keyspace::with_journal(stamp.seed, 0);
             self.keyspace.work_max = work_max;
+            day_offset_ms.into_iter().for_each(|offset_ms| self.keyspace.set_day_offset(0, offset_ms));
         }
         self.keyspace.report_changes(true);
         self.has_new_rows = true;

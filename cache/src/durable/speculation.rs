@@ -46,6 +46,9 @@ pub struct Speculation {
     /// The memory limit that the scripts have observed, or 0. It tells the leader when to evict.
     #[prost(uint64, tag = "20")]
     pub bytes_max: u64,
+    /// The time of day that the scripts see, minus [`Self::now_ms`]. A commit needs the same at the replica.
+    #[prost(sint64, tag = "15")]
+    pub day_offset_ms: i64,
 }
 
 /// The reply to a [`Speculation`]: the state of the replica afterwards.
@@ -95,12 +98,14 @@ impl Speculation {
     pub(super) fn holds(&self, keyspace: &Keyspace, before_ms: u64, after_ms: u64) -> bool {
         // Somebody may have seen such a key expired although the scripts have not, or may yet see it although they have.
         let disputed = self.now_ms.min(after_ms)..self.now_ms.max(before_ms);
-        let is_disputed = |entry: &Entry| self.commits() && entry.deadline().is_some_and(|at| disputed.contains(&at));
+        let is_disputed =
+            |entry: &Entry| self.commits() && keyspace.expiry(entry).is_some_and(|at| disputed.contains(&at));
         let is_unchanged = |read: &Watch| {
             keyspace.value_version(database(read.db), &read.key, self.now_ms) == read.version
                 && !keyspace.stored(database(read.db), &read.key).is_some_and(is_disputed)
         };
         (!self.commits() || after_ms.saturating_sub(self.now_ms) < Self::AGE_MS_MAX)
+            && (!self.commits() || self.day_offset_ms == keyspace.day_offset_ms().unwrap_or(0))
             && self.hash_seed.is_none_or(|seed| seed == keyspace.hash_seed())
             && self.reads.iter().all(is_unchanged)
             && self

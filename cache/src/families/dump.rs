@@ -21,11 +21,11 @@ pub(crate) fn dump(cx: &mut Context, args: Args) -> Result {
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds | FREQ count]`. Eviction treats the key as new.
 pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     let ([key, ttl, payload], mut options) = leading(args)?;
-    let (mut replace, mut origin_ms, mut idle_s, mut frequency) = (false, cx.db.now_ms, None, None);
+    let (mut replace, mut is_absolute, mut idle_s, mut frequency) = (false, false, None, None);
     while let Some(option) = options.keyword() {
         match &*option {
             b"replace" => replace = true,
-            b"absttl" => origin_ms = 0,
+            b"absttl" => is_absolute = true,
             b"idletime" if frequency.is_none() => {
                 idle_s = Some(u64::try_from(int(options.value()?)?).or(Err(BAD_IDLE))?)
             }
@@ -49,8 +49,9 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
         return Err(if may_be_too_large { BAD_OR_LARGE } else { Error::new("ERR Bad data format") });
     };
     cx.db.spend(value.bytes() as u64 * WORK_PER_BYTE)?;
-    match (ttl_ms > 0).then(|| ttl_ms.saturating_add(origin_ms).min(i64::MAX as u64)) {
-        Some(deadline) if deadline <= cx.db.now_ms => _ = cx.db.delete(key),
+    let relative = ttl_ms.saturating_add(cx.db.now_ms).min(i64::MAX as u64);
+    match (ttl_ms > 0).then(|| if is_absolute { cx.db.clocks().absolute(ttl_ms) } else { relative }) {
+        Some(deadline) if cx.db.clocks().resolve(deadline) <= cx.db.now_ms => _ = cx.db.delete(key),
         deadline => cx.db.restore(key, value, deadline),
     }
     cx.reply(Writer::ok)

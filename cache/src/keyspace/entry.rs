@@ -69,10 +69,6 @@ impl Entry {
         }
     }
 
-    pub(crate) fn is_expired(&self, now_ms: u64) -> bool {
-        self.deadline().is_some_and(|deadline| deadline < now_ms)
-    }
-
     pub(crate) fn string(&self) -> Result<&[u8]> {
         match (&self.body, self.value()) {
             (Body::Packed(bytes), _) => {

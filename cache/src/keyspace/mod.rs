@@ -19,6 +19,7 @@ mod notices;
 mod ready;
 mod saved;
 mod share;
+mod time;
 mod transfer;
 mod victims;
 mod view;
@@ -54,7 +55,8 @@ pub(crate) const STREAM_NODE_ENTRIES: u32 = 100;
 
 /// Keys and their values.
 ///
-/// Times are milliseconds since 1970. Methods panic if a database number is not below [`DATABASES`].
+/// Times are milliseconds on a clock that never steps: see [`Keyspace::set_day_offset`].
+/// Methods panic if a database number is not below [`DATABASES`].
 #[derive(Debug)]
 pub struct Keyspace {
     databases: Databases,
@@ -177,10 +179,14 @@ impl Keyspace {
     pub fn expire(&mut self, now_ms: u64, keys_max: usize) {
         for _ in 0..keys_max {
             let Some((db, place)) = self.ledger.deadlines.first_expired(&self.databases.0, now_ms) else { break };
-            self.discard_as(('x', "expired"), db, place);
-            self.counters.expired += 1;
-            self.ledger.note_no_writer();
+            self.discard_expired(db, place);
         }
+    }
+
+    fn discard_expired(&mut self, db: u8, place: Place) {
+        self.discard_as(('x', "expired"), db, place);
+        self.counters.expired += 1;
+        self.ledger.note_no_writer();
     }
 
     /// The time from which [`Self::expire`] has work.
@@ -193,7 +199,7 @@ impl Keyspace {
         let hash = self.hasher.short(key);
         let tombstone = self.ledger.tombstone(ledger::bucket(db, hash));
         match self.databases[db].lookup(hash, key) {
-            Some(entry) if !entry.is_expired(now_ms) => entry.version << 1 | 1,
+            Some(entry) if !self.is_expired(entry, now_ms) => entry.version << 1 | 1,
             // Removing an expired key must not count as another change.
             Some(entry) => tombstone.max(entry.version) << 1,
             None => tombstone << 1,
@@ -301,9 +307,9 @@ impl Keyspace {
     }
 
     fn is_visible(&self, entry: &Entry, now_ms: u64) -> bool {
-        let expired = entry.is_expired(now_ms);
+        let expired = self.is_expired(entry, now_ms);
         if expired {
-            self.hidden_deadline.update(|latest| latest.max(entry.deadline()));
+            self.hidden_deadline.update(|latest| latest.max(self.expiry(entry)));
         }
         !expired
     }

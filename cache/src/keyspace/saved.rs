@@ -40,6 +40,7 @@ pub(crate) struct Figures {
     database_bytes: PerDatabase<u64>,
     volatile: PerDatabase<u64>,
     work_max: u64,
+    day_offset_ms: Option<i64>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -125,7 +126,7 @@ impl Keyspace {
 
     pub(crate) fn figures(&self) -> Figures {
         let (database_bytes, volatile) = (self.ledger.database_bytes.clone(), self.ledger.volatile.clone());
-        Figures { database_bytes, volatile, work_max: self.work_max }
+        Figures { database_bytes, volatile, work_max: self.work_max, day_offset_ms: self.day_offset_ms() }
     }
 
     /// No write may follow.
@@ -134,6 +135,7 @@ impl Keyspace {
             database_bytes: self.ledger.database_bytes,
             volatile: self.ledger.volatile,
             work_max: self.work_max,
+            day_offset_ms: self.ledger.deadlines.day_offset_ms,
         } = figures.clone();
         self.ledger.bytes = self.ledger.database_bytes.0.iter().sum();
     }

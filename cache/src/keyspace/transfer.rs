@@ -2,7 +2,7 @@
 //!
 //! The first pass scans the tables. Each further pass sends the keys that changed during the one before. When little is
 //! left, the caller stops the commands and asks for the rest. This is the pre-copy of Clark et al., "Live Migration of
-//! Virtual Machines" (2005). A key always travels whole, with its absolute deadline.
+//! Virtual Machines" (2005). A key always travels whole, with its deadline: all groups and members share one clock.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -200,7 +200,7 @@ impl Keyspace {
     }
 
     fn pack(&self, db: u8, key: Vec<u8>, now_ms: u64) -> Transferred {
-        let (entry, mut rows) = (self.stored(db, &key).filter(|entry| !entry.is_expired(now_ms)), Vec::new());
+        let (entry, mut rows) = (self.stored(db, &key).filter(|entry| !self.is_expired(entry, now_ms)), Vec::new());
         if let Some(collection) = entry.and_then(Entry::collection) {
             collection.rows(&mut |row| rows.push([row.name, row.value.unwrap_or_default()]));
         }

@@ -75,12 +75,12 @@ impl Keyspace {
     fn next_to_expire(&self) -> Vec<(u8, &Entry)> {
         let of = |db| {
             let table = &self.databases[db];
-            self.ledger.deadlines.of_table(db).take(SAMPLE_KEYS / 4).filter_map(move |(deadline, hash)| {
+            self.ledger.deadlines.of_table(db, SAMPLE_KEYS / 4).filter_map(move |(deadline, hash)| {
                 Some((db, &table[table.find(hash, |entry| entry.deadline() == Some(deadline))?]))
             })
         };
         let mut keys: Vec<_> = (0..DATABASES).flat_map(of).filter(|(db, e)| !self.is_stray(*db, e)).collect();
-        keys.sort_by_key(|(_, entry)| entry.deadline());
+        keys.sort_by_key(|(_, entry)| self.expiry(entry));
         keys.truncate(SAMPLE_KEYS / 4);
         keys
     }

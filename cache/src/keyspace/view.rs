@@ -174,11 +174,18 @@ impl View<'_> {
         }
     }
 
+    /// Gives access to the conversions between the two clocks.
+    pub(crate) fn clocks(&self) -> &Keyspace {
+        self.keyspace
+    }
+
     /// Deletes the key if the deadline is not in the future.
     pub(crate) fn set_deadline(&mut self, key: &[u8], deadline: Option<u64>) {
         let Some(place) = self.find(key) else { return };
         match deadline {
-            Some(deadline) if deadline <= self.now_ms => self.keyspace.discard_as(DELETED, self.number, place),
+            Some(deadline) if self.keyspace.resolve(deadline) <= self.now_ms => {
+                self.keyspace.discard_as(DELETED, self.number, place)
+            }
             None if self.table()[place].deadline().is_none() => {}
             _ => {
                 self.modify(place, |entry| entry.set_deadline(deadline));
@@ -341,7 +348,7 @@ impl View<'_> {
         }
     }
 
-    fn modify(&mut self, place: Place, change: impl FnOnce(&mut Entry)) {
+    pub(super) fn modify(&mut self, place: Place, change: impl FnOnce(&mut Entry)) {
         let Keyspace { databases, ledger, .. } = &mut *self.keyspace;
         ledger.eviction.queues.compact(&databases.0);
         let entry = &mut databases[self.number][place];

@@ -10,7 +10,7 @@ use std::num::NonZeroU32;
 use std::task::Waker;
 
 use super::Stats;
-use crate::deadlines::{Deadlines, Expiring};
+use crate::deadlines::{ABSOLUTE, Deadlines, Expiring};
 use crate::s3fifo::{S3Fifo, Usage, Weighted};
 use crate::table::{Item, Place, Table};
 use crate::{Claim, FillToken, Fills};
@@ -226,7 +226,7 @@ impl<K, V> Weighted for Slot<K, V> {
 
 impl<K, V> Expiring for Slot<K, V> {
     fn deadline(&self) -> Option<u64> {
-        (self.deadline != u64::MAX).then_some(self.deadline)
+        (self.deadline < ABSOLUTE).then_some(self.deadline)
     }
 }
 

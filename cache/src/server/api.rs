@@ -102,13 +102,20 @@ pub trait Clock {
 pub struct Reading {
     /// Monotonic time. It must advance while the process or the machine is suspended.
     pub now: Nanos,
-    /// Milliseconds since 1970. Only key expiry and `TIME` use it.
+    /// The clock of key expiry, in milliseconds. All members share it, and it never steps.
     pub unix_ms: u64,
+    /// The time of day minus `unix_ms`.
+    pub day_offset_ms: i64,
     /// By group. `None` if this member does not lead or has given up its lease, or if the group is asleep.
     pub leases: [Option<Lease>; GROUPS_MAX],
 }
 
 impl Reading {
+    /// Milliseconds since 1970.
+    pub(super) const fn day_ms(&self) -> u64 {
+        self.unix_ms.saturating_add_signed(self.day_offset_ms)
+    }
+
     pub(super) fn lease(&self, group: GroupId) -> Option<Lease> {
         *self.leases.get(group.0 as usize)?
     }

@@ -168,6 +168,7 @@ impl Owner {
 
     /// Runs a data command that cannot block, unless it has to be held. The caller is responsible for invariant 2.
     pub(super) fn run_in_place(&mut self, time: &Reading, call: Call<'_>, out: &mut Writer<'_>) -> bool {
+        self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
         if !self.serves(time)
             || self.scripts.lent.is_some()
             || self.fences.blocks_command(call.command, call.args)
@@ -305,6 +306,7 @@ impl Owner {
         }
         if !self.queue.is_empty() {
             let time = clock.read();
+            self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
             while let Some((arrived, task)) = self.queue.pop_front() {
                 if let Some(task) = self.start(&time, arrived, task, effects) {
                     let waits_elsewhere = matches!(&task, Task::Job(node, job) if self.scripts.delays(job) || self.backlogs.is_full(*node));

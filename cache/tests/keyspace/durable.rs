@@ -135,6 +135,22 @@ fn only_the_log_expires_a_key() {
 }
 
 #[test]
+fn a_step_of_the_time_of_day_moves_only_what_was_given_as_a_time_of_day() {
+    let mut replica = Replica::default();
+    replica.state.set_day_offset(STAMP.now_ms, 50_000);
+    replica.run("SET relative 1 PX 100; SET early 1 PXAT 51200; SET late 1 PXAT 60000; INCR late");
+    assert_eq!(replica.run("PTTL early; PEXPIRETIME relative; PEXPIRE late 9001 GT"), ":200 :51100 :1");
+    assert_eq!(replica.run("PEXPIREAT late 60000 LT; XADD s * a b"), ":1 $7 51000-0");
+    replica.restart();
+    replica.state.set_day_offset(STAMP.now_ms, 58_950);
+    assert_eq!(replica.state.read(&batch("GET early"), 1_000, &mut Budget(10_000)).unwrap().bytes, b"$-1\r\n");
+    replica.state.set_day_offset(STAMP.now_ms, 0);
+    assert_eq!(replica.run("EXISTS early; PTTL relative; PTTL late; PEXPIRETIME late"), ":0 :100 :59000 :60000");
+    replica.state.set_day_offset(STAMP.now_ms, 58_950);
+    assert_eq!(replica.state.keyspace().next_expiry(), Some(1_051));
+}
+
+#[test]
 fn a_watch_survives_a_restart_and_notices_a_key_that_came_and_went() {
     let mut replica = Replica::default();
     let watch = Watch { db: 8, key: "k".into(), version: replica.state.keyspace().version(8, b"k", 0) };

@@ -230,7 +230,8 @@ impl Folder {
     pub fn clean(&mut self) -> Result<(), FolderError> {
         let mut next_topic = Some(String::new());
         while let Some(first_topic) = next_topic {
-            let mut cleaner = self.state()?.queue.cleaner(&first_topic, (self.clock)());
+            let now_ms = (self.clock)();
+            let mut cleaner = self.state()?.queue.cleaner(&first_topic, now_ms, now_ms);
             while let Some(cleanups) = cleaner.step() {
                 let is_current = self.change(|state, _| Ok(state.queue.clean(&cleanups)))?;
                 assert!(is_current, "nothing else changes the queue during a cleanup");

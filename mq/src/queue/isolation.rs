@@ -66,7 +66,7 @@ impl Queue {
     /// Ends the producer's transaction in a partition, if this shard holds it. A marker takes one offset.
     pub(crate) fn write_marker(&mut self, topic: &str, partition: i32, marker: Marker, now_ms: u64) {
         let Ok(id) = self.topics.partition(topic, partition) else { return };
-        let offset = self.push(id, Batch::of_marker(marker, now_ms.cast_signed()).view()).base_offset;
+        let offset = self.push(id, Batch::of_marker(marker, self.day_ms(now_ms).cast_signed()).view()).base_offset;
         self.isolation.end(id, marker, offset);
     }
 

@@ -66,6 +66,8 @@ pub struct Queue {
     changed_quotas: BTreeSet<QuotaKey>,
     outbox: Outbox,
     marks: Marks,
+    /// See [`Queue::set_day_offset`].
+    day_offset_ms: i64,
 }
 
 /// A batch and its destination.
@@ -155,6 +157,7 @@ impl Queue {
             store: Store(store),
             totals,
             totals_taken: totals,
+            day_offset_ms: 0,
             topics: Topics::load(&*view)?,
             partitions: Partitions::load(&*view)?,
             shares: Shares::load(&*view)?,
@@ -269,6 +272,18 @@ impl Queue {
         id
     }
 
+    /// Sets the time of day minus `now_ms`. Call it after loading, and at the same entries on all replicas.
+    ///
+    /// Unless a method says otherwise, `now_ms` is log time: it measures elapsed time and never goes back. Only the
+    /// timestamps that clients see or send are times of day.
+    pub const fn set_day_offset(&mut self, offset_ms: i64) {
+        self.day_offset_ms = offset_ms;
+    }
+
+    pub(crate) const fn day_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_add_signed(self.day_offset_ms)
+    }
+
     /// Appends a batch. If it repeats one of its producer's last five, returns the earlier result instead.
     ///
     /// `now_ms` expires idle producers and must be equal on all replicas.
@@ -290,8 +305,8 @@ impl Queue {
         let end_offset = self.partitions.get(id).end_offset();
         // The target of a delay topic cannot reject a record later, when there is no producer to tell.
         let target_allows = self.topics.target_of(topic).map_or(Ok(()), |target| target.check_content(batch));
-        let allowed = topic.check_batch(batch, now_ms).and(target_allows);
-        let append_time_ms = topic.settings.append_time(now_ms);
+        let allowed = topic.check_batch(batch, self.day_ms(now_ms)).and(target_allows);
+        let append_time_ms = topic.settings.append_time(self.day_ms(now_ms));
         // A batch from `Batch::split` can claim 2^31 records, so an overflow is within reach.
         if end_offset > i64::MAX / 2 {
             return Err(QueueError::OffsetOutOfRange);

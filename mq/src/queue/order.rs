@@ -269,7 +269,7 @@ mod tests {
         for partition in 0..2 {
             queue.delete_records(&DeleteRecords { topic: "t".into(), partition, below: Some(45) }).unwrap();
         }
-        let mut cleaner = queue.cleaner("", 0);
+        let mut cleaner = queue.cleaner("", 0, 0);
         std::iter::from_fn(|| cleaner.step()).for_each(|cleanups| assert!(queue.clean(&cleanups)));
         assert!((1..=4).contains(&rows(&mut queue)));
         assert!(read_all(&queue, &mut [45; 2]).into_iter().eq((90..100).map(|turn| (turn % 2, turn as i64 / 2))));

@@ -58,12 +58,13 @@ impl Queue {
         })
     }
 
-    /// Appends the branch's records with the timestamp `now_ms`. `seed` is for [`Queue::create_topic`].
+    /// Appends the branch's records with the time of day at `now_ms`. `seed` is for [`Queue::create_topic`].
     ///
     /// # Panics
     /// May panic if [`Queue::check_txn`] rejects the branch.
     pub fn execute_txn(&mut self, txn: &Txn, held: bool, now_ms: u64, seed: u64) -> Vec<Appended> {
-        let publish = |step| self.publish(step, txn, now_ms, seed).expect("the branch was checked");
+        let day_ms = self.day_ms(now_ms);
+        let publish = |step| self.publish(step, txn, day_ms, seed).expect("the branch was checked");
         txn.branch(held).iter().map(publish).collect()
     }
 

@@ -146,7 +146,7 @@ impl Turn<'_> {
             let is_ready = *self.letters_left > 0 && (copy.is_some() || !rules.copies_records);
             if is_ready {
                 *self.letters_left -= 1;
-                let letter = self.letter(offset, span, cause);
+                let letter = self.letter(offset, span, cause, queue.day_ms(self.now_ms));
                 if post(queue, &rules.dead_letter_topic, self.place.name.1 % partitions, letter, copy).is_ok() {
                     self.window.set(offset..offset + 1, Span::DONE);
                     continue;
@@ -161,7 +161,7 @@ impl Turn<'_> {
     }
 
     /// The headers and their texts are Kafka's.
-    fn letter(&self, offset: i64, span: Span, cause: &str) -> Record {
+    fn letter(&self, offset: i64, span: Span, cause: &str, day_ms: u64) -> Record {
         let headers = [
             ("__dlq.errors.topic", self.place.name.0.clone()),
             ("__dlq.errors.partition", self.place.name.1.to_string()),
@@ -171,7 +171,7 @@ impl Turn<'_> {
             ("__dlq.errors.message", cause.to_owned()),
         ];
         let headers = headers.into_iter().map(|(name, value)| (name.into(), Some(value.into()))).collect();
-        Record { timestamp_ms: self.now_ms.cast_signed(), headers, ..Record::default() }
+        Record { timestamp_ms: day_ms.cast_signed(), headers, ..Record::default() }
     }
 }
 

@@ -21,6 +21,7 @@ use triune_txn::mvcc;
 use super::Gauges;
 use super::auth::{self, AuthSettings, Logins};
 use super::catch_up::CatchUp;
+use super::clock::SharedClock;
 use super::kafka;
 use super::presence::Presence;
 use super::views::{View, ViewSource};
@@ -123,6 +124,7 @@ pub struct Bridge {
     pub(super) auth: auth::State,
     pub(super) catch_up: CatchUp,
     pub(super) progress: kafka::Progress,
+    pub(crate) clock: Arc<SharedClock>,
     gauges: Gauges,
     topology: watch::Sender<Topology>,
     calls: Mutex<HashMap<u64, (oneshot::Sender<Answer>, Presence)>>,
@@ -157,6 +159,7 @@ impl Bridge {
             auth: auth::State::new(settings),
             catch_up: CatchUp::default(),
             progress: kafka::Progress::default(),
+            clock: Arc::default(),
             gauges: Gauges::default(),
             port: OnceLock::new(),
             views: OnceLock::new(),
@@ -333,6 +336,10 @@ impl Bridge {
             }
             Output::Store { event: Event::Auth(event), .. } => {
                 self.auth.deliver(event);
+                None
+            }
+            Output::Clock(clock) => {
+                self.clock.set(clock);
                 None
             }
             other => Some(other),

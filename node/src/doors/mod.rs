@@ -7,6 +7,7 @@ pub mod auth;
 mod bridge;
 mod catch_up;
 mod client;
+pub(crate) mod clock;
 mod connections;
 pub mod etcd;
 mod gauges;

@@ -15,6 +15,7 @@ pub use super::stores::Reply;
 use super::stores::auth::Principal;
 use super::stores::system::MemberRecord;
 use super::stores::{Event, Input, LeaderRequest, Op, Ops, Query, kv};
+pub use super::time::{ClusterClock, Time};
 
 /// A message to the member from its own process.
 #[derive(Debug)]
@@ -42,8 +43,8 @@ pub enum Request {
     StoreFailed { group: GroupId, corrupt: bool },
     /// Answers [`Output::Snapshot`]. `state` accompanies [`SnapshotEvent::Installed`].
     Snapshot { group: GroupId, event: SnapshotEvent, state: Option<Box<StoredState>> },
-    /// The time in ms since 1970. Send it about once a second. Safety never depends on it.
-    WallClock(u64),
+    /// The system clock showed `ms` since 1970 when the monotonic clock showed `at`. Send it about once a second.
+    WallClock { ms: u64, at: Nanos },
     /// Transfers the leadership of the group to any other voter, if this member has it.
     Resign(GroupId),
     /// Answers [`Output::HandOver`]. Without a member to go `to`, the transfer fails.
@@ -193,6 +194,8 @@ pub enum Output {
     Lease { group: GroupId, epoch: u64, until: Option<Nanos> },
     /// A transfer of the leadership waits until the cache has copied its values to one of the `candidates`.
     HandOver { group: GroupId, epoch: u64, candidates: Vec<NodeId> },
+    /// The cluster's time is known, or has changed. It precedes every entry that this member stamps with it.
+    Clock(ClusterClock),
     /// Follows [`Request::Drain`] when this member no longer leads any group.
     Drained,
 }

@@ -1,10 +1,11 @@
 //! The format of a command in the log: an envelope, a head and payload sections. This file names no store.
 //!
 //! ```text
-//! 0    2     4       8         16    24            32         40     48
-//! │ver │flags│ group │ session │ seq │ acked below │ stamp ms │ seed │ head …        little-endian
+//! 0    2     4       8         16    24            32         40     48           56
+//! │ver │flags│ group │ session │ seq │ acked below │ stamp ms │ seed │ day offset │ head …        little-endian
 //! ```
-//! The sender fills in everything but stamp and seed, which the leader sets. The head is a list of protobuf fields.
+//! The sender fills in everything up to the stamp, and the leader the rest. Version 1 has no day offset.
+//! The head is a list of protobuf fields.
 //! Each field numbered 16 or higher is an operation, and its number selects the store. Field 15, if present, comes
 //! first and names the principal whose rights the operations need.
 //!
@@ -45,29 +46,34 @@ pub(crate) struct Envelope {
     pub(crate) id: CommandId,
     /// The sender no longer waits for any command below this sequence number.
     pub(crate) acked_below: u64,
-    /// The leader's clock when it proposed the command.
+    /// The log time at which the leader proposed the command.
     pub(crate) stamp_ms: u64,
+    /// The time of day minus `stamp_ms`. `None` until the command is stamped, and in entries of version 1.
+    pub(crate) day_offset_ms: Option<i64>,
     /// The only source of randomness for the command's operations.
     pub(crate) seed: u64,
 }
 
 impl Envelope {
     pub(crate) fn put(&self, buf: &mut BytesMut) {
-        buf.put_u16_le(VERSION);
+        buf.put_u16_le(if self.day_offset_ms.is_some() { VERSION } else { 1 });
         buf.put_u16_le(self.needs_prepare.into());
         buf.put_u32_le(self.group.0);
         for word in [self.id.session, self.id.seq, self.acked_below, self.stamp_ms, self.seed] {
             buf.put_u64_le(word);
         }
+        self.day_offset_ms.into_iter().for_each(|offset_ms| buf.put_i64_le(offset_ms));
     }
 
     /// Removes the envelope from the front of `bytes`.
     pub(crate) fn take(bytes: &mut Bytes) -> Result<Self, CommandError> {
-        if bytes.len() < ENVELOPE_BYTES {
-            return Err(CommandError::Malformed);
-        }
-        if bytes.get_u16_le() > VERSION {
+        let version = bytes.try_get_u16_le().or(Err(CommandError::Malformed))?;
+        if version > VERSION {
             return Err(CommandError::Unknown { op: 0 });
+        }
+        let has_offset = version == VERSION;
+        if bytes.len() + size_of::<u16>() < if has_offset { ENVELOPE_BYTES } else { VERSION_1_BYTES } {
+            return Err(CommandError::Malformed);
         }
         Ok(Self {
             needs_prepare: bytes.get_u16_le() & 1 == 1,
@@ -76,6 +82,7 @@ impl Envelope {
             acked_below: bytes.get_u64_le(),
             stamp_ms: bytes.get_u64_le(),
             seed: bytes.get_u64_le(),
+            day_offset_ms: has_offset.then(|| bytes.get_i64_le()),
         })
     }
 }
@@ -196,8 +203,9 @@ pub(crate) struct Probe {
     pub(crate) table_index_min: u64,
 }
 
-pub(crate) const ENVELOPE_BYTES: usize = 48;
-const VERSION: u16 = 1;
+pub(crate) const ENVELOPE_BYTES: usize = 56;
+const VERSION_1_BYTES: usize = 48;
+const VERSION: u16 = 2;
 pub(crate) const PRINCIPAL: u32 = 15;
 const OP_NUMBER_MIN: u32 = 16;
 const OPEN_SESSION: u32 = 16;
@@ -212,24 +220,27 @@ mod tests {
     #[test]
     fn an_envelope_round_trips_and_leaves_the_head() {
         let id = CommandId { session: 5, seq: 7 };
-        let envelope = Envelope { needs_prepare: true, group: GroupId(3), id, acked_below: 6, stamp_ms: 11, seed: 13 };
-        let mut buf = BytesMut::new();
-        envelope.put(&mut buf);
-        assert_eq!(buf.len(), ENVELOPE_BYTES);
-        buf.extend_from_slice(b"head");
-        let mut bytes = buf.freeze();
-        assert_eq!(Envelope::take(&mut bytes), Ok(envelope));
-        assert_eq!(&bytes[..], b"head");
+        for (day_offset_ms, len) in [(Some(-17), ENVELOPE_BYTES), (None, VERSION_1_BYTES)] {
+            let (group, mut buf) = (GroupId(3), BytesMut::new());
+            let envelope =
+                Envelope { needs_prepare: true, group, id, acked_below: 6, stamp_ms: 11, day_offset_ms, seed: 13 };
+            envelope.put(&mut buf);
+            assert_eq!(buf.len(), len);
+            buf.extend_from_slice(b"head");
+            let mut bytes = buf.freeze();
+            assert_eq!(Envelope::take(&mut bytes), Ok(envelope));
+            assert_eq!(&bytes[..], b"head");
+        }
     }
 
     #[test]
     fn a_truncated_or_newer_envelope_is_rejected() {
         let mut buf = BytesMut::new();
-        Envelope::default().put(&mut buf);
+        Envelope { day_offset_ms: Some(0), ..Envelope::default() }.put(&mut buf);
         for len in 0..ENVELOPE_BYTES {
             assert_eq!(Envelope::take(&mut Bytes::copy_from_slice(&buf[..len])), Err(CommandError::Malformed));
         }
-        buf[0] = 2;
+        buf[0] = 3;
         assert_eq!(Envelope::take(&mut buf.freeze()), Err(CommandError::Unknown { op: 0 }));
     }
 

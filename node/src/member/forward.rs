@@ -16,6 +16,7 @@ use super::api::DiskLevel;
 use super::command::{Command, ControlOp, Envelope};
 use super::ids::CommandId;
 use super::stores::{Ops, Question};
+use super::time::{Report, Time};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Forward {
@@ -40,6 +41,8 @@ pub(crate) enum Forward {
     Leaderless,
     /// The sender's disk space. It is repeated while it is short.
     Disk(DiskLevel),
+    /// See `order/clock.rs`.
+    Time(Report),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,6 +110,14 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
             buf.put_u64_le(*req);
             response.iter().for_each(|response| put_bytes(&mut buf, response));
         }
+        Forward::Time(Report { wall_ms, time }) => {
+            header(&mut buf, TIME, group);
+            buf.put_u64_le(*wall_ms);
+            if let Some(time) = time {
+                buf.put_u64_le(time.log_ms);
+                buf.put_i64_le(time.day_offset_ms);
+            }
+        }
         Forward::Replaced => header(&mut buf, REPLACED, group),
         Forward::Removed => header(&mut buf, REMOVED, group),
         Forward::Leaderless => header(&mut buf, LEADERLESS, group),
@@ -134,6 +145,10 @@ pub(crate) fn decode(mut frame: Bytes) -> Option<(GroupId, Forward)> {
             let req = frame.try_get_u64_le().ok()?;
             Forward::Response { req, response: if frame.is_empty() { None } else { Some(take_bytes(&mut frame)?) } }
         }
+        TIME => {
+            let wall_ms = frame.try_get_u64_le().ok()?;
+            Forward::Time(Report { wall_ms, time: if frame.is_empty() { None } else { Some(take_time(&mut frame)?) } })
+        }
         REPLACED => Forward::Replaced,
         REMOVED => Forward::Removed,
         LEADERLESS => Forward::Leaderless,
@@ -150,6 +165,10 @@ fn take_all<T>(mut frame: Bytes, take: fn(&mut Bytes) -> Option<T>) -> Option<Ve
 fn take_rejection(frame: &mut Bytes) -> Option<(CommandId, Rejection)> {
     let id = CommandId { session: frame.try_get_u64_le().ok()?, seq: frame.try_get_u64_le().ok()? };
     Some((id, if frame.try_get_u8().ok()? == 0 { Rejection::NotLeader } else { Rejection::Busy }))
+}
+
+fn take_time(frame: &mut Bytes) -> Option<Time> {
+    Some(Time { log_ms: frame.try_get_u64_le().ok()?, day_offset_ms: frame.try_get_i64_le().ok()? })
 }
 
 fn take_command(frame: &mut Bytes) -> Option<Command> {
@@ -185,6 +204,7 @@ const REJECTED: u16 = 8;
 const QUESTION: u16 = 9;
 const RESPONSE: u16 = 10;
 const DISK: u16 = 14;
+const TIME: u16 = 16;
 
 #[cfg(test)]
 mod tests {
@@ -210,6 +230,8 @@ mod tests {
             Forward::Removed,
             Forward::Leaderless,
             Forward::Disk(DiskLevel::Stuck),
+            Forward::Time(Report { wall_ms: 1, time: None }),
+            Forward::Time(Report { wall_ms: 1, time: Some(Time { log_ms: 5, day_offset_ms: -3 }) }),
             Forward::Propose(vec![command.clone(), Command { sections: vec![], ..command }]),
             Forward::Rejected(vec![(id, Rejection::NotLeader), (id, Rejection::Busy)]),
             Forward::Question { req: 1, question: Question { store: 32, body: "body".into() } },

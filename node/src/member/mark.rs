@@ -12,6 +12,7 @@ use triune_transport::NodeId;
 use super::error::StateError;
 use super::limits::LoggedLimits;
 use super::rng::mix;
+use super::time::Time;
 
 /// Holds the mark under the key `mark`. In group 0 the system tables use its other keys.
 pub const MARK_TABLE: Table = Table(4);
@@ -38,6 +39,8 @@ pub(crate) struct Mark {
     pub(crate) limits: LoggedLimits,
     /// The highest stamp applied.
     pub(crate) stamp_ms: u64,
+    /// That of the last command, if it had one. See `Envelope::day_offset_ms`.
+    pub(crate) day_offset_ms: Option<i64>,
     /// A hash chain over the results that no store's digest covers.
     pub(crate) chain: u64,
 }
@@ -66,6 +69,7 @@ impl Mark {
             learners: ids(&self.config.learners),
             config_index: self.config_index.0,
             stamp_ms: self.stamp_ms,
+            day_offset_ms: self.day_offset_ms,
             chain: self.chain,
             quorums: self.config.quorums.encode(),
             settled_index: self.settled_index.0,
@@ -73,6 +77,10 @@ impl Mark {
             limits: Some(self.limits.clone()),
         };
         (MARK_TABLE, Bytes::from_static(MARK_KEY), Some(row.encode_to_vec().into()))
+    }
+
+    pub(crate) fn time(&self) -> Time {
+        Time { log_ms: self.stamp_ms, day_offset_ms: self.day_offset_ms.unwrap_or(0) }
     }
 
     pub(crate) fn snapshot_mark(&self) -> SnapshotMark {
@@ -111,6 +119,7 @@ impl TryFrom<MarkRow> for Mark {
             table_index_min: Index(row.table_index_min),
             limits: row.limits.unwrap_or_default(),
             stamp_ms: row.stamp_ms,
+            day_offset_ms: row.day_offset_ms,
             chain: row.chain,
         })
     }
@@ -144,6 +153,8 @@ struct MarkRow {
     table_index_min: u64,
     #[prost(message, optional, tag = "13")]
     limits: Option<LoggedLimits>,
+    #[prost(sint64, optional, tag = "14")]
+    day_offset_ms: Option<i64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -199,6 +210,7 @@ mod tests {
             table_index_min: Index(7),
             limits: LoggedLimits::default(),
             stamp_ms: 77,
+            day_offset_ms: Some(-8),
             chain: 5,
         };
         assert_eq!(read(mark.row().2), Ok(Some(mark)));

@@ -42,6 +42,7 @@ mod stored;
 pub mod stores;
 #[cfg(test)]
 mod tests;
+mod time;
 pub mod transfer;
 
 use std::sync::Arc;
@@ -60,9 +61,9 @@ pub use config::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
 use edge::{Edge, EdgeConfig};
 pub use error::StateError;
 use forward::Forward;
-use order::{Factory, LeaderClock, Order};
+use order::{Clocks, Factory, Order};
 pub use protocols::{ProtocolKind, Protocols};
-use queues::{Effects, Queues, ToEdge, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
+use queues::{Effects, Queues, ToClock, ToEdge, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
 pub use replica::Replica;
 use state::{Local, State};
 pub use stored::StoredState;
@@ -120,6 +121,7 @@ impl Member {
         let stores = (0..).map(GroupId).zip([&config.first.store].into_iter().chain(&config.others.stores));
         let stored: Vec<_> = stores.map(|(group, rows)| read_state(&config, group, rows)).collect::<Result<_, _>>()?;
         let groups = stored.len() as u32;
+        let stamp_ms = stored.iter().map(|group| group.mark.stamp_ms).max().unwrap_or(0);
         let MemberConfig { cluster, node, boot, limits, protocols, first, others, .. } = config;
         let (election_min, election_max) = (first.replica.election_min, first.replica.election_max);
 
@@ -157,7 +159,7 @@ impl Member {
             streams: others.streams,
             formed,
         };
-        let order = Order::new(node, boot, replica, factory, LeaderClock::new(now, wall_ms));
+        let order = Order::new(node, boot, replica, factory, Clocks::new(node, now, wall_ms, stamp_ms));
         Ok(Self { order, state, edge, queues, fatal: None })
     }
 
@@ -403,6 +405,7 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
         Forward::Rejected(commands) => turn.push_lane(group, ToLane::Rejected(commands)),
         Forward::Question { req, question } => turn.push_lane(group, ToLane::Question { from, req, question }),
         Forward::Response { req, response } => turn.push_lane(group, ToLane::Response { req, response }),
+        Forward::Time(report) => turn.queues.order.push_back(ToOrder::Clock(ToClock::Report(from, report))),
         Forward::Leaderless => {}
         Forward::Disk(level) => turn.queues.order.push_back(ToOrder::PeerDisk(from, level)),
         // Any peer can be believed: a disk id never returns.
@@ -443,7 +446,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
             }
             turn.push_replica(group, ToReplica::Snapshot(event));
         }
-        Request::WallClock(ms) => turn.queues.order.push_back(ToOrder::WallClock(ms)),
+        Request::WallClock { ms, at } => turn.queues.order.push_back(ToOrder::Clock(ToClock::Wall { ms, at })),
         Request::HandedOver { group, epoch, to } => turn.push_replica(group, ToReplica::HandedOver { epoch, to }),
         Request::Resign(group) if group != FIRST_GROUP => turn.push_replica(group, ToReplica::Resign),
         Request::Resign(_) => turn.queues.edge.push_back(ToEdge::Resign),

@@ -28,6 +28,7 @@ use super::stored::StoredState;
 use super::stores::auth::Principal;
 use super::stores::system::MemberRecord;
 use super::stores::{Input, Op, Query, Question};
+use super::time::{Report, Time};
 
 pub(super) type Effects = Vec<MachineEffect<Output>>;
 
@@ -85,11 +86,11 @@ pub(super) enum ToOrder {
         up: bool,
     },
     Timeout,
-    WallClock(u64),
     DiskSpace(DiskSpace),
     /// Whether the log or a store file has found the disk full.
     DiskFull(bool),
     PeerDisk(NodeId, DiskLevel),
+    Clock(ToClock),
     /// These groups exist besides group 0. Each has its mark, unless it is blank.
     Groups(Vec<(GroupId, Option<SnapshotMark>)>),
     /// The configuration that the other groups should have, according to group 0 at `index`.
@@ -101,6 +102,22 @@ pub(super) enum ToOrder {
     /// Both are filled in here and passed on to the state machine.
     GroupList(RequestId),
     Status(RequestId, Box<Status>),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ToClock {
+    /// See `Request::WallClock`.
+    Wall {
+        ms: u64,
+        at: Nanos,
+    },
+    Report(NodeId, Report),
+    /// The time of the last applied command. `is_end` if this member leads and has applied its whole log.
+    Logged {
+        group: GroupId,
+        time: Time,
+        is_end: bool,
+    },
 }
 
 /// For the order machine, about one group. `from` is `None` for this member's own commands.

@@ -68,9 +68,9 @@ fn detaching_rows(view: &dyn StoreView, index: u64) -> Result<StoreBatch, StateE
         })?;
     }
     triune_mq::Queue::skip_producer_ids(view, &mut batch)?;
-    // The stores rely on time never going back.
-    let stamp_ms = Mark::read(view)?.map_or(0, |old| old.stamp_ms);
-    batch.ops.push(Mark { position: Position::new(0, index), stamp_ms, ..Mark::default() }.row());
+    // Deadlines are in log time, so it goes on as if the cluster had been down since the backup.
+    let Mark { stamp_ms, day_offset_ms, .. } = Mark::read(view)?.unwrap_or_default();
+    batch.ops.push(Mark { position: Position::new(0, index), stamp_ms, day_offset_ms, ..Mark::default() }.row());
     Ok(batch)
 }
 

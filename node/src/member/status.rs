@@ -143,4 +143,6 @@ pub struct Status {
     pub groups_leaderless: u64,
     /// See [`GroupStatus::asleep`].
     pub groups_asleep: u64,
+    /// How far this machine's clock is ahead of the time of day that a majority has.
+    pub clock_skew_ms: i64,
 }

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
@@ -21,9 +20,10 @@ use triune_cache::server::Departure;
 use triune_consensus::driver::{Driver, DriverConfig, DriverExit, DriverHandle};
 use triune_storage::{Disk, Identity};
 use triune_transport::tcp::TcpTransport;
-use triune_transport::{ClusterId, Nanos, NodeId, Transport};
+use triune_transport::{ClusterId, NodeId, Transport};
 
 use crate::config::Resolved;
+use crate::doors::clock::{boot_time, wall_ms};
 use crate::doors::{Bridge, Connections, Port as _, redis};
 use crate::member::Member;
 use crate::member::api::{Fatal, Request};
@@ -34,7 +34,7 @@ use super::auto_compaction;
 use super::bootstrap::{Bootstrap, Formed, Responder};
 use super::data_dir::{self, Stored};
 use super::end::{End, member_failed, unrepairable, with_causes};
-use super::member_config::{auth_settings, cache_settings, member_config, wall_ms};
+use super::member_config::{auth_settings, cache_settings, member_config};
 use super::metrics::{Exporter, Metrics};
 use super::open_doors::Doors;
 use super::open_files::OpenFiles;
@@ -117,7 +117,7 @@ impl Lifecycle {
         let wal_sync = metrics.wal_sync.clone();
         let on_sync = Arc::new(move |took: Duration| wal_sync.observe(took.as_secs_f64()));
         let driver = Driver::<Member>::new(DriverConfig { on_sync, ..driver_config(config) });
-        let (cache, inbox) = redis::Handle::new(boot_time, wall_ms);
+        let (cache, inbox) = redis::Handle::new(boot_time, Arc::clone(&bridge.clock));
         let repair_inbox = RepairInbox::default();
         let sink = PeerSink { driver: driver.event_sink(), cache: cache.clone(), repair: repair_inbox.clone() };
         let settings = cache_settings(config, &identity, data_dir::random_id().map_err(End::Refused)?);
@@ -417,20 +417,13 @@ fn driver_config(config: &Resolved) -> DriverConfig {
     DriverConfig { name: config.node.name.clone(), clock: Arc::new(boot_time), ..DriverConfig::default() }
 }
 
-/// A clock that advances while the machine is suspended, so that leases expire during a suspend.
-fn boot_time() -> Nanos {
-    let now = clock_gettime(ClockId::Boottime);
-    let (seconds, nanos) = (u64::try_from(now.tv_sec).unwrap_or(0), u64::try_from(now.tv_nsec).unwrap_or(0));
-    Nanos::from_secs(seconds).after(Nanos(nanos))
-}
-
 /// Every second, sends the time of day to the member and disconnects removed peers.
 async fn send_wall_clock(port: MemberPort, peers: Arc<Peers>) {
     let mut ticks = interval(Duration::from_secs(1));
     loop {
         ticks.tick().await;
         // A busy member skips this update and gets the next one.
-        let _busy = port.request(Request::WallClock(wall_ms()));
+        let _busy = port.request(Request::WallClock { ms: wall_ms(), at: boot_time() });
         peers.expire();
     }
 }

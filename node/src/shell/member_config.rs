@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use triune_consensus::{Config, Configuration, Recovered};
@@ -11,6 +11,7 @@ use triune_transport::{ClusterId, Nanos, NodeId};
 
 use crate::config::{Door, Listener, Resolved};
 use crate::doors::auth::{AuthSettings, JwtKey};
+use crate::doors::clock::wall_ms;
 use crate::member::limits::Limit;
 use crate::member::sizes::{REQUEST_BYTES_CEILING, backlog_bytes_max};
 use crate::member::stores::Limits;
@@ -69,11 +70,6 @@ pub(super) fn cache_settings(config: &Resolved, identity: &Identity, seed: u64) 
         process_usage: Some(super::metrics::process::usage),
         process_id: std::process::id(),
     }
-}
-
-pub(super) fn wall_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(super) fn formed_members(identity: &Identity, config: &Resolved) -> Vec<FormedMember> {

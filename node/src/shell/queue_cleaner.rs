@@ -7,7 +7,6 @@ use std::time::Duration;
 use triune_mq::{Cleaner, SHARDS_MAX};
 use triune_transport::GroupId;
 
-use super::member_config::wall_ms;
 use crate::doors::Bridge;
 use crate::member::api::{Call, Reply};
 use crate::member::stores::mq::{Answer, Op, Query};
@@ -24,8 +23,8 @@ pub(super) async fn run(bridge: Arc<Bridge>, interval: Duration) {
 
 async fn visit_topics(bridge: &Bridge, group: GroupId) {
     let mut next_topic = Some(String::new());
-    while let Some(first_topic) = next_topic {
-        let query = Call::read(Query::Cleaner { first_topic, now_ms: wall_ms() }, false);
+    while let (Some(first_topic), Some(time)) = (next_topic, bridge.clock.known()) {
+        let query = Call::read(Query::Cleaner { first_topic, time }, false);
         let Some(Answer::Cleaner(cleaner)) = call_if_leader(bridge, group, query).await else { break };
         next_topic = cleaner.next_topic().map(str::to_owned);
         clean(bridge, group, cleaner).await;

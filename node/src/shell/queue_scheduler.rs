@@ -9,7 +9,6 @@ use tokio::time::sleep;
 use triune_mq::{Release, SHARDS_MAX, Scheduler};
 use triune_transport::GroupId;
 
-use super::member_config::wall_ms;
 use crate::doors::Bridge;
 use crate::member::api::{Call, Refusal, Reply};
 use crate::member::stores::mq::{Answer, Op, Query};
@@ -32,7 +31,9 @@ async fn follow_leadership(bridge: &Bridge, group: GroupId) {
 async fn schedule(bridge: &Bridge, group: GroupId) {
     let mut scheduler = Scheduler::default();
     loop {
-        let due = match bridge.ask(Call::read(Query::Due { now_ms: wall_ms() }, false).in_group(group)).await {
+        let Some(time) = bridge.clock.known() else { return sleep(INTERVAL).await };
+        let query = Query::Due { now_ms: time.day_ms() };
+        let due = match bridge.ask(Call::read(query, false).in_group(group)).await {
             Ok(Reply::Mq(Answer::Due(due))) if due.has_delay_topics() => due,
             _ => return sleep(IDLE_INTERVAL).await,
         };

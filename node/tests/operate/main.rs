@@ -13,6 +13,7 @@ mod backup;
 mod bad_bytes;
 mod bad_start;
 mod care;
+mod clocks;
 #[path = "../process/cluster.rs"]
 #[allow(dead_code, reason = "shared with the process tests, which use more of it")]
 mod cluster;

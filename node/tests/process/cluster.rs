@@ -6,7 +6,7 @@
 
 use std::{
     collections::BTreeSet,
-    ffi::OsStr,
+    ffi::{OsStr, OsString},
     fs::{self, File},
     net::TcpStream,
     path::{Path, PathBuf},
@@ -51,6 +51,7 @@ struct Member {
     /// Of the admin door, where it is open.
     admin_port: Option<u16>,
     child: Option<Child>,
+    env: Vec<(&'static str, OsString)>,
     /// The flags of a member that joins later. `None` for an initial member.
     joins: Option<Vec<(&'static str, String)>>,
 }
@@ -65,6 +66,7 @@ impl Member {
             kafka_port: free_port(),
             admin_port: None,
             child: None,
+            env: Vec::new(),
             joins: None,
         }
     }
@@ -123,6 +125,12 @@ impl Cluster {
         let name = |flag: &'static str| flag.split_once('=').map(|(name, _)| name);
         self.extra.retain(|earlier| name(flag).is_none() || name(earlier) != name(flag));
         self.extra.push(flag);
+    }
+
+    /// Sets an environment variable for a member's later starts.
+    #[allow(dead_code, reason = "shared with the operate tests")]
+    pub fn env(&mut self, at: usize, name: &'static str, value: impl AsRef<OsStr>) {
+        self.members[at].env.push((name, value.as_ref().into()));
     }
 
     /// Opens the admin door of every member started from now on.
@@ -335,7 +343,7 @@ impl Cluster {
         for (flag, value) in args {
             command.arg(flag).arg(value);
         }
-        command.args(&self.extra);
+        command.args(&self.extra).envs(self.members[at].env.clone());
         command
     }
 }

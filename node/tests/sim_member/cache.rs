@@ -8,17 +8,22 @@
 //! 4. A write guarded by `WATCH` directly follows what its client read, although each step may use another member.
 //!    So does the commit of a script, although its failure makes the leader hold other writes back.
 //! 5. A key that was seen as expired does not return, whatever the members' clocks say.
+//! 6. A key with a time to live expires after that time, neither early nor late. Half of the keys have a time of day.
 //!
 //! Writes also pop random members of a set. The world compares the digests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_cache::{Batch, End, Replies, Speculation, Watch};
-use triune_node::member::api::{Call, Refusal, Reply, RequestId};
+use triune_consensus::Role;
+use triune_node::member::Member;
+use triune_node::member::api::{Call, Refusal, Reply, RequestId, Time};
 use triune_node::member::stores::Ops;
 use triune_node::member::stores::cache::{Answer, Op, Query};
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
+
+use crate::clocks::Clocks;
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 9] = [
@@ -50,6 +55,8 @@ struct Client {
     /// What was known when the call began.
     len_min: u64,
     was_expired: bool,
+    /// The true time.
+    sent_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -78,6 +85,8 @@ struct History {
     /// `None` for a token that was refused.
     positions: BTreeMap<u64, Option<u64>>,
     expired: BTreeSet<u64>,
+    /// Bounds on the deadlines in log time, for the acknowledged tokens with a time to live.
+    deadlines: BTreeMap<u64, (u64, u64)>,
 }
 
 impl CacheClients {
@@ -89,8 +98,9 @@ impl CacheClients {
         Self { rng, idle, open: BTreeMap::new(), histories: BTreeMap::new() }
     }
 
-    /// Lets an idle client call `member`, whose wall clock shows `now_ms`.
-    pub fn call(&mut self, id: RequestId, member: usize, now_ms: u64) -> Option<Call> {
+    /// Lets an idle client call `member`.
+    pub fn call(&mut self, id: RequestId, member: usize, clocks: &Clocks) -> Option<Call> {
+        let own_time = clocks.time(member)?;
         let mut client = self.idle.swap_remove(self.rng.index(self.idle.len())?);
         let history = self.histories.entry(client.group).or_default();
         client.len_min = history.tokens.keys().next_back().copied().unwrap_or(0);
@@ -99,7 +109,12 @@ impl CacheClients {
             _ => id.0,
         };
         client.was_expired = history.expired.contains(&client.token);
-        let call = client.call(now_ms);
+        client.sent_ms = clocks.true_ms();
+        // Scripts run at the leader.
+        let leads = |member: &Member| member.views().any(|(id, view)| id == client.group && view.role == Role::Leader);
+        let leader = clocks.nodes.iter().position(|node| node.member.as_ref().is_some_and(leads));
+        let script_time = leader.filter(|_| matches!(client.step, Step::Commit { .. })).and_then(|n| clocks.time(n));
+        let call = client.call(script_time.unwrap_or(own_time));
         self.open.insert(id, (member, client));
         Some(call)
     }
@@ -120,12 +135,15 @@ impl CacheClients {
         &mut self,
         id: RequestId,
         result: Result<Reply, Refusal>,
+        clocks: &Clocks,
         counters: &mut Counters,
     ) -> Result<(), String> {
         let (_, client) = self.open.remove(&id).expect("the caller checked");
         let history = self.histories.entry(client.group).or_default();
         let step = match (&result, client.step) {
-            (Ok(Reply::Cache(answer)), _) => history.check(&client, answer, counters),
+            (Ok(Reply::Cache(answer)), _) => {
+                history.check_time(&client, answer, clocks).and(history.check(&client, answer, counters))
+            }
             (Ok(_) | Err(Refusal::Invalid(_) | Refusal::Exhausted(_)), _) => Err("unexpected result"),
             (Err(Refusal::TimedOut | Refusal::Unknown | Refusal::Ended), step)
             | (Err(_), step @ (Step::Watch | Step::Read { .. })) => Ok(step),
@@ -138,13 +156,16 @@ impl CacheClients {
 }
 
 impl Client {
-    fn call(&self, now_ms: u64) -> Call {
+    fn call(&self, time: Time) -> Call {
         let Self { group, token, .. } = *self;
+        let Time { log_ms: now_ms, day_offset_ms } = time;
+        let expiry =
+            if is_relative(token) { format!("PX {TTL_MS}") } else { format!("PXAT {}", time.day_ms() + TTL_MS) };
         let template = Batch { db: DB.into(), multi: true, revision: Batch::REVISION, ..Batch::default() };
         let batch = |commands: String| Batch { commands: commands.into(), ..template.clone() };
         let read = batch(format!("LLEN list\nEXISTS {token}\nLRANGE list -30 -1\n"));
         let write = batch(format!(
-            "INCR counter\nRPUSH list {token}\nSET {token} x PX 150\nSADD set a{token} b{token}\nSPOP set\nCOPY set copy REPLACE\n"
+            "INCR counter\nRPUSH list {token}\nSET {token} x {expiry}\nSADD set a{token} b{token}\nSPOP set\nCOPY set copy REPLACE\n"
         ));
         let query = |query: Query| Call::Read { group, query: query.into(), linearizable: true };
         let log = |batch| Call::Write { group, ops: Ops::One(Op::Batch(batch).into()) };
@@ -157,7 +178,14 @@ impl Client {
             }
             Step::Commit { version, .. } => {
                 let reads = vec![Watch { db: DB.into(), key: "list".into(), version }];
-                let basis = Speculation { now_ms, seed: token, reads, hold_ms: Some(20), ..Speculation::default() };
+                let basis = Speculation {
+                    now_ms,
+                    day_offset_ms,
+                    seed: token,
+                    reads,
+                    hold_ms: Some(20),
+                    ..Speculation::default()
+                };
                 log(Batch { speculation: Some(Box::new(basis)), ..write })
             }
             Step::Write => log(write),
@@ -166,6 +194,21 @@ impl Client {
 }
 
 impl History {
+    fn check_time(&mut self, client: &Client, answer: &Answer, clocks: &Clocks) -> Result<(), &'static str> {
+        let Answer::Replies(replies @ Replies { end: End::Complete, .. }) = answer else { return Ok(()) };
+        let (from_ms, to_ms) = (clocks.log_ms_min(client.sent_ms), clocks.log_ms_max());
+        if !matches!(client.step, Step::Read { .. }) {
+            self.deadlines
+                .extend(is_relative(client.token).then_some((client.token, (from_ms + TTL_MS, to_ms + TTL_MS))));
+            return Ok(());
+        }
+        let Some(&(earliest_ms, latest_ms)) = self.deadlines.get(&client.token) else { return Ok(()) };
+        match numbers(replies).get(1) {
+            Some(0) => require(to_ms > earliest_ms, "a key has expired early"),
+            _ => require(from_ms <= latest_ms, "a key has outlived its time to live"),
+        }
+    }
+
     /// Returns the client's next step.
     fn check(&mut self, client: &Client, answer: &Answer, counters: &mut Counters) -> Result<Step, &'static str> {
         match (client.step, answer) {
@@ -240,8 +283,13 @@ fn numbers(replies: &Replies) -> Vec<u64> {
         .collect()
 }
 
+const fn is_relative(token: u64) -> bool {
+    token.is_multiple_of(2)
+}
+
 fn require(condition: bool, otherwise: &'static str) -> Result<(), &'static str> {
     condition.then_some(()).ok_or(otherwise)
 }
 
 const DB: u8 = 8;
+const TTL_MS: u64 = 150;

@@ -15,7 +15,7 @@ use triune_mq::{
     Append, Batch, Cleaner, Cleanup, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, Queue, Record, Sequence,
     Settings, TopicChange,
 };
-use triune_node::member::api::{Call, Refusal, Reply, RequestId};
+use triune_node::member::api::{Call, Refusal, Reply, RequestId, Time};
 use triune_node::member::stores::mq::{Answer, Op, Query};
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
@@ -158,7 +158,10 @@ impl CleanupClients {
                 let Some(cleanups) = std::iter::from_fn(|| cleaner.as_mut()?.step()).find(|step| !step.is_empty())
                 else {
                     return Call::read(
-                        Query::Cleaner { first_topic: String::new(), now_ms: self.acknowledged as u64 },
+                        Query::Cleaner {
+                            first_topic: String::new(),
+                            time: Time { log_ms: self.acknowledged as u64, day_offset_ms: 0 },
+                        },
                         false,
                     );
                 };

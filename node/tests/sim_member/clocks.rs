@@ -1,10 +1,18 @@
-//! The true time, and how far a member's wall clock or the time in a log can be from it.
+//! The true time, and the checker of the clocks that the members publish.
 //!
-//! A client does not see the log time of its entry. The entry is stamped between the call and the answer, so this gives
-//! a checker bounds for it.
+//! 1. Log time follows the true time, whatever is done to the system clocks. Only a start of most voters takes it from
+//!    those clocks.
+//! 2. One wrong system clock among three or more moves nobody's time of day.
+//! 3. In the end, every member has the time of day of a majority.
+//!
+//! A client does not see the log time of its entry. The entry is stamped between the call and the answer, and the errors
+//! seen here give a checker bounds for it.
 
+use std::collections::BTreeSet;
+
+use triune_node::member::api::Time;
 use triune_sim::Clock;
-use triune_transport::Nanos;
+use triune_transport::{Nanos, NodeId};
 
 use crate::node::Node;
 
@@ -15,40 +23,92 @@ pub struct Clocks<'a> {
     pub error: ClockError,
 }
 
-/// A bound in ms on the errors of all clocks so far. It never shrinks, because log time never goes back.
-#[derive(Clone, Copy)]
-pub struct ClockError(u64);
+/// The least and the greatest difference so far between any member's log time and the true time, in ms.
+#[derive(Clone, Copy, Default)]
+pub struct ClockError(i64, i64);
+
+#[derive(Default)]
+pub struct ClockChecker {
+    pub error: ClockError,
+    stepped: BTreeSet<usize>,
+    /// The sum of all steps, and what it was at the last start of most voters.
+    steps_ms: u64,
+    excused_ms: u64,
+    /// A wrong clock may have decided the time of day.
+    was_misled: bool,
+}
 
 impl Clocks<'_> {
     pub fn true_ms(&self) -> u64 {
-        Clock::default().wall_ms_at(self.now).cast_unsigned()
+        true_ms(self.now)
     }
 
-    pub fn wall_ms(&self, member: usize) -> u64 {
-        self.nodes[member].clock.wall_ms_at(self.now).cast_unsigned()
+    /// Returns `None` while the member does not know the cluster's time.
+    pub fn time(&self, member: usize) -> Option<Time> {
+        self.nodes[member].time(self.now)
     }
 
     /// Returns a lower bound on the log time of an entry that was asked for at the true time `sent_ms`.
     pub const fn log_ms_min(&self, sent_ms: u64) -> u64 {
-        sent_ms - self.error.0
+        sent_ms.saturating_add_signed(self.error.0 - MARGIN_MS)
     }
 
     /// Returns an upper bound on the log time of every entry so far.
     pub fn log_ms_max(&self) -> u64 {
-        self.true_ms() + self.error.0
+        self.true_ms().saturating_add_signed(self.error.1 + MARGIN_MS)
     }
 }
 
-impl ClockError {
-    /// Covers rounding, drift, and the time that a reading of the wall clock waits in a member's queues.
-    pub const WITHOUT_FAULTS: Self = Self(25);
-
-    pub const fn wall_jumped(&mut self, ms: i64) {
-        self.0 += ms.unsigned_abs();
+impl ClockChecker {
+    pub fn stepped(&mut self, member: usize, ms: i64) {
+        self.stepped.insert(member);
+        self.steps_ms += ms.unsigned_abs();
+        self.was_misled |= self.stepped.len() > 1;
     }
 
-    /// A member that resumes takes a reading of the wall clock that can be a second old.
-    pub const fn member_resumed(&mut self) {
-        self.0 += 1_000;
+    /// Checks a member's clocks. `is_first` if it has just learned the cluster's time.
+    pub fn observe(&mut self, now: Nanos, nodes: &[Node], member: usize, is_first: bool) -> Result<(), String> {
+        let node = &nodes[member];
+        let (Some(time), Some(view)) = (node.time(now), node.member.as_ref().and_then(|it| it.view())) else {
+            return Ok(());
+        };
+        let voters = &view.config.voters;
+        let knows = |other: &&Node| other.id != node.id && voters.contains(&other.id) && other.time(now).is_some();
+        let may_be_cold = is_first && nodes.iter().filter(knows).count() <= voters.len() / 2;
+        if may_be_cold {
+            self.excused_ms = self.steps_ms;
+        }
+        self.was_misled |= self.steps_ms > 0 && (may_be_cold || voters.len() < 3);
+
+        let [log_ms, day_ms] = [time.log_ms, time.day_ms()].map(|ms| ms.cast_signed() - true_ms(now).cast_signed());
+        self.error = ClockError(self.error.0.min(log_ms), self.error.1.max(log_ms));
+        if log_ms.unsigned_abs() > DELAY_MS_MAX + self.excused_ms {
+            return Err(format!("the log time of {} is off by {log_ms} ms", node.name));
+        }
+        if day_ms.unsigned_abs() > DELAY_MS_MAX && !self.was_misled {
+            return Err(format!("one wrong clock has moved the time of day of {} by {day_ms} ms", node.name));
+        }
+        Ok(())
     }
 }
+
+pub fn follow_majority(now: Nanos, nodes: &[Node], voters: &[NodeId]) -> bool {
+    let walls = || nodes.iter().filter(|node| voters.contains(&node.id)).map(|node| node.clock.wall_ms_at(now));
+    nodes.iter().filter(|node| !node.gone).all(|node| {
+        node.time(now).map(|time| time.day_ms().cast_signed()).is_some_and(|day_ms| {
+            let is_majority = |count| count > voters.len() / 2;
+            is_majority(walls().filter(|wall| *wall >= day_ms - SKEW_MS_MAX).count())
+                && is_majority(walls().filter(|wall| *wall <= day_ms + SKEW_MS_MAX).count())
+        })
+    })
+}
+
+fn true_ms(now: Nanos) -> u64 {
+    Clock::default().wall_ms_at(now).cast_unsigned()
+}
+
+/// Covers rounding, and the drift between two observations.
+const MARGIN_MS: i64 = 10;
+/// A member that starts may take the time from a report that a fault has delayed. Steps are up to an hour.
+const DELAY_MS_MAX: u64 = 120_000;
+const SKEW_MS_MAX: i64 = 1_600;

@@ -15,7 +15,7 @@ use triune_mq::{
     DELIVER_AT_HEADER, Due, NewTopic, Plan, QueueError, Record, Release, Scheduler, Setting, Settings,
     partition_for_key,
 };
-use triune_node::member::api::{Call, Refusal, Reply, RequestId};
+use triune_node::member::api::{Call, Refusal, Reply, RequestId, Time};
 use triune_node::member::stores::mq::{Answer, Op, Query};
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
@@ -48,6 +48,8 @@ pub struct DelayClients {
     seen_values: BTreeSet<Option<Bytes>>,
     /// The latest time that any scheduler was given.
     latest_ms: u64,
+    /// How far any producer's time of day was ahead of the true time.
+    ahead_ms: u64,
     /// The records that were acknowledged and not yet due when their group elected a leader.
     waited: BTreeSet<Place>,
 }
@@ -76,6 +78,7 @@ impl DelayClients {
             seen: BTreeMap::new(),
             seen_values: BTreeSet::new(),
             latest_ms: 0,
+            ahead_ms: 0,
             waited: BTreeSet::new(),
         }
     }
@@ -84,9 +87,11 @@ impl DelayClients {
     pub fn call(&mut self, id: RequestId, members: &[usize], clocks: &Clocks) -> Option<(usize, Call)> {
         let member = *self.rng.pick(members).filter(|_| !self.has_finished())?;
         if !self.is_finishing && (!self.pipeline.is_ready() || self.rng.below(5) == 0) {
+            let day_ms = clocks.time(member).map_or(clocks.true_ms(), Time::day_ms);
+            self.ahead_ms = self.ahead_ms.max(day_ms.saturating_sub(clocks.true_ms()));
             return self.pipeline.call((id, member), &mut self.rng, |record, rng| {
                 // Some are overdue, and sort before records that have moved.
-                let due_ms = clocks.true_ms() + rng.below(DELAY_MS_MAX * 4 / 3) - DELAY_MS_MAX / 3;
+                let due_ms = day_ms + rng.below(DELAY_MS_MAX * 4 / 3) - DELAY_MS_MAX / 3;
                 record.headers.push((DELIVER_AT_HEADER.into(), Some(due_ms.to_string().into())));
             });
         }
@@ -217,7 +222,8 @@ impl DelayClients {
         }
         let call = if leader.releases.is_empty() {
             // A clock that was set back would hold the records for up to an hour.
-            let now_ms = if self.is_finishing { clocks.true_ms() } else { clocks.wall_ms(member) };
+            let day_ms = clocks.time(member).map_or(0, Time::day_ms);
+            let now_ms = if self.is_finishing { clocks.true_ms() + self.ahead_ms } else { day_ms };
             self.latest_ms = self.latest_ms.max(now_ms);
             Call::read(Query::Due { now_ms }, false)
         } else {

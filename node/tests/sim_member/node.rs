@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use triune_consensus::{Config, Configuration, MachineInput, Position, ReadMode, Recovered, SnapshotOp};
-use triune_node::member::api::{Flush, Request, StreamId};
+use triune_node::member::api::{ClusterClock, Flush, Request, StreamId, Time};
 use triune_node::member::mark::applied_mark;
 use triune_node::member::stores::system::FormedMember;
 use triune_node::member::{FirstGroup, Member, MemberConfig, MemberLimits, OtherGroups, Protocols};
@@ -55,6 +55,8 @@ pub struct Node {
     pub voting_known: bool,
     pub name: String,
     pub clock: Clock,
+    /// As the running member has published it.
+    pub cluster_clock: Option<ClusterClock>,
     pub disk: SimDisk,
     pub files: Files,
     pub groups: u32,
@@ -105,6 +107,7 @@ impl Node {
             voting_known: false,
             name,
             clock: Clock::new(skew, 0),
+            cluster_clock: None,
             disk: SimDisk::new(&rng.fork("disk").fork(&id.to_string())),
             files: Files::default(),
             groups,
@@ -213,7 +216,7 @@ impl Node {
 
     /// The process ends. `commits`: whether the store's write in progress got through.
     pub fn end(&mut self, commits: bool) {
-        (self.member, self.asleep) = (None, 0);
+        (self.member, self.asleep, self.cluster_clock) = (None, 0, None);
         self.wal = None;
         if let Some(Job::Flush(flush)) = self.jobs.pop_front().filter(|_| self.job_under_way && commits) {
             self.files.commit(flush);
@@ -269,6 +272,10 @@ impl Node {
         let marks =
             self.files.others(self.groups).into_iter().map(|rows| applied_mark(&*rows.view().unwrap()).unwrap());
         marks.map(|mark| mark.unwrap_or_default().position).eq(member.groups().map(|(_, position, _)| position))
+    }
+
+    pub fn time(&self, now: Nanos) -> Option<Time> {
+        self.cluster_clock.map(|clock| clock.at(self.local(now)))
     }
 
     pub fn local(&self, now: Nanos) -> Nanos {

@@ -141,8 +141,7 @@ impl ShareClients {
         }
         let mut worker = self.idle.swap_remove(self.rng.index(self.idle.len())?);
         worker.sent_ms = clocks.true_ms();
-        // A clock that was set back would hide the end of a lock for up to an hour.
-        let now_ms = if self.is_finishing { clocks.true_ms() } else { clocks.wall_ms(member) };
+        let now_ms = clocks.time(member).map_or(0, |time| time.log_ms);
         let call = self.next_call(&mut worker, now_ms);
         let group = group_of(self.pipeline.source(), worker.partition);
         self.open.insert(id, (member, worker));

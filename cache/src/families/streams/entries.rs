@@ -57,7 +57,8 @@ pub(crate) fn xadd(cx: &mut Context, args: Args) -> Result {
     if last_id.is_none() && change.must_exist {
         return cx.reply(Writer::null);
     }
-    let (id, mut fields) = (change.id.after(last_id.unwrap_or_default(), cx.db.now_ms)?, Vec::new());
+    let (id, mut fields) =
+        (change.id.after(last_id.unwrap_or_default(), cx.db.clocks().day_ms(cx.db.now_ms))?, Vec::new());
     encode_request(change.fields, &mut fields);
     write_id(&mut cx.out, &id);
     let node_entries = cx.db.stream_node_entries();

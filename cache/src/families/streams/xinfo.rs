@@ -1,5 +1,7 @@
 //! `XINFO`. The first argument is the subcommand.
 
+use std::sync::Arc;
+
 use super::entries::NODE_ENTRIES;
 use super::{group_of, subcommand_syntax, write_entries, write_entry, write_id};
 use crate::error::{Error, Result};
@@ -11,6 +13,7 @@ use crate::value::{Cursor, Delivery, Group, Id, Stream};
 
 /// `STREAM key [FULL [COUNT count]]`
 pub(crate) fn stream(cx: &mut Context, args: Args) -> Result {
+    let offset_ms = cx.db.clocks().day_offset_ms().unwrap_or(0);
     let ([subcommand, key], mut options) = leading(args)?;
     let (stream, out) = (cx.db.get::<Stream>(key)?.ok_or(Error::NO_SUCH_KEY)?, &mut cx.out);
     let full = match (options.keyword().as_deref(), options.keyword().as_deref(), options.0) {
@@ -33,7 +36,7 @@ pub(crate) fn stream(cx: &mut Context, args: Args) -> Result {
     if let Some(count) = full {
         write_entries(field(out, "entries"), stream, &ids().take(count).copied().collect::<Vec<_>>());
         field(out, "groups").array(stream.groups().len());
-        stream.groups().iter().for_each(|(name, group)| write_full_group(out, stream, name, group, count));
+        stream.groups().iter().for_each(|group| write_full_group(out, stream, group, count, offset_ms));
     } else {
         field(out, "groups").count(stream.groups().len());
         field(out, "first-entry").or_null(ids().next(), |out, id| write_entry(out, stream, id));
@@ -73,32 +76,38 @@ pub(crate) fn help(cx: &mut Context, _: Args) -> Result {
     lines(cx, HELP)
 }
 
-fn write_full_group(out: &mut Writer, stream: &Stream, name: &[u8], group: &Group, count: usize) {
+fn write_full_group(
+    out: &mut Writer,
+    stream: &Stream,
+    (name, group): (&Arc<[u8]>, &Group),
+    count: usize,
+    offset_ms: i64,
+) {
     out.map(7);
     field(out, "name").bulk(name);
     write_cursor(out, stream, group.cursor);
     field(out, "pel-count").count(group.pending.len());
     field(out, "pending").array(group.pending.len().min(count));
-    group.pending.iter().take(count).for_each(|pending| write_delivery(out, pending, true));
+    group.pending.iter().take(count).for_each(|pending| write_delivery(out, pending, true, offset_ms));
     field(out, "consumers").array(group.consumers.len());
     for (name, consumer) in &group.consumers {
         out.map(4);
         field(out, "name").bulk(name);
-        field(out, "seen-time").int(consumer.seen_ms as i64);
+        field(out, "seen-time").int(offset_ms.saturating_add_unsigned(consumer.seen_ms));
         field(out, "pel-count").count(consumer.pending.len());
         field(out, "pending").array(consumer.pending.len().min(count));
         let pending = consumer.pending.iter().take(count).filter_map(|id| group.pending.get_key_value(id));
-        pending.for_each(|pending| write_delivery(out, pending, false));
+        pending.for_each(|pending| write_delivery(out, pending, false, offset_ms));
     }
 }
 
-fn write_delivery(out: &mut Writer, (id, delivery): (&Id, &Delivery), with_consumer: bool) {
+fn write_delivery(out: &mut Writer, (id, delivery): (&Id, &Delivery), with_consumer: bool, offset_ms: i64) {
     out.array(3 + usize::from(with_consumer));
     write_id(out, id);
     if with_consumer {
         out.bulk(&delivery.consumer);
     }
-    out.int(delivery.at_ms as i64);
+    out.int(offset_ms.saturating_add_unsigned(delivery.at_ms));
     out.int(delivery.count);
 }
 

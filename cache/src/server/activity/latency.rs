@@ -41,7 +41,7 @@ impl Server {
             "graph" => {
                 let missing = || [b"ERR No samples available for event '", &*operands.concat(), b"'"].concat();
                 let (event, series) = named.ok_or_else(missing)?;
-                out.verbatim((series.summary(event) + &series.graph(self.time.unix_ms / 1000)).as_bytes());
+                out.verbatim((series.summary(event) + &series.graph(self.time.day_ms() / 1000)).as_bytes());
             }
             "reset" => out.count(spikes.extract_if(.., |event, _| is_named(event)).count()),
             "doctor" => {
@@ -59,7 +59,7 @@ impl Server {
     }
 
     pub(super) fn note_if_spike(&mut self, command: &Command, duration: Nanos) {
-        let (second, ms) = (self.time.unix_ms / 1000, duration.as_millis());
+        let (second, ms) = (self.time.day_ms() / 1000, duration.as_millis());
         if !(1..=ms).contains(&self.settings.tuning.latency_threshold_ms) {
             return;
         }

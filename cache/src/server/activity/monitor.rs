@@ -23,7 +23,7 @@ impl Server {
         if self.activity.monitors.is_empty() || command.flags.contains(Flags::ADMIN) {
             return;
         }
-        let ((db, client), ms) = (origin, self.time.unix_ms);
+        let ((db, client), ms) = (origin, self.time.day_ms());
         let mut line = format!("+{}.{:03}000 [{db} {client}]", ms / 1000, ms % 1000).into_bytes();
         redacted(command, args).for_each(|arg| quote(arg, &mut line));
         line.extend(b"\r\n");

@@ -47,7 +47,7 @@ impl Server {
         let (Slowlog { entries, next_id }, mut entry) = (&mut self.activity.slowlog, Vec::new());
         let out = &mut Writer::new(&mut entry, Protocol::Resp2);
         out.array(6);
-        [*next_id, (self.time.unix_ms / 1000).cast_signed(), us].into_iter().for_each(|number| out.int(number));
+        [*next_id, (self.time.day_ms() / 1000).cast_signed(), us].into_iter().for_each(|number| out.int(number));
         out.array(args.len().min(ARGS_MAX));
         for (at, arg) in redacted(command, args).take(ARGS_MAX).enumerate() {
             match arg.split_at_checked(ARG_BYTES_MAX) {

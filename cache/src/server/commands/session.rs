@@ -26,8 +26,8 @@ impl Server {
             ("time", _) => {
                 let mut out = conn.reply();
                 out.array(2);
-                out.bulk((self.time.unix_ms / 1000).to_string().as_bytes());
-                out.bulk((self.time.unix_ms % 1000 * 1000).to_string().as_bytes());
+                out.bulk((self.time.day_ms() / 1000).to_string().as_bytes());
+                out.bulk((self.time.day_ms() % 1000 * 1000).to_string().as_bytes());
             }
             ("lolwut", _) => conn.reply().verbatim(format!("Redis ver. {REDIS_VERSION}\n").as_bytes()),
             // There are no replicas in Redis' sense. A durable write has reached a quorum before its reply.

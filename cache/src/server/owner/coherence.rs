@@ -9,7 +9,6 @@ use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Owner, database, for_each_command};
-use crate::keyspace::Entry;
 use crate::server::message::ToDoor;
 use crate::server::near::directory::Directory;
 use crate::server::near::{Loan, Recall, VALUE_BYTES_MAX, lendable_key};
@@ -134,6 +133,7 @@ impl Owner {
 
     /// A request that cannot be served now is dropped. The door asks again if the key stays hot.
     pub(super) fn serve_borrows(&mut self, time: &Reading) {
+        self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
         for (node, loan) in mem::take(&mut self.coherence.borrows) {
             if self.serves(time)
                 && self.coherence.directory.may_lend()
@@ -153,7 +153,9 @@ impl Owner {
     fn lend(&mut self, time: &Reading, node: NodeId, call: Call<'_>, request: &Loan) -> Option<()> {
         let key = lendable_key(call.command, call.args).filter(|_| !self.must_hold(call.command, call.args))?;
         let entry = self.keyspace.stored(call.db, key);
-        let ttl_ms = entry.and_then(Entry::deadline).map_or(u64::MAX, |deadline| deadline.saturating_sub(time.unix_ms));
+        let ttl_ms = entry
+            .and_then(|entry| self.keyspace.expiry(entry))
+            .map_or(u64::MAX, |deadline| deadline.saturating_sub(time.unix_ms));
         if ttl_ms == 0 || entry.is_some_and(|entry| entry.bytes() > VALUE_BYTES_MAX as u64) {
             return None;
         }

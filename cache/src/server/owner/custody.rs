@@ -179,6 +179,7 @@ impl Owner {
 
     /// Does one slice of the work on expired keys, expired fill tokens and strays.
     pub(super) fn remove_outdated(&mut self, time: &Reading) {
+        self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
         self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
         self.keyspace.expire_fills(time.unix_ms);
         if self.custody.next_sweep.is_none_or(|at| at <= time.now) {

@@ -172,7 +172,7 @@ impl Owner {
                 self.group,
                 (self.keyspace.slots(), self.keyspace.classes),
                 scripts.committed.take().map(|(_, store)| store),
-                time.unix_ms,
+                time,
             )
         };
         let (tasks, control) = (mem::take(&mut scripts.gathered), Arc::<Control>::default());

@@ -20,7 +20,7 @@ use crate::script::header::{self, ScriptFlags};
 use crate::script::{Control, Invocation, NO_FUNCTION, Running, Runtime, Sources};
 use crate::server::message::{Job, Publication, Reply, Status};
 use crate::server::owner::for_each_command;
-use crate::server::{Input, OUTPUT_PAUSE_BYTES};
+use crate::server::{Input, OUTPUT_PAUSE_BYTES, Reading};
 use crate::{Batch, Classes, Command, Error, Flags, Protocol, Speculation, Writer, parse_int};
 
 /// Batches with scripts, together with the keys and the interpreter that they need.
@@ -67,7 +67,7 @@ impl Round {
                 self.group,
                 (failed.slots.clone(), failed.keyspace.classes),
                 Some(self.store),
-                host.read().unix_ms,
+                &host.read(),
             );
             self.tasks.iter_mut().for_each(Task::reset);
         }
@@ -126,10 +126,10 @@ impl Engine {
         group: GroupId,
         scope: (SlotSet, Classes),
         previous: Option<Store>,
-        now_ms: u64,
+        time: &Reading,
     ) -> Store {
         let shelf = if let Some(Store::Durable(previous)) = previous { previous.shelf } else { Default::default() };
-        Store::Durable(Box::new(Workspace::new(group, scope, shelf, now_ms, self.rng.next())))
+        Store::Durable(Box::new(Workspace::new(group, scope, shelf, time, self.rng.next())))
     }
 
     fn run_job(&mut self, session: &mut Session<'_>, context: &Context) -> Reply {

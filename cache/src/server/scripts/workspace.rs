@@ -16,7 +16,7 @@ use crate::hash::Rng;
 use crate::keyspace::{CATALOG_DB, Entry, RECEIPTS_DB};
 use crate::partition::SlotSet;
 use crate::server::waiters::Key;
-use crate::server::{DurableRequest, DurableResult};
+use crate::server::{DurableRequest, DurableResult, Reading};
 use crate::{
     Batch, Call, Class, Classes, Command, DATABASES, End, Error, Keyspace, Protocol, SLOTS, Speculation, Watch, Writer,
     encode_request, parse_int,
@@ -78,14 +78,15 @@ impl Workspace {
         group: GroupId,
         (slots, classes): (SlotSet, Classes),
         shelf: Shelf,
-        now_ms: u64,
+        time: &Reading,
         seed: u64,
     ) -> Self {
+        let (now_ms, day_offset_ms) = (time.unix_ms.max(shelf.clock_ms), time.day_offset_ms);
         Self {
             group,
             slots,
-            keyspace: empty_keyspace(0, classes),
-            basis: Speculation { now_ms: now_ms.max(shelf.clock_ms), seed, ..Speculation::default() },
+            keyspace: empty_keyspace(0, classes, day_offset_ms),
+            basis: Speculation { now_ms, day_offset_ms, seed, ..Speculation::default() },
             fetched: BTreeMap::new(),
             listed: BTreeSet::new(),
             outlines: BTreeSet::new(),
@@ -296,8 +297,10 @@ impl Workspace {
         let findings = read_findings(host.durable(self.group, DurableRequest::Peek(batch)));
         let findings = findings.map_err(|failure| self.failure = Some(failure)).ok()?;
         if self.basis.hash_seed.replace(findings.hash_seed).is_none() {
-            (self.keyspace, self.used_bytes) =
-                (empty_keyspace(findings.hash_seed, self.keyspace.classes), findings.used_bytes);
+            (self.keyspace, self.used_bytes) = (
+                empty_keyspace(findings.hash_seed, self.keyspace.classes, self.basis.day_offset_ms),
+                findings.used_bytes,
+            );
             self.receipt_bytes = findings.receipt_bytes;
             self.keyspace.rng = Rng(self.basis.seed);
         }
@@ -338,8 +341,9 @@ pub(super) fn read_findings(result: DurableResult) -> Result<Findings, Failure> 
     }
 }
 
-fn empty_keyspace(hash_seed: u64, classes: Classes) -> Keyspace {
+fn empty_keyspace(hash_seed: u64, classes: Classes, day_offset_ms: i64) -> Keyspace {
     let mut keyspace = Keyspace::new(hash_seed);
+    keyspace.set_day_offset(0, day_offset_ms);
     keyspace.classes = classes;
     keyspace
 }

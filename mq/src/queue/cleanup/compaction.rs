@@ -73,7 +73,10 @@ impl Job {
     }
 
     fn has_waited(&self, setting: Setting) -> bool {
-        self.progress.compacted_ms.or(self.progress.oldest_ms).is_some_and(|ms| self.has_elapsed(setting, ms))
+        self.progress
+            .compacted_ms
+            .or(self.progress.oldest_ms.map(|ms| self.log_ms(ms)))
+            .is_some_and(|ms| self.has_elapsed(setting, ms))
     }
 
     fn are_tombstones_due(&self) -> bool {
@@ -87,7 +90,8 @@ impl Job {
 
     fn may_compact(&self, batch: BatchView<'_>) -> bool {
         let lag = Setting::MinCompactionLagMs;
-        let is_old = self.settings().get(lag) == 0 || batch.time_ms().is_none_or(|ms| self.has_elapsed(lag, ms));
+        let is_old =
+            self.settings().get(lag) == 0 || batch.time_ms().is_none_or(|ms| self.has_elapsed(lag, self.log_ms(ms)));
         is_old && batch.end_offset() <= self.stable_end
     }
 }

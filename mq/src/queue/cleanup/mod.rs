@@ -143,6 +143,8 @@ struct Job {
     /// Those that compaction has not passed yet.
     aborted: AbortedRanges,
     now_ms: i64,
+    /// The time of day, which is compared with the records' timestamps.
+    day_ms: i64,
 }
 
 impl Queue {
@@ -166,14 +168,16 @@ impl Queue {
     }
 
     /// Finds the work in about 1,000 partitions, from `first_topic` on. Start with an empty name.
-    pub fn cleaner(&self, first_topic: &str, now_ms: u64) -> Cleaner {
+    ///
+    /// The age of a record is measured by the time of day, `day_ms`, and the time since a compaction by `now_ms`.
+    pub fn cleaner(&self, first_topic: &str, now_ms: u64, day_ms: u64) -> Cleaner {
         let (mut topics, mut visited, mut to_trim) = (self.topics.iter_from(first_topic), 0, VecDeque::new());
         while visited < PARTITIONS_PER_CLEANER
             && let Some(topic) = topics.next()
         {
             visited += topic.partitions;
             let ids = (0..topic.partitions).map(|index| PartitionId { topic: topic.number, index });
-            to_trim.extend(ids.filter_map(|id| self.job(topic, id, now_ms.cast_signed())));
+            to_trim.extend(ids.filter_map(|id| self.job(topic, id, now_ms.cast_signed(), day_ms.cast_signed())));
         }
         let next_topic = topics.next().map(|topic| topic.name.clone());
         Cleaner { to_trim, to_compact: VecDeque::new(), pass: None, next_topic }
@@ -195,7 +199,7 @@ impl Queue {
         })
     }
 
-    fn job(&self, topic: &Topic, id: PartitionId, now_ms: i64) -> Option<Job> {
+    fn job(&self, topic: &Topic, id: PartitionId, now_ms: i64, day_ms: i64) -> Option<Job> {
         let partition = self.partitions.get(id);
         // The cleaner would count the bytes of chunks that are already replaced.
         if partition.bytes() == 0 || self.partitions.has_uncommitted_compaction(id) {
@@ -210,6 +214,7 @@ impl Queue {
             stable_end: self.last_stable_offset(id),
             aborted: AbortedRanges::default(),
             now_ms,
+            day_ms,
         };
         (job.needs_trim() || job.needs_compaction()).then(|| {
             if topic.settings.compacts() {
@@ -272,6 +277,11 @@ impl Job {
     /// What the partition would hold if nothing had been removed.
     const fn total_bytes(&self) -> u64 {
         self.appended_bytes + self.progress.grown_bytes
+    }
+
+    /// Converts a record's timestamp to the clock of `now_ms`.
+    const fn log_ms(&self, timestamp_ms: i64) -> i64 {
+        timestamp_ms.saturating_add(self.now_ms - self.day_ms)
     }
 
     /// Whether the time that `setting` names has passed.

@@ -30,7 +30,7 @@ impl Job {
         })?;
         if next.first_bytes > 0 {
             // If no timestamp was found, look again after the retention time.
-            next.oldest_ms.get_or_insert(self.now_ms);
+            next.oldest_ms.get_or_insert(self.day_ms);
             // The start offset may lie inside the first batch.
             next.trimmed_end = next.trimmed_end.max(next.start_offset);
         }
@@ -80,6 +80,6 @@ impl Job {
     }
 
     fn is_expired(&self, time_ms: i64) -> bool {
-        self.settings().retention(Setting::RetentionMs).is_some_and(|limit| self.now_ms.saturating_sub(time_ms) > limit)
+        self.settings().retention(Setting::RetentionMs).is_some_and(|limit| self.day_ms.saturating_sub(time_ms) > limit)
     }
 }

@@ -25,7 +25,7 @@ fn setup_with(settings: &[(Setting, &str)]) -> (Queue, MemDisk) {
 }
 
 fn run_cleaner(queue: &mut Queue, now_ms: u64) {
-    let mut cleaner = queue.cleaner("", now_ms);
+    let mut cleaner = queue.cleaner("", now_ms, now_ms);
     while let Some(cleanups) = cleaner.step() {
         assert!(queue.clean(&cleanups));
     }
@@ -78,10 +78,35 @@ fn retention_by_time_never_removes_a_younger_record() {
     append_at(&mut queue, [10, -1, 30, 20, 40], 1);
     assert_eq!(clean(&mut queue, 110), [0, 1, 2, 3, 4]);
     assert_eq!(clean(&mut queue, 130), [1, 2, 3, 4]);
-    assert_eq!(queue.cleaner("", 130).step(), None, "an idle partition is not read");
+    assert_eq!(queue.cleaner("", 130, 130).step(), None, "an idle partition is not read");
     assert_eq!(clean(&mut queue, 131), [4]);
     assert_eq!((clean(&mut queue, 141), disk.used()), (vec![], 0));
     assert_eq!(append(&mut queue, 0, &[record(1)]), 5);
+}
+
+#[test]
+fn timestamps_and_retention_follow_the_time_of_day_but_tombstones_elapsed_time() {
+    let clean_at = |queue: &mut Queue, now_ms, day_ms| {
+        restart(queue);
+        let mut cleaner = queue.cleaner("", now_ms, day_ms);
+        std::iter::from_fn(|| cleaner.step()).for_each(|cleanups| assert!(queue.clean(&cleanups)));
+        (0..2).for_each(|_| restart(queue));
+        records(queue).iter().map(|record| record.timestamp_ms).collect::<Vec<_>>()
+    };
+    let (mut queue, _disk) = setup_with(&[(RetentionMs, "100"), (TimestampType, "LogAppendTime")]);
+    queue.set_day_offset(-8_000);
+    let batch = Batch::build(&[record(1)], None);
+    queue.append(&Append { topic: "t".into(), partition: 0, batch }, 9_000).unwrap();
+    assert_eq!(clean_at(&mut queue, 9_100, 1_100), [1_000]);
+    assert_eq!(clean_at(&mut queue, 9_100, 1_101), []);
+
+    let (mut queue, _disk) = setup_with(&COMPACT);
+    for record in [keyed("a", None), keyed("b", Some("1"))] {
+        append(&mut queue, 0, &[record]);
+    }
+    let counts =
+        [(100, 100), (101, 9_000), (150, 20)].map(|(now_ms, day_ms)| clean_at(&mut queue, now_ms, day_ms).len());
+    assert_eq!(counts, [2, 2, 1]);
 }
 
 #[test]
@@ -91,7 +116,7 @@ fn retention_by_size_keeps_the_limit_and_does_not_read_what_it_removes() {
     restart(&mut queue);
     assert!(disk.flip("mq/000000-0000000015.log", 7, 1));
     assert_eq!(clean(&mut queue, 0), [27, 28, 29]);
-    assert_eq!((disk.used(), queue.cleaner("", 0).step()), (queue.stats().stored_bytes, None));
+    assert_eq!((disk.used(), queue.cleaner("", 0, 0).step()), (queue.stats().stored_bytes, None));
 }
 
 #[test]
@@ -136,7 +161,7 @@ fn a_cleanup_that_a_change_of_settings_overtakes_is_skipped() {
     let (mut queue, _) = setup_with(&[(RetentionMs, "1")]);
     append_at(&mut queue, [1], 1);
     restart(&mut queue);
-    let cleanups = queue.cleaner("", 9).step().unwrap();
+    let cleanups = queue.cleaner("", 9, 9).step().unwrap();
     set(&mut queue, &[(RetentionMs, "100")]);
     assert!(!queue.clean(&cleanups));
     assert_eq!(clean(&mut queue, 9), [0]);
@@ -154,7 +179,7 @@ fn compaction_keeps_the_last_value_and_a_tombstone_for_its_time() {
     );
     assert_eq!(search(&mut queue, 0, OffsetTarget::Time(0)), Ok((1, 10)));
     clean(&mut queue, 150);
-    assert_eq!(queue.cleaner("", 999).step(), None);
+    assert_eq!(queue.cleaner("", 999, 999).step(), None);
 }
 
 #[test]
@@ -302,7 +327,7 @@ fn competing_cleaners_keep_every_last_value_on_every_replica() {
                     assert!(table(&read) == table(&model[start..]), "seed {seed} at {now}");
                 }
                 _ => {
-                    let mut cleaner = cleaners[at].take().unwrap_or_else(|| replicas[at].0.cleaner("", now));
+                    let mut cleaner = cleaners[at].take().unwrap_or_else(|| replicas[at].0.cleaner("", now, now));
                     let Some(cleanups) = cleaner.step() else { continue };
                     let [first, second] = replicas.each_mut().map(|(queue, _)| queue.clean(&cleanups));
                     assert_eq!(first, second, "seed {seed}");

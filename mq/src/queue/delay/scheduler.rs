@@ -85,7 +85,8 @@ impl Scheduler {
 
 impl Waiting {
     fn advance(&mut self, job: &Job, step: &mut Step) -> Result<Option<Release>, QueueError> {
-        if step.now_ms < self.retry_at_ms {
+        // The time of day may have been set back since the failure.
+        if (self.retry_at_ms - RETRY_MS..self.retry_at_ms).contains(&step.now_ms) {
             return Ok(None);
         }
         let has_deleted_records = self.index.lowest_offset().is_some_and(|offset| offset < job.start_offset);

@@ -234,7 +234,7 @@ impl Run {
             }
             7 => restart(&mut self.queue),
             8 => {
-                let cleanups = self.queue.cleaner("", now_ms).step().unwrap_or_default();
+                let cleanups = self.queue.cleaner("", now_ms, now_ms).step().unwrap_or_default();
                 self.queue.clean(&cleanups);
                 let rows = take(&mut self.queue);
                 self.queue.store.0.commit(rows).unwrap();

@@ -102,7 +102,7 @@ impl Cluster {
     }
 
     fn clean(&mut self, leader: usize) {
-        let mut cleaner = self.replicas[leader].queue.cleaner("", 2);
+        let mut cleaner = self.replicas[leader].queue.cleaner("", 2, 2);
         while let Some(cleanups) = cleaner.step() {
             self.replicas.iter_mut().for_each(|replica| assert!(replica.queue.clean(&cleanups)));
         }

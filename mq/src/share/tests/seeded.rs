@@ -101,7 +101,7 @@ impl World {
             queue.delete_records(&deletion).unwrap();
             return self.fates.range_mut((shard, 0)..(shard, below)).for_each(|(_, fate)| fate.is_removable = true);
         }
-        let mut cleaner = queue.cleaner("", self.all.now_ms);
+        let mut cleaner = queue.cleaner("", self.all.now_ms, self.all.now_ms);
         while cleaner.step().is_some_and(|cleanups| queue.clean(&cleanups)) {}
         self.all.restart(shard);
     }

@@ -120,7 +120,7 @@ impl Broker {
         let edits = settings.iter().map(|(setting, text)| setting.set(text).unwrap()).collect();
         self.queue.alter_topic(&TopicChange { name: "t".into(), partitions: None, edits }).unwrap();
         self.fail_over();
-        let mut cleaner = self.queue.cleaner("", 1_000_000);
+        let mut cleaner = self.queue.cleaner("", 1_000_000, 1_000_000);
         while let Some(cleanups) = cleaner.step() {
             assert!(self.queue.clean(&cleanups));
         }

@@ -18,7 +18,7 @@ mod tokens;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -27,6 +27,7 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use triune_transport::Nanos;
 
 use super::Bridge;
+use crate::doors::clock::boot_time;
 use crate::member::api::{AuthError, Call, Header, Refusal, Reply};
 use crate::member::stores::auth::{Accounts, Answer, Event, Op, Password, Principal, Query, ROOT, Token, User};
 pub(crate) use guests::Guest;
@@ -191,7 +192,7 @@ impl Logins<'_> {
         let result = check.await;
         attempt.end(result.is_some());
         result.ok_or_else(|| {
-            let (total, now_s) = (state.failures.fetch_add(1, Ordering::Relaxed) + 1, now_ms() / 1_000);
+            let (total, now_s) = (state.failures.fetch_add(1, Ordering::Relaxed) + 1, boot_time().as_millis() / 1_000);
             if state.warned_s.swap(now_s, Ordering::Relaxed) != now_s {
                 // An unknown name may be a password that was typed into the wrong field.
                 let user = self.accounts().user(name).map_or("(unknown)".into(), |account| account.user.name.clone());
@@ -263,19 +264,22 @@ impl Logins<'_> {
             if !jwt.can_sign() {
                 return Err(Refusal::Invalid("the JWT key is verify-only; get a token from its issuer".into()));
             }
-            return Ok((header, jwt.sign(&principal, now_ms() + tokens.ttl_ms).ok_or(Refusal::Busy)?));
+            return Ok((
+                header,
+                jwt.sign(&principal, self.0.clock.now().day_ms() + tokens.ttl_ms).ok_or(Refusal::Busy)?,
+            ));
         }
         let text = BASE64_URL_SAFE_NO_PAD.encode(random::<18>());
         let token = Token { digest: passwords::sha256(text.as_bytes()).as_ref().into(), principal };
         // Without a quorum or disk space, the token works only here. An operator needs it to repair the cluster.
         let _only_here = self.0.call(Call::write(Op::IssueToken(token.clone())), Some(CATCH_UP_TIMEOUT), true).await;
-        tokens.add(token, now_ms());
+        tokens.add(token, self.0.clock.now().log_ms);
         Ok((header, text))
     }
 
     /// Returns the login that a token stands for, unless the token is unknown here or has expired.
     pub(crate) fn find_token(self, token: &[u8]) -> Option<Principal> {
-        self.0.auth.tokens.find(token, now_ms())
+        self.0.auth.tokens.find(token, self.0.clock.now())
     }
 
     /// Publishes the table that the member has read from its disk. Call it before the member serves.
@@ -315,10 +319,6 @@ impl Logins<'_> {
     async fn call(self, call: Call) -> Result<(Header, Reply), Refusal> {
         self.0.call(call, None, false).await.map_err(|error| error.refusal)
     }
-}
-
-pub(crate) fn now_ms() -> u64 {
-    UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
 }
 
 const CATCH_UP_TIMEOUT: Nanos = Nanos::from_secs(1);

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use super::jwt::JwtKey;
 use super::passwords::sha256;
+use crate::member::api::Time;
 use crate::member::stores::auth::{Principal, Token};
 
 #[derive(Default)]
@@ -25,9 +26,12 @@ type Sessions = HashMap<Box<[u8]>, Session>;
 #[derive(Clone)]
 struct Session {
     principal: Principal,
+    /// In log time.
     expires_ms: u64,
     /// How long each use keeps the token alive.
     renewal_ms: u64,
+    /// For a JWT, the offset with which its time of day was converted. After a step it is verified again.
+    day_offset_ms: Option<i64>,
 }
 
 impl Tokens {
@@ -36,18 +40,27 @@ impl Tokens {
     }
 
     pub(super) fn add(&self, Token { digest, principal }: Token, issued_ms: u64) {
-        let session = Session { principal, expires_ms: issued_ms + self.ttl_ms, renewal_ms: self.ttl_ms };
+        let session =
+            Session { principal, expires_ms: issued_ms + self.ttl_ms, renewal_ms: self.ttl_ms, day_offset_ms: None };
         insert(&mut self.issued.lock(), &digest, session, issued_ms);
     }
 
-    pub(super) fn find(&self, token: &[u8], now_ms: u64) -> Option<Principal> {
-        if let Some(session) = self.used.lock().get_mut(token) {
+    pub(super) fn find(&self, token: &[u8], time: Time) -> Option<Principal> {
+        let now_ms = time.log_ms;
+        if let Some(session) = self.used.lock().get_mut(token)
+            && session.day_offset_ms.is_none_or(|offset_ms| offset_ms == time.day_offset_ms)
+        {
             return session.renew(now_ms);
         }
         let issued = self.issued.lock().get(sha256(token).as_ref()).cloned();
         let mut session = issued.or_else(|| {
             let (principal, expires_ms) = self.jwt.as_ref()?.verify(token)?;
-            Some(Session { principal, expires_ms, renewal_ms: 0 })
+            Some(Session {
+                principal,
+                expires_ms: expires_ms.saturating_sub_signed(time.day_offset_ms),
+                renewal_ms: 0,
+                day_offset_ms: Some(time.day_offset_ms),
+            })
         })?;
         let principal = session.renew(now_ms)?;
         insert(&mut self.used.lock(), token, session, now_ms);
@@ -85,12 +98,15 @@ mod tests {
     fn use_extends_a_simple_token_but_not_a_jwt() {
         let tokens = Tokens::new(2_000, JwtKey::new("HS256", &[7; 32]).ok());
         let principal = Principal { name: "u".into(), login_revision: 1 };
-        let jwt = tokens.jwt.as_ref().unwrap().sign(&principal, 2_000).unwrap();
+        let jwt = tokens.jwt.as_ref().unwrap().sign(&principal, 9_000).unwrap();
         let digest = sha256(b"simple").as_ref().to_vec();
         tokens.add(Token { digest: digest.clone(), principal }, 0);
-        let is_valid = |token: &[u8]| [1_500, 3_000, 5_000].map(|now_ms| tokens.find(token, now_ms).is_some());
+        let is_valid = |token: &[u8]| {
+            [1_500, 3_000, 5_000].map(|log_ms| tokens.find(token, Time { log_ms, day_offset_ms: 7_000 }).is_some())
+        };
         assert_eq!(is_valid(&digest), [false; 3], "the log must not hold a usable token");
         assert_eq!(is_valid(b"simple"), [true, true, false]);
         assert_eq!(is_valid(jwt.as_bytes()), [true, false, false]);
+        assert!(tokens.find(jwt.as_bytes(), Time { log_ms: 1_500, day_offset_ms: 8_000 }).is_none());
     }
 }

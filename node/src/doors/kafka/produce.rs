@@ -3,8 +3,6 @@
 //! Whatever `acks` says, a request ends when a quorum has synced its batches. Only one entry per connection and
 //! group is in flight, because two could change places when they are sent again after an election.
 
-use std::time::UNIX_EPOCH;
-
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 use triune_mq::transaction::Sender;
@@ -177,7 +175,7 @@ impl KafkaDoor {
         let Some(Ok(topic)) = self.find_topics(&Rights::All, &[topic.into()], false).await.pop() else {
             return Vec::new();
         };
-        let now_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
+        let now_ms = self.bridge.clock.now().day_ms();
         let fault = move |has_key: bool, timestamp_ms| match topic.settings.is_too_new(timestamp_ms, now_ms) {
             true => Some(QueueError::TimestampTooNew),
             false => (lacks_keys && !has_key).then_some(QueueError::KeyRequired),

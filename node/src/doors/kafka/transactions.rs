@@ -1,7 +1,6 @@
 //! The requests of transactional producers, and those that describe them. The rules are in [`triune_mq::transaction`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::UNIX_EPOCH;
 
 use triune_mq::check_topic_name;
 use triune_mq::transaction::{Action, Answer, Op, Producer, Query};
@@ -144,7 +143,11 @@ impl KafkaDoor {
             Answer::Described(states) => states,
             other => ids.into_iter().map(|id| failed(id, self.code_and_producer(&other, true).0)).collect(),
         };
+        let day_offset_ms = self.bridge.clock.now().day_offset_ms;
         for state in &mut transaction_states {
+            if state.transaction_start_time_ms > 0 {
+                state.transaction_start_time_ms += day_offset_ms;
+            }
             match rights.transactional_id(Need::Describe, &state.transactional_id) {
                 Ok(()) => state.topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok()),
                 Err(code) => *state = failed(state.transactional_id.clone(), self.metrics.count(code)),
@@ -158,7 +161,7 @@ impl KafkaDoor {
         rights: &Rights,
         request: ListTransactionsRequest,
     ) -> ListTransactionsResponse {
-        let now_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64);
+        let now_ms = self.bridge.clock.now().log_ms.cast_signed();
         let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
         let mut transaction_states = match self.read_transactions(|_| Query::List(before_ms)).await {
             Answer::Listed(states) if self.answers_lists().await => states,

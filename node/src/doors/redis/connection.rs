@@ -219,8 +219,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_may_write_its_whole_pipeline_to_a_narrow_stream_before_it_reads() {
-        let door =
-            Door::new(Settings::default(), Handle::new(|| Nanos::ZERO, || 0).1.shared, UserFeed::new(Arc::default()));
+        let door = Door::new(
+            Settings::default(),
+            Handle::new(|| Nanos::ZERO, Arc::default()).1.shared,
+            UserFeed::new(Arc::default()),
+        );
         let addr = ([127, 0, 0, 1], 1).into();
         let client = Client { user: User::Anonymous, remote: addr, local: addr, place: Place::default() };
         let ((mut near, far), mut replies) = (duplex(100), String::new());

@@ -11,12 +11,15 @@ use crate::member::api::{Call, Refusal, Reply};
 use crate::member::stores::Ops;
 use crate::member::stores::cache::{Answer, Op, Query};
 
-pub(super) async fn call(bridge: Arc<Bridge>, group: GroupId, request: DurableRequest, now_ms: u64) -> DurableResult {
+pub(super) async fn call(bridge: Arc<Bridge>, group: GroupId, request: DurableRequest) -> DurableResult {
+    let (is_known, now_ms) = (bridge.clock.known().is_some(), bridge.clock.now().log_ms);
     let writes = matches!(request, DurableRequest::Write(_) | DurableRequest::Step(_));
     let write = |op: Op| Call::Write { group, ops: Ops::One(op.into()) };
     let read = |query: Query, linearizable| Call::Read { group, query: query.into(), linearizable };
     let mut call = match request {
         DurableRequest::Write(batch) => write(Op::Batch(batch)),
+        // Only the log can tell which keys have expired.
+        DurableRequest::Read(batch) if !is_known => write(Op::Batch(batch)),
         DurableRequest::Read(batch) => read(Query::Batch { batch, now_ms }, true),
         DurableRequest::Peek(batch) => read(Query::Batch { batch, now_ms }, false),
         DurableRequest::Versions(db, keys) => read(Query::Versions { db, keys }, true),

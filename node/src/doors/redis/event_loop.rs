@@ -130,7 +130,7 @@ impl EventLoop {
                 let _resent_if_lost = self.transport.send(to, Channel::Forward, with_header(&frame));
             }
             Effect::Durable(call, group, request) => {
-                let result = durable::call(Arc::clone(&self.bridge), group, request, (self.inbox.shared.unix_ms)());
+                let result = durable::call(Arc::clone(&self.bridge), group, request);
                 let result = self.door.presence_of(call).scope(result);
                 let task = self.tasks.spawn_local(async move { Ok(Some(Input::Durable(call, result.await))) });
                 self.calls.insert(call, task);
@@ -156,7 +156,7 @@ impl EventLoop {
                 input: stores::Input::Cache(cache::Input::Prepared(id, txn.clone())),
             }),
             Effect::KeepAwake(group) => {
-                let read = durable::call(Arc::clone(&self.bridge), group, DurableRequest::CatchUp, 0);
+                let read = durable::call(Arc::clone(&self.bridge), group, DurableRequest::CatchUp);
                 self.tasks.spawn_local(async move {
                     read.await;
                     Ok(None)

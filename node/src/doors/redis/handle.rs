@@ -15,6 +15,7 @@ use triune_storage::Disk;
 use triune_transport::{Channel, Event, GroupId, Lane, Nanos, NodeId};
 
 use crate::doors::ConnectionLimit;
+use crate::doors::clock::SharedClock;
 use crate::member::api::Output;
 use crate::member::stores::system::MemberRecord;
 use crate::member::stores::{self, cache, kv};
@@ -43,7 +44,7 @@ pub(super) struct Shared {
     pub(super) txn_bytes_max: AtomicU64,
     pub(super) synced_revision: watch::Sender<u64>,
     pub(super) now: fn() -> Nanos,
-    pub(super) unix_ms: fn() -> u64,
+    cluster: Arc<SharedClock>,
 }
 
 pub(super) enum Message {
@@ -77,7 +78,7 @@ pub(crate) struct Figures {
 
 impl Handle {
     /// `now` must be the clock that drives the member, because the lease is measured by it.
-    pub(crate) fn new(now: fn() -> Nanos, unix_ms: fn() -> u64) -> (Self, Inbox) {
+    pub(crate) fn new(now: fn() -> Nanos, cluster: Arc<SharedClock>) -> (Self, Inbox) {
         let shared = Arc::new(Shared {
             leases: Mutex::default(),
             figures: Mutex::default(),
@@ -85,7 +86,7 @@ impl Handle {
             txn_bytes_max: AtomicU64::new(0),
             synced_revision: watch::Sender::new(0),
             now,
-            unix_ms,
+            cluster,
         });
         let (sender, messages) = mpsc::unbounded_channel();
         (Self { messages: sender, shared: Arc::clone(&shared) }, Inbox { messages, shared })
@@ -224,8 +225,13 @@ impl Handle {
 
 impl Clock for Shared {
     fn read(&self) -> Reading {
-        let leases = *self.leases.lock();
-        Reading { leases, now: (self.now)(), unix_ms: (self.unix_ms)() }
+        // A member that does not know the cluster's time must not own keys.
+        let (time, leases) = match self.cluster.known() {
+            Some(time) => (time, *self.leases.lock()),
+            None => (self.cluster.now(), Default::default()),
+        };
+        let now = (self.now)();
+        Reading { leases, now, unix_ms: time.log_ms, day_offset_ms: time.day_offset_ms }
     }
 }
 

@@ -28,7 +28,7 @@ impl Clock for Host {
 
 impl ScriptHost for Host {
     fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult {
-        let call = durable::call(Arc::clone(&self.bridge), group, request, (self.clock.unix_ms)());
+        let call = durable::call(Arc::clone(&self.bridge), group, request);
         Handle::current().block_on(async {
             tokio::select! {
                 result = call => result,

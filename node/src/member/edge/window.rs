@@ -168,7 +168,7 @@ mod tests {
         assert_eq!([window.push(pending(1)), window.push(pending(2)), window.push(pending(4))], [1, 2, 3]);
         assert!(window.take(2).is_some());
         assert!(window.take(2).is_none());
-        assert_eq!((window.acked_below(), window.len(), window.bytes(), window.span()), (1, 2, 2 * 48 + 5, 3));
+        assert_eq!((window.acked_below(), window.len(), window.bytes(), window.span()), (1, 2, 2 * 56 + 5, 3));
         assert!(window.take(1).is_some());
         assert_eq!((window.acked_below(), window.span()), (3, 1));
         assert!(window.take(1).is_none());

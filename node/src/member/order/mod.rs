@@ -9,6 +9,7 @@ mod placement;
 mod propose;
 mod retention;
 mod space;
+mod timekeeping;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -26,7 +27,7 @@ use super::ids::CommandId;
 use super::queues::{RoleState, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
 use super::replica::Replica;
 use super::rng::{Rng, mix};
-pub(super) use clock::LeaderClock;
+pub(super) use clock::Clocks;
 pub(super) use placement::Factory;
 use placement::Placement;
 use propose::Proposals;
@@ -50,7 +51,9 @@ pub(super) struct Order {
     placement: Placement,
     retention: Retention,
     space: Space,
-    clock: LeaderClock,
+    clocks: Clocks,
+    /// The log says that this machine's clock disagrees with the majority.
+    disagrees: bool,
     rng: Rng,
     arena: BytesMut,
     effects: Vec<Effect<Bytes>>,
@@ -73,6 +76,8 @@ struct Slot {
     table_index_min: Index,
     /// The last write to the log, until it is durable.
     unsynced: Option<IoSeq>,
+    /// That of the last applied command.
+    day_offset_ms: i64,
     /// As recorded in `Order::deadlines`.
     deadline: Option<Nanos>,
     /// As reported to `Order::beat`.
@@ -81,7 +86,7 @@ struct Slot {
 
 impl Order {
     /// Starts with group 0's replica. `factory` makes the others once the member table confirms that they exist.
-    pub(super) fn new(node: NodeId, boot: u64, first: Box<dyn Replica>, factory: Factory, clock: LeaderClock) -> Self {
+    pub(super) fn new(node: NodeId, boot: u64, first: Box<dyn Replica>, factory: Factory, clocks: Clocks) -> Self {
         let mut order = Self {
             node,
             slots: BTreeMap::new(),
@@ -95,7 +100,8 @@ impl Order {
             space: Space::new(factory.free_bytes_min),
             factory,
             placement: Placement::default(),
-            clock,
+            clocks,
+            disagrees: false,
             rng: Rng::new(mix(boot)),
             arena: BytesMut::new(),
             effects: Vec::new(),
@@ -111,10 +117,10 @@ impl Order {
             ToOrder::Frame { from, session, frame } => self.on_frame(turn, from, session, frame),
             ToOrder::Link { peer, session, up } => self.on_link(turn, peer, session, up),
             ToOrder::Timeout => self.on_timeout(turn),
-            ToOrder::WallClock(ms) => self.clock.wall(turn.now, ms),
             ToOrder::DiskSpace(space) => self.space.on_measured(turn.now, space),
             ToOrder::DiskFull(is_full) => self.space.set_full(turn.now, is_full),
             ToOrder::PeerDisk(peer, level) => self.space.on_report(turn.now, peer, level),
+            ToOrder::Clock(message) => self.step_clocks(turn, message),
             ToOrder::Groups(marks) => marks.into_iter().for_each(|(group, mark)| self.open_group(turn, group, mark)),
             ToOrder::Placement { index, config } => self.placement.set_target(turn.now, index, config),
             ToOrder::Drain => self.placement.begin_drain(turn.now),
@@ -168,6 +174,7 @@ impl Order {
             handover: None,
             table_index_min: Index::ZERO,
             unsynced: None,
+            day_offset_ms: 0,
             deadline: None,
             asleep: false,
         };
@@ -189,6 +196,7 @@ impl Order {
             }
             ToReplica::Applied { upto, stamp_ms } => {
                 slot.proposals.last_stamp_ms = slot.proposals.last_stamp_ms.max(stamp_ms);
+                self.clocks.on_stamp(stamp_ms);
                 if group == FIRST_GROUP {
                     self.placement.table_index = upto;
                 }
@@ -242,8 +250,10 @@ impl Order {
     fn on_link(&mut self, turn: &mut Turn<'_>, peer: NodeId, session: LinkSession, up: bool) {
         if up {
             self.links.insert(peer, session);
+            self.send_time(turn, peer);
         } else {
             self.links.remove(&peer);
+            self.clocks.on_link_down(peer);
         }
         let groups: Vec<_> = self.slots.keys().copied().collect();
         groups.into_iter().for_each(|group| self.input(turn, group, Input::Link { peer, session, up }));
@@ -400,6 +410,7 @@ impl Order {
         status.groups = self.slots.len() as u64;
         status.groups_led = count(RoleState::leads);
         status.groups_leaderless = count(|role| role.leader.is_none());
+        status.clock_skew_ms = self.clocks.skew_ms();
         status.groups_asleep = self.sleeping() as u64;
     }
 }

@@ -1,7 +1,8 @@
 //! The leader's side of a command: it is prepared if a store needs that, stamped, and proposed with the turn's batch.
 //!
 //! 1. The commands and reads of one turn reach the replica together: one write and one round of messages.
-//! 2. Stamps never decrease. A new leader starts at or above the highest stamp that it has applied.
+//! 2. Stamps never decrease. A new leader starts at or above the highest stamp that it has applied. It rejects
+//!    commands until it knows the cluster's time.
 //! 3. A batch is proposed in the term in which it was gathered, or not at all.
 //! 4. The sender of a command that is not logged gets a rejection. If that is lost, the sender repeats the command.
 
@@ -68,9 +69,10 @@ impl Order {
     ) {
         let Envelope { group, id, needs_prepare, .. } = command.envelope;
         let Some(slot) = self.slots.get_mut(&group) else { return };
-        if !slot.role.leads_in(prepared_in.unwrap_or(slot.role.epoch)) {
+        let leads = slot.role.leads_in(prepared_in.unwrap_or(slot.role.epoch));
+        let Some(time) = self.clocks.get().filter(|_| leads).map(|clock| clock.at(turn.now)) else {
             return self.reject(group, from, id, Rejection::NotLeader);
-        }
+        };
         if needs_prepare && prepared_in.is_none() {
             return turn.push_group(group, ToGroup::Prepare { from, command });
         }
@@ -79,12 +81,12 @@ impl Order {
             slot.table_index_min = slot.table_index_min.max(Index(probe.table_index_min));
         }
         let proposals = &mut slot.proposals;
-        proposals.last_stamp_ms = self.clock.now_ms(turn.now).max(proposals.last_stamp_ms);
+        proposals.last_stamp_ms = time.log_ms.max(proposals.last_stamp_ms);
         if self.arena.capacity() < ENVELOPE_BYTES + command.head.len() {
             self.arena.reserve(ARENA_BYTES.max(ENVELOPE_BYTES + command.head.len()));
         }
-        let (stamp_ms, seed) = (proposals.last_stamp_ms, self.rng.draw());
-        Envelope { needs_prepare: false, stamp_ms, seed, ..command.envelope }.put(&mut self.arena);
+        let (stamp_ms, day_offset_ms, seed) = (proposals.last_stamp_ms, Some(time.day_offset_ms), self.rng.draw());
+        Envelope { needs_prepare: false, stamp_ms, day_offset_ms, seed, ..command.envelope }.put(&mut self.arena);
         self.arena.extend_from_slice(&command.head);
         proposals.batch_bytes += command.bytes();
         let id = proposals.add_sender(Sender { from, id, prepared_in });

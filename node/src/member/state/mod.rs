@@ -266,6 +266,7 @@ impl State {
         if let Err(fatal) = self.run(turn, id, work) {
             return self.fail(fatal);
         }
+        self.run(turn, id, Group::report_time);
         self.paused = self.group(id).is_mid_entry().then_some(id);
         if self.is_mid_entry() {
             self.stalled_since.get_or_insert(turn.now);

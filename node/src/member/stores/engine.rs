@@ -199,7 +199,7 @@ pub(crate) struct Setup {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Origin {
     pub(crate) index: Index,
-    /// The leader's clock in ms since 1970. It never decreases within a group.
+    /// Log time, which measures elapsed time. It never decreases. See `order/clock.rs`.
     pub(crate) stamp_ms: u64,
     /// A random number drawn by the leader.
     pub(crate) seed: u64,

@@ -349,6 +349,7 @@ impl Cluster {
                 inputs.extend(request.map(MachineInput::Request));
             }
             Output::Store { .. }
+            | Output::Clock(_)
             | Output::Lease { .. }
             | Output::HandOver { .. }
             | Output::Role { .. }

@@ -16,5 +16,6 @@ mod slices;
 mod space;
 mod stores;
 mod table;
+mod time;
 
 use crate::member;

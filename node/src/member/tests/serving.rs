@@ -185,8 +185,8 @@ fn an_unflushed_state_is_replayed_to_the_same_digest() {
     let Ok(Reply::Kv(kv::Answer::Range(range))) = c.call(0, get("k0")) else { panic!() };
     assert_eq!(range.revision, 21);
     // The restart appends a barrier and a session: compare by replaying a second time.
-    assert_ne!(c.member(0).digest(), digest);
     c.run_for(secs(1));
+    assert_ne!(c.member(0).digest(), digest);
     c.check_digests();
 }
 

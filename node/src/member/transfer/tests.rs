@@ -114,7 +114,7 @@ fn delete(topic: &str, partition: i32, below: Option<i64>) -> Entry {
 }
 
 fn clean(leader: &Replica) -> Entry {
-    let mut cleaner = leader.queue.cleaner("", 2);
+    let mut cleaner = leader.queue.cleaner("", 2, 2);
     let steps: Vec<_> = std::iter::from_fn(|| cleaner.step()).collect();
     Box::new(move |queue| steps.iter().for_each(|cleanups| assert!(queue.clean(cleanups))))
 }

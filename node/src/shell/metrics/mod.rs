@@ -179,6 +179,11 @@ fn export_consensus(page: &mut Page, header: &Header, status: &Status) {
     page.gauge("triune_groups_led", "Groups that this member leads", status.groups_led);
     page.gauge("triune_groups_leaderless", "Groups without a known leader", status.groups_leaderless);
     page.gauge("triune_groups_asleep", "Idle groups whose replica here is asleep", status.groups_asleep);
+    page.gauge(
+        "triune_clock_skew_seconds",
+        "How far this machine's clock is ahead of the majority's",
+        status.clock_skew_ms as f64 / 1000.0,
+    );
 }
 
 fn export_store(page: &mut Page, header: &Header, status: &Status) {

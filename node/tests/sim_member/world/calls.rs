@@ -44,8 +44,8 @@ impl World {
         let Some(&n) = self.rng.pick(&alive) else { return Ok(()) };
         self.next_request += 1;
         let id = RequestId(self.next_request);
-        let now_ms = u64::try_from(self.nodes[n].clock.wall_ms_at(self.now)).unwrap_or(0);
-        let Some(call) = self.cache.call(id, n, now_ms) else { return Ok(()) };
+        let clocks = Clocks { now: self.now, nodes: &self.nodes, error: self.clocks.error };
+        let Some(call) = self.cache.call(id, n, &clocks) else { return Ok(()) };
         self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
     }
 
@@ -79,7 +79,7 @@ impl World {
         self.next_request += 1;
         let id = RequestId(self.next_request);
         let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
-        let clocks = Clocks { now: self.now, nodes: &self.nodes, error: self.clock_error };
+        let clocks = Clocks { now: self.now, nodes: &self.nodes, error: self.clocks.error };
         let next = if self.rng.below(3) > 0 {
             self.shares.call(id, &alive, &clocks)
         } else {
@@ -93,7 +93,7 @@ impl World {
         if self.delays.waits_for(id) {
             return self.delays.answered(id, result, &mut self.counters);
         }
-        let clocks = Clocks { now: self.now, nodes: &self.nodes, error: self.clock_error };
+        let clocks = Clocks { now: self.now, nodes: &self.nodes, error: self.clocks.error };
         self.shares.answered(id, result, &clocks, &mut self.counters)
     }
 

@@ -16,6 +16,7 @@ use triune_txn::mvcc;
 
 use super::{Ev, World};
 use crate::clients::{Kind, event_of};
+use crate::clocks::Clocks;
 use crate::node::{Job, Node};
 
 impl World {
@@ -87,7 +88,12 @@ impl World {
                 self.task_answered(o, &result)?;
             }
             Output::Reply { id, result, .. } if self.cache.waits_for(id) => {
-                self.cache.answered(id, result, &mut self.counters)?;
+                self.cache.answered(
+                    id,
+                    result,
+                    &Clocks { now: self.now, nodes: &self.nodes, error: self.clocks.error },
+                    &mut self.counters,
+                )?;
             }
             Output::Reply { id, result, .. } if self.cleanup.waits_for(id) => {
                 self.cleanup.answered(id, result, &mut self.counters)?;
@@ -200,6 +206,10 @@ impl World {
             }
             Output::Lease { group, epoch, until } => {
                 _ = self.nodes[n].leases.insert(group, until.map(|until| (epoch, until)))
+            }
+            Output::Clock(clock) => {
+                let is_first = self.nodes[n].cluster_clock.replace(clock).is_none();
+                self.clocks.observe(self.now, &self.nodes, n, is_first)?;
             }
             Output::Drained => self.nodes[n].drained = true,
             Output::Fatal(fatal) => return Err(format!("{} ends: {fatal}", self.nodes[n].name)),

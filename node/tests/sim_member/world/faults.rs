@@ -231,10 +231,12 @@ impl World {
                 self.plan_timer(n);
             }
             Fault::JumpWall(id, ms) => {
-                self.counters.hit("wall jump");
-                let n = find(self, id);
-                self.nodes[n].clock.jump_wall(ms);
-                self.clock_error.wall_jumped(ms);
+                let (one, is_for_all) = (find(self, id), ms % 3 == 0);
+                self.counters.hit(if is_for_all { "wall jump of all" } else { "wall jump" });
+                for n in (0..self.nodes.len()).filter(|n| is_for_all || *n == one) {
+                    self.nodes[n].clock.jump_wall(ms);
+                    self.clocks.stepped(n, ms);
+                }
             }
             other => return Err(format!("this world does not know {other:?}")),
         }
@@ -264,7 +266,6 @@ impl World {
 
     pub(super) fn resume(&mut self, n: usize) -> Result<(), String> {
         if std::mem::take(&mut self.nodes[n].paused) {
-            self.clock_error.member_resumed();
             for input in std::mem::take(&mut self.nodes[n].held) {
                 self.input(n, input)?;
             }

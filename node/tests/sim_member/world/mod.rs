@@ -29,7 +29,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use crate::cache::CacheClients;
 use crate::cleanup::CleanupClients;
 use crate::clients::{Clients, Histories, Open};
-use crate::clocks::ClockError;
+use crate::clocks::ClockChecker;
 use crate::damage::Damage;
 use crate::delays::DelayClients;
 use crate::node::{Job, Node, protocols};
@@ -38,7 +38,7 @@ use crate::queue::QueueClients;
 use crate::shares::ShareClients;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 39] = [
+pub const SOMETIMES: [&str; 40] = [
     "order committed",
     "snapshot of another group",
     "entry half applied",
@@ -56,6 +56,7 @@ pub const SOMETIMES: [&str; 39] = [
     "no space",
     "full member dropped behind",
     "wall jump",
+    "wall jump of all",
     "snapshot installed",
     "snapshot skipped records",
     "snapshot kept records",
@@ -154,7 +155,7 @@ struct World {
     cleanup: CleanupClients,
     shares: ShareClients,
     delays: DelayClients,
-    clock_error: ClockError,
+    clocks: ClockChecker,
     open: BTreeMap<RequestId, (u64, Open)>,
     /// Pending join requests, with their node and disk.
     joins: BTreeMap<RequestId, (usize, NodeId)>,
@@ -221,7 +222,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         cleanup: CleanupClients::new(&rng, GroupId(groups - 1)),
         shares: ShareClients::new(&rng),
         delays: DelayClients::new(&rng),
-        clock_error: ClockError::WITHOUT_FAULTS,
+        clocks: ClockChecker::default(),
         orders: vec![Vec::new(); ids.len()],
         formed,
         rng,
@@ -361,7 +362,9 @@ impl World {
             Ev::Wall => {
                 for n in 0..self.nodes.len() {
                     let ms = u64::try_from(self.nodes[n].clock.wall_ms_at(self.now)).unwrap_or(0);
-                    self.input(n, MachineInput::Request(Request::WallClock(ms)))?;
+                    let at = self.nodes[n].local(self.now);
+                    self.input(n, MachineInput::Request(Request::WallClock { ms, at }))?;
+                    self.clocks.observe(self.now, &self.nodes, n, false)?;
                 }
                 (0..self.nodes.len()).try_for_each(|n| self.find_space(n))?;
                 let one = GroupId(u32::try_from(self.rng.below(u64::from(self.groups))).unwrap_or(0));

@@ -66,6 +66,9 @@ impl World {
         if self.voters().len() >= 3 && self.rng.below(8) == 0 {
             self.fill_one_disk(&all)?;
         }
+        self.expect("all follow the majority's time of day", Nanos::from_secs(20), |w| {
+            Ok(crate::clocks::follow_majority(w.now, &w.nodes, &w.voters()))
+        })?;
         self.stopped = true;
         self.expect("every job is done", Nanos::from_secs(60), |w| Ok(w.shares.has_finished()))?;
         self.expect("every delayed record arrives", Nanos::from_secs(20), |w| Ok(w.delays.has_finished()))?;

@@ -19,7 +19,6 @@ use super::super::rights::{Need, Rights};
 use super::super::topics::distinct;
 use super::super::{KafkaDoor, unexpected};
 use super::{code_in, share_answer};
-use crate::doors::auth::now_ms;
 use crate::member::stores::mq::ShareQuery;
 
 impl KafkaDoor {
@@ -74,10 +73,13 @@ impl KafkaDoor {
     }
 
     pub(in crate::doors::kafka) async fn list_shares(&self) -> Result<Vec<ListedGroup>, ErrorCode> {
-        let lists = self.read_all_shares(Query::List(now_ms())).await?.into_iter().map(|answer| match answer {
-            Answer::Listed(groups) => groups,
-            other => unexpected(&other),
-        });
+        let lists =
+            self.read_all_shares(Query::List(self.bridge.clock.now().log_ms)).await?.into_iter().map(|answer| {
+                match answer {
+                    Answer::Listed(groups) => groups,
+                    other => unexpected(&other),
+                }
+            });
         Ok(lists.flatten().collect())
     }
 
@@ -141,7 +143,7 @@ impl KafkaDoor {
 
     async fn describe_share(&self, rights: &Rights, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
         rights.group(Need::Describe, id)?;
-        let query = ShareQuery::State(Query::Describe(id.into(), now_ms()));
+        let query = ShareQuery::State(Query::Describe(id.into(), self.bridge.clock.now().log_ms));
         let answer = self.read_share(self.group_of_name(id), query, true).await;
         match share_answer(answer.map_err(|refusal| code_of(&refusal, Kind::Group))?) {
             Answer::Described(group) => {

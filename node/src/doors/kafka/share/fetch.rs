@@ -22,7 +22,6 @@ use super::super::{KafkaDoor, unexpected};
 use super::acknowledge::{Topics, by_topic, name_of, partitions_of};
 use super::code_in;
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
-use crate::doors::auth::now_ms;
 use crate::doors::segments::finish;
 use crate::member::api::Refusal;
 use crate::member::stores::mq::{self, ShareQuery};
@@ -183,7 +182,8 @@ impl KafkaDoor {
             outlook = self.outlook(group, &poll).await?;
         }
         let Outlook { idle, next_expiry_ms, plan, .. } = outlook;
-        let mut retry = next_expiry_ms.map_or(PAUSE_MAX, |at| Duration::from_millis(at.saturating_sub(now_ms()) + 1));
+        let mut retry = next_expiry_ms
+            .map_or(PAUSE_MAX, |at| Duration::from_millis(at.saturating_sub(self.bridge.clock.now().log_ms) + 1));
         if !plan.partitions().is_empty() {
             if self.claim(search, group, &poll, plan).await? {
                 return Ok(None);
@@ -195,7 +195,7 @@ impl KafkaDoor {
     }
 
     async fn outlook(&self, group: GroupId, poll: &Poll) -> Result<Outlook, ErrorCode> {
-        let query = ShareQuery::Outlook(Poll { now_ms: now_ms(), ..poll.clone() });
+        let query = ShareQuery::Outlook(Poll { now_ms: self.bridge.clock.now().log_ms, ..poll.clone() });
         match self.read_share(group, query, false).await.map_err(unavailable)? {
             mq::Answer::Outlook(outlook) => Ok(*outlook),
             other => unexpected(&other),
@@ -214,7 +214,7 @@ impl KafkaDoor {
             return Ok(());
         }
         let mut starts = BTreeMap::new();
-        let target = settings.first_record(now_ms());
+        let target = settings.first_record(self.bridge.clock.now().day_ms());
         let query = |it: &Partition| OffsetQuery { topic: search.topics.name(it.0).into(), partition: it.1, target };
         let found = self.find_offsets(group, partitions.iter().map(query).collect(), false).await;
         for (partition, found) in partitions.iter().zip(found) {

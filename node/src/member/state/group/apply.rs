@@ -121,7 +121,7 @@ impl Group {
         let envelope = Envelope::take(&mut head).map_err(|error| self.unreadable(error))?;
         let control = ControlOp::decode(&head).map_err(|error| self.unreadable(error))?;
         let (id, index) = (envelope.id, position.index);
-        self.mark.stamp_ms = self.mark.stamp_ms.max(envelope.stamp_ms);
+        self.advance_time(&envelope);
         let tag =
             SessionTag { session: SessionId(id.session), seq: Seq(id.seq), acked_below: Seq(envelope.acked_below) };
         // Only the group's own operations, which are idempotent, can do without a session.

@@ -6,6 +6,7 @@ mod apply;
 mod leader;
 mod reads;
 mod rows;
+mod time;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,6 +54,8 @@ pub(crate) struct Group {
     pub(super) role: RoleState,
     /// This member leads, and has applied everything that its log held when it was elected.
     pub(super) established: bool,
+    /// The day offset and `established`, as the order machine knows them.
+    time_reported: (i64, bool),
     paused: Option<RunningEntry>,
     /// Reads that wait until their index is applied.
     reads: BTreeMap<Index, Vec<Read>>,
@@ -71,7 +74,7 @@ impl Group {
     pub(super) fn new(stored: StoredState, local: Local, limits: &Limits, setup: &Setup) -> Self {
         let mut stores = Stores::new(stored.stores, limits, setup);
         stores.set_limits(&stored.mark.limits.values());
-        Self {
+        let mut group = Self {
             id: setup.group,
             rows: Rows::durable_at(stored.mark.position.index),
             mark: stored.mark,
@@ -81,6 +84,7 @@ impl Group {
             own_session: None,
             role: RoleState::default(),
             established: false,
+            time_reported: (0, false),
             paused: None,
             reads: BTreeMap::new(),
             deferred: BTreeSet::new(),
@@ -88,7 +92,9 @@ impl Group {
             limits_at: None,
             preparations: BTreeMap::new(),
             outbox: Outbox::default(),
-        }
+        };
+        group.pass_day_offset();
+        group
     }
 
     /// Runs `work`, then executes what the stores asked for. All work on a group goes through here.

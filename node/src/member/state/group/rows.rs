@@ -115,6 +115,7 @@ impl Group {
         // The file may wait to retry a refused flush of the old state. Only a durable flush shows that there is room.
         self.rows.request(Urgency::Normal);
         self.stores.install(&mut self.outbox, stored.stores);
+        self.pass_day_offset();
         self.stores.set_limits(&self.mark.limits.values());
         let own = self.sessions.of_member(self.local.node.0).filter(|(_, boot)| *boot == self.local.boot);
         self.own_session = own.map(|(session, _)| session);

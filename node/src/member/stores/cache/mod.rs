@@ -36,6 +36,7 @@ use crate::member::error::{Refusal, StateError};
 use crate::member::ids::Ticket;
 use crate::member::limits::{Limit, LimitValues};
 use crate::member::status::Status;
+use crate::member::time::Time;
 
 #[derive(Debug)]
 pub(crate) struct Cache {
@@ -272,6 +273,17 @@ impl Engine for Cache {
 }
 
 impl Cache {
+    pub(crate) fn set_day_offset(&mut self, cx: &mut Context<Self>, time: Time) {
+        self.durable.set_day_offset(time.log_ms, time.day_offset_ms);
+        if let Some(keys) = self.durable.take_changes(None) {
+            cx.emit(Event::Changed(keys));
+        }
+    }
+
+    pub(crate) fn postpone_deadlines(&mut self, by_ms: u64) {
+        self.durable.postpone_deadlines(by_ms);
+    }
+
     fn advance(&mut self, cx: &mut Context<Self>) -> Step<Answer> {
         let applied = self.applied.take().or_else(|| job::advance(&mut self.work, &mut self.durable, &mut self.budget));
         let answer = match applied {

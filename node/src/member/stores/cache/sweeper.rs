@@ -47,5 +47,5 @@ const KEYS_PER_SWEEP: u32 = 2_000;
 const PAUSE: Nanos = Nanos::from_millis(100);
 const PAUSE_WITH_BACKLOG: Nanos = Nanos::from_millis(10);
 const RETRY_AFTER: Nanos = Nanos::from_secs(1);
-/// The wall clock may have been set forward in the meantime.
+/// Keeps a deadline that is centuries away from overflowing the timer.
 const WAIT_MS_MAX: u64 = 3_600_000;

@@ -10,6 +10,8 @@ use triune_mq::{
 
 use super::ShareQuery;
 
+use crate::member::time::Time;
+
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Query {
@@ -31,12 +33,12 @@ pub enum Query {
     Cleaner {
         /// Earlier names are skipped.
         first_topic: String,
-        /// The wall clock, which is compared with the records' timestamps.
-        now_ms: u64,
+        /// The present.
+        time: Time,
     },
     /// Finds the delayed records that are new or due.
     Due {
-        /// The wall clock.
+        /// The time of day.
         now_ms: u64,
     },
     /// Finds the order in which the next records of these partitions were appended.

@@ -242,7 +242,9 @@ impl Engine for MqStore {
                 Answer::Topics(topics.iter().map(|new| queue.validate_topic(new)).collect())
             }
             Query::ValidateChanges(all) => Answer::Topics(all.iter().map(|one| queue.validate_change(one)).collect()),
-            Query::Cleaner { first_topic, now_ms } => Answer::Cleaner(queue.cleaner(&first_topic, now_ms).into()),
+            Query::Cleaner { first_topic, time } => {
+                Answer::Cleaner(queue.cleaner(&first_topic, time.log_ms, time.day_ms()).into())
+            }
             Query::Due { now_ms } => Answer::Due(queue.due(now_ms).into()),
             Query::Order(queries) => Answer::Order(queue.total_order(&queries)),
             Query::Lag => Answer::Lag(self.groups.coordinator.lag(queue, LAG_ROWS_MAX).into()),
@@ -330,6 +332,10 @@ impl Engine for MqStore {
 }
 
 impl MqStore {
+    pub(crate) const fn set_day_offset(&mut self, offset_ms: i64) {
+        self.queue.set_day_offset(offset_ms);
+    }
+
     fn report_marks(&mut self, cx: &mut Context<Self>) {
         if std::mem::replace(&mut self.marks_reported, self.queue.marks()) != self.marks_reported {
             cx.emit(Event::Marked(self.marks_reported));

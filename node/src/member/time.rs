@@ -1,0 +1,46 @@
+//! Log time and the time of day, as values. `order/clock.rs` explains how the members agree on them.
+
+use triune_transport::Nanos;
+
+/// One moment on both clocks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Time {
+    /// Log time, which measures elapsed time. It is near the time of day until that is stepped.
+    pub log_ms: u64,
+    /// The time of day minus log time.
+    pub day_offset_ms: i64,
+}
+
+impl Time {
+    /// Far beyond any real time, and small enough to be added and subtracted freely.
+    pub(crate) const MS_MAX: i64 = 1 << 56;
+
+    /// Returns the time of day in ms since 1970.
+    pub const fn day_ms(self) -> u64 {
+        self.log_ms.saturating_add_signed(self.day_offset_ms)
+    }
+}
+
+/// Converts this member's monotonic time into the cluster's [`Time`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClusterClock {
+    /// The log time when the monotonic clock showed 0.
+    pub(crate) origin_ms: i64,
+    pub(crate) day_offset_ms: i64,
+}
+
+impl ClusterClock {
+    /// Returns the time at which the monotonic clock shows `now`.
+    pub const fn at(self, now: Nanos) -> Time {
+        Time { log_ms: now.as_millis().saturating_add_signed(self.origin_ms), day_offset_ms: self.day_offset_ms }
+    }
+}
+
+/// What a member tells its peers about its clocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Report {
+    /// Its system clock.
+    pub(crate) wall_ms: u64,
+    /// `None` while it does not know the cluster's time.
+    pub(crate) time: Option<Time>,
+}

@@ -160,7 +160,10 @@ impl<'a> Estimate<'a> {
         let pattern = || args.iter().map(|arg| arg.len() as u64 / 8 + 1).max().unwrap_or(1);
         let count = args.len() as u64;
         match command.name {
-            "swapdb" => self.all_keys(0..DATABASES).len.saturating_mul(3 * KEY),
+            "swapdb" => {
+                let named = (0..DATABASES).filter(|db| [self.number(1), self.number(2)].contains(&i64::from(*db)));
+                named.map(|db| self.keys_of(db).len).sum::<u64>().saturating_mul(3 * KEY)
+            }
             "cluster|countkeysinslot" | "cluster|getkeysinslot" => self.own_keys().cost(ELEMENT),
             "dbsize" | "randomkey" if self.keyspace.share.strays_from.is_some() => self.own_keys().cost(ELEMENT),
             // It skips expired keys one by one.
@@ -205,7 +208,9 @@ impl<'a> Estimate<'a> {
             "pfadd" | "pfcount" | "pfmerge" => self.operands().map(|key| HYPERLOGLOG + key.size.bytes).sum(),
             "linsert" | "lpos" => first().search_cost(),
             "srandmember" | "hrandfield" | "zrandmember" => {
-                first().part(1).cost(SORTED).saturating_mul(magnitude(args.get(2)).max(1))
+                // Only a negative count repeats elements.
+                let most = if self.number(2) < 0 { u64::MAX } else { first().len };
+                first().part(1).cost(SORTED).saturating_mul(magnitude(args.get(2)).min(most).max(1))
             }
             "xreadgroup" | "xclaim" | "xautoclaim" => self.all_touched(RANKED_ROW),
             // Others take little time on a value of any other type.
@@ -408,7 +413,11 @@ impl<'a> Estimate<'a> {
     }
 
     fn own_keys(&self) -> Size {
-        self.all_keys(if self.forecast.has_swapped { 0..DATABASES } else { self.call.db..self.call.db + 1 })
+        self.keys_of(self.call.db)
+    }
+
+    fn keys_of(&self, db: u8) -> Size {
+        self.all_keys(if self.forecast.has_swapped { 0..DATABASES } else { db..db + 1 })
     }
 
     fn all_keys(&self, databases: std::ops::Range<u8>) -> Size {

@@ -106,6 +106,23 @@ fn what_job_queues_do_is_not_refused_however_long_the_queue() {
 }
 
 #[test]
+fn a_short_write_is_not_refused_for_data_that_it_does_not_touch() {
+    let mut replica = Replica::default();
+    fill(&mut replica, "MSET", " k# v", 500);
+    fill(&mut replica, "", "XADD x * f v;", 8_000);
+    replica.run("SADD set a b; XGROUP CREATE x g $");
+    replica.state.set_work_max(400_000);
+    assert!(replica.run("XREADGROUP GROUP missing c STREAMS x >").starts_with("-NOGROUP"));
+    let many = format!("XREADGROUP GROUP g c STREAMS{}{}", " x".repeat(9), " >".repeat(9));
+    for commands in [many.as_str(), "XGROUP SETID x g 0", "SWAPDB 9 10", "SET k v; SRANDMEMBER set 1000000"] {
+        assert_eq!(replica.state.apply(&transaction(commands), STAMP, true).end, End::Complete, "{commands}");
+    }
+    for command in ["XREADGROUP GROUP g c STREAMS x >", "SWAPDB 9 8"] {
+        assert!(replica.run(command).contains(REFUSED), "{command}");
+    }
+}
+
+#[test]
 fn a_pipeline_ends_early_and_only_a_command_that_is_too_long_by_itself_is_refused() {
     let (mut replica, mut other) = (filled(), filled());
     for (commands, count, first) in [

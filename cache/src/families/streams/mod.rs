@@ -19,8 +19,9 @@ pub(crate) fn touched(command: &Command, request: Args, stream: &Stream) -> Opti
     let count = match command.name {
         "xadd" | "xtrim" => entries::trimmed(command, args, stream)?,
         "xrange" | "xrevrange" => entries::selected(command, args, stream)?,
-        "xread" | "xreadgroup" => read::selected(command, args, stream)?,
-        "xlen" | "xdel" | "xack" | "xclaim" | "xsetid" | "xgroup|create" | "xgroup|createconsumer" => args.len(),
+        "xread" | "xreadgroup" => return read::selected(command, args, stream),
+        "xlen" | "xdel" | "xack" | "xclaim" | "xsetid" => args.len(),
+        "xgroup|create" | "xgroup|createconsumer" | "xgroup|setid" => args.len(),
         "xinfo|stream" if args.len() == 2 => 2,
         "xinfo|groups" => stream.groups().len(),
         "xinfo|consumers" => stream.groups().get(*args.get(2)?)?.consumers.len(),

@@ -79,12 +79,16 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
 
 /// It does not know which of the keys holds `stream`, so it tries each ID.
 pub(super) fn selected(command: &Command, args: Args, stream: &Stream) -> Option<usize> {
-    let read = Read::parse(args, command.is_write()).ok()?;
-    if read.ids.len() > 8 {
+    // A request that fails reads nothing, and its client must see the reason, such as `NOGROUP`.
+    let Ok(read) = Read::parse(args, command.is_write()) else { return Some(0) };
+    let mut ids = read.ids.to_vec();
+    ids.dedup();
+    if ids.len() > 8 {
         return read.count;
     }
-    let count = |id: &&[u8]| Some(read.select(stream, read.start(Some(stream), b"", id).ok()?, COUNTED_MAX)?.len());
-    read.ids.iter().map(count).max()?
+    let max = if command.is_write() { DELIVERIES_COUNTED_MAX } else { COUNTED_MAX };
+    let count = |id: &&[u8]| Some(read.select(stream, read.start(Some(stream), b"", id).ok()?, max)?.len());
+    Some(ids.iter().filter_map(count).max().unwrap_or(0)).filter(|most| *most < max).or(read.count)
 }
 
 impl<'a, 'b> Read<'a, 'b> {
@@ -184,6 +188,8 @@ fn timeout_ms(arg: &[u8]) -> Result<u64> {
     ms.try_into().or(Err(Error::new("ERR timeout is negative")))
 }
 
+/// More than the default limit on work allows. A backlog must not be refused for the length of its whole stream.
+const DELIVERIES_COUNTED_MAX: usize = 1 << 19;
 const KEY_GONE: Error = Error::new("UNBLOCKED the stream key no longer exists");
 const GROUP_GONE: Error = Error::new("NOGROUP the consumer group this client was blocked on no longer exists");
 const UNBALANCED: Error =

@@ -23,8 +23,9 @@ use crate::{ClusterId, Lane, NodeId};
 pub const HELLO_HEADER_BYTES: usize = 20;
 /// The version of the handshake and of everything sent after it. Peers with any other version are rejected.
 ///
-/// Version 2 changed the frames that members forward to a leader, and version 3 the format of snapshots.
-pub const PROTOCOL_VERSION: u16 = 3;
+/// Version 2 changed the frames that members forward to a leader, version 3 the format of snapshots, and
+/// version 4 the stamps of commands and the classes of cache databases.
+pub const PROTOCOL_VERSION: u16 = 4;
 /// The size limit of the embedder's payload.
 pub const HELLO_PAYLOAD_BYTES_MAX: usize = 64 << 10;
 /// The size limit of a name or address.

@@ -216,9 +216,12 @@ impl Server {
             } else {
                 "classes change only while group 0 has all slots; run `triune slots move 0-16383 --to 0`"
             };
+            let is_unbound = self.settings.bindings.databases().any(|db| layout.classes().of(db) == Class::Durable);
+            let bindings =
+                if is_unbound { "; until then, --cache-bind has no effect in a durable database" } else { "" };
             self.effects.push(Effect::Warn(format!(
                 "--cache-memory-databases is {wanted}, but the cluster's memory databases are {}: {remedy}, then \
-                 restart the leader",
+                 restart the leader{bindings}",
                 layout.classes()
             )));
         }

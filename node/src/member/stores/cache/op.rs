@@ -69,7 +69,7 @@ impl Operation for Op {
             Self::Txn(txn) if txn.adds_data() => Weight::Growing,
             Self::Step(Step::Import(import)) if !import.is_urgent => Weight::Growing,
             // Alarms do not affect the memory class.
-            Self::Step(Step::Claim(_)) => Weight::Essential,
+            Self::Step(Step::Claim(_) | Step::Reclassify(_)) => Weight::Essential,
             _ => Weight::Neutral,
         }
     }

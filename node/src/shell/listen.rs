@@ -33,7 +33,7 @@ use super::pages::Routes;
 
 /// How long a new connection may take to send the HTTP/2 preface or the start of an HTTP/1 request.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// As on the Redis and Kafka ports. Running calls may finish, and the client can connect again.
+/// As on the Redis and Kafka ports. Running calls get as long again, and the client can connect again.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// HTTP/2's preface and the header of the settings that follow it.
 const FIRST_BYTES: usize = 24 + 9;
@@ -55,20 +55,30 @@ pub(super) async fn serve_grpc(
 ) {
     let closing = stop.clone();
     let serve = move |stream, client: Client| {
-        let overdue = login_overdue(client.place.clone(), accounts);
-        let end = async move {
+        let place = client.place.clone();
+        async move {
+            let end = async {
+                tokio::select! {
+                    _ = stop.wait_for(|stop| *stop) => {}
+                    () = login_overdue(&place, &accounts) => {}
+                }
+            };
+            // A graceful end waits for open calls, which the client may never finish.
+            let abort = async {
+                login_overdue(&place, &accounts).await;
+                login_overdue(&place, &accounts).await;
+            };
+            let serving = connection::serve(DoorStream::new(stream), WithClient(routes, Arc::new(client)), end);
             tokio::select! {
-                _ = stop.wait_for(|stop| *stop) => {}
-                () = overdue => {}
+                () = Presence::current().cancelling_in_band().scope(serving) => {}
+                () = abort => {}
             }
-        };
-        let serving = connection::serve(DoorStream::new(stream), WithClient(routes, Arc::new(client)), end);
-        Presence::current().cancelling_in_band().scope(serving)
+        }
     };
     acceptor.serve(closing, serve).await;
 }
 
-async fn login_overdue(place: Place, accounts: watch::Receiver<Arc<Accounts>>) {
+async fn login_overdue(place: &Place, accounts: &watch::Receiver<Arc<Accounts>>) {
     while !place.has_logged_in() {
         sleep(LOGIN_TIMEOUT).await;
         if !place.has_logged_in() && accounts.borrow().is_enabled() {
@@ -220,14 +230,14 @@ mod tests {
         let addr = listener.local_addr().unwrap();
         let mut acceptor = Acceptor::new(listener, crate::doors::Connections::new(9).limit(9, b""), None);
         for (is_required, logs_in) in [(false, false), (true, true), (true, false)] {
-            let accounts = watch::Sender::new(Arc::new(Accounts::new(is_required, 1, Vec::new(), Vec::new())));
+            let accounts =
+                watch::Sender::new(Arc::new(Accounts::new(is_required, 1, Vec::new(), Vec::new()))).subscribe();
             let _client = TcpStream::connect(addr).await.unwrap();
             let check = async |_, client: Client| {
                 if logs_in {
                     client.place.log_in();
                 }
-                let overdue =
-                    tokio::time::timeout(LOGIN_TIMEOUT * 3, login_overdue(client.place, accounts.subscribe()));
+                let overdue = tokio::time::timeout(LOGIN_TIMEOUT * 3, login_overdue(&client.place, &accounts));
                 assert_eq!(overdue.await.is_ok(), is_required && !logs_in);
             };
             acceptor.accept().await.serve(check).await;

@@ -150,8 +150,8 @@ pub(super) fn member_config(
 fn store_limits(config: &Resolved) -> Limits {
     let mut limits = Limits::default();
     limits.kv.txn_ops_max = config.etcd.txn_ops_max;
-    limits.kv.streams_max = config.limits.len(Limit::EtcdWatchStreams);
-    limits.kv.scans_max = config.limits.len(Limit::EtcdCalls);
+    // The etcd door limits these, and knows which connection has most.
+    (limits.kv.streams_max, limits.kv.scans_max) = (usize::MAX, usize::MAX);
     limits.kv.bindings = config.cache.bind.clone();
     limits.kv.progress_every = Nanos::from_secs(config.etcd.watch_progress_s.into());
     limits.kv.lease_ttl_s_min = config.etcd.lease_ttl_s_min.into();

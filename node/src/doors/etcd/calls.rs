@@ -1,7 +1,8 @@
 //! Limits the open calls of the etcd port. One HTTP/2 connection can have more than the whole member has room for.
 //!
 //! A connection may have at most [`SHARE`] times as many calls as are still free, so the one that has most is refused
-//! first. Calls that stay open for long have their own limit.
+//! first. It may always have [`GUARANTEED`], because a client can open more connections. Calls that stay open for long
+//! have their own limit.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -31,7 +32,8 @@ struct Pool(Arc<Mutex<Counts>>);
 
 #[derive(Debug)]
 struct Counts {
-    free: usize,
+    open: usize,
+    max: usize,
     by_owner: HashMap<Owner, usize>,
 }
 
@@ -58,18 +60,18 @@ impl Calls {
 
 impl Pool {
     fn new(gauges: &Gauges, limit: Limit) -> Self {
-        let max = gauges.max(limit);
-        let counts = Arc::new(Mutex::new(Counts { free: max, by_owner: HashMap::new() }));
+        let counts = Arc::new(Mutex::new(Counts { open: 0, max: gauges.max(limit), by_owner: HashMap::new() }));
         let measured = Arc::clone(&counts);
-        gauges.measure(limit, move || (max - measured.lock().free) as u64);
+        gauges.measure(limit, move || measured.lock().open as u64);
         Self(counts)
     }
 
     fn admit(&self, owner: Owner) -> Option<OpenCall> {
-        let Counts { free, by_owner } = &mut *self.0.lock();
-        (by_owner.get(&owner).unwrap_or(&0) / SHARE < *free).then(|| {
+        let Counts { open, max, by_owner } = &mut *self.0.lock();
+        let own = by_owner.get(&owner).copied().unwrap_or(0);
+        (own < GUARANTEED || own / SHARE < max.saturating_sub(*open)).then(|| {
             *by_owner.entry(owner).or_default() += 1;
-            *free -= 1;
+            *open += 1;
             OpenCall(self.clone(), owner)
         })
     }
@@ -87,7 +89,7 @@ impl OpenCall {
 impl Drop for OpenCall {
     fn drop(&mut self) {
         let mut counts = self.0.0.lock();
-        counts.free += 1;
+        counts.open -= 1;
         if let Some(own @ 2..) = counts.by_owner.remove(&self.1) {
             counts.by_owner.insert(self.1, own - 1);
         }
@@ -105,5 +107,23 @@ impl hyper::body::Body for Counted {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         Pin::new(&mut self.body).poll_frame(cx)
+    }
+}
+
+const GUARANTEED: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_connection_is_served_however_many_others_take_all_they_can() {
+        let calls = Calls::new(&Gauges::default());
+        let take = |port| {
+            let admit = || calls.admit(Some(([127, 0, 0, 1], port).into()), "/etcdserverpb.KV/Put").ok();
+            std::iter::from_fn(admit).collect::<Vec<_>>()
+        };
+        let held = [1, 2, 3, 4, 5, 6].map(take);
+        assert_eq!(held.each_ref().map(Vec::len), [10_000, 910, 82, 8, 8, 8]);
     }
 }

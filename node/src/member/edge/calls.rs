@@ -16,7 +16,7 @@ use crate::member::stores::auth::Principal;
 use crate::member::stores::engine::Weight;
 use crate::member::stores::system::op::{AlarmOp, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberJoin};
 use crate::member::stores::system::{self, Intent, MemberRecord, alarm_number};
-use crate::member::stores::{LeaderRequest, Op, Ops};
+use crate::member::stores::{LeaderRequest, Op, Ops, Query};
 
 /// The fields of `Request::Call` that say how its client waits.
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +35,7 @@ impl Edge {
         self.check_serving(caller, &call)?;
         let now = turn.now;
         self.check_stable_quorum(now, &call)?;
+        self.check_key_value_room(&call)?;
         match self.to_store_call(call)? {
             Call::Write { group, ops } => {
                 let command = self.admit(now, caller, ops, principal.as_ref())?;
@@ -167,6 +168,17 @@ impl Edge {
             return Err(Refusal::NoSpace);
         }
         Ok(pending)
+    }
+
+    /// A Redis or Kafka connection has one call at a time, but a single etcd connection could fill the member.
+    fn check_key_value_room(&self, call: &Call) -> Result<(), Refusal> {
+        let is_key_value = match call {
+            Call::Write { ops, .. } => ops.as_slice().iter().any(|op| matches!(op, Op::Kv(_))),
+            Call::Read { query, linearizable, .. } => *linearizable && matches!(query, Query::Kv(_)),
+            call => matches!(call, Call::Ask { request: LeaderRequest::Kv(_), .. }),
+        };
+        let max = self.config.limits.waiting_max;
+        if is_key_value && self.waiting() >= max - max / 5 { Err(Refusal::Busy) } else { Ok(()) }
     }
 
     fn enqueue(&mut self, group: GroupId, pending: Pending) -> Result<(), Refusal> {

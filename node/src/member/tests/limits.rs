@@ -54,7 +54,12 @@ fn the_leaders_value_holds_after_a_restart_and_a_snapshot_until_another_member_l
 
 #[test]
 fn the_writes_of_one_store_leave_room_for_those_of_another() {
-    let mut c = Cluster::with(3, MemberLimits { waiting_bytes_max: 10_000, ..MemberLimits::default() }, 10_000);
+    fill_with_puts(MemberLimits { waiting_bytes_max: 10_000, ..MemberLimits::default() });
+    fill_with_puts(MemberLimits { waiting_max: 100, ..MemberLimits::default() });
+}
+
+fn fill_with_puts(limits: MemberLimits) {
+    let mut c = Cluster::with(3, limits, 10_000);
     c.settle();
     let n = c.a_follower();
     c.mute = Some(Channel::Forward);

@@ -67,6 +67,13 @@ pub struct Room {
     pub quorum: DiskLevel,
 }
 
+impl Room {
+    /// Whether this member is stuck and the others go on without it. If they cannot, it still serves reads.
+    pub(super) fn drops_behind(self) -> bool {
+        self.own == DiskLevel::Stuck && self.quorum < DiskLevel::Full
+    }
+}
+
 /// One group, as this member's replica sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct GroupStatus {

@@ -19,7 +19,7 @@ use triune_txn::mvcc::RangeOp;
 use super::pages::json;
 use crate::doors::Bridge;
 use crate::doors::etcd::status_of;
-use crate::member::api::{AlarmKind, Call, Refusal, Reply, Status};
+use crate::member::api::{AlarmKind, Call, DiskLevel, Refusal, Reply, Status};
 use crate::member::stores::kv;
 
 /// The three endpoints, and below `/livez` and `/readyz` a path for each check.
@@ -117,6 +117,9 @@ async fn check_health(bridge: &Bridge, uri: &Uri) -> Result<(), String> {
     let status = status(bridge).await.map_err(range_error)?;
     if let Some((_, alarm)) = status.alarms.iter().find(|(_, alarm)| !is_excluded(uri, alarm.name())) {
         return Err(format!("ALARM {}", alarm.name()));
+    }
+    if status.room.quorum >= DiskLevel::Full && !is_excluded(uri, AlarmKind::NoSpace.name()) {
+        return Err(format!("ALARM {}", AlarmKind::NoSpace.name()));
     }
     if !serializable && !status.has_leader {
         return Err("RAFT NO LEADER".to_owned());

@@ -112,15 +112,20 @@ impl Lane {
     /// Gives up what has expired, and repeats what may be lost.
     pub(super) fn tick(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
-        self.give_up(turn, |pending| pending.deadline <= now && pending.tries > 0, &Refusal::TimedOut);
-        self.give_up(turn, |pending| pending.deadline <= now, &Refusal::NeverProposed);
-        self.abandon(turn, |_, deadline| deadline <= now, Some(&Refusal::TimedOut));
+        self.expire(turn, now);
         // The local replica loses nothing while it leads. Frames to another member may be lost.
         let is_late = |pending: &Pending| !self.role.leads() && pending.tries > 0 && now >= resend_at(pending);
         self.unsent.extend(self.window.find(|pending| pending.rejected || is_late(pending)));
-        let expired = self.reads.remove(|read| read.deadline <= now);
-        self.refuse_reads(turn, expired, &Refusal::TimedOut);
         self.reads.retry_failed();
+    }
+
+    /// Gives up everything whose deadline is not after `until`.
+    pub(super) fn expire(&mut self, turn: &mut Turn<'_>, until: Nanos) {
+        self.give_up(turn, |pending| pending.deadline <= until && pending.tries > 0, &Refusal::TimedOut);
+        self.give_up(turn, |pending| pending.deadline <= until, &Refusal::NeverProposed);
+        self.abandon(turn, |_, deadline| deadline <= until, Some(&Refusal::TimedOut));
+        let expired = self.reads.remove(|read| read.deadline <= until);
+        self.refuse_reads(turn, expired, &Refusal::TimedOut);
     }
 
     pub(super) fn cancel(&mut self, turn: &mut Turn<'_>, tickets: &BTreeSet<Ticket>) {

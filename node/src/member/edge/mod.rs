@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use triune_consensus::{AdminError, AdminId, AdminOp};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::api::{DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Room};
+use super::api::{FIRST_GROUP, Refusal, Reply, RequestId, Room};
 use super::command::OpenSession;
 use super::config::MemberLimits;
 use super::forward::Forward;
@@ -118,7 +118,12 @@ impl Edge {
             ToEdge::Cancel(id) => _ = self.cancelled.insert(Ticket::Call(id)),
             ToEdge::Progress(progress) => self.state = progress,
             ToEdge::AdminDone { id, outcome } => self.on_admin(turn, id, &outcome),
-            ToEdge::Room(room) => self.room = room,
+            ToEdge::Room(room) => {
+                self.room = room;
+                if room.drops_behind() {
+                    self.each_busy_lane(|lane| lane.expire(turn, Nanos::MAX));
+                }
+            }
             ToEdge::Yield(to) => self.request_admin(turn, AdminWait::Resign, AdminOp::Transfer { to: Some(to) }),
             ToEdge::Link { peer, up: true } => _ = self.links.insert(peer, turn.now),
             ToEdge::Link { peer, up: false } => _ = self.links.remove(&peer),
@@ -281,7 +286,7 @@ impl Edge {
 
     fn check_room(&self) -> Result<(), Refusal> {
         // Waiting would only delay the client's move to another member.
-        if self.room.own == DiskLevel::Stuck {
+        if self.room.drops_behind() {
             return Err(Refusal::NoLeader);
         }
         if self.waiting() < self.config.limits.waiting_max { Ok(()) } else { Err(Refusal::Busy) }

@@ -21,7 +21,7 @@ use triune_consensus::{AdminId, AdminOp, Effect, Index, Input, MachineEffect, Ro
 use triune_storage::IoSeq;
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
-use super::api::{DiskLevel, FIRST_GROUP, Fatal, GroupStatus, Output, Status};
+use super::api::{FIRST_GROUP, Fatal, GroupStatus, Output, Status};
 use super::forward::Rejection;
 use super::ids::CommandId;
 use super::queues::{RoleState, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
@@ -230,7 +230,7 @@ impl Order {
     }
 
     fn on_frame(&mut self, turn: &mut Turn<'_>, from: NodeId, session: LinkSession, frame: Bytes) {
-        if self.space.room.own == DiskLevel::Stuck {
+        if self.space.room.drops_behind() {
             return;
         }
         self.step_beat(turn, |beat, now, effects| beat.heard(now, from, effects));

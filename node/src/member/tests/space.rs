@@ -89,9 +89,11 @@ fn a_leader_with_a_stuck_log_drops_behind_and_returns() {
     let full = c.leader().unwrap();
     let other = (full + 1) % 3;
     c.stuck_log = Some(full);
-    c.ask(full, put("pending", "v"));
+    let pending = c.ask(full, put("pending", "v"));
     c.step(full, MachineInput::NoSpace);
-    c.run_for(Nanos::from_secs(5));
+    c.run_for(Nanos::from_secs(2));
+    assert!(c.nodes[full].answers.contains_key(&pending), "its clients do not wait for their deadline");
+    c.run_for(Nanos::from_secs(3));
     (0..100).for_each(|n| _ = c.call(other, put(&format!("k{n}"), "v")).unwrap());
     c.run_for(SECOND);
     assert!(c.nodes[other].disk.entries() < 60, "the others keep no more for it than usual");
@@ -103,4 +105,14 @@ fn a_leader_with_a_stuck_log_drops_behind_and_returns() {
     assert!(c.call(full, put("k", "v")).is_ok());
     assert_eq!(c.member(full).store().revision(), 103);
     c.check_digests();
+}
+
+#[test]
+fn a_stuck_member_serves_reads_if_no_other_can() {
+    let mut c = Cluster::ready(1);
+    c.stuck_log = Some(0);
+    c.ask(0, put("pending", "v"));
+    c.step(0, MachineInput::NoSpace);
+    c.run_for(Nanos::from_secs(3));
+    assert_eq!(value_of(c.call(0, get("k"))), None);
 }

@@ -152,8 +152,10 @@ fn a_leader_with_a_full_disk_drops_behind_and_catches_up_when_it_has_room() {
         written = result.ok()? as usize + 1;
         Some(())
     };
-    eventually("it drops behind", || append().filter(|()| cluster.log_text(full).contains("drops behind")));
     (0..200).for_each(|_| eventually("records are accepted", &mut append));
+    eventually("it drops behind", || {
+        put(&cluster, other).ok().filter(|_| cluster.log_text(full).contains("drops behind"))
+    });
     eventually("keys are accepted", || put(&cluster, other).ok());
     eventually("it turns its clients away", || (put(&cluster, full) == Err(tonic::Code::Unavailable)).then_some(()));
     for member in [full, other] {

@@ -308,7 +308,8 @@ async fn dispatch<'a>(
         Request::AddPartitionsToTxn(request) => {
             let response = door.add_partitions_to_txn(rights, request, version).await;
             let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
-            session.failed_to_add = results.any(|result| result.error_code != ErrorCode::NONE);
+            let has_failed = results.any(|result| result.error_code != ErrorCode::NONE);
+            session.failed_to_add = has_failed.then(|| fence::now(&door.bridge));
             out.response(header, &response)
         }
         Request::AddOffsetsToTxn(request) => {
@@ -320,7 +321,12 @@ async fn dispatch<'a>(
             out.response(header, &door.txn_offset_commit(rights, request, version, redirects).await)
         }
         Request::EndTxn(request) => {
-            let may_cancel = std::mem::take(&mut session.failed_to_add) || session.is_librdkafka;
+            let failure = session.failed_to_add.take().filter(|_| !request.committed && !session.is_librdkafka);
+            let may_cancel = failure.is_some() || session.is_librdkafka;
+            if let Some(moment) = failure {
+                // The producer may have committed elsewhere since. It then repeats this request, as a plain abort.
+                fence::rewind(moment);
+            }
             out.response(header, &door.end_txn(rights, request, version, may_cancel).await)
         }
         Request::DescribeTransactions(request) => {
@@ -348,7 +354,17 @@ async fn dispatch<'a>(
         Request::Heartbeat(request) => out.response(header, &door.heartbeat(rights, request).await),
         Request::LeaveGroup(request) => out.response(header, &door.leave_group(rights, request, version).await),
         Request::OffsetCommit(request) => out.response(header, &door.offset_commit(rights, request).await),
-        Request::OffsetFetch(request) => out.response(header, &door.offset_fetch(rights, request, version).await),
+        Request::OffsetFetch(request) => {
+            let mut response = door.offset_fetch(rights, request, version).await;
+            // After NOT_COORDINATOR, librdkafka never starts to read these partitions. After this code it asks again,
+            // and follows the coordinator when a heartbeat fails or the connection ends.
+            for code in response.groups.iter_mut().map(|it| &mut it.error_code).chain([&mut response.error_code]) {
+                if session.is_librdkafka && *code == ErrorCode::NOT_COORDINATOR {
+                    *code = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
+                }
+            }
+            out.response(header, &response)
+        }
         Request::OffsetDelete(request) => out.response(header, &door.offset_delete(rights, request).await),
         Request::ListGroups(request) => out.response(header, &door.list_groups(rights, request).await),
         Request::DescribeGroups(request) => out.response(header, &door.describe_groups(rights, request, version).await),

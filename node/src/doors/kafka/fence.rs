@@ -27,6 +27,9 @@ pub(in crate::doors) struct Progress(Mutex<Snapshot>);
 
 type Snapshot = Arc<Vec<Position>>;
 
+/// What this member had applied at some time.
+pub(super) struct Moment(Snapshot);
+
 #[derive(Clone, Copy, Debug, Default)]
 struct Position {
     epoch: u64,
@@ -117,6 +120,15 @@ pub(super) fn add(bridge: &Bridge, group: GroupId, call: Call) -> Call {
         _ => before.marks,
     };
     Call::write(Op::Fenced((fence, op).into()))
+}
+
+pub(super) fn now(bridge: &Bridge) -> Moment {
+    Moment(bridge.progress.snapshot())
+}
+
+/// Has the current EndTxn refused if its producer has used another connection since that moment.
+pub(super) fn rewind(Moment(then): Moment) {
+    _ = SENDER.try_with(|sender| sender.borrow_mut().before = then);
 }
 
 /// A write with an unknown outcome may still be on its way, and the client's next one must be able to overtake it.

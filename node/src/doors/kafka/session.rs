@@ -30,8 +30,8 @@ pub(super) struct Session<'a> {
     pub(super) principal: Principal,
     /// As the client says in ApiVersions.
     pub(super) is_librdkafka: bool,
-    /// Its last AddPartitionsToTxn has failed, and no EndTxn has followed.
-    pub(super) failed_to_add: bool,
+    /// When its last AddPartitionsToTxn failed, if no EndTxn has followed.
+    pub(super) failed_to_add: Option<super::fence::Moment>,
     /// It has sent a TxnOffsetCommit.
     pub(super) has_sent_offsets: bool,
     logins: Logins<'a>,
@@ -64,7 +64,7 @@ impl<'a> Session<'a> {
             connection: ConnectionId::new(),
             principal,
             is_librdkafka: false,
-            failed_to_add: false,
+            failed_to_add: None,
             has_sent_offsets: false,
             logins,
             accounts,

@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use triune_cache::server::{self, Clock, ConnectionId, Flow, Input, Mode, Server, Settings};
 use triune_transport::Nanos;
 use triune_transport::tcp::starts_tls;
 
 use super::handle::Shared;
 use super::users::UserFeed;
-use crate::doors::{Client, Place, Presence, User};
+use crate::doors::{Client, Place, Presence, Topology, User};
 
 /// What the tasks of the door's thread share.
 pub(super) struct Door {
@@ -33,12 +33,18 @@ pub(super) struct Door {
     ran_at: Cell<Option<Nanos>>,
     /// Until then, connections and input may be left over from a stall.
     backlog_until: Cell<Nanos>,
+    topology: watch::Receiver<Topology>,
     /// One for all connections, so that an idle connection needs little memory.
     read_buffer: RefCell<Vec<u8>>,
 }
 
 impl Door {
-    pub(super) fn new(settings: Settings, clock: Arc<Shared>, users: UserFeed) -> Self {
+    pub(super) fn new(
+        settings: Settings,
+        clock: Arc<Shared>,
+        users: UserFeed,
+        topology: watch::Receiver<Topology>,
+    ) -> Self {
         Self {
             server: RefCell::new(Server::new(settings, &*clock)),
             has_effects: Notify::new(),
@@ -47,6 +53,7 @@ impl Door {
             wakers: RefCell::default(),
             ran_at: Cell::new(None),
             backlog_until: Cell::new(Nanos::ZERO),
+            topology,
             read_buffer: RefCell::new(vec![0; READ_BYTES]),
         }
     }
@@ -64,12 +71,16 @@ impl Door {
     /// stall has just ended: a hang-up behind unread input, or in the listener's queue, shows only a moment later.
     ///
     /// A command that is followed by the end of the input normally runs, as `nc` expects. But after a stall it is more
-    /// likely from a client that has timed out, and has since written newer values through another member.
+    /// likely from a client that has timed out, and has since written newer values through another member, if there is one.
     pub(super) fn notice_stall(&self) -> bool {
         let now = (self.clock.now)();
         if self.ran_at.replace(Some(now)).is_none_or(|at| now.since(at) < STALL_MIN) {
             return now < self.backlog_until.get();
         }
+        if self.topology.borrow().members.len() < 2 {
+            return false;
+        }
+        tracing::warn!("the Redis port stood still for a second or more; dropping the commands of closed connections");
         self.backlog_until.set(now.after(BACKLOG_TIME));
         for (id, _) in self.wakers.borrow().iter().filter(|(_, (_, presence))| presence.has_hung_up()) {
             self.drive(|server, clock| server.step(clock, Input::Closed(*id)));
@@ -219,11 +230,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_may_write_its_whole_pipeline_to_a_narrow_stream_before_it_reads() {
-        let door = Door::new(
-            Settings::default(),
-            Handle::new(|| Nanos::ZERO, Arc::default()).1.shared,
-            UserFeed::new(Arc::default()),
-        );
+        let (clock, bridge) =
+            (Handle::new(|| Nanos::ZERO, Arc::default()).1.shared, Arc::<crate::doors::Bridge>::default());
+        let door = Door::new(Settings::default(), clock, UserFeed::new(Arc::clone(&bridge)), bridge.topology());
         let addr = ([127, 0, 0, 1], 1).into();
         let client = Client { user: User::Anonymous, remote: addr, local: addr, place: Place::default() };
         let ((mut near, far), mut replies) = (duplex(100), String::new());

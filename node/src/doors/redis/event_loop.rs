@@ -37,7 +37,8 @@ pub(super) struct EventLoop {
 
 impl EventLoop {
     pub(super) fn new(settings: Settings, inbox: Inbox, bridge: Arc<Bridge>, transport: Arc<dyn Transport>) -> Self {
-        let door = Rc::new(Door::new(settings, Arc::clone(&inbox.shared), UserFeed::new(Arc::clone(&bridge))));
+        let users = UserFeed::new(Arc::clone(&bridge));
+        let door = Rc::new(Door::new(settings, Arc::clone(&inbox.shared), users, bridge.topology()));
         Self {
             door,
             inbox,

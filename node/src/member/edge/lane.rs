@@ -4,8 +4,9 @@
 //! 2. A definite refusal is given only for a command that is in no log. Otherwise the client gets the result of the
 //!    apply, or an error that leaves the outcome open.
 //! 3. What a leader decides by itself is proposed only to its own replica, in the epoch of the decision.
-//! 4. A client's command goes to the leader that was known when it arrived. For any other copy, the door is first asked
-//!    whether the client still waits. Otherwise the command could take effect after that client's next one.
+//! 4. A client's command goes to the leader that was known when it arrived. For any other copy, or after a long wait for
+//!    the session, the door is first asked whether the client still waits. Otherwise the command could take effect after
+//!    that client's next one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,6 +42,8 @@ pub(super) struct Lane {
     unsent: Vec<u64>,
     /// The leader or the session has changed, so the whole window must be sent.
     resend_all: bool,
+    /// Since then, commands have been waiting for a session or a leader.
+    blocked_at: Option<Nanos>,
     /// The duties that have a command in the window.
     duties: BTreeSet<Duty>,
     /// Clients' commands that were given up.
@@ -62,6 +65,7 @@ impl Lane {
             deferred: BTreeMap::new(),
             unsent: Vec::new(),
             resend_all: false,
+            blocked_at: None,
             duties: BTreeSet::new(),
             failed: 0,
             reads: Reads::new(group, identity.boot),
@@ -284,9 +288,13 @@ impl Lane {
 
     fn send_commands(&mut self, turn: &mut Turn<'_>) {
         let (Some(session), Some(_)) = (self.session, self.role.leader) else {
-            self.resend_all |= !self.unsent.is_empty();
+            if !self.unsent.is_empty() {
+                (self.resend_all, self.blocked_at) = (true, self.blocked_at.or(Some(turn.now)));
+            }
             return self.unsent.clear();
         };
+        // A session that opens promptly must not cost the write of a client that sends and closes, like `nc`.
+        let has_waited = self.blocked_at.take().is_some_and(|at| turn.now >= at.after(RESEND_FIRST));
         if std::mem::take(&mut self.resend_all) {
             self.unsent = self.window.find(|_| true);
         }
@@ -299,7 +307,7 @@ impl Lane {
         for seq in self.unsent.drain(..) {
             let Some(pending) = self.window.get_mut(seq) else { continue };
             if let Waiter::Call(id) = pending.waiter
-                && pending.wanted_in.take() != Some(held.epoch)
+                && (pending.wanted_in.take() != Some(held.epoch) || has_waited)
             {
                 pending.rejected = true;
                 // After a pause, the tick that ends the call may still be to come.

@@ -53,6 +53,23 @@ fn a_write_is_sent_again_only_if_its_client_still_waits() {
 }
 
 #[test]
+fn a_write_that_waited_long_for_the_session_is_sent_only_if_its_client_still_waits() {
+    let mut c = Cluster::ready(3);
+    let n = c.a_follower();
+    c.stop(n);
+    c.mute = Some(Channel::Forward);
+    c.start(n);
+    c.run_for(Nanos::from_secs(1));
+    let (gone, waiting) = (c.ask(n, put("gone", "old")), c.ask(n, put("waiting", "v")));
+    c.run_for(Nanos::from_secs(1));
+    c.nodes[n].departed.push(gone);
+    c.mute = None;
+    c.answer(n, waiting).1.unwrap();
+    c.answer(n, gone).1.unwrap_err();
+    assert_eq!(value_of(c.call(n, get("gone"))), None);
+}
+
+#[test]
 fn a_single_member_serves() {
     let mut c = Cluster::ready(1);
     assert!(matches!(c.call(0, put("k", "v")), Ok(Reply::Kv(kv::Answer::Put(_)))));

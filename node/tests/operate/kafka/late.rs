@@ -188,7 +188,6 @@ fn the_writes_of_clients_that_left_a_paused_member_are_dropped_in_all_protocols(
         let (mut kafka, mut cache) = (greeted(&cluster, paused), [redis(paused), redis(paused)]);
 
         cluster.pause(paused);
-        let since = std::time::Instant::now();
         kafka.send(&produce("t", batch("old")));
         cache[0].send("SET k old\r\n");
         cache[1].send("SELECT 8\r\nSET k old\r\n");
@@ -196,7 +195,7 @@ fn the_writes_of_clients_that_left_a_paused_member_are_dropped_in_all_protocols(
         // This client cancels its call, but keeps the connection. The Redis port only notices stalls of a second.
         let put = PutRequest { key: "k".into(), value: "old".into(), ..Default::default() };
         runtime.block_on(async {
-            let patience = std::time::Duration::from_millis(1200).saturating_sub(since.elapsed());
+            let patience = std::time::Duration::from_millis(1200);
             tokio::time::timeout(patience, KvClient::new(stale.clone()).put(put)).await.unwrap_err();
             crate::until("the put succeeds", || async { crate::put(&fresh, "k", b"new").await.ok() }).await;
         });
@@ -229,6 +228,49 @@ fn a_producer_aborts_and_continues_after_a_full_disk() {
     }
     assert_eq!(call(client, &producer.end(false)).error_code, ErrorCode::INVALID_TXN_STATE, "it has committed");
     assert_eq!(committed_values(client), ["first", "second"]);
+}
+
+#[test]
+fn an_old_failure_to_add_does_not_let_an_abort_succeed_after_a_commit() {
+    let (cluster, leader) = super::start();
+    let ([mut old, mut new], endpoint) = ([(); 2].map(|()| greeted(&cluster, leader)), &cluster.endpoints()[leader]);
+    let mut producer = Producer::new(&mut old);
+    set_nospace_alarm(endpoint, true);
+    assert_ne!(producer.add(&mut old), ErrorCode::NONE);
+    set_nospace_alarm(endpoint, false);
+    succeed(|| producer.add(&mut new));
+    producer.send(&mut new, "committed");
+    succeed(|| call(&mut new, &producer.end(true)).error_code);
+    old.metadata("t", false);
+    let abort = || Some(call(&mut old, &producer.end(false)).error_code).filter(|it| *it != ErrorCode::NOT_COORDINATOR);
+    assert_eq!(eventually("the abort ends", abort), ErrorCode::INVALID_TXN_STATE);
+}
+
+#[test]
+fn a_commit_for_very_many_partitions_does_not_refuse_the_requests_of_others() {
+    let (cluster, leader) = super::start();
+    let client = &mut greeted(&cluster, leader);
+    let producer = Producer::new(client);
+    let mut wide = commit(1);
+    let partition = |partition_index| OffsetCommitRequestPartition { partition_index, ..Default::default() };
+    wide.topics[0].partitions = (0..66_000).map(partition).collect();
+    let other = &mut greeted(&cluster, leader);
+    succeed(|| other.call(&wide).topics[0].partitions[0].error_code);
+    assert_eq!(producer.add(client), ErrorCode::NONE);
+}
+
+#[test]
+fn librdkafka_is_told_to_repeat_an_offset_fetch_that_a_member_cannot_serve() {
+    let (cluster, leader) = super::start();
+    let mut client = connect(&cluster, (leader + 1) % 3);
+    client.call(&ApiVersionsRequest { client_software_name: "librdkafka".into(), ..Default::default() });
+    cluster.pause(leader);
+    cluster.pause((leader + 2) % 3);
+    let request = OffsetFetchRequest { group_id: "g".into(), ..Default::default() };
+    let fetch = || Some(client.call(&request).error_code).filter(|it| *it != ErrorCode::NONE);
+    assert_eq!(eventually("the request fails", fetch), ErrorCode::COORDINATOR_LOAD_IN_PROGRESS);
+    cluster.resume(leader);
+    cluster.resume((leader + 2) % 3);
 }
 
 #[test]

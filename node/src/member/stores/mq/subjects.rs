@@ -81,6 +81,7 @@ impl Op {
             }
             _ => {}
         }
+        fence.marked.truncate(MARKED_MAX);
         (fence != Fence::default()).then_some(fence)
     }
 
@@ -130,12 +131,12 @@ fn of_commit(fence: &mut Fence, OffsetCommitRequest { group_id, member_id, topic
         // Not the subject of its heartbeats, which some clients send through another connection.
         return order(fence, Kind::Offset, (group_id, member_id));
     }
+    fence.marked.push(subject(Kind::Offsets, group_id));
     for topic in topics {
         // A name is hashed once, however many partitions follow it.
         let name = subject(Kind::Offset, (group_id, &topic.name));
         topic.partitions.iter().for_each(|it| order(fence, Kind::Offset, (name, it.partition_index)));
     }
-    fence.marked.push(subject(Kind::Offsets, group_id));
 }
 
 /// Keeps all requests about this subject in order.
@@ -163,3 +164,6 @@ impl Hasher for Sha256 {
         self.0.clone().finish().as_ref().first_chunk().copied().map_or(0, u64::from_le_bytes)
     }
 }
+
+/// One request must not displace the marks of all other clients. This covers the largest deletion of topics.
+const MARKED_MAX: usize = 2048;

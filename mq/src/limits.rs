@@ -1,8 +1,9 @@
 //! The limits that all clients of a queue share, and the rule that divides them.
 //!
 //! 1. Nothing is dropped to make room. At a limit, the request that would add something is refused.
-//! 2. A *taker* may hold at most eight times what is still free. Alone, it stops at 89 %. The largest taker is always
-//!    refused first, and a new one finds room until the limit is all but reached.
+//! 2. A *taker* may hold at most ten times what is still free. Alone, it stops at 91 %. The largest taker is always
+//!    refused first, and a new one gets whatever fits.
+//! 3. Entries from before these rules keep their results: see [`SharedLimits::is_legacy`].
 //!
 //! The log does not say which client sent an entry, and one program may use a new connection and a new name each time.
 //! So a taker is a topic, or a [`family`] of names.
@@ -18,7 +19,7 @@ use crate::{Queue, group, transaction};
 pub struct SharedLimits {
     /// Pairs of an idempotent producer and a partition. Each takes about 300 bytes.
     pub producer_states: usize,
-    /// Including those that have been idle for up to 7 days.
+    /// Including those that have been idle for up to 7 days. An id counts once more for each 64 bytes.
     pub transactional_ids: usize,
     /// Partitions and consumer groups in open transactions.
     pub participants: usize,
@@ -34,6 +35,9 @@ pub struct SharedLimits {
     pub member_bytes: usize,
     /// For the offsets of all consumer groups, and again for the unfinished records of all share groups.
     pub offset_bytes: usize,
+    /// Set while an entry is applied that was logged when the limits were constants. The rules of that time decide it:
+    /// there are no takers, and the oldest producer state and idle transactional ids make room.
+    pub is_legacy: bool,
 }
 
 impl Default for SharedLimits {
@@ -48,6 +52,7 @@ impl Default for SharedLimits {
             quotas: 10_000,
             member_bytes: 256 << 20,
             offset_bytes: 128 << 20,
+            is_legacy: false,
         }
     }
 }
@@ -77,7 +82,13 @@ impl SharedLimits {
             quotas: queue.quotas().iter().len(),
             member_bytes: consumers.members.total().max(shares.members.total()),
             offset_bytes: consumers.offsets.total().max(shares.offsets.total()),
+            is_legacy: false,
         }
+    }
+
+    /// Returns whether topics with such a name may add `more` under the limit `max`.
+    pub(crate) fn admit_topics(&self, ledger: &Ledger, name: &str, more: usize, max: usize) -> bool {
+        if self.is_legacy { ledger.total + more <= max } else { ledger.has_room(family(name), more, max) }
     }
 }
 
@@ -96,8 +107,8 @@ impl Ledger {
 
     /// Returns whether the taker may add `more` under the limit `max`.
     pub fn has_room(&self, taker: u64, more: usize, max: usize) -> bool {
-        let own = self.by_taker.get(&taker).copied().unwrap_or(0) + more;
-        max.checked_sub(self.total + more).is_some_and(|free| own.div_ceil(8) <= free.saturating_add(1))
+        let Some(free) = max.checked_sub(self.total + more) else { return false };
+        self.by_taker.get(&taker).is_none_or(|own| (own + more).div_ceil(SHARE) <= free.saturating_add(1))
     }
 
     /// Records that something of the taker has changed its size from `old` to `new`.
@@ -117,14 +128,27 @@ impl Ledger {
 ///
 /// It decides the results of entries, so it is part of the log's format.
 pub fn family(name: &str) -> u64 {
-    let is_generated = |word: &[u8]| {
-        word.iter().all(u8::is_ascii_hexdigit) || (word.len() >= 16 && word.iter().any(u8::is_ascii_digit))
-    };
     let words = name.as_bytes().split(u8::is_ascii_punctuation).filter(|word| !is_generated(word));
     // FNV-1a.
     let letters = words.flatten().filter(|byte| !byte.is_ascii_digit());
     letters.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
+
+/// Recognizes numbers, hexadecimal words, the suffixes of Kubernetes, and most words in base 36 or 64.
+fn is_generated(word: &[u8]) -> bool {
+    let after_digits =
+        || word.iter().zip(word.iter().skip(1)).filter(|(a, b)| a.is_ascii_digit() && !b.is_ascii_digit());
+    let capitals = word.iter().filter(|byte| byte.is_ascii_uppercase()).count();
+    let is_jumbled = after_digits().count() + usize::from(word.last().is_some_and(u8::is_ascii_digit)) > 1
+        || after_digits().any(|(_, next)| next.is_ascii_lowercase())
+        || (capitals * 3 > word.len() && word.iter().any(u8::is_ascii_lowercase));
+    word.iter().all(u8::is_ascii_hexdigit)
+        || (word.len() >= 5 && word.is_ascii() && !word.iter().any(|byte| b"aeiouAEIOU".contains(byte)))
+        || (word.len() >= 8 && is_jumbled)
+}
+
+/// One taker may hold this many times what is still free. It is part of the log's format.
+const SHARE: usize = 10;
 
 #[cfg(test)]
 mod tests {
@@ -143,8 +167,9 @@ mod tests {
                 })
                 .count()
         });
-        assert_eq!(taken, [8_000, 889, 99]);
-        assert!(ledger.has_room(4, 11, 9_000) && !ledger.has_room(4, 13, 9_000) && !ledger.has_room(4, 1, 10));
+        assert_eq!(taken, [8_182, 744, 68]);
+        assert!(ledger.has_room(4, 6, 9_000) && !ledger.has_room(4, 7, 9_000) && !ledger.has_room(4, 1, 10));
+        assert!(Ledger::default().has_room(1, 1_000, 1_000), "a first request may take all");
     }
 
     #[test]
@@ -155,6 +180,11 @@ mod tests {
             ["worker7", "worker812"],
             ["reply.V1StGXR8Z5jdHi6BmyT", "reply.4f90d13a42Zq8uWxKpLm"],
             ["sink-orders-1", "sink-orders-2"],
+            ["pod-7d9f8b6c5-xkqzp", "pod-5wv6c8tzq4-b2m7n"],
+            ["tab.k3j9xq0ole2", "tab.uoqpa7wmeiz"],
+            ["session.QaZxEwRtUiOpLkJhGfDsAm", "session.3qEoPu9aXi"],
+            ["OrdersServiceV2Consumer", "OrdersServiceV3Consumer"],
+            ["0b1e6f3c-face-4d1a-9c55-2f7e8a9b0c1d", "17"],
         ];
         assert!(families.iter().all(|[one, other]| family(one) == family(other)));
         assert_eq!(std::collections::BTreeSet::from(families.map(|[one, _]| family(one))).len(), families.len());

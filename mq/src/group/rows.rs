@@ -132,7 +132,14 @@ impl Rows {
     /// Fails with `too_large` if the group has reached its own limit. At the shared limit, clients retry the error.
     pub(crate) fn check_room(&self, group_id: &str, budget: Budget, too_large: ErrorCode) -> Result<(), ErrorCode> {
         let (own, taker) = (self.by_group.get(group_id).copied().unwrap_or_default(), family(group_id));
-        let fits_members = self.members.has_room(taker, 1, self.limits.member_bytes);
+        if self.limits.is_legacy {
+            return if self.were_full(own, budget) { Err(too_large) } else { Ok(()) };
+        }
+        // A small group that is at work does not wait for the rest of its family.
+        let has_room = |ledger: &Ledger, bytes, max| {
+            ledger.has_room(taker, 1, max) || (own.offsets > 0 && bytes < SMALL_GROUP_BYTES && ledger.total() < max)
+        };
+        let fits_members = has_room(&self.members, own.members, self.limits.member_bytes);
         let (is_too_large, fits) = match budget {
             Budget::Members => (own.members >= GROUP_MEMBER_BYTES_MAX, fits_members),
             Budget::Offsets => {
@@ -140,7 +147,7 @@ impl Rows {
                 let has_header = own.members > 0 || fits_members;
                 (
                     own.offsets >= GROUP_OFFSET_BYTES_MAX,
-                    has_header && self.offsets.has_room(taker, 1, self.limits.offset_bytes),
+                    has_header && has_room(&self.offsets, own.offsets, self.limits.offset_bytes),
                 )
             }
         };
@@ -149,6 +156,16 @@ impl Rows {
             (false, false) => Err(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS),
             (false, true) => Ok(()),
         }
+    }
+
+    /// The rule for [legacy](SharedLimits::is_legacy) entries.
+    fn were_full(&self, usage: Usage, budget: Budget) -> bool {
+        let (own, total, quarter) = match budget {
+            Budget::Members => (usage.members, self.members.total(), self.limits.member_bytes / 4),
+            Budget::Offsets if usage.members == 0 && self.were_full(usage, Budget::Members) => return true,
+            Budget::Offsets => (usage.offsets, self.offsets.total(), self.limits.offset_bytes / 4),
+        };
+        own >= quarter || total >= quarter * if own < SMALL_GROUP_BYTES { 4 } else { 3 }
     }
 
     fn replace(&mut self, group_id: &str, key: Key<'_>, old: (u64, usize), new: (u64, usize)) {
@@ -169,6 +186,8 @@ impl Rows {
     }
 }
 
+/// About 200 offsets or 100 members.
+const SMALL_GROUP_BYTES: usize = 64 << 10;
 /// These two bound the work and the response of a request that concerns one group.
 const GROUP_MEMBER_BYTES_MAX: usize = 64 << 20;
 const GROUP_OFFSET_BYTES_MAX: usize = 32 << 20;

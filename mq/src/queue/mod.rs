@@ -7,7 +7,7 @@
 //! 1. Results and the digest depend only on the sequence of changes and their arguments, not on checkpoints or reads.
 //! 2. Offsets are assigned without gaps from 0. Only `cleanup` removes records.
 //! 3. Memory holds a suffix of each partition, and the store holds at least the rest.
-//! 4. A change that fails has no effect, except that old producer state may expire.
+//! 4. A change that fails has no effect, except that old producer state may expire, and a refusal be remembered.
 
 pub(crate) mod cleanup;
 pub(crate) mod delay;
@@ -48,7 +48,7 @@ use self::topics::{NewTopic, TopicChange, TopicDescription, Topics};
 use crate::batch::BatchView;
 use crate::share::Shares;
 use crate::wire::ErrorCode;
-use crate::{Batch, QueueError, SharedLimits, tables};
+use crate::{Batch, QueueError, Sequence, SharedLimits, tables};
 
 /// Topics, their records and the state of idempotent producers.
 #[derive(Debug)]
@@ -134,6 +134,12 @@ struct Totals {
     hold_id: u64,
     #[prost(uint64, tag = "22")]
     held_until_ms: u64,
+    /// When a topic beyond its share last got a new producer state.
+    #[prost(uint64, tag = "40")]
+    paced_ms: u64,
+    /// When a first batch was last refused and could not be remembered.
+    #[prost(uint64, optional, tag = "41")]
+    unremembered_secs: Option<u64>,
 }
 
 impl Totals {
@@ -312,12 +318,8 @@ impl Queue {
             return Err(QueueError::OffsetOutOfRange);
         }
         if let Some(sequence) = batch.sequence() {
-            if !self.producers.has_room(id, sequence.producer_id, self.topics.limits.producer_states) {
-                // This may be the only producer that is still sending, so its retries must make the room.
-                self.expire_producers(now_ms);
-                return Err(QueueError::TooManyProducers);
-            }
             let remembered_from = self.totals.remembered_from.max(topic.remembered_from);
+            let is_paced = self.admit_producer(id, sequence, now_ms)?;
             // A shard does not know how many ids the others have issued.
             let issued_below = if self.totals.shard.is_some() { i64::MAX / 2 } else { self.totals.next_producer_id };
             let remembered = (remembered_from..issued_below).contains(&sequence.producer_id);
@@ -333,6 +335,9 @@ impl Queue {
                 return Err(OUTSIDE_TRANSACTION);
             }
             self.producers.record(id, sequence, span, now_ms);
+            if is_paced {
+                self.totals.paced_ms = now_ms;
+            }
             // An id from another cluster must never be issued here: its new owner's batches would pass for duplicates.
             // Shards avoid such ids by their random start, so they follow only the nearby ids of the other shards.
             let reach = if self.totals.shard.is_some() { shard::PRODUCER_IDS_APART_MAX } else { i64::MAX };
@@ -399,8 +404,53 @@ impl Queue {
         (self.topics.limits, self.shares.rows.limits) = (limits, limits);
     }
 
+    /// Keeps the next batches of the producer from overtaking one that was refused for lack of room.
+    pub(crate) fn await_retry(&mut self, append: &Append, now_ms: u64) {
+        if let Ok(id) = self.topics.partition(&append.topic, append.partition)
+            && let Some(sequence) = append.batch.view().sequence()
+            && !self.producers.has_state(id, sequence.producer_id)
+        {
+            self.refuse_first_batch(id, sequence, now_ms);
+        }
+    }
+
+    /// Checks that the producer has state or may get it. Returns whether that uses up the turn of the crowded topics.
+    fn admit_producer(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) -> Result<bool, QueueError> {
+        let SharedLimits { producer_states: max, is_legacy, .. } = self.topics.limits;
+        if is_legacy || self.producers.has_state(id, sequence.producer_id) {
+            return Ok(false);
+        }
+        let has_room = self.producers.has_room(id, max);
+        let is_admitted = match self.producers.overtakes(id, sequence, now_ms) {
+            Some(true) => false,
+            Some(false) => {
+                let waited_ms = now_ms.saturating_sub(self.totals.paced_ms);
+                has_room || self.producers.pace_ms(max).is_some_and(|pace_ms| waited_ms >= pace_ms)
+            }
+            None => {
+                let knows_all = self.totals.unremembered_secs.is_none_or(|secs| producers::is_given_up(secs, now_ms));
+                has_room && (knows_all || sequence.first == 0)
+            }
+        };
+        if is_admitted {
+            return Ok(!has_room);
+        }
+        self.refuse_first_batch(id, sequence, now_ms);
+        Err(QueueError::TooManyProducers)
+    }
+
+    fn refuse_first_batch(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) {
+        // This may be the only producer that is still sending, so its retries must make the room.
+        self.expire_producers(now_ms);
+        if self.producers.overtakes(id, sequence, now_ms) != Some(true)
+            && !self.producers.await_retry(id, sequence, now_ms)
+        {
+            self.totals.unremembered_secs = Some(now_ms / 1000);
+        }
+    }
+
     fn expire_producers(&mut self, now_ms: u64) {
-        let dropped = self.producers.expire(now_ms);
+        let dropped = self.producers.expire(now_ms, self.topics.limits.is_legacy);
         self.totals.remembered_from = self.totals.remembered_from.max(self.id_above(dropped));
     }
 

@@ -9,7 +9,9 @@
 //!
 //! A producer's first batch must start at 0, or a lost first batch would go unnoticed. If the producer's state may have
 //! been dropped, any sequence number is accepted. State is dropped only after a day without appends, or with its
-//! topic. When there is too much of it, the topic that has most accepts no further producers.
+//! topic. When there is too much of it, the topic that has most accepts further producers only slowly.
+//!
+//! So a refused first batch must be remembered for a while: the next one may be on its way, and find room.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +31,9 @@ pub(super) struct Producers {
     by_age: BTreeSet<(u64, Key)>,
     /// By the topic's number.
     counts: Ledger,
+    /// The refused first batch of pairs that have no state.
+    awaited: BTreeMap<Key, Producer>,
+    awaited_by_age: BTreeSet<(u64, Key)>,
     dirty: BTreeSet<Key>,
 }
 
@@ -43,6 +48,9 @@ struct Producer {
     /// The time of the last append. Whole seconds spare most appends an update of `by_age`.
     #[prost(uint64, tag = "3")]
     used_secs: u64,
+    /// Nothing is stored yet. A batch with this first sequence number was refused at `used_secs`.
+    #[prost(int32, optional, tag = "4")]
+    awaited: Option<i32>,
 }
 
 /// The sequence numbers of a batch, and its place in the partition.
@@ -74,6 +82,11 @@ impl Producers {
         let mut all = Self::default();
         rows::load(view, tables::PRODUCERS, |key, producer: Producer| {
             let key = PartitionId::from_key_with(key)?;
+            if producer.awaited.is_some() {
+                all.awaited_by_age.insert((producer.used_secs, key));
+                all.awaited.insert(key, producer);
+                return Some(());
+            }
             all.by_age.insert((producer.used_secs, key));
             all.by_key.insert(key, producer);
             all.counts.resize(key.0.topic, 0, 1);
@@ -96,8 +109,43 @@ impl Producers {
         })
     }
 
-    pub(super) fn has_room(&self, id: PartitionId, producer_id: i64, states_max: usize) -> bool {
-        self.counts.has_room(id.topic, 1, states_max) || self.by_key.contains_key(&(id, producer_id))
+    pub(super) fn has_state(&self, id: PartitionId, producer_id: i64) -> bool {
+        self.by_key.contains_key(&(id, producer_id))
+    }
+
+    pub(super) fn has_room(&self, id: PartitionId, states_max: usize) -> bool {
+        self.counts.has_room(id.topic, 1, states_max)
+    }
+
+    /// The time between new states of topics that have had their share. At this pace, the rest never runs out.
+    pub(super) fn pace_ms(&self, states_max: usize) -> Option<u64> {
+        let free = states_max.saturating_sub(self.len());
+        (IDLE_SECS_MAX * 1000).checked_div(free as u64)
+    }
+
+    /// Returns whether the batch follows a refused one, or `None` if no refusal is remembered.
+    pub(super) fn overtakes(&self, id: PartitionId, sequence: Sequence, now_ms: u64) -> Option<bool> {
+        let refused = self.awaited.get(&(id, sequence.producer_id)).filter(|it| !is_given_up(it.used_secs, now_ms))?;
+        let distance = sequence.first.wrapping_sub(refused.awaited?) & i32::MAX;
+        Some(if refused.epoch == i32::from(sequence.epoch) {
+            (1..1 << 30).contains(&distance)
+        } else {
+            sequence.first != 0
+        })
+    }
+
+    /// Remembers a refused first batch. Returns false if there are too many.
+    pub(super) fn await_retry(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) -> bool {
+        let (key, used_secs) = ((id, sequence.producer_id), now_ms / 1000);
+        self.stop_awaiting(key);
+        if self.awaited.len() >= AWAITED_MAX {
+            return false;
+        }
+        let (epoch, awaited) = (sequence.epoch.into(), Some(sequence.first));
+        self.awaited.insert(key, Producer { epoch, batches: Vec::new(), used_secs, awaited });
+        self.awaited_by_age.insert((used_secs, key));
+        self.dirty.insert(key);
+        true
     }
 
     /// Returns the earlier batch if this one repeats it. `remembered`: no state of this producer was ever dropped.
@@ -126,6 +174,7 @@ impl Producers {
 
     pub(super) fn record(&mut self, id: PartitionId, sequence: Sequence, span: Span, now_ms: u64) {
         let (key, now_secs) = ((id, sequence.producer_id), now_ms / 1000);
+        self.stop_awaiting(key);
         let producer = self.by_key.entry(key).or_default();
         self.counts.resize(id.topic, 0, producer.batches.is_empty().into());
         if producer.batches.is_empty() || producer.used_secs != now_secs {
@@ -144,8 +193,13 @@ impl Producers {
     }
 
     /// Drops up to two states, one more than an append adds. Returns the highest producer id among them.
-    pub(super) fn expire(&mut self, now_ms: u64) -> Option<i64> {
-        (0..2).filter_map(|_| self.expire_oldest(now_ms / 1000)).max()
+    pub(super) fn expire(&mut self, now_ms: u64, is_legacy: bool) -> Option<i64> {
+        for _ in 0..2 {
+            if let Some(&(_, key)) = self.awaited_by_age.first().filter(|(secs, _)| is_given_up(*secs, now_ms)) {
+                self.stop_awaiting(key);
+            }
+        }
+        (0..2).filter_map(|_| self.expire_oldest(now_ms / 1000, is_legacy)).max()
     }
 
     /// Returns the highest producer id that had state in the topic.
@@ -163,13 +217,22 @@ impl Producers {
 
     pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
         for key @ (id, producer_id) in std::mem::take(&mut self.dirty) {
-            batch.ops.push((tables::PRODUCERS, id.key_with(producer_id), self.by_key.get(&key).map(rows::encode)));
+            let row = self.by_key.get(&key).or_else(|| self.awaited.get(&key));
+            batch.ops.push((tables::PRODUCERS, id.key_with(producer_id), row.map(rows::encode)));
         }
     }
 
-    fn expire_oldest(&mut self, now_secs: u64) -> Option<i64> {
+    fn stop_awaiting(&mut self, key: Key) {
+        if let Some(refused) = self.awaited.remove(&key) {
+            self.awaited_by_age.remove(&(refused.used_secs, key));
+            self.dirty.insert(key);
+        }
+    }
+
+    fn expire_oldest(&mut self, now_secs: u64, is_legacy: bool) -> Option<i64> {
         let (used_secs, key) = *self.by_age.first()?;
-        if now_secs.saturating_sub(used_secs) <= IDLE_SECS_MAX {
+        let makes_room = is_legacy && self.len() > LEGACY_STATES_MAX;
+        if !makes_room && now_secs.saturating_sub(used_secs) <= IDLE_SECS_MAX {
             return None;
         }
         self.by_age.pop_first();
@@ -178,6 +241,11 @@ impl Producers {
         self.dirty.insert(key);
         Some(key.1)
     }
+}
+
+/// Whether a producer would have repeated a refused batch by now.
+pub(super) const fn is_given_up(refused_secs: u64, now_ms: u64) -> bool {
+    (now_ms / 1000).saturating_sub(refused_secs) > AWAITED_SECS_MAX
 }
 
 const fn advance(sequence: i32, by: i32) -> i32 {
@@ -189,3 +257,9 @@ const BATCHES_MAX: usize = 5;
 
 /// The default of Kafka's `producer.id.expiration.ms`.
 const IDLE_SECS_MAX: u64 = 24 * 60 * 60;
+
+/// Far longer than a request can be on its way.
+const AWAITED_SECS_MAX: u64 = 15 * 60;
+/// Bounds their memory at roughly 20 MB.
+const AWAITED_MAX: usize = 100_000;
+const LEGACY_STATES_MAX: usize = 250_000;

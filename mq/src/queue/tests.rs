@@ -95,7 +95,8 @@ fn topics_respect_names_and_limits() {
         assert_eq!(create(&mut queue, "u", partitions), Err(QueueError::InvalidPartitions));
     }
     (0..8).for_each(|n| drop(create(&mut queue, &format!("job-{n}"), 10_000).unwrap()));
-    assert_eq!(create(&mut queue, "job-8", 10_000), Err(QueueError::TooManyPartitions));
+    create(&mut queue, "job-8", 2_000).unwrap();
+    assert_eq!(create(&mut queue, "job-9", 10_000), Err(QueueError::TooManyPartitions));
     let before = queue.topic("t").unwrap();
     restart(&mut queue);
     create(&mut queue, "orders", 5_000).unwrap();
@@ -170,7 +171,7 @@ fn at_the_limit_the_topic_with_most_producers_waits_until_they_expire() {
     (0..8).for_each(|_| _ = write_widely(&mut queue, 10, 0));
     restart(&mut queue);
     queue.set_limits(SharedLimits { producer_states: 100, ..SharedLimits::default() });
-    assert_eq!([(); 2].map(|()| write_widely(&mut queue, 10, 1_000)), [9, 0]);
+    assert_eq!([(); 3].map(|()| write_widely(&mut queue, 10, 1_000)), [10, 1, 0]);
     let batch = Batch::build(&[record(1)], Some(Sequence { producer_id: 0, epoch: 0, first: 1 }));
     assert!(queue.append(&Append { topic: "wide".into(), partition: 0, batch }, 1_000).is_ok(), "it has state");
     let new = queue.init_producer();
@@ -179,6 +180,55 @@ fn at_the_limit_the_topic_with_most_producers_waits_until_they_expire() {
     queue.delete_topic("wide").unwrap();
     create(&mut queue, "wide", 80).unwrap();
     assert_eq!(write_widely(&mut queue, 80, day_ms), 80);
+}
+
+/// Fills the share of `t` under a limit of 100 states.
+fn crowd(queue: &mut Queue, now_ms: u64) {
+    queue.set_limits(SharedLimits { producer_states: 100, ..SharedLimits::default() });
+    for _ in 0..91 {
+        let id = queue.init_producer();
+        send(queue, (id, 0, 0), now_ms).unwrap();
+    }
+}
+
+#[test]
+fn a_first_batch_that_is_refused_at_the_limit_is_not_overtaken() {
+    for (first, refusals_before) in [(0, 0), (i32::MAX, 0), (0, 100_000)] {
+        let ((mut queue, _), day_ms, no_room) = (setup(), 86_401_000, Err(QueueError::TooManyProducers));
+        let (id, second) = (queue.init_producer(), first.wrapping_add(2) & i32::MAX);
+        crowd(&mut queue, 0);
+        (0..refusals_before).for_each(|n| assert_eq!(send(&mut queue, (1_000 + n, 0, 0), day_ms - 1_000), no_room));
+        // The refusal itself lets old state expire.
+        assert_eq!(send(&mut queue, (id, 0, first), day_ms), no_room);
+        restart(&mut queue);
+        assert_eq!(send(&mut queue, (id, 0, second), day_ms), no_room);
+        assert_eq!([first, second].map(|first| send(&mut queue, (id, 0, first), day_ms)), [Ok(182), Ok(184)]);
+    }
+}
+
+#[test]
+fn at_the_limit_a_crowded_topic_takes_new_producers_slowly() {
+    let ((mut queue, _), now_ms, no_room) = (setup(), 1 << 40, Err(QueueError::TooManyProducers));
+    crowd(&mut queue, now_ms);
+    let (one, other) = (queue.init_producer(), queue.init_producer());
+    assert_eq!(
+        [one, one, other, other].map(|id| send(&mut queue, (id, 0, 0), now_ms)),
+        [no_room, Ok(182), no_room, no_room]
+    );
+    let turn_ms = now_ms + 86_400_000 / 8;
+    assert_eq!([turn_ms - 1, turn_ms].map(|now_ms| send(&mut queue, (other, 0, 0), now_ms)), [no_room, Ok(184)]);
+}
+
+#[test]
+fn legacy_entries_keep_their_limits() {
+    let (mut queue, _) = setup();
+    queue.set_limits(SharedLimits { is_legacy: true, producer_states: 1, ..SharedLimits::default() });
+    create(&mut queue, "wide", 1_000).unwrap();
+    (0..9).for_each(|n| drop(create(&mut queue, &format!("job-{n}"), 10_000).unwrap()));
+    create(&mut queue, "job-9", 8_998).unwrap();
+    assert_eq!(create(&mut queue, "u", 1), Err(QueueError::TooManyPartitions));
+    (0..251).for_each(|_| assert_eq!(write_widely(&mut queue, 1_000, 0), 1_000));
+    assert_eq!(queue.stats().producers, 250_000);
 }
 
 #[test]

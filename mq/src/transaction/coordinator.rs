@@ -55,6 +55,9 @@ impl Coordinator {
         } else {
             self.branches.check(id, producer, &[partition])
         };
+        if admitted == Err(NO_ROOM) {
+            all.queue.await_retry(append, all.stamp_ms);
+        }
         admitted.map_err(|code| match code {
             ErrorCode::PRODUCER_FENCED => QueueError::StaleProducerEpoch,
             NO_ROOM => QueueError::TooManyParticipants,
@@ -192,16 +195,23 @@ impl Coordinator {
             return Ok(());
         }
         for (used_ms, oldest) in self.idle.iter().take(2).cloned().collect::<Vec<_>>() {
-            if stamp_ms.saturating_sub(used_ms) >= IDLE_MS_MAX {
+            let idle_ms_max = if self.is_legacy_and_full() { TIMEOUT_MS_MAX as u64 } else { IDLE_MS_MAX };
+            if stamp_ms.saturating_sub(used_ms) >= idle_ms_max {
                 self.remove(&oldest);
                 self.dirty.insert(oldest);
             }
         }
-        if !self.ids.has_room(family(id), 1, self.limits.transactional_ids) {
+        if self.is_legacy_and_full() {
+            return Err(ErrorCode::COORDINATOR_NOT_AVAILABLE);
+        } else if !self.limits.is_legacy && !self.ids.has_room(family(id), weight(id), self.limits.transactional_ids) {
             return Err(NO_ROOM);
         }
         self.insert(id, Transaction::default());
         Ok(())
+    }
+
+    fn is_legacy_and_full(&self) -> bool {
+        self.limits.is_legacy && self.by_id.len() >= LEGACY_IDS_MAX
     }
 
     fn add_partitions(
@@ -275,6 +285,11 @@ impl Coordinator {
             return Err(ErrorCode::INVALID_TXN_STATE);
         } else if present.len() + wanted.len() > PARTICIPANTS_MAX {
             return Err(ErrorCode::POLICY_VIOLATION);
+        } else if self.limits.is_legacy {
+            let (max, is_large) = (self.limits.participants, present.len() + wanted.len() > PARTICIPANTS_MAX / 100);
+            if self.participants.total() + wanted.len() + if is_large { max / 4 } else { 0 } > max {
+                return Err(ErrorCode::POLICY_VIOLATION);
+            }
         } else if !self.participants.has_room(family(id), wanted.len(), self.limits.participants) {
             return Err(NO_ROOM);
         }
@@ -307,7 +322,7 @@ impl Coordinator {
 
     fn insert(&mut self, id: &str, transaction: Transaction) {
         self.digest = self.digest.wrapping_add(transaction.hash(id));
-        self.ids.resize(family(id), 0, 1);
+        self.ids.resize(family(id), 0, weight(id));
         self.participants.resize(family(id), 0, transaction.participants.len());
         if !transaction.is_ongoing() {
             self.idle.insert((transaction.used_ms, id.to_owned()));
@@ -318,13 +333,19 @@ impl Coordinator {
     fn remove(&mut self, id: &str) -> Option<Transaction> {
         let (id, transaction) = self.by_id.remove_entry(id)?;
         self.digest = self.digest.wrapping_sub(transaction.hash(&id));
-        self.ids.resize(family(&id), 1, 0);
+        self.ids.resize(family(&id), weight(&id), 0);
         self.participants.resize(family(&id), transaction.participants.len(), 0);
         self.idle.remove(&(transaction.used_ms, id));
         Some(transaction)
     }
 }
 
+/// A long id counts as several, so that the limit bounds the memory.
+const fn weight(id: &str) -> usize {
+    1 + id.len() / 64
+}
+
+const LEGACY_IDS_MAX: usize = 100_000;
 /// At a shared limit. Producers retry it.
 const NO_ROOM: ErrorCode = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
 const UNKNOWN_ID: ErrorCode = ErrorCode::INVALID_PRODUCER_ID_MAPPING;

@@ -343,7 +343,17 @@ fn a_program_with_a_new_group_for_each_start_leaves_room_for_others() {
     let codes: Vec<_> = (0..100).map(|n| commit_widely(broker, &format!("console-consumer-{n}"), 4)).collect();
     assert_eq!([codes[50], codes[99]], [ErrorCode::NONE, ErrorCode::COORDINATOR_LOAD_IN_PROGRESS]);
     assert_eq!(commit_widely(broker, "billing", 4), ErrorCode::NONE);
+    assert_eq!(commit_widely(broker, "console-consumer-0", 5), ErrorCode::NONE, "it is small and at work");
     assert_eq!(joined(broker.apply(Op::Join(join("")))).generation_id, 1);
+}
+
+#[test]
+fn legacy_commits_keep_their_limits() {
+    let broker = &mut Broker::new();
+    broker.coordinator.rows.limits =
+        crate::SharedLimits { offset_bytes: 1 << 20, is_legacy: true, ..Default::default() };
+    let codes: Vec<_> = (0..100).map(|n| commit_widely(broker, &format!("console-consumer-{n}"), 4)).collect();
+    assert_eq!([codes[62], codes[99]], [ErrorCode::NONE, ErrorCode::INVALID_COMMIT_OFFSET_SIZE]);
 }
 
 #[test]

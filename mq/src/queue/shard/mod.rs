@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use self::message::Message;
 use super::Queue;
 use super::topics::{NewTopic, Topic};
-use crate::{Append, Batch, QueueError, Setting, family, partition_for_key};
+use crate::{Append, Batch, QueueError, Setting, partition_for_key};
 
 /// Every shard has a copy of the topic table, so more would cost memory and spread the work no further.
 pub const SHARDS_MAX: u32 = 64;
@@ -151,7 +151,8 @@ impl Queue {
     /// Checks that all shards have room for `new` more topics with such a name.
     pub(super) fn check_copies(&self, name: &str, new: usize) -> Result<(), QueueError> {
         let topics_max = self.topics.limits.topic_copies / self.shard().count as usize;
-        if self.topics.count.has_room(family(name), new, topics_max) { Ok(()) } else { Err(QueueError::TooManyTopics) }
+        let fits = self.topics.limits.admit_topics(&self.topics.count, name, new, topics_max);
+        if fits { Ok(()) } else { Err(QueueError::TooManyTopics) }
     }
 
     /// Sends a topic's row to the other shards.

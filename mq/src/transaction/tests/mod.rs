@@ -301,11 +301,11 @@ fn at_a_shared_limit_the_largest_family_waits_and_no_id_is_forgotten() {
     let idle = broker.init("idle");
     broker.proposals_after(3_600_000);
     let sinks: Vec<_> = (0..100).map(|n| broker.act(&format!("sink-{n}"), Producer::default(), INIT)).collect();
-    assert!(sinks[87].is_ok() && sinks[88..].iter().all(|result| *result == no_room));
+    assert!(sinks[89].is_ok() && sinks[90..].iter().all(|result| *result == no_room));
 
     broker.create("wide", 100);
     let [large, waiting] = [sinks[0].unwrap(), sinks[1].unwrap()];
-    broker.act("sink-0", large, add("wide", 0..89)).unwrap();
+    broker.act("sink-0", large, add("wide", 0..91)).unwrap();
     assert_eq!(broker.act("sink-1", waiting, add("t", [0])), no_room);
     assert_eq!(broker.send("sink-1", &record(waiting, 0, 1)), Err(QueueError::TooManyParticipants));
     for (id, producer) in [("idle", idle), ("new", broker.init("new"))] {
@@ -313,6 +313,20 @@ fn at_a_shared_limit_the_largest_family_waits_and_no_id_is_forgotten() {
     }
     broker.act("sink-0", large, COMMIT).unwrap();
     broker.send("sink-1", &record(waiting, 0, 1)).unwrap();
+}
+
+#[test]
+fn long_ids_count_more_and_legacy_transactions_keep_their_limits() {
+    let mut broker = Broker::new(true);
+    broker.coordinator.limits = crate::SharedLimits { transactional_ids: 10, participants: 100, ..Default::default() };
+    let long = "n".repeat(640);
+    assert_eq!(broker.act(&long, Producer::default(), INIT), Err(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS));
+    broker.coordinator.limits.is_legacy = true;
+    let producer = broker.init(&long);
+    broker.create("wide", 100);
+    broker.act(&long, producer, add("wide", 0..50)).unwrap();
+    broker.act(&long, producer, add("wide", 50..100)).unwrap();
+    assert_eq!(broker.act(&long, producer, add("t", [0])), Err(ErrorCode::POLICY_VIOLATION));
 }
 
 #[test]

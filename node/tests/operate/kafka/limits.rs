@@ -152,16 +152,16 @@ fn at_a_shared_limit_the_largest_taker_waits_and_nothing_is_forgotten() {
     };
     let early = first_batch_of_a_new_producer(client, "t");
     assert_eq!(client.produce(&early), Ok(0));
-    for number in 0..90 {
+    for number in 0..92 {
         let request = first_batch_of_a_new_producer(client, "crowded");
         assert_eq!(
             client.produce(&request),
-            if number < 88 { Ok(number) } else { Err(ErrorCode::KAFKA_STORAGE_ERROR) }
+            if number < 90 { Ok(number) } else { Err(ErrorCode::KAFKA_STORAGE_ERROR) }
         );
     }
     let late = first_batch_of_a_new_producer(client, "t");
     assert_eq!([client.produce(&early), client.produce(&late)], [Ok(0), Ok(1)]);
-    eventually("the use is reported", || (level("used", "mq.producer_states_max")? == 90).then_some(()));
+    eventually("the use is reported", || (level("used", "mq.producer_states_max")? == 92).then_some(()));
 
     client.0.write_all(&[&(3_u32 << 20).to_be_bytes()[..], &vec![0; 5 << 19]].concat()).unwrap();
     eventually("the request counts", || (level("used", "kafka.large_requests_bytes_max")? == 3 << 20).then_some(()));

@@ -223,7 +223,7 @@ mod tests {
     fn the_sessions_of_one_group_leave_room_for_others() {
         let sessions = Sessions::new(1 << 20);
         let open = |name| sessions.open(&name, ConnectionId::new(), 1);
-        assert_eq!((0..300).filter(|member| open(name(*member)).is_ok()).count(), 186);
+        assert_eq!((0..300).filter(|member| open(name(*member)).is_ok()).count(), 190);
         assert_eq!([open(name(300)), open(("other".into(), "0".into()))], [REFUSED, Ok(())]);
     }
 

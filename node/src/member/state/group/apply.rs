@@ -122,6 +122,9 @@ impl Group {
         let control = ControlOp::decode(&head).map_err(|error| self.unreadable(error))?;
         let (id, index) = (envelope.id, position.index);
         self.advance_time(&envelope);
+        // The queue's limits became settings together with version 2 of the envelope.
+        let is_legacy = envelope.day_offset_ms.is_none();
+        self.stores.with(&mut self.outbox, |queue, _| MqStore::use_legacy_limits(queue, is_legacy));
         let tag =
             SessionTag { session: SessionId(id.session), seq: Seq(id.seq), acked_below: Seq(envelope.acked_below) };
         // Only the group's own operations, which are idempotent, can do without a session.

@@ -332,6 +332,13 @@ impl Engine for MqStore {
 }
 
 impl MqStore {
+    /// Chooses the rules for the next entry. See [`SharedLimits::is_legacy`].
+    pub(crate) fn use_legacy_limits(&mut self, is_legacy: bool) {
+        if std::mem::replace(&mut self.shared_limits.is_legacy, is_legacy) != is_legacy {
+            self.shared_limits.apply(&mut self.queue, &mut self.groups.coordinator, &mut self.transactions.coordinator);
+        }
+    }
+
     pub(crate) const fn set_day_offset(&mut self, offset_ms: i64) {
         self.queue.set_day_offset(offset_ms);
     }

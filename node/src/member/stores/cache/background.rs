@@ -6,13 +6,13 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
-use triune_cache::{Batch, Checkpoint, DeadRows, Durable, Replies};
-use triune_storage::{OrderedStore, StoreBatch, StoreView};
+use triune_cache::{Checkpoint, DeadRows, Durable, Replies};
+use triune_storage::{OrderedStore, StoreBatch};
 
 use super::job::Task;
+use super::long_read::{LongRead, Reading};
 use super::{Answer, Cache, Event, Job, TABLE};
 use crate::member::error::Refusal;
 use crate::member::ids::Ticket;
@@ -29,20 +29,6 @@ pub(super) struct Background {
     running: usize,
     dead_rows: DeadRows,
     is_freeing: bool,
-}
-
-#[derive(Debug)]
-pub(super) struct LongRead {
-    pub(super) ticket: Ticket,
-    pub(super) batch: Box<Batch>,
-    pub(super) seed: u64,
-}
-
-/// A long read, with the rows that it runs on.
-pub(super) struct Reading {
-    view: Box<dyn StoreView>,
-    checkpoint: Checkpoint,
-    read: LongRead,
 }
 
 impl Background {
@@ -120,29 +106,6 @@ impl Background {
         if self.startable() > 0 || !self.dead_rows.is_empty() {
             cx.request_flush(self.startable() > 0);
         }
-    }
-}
-
-impl Reading {
-    /// The read fails if a snapshot has replaced the rows, or if they cannot be read. Its client may repeat it.
-    pub(super) fn run(self) -> (Ticket, Option<Replies>) {
-        let Self { view, checkpoint, read: LongRead { ticket, batch, seed } } = self;
-        let mut failure = None;
-        let first_error = &mut failure;
-        let scan = move |from: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
-            if first_error.is_none() {
-                *first_error = view.scan(TABLE, (Included(from), Unbounded), false, visit).err();
-            }
-        };
-        let replies = checkpoint.read(*batch, seed, Box::new(scan)).map_err(|error| error.to_string());
-        let result = failure.map_or(replies, |error| Err(error.to_string()));
-        (ticket, result.inspect_err(|error| tracing::warn!(error, "a long read of the cache has failed")).ok())
-    }
-}
-
-impl std::fmt::Debug for Reading {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Reading").field("read", &self.read).finish_non_exhaustive()
     }
 }
 

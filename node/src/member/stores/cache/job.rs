@@ -13,7 +13,7 @@ use triune_cache::txn::Txn;
 use triune_cache::{Budget, DeadRows, Durable, Eviction, Garbage, Replies, Run, Stamp};
 use triune_storage::StoreBatch;
 
-use super::background::Reading;
+use super::long_read::Reading;
 use super::{Answer, Input, TABLE};
 use crate::member::ids::Ticket;
 

@@ -1,6 +1,7 @@
 //! The rights that a call needs, and the moment at which they are checked.
 
 use triune_cache::txn::{Step, Txn};
+use triune_consensus::MachineInput;
 use triune_transport::Nanos;
 use triune_txn::mvcc;
 
@@ -118,6 +119,9 @@ fn no_request_succeeds_after_a_revocation_under_partitions_and_restarts() {
             let requests = [put(key, "revoked"), get(key)].map(|call| c.ask(stale, by_app(call)));
             c.run_for(Nanos::from_millis(rng.draw() % 2_000));
             c.cut.clear();
+            // A restarted member has missed the clocks of its peers. The shell has them repeated every second.
+            let tick = || MachineInput::Request(Request::WallClock { ms: 1_700_000_000_000, at: Nanos::from_secs(1) });
+            (0..3).for_each(|n| c.step(n, tick()));
             assert!(requests.into_iter().all(|id| c.answer(stale, id).1.is_err()), "seed {seed}");
             assert_eq!(value_of(c.call(stale, get(key))).as_deref(), Some("allowed"), "seed {seed}");
             assert_eq!(c.member(stale).accounts(), c.member(other).accounts(), "seed {seed}");

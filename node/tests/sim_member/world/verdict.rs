@@ -98,7 +98,9 @@ impl World {
         let applied = |member: Option<&Member>| member.map_or(0, |member| member.position().index.0);
         self.expect("the member with the full disk drops behind", Nanos::from_secs(60), |w| {
             let node = &w.nodes[full];
-            Ok(node.member.is_none() || node.in_reserve && applied(w.newest()) > applied(node.member.as_ref()) + 100)
+            // One that needs a snapshot, which does not fit, never writes its log.
+            let lag_min = if node.in_reserve { 100 } else { 400 };
+            Ok(node.member.is_none() || applied(w.newest()) > applied(node.member.as_ref()) + lag_min)
         })?;
         let puts = self.puts;
         self.probed.clear();

@@ -97,8 +97,9 @@ pub fn follow_majority(now: Nanos, nodes: &[Node], voters: &[NodeId]) -> bool {
     nodes.iter().filter(|node| !node.gone).all(|node| {
         node.time(now).map(|time| time.day_ms().cast_signed()).is_some_and(|day_ms| {
             let is_majority = |count| count > voters.len() / 2;
-            is_majority(walls().filter(|wall| *wall >= day_ms - SKEW_MS_MAX).count())
-                && is_majority(walls().filter(|wall| *wall <= day_ms + SKEW_MS_MAX).count())
+            // An even number of voters can be split in half. Any time between the halves is right then.
+            !is_majority(walls().filter(|wall| *wall < day_ms - SKEW_MS_MAX).count())
+                && !is_majority(walls().filter(|wall| *wall > day_ms + SKEW_MS_MAX).count())
         })
     })
 }

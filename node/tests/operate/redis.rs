@@ -343,8 +343,10 @@ fn a_restart_changes_the_class_of_empty_databases_and_a_loss_is_reported() {
     for is_lost in [false, true] {
         cluster.kill(0);
         cluster.launch(0);
-        let replies = Redis::connect(&addr).call("GET k;SELECT 1;SET k x GET;CONFIG GET cache-memory-databases");
-        assert_eq!(replies, "$4 kept +OK $-1 *2 $22 cache-memory-databases $1 1");
+        // Durable databases are served before the change, and a key would keep database 1 durable.
+        let mut redis = Redis::connect(&addr);
+        retry("the class changes", || redis.call("CONFIG GET cache-memory-databases").ends_with("$1 1").then_some(()));
+        assert_eq!(redis.call("GET k;SELECT 1;SET k x GET"), "$4 kept +OK $-1");
         retry("the log is complete", || cluster.log_text(0).contains("only an empty database").then_some(()));
         let line = format!("\ntriune_cache_memory_losses_total {}\n", u8::from(is_lost));
         let page = || runtime().block_on(crate::care::http_get(&cluster.endpoints()[0], "/metrics"));

@@ -70,7 +70,7 @@ impl Key {
             "read" | "client_auth" | "auto_compaction_mode" => "MODE",
             _ if name.contains("bytes") => "SIZE",
             _ if name.contains("_ms") => "MS",
-            _ if name.contains("_s") && !name.contains("entries") => "SECONDS",
+            _ if name.split('_').any(|word| word == "s") => "SECONDS",
             _ => "COUNT",
         }
     }
@@ -529,6 +529,7 @@ mod tests {
             ("etcd.lease_ttl_s_min", "SECONDS"),
             ("etcd.watch_progress_s", "SECONDS"),
             ("etcd.txn_ops_max", "COUNT"),
+            ("etcd.watch_streams_max", "COUNT"),
             ("etcd.connections_max", "COUNT"),
             ("consensus.election_ms_min", "MS"),
             ("consensus.snapshot_entries", "COUNT"),

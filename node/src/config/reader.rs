@@ -276,7 +276,12 @@ impl<'a> Reader<'a> {
                 text.parse().map_err(|_| "an integer from 0 to 65535")
             })?,
             partitions_default,
-            retention_ms: Some(self.number("mq.retention_ms", 0)?).filter(|ms| *ms > 0),
+            retention_ms: self.value("mq.retention_ms", "", |text| match text.parse::<i64>() {
+                // Kafka writes -1.
+                Ok(-1 | 0) => Ok(None),
+                Ok(ms @ 1..) => Ok(Some(ms)),
+                _ => Err("a time in ms, or 0 for no limit"),
+            })?,
             quota_bytes,
             disk_free_bytes_min: self.value("mq.disk_free_bytes_min", "", parse_bytes)?,
             cleanup_interval_ms: self.number("mq.cleanup_interval_ms", 1)?,

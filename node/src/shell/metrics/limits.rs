@@ -22,12 +22,12 @@ impl Exporter {
             for (limit, level @ Level { used, max }) in self.usage(member.as_ref().map(|(_, status)| &**status)).iter()
             {
                 if level.reaches_percent(80) && near.insert(limit) {
-                    let flag = keys::find(limit).map(|key| format!("--{}", key.flag));
+                    let setting = keys::find(limit).map_or("ulimit -Hn".into(), |key| format!("--{}", key.flag));
                     tracing::warn!(
                         limit,
                         used,
                         max,
-                        flag,
+                        setting,
                         "80% of a limit is in use; reduce the use or raise the limit"
                     );
                 } else if !level.reaches_percent(70) && near.remove(limit) {

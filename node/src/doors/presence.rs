@@ -1,7 +1,7 @@
 //! Tells whether the client of a call is still there.
 //!
 //! A client that gives up closes its connection, and goes on at another member. After a pause, this member may learn of
-//! a new leader before the connection's task has noticed that. So whoever is about to send a write looks at the socket.
+//! a new leader before the connection's task has noticed that. So the socket is checked before a write is sent.
 //!
 //! The calls that a connection's task makes belong to its client. Other calls have no client, and are never given up.
 

@@ -31,7 +31,7 @@ fn write(cluster: &Cluster, written: &mut [Vec<Bytes>; 3], counts: [usize; 3], r
         }
     }
     let bytes = written.iter().flatten().count() * batch(vec![0; VALUE_BYTES]).len();
-    eventually("they are flushed", || (0..running).all(|at| segment_bytes(cluster, at) == bytes).then_some(()));
+    eventually("they are flushed", || (0..running).all(|at| segment_bytes(cluster, at) >= bytes).then_some(()));
 }
 
 fn only_missing_records_are_sent(protocol: &'static str) {

@@ -150,17 +150,17 @@ impl Default for Bridge {
 impl Bridge {
     /// A bridge to no member yet: calls are refused with [`Refusal::Stopped`] until [`Bridge::connect`].
     pub fn new() -> Self {
-        Self::with_auth(AuthSettings::default())
+        Self::with_settings(AuthSettings::default(), LimitValues::default())
     }
 
-    /// Like [`Bridge::new`], with other settings for logins.
-    pub fn with_auth(settings: AuthSettings) -> Self {
+    /// Like [`Bridge::new`], with other settings for logins and other limits.
+    pub fn with_settings(settings: AuthSettings, limits: LimitValues) -> Self {
         Self {
-            auth: auth::State::new(settings),
+            auth: auth::State::new(settings, &limits),
             catch_up: CatchUp::default(),
             progress: kafka::Progress::default(),
             clock: Arc::default(),
-            gauges: Gauges::default(),
+            gauges: Gauges::new(limits),
             port: OnceLock::new(),
             views: OnceLock::new(),
             next: AtomicU64::new(1),
@@ -170,12 +170,6 @@ impl Bridge {
             gone: Mutex::new(Vec::new()),
             some_gone: AtomicBool::new(false),
         }
-    }
-
-    /// Replaces the default limits.
-    #[must_use]
-    pub fn with_limits(self, limits: LimitValues) -> Self {
-        Self { gauges: Gauges::new(limits), ..self }
     }
 
     /// The member's limits, and their use by the doors.

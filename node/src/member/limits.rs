@@ -50,6 +50,7 @@ limits! {
 
     // Users and the key-value store: numbers 1 to 19.
     AuthRecords [1] "auth.records_max" "auth-records-max" 10_000, "Maximum number of users, and of roles";
+    AuthTokens [] "auth.tokens_max" "auth-tokens-max" 100_000, "Maximum number of login tokens that a member remembers";
     EtcdConnections [] "etcd.connections_max" "etcd-connections-max" 10_000, "Maximum number of client connections";
     EtcdCalls [] "etcd.calls_max" "etcd-calls-max" 11_000, "Maximum number of open calls, without watches and locks";
     EtcdWatchStreams [] "etcd.watch_streams_max" "etcd-watch-streams-max" 100_000,

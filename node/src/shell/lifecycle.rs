@@ -108,8 +108,7 @@ impl Lifecycle {
         ready: impl FnOnce(ClusterId) + Send + 'static,
     ) -> Result<Self, End> {
         let certificates = Arc::new(Certificates::load(config).map_err(End::Refused)?);
-        let bridge =
-            Arc::new(Bridge::with_auth(auth_settings(config).map_err(End::Refused)?).with_limits(config.limits));
+        let bridge = Arc::new(Bridge::with_settings(auth_settings(config).map_err(End::Refused)?, config.limits));
         let disk = data_dir::with_disk_mode(data_dir::lock(&config.node.data_dir, &stop).await?, config);
         let identity = data_dir::identity(&*disk, config)?;
         let port = MemberPort::connect(&bridge);

@@ -29,6 +29,7 @@ use triune_transport::Nanos;
 use super::Bridge;
 use crate::doors::clock::boot_time;
 use crate::member::api::{AuthError, Call, Header, Refusal, Reply};
+use crate::member::limits::{Limit, LimitValues};
 use crate::member::stores::auth::{Accounts, Answer, Event, Op, Password, Principal, Query, ROOT, Token, User};
 pub(crate) use guests::Guest;
 pub use jwt::JwtKey;
@@ -71,13 +72,13 @@ pub(super) struct State {
 }
 
 impl State {
-    pub(super) fn new(settings: AuthSettings) -> Self {
+    pub(super) fn new(settings: AuthSettings, limits: &LimitValues) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let state = Self {
             accounts: watch::Sender::default(),
             ready: watch::Sender::default(),
             root_password: settings.root_password,
-            tokens: Tokens::new(settings.token_ttl.as_millis() as u64, settings.jwt),
+            tokens: Tokens::new(settings.token_ttl.as_millis() as u64, settings.jwt, limits.len(Limit::AuthTokens)),
             throttle: Throttle::default(),
             guests: guests::Guests::default(),
             hashers: Arc::new(Semaphore::new(cores.div_ceil(4))),
@@ -123,6 +124,11 @@ impl Logins<'_> {
     /// Whether the settings forbid turning authentication off.
     pub const fn is_required(self) -> bool {
         self.0.auth.root_password.is_some()
+    }
+
+    /// The number of valid tokens that this member remembers.
+    pub fn tokens(self) -> usize {
+        self.0.auth.tokens.count(self.0.clock.now().log_ms)
     }
 
     /// The number of failed logins on all ports.

@@ -206,8 +206,11 @@ mod tests {
     async fn a_starting_member_sends_clients_elsewhere_and_limits_anonymous_streams() {
         let settings =
             crate::doors::auth::AuthSettings { root_password: Some(Default::default()), ..Default::default() };
-        let mut router =
-            EtcdDoor::new(crate::doors::Bridge::with_auth(settings).into(), EtcdConfig::default()).routes();
+        let mut router = EtcdDoor::new(
+            crate::doors::Bridge::with_settings(settings, Default::default()).into(),
+            EtcdConfig::default(),
+        )
+        .routes();
         let mut call = async |path| {
             router
                 .call(Request::post(path).body(Body::new(axum::body::Body::from(&[0; 5][..]))).unwrap())

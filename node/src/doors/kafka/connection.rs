@@ -484,7 +484,7 @@ mod tests {
     use crate::doors::{Bridge, User};
 
     fn door_and_client(auth: AuthSettings) -> (Arc<KafkaDoor>, Client) {
-        let bridge = Bridge::with_auth(auth);
+        let bridge = Bridge::with_settings(auth, Default::default());
         let door = Arc::new(KafkaDoor::new(
             bridge.into(),
             Default::default(),

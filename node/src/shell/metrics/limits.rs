@@ -48,6 +48,7 @@ impl Exporter {
             (Limit::CacheScriptBytes, script_bytes),
             (Limit::CacheTrackingBytes, tracking_bytes),
             (Limit::CacheFillBytes, fill_bytes),
+            (Limit::AuthTokens, self.bridge.logins().tokens()),
         ] {
             usage.record(limit.setting(), used as u64, gauges.max(limit) as u64);
         }

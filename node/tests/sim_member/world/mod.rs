@@ -292,7 +292,8 @@ impl World {
         match event {
             Ev::Net(delivery) => self.deliver(delivery)?,
             Ev::Timer { n, life } => {
-                if self.nodes[n].life == life {
+                // A timer that an earlier one has replaced must end here, or it would plan its own successor.
+                if self.nodes[n].life == life && self.nodes[n].timer_at == Some(at) {
                     self.nodes[n].timer_at = None;
                     self.on_timer(n)?;
                 }

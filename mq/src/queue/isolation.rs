@@ -68,6 +68,9 @@ impl Queue {
         let Ok(id) = self.topics.partition(topic, partition) else { return };
         let offset = self.push(id, Batch::of_marker(marker, self.day_ms(now_ms).cast_signed()).view()).base_offset;
         self.isolation.end(id, marker, offset);
+        if !marker.commit {
+            self.producers.on_abort(id, marker.producer_id);
+        }
     }
 
     /// Lists the idempotent and transactional producers that partitions remember. A repeated partition is left out.

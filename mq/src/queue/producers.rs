@@ -4,6 +4,7 @@
 //! |--|--|
 //! | has an older epoch | stale |
 //! | has a newer epoch | must start at sequence number 0 |
+//! | overlaps one of the last five, from before an abort | the producer must start a new epoch |
 //! | equals one of the last five | duplicate: the earlier offset |
 //! | otherwise | must follow the last one |
 //!
@@ -19,7 +20,7 @@ use prost::Message;
 use triune_storage::{StoreBatch, StoreError, StoreView};
 
 use super::rows::{self, PartitionId};
-use crate::wire::ProducerState;
+use crate::wire::{ErrorCode, ProducerState};
 use crate::{Ledger, QueueError, Sequence, tables};
 
 /// A partition and a producer id.
@@ -64,6 +65,9 @@ pub(super) struct Span {
     pub(super) base_offset: i64,
     #[prost(int64, optional, tag = "4")]
     pub(super) append_time_ms: Option<i64>,
+    /// The producer has aborted a transaction in this partition since.
+    #[prost(bool, tag = "5")]
+    precedes_abort: bool,
 }
 
 impl Span {
@@ -73,7 +77,12 @@ impl Span {
         base_offset: i64,
         append_time_ms: Option<i64>,
     ) -> Self {
-        Self { first: sequence.first, last: advance(sequence.first, last_offset_delta), base_offset, append_time_ms }
+        let (first, last) = (sequence.first, advance(sequence.first, last_offset_delta));
+        Self { first, last, base_offset, append_time_ms, precedes_abort: false }
+    }
+
+    const fn contains(&self, sequence: i32) -> bool {
+        sequence.wrapping_sub(self.first) & i32::MAX <= self.last.wrapping_sub(self.first) & i32::MAX
     }
 }
 
@@ -163,6 +172,12 @@ impl Producers {
             Some(producer) if epoch < producer.epoch => return Err(QueueError::StaleProducerEpoch),
             Some(producer) if epoch > producer.epoch => 0,
             Some(Producer { batches, .. }) => {
+                // An abort makes librdkafka drop a batch that waits for its retry, and give its numbers to the next
+                // records. If the first attempt was stored, they would pass for a duplicate and be lost, or be out of
+                // order, which is fatal. After this error it aborts once more and starts a new epoch.
+                if batches.iter().any(|old| old.precedes_abort && old.contains(span.first)) {
+                    return Err(QueueError::Transaction(ErrorCode::UNKNOWN_PRODUCER_ID));
+                }
                 if let Some(earlier) = batches.iter().find(|old| (old.first, old.last) == (span.first, span.last)) {
                     return Ok(Some(*earlier));
                 }
@@ -190,6 +205,13 @@ impl Producers {
         }
         producer.batches.push(span);
         self.dirty.insert(key);
+    }
+
+    pub(super) fn on_abort(&mut self, id: PartitionId, producer_id: i64) {
+        if let Some(producer) = self.by_key.get_mut(&(id, producer_id)) {
+            producer.batches.iter_mut().for_each(|span| span.precedes_abort = true);
+            self.dirty.insert((id, producer_id));
+        }
     }
 
     /// Drops up to two states, one more than an append adds. Returns the highest producer id among them.

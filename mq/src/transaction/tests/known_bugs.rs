@@ -32,6 +32,24 @@ fn each_kind_of_producer_state_expires_by_its_own_limit() {
     assert!(commit(&mut broker, "idle", idle, 1).is_ok(), "the id outlives its sequences");
 }
 
+/// librdkafka 2.16 gives the numbers of a batch that it has dropped at an abort to the next transaction.
+#[test]
+fn sequence_numbers_from_before_an_abort_are_neither_duplicates_nor_fatal() {
+    let mut broker = Broker::new(false);
+    let producer = broker.init("a");
+    broker.act("a", producer, add("t", [0])).unwrap();
+    broker.send("a", &record(producer, 0, 1)).unwrap();
+    broker.act("a", producer, ABORT).unwrap();
+    broker.fail_over();
+    broker.act("a", producer, add("t", [0])).unwrap();
+    let refused = Err(QueueError::Transaction(ErrorCode::UNKNOWN_PRODUCER_ID));
+    assert_eq!(broker.send("a", &record(producer, 0, 2)), refused);
+    // The batch behind it fits by chance. The first must not succeed even then.
+    assert_eq!(broker.send("a", &record(producer, 1, 3)), Ok(2));
+    assert_eq!(broker.send("a", &record(producer, 0, 2)), refused);
+    assert_eq!(broker.send("a", &record(producer, 1, 3)), Ok(2), "a real retry is still recognised");
+}
+
 #[test]
 fn a_fetch_from_any_offset_of_any_batch_returns_the_committed_rest() {
     let (mut broker, mut committed, mut end_offset) = (Broker::new(true), Vec::new(), 0);

@@ -39,6 +39,8 @@ pub enum Request {
     FlushRefused(Flush),
     /// The size and the free space of the disk. Send it when they change.
     DiskSpace(DiskSpace),
+    /// Whether the disk lacks the room for a snapshot that this member needs. Send it when that changes.
+    SnapshotRefused(bool),
     /// A store file failed, and the member must stop. If it is `corrupt`, the disk id must be retired too.
     StoreFailed { group: GroupId, corrupt: bool },
     /// Answers [`Output::Snapshot`]. `state` accompanies [`SnapshotEvent::Installed`].

@@ -430,6 +430,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Flushed(file) => turn.queues.state.push_back(ToState::Flushed(file)),
         Request::FlushRefused(flush) => turn.queues.state.push_back(ToState::FlushRefused(flush)),
         Request::DiskSpace(space) => turn.queues.order.push_back(ToOrder::DiskSpace(space)),
+        Request::SnapshotRefused(refused) => turn.queues.order.push_back(ToOrder::SnapshotRefused(refused)),
         Request::StoreFailed { group, corrupt } => {
             state.fail(if corrupt { Fatal::Corrupt(group) } else { Fatal::Storage })
         }

@@ -87,6 +87,7 @@ pub(super) enum ToOrder {
     },
     Timeout,
     DiskSpace(DiskSpace),
+    SnapshotRefused(bool),
     /// Whether the log or a store file has found the disk full.
     DiskFull(bool),
     PeerDisk(NodeId, DiskLevel),

@@ -50,7 +50,7 @@ pub enum DiskLevel {
     Tight = 2,
     /// The log uses its reserve, or a flush did not fit.
     Full = 3,
-    /// The log cannot be written, so the member drops behind.
+    /// The log cannot be written or a snapshot does not fit, so the member drops behind.
     Stuck = 4,
 }
 

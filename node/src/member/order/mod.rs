@@ -117,6 +117,7 @@ impl Order {
             ToOrder::Frame { from, session, frame } => self.on_frame(turn, from, session, frame),
             ToOrder::Link { peer, session, up } => self.on_link(turn, peer, session, up),
             ToOrder::Timeout => self.on_timeout(turn),
+            ToOrder::SnapshotRefused(refused) => self.space.set_snapshot_refused(turn.now, refused),
             ToOrder::DiskSpace(space) => self.space.on_measured(turn.now, space),
             ToOrder::DiskFull(is_full) => self.space.set_full(turn.now, is_full),
             ToOrder::PeerDisk(peer, level) => self.space.on_report(turn.now, peer, level),
@@ -230,7 +231,7 @@ impl Order {
     }
 
     fn on_frame(&mut self, turn: &mut Turn<'_>, from: NodeId, session: LinkSession, frame: Bytes) {
-        if self.space.room.drops_behind() {
+        if self.space.ignores_replicas() {
             return;
         }
         self.step_beat(turn, |beat, now, effects| beat.heard(now, from, effects));

@@ -6,6 +6,7 @@
 //! 2. A full member hands its leaderships to members that have room.
 //! 3. A member whose log is stuck ignores the replicas of its peers, as if it were cut off. So it cannot remain a leader,
 //!    its memory stays bounded, and the others keep no more entries for it than for a stopped member.
+//! 4. A member without room for its snapshot counts as stuck too, but keeps listening, so that it is offered another.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +27,8 @@ pub(super) struct Space {
     measured: DiskLevel,
     /// The log or a store file has found the disk full.
     is_full: bool,
+    /// See `Request::SnapshotRefused`.
+    snapshot_refused: bool,
     /// Since when the log of a full disk has had writes and completed none.
     pub(super) waiting_since: Option<Nanos>,
     /// The peers that are short of space, each with the time at which its report expires.
@@ -62,6 +65,14 @@ impl Space {
 
     pub(super) const fn set_full(&mut self, now: Nanos, is_full: bool) {
         (self.is_full, self.review_at) = (is_full, Some(now));
+    }
+
+    pub(super) const fn set_snapshot_refused(&mut self, now: Nanos, refused: bool) {
+        (self.snapshot_refused, self.review_at) = (refused, Some(now));
+    }
+
+    pub(super) fn ignores_replicas(&self) -> bool {
+        self.room.drops_behind() && (self.waiting_since.is_some() || !self.snapshot_refused)
     }
 
     pub(super) fn on_report(&mut self, now: Nanos, peer: NodeId, level: DiskLevel) {
@@ -107,7 +118,8 @@ impl Order {
         if own.max(before.own) > DiskLevel::Ample {
             self.links.keys().for_each(|peer| turn.send(*peer, FIRST_GROUP, &Forward::Disk(own)));
         }
-        if own == DiskLevel::Full && room.quorum < DiskLevel::Full && turn.now >= self.space.transfer_at {
+        let is_full = own == DiskLevel::Full || self.space.snapshot_refused;
+        if is_full && room.quorum < DiskLevel::Full && turn.now >= self.space.transfer_at {
             self.give_up_leaderships(turn, &config);
         }
         if own > DiskLevel::Ample || !self.space.peers.is_empty() {
@@ -121,6 +133,7 @@ impl Order {
         space.waiting_since = is_waiting.then(|| space.waiting_since.unwrap_or(now));
         match space.waiting_since {
             Some(since) if now >= since.after(STUCK_AFTER) => DiskLevel::Stuck,
+            _ if space.snapshot_refused => DiskLevel::Stuck,
             _ if space.is_full => DiskLevel::Full,
             _ => space.measured,
         }

@@ -19,7 +19,7 @@ mod verdict;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use triune_consensus::{MachineInput, Position};
+use triune_consensus::{MachineInput, Position, SnapshotEvent};
 use triune_node::member::api::{Request, RequestId, StoreFile};
 use triune_node::member::stores::system::FormedMember;
 use triune_sim::checker::order::Revision;
@@ -331,7 +331,11 @@ impl World {
                             Request::FlushRefused(_) => self.counters.hit("flush of the other groups refused"),
                             _ => {}
                         }
+                        let failed = matches!(request, Request::Snapshot { event: SnapshotEvent::Failed { .. }, .. });
                         self.input(n, MachineInput::Request(request))?;
+                        if failed && self.nodes[n].stores_full {
+                            self.input(n, MachineInput::Request(Request::SnapshotRefused(true)))?;
+                        }
                     }
                     self.plan_job(n);
                 }

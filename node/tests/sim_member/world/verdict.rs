@@ -1,6 +1,8 @@
 //! The end of a seed: stops the faults, waits for progress, and runs the checkers on the histories and the stores.
 
+use triune_consensus::MachineInput;
 use triune_node::member::Member;
+use triune_node::member::api::Request;
 use triune_node::member::stores::system::MemberRecord;
 use triune_sim::Fault;
 use triune_sim::checker::order::{self, MemberOrder};
@@ -110,6 +112,7 @@ impl World {
         self.counters.hit("full member dropped behind");
         self.nodes[full].stores_full = false;
         self.carry_out(Fault::Drain(id))?;
+        self.input(full, MachineInput::Request(Request::SnapshotRefused(false)))?;
         self.expect("the member serves again once it has room", Nanos::from_secs(30), |w| w.each_answers(all))
     }
 

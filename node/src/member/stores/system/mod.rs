@@ -45,7 +45,7 @@ pub enum Answer {
     Done,
     /// All members, by ordinal.
     MemberList(Vec<MemberRecord>),
-    /// The highest few ordinals that no member has any more.
+    /// The ordinals of the last few members that were removed, newest first.
     Ordinals(Vec<u32>),
     /// The new member, which has no disk yet, and all members including it.
     MemberAdd { member: Box<MemberRecord>, members: Vec<MemberRecord> },

@@ -117,6 +117,9 @@ pub(crate) struct GoneRow {
     pub(crate) disks: Vec<u64>,
     #[prost(string, tag = "3")]
     pub(crate) peer_addr: String,
+    /// 0 if only disks were removed.
+    #[prost(uint32, tag = "4")]
+    pub(crate) ordinal: u32,
 }
 
 /// A requested change that the leader has not made yet.

@@ -252,15 +252,15 @@ impl System {
 
     /// Five are enough to replace all voters.
     pub(super) fn removed_ordinals(&self) -> Vec<u32> {
-        (1..=self.ordinal_max).rev().filter(|ordinal| !self.members.contains_key(ordinal)).take(5).collect()
+        self.gone.values().rev().map(|row| row.ordinal).filter(|ordinal| *ordinal != 0).take(5).collect()
     }
 
     /// Moves a member to the list of removed members.
     pub(super) fn drop_member(&mut self, ordinal: u32, index: Index) {
         let Some(record) = self.members.remove(&ordinal) else { return };
         self.dirty.insert(member_key(ordinal), None);
-        let row =
-            GoneRow { member: record.member_id, disks: record.all_disks().collect(), peer_addr: record.peer_addr };
+        let disks = record.all_disks().collect();
+        let row = GoneRow { member: record.member_id, disks, peer_addr: record.peer_addr, ordinal };
         self.dirty.insert(gone_key(index.0), Some(row.encode_to_vec().into()));
         self.gone.insert(index.0, row);
         while self.gone.len() > GONE_MAX

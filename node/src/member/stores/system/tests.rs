@@ -355,6 +355,17 @@ fn removed_members_are_forgotten_in_order_past_the_bound() {
 }
 
 #[test]
+fn an_old_member_is_listed_as_removed_after_many_newer_ones() {
+    let mut system = of_three();
+    for n in 0..6 {
+        let added = system.add(&add("d:2380", "", true), n).unwrap();
+        system.request_change(intent(added.member_id, Intent::Remove), Index(10 + n)).unwrap();
+    }
+    system.drop_member(1, Index(20));
+    assert_eq!(reread(&mut system).removed_ordinals(), [1, 9, 8, 7, 6]);
+}
+
+#[test]
 fn an_address_belongs_to_one_member() {
     let mut system = of_three();
     let id = system.members[&1].member_id;

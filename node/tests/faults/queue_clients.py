@@ -63,6 +63,11 @@ def retry(call):
                 raise
 
 
+def requires_abort(error):
+    """Once its transaction has failed in the background, `produce` reports only a wrong state."""
+    return error.txn_requires_abort() or error.code() == KafkaError._STATE
+
+
 def transactional():
     producer = Producer(COMMON | {"transactional.id": NAME} | OVERRIDES)
     retry(producer.init_transactions)
@@ -79,7 +84,7 @@ def transactional():
                 retry(producer.commit_transaction)
         except KafkaException as exception:
             print(exception, file=sys.stderr)
-            if not exception.args[0].txn_requires_abort():
+            if not requires_abort(exception.args[0]):
                 raise
             outcome = "aborted"
         if outcome == "aborted":
@@ -152,7 +157,7 @@ def copy(producer, messages, group_metadata):
             return True
     except KafkaException as exception:
         print(exception, file=sys.stderr)
-        if not exception.args[0].txn_requires_abort():
+        if not requires_abort(exception.args[0]):
             raise
     retry(producer.abort_transaction)
     return False

@@ -4,6 +4,8 @@
 //! with [`all`]. A case names no runtime: it awaits [`Transport::recv`] and [`World::pause`], so a real network runs
 //! it under a runtime and a simulated one under a poll-only executor in virtual time.
 //!
+//! For a [`Network`](crate::Network), also implement [`Hosts`] and run [`network_contract!`](crate::network_contract).
+//!
 //! 1. No case depends on a clock. It polls for its condition at most [`PAUSES_MAX`] times.
 //! 2. All events pass through one checker ([`EventChecker`]), which verifies the order of sessions and frames.
 //! 3. A case panics at the first violation.
@@ -18,6 +20,14 @@ use async_trait::async_trait;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{Channel, Event, Lane, LinkSession, NodeId, SendError, Transport};
+
+mod network;
+
+pub use self::network::{
+    Hosts, a_link_needs_the_same_cluster_and_the_expected_node, a_peer_is_linked_from_set_peer_until_remove_peer,
+    a_sink_without_room_gets_every_frame_after_resume, an_address_can_be_bound_again_after_shutdown,
+    an_exchange_needs_only_an_address, an_exchange_without_a_reply_fails,
+};
 
 /// How many times a case polls a condition before it fails.
 pub const PAUSES_MAX: usize = 20_000;

@@ -3,7 +3,11 @@
 //! Use this crate to send messages to known peers without blocking, and to learn when messages may have been lost. The
 //! same code runs over memory, TCP and a simulated network.
 //!
-//! It is not an RPC system: it does not define messages, match replies to requests, or retry.
+//! It is not an RPC system: it does not define messages, match replies to requests, or retry. The one exception is
+//! [`Transport::exchange`], for members that are not in a cluster yet.
+//!
+//! A member binds a [`Network`] to get its [`Transport`], so that it runs on any of them. [`Services`] lets several
+//! parts of a member share that transport.
 //!
 //! **Duties of the embedder.**
 //! 1. Give every member the ids and addresses of its peers.
@@ -47,13 +51,21 @@
 mod channel;
 #[cfg(feature = "contract")]
 pub mod contract;
+mod exchange;
 mod ids;
 #[cfg(feature = "mem")]
 pub mod mem;
+mod network;
+mod services;
+mod status;
 #[cfg(feature = "tcp")]
 pub mod tcp;
 mod transport;
 
 pub use channel::{Channel, Lane, LinkSession};
+pub use exchange::{EXCHANGE_BYTES_MAX, Exchange, ExchangeError};
 pub use ids::{ClusterId, GroupId, Nanos, NodeId};
+pub use network::{Binding, Network};
+pub use services::{Service, ServiceId, Services};
+pub use status::{PeerStatus, TransportStats};
 pub use transport::{Event, EventSink, SendError, Transport};

@@ -1,22 +1,30 @@
 //! In-process links: a [`MemNetwork`] creates one [`MemTransport`] per member.
 //!
 //! A frame goes straight into the receiver's inbox; there is no task, no copy and no clock, so any executor drives it.
+//! Only [`Transport::exchange`] needs tokio's timer.
 //! Every (sender, channel) has its own limit in the receiver's inbox, which is what the sender's queue is elsewhere.
 //! It never loses a frame of a session; [`MemNetwork::cut`] ends sessions, for tests.
 //!
 //! 1. Lock order: the hub's table, then one inbox, then what its sink locks; a sink calls nothing here. No lock is held across an await.
 //! 2. A session's `Up` enters the inbox before its first frame and its `Down` after the last.
-//! 3. `main` is up at once when both ends are there and the link is whole; `bulk` comes up with its first frame.
+//! 3. `main` is up as soon as the rules of [`Network`] allow it and the link is whole; `bulk` comes up with its first
+//!    frame.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::error::Error;
+use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc, oneshot};
 
-use crate::{Channel, Event, EventSink, Lane, LinkSession, NodeId, SendError, Transport};
+use crate::{
+    Binding, Channel, ClusterId, EXCHANGE_BYTES_MAX, Event, EventSink, Exchange, ExchangeError, Lane, LinkSession,
+    Network, NodeId, PeerStatus, SendError, Transport,
+};
 
 /// The limits of a [`MemNetwork`].
 #[derive(Clone, Debug)]
@@ -25,7 +33,7 @@ pub struct MemConfig {
     pub queue_frames_max: usize,
     /// Bytes a peer may have waiting with one receiver on one channel; an empty queue takes any frame. Default 32 MiB.
     pub queue_bytes_max: usize,
-    /// The largest frame. Default 16 MiB, as with TCP.
+    /// The largest frame of an end from [`MemNetwork::join`]. Default 16 MiB, as with TCP.
     pub frame_bytes_max: usize,
 }
 
@@ -36,6 +44,8 @@ impl Default for MemConfig {
 }
 
 /// The hub that knows all ends of one process. Cloning shares it.
+///
+/// As a [`Network`], it takes any string as an address.
 #[derive(Clone)]
 pub struct MemNetwork {
     hub: Arc<Hub>,
@@ -45,6 +55,8 @@ pub struct MemNetwork {
 pub struct MemTransport {
     hub: Arc<Hub>,
     end: Arc<End>,
+    frame_bytes_max: usize,
+    exchanges: tokio::sync::Mutex<mpsc::Receiver<Exchange>>,
 }
 
 impl MemNetwork {
@@ -54,25 +66,17 @@ impl MemNetwork {
     }
 
     /// Creates the endpoint of `id` and links it to all others. Returns `None` if `id` is 0 or already in use.
+    ///
+    /// This is a shortcut for a fixed set of peers. Do not mix it with [`Network::bind`] in one network.
     pub fn join(&self, id: NodeId) -> Option<MemTransport> {
+        let transport = self.add(id, id.to_string(), ClusterId(1), self.hub.config.frame_bytes_max).ok()?;
         let mut table = self.hub.table_mut();
-        if id == NodeId(0) || matches!(table.ends.get(&id), Some(Some(_))) {
-            return None;
+        for peer in table.ids().into_iter().filter(|peer| *peer != id) {
+            table.routes.insert((id, peer), peer.to_string());
+            table.routes.insert((peer, id), id.to_string());
         }
-        let end = Arc::new(End {
-            id,
-            inbox: Mutex::default(),
-            readable: Notify::new(),
-            closed: AtomicBool::new(false),
-            sink: OnceLock::new(),
-        });
-        table.ends.insert(id, Some(Arc::clone(&end)));
-        for peer in table.present() {
-            self.hub.link(&table, id, peer);
-            self.hub.link(&table, peer, id);
-        }
-        drop(table);
-        Some(MemTransport { hub: Arc::clone(&self.hub), end })
+        self.hub.link_all(&table, id);
+        Some(transport)
     }
 
     /// Breaks the link between two ends, both ways. What was accepted is still delivered, then `Down`.
@@ -85,9 +89,7 @@ impl MemNetwork {
     pub fn cut_one_way(&self, from: NodeId, to: NodeId) {
         let mut table = self.hub.table_mut();
         table.cut.insert((from, to));
-        if let Some(Some(end)) = table.ends.get(&to) {
-            end.unlink(from);
-        }
+        table.unlink(from, to);
     }
 
     /// Restores a link in both directions, with new sessions, after [`MemNetwork::cut`] or [`MemNetwork::cut_one_way`].
@@ -98,16 +100,61 @@ impl MemNetwork {
             self.hub.link(&table, from, to);
         }
     }
+
+    /// Adds an end without links.
+    fn add(
+        &self,
+        id: NodeId,
+        addr: String,
+        cluster: ClusterId,
+        frame_bytes_max: usize,
+    ) -> Result<MemTransport, String> {
+        let mut table = self.hub.table_mut();
+        if id == NodeId(0) || table.end(id).is_some() {
+            return Err(format!("node id {id} is 0 or in use"));
+        }
+        if table.at(&addr).is_some() {
+            return Err(format!("address {addr} is in use"));
+        }
+        let (requests, exchanges) = mpsc::channel(EXCHANGES_MAX);
+        let end = Arc::new(End {
+            id,
+            addr,
+            cluster: AtomicU64::new(cluster.0),
+            inbox: Mutex::default(),
+            readable: Notify::new(),
+            closed: AtomicBool::new(false),
+            sink: OnceLock::new(),
+        });
+        table.ends.insert(id, Some(Arc::clone(&end)));
+        table.requests.insert(id, requests);
+        Ok(MemTransport { hub: Arc::clone(&self.hub), end, frame_bytes_max, exchanges: exchanges.into() })
+    }
+}
+
+#[async_trait]
+impl Network for MemNetwork {
+    async fn bind(&self, binding: Binding) -> Result<Arc<dyn Transport>, Box<dyn Error + Send + Sync>> {
+        let transport = self.add(binding.node, binding.advertise, binding.cluster, binding.frame_bytes_max)?;
+        transport.deliver_to(binding.sink);
+        self.hub.link_all(&self.hub.table_mut(), binding.node);
+        Ok(Arc::new(transport))
+    }
+}
+
+impl Default for MemNetwork {
+    fn default() -> Self {
+        Self::new(MemConfig::default())
+    }
+}
+
+impl fmt::Debug for MemNetwork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemNetwork").field("config", &self.hub.config).finish_non_exhaustive()
+    }
 }
 
 impl MemTransport {
-    /// Whether a frame for `peer` would reach it now.
-    pub fn is_connected(&self, peer: NodeId) -> bool {
-        let table = self.hub.table();
-        let Some(Some(end)) = table.ends.get(&peer) else { return false };
-        end.inbox().links.get(&self.end.id).is_some_and(|l| l.up())
-    }
-
     /// Delivers events to `sink` on the sender's thread, instead of through [`Transport::recv`]. Only the first call
     /// has an effect. Rejected events are retried with the next event and by [`MemTransport::resume`].
     pub fn deliver_to(&self, sink: Arc<dyn EventSink>) {
@@ -121,17 +168,23 @@ impl MemTransport {
         self.end.hand_over(self.end.inbox());
     }
 
+    /// The table, or `None` after shutdown: the id may belong to a new end by then.
+    fn table_mut(&self) -> Option<RwLockWriteGuard<'_, Table>> {
+        let table = self.hub.table_mut();
+        table.end(self.end.id).is_some_and(|end| Arc::ptr_eq(end, &self.end)).then_some(table)
+    }
+
     /// Takes this end out of the table: every peer hears `Down`, its own inbox takes nothing more.
     fn leave(&self) {
-        let mut table = self.hub.table_mut();
-        let ours = matches!(table.ends.get(&self.end.id), Some(Some(end)) if Arc::ptr_eq(end, &self.end));
-        if ours {
-            table.ends.insert(self.end.id, None);
+        if let Some(mut table) = self.table_mut() {
+            let id = self.end.id;
+            table.ends.insert(id, None);
+            table.requests.remove(&id);
+            table.routes.retain(|(from, _), _| *from != id);
             for end in table.ends.values().flatten() {
-                end.unlink(self.end.id);
+                end.unlink(id);
             }
         }
-        drop(table);
         self.end.inbox().closed = true;
         self.end.closed.store(true, Ordering::Release);
         self.end.readable.notify_waiters();
@@ -146,16 +199,18 @@ impl Transport for MemTransport {
 
     fn send(&self, to: NodeId, channel: Channel, frame: Bytes) -> Result<(), SendError> {
         let table = self.hub.table();
-        if frame.len() > self.hub.config.frame_bytes_max {
+        if frame.len() > self.frame_bytes_max {
             return Err(SendError::TooLarge(frame));
         }
         if self.end.closed.load(Ordering::Acquire) {
             return Err(SendError::Closed(frame));
         }
-        match table.ends.get(&to) {
-            Some(Some(end)) if to != self.end.id => end.push(&self.hub, self.end.id, channel, frame),
-            Some(None) if to != self.end.id => Err(SendError::NotConnected(frame)),
-            _ => Err(SendError::Unknown(frame)),
+        if !table.routes.contains_key(&(self.end.id, to)) {
+            return Err(SendError::Unknown(frame));
+        }
+        match table.end(to) {
+            Some(end) => end.push(&self.hub, self.end.id, channel, frame),
+            None => Err(SendError::NotConnected(frame)),
         }
     }
 
@@ -187,6 +242,65 @@ impl Transport for MemTransport {
         // What was accepted is in the receivers' inboxes already: there is nothing to flush.
         self.leave();
     }
+
+    fn set_peer(&self, peer: NodeId, addr: &str) {
+        let Some(mut table) = self.table_mut().filter(|_| peer != self.end.id && peer != NodeId(0)) else { return };
+        if table.routes.insert((self.end.id, peer), addr.to_owned()).is_none_or(|before| before != addr) {
+            table.unlink(self.end.id, peer);
+            self.hub.link(&table, self.end.id, peer);
+        }
+    }
+
+    fn remove_peer(&self, peer: NodeId) {
+        let Some(mut table) = self.table_mut() else { return };
+        table.routes.remove(&(self.end.id, peer));
+        table.unlink(self.end.id, peer);
+    }
+
+    fn set_cluster(&self, cluster: ClusterId) {
+        let Some(table) = self.table_mut() else { return };
+        self.end.cluster.store(cluster.0, Ordering::Relaxed);
+        self.hub.link_all(&table, self.end.id);
+    }
+
+    fn peers(&self) -> Vec<PeerStatus> {
+        let table = self.hub.table();
+        let status = |(&(from, peer), addr): (&(NodeId, NodeId), &String)| {
+            let connected = table.end(peer).is_some_and(|end| end.inbox().links.get(&from).is_some_and(Link::up));
+            let refusal = table.linkable(from, peer).err().filter(|_| !connected);
+            let last_error = refusal.map(|reason| Box::<dyn Error + Send + Sync>::from(reason).into());
+            PeerStatus { peer, addr: addr.clone(), connected, last_error, sends_failed: 0 }
+        };
+        table.routes.iter().filter(|((from, _), _)| *from == self.end.id).map(status).collect()
+    }
+
+    fn resume(&self) {
+        Self::resume(self);
+    }
+
+    async fn exchange(&self, addr: &str, request: Bytes, within: Duration) -> Result<Bytes, ExchangeError> {
+        let failed = |reason: &str| ExchangeError::Failed(reason.into());
+        if request.len() > EXCHANGE_BYTES_MAX {
+            return Err(failed("the request exceeds the size limit"));
+        }
+        let (reply, replied) = oneshot::channel();
+        let exchange = Exchange::new(self.end.addr.clone(), request, |bytes| drop(reply.send(bytes)));
+        let requests = self.hub.table().requests(self.end.id, addr).ok_or_else(|| failed(UNREACHABLE))?;
+        // A full queue drops the exchange, which ends the wait below.
+        drop(requests.try_send(exchange));
+        // Or the other end's queue would stay open after its shutdown.
+        drop(requests);
+        tokio::time::timeout(within, replied).await.map_err(|_| ExchangeError::Timeout)?.map_err(|_| failed("busy"))
+    }
+
+    async fn recv_exchange(&self) -> Option<Exchange> {
+        self.exchanges.lock().await.recv().await
+    }
+
+    async fn round_trip(&self, peer: &PeerStatus, _within: Duration) -> Result<Duration, ExchangeError> {
+        let linkable = self.hub.table().linkable(self.end.id, peer.peer).map(|_| Duration::ZERO);
+        linkable.map_err(|reason| ExchangeError::Failed(reason.into()))
+    }
 }
 
 impl Drop for MemTransport {
@@ -205,11 +319,18 @@ struct Hub {
 struct Table {
     /// `None`: was here once, is gone.
     ends: BTreeMap<NodeId, Option<Arc<End>>>,
+    /// Where each end receives exchanges. Removing the entry ends its `recv_exchange`.
+    requests: BTreeMap<NodeId, mpsc::Sender<Exchange>>,
+    /// By (from, to): the address at which `from` expects `to`.
+    routes: BTreeMap<(NodeId, NodeId), String>,
     cut: BTreeSet<(NodeId, NodeId)>,
 }
 
 struct End {
     id: NodeId,
+    addr: String,
+    /// Read and written under the table's lock.
+    cluster: AtomicU64,
     inbox: Mutex<Inbox>,
     readable: Notify,
     /// As `Inbox::closed`, for senders.
@@ -253,12 +374,16 @@ impl Hub {
         LinkSession(self.sessions.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// Brings the main lane from `from` to `to` up, if both are there, the link is whole, and it is not up yet.
-    fn link(&self, table: &Table, from: NodeId, to: NodeId) {
-        let (Some(Some(_)), Some(Some(end))) = (table.ends.get(&from), table.ends.get(&to)) else { return };
-        if from == to || table.cut.contains(&(from, to)) {
-            return;
+    fn link_all(&self, table: &Table, id: NodeId) {
+        for peer in table.ids() {
+            self.link(table, id, peer);
+            self.link(table, peer, id);
         }
+    }
+
+    /// Brings the main lane from `from` to `to` up, if that is allowed and it is not up yet.
+    fn link(&self, table: &Table, from: NodeId, to: NodeId) {
+        let Ok(end) = table.linkable(from, to) else { return };
         let mut inbox = end.inbox();
         let link = inbox.links.entry(from).or_default();
         if link.up() || inbox.closed {
@@ -271,8 +396,43 @@ impl Hub {
 }
 
 impl Table {
-    fn present(&self) -> Vec<NodeId> {
-        self.ends.iter().filter(|(_, end)| end.is_some()).map(|(id, _)| *id).collect()
+    /// Includes the ends that are gone.
+    fn ids(&self) -> Vec<NodeId> {
+        self.ends.keys().copied().collect()
+    }
+
+    fn end(&self, id: NodeId) -> Option<&Arc<End>> {
+        self.ends.get(&id)?.as_ref()
+    }
+
+    fn at(&self, addr: &str) -> Option<&Arc<End>> {
+        self.ends.values().flatten().find(|end| end.addr == addr)
+    }
+
+    fn requests(&self, from: NodeId, addr: &str) -> Option<mpsc::Sender<Exchange>> {
+        let to = self.at(addr)?.id;
+        let is_cut = self.cut.contains(&(from, to)) || self.cut.contains(&(to, from));
+        self.requests.get(&to).filter(|_| !is_cut).cloned()
+    }
+
+    /// The end of `to`, or the reason why `from` cannot open a link to it.
+    fn linkable(&self, from: NodeId, to: NodeId) -> Result<&End, &'static str> {
+        let reached = self.routes.get(&(from, to)).and_then(|addr| self.at(addr));
+        let (Some(sender), Some(receiver), false) = (self.end(from), reached, self.cut.contains(&(from, to))) else {
+            return Err(UNREACHABLE);
+        };
+        match [sender, receiver].map(|end| end.cluster.load(Ordering::Relaxed)) {
+            _ if receiver.id != to => Err("wrong node id"),
+            [0, _] | [_, 0] => Err("not in a cluster yet"),
+            [ours, theirs] if ours != theirs => Err("wrong cluster"),
+            _ => Ok(receiver),
+        }
+    }
+
+    fn unlink(&self, from: NodeId, to: NodeId) {
+        if let Some(end) = self.end(to) {
+            end.unlink(from);
+        }
     }
 }
 
@@ -394,3 +554,7 @@ impl Link {
         }
     }
 }
+
+/// Exchanges that may wait for one end.
+const EXCHANGES_MAX: usize = 64;
+const UNREACHABLE: &str = "cannot connect";

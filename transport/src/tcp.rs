@@ -60,7 +60,9 @@ use self::inbox::Inbox;
 use self::outbound::{LaneControl, LaneTask, Peer, Stop};
 use self::queue::LaneQueue;
 use self::stats::Counters;
-use crate::{Channel, ClusterId, Event, Lane, NodeId, SendError, Transport};
+use crate::{
+    Channel, ClusterId, Event, Exchange, ExchangeError, Lane, NodeId, PeerStatus, SendError, Transport, TransportStats,
+};
 
 mod config;
 mod dial;
@@ -68,6 +70,7 @@ mod frame;
 mod hello;
 mod inbound;
 mod inbox;
+mod network;
 mod outbound;
 mod queue;
 mod socket;
@@ -79,8 +82,7 @@ mod tls;
 pub use self::config::{ConfigError, EventSink, TcpConfig};
 pub use self::dial::{DialError, exchange};
 pub use self::hello::{HELLO_PAYLOAD_BYTES_MAX, HELLO_TEXT_BYTES_MAX, Hello, HelloError, Refusal};
-pub use self::inbound::Exchange;
-pub use self::stats::TcpStats;
+pub use self::network::TcpNetwork;
 pub use self::stream::{Security, Stream, Unread, starts_tls};
 #[cfg(feature = "tls")]
 pub use self::tls::{PeerTls, server_name};
@@ -120,22 +122,6 @@ pub enum BindError {
         #[source]
         source: io::Error,
     },
-}
-
-/// The connection status of one peer.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct PeerStatus {
-    /// Its disk id.
-    pub peer: NodeId,
-    /// Where it is dialled.
-    pub addr: String,
-    /// Whether the main lane is connected.
-    pub connected: bool,
-    /// Why the last dial failed; `None` since one succeeded.
-    pub last_error: Option<Arc<DialError>>,
-    /// Frames for this peer that were rejected because it was not connected or its queue was full.
-    pub sends_failed: u64,
 }
 
 /// What the tasks of one transport have in common.
@@ -205,8 +191,7 @@ impl TcpTransport {
         self.shared.bound
     }
 
-    /// Adds a peer or changes its address. `addr` is `host:port` and is resolved at each dial. An unchanged address,
-    /// the local id and id 0 are ignored.
+    /// See [`Transport::set_peer`]. `addr` is `host:port` and is resolved at each dial.
     pub fn set_peer(&self, peer: NodeId, addr: impl Into<String>) {
         let addr = addr.into();
         if peer == self.shared.config.local || peer == NodeId(0) {
@@ -245,73 +230,10 @@ impl TcpTransport {
         }
     }
 
-    /// Removes a peer, closes the connections to it and drops its queued frames. Connections from it stay open.
-    pub fn remove_peer(&self, peer: NodeId) {
-        let removed = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner).remove(&peer);
-        if let Some(removed) = removed {
-            removed.control.send_modify(|control| control.stop = Stop::Now);
-        }
-    }
-
-    /// Sets the cluster id after formation. Later handshakes carry and check it; existing connections stay open.
-    pub fn set_cluster(&self, cluster: ClusterId) {
-        self.shared.cluster.store(cluster.0, Ordering::Release);
-    }
-
-    /// Whether the main lane to `peer` is connected.
-    pub fn is_connected(&self, peer: NodeId) -> bool {
-        self.shared.peer(peer).is_some_and(|peer| peer.main.is_open())
-    }
-
-    /// Every known peer, by its id.
-    pub fn peers(&self) -> Vec<PeerStatus> {
-        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
-        let status = |peer: &Arc<Peer>| PeerStatus {
-            peer: peer.id,
-            addr: peer.control.borrow().addr.clone(),
-            connected: peer.main.is_open(),
-            sends_failed: peer.sends_failed.load(Ordering::Relaxed),
-            last_error: peer.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone(),
-        };
-        peers.values().map(status).collect()
-    }
-
-    /// Measures one round trip to `peer`: an [`exchange`] with an empty payload on a connection of its own. The time
-    /// to connect is not included. `within` limits connecting and the round trip separately.
-    ///
-    /// # Errors
-    /// See [`DialError`].
-    pub async fn round_trip(&self, peer: &PeerStatus, within: Duration) -> Result<Duration, DialError> {
-        let hello = Hello { payload: Bytes::new(), ..self.shared.hello(peer.peer) };
-        let mut stream = dial::connect(&peer.addr, &self.shared.config.security, within).await?;
-        let began = Instant::now();
-        let answer = timeout_at(began + within, dial::introduce(&mut stream, &hello, hello::Open::Exchange)).await;
-        answer.unwrap_or(Err(DialError::Timeout)).map(|_| began.elapsed())
-    }
-
     /// Returns the peer's hello from its open inbound link, or else its last reply to our hello.
     pub fn peer_hello(&self, peer: NodeId) -> Option<Hello> {
         let answered = || self.shared.peer(peer)?.met.lock().unwrap_or_else(PoisonError::into_inner).clone();
         self.shared.claims.hello(peer).or_else(answered)
-    }
-
-    /// Receives the next [`exchange`] request, or `None` after shutdown. Requests that are not received are rejected as
-    /// busy.
-    ///
-    /// # Cancel safety
-    /// Cancel safe.
-    pub async fn recv_exchange(&self) -> Option<Exchange> {
-        self.exchanges.lock().await.recv().await
-    }
-
-    /// Tells readers that a [`TcpConfig::sink`] which refused events has room again.
-    pub fn resume(&self) {
-        self.shared.room.notify_waiters();
-    }
-
-    /// Returns the current counters.
-    pub fn stats(&self) -> TcpStats {
-        self.shared.stats.read()
     }
 
     fn tasks(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
@@ -397,6 +319,65 @@ impl Transport for TcpTransport {
             let _finished = acceptor.await;
         }
         self.shared.inbox.close();
+    }
+
+    fn set_peer(&self, peer: NodeId, addr: &str) {
+        Self::set_peer(self, peer, addr);
+    }
+
+    fn remove_peer(&self, peer: NodeId) {
+        let removed = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner).remove(&peer);
+        if let Some(removed) = removed {
+            removed.control.send_modify(|control| control.stop = Stop::Now);
+        }
+    }
+
+    fn set_cluster(&self, cluster: ClusterId) {
+        self.shared.cluster.store(cluster.0, Ordering::Release);
+    }
+
+    /// `last_error` is a [`DialError`].
+    fn peers(&self) -> Vec<PeerStatus> {
+        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let status = |peer: &Arc<Peer>| PeerStatus {
+            peer: peer.id,
+            addr: peer.control.borrow().addr.clone(),
+            connected: peer.main.is_open(),
+            sends_failed: peer.sends_failed.load(Ordering::Relaxed),
+            last_error: peer.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone().map(|error| error as _),
+        };
+        peers.values().map(status).collect()
+    }
+
+    fn is_connected(&self, peer: NodeId) -> bool {
+        self.shared.peer(peer).is_some_and(|peer| peer.main.is_open())
+    }
+
+    fn resume(&self) {
+        self.shared.room.notify_waiters();
+    }
+
+    async fn exchange(&self, addr: &str, request: Bytes, within: Duration) -> Result<Bytes, ExchangeError> {
+        // Cluster 0 matches any cluster, so a member of another one can answer and explain the conflict.
+        let hello = Hello { cluster: ClusterId(0), payload: request, ..self.shared.hello(NodeId(0)) };
+        Ok(exchange(addr, &self.shared.config.security, &hello, within).await?.payload)
+    }
+
+    async fn recv_exchange(&self) -> Option<Exchange> {
+        self.exchanges.lock().await.recv().await
+    }
+
+    async fn round_trip(&self, peer: &PeerStatus, within: Duration) -> Result<Duration, ExchangeError> {
+        let hello = Hello { payload: Bytes::new(), ..self.shared.hello(peer.peer) };
+        let mut stream = dial::connect(&peer.addr, &self.shared.config.security, within).await?;
+        let began = Instant::now();
+        let answer = timeout_at(began + within, dial::introduce(&mut stream, &hello, hello::Open::Exchange)).await;
+        answer.unwrap_or(Err(DialError::Timeout))?;
+        Ok(began.elapsed())
+    }
+
+    fn stats(&self) -> TransportStats {
+        self.shared.stats.read()
     }
 }
 

@@ -1,4 +1,4 @@
-//! The `Transport` trait: what a driver needs of a network, and no more.
+//! The `Transport` trait: what a member needs of a network, and no more.
 //!
 //! It carries opaque frames on numbered channels and names no message, so a new message never needs a new method.
 //!
@@ -13,10 +13,12 @@
 //! The *receiver* observes sessions: `Up`, frames, `Down`, then `Up` with a higher number. Protocols that need loss
 //! detection (Zab, Sequence Paxos) resynchronise on a new session; Raft ignores them.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::{Channel, Lane, LinkSession, NodeId};
+use crate::{Channel, ClusterId, Exchange, ExchangeError, Lane, LinkSession, NodeId, PeerStatus, TransportStats};
 
 /// What a transport delivers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +58,7 @@ pub enum Event {
 pub trait EventSink: Send + Sync + 'static {
     /// Takes all of `events` and returns true, leaving it empty; or takes none and returns false.
     ///
-    /// After false the transport waits until it is told to resume, then offers the same batch again. Other connections
+    /// After false the transport waits for [`Transport::resume`], then offers the batch again. Other connections
     /// go on. Refuse by what is already held, never by the size of the batch.
     fn deliver(&self, events: &mut Vec<Event>) -> bool;
 }
@@ -71,7 +73,7 @@ pub enum SendError {
     /// The peer is not connected. The transport keeps dialling; retry later.
     #[error("peer not connected")]
     NotConnected(Bytes),
-    /// This transport does not know the peer's address. Tell it with the implementation's `set_peer`.
+    /// This transport does not know the peer's address. Tell it with [`Transport::set_peer`].
     #[error("peer unknown")]
     Unknown(Bytes),
     /// The frame exceeds the transport's `frame_bytes_max`. It will never be taken.
@@ -92,6 +94,10 @@ impl SendError {
 }
 
 /// A network between the members of one cluster. Object safe; cheap to share behind an `Arc`.
+///
+/// The four required methods are enough to drive a protocol among a fixed set of peers. The provided methods describe
+/// such a network: it has no addresses, exchanges or sink. A transport from a [`Network`](crate::Network) overrides
+/// them, and a wrapper around one must forward them.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
     /// This end's id.
@@ -129,4 +135,62 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Stops accepting, flushes what was queued for at most `drain_ms`, closes every link and awaits its own tasks.
     async fn shutdown(&self, drain_ms: u64);
+
+    /// Adds a peer or changes its address, and keeps trying to connect to it. An unchanged address, the local id and
+    /// id 0 are ignored.
+    fn set_peer(&self, _peer: NodeId, _addr: &str) {}
+
+    /// Forgets a peer, ends the sessions to it and drops its queued frames. Links from it stay open.
+    fn remove_peer(&self, _peer: NodeId) {}
+
+    /// Sets the cluster id after formation. New links check it; existing links stay open.
+    fn set_cluster(&self, _cluster: ClusterId) {}
+
+    /// Every known peer, in the order of the ids.
+    fn peers(&self) -> Vec<PeerStatus> {
+        Vec::new()
+    }
+
+    /// Whether the main lane to `peer` is connected.
+    fn is_connected(&self, peer: NodeId) -> bool {
+        self.peers().iter().any(|status| status.peer == peer && status.connected)
+    }
+
+    /// Reports that the [`EventSink`] has room again, after it refused events. It may be called at any time.
+    fn resume(&self) {}
+
+    /// Sends one request to the member at `addr` and returns its reply. The two ends need not know each other, or be
+    /// in the same cluster.
+    ///
+    /// # Errors
+    /// See [`ExchangeError`]. A request above [`EXCHANGE_BYTES_MAX`](crate::EXCHANGE_BYTES_MAX) is not sent.
+    ///
+    /// # Cancel safety
+    /// The other end may act on a cancelled request.
+    async fn exchange(&self, _addr: &str, _request: Bytes, _within: Duration) -> Result<Bytes, ExchangeError> {
+        Err(ExchangeError::Failed("this transport has no addresses".into()))
+    }
+
+    /// The next request from an [`exchange`](Transport::exchange), or `None` after shutdown. A limited number of
+    /// requests can wait for this call; further ones are rejected as busy.
+    ///
+    /// # Cancel safety
+    /// Cancel safe.
+    async fn recv_exchange(&self) -> Option<Exchange> {
+        None
+    }
+
+    /// Measures one round trip to a peer, without the time to connect. The peer may receive the probe as an exchange
+    /// with an empty request, and must reply to it. `within` limits connecting and the round trip separately.
+    ///
+    /// # Errors
+    /// See [`ExchangeError`].
+    async fn round_trip(&self, _peer: &PeerStatus, _within: Duration) -> Result<Duration, ExchangeError> {
+        Err(ExchangeError::Failed("this transport does not measure round trips".into()))
+    }
+
+    /// The current counters.
+    fn stats(&self) -> TransportStats {
+        TransportStats::default()
+    }
 }

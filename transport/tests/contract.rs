@@ -2,13 +2,16 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use triune_transport::NodeId;
-use triune_transport::contract::World;
+use triune_transport::contract::{Hosts, World};
 use triune_transport::mem::{MemConfig, MemNetwork, MemTransport};
-use triune_transport::tcp::{TcpConfig, TcpTransport};
+use triune_transport::tcp::{TcpConfig, TcpNetwork, TcpTransport};
+use triune_transport::{Network, NodeId, Transport};
 
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
@@ -103,6 +106,37 @@ fn link(ends: &[TcpTransport], from: NodeId, to: NodeId) {
     end(ends, from).set_peer(to, end(ends, to).local_addr().to_string());
 }
 
+struct MemHosts(MemNetwork, u32);
+
+#[async_trait(?Send)]
+impl Hosts for MemHosts {
+    fn host(&mut self) -> (String, Arc<dyn Network>) {
+        self.1 += 1;
+        (format!("host {}", self.1), Arc::new(self.0.clone()))
+    }
+
+    async fn pause(&mut self) {
+        tokio::task::yield_now().await;
+    }
+}
+
+struct Sockets(fn(SocketAddr) -> Arc<dyn Network>);
+
+#[async_trait(?Send)]
+impl Hosts for Sockets {
+    fn host(&mut self) -> (String, Arc<dyn Network>) {
+        // Each host has its own loopback address, so that no other test can take the port before it is bound.
+        static HOSTS: AtomicU8 = AtomicU8::new(1);
+        let ip = Ipv4Addr::new(127, 26, std::process::id() as u8, HOSTS.fetch_add(1, Ordering::Relaxed));
+        let addr = TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap();
+        (addr.to_string(), self.0(addr))
+    }
+
+    async fn pause(&mut self) {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
 mod mem {
     macro_rules! run {
         ($case:path) => {
@@ -119,4 +153,26 @@ mod tcp {
         };
     }
     triune_transport::transport_contract!(run);
+}
+
+mod mem_network {
+    use super::*;
+
+    macro_rules! run {
+        ($case:path) => {
+            block_on($case(&mut MemHosts(MemNetwork::default(), 0)))
+        };
+    }
+    triune_transport::network_contract!(run);
+}
+
+mod tcp_network {
+    use super::*;
+
+    macro_rules! run {
+        ($case:path) => {
+            block_on($case(&mut Sockets(|addr| Arc::new(TcpNetwork::new(addr)))))
+        };
+    }
+    triune_transport::network_contract!(run);
 }

@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic, reason = "a test")]
 
+use std::error::Error;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -82,7 +83,7 @@ async fn next_frame(at: &TcpTransport) -> Bytes {
 }
 
 /// Waits until `from` has failed to reach `to`, and returns why.
-async fn dial_error(from: &TcpTransport, to: NodeId) -> Arc<DialError> {
+async fn dial_error(from: &TcpTransport, to: NodeId) -> Arc<dyn Error + Send + Sync> {
     loop {
         let status = from.peers().into_iter().find(|s| s.peer == to).unwrap();
         assert!(!status.connected);
@@ -185,7 +186,7 @@ async fn another_disk_at_the_address_is_refused_by_name() {
     let dialer = bind(PEER, |_| {}).await;
     dialer.set_peer(NodeId(3), addr(&end));
     let error = dial_error(&dialer, NodeId(3)).await;
-    let DialError::Refused { refusal: Refusal::WrongNode, by } = &*error else { panic!("{error}") };
+    let Some(DialError::Refused { refusal: Refusal::WrongNode, by }) = error.downcast_ref() else { panic!("{error}") };
     assert_eq!((by.node, by.name.as_str()), (LOCAL, "m1"));
     let copy = bind(LOCAL, |_| {}).await;
     let mut stream = TcpStream::connect(copy.local_addr()).await.unwrap();
@@ -212,7 +213,7 @@ async fn a_link_waits_for_formation_when_a_cluster_is_required() {
     let blank = bind(PEER, |_| {}).await;
     blank.set_peer(LOCAL, addr(&end));
     let error = dial_error(&blank, LOCAL).await;
-    assert!(matches!(&*error, DialError::Refused { refusal: Refusal::NoCluster, .. }), "{error}");
+    assert!(matches!(error.downcast_ref(), Some(DialError::Refused { refusal: Refusal::NoCluster, .. })), "{error}");
     blank.set_cluster(ClusterId(7));
     send_until_taken(&blank, LOCAL, b"formed").await;
     assert_eq!(next_frame(&end).await, "formed");
@@ -240,7 +241,7 @@ async fn one_question_gets_one_answer_from_an_address() {
     let (unformed, formed) = (ask(0), ask(7));
     let (answer, ()) = tokio::join!(exchange(&at, &Security::Plain, &unformed, 10 * SECOND), async {
         let question = end.recv_exchange().await.unwrap();
-        assert_eq!(question.hello.payload, "who?");
+        assert_eq!(question.request, "who?");
         question.reply(Bytes::from_static(b"a member"));
     });
     let answer = answer.unwrap();

@@ -16,7 +16,7 @@ use crate::{ClusterId, NodeId};
 pub struct TcpConfig {
     /// This member's disk id; never 0.
     pub local: NodeId,
-    /// This member's cluster; 0 before formation, then told by [`set_cluster`](super::TcpTransport::set_cluster).
+    /// This member's cluster; 0 before formation, then told by [`set_cluster`](crate::Transport::set_cluster).
     pub cluster: ClusterId,
     /// Refuse links where either end has no cluster yet. Exchanges are served all the same. Default false.
     pub require_cluster: bool,
@@ -43,7 +43,7 @@ pub struct TcpConfig {
     /// Maximum inbound connections. At the limit, a new one replaces the oldest that has not sent a hello, or is
     /// closed. Default 256.
     pub inbound_max: usize,
-    /// Exchanges that may wait for [`recv_exchange`](super::TcpTransport::recv_exchange). Default 64.
+    /// Exchanges that may wait for [`recv_exchange`](crate::Transport::recv_exchange). Default 64.
     pub exchanges_max: usize,
     /// A connection that has not finished its handshake by then is closed, in ms. Default 10,000.
     pub handshake_ms: u64,

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::hello::{HELLO_HEADER_BYTES, Hello, HelloError, HelloHeader, HelloKind, Open, Refusal};
 use super::{Security, Stream};
-use crate::NodeId;
+use crate::{ExchangeError, NodeId};
 
 /// Why a connection could not be established.
 #[derive(Debug, thiserror::Error)]
@@ -68,11 +68,20 @@ impl DialError {
     }
 }
 
+impl From<DialError> for ExchangeError {
+    fn from(error: DialError) -> Self {
+        match error {
+            DialError::Timeout => Self::Timeout,
+            other => Self::Failed(other.into()),
+        }
+    }
+}
+
 /// Sends one request to `addr` (`host:port`) on a new connection and returns the response.
 ///
 /// The request is `hello.payload`. The returned [`Hello`] carries the response and the responder's identity. The caller
-/// needs no transport, so formation, joining members and command-line tools use this. The peer serves it with
-/// [`TcpTransport::recv_exchange`](super::TcpTransport::recv_exchange).
+/// needs no transport, so a command-line tool can use this. The peer serves it with
+/// [`Transport::recv_exchange`](crate::Transport::recv_exchange).
 ///
 /// # Errors
 /// See [`DialError`]. After [`DialError::Lost`] and [`DialError::Timeout`] the other end may have acted on it.

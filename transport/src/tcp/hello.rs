@@ -27,7 +27,7 @@ pub const HELLO_HEADER_BYTES: usize = 20;
 /// version 4 the stamps of commands and the classes of cache databases.
 pub const PROTOCOL_VERSION: u16 = 4;
 /// The size limit of the embedder's payload.
-pub const HELLO_PAYLOAD_BYTES_MAX: usize = 64 << 10;
+pub const HELLO_PAYLOAD_BYTES_MAX: usize = crate::EXCHANGE_BYTES_MAX;
 /// The size limit of a name or address.
 pub const HELLO_TEXT_BYTES_MAX: usize = 512;
 /// The largest body: payload, two texts, and the fixed fields.

@@ -26,25 +26,7 @@ use super::frame::{FrameDecoder, FrameError};
 use super::hello::{Hello, HelloError, HelloKind, Open, Refusal};
 use super::outbound::watch_for_death;
 use super::{Shared, Stream};
-use crate::{Event, Lane, LinkSession, NodeId};
-
-/// A one-shot request. Answer it with [`Exchange::reply`]; dropping it rejects it as busy.
-#[derive(Debug)]
-pub struct Exchange {
-    /// The sender's identity, with the request as its payload.
-    pub hello: Hello,
-    /// The sender's socket address.
-    pub from: SocketAddr,
-    answer: oneshot::Sender<Bytes>,
-}
-
-impl Exchange {
-    /// Sends `payload`, truncated to [`HELLO_PAYLOAD_BYTES_MAX`](super::HELLO_PAYLOAD_BYTES_MAX) bytes. Does nothing if
-    /// the sender has disconnected.
-    pub fn reply(self, payload: Bytes) {
-        let _asker_gone = self.answer.send(payload);
-    }
-}
+use crate::{Event, Exchange, Lane, LinkSession, NodeId};
 
 /// The open inbound sessions, by who sends.
 #[derive(Default)]
@@ -196,7 +178,8 @@ async fn serve_exchange(
     within: Duration,
 ) {
     let (answer, answered) = oneshot::channel();
-    let queued = exchanges.try_send(Exchange { hello, from, answer }).is_ok();
+    let exchange = Exchange::new(from.to_string(), hello.payload, |reply| drop(answer.send(reply)));
+    let queued = exchanges.try_send(exchange).is_ok();
     let (hello_kind, payload) = match timeout(within, answered).await {
         Ok(Ok(payload)) if queued => (HelloKind::Accepted, payload),
         _ => {

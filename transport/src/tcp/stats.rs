@@ -4,35 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// A reading of every counter since the transport was bound.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TcpStats {
-    /// Frames written to sockets.
-    pub frames_sent: u64,
-    /// Their bytes, headers included.
-    pub bytes_sent: u64,
-    /// Batches they were written in.
-    pub batches_sent: u64,
-    /// Frames received whole and checked.
-    pub frames_received: u64,
-    /// Their bytes, headers included.
-    pub bytes_received: u64,
-    /// Accepted frames dropped because their connection ended before they were written.
-    pub frames_dropped: u64,
-    /// Sends refused because a queue was full.
-    pub sends_full: u64,
-    /// Sends refused because the frame exceeded [`frame_bytes_max`](super::TcpConfig::frame_bytes_max).
-    pub sends_too_large: u64,
-    /// Outbound connections established; all but the first of each peer's lane are reconnects.
-    pub connects: u64,
-    /// Times a reader stopped because its receiver had no room.
-    pub inbox_stalls: u64,
-    /// Dials that failed, by reason.
-    pub dial_failures: BTreeMap<&'static str, u64>,
-    /// Inbound connections refused or ended for a fault of the other end, by reason.
-    pub inbound_faults: BTreeMap<&'static str, u64>,
-}
+use crate::TransportStats;
 
 #[derive(Default)]
 pub(super) struct Counters {
@@ -58,8 +30,8 @@ pub(super) struct Counter(AtomicU64);
 pub(super) struct Reasons(Mutex<BTreeMap<&'static str, u64>>);
 
 impl Counters {
-    pub(super) fn read(&self) -> TcpStats {
-        TcpStats {
+    pub(super) fn read(&self) -> TransportStats {
+        TransportStats {
             frames_sent: self.frames_sent.read(),
             bytes_sent: self.bytes_sent.read(),
             batches_sent: self.batches_sent.read(),

@@ -76,16 +76,14 @@ mod queue;
 mod socket;
 mod stats;
 mod stream;
-#[cfg(feature = "tls")]
-mod tls;
 
 pub use self::config::{ConfigError, EventSink, TcpConfig};
 pub use self::dial::{DialError, exchange};
 pub use self::hello::{HELLO_PAYLOAD_BYTES_MAX, HELLO_TEXT_BYTES_MAX, Hello, HelloError, Refusal};
 pub use self::network::TcpNetwork;
-pub use self::stream::{Security, Stream, Unread, starts_tls};
 #[cfg(feature = "tls")]
-pub use self::tls::{PeerTls, server_name};
+pub use self::stream::tls::{PeerTls, server_name};
+pub use self::stream::{Security, Stream, Unread, starts_tls};
 
 /// The wire format, for other implementations, fuzzers and benchmarks.
 pub mod codec {

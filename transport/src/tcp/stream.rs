@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::task::unconstrained;
 
 #[cfg(feature = "tls")]
-use super::tls;
+pub(super) mod tls;
 
 /// How the connections between members are protected. Both ends must make the same choice.
 #[derive(Clone, Debug, Default)]

@@ -13,7 +13,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{self, ClientConfig, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::stream::{Kind, Stream, starts_tls};
+use super::{Kind, Stream, starts_tls};
 
 /// A member's TLS settings. They are requested for each new connection, so they may change at any time.
 pub trait PeerTls: Debug + Send + Sync {

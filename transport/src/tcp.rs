@@ -55,15 +55,17 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, warn};
 
+use self::carrier::{Carrier, Direct, Pipe};
 use self::inbound::{Claims, Silent, accept_all};
 use self::inbox::Inbox;
-use self::outbound::{LaneControl, LaneTask, Peer, Stop};
+use self::outbound::{LaneControl, LaneTask, Peer, Stop, watch_for_death};
 use self::queue::LaneQueue;
 use self::stats::Counters;
 use crate::{
     Channel, ClusterId, Event, Exchange, ExchangeError, Lane, NodeId, PeerStatus, SendError, Transport, TransportStats,
 };
 
+pub(crate) mod carrier;
 mod config;
 mod dial;
 mod frame;
@@ -125,6 +127,7 @@ pub enum BindError {
 /// What the tasks of one transport have in common.
 struct Shared {
     config: TcpConfig,
+    carrier: Box<dyn Carrier>,
     bound: SocketAddr,
     cluster: AtomicU64,
     closing: AtomicBool,
@@ -144,6 +147,10 @@ impl TcpTransport {
     /// # Errors
     /// See [`BindError`].
     pub async fn bind(config: TcpConfig) -> Result<Self, BindError> {
+        Self::bind_with(config, Box::new(Direct)).await
+    }
+
+    pub(crate) async fn bind_with(config: TcpConfig, carrier: Box<dyn Carrier>) -> Result<Self, BindError> {
         config.validate()?;
         let addr = config.listen;
         let failed = |source: io::Error| match source.kind() {
@@ -159,6 +166,7 @@ impl TcpTransport {
         let (asked, exchanges) = mpsc::channel(config.exchanges_max);
         let (stop_inbound, stopped) = watch::channel(false);
         let shared = Arc::new(Shared {
+            carrier,
             bound,
             cluster: AtomicU64::new(config.cluster.0),
             closing: AtomicBool::new(false),
@@ -358,7 +366,7 @@ impl Transport for TcpTransport {
     async fn exchange(&self, addr: &str, request: Bytes, within: Duration) -> Result<Bytes, ExchangeError> {
         // Cluster 0 matches any cluster, so a member of another one can answer and explain the conflict.
         let hello = Hello { cluster: ClusterId(0), payload: request, ..self.shared.hello(NodeId(0)) };
-        Ok(exchange(addr, &self.shared.config.security, &hello, within).await?.payload)
+        Ok(dial::exchange_over(self.shared.connect(addr, within), &hello, within).await?.payload)
     }
 
     async fn recv_exchange(&self) -> Option<Exchange> {
@@ -367,7 +375,7 @@ impl Transport for TcpTransport {
 
     async fn round_trip(&self, peer: &PeerStatus, within: Duration) -> Result<Duration, ExchangeError> {
         let hello = Hello { payload: Bytes::new(), ..self.shared.hello(peer.peer) };
-        let mut stream = dial::connect(&peer.addr, &self.shared.config.security, within).await?;
+        let mut stream = self.shared.connect(&peer.addr, within).await?;
         let began = Instant::now();
         let answer = timeout_at(began + within, dial::introduce(&mut stream, &hello, hello::Open::Exchange)).await;
         answer.unwrap_or(Err(DialError::Timeout))?;
@@ -398,6 +406,12 @@ impl Shared {
 
     fn hello(&self, expect: NodeId) -> Hello {
         self.config.hello(self.cluster(), expect, self.bound)
+    }
+
+    async fn connect(&self, addr: &str, within: Duration) -> Result<Box<dyn Pipe>, DialError> {
+        let stream = dial::connect(addr, &self.config.security, self.carrier.alpn(), within).await?;
+        watch_for_death(stream.socket(), Duration::from_millis(self.config.stall_ms));
+        self.carrier.open(stream, addr).await.map_err(DialError::Lost)
     }
 
     #[cold]

@@ -8,6 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
+use super::carrier::Pipe;
 use super::hello::{HELLO_HEADER_BYTES, Hello, HelloError, HelloHeader, HelloKind, Open, Refusal};
 use super::{Security, Stream};
 use crate::{ExchangeError, NodeId};
@@ -89,25 +90,36 @@ impl From<DialError> for ExchangeError {
 /// # Cancel safety
 /// Cancelling closes the connection; the other end may have acted on it.
 pub async fn exchange(addr: &str, security: &Security, hello: &Hello, within: Duration) -> Result<Hello, DialError> {
+    let connecting = async { Ok(Box::new(connect(addr, security, None, within).await?) as _) };
+    exchange_over(connecting, hello, within).await
+}
+
+pub(super) async fn exchange_over(
+    connecting: impl Future<Output = Result<Box<dyn Pipe>, DialError>>,
+    hello: &Hello,
+    within: Duration,
+) -> Result<Hello, DialError> {
     if !hello.fits() {
         return Err(DialError::TooLarge);
     }
-    let talk = async {
-        let mut stream = connect(addr, security, within).await?;
-        introduce(&mut stream, hello, Open::Exchange).await
-    };
+    let talk = async { introduce(&mut connecting.await?, hello, Open::Exchange).await };
     timeout(within, talk).await.unwrap_or(Err(DialError::Timeout))
 }
 
 /// Resolves now, not at configuration time, and tries each address in turn.
-pub(super) async fn connect(addr: &str, security: &Security, each: Duration) -> Result<Stream, DialError> {
+pub(super) async fn connect(
+    addr: &str,
+    security: &Security,
+    alpn: Option<&[u8]>,
+    each: Duration,
+) -> Result<Stream, DialError> {
     let addrs = lookup_host(addr).await.map_err(DialError::Resolve)?;
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve to any address");
     for resolved in addrs {
         match timeout(each, TcpStream::connect(resolved)).await {
             Ok(Ok(stream)) => {
                 stream.set_nodelay(true).map_err(DialError::Connect)?;
-                let secured = timeout(each, security.connect(stream, addr)).await;
+                let secured = timeout(each, security.connect(stream, addr, alpn)).await;
                 return secured.map_err(|_| DialError::Timeout)?.map_err(DialError::Tls);
             }
             Ok(Err(error)) => last = error,
@@ -118,7 +130,7 @@ pub(super) async fn connect(addr: &str, security: &Security, each: Duration) -> 
 }
 
 /// Says hello and judges the answer. The caller sets the time limit.
-pub(super) async fn introduce(stream: &mut Stream, hello: &Hello, open: Open) -> Result<Hello, DialError> {
+pub(super) async fn introduce(stream: &mut Box<dyn Pipe>, hello: &Hello, open: Open) -> Result<Hello, DialError> {
     stream.write_all(&hello.encode(HelloKind::Open(open))).await.map_err(DialError::Lost)?;
     stream.flush().await.map_err(DialError::Lost)?;
     let (hello_kind, theirs) = match read_hello(stream).await.map_err(DialError::Lost)? {

@@ -10,9 +10,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -21,12 +22,24 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{Instrument as _, debug, info, warn};
 
+use super::Shared;
+use super::carrier::{Pipe, PipeHandler};
 use super::dial::{answer, read_hello};
 use super::frame::{FrameDecoder, FrameError};
 use super::hello::{Hello, HelloError, HelloKind, Open, Refusal};
 use super::outbound::watch_for_death;
-use super::{Shared, Stream};
 use crate::{Event, Exchange, Lane, LinkSession, NodeId};
+
+/// One accepted connection. It carries one pipe, or several if a proxy merges them.
+struct Connection {
+    shared: Arc<Shared>,
+    from: SocketAddr,
+    /// Its key in [`Silent`].
+    number: u64,
+    /// Taken out of [`Silent`] at the first hello.
+    place: OnceLock<OwnedSemaphorePermit>,
+    exchanges: mpsc::Sender<Exchange>,
+}
 
 /// The open inbound sessions, by who sends.
 #[derive(Default)]
@@ -67,34 +80,35 @@ pub(super) async fn accept_all(
     mut stop: watch::Receiver<bool>,
 ) {
     let places = Arc::new(Semaphore::new(shared.config.inbound_max));
-    let mut accepted_count = 0;
+    let mut number = 0;
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
-                    () = stopped(&mut stop) => break,
-                    Some(_) = connections.join_next(), if !connections.is_empty() => {}
-                    accepted = listener.accept() => match accepted {
-                        Ok((stream, from)) => {
-                            let free = Arc::clone(&places).try_acquire_owned().ok();
-                            let Some(place) = free.or_else(|| shared.silent.evict_oldest()) else {
-                                shared.stats.inbound_faults.add("too_many_connections");
-                                warn!(%from, limit = shared.config.inbound_max, "connection rejected: too many connections");
-                                continue;
-                            };
-                            accepted_count += 1;
-                            let entry = (accepted_count, shared.silent.enter(accepted_count, place));
-                            let (shared, exchanges) = (Arc::clone(&shared), exchanges.clone());
-                            let serving = async move { serve(&shared, stream, from, entry, &exchanges).await };
-        connections.spawn(serving.instrument(tracing::debug_span!("peer_connection", %from)));
-                        }
-                        Err(error) => {
-                            // Mostly no file descriptors left; accepting again at once would spin.
-                            shared.stats.inbound_faults.add("accept");
-                            warn!(%error, "cannot accept connections");
-                            sleep(Duration::from_millis(50)).await;
-                        }
-                    },
+            () = stopped(&mut stop) => break,
+            Some(_) = connections.join_next(), if !connections.is_empty() => {}
+            accepted = listener.accept() => match accepted {
+                Ok((socket, from)) => {
+                    let free = Arc::clone(&places).try_acquire_owned().ok();
+                    let Some(place) = free.or_else(|| shared.silent.evict_oldest()) else {
+                        shared.stats.inbound_faults.add("too_many_connections");
+                        warn!(%from, limit = shared.config.inbound_max, "connection rejected: too many connections");
+                        continue;
+                    };
+                    number += 1;
+                    let evicted = shared.silent.enter(number, place);
+                    let (shared, exchanges) = (Arc::clone(&shared), exchanges.clone());
+                    let connection = Connection { shared, from, number, place: OnceLock::new(), exchanges };
+                    let span = tracing::debug_span!("peer_connection", %from);
+                    connections.spawn(connection.serve(socket, evicted).instrument(span));
                 }
+                Err(error) => {
+                    // Mostly no file descriptors left; accepting again at once would spin.
+                    shared.stats.inbound_faults.add("accept");
+                    warn!(%error, "cannot accept connections");
+                    sleep(Duration::from_millis(50)).await;
+                }
+            },
+        }
     }
     drop(listener);
     connections.shutdown().await;
@@ -105,51 +119,93 @@ async fn stopped(stop: &mut watch::Receiver<bool>) {
     let _stopped = stop.wait_for(|stop| *stop).await;
 }
 
-async fn serve(
-    shared: &Shared,
-    socket: TcpStream,
-    from: SocketAddr,
-    (number, evicted): (u64, oneshot::Receiver<()>),
-    exchanges: &mpsc::Sender<Exchange>,
-) {
-    let within = Duration::from_millis(shared.config.handshake_ms);
-    let handshake = async {
-        let mut stream = shared.config.security.accept(socket).await?;
-        read_hello(&mut stream).await.map(|hello| (stream, hello))
-    };
-    let heard = tokio::select! {
-        heard = timeout(within, handshake) => Some(heard),
-        _ = evicted => None,
-    };
-    // Its place may have gone to another in the moment it spoke.
-    let (Some(_place), Some(heard)) = (shared.silent.leave(number), heard) else {
-        return fault(
-            shared,
-            from,
-            "handshake_evicted",
-            "idle before the handshake; closed to admit another connection",
-        );
-    };
-    let (mut stream, hello) = match heard {
-        Err(_) => return fault(shared, from, "handshake_timeout", "handshake timed out"),
-        Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            return fault(shared, from, "handshake_truncated", "connection closed during the handshake");
+impl Connection {
+    async fn serve(self, socket: TcpStream, evicted: oneshot::Receiver<()>) {
+        let Shared { config, carrier, silent, .. } = &*self.shared;
+        watch_for_death(&socket, Duration::from_millis(config.stall_ms));
+        let serving = async { carrier.serve(config.security.accept(socket, carrier.alpn()).await?, &self).await };
+        tokio::select! {
+            biased;
+            () = self.stays_silent(evicted) => {}
+            served = serving => match served {
+                Ok(()) => {}
+                Err(error) if self.place.get().is_none() => self.handshake_failed(&error),
+                // Each link on it has reported its own end.
+                Err(error) => debug!(%error, "connection lost"),
+            },
         }
-        Ok(Err(error)) => return fault(shared, from, "handshake_io", error),
-        Ok(Ok(heard)) => heard,
-    };
-    let (open, hello) = match hello {
-        Err(error @ HelloError::Version { .. }) => {
-            fault(shared, from, Refusal::BadVersion.label(), error);
-            return send_hello(shared, &mut stream, HelloKind::Refused(Refusal::BadVersion), Bytes::new(), within)
-                .await;
+        silent.leave(self.number);
+    }
+
+    /// Returns if the connection is evicted or times out before its first hello, and otherwise never.
+    async fn stays_silent(&self, evicted: oneshot::Receiver<()>) {
+        // Taking the place also ends this wait.
+        let waited = timeout(self.within(), evicted).await;
+        match waited {
+            _ if self.place.get().is_some() => std::future::pending().await,
+            Ok(_) => self.evicted(),
+            Err(_) => self.timed_out(),
         }
-        Err(error) => return fault(shared, from, "handshake_garbage", error),
-        Ok((HelloKind::Open(open), hello)) => (open, hello),
-        Ok(_) => {
-            return fault(shared, from, "handshake_garbage", "received a handshake reply instead of a request");
+    }
+
+    /// Makes the connection safe from eviction. False if its place went to another in the moment it spoke.
+    fn take_place(&self) -> bool {
+        if let Some(place) = self.shared.silent.leave(self.number) {
+            self.place.get_or_init(|| place);
         }
-    };
+        self.place.get().is_some()
+    }
+
+    fn within(&self) -> Duration {
+        Duration::from_millis(self.shared.config.handshake_ms)
+    }
+
+    fn handshake_failed(&self, error: &io::Error) {
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof => self.fault("handshake_truncated", "connection closed during the handshake"),
+            _ => self.fault("handshake_io", error),
+        }
+    }
+
+    fn evicted(&self) {
+        self.fault("handshake_evicted", "idle before the handshake; closed to admit another connection");
+    }
+
+    fn timed_out(&self) {
+        self.fault("handshake_timeout", "handshake timed out");
+    }
+
+    fn fault(&self, label: &'static str, reason: impl std::fmt::Display) {
+        self.shared.stats.inbound_faults.add(label);
+        warn!(from = %self.from, %reason, "connection closed");
+    }
+}
+
+#[async_trait]
+impl PipeHandler for Connection {
+    async fn handle(&self, mut pipe: Box<dyn Pipe>) {
+        // `stays_silent` limits only the first hello of a connection. Later pipes need a limit too.
+        let hello = match timeout(self.within(), read_hello(&mut pipe)).await {
+            Err(_) => return self.timed_out(),
+            Ok(Err(error)) => return self.handshake_failed(&error),
+            Ok(Ok(hello)) => hello,
+        };
+        match hello {
+            Err(error @ HelloError::Version { .. }) => {
+                self.fault(Refusal::BadVersion.label(), error);
+                let refused = HelloKind::Refused(Refusal::BadVersion);
+                send_hello(&self.shared, &mut pipe, refused, Bytes::new(), self.within()).await;
+            }
+            Err(error) => self.fault("handshake_garbage", error),
+            Ok((HelloKind::Open(open), hello)) if self.take_place() => admit(self, pipe, open, hello).await,
+            Ok((HelloKind::Open(_), _)) => self.evicted(),
+            Ok(_) => self.fault("handshake_garbage", "received a handshake reply instead of a request"),
+        }
+    }
+}
+
+async fn admit(connection: &Connection, mut stream: Box<dyn Pipe>, open: Open, hello: Hello) {
+    let (shared, from, within) = (&*connection.shared, connection.from, connection.within());
     if let Err(refusal) = hello.judge(open, shared.config.local, shared.cluster(), shared.config.require_cluster) {
         // While a cluster forms, those that are ready first knock in vain at the others for a moment.
         if refusal == Refusal::NoCluster {
@@ -164,14 +220,14 @@ async fn serve(
         return send_hello(shared, &mut stream, HelloKind::Refused(refusal), Bytes::new(), within).await;
     }
     match open {
-        Open::Exchange => serve_exchange(shared, stream, from, hello, exchanges, within).await,
+        Open::Exchange => serve_exchange(shared, stream, from, hello, &connection.exchanges, within).await,
         Open::Link(lane) => serve_link(shared, stream, from, hello, lane, within).await,
     }
 }
 
 async fn serve_exchange(
     shared: &Shared,
-    mut stream: Stream,
+    mut stream: Box<dyn Pipe>,
     from: SocketAddr,
     hello: Hello,
     exchanges: &mpsc::Sender<Exchange>,
@@ -190,8 +246,14 @@ async fn serve_exchange(
     send_hello(shared, &mut stream, hello_kind, payload, within).await;
 }
 
-async fn serve_link(shared: &Shared, mut stream: Stream, from: SocketAddr, hello: Hello, lane: Lane, within: Duration) {
-    watch_for_death(stream.socket(), Duration::from_millis(shared.config.stall_ms));
+async fn serve_link(
+    shared: &Shared,
+    mut stream: Box<dyn Pipe>,
+    from: SocketAddr,
+    hello: Hello,
+    lane: Lane,
+    within: Duration,
+) {
     let (peer, name) = (hello.node, hello.name.clone());
     send_hello(shared, &mut stream, HelloKind::Accepted, shared.config.hello_payload.clone(), within).await;
 
@@ -222,7 +284,7 @@ async fn serve_link(shared: &Shared, mut stream: Stream, from: SocketAddr, hello
 
 async fn read_until_end(
     shared: &Shared,
-    stream: &mut Stream,
+    stream: &mut Box<dyn Pipe>,
     peer: NodeId,
     lane: Lane,
     session: LinkSession,
@@ -279,7 +341,13 @@ async fn deliver(shared: &Shared, events: &mut Vec<Event>) {
 }
 
 /// Answers a hello. An asker that does not listen is left alone.
-async fn send_hello(shared: &Shared, stream: &mut Stream, hello_kind: HelloKind, payload: Bytes, within: Duration) {
+async fn send_hello(
+    shared: &Shared,
+    stream: &mut Box<dyn Pipe>,
+    hello_kind: HelloKind,
+    payload: Bytes,
+    within: Duration,
+) {
     let wire = answer(shared.hello(NodeId(0)), hello_kind, payload);
     let sending = async {
         stream.write_all(&wire).await?;
@@ -288,11 +356,6 @@ async fn send_hello(shared: &Shared, stream: &mut Stream, hello_kind: HelloKind,
     if let Ok(Err(error)) = timeout(within, sending).await {
         debug!(%error, "answer to a handshake not heard");
     }
-}
-
-fn fault(shared: &Shared, from: SocketAddr, label: &'static str, reason: impl std::fmt::Display) {
-    shared.stats.inbound_faults.add(label);
-    warn!(%from, %reason, "connection closed");
 }
 
 impl Silent {

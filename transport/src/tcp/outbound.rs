@@ -19,12 +19,13 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-use super::dial::{DialError, connect, introduce};
+use super::Shared;
+use super::carrier::Pipe;
+use super::dial::{DialError, introduce};
 use super::frame::{FRAME_HEADER_BYTES, encode_header};
 use super::hello::{Hello, Open};
 use super::queue::{LaneQueue, Phase};
 use super::socket::SharedSocket;
-use super::{Shared, Stream};
 use crate::{Channel, Lane, NodeId};
 
 /// Frames below this are copied beside their headers; larger ones are written from where they lie.
@@ -213,7 +214,7 @@ impl LaneTask {
         self.peer.note(Err(error));
     }
 
-    async fn write_until_end(&mut self, stream: Stream, addr: &str) -> End {
+    async fn write_until_end(&mut self, stream: Box<dyn Pipe>, addr: &str) -> End {
         let stall = Duration::from_millis(self.shared.config.stall_ms);
         let socket = Arc::new(SharedSocket::new(stream));
         self.queue().open(&socket);
@@ -269,9 +270,8 @@ impl LaneTask {
     }
 }
 
-async fn dial(shared: &Shared, peer: NodeId, lane: Lane, addr: &str) -> Result<(Stream, Hello), DialError> {
-    let mut stream = connect(addr, &shared.config.security, Duration::from_millis(shared.config.connect_ms)).await?;
-    watch_for_death(stream.socket(), Duration::from_millis(shared.config.stall_ms));
+async fn dial(shared: &Shared, peer: NodeId, lane: Lane, addr: &str) -> Result<(Box<dyn Pipe>, Hello), DialError> {
+    let mut stream = shared.connect(addr, Duration::from_millis(shared.config.connect_ms)).await?;
     let hello = shared.hello(peer);
     let within = Duration::from_millis(shared.config.handshake_ms);
     let theirs = timeout(within, introduce(&mut stream, &hello, Open::Link(lane))).await;

@@ -11,12 +11,12 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 
-use super::Stream;
+use super::carrier::Pipe;
 
-pub(super) struct SharedSocket(Mutex<Stream>);
+pub(super) struct SharedSocket(Mutex<Box<dyn Pipe>>);
 
 impl SharedSocket {
-    pub(super) fn new(stream: Stream) -> Self {
+    pub(super) fn new(stream: Box<dyn Pipe>) -> Self {
         Self(Mutex::new(stream))
     }
 
@@ -47,7 +47,7 @@ impl SharedSocket {
         poll_fn(|cx| self.lock().as_mut().poll_read(cx, &mut ReadBuf::new(&mut [0]))).await
     }
 
-    fn lock(&self) -> Pin<MutexGuard<'_, Stream>> {
+    fn lock(&self) -> Pin<MutexGuard<'_, Box<dyn Pipe>>> {
         Pin::new(self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

@@ -3,6 +3,8 @@
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::pin::{Pin, pin};
+#[cfg(feature = "tls")]
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use socket2::SockRef;
@@ -22,25 +24,38 @@ pub enum Security {
     Plain,
     /// Mutual TLS.
     #[cfg(feature = "tls")]
-    Tls(std::sync::Arc<dyn tls::PeerTls>),
+    Tls(Arc<dyn tls::PeerTls>),
 }
 
 impl Security {
-    pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<Stream> {
+    #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS negotiates a protocol"))]
+    pub(super) async fn accept(&self, socket: TcpStream, alpn: Option<&[u8]>) -> io::Result<Stream> {
         socket.set_nodelay(true)?;
         match self {
             Self::Plain => Ok(socket.into()),
             #[cfg(feature = "tls")]
-            Self::Tls(tls) => Stream::accept_tls(socket, tls.server_config(), b"").await?.authorized_by(&**tls),
+            Self::Tls(tls) => {
+                let mut config = tls.server_config();
+                if let Some(protocol) = alpn {
+                    Arc::make_mut(&mut config).alpn_protocols = vec![protocol.to_vec()];
+                }
+                Stream::accept_tls(socket, config, b"").await?.authorized_by(&**tls)
+            }
         }
     }
 
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS checks the address"))]
-    pub(super) async fn connect(&self, socket: TcpStream, addr: &str) -> io::Result<Stream> {
+    pub(super) async fn connect(&self, socket: TcpStream, addr: &str, alpn: Option<&[u8]>) -> io::Result<Stream> {
         match self {
             Self::Plain => Ok(socket.into()),
             #[cfg(feature = "tls")]
-            Self::Tls(tls) => Stream::connect_tls(socket, tls.client_config(), addr).await?.authorized_by(&**tls),
+            Self::Tls(tls) => {
+                let mut config = tls.client_config();
+                if let Some(protocol) = alpn {
+                    Arc::make_mut(&mut config).alpn_protocols = vec![protocol.to_vec()];
+                }
+                Stream::connect_tls(socket, config, addr).await?.authorized_by(&**tls)
+            }
         }
     }
 }
@@ -52,10 +67,10 @@ impl Security {
 /// A close without TLS's `close_notify` reads as an ordinary end of the stream. The protocol on top must therefore
 /// detect truncated messages itself.
 #[derive(Debug)]
-pub struct Stream(pub(super) Kind);
+pub struct Stream(Kind);
 
 #[derive(Debug)]
-pub(super) enum Kind {
+enum Kind {
     Plain(TcpStream),
     #[cfg(feature = "tls")]
     Tls(Box<tls::Session>),

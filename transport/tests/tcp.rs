@@ -407,6 +407,10 @@ async fn a_sink_without_room_is_asked_again_after_resume_and_misses_nothing() {
         }
         stream
     });
+    // The sink holds `Up`, so it refuses the first frames.
+    while sink.refusals.load(Ordering::Relaxed) == 0 {
+        tokio::task::yield_now().await;
+    }
     let mut next = 0;
     while next < FRAMES {
         for event in std::mem::take(&mut *sink.held.lock().unwrap()) {
@@ -420,7 +424,6 @@ async fn a_sink_without_room_is_asked_again_after_resume_and_misses_nothing() {
     }
     drop(writer.await.unwrap());
     let refusals = sink.refusals.load(Ordering::Relaxed) as u64;
-    assert!(refusals > 0, "the sink was never full: the test tests nothing");
     assert_eq!(end.stats().inbox_stalls, refusals);
     assert_eq!(end.stats().frames_received, FRAMES);
 }

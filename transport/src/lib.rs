@@ -1,7 +1,7 @@
 //! Opaque frames on numbered channels between the members of a cluster, and the ids all crates share.
 //!
 //! Use this crate to send messages to known peers without blocking, and to learn when messages may have been lost. The
-//! same code runs over memory, TCP and a simulated network.
+//! same code runs over memory, TCP, gRPC and a simulated network.
 //!
 //! It is not an RPC system: it does not define messages, match replies to requests, or retry. The one exception is
 //! [`Transport::exchange`], for members that are not in a cluster yet.
@@ -44,6 +44,7 @@
 //! | `mem` | `mem`: links inside one process |
 //! | `tcp` | `tcp`: framed, checksummed TCP with a handshake and reconnect |
 //! | `tls` | `tcp::Security::Tls`: mutual TLS through rustls, whose types it exposes |
+//! | `grpc` | `grpc`: the protocol of `tcp` inside gRPC calls, for networks that carry only HTTP/2 |
 //! | `contract` | `contract`: what every implementation must do, as tests to run on your own |
 
 #![forbid(unsafe_code)]
@@ -52,6 +53,8 @@ mod channel;
 #[cfg(feature = "contract")]
 pub mod contract;
 mod exchange;
+#[cfg(feature = "grpc")]
+pub mod grpc;
 mod ids;
 #[cfg(feature = "mem")]
 pub mod mem;
@@ -69,3 +72,7 @@ pub use network::{Binding, Network};
 pub use services::{Service, ServiceId, Services};
 pub use status::{PeerStatus, TransportStats};
 pub use transport::{Event, EventSink, SendError, Transport};
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -1,4 +1,4 @@
-//! The contract suite on `mem` and on `tcp` over loopback.
+//! The contract suite on `mem`, and on `tcp` and `grpc` over loopback.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 
@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use triune_transport::contract::{Hosts, World};
+use triune_transport::grpc::GrpcNetwork;
 use triune_transport::mem::{MemConfig, MemNetwork, MemTransport};
 use triune_transport::tcp::{TcpConfig, TcpNetwork, TcpTransport};
 use triune_transport::{Network, NodeId, Transport};
 
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// One network of either kind hangs at most this long; a passing case takes a fraction of a second.
+/// One network of any kind hangs at most this long; a passing case takes a fraction of a second.
 const HUNG: Duration = Duration::from_secs(60);
 
 fn block_on<F: Future>(case: F) {
@@ -52,10 +53,13 @@ impl World for Mem {
     }
 }
 
-struct Tcp;
+enum Loopback {
+    Tcp,
+    Grpc,
+}
 
 #[async_trait(?Send)]
-impl World for Tcp {
+impl World for Loopback {
     type End = TcpTransport;
 
     async fn ends(&mut self, n: u64) -> Vec<TcpTransport> {
@@ -68,7 +72,10 @@ impl World for Tcp {
                 seed: id,
                 ..TcpConfig::new(NodeId(id))
             };
-            ends.push(TcpTransport::bind(config).await.unwrap());
+            ends.push(match self {
+                Self::Tcp => TcpTransport::bind(config).await.unwrap(),
+                Self::Grpc => triune_transport::grpc::bind(config).await.unwrap(),
+            });
         }
         for a in 1..=n {
             for b in 1..=n {
@@ -149,7 +156,16 @@ mod mem {
 mod tcp {
     macro_rules! run {
         ($case:path) => {
-            super::block_on($case(&mut super::Tcp))
+            super::block_on($case(&mut super::Loopback::Tcp))
+        };
+    }
+    triune_transport::transport_contract!(run);
+}
+
+mod grpc {
+    macro_rules! run {
+        ($case:path) => {
+            super::block_on($case(&mut super::Loopback::Grpc))
         };
     }
     triune_transport::transport_contract!(run);
@@ -172,6 +188,17 @@ mod tcp_network {
     macro_rules! run {
         ($case:path) => {
             block_on($case(&mut Sockets(|addr| Arc::new(TcpNetwork::new(addr)))))
+        };
+    }
+    triune_transport::network_contract!(run);
+}
+
+mod grpc_network {
+    use super::*;
+
+    macro_rules! run {
+        ($case:path) => {
+            block_on($case(&mut Sockets(|addr| Arc::new(GrpcNetwork::new(addr)))))
         };
     }
     triune_transport::network_contract!(run);

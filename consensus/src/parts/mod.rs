@@ -19,11 +19,13 @@
 //! | `transfer`, `timer` | leadership transfer; the election timer |
 //! | `send_context` | the context for sending messages in one step |
 //! | `explain` | the wording of the election logs |
+//! | `bugs` | the switch for known bugs |
 //! | `wire`, `hash` | the layout of messages; what an exhaustive search must know |
 
 #[cfg(any(feature = "raft", feature = "paxos"))]
 mod answer;
 mod apply;
+mod bugs;
 mod configs;
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
 pub(crate) mod explain;
@@ -47,6 +49,7 @@ mod wire;
 #[cfg(any(feature = "raft", feature = "paxos"))]
 pub use answer::AppendOutcome;
 pub(crate) use apply::{Applying, Fetched};
+pub(crate) use bugs::has_bug;
 pub(crate) use configs::{ConfigStack, release};
 pub use force::Forced;
 #[cfg(test)]

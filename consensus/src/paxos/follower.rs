@@ -18,10 +18,10 @@ use triune_storage::{Entry, Epoch, Index, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{
-    AcceptOutcome, Bug, Paxos,
+    AcceptOutcome, Paxos,
     wire::{Accept, PaxosMsg},
 };
-use crate::parts::{Fetched, Progress, Repair, RoundId, release};
+use crate::parts::{Fetched, Progress, Repair, RoundId, has_bug, release};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Role};
 
 impl Paxos {
@@ -35,7 +35,7 @@ impl Paxos {
         out: &mut Effects<PaxosMsg>,
     ) -> bool {
         let below = ballot < self.promised;
-        if below && !self.has(Bug::AcceptBelowPromised) {
+        if below && !has_bug!(self.cfg, AcceptBelowPromised) {
             self.refuse_ballot(from, out);
             return false;
         }
@@ -96,7 +96,7 @@ impl Paxos {
             self.confirm_decided(from, ballot, out);
             return;
         }
-        let unchecked = self.has(Bug::NoLogMatch) && prev.index <= self.log.last().index;
+        let unchecked = has_bug!(self.cfg, PaxosNoLogMatch) && prev.index <= self.log.last().index;
         if !unchecked && !self.log.matches(prev) {
             self.reject(from, ballot, prev, out);
             return;
@@ -105,7 +105,7 @@ impl Paxos {
         if !self.take_entries(entries) {
             return;
         }
-        let early = self.has(Bug::AcceptedBeforeSynced);
+        let early = has_bug!(self.cfg, AcceptedBeforeSynced);
         if (last_new >= synced || early) && self.accepted < ballot {
             self.truncate_after(last_new);
             self.accept_log(ballot);
@@ -164,7 +164,7 @@ impl Paxos {
         assert!(index > self.decided, "P5: a sync reaches into what is decided");
         assert!(self.batch.entries.is_empty(), "a step truncates before it appends");
         self.log.truncate_from(index);
-        if !self.has(Bug::StaleCompletion) {
+        if !has_bug!(self.cfg, PaxosStaleCompletion) {
             self.io.truncate_from(index);
         }
         self.batch.truncate_from = Some(index);
@@ -215,14 +215,14 @@ impl Paxos {
     /// Hands decided entries to the state machine; each batch waits until it is durable here.
     pub(super) fn emit_applies(&mut self, out: &mut Effects<PaxosMsg>) {
         if !self.receiver.is_installing() {
-            let ungated = self.has(Bug::ApplyBeforeDurable);
+            let ungated = has_bug!(self.cfg, PaxosApplyBeforeDurable);
             self.apply.emit(&self.log, &self.io, self.decided, &mut self.fetches, ungated, out);
         }
     }
 
     /// Routes fetched entries to the state machine, a follower or a candidate.
     pub(super) fn on_entries(&mut self, req: FetchId, entries: Option<Vec<Entry>>, out: &mut Effects<PaxosMsg>) {
-        let ungated = self.has(Bug::ApplyBeforeDurable);
+        let ungated = has_bug!(self.cfg, PaxosApplyBeforeDurable);
         let log = (&self.log, &self.io, self.decided);
         let entries = match self.apply.on_entries(req, entries, log, ungated, out) {
             Fetched::Taken => return,

@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, VecDeque};
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
-use super::{AcceptOutcome, Bug, Paxos, wire::Accept, wire::PaxosMsg};
-use crate::parts::{Progress, RoundId, Rounds, Snapshots, State, StateHash, Uncommitted, refuse};
+use super::{AcceptOutcome, Paxos, wire::Accept, wire::PaxosMsg};
+use crate::parts::{Progress, RoundId, Rounds, Snapshots, State, StateHash, Uncommitted, has_bug, refuse};
 use crate::{AdminError, Effect, Effects, EntryKind, Proposal, ProposeError, Role};
 
 #[derive(Clone, Debug)]
@@ -150,7 +150,7 @@ impl Paxos {
 
     /// Whether the log contains an undecided stop-sign.
     pub(super) fn is_stopping(&self) -> bool {
-        self.configs.latest().0 > self.decided && !self.has(Bug::ProposeBehindStopSign)
+        self.configs.latest().0 > self.decided && !has_bug!(self.cfg, ProposeBehindStopSign)
     }
 
     pub(super) fn on_propose(&mut self, mut proposals: Vec<Proposal>, out: &mut Effects<PaxosMsg>) {
@@ -267,7 +267,7 @@ impl Paxos {
     }
 
     pub(super) fn broadcast_heartbeat(&mut self, out: &mut Effects<PaxosMsg>) {
-        let round = self.reads.next_round(self.has(Bug::ReadIdReused));
+        let round = self.reads.next_round(has_bug!(self.cfg, PaxosReadIdReused));
         self.send_heartbeats(round, out);
     }
 
@@ -310,7 +310,7 @@ impl Paxos {
 
     /// Returns a peer's progress if this replica leads in `ballot`.
     fn peer_of_ballot(&mut self, from: NodeId, ballot: Epoch) -> Option<&mut Progress> {
-        let current = ballot == self.promised || self.has(Bug::StaleAccepted);
+        let current = ballot == self.promised || has_bug!(self.cfg, StaleAccepted);
         self.lead.as_mut().filter(|_| current).and_then(|lead| lead.peers.get_mut(&from))
     }
 
@@ -344,7 +344,7 @@ impl Paxos {
                     lead.peers.get(&node).map_or(Index::ZERO, |p| p.matched)
                 }
             });
-            let counts = index >= lead.synced || self.has(Bug::DecideBeforeSynced);
+            let counts = index >= lead.synced || has_bug!(self.cfg, DecideBeforeSynced);
             if index <= self.decided || !counts {
                 return;
             }
@@ -355,7 +355,7 @@ impl Paxos {
 
     /// What this leader has itself accepted durably.
     fn own_accepted(&self) -> Index {
-        if self.has(Bug::ApplyBeforeDurable) && self.config().is_commit_quorum(|node| node == self.cfg.node) {
+        if has_bug!(self.cfg, PaxosApplyBeforeDurable) && self.config().is_commit_quorum(|node| node == self.cfg.node) {
             return self.log.last().index;
         }
         if self.io.durable() >= self.accepted_write { self.io.durable_last() } else { Index::ZERO }

@@ -52,7 +52,6 @@
 //! 9. At most one `Persist` per step. `base ≤ applied ≤ handed ≤ decided ≤ last`.
 
 mod ballot;
-mod bugs;
 mod election;
 mod fingerprint;
 mod follower;
@@ -73,7 +72,6 @@ use triune_storage::{Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 pub(crate) use self::ballot::fence;
-use self::bugs::Bug;
 use self::election::Connectivity;
 #[cfg(feature = "check")]
 pub(crate) use self::fingerprint::hash_hard_state;
@@ -89,7 +87,7 @@ pub use self::wire::{Accept, PaxosMsg};
 pub use crate::parts::AppendOutcome as AcceptOutcome;
 use crate::parts::{
     Applying, Batch, ConfigStack, Fetches, Intact, Io, Log, Reads, Receiver, Repair, SendContext, StateHash, Transfer,
-    intact, refuse_stopped, report_role,
+    has_bug, intact, refuse_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -582,10 +580,6 @@ impl Paxos {
         }
     }
 
-    fn has(&self, bug: Bug) -> bool {
-        bug.is_in(&self.cfg)
-    }
-
     /// Panics if an invariant that must hold between steps is violated.
     pub fn check_invariants(&self) {
         self.log.check_invariants();
@@ -601,7 +595,7 @@ impl Paxos {
         assert_eq!(self.lead.is_some(), self.role == Role::Leader, "a leader's state without the role");
         assert_eq!(self.prepare.is_some(), self.role == Role::Candidate, "a candidate's state without the role");
         let (index, _) = self.configs.latest();
-        if *index > self.decided && !self.has(Bug::ProposeBehindStopSign) {
+        if *index > self.decided && !has_bug!(self.cfg, ProposeBehindStopSign) {
             assert_eq!(*index, self.log.last().index, "P6: an entry behind an undecided stop-sign");
         }
         if self.role == Role::Leader {

@@ -25,8 +25,8 @@ use std::collections::BTreeMap;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, NodeId};
 
-use super::{Bug, Paxos, ballot, wire::PaxosMsg};
-use crate::parts::{StateHash, explain};
+use super::{Paxos, ballot, wire::PaxosMsg};
+use crate::parts::{StateHash, explain, has_bug};
 use crate::{Effect, Effects, FetchId, Role};
 
 #[derive(Clone, Debug)]
@@ -105,7 +105,7 @@ impl Paxos {
     pub(super) fn become_candidate(&mut self, transfer: bool, renewing: bool, out: &mut Effects<PaxosMsg>) {
         let ballot = self.connectivity.ballot();
         assert_ne!(self.role, Role::Leader, "a leader must campaign through `renew`");
-        assert!(ballot > self.promised || self.has(Bug::BallotReused), "P2: a ballot is used once");
+        assert!(ballot > self.promised || has_bug!(self.cfg, BallotReused), "P2: a ballot is used once");
         let urged = transfer || renewing;
         assert!(urged || self.connectivity.is_connected(), "P7: a replica campaigns without a quorum");
         self.promise(ballot.max(self.promised));
@@ -126,7 +126,7 @@ impl Paxos {
         let Some(prepare) = self.prepare.as_ref() else {
             return;
         };
-        let after = if self.has(Bug::BallotReused) { IoSeq::NONE } else { prepare.own_promise };
+        let after = if has_bug!(self.cfg, BallotReused) { IoSeq::NONE } else { prepare.own_promise };
         let msg = PaxosMsg::Prepare { ballot: self.promised, transfer: prepare.transfer };
         for &node in &self.config().voters {
             if node != self.cfg.node && !prepare.promises.contains_key(&node) {
@@ -201,7 +201,7 @@ impl Paxos {
             return;
         }
         let own = Promised { accepted: self.accepted, last: self.log.last().index, end: self.log.last() };
-        let longest = self.has(Bug::LongestLogAdopted);
+        let longest = has_bug!(self.cfg, LongestLogAdopted);
         let rank = |p: &Promised| if longest { (Epoch::ZERO, p.last) } else { (p.accepted, p.last) };
         // Use the current local log, which may include part of a better one by now.
         let others = prepare.promises.iter().filter(|(node, _)| **node != self.cfg.node);
@@ -311,7 +311,7 @@ impl Paxos {
             self.refuse_ballot(from, out);
             return;
         }
-        if self.repair.is_some() && !self.has(Bug::HolePromises) {
+        if self.repair.is_some() && !has_bug!(self.cfg, PaxosHolePromises) {
             tracing::debug!(candidate = %from, ?ballot, reason = self.log_problem(), "vote refused");
             // If no quorum exists without this replica, decided entries may complete its repair.
             self.ask_for_missing(from, out);
@@ -337,7 +337,7 @@ impl Paxos {
         }
         let (accepted, last) = (self.accepted, self.log.last());
         let mut after = self.after_hard().max(self.io.covers(last.index));
-        if self.has(Bug::PromiseBeforeDurable) {
+        if has_bug!(self.cfg, PromiseBeforeDurable) {
             after = IoSeq::NONE;
         }
         tracing::debug!(candidate = %from, ?ballot, "vote granted");

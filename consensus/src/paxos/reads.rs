@@ -7,8 +7,8 @@
 use triune_storage::Index;
 use triune_transport::{Channel, Nanos, NodeId};
 
-use super::{Bug, Paxos, wire::PaxosMsg};
-use crate::parts::{ReadAction, ReadMsg, ReadRole, RoundId, by_own_clock, lease_until};
+use super::{Paxos, wire::PaxosMsg};
+use crate::parts::{ReadAction, ReadMsg, ReadRole, RoundId, by_own_clock, has_bug, lease_until};
 use crate::{Effect, Effects, ReadId, ReadMode, Role};
 
 impl ReadMsg for PaxosMsg {
@@ -60,7 +60,7 @@ impl Paxos {
         if self.reads.is_empty() {
             return;
         }
-        let question = self.reads.drive(self.read_role(), self.now, self.has(Bug::ReadIdReused), out);
+        let question = self.reads.drive(self.read_role(), self.now, has_bug!(self.cfg, PaxosReadIdReused), out);
         self.put_question(question, out);
     }
 
@@ -116,7 +116,7 @@ impl Paxos {
     pub(super) fn expire_reads(&mut self, out: &mut Effects<PaxosMsg>) {
         self.reads.expire(self.now, self.cfg.election_max, out);
         if let Some(leader) = self.leader.filter(|_| self.role == Role::Follower) {
-            let question = self.reads.repeat(leader, self.now, &self.cfg, self.has(Bug::ReadIdReused));
+            let question = self.reads.repeat(leader, self.now, &self.cfg, has_bug!(self.cfg, PaxosReadIdReused));
             self.put_question(question, out);
         }
         self.drive_reads(out);

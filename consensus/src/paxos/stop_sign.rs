@@ -25,8 +25,8 @@ use bytes::Bytes;
 use triune_storage::{Entry, Index, Position};
 use triune_transport::{Channel, NodeId};
 
-use super::{Bug, Paxos, ballot, wire::PaxosMsg};
-use crate::parts::{Progress, changed};
+use super::{Paxos, ballot, wire::PaxosMsg};
+use crate::parts::{Progress, changed, has_bug};
 use crate::{
     AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, QuorumError, Role,
 };
@@ -39,7 +39,7 @@ pub(super) fn refuse_witnesses(config: &Configuration) -> Result<(), QuorumError
 impl Paxos {
     /// The active configuration: the newest whose stop-sign is decided.
     pub(super) fn config(&self) -> &Configuration {
-        if self.has(Bug::StopSignAtAppend) {
+        if has_bug!(self.cfg, StopSignAtAppend) {
             return &self.configs.latest().1;
         }
         &self.configs.at(self.decided).1
@@ -60,7 +60,7 @@ impl Paxos {
         if number > 1 {
             let ground = ballot::ground(number);
             self.promise(ground.max(self.promised));
-            if !self.has(Bug::GroundNotAccepted) {
+            if !has_bug!(self.cfg, GroundNotAccepted) {
                 self.accept_log(ground);
             }
         }

@@ -15,7 +15,7 @@ use triune_storage::{Entry, Epoch, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Leader, Raft, wire::RaftMsg};
-use crate::parts::explain;
+use crate::parts::{explain, has_bug};
 use crate::{Effects, EntryKind, Role};
 
 impl Raft {
@@ -131,7 +131,7 @@ impl Raft {
         // otherwise win with a shorter log than its voters were shown.
         self.self_vote = self.io.next();
         let mut after = self.self_vote;
-        if self.mutant_vote_before_durable() {
+        if has_bug!(self.cfg, VoteBeforeDurable) {
             after = IoSeq::NONE;
             self.self_vote = IoSeq::NONE;
         }
@@ -159,7 +159,7 @@ impl Raft {
     fn won(&self) -> bool {
         let granted = |node: NodeId| self.votes.get(&node) == Some(&true);
         self.config().is_election_quorum(granted)
-            || self.mutant_commit_size_elects() && self.config().is_read_quorum(granted)
+            || has_bug!(self.cfg, CommitSizeElects) && self.config().is_read_quorum(granted)
     }
 
     fn lost(&self) -> bool {
@@ -270,7 +270,7 @@ impl Raft {
     }
 
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Epoch, last: Position, out: &mut Effects<RaftMsg>) {
-        let whole = self.holds_its_log() || self.mutant_hole_votes();
+        let whole = self.holds_its_log() || has_bug!(self.cfg, HoleVotes);
         let granted = term > self.term && !self.is_sticky() && last >= self.log.last() && whole;
         if granted {
             tracing::debug!(candidate = %from, ?term, "pre-vote granted");
@@ -304,7 +304,7 @@ impl Raft {
     ) {
         let free = self.vote.is_none_or(|node| node == from) && self.leader.is_none();
         let promised = self.is_sticky() && !transfer;
-        let whole = self.holds_its_log() || self.mutant_hole_votes();
+        let whole = self.holds_its_log() || has_bug!(self.cfg, HoleVotes);
         let granted = term == self.term && free && !promised && last >= self.log.last() && whole;
         if granted {
             if self.vote.is_none() {
@@ -320,14 +320,14 @@ impl Raft {
                 "vote refused"
             );
         }
-        let after = if self.mutant_vote_before_durable() { IoSeq::NONE } else { self.after_hard() };
+        let after = if has_bug!(self.cfg, VoteBeforeDurable) { IoSeq::NONE } else { self.after_hard() };
         self.send(from, Channel::Vote, RaftMsg::VoteReply { term: self.term, granted }, after, out);
         self.hand_to_candidate(from, last, out);
     }
 
     pub(super) fn on_vote_reply(&mut self, from: NodeId, term: Epoch, granted: bool, out: &mut Effects<RaftMsg>) {
         if self.role == Role::Candidate && term == self.term {
-            let granted = granted || self.mutant_higher_term_is_grant();
+            let granted = granted || has_bug!(self.cfg, HigherTermIsGrant);
             self.votes.insert(from, granted);
             self.count_votes(out);
         }

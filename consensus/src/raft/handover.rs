@@ -27,7 +27,7 @@ use triune_storage::{Entry, Epoch, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Raft, wire::RaftMsg};
-use crate::parts::StateHash;
+use crate::parts::{StateHash, has_bug};
 use crate::{Effect, Effects, FetchId, Role};
 
 /// A pending disk read for a peer that requested entries.
@@ -165,7 +165,7 @@ impl Raft {
     fn may_pull(&self, from: NodeId, last: Position) -> bool {
         let newer = last > self.log.last();
         let alone = self.leader.is_none() && self.role != Role::Leader;
-        (alone && newer || self.mutant_leader_pulls()) && self.may_campaign() && self.config().is_voter(from)
+        (alone && newer || has_bug!(self.cfg, LeaderPulls)) && self.may_campaign() && self.config().is_voter(from)
     }
 
     fn pull(&mut self, from: NodeId, last: Position, prev: Position, entries: Vec<Entry>, out: &mut Effects<RaftMsg>) {

@@ -15,14 +15,13 @@ use triune_storage::{Entry, Index, IoSeq, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Raft, wire::RaftMsg};
-use crate::parts::{Progress, changed};
+use crate::parts::{Progress, changed, has_bug};
 use crate::{AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, Role};
 
 impl Raft {
     /// The active configuration.
     pub(super) fn config(&self) -> &Configuration {
-        #[cfg(feature = "mutants")]
-        if self.cfg.mutant == Some(crate::Mutant::ConfigAtApply) {
+        if has_bug!(self.cfg, ConfigAtApply) {
             return &self.configs.at(self.apply.applied()).1;
         }
         &self.configs.latest().1

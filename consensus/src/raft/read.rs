@@ -7,7 +7,7 @@ use triune_storage::Index;
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Raft, wire::RaftMsg};
-use crate::parts::{ReadAction, ReadMsg, ReadRole, RoundId, by_own_clock, lease_until};
+use crate::parts::{ReadAction, ReadMsg, ReadRole, RoundId, by_own_clock, has_bug, lease_until};
 use crate::{Effect, Effects, ReadError, ReadId, ReadMode, Role};
 
 impl ReadMsg for RaftMsg {
@@ -65,7 +65,7 @@ impl Raft {
         if self.reads.is_empty() {
             return;
         }
-        let question = self.reads.drive(self.read_role(), self.now, self.mutant_read_id_reused(), out);
+        let question = self.reads.drive(self.read_role(), self.now, has_bug!(self.cfg, ReadIdReused), out);
         self.put_question(question, out);
     }
 
@@ -117,7 +117,7 @@ impl Raft {
     pub(super) fn expire_reads(&mut self, out: &mut Effects<RaftMsg>) {
         self.reads.expire(self.now, self.cfg.election_max, out);
         if let Some(leader) = self.leader.filter(|_| self.role == Role::Follower) {
-            let question = self.reads.repeat(leader, self.now, &self.cfg, self.mutant_read_id_reused());
+            let question = self.reads.repeat(leader, self.now, &self.cfg, has_bug!(self.cfg, ReadIdReused));
             self.put_question(question, out);
         }
         self.drive_reads(out);

@@ -9,7 +9,7 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Leader, Raft, wire::RaftMsg};
-use crate::parts::{AppendOutcome, Fetched, Progress, Repair, RoundId, State, refuse, release};
+use crate::parts::{AppendOutcome, Fetched, Progress, Repair, RoundId, State, has_bug, refuse, release};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Proposal, ProposeError, Role};
 
 // The leader.
@@ -93,7 +93,7 @@ impl Raft {
     }
 
     pub(super) fn broadcast_heartbeat(&mut self, out: &mut Effects<RaftMsg>) {
-        let round = self.reads.next_round(self.mutant_read_id_reused());
+        let round = self.reads.next_round(has_bug!(self.cfg, ReadIdReused));
         self.send_heartbeats(round, out);
     }
 
@@ -155,7 +155,7 @@ impl Raft {
     pub(super) fn advance_commit(&mut self, out: &mut Effects<RaftMsg>) {
         while self.role == Role::Leader && self.commit < self.log.last().index {
             let index = self.quorum_index();
-            let countable = self.log.epoch_at(index) == Some(self.term) || self.mutant_commit_older_term();
+            let countable = self.log.epoch_at(index) == Some(self.term) || has_bug!(self.cfg, CommitOlderTerm);
             if index <= self.commit || !countable {
                 return;
             }
@@ -173,7 +173,7 @@ impl Raft {
         let held = |node: NodeId| {
             if node == self.cfg.node { own } else { lead.peers.get(&node).map_or(Index::ZERO, |peer| peer.matched) }
         };
-        if self.mutant_heads_counted() {
+        if has_bug!(self.cfg, HeadsCounted) {
             return self.config().clone().with_quorums(crate::QuorumSystem::default()).commit_index(held);
         }
         self.config().commit_index(held)
@@ -259,7 +259,8 @@ impl Raft {
             self.confirm_to(from, self.commit, out);
             return;
         }
-        if !self.log.matches(prev) && !self.mutant_no_log_match(prev) {
+        let unchecked = has_bug!(self.cfg, NoLogMatch) && prev.index <= self.log.last().index;
+        if !unchecked && !self.log.matches(prev) {
             let hint = self.log.last_at_most(prev.index, prev.epoch);
             let outcome = AppendOutcome::Rejected { prev: prev.index, hint };
             let msg = RaftMsg::AppendReply { term: self.term, outcome };
@@ -308,7 +309,7 @@ impl Raft {
         assert!(index > self.commit, "R4: a truncation reaches into what is committed");
         assert!(self.batch.entries.is_empty(), "a step truncates before it appends");
         self.log.truncate_from(index);
-        if !self.mutant_stale_completion() {
+        if !has_bug!(self.cfg, StaleCompletion) {
             self.io.truncate_from(index);
         }
         self.batch.truncate_from = Some(index);
@@ -345,6 +346,11 @@ impl Raft {
             // A new leader may have to leave its predecessor's joint configuration.
             self.on_config_committed(out);
         }
+    }
+
+    /// A known bug: a replica that is a quorum by itself does not wait for its disk.
+    fn mutant_apply_before_durable(&self) -> bool {
+        has_bug!(self.cfg, ApplyBeforeDurable) && self.config().is_commit_quorum(|node| node == self.cfg.node)
     }
 
     /// Hands committed entries to the state machine; each batch waits until it is durable here.

@@ -24,7 +24,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 
 use super::wire::RaftMsg;
 use super::{Raft, Role};
-use crate::parts::AppendOutcome;
+use crate::parts::{AppendOutcome, has_bug};
 use crate::parts::{Progress, RoundId};
 use crate::{Effects, Input, Wake};
 
@@ -96,9 +96,11 @@ impl Raft {
         let wakes = match input {
             Input::Propose(_) | Input::Admin { .. } => leads,
             Input::Read(_) => true,
-            Input::Message { .. } | Input::Link { .. } | Input::Wake(_) if leads && self.mutant_sleep_deaf() => false,
+            Input::Message { .. } | Input::Link { .. } | Input::Wake(_) if leads && has_bug!(self.cfg, SleepDeaf) => {
+                false
+            }
             Input::Link { peer, up, .. } => (*up || !leads) && monitored(peer),
-            Input::Wake(Wake::Silent(_)) if !leads && self.mutant_sleep_through_silence() => false,
+            Input::Wake(Wake::Silent(_)) if !leads && has_bug!(self.cfg, SleepThroughSilence) => false,
             Input::Wake(Wake::Silent(node) | Wake::Heard(node)) => monitored(node),
             // Answer any requester, including a former peer.
             Input::Message { msg: RaftMsg::ReadIndex { .. }, .. } => leads,

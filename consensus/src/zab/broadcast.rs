@@ -27,7 +27,7 @@ use super::observer::inform;
 use super::synchronization::diff;
 use super::wire::{LeaderPhase, SyncId, ZabMsg};
 use super::{Following, Leader, Phase, Stage, Zab, peer::Peer, zxid::Zxid};
-use crate::parts::{Progress, SendContext, State, refuse};
+use crate::parts::{Progress, SendContext, State, has_bug, refuse};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, Proposal, ProposeError, Role, RoundId};
 
 // The leader.
@@ -72,7 +72,7 @@ impl Zab {
     /// The number of zxids left in this epoch.
     pub(super) fn zxids_left(&self, initial: Index) -> usize {
         let newest = Zxid::at(self.current, initial, self.log.last().index);
-        let left = newest.left(if self.mutant_counter_rolls() { u64::MAX } else { self.cfg.zxid_counter_max });
+        let left = newest.left(if has_bug!(self.cfg, ZabCounterRolls) { u64::MAX } else { self.cfg.zxid_counter_max });
         usize::try_from(left).unwrap_or(usize::MAX)
     }
 
@@ -158,7 +158,7 @@ impl Zab {
     /// Sends COMMIT if it has advanced and the entries up to it were already sent.
     pub(super) fn send_commit(&self, node: NodeId, peer: &mut Peer, epoch: Epoch, out: &mut Effects<ZabMsg>) {
         let commit = self.commit.min(peer.progress.next.prev());
-        let overtakes = self.mutant_commit_overtakes();
+        let overtakes = has_bug!(self.cfg, ZabCommitOvertakes);
         let commit = if overtakes { self.commit } else { commit };
         if let Some(sync) = peer.sync
             && peer.up_to_date
@@ -243,7 +243,7 @@ impl Zab {
             let Some((change, next)) = self.configs.iter().find(|(place, _)| place > index && *place > at) else {
                 return held.max(at);
             };
-            let by_old = held >= *change || self.mutant_reconfig_by_new();
+            let by_old = held >= *change || has_bug!(self.cfg, ZabReconfigByNew);
             if !by_old || next.commit_index(|node| self.held(node)) < *change {
                 return held.min(change.prev()).max(at);
             }
@@ -376,7 +376,7 @@ impl Zab {
             return;
         }
         let synced = self.follow.as_ref().is_some_and(|follow| follow.stage >= Stage::Synced);
-        if synced && (commit <= self.log.last().index || self.mutant_commit_overtakes()) {
+        if synced && (commit <= self.log.last().index || has_bug!(self.cfg, ZabCommitOvertakes)) {
             self.learn_commit(commit, out);
         } else {
             // The committed entries or NEWLEADER were lost.
@@ -541,7 +541,7 @@ impl Zab {
     /// Cuts the history from `index` on.
     pub(super) fn truncate_from(&mut self, index: Index) {
         assert!(
-            index > self.commit || self.mutant_trunc_committed(),
+            index > self.commit || has_bug!(self.cfg, ZabTruncCommitted),
             "Z8: a truncation reaches into what is committed"
         );
         assert!(self.batch.entries.is_empty(), "a step truncates before it appends");

@@ -44,7 +44,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 
 use super::wire::{CLAIM_RUNS_MAX, Claim, LeaderPhase, SyncId, ZabMsg};
 use super::{Following, Leader, Phase, Stage, Zab, zxid::last_common};
-use crate::parts::{Repair, explain};
+use crate::parts::{Repair, explain, has_bug};
 use crate::{Configuration, Effect, Effects, FetchId, Role, RoundId};
 
 /// The contents of a follower's ACK-E.
@@ -89,7 +89,7 @@ impl Zab {
         // The promise to the last leader has expired or was lifted. A candidate or leader makes no such promise.
         self.silence = Nanos::ZERO;
         self.timer.restart(self.now, &self.cfg);
-        let own = if self.mutant_epoch_reused() { IoSeq::NONE } else { self.io.next() };
+        let own = if has_bug!(self.cfg, ZabEpochReused) { IoSeq::NONE } else { self.io.next() };
         self.lead = Some(Box::new(Leader::new(epoch, own, self.now, self.now.after(self.cfg.heartbeat))));
         if let Some(lead) = self.lead.as_mut() {
             lead.lifted = lifted;
@@ -216,14 +216,14 @@ impl Zab {
             return;
         }
         match best.map(|(node, claim)| (node, claim.clone())) {
-            Some((node, claim)) if !self.mutant_own_history() => self.pull(node, &claim, out),
+            Some((node, claim)) if !has_bug!(self.cfg, ZabOwnHistory) => self.pull(node, &claim, out),
             _ => self.begin_synchronization(out),
         }
     }
 
     /// The follower's repair target, or zero if its history is intact.
     fn repairing_of(&self, node: NodeId) -> Index {
-        let lead = self.lead.as_ref().filter(|_| !self.mutant_hole_counts());
+        let lead = self.lead.as_ref().filter(|_| !has_bug!(self.cfg, ZabHoleCounts));
         lead.and_then(|lead| lead.claims.get(&node)).map_or(Index::ZERO, |claimed| claimed.repairing)
     }
 
@@ -353,7 +353,7 @@ impl Zab {
             Some(follow) if follow.stage == Stage::Asked => self.become_follower(from, epoch, out),
             Some(_) => {}
             // A rival of the same epoch that lost, or one that promised and then heard nothing.
-            None if lifted || self.promised == Some(from) || self.mutant_promise_twice() => {
+            None if lifted || self.promised == Some(from) || has_bug!(self.cfg, ZabPromiseTwice) => {
                 self.become_follower(from, epoch, out);
             }
             None => log_refusal("this replica already promised this epoch to another candidate"),
@@ -364,8 +364,8 @@ impl Zab {
     pub(super) fn accept_epoch(&mut self, epoch: Epoch, leader: NodeId) {
         assert!(epoch > self.accepted, "Z2: epochs never go back");
         (self.accepted, self.promised) = (epoch, Some(leader));
-        self.batch.state |= !self.mutant_epoch_reused() || leader != self.cfg.node;
-        if self.mutant_epoch_before_history() && leader != self.cfg.node {
+        self.batch.state |= !has_bug!(self.cfg, ZabEpochReused) || leader != self.cfg.node;
+        if has_bug!(self.cfg, ZabEpochBeforeHistory) && leader != self.cfg.node {
             self.current = epoch;
         }
     }
@@ -394,7 +394,7 @@ impl Zab {
         let Some(Following { leader, epoch, sync, .. }) = self.follow else {
             return;
         };
-        let promised = self.promised == Some(leader) || self.mutant_promise_twice();
+        let promised = self.promised == Some(leader) || has_bug!(self.cfg, ZabPromiseTwice);
         let repairing = self.repair.as_ref().map_or(Index::ZERO, Repair::upto);
         let msg = ZabMsg::AckEpoch { epoch, sync, promised, repairing, claim: Box::new(self.claim()) };
         self.send(leader, Channel::Vote, msg, self.after_all(), out);

@@ -41,7 +41,6 @@
 //! acknowledged entries stops responding.
 
 mod broadcast;
-mod bugs;
 mod discovery;
 mod election;
 mod fingerprint;

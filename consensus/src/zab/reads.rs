@@ -13,7 +13,7 @@ use triune_storage::Index;
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Zab, wire::ZabMsg};
-use crate::parts::{ReadAction, ReadMsg, ReadRole, by_own_clock, lease_until};
+use crate::parts::{ReadAction, ReadMsg, ReadRole, by_own_clock, has_bug, lease_until};
 use crate::{Effects, ReadId, ReadMode, Role, RoundId};
 
 impl ReadMsg for ZabMsg {
@@ -33,7 +33,7 @@ impl Zab {
         if self.reads.is_empty() {
             return;
         }
-        let question = self.reads.drive(self.read_role(), self.now, self.mutant_read_id_reused(), out);
+        let question = self.reads.drive(self.read_role(), self.now, has_bug!(self.cfg, ReadIdReused), out);
         self.ask(question, out);
     }
 
@@ -114,7 +114,7 @@ impl Zab {
     pub(super) fn expire_reads(&mut self, out: &mut Effects<ZabMsg>) {
         self.reads.expire(self.now, self.cfg.election_max, out);
         if let ReadRole::Follower(leader) = self.read_role() {
-            let question = self.reads.repeat(leader, self.now, &self.cfg, self.mutant_read_id_reused());
+            let question = self.reads.repeat(leader, self.now, &self.cfg, has_bug!(self.cfg, ReadIdReused));
             self.ask(question, out);
         }
         self.drive_reads(out);

@@ -38,7 +38,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 use super::discovery::Claimed;
 use super::wire::{LeaderPhase, SyncId, ZabMsg};
 use super::{Following, Phase, Stage, Zab, peer::Peer, zxid::last_common};
-use crate::parts::{Progress, SendContext, State};
+use crate::parts::{Progress, SendContext, State, has_bug};
 use crate::{Effects, Role, RoundId};
 
 // The leader.
@@ -88,14 +88,14 @@ impl Zab {
             if common.index < self.log.base().index || !self.log.matches(common) {
                 peer.progress.snapshot();
             } else {
-                let to = if self.mutant_trunc_committed() { self.log.base() } else { common };
+                let to = if has_bug!(self.cfg, ZabTruncCommitted) { self.log.base() } else { common };
                 if to < claim.last {
                     let msg = ZabMsg::Trunc { epoch: lead.epoch, sync, to };
                     self.send(node, Channel::Log, msg, IoSeq::NONE, out);
                 }
                 peer.progress.probe(to.index.next());
                 peer.progress.confirm(to.index, self.now);
-                peer.took_history |= self.mutant_no_leader_quorum();
+                peer.took_history |= has_bug!(self.cfg, ZabNoLeaderQuorum);
             }
         }
         self.lead = Some(lead);
@@ -106,7 +106,7 @@ impl Zab {
         let Some(sync) = peer.sync.filter(|_| !peer.announced) else {
             return;
         };
-        let hole = self.mutant_hole_in_diff();
+        let hole = has_bug!(self.cfg, ZabHoleInDiff);
         let after = self.after_hard();
         let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after };
         let diff = diff(epoch, sync, hole);
@@ -118,7 +118,7 @@ impl Zab {
             let msg = ZabMsg::NewLeader { epoch, sync, last, round };
             self.send(node, Channel::Log, msg, IoSeq::NONE, out);
             peer.announced = true;
-            if self.mutant_proposals_overtake() {
+            if has_bug!(self.cfg, ZabProposalsOvertake) {
                 peer.progress.next = self.log.last().index.next();
             }
         }
@@ -226,7 +226,7 @@ impl Zab {
             return;
         }
         self.note_moved();
-        let cuts_committed = to.index < self.commit && !self.mutant_trunc_committed();
+        let cuts_committed = to.index < self.commit && !has_bug!(self.cfg, ZabTruncCommitted);
         if cuts_committed || !self.log.matches(to) {
             tracing::error!(peer = %from, ?to, commit = ?self.commit, "Z8: the leader requested truncation at a committed or unknown position");
             self.resync(out);
@@ -290,7 +290,7 @@ impl Zab {
             (follow.stage, follow.round) = (Stage::Synced, round);
             follow.standing = follow.standing.max(LeaderPhase::Elected);
         }
-        let after = if self.mutant_ack_before_history() { IoSeq::NONE } else { self.after_all() };
+        let after = if has_bug!(self.cfg, ZabAckBeforeHistory) { IoSeq::NONE } else { self.after_all() };
         self.send(from, Channel::Log, ZabMsg::AckLeader { epoch, sync, last: last.index }, after, out);
     }
 

@@ -7,7 +7,7 @@ use bytes::{BufMut, BytesMut};
 use triune_storage::{Index, Position};
 use triune_transport::{Nanos, NodeId};
 
-use super::{Cursor, Log, Progress, State, StateHash, put_position};
+use super::{Cursor, Log, Progress, State, put_position};
 use crate::{Config, WireError};
 
 /// The response of a follower or acceptor to an append.
@@ -56,17 +56,6 @@ impl AppendOutcome {
             0 => Ok(Self::Matched(cursor.index()?)),
             1 => Ok(Self::Rejected { prev: cursor.index()?, hint: cursor.position()? }),
             _ => Err(WireError::Malformed { field }),
-        }
-    }
-
-    pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        match self {
-            Self::Matched(index) => hash.index(*index),
-            Self::Rejected { prev, hint } => {
-                hash.number(u64::MAX);
-                hash.index(*prev);
-                hash.position(*hint);
-            }
         }
     }
 }

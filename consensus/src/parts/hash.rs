@@ -6,18 +6,20 @@
 //!   reported role.
 //! - The caller can rename nodes, so that symmetric states hash equally.
 //!
-//! Every struct is destructured, so a new field does not compile until it is hashed or explicitly ignored.
+//! Every struct is destructured, so a new field does not compile until it is hashed or explicitly ignored. Messages
+//! are hashed by their encoding; one that names a node also needs a line in its protocol's `fingerprint`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 #[cfg(feature = "check")]
 use {bytes::Bytes, triune_storage::StreamBatch};
 
+use bytes::BytesMut;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Nanos, NodeId};
 
 use super::RoundId;
-use crate::{ConfigEntry, Configuration, EntryKind, QuorumSystem, SnapshotMark, SnapshotMeta};
+use crate::{ConfigEntry, Configuration, EntryKind, QuorumSystem, SnapshotMark, SnapshotMeta, Wire};
 
 /// A replica or message that exhaustive search can hash.
 pub trait Hashed {
@@ -173,8 +175,8 @@ impl<'a> StateHash<'a> {
         }
     }
 
-    /// A hard state's configurations.
-    #[cfg(feature = "check")]
+    /// The configurations of a hard state or a claim.
+    #[cfg(any(feature = "check", feature = "zab"))]
     pub(crate) fn configs(&mut self, configs: &[(Index, Configuration)]) {
         self.each(configs.iter(), |hash, (index, config)| {
             hash.index(*index);
@@ -224,6 +226,20 @@ impl<'a> StateHash<'a> {
             _ => self.bytes(head),
         }
         self.each(sections.iter(), |hash, section| hash.bytes(section));
+    }
+
+    /// Adds a message by its encoding, which holds every field.
+    ///
+    /// Nodes cannot be renamed inside an encoding. `take_nodes` therefore moves each field that can name a node out of
+    /// a copy of the message, and hashes it.
+    pub(crate) fn encoded<M: Wire>(&mut self, msg: &M, take_nodes: impl FnOnce(&mut Self, &mut M)) {
+        let (mut rest, mut taken) = (msg.clone(), self.empty());
+        take_nodes(&mut taken, &mut rest);
+        let mut buf = BytesMut::with_capacity(rest.encoded_len());
+        rest.encode(&mut buf);
+        self.bytes(&buf);
+        self.number(taken.low);
+        self.number(taken.high);
     }
 
     pub(crate) fn meta(&mut self, meta: &SnapshotMeta) {

@@ -1,5 +1,7 @@
 //! Hashes Paxos replicas, messages and hard states for exhaustive search.
 
+use std::mem::take;
+
 #[cfg(feature = "check")]
 use bytes::Bytes;
 
@@ -92,117 +94,14 @@ impl Hashed for Paxos {
 
 impl Hashed for PaxosMsg {
     fn hash_into(&self, hash: &mut StateHash<'_>) {
-        match self {
-            Self::BeatRequest { round } => {
-                hash.number(1);
-                hash.round(*round);
+        hash.encoded(self, |hash, msg| match msg {
+            Self::Accept(Accept { entries, .. }) | Self::Suffix { entries, .. } | Self::Decided { entries, .. } => {
+                hash.each(take(entries).iter(), StateHash::entry);
             }
-            Self::BeatReply { round, ballot, connected, led } => {
-                hash.number(2);
-                hash.round(*round);
-                hash.epoch(*ballot);
-                hash.flag(*connected);
-                hash.flag(*led);
-            }
-            Self::Prepare { ballot, transfer } => {
-                hash.number(3);
-                hash.epoch(*ballot);
-                hash.flag(*transfer);
-            }
-            Self::Promise { ballot, accepted, last } => {
-                hash.number(4);
-                hash.epoch(*ballot);
-                hash.epoch(*accepted);
-                hash.position(*last);
-            }
-            Self::NotAccepted { promised, led, stopped } => {
-                hash.number(5);
-                hash.epoch(*promised);
-                hash.flag(*led);
-                hash.position(*stopped);
-            }
-            Self::Missing { after } => {
-                hash.number(18);
-                hash.position(*after);
-            }
-            Self::Decided { prev, decided, entries } => {
-                hash.number(19);
-                hash.position(*prev);
-                hash.index(*decided);
-                hash.each(entries.iter(), StateHash::entry);
-            }
-            Self::Pull { ballot, after } => {
-                hash.number(6);
-                hash.epoch(*ballot);
-                hash.position(*after);
-            }
-            Self::Suffix { ballot, prev, last, entries } => {
-                hash.number(7);
-                hash.epoch(*ballot);
-                hash.position(*prev);
-                hash.position(*last);
-                hash.each(entries.iter(), StateHash::entry);
-            }
-            Self::Accept(Accept { ballot, synced, prev, decided, matched, probe, entries }) => {
-                hash.number(8);
-                hash.epoch(*ballot);
-                hash.index(*synced);
-                hash.position(*prev);
-                hash.index(*decided);
-                hash.index(*matched);
-                hash.flag(*probe);
-                hash.each(entries.iter(), StateHash::entry);
-            }
-            Self::Accepted { ballot, outcome } => {
-                hash.number(9);
-                hash.epoch(*ballot);
-                outcome.hash_into(hash);
-            }
-            Self::Heartbeat { ballot, decided, matched, round } => {
-                hash.number(10);
-                hash.epoch(*ballot);
-                hash.index(*decided);
-                hash.index(*matched);
-                hash.round(*round);
-            }
-            Self::HeartbeatReply { ballot, round, silence } => {
-                hash.number(11);
-                hash.epoch(*ballot);
-                hash.round(*round);
-                hash.number(silence.0);
-            }
-            Self::ReadIndex { ctx } => {
-                hash.number(12);
-                hash.round(*ctx);
-            }
-            Self::ReadIndexReply { ctx, index } => {
-                hash.number(13);
-                hash.round(*ctx);
-                hash.index(*index);
-            }
-            Self::Lead { ballot } => {
-                hash.number(14);
-                hash.epoch(*ballot);
-            }
-            Self::Offer { ballot, meta } => {
-                hash.number(15);
-                hash.epoch(*ballot);
-                hash.meta(meta);
-            }
-            Self::Chunk { ballot, position, offset, data } => {
-                hash.number(16);
-                hash.epoch(*ballot);
-                hash.position(*position);
-                hash.number(*offset);
-                hash.bytes(data);
-            }
-            Self::ChunkReply { ballot, position, upto } => {
-                hash.number(17);
-                hash.epoch(*ballot);
-                hash.position(*position);
-                hash.number(*upto);
-            }
-        }
+            Self::Offer { meta, .. } => hash.meta(&take(meta)),
+            // No other message names a node.
+            _ => {}
+        });
     }
 }
 

@@ -1,5 +1,7 @@
 //! Hashes Raft replicas, messages and hard states for exhaustive search.
 
+use std::mem::take;
+
 #[cfg(feature = "check")]
 use bytes::Bytes;
 
@@ -107,105 +109,14 @@ impl Leader {
 
 impl Hashed for RaftMsg {
     fn hash_into(&self, hash: &mut StateHash<'_>) {
-        match self {
-            Self::PreVote { term, last } => {
-                hash.number(1);
-                hash.epoch(*term);
-                hash.position(*last);
+        hash.encoded(self, |hash, msg| match msg {
+            Self::Append { entries, .. } | Self::Suffix { entries, .. } => {
+                hash.each(take(entries).iter(), StateHash::entry);
             }
-            Self::PreVoteReply { term, granted } => {
-                hash.number(2);
-                hash.epoch(*term);
-                hash.flag(*granted);
-            }
-            Self::Vote { term, last, transfer } => {
-                hash.number(3);
-                hash.epoch(*term);
-                hash.position(*last);
-                hash.flag(*transfer);
-            }
-            Self::VoteReply { term, granted } => {
-                hash.number(4);
-                hash.epoch(*term);
-                hash.flag(*granted);
-            }
-            Self::Append { term, prev, commit, matched, entries } => {
-                hash.number(5);
-                hash.epoch(*term);
-                hash.position(*prev);
-                hash.index(*commit);
-                hash.index(*matched);
-                hash.each(entries.iter(), StateHash::entry);
-            }
-            Self::AppendReply { term, outcome } => {
-                hash.number(6);
-                hash.epoch(*term);
-                outcome.hash_into(hash);
-            }
-            Self::Heartbeat { term, commit, matched, round } => {
-                hash.number(7);
-                hash.epoch(*term);
-                hash.index(*commit);
-                hash.index(*matched);
-                hash.round(*round);
-            }
-            Self::HeartbeatReply { term, round, silence } => {
-                hash.number(8);
-                hash.epoch(*term);
-                hash.round(*round);
-                hash.number(silence.0);
-            }
-            Self::ReadIndex { ctx } => {
-                hash.number(9);
-                hash.round(*ctx);
-            }
-            Self::ReadIndexReply { ctx, index } => {
-                hash.number(10);
-                hash.round(*ctx);
-                hash.index(*index);
-            }
-            Self::TimeoutNow { term } => {
-                hash.number(11);
-                hash.epoch(*term);
-            }
-            Self::Sleep { term, last } => {
-                hash.number(15);
-                hash.epoch(*term);
-                hash.position(*last);
-            }
-            Self::Offer { term, meta } => {
-                hash.number(12);
-                hash.epoch(*term);
-                hash.meta(meta);
-            }
-            Self::Chunk { term, position, offset, data } => {
-                hash.number(13);
-                hash.epoch(*term);
-                hash.position(*position);
-                hash.number(*offset);
-                hash.bytes(data);
-            }
-            Self::ChunkReply { term, position, upto } => {
-                hash.number(14);
-                hash.epoch(*term);
-                hash.position(*position);
-                hash.number(*upto);
-            }
-            Self::Suffix { term, last, ctx, prev, entries } => {
-                hash.number(16);
-                hash.epoch(*term);
-                hash.position(*last);
-                hash.number(*ctx);
-                hash.position(*prev);
-                hash.each(entries.iter(), StateHash::entry);
-            }
-            Self::SuffixAsk { term, at, ctx } => {
-                hash.number(17);
-                hash.epoch(*term);
-                hash.position(*at);
-                hash.number(*ctx);
-            }
-        }
+            Self::Offer { meta, .. } => hash.meta(&take(meta)),
+            // No other message names a node.
+            _ => {}
+        });
     }
 }
 

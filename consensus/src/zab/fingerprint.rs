@@ -1,8 +1,10 @@
 //! Hashes Zab replicas, messages and hard states for exhaustive search. See [`StateHash`].
 
+use std::mem::take;
+
 use super::discovery::{Claimed, Pulling, Serving};
 use super::election::Look;
-use super::wire::{Claim, SyncId, ZabMsg};
+use super::wire::{Claim, ZabMsg};
 use super::{Following, Leader, Phase, Zab};
 use crate::parts::{Hashed, StateHash};
 
@@ -162,144 +164,22 @@ fn hash_claim(hash: &mut StateHash<'_>, claim: &Claim) {
         hash.index(run.first);
         hash.index(run.last);
     });
-    hash.each(configs.iter(), |hash, (index, config)| {
-        hash.index(*index);
-        hash.config(config);
-    });
+    hash.configs(configs);
 }
 
 impl Hashed for ZabMsg {
     fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let synced = |hash: &mut StateHash<'_>, kind: u64, epoch, sync: &SyncId| {
-            hash.number(kind);
-            hash.epoch(epoch);
-            hash.round(sync.0);
-        };
-        match self {
-            Self::Look { round, transfer } => {
-                hash.number(1);
-                hash.round(*round);
-                hash.flag(*transfer);
-            }
-            Self::Cepoch { round, accepted, in_force } => {
-                hash.number(2);
-                hash.round(*round);
-                hash.epoch(*accepted);
-                hash.index(in_force.0);
-                hash.config(&in_force.1);
-            }
-            Self::NewEpoch { epoch, lifted } => {
-                hash.number(3);
-                hash.epoch(*epoch);
-                hash.flag(*lifted);
-            }
-            Self::AckEpoch { epoch, sync, promised, repairing, claim } => {
-                synced(hash, 4, *epoch, sync);
-                hash.flag(*promised);
-                hash.index(*repairing);
-                hash_claim(hash, claim);
-            }
-            Self::Outdated { accepted } => {
-                hash.number(5);
-                hash.epoch(*accepted);
-            }
-            Self::Pull { epoch, after } => {
-                hash.number(6);
-                hash.epoch(*epoch);
-                hash.position(*after);
-            }
-            Self::History { epoch, prev, entries } => {
-                hash.number(7);
-                hash.epoch(*epoch);
-                hash.position(*prev);
-                hash.each(entries.iter(), StateHash::entry);
-            }
-            Self::Trunc { epoch, sync, to } => {
-                synced(hash, 8, *epoch, sync);
-                hash.position(*to);
-            }
-            Self::Diff { epoch, sync, prev, entries } => {
-                synced(hash, 9, *epoch, sync);
-                hash.position(*prev);
-                hash.each(entries.iter(), StateHash::entry);
-            }
-            Self::NewLeader { epoch, sync, last, round } => {
-                synced(hash, 10, *epoch, sync);
-                hash.position(*last);
-                hash.number(*round);
-            }
-            Self::AckLeader { epoch, sync, last } => {
-                synced(hash, 11, *epoch, sync);
-                hash.index(*last);
-            }
-            Self::UpToDate { epoch, sync, commit } => {
-                synced(hash, 12, *epoch, sync);
-                hash.index(*commit);
-            }
-            Self::Propose { epoch, sync, prev, commit, entries } => {
-                synced(hash, 13, *epoch, sync);
-                hash.position(*prev);
-                hash.index(*commit);
-                hash.each(entries.iter(), StateHash::entry);
-            }
-            Self::Inform { epoch, sync, prev, entries } => {
-                synced(hash, 14, *epoch, sync);
-                hash.position(*prev);
-                hash.each(entries.iter(), StateHash::entry);
-            }
-            Self::Ack { epoch, sync, index } => {
-                synced(hash, 15, *epoch, sync);
-                hash.index(*index);
-            }
-            Self::Commit { epoch, sync, commit } => {
-                synced(hash, 16, *epoch, sync);
-                hash.index(*commit);
-            }
-            Self::Ping { epoch, standing, round, sync, matched } => {
-                synced(hash, 17, *epoch, sync);
-                hash.number(*standing as u64);
-                hash.round(*round);
-                hash.index(*matched);
-            }
-            Self::Pong { epoch, round, silence, commit } => {
-                hash.number(18);
-                hash.epoch(*epoch);
-                hash.round(*round);
-                hash.number(silence.0);
-                hash.index(*commit);
-            }
-            Self::Sync { ctx } => {
-                hash.number(19);
-                hash.round(*ctx);
-            }
-            Self::SyncReply { ctx, index } => {
-                hash.number(20);
-                hash.round(*ctx);
-                hash.index(*index);
-            }
-            Self::Lead { epoch } => {
-                hash.number(21);
-                hash.epoch(*epoch);
-            }
-            Self::Offer { epoch, meta } => {
-                hash.number(22);
-                hash.epoch(*epoch);
-                hash.meta(meta);
-            }
-            Self::Chunk { epoch, position, offset, data } => {
-                hash.number(23);
-                hash.epoch(*epoch);
-                hash.position(*position);
-                hash.number(*offset);
-                hash.bytes(data);
-            }
-            Self::ChunkReply { epoch, position, upto } => {
-                hash.number(24);
-                hash.epoch(*epoch);
-                hash.position(*position);
-                hash.number(*upto);
-            }
-        }
+        hash.encoded(self, |hash, msg| match msg {
+            Self::History { entries, .. }
+            | Self::Diff { entries, .. }
+            | Self::Propose { entries, .. }
+            | Self::Inform { entries, .. } => hash.each(take(entries).iter(), StateHash::entry),
+            Self::Cepoch { in_force, .. } => hash.config(&take(&mut in_force.1)),
+            Self::AckEpoch { claim, .. } => hash.configs(&take(&mut claim.configs)),
+            Self::Offer { meta, .. } => hash.meta(&take(meta)),
+            // No other message names a node.
+            _ => {}
+        });
     }
 }
 

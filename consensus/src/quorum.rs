@@ -460,10 +460,11 @@ impl Configuration {
             && [self.quorums.incoming(), self.quorums.outgoing()].iter().any(|s| s.witnesses.contains(&node))
     }
 
-    /// Whether it names a witness.
+    /// A Paxos or Zab leader adopts the best log in its quorum, so every voter must be able to send payloads.
     #[cfg(any(feature = "paxos", feature = "zab"))]
-    pub(crate) fn has_witnesses(&self) -> bool {
-        [self.quorums.incoming(), self.quorums.outgoing()].iter().any(|system| !system.witnesses.is_empty())
+    pub(crate) fn refuse_witnesses(&self) -> Result<(), QuorumError> {
+        let none = self.quorums.incoming().witnesses.is_empty() && self.quorums.outgoing().witnesses.is_empty();
+        if none { Ok(()) } else { Err(QuorumError::Witnesses) }
     }
 
     /// Checks that quorums intersect, are attainable, and refer only to members.

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, Position, StreamBatch, StreamId};
 use triune_transport::{GroupId, NodeId};
 
-use super::{ConfigStack, Intact, Log, intact};
+use super::{Batch, Intact, Log, intact, recover_applied, recover_configs};
 use crate::{ConfigEntry, Configuration, EntryKind, RecoverError, Recovered};
 
 /// The result of forcing a configuration.
@@ -60,26 +60,13 @@ pub(crate) fn force(
         return Err(RecoverError::Faulty { first, last });
     }
     let mut log = Log::recover(base, runs)?;
-    let Known { epoch, committed, held, configs: stack } = from.state.map_or_else(|| Ok(Known::default()), known)?;
+    let Known { epoch, committed, held, configs: stack } =
+        from.state.clone().map_or_else(|| Ok(Known::default()), known)?;
     if held > log.last().index {
         return Err(RecoverError::Faulty { first: log.last().index.next(), last: held });
     }
-    let mark = from.applied;
-    let applied = mark.as_ref().map_or(Index::ZERO, |mark| mark.position.index);
-    if applied < log.base().index {
-        return Err(RecoverError::Inconsistent("the log starts after the applied index"));
-    }
-    // A crash after a snapshot's install and before the log's reset: the state machine is ahead of the log.
-    let ahead = mark.filter(|mark| !log.matches(mark.position));
-    let reset = ahead.as_ref().map(|mark| mark.position);
-    let mut configs = match ahead {
-        Some(mark) => {
-            log.reset(mark.position);
-            ConfigStack::new(mark.config_index, mark.config)
-        }
-        None if stack.is_empty() => ConfigStack::new(Index::ZERO, from.formed.unwrap_or_default()),
-        None => ConfigStack::recover(stack)?,
-    };
+    let applied = recover_applied(&from, &log)?;
+    let (mut configs, Batch { reset, .. }) = recover_configs(&from, &mut log, stack)?;
     let last = log.last();
     let commit = committed.min(last.index).max(applied);
     let sole = Configuration::of([node]);

@@ -13,6 +13,7 @@
 //! | `apply` | what was handed to the state machine |
 //! | `reads` | which reads are linearizable, rounds and leases |
 //! | `snapshots` | how a replica far behind catches up |
+//! | `recovery` | rebuilding the log and its configurations after a restart |
 //! | `repair` | recovery from a damaged log |
 //! | `membership` | what configuration follows from a change |
 //! | `force` | turning a stopped replica into a single-member cluster |
@@ -36,6 +37,7 @@ mod log;
 mod membership;
 mod progress;
 mod reads;
+mod recovery;
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
 mod repair;
 mod send_context;
@@ -61,6 +63,7 @@ pub(crate) use log::{Log, cost};
 pub(crate) use membership::changed;
 pub(crate) use progress::{Progress, Sending, State};
 pub(crate) use reads::{ReadAction, ReadMsg, ReadRole, Reads, Rounds, by_own_clock, lease_until};
+pub(crate) use recovery::{recover_applied, recover_configs, recover_log};
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
 pub(crate) use repair::{Intact, Repair, intact};
 pub(crate) use send_context::{SendContext, report_role};

@@ -86,8 +86,8 @@ pub use self::wire::{Accept, PaxosMsg};
 /// An acceptor's response to an [`Accept`].
 pub use crate::parts::AppendOutcome as AcceptOutcome;
 use crate::parts::{
-    Applying, Batch, ConfigStack, Fetches, Intact, Io, Log, Reads, Receiver, Repair, SendContext, StateHash, Transfer,
-    has_bug, intact, refuse_stopped, report_role,
+    Applying, Batch, ConfigStack, Fetches, Io, Log, Reads, Receiver, Repair, SendContext, StateHash, Transfer, has_bug,
+    recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -237,35 +237,17 @@ impl Protocol for Paxos {
         cfg.validate()?;
         if let Some(formed) = from.formed.as_ref().filter(|formed| !formed.voters.is_empty()) {
             formed.validate()?;
-            stop_sign::refuse_witnesses(formed)?;
+            formed.refuse_witnesses()?;
         }
-        let Intact { base, runs, lost } = intact(&from);
-        let fresh = from.state.is_none();
-        let mut state = from.state.map(HardState::decode).transpose()?.unwrap_or_default();
-        let mut log = Log::recover(base, runs)?;
-        if fresh && log.last() != Position::ZERO && from.applied.is_none() {
-            return Err(RecoverError::Inconsistent("the log has entries but the hard state is missing"));
+        let mut state = from.state.clone().map(HardState::decode).transpose()?.unwrap_or_default();
+        let (mut log, lost) = recover_log(&from)?;
+        let applied = recover_applied(&from, &log)?;
+        let last = log.last().index;
+        let (mut configs, batch) = recover_configs(&from, &mut log, state.configs)?;
+        // The reset discards entries beyond the snapshot (`handover`, invariant 3).
+        if batch.reset.is_some_and(|reset| reset.index < last) {
+            state.promised = fence(state.promised);
         }
-        let mark = from.applied;
-        let applied = mark.as_ref().map_or(Index::ZERO, |mark| mark.position.index);
-        if applied < log.base().index {
-            return Err(RecoverError::Inconsistent("the log starts after the applied index"));
-        }
-        let mut batch = Batch::default();
-        // A crash after a snapshot's install and before the log's reset: the state machine is ahead of the log.
-        let ahead = mark.filter(|mark| !log.matches(mark.position));
-        let mut configs = match ahead {
-            Some(mark) => {
-                if mark.position.index < log.last().index {
-                    state.promised = fence(state.promised); // `handover`, invariant 3.
-                }
-                log.reset(mark.position);
-                batch = Batch { reset: Some(mark.position), state: true, ..batch };
-                ConfigStack::new(mark.config_index, mark.config)
-            }
-            None if state.configs.is_empty() => ConfigStack::new(Index::ZERO, from.formed.unwrap_or_default()),
-            None => ConfigStack::recover(state.configs)?,
-        };
         let repair = Repair::found(lost, state.repair, log.last().index);
         if let Some((first, last)) = lost {
             // If every quorum needs this replica, no peer may know its last decision or a configuration that began

@@ -27,14 +27,7 @@ use triune_transport::{Channel, NodeId};
 
 use super::{Paxos, ballot, wire::PaxosMsg};
 use crate::parts::{Progress, changed, has_bug};
-use crate::{
-    AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, QuorumError, Role,
-};
-
-/// A leader adopts the best log in its quorum, so every voter must be able to send payloads. A witness cannot.
-pub(super) fn refuse_witnesses(config: &Configuration) -> Result<(), QuorumError> {
-    if config.has_witnesses() { Err(QuorumError::Witnesses) } else { Ok(()) }
-}
+use crate::{AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, Role};
 
 impl Paxos {
     /// The active configuration: the newest whose stop-sign is decided.
@@ -101,7 +94,7 @@ impl Paxos {
         let alive = |node| node == self.cfg.node || peer(node).is_some_and(|peer| peer.is_alive(self.now, &self.cfg));
         // The stop-sign separates the two configurations, so no joint step is needed.
         let next = changed(self.config(), change, caught_up, alive)?.left();
-        refuse_witnesses(&next)?;
+        next.refuse_witnesses()?;
         Ok(next)
     }
 

@@ -55,8 +55,9 @@ pub(crate) use self::hard_state::PROTOCOL_TAG;
 pub use self::wire::RaftMsg;
 pub use crate::parts::{AppendOutcome, RoundId, StateHash};
 use crate::parts::{
-    Applying, Batch, ConfigStack, ElectionTimer, Fetches, Intact, Io, Log, Progress, Reads, Receiver, Repair, Rounds,
-    SendContext, Snapshots, State, Transfer, Uncommitted, explain, intact, refuse_stopped, report_role,
+    Applying, Batch, ConfigStack, ElectionTimer, Fetches, Io, Log, Progress, Reads, Receiver, Repair, Rounds,
+    SendContext, Snapshots, State, Transfer, Uncommitted, explain, recover_applied, recover_configs, recover_log,
+    refuse_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -221,36 +222,16 @@ impl Protocol for Raft {
 
     fn recover(cfg: Config, now: Nanos, from: Recovered) -> Result<Self, RecoverError> {
         cfg.validate()?;
-        let Intact { base, runs, lost } = intact(&from);
-        let fresh = from.state.is_none();
-        let state = from.state.map(HardState::decode).transpose()?;
-        let mut log = Log::recover(base, runs)?;
-        if fresh && log.last() != Position::ZERO && from.applied.is_none() {
-            return Err(RecoverError::Inconsistent("the log has entries but the hard state is missing"));
-        }
-        let mark = from.applied;
-        let applied = mark.as_ref().map_or(Index::ZERO, |mark| mark.position.index);
-        if applied < log.base().index {
-            return Err(RecoverError::Inconsistent("the log starts after the applied index"));
-        }
+        let state = from.state.clone().map(HardState::decode).transpose()?;
+        let (mut log, lost) = recover_log(&from)?;
+        let applied = recover_applied(&from, &log)?;
         if let Some(formed) = from.formed.as_ref().filter(|formed| !formed.voters.is_empty()) {
             formed.validate()?;
         }
         let HardState { term, vote, commit: hint, silence, repair, configs: stack } =
             state.unwrap_or(HardState { silence: Some(Nanos::ZERO), ..HardState::default() });
         let silence = silence.unwrap_or(cfg.election_min);
-        let mut batch = Batch::default();
-        // A crash after a snapshot's install and before the log's reset: the state machine is ahead of the log.
-        let ahead = mark.filter(|mark| !log.matches(mark.position));
-        let mut configs = match ahead {
-            Some(mark) => {
-                log.reset(mark.position);
-                batch = Batch { reset: Some(mark.position), state: true, ..batch };
-                ConfigStack::new(mark.config_index, mark.config)
-            }
-            None if stack.is_empty() => ConfigStack::new(Index::ZERO, from.formed.unwrap_or_default()),
-            None => ConfigStack::recover(stack)?,
-        };
+        let (mut configs, batch) = recover_configs(&from, &mut log, stack)?;
         let repair = Repair::found(lost, repair, log.last().index);
         if let Some((first, last)) = lost {
             // A repair in progress implies a leader, whatever configuration has been restored so far.

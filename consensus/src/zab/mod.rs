@@ -71,14 +71,13 @@ use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
 use self::peer::Peer;
-use self::reconfig::refuse_witnesses;
 use self::snapshot::SnapshotUpload;
 pub use self::wire::{Claim, LeaderPhase, SyncId, ZabMsg};
 pub use self::zxid::Zxid;
 use crate::parts::{
-    Applying, Batch, ConfigStack, ElectionTimer, Fetches, Intact, Io, Log, Reads, Receiver, Repair, Rounds,
-    SendContext, Snapshots, State, StateHash, Transfer, Uncommitted, explain, intact, refuse_stopped, release,
-    report_role,
+    Applying, Batch, ConfigStack, ElectionTimer, Fetches, Io, Log, Reads, Receiver, Repair, Rounds, SendContext,
+    Snapshots, State, StateHash, Transfer, Uncommitted, explain, recover_applied, recover_configs, recover_log,
+    refuse_stopped, release, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -326,32 +325,12 @@ impl Protocol for Zab {
         cfg.validate()?;
         if let Some(formed) = from.formed.as_ref().filter(|formed| !formed.voters.is_empty()) {
             formed.validate()?;
-            refuse_witnesses(formed)?;
+            formed.refuse_witnesses()?;
         }
-        let Intact { base, runs, lost } = intact(&from);
-        let fresh = from.state.is_none();
-        let state = from.state.map(HardState::decode).transpose()?.unwrap_or_default();
-        let mut log = Log::recover(base, runs)?;
-        if fresh && log.last() != Position::ZERO && from.applied.is_none() {
-            return Err(RecoverError::Inconsistent("the log has entries but the hard state is missing"));
-        }
-        let mark = from.applied;
-        let applied = mark.as_ref().map_or(Index::ZERO, |mark| mark.position.index);
-        if applied < log.base().index {
-            return Err(RecoverError::Inconsistent("the log starts after the applied index"));
-        }
-        let mut batch = Batch::default();
-        // A crash after a snapshot's install and before the log's reset: the state machine is ahead of the log.
-        let ahead = mark.filter(|mark| !log.matches(mark.position));
-        let mut configs = match ahead {
-            Some(mark) => {
-                log.reset(mark.position);
-                batch = Batch { reset: Some(mark.position), state: true, ..batch };
-                ConfigStack::new(mark.config_index, mark.config)
-            }
-            None if state.configs.is_empty() => ConfigStack::new(Index::ZERO, from.formed.unwrap_or_default()),
-            None => ConfigStack::recover(state.configs)?,
-        };
+        let state = from.state.clone().map(HardState::decode).transpose()?.unwrap_or_default();
+        let (mut log, lost) = recover_log(&from)?;
+        let applied = recover_applied(&from, &log)?;
+        let (mut configs, mut batch) = recover_configs(&from, &mut log, state.configs)?;
         if let Some((first, last)) = lost {
             // If this replica alone was a quorum anywhere in the lost part, no other replica need know what it committed
             // there. That includes the change that ended its majority, so the others would wait for its history forever.

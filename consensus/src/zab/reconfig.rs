@@ -31,14 +31,7 @@ use triune_transport::{Channel, NodeId};
 
 use super::{Zab, peer::Peer, wire::ZabMsg};
 use crate::parts::changed;
-use crate::{
-    AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, QuorumError, Role,
-};
-
-/// Validates a configuration at cluster formation or in a change (8).
-pub(super) fn refuse_witnesses(config: &Configuration) -> Result<(), QuorumError> {
-    if config.has_witnesses() { Err(QuorumError::Witnesses) } else { Ok(()) }
-}
+use crate::{AdminError, AdminId, ConfigChange, ConfigEntry, Configuration, Effect, Effects, EntryKind, Role};
 
 impl Zab {
     /// The active configuration.
@@ -102,7 +95,7 @@ impl Zab {
         let caught_up = |node: NodeId| lead.peers.get(&node).is_some_and(near);
         let next = changed(self.config(), change, caught_up, alive)?;
         let next = if next.is_joint() { next.left() } else { next };
-        refuse_witnesses(&next)?;
+        next.refuse_witnesses()?;
         Ok(next)
     }
 

@@ -1,0 +1,50 @@
+//! The steps of a restart that do not depend on the protocol: rebuilding the log and its configurations.
+//!
+//! Each protocol decodes its own hard state, and decides whether it can start with a damaged log.
+
+use triune_storage::{Index, Position};
+
+use super::{Batch, ConfigStack, Intact, Log, intact};
+use crate::{Configuration, RecoverError, Recovered};
+
+/// The index that the state machine durably holds. The log must continue from there.
+pub(crate) fn recover_applied(from: &Recovered, log: &Log) -> Result<Index, RecoverError> {
+    let applied = from.applied.as_ref().map_or(Index::ZERO, |mark| mark.position.index);
+    if applied < log.base().index {
+        return Err(RecoverError::Inconsistent("the log starts after the applied index"));
+    }
+    Ok(applied)
+}
+
+/// Returns the intact part of the log and, if the rest is damaged, its first and last index.
+pub(crate) fn recover_log(from: &Recovered) -> Result<(Log, Option<(Index, Index)>), RecoverError> {
+    let Intact { base, runs, lost } = intact(from);
+    let log = Log::recover(base, runs)?;
+    // A replica that has forgotten its promises could vote twice in one epoch.
+    if from.state.is_none() && log.last() != Position::ZERO && from.applied.is_none() {
+        return Err(RecoverError::Inconsistent("the log has entries but the hard state is missing"));
+    }
+    Ok((log, lost))
+}
+
+/// Returns the log's configurations, given those `stored` in the hard state, and what the first step must write.
+/// Resets the log if the state machine is ahead of it.
+pub(crate) fn recover_configs(
+    from: &Recovered,
+    log: &mut Log,
+    stored: Vec<(Index, Configuration)>,
+) -> Result<(ConfigStack, Batch), RecoverError> {
+    // A crash after a snapshot's install and before the log's reset leaves the state machine ahead of the log.
+    if let Some(mark) = from.applied.as_ref().filter(|mark| !log.matches(mark.position)) {
+        log.reset(mark.position);
+        let batch = Batch { reset: Some(mark.position), state: true, ..Batch::default() };
+        return Ok((ConfigStack::new(mark.config_index, mark.config.clone()), batch));
+    }
+    let configs = if stored.is_empty() {
+        // The replica has not written a hard state yet.
+        ConfigStack::new(Index::ZERO, from.formed.clone().unwrap_or_default())
+    } else {
+        ConfigStack::recover(stored)?
+    };
+    Ok((configs, Batch::default()))
+}

@@ -21,7 +21,7 @@
 //! | `send_context` | the context for sending messages in one step |
 //! | `explain` | the wording of the election logs |
 //! | `bugs` | the switch for known bugs |
-//! | `wire`, `hash` | the layout of messages; what an exhaustive search must know |
+//! | `wire`, `hard_state`, `hash` | the layout of messages and durable state; what an exhaustive search must know |
 
 #[cfg(any(feature = "raft", feature = "paxos"))]
 mod answer;
@@ -31,6 +31,7 @@ mod configs;
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
 pub(crate) mod explain;
 mod force;
+mod hard_state;
 mod hash;
 mod io;
 mod log;
@@ -57,6 +58,7 @@ pub use force::Forced;
 #[cfg(test)]
 pub(crate) use force::written;
 pub(crate) use force::{Known, force};
+pub(crate) use hard_state::StateFormat;
 pub use hash::{Hashed, StateHash};
 pub(crate) use io::{Batch, Fetches, Io};
 pub(crate) use log::{Log, cost};
@@ -73,7 +75,8 @@ pub(crate) use timer::ElectionTimer;
 pub(crate) use transfer::Transfer;
 pub(crate) use uncommitted::{Uncommitted, refuse, refuse_stopped};
 pub use wire::RoundId;
+#[cfg(feature = "zab")]
+pub(crate) use wire::put_configs;
 pub(crate) use wire::{
-    Cursor, SMALL_BYTES_MAX, decode_tagged, entries_len, put_bytes, put_configs, put_entries, put_head, put_meta,
-    put_position, put_round,
+    Cursor, SMALL_BYTES_MAX, entries_len, put_bytes, put_entries, put_head, put_meta, put_position, put_round,
 };

@@ -6,7 +6,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, Index, Position};
 
-use crate::{Configuration, RecoverError, SnapshotMark, SnapshotMeta, WireError};
+use crate::{Configuration, SnapshotMark, SnapshotMeta, WireError};
 
 /// Identifies a heartbeat round, uniquely across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -85,22 +85,6 @@ pub(crate) fn put_bytes(buf: &mut BytesMut, bytes: &Bytes) {
 
 fn length(n: usize) -> u32 {
     u32::try_from(n).expect("requests are limited far below 4 GiB")
-}
-
-/// A hard state: the tag of its protocol, then what `body` reads, and nothing more.
-pub(crate) fn decode_tagged<T>(
-    tag: u8,
-    bytes: Bytes,
-    body: impl FnOnce(&mut Cursor) -> Result<T, WireError>,
-) -> Result<T, RecoverError> {
-    let mut cursor = Cursor::new(bytes);
-    match cursor.u8() {
-        Ok(found) if found == tag => {}
-        Ok(found) => return Err(RecoverError::OtherProtocol { found }),
-        Err(_) => return Err(RecoverError::BadState),
-    }
-    let read = body(&mut cursor).and_then(|state| cursor.end().map(|()| state));
-    read.map_err(|_| RecoverError::BadState)
 }
 
 /// A bounds-checked reader.

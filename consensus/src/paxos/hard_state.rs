@@ -1,21 +1,17 @@
 //! An acceptor's durable state: the promised ballot, the accepted ballot and the decided index.
 //!
-//! Layout, little-endian: protocol tag `u8` = 2, version `u8` = 1, or 2 with `repair`, promised `u64`, accepted `u64`, decided
-//! `u64`, silence `u64` (nanoseconds), repair `u64` (in version 2), then `u16` configurations of: index `u64` and three sets
-//! (voters, outgoing, learners), each `u16` + `u64`s.
+//! Its fields in the layout of `parts::hard_state`: promised, accepted, decided, and silence (nanoseconds).
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use triune_storage::{Epoch, Index};
 use triune_transport::Nanos;
 
-use crate::parts::{Cursor, decode_tagged, put_configs};
+use crate::parts::{Cursor, StateFormat};
 use crate::{Configuration, RecoverError, WireError};
 
 /// Names Paxos in a data directory.
 pub(crate) const PROTOCOL_TAG: u8 = 2;
-const VERSION: u8 = 1;
-/// Written only during a repair, so that a version without repair does not treat the log as intact.
-const VERSION_REPAIRING: u8 = 2;
+const FORMAT: StateFormat = StateFormat { tag: PROTOCOL_TAG, version: 1 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct HardState {
@@ -33,34 +29,17 @@ pub(super) struct HardState {
 
 impl HardState {
     pub(super) fn encode(&self) -> Bytes {
-        let mut buf = BytesMut::with_capacity(128);
-        buf.put_u8(PROTOCOL_TAG);
-        let version = if self.repair == Index::ZERO { VERSION } else { VERSION_REPAIRING };
-        buf.put_u8(version);
-        buf.put_u64_le(self.promised.0);
-        buf.put_u64_le(self.accepted.0);
-        buf.put_u64_le(self.decided.0);
-        buf.put_u64_le(self.silence.0);
-        if version == VERSION_REPAIRING {
-            buf.put_u64_le(self.repair.0);
-        }
-        put_configs(&mut buf, &self.configs);
-        buf.freeze()
+        FORMAT.encode(&[self.promised.0, self.accepted.0, self.decided.0, self.silence.0], self.repair, &self.configs)
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, RecoverError> {
-        decode_tagged(PROTOCOL_TAG, bytes, Self::decode_body)
+        FORMAT.decode(bytes, Self::decode_body)
     }
 
-    /// Decodes the bytes after the protocol tag.
-    fn decode_body(cursor: &mut Cursor) -> Result<Self, WireError> {
-        let version = cursor.u8()?;
-        if ![VERSION, VERSION_REPAIRING].contains(&version) {
-            return Err(WireError::Malformed { field: "hard state version" });
-        }
+    fn decode_body(cursor: &mut Cursor, version: u8) -> Result<Self, WireError> {
         let (promised, accepted, decided) = (cursor.epoch()?, cursor.epoch()?, cursor.index()?);
         let silence = Nanos(cursor.u64()?);
-        let repair = if version == VERSION_REPAIRING { cursor.index()? } else { Index::ZERO };
+        let repair = FORMAT.repair(cursor, version)?;
         let configs = cursor.configs()?;
         if accepted > promised {
             return Err(WireError::Malformed { field: "accepted ballot" });

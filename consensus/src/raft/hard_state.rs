@@ -2,22 +2,19 @@
 //!
 //! The configurations above the log's base are kept with term and vote so that a start never scans the log for configurations.
 //!
-//! Layout, little-endian: protocol tag `u8` = 1, version `u8` = 2, or 3 with `repair`, term `u64`, vote `u64` (0: nobody), commit
-//! `u64`, silence `u64` (nanoseconds; absent in version 1), repair `u64` (in version 3), then `u16` configurations of: index `u64` and three sets (voters,
-//! outgoing, learners), each `u16` + `u64`s.
+//! Its fields in the layout of `parts::hard_state`: term, vote (0: nobody), commit, and silence (nanoseconds; absent in
+//! version 1).
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use triune_storage::{Epoch, Index};
 use triune_transport::{Nanos, NodeId};
 
-use crate::parts::{Cursor, decode_tagged, put_configs};
+use crate::parts::{Cursor, StateFormat};
 use crate::{Configuration, RecoverError, WireError};
 
 /// Names Raft in a data directory.
 pub(crate) const PROTOCOL_TAG: u8 = 1;
-const VERSION: u8 = 2;
-/// Written only during a repair, so that a version without repair does not treat the log as intact.
-const VERSION_REPAIRING: u8 = 3;
+const FORMAT: StateFormat = StateFormat { tag: PROTOCOL_TAG, version: 2 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct HardState {
@@ -34,37 +31,21 @@ pub(super) struct HardState {
 
 impl HardState {
     pub(super) fn encode(&self) -> Bytes {
-        let mut buf = BytesMut::with_capacity(128);
-        buf.put_u8(PROTOCOL_TAG);
-        let version = if self.repair == Index::ZERO { VERSION } else { VERSION_REPAIRING };
-        buf.put_u8(version);
-        buf.put_u64_le(self.term.0);
-        buf.put_u64_le(self.vote.map_or(0, |node| node.0));
-        buf.put_u64_le(self.commit.0);
-        buf.put_u64_le(self.silence.unwrap_or(Nanos::MAX).0);
-        if version == VERSION_REPAIRING {
-            buf.put_u64_le(self.repair.0);
-        }
-        put_configs(&mut buf, &self.configs);
-        buf.freeze()
+        let (vote, silence) = (self.vote.map_or(0, |node| node.0), self.silence.unwrap_or(Nanos::MAX));
+        FORMAT.encode(&[self.term.0, vote, self.commit.0, silence.0], self.repair, &self.configs)
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, RecoverError> {
-        decode_tagged(PROTOCOL_TAG, bytes, Self::decode_body)
+        FORMAT.decode(bytes, Self::decode_body)
     }
 
-    /// Decodes the bytes after the protocol tag.
-    fn decode_body(cursor: &mut Cursor) -> Result<Self, WireError> {
-        let version = cursor.u8()?;
-        if ![1, VERSION, VERSION_REPAIRING].contains(&version) {
-            return Err(WireError::Malformed { field: "hard state version" });
-        }
+    fn decode_body(cursor: &mut Cursor, version: u8) -> Result<Self, WireError> {
         let term = cursor.epoch()?;
         let vote = Some(NodeId(cursor.u64()?)).filter(|node| node.0 != 0);
         let commit = Index(cursor.u64()?);
         let silence = if version == 1 { Nanos::MAX } else { Nanos(cursor.u64()?) };
         let silence = Some(silence).filter(|silence| *silence != Nanos::MAX);
-        let repair = if version == VERSION_REPAIRING { cursor.index()? } else { Index::ZERO };
+        let repair = FORMAT.repair(cursor, version)?;
         let configs = cursor.configs()?;
         Ok(Self { term, vote, commit, silence, repair, configs })
     }

@@ -1,24 +1,21 @@
 //! Zab's durable state: f.p and f.a (paper, section 4), and the configurations above the log's base.
 //!
-//! Layout, little-endian: protocol tag `u8` = 3, version `u8` = 1, or 2 with `repair`, accepted epoch `u64`, promised to `u64`
-//! (0: nobody), current epoch `u64`, committed `u64`, silence `u64` (nanoseconds), repair `u64` (in version 2), then the
-//! configurations.
+//! Its fields in the layout of `parts::hard_state`: accepted epoch, promised to (0: nobody), current epoch, committed,
+//! and silence (nanoseconds).
 //!
 //! Deviation: the replica also remembers *whom* it promised the accepted epoch, so that an answer that was lost can be
 //! given again to the same leader and to no other.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use triune_storage::{Epoch, Index};
 use triune_transport::{Nanos, NodeId};
 
-use crate::parts::{Cursor, decode_tagged, put_configs};
+use crate::parts::{Cursor, StateFormat};
 use crate::{Configuration, RecoverError, WireError};
 
 /// Names Zab in a data directory.
 pub(crate) const PROTOCOL_TAG: u8 = 3;
-const VERSION: u8 = 1;
-/// Written only during a repair, so that a version without repair does not treat the log as intact.
-const VERSION_REPAIRING: u8 = 2;
+const FORMAT: StateFormat = StateFormat { tag: PROTOCOL_TAG, version: 1 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct HardState {
@@ -39,32 +36,16 @@ pub(super) struct HardState {
 
 impl HardState {
     pub(super) fn encode(&self) -> Bytes {
-        let mut buf = BytesMut::with_capacity(128);
-        buf.put_u8(PROTOCOL_TAG);
-        let version = if self.repair == Index::ZERO { VERSION } else { VERSION_REPAIRING };
-        buf.put_u8(version);
-        buf.put_u64_le(self.accepted.0);
-        buf.put_u64_le(self.promised.map_or(0, |node| node.0));
-        buf.put_u64_le(self.current.0);
-        buf.put_u64_le(self.committed.0);
-        buf.put_u64_le(self.silence.0);
-        if version == VERSION_REPAIRING {
-            buf.put_u64_le(self.repair.0);
-        }
-        put_configs(&mut buf, &self.configs);
-        buf.freeze()
+        let promised = self.promised.map_or(0, |node| node.0);
+        let fields = [self.accepted.0, promised, self.current.0, self.committed.0, self.silence.0];
+        FORMAT.encode(&fields, self.repair, &self.configs)
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, RecoverError> {
-        decode_tagged(PROTOCOL_TAG, bytes, Self::decode_body)
+        FORMAT.decode(bytes, Self::decode_body)
     }
 
-    /// Decodes the bytes after the protocol tag.
-    fn decode_body(cursor: &mut Cursor) -> Result<Self, WireError> {
-        let version = cursor.u8()?;
-        if ![VERSION, VERSION_REPAIRING].contains(&version) {
-            return Err(WireError::Malformed { field: "hard state version" });
-        }
+    fn decode_body(cursor: &mut Cursor, version: u8) -> Result<Self, WireError> {
         let accepted = cursor.epoch()?;
         let promised = Some(NodeId(cursor.u64()?)).filter(|node| node.0 != 0);
         let current = cursor.epoch()?;
@@ -73,7 +54,7 @@ impl HardState {
         }
         let committed = Index(cursor.u64()?);
         let silence = Nanos(cursor.u64()?);
-        let repair = if version == VERSION_REPAIRING { cursor.index()? } else { Index::ZERO };
+        let repair = FORMAT.repair(cursor, version)?;
         let configs = cursor.configs()?;
         Ok(Self { accepted, promised, current, committed, silence, repair, configs })
     }

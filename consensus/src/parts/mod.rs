@@ -64,7 +64,7 @@ pub(crate) use io::{Batch, Fetches, Io};
 pub(crate) use log::{Log, cost};
 pub(crate) use membership::changed;
 pub(crate) use progress::{Progress, Sending, State};
-pub(crate) use reads::{ReadAction, ReadMsg, ReadRole, Reads, Rounds, by_own_clock, lease_until};
+pub(crate) use reads::{ReadMsg, ReadRole, Reads, Rounds, ServesReads, lease_until};
 pub(crate) use recovery::{recover_applied, recover_configs, recover_log};
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
 pub(crate) use repair::{Intact, Repair, intact};

@@ -15,8 +15,8 @@ use std::collections::VecDeque;
 use triune_storage::{Index, IoSeq};
 use triune_transport::{Channel, Nanos, NodeId};
 
-use super::{RoundId, StateHash};
-use crate::{Config, Configuration, Effect, Effects, ReadError, ReadId};
+use super::{RoundId, SendContext, StateHash};
+use crate::{Config, Configuration, Effect, Effects, Protocol, ReadError, ReadId};
 
 /// Reads that may wait in one replica.
 const READS_MAX: usize = 65_536;
@@ -25,6 +25,9 @@ const ROUNDS_MAX: usize = 64;
 
 /// Builds a protocol's read messages.
 pub(crate) trait ReadMsg: Sized {
+    /// A follower's request for a read index.
+    fn question(ctx: RoundId) -> Self;
+
     /// The response to a read-index request: reads are linearizable from `index` on.
     fn answer(ctx: RoundId, index: Index) -> Self;
 }
@@ -40,13 +43,60 @@ pub(crate) enum ReadRole {
     Nobody,
 }
 
-/// The message needed to advance the waiting reads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReadAction {
-    /// Send this round of heartbeats.
-    Round(u64),
-    /// Ask the leader.
-    Ask(NodeId, RoundId),
+/// A replica that serves reads. The protocol says who leads and which replicas count; the provided methods do the rest.
+pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
+    /// The waiting reads, and the context in which a follower sends its request.
+    fn reads_mut(&mut self) -> (&mut Reads, SendContext<'_>);
+
+    fn read_role(&self) -> ReadRole;
+
+    /// Sends this round of heartbeats.
+    fn send_round(&mut self, round: u64, out: &mut Effects<Self::Msg>);
+
+    /// Whether this replica leads, and a quorum has answered this round or a later one.
+    fn quorum_answered(&self, round: u64) -> bool;
+
+    /// Whether the known bug that breaks invariant 1 is enabled.
+    fn reuses_rounds(&self) -> bool;
+
+    /// Starts a heartbeat round (leader) or a read-index request (follower) for waiting reads.
+    fn drive_reads(&mut self, out: &mut Effects<Self::Msg>) {
+        // Every commit calls this, and a leader's role takes a quorum calculation.
+        if self.reads_mut().0.is_empty() {
+            return;
+        }
+        let (role, reused) = (self.read_role(), self.reuses_rounds());
+        let (reads, send_context) = self.reads_mut();
+        if let Some(round) = reads.drive(role, &send_context, reused, out) {
+            self.send_round(round, out);
+        }
+    }
+
+    /// Confirms the waiting reads if a quorum has answered their round.
+    fn confirm_reads(&mut self, out: &mut Effects<Self::Msg>) {
+        if self.reads_mut().0.round().is_some_and(|round| self.quorum_answered(round)) {
+            self.reads_mut().0.confirm(out);
+            self.drive_reads(out);
+        }
+    }
+
+    /// Handles the response to a follower's request. Only the current leader's counts.
+    fn on_read_index_reply(&mut self, from: NodeId, ctx: RoundId, index: Index, out: &mut Effects<Self::Msg>) {
+        if self.read_role() == ReadRole::Follower(from) && self.reads_mut().0.on_answer(ctx, index, out) {
+            self.drive_reads(out);
+        }
+    }
+
+    /// Fails reads after an election timeout, and retransmits a follower's request.
+    fn expire_reads(&mut self, out: &mut Effects<Self::Msg>) {
+        let (role, reused) = (self.read_role(), self.reuses_rounds());
+        let (reads, send_context) = self.reads_mut();
+        reads.expire(send_context.now, send_context.cfg.election_max, out);
+        if let ReadRole::Follower(leader) = role {
+            reads.repeat(leader, &send_context, reused, out);
+        }
+        self.drive_reads(out);
+    }
 }
 
 /// Waiting reads. Remote ones are followers' requests, at most one per follower.
@@ -164,37 +214,41 @@ impl Reads {
         }
     }
 
-    /// Starts a heartbeat round (leader) or a read-index request (follower), which the caller sends.
-    pub(crate) fn drive<M: ReadMsg>(
+    /// Moves the waiting reads into a new round. A follower sends its request; a leader gets the round to send.
+    fn drive<M: ReadMsg>(
         &mut self,
         read_role: ReadRole,
-        now: Nanos,
+        send_context: &SendContext<'_>,
         reused: bool,
         out: &mut Effects<M>,
-    ) -> Option<ReadAction> {
-        if self.asked.is_some() || self.waiting.is_empty() || read_role == ReadRole::Nobody {
+    ) -> Option<u64> {
+        if self.asked.is_some() || self.waiting.is_empty() {
             return None;
         }
-        let batch = std::mem::take(&mut self.waiting);
-        if let ReadRole::Leader { commit, at_once: true } = read_role {
-            batch.let_through(commit, out);
-            return None;
-        }
-        let round = self.next_round(reused);
-        let index = if let ReadRole::Leader { commit, .. } = read_role { commit } else { Index::ZERO };
-        self.asked = Some(Asked { batch, round, index, sent_at: now });
         match read_role {
-            ReadRole::Follower(leader) => {
-                let held = self.asked.as_ref().is_some_and(|asked| !asked.batch.remote.is_empty());
-                debug_assert!(!held, "only a leader holds others' questions");
-                Some(ReadAction::Ask(leader, self.id(round)))
+            ReadRole::Nobody => None,
+            ReadRole::Leader { commit, at_once: true } => {
+                std::mem::take(&mut self.waiting).let_through(commit, out);
+                None
             }
-            _ => Some(ReadAction::Round(round)),
+            ReadRole::Leader { commit, at_once: false } => Some(self.begin_round(commit, send_context.now, reused)),
+            ReadRole::Follower(leader) => {
+                debug_assert!(self.waiting.remote.is_empty(), "only a leader holds others' questions");
+                let round = self.begin_round(Index::ZERO, send_context.now, reused);
+                send_context.send(leader, Channel::Heartbeat, M::question(self.id(round)), out);
+                None
+            }
         }
     }
 
+    fn begin_round(&mut self, index: Index, now: Nanos, reused: bool) -> u64 {
+        let round = self.next_round(reused);
+        self.asked = Some(Asked { batch: std::mem::take(&mut self.waiting), round, index, sent_at: now });
+        round
+    }
+
     /// Handles the leader's response. Returns whether it matches the pending request.
-    pub(crate) fn on_answer<M: ReadMsg>(&mut self, ctx: RoundId, index: Index, out: &mut Effects<M>) -> bool {
+    fn on_answer<M: ReadMsg>(&mut self, ctx: RoundId, index: Index, out: &mut Effects<M>) -> bool {
         let boot = self.boot;
         let asked = self.asked.take_if(|asked| ctx == RoundId { boot, count: asked.round });
         let ours = asked.is_some();
@@ -203,12 +257,12 @@ impl Reads {
     }
 
     /// The round whose answers decide the reads that wait for it.
-    pub(crate) fn round(&self) -> Option<u64> {
+    fn round(&self) -> Option<u64> {
         self.asked.as_ref().map(|asked| asked.round)
     }
 
     /// A quorum answered the round.
-    pub(crate) fn confirm<M: ReadMsg>(&mut self, out: &mut Effects<M>) {
+    fn confirm<M: ReadMsg>(&mut self, out: &mut Effects<M>) {
         if let Some(asked) = self.asked.take() {
             asked.batch.let_through(asked.index, out);
         }
@@ -229,7 +283,7 @@ impl Reads {
     }
 
     /// Gives up reads that waited for too long.
-    pub(crate) fn expire<M>(&mut self, now: Nanos, timeout: Nanos, out: &mut Effects<M>) {
+    fn expire<M>(&mut self, now: Nanos, timeout: Nanos, out: &mut Effects<M>) {
         let late = |batch: &Batch| !batch.is_empty() && now.since(batch.since) >= timeout;
         let asked = self.asked.take_if(|asked| late(&asked.batch)).map(|asked| asked.batch);
         let waiting = late(&self.waiting).then(|| std::mem::take(&mut self.waiting));
@@ -243,16 +297,23 @@ impl Reads {
         asked.into_iter().chain([waiting]).for_each(|batch| batch.give_up(out));
     }
 
-    /// Returns a read-index request that is due for retransmission.
-    pub(crate) fn repeat(&mut self, leader: NodeId, now: Nanos, cfg: &Config, reused: bool) -> Option<ReadAction> {
+    /// Sends the read-index request again if its response is overdue.
+    fn repeat<M: ReadMsg>(
+        &mut self,
+        leader: NodeId,
+        send_context: &SendContext<'_>,
+        reused: bool,
+        out: &mut Effects<M>,
+    ) {
+        let SendContext { cfg, now, .. } = *send_context;
         if self.asked.as_ref().is_none_or(|asked| now.since(asked.sent_at) < read_index_timeout(cfg)) {
-            return None;
+            return;
         }
         let round = self.next_round(reused);
         if let Some(asked) = self.asked.as_mut() {
             (asked.round, asked.sent_at) = (round, now);
         }
-        Some(ReadAction::Ask(leader, self.id(round)))
+        send_context.send(leader, Channel::Heartbeat, M::question(self.id(round)), out);
     }
 
     /// When a follower retransmits its read-index request.
@@ -323,13 +384,20 @@ impl Rounds {
 }
 
 /// Converts a peer's duration to a safe local one, assuming the worst drift of both clocks.
-pub(crate) fn by_own_clock(other: Nanos, cfg: &Config) -> Nanos {
+fn by_own_clock(other: Nanos, cfg: &Config) -> Nanos {
     let drift = u128::from(other.0) * u128::from(cfg.drift_ppm) * 2;
     other.since(Nanos(u64::try_from(drift.div_ceil(1_000_000)).unwrap_or(u64::MAX)))
 }
 
-/// The time until which a quorum votes for no other leader, given that time for each voter.
-pub(crate) fn lease_until(config: &Configuration, until: impl Fn(NodeId) -> Nanos) -> Option<Nanos> {
+/// The time until which a quorum votes for no other leader. `silent_until` gives that time for each peer of the leader.
+pub(crate) fn lease_until(
+    config: &Configuration,
+    cfg: &Config,
+    now: Nanos,
+    silent_until: impl Fn(NodeId) -> Option<Nanos>,
+) -> Option<Nanos> {
+    let own = now.after(by_own_clock(cfg.election_min, cfg));
+    let until = |node: NodeId| if node == cfg.node { own } else { silent_until(node).unwrap_or(Nanos::ZERO) };
     let voters = config.voters.iter().chain(&config.outgoing);
     let silent = voters.map(|node| until(*node)).filter(|t| config.is_read_quorum(|n| until(n) >= *t)).max()?;
     (silent > Nanos::ZERO).then_some(silent)

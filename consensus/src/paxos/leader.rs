@@ -17,7 +17,7 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{AcceptOutcome, Paxos, wire::Accept, wire::PaxosMsg};
-use crate::parts::{Progress, RoundId, Rounds, Snapshots, State, StateHash, Uncommitted, has_bug, refuse};
+use crate::parts::{Progress, RoundId, Rounds, ServesReads, Snapshots, State, StateHash, Uncommitted, has_bug, refuse};
 use crate::{AdminError, Effect, Effects, EntryKind, Proposal, ProposeError, Role};
 
 #[derive(Clone, Debug)]

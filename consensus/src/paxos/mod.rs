@@ -86,8 +86,8 @@ pub use self::wire::{Accept, PaxosMsg};
 /// An acceptor's response to an [`Accept`].
 pub use crate::parts::AppendOutcome as AcceptOutcome;
 use crate::parts::{
-    Applying, Batch, ConfigStack, Fetches, Io, Log, Reads, Receiver, Repair, SendContext, StateHash, Transfer, has_bug,
-    recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
+    Applying, Batch, ConfigStack, Fetches, Io, Log, Reads, Receiver, Repair, SendContext, ServesReads, StateHash,
+    Transfer, has_bug, recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,

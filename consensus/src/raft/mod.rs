@@ -56,8 +56,8 @@ pub use self::wire::RaftMsg;
 pub use crate::parts::{AppendOutcome, RoundId, StateHash};
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Fetches, Io, Log, Progress, Reads, Receiver, Repair, Rounds,
-    SendContext, Snapshots, State, Transfer, Uncommitted, explain, recover_applied, recover_configs, recover_log,
-    refuse_stopped, report_role,
+    SendContext, ServesReads, Snapshots, State, Transfer, Uncommitted, explain, recover_applied, recover_configs,
+    recover_log, refuse_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,

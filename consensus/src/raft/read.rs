@@ -4,15 +4,50 @@
 //! heartbeat round during which followers refuse to vote for other candidates.
 
 use triune_storage::Index;
-use triune_transport::{Channel, Nanos, NodeId};
+use triune_transport::{Nanos, NodeId};
 
 use super::{Raft, wire::RaftMsg};
-use crate::parts::{ReadAction, ReadMsg, ReadRole, RoundId, by_own_clock, has_bug, lease_until};
+use crate::parts::{ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, has_bug, lease_until};
 use crate::{Effect, Effects, ReadError, ReadId, ReadMode, Role};
 
 impl ReadMsg for RaftMsg {
+    fn question(ctx: RoundId) -> Self {
+        Self::ReadIndex { ctx }
+    }
+
     fn answer(ctx: RoundId, index: Index) -> Self {
         Self::ReadIndexReply { ctx, index }
+    }
+}
+
+impl ServesReads for Raft {
+    fn reads_mut(&mut self) -> (&mut Reads, SendContext<'_>) {
+        let after = self.after_hard();
+        (&mut self.reads, SendContext { cfg: &self.cfg, now: self.now, epoch: self.term, after })
+    }
+
+    fn read_role(&self) -> ReadRole {
+        match (self.role, self.leader) {
+            (Role::Leader, _) if self.has_committed_in_term() => {
+                ReadRole::Leader { commit: self.commit, at_once: self.may_read_at_once() }
+            }
+            (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
+            _ => ReadRole::Nobody,
+        }
+    }
+
+    fn send_round(&mut self, round: u64, out: &mut Effects<RaftMsg>) {
+        self.send_heartbeats(round, out);
+    }
+
+    fn quorum_answered(&self, round: u64) -> bool {
+        let Some(lead) = self.lead.as_ref() else { return false };
+        let answered = |node: NodeId| lead.peers.get(&node).is_some_and(|peer| peer.round >= round);
+        self.config().is_read_quorum(|node| node == self.cfg.node || answered(node))
+    }
+
+    fn reuses_rounds(&self) -> bool {
+        has_bug!(self.cfg, ReadIdReused)
     }
 }
 
@@ -43,40 +78,7 @@ impl Raft {
     /// Until when, by this leader's clock, no other leader can have been elected.
     pub(super) fn lease_end(&self) -> Option<Nanos> {
         let lead = self.lead.as_ref().filter(|lead| !lead.lease_void && !self.asleep)?;
-        let me = self.cfg.node;
-        let own = self.now.after(by_own_clock(self.cfg.election_min, &self.cfg));
-        lease_until(self.config(), |node| {
-            if node == me { own } else { lead.peers.get(&node).map_or(Nanos::ZERO, |peer| peer.silent_until) }
-        })
-    }
-
-    fn read_role(&self) -> ReadRole {
-        match (self.role, self.leader) {
-            (Role::Leader, _) if self.has_committed_in_term() => {
-                ReadRole::Leader { commit: self.commit, at_once: self.may_read_at_once() }
-            }
-            (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
-            _ => ReadRole::Nobody,
-        }
-    }
-
-    /// Starts a heartbeat round (leader) or a read-index request (follower) for waiting reads.
-    pub(super) fn drive_reads(&mut self, out: &mut Effects<RaftMsg>) {
-        if self.reads.is_empty() {
-            return;
-        }
-        let question = self.reads.drive(self.read_role(), self.now, has_bug!(self.cfg, ReadIdReused), out);
-        self.put_question(question, out);
-    }
-
-    fn put_question(&mut self, question: Option<ReadAction>, out: &mut Effects<RaftMsg>) {
-        match question {
-            Some(ReadAction::Round(count)) => self.send_heartbeats(count, out),
-            Some(ReadAction::Ask(leader, ctx)) => {
-                self.send(leader, Channel::Heartbeat, RaftMsg::ReadIndex { ctx }, self.after_hard(), out);
-            }
-            None => {}
-        }
+        lease_until(self.config(), &self.cfg, self.now, |node| lead.peers.get(&node).map(|peer| peer.silent_until))
     }
 
     pub(super) fn on_read_index(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<RaftMsg>) {
@@ -88,38 +90,9 @@ impl Raft {
         self.drive_reads(out);
     }
 
-    pub(super) fn on_read_index_reply(&mut self, from: NodeId, ctx: RoundId, index: Index, out: &mut Effects<RaftMsg>) {
-        if self.role != Role::Leader && self.leader == Some(from) && self.reads.on_answer(ctx, index, out) {
-            self.drive_reads(out);
-        }
-    }
-
-    /// Confirms the waiting reads if a quorum has answered their round.
-    pub(super) fn confirm_reads(&mut self, out: &mut Effects<RaftMsg>) {
-        let (Some(lead), Some(round)) = (self.lead.as_ref(), self.reads.round()) else {
-            return;
-        };
-        let me = self.cfg.node;
-        let answered = |node: NodeId| node == me || lead.peers.get(&node).is_some_and(|peer| peer.round >= round);
-        if self.config().is_read_quorum(answered) {
-            self.reads.confirm(out);
-            self.drive_reads(out);
-        }
-    }
-
     /// Redirects local reads to a new leader. Followers repeat their own requests.
     pub(super) fn reroute_reads(&mut self, out: &mut Effects<RaftMsg>) {
         self.reads.reroute();
-        self.drive_reads(out);
-    }
-
-    /// Fails reads after an election timeout, and retransmits a follower's request.
-    pub(super) fn expire_reads(&mut self, out: &mut Effects<RaftMsg>) {
-        self.reads.expire(self.now, self.cfg.election_max, out);
-        if let Some(leader) = self.leader.filter(|_| self.role == Role::Follower) {
-            let question = self.reads.repeat(leader, self.now, &self.cfg, has_bug!(self.cfg, ReadIdReused));
-            self.put_question(question, out);
-        }
         self.drive_reads(out);
     }
 

@@ -9,7 +9,7 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::{Leader, Raft, wire::RaftMsg};
-use crate::parts::{AppendOutcome, Fetched, Progress, Repair, RoundId, State, has_bug, refuse, release};
+use crate::parts::{AppendOutcome, Fetched, Progress, Repair, RoundId, ServesReads, State, has_bug, refuse, release};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Proposal, ProposeError, Role};
 
 // The leader.

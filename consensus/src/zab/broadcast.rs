@@ -27,7 +27,7 @@ use super::observer::inform;
 use super::synchronization::diff;
 use super::wire::{LeaderPhase, SyncId, ZabMsg};
 use super::{Following, Leader, Phase, Stage, Zab, peer::Peer, zxid::Zxid};
-use crate::parts::{Progress, SendContext, State, has_bug, refuse};
+use crate::parts::{Progress, SendContext, ServesReads, State, has_bug, refuse};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, Proposal, ProposeError, Role, RoundId};
 
 // The leader.

@@ -76,8 +76,8 @@ pub use self::wire::{Claim, LeaderPhase, SyncId, ZabMsg};
 pub use self::zxid::Zxid;
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Fetches, Io, Log, Reads, Receiver, Repair, Rounds, SendContext,
-    Snapshots, State, StateHash, Transfer, Uncommitted, explain, recover_applied, recover_configs, recover_log,
-    refuse_stopped, release, report_role,
+    ServesReads, Snapshots, State, StateHash, Transfer, Uncommitted, explain, recover_applied, recover_configs,
+    recover_log, refuse_stopped, release, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -497,7 +497,7 @@ impl Zab {
             }
             ZabMsg::Pong { epoch, round, silence, commit } => self.on_pong(from, epoch, round, silence, commit, out),
             ZabMsg::Sync { ctx } => self.on_sync(from, ctx, out),
-            ZabMsg::SyncReply { ctx, index } => self.on_sync_reply(from, ctx, index, out),
+            ZabMsg::SyncReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
             ZabMsg::Lead { epoch } => self.on_lead(from, epoch, out),
             ZabMsg::Offer { epoch, meta } => self.on_offer(from, epoch, *meta, out),
             ZabMsg::Chunk { epoch, position, offset, data } => self.on_chunk(from, epoch, position, offset, data, out),

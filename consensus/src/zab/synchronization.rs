@@ -181,7 +181,7 @@ impl Zab {
             self.synchronise_with(node, out);
         }
         self.settle_transfer(out);
-        self.adopt_reads();
+        self.reads.adopt();
         self.broadcast_ping(out);
     }
 

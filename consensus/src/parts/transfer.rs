@@ -6,7 +6,7 @@
 use triune_transport::{Nanos, NodeId};
 
 use super::StateHash;
-use crate::{AdminError, AdminId, Effect, Effects};
+use crate::{AdminError, AdminId, Config, Configuration, Effect, Effects};
 
 /// The transfer asked for, if there is one.
 #[derive(Clone, Debug, Default)]
@@ -21,10 +21,40 @@ struct Asked {
 }
 
 impl Transfer {
-    /// Begins a transfer. None may be in progress.
-    pub(crate) fn begin(&mut self, id: AdminId, target: NodeId, deadline: Nanos) {
-        assert!(self.0.is_none(), "one transfer at a time");
-        self.0 = Some(Asked { id, target, deadline, notified: false });
+    /// Checks the target `to` of a leader's transfer.
+    pub(crate) fn target(&self, to: Option<NodeId>, config: &Configuration) -> Result<NodeId, AdminError> {
+        if self.is_under_way() {
+            return Err(AdminError::InProgress);
+        }
+        match to {
+            // Only Raft's configurations have witnesses.
+            Some(node) if config.is_witness(node) => Err(AdminError::Invalid("a witness cannot lead")),
+            Some(node) if config.voters.contains(&node) => Ok(node),
+            _ => Err(AdminError::Invalid("the target is not a voter")),
+        }
+    }
+
+    /// Begins a transfer, or answers the request if there is nothing to do. Returns whether a transfer began.
+    pub(crate) fn begin<M>(
+        &mut self,
+        id: AdminId,
+        target: Result<NodeId, AdminError>,
+        cfg: &Config,
+        now: Nanos,
+        out: &mut Effects<M>,
+    ) -> bool {
+        match target {
+            Ok(target) if target != cfg.node => {
+                assert!(self.0.is_none(), "one transfer at a time");
+                self.0 = Some(Asked { id, target, deadline: now.after(cfg.election_max), notified: false });
+                true
+            }
+            // The request is refused, or its target already leads.
+            outcome => {
+                out.push(Effect::Admin { id, outcome: outcome.map(|_| ()) });
+                false
+            }
+        }
     }
 
     /// Whether proposals are held off.

@@ -9,30 +9,16 @@ use triune_storage::Epoch;
 use triune_transport::{Channel, NodeId};
 
 use super::{Paxos, wire::PaxosMsg};
-use crate::{AdminError, AdminId, Effect, Effects, Role};
+use crate::{AdminError, AdminId, Effects, Role};
 
 impl Paxos {
     pub(super) fn on_transfer(&mut self, id: AdminId, to: Option<NodeId>, out: &mut Effects<PaxosMsg>) {
-        match self.transfer_target(to) {
-            Ok(target) if target == self.cfg.node => out.push(Effect::Admin { id, outcome: Ok(()) }),
-            Ok(target) => {
-                self.transfer.begin(id, target, self.now.after(self.cfg.election_max));
-                self.drive_transfer(out);
-            }
-            Err(error) => out.push(Effect::Admin { id, outcome: Err(error) }),
-        }
-    }
-
-    fn transfer_target(&self, to: Option<NodeId>) -> Result<NodeId, AdminError> {
-        if self.role != Role::Leader {
-            return Err(AdminError::NotLeader { leader: self.leader });
-        }
-        if self.transfer.is_under_way() {
-            return Err(AdminError::InProgress);
-        }
-        match to.or_else(|| self.best_follower()) {
-            Some(node) if self.config().voters.contains(&node) => Ok(node),
-            _ => Err(AdminError::Invalid("the target is not a voter")),
+        let target = match self.role {
+            Role::Leader => self.transfer.target(to.or_else(|| self.best_follower()), self.config()),
+            _ => Err(AdminError::NotLeader { leader: self.leader }),
+        };
+        if self.transfer.begin(id, target, &self.cfg, self.now, out) {
+            self.drive_transfer(out);
         }
     }
 

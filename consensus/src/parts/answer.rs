@@ -60,7 +60,24 @@ impl AppendOutcome {
     }
 }
 
+/// What a leader knows of one peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerDetail {
+    /// The peer's disk id.
+    pub node: NodeId,
+    /// Its log equals the leader's up to here, durably.
+    pub matched: Index,
+    /// It is being sent a snapshot.
+    pub snapshot: bool,
+    /// When it was last heard, by the leader's clock.
+    pub heard_at: Nanos,
+}
+
 impl Progress {
+    pub(crate) fn detail(&self, node: NodeId) -> PeerDetail {
+        PeerDetail { node, matched: self.matched, snapshot: self.state == State::Snapshot, heard_at: self.heard_at }
+    }
+
     /// Handles a response. The logs may agree up to `agreed`, and ours ends at `last`. Returns whether `matched`
     /// advanced.
     pub(crate) fn answered(

@@ -50,7 +50,7 @@ mod uncommitted;
 mod wire;
 
 #[cfg(any(feature = "raft", feature = "paxos"))]
-pub use answer::AppendOutcome;
+pub use answer::{AppendOutcome, PeerDetail};
 pub(crate) use apply::{Applying, Fetched};
 pub(crate) use bugs::has_bug;
 pub(crate) use configs::{ConfigStack, release};

@@ -85,6 +85,7 @@ use self::prepare::{Preparing, SuffixFetch};
 pub use self::wire::{Accept, PaxosMsg};
 /// An acceptor's response to an [`Accept`].
 pub use crate::parts::AppendOutcome as AcceptOutcome;
+pub use crate::parts::PeerDetail;
 use crate::parts::{
     Applying, Batch, ConfigStack, Fetches, Io, Log, Reads, Receiver, Repair, SendContext, ServesReads, StateHash,
     Transfer, has_bug, recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
@@ -188,19 +189,6 @@ pub struct PaxosDetail {
     pub receiving_snapshot: bool,
     /// On a leader: what each peer is known to hold.
     pub peers: Vec<PeerDetail>,
-}
-
-/// What a leader knows of one peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerDetail {
-    /// The peer's disk id.
-    pub node: NodeId,
-    /// Its log equals the leader's up to here, durably.
-    pub matched: Index,
-    /// It is being sent a snapshot.
-    pub snapshot: bool,
-    /// When it was last heard, by the leader's clock.
-    pub heard_at: Nanos,
 }
 
 /// The number of the configuration that a ballot belongs to.
@@ -544,12 +532,7 @@ impl Paxos {
     }
 
     fn detail(&self) -> PaxosDetail {
-        let peers = self.lead.iter().flat_map(|lead| &lead.peers).map(|(&node, peer)| PeerDetail {
-            node,
-            matched: peer.matched,
-            snapshot: peer.state == crate::parts::State::Snapshot,
-            heard_at: peer.heard_at,
-        });
+        let peers = self.lead.iter().flat_map(|lead| &lead.peers).map(|(&node, peer)| peer.detail(node));
         PaxosDetail {
             accepted: self.accepted,
             durable: self.io.durable_last(),

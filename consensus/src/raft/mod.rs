@@ -53,7 +53,7 @@ use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
 pub use self::wire::RaftMsg;
-pub use crate::parts::{AppendOutcome, RoundId, StateHash};
+pub use crate::parts::{AppendOutcome, PeerDetail, RoundId, StateHash};
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Fetches, Io, Log, Progress, Reads, Receiver, Repair, Rounds,
     SendContext, ServesReads, Snapshots, State, Transfer, Uncommitted, explain, recover_applied, recover_configs,
@@ -199,19 +199,6 @@ pub struct RaftDetail {
     pub receiving_snapshot: bool,
     /// On a leader: what each peer is known to hold.
     pub peers: Vec<PeerDetail>,
-}
-
-/// What a leader knows of one peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerDetail {
-    /// The peer's disk id.
-    pub node: NodeId,
-    /// Its log equals the leader's up to here, durably.
-    pub matched: Index,
-    /// It is being sent a snapshot.
-    pub snapshot: bool,
-    /// When it was last heard, by the leader's clock.
-    pub heard_at: Nanos,
 }
 
 impl Protocol for Raft {
@@ -551,12 +538,7 @@ impl Raft {
     }
 
     fn detail(&self) -> RaftDetail {
-        let peers = self.lead.iter().flat_map(|lead| &lead.peers).map(|(&node, peer)| PeerDetail {
-            node,
-            matched: peer.matched,
-            snapshot: peer.state == State::Snapshot,
-            heard_at: peer.heard_at,
-        });
+        let peers = self.lead.iter().flat_map(|lead| &lead.peers).map(|(&node, peer)| peer.detail(node));
         RaftDetail {
             vote: self.vote,
             durable: self.io.durable_last(),

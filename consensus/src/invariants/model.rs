@@ -8,11 +8,11 @@ use std::fmt;
 use triune_storage::StreamBatch;
 use triune_transport::NodeId;
 
-use super::{Image, Subject};
+use super::Image;
 use crate::SnapshotMark;
 
 /// The specification of `S`. An error names the closest action and its failed precondition.
-pub trait Model<S: Subject>: Clone + fmt::Debug + Default {
+pub trait Model<S>: Clone + fmt::Debug + Default {
     /// `node` took one input, asked for `writes`, and is now `replica`: carries out the actions that explain it.
     ///
     /// # Errors
@@ -36,7 +36,7 @@ pub trait Model<S: Subject>: Clone + fmt::Debug + Default {
 }
 
 /// The empty specification accepts every step.
-impl<S: Subject> Model<S> for () {
+impl<S> Model<S> for () {
     fn stepped(&mut self, _: NodeId, _: &S, _: &[StreamBatch]) -> Result<(), String> {
         Ok(())
     }

@@ -30,6 +30,7 @@ use crate::{Role, SnapshotMark, StateHash};
 #[derive(Clone, Debug)]
 pub struct Observer<S: Subject> {
     ledger: Ledger,
+    seen: BTreeMap<NodeId, Seen>,
     own: S::Watch,
 }
 
@@ -43,7 +44,6 @@ pub struct Ledger {
     /// Every entry ever written: a hash of its content, and the epoch before it.
     entries: BTreeMap<Position, (u64, Epoch)>,
     leaders: BTreeMap<Epoch, NodeId>,
-    seen: BTreeMap<NodeId, Seen>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -78,7 +78,7 @@ impl Ledger {
 
 impl<S: Subject> Default for Observer<S> {
     fn default() -> Self {
-        Self { ledger: Ledger::default(), own: S::Watch::default() }
+        Self { ledger: Ledger::default(), seen: BTreeMap::new(), own: S::Watch::default() }
     }
 }
 
@@ -131,7 +131,7 @@ impl<S: Subject> Observer<S> {
         let image = cluster.image(from).expect("a sender has a disk");
         let durable = image.state.as_ref().map_or(Epoch::ZERO, S::durable_epoch);
         assert!(epoch <= durable, "G4: {from} sends {epoch:?}, but its disk has {durable:?}");
-        let seen = self.ledger.seen.entry(from).or_default();
+        let seen = self.seen.entry(from).or_default();
         seen.epoch_sent_max = seen.epoch_sent_max.max(epoch);
         // A later leader may have changed the log since.
         if let Some(index) = holds.filter(|_| durable == epoch) {
@@ -147,7 +147,7 @@ impl<S: Subject> Observer<S> {
             return;
         };
         let state = replica.state();
-        let before = self.ledger.seen.get(&node).map_or_else(State::default, |seen| seen.state);
+        let before = self.seen.get(&node).map_or_else(State::default, |seen| seen.state);
         assert!(state.epoch >= before.epoch, "G6: {node} went back from {:?} to {:?}", before.epoch, state.epoch);
         assert!(state.commit >= before.commit, "G6: the commit of {node} went back");
         assert!(state.applied >= before.applied, "G6: the applied mark of {node} went back");
@@ -161,7 +161,7 @@ impl<S: Subject> Observer<S> {
             let led = before.role == Role::Leader || state.role == Role::Leader;
             self.committed(node, replica, &state, led, cluster);
         }
-        self.ledger.seen.entry(node).or_default().state = state;
+        self.seen.entry(node).or_default().state = state;
     }
 
     fn led(&mut self, node: NodeId, replica: &S, state: &State, before: &State) {
@@ -228,13 +228,13 @@ impl<S: Subject> Observer<S> {
         let at = mark.position;
         let committed = self.ledger.committed_epoch(at.index);
         assert_eq!(committed, Some(at.epoch), "R10: {node} installed {at:?}, not committed");
-        let before = self.ledger.seen.get(&node).map_or(Index::ZERO, |seen| seen.state.commit);
+        let before = self.seen.get(&node).map_or(Index::ZERO, |seen| seen.state.commit);
         assert!(at.index > before, "R10: {node} installed a snapshot below its commit");
     }
 
     /// `node` starts again from its disk.
     pub fn restarted(&mut self, node: NodeId, replica: &S) {
-        let seen = self.ledger.seen.entry(node).or_default();
+        let seen = self.seen.entry(node).or_default();
         let state = replica.state();
         assert!(state.epoch >= seen.epoch_sent_max, "G6: {node} forgot {:?}, in which it spoke", seen.epoch_sent_max);
         seen.state = state;
@@ -267,7 +267,7 @@ impl<S: Subject> Observer<S> {
     /// Hashes the state that affects later checks. Entry contents are omitted, because the position determines them
     /// (R3, checked at every write).
     pub fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { ledger: Ledger { committed, applied, entries, leaders, seen }, own } = self;
+        let Self { ledger: Ledger { committed, applied, entries, leaders }, seen, own } = self;
         hash.number(committed.len() as u64);
         for (epoch, by) in committed {
             hash.number(epoch.0);

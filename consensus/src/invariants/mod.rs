@@ -3,7 +3,11 @@
 //! [`Observer`] checks the invariants common to all protocols, and a [`Watch`] checks those of one protocol. A
 //! [`Model`] is a specification that every step must match.
 
+#[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
+mod fingerprint;
 mod image;
+#[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
+mod ledger;
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
 mod model;
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
@@ -25,9 +29,11 @@ mod zab_model;
 
 pub use image::Image;
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
+pub use ledger::Ledger;
+#[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
 pub use model::Model;
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
-pub use observer::{Ledger, Observer};
+pub use observer::Observer;
 #[cfg(feature = "paxos")]
 pub use paxos::PaxosWatch;
 #[cfg(feature = "paxos")]

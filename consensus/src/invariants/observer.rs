@@ -23,7 +23,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use triune_storage::{Entry, Epoch, Index, Position, StreamBatch};
 use triune_transport::NodeId;
 
-use super::{Claim, Cluster, Image, State, Subject, Watch};
+use super::{Claim, Cluster, Image, Ledger, State, Subject, Watch};
 use crate::{Role, SnapshotMark, StateHash};
 
 /// Records a cluster's history and checks the invariants against it.
@@ -34,46 +34,11 @@ pub struct Observer<S: Subject> {
     own: S::Watch,
 }
 
-/// The protocol-independent history of a cluster.
-#[derive(Clone, Debug, Default)]
-pub struct Ledger {
-    /// What is committed, by index - 1: the entry's epoch, and that of the leader that committed it.
-    committed: Vec<(Epoch, Epoch)>,
-    /// What was applied, by index - 1: a hash of the entry.
-    applied: Vec<u64>,
-    /// Every entry ever written: a hash of its content, and the epoch before it.
-    entries: BTreeMap<Position, (u64, Epoch)>,
-    leaders: BTreeMap<Epoch, NodeId>,
-}
-
 #[derive(Clone, Copy, Debug, Default)]
 struct Seen {
     state: State,
     /// The highest epoch in which it sent a message.
     epoch_sent_max: Epoch,
-}
-
-impl Ledger {
-    /// The leader of `epoch`, if it had one.
-    pub fn leader_of(&self, epoch: Epoch) -> Option<NodeId> {
-        self.leaders.get(&epoch).copied()
-    }
-
-    /// The number of later epochs that had a leader.
-    pub fn leaders_after(&self, epoch: Epoch) -> usize {
-        self.leaders.range(epoch.next()..).count()
-    }
-
-    /// The epoch of the entry committed at `index`.
-    pub fn committed_epoch(&self, index: Index) -> Option<Epoch> {
-        let at = usize::try_from(index.0).ok()?.checked_sub(1)?;
-        self.committed.get(at).map(|(epoch, _)| *epoch)
-    }
-
-    /// Everything ≤ this is committed.
-    pub fn committed_max(&self) -> Index {
-        Index(self.committed.len() as u64)
-    }
 }
 
 impl<S: Subject> Default for Observer<S> {

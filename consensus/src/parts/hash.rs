@@ -11,9 +11,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-#[cfg(feature = "check")]
-use {bytes::Bytes, triune_storage::StreamBatch};
-
 use bytes::BytesMut;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Nanos, NodeId};
@@ -254,47 +251,6 @@ impl<'a> StateHash<'a> {
     pub(crate) const fn round(&mut self, round: RoundId) {
         self.number(round.boot);
         self.number(round.count);
-    }
-}
-
-#[cfg(feature = "check")]
-impl StateHash<'_> {
-    /// Adds a message.
-    pub fn message(&mut self, msg: &impl Hashed) {
-        msg.hash_into(self);
-    }
-
-    /// Adds a pending write without its number, which follows from the order.
-    pub fn batch(&mut self, batch: &StreamBatch) {
-        let StreamBatch { stream: _, seq: _, epoch, reset, truncate_from, entries, state } = batch;
-        self.epoch(*epoch);
-        self.option(*reset, Self::position);
-        self.option(*truncate_from, Self::index);
-        self.each(entries.iter(), Self::entry);
-        self.option(state.as_ref(), Self::hard_state);
-    }
-
-    /// Adds what a disk durably holds, the number of its newest write left out.
-    pub fn image(&mut self, image: &crate::invariants::Image) {
-        let crate::invariants::Image { base, entries, damaged, state, seq: _, applied } = image;
-        self.each(damaged.iter(), |hash, index| hash.index(*index));
-        self.position(*base);
-        self.each(entries.iter(), Self::entry);
-        self.option(state.as_ref(), Self::hard_state);
-        self.position(*applied);
-    }
-
-    /// A hard state, by the protocol that its first byte names.
-    fn hard_state(&mut self, state: &Bytes) {
-        match state.first() {
-            #[cfg(feature = "raft")]
-            Some(&crate::raft::PROTOCOL_TAG) => crate::raft::hash_hard_state(state, self),
-            #[cfg(feature = "paxos")]
-            Some(&crate::paxos::PROTOCOL_TAG) => crate::paxos::hash_hard_state(state, self),
-            #[cfg(feature = "zab")]
-            Some(&crate::zab::PROTOCOL_TAG) => crate::zab::hash_hard_state(state, self),
-            _ => self.bytes(state),
-        }
     }
 }
 

@@ -45,6 +45,7 @@
 
 #![forbid(unsafe_code)]
 
+mod config;
 #[cfg(feature = "driver")]
 pub mod driver;
 mod gate;
@@ -64,6 +65,7 @@ pub mod replica;
 mod seat;
 pub mod session;
 mod types;
+mod wire;
 #[cfg(all(feature = "world", any(feature = "raft", feature = "paxos", feature = "zab")))]
 pub mod world;
 #[cfg(feature = "zab")]
@@ -74,16 +76,18 @@ mod mutants;
 #[cfg(feature = "mutants")]
 pub use mutants::{Mutant, MutantSpec};
 
+pub use config::{Config, ConfigError, ReadMode};
 pub use gate::Gate;
 pub use machine::{Machine, MachineEffect, MachineInput};
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
 pub use parts::{Forced, Hashed, RoundId, StateHash};
-pub use protocol::{Protocol, Wire, WireError};
-pub use quorum::{QuorumError, QuorumSystem, Quorums, Zone};
+pub use protocol::Protocol;
+pub use quorum::{ConfigChange, ConfigEntry, Configuration, QuorumError, QuorumSystem, Quorums, Zone};
 pub use seat::{FRAME_HEADER_BYTES, FRAME_VERSION, Seat, frame_group};
 pub use triune_storage::{Entry, Epoch, Index, IoSeq, Position, Run, StreamBatch};
 pub use types::{
-    AdminError, AdminId, AdminOp, Config, ConfigChange, ConfigEntry, ConfigError, Configuration, Effect, Effects,
-    EntryKind, FetchId, Input, Proposal, ProposalId, ProposeError, ProposeOutcome, ReadError, ReadId, ReadMode,
-    RecoverError, Recovered, Role, RoleChange, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp, View, Wake,
+    AdminError, AdminId, AdminOp, Effect, Effects, EntryKind, FetchId, Input, Proposal, ProposalId, ProposeError,
+    ProposeOutcome, ReadError, ReadId, RecoverError, Recovered, Role, RoleChange, SnapshotEvent, SnapshotMark,
+    SnapshotMeta, SnapshotOp, View, Wake,
 };
+pub use wire::{Wire, WireError};

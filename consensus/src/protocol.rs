@@ -5,53 +5,9 @@
 
 use std::fmt;
 
-use bytes::{Bytes, BytesMut};
-use triune_storage::Entry;
 use triune_transport::Nanos;
 
-use crate::{Config, Effects, Input, RecoverError, Recovered, View};
-
-/// A message between replicas of one protocol, as bytes.
-pub trait Wire: Sized + Clone + fmt::Debug + PartialEq {
-    /// Appends the encoding to `buf`.
-    fn encode(&self, buf: &mut BytesMut);
-
-    /// Estimates how many bytes [`Wire::encode`] appends, so that the buffer is allocated once.
-    fn encoded_len(&self) -> usize;
-
-    /// Reads what [`Wire::encode`] wrote; payloads share `frame`'s memory. Entries go into the vector of `spare`.
-    ///
-    /// # Errors
-    /// When the bytes are not a message of this protocol. The frame is dropped, the peer logged.
-    fn decode_into(frame: Bytes, spare: impl FnOnce() -> Vec<Entry>) -> Result<Self, WireError>;
-
-    /// As [`Wire::decode_into`], with a new vector.
-    ///
-    /// # Errors
-    /// See [`Wire::decode_into`].
-    fn decode(frame: Bytes) -> Result<Self, WireError> {
-        Self::decode_into(frame, Vec::new)
-    }
-
-    /// Returns the message's entry vector, if any, for reuse.
-    fn into_entries(self) -> Option<Vec<Entry>>;
-}
-
-/// Why a peer's message cannot be decoded.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-#[expect(missing_docs, reason = "the field names are self-explanatory")]
-pub enum WireError {
-    /// The bytes end before the message does.
-    #[error("message truncated")]
-    Truncated,
-    /// A field has an invalid value.
-    #[error("malformed {field}")]
-    Malformed { field: &'static str },
-    /// Made by a newer version.
-    #[error("unknown message kind {kind}")]
-    UnknownKind { kind: u8 },
-}
+use crate::{Config, Effects, Input, RecoverError, Recovered, View, Wire};
 
 /// One replica of one group: a pure state machine.
 ///

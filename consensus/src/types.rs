@@ -1,17 +1,15 @@
-//! The inputs, effects and settings that all protocols share.
+//! The inputs, effects and errors that all protocols share.
 //!
 //! `after: IoSeq` on an effect is the safety contract. Writes are numbered densely per replica; an effect with
 //! `after = n` may be executed once every write ≤ n is durable, and 0 waits for nothing. Order holds per *line*: each
 //! (peer, channel), the apply line, the reply line. A gated effect holds its own line only, so a vote that waits for
 //! its fsync never delays a heartbeat.
 
-use std::collections::BTreeSet;
-
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position, RecoveredStream, Run, StreamBatch};
-use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
+use triune_transport::{Channel, LinkSession, Nanos, NodeId};
 
-use crate::{QuorumError, QuorumSystem, Quorums, WireError};
+use crate::{ConfigChange, ConfigError, Configuration, QuorumError};
 
 /// What a log entry is. Stored as [`Entry::kind`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -21,7 +19,7 @@ pub enum EntryKind {
     Command = 0,
     /// A no-op that a new leader appends first.
     Barrier = 1,
-    /// A configuration: [`ConfigEntry`] as head.
+    /// A configuration: [`crate::ConfigEntry`] as head.
     Config = 2,
     /// A command without head and payload, as stored by a witness. Applied as a no-op.
     Withheld = 3,
@@ -36,300 +34,6 @@ impl EntryKind {
             2 => Some(Self::Config),
             3 => Some(Self::Withheld),
             _ => None,
-        }
-    }
-}
-
-/// The voters, learners and quorum rules of a group. While `outgoing` is not empty, the configuration is joint and both
-/// halves must agree.
-#[derive(Clone, Debug, PartialEq, Eq, Default, Hash, PartialOrd, Ord)]
-pub struct Configuration {
-    /// The voters (of the new configuration, while joint).
-    pub voters: BTreeSet<NodeId>,
-    /// The voters of the old configuration while joint, else empty.
-    pub outgoing: BTreeSet<NodeId>,
-    /// Replicas that receive the log and count for no quorum.
-    pub learners: BTreeSet<NodeId>,
-    /// The quorum systems of both halves. Default: majorities.
-    pub quorums: Quorums,
-}
-
-impl Configuration {
-    /// A majority configuration with exactly these voters.
-    pub fn of(voters: impl IntoIterator<Item = NodeId>) -> Self {
-        Self { voters: voters.into_iter().collect(), ..Self::default() }
-    }
-
-    /// Whether two halves must agree now.
-    pub fn is_joint(&self) -> bool {
-        !self.outgoing.is_empty()
-    }
-
-    /// Whether `node` votes in either half.
-    pub fn is_voter(&self, node: NodeId) -> bool {
-        self.voters.contains(&node) || self.outgoing.contains(&node)
-    }
-
-    /// Whether `node` is a voter or learner.
-    pub fn contains(&self, node: NodeId) -> bool {
-        self.is_voter(node) || self.learners.contains(&node)
-    }
-
-    /// Returns all voters and learners.
-    pub fn members(&self) -> BTreeSet<NodeId> {
-        self.voters.iter().chain(&self.outgoing).chain(&self.learners).copied().collect()
-    }
-
-    /// Appends the three sets, each as a little-endian `u16` count and ascending `u64` ids. If the top bit of the first
-    /// count is set, the quorum systems follow. It is clear for majorities, as in older versions.
-    pub(crate) fn put(&self, buf: &mut BytesMut) {
-        let mut flag = if self.quorums.are_majorities() { 0 } else { QUORUMS_FOLLOW };
-        for set in [&self.voters, &self.outgoing, &self.learners] {
-            let count = u16::try_from(set.len()).ok().filter(|count| count & QUORUMS_FOLLOW == 0);
-            buf.put_u16_le(count.expect("a configuration has at most 32,767 members of a kind") | flag);
-            flag = 0;
-            for node in set {
-                buf.put_u64_le(node.0);
-            }
-        }
-        if !self.quorums.are_majorities() {
-            self.quorums.put(buf);
-        }
-    }
-
-    /// Takes what [`Configuration::put`] wrote off the front of `bytes`. Counts are checked against the input length.
-    pub(crate) fn take(bytes: &mut Bytes) -> Result<Self, WireError> {
-        let mut config = Self::default();
-        let mut counted = false;
-        for (n, set) in [&mut config.voters, &mut config.outgoing, &mut config.learners].into_iter().enumerate() {
-            let mut count = bytes.try_get_u16_le().map_err(|_| WireError::Truncated)?;
-            if n == 0 {
-                counted = count & QUORUMS_FOLLOW != 0;
-                count &= !QUORUMS_FOLLOW;
-            } else if count & QUORUMS_FOLLOW != 0 {
-                // `put` could not encode so many members again.
-                return Err(WireError::Malformed { field: "configuration" });
-            }
-            let count = usize::from(count);
-            if bytes.len() < count * 8 {
-                return Err(WireError::Truncated);
-            }
-            for _ in 0..count {
-                let node = NodeId(bytes.get_u64_le());
-                if node.0 == 0 || set.last().is_some_and(|last| *last >= node) {
-                    return Err(WireError::Malformed { field: "configuration" });
-                }
-                set.insert(node);
-            }
-        }
-        if counted {
-            config.quorums = Quorums::take(bytes)?;
-        }
-        Ok(config)
-    }
-}
-
-/// In the count of voters: a quorum system follows the sets.
-const QUORUMS_FOLLOW: u16 = 1 << 15;
-
-/// A configuration change to request from the leader.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum ConfigChange {
-    /// Adds a non-voting replica.
-    AddLearner(NodeId),
-    /// Makes a learner a voter. Refused while it lags.
-    Promote(NodeId),
-    /// Removes a voter or learner.
-    Remove(NodeId),
-    /// Replaces the lost disk `old` of a voter by the caught-up learner `new`, in one joint step.
-    Replace {
-        /// The voter that is gone.
-        old: NodeId,
-        /// A learner that has caught up.
-        new: NodeId,
-    },
-    /// Changes the quorum system in one joint step. Also sets a learner's zone, weight or witness status before
-    /// promotion.
-    Quorums(Box<QuorumSystem>),
-}
-
-/// The decoded head of a configuration entry.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct ConfigEntry {
-    /// The configuration from here on.
-    pub config: Configuration,
-    /// Opaque bytes from the embedder, such as names and addresses.
-    pub context: Bytes,
-}
-
-impl ConfigEntry {
-    /// The head of an entry of kind [`EntryKind::Config`]: three sets, each `u16` count and `u64` ids, any non-default
-    /// quorum systems ([`Quorums::encode`]), then the context.
-    pub fn encode(&self) -> Bytes {
-        let members = self.config.voters.len() + self.config.outgoing.len() + self.config.learners.len();
-        let mut buf = BytesMut::with_capacity(6 + members * 8 + self.context.len());
-        self.config.put(&mut buf);
-        buf.extend_from_slice(&self.context);
-        buf.freeze()
-    }
-
-    /// Reads what [`ConfigEntry::encode`] wrote.
-    ///
-    /// # Errors
-    /// If the encoding is invalid.
-    pub fn decode(mut head: Bytes) -> Result<Self, WireError> {
-        Ok(Self { config: Configuration::take(&mut head)?, context: head })
-    }
-}
-
-/// The settings of one replica. [`Config::validate`] checks them.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Config {
-    /// The group that this replica belongs to.
-    pub group: GroupId,
-    /// Its own id: the disk id.
-    pub node: NodeId,
-    /// Random, new at every boot: seeds the timeouts and makes read-index ids of different boots differ.
-    pub boot: u64,
-    /// The interval between a leader's heartbeats. Default 100 ms.
-    pub heartbeat: Nanos,
-    /// The minimum election timeout; more than 2 × `heartbeat`. Default 1 s.
-    pub election_min: Nanos,
-    /// The maximum election timeout; more than `election_min`. Each timeout is random within the range. Default 2 s.
-    pub election_max: Nanos,
-    /// The election priority, from 0 to 255. A replica with a lower value waits longer before it campaigns: at 0, by an
-    /// extra `election_max - election_min`. Priority never causes a vote to be refused, so a low-priority replica still
-    /// wins if no other is available. Default 255.
-    pub priority: u8,
-    /// Append messages in flight to one follower. Default 256.
-    pub inflight_msgs_max: usize,
-    /// Append bytes in flight to one follower. Default 8 MiB.
-    pub inflight_bytes_max: usize,
-    /// Payload bytes in one append message; a larger single entry travels alone. Default 1 MiB.
-    pub append_bytes_max: usize,
-    /// Proposed and not yet committed bytes before `Busy`. Default 64 MiB.
-    pub uncommitted_bytes_max: usize,
-    /// Entries kept in memory below the applied index for followers that lag a little. Default 32 MiB.
-    pub cache_bytes_max: usize,
-    /// Snapshot bytes in one message. Default 256 KiB.
-    pub chunk_bytes_max: usize,
-    /// Limits a leader's total snapshot traffic, in bytes per second. 0 means unlimited. Default 64 MiB.
-    pub snapshot_bytes_per_s: u64,
-    /// Entries a learner may lag behind the commit to count as caught up. Default 1,024.
-    pub promote_lag_max: u64,
-    /// Log entries kept for followers below the index the embedder offers to compact. Default 10,000.
-    pub keep_entries: u64,
-    /// Limits the size of those retained entries. 0 means unlimited. Counts entries appended since startup, accurate to
-    /// 1 MiB. Default 512 MiB. Until the receiver of a snapshot has caught up, it gets four times as much, and eight
-    /// times `keep_entries`.
-    pub keep_bytes: u64,
-    /// An idle group sleeps after this many heartbeats. 0, the default, disables sleep. If it is enabled, the embedder
-    /// must monitor nodes with [`crate::heartbeat`].
-    pub sleep_after: u32,
-    /// How reads are served. Default [`ReadMode::ReadIndex`].
-    pub read: ReadMode,
-    /// Zab: transactions in one epoch before the next begins; ZooKeeper's counter has 32 bits. Default 2³² − 1.
-    pub zxid_counter_max: u64,
-    /// Bound on the drift between two clocks' rates, in parts per million, for leases. Default 10,000 (1 %).
-    pub drift_ppm: u32,
-    /// A known bug to enable in tests. Production builds do not have this field.
-    #[cfg(feature = "mutants")]
-    pub mutant: Option<crate::Mutant>,
-}
-
-/// How a leader confirms a linearizable read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum ReadMode {
-    /// One round of heartbeats, shared by all reads that wait.
-    #[default]
-    ReadIndex,
-    /// The leader's lease, under the stated drift bound; falls back to the round without one.
-    Lease,
-}
-
-/// Why a [`Config`] is invalid.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ConfigError {
-    /// Node id 0 is reserved.
-    #[error("node id must not be 0")]
-    NodeZero,
-    /// Campaigns would start between two heartbeats.
-    #[error("election timeout must exceed twice the heartbeat")]
-    ElectionTooShort,
-    /// The timeout cannot be randomized.
-    #[error("the longest election timeout must exceed the shortest")]
-    ElectionRangeEmpty,
-    /// A limit of 0 would prevent progress.
-    #[error("{field} must be at least 1")]
-    Zero {
-        /// The name of the setting.
-        field: &'static str,
-    },
-}
-
-impl Config {
-    /// The defaults for this replica.
-    pub fn new(group: GroupId, node: NodeId, boot: u64) -> Self {
-        Self {
-            group,
-            node,
-            boot,
-            heartbeat: Nanos::from_millis(100),
-            election_min: Nanos::from_secs(1),
-            election_max: Nanos::from_secs(2),
-            priority: u8::MAX,
-            inflight_msgs_max: 256,
-            inflight_bytes_max: 8 << 20,
-            append_bytes_max: 1 << 20,
-            uncommitted_bytes_max: 64 << 20,
-            cache_bytes_max: 32 << 20,
-            chunk_bytes_max: 256 << 10,
-            snapshot_bytes_per_s: 64 << 20,
-            promote_lag_max: 1_024,
-            keep_entries: 10_000,
-            keep_bytes: 512 << 20,
-            sleep_after: 0,
-            read: ReadMode::ReadIndex,
-            zxid_counter_max: u32::MAX as u64,
-            drift_ppm: 10_000,
-            #[cfg(feature = "mutants")]
-            mutant: None,
-        }
-    }
-
-    /// How much longer than others it waits before it campaigns.
-    #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
-    pub(crate) fn priority_delay(&self) -> Nanos {
-        let span = self.election_max.since(self.election_min).0;
-        Nanos(span / u64::from(u8::MAX) * u64::from(u8::MAX - self.priority))
-    }
-
-    /// Checks the relations between the fields.
-    ///
-    /// # Errors
-    /// The first relation that does not hold.
-    pub fn validate(&self) -> Result<(), ConfigError> {
-        if self.node.0 == 0 {
-            return Err(ConfigError::NodeZero);
-        }
-        if self.election_min.0 <= self.heartbeat.0.saturating_mul(2) {
-            return Err(ConfigError::ElectionTooShort);
-        }
-        if self.election_max <= self.election_min {
-            return Err(ConfigError::ElectionRangeEmpty);
-        }
-        let limits = [
-            ("inflight_msgs_max", self.inflight_msgs_max),
-            ("inflight_bytes_max", self.inflight_bytes_max),
-            ("append_bytes_max", self.append_bytes_max),
-            ("uncommitted_bytes_max", self.uncommitted_bytes_max),
-            ("chunk_bytes_max", self.chunk_bytes_max),
-        ];
-        match limits.iter().find(|(_, limit)| *limit == 0) {
-            Some((field, _)) => Err(ConfigError::Zero { field }),
-            None => Ok(()),
         }
     }
 }
@@ -884,7 +588,7 @@ pub struct View<D> {
     pub base: Position,
     /// The active configuration.
     pub config: Configuration,
-    /// No other leader can be elected before this time on the leader's clock. Kept in every [`ReadMode`].
+    /// No other leader can be elected before this time on the leader's clock. Kept in every [`crate::ReadMode`].
     pub lease: Option<Nanos>,
     /// Protocol-specific status.
     pub detail: D,

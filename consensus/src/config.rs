@@ -1,0 +1,154 @@
+//! The settings of one replica, and the rules that they must meet.
+
+use triune_transport::{GroupId, Nanos, NodeId};
+
+/// The settings of one replica. [`Config::validate`] checks them.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Config {
+    /// The group that this replica belongs to.
+    pub group: GroupId,
+    /// Its own id: the disk id.
+    pub node: NodeId,
+    /// Random, new at every boot: seeds the timeouts and makes read-index ids of different boots differ.
+    pub boot: u64,
+    /// The interval between a leader's heartbeats. Default 100 ms.
+    pub heartbeat: Nanos,
+    /// The minimum election timeout; more than 2 × `heartbeat`. Default 1 s.
+    pub election_min: Nanos,
+    /// The maximum election timeout; more than `election_min`. Each timeout is random within the range. Default 2 s.
+    pub election_max: Nanos,
+    /// The election priority, from 0 to 255. A replica with a lower value waits longer before it campaigns: at 0, by an
+    /// extra `election_max - election_min`. Priority never causes a vote to be refused, so a low-priority replica still
+    /// wins if no other is available. Default 255.
+    pub priority: u8,
+    /// Append messages in flight to one follower. Default 256.
+    pub inflight_msgs_max: usize,
+    /// Append bytes in flight to one follower. Default 8 MiB.
+    pub inflight_bytes_max: usize,
+    /// Payload bytes in one append message; a larger single entry travels alone. Default 1 MiB.
+    pub append_bytes_max: usize,
+    /// Proposed and not yet committed bytes before `Busy`. Default 64 MiB.
+    pub uncommitted_bytes_max: usize,
+    /// Entries kept in memory below the applied index for followers that lag a little. Default 32 MiB.
+    pub cache_bytes_max: usize,
+    /// Snapshot bytes in one message. Default 256 KiB.
+    pub chunk_bytes_max: usize,
+    /// Limits a leader's total snapshot traffic, in bytes per second. 0 means unlimited. Default 64 MiB.
+    pub snapshot_bytes_per_s: u64,
+    /// Entries a learner may lag behind the commit to count as caught up. Default 1,024.
+    pub promote_lag_max: u64,
+    /// Log entries kept for followers below the index the embedder offers to compact. Default 10,000.
+    pub keep_entries: u64,
+    /// Limits the size of those retained entries. 0 means unlimited. Counts entries appended since startup, accurate to
+    /// 1 MiB. Default 512 MiB. Until the receiver of a snapshot has caught up, it gets four times as much, and eight
+    /// times `keep_entries`.
+    pub keep_bytes: u64,
+    /// An idle group sleeps after this many heartbeats. 0, the default, disables sleep. If it is enabled, the embedder
+    /// must monitor nodes with [`crate::heartbeat`].
+    pub sleep_after: u32,
+    /// How reads are served. Default [`ReadMode::ReadIndex`].
+    pub read: ReadMode,
+    /// Zab: transactions in one epoch before the next begins; ZooKeeper's counter has 32 bits. Default 2³² − 1.
+    pub zxid_counter_max: u64,
+    /// Bound on the drift between two clocks' rates, in parts per million, for leases. Default 10,000 (1 %).
+    pub drift_ppm: u32,
+    /// A known bug to enable in tests. Production builds do not have this field.
+    #[cfg(feature = "mutants")]
+    pub mutant: Option<crate::Mutant>,
+}
+
+/// How a leader confirms a linearizable read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum ReadMode {
+    /// One round of heartbeats, shared by all reads that wait.
+    #[default]
+    ReadIndex,
+    /// The leader's lease, under the stated drift bound; falls back to the round without one.
+    Lease,
+}
+
+/// Why a [`Config`] is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConfigError {
+    /// Node id 0 is reserved.
+    #[error("node id must not be 0")]
+    NodeZero,
+    /// Campaigns would start between two heartbeats.
+    #[error("election timeout must exceed twice the heartbeat")]
+    ElectionTooShort,
+    /// The timeout cannot be randomized.
+    #[error("the longest election timeout must exceed the shortest")]
+    ElectionRangeEmpty,
+    /// A limit of 0 would prevent progress.
+    #[error("{field} must be at least 1")]
+    Zero {
+        /// The name of the setting.
+        field: &'static str,
+    },
+}
+
+impl Config {
+    /// The defaults for this replica.
+    pub fn new(group: GroupId, node: NodeId, boot: u64) -> Self {
+        Self {
+            group,
+            node,
+            boot,
+            heartbeat: Nanos::from_millis(100),
+            election_min: Nanos::from_secs(1),
+            election_max: Nanos::from_secs(2),
+            priority: u8::MAX,
+            inflight_msgs_max: 256,
+            inflight_bytes_max: 8 << 20,
+            append_bytes_max: 1 << 20,
+            uncommitted_bytes_max: 64 << 20,
+            cache_bytes_max: 32 << 20,
+            chunk_bytes_max: 256 << 10,
+            snapshot_bytes_per_s: 64 << 20,
+            promote_lag_max: 1_024,
+            keep_entries: 10_000,
+            keep_bytes: 512 << 20,
+            sleep_after: 0,
+            read: ReadMode::ReadIndex,
+            zxid_counter_max: u32::MAX as u64,
+            drift_ppm: 10_000,
+            #[cfg(feature = "mutants")]
+            mutant: None,
+        }
+    }
+
+    /// How much longer than others it waits before it campaigns.
+    #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
+    pub(crate) fn priority_delay(&self) -> Nanos {
+        let span = self.election_max.since(self.election_min).0;
+        Nanos(span / u64::from(u8::MAX) * u64::from(u8::MAX - self.priority))
+    }
+
+    /// Checks the relations between the fields.
+    ///
+    /// # Errors
+    /// The first relation that does not hold.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        if self.node.0 == 0 {
+            return Err(ConfigError::NodeZero);
+        }
+        if self.election_min.0 <= self.heartbeat.0.saturating_mul(2) {
+            return Err(ConfigError::ElectionTooShort);
+        }
+        if self.election_max <= self.election_min {
+            return Err(ConfigError::ElectionRangeEmpty);
+        }
+        let limits = [
+            ("inflight_msgs_max", self.inflight_msgs_max),
+            ("inflight_bytes_max", self.inflight_bytes_max),
+            ("append_bytes_max", self.append_bytes_max),
+            ("uncommitted_bytes_max", self.uncommitted_bytes_max),
+            ("chunk_bytes_max", self.chunk_bytes_max),
+        ];
+        match limits.iter().find(|(_, limit)| *limit == 0) {
+            Some((field, _)) => Err(ConfigError::Zero { field }),
+            None => Ok(()),
+        }
+    }
+}

@@ -5,14 +5,14 @@
 //! | file | role | decides | source |
 //! |--|--|--|--|
 //! | `ballot` | | ballot numbering | *Paxos Made Simple* 2.2 |
-//! | `election` | everybody | which quorum-connected replica leads | Omni-Paxos 5 |
+//! | `election` | everybody | which quorum-connected replica leads; how a leader leaves | Omni-Paxos 5 |
 //! | `prepare` | proposer, acceptor | phase 1: which log the new leader takes over | Sequence Paxos, Prepare |
 //! | `leader` | proposer | phase 2: what is accepted where, and so decided | Sequence Paxos, Accept |
 //! | `follower` | acceptor, learner | what it accepts, what it knows decided | |
 //! | `stop_sign` | everybody | membership changes | Omni-Paxos 6 |
 //! | `handover` | everybody | catching up after a missed configuration change | Omni-Paxos 6.1 |
 //! | `repair` | everybody | recovery from a damaged log | |
-//! | `reads`, `snapshot`, `transfer` | | the services every protocol here has | |
+//! | `reads`, `snapshot` | | the services every protocol here has | |
 //! | `force` | | how a survivor of a lost quorum goes on alone | – |
 //! | `hard_state`, `wire`, `fingerprint` | | durable state, messages, state hashing | |
 //! | [`synod`] | all three | one value, once: the algorithm alone | *The Part-Time Parliament* 2 |
@@ -65,7 +65,6 @@ mod repair;
 mod snapshot;
 mod stop_sign;
 pub mod synod;
-mod transfer;
 mod wire;
 
 use triune_storage::{Epoch, Index, IoSeq, Position};

@@ -26,7 +26,7 @@
 //!    later zxid may be the remains of an older leader.
 //! 3. A crash while copying a better history is safe. f.a changes only when the copy is complete, so the replica never
 //!    claims more than it has. Truncated entries were not on a quorum, or the best history would contain them.
-//! 4. A damaged history (`repair`) is never chosen, but its replica's promise counts: it blocks older leaders and rivals
+//! 4. A damaged history is never chosen, but its replica's promise counts: it blocks older leaders and rivals
 //!    for this epoch. Two conditions must hold. The promises form an election quorum, and the replicas with unknown
 //!    histories could not have committed anything alone. A replica whose history never reached a configuration lost
 //!    nothing under it. Without damage, the first condition implies the second.

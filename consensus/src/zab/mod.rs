@@ -3,15 +3,14 @@
 //!
 //! | file | decides | paper |
 //! |--|--|--|
-//! | `election` | the prospective leader | the oracle of section 4 |
+//! | `election` | the prospective leader; how a leader leaves | the oracle of section 4 |
 //! | `discovery` | the epoch, and the best history | phase 1 |
-//! | `synchronization` | that a quorum has the leader's history | phase 2 |
+//! | `synchronization` | that a quorum has the leader's history; recovery from a damaged one | phase 2 |
 //! | `broadcast` | what is proposed and committed | phase 3 |
 //! | `observer` | replication to learners | ZooKeeper |
 //! | `reconfig` | configuration changes | ATC 2012 |
 //! | `snapshot` | how a replica far behind catches up | ZooKeeper's SNAP |
-//! | `repair` | recovery from a damaged history | – |
-//! | `reads`, `transfer` | which reads are linearizable; how a leader leaves | – |
+//! | `reads` | which reads are linearizable | – |
 //! | `peer` | what a leader knows of a peer | |
 //! | `zxid`, `hard_state`, `wire` | transaction ids, durable state and messages | section 4 |
 //! | `force` | how a survivor of a lost quorum goes on alone | – |
@@ -50,10 +49,8 @@ mod observer;
 mod peer;
 mod reads;
 mod reconfig;
-mod repair;
 mod snapshot;
 mod synchronization;
-mod transfer;
 mod wire;
 mod zxid;
 

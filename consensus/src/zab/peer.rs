@@ -7,7 +7,7 @@
 //! ```
 //! 1. A peer counts towards a quorum only after ACK-LD. Before that its f.a is older, so a later discovery could miss
 //!    its entries.
-//! 2. Its acknowledgements remain valid for the whole epoch, unless it reports a damaged history (`repair`).
+//! 2. Its acknowledgements remain valid for the whole epoch, unless it reports a damaged history.
 
 use triune_storage::Index;
 use triune_transport::Nanos;

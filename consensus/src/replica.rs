@@ -14,18 +14,23 @@
 //! 4. The log is released only up to a state that the embedder has reported as saved.
 //! 5. A snapshot from a peer is output for saving before any request is answered from it.
 
+mod ascending;
+mod snapshots;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::error::Error;
 use std::fmt;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, Index, Position};
 use triune_transport::{GroupId, Lane, Nanos};
 
+use self::ascending::Ascending;
+use self::snapshots::decode_saved;
 use crate::{
-    AdminError, AdminId, AdminOp, Config, ConfigEntry, Configuration, Effect, EntryKind, Input, Machine, MachineEffect,
-    MachineInput, Proposal, ProposalId, ProposeError, ProposeOutcome, Protocol, ReadError, ReadId, RecoverError,
-    Recovered, RoleChange, Seat, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp, View,
+    AdminError, AdminId, AdminOp, Config, ConfigEntry, Effect, EntryKind, Input, Machine, MachineEffect, MachineInput,
+    Proposal, ProposalId, ProposeError, ProposeOutcome, Protocol, ReadError, ReadId, RecoverError, Recovered,
+    RoleChange, Seat, SnapshotMark, SnapshotMeta, View,
 };
 
 /// A program's state machine. Apply must be deterministic: same entries, same state, same answers.
@@ -220,8 +225,6 @@ pub struct Replica<P: Protocol, A: App> {
 
 /// States kept for peers.
 const OUTGOING_MAX: usize = 2;
-
-const SAVED_VERSION: u8 = 1;
 
 impl<P: Protocol, A: App> Replica<P, A> {
     /// Rebuilds a replica: `app` is empty, `saved` is what was last saved, `recovered` what the log holds. Its
@@ -474,131 +477,6 @@ impl<P: Protocol, A: App> Replica<P, A> {
     }
 }
 
-// Snapshots.
-impl<P: Protocol, A: App> Replica<P, A> {
-    fn on_snapshot_op(
-        &mut self,
-        op: SnapshotOp,
-        out: &mut Vec<MachineEffect<OutputOf<P, A>>>,
-    ) -> Option<SnapshotEvent> {
-        match op {
-            SnapshotOp::Take { at_least } => Some(SnapshotEvent::Taken(self.take(at_least))),
-            SnapshotOp::Read { req, position, offset, len_max } => {
-                let data = self.outgoing.get(&position).and_then(|(_, state)| chunk(state, offset, len_max));
-                Some(SnapshotEvent::Chunk { req, offset, data })
-            }
-            SnapshotOp::Write { meta, offset, data } => Some(self.receive(meta, offset, &data)),
-            SnapshotOp::Install { meta } => self.install(&meta, out),
-            SnapshotOp::Drop { position } => {
-                self.outgoing.remove(&position);
-                self.incoming.take_if(|(meta, _)| meta.mark.position == position);
-                None
-            }
-        }
-    }
-
-    fn take(&mut self, at_least: Index) -> Option<SnapshotMeta> {
-        if self.mark.position.index < at_least || self.mark.position == Position::ZERO {
-            return None;
-        }
-        let state = self.app.snapshot();
-        let meta = SnapshotMeta { mark: self.mark.clone(), bytes: state.len() as u64, crc: crc32c::crc32c(&state) };
-        self.outgoing.insert(self.mark.position, (meta.clone(), state));
-        while self.outgoing.len() > OUTGOING_MAX {
-            self.outgoing.pop_first();
-        }
-        Some(meta)
-    }
-
-    fn receive(&mut self, meta: SnapshotMeta, offset: u64, data: &[u8]) -> SnapshotEvent {
-        let position = meta.mark.position;
-        if offset == 0 {
-            self.incoming.take_if(|(kept, _)| *kept != meta);
-        }
-        let (kept, state) = self.incoming.get_or_insert_with(|| (meta.clone(), BytesMut::new()));
-        let upto = state.len() as u64;
-        let fits = *kept == meta && upto.saturating_add(data.len() as u64) <= meta.bytes;
-        if !fits || meta.bytes > self.config.snapshot_bytes_max || offset > upto {
-            self.incoming = None;
-            return SnapshotEvent::Failed { position };
-        }
-        if offset == upto {
-            state.extend_from_slice(data);
-        }
-        SnapshotEvent::Written { position, upto: state.len() as u64 }
-    }
-
-    fn install(&mut self, meta: &SnapshotMeta, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) -> Option<SnapshotEvent> {
-        let position = meta.mark.position;
-        let received = self.incoming.take().filter(|(kept, _)| kept == meta).map(|(_, state)| state.freeze());
-        // An empty state needs no chunk.
-        let state = received.unwrap_or_default();
-        if state.len() as u64 != meta.bytes || crc32c::crc32c(&state) != meta.crc {
-            return Some(SnapshotEvent::Failed { position });
-        }
-        assert!(position.index > self.mark.position.index, "a snapshot is never installed below what is applied");
-        if let Err(error) = self.app.restore(state) {
-            tracing::warn!(?position, error, "the application rejected a snapshot");
-            return Some(SnapshotEvent::Failed { position });
-        }
-        self.mark = meta.mark.clone();
-        self.early.clear();
-        let installed = if self.config.durable {
-            self.saving.push_back((self.mark.clone(), true));
-            out.push(MachineEffect::Output(ReplicaOutput::Save(self.encode_saved())));
-            None
-        } else {
-            self.saved = position.index;
-            Some(SnapshotEvent::Installed(self.mark.clone()))
-        };
-        self.forget_skipped(out);
-        self.answer_ready(out);
-        installed
-    }
-
-    fn save_if_due(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
-        let due = self.config.save_every > 0
-            && self.saving.is_empty()
-            && self.mark.position.index.0 - self.saved.0 >= self.config.save_every;
-        if !due {
-            return;
-        }
-        self.saving.push_back((self.mark.clone(), false));
-        if self.config.durable {
-            out.push(MachineEffect::Output(ReplicaOutput::Save(self.encode_saved())));
-        }
-    }
-
-    /// The oldest state in `saving` is durable.
-    fn on_saved(&mut self, now: Nanos, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
-        let Some((mark, received)) = self.saving.pop_front() else { return };
-        self.saved = mark.position.index;
-        let input = if received {
-            Input::Snapshot(SnapshotEvent::Installed(mark))
-        } else if self.full {
-            Input::Squeeze { upto: self.saved }
-        } else {
-            Input::Compact { upto: self.saved }
-        };
-        self.advance(now, input, out);
-    }
-
-    fn encode_saved(&self) -> Bytes {
-        let state = self.app.snapshot();
-        let config = ConfigEntry { config: self.mark.config.clone(), context: Bytes::new() }.encode();
-        let mut buf = BytesMut::with_capacity(40 + config.len() + state.len());
-        buf.put_u8(SAVED_VERSION);
-        buf.put_u32_le(crc32c::crc32c(&state));
-        buf.put_u64_le(self.mark.position.epoch.0);
-        buf.put_u64_le(self.mark.position.index.0);
-        buf.put_u64_le(self.mark.config_index.0);
-        buf.put_u32_le(u32::try_from(config.len()).unwrap_or(u32::MAX));
-        buf.put_slice(&config);
-        buf.put_slice(&state);
-        buf.freeze()
-    }
-}
-
 impl<P: Protocol, A: App> Machine for Replica<P, A>
 where
     P: Send,
@@ -708,113 +586,8 @@ impl<P: Protocol, A: App> Replica<P, A> {
     }
 }
 
-/// A map whose keys come and go nearly in order: a sorted ring, where the usual insertion is at its end, the usual
-/// removal at its front, and neither allocates.
-struct Ascending<K, V>(VecDeque<(K, V)>);
-
-impl<K, V> Default for Ascending<K, V> {
-    fn default() -> Self {
-        Self(VecDeque::new())
-    }
-}
-
-impl<K: Ord, V> Ascending<K, V> {
-    fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Returns the value that was there.
-    fn insert(&mut self, key: K, value: V) -> Option<V> {
-        if self.0.back().is_none_or(|(last, _)| *last < key) {
-            self.0.push_back((key, value));
-            return None;
-        }
-        let place = self.0.partition_point(|(at, _)| *at < key);
-        match self.0.get_mut(place).filter(|(at, _)| *at == key) {
-            Some((_, old)) => Some(std::mem::replace(old, value)),
-            None => {
-                self.0.insert(place, (key, value));
-                None
-            }
-        }
-    }
-
-    fn remove(&mut self, key: &K) -> Option<V> {
-        if let Some((_, value)) = self.0.pop_front_if(|(first, _)| first == key) {
-            return Some(value);
-        }
-        let place = self.0.binary_search_by(|(at, _)| at.cmp(key)).ok()?;
-        self.0.remove(place).map(|(_, value)| value)
-    }
-
-    /// Takes out the smallest, if it is at most `key`.
-    fn pop_upto(&mut self, key: &K) -> Option<V> {
-        self.0.pop_front_if(|(first, _)| *first <= *key).map(|(_, value)| value)
-    }
-
-    fn into_values(self) -> impl Iterator<Item = V> {
-        self.0.into_iter().map(|(_, value)| value)
-    }
-}
-
 impl<P: Protocol, A: App> fmt::Debug for Replica<P, A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Replica").field("group", &self.group).field("mark", &self.mark).finish_non_exhaustive()
-    }
-}
-
-/// Up to `len_max` bytes of `state` from `offset` on; `None` beyond its end.
-fn chunk(state: &Bytes, offset: u64, len_max: usize) -> Option<Bytes> {
-    let offset = usize::try_from(offset).ok().filter(|offset| *offset <= state.len())?;
-    Some(state.slice(offset..offset.saturating_add(len_max).min(state.len())))
-}
-
-/// What [`ReplicaOutput::Save`] handed out.
-fn decode_saved(mut saved: Bytes) -> Option<(SnapshotMark, Bytes)> {
-    if saved.try_get_u8().ok()? != SAVED_VERSION {
-        return None;
-    }
-    let crc = saved.try_get_u32_le().ok()?;
-    let position = Position::new(saved.try_get_u64_le().ok()?, saved.try_get_u64_le().ok()?);
-    let config_index = Index(saved.try_get_u64_le().ok()?);
-    let config_len = saved.try_get_u32_le().ok()? as usize;
-    if config_len > saved.len() {
-        return None;
-    }
-    let config: Configuration = ConfigEntry::decode(saved.split_to(config_len)).ok()?.config;
-    // The same bound as on the wire, so that incrementing the position cannot overflow.
-    let intact = crc32c::crc32c(&saved) == crc && position.epoch.0.max(position.index.0) <= u64::MAX / 2;
-    intact.then_some((SnapshotMark { position, config, config_index }, saved))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use proptest::prelude::*;
-
-    use super::Ascending;
-
-    proptest! {
-        #[test]
-        fn the_sorted_ring_is_a_map(steps in prop::collection::vec((0..3_u8, 0..12_u8, any::<u8>()), 0..60)) {
-            let (mut ring, mut map) = (Ascending::default(), BTreeMap::new());
-            for (what, key, value) in steps {
-                match what {
-                    0 => prop_assert_eq!(ring.insert(key, value), map.insert(key, value)),
-                    1 => prop_assert_eq!(ring.remove(&key), map.remove(&key)),
-                    _ => {
-                        let first = map.first_entry().filter(|first| *first.key() <= key).map(|first| first.remove());
-                        prop_assert_eq!(ring.pop_upto(&key), first);
-                    }
-                }
-                prop_assert_eq!((ring.len(), ring.is_empty()), (map.len(), map.is_empty()));
-            }
-            prop_assert_eq!(ring.into_values().collect::<Vec<_>>(), map.into_values().collect::<Vec<_>>());
-        }
     }
 }

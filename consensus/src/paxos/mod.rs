@@ -14,7 +14,7 @@
 //! | `repair` | everybody | recovery from a damaged log | |
 //! | `reads`, `snapshot` | | the services every protocol here has | |
 //! | `force` | | how a survivor of a lost quorum goes on alone | – |
-//! | `hard_state`, `wire`, `fingerprint` | | durable state, messages, state hashing | |
+//! | `hard_state`, `wire`, `status`, `fingerprint` | | durable state, messages, reports, state hashing | |
 //! | [`synod`] | all three | one value, once: the algorithm alone | *The Part-Time Parliament* 2 |
 //!
 //! ```text
@@ -63,11 +63,12 @@ mod prepare;
 mod reads;
 mod repair;
 mod snapshot;
+mod status;
 mod stop_sign;
 pub mod synod;
 mod wire;
 
-use triune_storage::{Epoch, Index, IoSeq, Position};
+use triune_storage::{Epoch, Index, IoSeq};
 use triune_transport::{Channel, Nanos, NodeId};
 
 pub(crate) use self::ballot::fence;
@@ -81,6 +82,9 @@ use self::hard_state::HardState;
 pub(crate) use self::hard_state::PROTOCOL_TAG;
 use self::leader::{Held, Leader};
 use self::prepare::{Preparing, SuffixFetch};
+pub use self::status::{PaxosDetail, PaxosState};
+#[cfg(feature = "check")]
+pub use self::status::{hard_state_of, repair_target_of};
 pub use self::wire::{Accept, PaxosMsg};
 /// An acceptor's response to an [`Accept`].
 pub use crate::parts::AppendOutcome as AcceptOutcome;
@@ -146,50 +150,6 @@ pub struct Paxos {
     reported_role: RoleChange,
 }
 
-/// A compact summary of a replica, which invariant checks compare between steps.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct PaxosState {
-    /// The replica's role in the current epoch.
-    pub role: Role,
-    /// The highest ballot it promised.
-    pub promised: Epoch,
-    /// The ballot whose log it accepted.
-    pub accepted: Epoch,
-    /// The current leader, if known.
-    pub leader: Option<NodeId>,
-    /// The position of the last log entry.
-    pub last: Position,
-    /// The highest index known to be decided.
-    pub decided: Index,
-    /// The highest index that the state machine has applied.
-    pub applied: Index,
-    /// The log starts after this.
-    pub base: Index,
-    /// The log index of the active configuration.
-    pub config_index: Index,
-}
-
-/// Paxos-specific status in a [`View`].
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct PaxosDetail {
-    /// The ballot whose log is accepted.
-    pub accepted: Epoch,
-    /// The log is durable up to here.
-    pub durable: Index,
-    /// It is connected to a quorum.
-    pub connected: bool,
-    /// The disk lost acknowledged entries. The replica no longer acknowledges anything and must be replaced.
-    pub amnesia: bool,
-    /// During a log repair: the last index that the log had before the damage.
-    pub repairing: Option<Index>,
-    /// The log index of the active configuration.
-    pub config_index: Index,
-    /// A snapshot is being received.
-    pub receiving_snapshot: bool,
-    /// On a leader: what each peer is known to hold.
-    pub peers: Vec<PeerDetail>,
-}
-
 /// The number of the configuration that a ballot belongs to.
 #[cfg(feature = "check")]
 pub(crate) const fn config_of(ballot: Epoch) -> u64 {
@@ -200,18 +160,6 @@ pub(crate) const fn config_of(ballot: Epoch) -> u64 {
 #[cfg(feature = "check")]
 pub(crate) const fn ground_after(stop_sign: Epoch) -> Epoch {
     ballot::ground(ballot::config_of(stop_sign) + 1)
-}
-
-/// Promised and accepted ballot of a durable hard state; `None` when it is not Paxos'.
-#[cfg(feature = "check")]
-pub fn hard_state_of(bytes: &bytes::Bytes) -> Option<(Epoch, Epoch)> {
-    HardState::decode(bytes.clone()).ok().map(|state| (state.promised, state.accepted))
-}
-
-/// Reads the repair target from an encoded hard state. Zero means that no repair is in progress.
-#[cfg(feature = "check")]
-pub fn repair_target_of(bytes: &bytes::Bytes) -> Index {
-    HardState::decode(bytes.clone()).map_or(Index::ZERO, |state| state.repair)
 }
 
 impl Protocol for Paxos {

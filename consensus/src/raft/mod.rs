@@ -13,6 +13,7 @@
 //! | `force` | a new cluster of one when the majority is lost | - |
 //! | `sleep` | when an idle group is silent | |
 //! | `hard_state`, `wire` | durable state and messages | figure 2 |
+//! | `status` | what a replica reports | |
 //! | `fingerprint` | what decides the next step, for exhaustive search | |
 //!
 //! Each input is one `step`. Handlers update the state and collect changes in `batch`. `finish` then replicates,
@@ -37,12 +38,13 @@ mod repair;
 mod replication;
 mod sleep;
 mod snapshot;
+mod status;
 mod transfer;
 mod wire;
 
 use std::collections::BTreeMap;
 
-use triune_storage::{Epoch, Index, IoSeq, Position};
+use triune_storage::{Epoch, Index, IoSeq};
 use triune_transport::{Channel, Nanos, NodeId};
 
 #[cfg(feature = "check")]
@@ -52,6 +54,9 @@ use self::handover::SuffixFetch;
 use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
+pub use self::status::{RaftDetail, RaftState};
+#[cfg(feature = "check")]
+pub use self::status::{hard_state_of, repair_target_of};
 pub use self::wire::RaftMsg;
 pub use crate::parts::{AppendOutcome, PeerDetail, RoundId, StateHash};
 use crate::parts::{
@@ -147,58 +152,6 @@ impl Leader {
             awake_at: now,
         }
     }
-}
-
-/// A compact summary of a replica, which invariant checks compare between steps.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct RaftState {
-    /// The replica's role in the current epoch.
-    pub role: Role,
-    /// Its term.
-    pub term: Epoch,
-    /// The current leader, if known.
-    pub leader: Option<NodeId>,
-    /// The position of the last log entry.
-    pub last: Position,
-    /// The highest index known to be committed.
-    pub commit: Index,
-    /// The highest index that the state machine has applied.
-    pub applied: Index,
-    /// The log starts after this.
-    pub base: Index,
-    /// The log index of the active configuration.
-    pub config_index: Index,
-}
-
-/// Term and vote of a durable hard state; `None` when it is not Raft's.
-#[cfg(feature = "check")]
-pub fn hard_state_of(bytes: &bytes::Bytes) -> Option<(Epoch, Option<NodeId>)> {
-    HardState::decode(bytes.clone()).ok().map(|state| (state.term, state.vote))
-}
-
-/// Reads the repair target from an encoded hard state. Zero means that no repair is in progress.
-#[cfg(feature = "check")]
-pub fn repair_target_of(bytes: &bytes::Bytes) -> Index {
-    HardState::decode(bytes.clone()).map_or(Index::ZERO, |state| state.repair)
-}
-
-/// Raft-specific status in a [`View`].
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct RaftDetail {
-    /// Voted for in this term.
-    pub vote: Option<NodeId>,
-    /// The log is durable up to here.
-    pub durable: Index,
-    /// The disk lost acknowledged entries. The replica no longer acknowledges anything and must be replaced.
-    pub amnesia: bool,
-    /// During a log repair: the last index that the log had before the damage.
-    pub repairing: Option<Index>,
-    /// The log index of the active configuration.
-    pub config_index: Index,
-    /// A snapshot is being received.
-    pub receiving_snapshot: bool,
-    /// On a leader: what each peer is known to hold.
-    pub peers: Vec<PeerDetail>,
 }
 
 impl Protocol for Raft {

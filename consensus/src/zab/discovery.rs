@@ -43,30 +43,9 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use super::wire::{CLAIM_RUNS_MAX, Claim, LeaderPhase, SyncId, ZabMsg};
-use super::{Following, Leader, Phase, Stage, Zab, zxid::last_common};
+use super::{Claimed, Following, Leader, Phase, Pulling, Stage, Zab, zxid::last_common};
 use crate::parts::{Repair, explain, has_bug};
 use crate::{Configuration, Effect, Effects, FetchId, Role, RoundId};
-
-/// The contents of a follower's ACK-E.
-#[derive(Clone, Debug)]
-pub(super) struct Claimed {
-    pub(super) sync: SyncId,
-    /// It promised this leader the epoch.
-    pub(super) promised: bool,
-    /// The follower's repair target, or zero if its history is intact.
-    pub(super) repairing: Index,
-    pub(super) claim: Claim,
-}
-
-/// A better history on its way to the prospective leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Pulling {
-    pub(super) source: NodeId,
-    /// Where it ends.
-    pub(super) last: Position,
-    /// When the last piece came, or was asked for.
-    pub(super) moved_at: Nanos,
-}
 
 /// A piece of this follower's history that is being read for the prospective leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,10 +2,10 @@
 
 use std::mem::take;
 
-use super::discovery::{Claimed, Pulling, Serving};
+use super::discovery::Serving;
 use super::election::Look;
 use super::wire::{Claim, ZabMsg};
-use super::{Following, Leader, Phase, Zab};
+use super::{Claimed, Following, Leader, Phase, Pulling, Zab};
 use crate::parts::{Hashed, StateHash};
 
 #[cfg(feature = "check")]

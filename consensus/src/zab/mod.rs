@@ -11,9 +11,10 @@
 //! | `reconfig` | configuration changes | ATC 2012 |
 //! | `snapshot` | how a replica far behind catches up | ZooKeeper's SNAP |
 //! | `reads` | which reads are linearizable | – |
-//! | `peer` | what a leader knows of a peer | |
+//! | `roles`, `peer` | the state of a follower and a leader; what a leader knows of a peer | |
 //! | `zxid`, `hard_state`, `wire` | transaction ids, durable state and messages | section 4 |
 //! | `force` | how a survivor of a lost quorum goes on alone | – |
+//! | `status` | what a replica reports | |
 //! | `fingerprint` | what decides the next step, for exhaustive search | |
 //!
 //! ```text
@@ -49,17 +50,17 @@ mod observer;
 mod peer;
 mod reads;
 mod reconfig;
+mod roles;
 mod snapshot;
+mod status;
 mod synchronization;
 mod wire;
 mod zxid;
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use triune_storage::{Epoch, Index, IoSeq, Position};
+use triune_storage::{Epoch, Index, IoSeq};
 use triune_transport::{Channel, LinkSession, Nanos, NodeId};
 
-use self::discovery::{Claimed, Pulling, Serving};
+use self::discovery::Serving;
 use self::election::Look;
 #[cfg(feature = "check")]
 pub(crate) use self::fingerprint::hash_hard_state;
@@ -68,13 +69,16 @@ use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
 use self::peer::Peer;
+use self::roles::{Claimed, Following, Leader, Phase, Pulling, Stage};
 use self::snapshot::SnapshotUpload;
+pub use self::status::{PeerDetail, ZabDetail, ZabState};
+#[cfg(feature = "check")]
+pub use self::status::{hard_state_of, repair_target_of};
 pub use self::wire::{Claim, LeaderPhase, SyncId, ZabMsg};
 pub use self::zxid::Zxid;
 use crate::parts::{
-    Applying, Batch, ConfigStack, ElectionTimer, Fetches, Io, Log, Reads, Receiver, Repair, Rounds, SendContext,
-    ServesReads, Snapshots, State, StateHash, Transfer, Uncommitted, explain, recover_applied, recover_configs,
-    recover_log, refuse_stopped, release, report_role,
+    Applying, Batch, ConfigStack, ElectionTimer, Fetches, Io, Log, Reads, Receiver, Repair, SendContext, ServesReads,
+    StateHash, Transfer, explain, recover_applied, recover_configs, recover_log, refuse_stopped, release, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -128,188 +132,6 @@ pub struct Zab {
     /// The disk lost acknowledged entries, so the replica no longer votes or acknowledges.
     amnesia: bool,
     reported_role: RoleChange,
-}
-
-/// A follower's progress with its leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
-    /// CEPOCH was sent.
-    Asked,
-    /// ACK-E was sent, and the history is arriving.
-    Promised,
-    /// ACK-LD was sent.
-    Synced,
-    /// The leader is established.
-    Broadcast,
-}
-
-#[derive(Clone, Debug)]
-struct Following {
-    leader: NodeId,
-    epoch: Epoch,
-    stage: Stage,
-    /// Identifies the current synchronization and the broadcast after it.
-    sync: SyncId,
-    /// The leader's last reported phase.
-    standing: LeaderPhase,
-    /// When the synchronization last made progress.
-    moved_at: Nanos,
-    /// Pings up to this round were sent before NEWLEADER.
-    round: u64,
-}
-
-impl Following {
-    fn new(leader: NodeId, epoch: Epoch, now: Nanos) -> Self {
-        let (sync, standing) = (SyncId::default(), LeaderPhase::default());
-        Self { leader, epoch, stage: Stage::Asked, sync, standing, moved_at: now, round: 0 }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    Discovery,
-    Pulling(Pulling),
-    Synchronization,
-    Broadcast,
-}
-
-/// The state of a prospective or established leader.
-#[derive(Clone, Debug)]
-struct Leader {
-    epoch: Epoch,
-    phase: Phase,
-    /// The previous leader is transferring, so promises to it do not block this one.
-    lifted: bool,
-    /// The write that makes its own promise durable.
-    promised: IoSeq,
-    /// The write of its own promise, and later of its own epoch. Its own vote counts once this is durable.
-    own: IoSeq,
-    /// When the phase began. Peers get a full timeout from then to respond.
-    since: Nanos,
-    /// The followers' history reports that are not processed yet.
-    claims: BTreeMap<NodeId, Claimed>,
-    /// Voters that it learned from the responses.
-    asked: BTreeSet<NodeId>,
-    /// The end of the initial history.
-    initial: Index,
-    /// All other replicas. Empty in discovery.
-    peers: BTreeMap<NodeId, Peer>,
-    heartbeat_at: Nanos,
-    rounds: Rounds,
-    uncommitted: Uncommitted,
-    /// The change in progress, and the index whose commit ends it.
-    change: Option<(AdminId, Index)>,
-    /// `Lead` was sent in this epoch, which ends the lease.
-    lease_void: bool,
-    snapshots: Snapshots,
-}
-
-impl Leader {
-    fn new(epoch: Epoch, own: IoSeq, now: Nanos, heartbeat_at: Nanos) -> Self {
-        Self {
-            epoch,
-            phase: Phase::Discovery,
-            lifted: false,
-            promised: own,
-            own,
-            since: now,
-            claims: BTreeMap::new(),
-            asked: BTreeSet::new(),
-            initial: Index::ZERO,
-            peers: BTreeMap::new(),
-            heartbeat_at,
-            rounds: Rounds::default(),
-            uncommitted: Uncommitted::default(),
-            change: None,
-            lease_void: false,
-            snapshots: Snapshots::default(),
-        }
-    }
-
-    const fn standing(&self) -> LeaderPhase {
-        match self.phase {
-            Phase::Discovery => LeaderPhase::Prospective,
-            Phase::Pulling(_) | Phase::Synchronization => LeaderPhase::Elected,
-            Phase::Broadcast => LeaderPhase::Established,
-        }
-    }
-}
-
-/// A compact summary of a replica, which invariant checks compare between steps.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct ZabState {
-    /// The replica's role in the current epoch.
-    pub role: Role,
-    /// The last promised epoch (f.p in the paper).
-    pub accepted: Epoch,
-    /// The last epoch whose history was accepted (f.a in the paper).
-    pub current: Epoch,
-    /// The current leader, if known.
-    pub leader: Option<NodeId>,
-    /// The position of the last log entry.
-    pub last: Position,
-    /// The highest index known to be committed.
-    pub commit: Index,
-    /// The highest index that the state machine has applied.
-    pub applied: Index,
-    /// The log starts after this.
-    pub base: Index,
-    /// The log index of the active configuration.
-    pub config_index: Index,
-}
-
-/// f.p, to whom it was promised, and f.a, of a durable hard state; `None` when it is not Zab's.
-#[cfg(feature = "check")]
-pub fn hard_state_of(bytes: &bytes::Bytes) -> Option<(Epoch, Option<NodeId>, Epoch)> {
-    HardState::decode(bytes.clone()).ok().map(|state| (state.accepted, state.promised, state.current))
-}
-
-/// Reads the repair target from an encoded hard state. Zero means that no repair is in progress.
-#[cfg(feature = "check")]
-pub fn repair_target_of(bytes: &bytes::Bytes) -> Index {
-    HardState::decode(bytes.clone()).map_or(Index::ZERO, |state| state.repair)
-}
-
-/// Zab-specific status in a [`View`].
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct ZabDetail {
-    /// f.a: [`View::epoch`] is f.p.
-    pub current: Epoch,
-    /// The node that received the promise for f.p.
-    pub promised: Option<NodeId>,
-    /// One of `looking`, `discovery`, `pulling`, `synchronization`, `broadcast`, or `idle` without a leader.
-    pub phase: &'static str,
-    /// The newest transaction it proposed, on a leader.
-    pub zxid: Option<Zxid>,
-    /// The log is durable up to here.
-    pub durable: Index,
-    /// The disk lost acknowledged entries. The replica no longer acknowledges anything and must be replaced.
-    pub amnesia: bool,
-    /// During a log repair: the last index that the history had before the damage.
-    pub repairing: Option<Index>,
-    /// The log index of the active configuration.
-    pub config_index: Index,
-    /// An uncommitted configuration and its log index.
-    pub pending: Option<(Index, Configuration)>,
-    /// A snapshot is being received.
-    pub receiving_snapshot: bool,
-    /// On a leader: what each peer is known to hold.
-    pub peers: Vec<PeerDetail>,
-}
-
-/// What a leader knows of one peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerDetail {
-    /// The peer's disk id.
-    pub node: NodeId,
-    /// Its history equals the leader's up to here, durably.
-    pub matched: Index,
-    /// It has accepted this epoch's history, so its acknowledgements count.
-    pub synced: bool,
-    /// It is being sent a snapshot.
-    pub snapshot: bool,
-    /// When it was last heard, by the leader's clock.
-    pub heard_at: Nanos,
 }
 
 impl Protocol for Zab {
@@ -745,152 +567,5 @@ impl Zab {
         } else {
             self.role
         }
-    }
-
-    fn phase(&self) -> &'static str {
-        match (&self.lead, &self.follow, &self.look) {
-            (Some(lead), _, _) => match lead.phase {
-                Phase::Discovery => "discovery",
-                Phase::Pulling(_) => "pulling",
-                Phase::Synchronization => "synchronization",
-                Phase::Broadcast => "broadcast",
-            },
-            (_, Some(follow), _) => match follow.stage {
-                Stage::Asked => "discovery",
-                Stage::Promised | Stage::Synced => "synchronization",
-                Stage::Broadcast => "broadcast",
-            },
-            (_, _, Some(_)) => "looking",
-            _ => "idle",
-        }
-    }
-
-    fn detail(&self) -> ZabDetail {
-        let peers = self.lead.iter().flat_map(|lead| &lead.peers).map(|(&node, peer)| PeerDetail {
-            node,
-            matched: peer.progress.matched,
-            synced: peer.took_history,
-            snapshot: peer.progress.state == State::Snapshot,
-            heard_at: peer.progress.heard_at,
-        });
-        let leads = self.lead.as_ref().filter(|lead| lead.phase == Phase::Broadcast);
-        ZabDetail {
-            current: self.current,
-            promised: self.promised,
-            phase: self.phase(),
-            zxid: leads.map(|lead| Zxid::at(lead.epoch, lead.initial, self.log.last().index)),
-            durable: self.io.durable_last(),
-            amnesia: self.amnesia,
-            repairing: self.repair.as_ref().map(Repair::upto),
-            config_index: self.configs.at(self.commit).0,
-            pending: Some(self.configs.latest().clone()).filter(|(index, _)| *index > self.commit),
-            receiving_snapshot: self.receiver.is_receiving(),
-            peers: peers.collect(),
-        }
-    }
-
-    /// Panics if an invariant that must hold between steps is violated.
-    pub fn check_invariants(&self) {
-        self.log.check_invariants();
-        self.reads.check_invariants();
-        self.applying.check_invariants(&self.log, self.commit);
-        assert!(self.batch.is_empty() || self.io.last() == self.io.durable(), "a step left its write behind");
-        assert!(self.current <= self.accepted, "Z2: f.a beyond f.p");
-        assert!(self.log.last().epoch <= self.accepted, "an entry of a later epoch");
-        assert!(
-            self.configs.latest().0 <= self.log.last().index,
-            "a configuration refers to an index beyond the end of the log"
-        );
-        assert_eq!(self.lead.is_some(), matches!(self.role, Role::Candidate | Role::Leader), "a leader's state");
-        assert_eq!(self.look.is_some(), self.role == Role::PreCandidate, "a looker's state");
-        assert!(self.follow.is_none() || self.role == Role::Follower, "a follower's state");
-        assert!(self.upload.is_none() || self.follow.is_some(), "a follower's state");
-        if let Some(follow) = self.follow.as_ref() {
-            assert!(follow.stage == Stage::Asked || follow.epoch == self.accepted, "Z2: follows an epoch not promised");
-            assert!(follow.stage < Stage::Synced || self.current == follow.epoch, "Z4: ACK-LD before f.a");
-        }
-        if let Some(repair) = &self.repair {
-            assert_eq!(self.role, Role::Follower, "G12: a replica with a damaged log campaigns or leads");
-            assert!(self.log.last().index < repair.upto(), "a history that is whole is still being repaired");
-            let taken = self.follow.as_ref().is_some_and(|follow| follow.stage >= Stage::Synced);
-            assert!(!taken, "G12: ACK-LD of a damaged history");
-        }
-        if let Some(lead) = self.lead.as_ref() {
-            assert_eq!(lead.epoch, self.accepted, "Z2: leads an epoch not promised");
-            let pulls = matches!(lead.phase, Phase::Pulling(_));
-            assert!(pulls || !self.receiver.is_installing(), "a leader installs no snapshot");
-            let led = matches!(lead.phase, Phase::Synchronization | Phase::Broadcast);
-            assert_eq!(led, self.current == lead.epoch, "Z4: a leader's own epoch");
-            assert!(lead.initial <= self.log.last().index, "an initial history beyond the log");
-            let counted = self.log.last().index.0 - lead.initial.0;
-            assert!(!led || counted <= self.cfg.zxid_counter_max, "Z9: the counter passed its end");
-            for peer in lead.peers.values() {
-                peer.progress.check_invariants(&self.cfg, self.log.last().index);
-            }
-        }
-    }
-
-    /// Returns a compact summary without allocating.
-    pub fn state(&self) -> ZabState {
-        ZabState {
-            role: self.role,
-            accepted: self.accepted,
-            current: self.current,
-            leader: self.leader(),
-            last: self.log.last(),
-            commit: self.commit,
-            applied: self.applying.applied(),
-            base: self.log.base().index,
-            config_index: self.configs.at(self.commit).0,
-        }
-    }
-
-    /// The epoch of the entry at `index`, if this replica knows it.
-    pub fn epoch_at(&self, index: Index) -> Option<Epoch> {
-        self.log.epoch_at(index)
-    }
-
-    /// Returns the active configuration with its log index.
-    pub fn configuration(&self) -> (Index, &Configuration) {
-        let (index, config) = self.configs.at(self.commit);
-        (*index, config)
-    }
-
-    /// The configurations of which a quorum must hold the entry at `index` before it is committed: the one in force there,
-    /// and the one that it brings.
-    pub fn configurations_deciding(&self, index: Index) -> impl Iterator<Item = &Configuration> {
-        let before = self.configs.at(index.prev());
-        let brought = Some(self.configs.at(index)).filter(|(at, _)| *at == index && *at > before.0);
-        std::iter::once(&before.1).chain(brought.map(|(_, config)| config))
-    }
-
-    /// The id of the election round in progress. Replies must carry it.
-    #[cfg(feature = "check")]
-    pub fn question(&self) -> Option<RoundId> {
-        self.look.as_ref().map(|look| look.round)
-    }
-
-    /// The last write that was reported durable.
-    pub const fn durable(&self) -> IoSeq {
-        self.io.durable()
-    }
-
-    /// Formats the replica's state as one line, for test scripts.
-    pub fn summary(&self) -> String {
-        let name = |node: Option<NodeId>| node.map_or_else(|| "-".to_owned(), |node| format!("{node:?}"));
-        let repairing =
-            self.repair.as_ref().map_or_else(String::new, |repair| format!(" repairing={}", repair.upto().0));
-        format!(
-            "{:?} ({}) accepted={:?} promised={} current={:?} leader={} last={:?} commit={} applied={}{repairing}",
-            self.shown_role(),
-            self.phase(),
-            self.accepted,
-            name(self.promised),
-            self.current,
-            name(self.leader()),
-            self.log.last(),
-            self.commit.0,
-            self.applying.applied().0
-        )
     }
 }

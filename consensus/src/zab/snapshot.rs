@@ -16,8 +16,7 @@ use bytes::Bytes;
 use triune_storage::{Epoch, Position};
 use triune_transport::NodeId;
 
-use super::discovery::Pulling;
-use super::{Batch, Leader, Phase, Stage, Zab, wire::ZabMsg};
+use super::{Batch, Leader, Phase, Pulling, Stage, Zab, wire::ZabMsg};
 use crate::parts::{Applying, ConfigStack, Fetched, Progress, SendContext, SnapshotMsg, Snapshots, StateHash};
 use crate::{Effect, Effects, Entry, FetchId, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
 

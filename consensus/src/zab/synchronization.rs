@@ -60,9 +60,8 @@
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
-use super::discovery::Claimed;
 use super::wire::{LeaderPhase, SyncId, ZabMsg};
-use super::{Following, Phase, Stage, Zab, peer::Peer, zxid::last_common};
+use super::{Claimed, Following, Phase, Stage, Zab, peer::Peer, zxid::last_common};
 use crate::parts::{Progress, Repair, SendContext, State, has_bug};
 use crate::{Effects, Role, RoundId};
 

@@ -91,3 +91,7 @@ pub use types::{
     SnapshotMeta, SnapshotOp, View, Wake,
 };
 pub use wire::{Wire, WireError};
+
+#[cfg(all(doctest, feature = "driver", feature = "raft"))]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -82,3 +82,7 @@ pub use wal::{
     Appended, Hole, OpenError, Pin, ReadError, Recovered, RecoveredStream, Verdicts, Wal, WalConfig, WalError,
     WalReader,
 };
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

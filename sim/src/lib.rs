@@ -97,3 +97,7 @@ pub use rng::{Ppm, Rng};
 pub use runner::{Plan, SeedFailure, SeedRun, Summary};
 pub use trace::{Trace, TraceHash, TraceHasher};
 pub use transport::{FRAME_BYTES_MAX, SimNetwork, SimTransport};
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -11,20 +11,23 @@
 //!    Other sites forget it below the mark, so this coordinator could not ask them after a crash.
 //! 3. At most `transactions_max` transactions are active, and at most `remembered_max` ended ones are kept.
 
+mod log;
+#[cfg(feature = "paxos-commit")]
+mod reserved;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use triune_transport::{Nanos, NodeId};
 
 use super::base::{Base, COLLECT_MAX, is_set};
-use super::codec::{Cursor, put_mark, put_nodes, put_outcome, put_txn};
+use super::codec::Cursor;
 use super::cohort::{digest_journal, digest_write};
-use super::config::RESERVE_BOUND;
 use super::{
-    Address, CommitError, Config, Digest, Effects, Event, IoSeq, Journal, Mark, Outcome, Phase, RecoverError,
-    Recovered, Request, Timers, TxnId, TxnView, WireError,
+    Address, CommitError, Config, Digest, Effects, Event, IoSeq, Journal, Mark, Outcome, Phase, Request, Timers, TxnId,
+    TxnView, WireError,
 };
 
 pub(crate) trait CoordinatorState: Clone + fmt::Debug + Eq {
@@ -93,59 +96,9 @@ pub(crate) enum Admission {
 }
 
 impl<C: CoordinatorState> Ledger<C> {
-    /// Rebuilds the ledger from the log. Returns the undecided transactions, which the protocol must resume.
-    pub(crate) fn recover(
-        config: Arc<Config>,
-        now: Nanos,
-        from: &Recovered,
-    ) -> Result<(Self, Vec<TxnId>), RecoverError> {
-        config.validate()?;
-        let journal = Journal::recovered(from, config.checkpoint_records);
-        let mut ledger = Self {
-            config,
-            boot: from.boot,
-            journal,
-            timers: Timers::default(),
-            entries: BTreeMap::new(),
-            live: BTreeSet::new(),
-            unsynced_outcomes: BTreeMap::new(),
-            unacked_by_node: BTreeMap::new(),
-            reserved: Vec::new(),
-            floor: Mark::default(),
-            unknown: None,
-            lost: 0,
-            is_stopped: false,
-        };
-        for (index, record) in from.records.iter().enumerate() {
-            let record = Record::decode(record.clone()).map_err(|source| RecoverError::Record { index, source })?;
-            ledger.replay(now, record);
-        }
-        ledger.live = ledger.unfinished();
-        for (txn, entry) in &ledger.entries {
-            if let Stage::Decided { missing, .. } = &entry.stage {
-                missing.iter().for_each(|node| {
-                    ledger.unacked_by_node.entry(*node).or_default().insert(*txn);
-                });
-            }
-        }
-        if !ledger.unacked_by_node.is_empty() {
-            let collection = ledger.collection();
-            ledger.timers.arm(collection, now.after(ledger.config.inquire));
-        }
-        let is_open = |(txn, entry): (&TxnId, &Entry<C>)| matches!(entry.stage, Stage::Open(_)).then_some(*txn);
-        let open = ledger.entries.iter().filter_map(is_open).collect();
-        Ok((ledger, open))
-    }
-
     /// The timer key for collecting acknowledgements. No transaction has this id.
     pub(crate) fn collection(&self) -> TxnId {
         TxnId::new(self.config.node, 0, 0)
-    }
-
-    /// The timer key for resolving the ids of earlier boots. No transaction has this id.
-    #[cfg(feature = "paxos-commit")]
-    pub(crate) fn recovery_scan(&self) -> TxnId {
-        TxnId::new(self.config.node, 0, 1)
     }
 
     /// Every transaction below is finished everywhere.
@@ -236,78 +189,6 @@ impl<C: CoordinatorState> Ledger<C> {
         self.write(request.txn, force, out)
     }
 
-    /// Adds a transaction of an earlier boot that another site reported.
-    #[cfg(feature = "paxos-commit")]
-    pub(crate) fn adopt<M>(
-        &mut self,
-        now: Nanos,
-        txn: TxnId,
-        participants: Vec<NodeId>,
-        txn_state: C,
-        out: &mut Effects<M>,
-    ) {
-        debug_assert!(is_set(&participants), "decoding has checked it");
-        if self.entries.contains_key(&txn) {
-            return;
-        }
-        let entry = Entry { request: 0, participants, stage: Stage::Open(txn_state), is_awaited: false, since: now };
-        self.entries.insert(txn, entry);
-        self.live.insert(txn);
-        self.write(txn, false, out);
-    }
-
-    /// Restores a mark above `txn` that other sites know but a crash lost here. All transactions up to `txn` are
-    /// finished everywhere.
-    #[cfg(feature = "paxos-commit")]
-    pub(crate) fn forget_upto<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
-        let Mark { incarnation, seq } = txn.mark();
-        let floor = Mark { incarnation, seq: seq.saturating_add(1) };
-        if floor > self.floor {
-            self.floor = floor;
-            self.journal.lazy(Record::<C>::Floor { mark: floor }.to_bytes(), out);
-        }
-    }
-
-    /// Reserves the ids of this boot from `first` on.
-    #[cfg(feature = "paxos-commit")]
-    pub(crate) fn reserve<M>(&mut self, first: u64, count: u64, out: &mut Effects<M>) -> IoSeq {
-        self.reserved.push((self.boot, first, count));
-        self.journal.force(Record::<C>::Reserved { boot: self.boot, first, count }.to_bytes(), out)
-    }
-
-    /// The unresolved ids that earlier boots may have used, in order.
-    #[cfg(feature = "paxos-commit")]
-    pub(crate) fn lost(&self) -> BTreeSet<TxnId> {
-        let node = self.config.node;
-        let before = self.reserved.iter().filter(|(boot, _, _)| *boot < self.boot);
-        let ids = |(boot, first, count): &(u64, u64, u64)| {
-            let boot = *boot;
-            (*first..first.saturating_add(*count)).map(move |seq| TxnId::new(node, boot, seq))
-        };
-        let is_lost = |txn: &TxnId| !self.entries.contains_key(txn) && txn.mark() >= self.floor;
-        before.flat_map(ids).filter(is_lost).collect()
-    }
-
-    /// The oldest unresolved id of an earlier boot.
-    #[cfg(feature = "paxos-commit")]
-    pub(crate) const fn unknown(&self) -> Option<TxnId> {
-        self.unknown
-    }
-
-    /// Records which ids are unresolved.
-    #[cfg(feature = "paxos-commit")]
-    pub(crate) fn set_lost(&mut self, ids: &BTreeSet<TxnId>) {
-        (self.unknown, self.lost) = (ids.first().copied(), ids.len());
-    }
-
-    /// Records that all ids reserved by earlier boots are resolved and below the mark.
-    #[cfg(feature = "paxos-commit")]
-    pub(crate) fn close<M>(&mut self, out: &mut Effects<M>) {
-        let boot = self.boot;
-        self.reserved.retain(|(of, _, _)| *of >= boot);
-        self.journal.lazy(Record::<C>::Closed { boot }.to_bytes(), out);
-    }
-
     /// Drops an undecided transaction that all other sites have finished and forgotten.
     #[cfg(feature = "paxos-commit")]
     pub(crate) fn abandon<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
@@ -319,12 +200,6 @@ impl<C: CoordinatorState> Ledger<C> {
         if self.entries.remove(&txn).is_some_and(|entry| entry.is_awaited) {
             out.reply(txn, Err(CommitError::Forgotten), IoSeq::NONE);
         }
-    }
-
-    /// Logs the state of an undecided transaction.
-    pub(crate) fn write<M>(&mut self, txn: TxnId, force: bool, out: &mut Effects<M>) -> IoSeq {
-        let Some(record) = self.record(txn) else { return IoSeq::NONE };
-        if force { self.journal.force(record, out) } else { self.journal.lazy(record, out) }
     }
 
     /// The protocol state of an undecided transaction.
@@ -397,7 +272,7 @@ impl<C: CoordinatorState> Ledger<C> {
         self.unsynced_outcomes.insert(txn, write);
         let after = if force { write } else { IoSeq::NONE };
         #[cfg(feature = "mutants")]
-        let after = if self.config.has(super::Mutant::DecisionBeforeDurable) { IoSeq::NONE } else { after };
+        let after = if self.config.has(crate::commit::Mutant::DecisionBeforeDurable) { IoSeq::NONE } else { after };
         if let Some(Entry { stage: Stage::Decided { after: waits, .. }, .. }) = self.entries.get_mut(&txn) {
             *waits = after;
         }
@@ -448,7 +323,7 @@ impl<C: CoordinatorState> Ledger<C> {
             let Stage::Decided { outcome, missing, .. } = &mut entry.stage else { continue };
             missing.remove(&from);
             #[cfg(feature = "mutants")]
-            if self.config.has(super::Mutant::ForgottenBeforeAcks) {
+            if self.config.has(crate::commit::Mutant::ForgottenBeforeAcks) {
                 missing.clear();
                 self.unacked_by_node.values_mut().for_each(|unacked_by_node| {
                     unacked_by_node.remove(txn);
@@ -511,25 +386,6 @@ impl<C: CoordinatorState> Ledger<C> {
             self.floor = self.floor.max(Mark { incarnation, seq: seq + 1 });
             self.entries.pop_first();
         }
-    }
-
-    /// Writes a checkpoint if it is worthwhile. Called at the end of each step.
-    pub(crate) fn checkpoint_if_due<M>(&mut self, out: &mut Effects<M>) {
-        // A recovered log may exceed the limit on remembered outcomes, which would block new transactions.
-        self.evict();
-        if !self.journal.is_checkpoint_due(self.entries.len() + self.reserved.len() + 1) {
-            return;
-        }
-        let floor = self.floor;
-        self.reserved.retain(|(of, first, count)| {
-            let end = Mark { incarnation: *of, seq: first.saturating_add(*count) };
-            end > floor
-        });
-        let mut records = vec![Record::<C>::Floor { mark: floor }.to_bytes()];
-        let reserved = self.reserved.iter();
-        records.extend(reserved.map(|&(boot, first, count)| Record::<C>::Reserved { boot, first, count }.to_bytes()));
-        records.extend(self.entries.keys().filter_map(|txn| self.record(*txn)));
-        self.journal.checkpoint(records, out);
     }
 
     /// Fails all waiting clients after a write error. The machine sends nothing afterwards.
@@ -633,144 +489,6 @@ impl<C: CoordinatorState> Ledger<C> {
             self.unacked_by_node.is_empty() || self.timers.is_armed(self.collection()),
             "what is missing is asked for"
         );
-    }
-
-    fn unfinished(&self) -> BTreeSet<TxnId> {
-        self.entries.iter().filter(|(_, e)| !matches!(e.stage, Stage::Ended { .. })).map(|(txn, _)| *txn).collect()
-    }
-
-    fn record(&self, txn: TxnId) -> Option<Bytes> {
-        let entry = self.entries.get(&txn)?;
-        let end = match &entry.stage {
-            Stage::Open(txn_state) => End::Open(txn_state.clone()),
-            Stage::Decided { outcome, .. } => End::Decided(*outcome),
-            Stage::Ended { outcome } => End::Ended(*outcome),
-        };
-        let (request, participants) = (entry.request, entry.participants.clone());
-        Some(Record::Entry { txn, request, participants, end }.to_bytes())
-    }
-
-    fn replay(&mut self, now: Nanos, record: Record<C>) {
-        match record {
-            Record::Floor { mark } => self.floor = self.floor.max(mark),
-            Record::Reserved { boot, first, count } => self.reserved.push((boot, first, count)),
-            Record::Closed { boot } => self.reserved.retain(|(of, _, _)| *of >= boot),
-            Record::Entry { txn, request, participants, end } => {
-                let stage = match end {
-                    End::Open(txn_state) => Stage::Open(txn_state),
-                    End::Decided(outcome) => {
-                        let missing = participants.iter().copied().collect();
-                        Stage::Decided { outcome, after: IoSeq::NONE, missing }
-                    }
-                    End::Ended(outcome) => Stage::Ended { outcome },
-                };
-                self.entries.insert(txn, Entry { request, participants, stage, is_awaited: false, since: now });
-            }
-        }
-    }
-}
-
-/// A coordinator's log record. It supersedes earlier records of the same transaction.
-enum Record<C> {
-    Entry {
-        txn: TxnId,
-        request: u128,
-        participants: Vec<NodeId>,
-        end: End<C>,
-    },
-    Floor {
-        mark: Mark,
-    },
-    Reserved {
-        boot: u64,
-        first: u64,
-        count: u64,
-    },
-    /// Records that all ids reserved by earlier boots are resolved and below the mark.
-    Closed {
-        boot: u64,
-    },
-}
-
-enum End<C> {
-    Open(C),
-    Decided(Outcome),
-    Ended(Outcome),
-}
-
-impl<C: CoordinatorState> Record<C> {
-    fn to_bytes(&self) -> Bytes {
-        let mut buf = BytesMut::with_capacity(96);
-        match self {
-            Self::Entry { txn, request, participants, end } => {
-                buf.put_u8(0);
-                put_txn(&mut buf, *txn);
-                buf.put_u128_le(*request);
-                put_nodes(&mut buf, participants);
-                match end {
-                    End::Open(txn_state) => {
-                        buf.put_u8(0);
-                        txn_state.encode(&mut buf);
-                    }
-                    End::Decided(outcome) => {
-                        buf.put_u8(1);
-                        put_outcome(&mut buf, *outcome);
-                    }
-                    End::Ended(outcome) => {
-                        buf.put_u8(2);
-                        put_outcome(&mut buf, *outcome);
-                    }
-                }
-            }
-            Self::Floor { mark } => {
-                buf.put_u8(1);
-                put_mark(&mut buf, *mark);
-            }
-            Self::Reserved { boot, first, count } => {
-                buf.put_u8(2);
-                buf.put_u64_le(*boot);
-                buf.put_u64_le(*first);
-                buf.put_u64_le(*count);
-            }
-            Self::Closed { boot } => {
-                buf.put_u8(3);
-                buf.put_u64_le(*boot);
-            }
-        }
-        buf.freeze()
-    }
-
-    fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let mut cursor = Cursor::new(bytes);
-        let record = match cursor.u8()? {
-            0 => {
-                let txn = cursor.txn()?;
-                let request = u128::from(cursor.u64()?) | u128::from(cursor.u64()?) << 64;
-                let participants = cursor.nodes()?;
-                if !is_set(&participants) {
-                    return Err(WireError::Malformed { field: "participants" });
-                }
-                let end = match cursor.u8()? {
-                    0 => End::Open(C::decode(&mut cursor)?),
-                    1 => End::Decided(cursor.outcome()?),
-                    2 => End::Ended(cursor.outcome()?),
-                    kind => return Err(WireError::UnknownKind { kind }),
-                };
-                Self::Entry { txn, request, participants, end }
-            }
-            1 => Self::Floor { mark: cursor.mark()? },
-            2 => {
-                let (boot, first, count) = (cursor.u64()?, cursor.u64()?, cursor.u64()?);
-                if count > RESERVE_BOUND {
-                    return Err(WireError::Malformed { field: "count" });
-                }
-                Self::Reserved { boot, first, count }
-            }
-            3 => Self::Closed { boot: cursor.u64()? },
-            kind => return Err(WireError::UnknownKind { kind }),
-        };
-        cursor.end()?;
-        Ok(record)
     }
 }
 

@@ -1,0 +1,80 @@
+//! Heuristic decisions: outcomes that a participant applies without its coordinator.
+
+use bytes::Bytes;
+use triune_transport::Nanos;
+
+use super::log::Record;
+use super::{BranchState, Cohort, Completion, Stage};
+use crate::commit::{Effect, Effects, Event, IoSeq, Outcome, ResourceOp, SettleError, TxnId};
+
+impl<S: BranchState> Cohort<S> {
+    /// Applies an operator's decision to the resource. The branch stays prepared, so that a conflicting outcome is
+    /// detected.
+    pub(crate) fn on_settle<M>(
+        &mut self,
+        now: Nanos,
+        txn: TxnId,
+        outcome: Outcome,
+        mut by: Bytes,
+        out: &mut Effects<M>,
+    ) {
+        by.truncate(AUDIT_BYTES_MAX);
+        let result = match self.branches.get(&txn).map(|branch| &branch.stage) {
+            Some(Stage::Prepared { by_hand: None, .. }) => {
+                self.become_settled(now, txn, outcome, by, out);
+                Ok(())
+            }
+            Some(Stage::Prepared { by_hand: Some(completion), .. }) => {
+                Err(SettleError::Decided { outcome: completion.outcome })
+            }
+            Some(Stage::Working(_)) => Err(SettleError::NotInDoubt),
+            Some(Stage::Finished(finished)) => Err(SettleError::Decided { outcome: finished.outcome }),
+            None => Err(SettleError::Unknown),
+        };
+        out.push(Effect::Settled { txn, result, after: self.journal.last() });
+    }
+
+    pub(super) fn become_settled<M>(
+        &mut self,
+        now: Nanos,
+        txn: TxnId,
+        outcome: Outcome,
+        by: Bytes,
+        out: &mut Effects<M>,
+    ) {
+        let Some(branch) = self.branches.get_mut(&txn) else { return };
+        let Stage::Prepared { redo, holds, by_hand, .. } = &mut branch.stage else { return };
+        let completion = Completion::new(outcome, holds.then(|| redo.clone()));
+        let is_applied = completion.is_applied;
+        *by_hand = Some(completion);
+        branch.since = now;
+        let record = Record::<S>::Settled { txn, outcome, by: by.clone(), is_flushed: false };
+        let after = self.journal.force(record.to_bytes(), out);
+        self.by_hand.insert(txn, by.clone());
+        out.event(Event::Heuristic { txn, outcome, by });
+        if !is_applied {
+            out.resource(ResourceOp::Finish { txn, outcome }, after);
+        }
+    }
+
+    /// The operator has cleared the heuristic outcome.
+    pub(crate) fn on_forget<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
+        let (result, after) = match self.branches.get_mut(&txn).map(|branch| &mut branch.stage) {
+            Some(Stage::Finished(finished)) if finished.is_by_hand => {
+                finished.is_by_hand = false;
+                self.by_hand.remove(&txn);
+                let after = self.journal.force(Record::<S>::Forgotten { txn }.to_bytes(), out);
+                if self.marks.covers(txn) {
+                    self.sweep(txn.coordinator);
+                }
+                (Ok(()), after)
+            }
+            Some(Stage::Working(_) | Stage::Prepared { .. }) => (Err(SettleError::NotInDoubt), IoSeq::NONE),
+            Some(Stage::Finished(_)) | None => (Err(SettleError::Unknown), IoSeq::NONE),
+        };
+        out.push(Effect::Settled { txn, result, after });
+    }
+}
+
+/// The length at which an operator's audit note is truncated.
+const AUDIT_BYTES_MAX: usize = 1_024;

@@ -1,0 +1,291 @@
+//! The participant's log: its records, checkpoints and recovery.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use triune_transport::{Nanos, NodeId};
+
+use super::{Branch, BranchState, Cohort, Completion, Finished, Stage};
+use crate::commit::codec::{Cursor, put_bytes, put_mark, put_outcome, put_txn};
+use crate::commit::{
+    Config, Effects, IoSeq, Journal, Mark, Marks, Outcome, RecoverError, Recovered, Redo, ResourceOp, Timers, TxnId,
+    WireError,
+};
+
+impl<S: BranchState> Cohort<S> {
+    /// Rebuilds the branches from the log. Returns the prepared ones, which the protocol must resume.
+    pub(crate) fn recover<M>(
+        config: Arc<Config>,
+        now: Nanos,
+        from: &Recovered,
+        out: &mut Effects<M>,
+    ) -> Result<(Self, Vec<TxnId>), RecoverError> {
+        config.validate()?;
+        let journal = Journal::recovered(from, config.checkpoint_records);
+        let mut cohort = Self {
+            config,
+            journal,
+            timers: Timers::default(),
+            marks: Marks::default(),
+            branches: BTreeMap::new(),
+            unflushed: BTreeMap::new(),
+            completion_count: 0,
+            by_hand: BTreeMap::new(),
+            live: 0,
+            held_bytes: 0,
+            applied_count: 0,
+            applied_bytes: 0,
+            is_short: false,
+            is_flushing: false,
+            is_stopped: false,
+        };
+        for (index, record) in from.records.iter().enumerate() {
+            let record = Record::decode(record.clone()).map_err(|source| RecoverError::Record { index, source })?;
+            cohort.replay(now, record).ok_or(RecoverError::Contradiction { index })?;
+        }
+        let prepared = cohort.resume(now, out);
+        cohort.held_bytes = cohort.count_held();
+        Ok((cohort, prepared))
+    }
+
+    /// Builds a checkpoint. Applied outcomes come first, in the order in which they must be replayed.
+    pub(super) fn records(&self) -> Vec<Bytes> {
+        let mut records: Vec<Bytes> = Vec::with_capacity(self.branches.len() * 2);
+        records.extend(self.marks.iter().map(|(node, mark)| Record::<S>::Mark { node, mark }.to_bytes()));
+        let number = |completion: Option<&Completion>| {
+            completion.map(|completion| completion.number).filter(|number| *number > 0).unwrap_or(u64::MAX)
+        };
+        let branches = self.branches.iter().map(|(txn, branch)| (number(branch.stage.completion()), *txn));
+        let unflushed = self.unflushed.iter().map(|(txn, completion)| (number(Some(completion)), *txn));
+        let mut order: Vec<(u64, TxnId)> = branches.chain(unflushed).collect();
+        order.sort_unstable();
+        for (_, txn) in order {
+            if let Some(completion) = self.unflushed.get(&txn) {
+                records.extend(completion.redo.clone().map(|redo| Record::<S>::Held { txn, redo }.to_bytes()));
+                records.push(Record::<S>::Finished { txn, outcome: completion.outcome }.to_bytes());
+            }
+            let Some(branch) = self.branches.get(&txn) else { continue };
+            match &branch.stage {
+                Stage::Working(_) => {}
+                Stage::Prepared { branch_state, redo, holds, .. } => {
+                    let (branch_state, redo) = (branch_state.clone(), redo.clone());
+                    records.push(Record::Prepared { txn, redo, holds: *holds, branch_state }.to_bytes());
+                }
+                Stage::Finished(Finished { outcome, completion, is_by_hand, .. }) => {
+                    records.extend(completion.redo.clone().map(|redo| Record::<S>::Held { txn, redo }.to_bytes()));
+                    records.push(Record::<S>::Finished { txn, outcome: *outcome }.to_bytes());
+                    if !is_by_hand && completion.outcome != *outcome && completion.redo.is_some() {
+                        // The operator has cleared this manual decision, but recovery must still replay it at the
+                        // resource.
+                        let settled = Record::<S>::Settled {
+                            txn,
+                            outcome: completion.outcome,
+                            by: Bytes::new(),
+                            is_flushed: false,
+                        };
+                        records.extend([settled.to_bytes(), Record::<S>::Forgotten { txn }.to_bytes()]);
+                    }
+                }
+            }
+            if let (Some(outcome), Some(completion)) = (branch.stage.heuristic(), branch.stage.completion()) {
+                let (by, is_flushed) = (self.by_hand.get(&txn).cloned().unwrap_or_default(), completion.redo.is_none());
+                records.push(Record::<S>::Settled { txn, outcome, by, is_flushed }.to_bytes());
+            }
+        }
+        records
+    }
+
+    /// Replays one record. Returns `None` if it contradicts earlier records.
+    fn replay(&mut self, now: Nanos, record: Record<S>) -> Option<()> {
+        match record {
+            Record::Prepared { txn, redo, holds, branch_state } => {
+                if self.branches.contains_key(&txn) {
+                    return None;
+                }
+                let stage = Stage::Prepared { branch_state, redo, holds, by_hand: None };
+                self.branches.insert(txn, Branch { stage, since: now });
+                self.live += 1;
+            }
+            Record::Moved { txn, branch_state } => match &mut self.branches.get_mut(&txn)?.stage {
+                Stage::Prepared { branch_state: before, .. } => *before = branch_state,
+                _ => return None,
+            },
+            Record::Held { txn, redo } => {
+                let (outcome, completion) = (Outcome::Abort, Completion::new(Outcome::Abort, Some(redo)));
+                let finished = Finished { outcome, after: IoSeq::NONE, completion, is_by_hand: false };
+                self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
+            }
+            Record::Finished { txn, outcome } => {
+                let mut by_hand = None;
+                let redo = match self.branches.remove(&txn).map(|branch| branch.stage) {
+                    None => None,
+                    Some(Stage::Prepared { redo, holds, by_hand: completion, .. }) => {
+                        self.live -= 1;
+                        by_hand = completion;
+                        holds.then_some(redo)
+                    }
+                    Some(Stage::Finished(finished)) => finished.completion.redo,
+                    Some(Stage::Working(_)) => return None,
+                };
+                let is_by_hand = by_hand.is_some();
+                let completion = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
+                let finished = Finished { outcome, after: IoSeq::NONE, completion, is_by_hand };
+                self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
+                self.number(txn);
+            }
+            Record::Settled { txn, outcome, by, is_flushed } => {
+                match &mut self.branches.get_mut(&txn)?.stage {
+                    Stage::Working(_) => return None,
+                    Stage::Prepared { redo, holds, by_hand, .. } => {
+                        *by_hand = Some(Completion::new(outcome, (*holds && !is_flushed).then(|| redo.clone())));
+                    }
+                    Stage::Finished(finished) => {
+                        finished.is_by_hand = true;
+                        finished.completion.outcome = outcome;
+                    }
+                }
+                self.by_hand.insert(txn, by);
+                self.number(txn);
+            }
+            Record::Forgotten { txn } => {
+                self.by_hand.remove(&txn)?;
+                if let Some(Branch { stage: Stage::Finished(finished), .. }) = self.branches.get_mut(&txn) {
+                    finished.is_by_hand = false;
+                }
+            }
+            Record::Mark { node, mark } => {
+                self.marks.raise(node, mark);
+            }
+        }
+        Some(())
+    }
+
+    /// Assigns an outcome its position in the replay order.
+    fn number(&mut self, txn: TxnId) {
+        let Some(completion) = self.branches.get_mut(&txn).and_then(|branch| branch.stage.completion_mut()) else {
+            return;
+        };
+        if completion.redo.is_some() && completion.number == 0 {
+            self.completion_count += 1;
+            completion.number = self.completion_count;
+        }
+    }
+
+    /// After a crash, replays unflushed outcomes in order and restores in-doubt branches at the resource. Returns the
+    /// prepared branches.
+    fn resume<M>(&mut self, now: Nanos, out: &mut Effects<M>) -> Vec<TxnId> {
+        let to_redo = |(txn, branch): (&TxnId, &Branch<S>)| {
+            let completion = branch.stage.completion()?;
+            Some((completion.number, *txn, completion.redo.clone()?, completion.outcome))
+        };
+        let mut again: Vec<_> = self.branches.iter().filter_map(to_redo).collect();
+        again.sort_unstable_by_key(|(number, ..)| *number);
+        #[cfg(feature = "mutants")]
+        if self.config.has(crate::commit::Mutant::RedoOutOfOrder) {
+            again.sort_unstable_by_key(|(_, txn, ..)| *txn);
+        }
+        for (_, txn, redo, outcome) in again {
+            out.resource(ResourceOp::Recover { txn, redo }, IoSeq::NONE);
+            out.resource(ResourceOp::Finish { txn, outcome }, IoSeq::NONE);
+            self.timers.arm(txn, now.after(self.config.resource_timeout));
+        }
+        let mut prepared = Vec::new();
+        for (txn, branch) in &self.branches {
+            let Stage::Prepared { redo, holds, by_hand, .. } = &branch.stage else { continue };
+            prepared.push(*txn);
+            if *holds && by_hand.is_none() {
+                out.resource(ResourceOp::Recover { txn: *txn, redo: redo.clone() }, IoSeq::NONE);
+            }
+        }
+        prepared
+    }
+}
+
+/// A record of a participant's log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Record<S> {
+    /// Voted yes.
+    Prepared { txn: TxnId, redo: Redo, holds: bool, branch_state: S },
+    /// The protocol state of a prepared branch changed.
+    Moved { txn: TxnId, branch_state: S },
+    /// Redo data of an unflushed outcome. In checkpoints only, before `Finished`.
+    Held { txn: TxnId, redo: Redo },
+    /// The branch has an outcome.
+    Finished { txn: TxnId, outcome: Outcome },
+    /// An operator's decision. `is_flushed`: the resource has made that durable (checkpoints only).
+    Settled { txn: TxnId, outcome: Outcome, by: Bytes, is_flushed: bool },
+    /// The operator has cleared the heuristic outcome.
+    Forgotten { txn: TxnId },
+    /// A coordinator's low-water mark. In checkpoints only.
+    Mark { node: NodeId, mark: Mark },
+}
+
+impl<S: BranchState> Record<S> {
+    pub(super) fn to_bytes(&self) -> Bytes {
+        let mut buf = BytesMut::with_capacity(64);
+        match self {
+            Self::Prepared { txn, redo, holds, branch_state } => {
+                buf.put_u8(0);
+                put_txn(&mut buf, *txn);
+                put_bytes(&mut buf, redo);
+                buf.put_u8(u8::from(*holds));
+                branch_state.encode(&mut buf);
+            }
+            Self::Moved { txn, branch_state } => {
+                buf.put_u8(1);
+                put_txn(&mut buf, *txn);
+                branch_state.encode(&mut buf);
+            }
+            Self::Held { txn, redo } => {
+                buf.put_u8(2);
+                put_txn(&mut buf, *txn);
+                put_bytes(&mut buf, redo);
+            }
+            Self::Finished { txn, outcome } => {
+                buf.put_u8(3);
+                put_txn(&mut buf, *txn);
+                put_outcome(&mut buf, *outcome);
+            }
+            Self::Mark { node, mark } => {
+                buf.put_u8(4);
+                buf.put_u64_le(node.0);
+                put_mark(&mut buf, *mark);
+            }
+            Self::Settled { txn, outcome, by, is_flushed } => {
+                buf.put_u8(5);
+                put_txn(&mut buf, *txn);
+                put_outcome(&mut buf, *outcome);
+                put_bytes(&mut buf, by);
+                buf.put_u8(u8::from(*is_flushed));
+            }
+            Self::Forgotten { txn } => {
+                buf.put_u8(6);
+                put_txn(&mut buf, *txn);
+            }
+        }
+        buf.freeze()
+    }
+
+    fn decode(bytes: Bytes) -> Result<Self, WireError> {
+        let mut cursor = Cursor::new(bytes);
+        let record = match cursor.u8()? {
+            0 => {
+                let (txn, redo, holds) = (cursor.txn()?, cursor.bytes()?, cursor.bool("holds")?);
+                Self::Prepared { txn, redo, holds, branch_state: S::decode(&mut cursor)? }
+            }
+            1 => Self::Moved { txn: cursor.txn()?, branch_state: S::decode(&mut cursor)? },
+            2 => Self::Held { txn: cursor.txn()?, redo: cursor.bytes()? },
+            3 => Self::Finished { txn: cursor.txn()?, outcome: cursor.outcome()? },
+            4 => Self::Mark { node: cursor.node()?, mark: cursor.mark()? },
+            5 => {
+                let (txn, outcome, by) = (cursor.txn()?, cursor.outcome()?, cursor.bytes()?);
+                Self::Settled { txn, outcome, by, is_flushed: cursor.bool("is_flushed")? }
+            }
+            6 => Self::Forgotten { txn: cursor.txn()? },
+            kind => return Err(WireError::UnknownKind { kind }),
+        };
+        cursor.end()?;
+        Ok(record)
+    }
+}

@@ -1,0 +1,511 @@
+//! The participant logic that three-phase commit, E3PC and Paxos Commit share: resource calls, logging and finished
+//! branches. The protocol's [`BranchState`] defines what a vote guarantees and which sites are queried.
+//!
+//! ```text
+//!            yes, forced          told, asked, or agreed
+//! WORKING ───────────────▶ PREPARED ───────────────────▶ FINISHED ── resource done ──▶ carried out
+//!    ╰── no, too late, asked before the promise: a refusal, forced ────────▲
+//! ```
+//!
+//! 1. A yes vote is sent only after *prepared* is durable. The same record holds the resource's redo data.
+//! 2. A refusal is durable before it is sent, because other sites treat it as final.
+//! 3. A finished id is kept until its coordinator's mark passes it, so a late `Prepare` cannot restart it. Nothing
+//!    below the mark is prepared.
+//! 4. The log drops redo data only after the resource has made the outcome durable.
+//! 5. A branch that an operator settles stays prepared, and the protocol continues. A conflicting outcome is reported
+//!    and kept until the operator clears it.
+
+mod heuristic;
+mod log;
+mod resource;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use triune_transport::{Nanos, NodeId};
+
+use self::log::Record;
+use super::base::Base;
+use super::codec::Cursor;
+use super::{
+    Address, Config, Digest, Effects, Event, IoSeq, Journal, Mark, Marks, Outcome, Phase, Redo, ResourceOp, Timers,
+    TxnId, TxnView, WireError,
+};
+
+/// Protocol-specific state of a working or prepared branch.
+pub(crate) trait BranchState: Clone + fmt::Debug + Eq {
+    /// Encodes the durable part.
+    fn encode(&self, buf: &mut BytesMut);
+    /// Reads what `encode` wrote.
+    fn decode(cursor: &mut Cursor) -> Result<Self, WireError>;
+    /// Hashes all state that affects future behaviour. `journal` identifies the durable writes.
+    fn digest(&self, journal: &Journal, to: &mut Digest<'_>);
+    /// Returns the phase and the sites whose responses are outstanding.
+    fn show(&self, txn: TxnId) -> (Phase, Vec<Address>);
+}
+
+/// All branches at one participant.
+#[derive(Clone, Debug)]
+pub(crate) struct Cohort<S> {
+    pub(crate) config: Arc<Config>,
+    pub(crate) journal: Journal,
+    pub(crate) timers: Timers,
+    pub(crate) marks: Marks,
+    branches: BTreeMap<TxnId, Branch<S>>,
+    /// Outcomes of forgotten branches that the resource may not have made durable yet.
+    unflushed: BTreeMap<TxnId, Completion>,
+    /// Numbers outcomes in the order the resource applied them. Recovery replays them in that order.
+    completion_count: u64,
+    /// The operator and reason of each manual decision, until the operator clears it.
+    by_hand: BTreeMap<TxnId, Bytes>,
+    /// The number of unfinished branches.
+    live: usize,
+    /// An upper bound on the redo bytes held: the last exact count plus all bytes added since.
+    held_bytes: usize,
+    /// Outcomes applied since the last flush request, and their redo bytes.
+    applied_count: usize,
+    applied_bytes: usize,
+    /// The flush was triggered by a lack of room for redo data, so a checkpoint follows it.
+    is_short: bool,
+    /// Whether the resource was asked to flush.
+    is_flushing: bool,
+    pub(crate) is_stopped: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Branch<S> {
+    stage: Stage<S>,
+    since: Nanos,
+}
+
+#[derive(Clone, Debug)]
+enum Stage<S> {
+    Working(S),
+    /// `by_hand` is an operator's decision. It goes to the resource but does not affect the protocol.
+    Prepared {
+        branch_state: S,
+        redo: Redo,
+        holds: bool,
+        by_hand: Option<Completion>,
+    },
+    Finished(Finished),
+}
+
+/// How a branch ended.
+#[derive(Clone, Debug)]
+struct Finished {
+    outcome: Outcome,
+    /// The write that records the outcome.
+    after: IoSeq,
+    completion: Completion,
+    /// An operator settled the branch before the outcome was known, possibly differently.
+    is_by_hand: bool,
+}
+
+/// An outcome passed to the resource.
+#[derive(Clone, Debug)]
+struct Completion {
+    outcome: Outcome,
+    /// The data needed to replay it. `None` if it is durable or the resource held nothing.
+    redo: Option<Redo>,
+    is_applied: bool,
+    /// Whether the flush in progress covers it.
+    is_covered: bool,
+    /// Its position in the order of application, or 0 if not applied yet.
+    number: u64,
+}
+
+impl Completion {
+    const fn new(outcome: Outcome, redo: Option<Redo>) -> Self {
+        Self { outcome, is_applied: redo.is_none(), redo, is_covered: false, number: 0 }
+    }
+}
+
+impl<S> Stage<S> {
+    const fn completion(&self) -> Option<&Completion> {
+        match self {
+            Self::Working(_) => None,
+            Self::Prepared { by_hand, .. } => by_hand.as_ref(),
+            Self::Finished(finished) => Some(&finished.completion),
+        }
+    }
+
+    /// The heuristic outcome, if there is one.
+    const fn heuristic(&self) -> Option<Outcome> {
+        match self {
+            Self::Prepared { by_hand: Some(completion), .. }
+            | Self::Finished(Finished { completion, is_by_hand: true, .. }) => Some(completion.outcome),
+            _ => None,
+        }
+    }
+
+    const fn completion_mut(&mut self) -> Option<&mut Completion> {
+        match self {
+            Self::Working(_) => None,
+            Self::Prepared { by_hand, .. } => by_hand.as_mut(),
+            Self::Finished(finished) => Some(&mut finished.completion),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) enum BranchStatus<'a, S> {
+    /// Unknown, but its `Prepare` may still arrive.
+    Unheard,
+    /// Unknown and below the low-water mark.
+    Forgotten,
+    /// The resource is preparing it.
+    Working,
+    /// Voted yes.
+    Prepared(&'a mut S),
+    /// The outcome and the write that records it.
+    Finished(Outcome, IoSeq),
+}
+
+/// The result of handling a `Prepare`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PrepareResult {
+    /// No response is due yet.
+    Nothing,
+    /// The branch is already prepared. Resend the vote.
+    Again,
+}
+
+impl<S: BranchState> Cohort<S> {
+    pub(crate) fn branch_status(&mut self, txn: TxnId) -> BranchStatus<'_, S> {
+        if !self.branches.contains_key(&txn) && self.marks.covers(txn) {
+            return BranchStatus::Forgotten;
+        }
+        match self.branches.get_mut(&txn).map(|branch| &mut branch.stage) {
+            None => BranchStatus::Unheard,
+            Some(Stage::Working(_)) => BranchStatus::Working,
+            Some(Stage::Prepared { branch_state, .. }) => BranchStatus::Prepared(branch_state),
+            Some(Stage::Finished(finished)) => BranchStatus::Finished(finished.outcome, finished.after),
+        }
+    }
+
+    /// The state of a prepared branch.
+    pub(crate) fn promised(&mut self, txn: TxnId) -> Option<&mut S> {
+        match self.branch_status(txn) {
+            BranchStatus::Prepared(branch_state) => Some(branch_state),
+            _ => None,
+        }
+    }
+
+    /// The states of all prepared branches.
+    #[cfg(any(feature = "three-phase", feature = "e3pc"))]
+    pub(crate) fn promises(&self) -> impl Iterator<Item = &S> {
+        self.branches.values().filter_map(|branch| match &branch.stage {
+            Stage::Prepared { branch_state, .. } => Some(branch_state),
+            _ => None,
+        })
+    }
+
+    /// Work comes from the coordinator. `branch_state` is what the branch begins with.
+    pub(crate) fn on_prepare<M: From<Base>>(
+        &mut self,
+        now: Nanos,
+        from: Address,
+        (txn, mark, participants, body): (TxnId, Mark, &[NodeId], Bytes),
+        branch_state: S,
+        out: &mut Effects<M>,
+    ) -> PrepareResult {
+        if from != Address::coordinator(txn.coordinator) {
+            out.event(Event::Misbehaved { from, txn, what: "sent Prepare for another coordinator's transaction" });
+            return PrepareResult::Nothing;
+        }
+        self.raise_mark(txn.coordinator, mark);
+        #[cfg(feature = "mutants")]
+        if self.config.has(crate::commit::Mutant::LatePrepareJoins)
+            && matches!(self.branch_status(txn), BranchStatus::Finished(..) | BranchStatus::Forgotten)
+        {
+            self.branches.remove(&txn);
+            self.begin(now, txn, body, branch_state, out);
+            return PrepareResult::Nothing;
+        }
+        match self.branch_status(txn) {
+            BranchStatus::Working | BranchStatus::Forgotten | BranchStatus::Finished(Outcome::Commit, _) => {
+                PrepareResult::Nothing
+            }
+            BranchStatus::Prepared(_) => PrepareResult::Again,
+            BranchStatus::Finished(Outcome::Abort, after) => {
+                out.send(txn, from, Base::Refused { txn }.into(), after);
+                PrepareResult::Nothing
+            }
+            BranchStatus::Unheard => {
+                let limits = &self.config.limits;
+                let is_full = body.len() > limits.request_bytes_max || self.live >= limits.transactions_max;
+                if !participants.contains(&self.config.node) || participants.len() > limits.participants_max {
+                    out.event(Event::Misbehaved { from, txn, what: "sent an invalid participant list" });
+                } else if is_full || !self.has_room(body.len()) {
+                    self.refuse(now, txn, out);
+                } else {
+                    self.begin(now, txn, body, branch_state, out);
+                }
+                PrepareResult::Nothing
+            }
+        }
+    }
+
+    fn begin<M>(&mut self, now: Nanos, txn: TxnId, body: Bytes, branch_state: S, out: &mut Effects<M>) {
+        self.branches.insert(txn, Branch { stage: Stage::Working(branch_state), since: now });
+        self.live += 1;
+        self.timers.arm(txn, now.after(self.config.resource_timeout));
+        out.resource(ResourceOp::Prepare { txn, body }, IoSeq::NONE);
+    }
+
+    /// Force-writes the state of a prepared branch.
+    #[cfg(any(feature = "three-phase", feature = "e3pc"))]
+    pub(crate) fn force_branch_state<M>(&mut self, txn: TxnId, out: &mut Effects<M>) -> IoSeq {
+        let Some(branch_state) = self.promised(txn).cloned() else { return IoSeq::NONE };
+        self.journal.force(Record::Moved { txn, branch_state }.to_bytes(), out)
+    }
+
+    /// Permanently refuses an unprepared branch. Returns the write that the refusal waits for.
+    pub(crate) fn refuse<M: From<Base>>(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<M>) -> IoSeq {
+        #[cfg(feature = "mutants")]
+        if self.config.has(crate::commit::Mutant::RefusalNotForced) {
+            self.settle(now, txn, Outcome::Abort, false, true, out);
+            if let Some(Branch { stage: Stage::Finished(finished), .. }) = self.branches.get_mut(&txn) {
+                finished.after = IoSeq::NONE;
+            }
+            self.send_refusal(txn, out);
+            return IoSeq::NONE;
+        }
+        let after = self.settle(now, txn, Outcome::Abort, true, true, out);
+        self.send_refusal(txn, out);
+        after
+    }
+
+    fn send_refusal<M: From<Base>>(&mut self, txn: TxnId, out: &mut Effects<M>) {
+        if let BranchStatus::Finished(Outcome::Abort, after) = self.branch_status(txn) {
+            out.send(txn, Address::coordinator(txn.coordinator), Base::Refused { txn }.into(), after);
+        }
+    }
+
+    /// Records the outcome. With `force`, the resource receives it only after the record is durable.
+    pub(crate) fn learn<M>(
+        &mut self,
+        now: Nanos,
+        from: Address,
+        txn: TxnId,
+        outcome: Outcome,
+        force: bool,
+        out: &mut Effects<M>,
+    ) {
+        let node = self.config.node;
+        match self.branch_status(txn) {
+            BranchStatus::Finished(taken, _) if taken != outcome => {
+                out.event(Event::Damage { txn, node, taken, decided: outcome });
+            }
+            BranchStatus::Finished(..) | BranchStatus::Forgotten => {}
+            BranchStatus::Unheard | BranchStatus::Working if outcome == Outcome::Commit => {
+                out.event(Event::Misbehaved { from, txn, what: "sent Commit for a branch that was never prepared" });
+            }
+            BranchStatus::Unheard | BranchStatus::Working | BranchStatus::Prepared(_) => {
+                self.settle(now, txn, outcome, force, true, out);
+            }
+        }
+    }
+
+    /// Reports to the coordinator which outcomes are durable here.
+    pub(crate) fn on_collect<M: From<Base>>(
+        &mut self,
+        now: Nanos,
+        from: Address,
+        mark: Mark,
+        outcomes: &[(TxnId, Outcome)],
+        out: &mut Effects<M>,
+    ) {
+        self.raise_mark(from.node, mark);
+        let (mut txns, mut after) = (Vec::new(), IoSeq::NONE);
+        for (txn, outcome) in outcomes {
+            if from != Address::coordinator(txn.coordinator) {
+                out.event(Event::Misbehaved {
+                    from,
+                    txn: *txn,
+                    what: "tried to collect another coordinator's transaction",
+                });
+                continue;
+            }
+            self.learn(now, from, *txn, *outcome, false, out);
+            match self.branch_status(*txn) {
+                BranchStatus::Finished(_, write) => after = after.max(write),
+                BranchStatus::Forgotten => {}
+                _ => continue,
+            }
+            txns.push(*txn);
+        }
+        if let Some(first) = txns.first().copied() {
+            out.send(first, from, Base::Done { txns }.into(), after);
+        }
+    }
+
+    /// Notes a mark; finished branches below it are forgotten.
+    pub(crate) fn raise_mark(&mut self, coordinator: NodeId, mark: Mark) {
+        if self.marks.raise(coordinator, mark) {
+            self.sweep(coordinator);
+        }
+    }
+
+    pub(crate) fn on_persisted(&mut self, seq: IoSeq) {
+        self.journal.persisted(seq);
+    }
+
+    pub(crate) fn views(&self) -> Vec<TxnView> {
+        let view = |(txn, branch): (&TxnId, &Branch<S>)| {
+            let (phase, outcome, waits_for) = match &branch.stage {
+                Stage::Working(_) => (Phase::Working, None, Vec::new()),
+                Stage::Prepared { branch_state, by_hand, .. } => {
+                    let (phase, waits_for) = branch_state.show(*txn);
+                    (if by_hand.is_some() { Phase::Finished } else { phase }, None, waits_for)
+                }
+                Stage::Finished(f) if f.completion.is_applied => (Phase::Finished, Some(f.outcome), Vec::new()),
+                Stage::Finished(f) => (Phase::Deciding, Some(f.outcome), Vec::new()),
+            };
+            let settled_by = self.by_hand.get(txn).cloned().unwrap_or_default();
+            TxnView {
+                txn: *txn,
+                phase,
+                outcome,
+                heuristic: branch.stage.heuristic(),
+                settled_by,
+                waits_for,
+                since: branch.since,
+            }
+        };
+        self.branches.iter().map(view).collect()
+    }
+
+    /// Hashes all state that affects future behaviour.
+    pub(crate) fn digest(&self, to: &mut Digest<'_>) {
+        to.bool(self.is_stopped);
+        to.bool(self.is_flushing);
+        to.bool(self.is_short);
+        to.u64(self.applied_count as u64);
+        to.u64(self.held_bytes as u64);
+        to.u64(self.applied_bytes as u64);
+        digest_journal(&self.journal, to);
+        self.timers.digest(to);
+        self.marks.digest(to);
+        to.unordered(&self.unflushed, |to, (txn, completion)| {
+            to.txn(*txn);
+            to.bool(completion.is_covered);
+        });
+        to.unordered(&self.branches, |to, (txn, branch)| {
+            to.txn(*txn);
+            match &branch.stage {
+                Stage::Working(branch_state) => {
+                    to.u64(0);
+                    branch_state.digest(&self.journal, to);
+                }
+                Stage::Prepared { branch_state, redo, holds, .. } => {
+                    to.u64(1);
+                    branch_state.digest(&self.journal, to);
+                    to.bytes(redo);
+                    to.bool(*holds);
+                }
+                Stage::Finished(finished) => {
+                    to.u64(2);
+                    to.outcome(Some(finished.outcome));
+                    digest_write(&self.journal, finished.after, to);
+                }
+            }
+            to.outcome(branch.stage.heuristic());
+            if let Some(completion) = branch.stage.completion() {
+                to.bool(completion.redo.is_some());
+                to.bool(completion.is_applied);
+                to.bool(completion.is_covered);
+            }
+        });
+    }
+
+    /// Panics if an invariant does not hold.
+    pub(crate) fn check_invariants(&self) {
+        let live = self.branches.values().filter(|b| !matches!(b.stage, Stage::Finished(_))).count();
+        assert_eq!(live, self.live, "live branches are counted");
+        assert!(self.count_held() <= self.held_bytes, "what is kept is counted");
+        for (txn, branch) in &self.branches {
+            let is_over = matches!(&branch.stage, Stage::Finished(finished) if finished.completion.is_applied);
+            assert_eq!(is_over, !self.timers.is_armed(*txn), "what is not over has a timer: {txn:?}");
+            if let Stage::Finished(finished) = &branch.stage {
+                assert!(finished.after <= self.journal.last(), "an end waits for a write that was asked for");
+            }
+            if let Some(completion) = branch.stage.completion() {
+                assert!(
+                    completion.is_applied || completion.redo.is_some(),
+                    "what is to be carried out can be: {txn:?}"
+                );
+            }
+            let is_by_hand = branch.stage.heuristic().is_some();
+            assert_eq!(is_by_hand, self.by_hand.contains_key(txn), "a manual decision needs an audit note: {txn:?}");
+        }
+    }
+
+    /// Logs the end of a branch, and passes the outcome to the resource if `notify_resource`.
+    fn settle<M>(
+        &mut self,
+        now: Nanos,
+        txn: TxnId,
+        outcome: Outcome,
+        force: bool,
+        notify_resource: bool,
+        out: &mut Effects<M>,
+    ) -> IoSeq {
+        let mut by_hand = None;
+        let redo = match self.branches.get(&txn).map(|branch| &branch.stage) {
+            None => None,
+            Some(Stage::Working(_)) => notify_resource.then(Bytes::new),
+            Some(Stage::Prepared { redo, holds, by_hand: completion, .. }) => {
+                by_hand.clone_from(completion);
+                holds.then(|| redo.clone())
+            }
+            Some(Stage::Finished(finished)) => return finished.after,
+        };
+        self.live -= usize::from(self.branches.contains_key(&txn));
+        let record = Record::<S>::Finished { txn, outcome }.to_bytes();
+        let after = if force { self.journal.force(record, out) } else { self.journal.lazy(record, out) };
+        let is_by_hand = by_hand.is_some();
+        let completion = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
+        if completion.outcome != outcome {
+            out.event(Event::Damage { txn, node: self.config.node, taken: completion.outcome, decided: outcome });
+        }
+        let (is_applied, tell) = (completion.is_applied, completion.outcome);
+        let finished = Finished { outcome, after, completion, is_by_hand };
+        self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
+        self.timers.disarm(txn);
+        if !is_applied {
+            out.resource(ResourceOp::Finish { txn, outcome: tell }, if force { after } else { IoSeq::NONE });
+            self.timers.arm(txn, now.after(self.config.resource_timeout));
+        }
+        after
+    }
+
+    /// Forgets finished branches below the mark.
+    fn sweep(&mut self, coordinator: NodeId) {
+        let Mark { incarnation, seq } = self.marks.of(coordinator);
+        let (first, end) = (TxnId::new(coordinator, 0, 0), TxnId::new(coordinator, incarnation, seq));
+        let is_over = |branch: &Branch<S>| matches!(&branch.stage, Stage::Finished(f) if f.completion.is_applied && !f.is_by_hand);
+        let over = self.branches.range(first..end).filter(|(_, branch)| is_over(branch)).map(|(txn, _)| *txn);
+        for txn in over.collect::<Vec<_>>() {
+            let Some(Branch { stage: Stage::Finished(finished), .. }) = self.branches.remove(&txn) else { continue };
+            if finished.completion.redo.is_some() {
+                self.unflushed.insert(txn, finished.completion);
+            }
+        }
+    }
+}
+
+/// Hashes the number of writes in progress.
+pub(crate) fn digest_journal(journal: &Journal, to: &mut Digest<'_>) {
+    let last = journal.last();
+    let pending = (0..=last.0).take_while(|back| !journal.is_durable(IoSeq(last.0 - back))).count();
+    to.u64(pending as u64);
+}
+
+/// Hashes a write's durability and relative position. Its absolute number does not affect behaviour.
+pub(crate) fn digest_write(journal: &Journal, seq: IoSeq, to: &mut Digest<'_>) {
+    to.u64(if journal.is_durable(seq) { u64::MAX } else { journal.last().0 - seq.0 });
+}

@@ -1,0 +1,219 @@
+//! The participant's dealings with its resource: votes, applied outcomes, timeouts and flushes.
+
+use bytes::Bytes;
+use triune_transport::Nanos;
+
+use super::log::Record;
+use super::{Branch, BranchState, BranchStatus, Cohort, Completion, Stage};
+use crate::commit::{Base, Effects, Event, IoSeq, Outcome, Redo, ResourceAnswer, ResourceOp, TxnId, Vote};
+
+impl<S: BranchState> Cohort<S> {
+    /// Handles a resource's response. Returns a newly prepared branch and the write that its vote waits for.
+    pub(crate) fn on_resource<M: From<Base>>(
+        &mut self,
+        now: Nanos,
+        answer: ResourceAnswer,
+        out: &mut Effects<M>,
+    ) -> Option<(TxnId, IoSeq)> {
+        match answer {
+            ResourceAnswer::Prepared { txn, vote, redo } => return self.on_vote(now, txn, vote, redo, out),
+            ResourceAnswer::Finished { txn, is_done } => self.on_applied(txn, is_done, out),
+            ResourceAnswer::Recovered { txn, is_held: false } => {
+                out.event(Event::Resource { txn, what: "lost a prepared branch" });
+                if matches!(self.branch_status(txn), BranchStatus::Prepared(_)) {
+                    // Treat it as a heuristic abort, so that a conflicting outcome is reported.
+                    self.become_settled(now, txn, Outcome::Abort, Bytes::from_static(LOST), out);
+                }
+            }
+            ResourceAnswer::Recovered { .. } => {}
+            ResourceAnswer::Flushed { is_done } => self.on_flushed(is_done, out),
+            ResourceAnswer::Holds { txns } => self.on_holds(now, &txns, out),
+        }
+        None
+    }
+
+    fn on_vote<M: From<Base>>(
+        &mut self,
+        now: Nanos,
+        txn: TxnId,
+        vote: Vote,
+        redo: Redo,
+        out: &mut Effects<M>,
+    ) -> Option<(TxnId, IoSeq)> {
+        let Some(branch) = self.branches.get_mut(&txn) else {
+            // The resource must release a branch that was not requested.
+            out.event(Event::Resource { txn, what: "answered for an unknown transaction" });
+            out.resource(ResourceOp::Finish { txn, outcome: Outcome::Abort }, IoSeq::NONE);
+            return None;
+        };
+        let Stage::Working(branch_state) = &branch.stage else {
+            if matches!(branch.stage, Stage::Prepared { .. }) {
+                out.event(Event::Resource { txn, what: "prepared twice" });
+            }
+            return None; // finished: it was too late, and has been told to abort
+        };
+        if vote == Vote::No {
+            self.settle(now, txn, Outcome::Abort, true, false, out);
+            self.send_refusal(txn, out);
+            return None;
+        }
+        let (branch_state, holds) = (branch_state.clone(), vote == Vote::Yes);
+        if holds && !self.has_room(redo.len()) {
+            out.event(Event::Resource { txn, what: "returned a redo record above the size limit" });
+            self.refuse(now, txn, out);
+            return None;
+        }
+        self.held_bytes += if holds { redo.len() } else { 0 };
+        let branch = self.branches.get_mut(&txn)?;
+        let record = Record::Prepared { txn, redo: redo.clone(), holds, branch_state: branch_state.clone() };
+        branch.stage = Stage::Prepared { branch_state, redo, holds, by_hand: None };
+        branch.since = now;
+        let after = self.journal.force(record.to_bytes(), out);
+        self.timers.arm(txn, now.after(self.config.inquire));
+        #[cfg(feature = "mutants")]
+        let after = if self.config.has(crate::commit::Mutant::VoteBeforeDurable) { IoSeq::NONE } else { after };
+        Some((txn, after))
+    }
+
+    /// Handles expired timers. Returns a prepared branch that timed out; the protocol must rearm its timer.
+    pub(crate) fn pop_due<M: From<Base>>(&mut self, now: Nanos, out: &mut Effects<M>) -> Option<TxnId> {
+        while let Some(txn) = self.timers.pop_due(now) {
+            match self.branches.get(&txn).map(|branch| &branch.stage) {
+                #[cfg(feature = "mutants")]
+                Some(Stage::Prepared { .. }) if self.config.has(crate::commit::Mutant::VoteChangedAfterTimeout) => {
+                    self.settle(now, txn, Outcome::Abort, false, true, out);
+                }
+                Some(Stage::Prepared { by_hand, .. }) => {
+                    if let Some(Completion { outcome, is_applied: false, .. }) = by_hand {
+                        out.resource(ResourceOp::Finish { txn, outcome: *outcome }, IoSeq::NONE);
+                    }
+                    return Some(txn);
+                }
+                Some(Stage::Working(_)) => {
+                    out.event(Event::Resource { txn, what: "did not prepare in time" });
+                    self.refuse(now, txn, out);
+                }
+                Some(Stage::Finished(finished)) if !finished.completion.is_applied => {
+                    let (outcome, after) = (finished.completion.outcome, IoSeq::NONE);
+                    out.event(Event::Resource { txn, what: "did not apply the outcome in time" });
+                    out.resource(ResourceOp::Finish { txn, outcome }, after);
+                    self.timers.arm(txn, now.after(self.config.resource_timeout));
+                }
+                Some(Stage::Finished(_)) | None => {}
+            }
+        }
+        None
+    }
+
+    /// Requests a flush when a checkpoint is worthwhile or room is short. Called at the end of each step.
+    pub(crate) fn flush_if_due<M>(&mut self, out: &mut Effects<M>) {
+        self.is_short |= self.applied_bytes >= self.config.limits.held_bytes_max.div_ceil(4);
+        // Unflushed outcomes enlarge a checkpoint and could postpone it indefinitely, so they trigger a flush too.
+        let is_due = self.is_short || self.applied_count >= self.config.checkpoint_records || self.is_checkpoint_due();
+        if self.is_flushing || !is_due {
+            return;
+        }
+        (self.is_flushing, self.applied_count, self.applied_bytes) = (true, 0, 0);
+        self.unflushed.values_mut().for_each(|completion| completion.is_covered = true);
+        for completion in self.branches.values_mut().filter_map(|branch| branch.stage.completion_mut()) {
+            completion.is_covered = completion.is_applied;
+        }
+        out.resource(ResourceOp::Flush, IoSeq::NONE);
+    }
+
+    fn is_checkpoint_due(&self) -> bool {
+        // An upper bound on the checkpoint's size, so that one checkpoint does not trigger the next.
+        let records = (self.branches.len() + self.unflushed.len()) * 3 + self.marks.iter().count();
+        self.journal.is_checkpoint_due(records)
+    }
+
+    /// Whether this much additional redo data fits.
+    pub(super) fn has_room(&mut self, bytes: usize) -> bool {
+        let has_room = self.held_bytes.saturating_add(bytes) <= self.config.limits.held_bytes_max;
+        self.is_short |= !has_room;
+        has_room
+    }
+
+    /// Bytes of redo that are kept.
+    pub(super) fn count_held(&self) -> usize {
+        let redo = |branch: &Branch<S>| match &branch.stage {
+            Stage::Working(_) => 0,
+            Stage::Prepared { redo, .. } => redo.len(),
+            Stage::Finished(finished) => finished.completion.redo.as_ref().map_or(0, Bytes::len),
+        };
+        let unflushed = self.unflushed.values().filter_map(|completion| completion.redo.as_ref());
+        self.branches.values().map(redo).sum::<usize>() + unflushed.map(Bytes::len).sum::<usize>()
+    }
+
+    fn on_applied<M>(&mut self, txn: TxnId, is_done: bool, out: &mut Effects<M>) {
+        let Some(branch) = self.branches.get_mut(&txn) else { return }; // one it held by itself
+        let is_finished = matches!(branch.stage, Stage::Finished(_));
+        let Some(completion) = branch.stage.completion_mut() else { return };
+        if !is_done {
+            if !completion.is_applied {
+                // Retry on the timer. An immediate retry would spin.
+                out.event(Event::Resource { txn, what: "could not apply the outcome" });
+            }
+            return;
+        }
+        if !completion.is_applied {
+            self.applied_count += 1;
+            self.applied_bytes += completion.redo.as_ref().map_or(0, Bytes::len);
+        }
+        completion.is_applied = true;
+        if completion.number == 0 {
+            self.completion_count += 1;
+            completion.number = self.completion_count;
+        }
+        if is_finished {
+            self.timers.disarm(txn);
+            if self.marks.covers(txn) {
+                self.sweep(txn.coordinator);
+            }
+        }
+    }
+
+    /// Handles the resource's list of prepared branches. One without a durable *prepared* record never voted yes. It is
+    /// refused and aborted, so that a late `Prepare` cannot revive it.
+    fn on_holds<M>(&mut self, now: Nanos, txns: &[TxnId], out: &mut Effects<M>) {
+        for txn in txns.iter().copied() {
+            match self.branch_status(txn) {
+                BranchStatus::Working | BranchStatus::Prepared(_) => continue,
+                BranchStatus::Unheard | BranchStatus::Forgotten => {
+                    self.settle(now, txn, Outcome::Abort, true, false, out);
+                }
+                BranchStatus::Finished(..) => {}
+            }
+            let completion = self.branches.get_mut(&txn).and_then(|branch| branch.stage.completion_mut());
+            let Some(Completion { outcome, redo, is_applied, is_covered, .. }) = completion else { continue };
+            let outcome = *outcome;
+            redo.get_or_insert_default();
+            // A flush in progress does not cover an outcome that must be applied again.
+            (*is_applied, *is_covered) = (false, false);
+            out.resource(ResourceOp::Finish { txn, outcome }, IoSeq::NONE);
+            self.timers.arm(txn, now.after(self.config.resource_timeout));
+        }
+    }
+
+    fn on_flushed<M>(&mut self, is_done: bool, out: &mut Effects<M>) {
+        if !std::mem::take(&mut self.is_flushing) {
+            return;
+        }
+        for completion in self.branches.values_mut().filter_map(|branch| branch.stage.completion_mut()) {
+            if std::mem::take(&mut completion.is_covered) && is_done {
+                completion.redo = None;
+            }
+        }
+        self.unflushed.retain(|_, completion| !(std::mem::take(&mut completion.is_covered) && is_done));
+        self.held_bytes = self.count_held();
+        let shrinks = std::mem::take(&mut self.is_short) && is_done;
+        // Write a checkpoint even if the flush failed. Otherwise every step would request another flush.
+        if shrinks || self.is_checkpoint_due() {
+            let records = self.records();
+            self.journal.checkpoint(records, out);
+        }
+    }
+}
+
+/// The audit note for a branch that its resource has lost.
+const LOST: &[u8] = b"the resource has lost the branch";

@@ -1,0 +1,82 @@
+//! Ids that are reserved in advance, for a coordinator that begins transactions without a forced write and must
+//! resolve them all after a crash (Paxos Commit).
+
+use std::collections::BTreeSet;
+
+use triune_transport::{Nanos, NodeId};
+
+use super::log::Record;
+use super::{CoordinatorState, Entry, Ledger, Stage};
+use crate::commit::{Effects, IoSeq, Mark, TxnId, is_set};
+
+impl<C: CoordinatorState> Ledger<C> {
+    /// The timer key for resolving the ids of earlier boots. No transaction has this id.
+    pub(crate) fn recovery_scan(&self) -> TxnId {
+        TxnId::new(self.config.node, 0, 1)
+    }
+
+    /// Adds a transaction of an earlier boot that another site reported.
+    pub(crate) fn adopt<M>(
+        &mut self,
+        now: Nanos,
+        txn: TxnId,
+        participants: Vec<NodeId>,
+        txn_state: C,
+        out: &mut Effects<M>,
+    ) {
+        debug_assert!(is_set(&participants), "decoding has checked it");
+        if self.entries.contains_key(&txn) {
+            return;
+        }
+        let entry = Entry { request: 0, participants, stage: Stage::Open(txn_state), is_awaited: false, since: now };
+        self.entries.insert(txn, entry);
+        self.live.insert(txn);
+        self.write(txn, false, out);
+    }
+
+    /// Restores a mark above `txn` that other sites know but a crash lost here. All transactions up to `txn` are
+    /// finished everywhere.
+    pub(crate) fn forget_upto<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
+        let Mark { incarnation, seq } = txn.mark();
+        let floor = Mark { incarnation, seq: seq.saturating_add(1) };
+        if floor > self.floor {
+            self.floor = floor;
+            self.journal.lazy(Record::<C>::Floor { mark: floor }.to_bytes(), out);
+        }
+    }
+
+    /// Reserves the ids of this boot from `first` on.
+    pub(crate) fn reserve<M>(&mut self, first: u64, count: u64, out: &mut Effects<M>) -> IoSeq {
+        self.reserved.push((self.boot, first, count));
+        self.journal.force(Record::<C>::Reserved { boot: self.boot, first, count }.to_bytes(), out)
+    }
+
+    /// The unresolved ids that earlier boots may have used, in order.
+    pub(crate) fn lost(&self) -> BTreeSet<TxnId> {
+        let node = self.config.node;
+        let before = self.reserved.iter().filter(|(boot, _, _)| *boot < self.boot);
+        let ids = |(boot, first, count): &(u64, u64, u64)| {
+            let boot = *boot;
+            (*first..first.saturating_add(*count)).map(move |seq| TxnId::new(node, boot, seq))
+        };
+        let is_lost = |txn: &TxnId| !self.entries.contains_key(txn) && txn.mark() >= self.floor;
+        before.flat_map(ids).filter(is_lost).collect()
+    }
+
+    /// The oldest unresolved id of an earlier boot.
+    pub(crate) const fn unknown(&self) -> Option<TxnId> {
+        self.unknown
+    }
+
+    /// Records which ids are unresolved.
+    pub(crate) fn set_lost(&mut self, ids: &BTreeSet<TxnId>) {
+        (self.unknown, self.lost) = (ids.first().copied(), ids.len());
+    }
+
+    /// Records that all ids reserved by earlier boots are resolved and below the mark.
+    pub(crate) fn close<M>(&mut self, out: &mut Effects<M>) {
+        let boot = self.boot;
+        self.reserved.retain(|(of, _, _)| *of >= boot);
+        self.journal.lazy(Record::<C>::Closed { boot }.to_bytes(), out);
+    }
+}

@@ -2,7 +2,7 @@
 
 use triune_transport::{Nanos, NodeId};
 
-use super::{Branch, CommitError, Outcome};
+use super::{Branch, CommitError, ConfigError, Outcome};
 
 /// The settings of a state machine. [`Config::validate`] checks them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,28 +126,6 @@ impl Default for PaxosOptions {
     fn default() -> Self {
         Self { acceptors: Vec::new(), leaders: Vec::new(), faster: false, reserve: 64 }
     }
-}
-
-/// Why a [`Config`] is invalid.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-#[expect(missing_docs, reason = "the field names are self-explanatory")]
-pub enum ConfigError {
-    /// Node id 0 is reserved.
-    #[error("node id must not be 0")]
-    NodeZero,
-    /// A limit or duration of 0 would prevent progress.
-    #[error("{field} must be at least 1")]
-    Zero { field: &'static str },
-    /// A value exceeds the limits of the formats.
-    #[error("{field} must be at most {max}")]
-    TooLarge { field: &'static str, max: usize },
-    /// A value is smaller than another setting requires.
-    #[error("{field} must be at least {min}")]
-    TooSmall { field: &'static str, min: usize },
-    /// The number of acceptors must be odd. An even number tolerates no additional failure.
-    #[error("the acceptors must be distinct and odd in number; found {count}")]
-    Acceptors { count: usize },
 }
 
 /// Bound of [`Limits::participants_max`]: lists are counted in 16 bits and searched linearly.

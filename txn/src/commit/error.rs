@@ -2,7 +2,7 @@
 
 use triune_transport::NodeId;
 
-use super::{ConfigError, Outcome, Role, WireError};
+use super::{Outcome, Role, WireError};
 
 /// What to do about an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,4 +128,26 @@ pub enum RecoverError {
         /// The record's position, from 0.
         index: usize,
     },
+}
+
+/// Why a [`Config`](crate::commit::Config) is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub enum ConfigError {
+    /// Node id 0 is reserved.
+    #[error("node id must not be 0")]
+    NodeZero,
+    /// A limit or duration of 0 would prevent progress.
+    #[error("{field} must be at least 1")]
+    Zero { field: &'static str },
+    /// A value exceeds the limits of the formats.
+    #[error("{field} must be at most {max}")]
+    TooLarge { field: &'static str, max: usize },
+    /// A value is smaller than another setting requires.
+    #[error("{field} must be at least {min}")]
+    TooSmall { field: &'static str, min: usize },
+    /// The number of acceptors must be odd. An even number tolerates no additional failure.
+    #[error("the acceptors must be distinct and odd in number; found {count}")]
+    Acceptors { count: usize },
 }

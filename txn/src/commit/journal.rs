@@ -3,22 +3,7 @@
 use bytes::Bytes;
 use triune_storage::IoSeq;
 
-use super::{Effect, Effects};
-
-/// A write to a machine's log. Writes must be executed in order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogWrite {
-    /// Its number, dense per machine.
-    pub seq: IoSeq,
-    /// Sync now. An unforced write may be delayed until the next sync, and a crash may lose it.
-    pub force: bool,
-    /// The write is forced, but may wait briefly to share a sync, because only an acknowledgement depends on it.
-    pub may_wait: bool,
-    /// A checkpoint: once durable, `records` replace everything written before.
-    pub replaces: bool,
-    /// Opaque records, written atomically.
-    pub records: Vec<Bytes>,
-}
+use super::{Effect, Effects, LogWrite};
 
 /// What a machine's log holds at start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

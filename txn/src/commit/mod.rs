@@ -42,6 +42,7 @@ pub(crate) mod ledger;
 mod marks;
 mod protocol;
 mod timers;
+mod transaction;
 mod types;
 
 #[cfg(feature = "mutants")]
@@ -53,19 +54,17 @@ pub use base::Base;
 #[cfg(any(feature = "three-phase", feature = "e3pc", feature = "paxos-commit"))]
 pub(crate) use base::{OWN_KINDS, is_set};
 pub use codec::{Wire, WireError};
-pub use config::{Config, ConfigError, Heuristic, Limits, PaxosOptions, Presumption, TwoPhaseOptions};
+pub use config::{Config, Heuristic, Limits, PaxosOptions, Presumption, TwoPhaseOptions};
 pub use digest::Digest;
-pub use error::{Advice, CommitError, RecoverError, SettleError};
+pub use error::{Advice, CommitError, ConfigError, RecoverError, SettleError};
 pub use frame::{FRAME_HEADER_BYTES, FRAME_VERSION, Frame};
 pub use gate::Gate;
-pub use journal::{Journal, LogWrite, Recovered};
+pub use journal::{Journal, Recovered};
 pub use marks::Marks;
 #[cfg(feature = "mutants")]
 pub use mutants::Mutant;
 pub use protocol::Protocol;
 pub use timers::Timers;
+pub use transaction::{Branch, Outcome, Redo, Request, Vote};
 pub use triune_storage::IoSeq;
-pub use types::{
-    Branch, Effect, Effects, Event, Input, Outcome, Phase, Redo, Request, ResourceAnswer, ResourceOp, TxnView, View,
-    Vote,
-};
+pub use types::{Effect, Effects, Event, Input, LogWrite, Phase, ResourceAnswer, ResourceOp, TxnView, View};

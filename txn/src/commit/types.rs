@@ -8,49 +8,7 @@ use bytes::Bytes;
 use triune_storage::IoSeq;
 use triune_transport::{Nanos, NodeId};
 
-use super::{Address, CommitError, LogWrite, Mark, Role, SettleError, TxnId};
-
-/// Announces the outcome.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Outcome {
-    /// No participant applies its branch.
-    Abort,
-    /// Every participant applies its branch.
-    Commit,
-}
-
-/// What a participant promises.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Vote {
-    /// It will not commit.
-    No,
-    /// It is prepared: it can commit or abort, even after a crash.
-    Yes,
-    /// It changed nothing and does not need the outcome.
-    ReadOnly,
-}
-
-/// The data that a resource needs to restore a prepared branch after a crash. It shares the participant's forced write.
-/// Empty if the resource has its own log.
-pub type Redo = Bytes;
-
-/// The work of one participant.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Branch {
-    /// The participant that executes the branch.
-    pub node: NodeId,
-    /// The work, in the resource's own encoding.
-    pub body: Bytes,
-}
-
-/// A transaction to execute. Repeating a request with the same id does not execute it again.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Request {
-    /// The embedder assigns [`TxnId::incarnation`] and [`TxnId::seq`].
-    pub txn: TxnId,
-    /// One branch per participant.
-    pub branches: Vec<Branch>,
-}
+use super::{Address, CommitError, Mark, Outcome, Redo, Request, Role, SettleError, TxnId, Vote};
 
 /// An event that the embedder passes to a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,6 +93,21 @@ pub enum ResourceAnswer {
         /// Whether all outcomes applied before the request are durable.
         is_done: bool,
     },
+}
+
+/// A write to a machine's log. Writes must be executed in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogWrite {
+    /// Its number, dense per machine.
+    pub seq: IoSeq,
+    /// Sync now. An unforced write may be delayed until the next sync, and a crash may lose it.
+    pub force: bool,
+    /// The write is forced, but may wait briefly to share a sync, because only an acknowledgement depends on it.
+    pub may_wait: bool,
+    /// A checkpoint: once durable, `records` replace everything written before.
+    pub replaces: bool,
+    /// Opaque records, written atomically.
+    pub records: Vec<Bytes>,
 }
 
 /// An action that the embedder must execute.

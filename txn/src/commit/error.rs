@@ -52,8 +52,7 @@ pub enum CommitError {
     /// The id belongs to another coordinator or a future boot. Send the request to its own coordinator.
     #[error("the transaction belongs to another coordinator")]
     Foreign,
-    /// The id was already used for different work. Give up; the first request remains valid. After a restart, a
-    /// two-phase coordinator remembers only ids and outcomes and cannot detect this.
+    /// The id was already used for different work. Give up; the first request remains valid.
     #[error("the id was used for another request")]
     Conflict,
     /// The id is below the low-water mark, so its outcome is no longer stored here. Ask a participant.

@@ -20,8 +20,6 @@ pub struct Recovered {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Journal {
     last: IoSeq,
-    /// The last forced write. Its sync also covers all earlier writes.
-    forced: IoSeq,
     durable: IoSeq,
     records: usize,
     records_max: usize,
@@ -32,14 +30,7 @@ pub struct Journal {
 impl Journal {
     /// Continues after the recovered writes. A checkpoint is due every `records_max` records.
     pub const fn recovered(from: &Recovered, records_max: usize) -> Self {
-        Self {
-            last: from.last_seq,
-            forced: from.last_seq,
-            durable: from.last_seq,
-            records: from.records.len(),
-            records_max,
-            is_full: false,
-        }
+        Self { last: from.last_seq, durable: from.last_seq, records: from.records.len(), records_max, is_full: false }
     }
 
     /// Force-writes a record and returns the write's number.
@@ -47,14 +38,9 @@ impl Journal {
         self.write(vec![record], Urgency::Forced, false, out)
     }
 
-    /// Writes a record that only an acknowledgement waits for: forced, but it may share the next sync.
-    pub fn force_soon<M>(&mut self, record: Bytes, out: &mut Effects<M>) -> IoSeq {
-        self.write(vec![record], Urgency::Soon, false, out)
-    }
-
-    /// Force-writes several records atomically and returns the write's number.
-    pub fn force_all<M>(&mut self, records: Vec<Bytes>, out: &mut Effects<M>) -> IoSeq {
-        self.write(records, Urgency::Forced, false, out)
+    /// Writes several records atomically and returns the write's number.
+    pub(crate) fn append<M>(&mut self, records: Vec<Bytes>, urgency: Urgency, out: &mut Effects<M>) -> IoSeq {
+        self.write(records, urgency, false, out)
     }
 
     /// Writes a record without forcing it.
@@ -66,11 +52,6 @@ impl Journal {
     pub fn checkpoint<M>(&mut self, records: Vec<Bytes>, out: &mut Effects<M>) -> IoSeq {
         (self.records, self.is_full) = (0, false);
         self.write(records, Urgency::Lazy, true, out)
-    }
-
-    /// Whether the write `seq` or a later one is forced.
-    pub fn is_forced(&self, seq: IoSeq) -> bool {
-        seq <= self.forced
     }
 
     /// Whether a checkpoint of `live` records is worthwhile. It must free at least half of the log, unless the log is
@@ -104,18 +85,17 @@ impl Journal {
         self.last = self.last.next();
         self.records += records.len();
         let force = urgency != Urgency::Lazy;
-        if force {
-            self.forced = self.last;
-        }
         let may_wait = urgency == Urgency::Soon;
         out.push(Effect::Persist(LogWrite { seq: self.last, force, may_wait, replaces, records }));
         self.last
     }
 }
 
+/// How soon a write must be durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Urgency {
+pub(crate) enum Urgency {
     Forced,
+    /// Forced, but no client waits for it, so it may share the next sync.
     Soon,
     Lazy,
 }

@@ -14,8 +14,8 @@
 //! **To add a protocol:**
 //! 1. Write a module with one file per role, each starting with its state table. Add a `Msg` that implements [`Wire`]
 //!    with [`codec`], and an enum of the roles that implements [`Protocol`].
-//! 2. A machine handles many transactions: one [`TxnId`] → one small state. It keeps one timer per transaction in
-//!    [`Timers`] and writes its log through a [`Journal`], which numbers writes and says when a checkpoint is due.
+//! 2. Build the participant on `Cohort` and the coordinator on `Ledger`. They keep one small state and one timer per
+//!    [`TxnId`], and write the log through a [`Journal`], which numbers writes and says when a checkpoint is due.
 //! 3. Set `after` to the journal's [`IoSeq`] on every effect that must wait for a write.
 //! 4. Count retries in attempts (`Config::vote_attempts`), not in elapsed time. Future behaviour must depend only on
 //!    what [`Protocol::digest`] hashes.
@@ -25,11 +25,14 @@
 //! An [`Address`] identifies a site by node and role. One node may run several roles. Messages between them still go
 //! through `Send`.
 
+#![cfg_attr(
+    not(all(feature = "two-phase", feature = "three-phase", feature = "e3pc", feature = "paxos-commit")),
+    allow(dead_code, unused_imports, reason = "each protocol uses a part of what they share")
+)]
+
 mod address;
-#[cfg(any(feature = "three-phase", feature = "e3pc", feature = "paxos-commit"))]
 mod base;
 pub mod codec;
-#[cfg(any(feature = "three-phase", feature = "e3pc", feature = "paxos-commit"))]
 pub(crate) mod cohort;
 mod config;
 mod digest;
@@ -37,7 +40,6 @@ mod error;
 mod frame;
 mod gate;
 mod journal;
-#[cfg(any(feature = "three-phase", feature = "e3pc", feature = "paxos-commit"))]
 pub(crate) mod ledger;
 mod marks;
 mod protocol;
@@ -49,9 +51,7 @@ mod types;
 mod mutants;
 
 pub use address::{Address, Mark, Role, TxnId};
-#[cfg(any(feature = "three-phase", feature = "e3pc", feature = "paxos-commit"))]
 pub use base::Base;
-#[cfg(any(feature = "three-phase", feature = "e3pc", feature = "paxos-commit"))]
 pub(crate) use base::{OWN_KINDS, is_set};
 pub use codec::{Wire, WireError};
 pub use config::{Config, Heuristic, Limits, PaxosOptions, Presumption, TwoPhaseOptions};
@@ -59,6 +59,7 @@ pub use digest::Digest;
 pub use error::{Advice, CommitError, ConfigError, RecoverError, SettleError};
 pub use frame::{FRAME_HEADER_BYTES, FRAME_VERSION, Frame};
 pub use gate::Gate;
+pub(crate) use journal::Urgency;
 pub use journal::{Journal, Recovered};
 pub use marks::Marks;
 #[cfg(feature = "mutants")]

@@ -5,7 +5,7 @@ use triune_transport::NodeId;
 
 use super::TxnId;
 
-/// Announces the outcome.
+/// How a transaction ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Outcome {
     /// No participant applies its branch.

@@ -41,6 +41,9 @@ pub enum Input<M> {
     IoFailed,
 }
 
+/// The length at which an operator's audit note is truncated.
+pub(super) const AUDIT_BYTES_MAX: usize = 1_024;
+
 /// A participant's request to its resource, answered by a [`ResourceAnswer`]. Requests for one transaction are ordered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -100,9 +103,10 @@ pub enum ResourceAnswer {
 pub struct LogWrite {
     /// Its number, dense per machine.
     pub seq: IoSeq,
-    /// Sync now. An unforced write may be delayed until the next sync, and a crash may lose it.
+    /// Sync now. An unforced write may be delayed, and a crash may lose it. It must become durable eventually,
+    /// because effects can wait for it.
     pub force: bool,
-    /// The write is forced, but may wait briefly to share a sync, because only an acknowledgement depends on it.
+    /// The write is forced, but may wait briefly to share a sync, because no client waits for it.
     pub may_wait: bool,
     /// A checkpoint: once durable, `records` replace everything written before.
     pub replaces: bool,

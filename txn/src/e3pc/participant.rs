@@ -30,7 +30,7 @@ use crate::commit::codec::{Cursor, put_nodes};
 use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Mark, Outcome, Phase, RecoverError,
-    Recovered, Role, TxnId, View, WireError, is_set,
+    Recovered, Role, TxnId, Urgency, View, WireError, is_set,
 };
 
 /// The participant's machine.
@@ -149,7 +149,7 @@ impl Participant {
                 if self.site(txn).is_some_and(|site| site.lead.is_some()) {
                     self.decided(now, txn, outcome, out);
                 } else {
-                    self.cohort.learn(now, from, txn, outcome, false, out);
+                    self.cohort.learn(now, from, txn, (outcome, Urgency::Lazy), out);
                 }
             }
             Msg::Base(Base::Collect { mark, outcomes }) if from.role == Role::Coordinator => {
@@ -185,7 +185,7 @@ impl Participant {
     /// the sender gets the outcome.
     fn is_open_to(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
-        if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working) {
+        if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working(_)) {
             self.cohort.refuse(now, txn, out);
         }
         match self.cohort.branch_status(txn) {
@@ -202,7 +202,7 @@ impl Participant {
                 out.send(txn, from, Base::Forgotten { txn }.into(), IoSeq::NONE);
                 false
             }
-            BranchStatus::Unheard | BranchStatus::Working => false,
+            BranchStatus::Unheard | BranchStatus::Working(_) => false,
         }
     }
 
@@ -266,7 +266,7 @@ impl Sites for Participant {
         for to in others.filter(|to| *to != me) {
             out.send(txn, to, Base::Decide { txn, mark, outcome }.into(), IoSeq::NONE);
         }
-        self.cohort.learn(now, me, txn, outcome, false, out);
+        self.cohort.learn(now, me, txn, (outcome, Urgency::Lazy), out);
     }
 
     fn arm(&mut self, txn: TxnId, deadline: Nanos) {
@@ -286,6 +286,12 @@ impl Promise {
 }
 
 impl BranchState for Promise {
+    type Msg = Msg;
+
+    fn refusal(&self, txn: TxnId) -> (Msg, Urgency) {
+        (Base::Refused { txn }.into(), Urgency::Forced)
+    }
+
     fn encode(&self, buf: &mut BytesMut) {
         buf.put_u8(1);
         put_nodes(buf, &self.participants);

@@ -33,7 +33,7 @@ use crate::commit::codec::{Cursor, put_nodes};
 use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult, digest_write};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
-    Role, TxnId, View, WireError,
+    Role, TxnId, Urgency, View, WireError,
 };
 
 /// The participant's machine.
@@ -132,14 +132,14 @@ impl Participant {
             }
             Msg::Base(Base::Decide { txn, mark, outcome }) if is_decider(from, txn) => {
                 self.cohort.raise_mark(txn.coordinator, mark);
-                self.cohort.learn(now, from, txn, outcome, false, out);
+                self.cohort.learn(now, from, txn, (outcome, Urgency::Lazy), out);
             }
             Msg::Base(Base::Collect { mark, outcomes }) if from.role == Role::Coordinator => {
                 self.cohort.on_collect(now, from, mark, &outcomes, out);
             }
             Msg::Base(Base::Forgotten { txn }) if from.role != Role::Participant => {
                 if self.cohort.promised(txn).is_some() {
-                    self.cohort.learn(now, from, txn, Outcome::Abort, false, out);
+                    self.cohort.learn(now, from, txn, (Outcome::Abort, Urgency::Lazy), out);
                 }
             }
             Msg::Accepted { txn } if self.is_acceptor(from) => self.on_accepted(now, from, txn, out),
@@ -174,7 +174,7 @@ impl Participant {
             BranchStatus::Prepared(promise) => {
                 promise.accepted.insert(from.node);
                 if promise.accepted.len() >= majority {
-                    self.cohort.learn(now, from, txn, Outcome::Commit, false, out);
+                    self.cohort.learn(now, from, txn, (Outcome::Commit, Urgency::Lazy), out);
                 }
             }
             BranchStatus::Finished(Outcome::Commit, _) | BranchStatus::Forgotten => {}
@@ -214,6 +214,12 @@ impl Promise {
 }
 
 impl BranchState for Promise {
+    type Msg = Msg;
+
+    fn refusal(&self, txn: TxnId) -> (Msg, Urgency) {
+        (Base::Refused { txn }.into(), Urgency::Forced)
+    }
+
     fn encode(&self, buf: &mut BytesMut) {
         put_nodes(buf, &self.participants);
     }

@@ -30,7 +30,7 @@ use crate::commit::codec::{Cursor, put_nodes};
 use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
-    Role, TxnId, View, WireError, is_set,
+    Role, TxnId, Urgency, View, WireError, is_set,
 };
 
 /// The participant's machine.
@@ -167,7 +167,7 @@ impl Participant {
     /// the sender gets the outcome.
     fn is_open_to(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
-        if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working) {
+        if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working(_)) {
             self.cohort.refuse(now, txn, out);
         }
         match self.cohort.branch_status(txn) {
@@ -184,7 +184,7 @@ impl Participant {
                 out.send(txn, from, Base::Forgotten { txn }.into(), IoSeq::NONE);
                 false
             }
-            BranchStatus::Unheard | BranchStatus::Working => false,
+            BranchStatus::Unheard | BranchStatus::Working(_) => false,
         }
     }
 
@@ -310,7 +310,7 @@ impl Participant {
         if is_leading && from.role == Role::Participant {
             self.decide(now, txn, outcome, out);
         } else {
-            self.cohort.learn(now, from, txn, outcome, false, out);
+            self.cohort.learn(now, from, txn, (outcome, Urgency::Lazy), out);
         }
     }
 
@@ -424,7 +424,7 @@ impl Participant {
         let mark = self.cohort.marks.of(txn.coordinator);
         let Some(promise) = self.cohort.promised(txn) else { return };
         let (me, others) = (promise.address(), promise.others());
-        self.cohort.learn(now, me, txn, outcome, true, out);
+        self.cohort.learn(now, me, txn, (outcome, Urgency::Forced), out);
         if let BranchStatus::Finished(outcome, after) = self.cohort.branch_status(txn) {
             for to in others {
                 out.send(txn, to, Base::Decide { txn, mark, outcome }.into(), after);
@@ -484,6 +484,12 @@ impl Promise {
 }
 
 impl BranchState for Promise {
+    type Msg = Msg;
+
+    fn refusal(&self, txn: TxnId) -> (Msg, Urgency) {
+        (Base::Refused { txn }.into(), Urgency::Forced)
+    }
+
     fn encode(&self, buf: &mut BytesMut) {
         buf.put_u64_le(self.coordinator.0);
         buf.put_u64_le(self.me.0);

@@ -8,14 +8,10 @@
 //! **Survives** any crash of any site that comes back with its log, any loss, delay, duplication and reordering of
 //! messages. **Blocks** while the coordinator is down and no live participant knows the outcome or has yet to vote.
 //!
-//! [`Coordinator`] and [`Participant`] are the two machines; recovery is a part of the coordinator, because it reads
-//! the same log, and has a file of its own.
+//! [`Coordinator`] and [`Participant`] are the two machines.
 
 mod coordinator;
-mod ledger;
 mod participant;
-mod record;
-mod recovery;
 mod wire;
 
 use std::sync::Arc;

@@ -5,9 +5,15 @@ use triune_transport::Nanos;
 
 use super::log::Record;
 use super::{BranchState, Cohort, Completion, Stage};
+use crate::commit::types::AUDIT_BYTES_MAX;
 use crate::commit::{Effect, Effects, Event, IoSeq, Outcome, ResourceOp, SettleError, TxnId};
 
 impl<S: BranchState> Cohort<S> {
+    /// The heuristic outcome of a branch, until the operator clears it.
+    pub(crate) fn heuristic(&self, txn: TxnId) -> Option<Outcome> {
+        self.branches.get(&txn)?.stage.heuristic()
+    }
+
     /// Applies an operator's decision to the resource. The branch stays prepared, so that a conflicting outcome is
     /// detected.
     pub(crate) fn on_settle<M>(
@@ -34,7 +40,8 @@ impl<S: BranchState> Cohort<S> {
         out.push(Effect::Settled { txn, result, after: self.journal.last() });
     }
 
-    pub(super) fn become_settled<M>(
+    /// Applies a heuristic decision to a prepared branch, unless it already has one.
+    pub(crate) fn become_settled<M>(
         &mut self,
         now: Nanos,
         txn: TxnId,
@@ -43,7 +50,7 @@ impl<S: BranchState> Cohort<S> {
         out: &mut Effects<M>,
     ) {
         let Some(branch) = self.branches.get_mut(&txn) else { return };
-        let Stage::Prepared { redo, holds, by_hand, .. } = &mut branch.stage else { return };
+        let Stage::Prepared { redo, holds, by_hand: by_hand @ None, .. } = &mut branch.stage else { return };
         let completion = Completion::new(outcome, holds.then(|| redo.clone()));
         let is_applied = completion.is_applied;
         *by_hand = Some(completion);
@@ -75,6 +82,3 @@ impl<S: BranchState> Cohort<S> {
         out.push(Effect::Settled { txn, result, after });
     }
 }
-
-/// The length at which an operator's audit note is truncated.
-const AUDIT_BYTES_MAX: usize = 1_024;

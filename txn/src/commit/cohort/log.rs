@@ -28,6 +28,7 @@ impl<S: BranchState> Cohort<S> {
             journal,
             timers: Timers::default(),
             marks: Marks::default(),
+            reserved: Marks::default(),
             branches: BTreeMap::new(),
             unflushed: BTreeMap::new(),
             completion_count: 0,
@@ -53,6 +54,7 @@ impl<S: BranchState> Cohort<S> {
     pub(super) fn records(&self) -> Vec<Bytes> {
         let mut records: Vec<Bytes> = Vec::with_capacity(self.branches.len() * 2);
         records.extend(self.marks.iter().map(|(node, mark)| Record::<S>::Mark { node, mark }.to_bytes()));
+        records.extend(self.reserved.iter().map(|(node, mark)| Record::<S>::Reserved { node, mark }.to_bytes()));
         let number = |completion: Option<&Completion>| {
             completion.map(|completion| completion.number).filter(|number| *number > 0).unwrap_or(u64::MAX)
         };
@@ -128,6 +130,8 @@ impl<S: BranchState> Cohort<S> {
                     Some(Stage::Finished(finished)) => finished.completion.redo,
                     Some(Stage::Working(_)) => return None,
                 };
+                #[cfg(feature = "mutants")]
+                let redo = redo.filter(|_| !self.config.has(crate::commit::Mutant::RedoForgottenBeforeFlush));
                 let is_by_hand = by_hand.is_some();
                 let completion = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
                 let finished = Finished { outcome, after: IoSeq::NONE, completion, is_by_hand };
@@ -156,6 +160,9 @@ impl<S: BranchState> Cohort<S> {
             }
             Record::Mark { node, mark } => {
                 self.marks.raise(node, mark);
+            }
+            Record::Reserved { node, mark } => {
+                self.reserved.raise(node, mark);
             }
         }
         Some(())
@@ -219,6 +226,8 @@ pub(super) enum Record<S> {
     Forgotten { txn: TxnId },
     /// A coordinator's low-water mark. In checkpoints only.
     Mark { node: NodeId, mark: Mark },
+    /// This coordinator's transactions below `mark` may have unlogged read-only votes.
+    Reserved { node: NodeId, mark: Mark },
 }
 
 impl<S: BranchState> Record<S> {
@@ -259,6 +268,11 @@ impl<S: BranchState> Record<S> {
                 put_bytes(&mut buf, by);
                 buf.put_u8(u8::from(*is_flushed));
             }
+            Self::Reserved { node, mark } => {
+                buf.put_u8(7);
+                buf.put_u64_le(node.0);
+                put_mark(&mut buf, *mark);
+            }
             Self::Forgotten { txn } => {
                 buf.put_u8(6);
                 put_txn(&mut buf, *txn);
@@ -283,6 +297,7 @@ impl<S: BranchState> Record<S> {
                 Self::Settled { txn, outcome, by, is_flushed: cursor.bool("is_flushed")? }
             }
             6 => Self::Forgotten { txn: cursor.txn()? },
+            7 => Self::Reserved { node: cursor.node()?, mark: cursor.mark()? },
             kind => return Err(WireError::UnknownKind { kind }),
         };
         cursor.end()?;

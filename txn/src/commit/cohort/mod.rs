@@ -1,14 +1,14 @@
-//! The participant logic that three-phase commit, E3PC and Paxos Commit share: resource calls, logging and finished
-//! branches. The protocol's [`BranchState`] defines what a vote guarantees and which sites are queried.
+//! The participant logic that all protocols share: resource calls, logging and finished branches. The protocol's
+//! [`BranchState`] defines what a vote guarantees and which sites are queried.
 //!
 //! ```text
 //!            yes, forced          told, asked, or agreed
 //! WORKING ───────────────▶ PREPARED ───────────────────▶ FINISHED ── resource done ──▶ carried out
-//!    ╰── no, too late, asked before the promise: a refusal, forced ────────▲
+//!    ╰── no, too late, asked before the promise: a refusal ────────────────▲
 //! ```
 //!
 //! 1. A yes vote is sent only after *prepared* is durable. The same record holds the resource's redo data.
-//! 2. A refusal is durable before it is sent, because other sites treat it as final.
+//! 2. A refusal is durable before it is sent, if other sites treat it as final ([`BranchState::refusal`]).
 //! 3. A finished id is kept until its coordinator's mark passes it, so a late `Prepare` cannot restart it. Nothing
 //!    below the mark is prepared.
 //! 4. The log drops redo data only after the resource has made the outcome durable.
@@ -31,11 +31,21 @@ use super::base::Base;
 use super::codec::Cursor;
 use super::{
     Address, Config, Digest, Effects, Event, IoSeq, Journal, Mark, Marks, Outcome, Phase, Redo, ResourceOp, Timers,
-    TxnId, TxnView, WireError,
+    TxnId, TxnView, Urgency, WireError,
 };
 
 /// Protocol-specific state of a working or prepared branch.
 pub(crate) trait BranchState: Clone + fmt::Debug + Eq {
+    /// The protocol's messages.
+    type Msg;
+
+    /// The message that refuses this branch to the coordinator, and how the refusal is logged. The message waits for
+    /// the write unless that is lazy.
+    fn refusal(&self, txn: TxnId) -> (Self::Msg, Urgency);
+    /// Whether a yes vote here commits the whole transaction.
+    fn decides(&self) -> bool {
+        false
+    }
     /// Encodes the durable part.
     fn encode(&self, buf: &mut BytesMut);
     /// Reads what `encode` wrote.
@@ -53,6 +63,8 @@ pub(crate) struct Cohort<S> {
     pub(crate) journal: Journal,
     pub(crate) timers: Timers,
     pub(crate) marks: Marks,
+    /// Ids below these may have read-only votes, which are not logged. Only for protocols that let such voters drop out.
+    pub(crate) reserved: Marks,
     branches: BTreeMap<TxnId, Branch<S>>,
     /// Outcomes of forgotten branches that the resource may not have made durable yet.
     unflushed: BTreeMap<TxnId, Completion>,
@@ -157,7 +169,7 @@ pub(crate) enum BranchStatus<'a, S> {
     /// Unknown and below the low-water mark.
     Forgotten,
     /// The resource is preparing it.
-    Working,
+    Working(&'a S),
     /// Voted yes.
     Prepared(&'a mut S),
     /// The outcome and the write that records it.
@@ -180,7 +192,7 @@ impl<S: BranchState> Cohort<S> {
         }
         match self.branches.get_mut(&txn).map(|branch| &mut branch.stage) {
             None => BranchStatus::Unheard,
-            Some(Stage::Working(_)) => BranchStatus::Working,
+            Some(Stage::Working(branch_state)) => BranchStatus::Working(branch_state),
             Some(Stage::Prepared { branch_state, .. }) => BranchStatus::Prepared(branch_state),
             Some(Stage::Finished(finished)) => BranchStatus::Finished(finished.outcome, finished.after),
         }
@@ -195,7 +207,6 @@ impl<S: BranchState> Cohort<S> {
     }
 
     /// The states of all prepared branches.
-    #[cfg(any(feature = "three-phase", feature = "e3pc"))]
     pub(crate) fn promises(&self) -> impl Iterator<Item = &S> {
         self.branches.values().filter_map(|branch| match &branch.stage {
             Stage::Prepared { branch_state, .. } => Some(branch_state),
@@ -204,13 +215,13 @@ impl<S: BranchState> Cohort<S> {
     }
 
     /// Work comes from the coordinator. `branch_state` is what the branch begins with.
-    pub(crate) fn on_prepare<M: From<Base>>(
+    pub(crate) fn on_prepare(
         &mut self,
         now: Nanos,
         from: Address,
         (txn, mark, participants, body): (TxnId, Mark, &[NodeId], Bytes),
         branch_state: S,
-        out: &mut Effects<M>,
+        out: &mut Effects<S::Msg>,
     ) -> PrepareResult {
         if from != Address::coordinator(txn.coordinator) {
             out.event(Event::Misbehaved { from, txn, what: "sent Prepare for another coordinator's transaction" });
@@ -226,21 +237,25 @@ impl<S: BranchState> Cohort<S> {
             return PrepareResult::Nothing;
         }
         match self.branch_status(txn) {
-            BranchStatus::Working | BranchStatus::Forgotten | BranchStatus::Finished(Outcome::Commit, _) => {
+            BranchStatus::Working(_) | BranchStatus::Forgotten | BranchStatus::Finished(Outcome::Commit, _) => {
                 PrepareResult::Nothing
             }
             BranchStatus::Prepared(_) => PrepareResult::Again,
             BranchStatus::Finished(Outcome::Abort, after) => {
-                out.send(txn, from, Base::Refused { txn }.into(), after);
+                out.send(txn, from, branch_state.refusal(txn).0, after);
                 PrepareResult::Nothing
             }
             BranchStatus::Unheard => {
                 let limits = &self.config.limits;
                 let is_full = body.len() > limits.request_bytes_max || self.live >= limits.transactions_max;
-                if !participants.contains(&self.config.node) || participants.len() > limits.participants_max {
+                let is_invalid =
+                    !participants.contains(&self.config.node) || participants.len() > limits.participants_max;
+                if is_invalid {
                     out.event(Event::Misbehaved { from, txn, what: "sent an invalid participant list" });
-                } else if is_full || !self.has_room(body.len()) {
-                    self.refuse(now, txn, out);
+                }
+                // Silence is not enough: a coordinator that has delegated its decision never times out.
+                if is_invalid || is_full || !self.has_room(body.len()) {
+                    self.refuse_with(now, txn, branch_state.refusal(txn), true, out);
                 } else {
                     self.begin(now, txn, body, branch_state, out);
                 }
@@ -257,42 +272,50 @@ impl<S: BranchState> Cohort<S> {
     }
 
     /// Force-writes the state of a prepared branch.
-    #[cfg(any(feature = "three-phase", feature = "e3pc"))]
     pub(crate) fn force_branch_state<M>(&mut self, txn: TxnId, out: &mut Effects<M>) -> IoSeq {
         let Some(branch_state) = self.promised(txn).cloned() else { return IoSeq::NONE };
         self.journal.force(Record::Moved { txn, branch_state }.to_bytes(), out)
     }
 
-    /// Permanently refuses an unprepared branch. Returns the write that the refusal waits for.
-    pub(crate) fn refuse<M: From<Base>>(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<M>) -> IoSeq {
-        #[cfg(feature = "mutants")]
-        if self.config.has(crate::commit::Mutant::RefusalNotForced) {
-            self.settle(now, txn, Outcome::Abort, false, true, out);
-            if let Some(Branch { stage: Stage::Finished(finished), .. }) = self.branches.get_mut(&txn) {
-                finished.after = IoSeq::NONE;
-            }
-            self.send_refusal(txn, out);
-            return IoSeq::NONE;
-        }
-        let after = self.settle(now, txn, Outcome::Abort, true, true, out);
-        self.send_refusal(txn, out);
-        after
+    /// Permanently refuses an unprepared branch, because another site asks about it.
+    pub(crate) fn refuse<M: From<Base>>(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<M>) {
+        self.refuse_with(now, txn, (Base::Refused { txn }.into(), Urgency::Forced), true, out);
     }
 
-    fn send_refusal<M: From<Base>>(&mut self, txn: TxnId, out: &mut Effects<M>) {
-        if let BranchStatus::Finished(Outcome::Abort, after) = self.branch_status(txn) {
-            out.send(txn, Address::coordinator(txn.coordinator), Base::Refused { txn }.into(), after);
-        }
+    /// Ends an unprepared branch and tells the coordinator. The resource is told too, if it `may_hold` something.
+    fn refuse_with<M>(
+        &mut self,
+        now: Nanos,
+        txn: TxnId,
+        (refusal, urgency): (M, Urgency),
+        may_hold: bool,
+        out: &mut Effects<M>,
+    ) {
+        let write = self.settle(now, txn, (Outcome::Abort, urgency), may_hold, out);
+        let after = if urgency == Urgency::Lazy { IoSeq::NONE } else { write };
+        out.send(txn, Address::coordinator(txn.coordinator), refusal, after);
     }
 
-    /// Records the outcome. With `force`, the resource receives it only after the record is durable.
+    /// Drops a working branch that votes read-only, and reserves its id if necessary. Returns the write that does so.
+    pub(crate) fn drop_out<M>(&mut self, txn: TxnId, out: &mut Effects<M>) -> Option<IoSeq> {
+        self.branches.remove(&txn)?;
+        self.live -= 1;
+        self.timers.disarm(txn);
+        if self.reserved.covers(txn) {
+            return None;
+        }
+        let mark = Mark { incarnation: txn.incarnation, seq: txn.seq.saturating_add(READ_ONLY_RESERVE) };
+        self.reserved.raise(txn.coordinator, mark);
+        Some(self.journal.force(Record::<S>::Reserved { node: txn.coordinator, mark }.to_bytes(), out))
+    }
+
+    /// Records the outcome. If that is [`Urgency::Forced`], the resource receives it only after the record is durable.
     pub(crate) fn learn<M>(
         &mut self,
         now: Nanos,
         from: Address,
         txn: TxnId,
-        outcome: Outcome,
-        force: bool,
+        (outcome, urgency): (Outcome, Urgency),
         out: &mut Effects<M>,
     ) {
         let node = self.config.node;
@@ -301,11 +324,11 @@ impl<S: BranchState> Cohort<S> {
                 out.event(Event::Damage { txn, node, taken, decided: outcome });
             }
             BranchStatus::Finished(..) | BranchStatus::Forgotten => {}
-            BranchStatus::Unheard | BranchStatus::Working if outcome == Outcome::Commit => {
+            BranchStatus::Unheard | BranchStatus::Working(_) if outcome == Outcome::Commit => {
                 out.event(Event::Misbehaved { from, txn, what: "sent Commit for a branch that was never prepared" });
             }
-            BranchStatus::Unheard | BranchStatus::Working | BranchStatus::Prepared(_) => {
-                self.settle(now, txn, outcome, force, true, out);
+            BranchStatus::Unheard | BranchStatus::Working(_) | BranchStatus::Prepared(_) => {
+                self.settle(now, txn, (outcome, urgency), true, out);
             }
         }
     }
@@ -330,7 +353,7 @@ impl<S: BranchState> Cohort<S> {
                 });
                 continue;
             }
-            self.learn(now, from, *txn, *outcome, false, out);
+            self.learn(now, from, *txn, (*outcome, Urgency::Lazy), out);
             match self.branch_status(*txn) {
                 BranchStatus::Finished(_, write) => after = after.max(write),
                 BranchStatus::Forgotten => {}
@@ -390,6 +413,7 @@ impl<S: BranchState> Cohort<S> {
         digest_journal(&self.journal, to);
         self.timers.digest(to);
         self.marks.digest(to);
+        self.reserved.digest(to);
         to.unordered(&self.unflushed, |to, (txn, completion)| {
             to.txn(*txn);
             to.bool(completion.is_covered);
@@ -444,29 +468,40 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
-    /// Logs the end of a branch, and passes the outcome to the resource if `notify_resource`.
+    /// Logs the end of a branch, and returns the write. A working branch is aborted at the resource if that `may_hold`
+    /// something.
     fn settle<M>(
         &mut self,
         now: Nanos,
         txn: TxnId,
-        outcome: Outcome,
-        force: bool,
-        notify_resource: bool,
+        (outcome, urgency): (Outcome, Urgency),
+        may_hold: bool,
         out: &mut Effects<M>,
     ) -> IoSeq {
+        let mut records = Vec::new();
         let mut by_hand = None;
         let redo = match self.branches.get(&txn).map(|branch| &branch.stage) {
             None => None,
-            Some(Stage::Working(_)) => notify_resource.then(Bytes::new),
-            Some(Stage::Prepared { redo, holds, by_hand: completion, .. }) => {
+            Some(Stage::Working(_)) => may_hold.then(Bytes::new),
+            Some(Stage::Prepared { branch_state, redo, holds, by_hand: completion }) => {
+                // A deciding branch must never be in doubt, so its promise and its outcome are one atomic write.
+                if branch_state.decides() {
+                    let (redo, holds, branch_state) = (redo.clone(), *holds, branch_state.clone());
+                    records.push(Record::Prepared { txn, redo, holds, branch_state }.to_bytes());
+                }
                 by_hand.clone_from(completion);
                 holds.then(|| redo.clone())
             }
             Some(Stage::Finished(finished)) => return finished.after,
         };
         self.live -= usize::from(self.branches.contains_key(&txn));
-        let record = Record::<S>::Finished { txn, outcome }.to_bytes();
-        let after = if force { self.journal.force(record, out) } else { self.journal.lazy(record, out) };
+        records.push(Record::<S>::Finished { txn, outcome }.to_bytes());
+        let after = self.journal.append(records, urgency, out);
+        #[cfg(feature = "mutants")]
+        let after = {
+            let is_refusal = !matches!(self.branch_status(txn), BranchStatus::Prepared(_));
+            if is_refusal && self.config.has(crate::commit::Mutant::RefusalNotForced) { IoSeq::NONE } else { after }
+        };
         let is_by_hand = by_hand.is_some();
         let completion = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
         if completion.outcome != outcome {
@@ -477,7 +512,8 @@ impl<S: BranchState> Cohort<S> {
         self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
         self.timers.disarm(txn);
         if !is_applied {
-            out.resource(ResourceOp::Finish { txn, outcome: tell }, if force { after } else { IoSeq::NONE });
+            let after = if urgency == Urgency::Forced { after } else { IoSeq::NONE };
+            out.resource(ResourceOp::Finish { txn, outcome: tell }, after);
             self.timers.arm(txn, now.after(self.config.resource_timeout));
         }
         after
@@ -497,6 +533,9 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 }
+
+/// Ids reserved per forced write for read-only votes. Small, because the reserved ids cannot be prepared after a crash.
+const READ_ONLY_RESERVE: u64 = 64;
 
 /// Hashes the number of writes in progress.
 pub(crate) fn digest_journal(journal: &Journal, to: &mut Digest<'_>) {

@@ -5,25 +5,23 @@ use triune_transport::Nanos;
 
 use super::log::Record;
 use super::{Branch, BranchState, BranchStatus, Cohort, Completion, Stage};
-use crate::commit::{Base, Effects, Event, IoSeq, Outcome, Redo, ResourceAnswer, ResourceOp, TxnId, Vote};
+use crate::commit::{Effects, Event, IoSeq, Outcome, Redo, ResourceAnswer, ResourceOp, TxnId, Urgency, Vote};
 
 impl<S: BranchState> Cohort<S> {
-    /// Handles a resource's response. Returns a newly prepared branch and the write that its vote waits for.
-    pub(crate) fn on_resource<M: From<Base>>(
+    /// Handles a resource's response. Returns a branch that has voted yes, and the write that its vote waits for.
+    pub(crate) fn on_resource(
         &mut self,
         now: Nanos,
         answer: ResourceAnswer,
-        out: &mut Effects<M>,
+        out: &mut Effects<S::Msg>,
     ) -> Option<(TxnId, IoSeq)> {
         match answer {
             ResourceAnswer::Prepared { txn, vote, redo } => return self.on_vote(now, txn, vote, redo, out),
             ResourceAnswer::Finished { txn, is_done } => self.on_applied(txn, is_done, out),
             ResourceAnswer::Recovered { txn, is_held: false } => {
                 out.event(Event::Resource { txn, what: "lost a prepared branch" });
-                if matches!(self.branch_status(txn), BranchStatus::Prepared(_)) {
-                    // Treat it as a heuristic abort, so that a conflicting outcome is reported.
-                    self.become_settled(now, txn, Outcome::Abort, Bytes::from_static(LOST), out);
-                }
+                // Treat it as a heuristic abort, so that a conflicting outcome is reported.
+                self.become_settled(now, txn, Outcome::Abort, Bytes::from_static(LOST), out);
             }
             ResourceAnswer::Recovered { .. } => {}
             ResourceAnswer::Flushed { is_done } => self.on_flushed(is_done, out),
@@ -32,13 +30,13 @@ impl<S: BranchState> Cohort<S> {
         None
     }
 
-    fn on_vote<M: From<Base>>(
+    fn on_vote(
         &mut self,
         now: Nanos,
         txn: TxnId,
         vote: Vote,
         redo: Redo,
-        out: &mut Effects<M>,
+        out: &mut Effects<S::Msg>,
     ) -> Option<(TxnId, IoSeq)> {
         let Some(branch) = self.branches.get_mut(&txn) else {
             // The resource must release a branch that was not requested.
@@ -52,23 +50,23 @@ impl<S: BranchState> Cohort<S> {
             }
             return None; // finished: it was too late, and has been told to abort
         };
-        if vote == Vote::No {
-            self.settle(now, txn, Outcome::Abort, true, false, out);
-            self.send_refusal(txn, out);
-            return None;
-        }
         let (branch_state, holds) = (branch_state.clone(), vote == Vote::Yes);
-        if holds && !self.has_room(redo.len()) {
+        let is_too_large = holds && !self.has_room(redo.len());
+        if is_too_large {
             out.event(Event::Resource { txn, what: "returned a redo record above the size limit" });
-            self.refuse(now, txn, out);
+        }
+        if vote == Vote::No || is_too_large {
+            self.refuse_with(now, txn, branch_state.refusal(txn), holds, out);
             return None;
         }
         self.held_bytes += if holds { redo.len() } else { 0 };
         let branch = self.branches.get_mut(&txn)?;
-        let record = Record::Prepared { txn, redo: redo.clone(), holds, branch_state: branch_state.clone() };
-        branch.stage = Stage::Prepared { branch_state, redo, holds, by_hand: None };
+        branch.stage = Stage::Prepared { branch_state: branch_state.clone(), redo: redo.clone(), holds, by_hand: None };
         branch.since = now;
-        let after = self.journal.force(record.to_bytes(), out);
+        if branch_state.decides() {
+            return Some((txn, self.settle(now, txn, (Outcome::Commit, Urgency::Forced), true, out)));
+        }
+        let after = self.journal.force(Record::Prepared { txn, redo, holds, branch_state }.to_bytes(), out);
         self.timers.arm(txn, now.after(self.config.inquire));
         #[cfg(feature = "mutants")]
         let after = if self.config.has(crate::commit::Mutant::VoteBeforeDurable) { IoSeq::NONE } else { after };
@@ -76,12 +74,12 @@ impl<S: BranchState> Cohort<S> {
     }
 
     /// Handles expired timers. Returns a prepared branch that timed out; the protocol must rearm its timer.
-    pub(crate) fn pop_due<M: From<Base>>(&mut self, now: Nanos, out: &mut Effects<M>) -> Option<TxnId> {
+    pub(crate) fn pop_due(&mut self, now: Nanos, out: &mut Effects<S::Msg>) -> Option<TxnId> {
         while let Some(txn) = self.timers.pop_due(now) {
             match self.branches.get(&txn).map(|branch| &branch.stage) {
                 #[cfg(feature = "mutants")]
                 Some(Stage::Prepared { .. }) if self.config.has(crate::commit::Mutant::VoteChangedAfterTimeout) => {
-                    self.settle(now, txn, Outcome::Abort, false, true, out);
+                    self.settle(now, txn, (Outcome::Abort, Urgency::Lazy), true, out);
                 }
                 Some(Stage::Prepared { by_hand, .. }) => {
                     if let Some(Completion { outcome, is_applied: false, .. }) = by_hand {
@@ -89,9 +87,9 @@ impl<S: BranchState> Cohort<S> {
                     }
                     return Some(txn);
                 }
-                Some(Stage::Working(_)) => {
+                Some(Stage::Working(branch_state)) => {
                     out.event(Event::Resource { txn, what: "did not prepare in time" });
-                    self.refuse(now, txn, out);
+                    self.refuse_with(now, txn, branch_state.refusal(txn), true, out);
                 }
                 Some(Stage::Finished(finished)) if !finished.completion.is_applied => {
                     let (outcome, after) = (finished.completion.outcome, IoSeq::NONE);
@@ -123,8 +121,8 @@ impl<S: BranchState> Cohort<S> {
 
     fn is_checkpoint_due(&self) -> bool {
         // An upper bound on the checkpoint's size, so that one checkpoint does not trigger the next.
-        let records = (self.branches.len() + self.unflushed.len()) * 3 + self.marks.iter().count();
-        self.journal.is_checkpoint_due(records)
+        let marks = self.marks.iter().count() + self.reserved.iter().count();
+        self.journal.is_checkpoint_due((self.branches.len() + self.unflushed.len()) * 3 + marks)
     }
 
     /// Whether this much additional redo data fits.
@@ -178,9 +176,9 @@ impl<S: BranchState> Cohort<S> {
     fn on_holds<M>(&mut self, now: Nanos, txns: &[TxnId], out: &mut Effects<M>) {
         for txn in txns.iter().copied() {
             match self.branch_status(txn) {
-                BranchStatus::Working | BranchStatus::Prepared(_) => continue,
+                BranchStatus::Working(_) | BranchStatus::Prepared(_) => continue,
                 BranchStatus::Unheard | BranchStatus::Forgotten => {
-                    self.settle(now, txn, Outcome::Abort, true, false, out);
+                    self.settle(now, txn, (Outcome::Abort, Urgency::Forced), false, out);
                 }
                 BranchStatus::Finished(..) => {}
             }

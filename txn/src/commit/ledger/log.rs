@@ -6,12 +6,10 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use triune_transport::{Nanos, NodeId};
 
-use super::{CoordinatorState, Entry, Ledger, Stage};
-use crate::commit::codec::{Cursor, put_mark, put_nodes, put_outcome, put_txn};
+use super::{CoordinatorState, Entry, Ledger, Report, Stage};
+use crate::commit::codec::{Cursor, put_bytes, put_mark, put_nodes, put_outcome, put_txn};
 use crate::commit::config::RESERVE_BOUND;
-use crate::commit::{
-    Config, Effects, IoSeq, Journal, Mark, Outcome, RecoverError, Recovered, Timers, TxnId, WireError, is_set,
-};
+use crate::commit::{Config, Effects, IoSeq, Journal, Mark, RecoverError, Recovered, Timers, TxnId, WireError, is_set};
 
 impl<C: CoordinatorState> Ledger<C> {
     /// Rebuilds the ledger from the log. Returns the undecided transactions, which the protocol must resume.
@@ -35,6 +33,7 @@ impl<C: CoordinatorState> Ledger<C> {
             floor: Mark::default(),
             unknown: None,
             lost: 0,
+            reports: BTreeMap::new(),
             is_stopped: false,
         };
         for (index, record) in from.records.iter().enumerate() {
@@ -49,18 +48,17 @@ impl<C: CoordinatorState> Ledger<C> {
                 });
             }
         }
-        if !ledger.unacked_by_node.is_empty() {
-            let collection = ledger.collection();
-            ledger.timers.arm(collection, now.after(ledger.config.inquire));
-        }
+        ledger.arm_collection(now);
         let is_open = |(txn, entry): (&TxnId, &Entry<C>)| matches!(entry.stage, Stage::Open(_)).then_some(*txn);
         let open = ledger.entries.iter().filter_map(is_open).collect();
         Ok((ledger, open))
     }
 
-    /// Logs the state of an undecided transaction.
+    /// Logs the state of a transaction.
     pub(crate) fn write<M>(&mut self, txn: TxnId, force: bool, out: &mut Effects<M>) -> IoSeq {
-        let Some(record) = self.record(txn) else { return IoSeq::NONE };
+        let Some(entry) = self.entries.get_mut(&txn) else { return IoSeq::NONE };
+        entry.is_logged = true;
+        let record = entry.record(txn);
         if force { self.journal.force(record, out) } else { self.journal.lazy(record, out) }
     }
 
@@ -68,7 +66,7 @@ impl<C: CoordinatorState> Ledger<C> {
     pub(crate) fn checkpoint_if_due<M>(&mut self, out: &mut Effects<M>) {
         // A recovered log may exceed the limit on remembered outcomes, which would block new transactions.
         self.evict();
-        if !self.journal.is_checkpoint_due(self.entries.len() + self.reserved.len() + 1) {
+        if !self.journal.is_checkpoint_due(self.entries.len() + self.reserved.len() + self.reports.len() + 1) {
             return;
         }
         let floor = self.floor;
@@ -79,23 +77,16 @@ impl<C: CoordinatorState> Ledger<C> {
         let mut records = vec![Record::<C>::Floor { mark: floor }.to_bytes()];
         let reserved = self.reserved.iter();
         records.extend(reserved.map(|&(boot, first, count)| Record::<C>::Reserved { boot, first, count }.to_bytes()));
-        records.extend(self.entries.keys().filter_map(|txn| self.record(*txn)));
+        records.extend(self.entries.iter().filter(|(_, entry)| entry.is_logged).map(|(txn, entry)| entry.record(*txn)));
+        for (&txn, reports) in &self.reports {
+            records
+                .extend(reports.iter().map(|report| Record::<C>::Reported { txn, report: report.clone() }.to_bytes()));
+        }
         self.journal.checkpoint(records, out);
     }
 
     fn unfinished(&self) -> BTreeSet<TxnId> {
-        self.entries.iter().filter(|(_, e)| !matches!(e.stage, Stage::Ended { .. })).map(|(txn, _)| *txn).collect()
-    }
-
-    fn record(&self, txn: TxnId) -> Option<Bytes> {
-        let entry = self.entries.get(&txn)?;
-        let end = match &entry.stage {
-            Stage::Open(txn_state) => End::Open(txn_state.clone()),
-            Stage::Decided { outcome, .. } => End::Decided(*outcome),
-            Stage::Ended { outcome } => End::Ended(*outcome),
-        };
-        let (request, participants) = (entry.request, entry.participants.clone());
-        Some(Record::Entry { txn, request, participants, end }.to_bytes())
+        self.entries.iter().filter(|(_, e)| !e.stage.is_ended()).map(|(txn, _)| *txn).collect()
     }
 
     fn replay(&mut self, now: Nanos, record: Record<C>) {
@@ -103,72 +94,71 @@ impl<C: CoordinatorState> Ledger<C> {
             Record::Floor { mark } => self.floor = self.floor.max(mark),
             Record::Reserved { boot, first, count } => self.reserved.push((boot, first, count)),
             Record::Closed { boot } => self.reserved.retain(|(of, _, _)| *of >= boot),
-            Record::Entry { txn, request, participants, end } => {
-                let stage = match end {
-                    End::Open(txn_state) => Stage::Open(txn_state),
-                    End::Decided(outcome) => {
-                        let missing = participants.iter().copied().collect();
-                        Stage::Decided { outcome, after: IoSeq::NONE, missing }
-                    }
-                    End::Ended(outcome) => Stage::Ended { outcome },
-                };
-                self.entries.insert(txn, Entry { request, participants, stage, is_awaited: false, since: now });
+            Record::Entry { txn, request, participants, stage } => {
+                let entry = Entry { request, participants, stage, is_awaited: false, is_logged: true, since: now };
+                self.entries.insert(txn, entry);
             }
+            Record::Reported { txn, report } => self.reports.entry(txn).or_default().push(report),
+            Record::Cleared { txn } => drop(self.reports.remove(&txn)),
         }
+    }
+}
+
+impl<C: CoordinatorState> Entry<C> {
+    fn record(&self, txn: TxnId) -> Bytes {
+        let (participants, stage) = (self.participants.clone(), self.stage.clone());
+        Record::Entry { txn, request: self.request, participants, stage }.to_bytes()
     }
 }
 
 /// A coordinator's log record. It supersedes earlier records of the same transaction.
 pub(super) enum Record<C> {
-    Entry {
-        txn: TxnId,
-        request: u128,
-        participants: Vec<NodeId>,
-        end: End<C>,
-    },
-    Floor {
-        mark: Mark,
-    },
-    Reserved {
-        boot: u64,
-        first: u64,
-        count: u64,
-    },
-    /// Records that all ids reserved by earlier boots are resolved and below the mark.
-    Closed {
-        boot: u64,
-    },
-}
-
-pub(super) enum End<C> {
-    Open(C),
-    Decided(Outcome),
-    Ended(Outcome),
+    /// A transaction's state.
+    Entry { txn: TxnId, request: u128, participants: Vec<NodeId>, stage: Stage<C> },
+    /// Outcomes below this were evicted.
+    Floor { mark: Mark },
+    /// These ids may be used without a record of their own.
+    Reserved { boot: u64, first: u64, count: u64 },
+    /// All ids reserved by earlier boots are resolved and below the mark.
+    Closed { boot: u64 },
+    /// A heuristic decision, made here or by a participant.
+    Reported { txn: TxnId, report: Report },
+    /// The operator has cleared the transaction's heuristic decisions.
+    Cleared { txn: TxnId },
 }
 
 impl<C: CoordinatorState> Record<C> {
     pub(super) fn to_bytes(&self) -> Bytes {
         let mut buf = BytesMut::with_capacity(96);
         match self {
-            Self::Entry { txn, request, participants, end } => {
+            Self::Entry { txn, request, participants, stage } => {
                 buf.put_u8(0);
                 put_txn(&mut buf, *txn);
                 buf.put_u128_le(*request);
                 put_nodes(&mut buf, participants);
-                match end {
-                    End::Open(txn_state) => {
+                match stage {
+                    Stage::Open(txn_state) => {
                         buf.put_u8(0);
                         txn_state.encode(&mut buf);
                     }
-                    End::Decided(outcome) => {
+                    Stage::Decided { outcome, missing, .. } => {
                         buf.put_u8(1);
                         put_outcome(&mut buf, *outcome);
-                    }
-                    End::Ended(outcome) => {
-                        buf.put_u8(2);
-                        put_outcome(&mut buf, *outcome);
+                        put_nodes(&mut buf, &missing.iter().copied().collect::<Vec<_>>());
                     }
                 }
+            }
+            Self::Reported { txn, report } => {
+                buf.put_u8(4);
+                put_txn(&mut buf, *txn);
+                buf.put_u64_le(report.node.0);
+                put_outcome(&mut buf, report.taken);
+                put_outcome(&mut buf, report.decided);
+                put_bytes(&mut buf, &report.by);
+            }
+            Self::Cleared { txn } => {
+                buf.put_u8(5);
+                put_txn(&mut buf, *txn);
             }
             Self::Floor { mark } => {
                 buf.put_u8(1);
@@ -198,13 +188,15 @@ impl<C: CoordinatorState> Record<C> {
                 if !is_set(&participants) {
                     return Err(WireError::Malformed { field: "participants" });
                 }
-                let end = match cursor.u8()? {
-                    0 => End::Open(C::decode(&mut cursor)?),
-                    1 => End::Decided(cursor.outcome()?),
-                    2 => End::Ended(cursor.outcome()?),
+                let stage = match cursor.u8()? {
+                    0 => Stage::Open(C::decode(&mut cursor)?),
+                    1 => {
+                        let (outcome, missing) = (cursor.outcome()?, cursor.nodes()?.into_iter().collect());
+                        Stage::Decided { outcome, after: IoSeq::NONE, missing }
+                    }
                     kind => return Err(WireError::UnknownKind { kind }),
                 };
-                Self::Entry { txn, request, participants, end }
+                Self::Entry { txn, request, participants, stage }
             }
             1 => Self::Floor { mark: cursor.mark()? },
             2 => {
@@ -215,6 +207,11 @@ impl<C: CoordinatorState> Record<C> {
                 Self::Reserved { boot, first, count }
             }
             3 => Self::Closed { boot: cursor.u64()? },
+            4 => {
+                let (txn, node, taken, decided) = (cursor.txn()?, cursor.node()?, cursor.outcome()?, cursor.outcome()?);
+                Self::Reported { txn, report: Report { node, taken, decided, by: cursor.bytes()? } }
+            }
+            5 => Self::Cleared { txn: cursor.txn()? },
             kind => return Err(WireError::UnknownKind { kind }),
         };
         cursor.end()?;

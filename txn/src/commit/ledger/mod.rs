@@ -1,5 +1,5 @@
-//! The coordinator logic that three-phase commit, E3PC and Paxos Commit share: admission, remembered outcomes,
-//! acknowledgements and the low-water mark. Each protocol makes its own decisions.
+//! The coordinator logic that all protocols share: admission, remembered outcomes, acknowledgements and the low-water
+//! mark. Each protocol makes its own decisions.
 //!
 //! ```text
 //!             decided, told        all acknowledged        beyond `remembered_max`
@@ -7,12 +7,12 @@
 //! ```
 //!
 //! 1. A repeated request is answered but not executed again.
-//! 2. The mark passes a transaction only when its outcome is durable here and all participants have acknowledged it.
+//! 2. The mark passes a transaction only when its outcome is durable here and no acknowledgement is outstanding.
 //!    Other sites forget it below the mark, so this coordinator could not ask them after a crash.
 //! 3. At most `transactions_max` transactions are active, and at most `remembered_max` ended ones are kept.
 
+mod heuristic;
 mod log;
-#[cfg(feature = "paxos-commit")]
 mod reserved;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,6 +64,8 @@ pub(crate) struct Ledger<C> {
     unknown: Option<TxnId>,
     /// The number of such ids. They count towards the limit, because each may occupy a slot at another site.
     lost: usize,
+    /// Heuristic decisions that an operator has not cleared. They outlive their entries.
+    reports: BTreeMap<TxnId, Vec<Report>>,
     pub(crate) is_stopped: bool,
 }
 
@@ -75,14 +77,46 @@ struct Entry<C> {
     stage: Stage<C>,
     /// Whether a client waits for the answer.
     is_awaited: bool,
+    /// Whether the log has a record of it. Later states must then supersede that record.
+    is_logged: bool,
     since: Nanos,
 }
 
 #[derive(Clone, Debug)]
 enum Stage<C> {
     Open(C),
-    Decided { outcome: Outcome, after: IoSeq, missing: BTreeSet<NodeId> },
-    Ended { outcome: Outcome },
+    /// It has ended when no acknowledgement is `missing`. Announcements wait for the write `after`.
+    Decided {
+        outcome: Outcome,
+        after: IoSeq,
+        missing: BTreeSet<NodeId>,
+    },
+}
+
+impl<C> Stage<C> {
+    fn is_ended(&self) -> bool {
+        matches!(self, Self::Decided { missing, .. } if missing.is_empty())
+    }
+}
+
+/// A heuristic decision that the coordinator knows of. It is damage if `taken` differs from `decided`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Report {
+    /// Where it was made.
+    node: NodeId,
+    taken: Outcome,
+    decided: Outcome,
+    /// The operator and reason, if it was made here.
+    by: Bytes,
+}
+
+/// An outcome, and what the coordinator must do about it.
+pub(crate) struct Decision {
+    pub(crate) outcome: Outcome,
+    /// Whether it must be durable before it is announced.
+    pub(crate) force: bool,
+    /// The participants that must acknowledge it.
+    pub(crate) missing: BTreeSet<NodeId>,
 }
 
 /// What to do about a request.
@@ -105,6 +139,11 @@ impl<C: CoordinatorState> Ledger<C> {
     pub(crate) fn mark(&self) -> Mark {
         let known = Mark { incarnation: self.boot, seq: 1 }.max(self.floor);
         self.oldest().map_or(known, |txn| known.min(txn.mark()))
+    }
+
+    /// Whether the outcome of `txn` may have been evicted.
+    pub(crate) fn is_below_floor(&self, txn: TxnId) -> bool {
+        txn.mark() < self.floor
     }
 
     /// The oldest transaction that the mark must not pass.
@@ -152,10 +191,9 @@ impl<C: CoordinatorState> Ledger<C> {
                     None
                 }
                 Stage::Decided { outcome, after, .. } => Some((*outcome, *after)),
-                Stage::Ended { outcome } => Some((*outcome, IoSeq::NONE)),
             });
         }
-        if txn.mark() < self.floor {
+        if self.is_below_floor(txn) {
             return Err(CommitError::Forgotten);
         }
         limits.check(&request.branches)?;
@@ -175,6 +213,12 @@ impl<C: CoordinatorState> Ledger<C> {
         force: bool,
         out: &mut Effects<M>,
     ) -> IoSeq {
+        self.begin(now, request, txn_state);
+        self.write(request.txn, force, out)
+    }
+
+    /// Adds a new transaction for which a client waits, without logging it.
+    pub(crate) fn begin(&mut self, now: Nanos, request: &Request, txn_state: C) {
         let mut participants: Vec<NodeId> = request.branches.iter().map(|branch| branch.node).collect();
         participants.sort_unstable();
         let entry = Entry {
@@ -182,15 +226,21 @@ impl<C: CoordinatorState> Ledger<C> {
             participants,
             stage: Stage::Open(txn_state),
             is_awaited: true,
+            is_logged: false,
             since: now,
         };
         self.entries.insert(request.txn, entry);
         self.live.insert(request.txn);
-        self.write(request.txn, force, out)
+    }
+
+    /// Reports the outcome of a recovered transaction even if its client does not ask again.
+    pub(crate) fn await_outcome(&mut self, txn: TxnId) {
+        if let Some(entry) = self.entries.get_mut(&txn) {
+            entry.is_awaited = true;
+        }
     }
 
     /// Drops an undecided transaction that all other sites have finished and forgotten.
-    #[cfg(feature = "paxos-commit")]
     pub(crate) fn abandon<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
         if self.txn_state(txn).is_none() {
             return;
@@ -211,7 +261,6 @@ impl<C: CoordinatorState> Ledger<C> {
     }
 
     /// The protocol states of all undecided transactions.
-    #[cfg(any(feature = "three-phase", feature = "e3pc"))]
     pub(crate) fn txn_states(&self) -> impl Iterator<Item = &C> {
         self.entries.values().filter_map(|entry| match &entry.stage {
             Stage::Open(txn_state) => Some(txn_state),
@@ -234,7 +283,6 @@ impl<C: CoordinatorState> Ledger<C> {
         match &self.entries.get(&txn)?.stage {
             Stage::Open(_) => None,
             Stage::Decided { outcome, after, .. } => Some((*outcome, *after)),
-            Stage::Ended { outcome } => Some((*outcome, IoSeq::NONE)),
         }
     }
 
@@ -259,17 +307,45 @@ impl<C: CoordinatorState> Ledger<C> {
         tell: bool,
         out: &mut Effects<M>,
     ) {
-        let Some(entry) = self.entries.get_mut(&txn) else { return };
-        if !matches!(entry.stage, Stage::Open(_)) {
-            return;
+        let participants = self.participants(txn).to_vec();
+        let decision = Decision { outcome, force, missing: participants.iter().copied().collect() };
+        let Some(after) = self.conclude(now, txn, decision, out) else { return };
+        let mark = self.mark();
+        for node in participants {
+            if tell {
+                out.send(txn, Address::participant(node), Base::Decide { txn, mark, outcome }.into(), after);
+            }
+            if self.unacked_by_node.get(&node).is_some_and(|txns| txns.len().is_multiple_of(COLLECT_MAX)) {
+                self.collect_from(node, out);
+            }
         }
-        let participants = entry.participants.clone();
-        let missing = participants.iter().copied().collect();
+    }
+
+    /// Records the outcome of an undecided transaction and answers the client. Returns the write that announcements
+    /// must wait for.
+    pub(crate) fn conclude<M>(
+        &mut self,
+        now: Nanos,
+        txn: TxnId,
+        Decision { outcome, force, missing }: Decision,
+        out: &mut Effects<M>,
+    ) -> Option<IoSeq> {
+        let entry = self.entries.get_mut(&txn).filter(|entry| matches!(entry.stage, Stage::Open(_)))?;
+        for node in &missing {
+            self.unacked_by_node.entry(*node).or_default().insert(txn);
+        }
+        if missing.is_empty() {
+            self.live.remove(&txn);
+        }
         entry.stage = Stage::Decided { outcome, after: IoSeq::NONE, missing };
         entry.since = now;
         let is_awaited = std::mem::take(&mut entry.is_awaited);
-        let write = self.write(txn, force, out);
-        self.unsynced_outcomes.insert(txn, write);
+        let mut write = IoSeq::NONE;
+        // An unforced outcome can be presumed or asked for, so it is written only to supersede an earlier record.
+        if force || entry.is_logged {
+            write = self.write(txn, force, out);
+            self.unsynced_outcomes.insert(txn, write);
+        }
         let after = if force { write } else { IoSeq::NONE };
         #[cfg(feature = "mutants")]
         let after = if self.config.has(crate::commit::Mutant::DecisionBeforeDurable) { IoSeq::NONE } else { after };
@@ -280,21 +356,21 @@ impl<C: CoordinatorState> Ledger<C> {
             out.reply(txn, Ok(outcome), after);
         }
         self.timers.disarm(txn);
-        let mark = self.mark();
-        for node in participants {
-            if tell {
-                out.send(txn, Address::participant(node), Base::Decide { txn, mark, outcome }.into(), after);
-            }
-            let unacked_by_node = self.unacked_by_node.entry(node).or_default();
-            unacked_by_node.insert(txn);
-            if unacked_by_node.len().is_multiple_of(COLLECT_MAX) {
-                self.collect_from(node, out);
-            }
-        }
+        self.arm_collection(now);
+        Some(after)
+    }
+
+    /// Starts the timer for outstanding acknowledgements, unless it is running.
+    pub(crate) fn arm_collection(&mut self, now: Nanos) {
         let collection = self.collection();
-        if !self.timers.is_armed(collection) {
+        if !self.unacked_by_node.is_empty() && !self.timers.is_armed(collection) {
             self.timers.arm(collection, now.after(self.config.inquire));
         }
+    }
+
+    /// The outstanding acknowledgements.
+    pub(crate) fn unacked(&self) -> impl Iterator<Item = (NodeId, TxnId)> {
+        self.unacked_by_node.iter().flat_map(|(node, txns)| txns.iter().map(|txn| (*node, *txn)))
     }
 
     /// Adopts another site's decision, or reports a conflict.
@@ -320,8 +396,10 @@ impl<C: CoordinatorState> Ledger<C> {
     pub(crate) fn on_done<M>(&mut self, from: NodeId, txns: &[TxnId], out: &mut Effects<M>) {
         for txn in txns {
             let Some(entry) = self.entries.get_mut(txn) else { continue };
-            let Stage::Decided { outcome, missing, .. } = &mut entry.stage else { continue };
-            missing.remove(&from);
+            let Stage::Decided { missing, .. } = &mut entry.stage else { continue };
+            if !missing.remove(&from) {
+                continue;
+            }
             #[cfg(feature = "mutants")]
             if self.config.has(crate::commit::Mutant::ForgottenBeforeAcks) {
                 missing.clear();
@@ -330,15 +408,13 @@ impl<C: CoordinatorState> Ledger<C> {
                 });
                 self.unacked_by_node.retain(|node, unacked_by_node| *node == from || !unacked_by_node.is_empty());
             }
-            let (outcome, is_ended) = (*outcome, missing.is_empty());
             if let Some(unacked_by_node) = self.unacked_by_node.get_mut(&from) {
                 unacked_by_node.remove(txn);
                 if unacked_by_node.is_empty() {
                     self.unacked_by_node.remove(&from);
                 }
             }
-            if is_ended {
-                entry.stage = Stage::Ended { outcome };
+            if missing.is_empty() {
                 self.live.remove(txn);
                 self.write(*txn, false, out);
             }
@@ -356,10 +432,7 @@ impl<C: CoordinatorState> Ledger<C> {
         for node in nodes {
             self.collect_from(node, out);
         }
-        if !self.unacked_by_node.is_empty() {
-            let collection = self.collection();
-            self.timers.arm(collection, now.after(self.config.inquire));
-        }
+        self.arm_collection(now);
     }
 
     fn collect_from<M: From<Base>>(&mut self, node: NodeId, out: &mut Effects<M>) {
@@ -378,7 +451,7 @@ impl<C: CoordinatorState> Ledger<C> {
     /// Forgets the oldest ended transactions beyond the limit; the mark follows.
     fn evict(&mut self) {
         while self.entries.len() > self.config.limits.remembered_max {
-            let Some((txn, Entry { stage: Stage::Ended { .. }, .. })) = self.entries.first_key_value() else { return };
+            let Some((txn, _)) = self.entries.first_key_value().filter(|(_, e)| e.stage.is_ended()) else { return };
             if self.unsynced_outcomes.contains_key(txn) || self.unknown.is_some_and(|unknown| unknown < *txn) {
                 return;
             }
@@ -407,9 +480,8 @@ impl<C: CoordinatorState> Ledger<C> {
                 }
                 Stage::Decided { outcome, missing, .. } => {
                     let waits_for = missing.iter().map(|node| Address::participant(*node)).collect();
-                    (Phase::Deciding, Some(*outcome), waits_for)
+                    (if missing.is_empty() { Phase::Finished } else { Phase::Deciding }, Some(*outcome), waits_for)
                 }
-                Stage::Ended { outcome } => (Phase::Finished, Some(*outcome), Vec::new()),
             };
             TxnView {
                 txn: *txn,
@@ -421,7 +493,9 @@ impl<C: CoordinatorState> Ledger<C> {
                 since: entry.since,
             }
         };
-        self.entries.iter().map(view).collect()
+        let mut views = self.entries.iter().map(view).collect();
+        self.show_reports(&mut views);
+        views
     }
 
     /// Hashes all state that affects future behaviour.
@@ -433,10 +507,12 @@ impl<C: CoordinatorState> Ledger<C> {
         digest_journal(&self.journal, to);
         self.timers.digest(to);
         to.ordered(self.unsynced_outcomes.keys(), |to, txn| to.txn(*txn));
+        self.digest_reports(to);
         to.ordered(&self.entries, |to, (txn, entry)| {
             to.txn(*txn);
             to.u64(entry.request as u64);
             to.bool(entry.is_awaited);
+            to.bool(entry.is_logged);
             to.unordered(&entry.participants, |to, node| to.node(*node));
             match &entry.stage {
                 Stage::Open(txn_state) => {
@@ -448,10 +524,6 @@ impl<C: CoordinatorState> Ledger<C> {
                     to.outcome(Some(*outcome));
                     digest_write(&self.journal, *after, to);
                     to.unordered(missing, |to, node| to.node(*node));
-                }
-                Stage::Ended { outcome } => {
-                    to.u64(2);
-                    to.outcome(Some(*outcome));
                 }
             }
         });
@@ -470,11 +542,10 @@ impl<C: CoordinatorState> Ledger<C> {
             assert!(is_set(&entry.participants), "participants are a set: {txn:?}");
             let is_open = matches!(entry.stage, Stage::Open(_));
             assert_eq!(is_open, self.timers.is_armed(*txn), "what is undecided has a timer: {txn:?}");
-            let is_live = !matches!(entry.stage, Stage::Ended { .. });
+            let is_live = !entry.stage.is_ended();
             assert_eq!(is_live, self.live.contains(txn), "live transactions are indexed: {txn:?}");
             live += usize::from(is_live);
             let Stage::Decided { missing, .. } = &entry.stage else { continue };
-            assert!(!missing.is_empty(), "fully acknowledged but not ended: {txn:?}");
             for node in missing {
                 let is_known =
                     self.unacked_by_node.get(node).is_some_and(|unacked_by_node| unacked_by_node.contains(txn));

@@ -28,7 +28,8 @@ impl<C: CoordinatorState> Ledger<C> {
         if self.entries.contains_key(&txn) {
             return;
         }
-        let entry = Entry { request: 0, participants, stage: Stage::Open(txn_state), is_awaited: false, since: now };
+        let stage = Stage::Open(txn_state);
+        let entry = Entry { request: 0, participants, stage, is_awaited: false, is_logged: false, since: now };
         self.entries.insert(txn, entry);
         self.live.insert(txn);
         self.write(txn, false, out);

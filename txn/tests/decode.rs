@@ -18,9 +18,9 @@ use std::cell::Cell;
 use bytes::Bytes;
 use triune_sim::Rng;
 use triune_transport::NodeId;
-use triune_txn::commit::{Frame, Mark, Outcome, Presumption, Protocol, TxnId, Vote, Wire};
+use triune_txn::commit::{Base, Frame, Mark, Outcome, Presumption, Protocol, TxnId, Vote, Wire};
 use triune_txn::driver::KvWork;
-use triune_txn::e3pc::E3pc;
+use triune_txn::e3pc::{self, E3pc};
 use triune_txn::paxos_commit::PaxosCommit;
 use triune_txn::three_phase::ThreePhase;
 use triune_txn::two_phase::{Answer, Mode, Msg, TwoPhase};
@@ -102,6 +102,20 @@ fn garbage_is_refused_or_read_within_the_cap_by_every_protocol() {
     for _ in 0..ROUNDS {
         let bytes = Bytes::from(garbage(&mut rng));
         let _ = within_cap(&bytes, KvWork::decode);
+    }
+}
+
+#[test]
+fn the_densest_lists_are_read_within_the_cap() {
+    let txn = TxnId::new(NodeId(1), 0, 0);
+    // Just past a power of two, where a vector that doubles wastes most.
+    let work = (0..1_025).fold(KvWork::new(), |work, _| work.delete(""));
+    assert_eq!(within_cap(&work.to_bytes(), KvWork::decode), Ok(work));
+    let collect = Base::Collect { mark: txn.mark(), outcomes: vec![(txn, Outcome::Abort); 1_025] };
+    let participants = (1..=1_025).map(NodeId).collect();
+    for msg in [collect, Base::Prepare { txn, mark: txn.mark(), participants, body: Bytes::new() }].map(e3pc::Msg::Base)
+    {
+        assert_eq!(within_cap(&msg.to_bytes(), e3pc::Msg::decode), Ok(msg));
     }
 }
 

@@ -15,11 +15,11 @@
 //! [`COLLECT_MAX`] are outstanding at one participant. As in Gray and Lamport's count, a transaction therefore needs no
 //! acknowledgement of its own.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use triune_transport::NodeId;
 
-use super::codec::{Cursor, put_bytes, put_list, put_mark, put_nodes, put_outcome, put_txn};
-use super::{Digest, Mark, Outcome, TxnId, WireError};
+use super::codec::Fields;
+use super::{Mark, Outcome, TxnId, WireError};
 
 /// Outcomes in one `Collect`.
 pub(crate) const COLLECT_MAX: usize = 256;
@@ -76,98 +76,42 @@ impl Base {
         }
     }
 
-    /// Appends kind and fields.
-    pub(crate) fn encode(&self, buf: &mut BytesMut) {
+    pub(crate) fn to_fields(&self) -> Fields {
         match self {
             Self::Prepare { txn, mark, participants, body } => {
-                buf.put_u8(PREPARE);
-                put_txn(buf, *txn);
-                put_mark(buf, *mark);
-                put_nodes(buf, participants);
-                put_bytes(buf, body);
+                let fields = Fields::about(PREPARE, *txn).with_mark(*mark).with_participants(participants);
+                Fields { body: body.clone(), ..fields }
             }
-            Self::Decide { txn, mark, outcome } => {
-                buf.put_u8(DECIDE);
-                put_txn(buf, *txn);
-                put_mark(buf, *mark);
-                put_outcome(buf, *outcome);
-            }
+            Self::Refused { txn } => Fields::about(REFUSED, *txn),
+            Self::Decide { txn, mark, outcome } => Fields::about(DECIDE, *txn).with_mark(*mark).with_outcome(*outcome),
             Self::Collect { mark, outcomes } => {
-                buf.put_u8(COLLECT);
-                put_mark(buf, *mark);
-                put_list(buf, outcomes, |buf, (txn, outcome)| {
-                    put_txn(buf, *txn);
-                    put_outcome(buf, *outcome);
-                });
+                let fields = Fields::new(COLLECT).with_mark(*mark).with_txns(outcomes.iter().map(|(txn, _)| *txn));
+                Fields { commits: outcomes.iter().map(|(_, outcome)| *outcome == Outcome::Commit).collect(), ..fields }
             }
-            Self::Done { txns } => {
-                buf.put_u8(DONE);
-                put_list(buf, txns, |buf, txn| put_txn(buf, *txn));
-            }
-            Self::Refused { txn } => put_about(buf, REFUSED, *txn),
-            Self::Inquire { txn } => put_about(buf, INQUIRE, *txn),
-            Self::Forgotten { txn } => put_about(buf, FORGOTTEN, *txn),
+            Self::Done { txns } => Fields::new(DONE).with_txns(txns.iter().copied()),
+            Self::Inquire { txn } => Fields::about(INQUIRE, *txn),
+            Self::Forgotten { txn } => Fields::about(FORGOTTEN, *txn),
         }
     }
 
-    /// Reads the fields of `kind`; `None` when the kind is the protocol's own.
-    pub(crate) fn decode(kind: u8, cursor: &mut Cursor) -> Result<Option<Self>, WireError> {
-        let base = match kind {
-            PREPARE => {
-                let (txn, mark) = (cursor.txn()?, cursor.mark()?);
-                let participants = cursor.nodes()?;
-                if !is_set(&participants) {
-                    return Err(WireError::Malformed { field: "participants" });
-                }
-                Self::Prepare { txn, mark, participants, body: cursor.bytes()? }
-            }
-            REFUSED => Self::Refused { txn: cursor.txn()? },
-            DECIDE => Self::Decide { txn: cursor.txn()?, mark: cursor.mark()?, outcome: cursor.outcome()? },
+    pub(crate) fn from_fields(f: Fields) -> Result<Self, WireError> {
+        Ok(match f.kind {
+            PREPARE => Self::Prepare { txn: f.txn()?, mark: f.mark()?, participants: f.participants()?, body: f.body },
+            REFUSED => Self::Refused { txn: f.txn()? },
+            DECIDE => Self::Decide { txn: f.txn()?, mark: f.mark()?, outcome: f.outcome()? },
             COLLECT => {
-                let mark = cursor.mark()?;
-                let outcomes = cursor.list(25, |cursor| Ok((cursor.txn()?, cursor.outcome()?)))?;
-                Self::Collect { mark, outcomes }
+                let (mark, txns) = (f.mark()?, f.txns()?);
+                if txns.len() != f.commits.len() {
+                    return Err(WireError::Malformed { field: "outcomes" });
+                }
+                let outcomes = f.commits.into_iter().map(Outcome::commit_if);
+                Self::Collect { mark, outcomes: txns.into_iter().zip(outcomes).collect() }
             }
-            DONE => Self::Done { txns: cursor.list(24, Cursor::txn)? },
-            INQUIRE => Self::Inquire { txn: cursor.txn()? },
-            FORGOTTEN => Self::Forgotten { txn: cursor.txn()? },
-            _ => return Ok(None),
-        };
-        Ok(Some(base))
-    }
-
-    /// Hashes the message for exhaustive search, treating participants as interchangeable.
-    pub(crate) fn digest(&self, to: &mut Digest<'_>) {
-        match self {
-            Self::Prepare { txn, mark, participants, body } => {
-                to.u64(u64::from(PREPARE));
-                to.txn(*txn);
-                to.mark(*mark);
-                to.unordered(participants, |to, node| to.node(*node));
-                to.bytes(body);
-            }
-            Self::Decide { txn, mark, outcome } => {
-                to.u64(u64::from(DECIDE));
-                to.txn(*txn);
-                to.mark(*mark);
-                to.outcome(Some(*outcome));
-            }
-            Self::Collect { mark, outcomes } => {
-                to.u64(u64::from(COLLECT));
-                to.mark(*mark);
-                to.unordered(outcomes, |to, (txn, outcome)| {
-                    to.txn(*txn);
-                    to.outcome(Some(*outcome));
-                });
-            }
-            Self::Done { txns } => {
-                to.u64(u64::from(DONE));
-                to.unordered(txns, |to, txn| to.txn(*txn));
-            }
-            Self::Refused { txn } => digest_about(to, REFUSED, *txn),
-            Self::Inquire { txn } => digest_about(to, INQUIRE, *txn),
-            Self::Forgotten { txn } => digest_about(to, FORGOTTEN, *txn),
-        }
+            DONE => Self::Done { txns: f.txns()? },
+            INQUIRE => Self::Inquire { txn: f.txn()? },
+            FORGOTTEN => Self::Forgotten { txn: f.txn()? },
+            kind => return Err(WireError::UnknownKind { kind }),
+        })
     }
 }
 
@@ -176,22 +120,12 @@ pub(crate) fn is_set(nodes: &[NodeId]) -> bool {
     !nodes.is_empty() && nodes.windows(2).all(|pair| matches!(pair, [a, b] if a < b))
 }
 
-fn put_about(buf: &mut BytesMut, kind: u8, txn: TxnId) {
-    buf.put_u8(kind);
-    put_txn(buf, txn);
-}
-
-fn digest_about(to: &mut Digest<'_>, kind: u8, txn: TxnId) {
-    to.u64(u64::from(kind));
-    to.txn(txn);
-}
-
-const PREPARE: u8 = 0;
-const REFUSED: u8 = 1;
-const DECIDE: u8 = 2;
-const COLLECT: u8 = 3;
-const DONE: u8 = 4;
-const INQUIRE: u8 = 5;
-const FORGOTTEN: u8 = 6;
+const PREPARE: u32 = 0;
+const REFUSED: u32 = 1;
+const DECIDE: u32 = 2;
+const COLLECT: u32 = 3;
+const DONE: u32 = 4;
+const INQUIRE: u32 = 5;
+const FORGOTTEN: u32 = 6;
 /// The kinds of a protocol's own messages begin here.
-pub(crate) const OWN_KINDS: u8 = 16;
+pub(crate) const OWN_KINDS: u32 = 16;

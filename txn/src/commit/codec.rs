@@ -1,17 +1,18 @@
-//! Little-endian encoding, and a cursor that checks every length against the remaining input.
+//! Messages and log records as Protocol Buffers. All share one schema, [`Fields`]; the kind says which fields count.
 //!
-//! Decoding allocates at most a small multiple of the input size. A list's count is checked before allocating, and
-//! payloads share the frame's memory.
+//! Decoding allocates at most a small multiple of the input size. Payloads share the frame's memory, and lists are
+//! packed numbers, because an empty element of a repeated message takes two bytes on the wire and dozens in memory.
 
 use std::fmt;
 use std::hash::Hash;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
+use prost::Message;
 use triune_transport::NodeId;
 
-use super::{Address, Digest, Mark, Outcome, Role, TxnId};
+use super::{Mark, Outcome, TxnId};
 
-/// A message or log record as bytes.
+/// A message as bytes.
 pub trait Wire: Sized + Clone + fmt::Debug + Eq + Ord + Hash {
     /// Appends the encoding to `buf`.
     fn encode(&self, buf: &mut BytesMut);
@@ -28,12 +29,6 @@ pub trait Wire: Sized + Clone + fmt::Debug + Eq + Ord + Hash {
         self.encode(&mut buf);
         buf.freeze()
     }
-
-    /// Hashes the message for exhaustive search. The default hashes the encoding. Override it if the message names
-    /// nodes and the search treats participants as interchangeable.
-    fn digest(&self, to: &mut Digest) {
-        to.bytes(&self.to_bytes());
-    }
 }
 
 /// Malformed bytes from a peer or a log.
@@ -44,228 +39,204 @@ pub enum WireError {
     /// The bytes end before the message does.
     #[error("message truncated")]
     Truncated,
-    /// Extra bytes follow the message.
-    #[error("{bytes} trailing bytes after the message")]
-    Trailing { bytes: usize },
     /// A field has an invalid value.
     #[error("malformed {field}")]
     Malformed { field: &'static str },
     /// Made by a newer version.
     #[error("unknown message kind {kind}")]
-    UnknownKind { kind: u8 },
+    UnknownKind { kind: u32 },
     /// The frame version is not supported.
     #[error("unsupported frame version {found}")]
     Version { found: u8 },
 }
 
-/// Reads fields from the front of a buffer.
-#[derive(Clone, Debug)]
-pub struct Cursor(Bytes);
+impl WireError {
+    /// The bytes are not a valid Protocol Buffers message.
+    pub(crate) const ENCODING: Self = Self::Malformed { field: "encoding" };
+}
 
-impl Cursor {
-    /// A cursor at the start of `bytes`.
-    pub const fn new(bytes: Bytes) -> Self {
-        Self(bytes)
+/// A message or log record. Nodes have a fixed width, so that the exhaustive search can rename them in the bytes.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Fields {
+    #[prost(message, optional, tag = 1)]
+    pub(crate) txn: Option<IdFields>,
+    #[prost(message, optional, tag = 2)]
+    pub(crate) mark: Option<IdFields>,
+    #[prost(fixed64, tag = 3)]
+    pub(crate) node: u64,
+    #[prost(fixed64, repeated, tag = 4)]
+    pub(crate) participants: Vec<u64>,
+    /// Some of the participants, such as those that have voted.
+    #[prost(fixed64, repeated, tag = 5)]
+    pub(crate) subset: Vec<u64>,
+    #[prost(bool, optional, tag = 6)]
+    pub(crate) is_commit: Option<bool>,
+    /// Work, redo data or an audit note.
+    #[prost(bytes = "bytes", tag = 7)]
+    pub(crate) body: Bytes,
+    /// A vote, or a site's state, as the protocol numbers it.
+    #[prost(uint32, tag = 8)]
+    pub(crate) state: u32,
+    /// The boolean of a kind that has one.
+    #[prost(bool, tag = 9)]
+    pub(crate) flag: bool,
+    /// A batch of transactions, as three numbers each.
+    #[prost(fixed64, repeated, tag = 10)]
+    pub(crate) txns: Vec<u64>,
+    /// Whether each transaction of the batch is committed.
+    #[prost(bool, repeated, tag = 11)]
+    pub(crate) commits: Vec<bool>,
+
+    // Two-phase commit.
+    #[prost(uint32, tag = 12)]
+    pub(crate) presumption: u32,
+    #[prost(bool, tag = 13)]
+    pub(crate) read_only: bool,
+    #[prost(bool, tag = 14)]
+    pub(crate) cooperative: bool,
+    #[prost(bool, tag = 15)]
+    pub(crate) decides: bool,
+
+    // Three-phase commit and E3PC.
+    #[prost(uint32, tag = 16)]
+    pub(crate) rank: u32,
+    #[prost(uint32, tag = 17)]
+    pub(crate) attempt: u32,
+    #[prost(uint32, tag = 18)]
+    pub(crate) last_attempt: u32,
+    #[prost(uint32, tag = 19)]
+    pub(crate) last_elected: u32,
+    /// The role at `node`.
+    #[prost(uint32, tag = 20)]
+    pub(crate) role: u32,
+
+    // Paxos Commit.
+    #[prost(message, optional, tag = 21)]
+    pub(crate) ballot: Option<IdFields>,
+    #[prost(message, optional, tag = 22)]
+    pub(crate) promised: Option<IdFields>,
+    #[prost(message, optional, tag = 23)]
+    pub(crate) accepted: Option<IdFields>,
+
+    // The coordinator's log.
+    #[prost(fixed64, tag = 24)]
+    pub(crate) request_hash: u64,
+    #[prost(fixed64, tag = 25)]
+    pub(crate) count: u64,
+
+    /// Always written, and last, so that no prefix of a message is a message.
+    #[prost(uint32, required, tag = 31)]
+    pub(crate) kind: u32,
+}
+
+/// A number within one boot of a node: a transaction id, a ballot, or without the node a low-water mark.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct IdFields {
+    #[prost(fixed64, tag = 1)]
+    pub(crate) node: u64,
+    #[prost(uint64, tag = 2)]
+    pub(crate) boot: u64,
+    #[prost(uint64, tag = 3)]
+    pub(crate) number: u64,
+}
+
+impl Fields {
+    pub(crate) fn new(kind: u32) -> Self {
+        Self { kind, ..Self::default() }
     }
 
-    /// Checks that nothing is left.
-    ///
-    /// # Errors
-    /// [`WireError::Trailing`] otherwise.
-    pub fn end(self) -> Result<(), WireError> {
-        if self.0.is_empty() { Ok(()) } else { Err(WireError::Trailing { bytes: self.0.len() }) }
+    pub(crate) fn about(kind: u32, txn: TxnId) -> Self {
+        let txn = IdFields { node: txn.coordinator.0, boot: txn.incarnation, number: txn.seq };
+        Self { txn: Some(txn), ..Self::new(kind) }
     }
 
-    /// One byte.
-    ///
-    /// # Errors
-    /// [`WireError::Truncated`].
-    pub fn u8(&mut self) -> Result<u8, WireError> {
-        self.0.try_get_u8().map_err(|_| WireError::Truncated)
+    pub(crate) fn with_mark(self, mark: Mark) -> Self {
+        Self { mark: Some(IdFields { node: 0, boot: mark.incarnation, number: mark.seq }), ..self }
     }
 
-    /// A 16-bit number.
-    ///
-    /// # Errors
-    /// [`WireError::Truncated`].
-    pub fn u16(&mut self) -> Result<u16, WireError> {
-        self.0.try_get_u16_le().map_err(|_| WireError::Truncated)
+    pub(crate) fn with_participants(self, nodes: &[NodeId]) -> Self {
+        Self { participants: nodes.iter().map(|node| node.0).collect(), ..self }
     }
 
-    /// A 32-bit number.
-    ///
-    /// # Errors
-    /// [`WireError::Truncated`].
-    pub fn u32(&mut self) -> Result<u32, WireError> {
-        self.0.try_get_u32_le().map_err(|_| WireError::Truncated)
+    pub(crate) fn with_subset<'a>(self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Self {
+        Self { subset: nodes.into_iter().map(|node| node.0).collect(), ..self }
     }
 
-    /// A 64-bit number.
-    ///
-    /// # Errors
-    /// [`WireError::Truncated`].
-    pub fn u64(&mut self) -> Result<u64, WireError> {
-        self.0.try_get_u64_le().map_err(|_| WireError::Truncated)
+    pub(crate) fn with_outcome(self, outcome: impl Into<Option<Outcome>>) -> Self {
+        Self { is_commit: outcome.into().map(|outcome| outcome == Outcome::Commit), ..self }
     }
 
-    /// A byte that is 0 or 1.
-    ///
-    /// # Errors
-    /// [`WireError::Malformed`] for any other.
-    pub fn bool(&mut self, field: &'static str) -> Result<bool, WireError> {
-        match self.u8()? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => Err(WireError::Malformed { field }),
-        }
+    pub(crate) fn with_txns(self, txns: impl Iterator<Item = TxnId>) -> Self {
+        Self { txns: txns.flat_map(|txn| [txn.coordinator.0, txn.incarnation, txn.seq]).collect(), ..self }
     }
 
-    /// A string of bytes with a 32-bit length before it.
-    ///
-    /// # Errors
-    /// [`WireError::Truncated`].
-    pub fn bytes(&mut self) -> Result<Bytes, WireError> {
-        let len = self.u32()? as usize;
-        if len > self.0.len() {
-            return Err(WireError::Truncated);
-        }
-        Ok(self.0.split_to(len))
+    pub(crate) fn write(&self, buf: &mut BytesMut) {
+        self.encode(buf).expect("the buffer grows");
     }
 
-    /// A node, never 0.
-    ///
-    /// # Errors
-    /// [`WireError::Malformed`] for 0.
-    pub fn node(&mut self) -> Result<NodeId, WireError> {
-        match self.u64()? {
-            0 => Err(WireError::Malformed { field: "node" }),
-            n => Ok(NodeId(n)),
-        }
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        self.encode_to_vec().into()
     }
 
-    /// A list with a 16-bit count before it, each element at least `bytes_min` long.
-    ///
-    /// # Errors
-    /// [`WireError::Truncated`] if the input is too short for the count, or the error of `element`.
-    pub fn list<T>(
-        &mut self,
-        bytes_min: usize,
-        mut element: impl FnMut(&mut Self) -> Result<T, WireError>,
-    ) -> Result<Vec<T>, WireError> {
-        let count = usize::from(self.u16()?);
-        if count * bytes_min.max(1) > self.0.len() {
-            return Err(WireError::Truncated);
-        }
-        // The input's length bounds the count. Growing by doubling could take twice the memory.
-        let mut list = Vec::with_capacity(count);
-        for _ in 0..count {
-            list.push(element(self)?);
-        }
-        Ok(list)
+    /// Accepts only what [`Fields::write`] writes. Protocol Buffers alone would skip a damaged field as unknown, and
+    /// give a missing one its default.
+    pub(crate) fn read(bytes: Bytes) -> Result<Self, WireError> {
+        Self::decode(bytes.clone()).ok().filter(|fields| fields.encode_to_vec() == bytes).ok_or(WireError::ENCODING)
     }
 
-    /// A list of nodes.
-    ///
-    /// # Errors
-    /// As [`Cursor::list`].
-    pub fn nodes(&mut self) -> Result<Vec<NodeId>, WireError> {
-        self.list(8, Self::node)
+    pub(crate) fn txn(&self) -> Result<TxnId, WireError> {
+        let id = self.txn.ok_or(WireError::Malformed { field: "txn" })?;
+        Ok(TxnId::new(node_id(id.node)?, id.boot, id.number))
     }
 
-    /// A transaction id.
-    ///
-    /// # Errors
-    /// If the input is truncated or malformed.
-    pub fn txn(&mut self) -> Result<TxnId, WireError> {
-        Ok(TxnId { coordinator: self.node()?, incarnation: self.u64()?, seq: self.u64()? })
+    pub(crate) fn mark(&self) -> Result<Mark, WireError> {
+        let id = self.mark.ok_or(WireError::Malformed { field: "mark" })?;
+        Ok(Mark { incarnation: id.boot, seq: id.number })
     }
 
-    /// A low-water mark.
-    ///
-    /// # Errors
-    /// If the input is truncated or malformed.
-    pub fn mark(&mut self) -> Result<Mark, WireError> {
-        Ok(Mark { incarnation: self.u64()?, seq: self.u64()? })
+    pub(crate) fn node(&self) -> Result<NodeId, WireError> {
+        node_id(self.node)
     }
 
-    /// An address.
-    ///
-    /// # Errors
-    /// If the input is truncated or malformed.
-    pub fn address(&mut self) -> Result<Address, WireError> {
-        let role = Role::from_u8(self.u8()?).ok_or(WireError::Malformed { field: "role" })?;
-        Ok(Address { node: self.node()?, role })
+    /// The participants as a strictly ascending list, which is not empty.
+    pub(crate) fn participants(&self) -> Result<Vec<NodeId>, WireError> {
+        let nodes = self.participants_if_known()?;
+        if nodes.is_empty() { Err(WireError::Malformed { field: "participants" }) } else { Ok(nodes) }
     }
 
-    /// An outcome.
-    ///
-    /// # Errors
-    /// If the input is truncated or malformed.
-    pub fn outcome(&mut self) -> Result<Outcome, WireError> {
-        Ok(if self.bool("outcome")? { Outcome::Commit } else { Outcome::Abort })
+    /// The participants as a strictly ascending list, which may be empty.
+    pub(crate) fn participants_if_known(&self) -> Result<Vec<NodeId>, WireError> {
+        node_set(&self.participants)
     }
 
-    /// An optional value, preceded by a presence byte.
-    ///
-    /// # Errors
-    /// If the presence byte is invalid, or `element` fails.
-    pub fn option<T>(
-        &mut self,
-        element: impl FnOnce(&mut Self) -> Result<T, WireError>,
-    ) -> Result<Option<T>, WireError> {
-        if self.bool("presence")? { element(self).map(Some) } else { Ok(None) }
+    pub(crate) fn subset<T: FromIterator<NodeId>>(&self) -> Result<T, WireError> {
+        node_set(&self.subset)
+    }
+
+    pub(crate) fn outcome(&self) -> Result<Outcome, WireError> {
+        self.is_commit.map(Outcome::commit_if).ok_or(WireError::Malformed { field: "outcome" })
+    }
+
+    pub(crate) fn txns(&self) -> Result<Vec<TxnId>, WireError> {
+        let (txns, []) = self.txns.as_chunks::<3>() else { return Err(WireError::Malformed { field: "txns" }) };
+        txns.iter().map(|&[node, boot, seq]| Ok(TxnId::new(node_id(node)?, boot, seq))).collect()
     }
 }
 
-/// Appends a string of bytes with its length; at most 4 GiB, which every limit is far below.
-pub fn put_bytes(buf: &mut BytesMut, bytes: &[u8]) {
-    debug_assert!(u32::try_from(bytes.len()).is_ok(), "limits are checked before anything is encoded");
-    buf.put_u32_le(bytes.len() as u32);
-    buf.put_slice(bytes);
+/// Finds the variant with this number.
+pub(crate) fn variant<T: Copy>(by_number: &[T], number: u32, field: &'static str) -> Result<T, WireError> {
+    by_number.get(number as usize).copied().ok_or(WireError::Malformed { field })
 }
 
-/// Appends a list with its count; at most 65,535 elements, which every limit is far below.
-pub fn put_list<T>(buf: &mut BytesMut, list: &[T], mut element: impl FnMut(&mut BytesMut, &T)) {
-    debug_assert!(u16::try_from(list.len()).is_ok(), "limits are checked before anything is encoded");
-    buf.put_u16_le(list.len() as u16);
-    list.iter().for_each(|one| element(buf, one));
+const fn node_id(number: u64) -> Result<NodeId, WireError> {
+    if number == 0 { Err(WireError::Malformed { field: "node" }) } else { Ok(NodeId(number)) }
 }
 
-/// Appends a list of nodes.
-pub fn put_nodes(buf: &mut BytesMut, nodes: &[NodeId]) {
-    put_list(buf, nodes, |buf, node| buf.put_u64_le(node.0));
-}
-
-/// Appends a transaction id.
-pub fn put_txn(buf: &mut BytesMut, txn: TxnId) {
-    buf.put_u64_le(txn.coordinator.0);
-    buf.put_u64_le(txn.incarnation);
-    buf.put_u64_le(txn.seq);
-}
-
-/// Appends a low-water mark.
-pub fn put_mark(buf: &mut BytesMut, mark: Mark) {
-    buf.put_u64_le(mark.incarnation);
-    buf.put_u64_le(mark.seq);
-}
-
-/// Appends an address.
-pub fn put_address(buf: &mut BytesMut, address: Address) {
-    buf.put_u8(address.role as u8);
-    buf.put_u64_le(address.node.0);
-}
-
-/// Appends an outcome.
-pub fn put_outcome(buf: &mut BytesMut, outcome: Outcome) {
-    buf.put_u8(u8::from(outcome == Outcome::Commit));
-}
-
-/// Appends an optional value, preceded by a presence byte.
-pub fn put_option<T>(buf: &mut BytesMut, option: Option<T>, element: impl FnOnce(&mut BytesMut, T)) {
-    buf.put_u8(u8::from(option.is_some()));
-    if let Some(one) = option {
-        element(buf, one);
+fn node_set<T: FromIterator<NodeId>>(numbers: &[u64]) -> Result<T, WireError> {
+    if !numbers.is_sorted_by(|a, b| a < b) {
+        return Err(WireError::Malformed { field: "nodes" });
     }
+    numbers.iter().copied().map(node_id).collect()
 }
 
 #[cfg(test)]
@@ -274,29 +245,26 @@ mod tests {
 
     #[test]
     fn a_count_larger_than_the_input_allocates_nothing() {
-        let mut cursor = Cursor::new(Bytes::from_static(&[0xff, 0xff, 1, 2, 3]));
-        assert_eq!(cursor.nodes(), Err(WireError::Truncated));
-        let mut cursor = Cursor::new(Bytes::from_static(&[0xff, 0xff, 0xff, 0xff, 1]));
-        assert_eq!(cursor.bytes(), Err(WireError::Truncated));
+        for key in [4 << 3 | 2, 7 << 3 | 2] {
+            let bytes = Bytes::from(vec![key, 0xff, 0xff, 0xff, 0xff, 0x0f, 1]);
+            assert_eq!(Fields::read(bytes), Err(WireError::ENCODING));
+        }
     }
 
     #[test]
     fn fields_come_back_as_they_went() {
-        let mut buf = BytesMut::new();
-        let txn = TxnId::new(NodeId(7), 2, 9);
-        put_txn(&mut buf, txn);
-        put_mark(&mut buf, txn.mark());
-        put_address(&mut buf, Address::acceptor(NodeId(3)));
-        put_nodes(&mut buf, &[NodeId(1), NodeId(2)]);
-        put_option(&mut buf, Some(Outcome::Commit), put_outcome);
-        put_bytes(&mut buf, b"body");
-        let mut cursor = Cursor::new(buf.freeze());
-        assert_eq!(cursor.txn(), Ok(txn));
-        assert_eq!(cursor.mark(), Ok(txn.mark()));
-        assert_eq!(cursor.address(), Ok(Address::acceptor(NodeId(3))));
-        assert_eq!(cursor.nodes(), Ok(vec![NodeId(1), NodeId(2)]));
-        assert_eq!(cursor.option(Cursor::outcome), Ok(Some(Outcome::Commit)));
-        assert_eq!(cursor.bytes().unwrap(), "body");
-        assert_eq!(cursor.end(), Ok(()));
+        let (txn, nodes) = (TxnId::new(NodeId(7), 2, 9), vec![NodeId(1), NodeId(2)]);
+        let fields = Fields::about(0, txn).with_mark(txn.mark()).with_participants(&nodes).with_outcome(Outcome::Abort);
+        let fields = Fields::read(fields.with_txns([txn, txn].into_iter()).to_bytes()).unwrap();
+        assert_eq!((fields.txn(), fields.mark()), (Ok(txn), Ok(txn.mark())));
+        assert_eq!((fields.participants(), fields.outcome()), (Ok(nodes), Ok(Outcome::Abort)));
+        assert_eq!(fields.txns(), Ok(vec![txn, txn]));
+    }
+
+    #[test]
+    fn a_missing_or_invalid_field_is_an_error() {
+        let fields = Fields { participants: vec![2, 1], subset: vec![0], txns: vec![1, 1], ..Fields::new(0) };
+        assert!(fields.txn().is_err() && fields.mark().is_err() && fields.node().is_err() && fields.outcome().is_err());
+        assert!(fields.participants().is_err() && fields.subset::<Vec<_>>().is_err() && fields.txns().is_err());
     }
 }

@@ -74,18 +74,6 @@ pub enum Presumption {
     Commit = 2,
 }
 
-impl Presumption {
-    /// The presumption with this number.
-    pub const fn from_u8(n: u8) -> Option<Self> {
-        match n {
-            0 => Some(Self::Nothing),
-            1 => Some(Self::Abort),
-            2 => Some(Self::Commit),
-            _ => None,
-        }
-    }
-}
-
 /// Variants and shortcuts of two-phase commit. Each is the coordinator's choice, and travels with the transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TwoPhaseOptions {
@@ -128,7 +116,7 @@ impl Default for PaxosOptions {
     }
 }
 
-/// Bound of [`Limits::participants_max`]: lists are counted in 16 bits and searched linearly.
+/// Bound of [`Limits::participants_max`]: lists are searched linearly.
 const PARTICIPANTS_BOUND: usize = 1_024;
 /// Bound of [`Limits::request_bytes_max`]: well below a transport's frame.
 const REQUEST_BYTES_BOUND: usize = 64 << 20;

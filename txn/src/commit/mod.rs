@@ -12,8 +12,8 @@
 //! ```
 //!
 //! **To add a protocol:**
-//! 1. Write a module with one file per role, each starting with its state table. Add a `Msg` that implements [`Wire`]
-//!    with [`codec`], and an enum of the roles that implements [`Protocol`].
+//! 1. Write a module with one file per role, each starting with its state table. Add a `Msg` that implements [`Wire`],
+//!    and an enum of the roles that implements [`Protocol`].
 //! 2. Build the participant on `Cohort` and the coordinator on `Ledger`. They keep one small state and one timer per
 //!    [`TxnId`], and write the log through a [`Journal`], which numbers writes and says when a checkpoint is due.
 //! 3. Set `after` to the journal's [`IoSeq`] on every effect that must wait for a write.
@@ -32,7 +32,7 @@
 
 mod address;
 mod base;
-pub mod codec;
+pub(crate) mod codec;
 pub(crate) mod cohort;
 mod config;
 mod digest;
@@ -52,7 +52,7 @@ mod mutants;
 
 pub use address::{Address, Mark, Role, TxnId};
 pub use base::Base;
-pub(crate) use base::{OWN_KINDS, is_set};
+pub(crate) use base::OWN_KINDS;
 pub use codec::{Wire, WireError};
 pub use config::{Config, Heuristic, Limits, PaxosOptions, Presumption, TwoPhaseOptions};
 pub use digest::Digest;

@@ -14,6 +14,12 @@ pub enum Outcome {
     Commit,
 }
 
+impl Outcome {
+    pub(crate) const fn commit_if(is_commit: bool) -> Self {
+        if is_commit { Self::Commit } else { Self::Abort }
+    }
+}
+
 /// What a participant promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Vote {

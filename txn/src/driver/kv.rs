@@ -13,11 +13,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
+use prost::Message;
 use triune_storage::{OrderedStore, StoreBatch, StoreError, Table};
 
 use super::resource::{Promise, Resource, ResourceError};
-use crate::commit::codec::{Cursor, put_bytes, put_list, put_option};
 use crate::commit::{Redo, TxnId, Wire, WireError};
 
 /// An update or a precondition.
@@ -87,49 +87,61 @@ impl KvWork {
     }
 }
 
+/// The number of operations, and then each as a length-delimited message. A repeated field would not bound the memory:
+/// its elements can be empty.
 impl Wire for KvWork {
     fn encode(&self, buf: &mut BytesMut) {
-        put_list(buf, &self.ops, |buf, op| match op {
-            KvOp::Put { key, value } => {
-                buf.put_u8(1);
-                put_bytes(buf, key);
-                put_bytes(buf, value);
-            }
-            KvOp::Delete { key } => {
-                buf.put_u8(2);
-                put_bytes(buf, key);
-            }
-            KvOp::Expect { key, value } => {
-                buf.put_u8(3);
-                put_bytes(buf, key);
-                put_option(buf, value.as_ref(), |buf, value| put_bytes(buf, value));
-            }
-            KvOp::Add { key, delta, min } => {
-                buf.put_u8(4);
-                put_bytes(buf, key);
-                buf.put_i64_le(*delta);
-                buf.put_i64_le(*min);
-            }
-        });
+        prost::encode_length_delimiter(self.ops.len(), buf).expect("the buffer grows");
+        for op in &self.ops {
+            let of = |kind| OpFields { kind, key: op.key().clone(), ..OpFields::default() };
+            let fields = match op {
+                KvOp::Put { value, .. } => OpFields { value: Some(value.clone()), ..of(1) },
+                KvOp::Delete { .. } => of(2),
+                KvOp::Expect { value, .. } => OpFields { value: value.clone(), ..of(3) },
+                KvOp::Add { delta, min, .. } => OpFields { delta: *delta, min: *min, ..of(4) },
+            };
+            fields.encode_length_delimited(buf).expect("the buffer grows");
+        }
     }
 
-    fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let mut cursor = Cursor::new(bytes);
-        let ops = cursor.list(5, |c| {
-            let kind = c.u8()?;
-            let key = c.bytes()?;
-            Ok(match kind {
-                1 => KvOp::Put { key, value: c.bytes()? },
+    fn decode(mut bytes: Bytes) -> Result<Self, WireError> {
+        let count = prost::decode_length_delimiter(&mut bytes).map_err(|_| WireError::ENCODING)?;
+        if count > bytes.len() / OP_BYTES_MIN {
+            return Err(WireError::Truncated);
+        }
+        let mut ops = Vec::with_capacity(count);
+        for _ in 0..count {
+            let OpFields { kind, key, value, delta, min } =
+                OpFields::decode_length_delimited(&mut bytes).map_err(|_| WireError::ENCODING)?;
+            ops.push(match kind {
+                1 => KvOp::Put { key, value: value.ok_or(WireError::Malformed { field: "value" })? },
                 2 => KvOp::Delete { key },
-                3 => KvOp::Expect { key, value: c.option(Cursor::bytes)? },
-                4 => KvOp::Add { key, delta: c.u64()?.cast_signed(), min: c.u64()?.cast_signed() },
+                3 => KvOp::Expect { key, value },
+                4 => KvOp::Add { key, delta, min },
                 kind => return Err(WireError::UnknownKind { kind }),
-            })
-        })?;
-        cursor.end()?;
-        Ok(Self { ops })
+            });
+        }
+        if bytes.is_empty() { Ok(Self { ops }) } else { Err(WireError::ENCODING) }
     }
 }
+
+/// A [`KvOp`] as Protocol Buffers.
+#[derive(Message)]
+struct OpFields {
+    #[prost(uint32, required, tag = 1)]
+    kind: u32,
+    #[prost(bytes = "bytes", required, tag = 2)]
+    key: Bytes,
+    #[prost(bytes = "bytes", optional, tag = 3)]
+    value: Option<Bytes>,
+    #[prost(sint64, tag = 4)]
+    delta: i64,
+    #[prost(sint64, tag = 5)]
+    min: i64,
+}
+
+/// The length and the two required fields of an operation.
+const OP_BYTES_MIN: usize = 5;
 
 /// Values a transaction writes; `None` deletes.
 type Writes = BTreeMap<Bytes, Option<Bytes>>;
@@ -315,24 +327,28 @@ impl Resource for KvStore {
     }
 }
 
-/// Encodes each locked key and its new value, if any.
+/// Encodes one operation for each locked key: its write, or a condition if it was only read.
 fn encode_redo(keys: &[Bytes], writes: &Writes) -> Redo {
-    let mut buf = BytesMut::new();
-    put_list(&mut buf, keys, |buf, key| {
-        put_bytes(buf, key);
-        put_option(buf, writes.get(key), |buf, value| {
-            put_option(buf, value.as_ref(), |buf, value| put_bytes(buf, value));
-        });
-    });
-    buf.freeze()
+    let op = |key: Bytes| match writes.get(&key).cloned() {
+        Some(Some(value)) => KvOp::Put { key, value },
+        Some(None) => KvOp::Delete { key },
+        None => KvOp::Expect { key, value: None },
+    };
+    KvWork { ops: keys.iter().cloned().map(op).collect() }.to_bytes()
 }
 
 fn decode_redo(redo: Redo) -> Result<(Vec<Bytes>, Writes), WireError> {
-    let mut cursor = Cursor::new(redo);
-    let list = cursor.list(5, |c| Ok((c.bytes()?, c.option(|c| c.option(Cursor::bytes))?)))?;
-    cursor.end()?;
-    let keys = list.iter().map(|(key, _)| key.clone()).collect();
-    Ok((keys, list.into_iter().filter_map(|(key, write)| Some((key, write?))).collect()))
+    let KvWork { ops } = KvWork::decode(redo)?;
+    let (keys, mut writes) = (ops.iter().map(|op| op.key().clone()).collect(), Writes::new());
+    for op in ops {
+        match op {
+            KvOp::Put { key, value } => drop(writes.insert(key, Some(value))),
+            KvOp::Delete { key } => drop(writes.insert(key, None)),
+            KvOp::Expect { .. } => {}
+            KvOp::Add { .. } => return Err(WireError::Malformed { field: "redo" }),
+        }
+    }
+    Ok((keys, writes))
 }
 
 fn number(value: &Bytes) -> Option<i64> {

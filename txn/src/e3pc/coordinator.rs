@@ -22,13 +22,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use triune_transport::{Nanos, NodeId};
 
 use super::message::{Msg, State};
 use super::recovery::{self, Sites};
 use super::site::{FIRST, Site};
-use crate::commit::codec::Cursor;
+use crate::commit::codec::Fields;
 use crate::commit::ledger::{Admission, CoordinatorState, Ledger};
 use crate::commit::{
     Address, Base, Branch, Config, Digest, Effects, Input, IoSeq, Journal, Mark, Outcome, Phase, RecoverError,
@@ -325,12 +324,12 @@ impl Sites for Coordinator {
 }
 
 impl CoordinatorState for OpenTxn {
-    fn encode(&self, buf: &mut BytesMut) {
-        self.site.encode(buf);
+    fn encode(&self, record: Fields) -> Fields {
+        self.site.encode(record)
     }
 
-    fn decode(cursor: &mut Cursor) -> Result<Self, WireError> {
-        Ok(Self { site: Site::decode(cursor)?, voting: None })
+    fn decode(record: &Fields) -> Result<Self, WireError> {
+        Ok(Self { site: Site::decode(record)?, voting: None })
     }
 
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {

@@ -1,9 +1,9 @@
 //! The messages of E3PC.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
-use crate::commit::codec::{Cursor, put_mark, put_txn};
-use crate::commit::{Base, Digest, Mark, OWN_KINDS, TxnId, Wire, WireError};
+use crate::commit::codec::{Fields, variant};
+use crate::commit::{Base, Mark, OWN_KINDS, TxnId, Wire, WireError};
 
 /// The number of an attempt to decide. The coordinator starts with 1, and a recovering site picks a higher number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -22,17 +22,8 @@ pub enum State {
 }
 
 impl State {
-    pub(super) const fn from_u8(n: u8) -> Option<Self> {
-        match n {
-            0 => Some(Self::Wait),
-            1 => Some(Self::PreCommit),
-            2 => Some(Self::PreAbort),
-            _ => None,
-        }
-    }
-
-    pub(super) fn decode(cursor: &mut Cursor) -> Result<Self, WireError> {
-        Self::from_u8(cursor.u8()?).ok_or(WireError::Malformed { field: "state" })
+    pub(super) fn decode(f: &Fields) -> Result<Self, WireError> {
+        variant(&[Self::Wait, Self::PreCommit, Self::PreAbort], f.state, "state")
     }
 }
 
@@ -103,84 +94,42 @@ impl From<Base> for Msg {
 
 impl Wire for Msg {
     fn encode(&self, buf: &mut BytesMut) {
-        let head = |buf: &mut BytesMut, kind: u8, txn: TxnId| {
-            buf.put_u8(kind);
-            put_txn(buf, txn);
-        };
-        match self {
-            Self::Base(base) => base.encode(buf),
-            Self::Voted { txn } => head(buf, VOTED, *txn),
-            Self::Elect { txn, mark, attempt } => {
-                head(buf, ELECT, *txn);
-                put_mark(buf, *mark);
-                buf.put_u32_le(attempt.0);
-            }
+        let of = |kind, txn, attempt: Attempt| Fields { attempt: attempt.0, ..Fields::about(kind, txn) };
+        let fields = match *self {
+            Self::Base(ref base) => base.to_fields(),
+            Self::Voted { txn } => Fields::about(VOTED, txn),
+            Self::Elect { txn, mark, attempt } => of(ELECT, txn, attempt).with_mark(mark),
             Self::Report { txn, attempt, state, last_attempt } => {
-                head(buf, REPORT, *txn);
-                buf.put_u32_le(attempt.0);
-                buf.put_u8(*state as u8);
-                buf.put_u32_le(last_attempt.0);
+                Fields { state: state as u32, last_attempt: last_attempt.0, ..of(REPORT, txn, attempt) }
             }
             Self::Outdated { txn, attempt, last_elected } => {
-                head(buf, OUTDATED, *txn);
-                buf.put_u32_le(attempt.0);
-                buf.put_u32_le(last_elected.0);
+                Fields { last_elected: last_elected.0, ..of(OUTDATED, txn, attempt) }
             }
-            Self::Move { txn, attempt, state } => {
-                head(buf, MOVE, *txn);
-                buf.put_u32_le(attempt.0);
-                buf.put_u8(*state as u8);
-            }
-            Self::Moved { txn, attempt } => {
-                head(buf, MOVED, *txn);
-                buf.put_u32_le(attempt.0);
-            }
-        }
+            Self::Move { txn, attempt, state } => Fields { state: state as u32, ..of(MOVE, txn, attempt) },
+            Self::Moved { txn, attempt } => of(MOVED, txn, attempt),
+        };
+        fields.write(buf);
     }
 
     fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let mut cursor = Cursor::new(bytes);
-        let kind = cursor.u8()?;
-        if let Some(base) = Base::decode(kind, &mut cursor)? {
-            cursor.end()?;
-            return Ok(Self::Base(base));
-        }
-        let c = &mut cursor;
-        let txn = c.txn()?;
-        let msg = match kind {
-            VOTED => Self::Voted { txn },
-            ELECT => Self::Elect { txn, mark: c.mark()?, attempt: Attempt(c.u32()?) },
-            REPORT => {
-                let (attempt, state) = (Attempt(c.u32()?), State::decode(c)?);
-                Self::Report { txn, attempt, state, last_attempt: Attempt(c.u32()?) }
-            }
-            OUTDATED => Self::Outdated { txn, attempt: Attempt(c.u32()?), last_elected: Attempt(c.u32()?) },
-            MOVE => match (Attempt(c.u32()?), State::decode(c)?) {
-                (_, State::Wait) => return Err(WireError::Malformed { field: "state" }),
-                (attempt, state) => Self::Move { txn, attempt, state },
-            },
-            MOVED => Self::Moved { txn, attempt: Attempt(c.u32()?) },
-            kind => return Err(WireError::UnknownKind { kind }),
-        };
-        cursor.end()?;
-        Ok(msg)
-    }
-
-    fn digest(&self, to: &mut Digest) {
-        match self {
-            Self::Base(base) => base.digest(to),
-            // The other messages name only the coordinator's node.
-            _ => {
-                to.u64(u64::from(OWN_KINDS));
-                to.bytes(&self.to_bytes());
-            }
-        }
+        let f = Fields::read(bytes)?;
+        let (attempt, state) = (Attempt(f.attempt), State::decode(&f)?);
+        Ok(match f.kind {
+            VOTED => Self::Voted { txn: f.txn()? },
+            ELECT => Self::Elect { txn: f.txn()?, mark: f.mark()?, attempt },
+            REPORT => Self::Report { txn: f.txn()?, attempt, state, last_attempt: Attempt(f.last_attempt) },
+            OUTDATED => Self::Outdated { txn: f.txn()?, attempt, last_elected: Attempt(f.last_elected) },
+            MOVE if state == State::Wait => return Err(WireError::Malformed { field: "state" }),
+            MOVE => Self::Move { txn: f.txn()?, attempt, state },
+            MOVED => Self::Moved { txn: f.txn()?, attempt },
+            _ => Self::Base(Base::from_fields(f)?),
+        })
     }
 }
 
-const VOTED: u8 = OWN_KINDS;
-const ELECT: u8 = OWN_KINDS + 1;
-const REPORT: u8 = OWN_KINDS + 2;
-const OUTDATED: u8 = OWN_KINDS + 3;
-const MOVE: u8 = OWN_KINDS + 4;
-const MOVED: u8 = OWN_KINDS + 5;
+const VOTED: u32 = OWN_KINDS;
+const ELECT: u32 = OWN_KINDS + 1;
+const REPORT: u32 = OWN_KINDS + 2;
+const OUTDATED: u32 = OWN_KINDS + 3;
+const MOVE: u32 = OWN_KINDS + 4;
+const MOVED: u32 = OWN_KINDS + 5;

@@ -20,17 +20,16 @@
 
 use std::sync::Arc;
 
-use bytes::{BufMut, BytesMut};
 use triune_transport::{Nanos, NodeId};
 
 use super::message::{Msg, State};
 use super::recovery::{self, Sites};
 use super::site::Site;
-use crate::commit::codec::{Cursor, put_nodes};
+use crate::commit::codec::Fields;
 use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Mark, Outcome, Phase, RecoverError,
-    Recovered, Role, TxnId, Urgency, View, WireError, is_set,
+    Recovered, Role, TxnId, Urgency, View, WireError,
 };
 
 /// The participant's machine.
@@ -292,21 +291,12 @@ impl BranchState for Promise {
         (Base::Refused { txn }.into(), Urgency::Forced)
     }
 
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_u8(1);
-        put_nodes(buf, &self.participants);
-        self.site.encode(buf);
+    fn encode(&self, record: Fields) -> Fields {
+        self.site.encode(record.with_participants(&self.participants))
     }
 
-    fn decode(cursor: &mut Cursor) -> Result<Self, WireError> {
-        if cursor.u8()? != 1 {
-            return Err(WireError::Malformed { field: "promise" });
-        }
-        let participants = cursor.nodes()?;
-        if !is_set(&participants) {
-            return Err(WireError::Malformed { field: "participants" });
-        }
-        Ok(Self { participants, site: Site::decode(cursor)?, has_asked: false })
+    fn decode(record: &Fields) -> Result<Self, WireError> {
+        Ok(Self { participants: record.participants()?, site: Site::decode(record)?, has_asked: false })
     }
 
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {

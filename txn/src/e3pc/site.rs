@@ -21,11 +21,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{BufMut, BytesMut};
-
 use super::message::{Attempt, State};
-use crate::commit::codec::{Cursor, put_address};
-use crate::commit::{Address, Digest, IoSeq, Journal, Outcome, WireError};
+use crate::commit::codec::{Fields, variant};
+use crate::commit::{Address, Digest, IoSeq, Journal, Outcome, Role, WireError};
 
 /// The coordinator's attempt.
 pub(super) const FIRST: Attempt = Attempt(1);
@@ -210,16 +208,16 @@ impl Site {
         self.lead.as_ref().is_none_or(|lead| lead.is_refused || self.heard > lead.attempt)
     }
 
-    pub(super) fn encode(&self, buf: &mut BytesMut) {
-        buf.put_u32_le(self.last_elected.0);
-        put_address(buf, self.elected);
-        buf.put_u32_le(self.last_attempt.0);
-        buf.put_u8(self.state as u8);
+    pub(super) fn encode(&self, record: Fields) -> Fields {
+        let (node, role) = (self.elected.node.0, self.elected.role as u32);
+        let (last_elected, last_attempt) = (self.last_elected.0, self.last_attempt.0);
+        Fields { last_elected, node, role, last_attempt, state: self.state as u32, ..record }
     }
 
-    pub(super) fn decode(cursor: &mut Cursor) -> Result<Self, WireError> {
-        let (last_elected, elected) = (Attempt(cursor.u32()?), cursor.address()?);
-        let (last_attempt, state) = (Attempt(cursor.u32()?), State::decode(cursor)?);
+    pub(super) fn decode(record: &Fields) -> Result<Self, WireError> {
+        let elected = Address { node: record.node()?, role: variant(&Role::ALL, record.role, "role")? };
+        let (last_elected, last_attempt) = (Attempt(record.last_elected), Attempt(record.last_attempt));
+        let state = State::decode(record)?;
         if last_attempt > last_elected || (last_attempt == NEVER) != (state == State::Wait) {
             return Err(WireError::Malformed { field: "attempt" });
         }

@@ -24,11 +24,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
-use super::message::{Ballot, Msg, accepted, digest_accepted, put_accepted, set};
-use crate::commit::codec::{Cursor, put_mark, put_nodes, put_option, put_txn};
+use super::message::{Ballot, Msg, accepted, digest_accepted, with_accepted};
+use crate::commit::codec::Fields;
 use crate::commit::cohort::{digest_journal, digest_write};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Limits, Mark, Marks, Outcome, Phase,
@@ -354,28 +354,25 @@ impl Acceptor {
     }
 
     fn replay(&mut self, now: Nanos, record: Bytes) -> Result<(), WireError> {
-        let mut cursor = Cursor::new(record);
-        match cursor.u8()? {
+        let f = Fields::read(record)?;
+        match f.kind {
             0 => {
-                let (txn, mark) = (cursor.txn()?, cursor.mark()?);
-                self.raise_mark(txn.coordinator, mark);
+                let txn = f.txn()?;
+                self.raise_mark(txn.coordinator, f.mark()?);
                 let entry = Entry {
-                    participants: set(&mut cursor)?,
-                    promised: Ballot::decode(&mut cursor)?,
-                    prepared: set(&mut cursor)?.into_iter().collect(),
-                    accepted: cursor.option(accepted)?,
+                    participants: f.participants_if_known()?,
+                    promised: Ballot::decode(f.promised)?,
+                    prepared: f.subset()?,
+                    accepted: accepted(&f)?,
                     after: IoSeq::NONE,
                     since: now,
                 };
                 self.insert(txn, entry);
             }
-            1 => {
-                let (node, mark) = (cursor.node()?, cursor.mark()?);
-                self.raise_mark(node, mark);
-            }
+            1 => self.raise_mark(f.node()?, f.mark()?),
             kind => return Err(WireError::UnknownKind { kind }),
         }
-        cursor.end()
+        Ok(())
     }
 }
 
@@ -387,16 +384,9 @@ impl Entry {
 
     /// Includes the mark, so that recovery does not restore dropped entries.
     fn record(&self, txn: TxnId, mark: Mark) -> Bytes {
-        let mut buf = BytesMut::with_capacity(144);
-        buf.put_u8(0);
-        put_txn(&mut buf, txn);
-        put_mark(&mut buf, mark);
-        put_nodes(&mut buf, &self.participants);
-        self.promised.encode(&mut buf);
-        let prepared: Vec<NodeId> = self.prepared.iter().copied().collect();
-        put_nodes(&mut buf, &prepared);
-        put_option(&mut buf, self.accepted, put_accepted);
-        buf.freeze()
+        let fields = Fields { promised: self.promised.encode(), ..Fields::about(0, txn).with_mark(mark) };
+        with_accepted(fields.with_participants(&self.participants).with_subset(&self.prepared), self.accepted)
+            .to_bytes()
     }
 }
 
@@ -410,9 +400,5 @@ fn is_of(ballot: Ballot, from: Address) -> bool {
 }
 
 fn mark_record(node: NodeId, mark: Mark) -> Bytes {
-    let mut buf = BytesMut::with_capacity(32);
-    buf.put_u8(1);
-    buf.put_u64_le(node.0);
-    put_mark(&mut buf, mark);
-    buf.freeze()
+    Fields { node: node.0, ..Fields::new(1).with_mark(mark) }.to_bytes()
 }

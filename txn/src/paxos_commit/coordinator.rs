@@ -28,11 +28,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use triune_transport::{Nanos, NodeId};
 
 use super::message::Msg;
-use crate::commit::codec::Cursor;
+use crate::commit::codec::Fields;
 use crate::commit::cohort::digest_write;
 use crate::commit::ledger::{Admission, CoordinatorState, Ledger};
 use crate::commit::{
@@ -386,9 +385,11 @@ impl Coordinator {
 }
 
 impl CoordinatorState for Voting {
-    fn encode(&self, _: &mut BytesMut) {}
+    fn encode(&self, record: Fields) -> Fields {
+        record
+    }
 
-    fn decode(_: &mut Cursor) -> Result<Self, WireError> {
+    fn decode(_: &Fields) -> Result<Self, WireError> {
         Ok(Self::default())
     }
 

@@ -1,10 +1,10 @@
 //! The messages and ballots of Paxos Commit.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use triune_transport::NodeId;
 
-use crate::commit::codec::{Cursor, put_mark, put_nodes, put_option, put_outcome, put_txn};
-use crate::commit::{Base, Digest, Mark, OWN_KINDS, Outcome, TxnId, Wire, WireError, is_set};
+use crate::commit::codec::{Fields, IdFields};
+use crate::commit::{Base, Digest, Mark, OWN_KINDS, Outcome, TxnId, Wire, WireError};
 
 /// The number of a ballot. Ballot 0 is the participants' own; the others belong to one boot of one leader.
 ///
@@ -28,14 +28,14 @@ impl Ballot {
         self.round > promised.round || self == promised
     }
 
-    pub(super) fn encode(self, buf: &mut BytesMut) {
-        buf.put_u32_le(self.round);
-        buf.put_u64_le(self.leader.0);
-        buf.put_u64_le(self.boot);
+    pub(super) fn encode(self) -> Option<IdFields> {
+        Some(IdFields { node: self.leader.0, boot: self.boot, number: self.round.into() })
     }
 
-    pub(super) fn decode(cursor: &mut Cursor) -> Result<Self, WireError> {
-        let ballot = Self { round: cursor.u32()?, leader: NodeId(cursor.u64()?), boot: cursor.u64()? };
+    pub(super) fn decode(id: Option<IdFields>) -> Result<Self, WireError> {
+        let read =
+            |id: IdFields| Some(Self { round: id.number.try_into().ok()?, leader: NodeId(id.node), boot: id.boot });
+        let ballot = id.and_then(read).ok_or(WireError::Malformed { field: "ballot" })?;
         if (ballot.round == 0) != (ballot == Self::ZERO) || (ballot.leader.0 == 0) != (ballot.round == 0) {
             return Err(WireError::Malformed { field: "ballot" });
         }
@@ -146,138 +146,57 @@ impl From<Base> for Msg {
 
 impl Wire for Msg {
     fn encode(&self, buf: &mut BytesMut) {
-        match self {
-            Self::Base(base) => base.encode(buf),
+        let of = |kind, txn: &TxnId, ballot: &Ballot| Fields { ballot: ballot.encode(), ..Fields::about(kind, *txn) };
+        let fields = match self {
+            Self::Base(base) => base.to_fields(),
             Self::Prepared { txn, mark, participants } => {
-                put_head(buf, PREPARED, *txn);
-                put_mark(buf, *mark);
-                put_nodes(buf, participants);
+                Fields::about(PREPARED, *txn).with_mark(*mark).with_participants(participants)
             }
-            Self::Accepted { txn } => put_head(buf, ACCEPTED, *txn),
+            Self::Accepted { txn } => Fields::about(ACCEPTED, *txn),
             Self::Resolve { txn, mark, participants } => {
-                put_head(buf, RESOLVE, *txn);
-                put_mark(buf, *mark);
-                put_nodes(buf, participants);
+                Fields::about(RESOLVE, *txn).with_mark(*mark).with_participants(participants)
             }
             Self::Resolved { txn, outcome, participants } => {
-                put_head(buf, RESOLVED, *txn);
-                put_outcome(buf, *outcome);
-                put_nodes(buf, participants);
+                Fields::about(RESOLVED, *txn).with_outcome(*outcome).with_participants(participants)
             }
             Self::Phase1a { txn, mark, ballot, participants } => {
-                put_head(buf, PHASE_1A, *txn);
-                put_mark(buf, *mark);
-                ballot.encode(buf);
-                put_nodes(buf, participants);
+                of(PHASE_1A, txn, ballot).with_mark(*mark).with_participants(participants)
             }
-            Self::Phase1b { txn, ballot, participants, prepared, accepted } => {
-                put_head(buf, PHASE_1B, *txn);
-                ballot.encode(buf);
-                put_nodes(buf, participants);
-                put_nodes(buf, prepared);
-                put_option(buf, *accepted, put_accepted);
-            }
+            Self::Phase1b { txn, ballot, participants, prepared, accepted } => with_accepted(
+                of(PHASE_1B, txn, ballot).with_participants(participants).with_subset(prepared),
+                *accepted,
+            ),
             Self::Phase2a { txn, ballot, participants, outcome } => {
-                put_head(buf, PHASE_2A, *txn);
-                ballot.encode(buf);
-                put_nodes(buf, participants);
-                put_outcome(buf, *outcome);
+                of(PHASE_2A, txn, ballot).with_participants(participants).with_outcome(*outcome)
             }
-            Self::Phase2b { txn, ballot } => {
-                put_head(buf, PHASE_2B, *txn);
-                ballot.encode(buf);
-            }
+            Self::Phase2b { txn, ballot } => of(PHASE_2B, txn, ballot),
             Self::Preempted { txn, ballot, promised } => {
-                put_head(buf, PREEMPTED, *txn);
-                ballot.encode(buf);
-                promised.encode(buf);
+                Fields { promised: promised.encode(), ..of(PREEMPTED, txn, ballot) }
             }
-        }
+        };
+        fields.write(buf);
     }
 
     fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let mut cursor = Cursor::new(bytes);
-        let kind = cursor.u8()?;
-        if let Some(base) = Base::decode(kind, &mut cursor)? {
-            cursor.end()?;
-            return Ok(Self::Base(base));
+        let f = Fields::read(bytes)?;
+        if f.kind < OWN_KINDS {
+            return Base::from_fields(f).map(Self::Base);
         }
-        let c = &mut cursor;
-        let msg = match kind {
-            PREPARED => Self::Prepared { txn: c.txn()?, mark: c.mark()?, participants: known_set(c)? },
-            ACCEPTED => Self::Accepted { txn: c.txn()? },
-            RESOLVE => Self::Resolve { txn: c.txn()?, mark: c.mark()?, participants: set(c)? },
-            RESOLVED => Self::Resolved { txn: c.txn()?, outcome: c.outcome()?, participants: set(c)? },
-            PHASE_1A => {
-                let (txn, mark, ballot) = (c.txn()?, c.mark()?, Ballot::decode(c)?);
-                Self::Phase1a { txn, mark, ballot, participants: set(c)? }
-            }
+        let (txn, participants, ballot) = (f.txn()?, f.participants_if_known()?, Ballot::decode(f.ballot));
+        Ok(match f.kind {
+            PREPARED => Self::Prepared { txn, mark: f.mark()?, participants: f.participants()? },
+            ACCEPTED => Self::Accepted { txn },
+            RESOLVE => Self::Resolve { txn, mark: f.mark()?, participants },
+            RESOLVED => Self::Resolved { txn, outcome: f.outcome()?, participants },
+            PHASE_1A => Self::Phase1a { txn, mark: f.mark()?, ballot: ballot?, participants },
             PHASE_1B => {
-                let (txn, ballot) = (c.txn()?, Ballot::decode(c)?);
-                let (participants, prepared) = (set(c)?, set(c)?);
-                Self::Phase1b { txn, ballot, participants, prepared, accepted: c.option(accepted)? }
+                Self::Phase1b { txn, ballot: ballot?, participants, prepared: f.subset()?, accepted: accepted(&f)? }
             }
-            PHASE_2A => {
-                let (txn, ballot) = (c.txn()?, Ballot::decode(c)?);
-                Self::Phase2a { txn, ballot, participants: set(c)?, outcome: c.outcome()? }
-            }
-            PHASE_2B => Self::Phase2b { txn: c.txn()?, ballot: Ballot::decode(c)? },
-            PREEMPTED => Self::Preempted { txn: c.txn()?, ballot: Ballot::decode(c)?, promised: Ballot::decode(c)? },
+            PHASE_2A => Self::Phase2a { txn, ballot: ballot?, participants, outcome: f.outcome()? },
+            PHASE_2B => Self::Phase2b { txn, ballot: ballot? },
+            PREEMPTED => Self::Preempted { txn, ballot: ballot?, promised: Ballot::decode(f.promised)? },
             kind => return Err(WireError::UnknownKind { kind }),
-        };
-        cursor.end()?;
-        Ok(msg)
-    }
-
-    fn digest(&self, to: &mut Digest) {
-        let nodes = |to: &mut Digest<'_>, nodes: &[NodeId]| to.unordered(nodes, |to, node| to.node(*node));
-        match self {
-            Self::Base(base) => base.digest(to),
-            Self::Prepared { txn, mark, participants } => {
-                digest_head(to, PREPARED, *txn);
-                to.mark(*mark);
-                nodes(to, participants);
-            }
-            Self::Accepted { txn } => digest_head(to, ACCEPTED, *txn),
-            Self::Resolve { txn, mark, participants } => {
-                digest_head(to, RESOLVE, *txn);
-                to.mark(*mark);
-                nodes(to, participants);
-            }
-            Self::Resolved { txn, outcome, participants } => {
-                digest_head(to, RESOLVED, *txn);
-                to.outcome(Some(*outcome));
-                nodes(to, participants);
-            }
-            Self::Phase1a { txn, mark, ballot, participants } => {
-                digest_head(to, PHASE_1A, *txn);
-                to.mark(*mark);
-                ballot.digest(to);
-                nodes(to, participants);
-            }
-            Self::Phase1b { txn, ballot, participants, prepared, accepted } => {
-                digest_head(to, PHASE_1B, *txn);
-                ballot.digest(to);
-                nodes(to, participants);
-                nodes(to, prepared);
-                digest_accepted(*accepted, to);
-            }
-            Self::Phase2a { txn, ballot, participants, outcome } => {
-                digest_head(to, PHASE_2A, *txn);
-                ballot.digest(to);
-                nodes(to, participants);
-                to.outcome(Some(*outcome));
-            }
-            Self::Phase2b { txn, ballot } => {
-                digest_head(to, PHASE_2B, *txn);
-                ballot.digest(to);
-            }
-            Self::Preempted { txn, ballot, promised } => {
-                digest_head(to, PREEMPTED, *txn);
-                ballot.digest(to);
-                promised.digest(to);
-            }
-        }
+        })
     }
 }
 
@@ -286,43 +205,21 @@ pub(super) fn digest_accepted(accepted: Option<(Ballot, Outcome)>, to: &mut Dige
     accepted.unwrap_or((Ballot::ZERO, Outcome::Abort)).0.digest(to);
 }
 
-pub(super) fn put_accepted(buf: &mut BytesMut, (ballot, outcome): (Ballot, Outcome)) {
-    ballot.encode(buf);
-    put_outcome(buf, outcome);
+pub(super) fn with_accepted(fields: Fields, accepted: Option<(Ballot, Outcome)>) -> Fields {
+    let Some((ballot, outcome)) = accepted else { return fields };
+    Fields { accepted: ballot.encode(), ..fields.with_outcome(outcome) }
 }
 
-pub(super) fn accepted(cursor: &mut Cursor) -> Result<(Ballot, Outcome), WireError> {
-    Ok((Ballot::decode(cursor)?, cursor.outcome()?))
+pub(super) fn accepted(f: &Fields) -> Result<Option<(Ballot, Outcome)>, WireError> {
+    f.accepted.map(|id| Ok((Ballot::decode(Some(id))?, f.outcome()?))).transpose()
 }
 
-/// Reads a strictly ascending list of nodes, which may be empty.
-pub(super) fn set(cursor: &mut Cursor) -> Result<Vec<NodeId>, WireError> {
-    let nodes = cursor.nodes()?;
-    if nodes.is_empty() || is_set(&nodes) { Ok(nodes) } else { Err(WireError::Malformed { field: "nodes" }) }
-}
-
-/// Reads a strictly ascending, non-empty list of nodes.
-pub(super) fn known_set(cursor: &mut Cursor) -> Result<Vec<NodeId>, WireError> {
-    let nodes = cursor.nodes()?;
-    if is_set(&nodes) { Ok(nodes) } else { Err(WireError::Malformed { field: "nodes" }) }
-}
-
-fn put_head(buf: &mut BytesMut, kind: u8, txn: TxnId) {
-    buf.put_u8(kind);
-    put_txn(buf, txn);
-}
-
-fn digest_head(to: &mut Digest<'_>, kind: u8, txn: TxnId) {
-    to.u64(u64::from(kind));
-    to.txn(txn);
-}
-
-const PREPARED: u8 = OWN_KINDS;
-const ACCEPTED: u8 = OWN_KINDS + 1;
-const RESOLVE: u8 = OWN_KINDS + 2;
-const RESOLVED: u8 = OWN_KINDS + 3;
-const PHASE_1A: u8 = OWN_KINDS + 4;
-const PHASE_1B: u8 = OWN_KINDS + 5;
-const PHASE_2A: u8 = OWN_KINDS + 6;
-const PHASE_2B: u8 = OWN_KINDS + 7;
-const PREEMPTED: u8 = OWN_KINDS + 8;
+const PREPARED: u32 = OWN_KINDS;
+const ACCEPTED: u32 = OWN_KINDS + 1;
+const RESOLVE: u32 = OWN_KINDS + 2;
+const RESOLVED: u32 = OWN_KINDS + 3;
+const PHASE_1A: u32 = OWN_KINDS + 4;
+const PHASE_1B: u32 = OWN_KINDS + 5;
+const PHASE_2A: u32 = OWN_KINDS + 6;
+const PHASE_2B: u32 = OWN_KINDS + 7;
+const PREEMPTED: u32 = OWN_KINDS + 8;

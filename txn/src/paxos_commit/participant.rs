@@ -25,11 +25,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use triune_transport::{Nanos, NodeId};
 
-use super::message::{Msg, known_set};
-use crate::commit::codec::{Cursor, put_nodes};
+use super::message::Msg;
+use crate::commit::codec::Fields;
 use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult, digest_write};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
@@ -220,12 +219,12 @@ impl BranchState for Promise {
         (Base::Refused { txn }.into(), Urgency::Forced)
     }
 
-    fn encode(&self, buf: &mut BytesMut) {
-        put_nodes(buf, &self.participants);
+    fn encode(&self, record: Fields) -> Fields {
+        record.with_participants(&self.participants)
     }
 
-    fn decode(cursor: &mut Cursor) -> Result<Self, WireError> {
-        known_set(cursor).map(Self::new)
+    fn decode(record: &Fields) -> Result<Self, WireError> {
+        record.participants().map(Self::new)
     }
 
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {

@@ -20,11 +20,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use triune_transport::{Nanos, NodeId};
 
 use super::message::{Msg, Rank, State};
-use crate::commit::codec::Cursor;
+use crate::commit::codec::Fields;
 use crate::commit::cohort::digest_write;
 use crate::commit::ledger::{Admission, CoordinatorState, Ledger};
 use crate::commit::{
@@ -311,10 +310,12 @@ impl Undecided {
 }
 
 impl CoordinatorState for Undecided {
-    fn encode(&self, _: &mut BytesMut) {}
+    fn encode(&self, record: Fields) -> Fields {
+        record
+    }
 
     /// Used only by crash recovery.
-    fn decode(_: &mut Cursor) -> Result<Self, WireError> {
+    fn decode(_: &Fields) -> Result<Self, WireError> {
         Ok(Self { stage: Stage::Recovered { recovered_states: BTreeMap::new() }, attempts: 0, after: IoSeq::NONE })
     }
 
@@ -334,7 +335,7 @@ impl CoordinatorState for Undecided {
                 to.u64(2);
                 to.unordered(recovered_states, |to, (site, state)| {
                     to.address(*site);
-                    to.u64(u64::from(state.to_u8()));
+                    to.u64(*state as u64);
                 });
             }
         }

@@ -1,9 +1,9 @@
 //! The messages of three-phase commit.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
-use crate::commit::codec::{Cursor, put_txn};
-use crate::commit::{Base, Digest, OWN_KINDS, TxnId, Wire, WireError};
+use crate::commit::codec::{Fields, variant};
+use crate::commit::{Base, OWN_KINDS, TxnId, Wire, WireError};
 
 /// Identifies the leader: 0 is the coordinator, and k is the k-th participant in id order, wrapping around.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -85,12 +85,8 @@ impl Msg {
 }
 
 impl State {
-    pub(super) fn decode(cursor: &mut Cursor) -> Result<Self, WireError> {
-        Ok(if cursor.bool("state")? { Self::PreCommit } else { Self::Wait })
-    }
-
-    pub(super) fn to_u8(self) -> u8 {
-        u8::from(self == Self::PreCommit)
+    pub(super) fn decode(f: &Fields) -> Result<Self, WireError> {
+        variant(&[Self::Wait, Self::PreCommit], f.state, "state")
     }
 }
 
@@ -102,77 +98,43 @@ impl From<Base> for Msg {
 
 impl Wire for Msg {
     fn encode(&self, buf: &mut BytesMut) {
-        let ranked = |buf: &mut BytesMut, kind: u8, txn: TxnId, rank: Rank| {
-            buf.put_u8(kind);
-            put_txn(buf, txn);
-            buf.put_u32_le(rank.0);
-        };
-        match self {
-            Self::Base(base) => base.encode(buf),
-            Self::Voted { txn } => {
-                buf.put_u8(VOTED);
-                put_txn(buf, *txn);
-            }
-            Self::PreCommit { txn, rank } => ranked(buf, PRE_COMMIT, *txn, *rank),
-            Self::PreCommitted { txn, rank } => ranked(buf, PRE_COMMITTED, *txn, *rank),
-            Self::Elected { txn, rank } => ranked(buf, ELECTED, *txn, *rank),
-            Self::StateReq { txn, rank } => ranked(buf, STATE_REQ, *txn, *rank),
+        let fields = match *self {
+            Self::Base(ref base) => base.to_fields(),
+            Self::Voted { txn } => Fields::about(VOTED, txn),
+            Self::PreCommit { txn, rank } => Fields { rank: rank.0, ..Fields::about(PRE_COMMIT, txn) },
+            Self::PreCommitted { txn, rank } => Fields { rank: rank.0, ..Fields::about(PRE_COMMITTED, txn) },
+            Self::Elected { txn, rank } => Fields { rank: rank.0, ..Fields::about(ELECTED, txn) },
+            Self::StateReq { txn, rank } => Fields { rank: rank.0, ..Fields::about(STATE_REQ, txn) },
             Self::Report { txn, rank, state, has_crashed } => {
-                ranked(buf, REPORT, *txn, *rank);
-                buf.put_u8(state.to_u8());
-                buf.put_u8(u8::from(*has_crashed));
+                Fields { rank: rank.0, state: state as u32, flag: has_crashed, ..Fields::about(REPORT, txn) }
             }
             Self::Recovered { txn, state, asks } => {
-                buf.put_u8(RECOVERED);
-                put_txn(buf, *txn);
-                buf.put_u8(state.to_u8());
-                buf.put_u8(u8::from(*asks));
+                Fields { state: state as u32, flag: asks, ..Fields::about(RECOVERED, txn) }
             }
-        }
+        };
+        fields.write(buf);
     }
 
     fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let mut cursor = Cursor::new(bytes);
-        let kind = cursor.u8()?;
-        if let Some(base) = Base::decode(kind, &mut cursor)? {
-            cursor.end()?;
-            return Ok(Self::Base(base));
-        }
-        let c = &mut cursor;
-        let txn = c.txn()?;
-        let msg = match kind {
-            VOTED => Self::Voted { txn },
-            PRE_COMMIT => Self::PreCommit { txn, rank: Rank(c.u32()?) },
-            PRE_COMMITTED => Self::PreCommitted { txn, rank: Rank(c.u32()?) },
-            ELECTED => Self::Elected { txn, rank: Rank(c.u32()?) },
-            STATE_REQ => Self::StateReq { txn, rank: Rank(c.u32()?) },
-            REPORT => {
-                let (rank, state) = (Rank(c.u32()?), State::decode(c)?);
-                Self::Report { txn, rank, state, has_crashed: c.bool("has_crashed")? }
-            }
-            RECOVERED => Self::Recovered { txn, state: State::decode(c)?, asks: c.bool("asks")? },
-            kind => return Err(WireError::UnknownKind { kind }),
-        };
-        cursor.end()?;
-        Ok(msg)
-    }
-
-    fn digest(&self, to: &mut Digest) {
-        match self {
-            Self::Base(base) => base.digest(to),
-            // The other messages name only the coordinator's node.
-            _ => {
-                to.u64(u64::from(OWN_KINDS));
-                to.bytes(&self.to_bytes());
-            }
-        }
+        let f = Fields::read(bytes)?;
+        let rank = Rank(f.rank);
+        Ok(match f.kind {
+            VOTED => Self::Voted { txn: f.txn()? },
+            PRE_COMMIT => Self::PreCommit { txn: f.txn()?, rank },
+            PRE_COMMITTED => Self::PreCommitted { txn: f.txn()?, rank },
+            ELECTED => Self::Elected { txn: f.txn()?, rank },
+            STATE_REQ => Self::StateReq { txn: f.txn()?, rank },
+            REPORT => Self::Report { txn: f.txn()?, rank, state: State::decode(&f)?, has_crashed: f.flag },
+            RECOVERED => Self::Recovered { txn: f.txn()?, state: State::decode(&f)?, asks: f.flag },
+            _ => Self::Base(Base::from_fields(f)?),
+        })
     }
 }
 
-const VOTED: u8 = OWN_KINDS;
-const PRE_COMMIT: u8 = OWN_KINDS + 1;
-const PRE_COMMITTED: u8 = OWN_KINDS + 2;
-const ELECTED: u8 = OWN_KINDS + 3;
-const STATE_REQ: u8 = OWN_KINDS + 4;
-const REPORT: u8 = OWN_KINDS + 5;
-const RECOVERED: u8 = OWN_KINDS + 6;
+const VOTED: u32 = OWN_KINDS;
+const PRE_COMMIT: u32 = OWN_KINDS + 1;
+const PRE_COMMITTED: u32 = OWN_KINDS + 2;
+const ELECTED: u32 = OWN_KINDS + 3;
+const STATE_REQ: u32 = OWN_KINDS + 4;
+const REPORT: u32 = OWN_KINDS + 5;
+const RECOVERED: u32 = OWN_KINDS + 6;

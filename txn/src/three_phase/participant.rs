@@ -21,16 +21,15 @@
 
 use std::sync::Arc;
 
-use bytes::{BufMut, BytesMut};
 use triune_transport::{Nanos, NodeId};
 
 use super::message::{Msg, Rank, State};
 use super::termination::{Lead, Rule, Stage, Termination, leader_of};
-use crate::commit::codec::{Cursor, put_nodes};
+use crate::commit::codec::Fields;
 use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
 use crate::commit::{
     Address, Base, Config, Digest, Effects, Event, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
-    Role, TxnId, Urgency, View, WireError, is_set,
+    Role, TxnId, Urgency, View, WireError,
 };
 
 /// The participant's machine.
@@ -490,20 +489,17 @@ impl BranchState for Promise {
         (Base::Refused { txn }.into(), Urgency::Forced)
     }
 
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_u64_le(self.coordinator.0);
-        buf.put_u64_le(self.me.0);
-        put_nodes(buf, &self.participants);
-        buf.put_u8(self.termination.state.to_u8());
+    fn encode(&self, record: Fields) -> Fields {
+        Fields { node: self.me.0, state: self.termination.state as u32, ..record.with_participants(&self.participants) }
     }
 
     /// Used only by crash recovery.
-    fn decode(cursor: &mut Cursor) -> Result<Self, WireError> {
-        let (coordinator, me, participants) = (cursor.node()?, cursor.node()?, cursor.nodes()?);
-        if !is_set(&participants) || !participants.contains(&me) {
+    fn decode(record: &Fields) -> Result<Self, WireError> {
+        let (coordinator, me, participants) = (record.txn()?.coordinator, record.node()?, record.participants()?);
+        if !participants.contains(&me) {
             return Err(WireError::Malformed { field: "participants" });
         }
-        Ok(Self { coordinator, me, participants, termination: Termination::new(State::decode(cursor)?, true) })
+        Ok(Self { coordinator, me, participants, termination: Termination::new(State::decode(record)?, true) })
     }
 
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {

@@ -138,21 +138,21 @@ impl Termination {
     }
 
     pub(super) fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {
-        to.u64(u64::from(self.state.to_u8()));
+        to.u64(self.state as u64);
         to.u64(u64::from(self.rank.0));
         to.bool(self.has_asked);
         to.bool(self.has_crashed);
         digest_write(journal, self.after, to);
         to.unordered(&self.recovered_states, |to, (site, state)| {
             to.address(*site);
-            to.u64(u64::from(state.to_u8()));
+            to.u64(*state as u64);
         });
         to.u64(self.lead.as_ref().map_or(0, |lead| 1 + u64::from(lead.attempts)));
         match self.lead.as_ref().map(|lead| &lead.stage) {
             None => {}
             Some(Stage::Asking(reported)) => to.unordered(reported, |to, (node, state)| {
                 to.node(*node);
-                to.u64(state.map_or(2, |state| u64::from(state.to_u8())));
+                to.u64(state.map_or(2, |state| state as u64));
             }),
             Some(Stage::PreCommitting(waiting)) => {
                 to.bool(true);

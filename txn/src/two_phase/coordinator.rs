@@ -34,11 +34,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
 use super::wire::{Answer, Mode, Msg, presumption};
-use crate::commit::codec::{Cursor, put_nodes, put_option};
+use crate::commit::codec::Fields;
 use crate::commit::ledger::{Admission, CoordinatorState, Decision, Ledger};
 use crate::commit::{
     Address, Branch, Config, Digest, Effect, Effects, Event, Input, IoSeq, Journal, Outcome, Phase, Presumption,
@@ -180,6 +180,7 @@ impl Coordinator {
     /// Requests the missing votes, or the agent's decision.
     fn ask(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let (mark, config) = (self.ledger.mark(), Arc::clone(&self.ledger.config));
+        let peers = self.ledger.participants(txn).to_vec();
         let Some(undecided) = self.ledger.txn_state(txn) else { return };
         let (presumption, decides) = (undecided.presumption, undecided.delegate().is_some());
         let (read_only, cooperative) = (config.two_phase.read_only, config.two_phase.cooperative);
@@ -187,10 +188,7 @@ impl Coordinator {
         undecided.attempts = if decides { 0 } else { undecided.attempts + 1 };
         for node in undecided.awaited() {
             let msg = match undecided.branches.iter().find(|branch| branch.node == node) {
-                Some(branch) => {
-                    let peers = undecided.branches.iter().map(|branch| branch.node).collect();
-                    Msg::Prepare { txn, mark, mode, peers, body: branch.body.clone() }
-                }
+                Some(branch) => Msg::Prepare { txn, mark, mode, peers: peers.clone(), body: branch.body.clone() },
                 // The work was lost in a crash. An agent that never received it refuses.
                 None => Msg::Inquire { txn, presumption },
             };
@@ -281,7 +279,8 @@ impl Coordinator {
     fn on_ack(&mut self, from: NodeId, txn: TxnId, heuristic: Option<Outcome>, out: &mut Effects<Msg>) {
         if let Some(taken) = heuristic {
             // A participant reports this only after receiving the opposite outcome, possibly by presumption.
-            let decided = self.ledger.outcome(txn).map_or(opposite(taken), |(outcome, _)| outcome);
+            let decided =
+                self.ledger.outcome(txn).map_or(Outcome::commit_if(taken == Outcome::Abort), |(outcome, _)| outcome);
             self.ledger.compare(txn, from, taken, decided, out);
         }
         self.ledger.on_done(from, &[txn], out);
@@ -311,7 +310,7 @@ impl Coordinator {
         let is_committed = presumption == Presumption::Commit && self.ledger.is_below_floor(txn);
         #[cfg(feature = "mutants")]
         let is_committed = is_committed != self.ledger.config.has(crate::commit::Mutant::PresumptionReversed);
-        if is_committed { Outcome::Commit } else { Outcome::Abort }
+        Outcome::commit_if(is_committed)
     }
 
     /// Handles an agent's answer.
@@ -390,14 +389,13 @@ impl Undecided {
 
 impl CoordinatorState for Undecided {
     /// The record is *delegated* if it names an agent, and otherwise *begun*.
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_u8(self.presumption as u8);
-        put_nodes(buf, &self.voters.iter().copied().collect::<Vec<_>>());
-        put_option(buf, self.delegate(), |buf, agent| buf.put_u64_le(agent.0));
+    fn encode(&self, record: Fields) -> Fields {
+        let node = self.delegate().map_or(0, |agent| agent.0);
+        Fields { presumption: self.presumption as u32, node, ..record.with_subset(&self.voters) }
     }
 
-    fn decode(cursor: &mut Cursor) -> Result<Self, WireError> {
-        Ok(Self::new(presumption(cursor)?, cursor.nodes()?.into_iter().collect(), cursor.option(Cursor::node)?))
+    fn decode(record: &Fields) -> Result<Self, WireError> {
+        Ok(Self::new(presumption(record)?, record.subset()?, record.node().ok()))
     }
 
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {
@@ -413,12 +411,5 @@ impl CoordinatorState for Undecided {
     fn show(&self, _: &[NodeId]) -> (Phase, Vec<Address>) {
         let phase = if self.delegate().is_some() { Phase::Terminating } else { Phase::Voting };
         (phase, self.awaited().map(Address::participant).collect())
-    }
-}
-
-const fn opposite(outcome: Outcome) -> Outcome {
-    match outcome {
-        Outcome::Abort => Outcome::Commit,
-        Outcome::Commit => Outcome::Abort,
     }
 }

@@ -31,11 +31,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
-use super::wire::{Answer, Mode, Msg, mode, put_mode};
-use crate::commit::codec::{Cursor, put_nodes};
+use super::wire::{Answer, Mode, Msg};
+use crate::commit::codec::Fields;
 use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
 use crate::commit::{
     Address, Config, Digest, Effects, Event, Input, IoSeq, Journal, Mark, Marks, Outcome, Phase, Presumption,
@@ -343,13 +343,12 @@ impl BranchState for Promise {
         self.mode.decides
     }
 
-    fn encode(&self, buf: &mut BytesMut) {
-        put_mode(buf, self.mode);
-        put_nodes(buf, &self.peers);
+    fn encode(&self, record: Fields) -> Fields {
+        self.mode.encode(record.with_participants(&self.peers))
     }
 
-    fn decode(cursor: &mut Cursor) -> Result<Self, WireError> {
-        Ok(Self::new(mode(cursor)?, cursor.nodes()?))
+    fn decode(record: &Fields) -> Result<Self, WireError> {
+        Ok(Self::new(Mode::decode(record)?, record.participants()?))
     }
 
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {

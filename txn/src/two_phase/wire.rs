@@ -9,10 +9,10 @@
 //! | `Inquire` | participant → coordinator or participant; coordinator → deciding participant | inquiry | to participants: cooperative termination (Bernstein, Hadzilacos, Goodman 1987, 7.4) |
 //! | `Answer` | the queried site | response | also a deciding participant's decision |
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use triune_transport::NodeId;
 
-use crate::commit::codec::{Cursor, put_bytes, put_mark, put_nodes, put_option, put_outcome, put_txn};
+use crate::commit::codec::{Fields, variant};
 use crate::commit::{Mark, Outcome, Presumption, TxnId, Vote, Wire, WireError};
 
 /// The options that the coordinator chose for a transaction.
@@ -50,7 +50,7 @@ pub enum Msg {
         /// Its coordinator's low-water mark.
         mark: Mark,
         mode: Mode,
-        /// Every participant, the receiver included.
+        /// Every participant, the receiver included, by node id.
         peers: Vec<NodeId>,
         /// The receiver's work.
         body: Bytes,
@@ -96,119 +96,62 @@ impl Msg {
     }
 }
 
-const READ_ONLY: u8 = 1;
-const COOPERATIVE: u8 = 2;
-const DECIDES: u8 = 4;
-
-pub(super) fn put_mode(buf: &mut BytesMut, mode: Mode) {
-    let flag = |is_set, bit| if is_set { bit } else { 0 };
-    buf.put_u8(mode.presumption as u8);
-    buf.put_u8(flag(mode.read_only, READ_ONLY) | flag(mode.cooperative, COOPERATIVE) | flag(mode.decides, DECIDES));
-}
-
-pub(super) fn mode(cursor: &mut Cursor) -> Result<Mode, WireError> {
-    let presumption = presumption(cursor)?;
-    let flags = cursor.u8()?;
-    if flags & !(READ_ONLY | COOPERATIVE | DECIDES) != 0 {
-        return Err(WireError::Malformed { field: "mode" });
+impl Mode {
+    pub(super) fn encode(self, fields: Fields) -> Fields {
+        let Self { presumption, read_only, cooperative, decides } = self;
+        Fields { presumption: presumption as u32, read_only, cooperative, decides, ..fields }
     }
-    let [read_only, cooperative, decides] = [READ_ONLY, COOPERATIVE, DECIDES].map(|bit| flags & bit != 0);
-    Ok(Mode { presumption, read_only, cooperative, decides })
+
+    pub(super) fn decode(f: &Fields) -> Result<Self, WireError> {
+        Ok(Self {
+            presumption: presumption(f)?,
+            read_only: f.read_only,
+            cooperative: f.cooperative,
+            decides: f.decides,
+        })
+    }
 }
 
-pub(super) fn presumption(cursor: &mut Cursor) -> Result<Presumption, WireError> {
-    Presumption::from_u8(cursor.u8()?).ok_or(WireError::Malformed { field: "presumption" })
+pub(super) fn presumption(f: &Fields) -> Result<Presumption, WireError> {
+    variant(&[Presumption::Nothing, Presumption::Abort, Presumption::Commit], f.presumption, "presumption")
 }
 
 impl Wire for Msg {
     fn encode(&self, buf: &mut BytesMut) {
-        let head = |buf: &mut BytesMut, kind: u8, txn: &TxnId| {
-            buf.put_u8(kind);
-            put_txn(buf, *txn);
+        let of = |kind| Fields::about(kind, self.txn());
+        let fields = match self {
+            Self::Prepare { mark, mode, peers, body, .. } => {
+                mode.encode(Fields { body: body.clone(), ..of(1).with_mark(*mark).with_participants(peers) })
+            }
+            Self::Vote { vote, .. } => Fields { state: *vote as u32, ..of(2) },
+            Self::Decision { mark, outcome, ack, .. } => {
+                Fields { flag: *ack, ..of(3).with_mark(*mark).with_outcome(*outcome) }
+            }
+            Self::Ack { heuristic, .. } => of(4).with_outcome(*heuristic),
+            Self::Inquire { presumption, .. } => Fields { presumption: *presumption as u32, ..of(5) },
+            Self::Answer { answer: Answer::Decided(outcome), .. } => of(6).with_outcome(*outcome),
+            Self::Answer { answer: Answer::Undecided, .. } => of(7),
+            Self::Answer { answer: Answer::Unknown, .. } => of(8),
         };
-        match self {
-            Self::Prepare { txn, mark, mode, peers, body } => {
-                head(buf, 1, txn);
-                put_mark(buf, *mark);
-                put_mode(buf, *mode);
-                put_nodes(buf, peers);
-                put_bytes(buf, body);
-            }
-            Self::Vote { txn, vote } => {
-                head(buf, 2, txn);
-                buf.put_u8(match vote {
-                    Vote::No => 0,
-                    Vote::Yes => 1,
-                    Vote::ReadOnly => 2,
-                });
-            }
-            Self::Decision { txn, mark, outcome, ack } => {
-                head(buf, 3, txn);
-                put_mark(buf, *mark);
-                put_outcome(buf, *outcome);
-                buf.put_u8(u8::from(*ack));
-            }
-            Self::Ack { txn, heuristic } => {
-                head(buf, 4, txn);
-                put_option(buf, *heuristic, put_outcome);
-            }
-            Self::Inquire { txn, presumption } => {
-                head(buf, 5, txn);
-                buf.put_u8(*presumption as u8);
-            }
-            Self::Answer { txn, answer } => {
-                head(buf, 6, txn);
-                buf.put_u8(match answer {
-                    Answer::Decided(Outcome::Abort) => 0,
-                    Answer::Decided(Outcome::Commit) => 1,
-                    Answer::Undecided => 2,
-                    Answer::Unknown => 3,
-                });
-            }
-        }
+        fields.write(buf);
     }
 
     fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let mut cursor = Cursor::new(bytes);
-        let kind = cursor.u8()?;
-        let txn = cursor.txn()?;
-        let msg = match kind {
-            1 => Self::Prepare {
-                txn,
-                mark: cursor.mark()?,
-                mode: mode(&mut cursor)?,
-                peers: cursor.nodes()?,
-                body: cursor.bytes()?,
-            },
-            2 => {
-                let vote = match cursor.u8()? {
-                    0 => Vote::No,
-                    1 => Vote::Yes,
-                    2 => Vote::ReadOnly,
-                    _ => return Err(WireError::Malformed { field: "vote" }),
-                };
-                Self::Vote { txn, vote }
+        let f = Fields::read(bytes)?;
+        let txn = f.txn()?;
+        Ok(match f.kind {
+            1 => {
+                Self::Prepare { txn, mark: f.mark()?, mode: Mode::decode(&f)?, peers: f.participants()?, body: f.body }
             }
-            3 => {
-                let (mark, outcome) = (cursor.mark()?, cursor.outcome()?);
-                Self::Decision { txn, mark, outcome, ack: cursor.bool("ack")? }
-            }
-            4 => Self::Ack { txn, heuristic: cursor.option(Cursor::outcome)? },
-            5 => Self::Inquire { txn, presumption: presumption(&mut cursor)? },
-            6 => {
-                let answer = match cursor.u8()? {
-                    0 => Answer::Decided(Outcome::Abort),
-                    1 => Answer::Decided(Outcome::Commit),
-                    2 => Answer::Undecided,
-                    3 => Answer::Unknown,
-                    _ => return Err(WireError::Malformed { field: "answer" }),
-                };
-                Self::Answer { txn, answer }
-            }
+            2 => Self::Vote { txn, vote: variant(&[Vote::No, Vote::Yes, Vote::ReadOnly], f.state, "vote")? },
+            3 => Self::Decision { txn, mark: f.mark()?, outcome: f.outcome()?, ack: f.flag },
+            4 => Self::Ack { txn, heuristic: f.is_commit.map(Outcome::commit_if) },
+            5 => Self::Inquire { txn, presumption: presumption(&f)? },
+            6 => Self::Answer { txn, answer: Answer::Decided(f.outcome()?) },
+            7 => Self::Answer { txn, answer: Answer::Undecided },
+            8 => Self::Answer { txn, answer: Answer::Unknown },
             kind => return Err(WireError::UnknownKind { kind }),
-        };
-        cursor.end()?;
-        Ok(msg)
+        })
     }
 }
 

@@ -8,8 +8,8 @@ use futures_util::FutureExt as _;
 use triune_storage::{MemDisk, MemStore, StreamBatch, Table, Wal};
 use triune_transport::{Nanos, NodeId};
 use triune_txn::commit::{
-    Address, Branch, Config, Effect, Effects, FRAME_VERSION, Frame, Input, Protocol, Recovered, Request,
-    ResourceAnswer, ResourceOp, Role, TxnId, Vote, Wire as _,
+    Address, Branch, Config, Effect, Effects, Frame, Input, Protocol, Recovered, Request, ResourceAnswer, ResourceOp,
+    Role, TxnId, Vote, Wire as _,
 };
 use triune_txn::driver::{DecisionLog as _, KvStore, KvWork, Promise, Resource as _, WalLog};
 use triune_txn::e3pc::E3pc;
@@ -70,7 +70,8 @@ fn recovers<P: Protocol>(input: &[u8]) -> bool {
 
 /// One record of a Paxos Commit coordinator reserves up to 65,536 ids. Recovery tracks each id, so each counts as input.
 fn reserved_ids(record: &[u8]) -> Option<usize> {
-    let count = u64::from_le_bytes(record.strip_prefix(&[2])?.get(16..)?.try_into().ok()?);
+    // Such a record ends with the count, and then field 31 with the kind 2.
+    let count = u64::from_le_bytes(*record.strip_suffix(&[0xf8, 0x01, 2])?.last_chunk()?);
     (count <= 65_536).then_some(count as usize)
 }
 
@@ -88,7 +89,10 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![with_selector(KV, work()), with_selector(KV, deletes.to_bytes())];
     for Trace { tag, frames, .. } in traces() {
         seeds.extend(frames.iter().map(|frame| with_selector(tag, frame)));
-        seeds.extend((0..32).filter_map(|kind| zero_filled(&[tag, FRAME_VERSION, tag, 0, 1, kind, 1], message)));
+        // A frame ends with its kind, and many kinds have the same fields.
+        let as_kind = |kind: u8, frame: &Bytes| with_selector(tag, [&frame[..frame.len() - 1], &[kind]].concat());
+        let of_kind = |kind| frames.iter().map(|frame| as_kind(kind, frame)).find(|seed| message(seed));
+        seeds.extend((0..32).filter_map(of_kind));
     }
     seeds
 }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Branch, BranchState, Cohort, Completion, Finished, Stage};
-use crate::commit::codec::{Cursor, put_bytes, put_mark, put_outcome, put_txn};
+use crate::commit::codec::Fields;
 use crate::commit::{
     Config, Effects, IoSeq, Journal, Mark, Marks, Outcome, RecoverError, Recovered, Redo, ResourceOp, Timers, TxnId,
     WireError,
@@ -232,75 +232,35 @@ pub(super) enum Record<S> {
 
 impl<S: BranchState> Record<S> {
     pub(super) fn to_bytes(&self) -> Bytes {
-        let mut buf = BytesMut::with_capacity(64);
-        match self {
+        let fields = match self {
             Self::Prepared { txn, redo, holds, branch_state } => {
-                buf.put_u8(0);
-                put_txn(&mut buf, *txn);
-                put_bytes(&mut buf, redo);
-                buf.put_u8(u8::from(*holds));
-                branch_state.encode(&mut buf);
+                branch_state.encode(Fields { body: redo.clone(), flag: *holds, ..Fields::about(0, *txn) })
             }
-            Self::Moved { txn, branch_state } => {
-                buf.put_u8(1);
-                put_txn(&mut buf, *txn);
-                branch_state.encode(&mut buf);
-            }
-            Self::Held { txn, redo } => {
-                buf.put_u8(2);
-                put_txn(&mut buf, *txn);
-                put_bytes(&mut buf, redo);
-            }
-            Self::Finished { txn, outcome } => {
-                buf.put_u8(3);
-                put_txn(&mut buf, *txn);
-                put_outcome(&mut buf, *outcome);
-            }
-            Self::Mark { node, mark } => {
-                buf.put_u8(4);
-                buf.put_u64_le(node.0);
-                put_mark(&mut buf, *mark);
-            }
+            Self::Moved { txn, branch_state } => branch_state.encode(Fields::about(1, *txn)),
+            Self::Held { txn, redo } => Fields { body: redo.clone(), ..Fields::about(2, *txn) },
+            Self::Finished { txn, outcome } => Fields::about(3, *txn).with_outcome(*outcome),
             Self::Settled { txn, outcome, by, is_flushed } => {
-                buf.put_u8(5);
-                put_txn(&mut buf, *txn);
-                put_outcome(&mut buf, *outcome);
-                put_bytes(&mut buf, by);
-                buf.put_u8(u8::from(*is_flushed));
+                Fields { body: by.clone(), flag: *is_flushed, ..Fields::about(4, *txn).with_outcome(*outcome) }
             }
-            Self::Reserved { node, mark } => {
-                buf.put_u8(7);
-                buf.put_u64_le(node.0);
-                put_mark(&mut buf, *mark);
-            }
-            Self::Forgotten { txn } => {
-                buf.put_u8(6);
-                put_txn(&mut buf, *txn);
-            }
-        }
-        buf.freeze()
+            Self::Forgotten { txn } => Fields::about(5, *txn),
+            Self::Mark { node, mark } => Fields { node: node.0, ..Fields::new(6).with_mark(*mark) },
+            Self::Reserved { node, mark } => Fields { node: node.0, ..Fields::new(7).with_mark(*mark) },
+        };
+        fields.to_bytes()
     }
 
     fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let mut cursor = Cursor::new(bytes);
-        let record = match cursor.u8()? {
-            0 => {
-                let (txn, redo, holds) = (cursor.txn()?, cursor.bytes()?, cursor.bool("holds")?);
-                Self::Prepared { txn, redo, holds, branch_state: S::decode(&mut cursor)? }
-            }
-            1 => Self::Moved { txn: cursor.txn()?, branch_state: S::decode(&mut cursor)? },
-            2 => Self::Held { txn: cursor.txn()?, redo: cursor.bytes()? },
-            3 => Self::Finished { txn: cursor.txn()?, outcome: cursor.outcome()? },
-            4 => Self::Mark { node: cursor.node()?, mark: cursor.mark()? },
-            5 => {
-                let (txn, outcome, by) = (cursor.txn()?, cursor.outcome()?, cursor.bytes()?);
-                Self::Settled { txn, outcome, by, is_flushed: cursor.bool("is_flushed")? }
-            }
-            6 => Self::Forgotten { txn: cursor.txn()? },
-            7 => Self::Reserved { node: cursor.node()?, mark: cursor.mark()? },
+        let f = Fields::read(bytes)?;
+        Ok(match f.kind {
+            0 => Self::Prepared { txn: f.txn()?, branch_state: S::decode(&f)?, redo: f.body, holds: f.flag },
+            1 => Self::Moved { txn: f.txn()?, branch_state: S::decode(&f)? },
+            2 => Self::Held { txn: f.txn()?, redo: f.body },
+            3 => Self::Finished { txn: f.txn()?, outcome: f.outcome()? },
+            4 => Self::Settled { txn: f.txn()?, outcome: f.outcome()?, by: f.body, is_flushed: f.flag },
+            5 => Self::Forgotten { txn: f.txn()? },
+            6 => Self::Mark { node: f.node()?, mark: f.mark()? },
+            7 => Self::Reserved { node: f.node()?, mark: f.mark()? },
             kind => return Err(WireError::UnknownKind { kind }),
-        };
-        cursor.end()?;
-        Ok(record)
+        })
     }
 }

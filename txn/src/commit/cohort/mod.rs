@@ -23,12 +23,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
 use self::log::Record;
 use super::base::Base;
-use super::codec::Cursor;
+use super::codec::Fields;
 use super::{
     Address, Config, Digest, Effects, Event, IoSeq, Journal, Mark, Marks, Outcome, Phase, Redo, ResourceOp, Timers,
     TxnId, TxnView, Urgency, WireError,
@@ -46,10 +46,10 @@ pub(crate) trait BranchState: Clone + fmt::Debug + Eq {
     fn decides(&self) -> bool {
         false
     }
-    /// Encodes the durable part.
-    fn encode(&self, buf: &mut BytesMut);
+    /// Adds the durable part to a record, in fields that the record does not use itself.
+    fn encode(&self, record: Fields) -> Fields;
     /// Reads what `encode` wrote.
-    fn decode(cursor: &mut Cursor) -> Result<Self, WireError>;
+    fn decode(record: &Fields) -> Result<Self, WireError>;
     /// Hashes all state that affects future behaviour. `journal` identifies the durable writes.
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>);
     /// Returns the phase and the sites whose responses are outstanding.

@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
 use super::{CoordinatorState, Entry, Ledger, Report, Stage};
-use crate::commit::codec::{Cursor, put_bytes, put_mark, put_nodes, put_outcome, put_txn};
+use crate::commit::codec::Fields;
 use crate::commit::config::RESERVE_BOUND;
-use crate::commit::{Config, Effects, IoSeq, Journal, Mark, RecoverError, Recovered, Timers, TxnId, WireError, is_set};
+use crate::commit::{
+    Config, Effects, IoSeq, Journal, Mark, Outcome, RecoverError, Recovered, Timers, TxnId, WireError,
+};
 
 impl<C: CoordinatorState> Ledger<C> {
     /// Rebuilds the ledger from the log. Returns the undecided transactions, which the protocol must resume.
@@ -114,7 +116,7 @@ impl<C: CoordinatorState> Entry<C> {
 /// A coordinator's log record. It supersedes earlier records of the same transaction.
 pub(super) enum Record<C> {
     /// A transaction's state.
-    Entry { txn: TxnId, request: u128, participants: Vec<NodeId>, stage: Stage<C> },
+    Entry { txn: TxnId, request: u64, participants: Vec<NodeId>, stage: Stage<C> },
     /// Outcomes below this were evicted.
     Floor { mark: Mark },
     /// These ids may be used without a record of their own.
@@ -129,92 +131,49 @@ pub(super) enum Record<C> {
 
 impl<C: CoordinatorState> Record<C> {
     pub(super) fn to_bytes(&self) -> Bytes {
-        let mut buf = BytesMut::with_capacity(96);
-        match self {
+        let fields = match self {
             Self::Entry { txn, request, participants, stage } => {
-                buf.put_u8(0);
-                put_txn(&mut buf, *txn);
-                buf.put_u128_le(*request);
-                put_nodes(&mut buf, participants);
+                let entry = Fields { request_hash: *request, ..Fields::about(0, *txn).with_participants(participants) };
                 match stage {
-                    Stage::Open(txn_state) => {
-                        buf.put_u8(0);
-                        txn_state.encode(&mut buf);
-                    }
-                    Stage::Decided { outcome, missing, .. } => {
-                        buf.put_u8(1);
-                        put_outcome(&mut buf, *outcome);
-                        put_nodes(&mut buf, &missing.iter().copied().collect::<Vec<_>>());
-                    }
+                    Stage::Open(txn_state) => txn_state.encode(entry),
+                    Stage::Decided { outcome, missing, .. } => entry.with_outcome(*outcome).with_subset(missing),
                 }
             }
-            Self::Reported { txn, report } => {
-                buf.put_u8(4);
-                put_txn(&mut buf, *txn);
-                buf.put_u64_le(report.node.0);
-                put_outcome(&mut buf, report.taken);
-                put_outcome(&mut buf, report.decided);
-                put_bytes(&mut buf, &report.by);
-            }
-            Self::Cleared { txn } => {
-                buf.put_u8(5);
-                put_txn(&mut buf, *txn);
-            }
-            Self::Floor { mark } => {
-                buf.put_u8(1);
-                put_mark(&mut buf, *mark);
-            }
+            Self::Floor { mark } => Fields::new(1).with_mark(*mark),
             Self::Reserved { boot, first, count } => {
-                buf.put_u8(2);
-                buf.put_u64_le(*boot);
-                buf.put_u64_le(*first);
-                buf.put_u64_le(*count);
+                Fields { count: *count, ..Fields::new(2).with_mark(Mark { incarnation: *boot, seq: *first }) }
             }
-            Self::Closed { boot } => {
-                buf.put_u8(3);
-                buf.put_u64_le(*boot);
+            Self::Closed { boot } => Fields::new(3).with_mark(Mark { incarnation: *boot, seq: 0 }),
+            Self::Reported { txn, report: Report { node, taken, decided, by } } => {
+                let fields = Fields::about(4, *txn).with_outcome(*decided);
+                Fields { node: node.0, flag: *taken == Outcome::Commit, body: by.clone(), ..fields }
             }
-        }
-        buf.freeze()
+            Self::Cleared { txn } => Fields::about(5, *txn),
+        };
+        fields.to_bytes()
     }
 
     fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let mut cursor = Cursor::new(bytes);
-        let record = match cursor.u8()? {
+        let f = Fields::read(bytes)?;
+        Ok(match f.kind {
             0 => {
-                let txn = cursor.txn()?;
-                let request = u128::from(cursor.u64()?) | u128::from(cursor.u64()?) << 64;
-                let participants = cursor.nodes()?;
-                if !is_set(&participants) {
-                    return Err(WireError::Malformed { field: "participants" });
-                }
-                let stage = match cursor.u8()? {
-                    0 => Stage::Open(C::decode(&mut cursor)?),
-                    1 => {
-                        let (outcome, missing) = (cursor.outcome()?, cursor.nodes()?.into_iter().collect());
-                        Stage::Decided { outcome, after: IoSeq::NONE, missing }
-                    }
-                    kind => return Err(WireError::UnknownKind { kind }),
+                let stage = match f.is_commit.map(Outcome::commit_if) {
+                    None => Stage::Open(C::decode(&f)?),
+                    Some(outcome) => Stage::Decided { outcome, after: IoSeq::NONE, missing: f.subset()? },
                 };
-                Self::Entry { txn, request, participants, stage }
+                Self::Entry { txn: f.txn()?, request: f.request_hash, participants: f.participants()?, stage }
             }
-            1 => Self::Floor { mark: cursor.mark()? },
-            2 => {
-                let (boot, first, count) = (cursor.u64()?, cursor.u64()?, cursor.u64()?);
-                if count > RESERVE_BOUND {
-                    return Err(WireError::Malformed { field: "count" });
-                }
-                Self::Reserved { boot, first, count }
-            }
-            3 => Self::Closed { boot: cursor.u64()? },
+            1 => Self::Floor { mark: f.mark()? },
+            // Recovery tracks each reserved id.
+            2 if f.count > RESERVE_BOUND => return Err(WireError::Malformed { field: "count" }),
+            2 => Self::Reserved { boot: f.mark()?.incarnation, first: f.mark()?.seq, count: f.count },
+            3 => Self::Closed { boot: f.mark()?.incarnation },
             4 => {
-                let (txn, node, taken, decided) = (cursor.txn()?, cursor.node()?, cursor.outcome()?, cursor.outcome()?);
-                Self::Reported { txn, report: Report { node, taken, decided, by: cursor.bytes()? } }
+                let (txn, node, taken, decided) = (f.txn()?, f.node()?, Outcome::commit_if(f.flag), f.outcome()?);
+                Self::Reported { txn, report: Report { node, taken, decided, by: f.body } }
             }
-            5 => Self::Cleared { txn: cursor.txn()? },
+            5 => Self::Cleared { txn: f.txn()? },
             kind => return Err(WireError::UnknownKind { kind }),
-        };
-        cursor.end()?;
-        Ok(record)
+        })
     }
 }

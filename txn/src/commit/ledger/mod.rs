@@ -19,11 +19,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
 use super::base::{Base, COLLECT_MAX, is_set};
-use super::codec::Cursor;
+use super::codec::Fields;
 use super::cohort::{digest_journal, digest_write};
 use super::{
     Address, CommitError, Config, Digest, Effects, Event, IoSeq, Journal, Mark, Outcome, Phase, Request, Timers, TxnId,
@@ -31,10 +31,10 @@ use super::{
 };
 
 pub(crate) trait CoordinatorState: Clone + fmt::Debug + Eq {
-    /// Encodes the durable part.
-    fn encode(&self, buf: &mut BytesMut);
+    /// Adds the durable part to a record, in fields that the record does not use itself.
+    fn encode(&self, record: Fields) -> Fields;
     /// Reads what `encode` wrote.
-    fn decode(cursor: &mut Cursor) -> Result<Self, WireError>;
+    fn decode(record: &Fields) -> Result<Self, WireError>;
     /// Hashes all state that affects future behaviour. `journal` identifies the durable writes.
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>);
     /// Returns the phase and the sites whose responses are outstanding.
@@ -72,7 +72,7 @@ pub(crate) struct Ledger<C> {
 #[derive(Clone, Debug)]
 struct Entry<C> {
     /// A hash of the request; 0 when it was never seen here.
-    request: u128,
+    request: u64,
     participants: Vec<NodeId>,
     stage: Stage<C>,
     /// Whether a client waits for the answer.
@@ -510,7 +510,7 @@ impl<C: CoordinatorState> Ledger<C> {
         self.digest_reports(to);
         to.ordered(&self.entries, |to, (txn, entry)| {
             to.txn(*txn);
-            to.u64(entry.request as u64);
+            to.u64(entry.request);
             to.bool(entry.is_awaited);
             to.bool(entry.is_logged);
             to.unordered(&entry.participants, |to, node| to.node(*node));
@@ -564,11 +564,11 @@ impl<C: CoordinatorState> Ledger<C> {
 }
 
 /// Distinguishes different requests with the same id. Never 0, and independent of the order of branches.
-fn hash_of(request: &Request) -> u128 {
+fn hash_of(request: &Request) -> u64 {
     let mut digest = Digest::default();
     digest.unordered(&request.branches, |to, branch| {
         to.node(branch.node);
         to.bytes(&branch.body);
     });
-    digest.finish().max(1)
+    (digest.finish() as u64).max(1)
 }

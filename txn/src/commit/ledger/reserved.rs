@@ -7,7 +7,8 @@ use triune_transport::{Nanos, NodeId};
 
 use super::log::Record;
 use super::{CoordinatorState, Entry, Ledger, Stage};
-use crate::commit::{Effects, IoSeq, Mark, TxnId, is_set};
+use crate::commit::base::is_set;
+use crate::commit::{Effects, IoSeq, Mark, TxnId};
 
 impl<C: CoordinatorState> Ledger<C> {
     /// The timer key for resolving the ids of earlier boots. No transaction has this id.

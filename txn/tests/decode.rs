@@ -23,7 +23,7 @@ use triune_txn::driver::KvWork;
 use triune_txn::e3pc::{self, E3pc};
 use triune_txn::paxos_commit::PaxosCommit;
 use triune_txn::three_phase::ThreePhase;
-use triune_txn::two_phase::{Answer, Mode, Msg, TwoPhase};
+use triune_txn::two_phase::{Mode, Msg, TwoPhase, TxnStatus};
 
 struct Counting;
 
@@ -130,7 +130,7 @@ fn one_changed_byte_is_refused_or_another_message() {
         Msg::Decision { txn, mark, outcome: Outcome::Commit, ack: true },
         Msg::Ack { txn, heuristic: Some(Outcome::Abort) },
         Msg::Inquire { txn, presumption: Presumption::Nothing },
-        Msg::Answer { txn, answer: Answer::Unknown },
+        Msg::Answer { txn, answer: TxnStatus::Unknown },
     ];
     let mut refused = 0;
     for msg in msgs {

@@ -37,7 +37,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
-use super::wire::{Answer, Mode, Msg, presumption};
+use super::wire::{Mode, Msg, TxnStatus, presumption};
 use crate::commit::codec::Fields;
 use crate::commit::ledger::{Admission, CoordinatorState, Decision, Ledger};
 use crate::commit::{
@@ -290,16 +290,16 @@ impl Coordinator {
         let (answer, after) = match self.ledger.outcome(txn) {
             #[cfg(feature = "mutants")]
             Some(_) if self.ledger.config.has(crate::commit::Mutant::ForgottenBeforeAcks) => {
-                (Answer::Decided(self.presume(txn, presumption)), IoSeq::NONE)
+                (TxnStatus::Decided(self.presume(txn, presumption)), IoSeq::NONE)
             }
-            Some((outcome, after)) => (Answer::Decided(outcome), after),
-            None if !self.ledger.is_unheard(txn) => (Answer::Undecided, IoSeq::NONE),
+            Some((outcome, after)) => (TxnStatus::Decided(outcome), after),
+            None if !self.ledger.is_unheard(txn) => (TxnStatus::Undecided, IoSeq::NONE),
             // This id can still be begun and committed, so nothing may be presumed.
             None if txn.incarnation >= self.ledger.boot && !self.ledger.is_below_floor(txn) => {
                 let what = "asked about a transaction that was never started";
                 return out.event(Event::Misbehaved { from, txn, what });
             }
-            None => (Answer::Decided(self.presume(txn, presumption)), IoSeq::NONE),
+            None => (TxnStatus::Decided(self.presume(txn, presumption)), IoSeq::NONE),
         };
         out.send(txn, from, Msg::Answer { txn, answer }, after);
     }
@@ -314,8 +314,8 @@ impl Coordinator {
     }
 
     /// Handles an agent's answer.
-    fn on_answer(&mut self, now: Nanos, from: NodeId, txn: TxnId, answer: Answer, out: &mut Effects<Msg>) {
-        if let (Some((decided, _)), Answer::Decided(taken)) = (self.ledger.outcome(txn), answer) {
+    fn on_answer(&mut self, now: Nanos, from: NodeId, txn: TxnId, answer: TxnStatus, out: &mut Effects<Msg>) {
+        if let (Some((decided, _)), TxnStatus::Decided(taken)) = (self.ledger.outcome(txn), answer) {
             // An operator may have decided otherwise in the agent's place.
             return self.ledger.compare(txn, from, taken, decided, out);
         }
@@ -324,12 +324,12 @@ impl Coordinator {
         }
         let is_inferred = txn.incarnation < self.ledger.boot && self.ledger.participants(txn) == [from];
         match answer {
-            Answer::Decided(outcome) => self.announce(now, txn, outcome, false, out),
+            TxnStatus::Decided(outcome) => self.announce(now, txn, outcome, false, out),
             // The lone participant was not asked to decide. It waits for a decision that was never written.
-            Answer::Undecided if is_inferred => self.announce(now, txn, Outcome::Abort, false, out),
+            TxnStatus::Undecided if is_inferred => self.announce(now, txn, Outcome::Abort, false, out),
             // The agent has forgotten it below the mark of a later boot, and no other participant waits.
-            Answer::Unknown if is_inferred => self.ledger.abandon(txn, out),
-            Answer::Undecided | Answer::Unknown => {}
+            TxnStatus::Unknown if is_inferred => self.ledger.abandon(txn, out),
+            TxnStatus::Undecided | TxnStatus::Unknown => {}
         }
     }
 

@@ -20,7 +20,7 @@ use triune_transport::Nanos;
 
 pub use self::coordinator::Coordinator;
 pub use self::participant::Participant;
-pub use self::wire::{Answer, Mode, Msg};
+pub use self::wire::{Mode, Msg, TxnStatus};
 use crate::commit::{Config, Digest, Effects, Input, Protocol, RecoverError, Recovered, Role, View};
 
 /// Two-phase commit: the machine of one of its roles.

@@ -34,7 +34,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
-use super::wire::{Answer, Mode, Msg};
+use super::wire::{Mode, Msg, TxnStatus};
 use crate::commit::codec::Fields;
 use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
 use crate::commit::{
@@ -163,7 +163,7 @@ impl Participant {
                 let Some(promise) = self.cohort.promised(txn) else { return };
                 if !is_coordinator && !promise.peers.contains(&from.node) {
                     out.event(Event::Misbehaved { from, txn, what: "is not a participant in the transaction" });
-                } else if let Answer::Decided(outcome) = answer {
+                } else if let TxnStatus::Decided(outcome) = answer {
                     self.on_decision(now, txn, outcome, false, out);
                 }
             }
@@ -221,7 +221,7 @@ impl Participant {
             vote(txn, Vote::Yes, after, out);
         } else {
             // It decides, so its yes has committed the transaction.
-            let msg = Msg::Answer { txn, answer: Answer::Decided(Outcome::Commit) };
+            let msg = Msg::Answer { txn, answer: TxnStatus::Decided(Outcome::Commit) };
             out.send(txn, Address::coordinator(txn.coordinator), msg, after);
         }
     }
@@ -276,9 +276,9 @@ impl Participant {
         // Below the mark the log keeps only what the resource must replay, which may be a heuristic outcome.
         let is_below_mark = self.cohort.marks.covers(txn);
         let (answer, after) = match self.cohort.branch_status(txn) {
-            BranchStatus::Prepared(_) => (Answer::Undecided, IoSeq::NONE),
-            BranchStatus::Finished(outcome, after) if !is_below_mark => (Answer::Decided(outcome), after),
-            _ => (Answer::Unknown, IoSeq::NONE),
+            BranchStatus::Prepared(_) => (TxnStatus::Undecided, IoSeq::NONE),
+            BranchStatus::Finished(outcome, after) if !is_below_mark => (TxnStatus::Decided(outcome), after),
+            _ => (TxnStatus::Unknown, IoSeq::NONE),
         };
         out.send(txn, from, Msg::Answer { txn, answer }, after);
     }
@@ -331,7 +331,7 @@ impl BranchState for Promise {
 
     fn refusal(&self, txn: TxnId) -> (Msg, Urgency) {
         if self.mode.decides {
-            return (Msg::Answer { txn, answer: Answer::Decided(Outcome::Abort) }, Urgency::Forced);
+            return (Msg::Answer { txn, answer: TxnStatus::Decided(Outcome::Abort) }, Urgency::Forced);
         }
         // If a crash loses the refusal, a late `Prepare` can leave the branch in doubt after the coordinator has
         // forgotten the abort. That is harmless only where abort is presumed.

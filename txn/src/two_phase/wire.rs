@@ -30,7 +30,7 @@ pub struct Mode {
 
 /// What one site knows of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Answer {
+pub enum TxnStatus {
     /// The outcome is known.
     Decided(Outcome),
     /// It is in doubt here too, or not yet decided.
@@ -79,7 +79,7 @@ pub enum Msg {
     /// Requests the outcome.
     Inquire { txn: TxnId, presumption: Presumption },
     /// The response to `Inquire`.
-    Answer { txn: TxnId, answer: Answer },
+    Answer { txn: TxnId, answer: TxnStatus },
 }
 
 impl Msg {
@@ -129,9 +129,9 @@ impl Wire for Msg {
             }
             Self::Ack { heuristic, .. } => of(4).with_outcome(*heuristic),
             Self::Inquire { presumption, .. } => Fields { presumption: *presumption as u32, ..of(5) },
-            Self::Answer { answer: Answer::Decided(outcome), .. } => of(6).with_outcome(*outcome),
-            Self::Answer { answer: Answer::Undecided, .. } => of(7),
-            Self::Answer { answer: Answer::Unknown, .. } => of(8),
+            Self::Answer { answer: TxnStatus::Decided(outcome), .. } => of(6).with_outcome(*outcome),
+            Self::Answer { answer: TxnStatus::Undecided, .. } => of(7),
+            Self::Answer { answer: TxnStatus::Unknown, .. } => of(8),
         };
         fields.write(buf);
     }
@@ -147,9 +147,9 @@ impl Wire for Msg {
             3 => Self::Decision { txn, mark: f.mark()?, outcome: f.outcome()?, ack: f.flag },
             4 => Self::Ack { txn, heuristic: f.is_commit.map(Outcome::commit_if) },
             5 => Self::Inquire { txn, presumption: presumption(&f)? },
-            6 => Self::Answer { txn, answer: Answer::Decided(f.outcome()?) },
-            7 => Self::Answer { txn, answer: Answer::Undecided },
-            8 => Self::Answer { txn, answer: Answer::Unknown },
+            6 => Self::Answer { txn, answer: TxnStatus::Decided(f.outcome()?) },
+            7 => Self::Answer { txn, answer: TxnStatus::Undecided },
+            8 => Self::Answer { txn, answer: TxnStatus::Unknown },
             kind => return Err(WireError::UnknownKind { kind }),
         })
     }
@@ -170,7 +170,7 @@ mod tests {
             Msg::Decision { txn, mark, outcome: Outcome::Commit, ack: true },
             Msg::Ack { txn, heuristic: Some(Outcome::Abort) },
             Msg::Inquire { txn, presumption: Presumption::Nothing },
-            Msg::Answer { txn, answer: Answer::Unknown },
+            Msg::Answer { txn, answer: TxnStatus::Unknown },
         ];
         for msg in msgs {
             let bytes = msg.to_bytes();

@@ -14,7 +14,7 @@ use triune_txn::commit::{
     Address, Branch, CommitError, Config, Effect, Effects, Event, Gate, Heuristic, Input, IoSeq, Outcome, Phase,
     Presumption, Protocol, Recovered, Request, ResourceAnswer, ResourceOp, SettleError, TxnId, Vote,
 };
-use triune_txn::two_phase::{Answer, Msg, TwoPhase};
+use triune_txn::two_phase::{Msg, TwoPhase, TxnStatus};
 
 const COORDINATOR: NodeId = NodeId(100);
 
@@ -367,13 +367,13 @@ fn below_the_mark_without_a_record_a_participant_says_unknown() {
     let (me, peer) = (Address::participant(NodeId(1)), Address::participant(NodeId(2)));
     let ask = |txn| Input::Message { from: peer, msg: Msg::Inquire { txn, presumption: Presumption::Abort } };
     world.step(me, ask(first));
-    assert_eq!(world.wire.pop_back().unwrap().2, Msg::Answer { txn: first, answer: Answer::Unknown });
+    assert_eq!(world.wire.pop_back().unwrap().2, Msg::Answer { txn: first, answer: TxnStatus::Unknown });
     // Above it and without a vote: a refusal is forced, then it says aborted.
     let forced = world.forced;
     let above = TxnId::new(COORDINATOR, 1, 99);
     world.step(me, ask(above));
     assert_eq!(world.forced, forced + 1);
-    let aborted = Answer::Decided(Outcome::Abort);
+    let aborted = TxnStatus::Decided(Outcome::Abort);
     assert_eq!(world.wire.pop_back().unwrap().2, Msg::Answer { txn: above, answer: aborted });
     // A client that asks this late learns that the outcome is forgotten.
     world.commit(1, [1, 2]);
@@ -392,7 +392,7 @@ fn a_crash_does_not_turn_a_read_only_vote_into_a_refusal() {
     let peer = Address::participant(NodeId(1));
     let msg = Msg::Inquire { txn, presumption: Presumption::Abort };
     world.step(me, Input::Message { from: peer, msg });
-    assert_eq!(world.wire.pop_back().unwrap().2, Msg::Answer { txn, answer: Answer::Unknown });
+    assert_eq!(world.wire.pop_back().unwrap().2, Msg::Answer { txn, answer: TxnStatus::Unknown });
 }
 
 #[test]

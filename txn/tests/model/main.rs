@@ -168,7 +168,7 @@ fn two_phase_scope(bounds: Bounds, options: TwoPhaseOptions) -> Scope<two_phase:
         is_relevant: |msg, to| {
             let says_nothing = matches!(
                 msg,
-                two_phase::Msg::Answer { answer: two_phase::Answer::Undecided | two_phase::Answer::Unknown, .. }
+                two_phase::Msg::Answer { answer: two_phase::TxnStatus::Undecided | two_phase::TxnStatus::Unknown, .. }
             );
             !(says_nothing && to == Role::Participant)
         },

@@ -511,6 +511,62 @@ fn cancelled_work_is_prepared_again_only_if_its_refusal_was_never_sent() {
     }
 }
 
+/// Otherwise a crash and a late `Prepare` could leave the branch in doubt, to be presumed committed.
+#[test]
+fn under_presumed_commit_a_no_vote_is_durable_before_it_is_sent() {
+    let (coordinator, me) = (hand::c(), hand::p(1));
+    for (presumption, sent_early) in [(Presumption::Abort, 1), (Presumption::Commit, 0)] {
+        let mut world = hand::World::<TwoPhase>::new([coordinator, me, hand::p(2)], |node| {
+            let mut config = Config::new(node);
+            config.two_phase.presumption = presumption;
+            config
+        });
+        world.votes(me, Vote::No);
+        world.commit(hand::request(hand::txn(1), 2));
+        world.sync_all();
+        assert!(world.deliver_one(|letter| letter.to == me));
+        while world.answer(me) {}
+        assert_eq!(world.take(|letter| letter.from == me).len(), sent_early, "{presumption:?}");
+        world.sync(me);
+        assert_eq!(world.take(|letter| letter.from == me).len(), 1 - sent_early, "{presumption:?}");
+    }
+}
+
+/// A database that has committed a branch by hand no longer holds it after a restart.
+#[test]
+fn a_lost_branch_keeps_the_outcome_that_an_operator_gave_it() {
+    let me = Address::participant(NodeId(1));
+    let mut world = World::new(2, |_| ());
+    let txn = world.commit(1, [1, 2]);
+    world.down.push(Address::coordinator(COORDINATOR));
+    world.settle_down();
+    world.step(me, Input::Settle { txn, outcome: Outcome::Commit, by: "anna".into() });
+    world.step(me, Input::Resource(ResourceAnswer::Recovered { txn, is_held: false }));
+    assert_eq!(world.at(1).machine.view().txn(txn).unwrap().heuristic, Some(Outcome::Commit));
+}
+
+#[test]
+fn a_decision_in_place_of_an_agent_is_shown_with_its_damage_until_forgotten() {
+    let coordinator = Address::coordinator(COORDINATOR);
+    let mut world = World::new(1, |config| (config.limits.remembered_max, config.checkpoint_records) = (1, 1));
+    let txn = world.commit(1, [1]);
+    world.step(coordinator, Input::Settle { txn, outcome: Outcome::Abort, by: "anna".into() });
+    world.settle_down();
+    let damage = Event::Damage { txn, node: NodeId(1), taken: Outcome::Commit, decided: Outcome::Abort };
+    assert_eq!(world.events.last(), Some(&damage));
+    // The report outlives the outcome's eviction, and a restart.
+    world.commit(2, [1]);
+    world.settle_down();
+    world.step(coordinator, Input::NoSpace);
+    world.restart(coordinator);
+    let view = world.sites[&coordinator].machine.view().txn(txn).cloned().unwrap();
+    assert_eq!((view.outcome, view.heuristic), (Some(Outcome::Abort), Some(Outcome::Commit)));
+    assert_eq!(view.settled_by, "anna");
+    world.step(coordinator, Input::Forget { txn });
+    world.restart(coordinator);
+    assert_eq!((world.phase(coordinator, txn), world.settled), (None, vec![Ok(()), Ok(())]));
+}
+
 #[test]
 fn a_configured_heuristic_acts_after_so_many_questions() {
     let heuristic = Heuristic { inquiries: 3, outcome: Outcome::Commit };

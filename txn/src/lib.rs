@@ -147,3 +147,7 @@ pub mod paxos_commit;
 pub mod three_phase;
 #[cfg(feature = "two-phase")]
 pub mod two_phase;
+
+#[cfg(all(doctest, feature = "driver", feature = "two-phase"))]
+#[doc = include_str!("../README.md")]
+struct Readme;

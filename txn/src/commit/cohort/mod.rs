@@ -496,12 +496,13 @@ impl<S: BranchState> Cohort<S> {
         };
         self.live -= usize::from(self.branches.contains_key(&txn));
         records.push(Record::<S>::Finished { txn, outcome }.to_bytes());
+        #[cfg(feature = "mutants")]
+        let skips_sync = self.config.has(crate::commit::Mutant::RefusalNotForced) && self.promised(txn).is_none();
+        #[cfg(feature = "mutants")]
+        let urgency = if skips_sync { Urgency::Lazy } else { urgency };
         let after = self.journal.append(records, urgency, out);
         #[cfg(feature = "mutants")]
-        let after = {
-            let is_refusal = !matches!(self.branch_status(txn), BranchStatus::Prepared(_));
-            if is_refusal && self.config.has(crate::commit::Mutant::RefusalNotForced) { IoSeq::NONE } else { after }
-        };
+        let after = if skips_sync { IoSeq::NONE } else { after };
         let is_by_hand = by_hand.is_some();
         let completion = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
         if completion.outcome != outcome {

@@ -73,8 +73,8 @@ impl Durable {
         run.into_replies()
     }
 
-    /// Like [`Self::apply`], but returns false at the first command that the budget does not cover. Nothing else may use
-    /// the replica until a later call has returned true.
+    /// Like [`Self::apply`], but returns false at the first command that the budget does not cover. Nothing else may
+    /// use the replica until a later call has returned true.
     pub fn resume(&mut self, run: &mut Run, budget: &mut Budget) -> bool {
         if !run.has_begun {
             let now_ms = run.stamp.now_ms;
@@ -178,8 +178,8 @@ impl Durable {
         eviction.victims.iter().for_each(|victim| keyspace.evict(victim));
     }
 
-    /// Returns deleted values if there are too many for [`Self::take_rows`] to free. Pass what [`Garbage::free`] returns
-    /// to [`Self::take_dead_rows`].
+    /// Returns deleted values if there are too many for [`Self::take_rows`] to free. Pass what [`Garbage::free`]
+    /// returns to [`Self::take_dead_rows`].
     pub fn take_garbage(&mut self) -> Option<Garbage> {
         self.keyspace.take_garbage()
     }
@@ -236,7 +236,7 @@ impl Durable {
 
     /// Equal on replicas that have applied the same entries, and 0 before the first change.
     pub fn digest(&self) -> u64 {
-        self.keyspace.digest() ^ self.ownership.layout.version.rotate_left(32) ^ self.ownership.tenure
+        self.keyspace.digest() ^ self.ownership.layout.version.rotate_left(32) ^ self.ownership.owner_number
     }
 
     /// Begins to apply an entry.

@@ -5,8 +5,8 @@
 //! A batch that writes is held to the limit on work, in the same way on every replica:
 //!
 //! - A transaction is estimated as a whole, and refused before it changes anything.
-//! - A pipeline ends once it has used a small part of the limit, and the door sends the rest again. A longer command is
-//!   therefore alone in its entry. It is refused if it is above the limit, unless it only removes or reads.
+//! - A pipeline ends once it has used a small part of the limit, and the client's member sends the rest again. A longer
+//!   command is therefore alone in its entry. It is refused if it is above the limit, unless it only removes or reads.
 //! - The commit of scripts was held to the limit while they ran.
 
 use bytes::Buf as _;

@@ -35,8 +35,8 @@ impl Durable {
 
     /// Returns `None` in a new cluster. Its first owner or transaction chooses the classes.
     pub fn classes(&self) -> Option<Classes> {
-        let Ownership { layout, tenure, .. } = &self.ownership;
-        (layout.version > 0 || *tenure > 0 || self.keyspace.change_count() > 0).then(|| layout.classes())
+        let Ownership { layout, owner_number, .. } = &self.ownership;
+        (layout.version > 0 || *owner_number > 0 || self.keyspace.change_count() > 0).then(|| layout.classes())
     }
 
     /// Has an effect only in a new cluster.
@@ -53,7 +53,7 @@ impl Durable {
         if let Step::Claim(claim) = &step {
             self.choose_classes(claim.memory_databases);
         }
-        let Ownership { goal, tenure, epoch, .. } = &mut self.ownership;
+        let Ownership { goal, owner_number, epoch, .. } = &mut self.ownership;
         match step {
             Step::Assign(span) if span.is_valid() => *goal = goal.with(span),
             Step::Advance(layout) if layout.is_valid() => self.adopt(layout),
@@ -68,8 +68,8 @@ impl Durable {
                 if is_unused && groups > 1 {
                     *goal = goal.balanced(groups);
                 }
-                *tenure += u64::from(std::mem::replace(epoch, claimed) != claimed);
-                return StepResult::Tenure(*tenure);
+                *owner_number += u64::from(std::mem::replace(epoch, claimed) != claimed);
+                return StepResult::OwnerNumber(*owner_number);
             }
         }
         StepResult::Done
@@ -131,8 +131,8 @@ impl Durable {
 
     /// The version rises even if no class changes, so that a late copy of the step has no effect.
     fn reclassify(&mut self, change: &Reclassify) {
-        let Ownership { layout, tenure, .. } = &self.ownership;
-        if (change.version, change.tenure) == (layout.version, *tenure) && layout.is_all_in_first_group() {
+        let Ownership { layout, owner_number, .. } = &self.ownership;
+        if (change.version, change.owner_number) == (layout.version, *owner_number) && layout.is_all_in_first_group() {
             let wanted = Classes::from_field(change.memory_databases);
             self.adopt(layout.with_classes(layout.classes().changed_to(wanted, |db| self.keyspace.has_keys(db))));
         }

@@ -76,7 +76,7 @@ pub struct Claim {
 pub struct Reclassify {
     /// The owner that has checked the memory databases. Under a later one they may have keys.
     #[prost(uint64, tag = "1")]
-    pub(crate) tenure: u64,
+    pub(crate) owner_number: u64,
     /// The layout that it has seen.
     #[prost(uint64, tag = "2")]
     pub(crate) version: u64,
@@ -117,7 +117,7 @@ pub enum StepResult {
     /// Answers [`Step::Export`].
     Chunk(Chunk),
     /// Answers [`Step::Claim`] with the number of this owner.
-    Tenure(u64),
+    OwnerNumber(u64),
 }
 
 #[derive(Clone, PartialEq, Message)]

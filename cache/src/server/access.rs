@@ -1,7 +1,7 @@
 //! Who a connection acts as, and whether it may run a command.
 //!
 //! 1. Rights are checked at the member that holds the connection, before anything else looks at a command. The owner
-//!    and the log trust their doors.
+//!    and the log trust that member.
 //! 2. A held or blocked command is checked again before each attempt, unless a part of it has run.
 //! 3. A connection keeps its user. Only a change of the table makes it look again.
 

@@ -1,8 +1,8 @@
-//! The door's side of the durable class: results from the log, and blocking commands.
+//! The client's side of the durable class: results from the log, and blocking commands.
 //!
 //! The log never blocks. A pop that finds nothing waits here and is proposed again when its key becomes ready. Only the
-//! oldest waiter of a line is signalled, and it signals the next when it leaves, so a push costs few log entries however
-//! many clients wait.
+//! oldest waiter of a line is signalled, and it signals the next when it leaves, so a push costs few log entries
+//! however many clients wait.
 
 use std::mem;
 

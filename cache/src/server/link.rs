@@ -1,6 +1,6 @@
 //! A reliable, ordered stream of messages over frames that may be lost, repeated or reordered (go-back-N).
 //!
-//! The peer transport drops frames when a connection breaks or a queue is full. The owner may survive that, so a door
+//! The peer transport drops frames when a connection breaks or a queue is full. The owner may survive that, so a member
 //! cannot just send a job again: `INCR` would count twice.
 //!
 //! 1. Each message is delivered at most once and in order.
@@ -12,8 +12,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use prost::Message;
 use triune_transport::{GroupId, Nanos};
 
-use super::message::{Envelope, Status, ToDoor};
-use super::transfer::{Parcel, Receipt};
+use super::message::{Envelope, Status, ToClients};
+use super::transfer::{ChunkMessage, Receipt};
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Frame {
@@ -37,16 +37,16 @@ pub(super) struct Frame {
     pub(super) closed: bool,
     #[prost(uint32, tag = "13")]
     pub(super) group: u32,
-    /// A frame with a parcel or a receipt belongs to no link.
+    /// A frame with a chunk or a receipt belongs to no link.
     #[prost(message, optional, boxed, tag = "14")]
-    pub(super) parcel: Option<Box<Parcel>>,
+    pub(super) chunk: Option<Box<ChunkMessage>>,
     #[prost(message, optional, tag = "15")]
     pub(super) receipt: Option<Receipt>,
 }
 
 impl Frame {
-    pub(super) fn with_parcel(group: GroupId, epoch: u64, parcel: Parcel) -> Bytes {
-        Self { group: group.0, epoch, parcel: Some(Box::new(parcel)), ..Self::default() }.encode_to_vec().into()
+    pub(super) fn with_chunk(group: GroupId, epoch: u64, message: ChunkMessage) -> Bytes {
+        Self { group: group.0, epoch, chunk: Some(Box::new(message)), ..Self::default() }.encode_to_vec().into()
     }
 
     pub(super) fn with_receipt(receipt: Receipt) -> Bytes {
@@ -92,11 +92,11 @@ impl Link {
 
     pub(super) fn send(&mut self, envelope: &Envelope) {
         envelope.encode_length_delimited(&mut self.outgoing).expect("the buffer grows");
-        if envelope.to_door.as_ref().is_some_and(ToDoor::can_pile_up) {
+        if envelope.to_clients.as_ref().is_some_and(ToClients::can_pile_up) {
             let size = envelope.encoded_len();
             self.publications.push_back((self.acknowledged + self.outgoing.len() as u64, size));
             self.publication_bytes += size;
-        } else if let Some(ToDoor::Reply(reply)) = &envelope.to_door
+        } else if let Some(ToClients::Reply(reply)) = &envelope.to_clients
             && reply.status() == Status::Done
         {
             self.replies.push_back((self.acknowledged + self.outgoing.len() as u64, reply.call));
@@ -210,7 +210,8 @@ mod tests {
 
     #[test]
     fn messages_larger_than_the_window_arrive_once_although_frames_are_lost_and_repeated() {
-        let message = |size| Envelope { to_owner: None, to_door: Some(ToDoor::Reply(Reply::single(vec![7; size]))) };
+        let message =
+            |size| Envelope { to_owner: None, to_clients: Some(ToClients::Reply(Reply::single(vec![7; size]))) };
         let sent = [1, WINDOW_BYTES + 5, 0, FRAME_BYTES_MAX].map(message);
         let (mut sender, mut receiver) = (Link::default(), Link::default());
         sent.iter().for_each(|envelope| sender.send(envelope));

@@ -172,9 +172,9 @@ const RESERVED_PART: u64 = 16;
 const EVICTED_PART: u64 = 4;
 /// Connections may always hold this much. Otherwise a mistaken `CONFIG SET maxmemory 1` would lock everybody out.
 const CLIENT_BYTES_MIN: u64 = 8 << 20;
-/// Above this backlog in a link, large jobs wait at the door, and all of that door's jobs wait at the owner.
+/// Above this backlog in a link, large jobs wait at their member, and all of that member's jobs wait at the owner.
 pub(super) const LINK_BYTES_MAX: usize = 4 << 20;
 /// A place in the queue, which doubles as it grows, and the rounding of small allocations.
 const QUEUED_COMMAND_BYTES: usize = 96;
-/// The nodes of the trees that list a subscription at the connection, the door and the owner.
+/// The nodes of the trees that list a subscription at the connection, its member and the owner.
 pub(super) const SUBSCRIPTION_BYTES: usize = 640;

@@ -1,4 +1,4 @@
-//! The messages between a door, which is the part of a server that holds connections, and the owner.
+//! The messages between the member that holds a client's connection and the owner.
 //!
 //! They are protobuf on a link, and plain values when both ends are on the same member.
 
@@ -16,8 +16,8 @@ use crate::{Batch, Stats};
 pub(super) struct Envelope {
     #[prost(oneof = "ToOwner", tags = "1, 2, 3, 20, 30, 31, 32, 33")]
     pub(super) to_owner: Option<ToOwner>,
-    #[prost(oneof = "ToDoor", tags = "8, 9, 21, 35, 36, 37, 38, 40")]
-    pub(super) to_door: Option<ToDoor>,
+    #[prost(oneof = "ToClients", tags = "8, 9, 21, 35, 36, 37, 38, 40")]
+    pub(super) to_clients: Option<ToClients>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
@@ -36,16 +36,16 @@ pub(super) enum ToOwner {
     Borrow(Loan),
     #[prost(message, tag = "31")]
     Returned(Recall),
-    /// Starts or stops [`ToDoor::Changes`].
+    /// Starts or stops [`ToClients::Changes`].
     #[prost(bool, tag = "32")]
     Follow(bool),
-    /// Asks for [`ToDoor::Synced`] of this revision of the source.
+    /// Asks for [`ToClients::Synced`] of this revision of the source.
     #[prost(uint64, tag = "33")]
     Sync(u64),
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub(super) enum ToDoor {
+pub(super) enum ToClients {
     #[prost(message, tag = "8")]
     Reply(Reply),
     #[prost(message, tag = "9")]
@@ -83,7 +83,7 @@ pub(super) struct Job {
     /// Earlier attempts at these commands that got no reply.
     #[prost(uint64, repeated, tag = "14")]
     pub(super) earlier_calls: Vec<u64>,
-    /// The layout by which the door chose the group.
+    /// The layout by which the client's member chose the group.
     #[prost(uint64, tag = "15")]
     pub(super) layout_version: u64,
 }
@@ -125,14 +125,15 @@ pub(super) struct Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 pub(super) enum Status {
     Done = 0,
-    /// Nothing ran. The door may send the job again. If there are `bytes`, they replace its blocking command.
+    /// Nothing ran. The client's member may send the job again. If there are `bytes`, they replace its blocking
+    /// command.
     NotRun = 1,
     WatchFailed = 2,
     /// Nothing ran, and `bytes` holds the text of an error.
     Refused = 3,
-    /// Nothing ran. The door must send the job again, with the sources of its scripts.
+    /// Nothing ran. The client's member must send the job again, with the sources of its scripts.
     NeedsSources = 40,
-    /// The durable scripts may have committed. The door can find out by sending the job again.
+    /// The durable scripts may have committed. The client's member can find out by sending the job again.
     InDoubt = 41,
     /// The durable scripts may have committed, and there is no reply.
     Unknown = 42,
@@ -144,7 +145,7 @@ pub(super) enum Status {
     Paused = 43,
 }
 
-/// The number of a door's connections that subscribe to a channel or a pattern.
+/// The number of a member's connections that subscribe to a channel or a pattern.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Interest {
     #[prost(enumeration = "Kind", tag = "1")]
@@ -185,7 +186,7 @@ pub(super) struct Usage {
     pub(super) expires: Vec<u64>,
 }
 
-impl ToDoor {
+impl ToClients {
     /// Replies are bounded by one call for each connection. These messages are not.
     pub(super) fn can_pile_up(&self) -> bool {
         matches!(self, Self::Publication(_) | Self::Changes(_) | Self::Loan(_))

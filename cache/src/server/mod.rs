@@ -111,7 +111,7 @@ pub struct Server {
     /// The last known figures, for `INFO`.
     memory_usage: Usage,
     durable_usage: Usage,
-    scripts: scripts::Door,
+    scripts: scripts::KnownScripts,
 
     users: Users,
     /// For `ACL LOG`, newest first.
@@ -160,7 +160,7 @@ impl Server {
             sync_revision: 0,
             memory_usage: Usage::default(),
             durable_usage: Usage::default(),
-            scripts: scripts::Door::default(),
+            scripts: scripts::KnownScripts::default(),
             users: Users::default().with_default(),
             refusals: VecDeque::new(),
             members: Vec::new(),
@@ -271,7 +271,8 @@ impl Server {
         self.needs_flush || !self.effects.is_empty()
     }
 
-    /// Appends the pending effects to `out`. Messages for the same member share a frame, so call it once for many steps.
+    /// Appends the pending effects to `out`. Messages for the same member share a frame, so call it once for many
+    /// steps.
     pub fn take_effects(&mut self, out: &mut Vec<Effect>) {
         self.needs_flush = false;
         self.groups().for_each(|group| self.flush_links(group));
@@ -359,7 +360,7 @@ impl Server {
             {
                 // This member takes its replies at once, so its jobs that have waited for that run in the next turn.
                 owner.set_backlog(self.settings.node, 0);
-                messages.into_iter().for_each(|(node, message)| self.send_to_door(group, node, message));
+                messages.into_iter().for_each(|(node, message)| self.send_to_clients(group, node, message));
                 self.limit_memory();
             }
         }

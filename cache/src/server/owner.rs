@@ -26,14 +26,14 @@ use bytes::Bytes;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::coherence::Coherence;
-use self::custody::{Custody, set_up};
 pub(super) use self::custody::{Stage, Unanswered};
+use self::custody::{TransferState, set_up};
 use self::memory::Backlogs;
 use self::read_through::ReadThrough;
 use self::scripts::Scripts;
 use super::fences::Fences;
 use super::interests::Interests;
-use super::message::{Action, Job, Publication, Reply, Status, ToDoor, ToOwner};
+use super::message::{Action, Job, Publication, Reply, Status, ToClients, ToOwner};
 use super::notifications::publications;
 use super::shard::FIRST;
 use super::waiters::{Line, Waiters, lines_of};
@@ -48,7 +48,7 @@ pub(super) struct Owner {
     epoch: u64,
     keyspace: Keyspace,
     begun: bool,
-    pub(super) custody: Custody,
+    pub(super) transfer: TransferState,
     /// Something has needed the lease since the last [`Effect::KeepAwake`], which is sent at most once a tick.
     pub(super) is_used: bool,
     may_keep_awake: bool,
@@ -79,8 +79,8 @@ pub(super) struct Owner {
     backlogs: Backlogs,
     reply_bytes_max: u64,
 
-    unconfirmed: Vec<(NodeId, ToDoor)>,
-    outbox: Vec<(NodeId, ToDoor)>,
+    unconfirmed: Vec<(NodeId, ToClients)>,
+    outbox: Vec<(NodeId, ToClients)>,
 }
 
 /// A member and the number of its call.
@@ -108,7 +108,7 @@ impl Owner {
             epoch,
             keyspace,
             begun: false,
-            custody: Custody::default(),
+            transfer: TransferState::default(),
             is_used: false,
             may_keep_awake: false,
             had_lease_at: now,
@@ -139,8 +139,8 @@ impl Owner {
         self.retry_held();
     }
 
-    /// Ends the term. Returns the last messages, which tell the doors what has not run.
-    pub(super) fn end(mut self) -> Vec<(NodeId, ToDoor)> {
+    /// Ends the term. Returns the last messages, which tell the members what has not run.
+    pub(super) fn end(mut self) -> Vec<(NodeId, ToClients)> {
         self.cancel(..);
         self.outbox
     }
@@ -152,7 +152,7 @@ impl Owner {
 
     pub(super) fn has_lease(&self, time: &Reading) -> bool {
         self.begun
-            && self.custody.stage == Stage::Serving
+            && self.transfer.stage == Stage::Serving
             && time.lease(self.group).is_some_and(|lease| lease.epoch == self.epoch && time.now < lease.until)
     }
 
@@ -188,7 +188,7 @@ impl Owner {
     /// Sends the reply as soon as the lease is seen to hold.
     pub(super) fn reply(&mut self, (node, call): Caller, reply: Reply) {
         self.backlogs.add(node, reply.bytes.len());
-        self.unconfirmed.push((node, ToDoor::Reply(Reply { call, ..reply })));
+        self.unconfirmed.push((node, ToClients::Reply(Reply { call, ..reply })));
     }
 
     pub(super) fn receive(&mut self, time: &Reading, from: NodeId, message: ToOwner) {
@@ -292,12 +292,12 @@ impl Owner {
             Nanos::ZERO
         } else {
             let waits = self.waiters.next_deadline().min(self.scripts.next_deadline());
-            waits.min(self.coherence.directory.next_deadline()).min(self.custody.next_sweep.unwrap_or(Nanos::MAX))
+            waits.min(self.coherence.directory.next_deadline()).min(self.transfer.next_sweep.unwrap_or(Nanos::MAX))
         }
     }
 
     /// Runs what can run, and returns the messages that may leave.
-    pub(super) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToDoor)> {
+    pub(super) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToClients)> {
         self.drain_changes(None);
         self.is_used |= !self.queue.is_empty() || !self.unconfirmed.is_empty();
         if self.may_keep_awake && mem::take(&mut self.is_used) {
@@ -350,7 +350,7 @@ impl Owner {
             }
             Task::Prepare(..) if self.scripts.claims_keyspace() => return Some(task),
             _ if self.scripts.lent.is_some() => return Some(task),
-            task if self.custody.stage != Stage::Serving => return Some(task),
+            task if self.transfer.stage != Stage::Serving => return Some(task),
             // Without an evaluation the log refuses it, even if the slot arrives meanwhile.
             Task::Prepare(id, txn) if !txn.keys(Class::Memory).all(|(_, key)| self.keyspace.holds_key(key)) => {
                 effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }))
@@ -475,7 +475,8 @@ impl Owner {
                 let (channel, payload) = (Bytes::copy_from_slice(channel), Bytes::copy_from_slice(payload));
                 let publication = Publication { sharded: name == "spublish", channel, payload };
                 let (nodes, count) = self.interests.audience(&publication);
-                self.unconfirmed.extend(nodes.into_iter().map(|node| (node, ToDoor::Publication(publication.clone()))));
+                self.unconfirmed
+                    .extend(nodes.into_iter().map(|node| (node, ToClients::Publication(publication.clone()))));
                 out.count(count);
             }
             (name, [_, _, operands @ ..]) if name.starts_with("pubsub|") => {
@@ -490,7 +491,7 @@ impl Owner {
     fn publish_notices(&mut self) {
         for publication in publications(self.keyspace.take_notices(), self.keyspace.reported_events()) {
             let nodes = self.interests.audience(&publication).0.into_iter();
-            self.unconfirmed.extend(nodes.map(|node| (node, ToDoor::Publication(publication.clone()))));
+            self.unconfirmed.extend(nodes.map(|node| (node, ToClients::Publication(publication.clone()))));
         }
     }
 
@@ -546,7 +547,7 @@ impl Owner {
 
     /// Even an expired one counts. A frozen owner has given its lease up.
     fn keeps_lease(&self, time: &Reading) -> bool {
-        time.lease(self.group).is_some() && self.custody.stage != Stage::Frozen
+        time.lease(self.group).is_some() && self.transfer.stage != Stage::Frozen
     }
 
     fn retry_held(&mut self) {
@@ -559,7 +560,7 @@ impl Owner {
 
     /// For replies that reveal no value.
     fn reply_now(&mut self, (node, call): Caller, reply: Reply) {
-        self.outbox.push((node, ToDoor::Reply(Reply { call, ..reply })));
+        self.outbox.push((node, ToClients::Reply(Reply { call, ..reply })));
     }
 }
 
@@ -578,7 +579,7 @@ pub(super) fn for_each_command<B>(
     }
 }
 
-/// Doors send only valid numbers. A faulty one must not make the owner panic.
+/// Members send only valid numbers. A faulty one must not make the owner panic.
 fn database(index: i64) -> u8 {
     index.clamp(0, i64::from(DATABASES) - 1) as u8
 }

@@ -1,4 +1,4 @@
-//! Follows each group's leader and carries messages between the doors and the owner.
+//! Follows each group's leader and carries messages between the members and the owner.
 //!
 //! Each other member opens one link to each owner in each term. A link never outlives its term.
 
@@ -8,12 +8,12 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::link::{Frame, Link};
 use super::memory::LINK_BYTES_MAX;
-use super::message::{Action, Envelope, Job, ToDoor, ToOwner};
+use super::message::{Action, Envelope, Job, ToClients, ToOwner};
 use super::owner::Owner;
 use super::shard::{FIRST, Shard};
 use super::{Effect, Flow, Server};
 
-/// A door's link to the owner on another member.
+/// A member's link to the owner on another member.
 #[derive(Debug)]
 pub(super) struct Uplink {
     node: NodeId,
@@ -87,11 +87,11 @@ impl Server {
         if let Some(owner) = &mut self.shards[group].owner {
             owner.receive(&self.time, self.settings.node, message);
         } else if let Some(uplink) = &mut self.shards[group].uplink {
-            uplink.link.send(&Envelope { to_owner: Some(message), to_door: None });
+            uplink.link.send(&Envelope { to_owner: Some(message), to_clients: None });
         }
     }
 
-    pub(super) fn send_to_door(&mut self, group: GroupId, node: NodeId, message: ToDoor) {
+    pub(super) fn send_to_clients(&mut self, group: GroupId, node: NodeId, message: ToClients) {
         self.needs_flush = true;
         if node == self.settings.node {
             return self.on_message(group, message);
@@ -100,7 +100,7 @@ impl Server {
         if message.can_pile_up() && link.publication_bytes > BACKLOG_BYTES_MAX {
             self.close_downlink(group, node);
         } else {
-            link.send(&Envelope { to_owner: None, to_door: Some(message) });
+            link.send(&Envelope { to_owner: None, to_clients: Some(message) });
         }
         self.pace_owner(group);
     }
@@ -115,10 +115,10 @@ impl Server {
             return;
         }
         self.needs_flush = true;
-        if let Some(parcel) = &frame.parcel {
-            self.on_parcel(group, from, parcel)
+        if let Some(message) = &frame.chunk {
+            self.on_chunk(group, from, message)
         } else if self.shards[group].owner.is_some() {
-            self.on_frame_from_door(group, from, &frame)
+            self.on_frame_from_member(group, from, &frame)
         } else {
             self.on_frame_from_owner(group, from, &frame)
         }
@@ -199,7 +199,7 @@ impl Server {
     fn end_term(&mut self, group: GroupId) {
         self.end_succession(group);
         for (node, message) in self.shards[group].owner.take().map(Owner::end).unwrap_or_default() {
-            self.send_to_door(group, node, message);
+            self.send_to_clients(group, node, message);
         }
         self.shards[group].uplink = None;
         self.flush_links(group);
@@ -233,7 +233,7 @@ impl Server {
         }
     }
 
-    fn on_frame_from_door(&mut self, group: GroupId, from: NodeId, frame: &Frame) {
+    fn on_frame_from_member(&mut self, group: GroupId, from: NodeId, frame: &Frame) {
         if self.shards[group].closed_links.contains(&(from, frame.link)) {
             return self.effects.push(Effect::Send(from, frame.refusal().encode_to_vec().into()));
         }
@@ -267,7 +267,8 @@ impl Server {
             return self.on_uplink_closed(group, from);
         }
         let was_connected = std::mem::replace(&mut uplink.connected, true);
-        for message in uplink.link.receive(self.time.now, frame).into_iter().filter_map(|envelope| envelope.to_door) {
+        for message in uplink.link.receive(self.time.now, frame).into_iter().filter_map(|envelope| envelope.to_clients)
+        {
             self.on_message(group, message);
         }
         if !was_connected || was_full && !self.is_uplink_full(group) {
@@ -287,26 +288,26 @@ impl Server {
         self.retry_jobs(group);
     }
 
-    fn on_message(&mut self, group: GroupId, message: ToDoor) {
-        if let ToDoor::Reply(reply) = &message {
+    fn on_message(&mut self, group: GroupId, message: ToClients) {
+        if let ToClients::Reply(reply) = &message {
             self.infer_release(reply.layout_version);
         }
         match message {
-            ToDoor::Reply(reply) => self.with_caller(reply.call, |server, conn| {
+            ToClients::Reply(reply) => self.with_caller(reply.call, |server, conn| {
                 if conn.progress.group == group {
                     server.complete_call(conn, reply);
                 }
             }),
-            ToDoor::Scripts(notice) => self.on_script_notice(group, notice),
-            ToDoor::Publication(publication) => self.deliver(&publication),
-            ToDoor::Assignment(assignment) => self.on_assignment(assignment),
-            ToDoor::Loan(loan) => self.copies.insert(loan, self.settings.drift_ppm),
-            ToDoor::Recall(recall) => {
+            ToClients::Scripts(notice) => self.on_script_notice(group, notice),
+            ToClients::Publication(publication) => self.deliver(&publication),
+            ToClients::Assignment(assignment) => self.on_assignment(assignment),
+            ToClients::Loan(loan) => self.copies.insert(loan, self.settings.drift_ppm),
+            ToClients::Recall(recall) => {
                 self.copies.remove(&recall.key);
                 self.send_to_owner(group, ToOwner::Returned(recall));
             }
-            ToDoor::Changes(changes) => self.tracking.on_changes(changes),
-            ToDoor::Synced(revision) => self.on_synced(group, revision),
+            ToClients::Changes(changes) => self.tracking.on_changes(changes),
+            ToClients::Synced(revision) => self.on_synced(group, revision),
         }
     }
 }

@@ -41,7 +41,7 @@ pub(super) struct Answered<'a> {
     pub(super) duration: Nanos,
 }
 
-/// How far a command has come at the door.
+/// How far a command has come at its client's member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum Stage {
     /// An error now is a rejection.

@@ -15,7 +15,7 @@ use self::parameters::{PARAMETERS, Parameter};
 use super::calls::Stop;
 use super::commands::{SYNTAX, keyword, printable, text_field};
 use super::connection::Connection;
-use super::message::{Action, ToDoor, ToOwner};
+use super::message::{Action, ToClients, ToOwner};
 use super::{Server, Settings};
 use crate::{Batch, Class, glob_match};
 
@@ -65,7 +65,7 @@ impl Server {
                 self.send_to_owner(group, ToOwner::Assignment(assignment.clone()));
             }
             for node in self.shards[group].downlinks.keys().copied().collect::<Vec<_>>() {
-                self.send_to_door(group, node, ToDoor::Assignment(assignment.clone()));
+                self.send_to_clients(group, node, ToClients::Assignment(assignment.clone()));
             }
         }
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
 use super::Recall;
-use crate::server::message::ToDoor;
+use crate::server::message::ToClients;
 
 #[derive(Debug, Default)]
 pub(in crate::server) struct Directory {
@@ -17,7 +17,7 @@ pub(in crate::server) struct Directory {
     has_stale_copy: bool,
     /// Until this time, copies of an earlier owner may exist.
     inherited_until: Option<Nanos>,
-    pub(in crate::server) outbox: Vec<(NodeId, ToDoor)>,
+    pub(in crate::server) outbox: Vec<(NodeId, ToClients)>,
 }
 
 impl Directory {
@@ -53,7 +53,7 @@ impl Directory {
         };
         if self.recalls.insert((*until, key.clone())) {
             let recall = Recall { key: key.clone(), until_ns: until.0 };
-            self.outbox.extend(holders.iter().map(|node| (*node, ToDoor::Recall(recall.clone()))));
+            self.outbox.extend(holders.iter().map(|node| (*node, ToClients::Recall(recall.clone()))));
         }
         true
     }

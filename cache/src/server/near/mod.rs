@@ -1,15 +1,15 @@
 //! Near copies: a member answers frequent reads of a memory-class key without asking its owner.
 //!
 //! ```text
-//! door   ── hot read ── Borrow ─┐     ┌─▶ answers reads ──────┬─ drops the copy ─┐
+//! member ── hot read ── Borrow ─┐     ┌─▶ answers reads ──────┬─ drops the copy ─┐
 //!                               ▼    Loan                  Recall             Returned
 //! owner  ───────────────────────┴─────┴──── a write arrives ──┴───── held ───────┴─▶ the write runs
 //! ```
 //! A copy is the reply to one request. It is a lease in the sense of Gray and Cheriton (1989), so short that nobody
 //! needs to detect a failure: if a member does not answer a recall, the owner waits until the copy has expired.
 //!
-//! 1. The door counts a copy's life from before it asked, and the owner from after it was asked. A copy therefore ends
-//!    at the door first. It also ends before its key expires.
+//! 1. The borrower counts a copy's life from before it asked, and the owner from after it was asked. A copy therefore
+//!    ends at the borrower first. It also ends before its key expires.
 //! 2. While a changed key may still have a copy, the owner sends no reply and runs no command. Most writes avoid this
 //!    pause, because they name their keys and wait for the recall beforehand. Evictions, flushes and scripts do not.
 //! 3. An owner lends only under its lease, and the next owner waits for one copy's life before it serves.
@@ -34,7 +34,7 @@ pub(super) struct Loan {
     /// One command.
     #[prost(message, required, tag = "1")]
     pub(super) read: Batch,
-    /// By the door's clock.
+    /// By the borrower's clock.
     #[prost(uint64, tag = "2")]
     asked_at_ns: u64,
     /// The owner sets this field and the following ones.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Owner, database, for_each_command};
-use crate::server::message::ToDoor;
+use crate::server::message::ToClients;
 use crate::server::near::directory::Directory;
 use crate::server::near::{Loan, Recall, VALUE_BYTES_MAX, lendable_key};
 use crate::server::tracking::{Changes, TrackerId};
@@ -47,9 +47,9 @@ impl Coherence {
     }
 
     /// Changes wait like replies: a client that reacts to one must not find the old value in a near copy.
-    pub(super) fn send_changes(&mut self, outbox: &mut Vec<(NodeId, ToDoor)>) {
+    pub(super) fn send_changes(&mut self, outbox: &mut Vec<(NodeId, ToClients)>) {
         for changes in self.changes.drain(..) {
-            outbox.extend(self.followers.iter().map(|node| (*node, ToDoor::Changes(changes.clone()))));
+            outbox.extend(self.followers.iter().map(|node| (*node, ToClients::Changes(changes.clone()))));
         }
     }
 }
@@ -131,7 +131,7 @@ impl Owner {
         self.retry_held();
     }
 
-    /// A request that cannot be served now is dropped. The door asks again if the key stays hot.
+    /// A request that cannot be served now is dropped. The borrower asks again if the key stays hot.
     pub(super) fn serve_borrows(&mut self, time: &Reading) {
         self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
         for (node, loan) in mem::take(&mut self.coherence.borrows) {
@@ -168,7 +168,7 @@ impl Owner {
         let Coherence { directory, copy_life, .. } = &mut self.coherence;
         (loan.key, loan.life_ns) = (key.to_vec(), copy_life.0.min(ttl_ms.saturating_mul(1_000_000)));
         directory.lend(key, node, time.now.after(*copy_life));
-        directory.outbox.push((node, ToDoor::Loan(loan)));
+        directory.outbox.push((node, ToClients::Loan(loan)));
         Some(())
     }
 }

@@ -8,15 +8,15 @@ use super::{Attempt, Caller, Owner, Task};
 use crate::Keyspace;
 use crate::partition::{Chunk, Layout, Phase, SlotSet, StepResult};
 use crate::server::memory::value_bytes_max;
-use crate::server::message::{Job, Reply, Status, ToDoor};
-use crate::server::transfer::Legacy;
+use crate::server::message::{Job, Reply, Status, ToClients};
+use crate::server::transfer::RetainedValues;
 use crate::server::{Reading, Settings};
 
 #[derive(Debug, Default)]
-pub(in crate::server) struct Custody {
+pub(in crate::server) struct TransferState {
     pub(in crate::server) stage: Stage,
     /// This owner's number in its group, once the log has assigned it.
-    pub(in crate::server) tenure: Option<u64>,
+    pub(in crate::server) owner_number: Option<u64>,
     /// The last one in this group's log.
     pub(in crate::server) layout: Layout,
     /// This owner has the newest values of the released slots, and has not given them away.
@@ -72,9 +72,9 @@ impl Owner {
     pub(in crate::server) fn follow(&mut self, layout: &Layout) {
         let (before, slots) = (self.keyspace.slots(), layout.map.slots_of(self.group));
         let has_lost = !slots.includes(&before);
-        self.custody.owes_values =
-            has_lost && layout.phase() == Phase::Released && self.custody.stage == Stage::Serving;
-        (self.custody.layout, self.custody.has_received) = (layout.clone(), false);
+        self.transfer.owes_values =
+            has_lost && layout.phase() == Phase::Released && self.transfer.stage == Stage::Serving;
+        (self.transfer.layout, self.transfer.has_received) = (layout.clone(), false);
         (self.keyspace.share.intake, self.keyspace.classes) = (None, layout.classes());
         if before.includes(&slots) {
             self.keyspace.set_slots(slots);
@@ -86,7 +86,7 @@ impl Owner {
             self.keyspace.acquire(slots);
         }
         if has_lost {
-            // The last parcel waits until the near copies are back.
+            // The last chunk waits until the near copies are back.
             self.keyspace.invalidate_all();
             self.drain_changes(None);
             self.release_waiters();
@@ -95,39 +95,39 @@ impl Owner {
     }
 
     /// Ends [`Stage::Starting`].
-    pub(in crate::server) fn inherit(&mut self, settings: &Settings, legacy: Option<Legacy>) {
-        if let Some(Legacy { keyspace, unanswered, .. }) = legacy {
-            (self.keyspace, self.custody.unanswered) = (keyspace, unanswered);
+    pub(in crate::server) fn inherit(&mut self, settings: &Settings, retained: Option<RetainedValues>) {
+        if let Some(RetainedValues { keyspace, unanswered, .. }) = retained {
+            (self.keyspace, self.transfer.unanswered) = (keyspace, unanswered);
             self.keyspace.end_export();
             self.keyspace.reset_stats();
             set_up(&mut self.keyspace, settings, self.group, self.epoch);
             self.update_reporting();
-            self.follow(&self.custody.layout.clone());
+            self.follow(&self.transfer.layout.clone());
         }
-        self.custody.stage = Stage::Serving;
+        self.transfer.stage = Stage::Serving;
         self.retry_held();
     }
 
     pub(in crate::server) fn freeze(&mut self, time: &Reading) {
         if self.values().is_some() {
-            (self.custody.stage, self.had_lease_at) = (Stage::Frozen, time.now);
+            (self.transfer.stage, self.had_lease_at) = (Stage::Frozen, time.now);
         }
     }
 
     /// Takes the values at the end of the term.
-    pub(in crate::server) fn bequeath(&mut self) -> Option<Legacy> {
-        let tenure = self.custody.tenure.filter(|_| self.custody.stage != Stage::Starting)?;
+    pub(in crate::server) fn retain_values(&mut self) -> Option<RetainedValues> {
+        let owner_number = self.transfer.owner_number.filter(|_| self.transfer.stage != Stage::Starting)?;
         let mut keyspace = std::mem::replace(self.values()?, Keyspace::new(0));
         // Their transactions may still commit.
         self.fences.keys().for_each(|key| keyspace.remove_everywhere(key));
         keyspace.track_ready(false);
-        Some(Legacy { keyspace, unanswered: self.custody.unanswered.clone(), tenure, epoch: self.epoch })
+        Some(RetainedValues { keyspace, unanswered: self.transfer.unanswered.clone(), owner_number, epoch: self.epoch })
     }
 
     /// Stores a chunk of the incoming slots. Returns `None` if it must come again later.
     pub(in crate::server) fn import(&mut self, move_number: u64, chunk: &Chunk) -> Option<StepResult> {
         self.values()?;
-        let Custody { layout, has_received, stage, .. } = &mut self.custody;
+        let TransferState { layout, has_received, stage, .. } = &mut self.transfer;
         // Such a transaction was evaluated before its slot left. It must fail before the slot returns.
         let has_old_fence = self.fences.keys().any(|key| !self.keyspace.holds_key(key));
         if !layout.is_at(move_number, Phase::Importing) || *stage != Stage::Serving || has_old_fence {
@@ -150,21 +150,21 @@ impl Owner {
 
     /// The slots to export in a move: none, if this owner does not have their newest values.
     pub(in crate::server) fn exportable(&self, slots: SlotSet) -> SlotSet {
-        if self.custody.owes_values || self.keyspace.slots().includes(&slots) { slots } else { SlotSet::default() }
+        if self.transfer.owes_values || self.keyspace.slots().includes(&slots) { slots } else { SlotSet::default() }
     }
 
     /// Notes the replies that wait here, and those in `sent`, as possibly lost.
     pub(in crate::server) fn note_unanswered(&mut self, time: &Reading, sent: impl Iterator<Item = Caller>) {
         let waiting = self.unconfirmed.iter().filter_map(|(node, message)| match message {
-            ToDoor::Reply(reply) => Some((*node, reply.call)),
+            ToClients::Reply(reply) => Some((*node, reply.call)),
             _ => None,
         });
-        self.custody.unanswered.add(time, waiting.chain(sent));
+        self.transfer.unanswered.add(time, waiting.chain(sent));
     }
 
     /// Returns what becomes of a job that must not run here now.
     pub(super) fn divert(&self, node: NodeId, job: &Job) -> Option<Attempt> {
-        let Custody { layout, has_received, unanswered, .. } = &self.custody;
+        let TransferState { layout, has_received, unanswered, .. } = &self.transfer;
         let status = if job.earlier_calls.iter().any(|call| unanswered.0.contains_key(&(node, *call))) {
             Status::ReplyLost
         } else if self.keyspace.holds_batch(&job.batch) {
@@ -182,17 +182,17 @@ impl Owner {
         self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
         self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
         self.keyspace.expire_fills(time.unix_ms);
-        if self.custody.next_sweep.is_none_or(|at| at <= time.now) {
+        if self.transfer.next_sweep.is_none_or(|at| at <= time.now) {
             if self.needs_sweep() {
                 self.keyspace.sweep();
             }
-            self.custody.next_sweep = self.needs_sweep().then(|| time.now.after(SWEEP_PAUSE));
+            self.transfer.next_sweep = self.needs_sweep().then(|| time.now.after(SWEEP_PAUSE));
         }
         self.expiry_due = self.keyspace.next_expiry().is_some_and(|at| at <= time.unix_ms);
     }
 
     fn needs_sweep(&self) -> bool {
-        self.keyspace.needs_sweep() && !self.custody.owes_values
+        self.keyspace.needs_sweep() && !self.transfer.owes_values
     }
 
     /// Sends blocked commands after their slots.
@@ -216,7 +216,7 @@ pub(super) fn set_up(keyspace: &mut Keyspace, settings: &Settings, group: GroupI
     );
 }
 
-/// Far longer than a door holds a write whose outcome it does not know.
+/// Far longer than a member holds a write whose outcome it does not know.
 const UNANSWERED_KEPT_MS: u64 = 120_000;
 const EXPIRY_SLICE_KEYS: usize = 2000;
 /// Leaves most of the time after a move to the clients.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use triune_transport::NodeId;
 
 use super::Owner;
-use crate::server::message::ToDoor;
+use crate::server::message::ToClients;
 use crate::server::{Effect, Load, Reading, SourceEvent, SourceValue};
 
 #[derive(Debug, Default)]
@@ -90,7 +90,7 @@ impl Owner {
         syncs.retain(|node, (wanted, told)| {
             // Earlier writers at that member may wait for less.
             if std::mem::replace(told, *revision) < *revision {
-                self.unconfirmed.push((*node, ToDoor::Synced(*revision)));
+                self.unconfirmed.push((*node, ToClients::Synced(*revision)));
             }
             *revision < *wanted
         });

@@ -18,7 +18,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::{Attempt, Caller, Owner, for_each_command};
 use crate::hash::Hasher;
 use crate::script::{Control, KILLED};
-use crate::server::message::{Job, Publication, Reply, Status, ToDoor};
+use crate::server::message::{Job, Publication, Reply, Status, ToClients};
 use crate::server::scripts::{Engine, Failure, Notice, Round, Store, Task, write_stats};
 use crate::server::{DurableRequest, DurableResult, Effect, Reading, Settings, TICK};
 use crate::{Class, Command, End, Error, Flags, Keyspace, Protocol, Stats, Writer};
@@ -46,7 +46,8 @@ pub(super) struct Scripts {
 #[derive(Debug)]
 pub(super) struct Lent {
     pub(super) stats: Stats,
-    /// The bound keys that were loaded or unloaded meanwhile, or `None` for all. Their writers do not wait for the round.
+    /// The bound keys that were loaded or unloaded meanwhile, or `None` for all. Their writers do not wait for the
+    /// round.
     bound_keys: Option<BTreeSet<Bytes>>,
 }
 
@@ -145,7 +146,7 @@ impl Owner {
             }
             Some(_) => return Some(job),
             // The durable keys of incoming slots arrive after the others.
-            None if class == Class::Durable && self.custody.has_received => return Some(job),
+            None if class == Class::Durable && self.transfer.has_received => return Some(job),
             None => {}
         }
         if class == Class::Memory && job.batch.multi && job.watch_epoch.is_some_and(|epoch| epoch != self.epoch) {
@@ -209,7 +210,7 @@ impl Owner {
         self.scripts.running.as_ref().is_some_and(|watched| Arc::ptr_eq(&watched.control, &round.control))
     }
 
-    /// Returns a notice for the doors, and a commit whose result is expected under the number `call`.
+    /// Returns a notice for the members, and a commit whose result is expected under the number `call`.
     pub(in crate::server) fn end_round(
         &mut self,
         time: &Reading,
@@ -300,7 +301,7 @@ impl Owner {
         let script = round.control.current()?;
         let &(node, call) = round.callers.get(script.job)?;
         round.is_busy = true;
-        // Their doors will answer `BUSY`.
+        // Their members will answer `BUSY`.
         self.retry_held();
         for (arrived, task) in mem::take(&mut self.queue) {
             match task {
@@ -392,7 +393,8 @@ impl Owner {
         for Task { arrived, node, job, reply, publications, .. } in tasks {
             for publication in publications {
                 let (nodes, _) = self.interests.audience(&publication);
-                self.unconfirmed.extend(nodes.into_iter().map(|node| (node, ToDoor::Publication(publication.clone()))));
+                self.unconfirmed
+                    .extend(nodes.into_iter().map(|node| (node, ToClients::Publication(publication.clone()))));
             }
             match reply {
                 _ if job.call == 0 => {}

@@ -1,6 +1,6 @@
-//! The door's side of scripts, and what the server does between its owners and the embedder.
+//! The client's side of scripts, and what the server does between its owners and the embedder.
 //!
-//! A door remembers the sources that pass through it, and gives them to an owner that lacks them. Clients such as
+//! A member remembers the sources that pass through it, and gives them to an owner that lacks them. Clients such as
 //! ioredis assume that a script exists for as long as their connection, whatever happens to the owner.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::script::{SOURCE_BYTES_MAX, Sources, sha1};
 use crate::server::calls::{Stop, Target, accepted};
 use crate::server::connection::{Connection, Multi};
 use crate::server::dispatch::Route;
-use crate::server::message::{Action, Job, Reply, Status, ToDoor, ToOwner};
+use crate::server::message::{Action, Job, Reply, Status, ToClients, ToOwner};
 use crate::server::owner::for_each_command;
 use crate::server::routing::SUSPECT_AFTER;
 use crate::server::shard::FIRST;
@@ -22,13 +22,13 @@ use crate::server::{Client, ConnectionId, Effect, Mode, Server};
 use crate::{Batch, Class, Command, Flags};
 
 #[derive(Debug, Default)]
-pub(in crate::server) struct Door {
+pub(in crate::server) struct KnownScripts {
     pub(in crate::server) sources: Sources,
     /// The groups with a busy script, each with its error and the time of the last notice.
     busy: BTreeMap<GroupId, (String, Nanos)>,
 }
 
-/// What a door keeps between the attempts at one batch with scripts.
+/// What a member keeps between the attempts at one batch with scripts.
 #[derive(Debug)]
 pub(in crate::server) struct Attempts {
     pub(in crate::server) class: Class,
@@ -224,12 +224,12 @@ impl Server {
         let Some(notice) = notice else { return };
         let links = self.shards[group].downlinks.iter().filter(|(_, link)| link.backlog_bytes() < BACKLOG_BYTES_MAX);
         for node in links.map(|(node, _)| *node).chain([self.settings.node]).collect::<Vec<_>>() {
-            self.send_to_door(group, node, ToDoor::Scripts(notice.clone()));
+            self.send_to_clients(group, node, ToClients::Scripts(notice.clone()));
         }
     }
 }
 
-impl Door {
+impl KnownScripts {
     /// Remembers the sources in the batch. If `wanted`, returns those that the batch names.
     fn exchange_sources(&mut self, batch: &Batch, wanted: bool, bytes_max: usize) -> Vec<Bytes> {
         let mut named = BTreeMap::new();

@@ -1,21 +1,21 @@
 //! Scripts and functions in the server.
 //!
 //! ```text
-//! door ─ job ─▶ owner ─ Effect::Scripts ─▶ a round, on another thread ─ Input::Scripts ─▶ owner ─▶ replies
+//! API  ─ job ─▶ owner ─ Effect::Scripts ─▶ a round, on another thread ─ Input::Scripts ─▶ owner ─▶ replies
 //!                         memory class: the lent keyspace                                   └─▶ log ─┘
 //!                         durable class: copies of keys                                     (durable class)
 //! ```
 //!
-//! A batch with a script goes to the owner in both classes. Lua cannot pause, so the owner passes the waiting batches to
-//! another thread as one *round*, and stays free to answer `BUSY` and `SCRIPT KILL`.
+//! A batch with a script goes to the owner in both classes. Lua cannot pause, so the owner passes the waiting batches
+//! to another thread as one *round*, and stays free to answer `BUSY` and `SCRIPT KILL`.
 //!
 //! 1. An owner has one round at a time, and starts a durable one only after the last has committed or failed.
 //! 2. A durable round changes nothing and reveals nothing until its commit. If that fails, the round runs again.
-//! 3. The commit stores a *receipt* with the reply of each job that has written. A job that is sent again after a change
-//!    of owner finds it. The receipt is one of the keys that the round has read, so only one attempt can commit.
+//! 3. The commit stores a *receipt* with the reply of each job that has written. A job that is sent again after a
+//!    change of owner finds it. The receipt is one of the keys that the round has read, so only one attempt can commit.
 //! 4. No script runs in a member's turn or holds up the log.
 //!
-//! Read `door`, `owner/scripts`, `round` and `workspace` first.
+//! Read `api/scripts`, `owner/scripts`, `round` and `workspace` first.
 
 mod door;
 mod functions;
@@ -29,7 +29,7 @@ use bytes::Bytes;
 use prost::Message;
 use triune_transport::GroupId;
 
-pub(super) use self::door::{Attempts, Door};
+pub(super) use self::door::{Attempts, KnownScripts};
 pub(super) use self::functions::write_stats;
 pub(super) use self::report::{Denied, Report, Tally};
 pub use self::round::Round;
@@ -70,7 +70,7 @@ pub(super) struct Context {
     /// The owner has asked for `sources`.
     #[prost(bool, tag = "3")]
     has_sources: bool,
-    /// Those of the named scripts that the door knows.
+    /// Those of the named scripts that the client's member knows.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     sources: Vec<Bytes>,
     /// Names the connection among all that the cluster ever had.
@@ -100,7 +100,7 @@ pub(super) struct Context {
     pub(super) runs_alone: bool,
 }
 
-/// What an owner tells all doors. The default means that no script is busy.
+/// What an owner tells all members. The default means that no script is busy.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Notice {
     /// The error for other commands. It is repeated at every tick.

@@ -71,7 +71,8 @@ impl Round {
             );
             self.tasks.iter_mut().for_each(Task::reset);
         }
-        // A round can create more keys than the owner's slice of expiry removes. This keeps pace, off the server's thread.
+        // A round can create more keys than the owner's slice of expiry removes. This keeps pace, off the server's
+        // thread.
         if let Store::Memory(keyspace) = &mut self.store {
             keyspace.expire(host.read().unix_ms, (keyspace.change_count() - changes_before) as usize);
         }
@@ -164,7 +165,7 @@ impl Engine {
         reply
     }
 
-    /// Returns false if the door should be asked for scripts that an earlier owner knew.
+    /// Returns false if the client's member should be asked for scripts that an earlier owner knew.
     fn has_sources(&mut self, batch: &Batch, context: &Context) -> bool {
         for source in &context.sources {
             let _answered_as_unknown = self.runtime.add_script(source);

@@ -224,7 +224,7 @@ impl<'a> Session<'a> {
         self.bytes_max() != 0 && used_bytes > self.bytes_max().saturating_add(margin)
     }
 
-    /// The limit of the memory class depends on the other groups that its owner leads, which a door does not know.
+    /// The limit of the memory class depends on the other groups that its owner leads, which a member does not know.
     fn bytes_max(&self) -> u64 {
         if let Store::Memory(keyspace) = &self.store { keyspace.bytes_max() } else { self.batch.bytes_max }
     }

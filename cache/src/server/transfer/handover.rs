@@ -3,13 +3,13 @@
 //! ```text
 //! Input::HandOver ─ copy, while serving ─ freeze ─ fences lifted ─ the rest ─ receipt ─ Effect::HandedOver
 //! ```
-//! The successor keeps them as a legacy until it leads. A frozen owner never serves again: if the transfer of the
+//! The successor retains them until it leads. A frozen owner never serves again: if the transfer of the
 //! leadership fails, it asks for another.
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::STALL_TIMEOUT;
-use super::parcel::{Address, Parcel, Sender, State};
+use super::parcel::{Address, ChunkMessage, Sender, State};
 use crate::partition::Phase;
 use crate::server::owner::Stage;
 use crate::server::shard::Shard;
@@ -35,10 +35,10 @@ impl Server {
     pub fn departure(&self) -> Departure {
         let shards = || self.groups().map(|group| &self.shards[group]);
         let has_failed = |shard: &Shard| matches!(shard.succession.handed_over, Some((_, false)));
-        // The successor may need this member's vote to commit its claim. It then refuses the legacy.
+        // The successor may need this member's vote to commit its claim. It then refuses the retained values.
         let is_needed = |Shard { succession, owner, .. }: &Shard| match succession.handed_over {
             Some((at, true)) if self.time.now.since(at) < STALL_TIMEOUT => {
-                owner.is_some() || succession.legacy.is_some()
+                owner.is_some() || succession.retained.is_some()
             }
             Some((_, false)) => false,
             _ => succession.handover.is_some(),
@@ -87,34 +87,35 @@ impl Server {
     /// Whether values are on their way to or from this owner.
     fn must_wait(&self, group: GroupId, waited: Nanos) -> bool {
         let Shard { owner: Some(owner), succession, .. } = &self.shards[group] else { return false };
-        let custody = &owner.custody;
-        let is_importing = custody.layout.phase() == Phase::Importing
-            && (custody.has_received
+        let transfer = &owner.transfer;
+        let is_importing = transfer.layout.phase() == Phase::Importing
+            && (transfer.has_received
                 || succession.imported_at.is_some_and(|at| self.time.now.since(at) < STALL_TIMEOUT));
         let is_releasing =
             self.transfers.mover.as_ref().is_some_and(|mover| mover.is_releasing(group, &self.transfers.layout));
         let is_starting = succession.start.as_ref().is_some_and(|start| start.retry_at.is_none());
-        waited < PATIENCE && (is_importing || is_releasing || is_starting || custody.owes_values)
+        waited < PATIENCE && (is_importing || is_releasing || is_starting || transfer.owes_values)
     }
 
     /// Returns whether the copy goes on, or `None` if this owner never had values.
     fn copy_to_successor(&mut self, group: GroupId, node: NodeId, sender: &mut Option<Sender>) -> Option<bool> {
-        if sender.as_ref().is_some_and(|sender| sender.state == State::Confirmed && sender.parcel.chunk.has_caught_up) {
+        if sender.as_ref().is_some_and(|sender| sender.state == State::Confirmed && sender.message.chunk.has_caught_up)
+        {
             self.with_owner(group, |owner, time| owner.freeze(time));
         }
-        let is_frozen = self.shards[group].owner.as_ref()?.custody.stage == Stage::Frozen;
+        let is_frozen = self.shards[group].owner.as_ref()?.transfer.stage == Stage::Frozen;
         if is_frozen {
             self.note_unanswered(group);
         }
         let (to, stream) = (Address { node, group, epoch: self.shards[group].epoch }, self.new_stream());
-        let owner = self.shards[group].owner.as_mut().filter(|owner| owner.custody.stage != Stage::Starting)?;
-        let tenure = owner.custody.tenure?;
-        let ending = (is_frozen && !owner.has_fences()).then(|| owner.custody.unanswered.clone());
+        let owner = self.shards[group].owner.as_mut().filter(|owner| owner.transfer.stage != Stage::Starting)?;
+        let owner_number = owner.transfer.owner_number?;
+        let ending = (is_frozen && !owner.has_fences()).then(|| owner.transfer.unanswered.clone());
         let Some(values) = owner.values() else {
             return Some(!(self.transfers.is_stopping && owner.has_busy_script()));
         };
-        let sender =
-            sender.get_or_insert_with(|| Sender::new(self.time.now, to, Parcel::of_all(stream, values, tenure)));
+        let sender = sender
+            .get_or_insert_with(|| Sender::new(self.time.now, to, ChunkMessage::of_all(stream, values, owner_number)));
         sender.fill(&self.time, values, ending.as_ref());
         self.transmit(sender);
         Some(sender.state != State::Complete)

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! end of a term ─┐            ┌─ this member is the next owner: it inherits
-//! handover ──────┼─▶ legacy ──┼─ another member is: the legacy is offered to it
+//! handover ──────┼─▶ retained ┼─ another member is: they are offered to it
 //! file ──────────┘            └─ this member stops: file
 //! ```
 //! 1. Every owner logs a claim before it serves, and the log numbers the claims.
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::parcel::{Address, Parcel, Sender, State};
+use super::parcel::{Address, ChunkMessage, Sender, State};
 use super::{STALL_TIMEOUT, Succession};
 use crate::partition::{Claim, Reclassify, Step, StepResult};
 use crate::server::link::Frame;
@@ -23,21 +23,21 @@ use crate::server::{DurableRequest, Effect, Server, TICK};
 use crate::{Class, Classes, Keyspace};
 
 #[derive(Debug)]
-pub(in crate::server) struct Legacy {
+pub(in crate::server) struct RetainedValues {
     pub(in crate::server) keyspace: Keyspace,
     pub(in crate::server) unanswered: Unanswered,
-    pub(in crate::server) tenure: u64,
-    /// The term in which this member got it. It is offered to the leaders of later terms.
+    pub(in crate::server) owner_number: u64,
+    /// The term in which this member got them. They are offered to the leaders of later terms.
     pub(in crate::server) epoch: u64,
 }
 
-/// A legacy on its way to this member.
+/// Retained values on their way to this member.
 #[derive(Debug)]
 pub(super) struct Arrival {
     from: NodeId,
     stream: u64,
     /// `None` once it is complete.
-    legacy: Option<Legacy>,
+    retained: Option<RetainedValues>,
     heard_at: Nanos,
     /// The read that shows that this member is up to date, and so can take the leadership without delay.
     check: Option<u64>,
@@ -51,7 +51,7 @@ pub(super) struct Start {
     call: Option<u64>,
     /// Set if that step has failed.
     pub(super) retry_at: Option<Nanos>,
-    /// The members that may have a legacy. Each offers it before it opens its link.
+    /// The members that may have retained values. Each offers them before it opens its link.
     awaited: Vec<NodeId>,
     offer_by: Nanos,
     complete_by: Nanos,
@@ -60,7 +60,7 @@ pub(super) struct Start {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Task {
     Inherit,
-    /// No further legacy is accepted.
+    /// No further offer is accepted.
     Reclassify,
     Serve,
 }
@@ -82,26 +82,26 @@ impl Server {
     pub fn save<E>(&mut self, mut write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
         for group in self.groups() {
             self.set_leader(group, None, 0);
-            let Some(mut legacy) = self.shards[group].succession.legacy.take() else { continue };
-            let mut parcel = Parcel::of_all(0, &mut legacy.keyspace, legacy.tenure);
+            let Some(mut retained) = self.shards[group].succession.retained.take() else { continue };
+            let mut message = ChunkMessage::of_all(0, &mut retained.keyspace, retained.owner_number);
             // Even without keys, the file shows that none were lost.
-            let mut next = Some(parcel.chunk.clone()).filter(|_| self.has_memory_class(group));
+            let mut next = Some(message.chunk.clone()).filter(|_| self.has_memory_class(group));
             while let Some(chunk) = next {
-                parcel.unanswered = if chunk.is_last { legacy.unanswered.encode() } else { Vec::new() };
-                parcel.chunk = chunk;
-                write(&Frame::with_parcel(group, 0, parcel.clone()))?;
-                next = legacy.keyspace.export(0, self.time.unix_ms, true);
+                message.unanswered = if chunk.is_last { retained.unanswered.encode() } else { Vec::new() };
+                message.chunk = chunk;
+                write(&Frame::with_chunk(group, 0, message.clone()))?;
+                next = retained.keyspace.export(0, self.time.unix_ms, true);
             }
         }
         Ok(())
     }
 
-    /// Takes the next record of [`Self::save`], before any other input. Returns false if it is invalid. A group's values
-    /// are used only if all its records arrive.
+    /// Takes the next record of [`Self::save`], before any other input. Returns false if it is invalid. A group's
+    /// values are used only if all its records arrive.
     pub fn load(&mut self, record: Bytes) -> bool {
-        let Ok(Frame { group, parcel: Some(parcel), .. }) = Frame::decode(record) else { return false };
+        let Ok(Frame { group, chunk: Some(message), .. }) = Frame::decode(record) else { return false };
         self.shards.has(GroupId(group))
-            && self.store_parcel(GroupId(group), self.settings.node, &parcel) == StepResult::Done
+            && self.store_chunk(GroupId(group), self.settings.node, &message) == StepResult::Done
     }
 
     /// `lost` is the previous leader if its connection broke. `is_cold` is true in the first term since the start.
@@ -114,7 +114,7 @@ impl Server {
                 if is_cold { COLD_WAITS } else { WARM_WAITS }.map(|wait| self.time.now.after(wait));
             succession.start =
                 Some(Start { task: Task::Inherit, call: None, retry_at: None, awaited, offer_by, complete_by });
-            owner.custody.stage = Stage::Starting;
+            owner.transfer.stage = Stage::Starting;
         }
         succession.handed_over = None;
     }
@@ -122,8 +122,8 @@ impl Server {
     pub(in crate::server) fn end_succession(&mut self, group: GroupId) {
         self.note_unanswered(group);
         let Shard { owner, succession, .. } = &mut self.shards[group];
-        if let Some(legacy) = owner.as_mut().and_then(Owner::bequeath) {
-            succession.legacy = Some(legacy);
+        if let Some(retained) = owner.as_mut().and_then(Owner::retain_values) {
+            succession.retained = Some(retained);
         }
         self.effects.extend(succession.start.take().and_then(|start| start.call).map(Effect::Cancel));
         (succession.handover, succession.offer, succession.arrival, succession.imported_at) = (None, None, None, None);
@@ -136,33 +136,33 @@ impl Server {
         if start.call.is_some() || start.retry_at.is_some_and(|at| now < at) {
             return None;
         }
-        let Some(tenure) = owner.custody.tenure else {
+        let Some(owner_number) = owner.transfer.owner_number else {
             let classes = self.settings.classes.unwrap_or(Classes::ALL_DURABLE);
             let memory_databases = classes.to_field().filter(|_| group == FIRST);
             let claim = Claim { epoch: *epoch, memory_databases, ..Claim::default() };
             return self.take_start_step(group, Step::Claim(claim));
         };
-        let is_newest = |legacy: &Legacy| legacy.tenure.checked_add(1) == Some(tenure);
-        let is_arriving = succession.arrival.iter().flat_map(|arrival| &arrival.legacy).any(is_newest);
-        let may_be_offered = tenure > 1 && start.awaited.iter().any(|node| !downlinks.contains_key(node));
-        succession.legacy.take_if(|legacy| !is_newest(legacy));
+        let is_newest = |retained: &RetainedValues| retained.owner_number.checked_add(1) == Some(owner_number);
+        let is_arriving = succession.arrival.iter().flat_map(|arrival| &arrival.retained).any(is_newest);
+        let may_be_offered = owner_number > 1 && start.awaited.iter().any(|node| !downlinks.contains_key(node));
+        succession.retained.take_if(|retained| !is_newest(retained));
         if start.task == Task::Inherit {
             let may_come = is_arriving && now < start.complete_by || may_be_offered && now < start.offer_by;
-            if succession.legacy.is_none() && may_come {
+            if succession.retained.is_none() && may_come {
                 return None;
             }
             (start.task, succession.arrival) = (Task::Reclassify, None);
-            if succession.legacy.is_none() && tenure > 1 {
+            if succession.retained.is_none() && owner_number > 1 {
                 self.report_loss(group);
             }
         }
-        if let Some(change) = self.wanted_change(group, tenure) {
+        if let Some(change) = self.wanted_change(group, owner_number) {
             return self.take_start_step(group, Step::Reclassify(change));
         }
         self.report_kept_classes(group);
         let Shard { owner, succession, .. } = &mut self.shards[group];
         succession.start = None;
-        owner.as_mut()?.inherit(&self.settings, succession.legacy.take());
+        owner.as_mut()?.inherit(&self.settings, succession.retained.take());
         self.share_memory();
         Some(())
     }
@@ -175,13 +175,13 @@ impl Server {
     }
 
     /// The log checks the durable databases, and this checks the others.
-    fn wanted_change(&self, group: GroupId, tenure: u64) -> Option<Reclassify> {
-        let Succession { start, legacy, ownership, .. } = &self.shards[group].succession;
+    fn wanted_change(&self, group: GroupId, owner_number: u64) -> Option<Reclassify> {
+        let Succession { start, retained, ownership, .. } = &self.shards[group].succession;
         let (layout, is_due) = (&ownership.layout, start.as_ref()?.task == Task::Reclassify && group == FIRST);
-        let has_keys = |db| legacy.as_ref().is_some_and(|legacy| legacy.keyspace.has_keys(db));
+        let has_keys = |db| retained.as_ref().is_some_and(|retained| retained.keyspace.has_keys(db));
         let classes = layout.classes().changed_to(self.settings.classes?, has_keys);
         (is_due && classes != layout.classes() && layout.is_all_in_first_group()).then(|| Reclassify {
-            tenure,
+            owner_number,
             version: layout.version,
             memory_databases: classes.to_field(),
         })
@@ -227,20 +227,22 @@ impl Server {
         }
     }
 
-    /// Offers the legacy to a later leader, and drops it once that one has it or has begun without it.
-    pub(super) fn advance_legacy(&mut self, group: GroupId) -> Option<()> {
+    /// Offers the retained values to a later leader, and drops them once that one has them or has begun without them.
+    pub(super) fn advance_offer(&mut self, group: GroupId) -> Option<()> {
         let (now, succession) = (self.time.now, &mut self.shards[group].succession);
         succession.arrival.take_if(|arrival| now.since(arrival.heard_at) >= STALL_TIMEOUT);
-        let epoch = succession.legacy.as_ref()?.epoch;
+        let epoch = succession.retained.as_ref()?.epoch;
         let is_heir = |to: &Address| to.epoch > epoch && to.node != self.settings.node;
         let (to, stream) = (self.leader_address(group).filter(is_heir)?, self.new_stream());
         let succession = &mut self.shards[group].succession;
-        let Legacy { keyspace, unanswered, tenure, .. } = succession.legacy.as_mut()?;
-        let mut offer =
-            succession.offer.take().unwrap_or_else(|| Sender::new(now, to, Parcel::of_all(stream, keyspace, *tenure)));
+        let RetainedValues { keyspace, unanswered, owner_number, .. } = succession.retained.as_mut()?;
+        let mut offer = succession
+            .offer
+            .take()
+            .unwrap_or_else(|| Sender::new(now, to, ChunkMessage::of_all(stream, keyspace, *owner_number)));
         offer.fill(&self.time, keyspace, Some(unanswered));
         if matches!(offer.state, State::Complete | State::Failed) {
-            succession.legacy = None;
+            succession.retained = None;
         } else {
             self.transmit(&mut offer);
             self.shards[group].succession.offer = Some(offer);
@@ -248,11 +250,16 @@ impl Server {
         Some(())
     }
 
-    /// Takes a parcel of a handover at a follower, or of an offer at the leader.
-    pub(super) fn import_legacy(&mut self, group: GroupId, from: NodeId, parcel: &Parcel) -> Option<StepResult> {
-        let Shard { owner, succession: Succession { start, arrival, legacy, .. }, leader, .. } = &self.shards[group];
+    /// Takes a chunk of a handover at a follower, or of an offer at the leader.
+    pub(super) fn import_retained(
+        &mut self,
+        group: GroupId,
+        from: NodeId,
+        message: &ChunkMessage,
+    ) -> Option<StepResult> {
+        let Shard { owner, succession: Succession { start, arrival, retained, .. }, leader, .. } = &self.shards[group];
         let (is_offer, is_new) =
-            (owner.is_some(), arrival.as_ref().is_none_or(|arrival| arrival.stream != parcel.chunk.stream));
+            (owner.is_some(), arrival.as_ref().is_none_or(|arrival| arrival.stream != message.chunk.stream));
         if !is_offer && *leader != Some(from) {
             return None;
         }
@@ -263,11 +270,11 @@ impl Server {
         } {
             return Some(StepResult::Refused);
         }
-        let mut known = arrival.iter().flat_map(|arrival| &arrival.legacy).chain(legacy);
-        if is_offer && is_new && known.any(|known| known.tenure >= parcel.tenure) {
+        let mut known = arrival.iter().flat_map(|arrival| &arrival.retained).chain(retained);
+        if is_offer && is_new && known.any(|known| known.owner_number >= message.owner_number) {
             return None;
         }
-        let result = self.store_parcel(group, from, parcel);
+        let result = self.store_chunk(group, from, message);
         if result != StepResult::Done {
             return Some(result);
         }
@@ -285,7 +292,7 @@ impl Server {
         {
             start.retry_at = None;
             match result {
-                StepResult::Tenure(tenure) => owner.custody.tenure = Some(*tenure),
+                StepResult::OwnerNumber(owner_number) => owner.transfer.owner_number = Some(*owner_number),
                 StepResult::Done if start.task == Task::Reclassify => start.task = Task::Serve,
                 _ => start.retry_at = Some(self.time.now.after(TICK)),
             }
@@ -297,27 +304,31 @@ impl Server {
         }
     }
 
-    fn store_parcel(&mut self, group: GroupId, from: NodeId, parcel: &Parcel) -> StepResult {
-        let (Shard { succession, epoch, .. }, stream) = (&mut self.shards[group], parcel.chunk.stream);
+    fn store_chunk(&mut self, group: GroupId, from: NodeId, message: &ChunkMessage) -> StepResult {
+        let (Shard { succession, epoch, .. }, stream) = (&mut self.shards[group], message.chunk.stream);
         let arrival = match &mut succession.arrival {
             Some(arrival) if arrival.stream == stream => arrival,
-            arrival if parcel.chunk.number == 0 => {
-                let mut keyspace = Keyspace::new(parcel.seed);
+            arrival if message.chunk.number == 0 => {
+                let mut keyspace = Keyspace::new(message.seed);
                 keyspace.set_limit(self.settings.maxmemory, self.settings.policy);
-                let legacy =
-                    Legacy { keyspace, unanswered: Unanswered::default(), tenure: parcel.tenure, epoch: *epoch };
-                arrival.insert(Arrival { from, stream, legacy: Some(legacy), heard_at: self.time.now, check: None })
+                let retained = RetainedValues {
+                    keyspace,
+                    unanswered: Unanswered::default(),
+                    owner_number: message.owner_number,
+                    epoch: *epoch,
+                };
+                arrival.insert(Arrival { from, stream, retained: Some(retained), heard_at: self.time.now, check: None })
             }
             _ => return StepResult::Refused,
         };
         arrival.heard_at = self.time.now;
-        let Some(legacy) = &mut arrival.legacy else { return StepResult::Done };
-        legacy.keyspace.make_room();
-        legacy.unanswered.merge(&parcel.unanswered);
-        let result = legacy.keyspace.import(&parcel.chunk);
-        if result == StepResult::Done && parcel.chunk.is_last {
-            legacy.keyspace.acquire(legacy.keyspace.slots());
-            (succession.legacy, succession.offer) = (arrival.legacy.take(), None);
+        let Some(retained) = &mut arrival.retained else { return StepResult::Done };
+        retained.keyspace.make_room();
+        retained.unanswered.merge(&message.unanswered);
+        let result = retained.keyspace.import(&message.chunk);
+        if result == StepResult::Done && message.chunk.is_last {
+            retained.keyspace.acquire(retained.keyspace.slots());
+            (succession.retained, succession.offer) = (arrival.retained.take(), None);
         }
         result
     }

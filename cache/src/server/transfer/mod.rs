@@ -1,4 +1,4 @@
-//! Takes values from one owner to another: with their slots (`mover`), or with the leadership (`handover`, `legacy`).
+//! Takes values from one owner to another: with their slots (`mover`), or with the leadership (`handover`, `retained`).
 //!
 //! All work is derived from the current state after each event, so a lost message or a crash needs no path of its own.
 
@@ -10,11 +10,11 @@ mod parcel;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::handover::Handover;
-pub(super) use self::legacy::Legacy;
+pub(super) use self::legacy::RetainedValues;
 use self::legacy::{Arrival, Start};
 use self::mover::Mover;
 use self::parcel::{Address, Sender};
-pub(super) use self::parcel::{Parcel, Receipt};
+pub(super) use self::parcel::{ChunkMessage, Receipt};
 use super::shard::{FIRST, Shard};
 use super::{DurableRequest, DurableResult, Effect, Server};
 use crate::partition::{Layout, Ownership, Phase, StepResult};
@@ -30,10 +30,10 @@ pub(super) struct Transfers {
     /// The first layout of the next move.
     plan: Option<Layout>,
     mover: Option<Mover>,
-    /// The answer to a parcel for this member itself. It waits for the next wake-up, so that clients get their turn.
+    /// The answer to a chunk for this member itself. It waits for the next wake-up, so that clients get their turn.
     local_receipt: Option<Receipt>,
-    /// A parcel of moving slots that the owner could not take yet, with its sender.
-    postponed: Option<(Address, Parcel)>,
+    /// A chunk of moving slots that the owner could not take yet, with its sender.
+    postponed: Option<(Address, ChunkMessage)>,
 }
 
 /// The part that concerns one group.
@@ -44,8 +44,8 @@ pub(super) struct Succession {
     handover: Option<Handover>,
     /// When the last handover ended, and whether it found a successor.
     handed_over: Option<(Nanos, bool)>,
-    legacy: Option<Legacy>,
-    /// Sends `legacy` to the leader.
+    retained: Option<RetainedValues>,
+    /// Sends `retained` to the leader.
     offer: Option<Sender>,
     arrival: Option<Arrival>,
     /// When the owner last took a chunk of moving slots.
@@ -80,7 +80,8 @@ impl Server {
         }
     }
 
-    /// The source has applied this layout. If it is `Released`, commands need not wait until this member has it on disk.
+    /// The source has applied this layout. If it is `Released`, commands need not wait until this member has it on
+    /// disk.
     pub(super) fn infer_release(&mut self, version: u64) {
         let Transfers { layout, updates, .. } = &mut self.transfers;
         if version == layout.version + 1 && layout.phase() == Phase::Importing {
@@ -92,14 +93,14 @@ impl Server {
 
     /// The first owner chooses the classes, so no command can be routed before it.
     pub(super) fn awaits_first_owner(&self) -> bool {
-        self.settings.keeps_values && self.shards[FIRST].succession.ownership.tenure == 0
+        self.settings.keeps_values && self.shards[FIRST].succession.ownership.owner_number == 0
     }
 
     pub(super) fn advance_transfers(&mut self) {
         for group in self.groups() {
             let Shard { owner, succession, .. } = &mut self.shards[group];
             if let Some(owner) = owner
-                && owner.custody.layout.version < succession.ownership.layout.version
+                && owner.transfer.layout.version < succession.ownership.layout.version
                 && owner.values().is_some()
             {
                 owner.follow(&succession.ownership.layout);
@@ -107,12 +108,12 @@ impl Server {
             }
             self.advance_start(group);
             self.advance_handover(group);
-            self.advance_legacy(group);
+            self.advance_offer(group);
         }
-        if let Some((from, parcel)) = self.transfers.postponed.take()
+        if let Some((from, message)) = self.transfers.postponed.take()
             && from.epoch == self.shards[from.group].epoch
         {
-            self.on_parcel(from.group, from.node, &parcel);
+            self.on_chunk(from.group, from.node, &message);
         }
         self.advance_move();
     }
@@ -175,7 +176,7 @@ impl Server {
         }
     }
 
-    /// Records the replies that the doors have not confirmed. Call it before values leave the owner.
+    /// Records the replies that the members have not confirmed. Call it before values leave the owner.
     pub(super) fn note_unanswered(&mut self, group: GroupId) {
         let Shard { owner: Some(owner), downlinks, .. } = &mut self.shards[group] else { return };
         let sent = downlinks.iter().flat_map(|(node, link)| link.unconfirmed_calls().map(|call| (*node, call)));

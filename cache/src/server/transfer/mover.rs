@@ -5,15 +5,15 @@
 //! memory class          └─ copy ──────┘            └─ the rest ─ receipt ┘
 //! ```
 //! 1. The source's owner serves the memory class until it applies `Released`, and the target's owner from the last
-//!    parcel on. The pause is one message, with no write to a log.
-//! 2. The last parcel leaves under the source's lease, and `Acquired` follows its receipt. So no owner of the source
+//!    chunk on. The pause is one message, with no write to a log.
+//! 2. The last chunk leaves under the source's lease, and `Acquired` follows its receipt. So no owner of the source
 //!    still serves the slots when any owner of the target begins to.
 //! 3. The values are given away once. The target may have changed them and crashed, so a further stream is empty.
-//! 4. Before the release, the copy of the memory class rests after each parcel, unless the clients' writes outrun it.
+//! 4. Before the release, the copy of the memory class rests after each chunk, unless the clients' writes outrun it.
 
 use triune_transport::{GroupId, Nanos};
 
-use super::parcel::{Parcel, Sender, State};
+use super::parcel::{ChunkMessage, Sender, State};
 use crate::partition::{Chunk, Export, Import, Layout, Phase, Span, Step, StepResult};
 use crate::server::owner::Stage;
 use crate::server::shard::{FIRST, Shard};
@@ -52,7 +52,7 @@ impl Mover {
     /// Whether a change of the group's leader now could lose memory-class values.
     pub(super) fn is_releasing(&self, group: GroupId, layout: &Layout) -> bool {
         let is_writing = matches!(self.call, Some((_, Pending::Layout(_)))) || self.written_version > layout.version;
-        let is_ending = |sender: &Sender| sender.parcel.chunk.is_last && sender.state == State::InFlight;
+        let is_ending = |sender: &Sender| sender.message.chunk.is_last && sender.state == State::InFlight;
         self.id.1 == group && (is_writing || self.sender.as_ref().is_some_and(is_ending))
     }
 
@@ -77,7 +77,7 @@ impl Server {
         let layout = &self.transfers.layout;
         let (moving, group) = (layout.moving, if layout.moving.is_some() { layout.source() } else { FIRST });
         let id = (layout.move_number(), group, self.shards[group].epoch);
-        let is_serving = self.shards[group].owner.as_ref().is_some_and(|owner| owner.custody.stage == Stage::Serving);
+        let is_serving = self.shards[group].owner.as_ref().is_some_and(|owner| owner.transfer.stage == Stage::Serving);
         let is_needed = is_serving && (moving.is_some() || self.transfers.plan.is_some());
         if let Some(old) = self.transfers.mover.take_if(|mover| mover.id != id || !is_needed) {
             self.effects.extend(old.call.map(|(call, _)| Effect::Cancel(call)));
@@ -100,20 +100,26 @@ impl Server {
         self.transfers.mover = Some(mover);
     }
 
-    pub(super) fn import_slots(&mut self, group: GroupId, move_number: u64, parcel: &Parcel) -> Option<StepResult> {
+    pub(super) fn import_slots(
+        &mut self,
+        group: GroupId,
+        move_number: u64,
+        message: &ChunkMessage,
+    ) -> Option<StepResult> {
         let Shard { owner: Some(owner), succession, .. } = &mut self.shards[group] else { return None };
-        if owner.custody.layout.move_number() > move_number || owner.custody.layout.is_at(move_number, Phase::Acquired)
+        if owner.transfer.layout.move_number() > move_number
+            || owner.transfer.layout.is_at(move_number, Phase::Acquired)
         {
             return Some(StepResult::Refused);
         }
         // A handover lets an open stream finish. A new one must go to the successor.
         let is_leaving =
-            succession.handover.as_ref().is_some_and(|handover| parcel.chunk.number == 0 || handover.sender.is_some());
-        if is_leaving && !owner.custody.has_received {
+            succession.handover.as_ref().is_some_and(|handover| message.chunk.number == 0 || handover.sender.is_some());
+        if is_leaving && !owner.transfer.has_received {
             return None;
         }
-        let result = owner.import(move_number, &parcel.chunk)?;
-        owner.custody.unanswered.merge(&parcel.unanswered);
+        let result = owner.import(move_number, &message.chunk)?;
+        owner.transfer.unanswered.merge(&message.unanswered);
         succession.imported_at = Some(self.time.now);
         Some(result)
     }
@@ -122,7 +128,7 @@ impl Server {
         let advance = |next: Layout| (next.home(), Step::Advance(next.clone()), Pending::Layout(next.version));
         let (layout, (move_number, source, _)) = (&self.transfers.layout, mover.id);
         let is_leaving = self.shards[source].succession.handover.is_some();
-        let is_copied = |sender: &Sender| sender.parcel.chunk.has_caught_up && !sender.has_stalled(self.time.now);
+        let is_copied = |sender: &Sender| sender.message.chunk.has_caught_up && !sender.has_stalled(self.time.now);
         match layout.phase() {
             _ if is_leaving && layout.phase() != Phase::Released => None,
             Phase::Settled => self.transfers.plan.clone().map(advance),
@@ -154,7 +160,7 @@ impl Server {
     fn copy_memory(&mut self, mover: &mut Mover, span: Span) -> Option<()> {
         let (move_number, source, _) = mover.id;
         let (to, stream) = (self.leader_address(span.group())?, self.new_stream());
-        let is_released = self.shards[source].owner.as_ref()?.custody.layout.is_at(move_number, Phase::Released);
+        let is_released = self.shards[source].owner.as_ref()?.transfer.layout.is_at(move_number, Phase::Released);
         if is_released && mover.sender.as_ref().is_some_and(|sender| sender.state == State::Confirmed) {
             self.note_unanswered(source);
         }
@@ -171,18 +177,18 @@ impl Server {
         let slots = owner.exportable(span.into());
         if mover.sender.is_none() && (is_released || mover.has_caught_up && slots.count() > 0) {
             let chunk = owner.values()?.begin_export(stream, slots);
-            let parcel = Parcel { chunk, move_number: Some(move_number), ..Parcel::default() };
-            mover.sender = Some(Sender::new(self.time.now, to, parcel));
+            let message = ChunkMessage { chunk, move_number: Some(move_number), ..ChunkMessage::default() };
+            mover.sender = Some(Sender::new(self.time.now, to, message));
         }
         let sender = mover.sender.as_mut()?;
-        let ending = (is_released && owner.serves(&self.time)).then(|| owner.custody.unanswered.clone());
+        let ending = (is_released && owner.serves(&self.time)).then(|| owner.transfer.unanswered.clone());
         // After the release, commands wait for the stream.
         let may_rest = !is_released && !owner.values()?.is_export_behind();
         mover.rests_until = sender.end_of_rest().filter(|end| may_rest && self.time.now < *end);
         if mover.rests_until.is_none() {
             sender.fill(&self.time, owner.values()?, ending.as_ref());
         }
-        owner.custody.owes_values &= !sender.parcel.chunk.is_last;
+        owner.transfer.owes_values &= !sender.message.chunk.is_last;
         self.transmit(sender);
         Some(())
     }

@@ -1,6 +1,6 @@
 //! Carries a stream of memory-class keys to another member, one chunk at a time.
 //!
-//! Parcels bypass the links, so that commands do not queue behind them. A stream is addressed to one term of one group.
+//! Chunks bypass the links, so that commands do not queue behind them. A stream is addressed to one term of one group.
 
 use prost::Message;
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -13,14 +13,14 @@ use crate::server::owner::Unanswered;
 use crate::server::{Effect, Reading, Server, TICK};
 
 #[derive(Clone, PartialEq, Message)]
-pub(in crate::server) struct Parcel {
+pub(in crate::server) struct ChunkMessage {
     #[prost(message, required, tag = "1")]
     pub(super) chunk: Chunk,
-    /// Set for moving slots. Otherwise these are all values of the owner with this `tenure`.
+    /// Set for moving slots. Otherwise these are all values of the owner with this number.
     #[prost(uint64, optional, tag = "2")]
     pub(super) move_number: Option<u64>,
     #[prost(uint64, tag = "3")]
-    pub(super) tenure: u64,
+    pub(super) owner_number: u64,
     /// With the same hash function, `SCAN` cursors stay valid.
     #[prost(fixed64, tag = "4")]
     pub(super) seed: u64,
@@ -49,9 +49,9 @@ pub(super) struct Address {
 pub(super) struct Sender {
     pub(super) to: Address,
     /// The newest one.
-    pub(super) parcel: Parcel,
+    pub(super) message: ChunkMessage,
     pub(super) state: State,
-    /// `None` if the parcel is due at once.
+    /// `None` if the chunk is due at once.
     sent_at: Option<Nanos>,
     heard_at: Nanos,
 }
@@ -59,18 +59,18 @@ pub(super) struct Sender {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     InFlight,
-    /// The next parcel may follow.
+    /// The next chunk may follow.
     Confirmed,
     Complete,
     Failed,
 }
 
-impl Parcel {
+impl ChunkMessage {
     /// Begins a stream with all values of an owner.
-    pub(super) fn of_all(stream: u64, keyspace: &mut Keyspace, tenure: u64) -> Self {
+    pub(super) fn of_all(stream: u64, keyspace: &mut Keyspace, owner_number: u64) -> Self {
         Self {
             chunk: keyspace.begin_export(stream, keyspace.slots()),
-            tenure,
+            owner_number,
             seed: keyspace.hash_seed(),
             ..Self::default()
         }
@@ -78,8 +78,8 @@ impl Parcel {
 }
 
 impl Sender {
-    pub(super) fn new(now: Nanos, to: Address, parcel: Parcel) -> Self {
-        Self { to, parcel, state: State::InFlight, sent_at: None, heard_at: now }
+    pub(super) fn new(now: Nanos, to: Address, message: ChunkMessage) -> Self {
+        Self { to, message, state: State::InFlight, sent_at: None, heard_at: now }
     }
 
     pub(super) fn has_stalled(&self, now: Nanos) -> bool {
@@ -91,7 +91,7 @@ impl Sender {
     }
 
     pub(super) fn on_receipt(&mut self, now: Nanos, receipt: &Receipt) {
-        let chunk = &self.parcel.chunk;
+        let chunk = &self.message.chunk;
         if receipt.stream != chunk.stream || self.state != State::InFlight {
             return;
         }
@@ -106,17 +106,17 @@ impl Sender {
         }
     }
 
-    /// Fills the next parcel, if it is due. `ending` is set once no command uses the keys any more.
+    /// Fills the next chunk, if it is due. `ending` is set once no command uses the keys any more.
     pub(super) fn fill(&mut self, time: &Reading, keyspace: &mut Keyspace, ending: Option<&Unanswered>) {
         let is_idle = ending.is_none() && keyspace.is_exported() && !self.is_due(time.now);
         if self.state != State::Confirmed || is_idle {
             return;
         }
-        let Some(chunk) = keyspace.export(self.parcel.chunk.stream, time.unix_ms, ending.is_some()) else {
+        let Some(chunk) = keyspace.export(self.message.chunk.stream, time.unix_ms, ending.is_some()) else {
             return self.fail();
         };
-        self.parcel.unanswered = ending.filter(|_| chunk.is_last).map(Unanswered::encode).unwrap_or_default();
-        (self.parcel.chunk, self.state, self.sent_at, self.heard_at) = (chunk, State::InFlight, None, time.now);
+        self.message.unanswered = ending.filter(|_| chunk.is_last).map(Unanswered::encode).unwrap_or_default();
+        (self.message.chunk, self.state, self.sent_at, self.heard_at) = (chunk, State::InFlight, None, time.now);
     }
 
     /// When a paced stream may continue. A slow receipt means that either end is busy, so the rest grows with it.
@@ -131,7 +131,7 @@ impl Sender {
 }
 
 impl Server {
-    /// Sends the parcel if it is new or seems lost.
+    /// Sends the chunk if it is new or seems lost.
     pub(super) fn transmit(&mut self, sender: &mut Sender) {
         if sender.state != State::InFlight || !sender.is_due(self.time.now) {
             return;
@@ -139,32 +139,32 @@ impl Server {
         sender.sent_at = Some(self.time.now);
         let Address { node, group, epoch } = sender.to;
         if node == self.settings.node {
-            return self.on_parcel(group, node, &sender.parcel);
+            return self.on_chunk(group, node, &sender.message);
         }
-        self.effects.push(Effect::Send(node, Frame::with_parcel(group, epoch, sender.parcel.clone())));
+        self.effects.push(Effect::Send(node, Frame::with_chunk(group, epoch, sender.message.clone())));
     }
 
-    /// Without a receipt, the parcel comes again.
-    pub(in crate::server) fn on_parcel(&mut self, group: GroupId, from: NodeId, parcel: &Parcel) {
-        let result = match parcel.move_number {
+    /// Without a receipt, the chunk comes again.
+    pub(in crate::server) fn on_chunk(&mut self, group: GroupId, from: NodeId, message: &ChunkMessage) {
+        let result = match message.move_number {
             Some(move_number) => {
                 self.transfers.postponed = None;
-                self.import_slots(group, move_number, parcel)
+                self.import_slots(group, move_number, message)
             }
-            None => self.import_legacy(group, from, parcel),
+            None => self.import_retained(group, from, message),
         };
         let next = match result {
-            None if parcel.move_number.is_some() => {
+            None if message.move_number.is_some() => {
                 self.transfers.postponed =
-                    Some((Address { node: from, group, epoch: self.shards[group].epoch }, parcel.clone()));
+                    Some((Address { node: from, group, epoch: self.shards[group].epoch }, message.clone()));
                 return;
             }
             None => return,
-            Some(StepResult::Done) => parcel.chunk.number.checked_add(1),
-            Some(StepResult::Again) => Some(parcel.chunk.number),
+            Some(StepResult::Done) => message.chunk.number.checked_add(1),
+            Some(StepResult::Again) => Some(message.chunk.number),
             Some(_) => None,
         };
-        self.send_receipt(from, parcel.chunk.stream, next);
+        self.send_receipt(from, message.chunk.stream, next);
     }
 
     pub(super) fn send_receipt(&mut self, to: NodeId, stream: u64, next: Option<u64>) {

@@ -202,7 +202,7 @@ fn values_that_the_target_has_changed_are_not_sent_again_after_its_crash() {
     let conn = world.connect(1, Mode::Standalone);
     world.assign(0..=5460, 1);
     world.until(|world| world.layout().phase() == Phase::Importing);
-    // The source never gets the receipt for the last parcel.
+    // The source never gets the receipt for the last chunk.
     world.until(|world| world.serves(1, "b"));
     world.send(conn, "SET b new");
     assert_eq!(world.output(conn), "+OK");

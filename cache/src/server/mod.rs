@@ -11,30 +11,53 @@
 //! owner loses nothing but the values. Each group that holds slots has its own owner.
 //! Read `dispatch`, `calls` and `owner` first.
 
+#[path = "../api/access.rs"]
 mod access;
+#[path = "../api/activity/mod.rs"]
 mod activity;
+#[path = "../messages/embedder.rs"]
 mod api;
+#[path = "../api/calls.rs"]
 mod calls;
+#[path = "../api/commands/mod.rs"]
 mod commands;
+#[path = "../api/commands/config/mod.rs"]
 mod config;
+#[path = "../api/connection.rs"]
 mod connection;
+#[path = "../api/dispatch.rs"]
 mod dispatch;
+#[path = "../api/durable.rs"]
 mod durable;
+#[path = "../owner/fences.rs"]
 mod fences;
+#[path = "../owner/interests.rs"]
 mod interests;
+#[path = "../router/link.rs"]
 mod link;
+#[path = "../api/memory.rs"]
 mod memory;
+#[path = "../messages/wire.rs"]
 mod message;
+#[path = "../api/near.rs"]
 mod near;
+#[path = "../messages/pubsub.rs"]
 mod notifications;
+#[path = "../owner/mod.rs"]
 mod owner;
+#[path = "../api/prefetch.rs"]
 mod prefetch;
 mod routing;
+#[path = "../owner/rounds/mod.rs"]
 mod scripts;
+#[path = "../router/mod.rs"]
 mod shard;
+#[path = "../messages/source.rs"]
 mod source;
+#[path = "../api/tracking/mod.rs"]
 mod tracking;
 mod transfer;
+#[path = "../waiters.rs"]
 mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -3,8 +3,10 @@
 //! All work is derived from the current state after each event, so a lost message or a crash needs no path of its own.
 
 mod handover;
+#[path = "retained.rs"]
 mod legacy;
 mod mover;
+#[path = "stream.rs"]
 mod parcel;
 
 use triune_transport::{GroupId, Nanos, NodeId};

@@ -17,6 +17,7 @@
 //!
 //! Read `api/scripts`, `owner/scripts`, `round` and `workspace` first.
 
+#[path = "../../api/scripts.rs"]
 mod door;
 mod functions;
 mod receipts;

@@ -13,6 +13,7 @@
 //! 4. Transactions are fenced in order of arrival, all keys at once, so they cannot deadlock.
 
 mod coherence;
+#[path = "transfer.rs"]
 mod custody;
 mod memory;
 mod read_through;

@@ -14,6 +14,7 @@
 //!    pause, because they name their keys and wait for the recall beforehand. Evictions, flushes and scripts do not.
 //! 3. An owner lends only under its lease, and the next owner waits for one copy's life before it serves.
 
+#[path = "../owner/directory.rs"]
 pub(super) mod directory;
 
 use std::collections::BTreeMap;

@@ -8,6 +8,7 @@ pub(super) mod control;
 mod info;
 mod introspection;
 mod multi;
+#[path = "../pubsub.rs"]
 pub(super) mod pubsub;
 mod sentinel;
 pub(super) mod session;
